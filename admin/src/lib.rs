@@ -17,6 +17,7 @@
 //!   fit.
 //! * [`Publish`] makes a sealed version from the rows of another table.
 //! * [`snapshots`] takes, restores and deletes snapshots, and writes the delta between two.
+//! * [`backup`] writes and reads backups of the catalogue.
 //! * [`reports`] describes the cluster, its tables and the place of a row. [`text`] formats them.
 //!
 //! The command line and the Python package call this crate. The crate uses `mneme_client` and
@@ -25,6 +26,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod backup;
 pub mod capacity;
 mod error;
 pub mod export;

@@ -68,3 +68,6 @@ pub const REDIS_CONNECT_WITHIN: Duration = Duration::from_secs(10);
 /// The keys that an import asks Redis for at a time. Redis serves nobody else for the millisecond
 /// that this takes.
 pub const REDIS_KEYS_AT_ONCE: u32 = 1000;
+
+/// The most that is read of a catalogue's backup. One answer of the catalogue is an eighth of this.
+pub(crate) const BACKUP_BYTES_MAX: u64 = 64 << 20;

@@ -111,6 +111,7 @@ pub use many::{Keys, TablePull, TablePush};
 pub use mneme_net::rdma::{DeviceChoice, Rdma, RdmaError};
 pub use mneme_net::tcp::TcpMode;
 pub use mneme_net::{CatalogueError, CertError, HostPort, NetError};
+pub use mneme_proto::backup::CatalogueBackup;
 pub use mneme_proto::cache::{CacheGeometry, CacheUsage};
 pub use mneme_proto::control::{
     ClusterStatus, MemberRole, MemberStatus, NodeStatus, PoolReport, SealedReplica, SealedVersion,

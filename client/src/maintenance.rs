@@ -1,5 +1,6 @@
 //! The upkeep of a cluster: repairs, drains, rebalancing, settings and upgrades.
 
+use mneme_proto::backup::CatalogueBackup;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::maintenance::{Maintenance, MaintenanceStatus, StopObstacle};
 use mneme_proto::table_options::TableOptions;
@@ -63,6 +64,19 @@ impl Client {
         let request = CatalogueRequest::Stoppable { node };
         match cluster.ask(request, cluster.deadline(None)).await? {
             CatalogueResponse::StopObstacles(obstacles) => Ok(obstacles),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// What nodes do not record: tenants, quotas, repositories, settings and drains, and the grants
+    /// of all tables. `mneme_admin::backup` writes it to a file. It needs the role `admin`.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] while the catalogue awaits a rebuild; [`ClientError::Catalogue`].
+    pub async fn catalogue_backup(&self) -> Result<CatalogueBackup, ClientError> {
+        let (cluster, request) = (self.cluster(), CatalogueRequest::Backup);
+        match cluster.ask(request, cluster.deadline(None)).await? {
+            CatalogueResponse::Backup(backup) => Ok(*backup),
             other => Err(unexpected(&other)),
         }
     }

@@ -78,6 +78,12 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is full, has failed, or has damaged files"
           runbook_url: docs/runbook.md#mnemediskfault
+      - alert: MnemeNodeNeedsAttention
+        expr: max by (job, node, cause) (mneme_catalogue_node_problems) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.node }} needs attention: {{ $labels.cause }}"
+          runbook_url: docs/runbook.md#mnemenodeneedsattention
       - alert: MnemeDiskFillingUp
         expr: |
           predict_linear(mneme_disk_free_bytes[1h], 4 * 3600) < 0

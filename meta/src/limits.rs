@@ -345,3 +345,24 @@ pub const RATE_FLOOR_PART: f64 = 0.01;
 /// A node that throttles a tenant gets at least this part of an equal share of its rate, so that a
 /// node that was idle catches up within a few heartbeats.
 pub const RATE_THROTTLED_PART: f64 = 0.25;
+
+/// A node that waits for a rebuild sends its records every second. After this time it has stopped.
+pub const REMEMBERED_WITHIN: Duration = Duration::from_secs(4);
+
+/// How long a node must report a fault of its disk before it is sick. Nodes that share the fault
+/// notice it within this time of each other.
+pub const SICK_AFTER: Duration = Duration::from_secs(2);
+
+/// How long a sick node must be well before it is used again: the first time, and at most. The time
+/// doubles with each relapse, so that a disk that keeps stalling does not keep getting copies.
+pub const RECOVERED_AFTER: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(60)];
+
+/// How long a node must be well for its relapses to be forgotten.
+pub const RELAPSES_FORGOTTEN: Duration = Duration::from_secs(300);
+
+/// The problems that one node may report beside those of its disk and its links.
+pub const NODE_PROBLEMS_MAX: usize = 8;
+
+/// A copy moves to another failure domain only while that leaves its new node at most this full.
+/// A small domain would otherwise fill up, and refuse the pushes of all its tables.
+pub const SPREAD_LOAD_MAX: f64 = 0.75;

@@ -7,6 +7,7 @@
 use std::sync::atomic::Ordering;
 
 use mneme_net::EndpointStats;
+use mneme_proto::health::NodeProblem;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
@@ -70,6 +71,7 @@ pub struct Metrics {
     handshakes_failed: Counter,
     nodes: Family<StateLabels, Gauge>,
     tables: Family<StateLabels, Gauge>,
+    node_problems: Family<[(&'static str, String); 2], Gauge>,
 }
 
 impl Default for Metrics {
@@ -114,10 +116,12 @@ impl Default for Metrics {
             "handshakes_failed",
             "Connections that did not come to be: strangers, bad certificates, slow peers",
         );
-        let nodes = Family::default();
+        let (nodes, tables, node_problems) =
+            <(Family<_, _>, Family<_, _>, Family<_, _>)>::default();
         registry.register("nodes", "Storage nodes, by liveness", nodes.clone());
-        let tables = Family::default();
         registry.register("tables", "Tables, by state", tables.clone());
+        let help = "1 on the leader for each node that needs attention, by cause";
+        registry.register("node_problems", help, node_problems.clone());
         Self {
             registry,
             requests,
@@ -134,6 +138,7 @@ impl Default for Metrics {
             handshakes_failed,
             nodes,
             tables,
+            node_problems,
         }
     }
 }
@@ -143,6 +148,17 @@ impl Metrics {
     pub fn count_request(&self, request: &'static str, outcome: &'static str) {
         let labels = RequestLabels { request, outcome };
         self.requests.get_or_create(&labels).inc();
+    }
+
+    /// Sets the problems that the next text shows.
+    pub(crate) fn set_problems<'a>(&self, problems: impl Iterator<Item = &'a NodeProblem>) {
+        self.node_problems.clear();
+        for NodeProblem { node, cause, .. } in problems {
+            // Nodes choose the causes, and labels are not escaped.
+            let cause = cause.replace(|c: char| !c.is_ascii_lowercase(), "_");
+            let labels = [("node", node.clone()), ("cause", cause)];
+            self.node_problems.get_or_create(&labels).set(1);
+        }
     }
 
     /// The Prometheus text, with the gauges as given.

@@ -1,11 +1,15 @@
 //! The upkeep of a cluster. Reports travel as the JSON that the command line prints.
 
+use std::path::PathBuf;
+
+use mneme_admin::backup::{self, BackupError};
 use mneme_admin::limits::MOVES_POLL_INTERVAL;
 use mneme_admin::reports::{Traffic, Upkeep};
 use mneme_admin::{Awaited, MoveWait};
 use mneme_client::Maintenance;
 use pyo3::prelude::*;
 
+use crate::errors;
 use crate::link::{Link, json};
 
 /// The calls of `mneme.Cluster`.
@@ -68,6 +72,15 @@ impl ClusterLink {
 
     fn finalize(&self, py: Python<'_>) -> PyResult<String> {
         self.maintain(py, Maintenance::Finalize)
+    }
+
+    fn back_up(&self, py: Python<'_>, file: PathBuf) -> PyResult<String> {
+        let written = self.0.get().call(py, None, |client| match backup::write(client, &file) {
+            Ok(report) => json(&report).map(Ok),
+            Err(BackupError::Client(error)) => Err(error),
+            Err(other) => Ok(Err(other)),
+        })?;
+        written.map_err(|error| errors::plain(py, "InvalidError", error))
     }
 
     fn stop_obstacles(&self, py: Python<'_>, node: &str) -> PyResult<String> {

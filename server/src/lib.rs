@@ -42,6 +42,7 @@
 pub mod caches;
 pub mod clock;
 pub mod contention;
+mod disk_health;
 pub mod engine;
 mod gate;
 mod http;

@@ -1,9 +1,11 @@
 //! Every bound of the storage node, with its reason.
 
+mod health;
 mod rdma;
 
 use std::time::Duration;
 
+pub use health::*;
 use mneme_proto::limits::{CONTROL_BODY_BYTES_MAX, FRAME_BODY_BYTES_MAX, FRAME_KEYS_MAX};
 pub use rdma::*;
 

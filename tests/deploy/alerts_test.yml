@@ -130,6 +130,19 @@ tests:
             exp_annotations:
               summary: "The disk of n1 is full, has failed, or has damaged files"
               runbook_url: docs/runbook.md#mnemediskfault
+  - name: MnemeNodeNeedsAttention
+    interval: 1m
+    input_series:
+      - {series: 'mneme_catalogue_node_problems{job="mneme",instance="m1",node="n1",cause="disk_hung"}', values: _x10 1x20}
+    alert_rule_test:
+      - {alertname: MnemeNodeNeedsAttention, eval_time: 9m}
+      - alertname: MnemeNodeNeedsAttention
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {job: mneme, node: n1, cause: disk_hung, severity: warning}
+            exp_annotations:
+              summary: "Node n1 needs attention: disk_hung"
+              runbook_url: docs/runbook.md#mnemenodeneedsattention
   - name: MnemeDiskFillingUp
     interval: 1m
     input_series:

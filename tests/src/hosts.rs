@@ -217,6 +217,69 @@ impl Drop for SmallDisk {
     }
 }
 
+/// A file system on a loop device, which can hang and fail.
+#[derive(Debug)]
+pub struct LoopDisk {
+    mounted: SmallDisk,
+    _image: tempfile::NamedTempFile,
+}
+
+/// Keeps a [`LoopDisk`] from completing writes. Drop it before the processes that use the disk.
+#[derive(Debug)]
+pub struct Frozen<'a>(&'a Path);
+
+impl LoopDisk {
+    /// Makes and mounts the disk.
+    ///
+    /// # Panics
+    /// If that is not permitted.
+    #[must_use]
+    #[expect(clippy::new_without_default, reason = "it needs root")]
+    pub fn new() -> Self {
+        let image = tempfile::NamedTempFile::new().expect("a temporary file");
+        let folder = TempDir::new().expect("a temporary directory");
+        let (file, path) = (image.path().display(), folder.path().display());
+        let make = format!("truncate -s 1G {file} && mkfs.ext4 -q {file}");
+        system(&format!("{make} && mount -o loop {file} {path}")).expect("loop devices");
+        Self {
+            mounted: SmallDisk(folder),
+            _image: image,
+        }
+    }
+
+    /// Where it is mounted.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        self.mounted.path()
+    }
+
+    /// Makes all writes wait.
+    ///
+    /// # Panics
+    /// If the kernel refuses.
+    #[must_use]
+    pub fn freeze(&self) -> Frozen<'_> {
+        system(&format!("fsfreeze --freeze {}", self.path().display())).expect("a freeze");
+        Frozen(self.path())
+    }
+
+    /// Makes all writes fail from now on.
+    ///
+    /// # Panics
+    /// If they do not.
+    pub fn fail(&self) {
+        // Some kernels report the abort itself as an error.
+        let _ = system(&format!("mount -o remount,abort {}", self.path().display()));
+        assert!(File::create(self.path().join("probe")).is_err());
+    }
+}
+
+impl Drop for Frozen<'_> {
+    fn drop(&mut self) {
+        let _ = system(&format!("fsfreeze --unfreeze {}", self.0.display()));
+    }
+}
+
 /// A cgroup with a limit of memory, below that of this process.
 #[derive(Debug)]
 pub struct SmallCgroup(std::path::PathBuf);

@@ -19,6 +19,7 @@ mod faults;
 mod files;
 mod fuzz;
 mod grants;
+mod history;
 mod hostile;
 mod members;
 mod membership;

@@ -1,7 +1,11 @@
-//! `mneme catalogue rebuild`: rebuilds a catalogue that lost all its disks from the nodes' records.
+//! `mneme catalogue`: backs up the catalogue, and rebuilds one that lost all its disks from the
+//! nodes' records.
+
+use std::path::{Path, PathBuf};
 
 use anyhow::bail;
 use clap::{Args, Subcommand};
+use mneme_admin::backup::{self, BackupReport};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::records::{PlannedNode, PlannedTable, RebuildPlan};
 use serde::Serialize;
@@ -10,7 +14,7 @@ use super::Session;
 use crate::limits::MEMBERS_DEADLINE;
 use crate::output::columns;
 
-/// Repair the catalogue.
+/// Back up and rebuild the catalogue.
 #[derive(Debug, Args)]
 pub struct CatalogueArgs {
     #[command(subcommand)]
@@ -19,6 +23,15 @@ pub struct CatalogueArgs {
 
 #[derive(Debug, Subcommand)]
 enum CatalogueCommand {
+    /// Write what nodes do not record to a file, while the cluster serves: tenants, quotas,
+    /// repositories, settings, drains and dropped tables, and the grants by table name.
+    ///
+    /// The file says nothing about where rows are, so an old one is safe to use. Never back up the
+    /// catalogue by copying a member's --data.
+    Backup {
+        /// The file. An earlier backup of the same cluster is replaced.
+        file: PathBuf,
+    },
     /// Rebuild a catalogue that lost all its disks from the records of the nodes: tables, grants
     /// and the places of rows.
     ///
@@ -26,6 +39,10 @@ enum CatalogueCommand {
     /// and wait until the nodes have found it. The command lists the nodes that have answered and
     /// those that are missing.
     Rebuild {
+        /// Take what nodes do not record from this file of `mneme catalogue backup`. In a new
+        /// cluster it also leaves the grants for the tables that are restored afterwards.
+        #[arg(long, value_name = "FILE")]
+        from: Option<PathBuf>,
         /// Show what would be done, and do nothing.
         #[arg(long)]
         dry_run: bool,
@@ -42,6 +59,8 @@ struct Rebuild {
     done: bool,
     nodes: Vec<Node>,
     tables: Vec<Table>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backup: Option<BackupReport>,
 }
 
 #[derive(Serialize)]
@@ -90,12 +109,23 @@ impl From<&RebuildPlan> for Rebuild {
             done: plan.done.is_some(),
             nodes: plan.nodes.iter().map(Node::from).collect(),
             tables: plan.tables.iter().map(Table::from).collect(),
+            backup: None,
         }
     }
 }
 
 impl Rebuild {
     fn text(&self) -> String {
+        let backup = self.backup.as_ref().map(BackupReport::text);
+        if let Some(backup) = backup.as_ref().filter(|_| self.nodes.is_empty()) {
+            let verb = if self.done { "was" } else { "would be" };
+            return format!(
+                "no node awaits a rebuild, so this new cluster {verb} filled from {backup}\neach \
+                 table gets its grants when it is restored; if the old nodes are only late, run \
+                 the command again once `mneme status` lists them"
+            );
+        }
+        let backup = backup.map_or(String::new(), |backup| format!("\n\nwith {backup}"));
         let nodes = self.nodes.iter().map(|node| {
             let state = match (node.answered, node.lives) {
                 (false, _) => "has not answered",
@@ -106,11 +136,15 @@ impl Rebuild {
         });
         let tables = self.tables.iter().map(|table| {
             let comes_back = table.comes_back.into();
-            [table.name.clone(), comes_back, table.missing.join(", ")]
+            [
+                format!("{}/{}", table.tenant, table.name),
+                comes_back,
+                table.missing.join(", "),
+            ]
         });
         let done = if self.done { "\n\nrebuilt" } else { "" };
         format!(
-            "{}\n\n{}{done}",
+            "{}\n\n{}{backup}{done}",
             columns(&["node", "address", "state"], nodes),
             columns(&["table", "comes back", "without"], tables)
         )
@@ -122,8 +156,39 @@ impl Rebuild {
 /// # Errors
 /// The catalogue is unreachable or refuses, or nodes have not answered and `--yes` was not given.
 pub fn run(args: &CatalogueArgs, session: &Session) -> anyhow::Result<()> {
-    let CatalogueCommand::Rebuild { dry_run, yes } = args.command;
-    let request = CatalogueRequest::Rebuild { dry_run, sure: yes };
+    match &args.command {
+        CatalogueCommand::Backup { file } => {
+            let client = session.client()?;
+            let report = backup::write(&client, file)?;
+            client.close();
+            Ok(session
+                .output
+                .print(&report, || format!("wrote {}", report.text()))?)
+        }
+        CatalogueCommand::Rebuild { from, dry_run, yes } => {
+            rebuild(from.as_deref(), *dry_run, *yes, session)
+        }
+    }
+}
+
+fn rebuild(
+    from: Option<&Path>,
+    dry_run: bool,
+    sure: bool,
+    session: &Session,
+) -> anyhow::Result<()> {
+    let backup = from.map(backup::read).transpose()?;
+    let report = from
+        .zip(backup.as_ref())
+        .map(|(file, b)| BackupReport::new(file, b));
+    let request = match backup.map(Box::new) {
+        Some(backup) => CatalogueRequest::RebuildFrom {
+            dry_run,
+            sure,
+            backup,
+        },
+        None => CatalogueRequest::Rebuild { dry_run, sure },
+    };
     // A rebuild needs a longer deadline: it waits for the lost catalogue's leases to expire.
     let usual = (!dry_run).then_some(MEMBERS_DEADLINE);
     let answer = session.ask_catalogue(request, usual)?;
@@ -138,7 +203,10 @@ pub fn run(args: &CatalogueArgs, session: &Session) -> anyhow::Result<()> {
             missing.join(", ")
         );
     }
-    let rebuild = Rebuild::from(&plan);
+    let rebuild = Rebuild {
+        backup: report,
+        ..Rebuild::from(&plan)
+    };
     session.output.print(&rebuild, || rebuild.text())?;
     Ok(())
 }

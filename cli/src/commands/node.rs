@@ -13,7 +13,7 @@ use crate::files::listed;
 use crate::output::{bytes, columns, plain};
 use mneme_admin::reports::state_word;
 
-/// List, drain, rebalance, rename and remove storage nodes.
+/// List, drain, rebalance, rename, remove and take back storage nodes.
 #[derive(Debug, Args)]
 pub struct NodeArgs {
     #[command(subcommand)]
@@ -71,6 +71,15 @@ enum NodeCommand {
         name: String,
         /// Its new name.
         new_name: String,
+    },
+    /// Take back a node that refuses the catalogue because it has followed the wrong one.
+    ///
+    /// Its copies of replicated tables are made again from the others, so what was pushed to them
+    /// under the wrong catalogue is lost. It keeps its former files in the folder `aside` of its
+    /// --data. Make sure first that the catalogue which runs is the right one.
+    Rejoin {
+        /// The node, which `mneme status` shows as refusing the catalogue.
+        name: String,
     },
 }
 
@@ -155,7 +164,15 @@ pub fn run(args: &NodeArgs, session: &Session) -> anyhow::Result<()> {
         NodeCommand::Stoppable { name } => stoppable(name, session),
         NodeCommand::Remove { name } => remove(name, session),
         NodeCommand::Rename { name, new_name } => rename(name, new_name, session),
+        NodeCommand::Rejoin { name } => rejoin(name, session),
     }
+}
+
+fn rejoin(node: &str, session: &Session) -> anyhow::Result<()> {
+    session.ask_catalogue(CatalogueRequest::RejoinNode { name: node.into() }, None)?;
+    let rejoined = serde_json::json!({"node": node, "did": "rejoined"});
+    let line = || format!("node '{node}' is taken back: start it, unless it runs");
+    Ok(session.output.print(&rejoined, line)?)
 }
 
 fn drain(

@@ -1,5 +1,6 @@
 //! Blocking calls about the upkeep of a cluster.
 
+use mneme_proto::backup::CatalogueBackup;
 use mneme_proto::maintenance::{Maintenance, MaintenanceStatus, StopObstacle};
 
 use super::Client;
@@ -13,6 +14,14 @@ impl Client {
     /// The same as the async method.
     pub fn maintenance_status(&self) -> Result<MaintenanceStatus, ClientError> {
         self.drive(self.inner.maintenance_status())
+    }
+
+    /// See [`crate::Client::catalogue_backup`].
+    ///
+    /// # Errors
+    /// The same as the async method.
+    pub fn catalogue_backup(&self) -> Result<CatalogueBackup, ClientError> {
+        self.drive(self.inner.catalogue_backup())
     }
 
     /// See [`crate::Client::plan_rebalance`].

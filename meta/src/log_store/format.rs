@@ -111,6 +111,9 @@ pub fn decode<T: DeserializeOwned>(what: &'static str, record: &[u8]) -> Result<
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::State;
+    use crate::state::command::Command;
+    use crate::state::history::HistoryChange;
 
     #[test]
     fn a_record_comes_back() {
@@ -118,6 +121,20 @@ mod tests {
         assert_eq!(record[..4], CATALOGUE_VERSION_FIRST.to_le_bytes());
         let (number, text): (u64, String) = decode("pair", &record).unwrap();
         assert_eq!((number, text.as_str()), (7, "x"));
+    }
+
+    /// Release 0.3.0 reads all that a member stores and sends until the cluster has version 2.
+    #[test]
+    fn a_record_has_the_oldest_format_that_holds_it() {
+        let format = |record: &[u8]| record[0];
+        let (mut state, leads) = (State::default(), Command::History(HistoryChange::Leads(7)));
+        state.apply(Command::History(HistoryChange::Found(1.into(), 2)));
+        assert_eq!(format(&encode("x", &state).unwrap()), 4);
+        assert_eq!(format(&encode("x", &[&leads]).unwrap()), 5);
+        state.apply(leads);
+        let record = encode("x", &state).unwrap();
+        assert_eq!(format(&record), 5);
+        assert_eq!(decode::<State>("x", &record).unwrap(), state);
     }
 
     #[test]

@@ -95,7 +95,7 @@ impl<'a> Planner<'a> {
 
     fn balance_primary(&mut self, shard: Shard<'a>) {
         let led = |node: NodeId| {
-            let node = self.nodes.0.get(&node).filter(|node| node.is_open())?;
+            let node = self.nodes.0.get(&node).filter(|node| node.is_fit())?;
             Some((node.primaries, node.record.entry.node))
         };
         let backups = shard.set.members().filter(|c| self.state.is_promotable(c));

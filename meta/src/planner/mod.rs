@@ -2,7 +2,8 @@
 //! keeps no state. Each plan is made anew from the catalogue and from what the leader has observed,
 //! so a new leader goes on where the last one stopped.
 //!
-//! * `needs`: what one shard needs: a repair, fewer copies, or a copy on another node or tier.
+//! * `needs`: what one shard needs: a repair, fewer copies, or a copy on another node, tier or
+//!   failure domain.
 //! * `nodes`: the load of each node, and the choice of a joiner's node.
 //! * `balance`: the moves that even out memory and primaries.
 
@@ -16,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mneme_proto::control::PoolReport;
+use mneme_proto::health::Sickness;
 use mneme_proto::ids::{Epoch, NodeId, ShardId, ShardIndex, TableId};
 use mneme_proto::maintenance::MoveCause;
 use mneme_proto::map::TableState;
@@ -39,6 +41,8 @@ pub struct NodeFacts {
     pub pools: Vec<PoolReport>,
     /// What is wrong with its disk.
     pub fault: Option<String>,
+    /// What is wrong with it in a cluster that replaces sick nodes, and for how long it has been.
+    pub sickness: Option<(Sickness, Duration)>,
     /// Whether a joiner has just failed on it.
     pub has_failed_joiner: bool,
 }
@@ -129,6 +133,8 @@ struct Planner<'a> {
     state: &'a State,
     observed: &'a Observed,
     nodes: Nodes<'a>,
+    /// The number of failure domains.
+    domains: usize,
     tasks: Vec<Task>,
 }
 
@@ -153,6 +159,7 @@ pub fn plan(state: &State, observed: &Observed, rebalances: bool) -> Vec<Task> {
         state,
         observed,
         nodes: Nodes::new(state, observed, shards()),
+        domains: state.domains(),
         tasks: Vec::new(),
     };
     for shard in shards() {
@@ -171,6 +178,15 @@ pub fn plan(state: &State, observed: &Observed, rebalances: bool) -> Vec<Task> {
     planner.balance(&settled);
     planner.tasks.sort_by_key(|t| (t.plan.cause, t.live));
     planner.tasks
+}
+
+/// Whether a later plan may have other tasks although the state stays as it is: a sick node is
+/// waited for, or copies that share a failure domain have nowhere to go yet.
+#[must_use]
+pub fn may_want_more(state: &State) -> bool {
+    let (domains, mut sets) = (state.domains(), state.tables().flat_map(|t| &t.shards));
+    state.nodes().any(|node| node.sickness.is_some())
+        || sets.any(|set| state.shares_domain(set, domains))
 }
 
 impl<'a> Planner<'a> {
@@ -202,13 +218,14 @@ impl<'a> Planner<'a> {
         if let Some(why) = plan.joiner.and(self.observed.failing.get(&shard.id())) {
             return Some(format!("its copying keeps failing: {why}"));
         }
-        // A primary stops serving if it cannot record that a backup has left.
-        let leaver = plan.leaver.filter(|_| plan.cause != MoveCause::Repair)?;
-        let primary = shard.set.primary().filter(|copy| copy.node != leaver)?;
+        let primary = shard.set.primary().filter(|_| shard.table.takes_pushes())?;
         let node = self.nodes.0.get(&primary.node)?;
-        let fault = node.facts.fault.as_ref()?;
-        let name = &node.record.entry.name;
-        (shard.table.takes_pushes()).then(|| format!("its primary is on node '{name}': {fault}"))
+        // A primary stops serving if it cannot record that a backup has left.
+        let drops_backup = plan.leaver.is_some_and(|leaver| leaver != primary.node);
+        let hangs = matches!(node.facts.sickness, Some((Sickness::DiskHung, _)));
+        let is_risky = hangs || drops_backup && plan.cause != MoveCause::Repair;
+        let (fault, name) = (node.facts.fault.as_ref()?, &node.record.entry.name);
+        is_risky.then(|| format!("its primary is on node '{name}': {fault}"))
     }
 
     /// Why no copy of the shard can be sent at present.
@@ -289,11 +306,14 @@ fn is_wanted(state: &State, table: &TableRecord, set: &ShardRecord, running: &Sh
         record.is_some_and(|record| record.is_draining)
     };
     let live = set.members().filter(|copy| state.is_live(copy)).count();
+    let is_sick = |node: Option<NodeId>| node.is_some_and(|node| state.sickness(node).is_some());
     let has_cause = match running.plan.cause {
-        MoveCause::Repair => live < table.options.copies() as usize,
+        MoveCause::Repair => live < table.options.copies() as usize || is_sick(running.plan.leaver),
         MoveCause::Drain => is_draining(running.plan.leaver),
-        MoveCause::Rebalance => state.upkeep().is_rebalancing,
+        MoveCause::Rebalance => {
+            state.upkeep().is_rebalancing || state.shares_domain(set, state.domains())
+        }
         _ => true,
     };
-    has_cause && !is_draining(running.plan.joiner)
+    has_cause && !is_draining(running.plan.joiner) && !is_sick(running.plan.joiner)
 }

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use mneme_proto::health::Sickness;
 use mneme_proto::ids::NodeId;
 use mneme_proto::maintenance::MoveCause;
 use mneme_proto::moves::is_outdated;
 
 use super::{Planner, Shard, TaskState};
+use crate::limits::SPREAD_LOAD_MAX;
 use crate::placement::free_bytes;
 use crate::state::moves::MovePlan;
 use crate::state::record::ReplicaRecord;
@@ -43,7 +45,9 @@ impl<'a> Planner<'a> {
     /// needed least.
     fn trim(&mut self, shard: Shard<'a>, failed: Option<NodeId>) {
         let worth = |copy: &&ReplicaRecord| {
-            let is_placed = !self.nodes.is_draining(copy.node) && self.is_in_tier(shard, copy);
+            let is_placed = !self.nodes.is_draining(copy.node)
+                && self.state.sickness(copy.node).is_none()
+                && self.is_in_tier(shard, copy);
             let holds = (
                 copy.contents.contains_key(&shard.table.previous),
                 !copy.lacks_mutable,
@@ -75,13 +79,25 @@ impl<'a> Planner<'a> {
         self.add_unless(shard, plan, starting.or_else(|| self.obstacle(shard)));
     }
 
-    /// How much longer a node that is away is waited for.
+    /// How much longer a node that is away or sick is waited for.
     fn awaited_for(&self, node: NodeId) -> Option<Duration> {
         let node = self.nodes.0.get(&node)?;
         let patience = Duration::from_millis(self.state.upkeep().settings.repair_after_ms);
         let is_away = node.record.entry.dead || !node.facts.is_responsive;
-        let left = patience.checked_sub(node.facts.silent);
-        left.filter(|_| is_away && !node.record.is_draining)
+        let away_for = match node.facts.sickness {
+            Some((Sickness::DiskFailed, _)) => return None,
+            _ if is_away => node.facts.silent,
+            sickness => sickness?.1,
+        };
+        let left = patience.checked_sub(away_for);
+        left.filter(|_| !node.record.is_draining)
+    }
+
+    /// Whether the copies on a node that runs are made again elsewhere because of its disk.
+    fn is_given_up(&self, node: NodeId) -> bool {
+        let facts = self.nodes.0.get(&node).map(|node| node.facts);
+        let is_faulty = facts.is_some_and(|facts| facts.fault.is_some());
+        is_faulty && self.state.has_sick_disk(node) && self.awaited_for(node).is_none()
     }
 
     fn wait_line(&self, node: NodeId, left: Duration) -> String {
@@ -142,8 +158,8 @@ impl<'a> Planner<'a> {
         medium.is_none_or(|medium| shard.table.spec.tier.admits(medium.tier))
     }
 
-    /// Moves a copy off a node that is drained or lacks the table's tier, and lists the copies that
-    /// get new regions on their nodes.
+    /// Moves a copy off a node that is drained, is given up or lacks the table's tier, and lists
+    /// the copies that get new regions on their nodes.
     fn move_misplaced(&mut self, shard: Shard<'a>) {
         let (table, mut leaving) = (shard.table, None);
         for copy in shard.set.members() {
@@ -160,6 +176,7 @@ impl<'a> Planner<'a> {
             let has_tier = free_bytes(&node.facts.pools, table.spec.tier).is_some();
             let cause = match (node.record.is_draining, self.is_in_tier(shard, copy)) {
                 (true, _) => MoveCause::Drain,
+                _ if self.state.is_live(copy) && self.is_given_up(copy.node) => MoveCause::Repair,
                 (false, false) => MoveCause::Tier,
                 (false, true) if is_old => MoveCause::Relocate,
                 (false, true) => continue,
@@ -188,6 +205,29 @@ impl<'a> Planner<'a> {
             let chosen = self.nodes.choose(shard, Some(from));
             let plan = shard.moving(cause, from, chosen.as_ref().ok().copied());
             self.add_unless(shard, plan, chosen.err().or_else(|| self.obstacle(shard)));
+        } else if self.state.shares_domain(shard.set, self.domains) {
+            self.spread(shard);
+        }
+    }
+
+    /// Moves one of the copies that share a failure domain to another, if a node there has room.
+    /// Otherwise nothing waits for it, and the table's notes report it.
+    fn spread(&mut self, shard: Shard<'a>) {
+        let beside = |node, from| self.nodes.beside(shard, node, Some(from));
+        let copies = shard.live(self.state).map(|copy| copy.node);
+        let crowded = copies.max_by_key(|node| (beside(*node, *node), !shard.is_led_by(*node)));
+        let is_whole = shard.live(self.state).count() == shard.table.options.copies() as usize;
+        let Some(from) = crowded.filter(|_| is_whole && self.obstacle(shard).is_none()) else {
+            return;
+        };
+        let has_room = |to: &NodeId| {
+            let node = &self.nodes.0[to];
+            node.bytes.saturating_add(shard.bytes) as f64 <= SPREAD_LOAD_MAX * node.capacity as f64
+        };
+        let to = self.nodes.choose(shard, Some(from)).ok();
+        if let Some(to) = to.filter(|to| beside(*to, from) == 0 && has_room(to)) {
+            let plan = shard.moving(MoveCause::Rebalance, from, Some(to));
+            self.add(shard, plan, TaskState::Ready);
         }
     }
 }

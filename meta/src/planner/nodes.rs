@@ -38,12 +38,16 @@ impl Node<'_> {
         !self.record.entry.dead && !self.record.is_draining && self.facts.is_responsive
     }
 
-    /// Whether it is open, has no copy of the shard, and has the memory for one.
+    /// Whether it is open and well.
+    pub(super) const fn is_fit(&self) -> bool {
+        self.is_open() && self.facts.fault.is_none() && self.facts.sickness.is_none()
+    }
+
+    /// Whether it is fit, has no copy of the shard, and has the memory for one.
     pub(super) fn takes(&self, shard: Shard<'_>) -> bool {
         // A tenth more, because the shard may grow while it is copied.
         let has_room = |free| free >= shard.bytes + shard.bytes / 10 + JOINER_RESERVE_BYTES;
-        self.is_open()
-            && self.facts.fault.is_none()
+        self.is_fit()
             && !self.facts.has_failed_joiner
             && !self.holds(shard)
             && self.free(shard).is_some_and(has_room)
@@ -164,6 +168,10 @@ impl<'a> Nodes<'a> {
         let fault = |n: &Node<'_>| Some((n.record.entry.name.clone(), n.facts.fault.clone()?));
         if let Some((name, fault)) = others().find_map(fault) {
             return format!("node '{name}' takes no copy: {fault}");
+        }
+        if let Some(node) = others().find(|node| node.facts.sickness.is_some()) {
+            let name = &node.record.entry.name;
+            return format!("node '{name}' takes no copy until it is well: see `mneme status`");
         }
         // The reason is not given, because it may be about another tenant's table (I-13).
         if let Some(node) = others().find(|node| node.facts.has_failed_joiner) {

@@ -10,6 +10,7 @@ use mneme_proto::table_options::TableOptions;
 
 use super::*;
 use crate::state::command::{Command, Outcome};
+use crate::state::sickness::Diagnosis;
 
 const GIB: u64 = 1 << 30;
 
@@ -332,4 +333,45 @@ fn a_rebalancing_fills_nodes_by_their_size_and_spreads_primaries() {
         "{:?}",
         [1, 2, 3, 4].map(led)
     );
+}
+
+#[test]
+fn copies_that_share_a_failure_domain_move_apart_when_they_can() {
+    let mut cluster = Cluster::new(&["a", "a", "b"]);
+    let table = cluster.create(&[&[1, 2], &[2, 1], &[1, 3]]);
+    cluster
+        .observed
+        .nodes
+        .get_mut(&NodeId(3))
+        .unwrap()
+        .is_responsive = false;
+    assert!(cluster.plan().is_empty() && may_want_more(&cluster.state));
+    cluster
+        .observed
+        .nodes
+        .get_mut(&NodeId(3))
+        .unwrap()
+        .is_responsive = true;
+    assert_eq!(cluster.settle().len(), 2);
+    assert_eq!(cluster.sets(table), [[1, 3], [2, 3], [1, 3]]);
+    assert!(!may_want_more(&cluster.state));
+}
+
+#[test]
+fn copies_leave_a_failed_disk_at_once_and_a_full_one_after_the_wait() {
+    for (sickness, sick_s, moves) in [
+        (Sickness::DiskFailed, 0, 1),
+        (Sickness::DiskFull, 299, 0),
+        (Sickness::DiskFull, 301, 1),
+    ] {
+        let mut cluster = Cluster::new(&["a", "b", "c"]);
+        cluster.create(&[&[1, 2]]);
+        let diagnosis = Diagnosis::Node(NodeId(2), 2.into(), Some(sickness));
+        cluster.apply(Command::Diagnose(diagnosis));
+        let facts = cluster.observed.nodes.get_mut(&NodeId(2)).unwrap();
+        facts.fault = Some("it is sick".into());
+        facts.sickness = Some((sickness, Duration::from_secs(sick_s)));
+        assert_eq!(cluster.settle().len(), moves, "{sickness:?}");
+        assert_eq!(cluster.shards()[1], u32::from(moves == 0));
+    }
 }

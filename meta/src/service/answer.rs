@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use mneme_net::{Principal, Role};
 use mneme_proto::control::{
-    CatalogueRequest, CatalogueResponse, ClusterStatus, NodeStatus, TableRef,
+    CatalogueRequest, CatalogueResponse, ClusterStatus, CopyRemoval, NodeStatus, TableRef,
 };
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
@@ -20,6 +20,7 @@ use crate::service::caller::Caller;
 use crate::service::maintenance::is_maintenance;
 use crate::service::member::{Declined, Member};
 use crate::service::membership::Change;
+use crate::service::rebuild::is_about_history;
 use crate::service::{access, audit, tenants};
 use crate::state::State;
 use crate::state::command::{Command, Outcome};
@@ -104,11 +105,26 @@ impl Member {
         number: u64,
         request: CatalogueRequest,
     ) -> CatalogueResponse {
-        let word = access::word(&request);
+        let mut word = access::word(&request);
         let answer = match request {
             CatalogueRequest::Hello => self.hello(),
             CatalogueRequest::Answering => self.answering_list(peer).await,
-            request => self.lead(peer, number, request).await,
+            CatalogueRequest::Following(call) if peer.role == Role::Node => {
+                match CatalogueRequest::from_bytes(&call.request) {
+                    Ok(request) => {
+                        word = access::word(&request);
+                        self.answer_node((peer, number), call, request).await
+                    }
+                    Err(error) => Err(Refusal::Malformed {
+                        why: error.to_string(),
+                    }
+                    .into()),
+                }
+            }
+            request => match self.linearizable().await {
+                Ok(()) => self.answer_confirmed(peer, number, request).await,
+                Err(declined) => Err(declined),
+            },
         };
         let outcome = match &answer {
             Ok(_) => "ok",
@@ -173,11 +189,11 @@ impl Member {
         self.member_list(false).await
     }
 
-    /// Answers a request as the leader. Both the access check and the answer use a state that is at
-    /// least as new as the request. The first attempt may have removed the table or the caller's
-    /// grant, so that a retry fails the access check; the retry is then told only that the request
-    /// was done.
-    async fn lead(
+    /// Answers a request after a quorum round, so that the access check and the answer use a state
+    /// that is at least as new as the request. The first attempt may have removed the table or the
+    /// caller's grant, so that a retry fails the access check; the retry is then told only that the
+    /// request was done.
+    pub(super) async fn answer_confirmed(
         self: &Arc<Self>,
         peer: &Caller,
         number: u64,
@@ -187,7 +203,6 @@ impl Member {
             true => identity(number, &request),
             false => 0,
         };
-        self.linearizable().await?;
         let done_before = self.view.read(|state| {
             let Err(refusal) = access::check(peer, &mut request, state) else {
                 return Ok(None);
@@ -265,8 +280,7 @@ impl Member {
             Ask::AddMember { member } => self.change(Change::Add(member)).await,
             Ask::RemoveMember { member } => self.change(Change::Remove(member)).await,
             Ask::Members => self.member_list(true).await,
-            Ask::Remember(records) => self.remember(records),
-            Ask::Rebuild { dry_run, sure } => self.rebuild(asked, dry_run, sure).await,
+            request if is_about_history(&request) => self.about_history(asked, request).await,
             Ask::Revoke(revocation) => self.revoke(asked, revocation).await,
             Ask::Unrevoke { name } => self.unrevoke(asked, name).await,
             Ask::Revocations => Ok(self.revocations()),
@@ -299,6 +313,7 @@ impl Member {
             Ask::DropTable { table } => Command::DropTable { table },
             Ask::ResetTable { table } => self.reset_command(table)?,
             Ask::BeginLoad { table, stand_ins } => {
+                self.check_loadable(&table)?;
                 let stand_ins = match stand_ins {
                     true => self.moves(&table)?,
                     false => Vec::new(),
@@ -367,12 +382,22 @@ impl Member {
                 node,
                 incarnation,
                 table,
-                copies,
-            } => Command::RemoveCopies {
-                by: (node, incarnation),
-                table,
-                copies,
-            },
+                mut copies,
+            } => {
+                let (leases, now) = self.leases();
+                let may_remove = |state: &State, copy: &CopyRemoval| {
+                    leases.may_remove(state, (node, table), copy, now)
+                };
+                self.view
+                    .read(|s| copies.retain(|copy| may_remove(s, copy)));
+                if copies.is_empty() {
+                    let why = "the primary's own disk is sick".into();
+                    let what = "the removal of copies".into();
+                    return Err(Refusal::Conflict { what, why }.into());
+                }
+                let by = (node, incarnation);
+                Command::RemoveCopies { by, table, copies }
+            }
             other => {
                 let why = format!("{} is no report", access::word(&other));
                 return Err(Refusal::Internal { why }.into());

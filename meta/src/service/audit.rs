@@ -54,6 +54,8 @@ pub(super) fn describe(request: &CatalogueRequest, state: &State) -> Option<Stri
         Ask::ChangeRepository(change) => format!("changed a repository: {change:?}"),
         Ask::Revoke(revocation) => format!("revoked certificates of {:?}", revocation.name),
         Ask::Unrevoke { name } => format!("took back the revocation of {name:?}"),
+        Ask::RejoinNode { name } => format!("took back node {name:?}"),
+        Ask::Backup => "backed up the catalogue".into(),
         Ask::Tenant(TenantRequest::Edit(edit)) => match edit {
             TenantEdit::Create { name, change } => format!("created tenant {name}: {change:?}"),
             TenantEdit::Set { name, change } => format!("changed tenant {name}: {change:?}"),

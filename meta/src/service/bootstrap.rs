@@ -4,16 +4,18 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use mneme_net::catalogue::{CatalogueError, CatalogueLink};
-use mneme_net::{Endpoint, HostPort};
+use mneme_net::{Endpoint, HostPort, cluster_versions};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::ids::ClusterId;
 use mneme_proto::mix64::mix64;
+use mneme_proto::version::CLUSTER_VERSION_FIRST;
 use openraft::ServerState;
 use tokio::time::{sleep, timeout};
 
 use crate::limits::{CATCH_UP_WAIT, OFFER_INTERVAL, READY_POLL_INTERVAL, SEEDS_WAIT};
 use crate::service::member::{Declined, Member};
 use crate::state::command::Command;
+use crate::state::history::HistoryChange;
 
 impl Member {
     /// Founds a group with this single member if `init` is set and its store belongs to no group
@@ -86,8 +88,9 @@ impl Member {
         self.until_ready().await
     }
 
-    /// Assigns the cluster id if there is none: a crash may have come between founding the group
-    /// and writing the id. Returns whether a quorum confirmed this member as leader.
+    /// Assigns the cluster id and the newest version if there is no id: a crash may have come
+    /// between founding the group and writing it. Returns whether a quorum confirmed this member as
+    /// leader.
     async fn name_cluster(&self) -> Result<bool, String> {
         let named = async {
             self.linearizable().await?;
@@ -95,7 +98,11 @@ impl Member {
                 // Derived from the founder's random disk id. 0 means "no cluster" in region
                 // headers.
                 let cluster = ClusterId(mix64(self.disk().0).max(1));
-                self.write(Command::Found { cluster }).await?;
+                let found = match cluster_versions().max {
+                    CLUSTER_VERSION_FIRST => Command::Found { cluster },
+                    newest => Command::History(HistoryChange::Found(cluster, newest)),
+                };
+                self.write(found).await?;
             }
             Ok(())
         };

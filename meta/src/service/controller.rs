@@ -20,10 +20,12 @@ use crate::limits::{
 };
 use crate::service::leases::Leases;
 use crate::service::member::Member;
+use crate::service::sickness::diagnose;
 use crate::state::State;
 use crate::state::command::Command;
 use crate::state::fail_over::Promotion;
 use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
+use crate::state::sickness::Diagnosis;
 
 /// Returns the nodes whose leases have expired, each with its incarnation. They get no new lease
 /// until the outcome of declaring them dead is known.
@@ -58,26 +60,38 @@ pub fn promotions(state: &State, leases: &Leases, now: Duration) -> Vec<Promotio
         };
         // A copy on a full disk is the last choice, but it serves pulls. A failed log is gone.
         let has_fault = |copy: &ReplicaRecord| needs_log && leases.fault(copy.node).is_some();
-        let has_ended = |(node, incarnation)| leases.has_ended(node, incarnation, now);
         for (shard, index) in table.shards.iter().zip(0..) {
-            if !shard
+            let id = ShardId {
+                table: table.id,
+                shard: ShardIndex(index),
+            };
+            let has_ended = |last @ (node, incarnation)| {
+                leases.has_ended(node, incarnation, now)
+                    || leases.has_released((id, shard.epoch), last, now)
+            };
+            let is_open = shard
                 .vacancy
-                .is_some_and(|v| v.leased_to.is_none_or(has_ended))
-            {
+                .is_some_and(|v| v.leased_to.is_none_or(has_ended));
+            if !is_open || state.is_disputed(shard) {
                 continue;
             }
             let fit = shard.members().filter(is_fit);
             let rank = |copy: &&ReplicaRecord| {
                 let is_draining = state.node(copy.node).is_some_and(|node| node.is_draining);
-                (has_fault(copy), is_draining, led.get(&copy.node).copied())
+                let is_sick = state.sickness(copy.node).is_some();
+                let was_deposed = is_sick && copy.node == shard.replicas[0].node;
+                let health = (state.has_sick_disk(copy.node), was_deposed, is_sick);
+                (
+                    has_fault(copy),
+                    health,
+                    is_draining,
+                    led.get(&copy.node).copied(),
+                )
             };
             if let Some(copy) = fit.min_by_key(rank) {
                 *led.entry(copy.node).or_default() += 1;
                 chosen.push(Promotion {
-                    shard: ShardId {
-                        table: table.id,
-                        shard: ShardIndex(index),
-                    },
+                    shard: id,
                     epoch: shard.epoch,
                     node: copy.node,
                     incarnation: copy.incarnation,
@@ -152,11 +166,12 @@ impl Member {
         if self.linearizable().await.is_err() {
             return;
         }
-        let (over, chosen, term) = {
+        let (over, diagnoses, chosen, term) = {
             let (mut leases, now) = self.leases();
             let over = self.view.read(|state| died(state, &mut leases, now));
+            let diagnoses = self.view.read(|state| diagnose(state, &mut leases, now));
             let chosen = self.view.read(|state| promotions(state, &leases, now));
-            (over, chosen, leases.term())
+            (over, diagnoses, chosen, leases.term())
         };
         for (node, incarnation) in over {
             tokio::spawn(self.clone().declare_dead(node, incarnation, term));
@@ -167,6 +182,9 @@ impl Member {
                 Ok(_) => tracing::info!(shards, "copies were promoted to primaries"),
                 Err(declined) => tracing::debug!(?declined, "no copy was promoted"),
             }
+        }
+        for command in diagnoses {
+            self.record_diagnosis(command).await;
         }
         // Finish placing tables that are being created: their creators may have stopped waiting.
         let unmade: Vec<_> = self.view.read(|state| {
@@ -179,6 +197,25 @@ impl Member {
             if let Err(declined) = self.move_off_dead_nodes(table).await {
                 tracing::debug!(%table, ?declined, "shards stay on a dead node");
             }
+        }
+    }
+
+    /// Writes one of the commands of [`diagnose`]. The next round repeats one that fails.
+    async fn record_diagnosis(&self, command: Command) {
+        let written = self.write(command.clone()).await;
+        match (written, command) {
+            (Ok(_), Command::Diagnose(Diagnosis::Node(node, _, None))) => {
+                tracing::info!(%node, "a node has recovered");
+            }
+            (Ok(_), Command::Diagnose(Diagnosis::Node(node, _, Some(sickness)))) => {
+                tracing::warn!(%node, cause = sickness.word(), "a node is sick");
+            }
+            (Ok(_), _) => {
+                tracing::warn!("the primaries of sick nodes give way to other copies");
+                let (mut leases, now) = self.leases();
+                self.view.read(|state| leases.note_vacancies(state, now));
+            }
+            (Err(declined), _) => tracing::debug!(?declined, "a diagnosis was not recorded"),
         }
     }
 

@@ -15,6 +15,7 @@ use crate::limits::{FAILURE_BYTES_MAX, NODE_LEASE, PROMOTED_HEARD_WITHIN};
 use crate::placement::{Target, free_bytes};
 use crate::service::counts::Counts;
 use crate::service::mover::MoveReports;
+use crate::service::sickness::HealthReports;
 use crate::service::tenants::Quotas;
 use crate::state::State;
 use crate::state::record::NodeRecord;
@@ -40,6 +41,9 @@ pub struct Leases {
     pub(super) counts: Counts,
     pub(super) moves: MoveReports,
     pub(super) quotas: Quotas,
+    pub(super) health: HealthReports,
+    /// Whether the history has an id of this term.
+    pub(super) is_recorded: bool,
 }
 
 impl Leases {
@@ -55,6 +59,8 @@ impl Leases {
             counts: Counts::default(),
             moves: MoveReports::default(),
             quotas: Quotas::default(),
+            health: HealthReports::default(),
+            is_recorded: false,
         }
     }
 
@@ -203,14 +209,15 @@ impl Leases {
         heard.map_or(&node.pools, |h| &h.pools)
     }
 
-    /// The nodes that may take shards of a tier: those alive, without a fault and not drained.
+    /// The nodes that may take shards of a tier: those alive, well and not drained.
     pub(super) fn targets<'a>(
         &self,
         state: &'a State,
         tier: TierChoice,
         now: Duration,
     ) -> Vec<Target<'a>> {
-        let is_fit = |node| self.is_alive(node, now) && self.fault(node).is_none();
+        let is_well = |node| self.fault(node).is_none() && state.sickness(node).is_none();
+        let is_fit = |node| self.is_alive(node, now) && is_well(node);
         let fit = state
             .nodes()
             .filter(|n| !n.entry.dead && !n.is_draining && is_fit(n.entry.node));

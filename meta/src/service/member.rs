@@ -23,6 +23,7 @@ use crate::network::{Peers, Wire};
 use crate::raft::{DiskId, MemberId, MemberNode, Raft};
 use crate::service::clock::Clock;
 use crate::service::controller::control;
+use crate::service::health::node_problems;
 use crate::service::inbox::Inbox;
 use crate::service::leases::Leases;
 use crate::service::membership::{Offers, tend};
@@ -61,6 +62,8 @@ pub struct Member {
     pub(super) changing: tokio::sync::Mutex<()>,
     /// Serialises table creation, so that each placement takes the previous table into account.
     pub(super) placing: tokio::sync::Mutex<()>,
+    /// Serialises the recording of the leader's id.
+    pub(super) recording: tokio::sync::Mutex<()>,
     pub(super) offers: Mutex<Offers>,
     /// True once the member has been removed from its group and has recorded that on disk.
     pub(super) removed: watch::Sender<bool>,
@@ -136,6 +139,7 @@ impl Member {
             maps: SharedMaps::default(),
             changing: tokio::sync::Mutex::default(),
             placing: tokio::sync::Mutex::default(),
+            recording: tokio::sync::Mutex::default(),
             offers: Mutex::default(),
             removed: watch::Sender::new(false),
             controller: Arc::default(),
@@ -203,6 +207,12 @@ impl Member {
 
     /// Like `write`, but without a timeout: waits until Raft reports the command's outcome.
     pub(super) async fn commit(&self, command: Command) -> Result<Outcome, Declined> {
+        self.record_leader().await?;
+        self.propose(command).await
+    }
+
+    /// Like `commit`, even if the history has no id of this leader yet.
+    pub(super) async fn propose(&self, command: Command) -> Result<Outcome, Declined> {
         let full = |why| Refusal::Unavailable { why };
         self.store.has_room().map_err(full)?;
         match self.raft.client_write(command).await {
@@ -326,6 +336,9 @@ impl Member {
             let tables = states.map(|wanted| (wanted.word(), count(wanted)));
             (state.revision(), alive, state.nodes().count(), tables)
         });
+        let problems = self.view.read(|state| node_problems(state, &leases, now));
+        self.metrics
+            .set_problems(problems.iter().filter(|_| self.leads()));
         drop(leases);
         let (under_replicated_shards, shards_without_primary) = self.view.read(|state| {
             let replicated = || state.tables().filter(|table| table.is_replicated());

@@ -11,6 +11,7 @@ mod controller;
 mod counts;
 mod founding;
 mod health;
+mod history;
 mod inbox;
 mod leases;
 mod ledger;
@@ -27,6 +28,7 @@ mod repositories;
 mod revocations;
 mod rounds;
 mod shared_maps;
+mod sickness;
 mod tenants;
 #[cfg(test)]
 mod tests;
@@ -55,6 +57,7 @@ pub use clock::Clock;
 pub use controller::{died, promotions};
 pub use leases::Leases;
 pub use member::{Member, MemberSetup};
+pub use sickness::diagnose;
 
 /// How to open a member.
 #[derive(Debug)]

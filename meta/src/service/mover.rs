@@ -103,6 +103,7 @@ impl Leases {
                 is_responsive: self.is_responsive(id, node.entry.incarnation, now),
                 pools: self.pools(node).to_vec(),
                 fault: self.fault(id).map(Into::into),
+                sickness: self.sickness(state, id, now),
                 has_failed_joiner: failed_at.is_some_and(|at| now < *at + MOVE_FAILURE_PAUSE),
             };
             (id, facts)
@@ -171,7 +172,7 @@ impl Member {
         let (state, observed) = self.observe();
         let is_rebalancing = state.upkeep().is_rebalancing;
         let mut tasks = planner::plan(&state, &observed, is_rebalancing);
-        let is_idle = tasks.is_empty() && !is_rebalancing;
+        let is_idle = tasks.is_empty() && !is_rebalancing && !planner::may_want_more(&state);
         // A new leader knows the sizes of mutable shards once their nodes have sent counts.
         let knows_sizes = {
             let (leases, now) = self.leases();

@@ -3,6 +3,7 @@
 
 use mneme_net::Role;
 use mneme_proto::control::TableRef;
+use mneme_proto::health::Sickness;
 use mneme_proto::ids::{NodeId, ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableSpec, TierChoice};
@@ -126,6 +127,29 @@ impl Member {
                 true => Err(too_few_nodes(wanted.1, fit).into()),
                 false => Ok(()),
             }
+        })
+    }
+
+    /// Refuses a new version of a table that has a shard only on disks that hang.
+    pub(super) fn check_loadable(&self, table: &TableRef) -> Result<(), Refusal> {
+        self.view.read(|state| {
+            let table = state.table(table)?;
+            let hangs = |node| state.sickness(node) == Some(Sickness::DiskHung);
+            for (set, index) in table.shards.iter().zip(0..) {
+                let live = || set.members().filter(|copy| state.is_live(copy));
+                let hung = live()
+                    .next()
+                    .filter(|_| live().all(|copy| hangs(copy.node)));
+                if let Some(node) = hung.and_then(|copy| state.node(copy.node)) {
+                    return Err(Refusal::ShardFailed {
+                        why: "its disk hangs: mend it, or stop the node and try again".into(),
+                        table: table.spec.full_name(),
+                        shard: ShardIndex(index),
+                        node: node.entry.name.clone(),
+                    });
+                }
+            }
+            Ok(())
         })
     }
 

@@ -6,24 +6,33 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mneme_proto::control::CatalogueResponse;
+use mneme_proto::backup::CatalogueBackup;
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::ids::NodeId;
+use mneme_proto::lineage::{self, Leader, Lineage};
 use mneme_proto::records::{NodeRecords, RebuildPlan, RememberedTable};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::version::CLUSTER_VERSION_FIRST;
 use tokio::time::{sleep, timeout};
 
-use crate::limits::{READY_POLL_INTERVAL, REMEMBER_PARTS_MAX, RETURN_WAIT};
+use crate::limits::{READY_POLL_INTERVAL, REMEMBER_PARTS_MAX, REMEMBERED_WITHIN, RETURN_WAIT};
+use crate::service::access;
 use crate::service::answer::{Answer, Asked, unexpected};
 use crate::service::member::Member;
 use crate::state::State;
+use crate::state::backup::{self, Restoration};
 use crate::state::command::{Command, Outcome};
-use crate::state::rebuild::plan;
+use crate::state::rebuild::{plan_from, refused};
 use crate::state::record::TableRecord;
 
 /// The records received from one node so far.
 #[derive(Debug)]
 struct ReceivedRecords {
     records: NodeRecords,
+    /// The history that the records belong to.
+    lineage: Lineage,
+    /// When the node last sent them.
+    heard: Duration,
     parts: BTreeMap<u32, Vec<RememberedTable>>,
 }
 
@@ -44,7 +53,7 @@ pub(super) struct RebuildRecords {
 impl RebuildRecords {
     /// Stores one part of a node's records and returns the next missing part. If two processes use
     /// one name, the newer incarnation wins.
-    fn hear(&mut self, mut records: NodeRecords) -> Option<u32> {
+    fn hear(&mut self, mut records: NodeRecords, lineage: Lineage, now: Duration) -> Option<u32> {
         let name = records.entry.name.clone();
         let (part, tables) = (records.part.take(), std::mem::take(&mut records.tables));
         let known = self.told.get(&name).map(|told| &told.records);
@@ -57,8 +66,11 @@ impl RebuildRecords {
         }
         let told = self.told.entry(name).or_insert_with(|| ReceivedRecords {
             records,
+            lineage: Lineage::default(),
+            heard: now,
             parts: BTreeMap::new(),
         });
+        (told.lineage, told.heard) = (lineage, now);
         if let Some(part) = part.filter(|part| *part < told.records.parts) {
             told.parts.insert(part, tables);
         }
@@ -75,6 +87,40 @@ impl RebuildRecords {
         whole.map(records).collect()
     }
 
+    /// The longest history that a node has followed, which must continue those of all others.
+    /// Nodes that disagree are forgotten once an operator has stopped them.
+    fn history(&mut self, now: Duration) -> Result<Lineage, Refusal> {
+        let longest = |told: &BTreeMap<String, ReceivedRecords>| {
+            let lineages = told.values().map(|told| &told.lineage);
+            let longest = lineages.reduce(|a, b| if b.continues(a) { b } else { a });
+            let longest = longest.cloned().unwrap_or_default();
+            let (along, apart): (Vec<_>, Vec<_>) =
+                (told.keys().cloned()).partition(|name| longest.continues(&told[name].lineage));
+            (longest, along, apart)
+        };
+        if !longest(&self.told).2.is_empty() {
+            self.told
+                .retain(|_, told| now < told.heard + REMEMBERED_WITHIN);
+        }
+        let (longest, along, apart) = longest(&self.told);
+        let behind = |name: &&String| {
+            !self.told[&apart[0]]
+                .lineage
+                .diverges_from(&self.told[*name].lineage)
+        };
+        if apart.is_empty() {
+            return Ok(longest);
+        }
+        let along = Vec::from_iter(along.iter().filter(|name| !behind(name)).cloned());
+        Err(refused(format!(
+            "the catalogue was once started from an old copy, and {} followed another one than {}: \
+             stop the nodes that followed the old copy, rebuild with --yes, and take them back \
+             with `mneme node rejoin`",
+            apart.join(", "),
+            along.join(", "),
+        )))
+    }
+
     /// Names and addresses of the nodes that wait for the rebuild.
     pub(super) fn waiting(&self) -> Vec<(String, String)> {
         let entries = self.told.values().map(|told| &told.records.entry);
@@ -84,7 +130,52 @@ impl RebuildRecords {
     }
 }
 
+/// Whether [`Member::about_history`] answers this request.
+pub(super) const fn is_about_history(request: &CatalogueRequest) -> bool {
+    use CatalogueRequest as Ask;
+    matches!(
+        request,
+        Ask::Remember(_)
+            | Ask::RememberWithLineage(_)
+            | Ask::Rebuild { .. }
+            | Ask::RebuildFrom { .. }
+            | Ask::Backup
+            | Ask::Refuses { .. }
+            | Ask::RejoinNode { .. }
+    )
+}
+
 impl Member {
+    /// Answers the requests about rebuilds, backups and nodes that refuse the catalogue.
+    pub(super) async fn about_history(
+        &self,
+        asked: &Asked<'_>,
+        request: CatalogueRequest,
+    ) -> Answer {
+        use CatalogueRequest as Ask;
+        match request {
+            Ask::Remember(records) => self.remember(records, Lineage::default()),
+            Ask::RememberWithLineage(told) => self.remember(told.0, told.1),
+            Ask::Rebuild { dry_run, sure } => self.rebuild(asked, (dry_run, sure), None).await,
+            Ask::RebuildFrom {
+                dry_run,
+                sure,
+                backup,
+            } => self.rebuild(asked, (dry_run, sure), Some(*backup)).await,
+            Ask::Backup => {
+                self.check_remembered()?;
+                let backup = self.view.read(State::backup);
+                Ok(CatalogueResponse::Backup(Box::new(backup)))
+            }
+            Ask::Refuses { name, position } => self.note_refusal(name, position).await,
+            Ask::RejoinNode { name } => self.rejoin_node(asked, name).await,
+            other => {
+                let why = format!("{} is not about the history", access::word(&other));
+                Err(Refusal::Internal { why }.into())
+            }
+        }
+    }
+
     /// Refuses to allocate anything while nodes remember a catalogue that was lost.
     pub(super) fn check_remembered(&self) -> Result<(), Refusal> {
         let young = self.view.read(State::is_young);
@@ -100,7 +191,7 @@ impl Member {
     }
 
     /// Handles the records of a node whose cluster id differs from this catalogue's.
-    pub(super) fn remember(&self, records: NodeRecords) -> Answer {
+    fn remember(&self, records: NodeRecords, lineage: Lineage) -> Answer {
         let (young, own) = self.view.read(|state| (state.is_young(), state.cluster()));
         if own == Some(records.cluster) {
             // The catalogue has just been rebuilt.
@@ -126,13 +217,19 @@ impl Member {
             }
             .into());
         }
-        let missing = self.rebuild_records().hear(records);
+        let now = self.leases().1;
+        let missing = self.rebuild_records().hear(records, lineage, now);
         Ok(CatalogueResponse::Remembered { missing })
     }
 
     /// Rebuilds the catalogue from the nodes' records, or with `dry_run` only returns the plan. If
     /// a known node has not sent its records, the rebuild happens only when `sure` is set.
-    pub(super) async fn rebuild(&self, asked: &Asked<'_>, dry_run: bool, sure: bool) -> Answer {
+    async fn rebuild(
+        &self,
+        asked: &Asked<'_>,
+        (dry_run, sure): (bool, bool),
+        backup: Option<CatalogueBackup>,
+    ) -> Answer {
         let identity = asked.identity;
         if let Some((_, done)) = self
             .rebuild_records()
@@ -143,14 +240,19 @@ impl Member {
             return Ok(CatalogueResponse::Rebuilt(done.clone()));
         }
         if !self.view.read(State::is_young) {
-            return Err(Refusal::Schema {
-                field: "catalogue rebuild".into(),
-                why: "this catalogue knows its tables: there is nothing to rebuild".into(),
-            }
-            .into());
+            let why = "this catalogue knows its tables: there is nothing to rebuild";
+            return Err(refused(why.into()).into());
         }
-        let records = self.rebuild_records().whole();
-        let (rebuilt, mut plan) = plan(&records)?;
+        let now = self.leases().1;
+        let lineage = self.rebuild_records().history(now)?;
+        let (records, is_awaited) = {
+            let received = self.rebuild_records();
+            (received.whole(), !received.told.is_empty())
+        };
+        let (command, mut plan) = match backup {
+            Some(backup) if !is_awaited => return self.fill(backup, dry_run).await,
+            backup => self.plan_rebuild(&records, lineage, backup)?,
+        };
         if dry_run || (!sure && plan.missing().next().is_some()) {
             return Ok(CatalogueResponse::Rebuilt(plan));
         }
@@ -160,7 +262,7 @@ impl Member {
             leases.others_left(now)
         };
         sleep(left).await;
-        let outcome = self.write(Command::Rebuild(rebuilt)).await?;
+        let outcome = self.write(command).await?;
         let Outcome::Done { revision } = outcome else {
             return Err(unexpected(&outcome));
         };
@@ -183,6 +285,67 @@ impl Member {
         // Slower nodes do not delay the answer: clients that need their rows wait for them.
         let _ = timeout(RETURN_WAIT, self.until_back(&nodes, rebuilt_at)).await;
         Ok(CatalogueResponse::Rebuilt(plan))
+    }
+
+    /// The command that rebuilds the catalogue. The cluster has version 2 afterwards if its nodes
+    /// have followed a history, and otherwise version 1.
+    fn plan_rebuild(
+        &self,
+        records: &[NodeRecords],
+        mut lineage: Lineage,
+        backup: Option<CatalogueBackup>,
+    ) -> Result<(Command, RebuildPlan), Refusal> {
+        let (rebuilt, plan) = plan_from(records, backup.as_ref())?;
+        let version = self.view.read(|state| state.upkeep().version);
+        let has_history = !lineage.leaders.is_empty();
+        if version == CLUSTER_VERSION_FIRST && !has_history && backup.is_none() {
+            return Ok((Command::Rebuild(rebuilt), plan));
+        }
+        self.view.read(|s| s.check_second_version("this rebuild"))?;
+        if let Some(backup) = &backup {
+            backup::check(backup)?;
+            let is_same_term = backup.lineage.revision.term() == lineage.revision.term();
+            if is_same_term && backup.lineage.diverges_from(&lineage) {
+                let why = "the backup is of a catalogue that the nodes have not followed: give \
+                           another one";
+                return Err(refused(why.into()));
+            }
+        }
+        let leader = Leader {
+            id: rand::random(),
+            from: lineage.revision,
+            term: rebuilt.term,
+        };
+        let version = match has_history {
+            true => {
+                lineage::append(&mut lineage.leaders, leader);
+                version
+            }
+            false => CLUSTER_VERSION_FIRST,
+        };
+        let rebuilt = Some((rebuilt, version, lineage.leaders));
+        let restoration = Box::new(Restoration { rebuilt, backup });
+        Ok((Command::Restore(restoration), plan))
+    }
+
+    /// Fills a new cluster from a backup. The answer is a plan without nodes.
+    async fn fill(&self, backup: CatalogueBackup, dry_run: bool) -> Answer {
+        self.view.read(|s| s.check_second_version("--from"))?;
+        backup::check(&backup)?;
+        if !dry_run {
+            let (rebuilt, backup) = (None, Some(backup));
+            let restoration = Box::new(Restoration { rebuilt, backup });
+            self.write(Command::Restore(restoration)).await?;
+        }
+        Ok(CatalogueResponse::Rebuilt(self.view.read(|state| {
+            RebuildPlan {
+                cluster: state.cluster().unwrap_or_default(),
+                term: state.term(),
+                nodes: Vec::new(),
+                tables: Vec::new(),
+                done: (!dry_run).then(|| state.revision()),
+            }
+        })))
     }
 
     /// Waits until `nodes` have renewed their leases and serve all shards that they still hold.

@@ -22,11 +22,14 @@ use mneme_proto::table_options::TableOptions;
 use mneme_proto::tenant::TenantEdit;
 use serde::{Deserialize, Serialize};
 
+use crate::state::backup::Restoration;
 use crate::state::fail_over::Promotion;
+use crate::state::history::HistoryChange;
 use crate::state::maintenance::Announcer;
 use crate::state::moves::MovePlan;
 use crate::state::rebuild::Rebuilt;
 use crate::state::replica_set::SetChange;
+use crate::state::sickness::Diagnosis;
 use crate::state::stored_spec;
 
 /// A node that may take shards, as the leader saw it when the command was made.
@@ -295,6 +298,12 @@ pub enum Command {
     },
     /// Creates, changes or drops a tenant.
     EditTenant(TenantEdit),
+    /// Changes the catalogue's history, or what it knows of nodes that followed another.
+    History(#[serde(serialize_with = "mneme_proto::since::needs::<5, _, _>")] HistoryChange),
+    /// Records the health of a node, or deposes sick primaries.
+    Diagnose(#[serde(serialize_with = "mneme_proto::since::needs::<5, _, _>")] Diagnosis),
+    /// Fills a new catalogue from the nodes' records, from a backup, or from both.
+    Restore(#[serde(serialize_with = "mneme_proto::since::needs::<5, _, _>")] Box<Restoration>),
 }
 
 /// What applying a command answers.

@@ -69,6 +69,22 @@ impl State {
         TableCopies::count(table.id, &table.options, table.takes_pushes(), live)
     }
 
+    /// The failure domains of the nodes that are meant to hold copies, dead ones included.
+    #[must_use]
+    pub fn domains(&self) -> usize {
+        let nodes = self.nodes().filter(|node| !node.is_draining);
+        BTreeSet::from_iter(nodes.map(|node| &node.entry.domain)).len()
+    }
+
+    /// Whether copies of a set share a failure domain, although the cluster has `domains`.
+    #[must_use]
+    pub fn shares_domain(&self, set: &ShardRecord, domains: usize) -> bool {
+        let copies = || set.members().filter(|copy| !copy.gone);
+        let domain = |copy: &ReplicaRecord| Some(&self.node(copy.node)?.entry.domain);
+        let possible = copies().count().min(domains);
+        possible > 1 && BTreeSet::from_iter(copies().map(domain)).len() < possible
+    }
+
     /// Carries out the promotions that are still valid, and skips the others.
     pub(super) fn promote(&mut self, promotions: &[Promotion]) -> Outcome {
         let mut told = BTreeMap::<TableId, BTreeSet<NodeId>>::new();
@@ -98,7 +114,7 @@ impl State {
         let table = self.tables.get(&promotion.shard.table)?;
         let shard = table.shards.get(promotion.shard.shard.0 as usize)?;
         let copy = shard.replica(node)?;
-        let is_due = table.takes_pushes() && shard.vacancy.is_some();
+        let is_due = table.takes_pushes() && shard.vacancy.is_some() && !self.is_disputed(shard);
         let is_current = shard.epoch == promotion.epoch && copy.incarnation == incarnation;
         if !(is_due && is_current && self.is_promotable(copy)) {
             return None;

@@ -158,7 +158,7 @@ impl State {
     }
 
     /// The tables that a stop of the node would leave without service in some shard. The copies on
-    /// the `silent` nodes do not count.
+    /// the `silent` nodes do not count, nor do mutable ones on sick disks.
     ///
     /// # Errors
     /// [`Refusal::Schema`] if there is no such node.
@@ -173,6 +173,7 @@ impl State {
                 copy.node != node
                     && !silent.contains(&copy.node)
                     && self.is_live(copy)
+                    && !(table.takes_pushes() && self.has_sick_disk(copy.node))
                     && copy.region(table.generation).is_some()
             };
             let least = table.options.min_copies() as usize;

@@ -6,6 +6,7 @@
 //! apart. Numbers of nodes, tables, incarnations and generations only grow: none is ever given
 //! twice (I-6).
 
+pub mod backup;
 mod caches;
 pub mod command;
 pub mod compact;
@@ -15,6 +16,7 @@ pub mod events;
 pub mod fail_over;
 mod feeds;
 mod grants;
+pub mod history;
 pub mod maintenance;
 mod maps;
 pub mod moves;
@@ -29,6 +31,7 @@ pub mod replica_set;
 mod report;
 mod repositories;
 mod revocations;
+pub mod sickness;
 mod stored_spec;
 mod tables;
 pub mod tenants;
@@ -36,6 +39,7 @@ pub mod tenants;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use mneme_proto::control::{Change, TableRef};
+use mneme_proto::grant::Grant;
 use mneme_proto::ids::{ClusterId, Generation, Incarnation, NodeId, Revision, TableId};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::repository::Repository;
@@ -47,6 +51,7 @@ use crate::state::command::{Command, Outcome};
 use crate::state::compact::Shared;
 use crate::state::events::{Events, Since};
 use crate::state::feeds::Feeds;
+use crate::state::history::History;
 use crate::state::maintenance::Upkeep;
 use crate::state::record::{NodeRecord, TableRecord};
 use crate::state::tenants::TenantRecord;
@@ -102,6 +107,17 @@ pub struct State {
     upkeep: Upkeep,
     #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
     tenants: BTreeMap<String, TenantRecord>,
+    #[serde(
+        deserialize_with = "mneme_proto::since::version::<5, _, _>",
+        skip_serializing_if = "mneme_proto::since::omits::<5, _>"
+    )]
+    history: History,
+    /// The grants from a backup for tables that have yet to be restored, by tenant and name.
+    #[serde(
+        deserialize_with = "mneme_proto::since::version::<5, _, _>",
+        skip_serializing_if = "mneme_proto::since::omits::<5, _>"
+    )]
+    awaited_grants: BTreeMap<(String, String), Vec<Grant>>,
     #[serde(skip)]
     feeds: Feeds,
 }
@@ -127,7 +143,6 @@ impl State {
     fn decide(&mut self, command: Command) -> Result<Outcome, Refusal> {
         match command {
             Command::Found { cluster } => Ok(self.found(cluster)),
-            Command::RenameNode { from, to } => self.rename_node(&from, to),
             Command::ReplaceLostShards { table, moves } => self.replace_lost(&table, &moves),
             Command::CreateTable {
                 creator,
@@ -169,7 +184,6 @@ impl State {
             Command::RemoveCopies { by, table, copies } => self.remove_copies(by, table, &copies),
             Command::MoveShards { table, moves } => self.move_shards(table, &moves),
             Command::ReleasePrevious { table } => self.release_previous(&table),
-            Command::RemoveNode { name } => self.remove_node(&name),
             Command::StartMoves(plans) => Ok(self.start_moves(&plans)),
             Command::FinishMoves { by, table, moves } => self.finish_moves(by, table, &moves),
             Command::CancelMoves(moves) => Ok(self.cancel_moves(&moves)),
@@ -182,18 +196,23 @@ impl State {
                 number,
                 command,
             } => self.once(caller, number, *command),
+            Command::History(change) => self.change_history(change),
+            Command::Restore(restoration) => self.restore(*restoration),
             Command::RegisterV3(_)
             | Command::Register(_)
             | Command::ReportPositions { .. }
             | Command::TakeGenerations { .. }
             | Command::Report { .. }
+            | Command::RemoveNode { .. }
+            | Command::RenameNode { .. }
+            | Command::Diagnose(_)
             | Command::NodeDied { .. }
-            | Command::NodeReturned { .. } => self.decide_for_process(command),
+            | Command::NodeReturned { .. } => self.decide_for_node(command),
         }
     }
 
-    /// Applies a command about the process of a node.
-    fn decide_for_process(&mut self, command: Command) -> Result<Outcome, Refusal> {
+    /// Applies a command about a node or its process.
+    fn decide_for_node(&mut self, command: Command) -> Result<Outcome, Refusal> {
         match command {
             Command::RegisterV3(registration) => self.register(registration, false),
             Command::Register(registration) => self.register(registration, true),
@@ -214,6 +233,13 @@ impl State {
             } => self.report(node, incarnation, shards),
             Command::NodeDied { node, incarnation } => self.node_died(node, incarnation),
             Command::NodeReturned { node, incarnation } => self.node_returned(node, incarnation),
+            Command::RenameNode { from, to } => self.rename_node(&from, to),
+            Command::RemoveNode { name } => {
+                let removed = self.remove_node(&name)?;
+                self.history.refusing.remove(&name);
+                Ok(removed)
+            }
+            Command::Diagnose(diagnosis) => self.diagnose(diagnosis),
             other => self.decide(other),
         }
     }

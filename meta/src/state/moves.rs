@@ -129,7 +129,7 @@ impl TableRecord {
 }
 
 /// The sets that a command changes, by table, each with the move that begins in its new epoch.
-type Changed = BTreeMap<TableId, BTreeMap<ShardIndex, (ShardRecord, Option<ShardMove>)>>;
+pub(super) type Changed = BTreeMap<TableId, BTreeMap<ShardIndex, (ShardRecord, Option<ShardMove>)>>;
 
 impl State {
     /// Begins the moves whose sets are still in the epochs that the controller saw.
@@ -327,7 +327,7 @@ impl State {
         self.change_sets(changed)
     }
 
-    fn change_sets(&mut self, changed: Changed) -> Outcome {
+    pub(super) fn change_sets(&mut self, changed: Changed) -> Outcome {
         if !changed.is_empty() {
             self.advance();
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mneme_proto::control::{Change, Held, HeldShard, NodeRegistration, PoolReport};
 use mneme_proto::ids::{
-    CopyId, Epoch, Generation, Incarnation, NodeId, ShardId, ShardIndex, TableGeneration,
+    CopyId, Epoch, Generation, Incarnation, NodeId, Revision, ShardId, ShardIndex, TableGeneration,
 };
 use mneme_proto::map::{Medium, NodeEntry};
 use mneme_proto::recovery::LogPosition;
@@ -82,6 +82,9 @@ impl State {
         self.nodes.insert(id, record);
         self.note(Change::Node(id));
         self.rejoin_tables(id, incarnation, &held, keeps_previous);
+        if self.has_second_version() {
+            self.note_forgotten_copies(id, &held);
+        }
         Ok(Outcome::Registered {
             node: id,
             incarnation,
@@ -109,6 +112,38 @@ impl State {
         // Tell the other nodes, so that they release their parts of the previous version.
         for table in without_previous {
             self.note(Change::Table(table));
+        }
+    }
+
+    /// Notes the copies of a node that a rebuild could not know because the node was away, where
+    /// their sets are short. `table recover` then finds them. A set that has been reset since has
+    /// only ids of the present term.
+    fn note_forgotten_copies(&mut self, node: NodeId, held: &HeldByShard) {
+        let (term, mut found) = (self.term, BTreeMap::<_, Vec<_>>::new());
+        let is_earlier = |copy: CopyId| Revision(copy.0).term() < term;
+        for (id, held) in held {
+            let table = self.tables.get(&id.table).filter(|t| t.is_replicated());
+            let set = table.and_then(|table| table.shards.get(id.shard.0 as usize));
+            let (Some(table), Some(set), Some(copy)) = (table, set, mutable_copy(held)) else {
+                continue;
+            };
+            let live = set.members().filter(|copy| self.is_live(copy)).count();
+            if live < table.options.copies() as usize
+                && is_earlier(copy)
+                && set.members().any(|member| is_earlier(member.copy))
+                && set.replica(node).is_none()
+                && table.removed_from(id.shard).all(|other| other != node)
+            {
+                let copy = ReplicaRecord::new(node, Incarnation::default(), copy);
+                found.entry(id.table).or_default().push((id.shard, copy));
+            }
+        }
+        for (id, copies) in found {
+            self.reshape(id, |table| {
+                for (shard, copy) in &copies {
+                    table.note_removed(*shard, copy);
+                }
+            });
         }
     }
 
@@ -324,6 +359,15 @@ impl ReplicaRecord {
         });
         kept
     }
+}
+
+/// The id of the newest mutable copy among what a node holds of a shard.
+pub(super) fn mutable_copy<'a>(held: impl IntoIterator<Item = &'a Held>) -> Option<CopyId> {
+    let id = |held: &Held| match held {
+        Held::Rows { began } => Some(CopyId(began.0)),
+        _ => None,
+    };
+    held.into_iter().filter_map(id).max()
 }
 
 fn by_shard(held: Vec<HeldShard>) -> HeldByShard {

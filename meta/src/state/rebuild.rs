@@ -7,12 +7,14 @@
 //!
 //! Replica sets are those of a table's newest record, which has the highest epochs. A primary
 //! stores that record before it acknowledges a push without a removed copy, so a removed copy stays
-//! removed. Of the listed copies, the one with the highest log index becomes the primary.
+//! removed. Of the listed copies, the one with the highest log index becomes the primary. All
+//! records must be of one history, because revisions of two cannot be compared.
 
 use std::cmp::Reverse;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
+use mneme_proto::backup::CatalogueBackup;
 use mneme_proto::control::Held;
 use mneme_proto::ids::{
     ClusterId, CopyId, Epoch, Generation, Incarnation, NodeId, Revision, ShardIndex,
@@ -31,6 +33,7 @@ use crate::state::command::Outcome;
 use crate::state::events::Events;
 use crate::state::feeds::Feeds;
 use crate::state::moves::SetChanges;
+use crate::state::nodes::mutable_copy;
 use crate::state::record::{
     Contents, MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord, Tally, Vacancy,
 };
@@ -59,13 +62,15 @@ const fn below(term: u64) -> u64 {
 }
 
 impl State {
+    pub(super) fn check_young(&self) -> Result<(), Refusal> {
+        self.is_young().then_some(()).ok_or(Refusal::Conflict {
+            what: "the catalogue".into(),
+            why: "it has had tables of its own, and only a new one can be rebuilt".into(),
+        })
+    }
+
     pub(super) fn rebuild(&mut self, rebuilt: Rebuilt) -> Result<Outcome, Refusal> {
-        if !self.is_young() {
-            return Err(Refusal::Conflict {
-                what: "the catalogue".into(),
-                why: "it has had tables of its own, and only a new one can be rebuilt".into(),
-            });
-        }
+        self.check_young()?;
         let base = below(rebuilt.term);
         let revision = Revision(base + 1);
         let mut nodes: BTreeMap<_, _> = rebuilt
@@ -104,6 +109,8 @@ impl State {
             events: Events::from(revision),
             upkeep: std::mem::take(&mut self.upkeep),
             tenants: std::mem::take(&mut self.tenants),
+            history: Default::default(),
+            awaited_grants: BTreeMap::new(),
             feeds: Feeds::default(),
             term: rebuilt.term,
             revocations: Revocations {
@@ -120,10 +127,23 @@ impl State {
 /// # Errors
 /// [`Refusal::Schema`]: `records` is empty, or the nodes belong to different clusters.
 pub fn plan(records: &[NodeRecords]) -> Result<(Rebuilt, RebuildPlan), Refusal> {
-    let refused = |why: String| Refusal::Schema {
-        field: "catalogue rebuild".into(),
-        why,
-    };
+    plan_from(records, None)
+}
+
+/// Why a rebuild is refused.
+pub(crate) fn refused(why: String) -> Refusal {
+    let field = "catalogue rebuild".into();
+    Refusal::Schema { field, why }
+}
+
+/// Like [`plan`], without the tables that `backup` knows to be dropped.
+///
+/// # Errors
+/// As [`plan`]; the backup is of another cluster.
+pub fn plan_from(
+    records: &[NodeRecords],
+    backup: Option<&CatalogueBackup>,
+) -> Result<(Rebuilt, RebuildPlan), Refusal> {
     let Some(first) = records.first() else {
         let why = "no node remembers a catalogue that was lost: are the nodes up, and is this the \
                    catalogue that they ask?";
@@ -135,7 +155,14 @@ pub fn plan(records: &[NodeRecords]) -> Result<(Rebuilt, RebuildPlan), Refusal> 
             first.entry.name, other.entry.name
         )));
     }
-    let term = 1 + records.iter().map(|r| r.term).max().unwrap_or(0);
+    if let Some(backup) = backup.filter(|backup| backup.cluster != first.cluster) {
+        return Err(refused(format!(
+            "the backup is of cluster {:016x}, and the nodes are of {:016x}: give their own",
+            backup.cluster.0, first.cluster.0
+        )));
+    }
+    let terms = records.iter().map(|node| node.term);
+    let term = 1 + terms.fold(backup.map_or(0, |b| b.lineage.revision.term()), u64::max);
     let mut sources = Sources::new(records, term);
     let (mut tables, mut planned) = (Vec::new(), Vec::new());
     let mut names = BTreeSet::new();
@@ -148,7 +175,8 @@ pub fn plan(records: &[NodeRecords]) -> Result<(Rebuilt, RebuildPlan), Refusal> 
             fate: Fate::Dropped,
             missing: Vec::new(),
         };
-        if sources.is_there(record) && names.insert((tenant, name)) {
+        let is_dropped = backup.is_some_and(|backup| backup.has_dropped(record.table));
+        if !is_dropped && sources.is_there(record) && names.insert((tenant, name)) {
             let table = sources.table(record);
             line.missing = sources.missing(&table);
             line.fate = match table.state() {
@@ -342,7 +370,31 @@ impl<'a> Sources<'a> {
             changes: SetChanges::default(),
         };
         table.count();
+        self.keep_removed_copies(&mut table);
         table
+    }
+
+    /// Notes the mutable copies that nodes hold outside of sets that are short, so that they stay
+    /// where `table recover` finds them.
+    fn keep_removed_copies(&self, table: &mut TableRecord) {
+        let holders = (table.id, NodeId(0))..=(table.id, NodeId(u64::MAX));
+        for &(_, node) in self.records.range(holders).map(|(key, _)| key) {
+            for (shard, index) in (0..).map(ShardIndex).zip(0..table.shards.len()) {
+                let (set, held) = (
+                    &table.shards[index],
+                    self.held.get(&(node, table.id, shard)),
+                );
+                let is_here = |c: &&ReplicaRecord| !c.gone && self.answered.contains_key(&c.node);
+                if let Some(copy) = held.and_then(|held| mutable_copy(held.iter().copied()))
+                    && table.is_replicated()
+                    && set.replica(node).is_none()
+                    && set.members().filter(is_here).count() < table.options.copies() as usize
+                {
+                    let copy = ReplicaRecord::new(node, Incarnation::default(), copy);
+                    table.note_removed(shard, &copy);
+                }
+            }
+        }
     }
 
     /// The staged generations: those of which every shard is held by a node process that is still

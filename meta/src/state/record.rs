@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mneme_proto::control::PoolReport;
 use mneme_proto::grant::{Grant, Level};
+use mneme_proto::health::Sickness;
 use mneme_proto::ids::{CopyId, Epoch, Generation, Incarnation, NodeId, TableGeneration, TableId};
 use mneme_proto::maintenance::Versions;
 use mneme_proto::map::{Descriptor, NodeEntry, TableState};
@@ -47,6 +48,12 @@ pub struct NodeRecord {
     /// The versions that its process speaks.
     #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
     pub versions: Versions,
+    /// What is wrong with its process, although it runs.
+    #[serde(
+        deserialize_with = "mneme_proto::since::version::<5, _, _>",
+        skip_serializing_if = "mneme_proto::since::omits::<5, _>"
+    )]
+    pub sickness: Option<Sickness>,
 }
 
 /// What one replica holds of one table generation.
@@ -218,6 +225,7 @@ impl NodeRecord {
             is_draining: false,
             has_stopped: false,
             versions: Versions::default(),
+            sickness: None,
         }
     }
 }

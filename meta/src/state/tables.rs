@@ -74,6 +74,8 @@ impl State {
             .chunks_exact(copies)
             .map(|set| ShardRecord::new(set.iter().map(&mut take)))
             .collect();
+        let awaited = self.take_awaited_grants(&name).into_iter();
+        let awaited = awaited.map(|grant| (grant.principal, grant.level));
         self.names.insert(name, id);
         let mut record = TableRecord {
             id,
@@ -86,7 +88,9 @@ impl State {
             loads: BTreeSet::new(),
             shards,
             tally: Tally::default(),
-            grants: creator.iter().map(|c| (c.clone(), Level::Admin)).collect(),
+            grants: awaited
+                .chain(creator.iter().map(|c| (c.clone(), Level::Admin)))
+                .collect(),
             options,
             changes: SetChanges::default(),
         };
@@ -330,6 +334,7 @@ impl State {
             self.note(Change::Table(id));
         }
         self.add_stand_ins(id, stand_ins);
+        self.leave_out_sick_copies(id);
         Ok(Outcome::Load {
             table: id,
             generation,

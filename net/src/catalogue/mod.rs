@@ -119,6 +119,12 @@ impl CatalogueLink {
         self.inner.cluster.get_or_init(|| cluster);
     }
 
+    /// Takes the members from a heartbeat's answer. Every member's address may change while a link
+    /// is open.
+    pub fn learn(&self, members: &[String]) {
+        self.route().reached(members);
+    }
+
     /// The seeds, as given.
     #[must_use]
     pub fn seeds(&self) -> &[HostPort] {
@@ -239,8 +245,7 @@ impl CatalogueLink {
             }
         };
         if let CatalogueResponse::Alive { members, .. } = &answer {
-            // Refresh the member list: every member's address may change while this link is open.
-            self.route().reached(members);
+            self.learn(members);
         }
         if let CatalogueResponse::NotLeader { leader } = &answer {
             let leader = leader.as_ref().and_then(|(_, at)| at.parse().ok());

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from typing import Any, Optional
+import os
+from typing import Any, Optional, Union
 
 from mneme import _mneme
 from mneme.errors import InvalidError
@@ -78,6 +79,14 @@ class Cluster:
         """The tables that a stop of this node would leave without service; empty if it can stop."""
         found: list[dict[str, Any]] = json.loads(self._link.stop_obstacles(node))
         return found
+
+    def back_up(self, file: Union[str, os.PathLike[str]]) -> dict[str, Any]:
+        """Writes a backup of the catalogue for `mneme catalogue rebuild --from`, and describes it.
+
+        An existing file is replaced only if it is a backup of this cluster.
+        """
+        report: dict[str, Any] = json.loads(self._link.back_up(os.fspath(file)))
+        return report
 
     def finalize(self) -> int:
         """Raises the cluster version to the highest that all processes speak, and returns it."""

@@ -22,14 +22,16 @@ use bytes::Bytes;
 use mneme_memory::Slot;
 use mneme_proto::control::{DiskReport, NodeResponse};
 use mneme_proto::frame::{LoadHeader, Missing, PULL_WITH_SLOTS, PullView, PushMode, PushView};
+use mneme_proto::health::Sickness;
 use mneme_proto::ids::{Epoch, SessionId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::{OUT_OF_SERVICE, Refusal};
 use mneme_proto::schema::Durability;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use zerocopy::FromBytes;
 
 use crate::clock::{Lease, Moment, now_ms};
+use crate::disk_health::DiskHealth;
 use crate::gate::Turns;
 use crate::limits::{DISK_RESERVE_BYTES, OPENING_WAIT, ROOM_TRIES};
 use crate::log::Log;
@@ -89,6 +91,8 @@ pub struct Engine {
     pub(crate) traffic: crate::traffic::Traffic,
     /// Notified when a table is to evict rows ahead of need.
     pub(crate) eviction_due: Notify,
+    /// What the node has found out about its disk.
+    pub(crate) disk_health: watch::Sender<DiskHealth>,
 }
 
 impl Engine {
@@ -114,6 +118,17 @@ impl Engine {
         self.lease.left_ms(now_ms())
     }
 
+    /// Why the disk takes no writes, or is about to be full.
+    pub(crate) fn disk_fault(&self) -> Option<(Sickness, String)> {
+        let (log, probed) = (self.log.as_ref()?, self.disk_health.borrow().fault.clone());
+        let sickness = match (log.failure(), &probed) {
+            (Some(_), _) => Sickness::DiskFailed,
+            (None, Some((sickness, _))) => *sickness,
+            (None, None) => Sickness::DiskFull,
+        };
+        Some((sickness, log.fault().or(probed.map(|fault| fault.1))?))
+    }
+
     /// The usage and faults of the node's disk.
     #[must_use]
     pub fn disk(&self) -> DiskReport {
@@ -133,13 +148,14 @@ impl Engine {
             let why = outage.explain("NAME", table.is_sealed());
             Some(format!("{} of its shards {why}", failed.len()))
         };
+        let fault = self.disk_fault().map(|fault| fault.1);
         DiskReport {
             log_bytes: figures.log_bytes,
             checkpoint_bytes: figures.checkpoint_bytes,
             free_bytes: figures.free_bytes,
             recovering_shards: recovering.len() as u32,
-            fault: log.fault().or_else(out),
-            unwritable: log.fault().is_some(),
+            unwritable: fault.is_some(),
+            fault: fault.or_else(out),
         }
     }
 

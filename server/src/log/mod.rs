@@ -328,6 +328,14 @@ impl Log {
         self.queue.state().fault()
     }
 
+    /// Whether records wait for nothing but the disk.
+    pub(crate) fn waits_for_disk(&self) -> bool {
+        let is_open = self.found.get().is_some() && self.acknowledged.get().is_some();
+        let state = self.queue.state();
+        let is_running = is_open && !state.closed && state.fault().is_none();
+        is_running && state.last_record_end > self.queue.durable()
+    }
+
     /// The error that has stopped the log until the next restart, if any.
     #[must_use]
     pub fn failure(&self) -> Option<LogError> {

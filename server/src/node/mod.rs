@@ -15,6 +15,7 @@ mod check;
 mod control;
 mod digests;
 pub mod directory;
+mod disk_watch;
 mod error;
 mod holdings;
 mod housekeeping;
@@ -40,6 +41,7 @@ use mneme_memory::Pool;
 use mneme_net::catalogue::CatalogueLink;
 use mneme_net::tcp::TcpMode;
 use mneme_net::{Endpoint, Guard};
+use mneme_proto::health::Sickness;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
@@ -49,7 +51,7 @@ use crate::log::{Log, LogThreads};
 use crate::pools::Pools;
 use crate::sharing::Sharing;
 use crate::sharing::rdma::RdmaSharing;
-use catalogue::{Applicant, CatalogueConnection, Ownership, Revoked};
+use catalogue::{Applicant, CatalogueConnection, Follower, Ownership, Revoked};
 use directory::{DataDir, StoredTable};
 use holdings::Holdings;
 use loads::Loads;
@@ -112,16 +114,15 @@ impl Node {
     /// [`NodeError`]: the data directory, the log or a pool cannot be used, or the catalogue is
     /// silent or refuses the node.
     pub(crate) async fn enter(process: Process) -> Result<Arc<Self>, NodeError> {
-        let directory = process.directory;
+        let directory = Arc::new(process.directory);
         let revoked = Revoked::new(directory.revocations()?, process.guards);
         let began_ms = now_ms();
         let (found, mut damage) = (directory.stored_tables()?, Vec::new());
         let ownership = Ownership::read(&directory, &found, &mut damage)?;
+        let link = Follower::new(process.catalogue, &process.name, &directory, &mut damage)?;
         // Nothing is written until `find_catalogue` has confirmed that the directory belongs to
         // this node.
-        let own = ownership
-            .find_catalogue(&process.catalogue, &process.name)
-            .await?;
+        let own = ownership.find_catalogue(&link, &process.name).await?;
         for error in damage.iter().chain(found.iter().flat_map(|t| &t.damage)) {
             tracing::warn!("{error}: the node goes on without this record");
         }
@@ -145,7 +146,7 @@ impl Node {
             ownership: &ownership,
             held: tables.iter().flat_map(|(id, t)| t.contents(*id)).collect(),
         };
-        let mut registered = applicant.register(&process.catalogue, own).await?;
+        let mut registered = applicant.register(&link, own).await?;
         // Clients may still read the memory of an earlier process in this directory.
         let lease = ownership
             .last
@@ -161,8 +162,6 @@ impl Node {
             process.rdma,
         ));
         let engine = Arc::new(Engine::under(lease, Arc::clone(&log)));
-        let directory = Arc::new(directory);
-        let link = process.catalogue;
         let catalogue =
             CatalogueConnection::new(registered, revoked, link, &engine, &sharing, &directory);
         let catalogue = Arc::new(catalogue);
@@ -193,6 +192,9 @@ impl Node {
             Box::pin(Arc::clone(&self.catalogue).deliver_reports()),
             Box::pin(Arc::clone(&self.catalogue).deliver_claims()),
             Box::pin(Arc::clone(self).watch()),
+            Box::pin(Arc::clone(self).watch_disk()),
+            Box::pin(Arc::clone(self).keep_records()),
+            Box::pin(Arc::clone(&self.holdings).probe_peers()),
             Box::pin(Arc::clone(&self.recovery).run()),
             Box::pin(Arc::clone(&self.positions).run()),
             Box::pin(Arc::clone(self).housekeeping()),
@@ -291,9 +293,10 @@ impl Node {
         if !self.is_ready() {
             return Err("not ready: it is loading its shards".into());
         }
-        match self.catalogue.disk().unwritable {
-            true => Err("the disk is full".into()),
-            false => Ok(()),
+        match self.engine().disk_fault() {
+            Some((Sickness::DiskFull, _)) => Err("the disk is full".into()),
+            Some((_, what)) => Err(what),
+            None => Ok(()),
         }
     }
 

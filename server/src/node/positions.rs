@@ -78,6 +78,9 @@ impl PositionReporter {
         {
             tracing::debug!(%error, "log positions were not written");
         }
+        if let Err(error) = block_in_place(|| self.holdings.catalogue.follower.store()) {
+            tracing::debug!(%error, "the catalogue's history was not written");
+        }
         if !matches!(
             timeout(CLOSE_WAIT, self.report(positions)).await,
             Ok(Ok(()))

@@ -37,7 +37,9 @@ impl Node {
                 other = None;
                 continue;
             }
-            let catalogue = other.take().unwrap_or_else(|| self.catalogue.link.afresh());
+            let catalogue = other
+                .take()
+                .unwrap_or_else(|| self.catalogue.follower.link.afresh());
             let found = find_catalogue(&catalogue, Instant::now() + REMEMBER_INTERVAL).await;
             let Ok(found) = found else {
                 continue;
@@ -80,7 +82,7 @@ impl Node {
         let roster = self.catalogue.roster.lock().await.clone();
         RememberedTables::new(
             &self.catalogue.registration,
-            term,
+            (term, self.catalogue.follower.lineage()),
             pools,
             tables,
             revoked,

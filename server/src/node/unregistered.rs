@@ -44,7 +44,7 @@ impl Node {
         pending: &Pending,
         remembered: &RememberedTables,
     ) -> Result<(), NodeError> {
-        let link = self.catalogue.link.afresh();
+        let link = self.catalogue.follower.link.afresh();
         let Some(found) = find_majority(&link, CATALOGUE_DEADLINE).await? else {
             return Ok(());
         };

@@ -70,6 +70,10 @@ impl Node {
     async fn follow_all(self: Arc<Self>, revision: Revision, maps: Maps) {
         for table in self.holdings.table_ids() {
             if !maps.contains_key(&table) {
+                if !*self.holdings.followed.borrow() {
+                    // Only its map says whether the table has a better copy than the one here.
+                    self.holdings.follow_table(table).await;
+                }
                 self.holdings.forget(table, revision).await;
             }
         }

@@ -10,7 +10,7 @@ use mneme_proto::refusal::Refusal;
 
 use super::progress::{Asking, Progress, Removal};
 use super::{Append, CopyPart, LogStore, Replica, Reply, Role, Stage, Verdict};
-use crate::limits::BACKUP_SHORTAGE_KEPT;
+use crate::limits::{BACKUP_SHORTAGE_KEPT, CUT_OFF_WAIT};
 use crate::shard::entry::Entry;
 use crate::shard::rows::{Room, Rows};
 use crate::shard::work::Work;
@@ -254,12 +254,54 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             return None;
         }
         let lost = backup.absence.clone().filter(Removal::is_final);
-        let removal = lost.or_else(|| backup.removal.clone())?;
-        let may_return = !removal.is_final() && !backup.silence.is_too_long();
+        let (removal, is_too_long) = (
+            lost.or(backup.removal.clone()),
+            backup.silence.is_too_long(),
+        );
+        if is_awaited && backup.absence.is_none() && backup.silence.unreached_for().is_some() {
+            self.ask_idle_backups();
+        }
+        let removal = removal?;
+        // A joiner cannot be completed while entries wait for the backup that it replaces.
+        let is_replaced = self.backups.iter().any(|backup| backup.is_joiner);
+        let may_return = !removal.is_final() && !is_too_long && !is_replaced;
         // Below the minimum no push is taken, with or without this backup, and it may come back.
         // But a primary that is opening serves no reads either.
         let is_needed = self.working_copies() < self.min_copies && self.is_serving();
         (!(may_return && is_needed)).then_some(removal)
+    }
+
+    /// Makes the backups that owe nothing answer, to see whether the primary is the one cut off.
+    fn ask_idle_backups(&mut self) {
+        let held = self.shard.held().index;
+        let is_idle = |b: &&mut Progress| b.confirmed >= held && b.asking == Asking::No;
+        for backup in self.backups.iter_mut().filter(is_idle) {
+            backup.asking = Asking::Due;
+        }
+    }
+
+    /// The backups whose nodes run, if there are several and none of them answers. The fault may
+    /// then be the primary's own.
+    #[must_use]
+    pub fn unreached_backups(&self) -> Vec<NodeId> {
+        let live = || {
+            self.backups
+                .iter()
+                .filter(|b| !b.is_joiner && b.absence.is_none())
+        };
+        match live().count() > 1 && live().all(|b| b.silence.unreached_for().is_some()) {
+            true => live().map(|backup| backup.node).collect(),
+            false => Vec::new(),
+        }
+    }
+
+    /// Whether the backup on `node` is to be kept although it is overdue, until the catalogue has
+    /// had time to depose this primary instead.
+    #[must_use]
+    pub fn awaits_verdict(&self, node: NodeId) -> bool {
+        let unreached_for = self.backup(node).and_then(|b| b.silence.unreached_for());
+        unreached_for.is_some_and(|time| time < CUT_OFF_WAIT)
+            && self.unreached_backups().contains(&node)
     }
 
     fn working_copies(&self) -> usize {
@@ -295,8 +337,13 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// request can be repeated once this is false.
     #[must_use]
     pub fn awaits_room(&self) -> bool {
+        self.is_asking() && self.working_copies() >= self.min_copies
+    }
+
+    /// Whether a backup is to be sent a message although it may hold all entries.
+    #[must_use]
+    pub fn is_asking(&self) -> bool {
         self.backups.iter().any(|b| b.asking != Asking::No)
-            && self.working_copies() >= self.min_copies
     }
 
     /// Checks that every backup has memory for the entry that was just ordered. The inner error is

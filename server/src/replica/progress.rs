@@ -101,6 +101,12 @@ impl Silence {
         self.unheard.max(self.stalled) >= BACKUP_IDLE_SILENCE
     }
 
+    /// For how long the backup has given no sign of life, not even a refusal, if that is long
+    /// enough to suspect the link.
+    pub(super) fn unreached_for(&self) -> Option<Duration> {
+        (self.refusal.is_none() && self.unheard >= BACKUP_SILENCE / 4).then_some(self.unheard)
+    }
+
     fn add(&mut self, now_ms: u64, is_awaited: bool) {
         let looked_ms = self.looked_ms.replace(now_ms).unwrap_or(now_ms);
         let passed = Duration::from_millis(now_ms.saturating_sub(looked_ms));

@@ -7,13 +7,13 @@ use mneme_proto::codec;
 use mneme_proto::frame::FrameKind;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use zerocopy::FromBytes;
 
 use super::{Answer, Answered, Background, Service};
 use crate::engine::backups::{FILE_REQUEST, PieceHeader};
-use crate::limits::BACKUP_MAP_WAIT;
-use crate::replica::Append;
+use crate::limits::{BACKUP_MAP_WAIT, BACKUP_SILENCE};
+use crate::replica::{Append, Verdict};
 use crate::tables::Table;
 
 impl<B: Background> Service<B> {
@@ -25,10 +25,15 @@ impl<B: Background> Service<B> {
             let (table, request) = (TableId(header.table.get()), body.slice_ref(request));
             let (background, sender) = (Arc::clone(&self.background), sender.to_owned());
             let reading = async move { background.read_file(&sender, table, request).await };
-            return Ok(Answer::new(
-                FrameKind::Member,
-                self.in_background(reading).await?,
-            ));
+            // The joiner tries another source.
+            let hangs = async {
+                sleep(BACKUP_SILENCE).await;
+                self.until_disk_hangs().await
+            };
+            return tokio::select! {
+                read = self.in_background(reading) => Ok(Answer::new(FrameKind::Member, read?)),
+                why = hangs => Err(Refusal::Unavailable { why }),
+            };
         }
         let message = self.engine.message_of(sender, body)?;
         let Some((id, message)) = message.filter(|(_, message)| !message.is_empty()) else {
@@ -42,14 +47,31 @@ impl<B: Background> Service<B> {
             appends.all(|append| table.knows_set(append.shard.0, append.epoch))
         };
         let (mut table, mut is_fetching) = (self.engine.tables.get(id), false);
-        if !table.as_deref().is_some_and(knows) {
+        let gives_up = self.engine.disk_health.borrow().gives_up;
+        if !table.as_deref().is_some_and(knows) && !gives_up {
             // The fetch goes on after the timeout, and the primary sends its message again.
             is_fetching = timeout(BACKUP_MAP_WAIT, self.newer(id)).await.is_err();
             table = self.engine.tables.get(id);
         }
         let (engine, table) = (&self.engine, table.as_deref());
-        let replies = engine.replicate(table, is_fetching, sender, &appends, &self.scratch);
-        let replies = codec::encode_bytes(&replies.await);
+        let replicating = engine.replicate(table, is_fetching, sender, &appends, &self.scratch);
+        let replies = tokio::select! {
+            biased;
+            replies = replicating => replies,
+            why = self.until_disk_hangs() => {
+                let unready = |append: &Append<'_>| append.reply(Verdict::Unready(why.clone()));
+                appends.iter().map(unready).collect()
+            }
+        };
+        let replies = codec::encode_bytes(&replies);
         Ok(Answer::new(FrameKind::Member, vec![replies]))
+    }
+
+    /// Waits until the disk has hung for so long that no other node should wait for it.
+    async fn until_disk_hangs(&self) -> String {
+        let mut health = self.engine.disk_health.subscribe();
+        // The sender is in the engine, so the channel cannot close.
+        let _ = health.wait_for(|health| health.gives_up).await;
+        "its disk hangs".into()
     }
 }

@@ -8,6 +8,7 @@
 //! * [`repairs`]: copies that are made again, and removed ones that an operator falls back on.
 //! * [`moves`]: drains, rebalancing, new regions and other numbers of copies.
 //! * [`restarts`]: planned stops and rolling upgrades.
+//! * [`sick`]: disks that hang, fill or fail, and primaries that are cut off.
 //! * [`released`]: the clients of earlier releases.
 
 mod commands;
@@ -18,6 +19,7 @@ mod released;
 mod repairs;
 mod restarts;
 mod sealed;
+mod sick;
 pub mod workload;
 
 use std::time::Duration;

@@ -6,8 +6,9 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use mneme_net::cluster_versions;
-use mneme_proto::control::{CatalogueRequest, CatalogueResponse, DiskReport};
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::heartbeat::{Roster, TableCount, Vitals};
+use mneme_proto::ids::Revision;
 use mneme_proto::refusal::Refusal;
 use tokio::task::{JoinSet, block_in_place};
 use tokio::time::{MissedTickBehavior, timeout};
@@ -17,7 +18,6 @@ use super::{CatalogueConnection, unexpected};
 use crate::clock::now_ms;
 use crate::limits::{HEARTBEAT_INTERVAL, NODE_LEASE_HELD};
 use crate::node::error::NodeError;
-use crate::resources::check_disk;
 
 impl CatalogueConnection {
     /// Renews the lease until the node stops. Renewals overlap, so one that waits for a dead leader
@@ -47,25 +47,13 @@ impl CatalogueConnection {
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The node's disk report. The node stops taking new shards some time before the log finds the
-    /// disk full.
-    pub(crate) fn disk(&self) -> DiskReport {
-        let mut disk = self.engine.disk();
-        if !disk.unwritable
-            && let Err(full) = check_disk(self.directory.root())
-        {
-            (disk.fault, disk.unwritable) = (Some(full), true);
-        }
-        disk
-    }
-
-    async fn renew_lease(&self) {
-        let (sent_ms, assigned) = (now_ms(), self.assigned.revision());
+    /// Sends a heartbeat, and returns its answer. It needs no disk.
+    async fn beat(&self, assigned: Revision) -> Result<CatalogueResponse, Refusal> {
         let beat = CatalogueRequest::Heartbeat {
             node: self.registration.node,
             incarnation: self.registration.incarnation(),
             pools: self.pools.reports(),
-            disk: self.disk(),
+            disk: self.engine.disk(),
             vitals: Vitals {
                 assigned,
                 // The lock is held during disk writes, and a heartbeat must not wait for the disk.
@@ -77,7 +65,17 @@ impl CatalogueConnection {
             },
         };
         let deadline = Instant::now() + NODE_LEASE_HELD;
-        match self.ask_until(deadline, beat).await {
+        let health = self.health.report(self.engine.disk_fault().map(|f| f.0));
+        let unreached = health.unreached.clone();
+        let answer = self.follower.ask_with(beat, Some(health), deadline).await;
+        let (answer, probe) = answer.map_err(|error| self.refusal_of(error))?;
+        self.health.set_probes(&unreached, probe);
+        Ok(answer)
+    }
+
+    async fn renew_lease(&self) {
+        let (sent_ms, assigned) = (now_ms(), self.assigned.revision());
+        match self.beat(assigned).await {
             Ok(CatalogueResponse::Alive { revision, .. }) if revision < assigned => {
                 let root = self.directory.root().to_owned();
                 self.stop
@@ -92,16 +90,17 @@ impl CatalogueConnection {
                 version,
                 settings,
                 tenants,
-                ..
+                members,
             }) => {
+                self.follower.link.learn(&members);
                 self.engine.follow_tenants(tenants);
                 self.engine.pacer.set_rate(settings.copy_bytes_per_s);
                 if (1..version).contains(&self.version.fetch_max(version, Ordering::Relaxed)) {
                     tracing::info!(version, "the cluster version has risen");
                 }
-                self.record_term(term);
                 self.release_reassigned(revision, assignments);
                 self.engine.lease.renewed(sent_ms);
+                self.record_term(term);
                 self.follow_revocations(revoked).await;
                 roster
                     .into_iter()

@@ -5,6 +5,8 @@
 mod activity;
 mod certificates;
 mod claims;
+mod follower;
+mod health;
 mod heartbeat;
 mod lease_renewal;
 mod number_block;
@@ -18,7 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use mneme_net::catalogue::{CatalogueError, CatalogueLink};
+use mneme_net::catalogue::CatalogueError;
 use mneme_proto::codec::kind_of;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, CopyRemoval, TableRef};
 use mneme_proto::heartbeat::{Roster, TableCount};
@@ -27,6 +29,7 @@ use mneme_proto::map::TableMap;
 use mneme_proto::moves::FinishedMove;
 use mneme_proto::recovery::CopyPosition;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::version::CLUSTER_VERSION_SECOND;
 
 use super::directory::DataDir;
 use super::error::{NodeError, Stop, internal};
@@ -34,20 +37,24 @@ use crate::engine::Engine;
 use crate::limits::{CATALOGUE_DEADLINE, REPORTED_SHARDS_AT_ONCE};
 use crate::pools::Pools;
 use crate::sharing::Sharing;
+use follower::AskError;
+use health::HealthBoard;
 use lease_renewal::Assigned;
 use outbox::Outbox;
 
 pub(crate) use activity::{ActivityBoard, CopyProgress};
 pub(crate) use certificates::Revoked;
+pub(crate) use follower::Follower;
 pub(crate) use number_block::NumberBlock;
 pub(crate) use ownership::{OwnCatalogue, Ownership};
+pub(crate) use placement::peer;
 pub(crate) use registration::{Applicant, Registered, Registration, find_majority};
 pub(crate) use remembered::{FoundCatalogue, RememberedTables, find_catalogue};
 
 /// A running node's connection to its catalogue.
 pub(crate) struct CatalogueConnection {
     pub(super) registration: Arc<Registration>,
-    pub(super) link: CatalogueLink,
+    pub(super) follower: Follower,
     /// The engine holds the lease and the tables that are served under it.
     engine: Arc<Engine>,
     pub(super) pools: Arc<Pools>,
@@ -67,6 +74,7 @@ pub(crate) struct CatalogueConnection {
     /// The row counts for the next heartbeat.
     counts: Mutex<Option<Vec<TableCount>>>,
     pub(super) activity: ActivityBoard,
+    pub(super) health: HealthBoard,
     /// The cluster version as of the last heartbeat; 0 before it.
     version: AtomicU32,
     pub(super) revoked: Revoked,
@@ -79,7 +87,7 @@ impl CatalogueConnection {
     pub(super) fn new(
         registered: Registered,
         revoked: Revoked,
-        link: CatalogueLink,
+        follower: Follower,
         engine: &Arc<Engine>,
         sharing: &Arc<Sharing>,
         directory: &Arc<DataDir>,
@@ -88,7 +96,7 @@ impl CatalogueConnection {
         assigned.begin(registered.revision);
         Self {
             registration: registered.registration,
-            link,
+            follower,
             engine: Arc::clone(engine),
             pools: registered.pools,
             directory: Arc::clone(directory),
@@ -102,6 +110,7 @@ impl CatalogueConnection {
             roster: directory.roster().unwrap_or_default().into(),
             counts: Mutex::default(),
             activity: ActivityBoard::default(),
+            health: HealthBoard::default(),
             version: AtomicU32::new(0),
             revoked,
             sharing: Arc::clone(sharing),
@@ -114,6 +123,11 @@ impl CatalogueConnection {
         self.term.load(Ordering::Relaxed)
     }
 
+    /// Whether the cluster is known to have version 2 or a later one.
+    pub(super) fn has_second_version(&self) -> bool {
+        self.version.load(Ordering::Relaxed) >= CLUSTER_VERSION_SECOND
+    }
+
     /// Asks the catalogue, within the usual deadline.
     pub(super) async fn ask(
         &self,
@@ -123,25 +137,34 @@ impl CatalogueConnection {
         self.ask_until(deadline, request).await
     }
 
-    /// Sends a request to the catalogue. The node stops if the answer says that another process has
-    /// replaced it.
+    /// Sends a request to the catalogue.
     pub(super) async fn ask_until(
         &self,
         deadline: Instant,
         request: CatalogueRequest,
     ) -> Result<CatalogueResponse, Refusal> {
-        let answer = self.link.ask(request, deadline).await;
-        answer.map_err(|error| match error {
-            CatalogueError::Refused(refusal) => {
+        let answer = self.follower.ask(request, deadline).await;
+        answer.map_err(|error| self.refusal_of(error))
+    }
+
+    /// The node stops if another process has replaced it, or if it has been taken back. Under a
+    /// catalogue of another history it goes on without a lease, and so keeps the rows in its memory.
+    fn refusal_of(&self, error: AskError) -> Refusal {
+        let why = match error {
+            AskError::Catalogue(CatalogueError::Refused(refusal)) => {
                 if matches!(refusal, Refusal::StaleIncarnation { .. }) {
                     self.stop.request(NodeError::Refused(refusal.clone()));
                 }
-                refusal
+                return refusal;
             }
-            other => Refusal::Unavailable {
-                why: other.to_string(),
-            },
-        })
+            AskError::Catalogue(other) => other.to_string(),
+            AskError::OtherHistory(error) => error.to_string(),
+            AskError::TakenBack(_) => {
+                self.stop.request(error.into());
+                "the node starts again".into()
+            }
+        };
+        Refusal::Unavailable { why }
     }
 
     /// Fetches the log positions that the catalogue has recorded for this node's mutable copies.

@@ -6,13 +6,12 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use mneme_net::catalogue::CatalogueLink;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::ids::{ClusterId, Incarnation, NodeId, Revision, TableGeneration, TableId};
 use mneme_proto::recovery::NodeState;
 
 use super::registration::{find_majority, wait_for_catalogue};
-use super::unexpected;
+use super::{AskError, Follower, unexpected};
 use crate::limits::{CATALOGUE_DEADLINE, MAJORITY_WAIT, REGISTER_DEADLINE};
 use crate::node::directory::{DataDir, DataError, IncarnationRecord, StoredTable};
 use crate::node::error::NodeError;
@@ -101,9 +100,10 @@ impl Ownership {
     /// catalogue.
     pub(crate) async fn find_catalogue(
         &self,
-        catalogue: &CatalogueLink,
+        follower: &Follower,
         name: &str,
     ) -> Result<OwnCatalogue, NodeError> {
+        let catalogue = &follower.link;
         let Some(last) = self.last else {
             let found = wait_for_catalogue(catalogue).await?;
             return Ok(OwnCatalogue::Found(found.cluster, None));
@@ -122,7 +122,14 @@ impl Ownership {
         };
         match found {
             Some(found) if found.cluster == last.cluster => {
-                self.verify(catalogue, name).await?;
+                follower.enter(last.cluster);
+                match self.node_state(follower, last.node).await {
+                    Err(AskError::TakenBack(lineage)) => {
+                        offline?;
+                        follower.change_history(lineage)?;
+                    }
+                    state => self.check_state(state?, name)?,
+                }
                 Ok(OwnCatalogue::Found(found.cluster, Some(last.incarnation)))
             }
             Some(found) if !found.young && self.has_tables => {
@@ -140,27 +147,36 @@ impl Ownership {
     }
 
     /// Compares the directory with what its own catalogue knows.
-    pub(super) async fn verify(
-        &self,
-        catalogue: &CatalogueLink,
-        name: &str,
-    ) -> Result<(), NodeError> {
+    pub(super) async fn verify(&self, catalogue: &Follower, name: &str) -> Result<(), NodeError> {
         let Some(IncarnationRecord { node, .. }) = self.last else {
             return Ok(());
         };
+        let state = self.node_state(catalogue, node).await?;
+        Ok(self.check_state(state, name)?)
+    }
+
+    /// Fetches what the catalogue knows of the node. A directory that has followed no history is
+    /// compared by its numbers, before it adopts that of the catalogue.
+    async fn node_state(&self, catalogue: &Follower, node: NodeId) -> Result<NodeState, AskError> {
+        let (request, has_history) = (
+            CatalogueRequest::NodeState { node },
+            catalogue.position().is_some(),
+        );
         let deadline = Instant::now() + REGISTER_DEADLINE;
-        let state = match catalogue
-            .ask(CatalogueRequest::NodeState { node }, deadline)
-            .await?
-        {
-            CatalogueResponse::NodeState(state) => state,
-            other => return Err(unexpected(&other).into()),
-        };
-        if self.is_newer_than(&state) {
-            return Err(older_catalogue(self.root.clone(), state.revision, self.revision).into());
+        match catalogue.ask(request, deadline).await? {
+            CatalogueResponse::NodeState(state) if !has_history && self.is_newer_than(&state) => {
+                catalogue.forget_history();
+                let error = older_catalogue(self.root.clone(), state.revision, self.revision);
+                Err(AskError::OtherHistory(error))
+            }
+            CatalogueResponse::NodeState(state) => Ok(state),
+            other => Err(unexpected(&other).into()),
         }
-        let recorded = self.name.as_deref().filter(|_| self.has_tables);
-        Ok(self.check_name(state.name.as_deref().or(recorded), name)?)
+    }
+
+    fn check_state(&self, state: NodeState, name: &str) -> Result<(), DataError> {
+        let recorded = || self.name.clone().filter(|_| self.has_tables);
+        self.check_name(state.name.or_else(recorded).as_deref(), name)
     }
 
     /// Returns whether the directory has seen changes that the catalogue does not know. Comparing

@@ -106,7 +106,8 @@ fn role_of(map: &TableMap, shard: &ShardEntry, own: &ReplicaEntry) -> ShardRole 
     ShardRole::Primary(peers.collect())
 }
 
-fn peer(node: &NodeEntry, is_gone: bool) -> Peer {
+/// A node as another one dials it. `is_gone` says that it has lost the copy concerned.
+pub(crate) fn peer(node: &NodeEntry, is_gone: bool) -> Peer {
     Peer {
         member: Member {
             node: node.node,

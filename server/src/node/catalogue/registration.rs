@@ -16,8 +16,8 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::{
-    CatalogueConnection, FoundCatalogue, NumberBlock, OwnCatalogue, Ownership, find_catalogue,
-    unexpected,
+    AskError, CatalogueConnection, Follower, FoundCatalogue, NumberBlock, OwnCatalogue, Ownership,
+    find_catalogue, unexpected,
 };
 use crate::limits::{
     HEARTBEAT_INTERVAL, REGISTER_DEADLINE, REMEMBER_INTERVAL, REPLACE_WAIT, SILENCE_TOLD,
@@ -120,13 +120,14 @@ impl Applicant<'_> {
     /// [`NodeError`]: the catalogue is silent or refuses the node, or a pool is of another cluster.
     pub(crate) async fn register(
         self,
-        catalogue: &CatalogueLink,
+        catalogue: &Follower,
         own: OwnCatalogue,
     ) -> Result<Registered, NodeError> {
         let (cluster, succeeds) = match &own {
             OwnCatalogue::Found(cluster, succeeds) => (*cluster, *succeeds),
             OwnCatalogue::Away(entered) => (entered.cluster, Some(entered.incarnation)),
         };
+        catalogue.enter(cluster);
         let pools = self.pools(cluster)?;
         let registration = NodeRegistration {
             name: self.name.clone(),
@@ -147,7 +148,7 @@ impl Applicant<'_> {
         }
         let (entered, numbers, revision) = ask_to_register(catalogue, registration).await?;
         let is_recorded = record(self.directory, self.ownership, &entered, &self.name)?;
-        catalogue.bind(entered.cluster);
+        catalogue.link.bind(entered.cluster);
         tracing::info!(
             node = %entered.node, incarnation = %entered.incarnation, cluster = %entered.cluster,
             address = %self.address, "registered"
@@ -220,10 +221,10 @@ impl CatalogueConnection {
         pending: NodeRegistration,
         ownership: &Ownership,
     ) -> Result<(), NodeError> {
-        self.link.bind(self.registration.cluster);
+        self.follower.link.bind(self.registration.cluster);
         let name = &self.registration.name;
-        ownership.verify(&self.link, name).await?;
-        let (entered, numbers, revision) = ask_to_register(&self.link, pending).await?;
+        ownership.verify(&self.follower, name).await?;
+        let (entered, numbers, revision) = ask_to_register(&self.follower, pending).await?;
         let is_recorded = record(&self.directory, ownership, &entered, name)?;
         self.is_recorded.store(is_recorded, Ordering::Relaxed);
         if entered.node != self.registration.node {
@@ -297,7 +298,7 @@ pub(super) async fn wait_for_catalogue(
 /// a node that lost its disk waits until its old lease has expired. The registration is refused if
 /// another process keeps running under the name.
 async fn ask_to_register(
-    catalogue: &CatalogueLink,
+    catalogue: &Follower,
     registration: NodeRegistration,
 ) -> Result<(IncarnationRecord, NumberBlock, Revision), NodeError> {
     let mut waits_until = None;
@@ -305,13 +306,15 @@ async fn ask_to_register(
         let register = CatalogueRequest::Register(registration.clone());
         let deadline = Instant::now() + REGISTER_DEADLINE;
         match catalogue.ask(register, deadline).await {
-            Err(CatalogueError::Refused(refusal @ Refusal::AwaitsRebuild { .. })) => {
+            Err(AskError::Catalogue(CatalogueError::Refused(
+                refusal @ Refusal::AwaitsRebuild { .. },
+            ))) => {
                 tracing::warn!(%refusal, "not registered yet");
                 sleep(REMEMBER_INTERVAL).await;
             }
-            Err(CatalogueError::Refused(refusal @ Refusal::NodeRuns { .. }))
-                if Instant::now() < *waits_until.get_or_insert(Instant::now() + REPLACE_WAIT) =>
-            {
+            Err(AskError::Catalogue(CatalogueError::Refused(
+                refusal @ Refusal::NodeRuns { .. },
+            ))) if Instant::now() < *waits_until.get_or_insert(Instant::now() + REPLACE_WAIT) => {
                 tracing::debug!(%refusal, "not registered yet");
                 sleep(HEARTBEAT_INTERVAL).await;
             }

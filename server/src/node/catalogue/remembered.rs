@@ -7,6 +7,7 @@ use mneme_proto::codec;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::heartbeat::Roster;
 use mneme_proto::ids::ClusterId;
+use mneme_proto::lineage::Lineage;
 use mneme_proto::map::NodeEntry;
 use mneme_proto::records::{NodeRecords, RememberedTable};
 use mneme_proto::revocation::Revocation;
@@ -38,6 +39,8 @@ pub(crate) async fn find_catalogue(
 /// A node's records, split into parts that each fit a message.
 pub(crate) struct RememberedTables {
     head: NodeRecords,
+    /// The history that the records belong to.
+    lineage: Lineage,
     parts: Vec<Vec<RememberedTable>>,
 }
 
@@ -45,7 +48,7 @@ impl RememberedTables {
     /// Collects the node's records of its cluster in `term`.
     pub(crate) fn new(
         registration: &Registration,
-        term: u64,
+        (term, lineage): (u64, Lineage),
         pools: &Pools,
         tables: Vec<RememberedTable>,
         revoked: Vec<Revocation>,
@@ -85,7 +88,11 @@ impl RememberedTables {
             revoked,
             roster,
         };
-        Self { head, parts }
+        Self {
+            head,
+            lineage,
+            parts,
+        }
     }
 
     /// Sends the parts that the catalogue does not have yet.
@@ -99,10 +106,11 @@ impl RememberedTables {
                 ..self.head.clone()
             };
             let by = Instant::now() + CATALOGUE_DEADLINE;
-            match catalogue
-                .ask(CatalogueRequest::Remember(records), by)
-                .await?
-            {
+            let request = match self.lineage.clone() {
+                none if none.leaders.is_empty() => CatalogueRequest::Remember(records),
+                lineage => CatalogueRequest::RememberWithLineage(Box::new((records, lineage))),
+            };
+            match catalogue.ask(request, by).await? {
                 CatalogueResponse::Remembered { missing: None } => return Ok(()),
                 CatalogueResponse::Remembered { missing } => part = missing,
                 other => return Err(unexpected(&other).into()),

@@ -1,9 +1,10 @@
 //! The data directory: what a node keeps between its processes.
 //!
 //! ```text
-//! DIR/lock                                  held by the running process
+//! DIR/lock                                  held by the running process, which probes the disk
 //! DIR/id                                    what the node's devices know it by
 //! DIR/life                                  the last incarnation of the node, and its cluster
+//! DIR/lineage                               the catalogue's history, as far as it was followed
 //! DIR/owner                                 the cluster and the node that it belongs to
 //! DIR/positions                             the last entry of each journal at the last clean stop
 //! DIR/roster                                all nodes of the cluster
@@ -16,12 +17,14 @@
 //!                                           copy
 //! DIR/tables/ID/joining/                    files that are being copied from other nodes
 //! DIR/wal/                                  the write-ahead log and checkpoints: see `log`
-//! DIR/aside/ID                              a table that a rebuilt catalogue does not know
+//! DIR/aside/ID                              a table whose files the catalogue cannot explain
 //! DIR/aside/wal/                            a copy of the log, with the mutable rows of these
+//! DIR/aside/data/                           the whole directory before `node rejoin`
 //! ```
 //!
 //! `records` defines the format of the records. `files` makes changes to files durable.
 
+mod aside;
 mod error;
 mod files;
 mod records;
@@ -31,18 +34,19 @@ mod tables;
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::io;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use mneme_net::private;
 use mneme_proto::heartbeat::Roster;
 use mneme_proto::ids::{ClusterId, LogIndex, ShardIndex, TableGeneration, TableId};
+use mneme_proto::lineage::Lineage;
 use mneme_proto::records::TableRecord;
 use mneme_proto::revocation::Revocations;
 
 use crate::log::JournalId;
 use crate::pools::PoolRecord;
-use files::{entries, make_dir, remove_dir, sync_dir};
+use files::{make_dir, remove_dir, sync_dir};
 use records::{read_record, unless_damaged, write_record};
 
 pub use error::DataError;
@@ -52,12 +56,14 @@ pub use replaced::ReplacedFile;
 pub(crate) use tables::StoredTable;
 
 /// What a data directory holds.
-const OWN_NAMES: [&str; 16] = [
+const OWN_NAMES: [&str; 18] = [
     "lock",
     "id",
     "id.tmp",
     "life",
     "life.tmp",
+    "lineage",
+    "lineage.tmp",
     "owner",
     "owner.tmp",
     "positions",
@@ -101,7 +107,7 @@ pub struct SealedFile {
 #[derive(Debug)]
 pub struct DataDir {
     root: PathBuf,
-    _lock: Option<File>,
+    lock: Option<File>,
 }
 
 impl DataDir {
@@ -149,7 +155,7 @@ impl DataDir {
         match lock.as_ref().map_or(Ok(()), File::try_lock) {
             Ok(()) => Ok(Self {
                 root: root.to_owned(),
-                _lock: lock,
+                lock,
             }),
             Err(TryLockError::WouldBlock) => Err(DataError::Locked {
                 path: root.to_owned(),
@@ -248,6 +254,26 @@ impl DataDir {
                 name,
             },
         )
+    }
+
+    /// Writes a byte durably, to see whether the disk works. Nothing reads the file's contents.
+    pub(crate) fn probe(&self) -> io::Result<()> {
+        let write = |file: &File| file.write_all_at(b"\n", 0).and_then(|()| file.sync_data());
+        self.lock.as_ref().map_or(Ok(()), write)
+    }
+
+    /// The cluster and the history that the node has followed. A damaged record is added to
+    /// `damage`.
+    pub(crate) fn lineage(
+        &self,
+        damage: &mut Vec<DataError>,
+    ) -> Result<Option<(ClusterId, Lineage)>, DataError> {
+        unless_damaged(read_record(&self.root.join("lineage")), damage)
+    }
+
+    /// Records the history that the node has followed.
+    pub(crate) fn put_lineage(&self, followed: &(ClusterId, Lineage)) -> Result<(), DataError> {
+        write_record(&self.root.join("lineage"), followed)
     }
 
     /// The last entry that each journal had at the last clean stop.
@@ -396,54 +422,6 @@ impl DataDir {
             Err(e) => return Err(DataError::file(&record, e)),
         }
         remove_dir(&dir)
-    }
-
-    /// Moves a table's files to `aside`, where an operator can inspect them. Returns their new
-    /// path.
-    ///
-    /// # Errors
-    /// [`DataError::File`].
-    pub fn set_aside(&self, table: TableId) -> Result<PathBuf, DataError> {
-        let (from, to) = (
-            self.table_dir(table),
-            self.free_name_aside(&table.to_string())?,
-        );
-        fs::rename(&from, &to).map_err(|e| DataError::file(&from, e))?;
-        sync_dir(&self.root.join("aside"))?;
-        Ok(to)
-    }
-
-    /// Copies the files of the log to a new folder in `aside`, and returns that folder. Checkpoints
-    /// never change, so they are linked instead of copied.
-    pub(crate) fn copy_log_aside(&self) -> Result<PathBuf, DataError> {
-        let to = self.free_name_aside("wal")?;
-        make_dir(&to)?;
-        for (name, from) in entries(&self.root.join("wal"))? {
-            let file = to.join(&name);
-            let copied = match name.ends_with(".checkpoint") {
-                true => fs::hard_link(&from, &file),
-                false => fs::copy(&from, &file).and_then(|_| File::open(&file)?.sync_all()),
-            };
-            // The log may have removed a file meanwhile.
-            if let Some(error) = copied.err().filter(|e| e.kind() != io::ErrorKind::NotFound) {
-                remove_dir(&to)?;
-                return Err(DataError::file(&file, error));
-            }
-        }
-        sync_dir(&to).map(|()| to)
-    }
-
-    /// A path in `aside` that is not taken: `name`, else `name.1` and so on.
-    fn free_name_aside(&self, name: &str) -> Result<PathBuf, DataError> {
-        let aside = self.root.join("aside");
-        make_dir(&aside)?;
-        let numbered = (1..).map(|number| format!("{name}.{number}"));
-        let mut paths = std::iter::once(name.to_owned())
-            .chain(numbered)
-            .map(|n| aside.join(n));
-        Ok(paths
-            .find(|path| !path.exists())
-            .expect("the numbers do not end"))
     }
 
     /// Whether the directory has a folder of this table.

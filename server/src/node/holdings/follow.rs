@@ -16,7 +16,9 @@ use tokio::task::{block_in_place, yield_now};
 use tokio::time::sleep;
 
 use super::Holdings;
+use super::unexplained::loses_rows;
 use crate::clock::now_ms;
+use crate::node::directory::DataError;
 use crate::node::error::internal;
 use crate::node::storage::{Failures, HeldTable};
 use crate::shard::rules::{TableRules, check_spec};
@@ -43,9 +45,13 @@ impl Holdings {
         }
         let mut table = self.table_of(&map)?;
         let is_here = |place: &LocalShard| place.mine || place.joins() || place.kept.is_some();
+        let may_be_last = loses_rows(&map, &table, &held);
         if !table.places.iter().any(is_here) {
-            block_in_place(|| self.drop_held(map.table, &mut held, map.revision));
+            block_in_place(|| self.drop_held(map.table, &mut held, map.revision, may_be_last));
             return Ok(Arc::new(table));
+        }
+        if may_be_last {
+            block_in_place(|| self.storage.copy_aside(map.table, &mut held, map.revision))?;
         }
         block_in_place(|| self.storage.follow_membership(&table, &mut held));
         self.catalogue.skip_numbers_below(table.regions_from).await;
@@ -87,12 +93,7 @@ impl Holdings {
             self.log_lost_shards(&table);
         }
         if begins {
-            // Yield first: a stopped node has no timers, so its tasks must end here before they
-            // sleep.
-            yield_now().await;
-            // The table's creator pushes as soon as the shards are reported, so a newly started
-            // process must first wait out the readers of its predecessor.
-            sleep(self.engine.lease.begins_in(now_ms())).await;
+            self.outwait_readers().await;
         }
         self.delete_replaced(&table, &mut held).await?;
         self.report(&table, &mut held, &failures).await?;
@@ -105,6 +106,14 @@ impl Holdings {
         }
         table.allowance.recount();
         Ok(table)
+    }
+
+    /// A table's creator pushes as soon as the shards are reported, so a newly started process must
+    /// first wait out the readers of its predecessor.
+    async fn outwait_readers(&self) {
+        // Yield first: a stopped node has no timers, so its tasks must end here before they sleep.
+        yield_now().await;
+        sleep(self.engine.lease.begins_in(now_ms())).await;
     }
 
     /// The table of a map, without rows yet.
@@ -175,14 +184,18 @@ impl Holdings {
         held: &mut HeldTable,
     ) -> Result<(), Refusal> {
         let (record, directory) = (TableRecord::from(map), &self.storage.directory);
-        if held
-            .record
-            .as_ref()
-            .is_some_and(|known| known.says_the_same(&record))
-        {
+        // A later revision is one of another history, from before the node was taken back.
+        let is_stored = |r: &TableRecord| r.says_the_same(&record) && r.revision <= record.revision;
+        if held.record.as_ref().is_some_and(is_stored) {
             return Ok(());
         }
-        if let Err(error) = directory.put_table(&record) {
+        let written = match self.engine.disk_health.borrow().hangs() {
+            true => Err(DataError::record(directory.root(), "its disk hangs")),
+            false => Ok(()),
+        };
+        // The history comes first, so that it covers all that the directory holds.
+        let written = written.and_then(|()| self.catalogue.follower.store());
+        if let Err(error) = written.and_then(|()| directory.put_table(&record)) {
             let removes = held.record.as_ref().is_some_and(|known| {
                 let mut led = (0..).zip(&table.places).filter(|(_, p)| p.is_primary());
                 led.any(|(at, _)| !members(known, at).is_subset(&members(&record, at)))
@@ -190,7 +203,7 @@ impl Holdings {
             if !directory.has_table(map.table) || removes && table.is_mutable() {
                 return Err(internal(error));
             }
-            tracing::warn!("{error}: the record is written when there is room");
+            tracing::warn!("{error}: the record is written when the disk takes it");
             let unwritten = self.unwritten.lock();
             unwritten
                 .unwrap_or_else(PoisonError::into_inner)
@@ -208,7 +221,8 @@ impl Holdings {
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
         };
-        let tables = unwritten().clone();
+        let mut tables = unwritten().clone();
+        tables.retain(|_| !self.engine.disk_health.borrow().hangs());
         for table in tables {
             let cell = self.table_cell(table);
             let held = cell.lock().await;
@@ -251,7 +265,7 @@ fn end_unwanted_seals(map: &TableMap, table: &Table) {
 }
 
 /// Whether a generation is published, kept for a rollback, or may still be published.
-fn is_wanted(map: &TableMap, generation: TableGeneration) -> bool {
+pub(super) fn is_wanted(map: &TableMap, generation: TableGeneration) -> bool {
     generation > map.allocated
         || [map.generation, map.previous].contains(&generation)
         || map.loads.contains(&generation)

@@ -15,6 +15,7 @@ mod removed;
 mod replaced;
 mod report;
 mod sealed_copies;
+mod unexplained;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -129,14 +130,21 @@ impl Holdings {
         let cell = self.table_cell(table);
         let mut held = cell.lock().await;
         if held.revision <= missed {
-            block_in_place(|| self.drop_held(table, &mut held, missed));
+            block_in_place(|| self.drop_held(table, &mut held, missed, false));
         }
     }
 
     /// Drops a table of which the catalogue lists no shard on this node at `revision`. The table's
     /// files are kept aside if the catalogue may merely have forgotten the table. That is possible
-    /// if the catalogue has been rebuilt since, or if it knows this node by another id.
-    fn drop_held(&self, table: TableId, held: &mut HeldTable, revision: Revision) {
+    /// if the catalogue has been rebuilt since, or if it knows this node by another id. They are
+    /// also kept if they `may_be_last`.
+    fn drop_held(
+        &self,
+        table: TableId,
+        held: &mut HeldTable,
+        revision: Revision,
+        may_be_last: bool,
+    ) {
         self.engine.tables.remove(table);
         self.replication.forget(table);
         self.open_loads.forget_table(table);
@@ -144,9 +152,15 @@ impl Holdings {
         let keep_files = held.record.as_ref().map_or(revision.term() > 0, |record| {
             record.revision.term() < revision.term() || !record.nodes.iter().any(is_ours)
         });
+        let kept_in = (keep_files || may_be_last).then_some(revision);
         self.storage
-            .drop_table(table, std::mem::take(held), keep_files);
+            .drop_table(table, std::mem::take(held), kept_in);
         held.revision = revision;
+    }
+
+    /// Probes the nodes that the catalogue names, until the node stops.
+    pub(super) async fn probe_peers(self: Arc<Self>) {
+        self.replication.probe_peers().await;
     }
 
     /// Lets the log remove the files that no shard claims, unless some shard is missing its files.

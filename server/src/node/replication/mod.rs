@@ -15,12 +15,14 @@ use bytes::Bytes;
 use mneme_net::Endpoint;
 use mneme_proto::ids::{NodeId, ShardIndex, TableId};
 use rustc_hash::FxHashMap;
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{sleep, timeout};
 use zerocopy::IntoBytes;
 
-use super::catalogue::CatalogueConnection;
+use super::catalogue::{CatalogueConnection, peer};
 use crate::engine::Engine;
 use crate::engine::backups::{FILE_REQUEST, PieceHeader};
+use crate::limits::{BACKUP_SILENCE, HEARTBEAT_INTERVAL};
 use crate::sharing::Sharing;
 use crate::tables::{LocalShard, Peer, ShardRole, Table};
 use links::Links;
@@ -38,6 +40,27 @@ struct Shared {
     catalogue: Arc<CatalogueConnection>,
     sharing: Arc<Sharing>,
     links: Links,
+}
+
+impl Shared {
+    /// Whether a node answers an empty message.
+    async fn answers(&self, peer: &Peer) -> bool {
+        let probe = self
+            .links
+            .call(peer, vec![header(TableId::default(), 0, 0)]);
+        matches!(timeout(BACKUP_SILENCE, probe).await, Ok(Ok(_)))
+    }
+}
+
+/// The start of a frame with the piece at `offset` of a message of `bytes`.
+fn header(table: TableId, offset: usize, bytes: usize) -> Bytes {
+    let header = PieceHeader {
+        table: table.0.into(),
+        kind: 0.into(),
+        offset: (offset as u64).into(),
+        bytes: (bytes as u64).into(),
+    };
+    Bytes::copy_from_slice(header.as_bytes())
 }
 
 /// The tasks of one table.
@@ -115,6 +138,23 @@ impl Replication {
         let needs_mover = table.is_mutable() && table.places.iter().any(has_move);
         let start = || Task::spawn(mover::run(Arc::clone(&self.shared), table.id));
         tasks.mover = needs_mover.then(|| tasks.mover.take().unwrap_or_else(start));
+    }
+
+    /// Probes the nodes that the catalogue names, until the node stops.
+    pub(super) async fn probe_peers(&self) {
+        let mut probes = JoinSet::new();
+        loop {
+            sleep(HEARTBEAT_INTERVAL).await;
+            while probes.try_join_next().is_some() {}
+            for entry in self.shared.catalogue.health.probes() {
+                let shared = Arc::clone(&self.shared);
+                probes.spawn(async move {
+                    if shared.answers(&peer(&entry, false)).await {
+                        shared.catalogue.health.note_reached(entry.node);
+                    }
+                });
+            }
+        }
     }
 
     /// Ends the tasks of a table that the node has dropped.

@@ -12,13 +12,11 @@ use mneme_proto::ids::{NodeId, ShardIndex, TableId};
 use rustc_hash::FxHashSet;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
-use zerocopy::IntoBytes;
 
-use super::Shared;
+use super::{Shared, header};
 use crate::clock::now_ms;
-use crate::engine::backups::PieceHeader;
 use crate::limits::{
-    BACKUP_LOOK_INTERVAL, BACKUP_PROBE_AFTER, BACKUP_SILENCE, COMMIT_NEWS_DELAY, JOINER_SILENCE,
+    BACKUP_LOOK_INTERVAL, BACKUP_PROBE_AFTER, COMMIT_NEWS_DELAY, JOINER_SILENCE,
     MOVE_LOOK_INTERVAL, REPLICATION_FRAME_BYTES, RETRY_PAUSE,
 };
 use crate::replica::{Reply, Verdict};
@@ -243,7 +241,11 @@ impl Sender {
             if number > 0 {
                 self.hear();
             }
-            let header = self.header(number * 2 * REPLICATION_FRAME_BYTES, message.len());
+            let header = header(
+                self.table,
+                number * 2 * REPLICATION_FRAME_BYTES,
+                message.len(),
+            );
             let body = vec![header, message.slice_ref(piece)];
             // A backup takes a whole message twice, but not a piece of one.
             answer = match piece.len() == message.len() {
@@ -254,23 +256,12 @@ impl Sender {
         codec::decode(&answer).map_err(|error| error.to_string())
     }
 
-    fn header(&self, offset: usize, bytes: usize) -> Bytes {
-        let header = PieceHeader {
-            table: self.table.0.into(),
-            kind: 0.into(),
-            offset: (offset as u64).into(),
-            bytes: (bytes as u64).into(),
-        };
-        Bytes::copy_from_slice(header.as_bytes())
-    }
-
     /// Keeps asking the peer whether it is alive. A backup that waits for its disk then slows its
     /// primary instead of being removed.
     async fn probe<T>(&self) -> T {
         loop {
             sleep(BACKUP_PROBE_AFTER).await;
-            let probe = self.shared.links.call(&self.peer, vec![self.header(0, 0)]);
-            if let Ok(Ok(_)) = timeout(BACKUP_SILENCE, probe).await {
+            if self.shared.answers(&self.peer).await {
                 self.hear();
             }
         }
@@ -285,15 +276,26 @@ impl Sender {
         loop {
             let (node, now_ms) = (self.node(), now_ms());
             let (mut removals, mut is_owed, mut is_idle) = (Vec::new(), false, false);
+            let (catalogue, mut unreached) = (&self.shared.catalogue, Vec::new());
+            let can_be_deposed = catalogue.has_second_version();
             self.each_shard(0, |index, shard| {
                 let is_awaited = shard.is_awaited();
-                shard.change(|core| {
+                let asks_others = shard.change(|core| {
                     is_owed |= core.is_owed_by(node);
                     let (shard, epoch) = (index, core.epoch());
                     let why = core.look(node, now_ms, is_awaited);
+                    let why = why.filter(|_| !(can_be_deposed && core.awaits_verdict(node)));
                     removals.extend(why.map(|why| (CopyRemoval { shard, epoch, node }, why)));
+                    unreached.append(&mut core.unreached_backups());
+                    core.is_asking()
                 });
+                if asks_others {
+                    shard.wake_senders();
+                }
             });
+            if !unreached.is_empty() {
+                catalogue.health.note_unreached(unreached);
+            }
             if let Some((_, why)) = removals.first() {
                 let why = why.to_string();
                 self.remove(removals.into_iter().map(|r| r.0).collect(), &why)
@@ -312,7 +314,7 @@ impl Sender {
         let Some(table) = self.shared.engine.tables.get(self.table) else {
             return;
         };
-        let (name, count) = (table.spec.name.clone(), copies.len());
+        let (name, count) = (table.spec.full_name(), copies.len());
         drop(table);
         let (node, catalogue) = (&self.peer.name, &self.shared.catalogue);
         match catalogue.remove_copies(self.table, copies).await {

@@ -49,6 +49,8 @@ pub(crate) struct HeldTable {
     pub(crate) sealed: BTreeMap<TableGeneration, SealedSet>,
     /// Sealed generations that wait to be published.
     pub(crate) staged: BTreeSet<TableGeneration>,
+    /// The value of `revision` when the table's files were last copied to the folder `aside`.
+    pub(crate) aside_after: Option<Revision>,
     /// The last report that the catalogue acknowledged.
     pub(crate) reported: Vec<ShardReport>,
 }
@@ -154,7 +156,11 @@ impl HeldTable {
             set.iter()
                 .map(move |(s, shard)| sealed(*generation, *s, digest(shard)))
         });
-        mutable.chain(files).chain(loaded).collect()
+        let is_removed = |(shard, _): &(&ShardIndex, _)| !self.records.contains_key(shard);
+        let removed = self.replaced.iter().filter(is_removed);
+        let removed =
+            removed.map(|(shard, file)| (*shard, HeldContents::Rows { began: file.began }));
+        mutable.chain(removed).chain(files).chain(loaded).collect()
     }
 
     /// Finds the generations that an earlier process had staged: loads that are still open and have

@@ -11,16 +11,16 @@ mod shard_maker;
 mod unverified;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-use mneme_proto::ids::{ClusterId, ShardId, ShardIndex, TableGeneration, TableId};
+use mneme_proto::ids::{ClusterId, Revision, ShardId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::recovery::CopyPosition;
 use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
 
 use super::catalogue::NumberBlock;
 use super::directory::{DataDir, DataError};
+use super::error::internal;
 use crate::log::Log;
 use crate::pools::Pools;
 use crate::resources::{check_disk, check_files};
@@ -46,8 +46,8 @@ pub(crate) struct Storage {
     pub(super) unverified: Unverified,
     /// What the catalogue knew of the mutable copies when this process registered.
     pub(super) known_positions: OnceLock<FxHashMap<ShardId, CopyPosition>>,
-    /// Whether this process has copied the log to the folder `aside`.
-    log_is_aside: Mutex<bool>,
+    /// The catalogue's revision when this process last copied the log to the folder `aside`.
+    log_is_aside: Mutex<Option<Revision>>,
 }
 
 impl Storage {
@@ -145,9 +145,14 @@ impl Storage {
         }
     }
 
-    /// Drops all shards of a table and removes its files. With `keep_files` they are moved to the
-    /// folder `aside` instead.
-    pub(super) fn drop_table(&self, table: TableId, mut held: HeldTable, keep_files: bool) {
+    /// Drops all shards of a table and removes its files. With `kept_in`, the revision that has
+    /// dropped the table, they are moved to the folder `aside` instead.
+    pub(super) fn drop_table(
+        &self,
+        table: TableId,
+        mut held: HeldTable,
+        kept_in: Option<Revision>,
+    ) {
         held.end_joins(|_, _| false);
         held.mutable.append(&mut held.removed);
         for mutable in std::mem::take(&mut held.mutable).into_values() {
@@ -157,8 +162,9 @@ impl Storage {
             self.drop_set(table, set);
         }
         let journals = held.journals();
-        if keep_files && self.directory.has_table(table) {
-            match self.set_aside(table, !journals.is_empty()) {
+        if let Some(revision) = kept_in.filter(|_| self.directory.has_table(table)) {
+            let copied = self.copy_log_aside(&held, revision);
+            match copied.and_then(|()| self.directory.set_aside(table)) {
                 Ok(path) => tracing::warn!(
                     %table, path = %path.display(),
                     "the catalogue may have forgotten a table: its files are kept aside"
@@ -174,17 +180,35 @@ impl Storage {
         }
     }
 
-    /// Moves a table's folder to `aside`. The log is copied only once: such tables accept no more
-    /// pushes, so one copy holds the mutable rows of all of them.
-    fn set_aside(&self, table: TableId, has_journals: bool) -> Result<PathBuf, DataError> {
-        let mut is_copied = self
-            .log_is_aside
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        if has_journals && !*is_copied {
-            self.directory.copy_log_aside()?;
-            *is_copied = true;
+    /// Copies a table's files to `aside`, once for a map of `revision` that may be followed again.
+    ///
+    /// # Errors
+    /// [`Refusal::Internal`]; the map must then not be followed.
+    pub(super) fn copy_aside(
+        &self,
+        table: TableId,
+        held: &mut HeldTable,
+        revision: Revision,
+    ) -> Result<(), Refusal> {
+        if held.aside_after != Some(held.revision) {
+            self.copy_log_aside(held, revision).map_err(internal)?;
+            let path = self.directory.copy_table_aside(table).map_err(internal)?;
+            held.aside_after = Some(held.revision);
+            let path = path.display();
+            tracing::warn!(%table, %path, "the catalogue cannot explain some rows: they are kept");
         }
-        self.directory.set_aside(table)
+        Ok(())
+    }
+
+    /// Copies the log to `aside` if a table has journals. Rows that the catalogue does not list
+    /// take no pushes, so one copy serves all tables whose maps were not followed since.
+    fn copy_log_aside(&self, held: &HeldTable, revision: Revision) -> Result<(), DataError> {
+        let copied = self.log_is_aside.lock();
+        let mut copied = copied.unwrap_or_else(PoisonError::into_inner);
+        if !held.journals().is_empty() && copied.is_none_or(|copied| copied <= held.revision) {
+            self.directory.copy_log_aside()?;
+            *copied = Some(revision);
+        }
+        Ok(())
     }
 }

@@ -4,13 +4,15 @@
 use std::time::Duration;
 
 use mneme_meta::planner;
-use mneme_meta::service::{Leases, died, promotions};
+use mneme_meta::service::{Leases, diagnose, died, promotions};
 use mneme_meta::state::State;
 use mneme_meta::state::command::{Command, Outcome};
+use mneme_meta::state::history::HistoryChange;
 use mneme_meta::state::moves::MovePlan;
 use mneme_meta::state::record::{NodeRecord, ReplicaRecord};
 use mneme_meta::state::record::{ShardRecord, TableRecord};
 use mneme_meta::state::replica_set::{SetChange, SetStep};
+use mneme_meta::state::sickness::Diagnosis;
 use mneme_proto::control::PoolReport;
 use mneme_proto::control::{Held, HeldShard, NodeRegistration, ShardReport, ShardStatus, TableRef};
 use mneme_proto::ids::CopyId;
@@ -51,9 +53,10 @@ fn pools() -> Vec<PoolReport> {
 }
 
 impl Catalogue {
-    pub(super) fn new() -> Self {
-        let (mut state, cluster) = (State::default(), ClusterId(1));
-        state.apply(Command::Found { cluster });
+    /// The catalogue of a cluster of this version.
+    pub(super) fn new(version: u32) -> Self {
+        let mut state = State::default();
+        state.apply(Command::History(HistoryChange::Found(ClusterId(1), version)));
         let change = Maintenance::Set {
             repair_after_ms: Some(3000),
             copy_bytes_per_s: None,
@@ -217,9 +220,11 @@ impl Catalogue {
         if world.heals {
             self.plan_moves(world);
         }
+        let mut commands = diagnose(&self.state, &mut self.leases, now(world));
         let chosen = promotions(&self.state, &self.leases, now(world));
-        if !chosen.is_empty() {
-            let command = Message::Command(Command::Promote(chosen).into());
+        commands.extend((!chosen.is_empty()).then_some(Command::Promote(chosen)));
+        for command in commands {
+            let command = Message::Command(command.into());
             world
                 .network
                 .send(Host::Catalogue, Host::Catalogue, command);
@@ -311,7 +316,20 @@ impl Catalogue {
                 copy,
             });
         }
+        if let Command::RemoveCopies { by, copies, .. } = &command
+            && !(self.leases).may_remove(&self.state, (by.0, TABLE), &copies[0], now(world))
+        {
+            return;
+        }
+        let deposes = matches!(command, Command::Diagnose(Diagnosis::Depose(_)));
         self.state.apply(command);
+        if deposes && self.set().epoch > before.epoch {
+            world.summary.depositions += 1;
+            if world.is(Loose::DeposedPrimaryNotAwaited) {
+                let (node, incarnation) = (before.replicas[1].node, before.replicas[1].incarnation);
+                self.force(SetStep::Promote { node, incarnation });
+            }
+        }
         let (after, summary) = (self.set(), &mut world.summary);
         let lacks =
             |set: &ShardRecord, copy: &ReplicaRecord| set.members().all(|r| r.node != copy.node);
@@ -342,14 +360,20 @@ impl Catalogue {
                 Message::Heartbeat {
                     incarnation,
                     assigned,
+                    health,
                     sent_ms,
                 },
-            ) if self.renew(world, node, incarnation) => Message::Alive {
-                incarnation,
-                revision: self.state.revision(),
-                assignments: self.state.assignments(node, assigned),
-                sent_ms,
-            },
+            ) if self.renew(world, node, incarnation) => {
+                (self.leases).hear_health((node, incarnation), assigned, health, now(world));
+                let probes = self.leases.probes(&self.state, node).into_iter();
+                Message::Alive {
+                    incarnation,
+                    revision: self.state.revision(),
+                    assignments: self.state.assignments(node, assigned),
+                    probes: probes.map(|entry| entry.node).collect(),
+                    sent_ms,
+                }
+            }
             _ => return,
         };
         world.network.send(Host::Catalogue, from, answer);

@@ -71,11 +71,13 @@ pub enum Loose {
     JoinerListedAfterItsEnd,
     /// A primary that has asked for a hand-over goes on serving reads.
     ServesWhileHandingOver,
+    /// A copy is promoted before the sick primary has heard that it is deposed.
+    DeposedPrimaryNotAwaited,
 }
 
 impl Loose {
     /// Every reading.
-    pub const ALL: [Self; 26] = [
+    pub const ALL: [Self; 27] = [
         Self::TailRelabelled,
         Self::RecoveryCommitsAll,
         Self::CheckpointHoldsTail,
@@ -102,6 +104,7 @@ impl Loose {
         Self::AskedJoinerStopsCounting,
         Self::JoinerListedAfterItsEnd,
         Self::ServesWhileHandingOver,
+        Self::DeposedPrimaryNotAwaited,
     ];
 
     /// Whether only a history with moves can show it.

@@ -12,7 +12,7 @@
 //! * `moves`: a node's part in joins and hand-overs.
 //! * `files`: a copy's log and checkpoint.
 //! * `network`: the clock, and the messages in flight.
-//! * `chaos`: the faults.
+//! * `chaos`, `sickness`: the faults. A fifth of the histories have sick nodes.
 //! * `rules`: what must hold after every step and at the end.
 //! * `loose`: wrong readings of the protocol, which can be planted.
 
@@ -25,6 +25,7 @@ mod moves;
 mod network;
 mod node;
 mod rules;
+mod sickness;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,6 +42,7 @@ use client::Client;
 use network::{Host, Message, Network};
 use node::Node;
 use rules::Rules;
+use sickness::Plague;
 
 pub use loose::Loose;
 
@@ -79,6 +81,8 @@ pub struct Summary {
     pub joins_with_pushes: u64,
     /// Primaries that handed over in a move.
     pub hand_overs: u64,
+    /// Sick primaries that had to give way.
+    pub depositions: u64,
     /// Rows that were removed for their age.
     pub expired: u64,
     /// Rows that were removed at the limit.
@@ -95,6 +99,7 @@ impl std::ops::AddAssign for Summary {
         self.joins += other.joins;
         self.joins_with_pushes += other.joins_with_pushes;
         self.hand_overs += other.hand_overs;
+        self.depositions += other.depositions;
         self.expired += other.expired;
         self.evicted += other.evicted;
     }
@@ -113,6 +118,8 @@ struct World {
     has_scene: bool,
     /// Whether copies are made again and moved. There is a spare node then.
     heals: bool,
+    /// The sick nodes. With them the cluster has version 2.
+    plague: Option<Plague>,
     loose: Option<Loose>,
     summary: Summary,
 }
@@ -137,6 +144,8 @@ struct History {
     catalogue: Catalogue,
     nodes: Vec<Node>,
     clients: Vec<Client>,
+    /// The pushes that were acknowledged shortly before the end of the storm.
+    pushes_before: u64,
 }
 
 /// Runs the history of `seed`, with `loose` planted if given.
@@ -154,7 +163,14 @@ pub fn run(seed: u64, loose: Option<Loose>) -> Result<Summary, String> {
 impl History {
     fn new(seed: u64, loose: Option<Loose>) -> Self {
         let mut network = Network::new(seed);
-        let durability = match network.rng.random_bool(0.75) {
+        let plague = match loose {
+            Some(Loose::DeposedPrimaryNotAwaited) => Some(Plague::Random),
+            Some(_) => None,
+            None => Plague::of(seed),
+        };
+        let is_prepared = plague.is_some_and(Plague::is_prepared);
+        network.is_reliable = is_prepared;
+        let durability = match network.rng.random_bool(0.75) || is_prepared {
             true => Durability::Disk,
             false => Durability::Memory,
         };
@@ -165,8 +181,11 @@ impl History {
             ..TableSpec::new("t", TableKind::Hashed, RowSchema::single(Dtype::F32, 1))
         };
         let heals = loose.map_or(seed % 2 == 1, Loose::is_about_moves);
-        let copies = network.rng.random_range(2 - u64::from(heals)..=3);
-        let is_patient = !heals && network.rng.random();
+        let copies = match is_prepared {
+            true => 3,
+            false => network.rng.random_range(2 - u64::from(heals)..=3),
+        };
+        let is_patient = !heals && !is_prepared && network.rng.random();
         let has_scene = copies == 3 && is_patient && network.rng.random_bool(0.25);
         let mut options = TableOptions::default();
         if loose.is_none() && seed % 3 == 2 {
@@ -174,7 +193,7 @@ impl History {
             let admission = Retention::default().with_admit_after(2).with_sketch_bytes(4096);
             options.retention = admission.with_ttl(TTL).with_eviction(policy);
         }
-        let mut world = World {
+        let world = World {
             network,
             rules: Rules::default(),
             table: Arc::new(TableRules::with_options(TABLE, &spec, &options)),
@@ -182,11 +201,17 @@ impl History {
             is_patient,
             has_scene,
             heals,
+            plague,
             loose,
             summary: Summary::default(),
         };
-        let mut catalogue = Catalogue::new();
-        let ids = 1..=copies + u64::from(heals);
+        Self::start(world, spec, copies)
+    }
+
+    /// Starts the nodes, and creates the table.
+    fn start(mut world: World, spec: TableSpec, copies: u64) -> Self {
+        let mut catalogue = Catalogue::new(1 + u32::from(world.plague.is_some()));
+        let ids = 1..=copies + u64::from(world.heals);
         let mut nodes: Vec<_> = ids.map(|id| Node::new(NodeId(id))).collect();
         for node in &mut nodes {
             node.start(&mut world, &mut catalogue);
@@ -202,6 +227,7 @@ impl History {
             catalogue,
             nodes,
             clients: (0..3).map(Client::new).collect(),
+            pushes_before: 0,
         }
     }
 
@@ -222,7 +248,13 @@ impl History {
                 }
                 self.check_step()?;
             }
-            self.disturb();
+            self.check_plague()?;
+            if let Some(plague) = self.world.plague {
+                self.infect(plague);
+            }
+            if !self.world.network.is_reliable {
+                self.disturb();
+            }
             self.catalogue.tick(&mut self.world);
             for node in &mut self.nodes {
                 node.tick(&mut self.world, &mut self.catalogue);

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use mneme_meta::state::command::Command;
+use mneme_proto::health::NodeHealth;
 use mneme_proto::heartbeat::Assignments;
 use mneme_proto::ids::{Epoch, Incarnation, NodeId, Revision, SessionId};
 use mneme_proto::map::TableMap;
@@ -26,12 +27,14 @@ pub(super) enum Message {
     Heartbeat {
         incarnation: Incarnation,
         assigned: Revision,
+        health: NodeHealth,
         sent_ms: u64,
     },
     Alive {
         incarnation: Incarnation,
         revision: Revision,
         assignments: Assignments,
+        probes: Vec<NodeId>,
         sent_ms: u64,
     },
     GetMap,
@@ -53,6 +56,8 @@ pub(super) enum Message {
 pub(super) struct Network {
     pub(super) now_ms: u64,
     pub(super) rng: StdRng,
+    /// Whether the history has no faults but prepared ones.
+    pub(super) is_reliable: bool,
     /// By time of arrival and order of sending.
     in_flight: BTreeMap<(u64, u64), (Host, Host, Message)>,
     sent: u64,
@@ -69,6 +74,7 @@ impl Network {
         Self {
             now_ms: 0,
             rng: StdRng::seed_from_u64(seed),
+            is_reliable: false,
             in_flight: BTreeMap::new(),
             sent: 0,
             cuts: BTreeMap::new(),
@@ -78,7 +84,7 @@ impl Network {
     }
 
     pub(super) fn send(&mut self, from: Host, to: Host, message: Message) {
-        let is_stormy = self.now_ms < STORM_MS;
+        let is_stormy = self.now_ms < STORM_MS && !self.is_reliable;
         let epoch = match &message {
             Message::Append(bytes) => Append::parse_all(bytes).map(|all| all[0].epoch),
             Message::Reply(reply) => Some(reply.epoch),

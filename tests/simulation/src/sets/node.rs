@@ -7,6 +7,7 @@ use std::sync::Arc;
 use mneme_meta::state::command::Command;
 use mneme_proto::control::CopyRemoval;
 use mneme_proto::frame::{PushMode, PushPart};
+use mneme_proto::health::Sickness;
 use mneme_proto::heartbeat::Assignments;
 use mneme_proto::ids::{Epoch, Incarnation, NodeId, Revision, ShardIndex};
 use mneme_proto::map::{ReplicaEntry, TableMap};
@@ -26,6 +27,7 @@ use super::client::SHARED_KEY;
 use super::files::Files;
 use super::moves;
 use super::network::{Host, Message};
+use super::sickness::DiskFault;
 use super::{Loose, ROWS_MAX, TABLE, World, loose};
 use crate::pushes::Push;
 
@@ -47,6 +49,10 @@ pub(super) struct Node {
     pub(super) starts_ms: u64,
     /// The epoch of the last map that any process of the node has followed.
     last_epoch: Option<Epoch>,
+    /// The last fault of its disk.
+    pub(super) fault: Option<DiskFault>,
+    /// The nodes that the catalogue wants probed.
+    pub(super) probes: Vec<NodeId>,
 }
 
 #[derive(Default)]
@@ -87,6 +93,8 @@ impl Node {
             process: None,
             starts_ms: 0,
             last_epoch: None,
+            fault: None,
+            probes: Vec::new(),
         }
     }
 
@@ -222,7 +230,7 @@ impl Node {
     }
 
     pub(super) fn tick(&mut self, world: &mut World, catalogue: &mut Catalogue) {
-        let (host, now_ms) = (self.host(), world.now_ms());
+        let (host, now_ms, health) = (self.host(), world.now_ms(), self.health(world));
         let network = &mut world.network;
         if network.is_paused(host) {
             return;
@@ -239,6 +247,7 @@ impl Node {
             let heartbeat = Message::Heartbeat {
                 incarnation: process.incarnation,
                 assigned: process.assigned,
+                health,
                 sent_ms: now_ms,
             };
             network.send(host, Host::Catalogue, heartbeat);
@@ -284,7 +293,8 @@ impl Node {
         };
         for &node in &process.backups {
             let removal = copy.look(node, world.now_ms(), true);
-            if removal.is_some() && (world.is_calm() || !world.is_patient) {
+            let is_kept = world.plague.is_some() && copy.awaits_verdict(node);
+            if removal.is_some() && !is_kept && (world.is_calm() || !world.is_patient) {
                 let id = world.rules.listed[&node];
                 world.rules.given_up.insert((node, id));
                 let (shard, epoch) = (ShardIndex(0), copy.epoch());
@@ -300,10 +310,16 @@ impl Node {
     }
 
     pub(super) fn receive(&mut self, world: &mut World, from: Host, message: Message) {
+        let (host, fault) = (self.host(), self.disk_fault(world));
         let Some(process) = &mut self.process else {
             return;
         };
         match (from, message) {
+            (_, Message::Map(_)) if fault.is_some_and(|f| f.sickness == Sickness::DiskHung) => {}
+            (_, synced @ Message::Synced(..)) if let Some(fault) = fault => {
+                let delay_ms = fault.until_ms - world.now_ms();
+                world.network.deliver_in(delay_ms, host, host, synced);
+            }
             (_, Message::Map(map)) => self.follow(world, &map),
             (
                 _,
@@ -311,10 +327,12 @@ impl Node {
                     incarnation,
                     revision,
                     assignments,
+                    probes,
                     sent_ms,
                 },
             ) if incarnation == process.incarnation => {
                 process.apply(revision, &assignments);
+                self.probes = probes;
                 let until_ms = sent_ms + NODE_LEASE_HELD.as_millis() as u64;
                 process.lease_ms.1 = until_ms.max(process.lease_ms.1);
             }
@@ -337,7 +355,7 @@ impl Node {
                     loose::confirm(world, copy, backup, reply);
                 }
             }
-            (_, request) => process.serve(world, Host::Node(self.id), from, request),
+            (_, request) => process.serve(world, host, from, request),
         }
         self.advance(world);
     }

@@ -1,0 +1,125 @@
+//! The leader's part in the catalogue's history: it records its id before its first change, and
+//! answers a node only if the history contains what that node has followed.
+
+use std::sync::Arc;
+
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
+use mneme_proto::lineage::{NodeCall, NodeReply, Position};
+use tokio::time::timeout;
+
+use crate::limits::{NODES_MAX, WRITE_WAIT};
+use crate::service::answer::{Answer, Asked, done};
+use crate::service::caller::Caller;
+use crate::service::member::{Declined, Member};
+use crate::state::State;
+use crate::state::command::Command;
+use crate::state::history::HistoryChange;
+
+impl Member {
+    /// Records a random id for this term, unless that is done. Otherwise the changes of a catalogue
+    /// that was started from an old copy would pass for those of its last leader.
+    pub(super) async fn record_leader(&self) -> Result<(), Declined> {
+        let due_in = || {
+            let (leases, _) = self.leases();
+            let is_recorded = |state: &State| leases.is_recorded && !state.leaders().is_empty();
+            let is_due = self
+                .view
+                .read(|s| s.has_second_version() && !is_recorded(s));
+            is_due.then(|| leases.term())
+        };
+        if due_in().is_none() {
+            return Ok(());
+        }
+        let _alone = self.recording.lock().await;
+        if let Some(term) = due_in() {
+            // With the top bit set, every id is encoded in as many bytes, which a simulation needs.
+            let leads = HistoryChange::Leads(rand::random::<u64>() | 1 << 63);
+            self.propose(Command::History(leads)).await?;
+            let (mut leases, _) = self.leases();
+            leases.is_recorded |= leases.term() == term;
+        }
+        Ok(())
+    }
+
+    /// Answers the `request` in a node's call.
+    pub(super) async fn answer_node(
+        self: &Arc<Self>,
+        (peer, number): (&Caller, u64),
+        call: NodeCall,
+        request: CatalogueRequest,
+    ) -> Answer {
+        self.linearizable().await?;
+        let position = call.position;
+        let (is_known, has_leader, has_refused) = self.view.read(|state| {
+            (
+                position.is_none_or(|position| state.went_through(position)),
+                !state.leaders().is_empty(),
+                state.refusing().contains_key(&peer.name),
+            )
+        });
+        if !has_leader {
+            // A catalogue with a full disk still renews leases.
+            let _ = timeout(WRITE_WAIT, self.record_leader()).await;
+        }
+        let (mut probe, mut response) = (Vec::new(), None);
+        if is_known {
+            let beat = match &request {
+                CatalogueRequest::Heartbeat {
+                    node,
+                    incarnation,
+                    vitals,
+                    ..
+                } => Some(((*node, *incarnation), vitals.assigned)),
+                _ => None,
+            };
+            let enters = beat.is_some() || matches!(request, CatalogueRequest::Register(_));
+            let answer = self.answer_confirmed(peer, number, request).await?;
+            if has_refused && enters {
+                let obeys = HistoryChange::Obeys(peer.name.clone());
+                // The next heartbeat tries again.
+                let _ = self.write(Command::History(obeys)).await;
+            }
+            if let Some(((process, assigned), health)) = beat.zip(call.health) {
+                let (mut leases, now) = self.leases();
+                leases.hear_health(process, assigned, health, now);
+                probe = self.view.read(|state| leases.probes(state, process.0));
+            }
+            response = Some(answer.to_bytes().into());
+        }
+        // It is read last, so that it reaches at least as far as the response.
+        let known = position.filter(|_| is_known).map(|at| at.leader);
+        Ok(CatalogueResponse::Followed(NodeReply {
+            lineage: self.view.read(|state| state.lineage(known)),
+            probe,
+            response,
+        }))
+    }
+
+    /// Records that a node refuses the catalogue, and tells it whether it has been taken back.
+    pub(super) async fn note_refusal(&self, name: String, position: Position) -> Answer {
+        let (known, is_recordable) = self.view.read(|state| {
+            let known = state.refusing().get(&name).copied();
+            let has_room = known.is_some() || state.refusing().len() < NODES_MAX;
+            let is_recordable = state.has_second_version() && !state.went_through(position);
+            (known, is_recordable && has_room)
+        });
+        let known = known.filter(|known| known.position == position);
+        if known.is_none() && is_recordable {
+            tracing::error!("node '{name}' refuses this catalogue: see `mneme status`");
+            let refuses = HistoryChange::Refuses(name, position);
+            self.write(Command::History(refuses)).await?;
+        }
+        Ok(CatalogueResponse::Rejoins(
+            known.is_some_and(|known| known.is_taken_back),
+        ))
+    }
+
+    /// Takes back a node that refuses the catalogue.
+    pub(super) async fn rejoin_node(&self, asked: &Asked<'_>, name: String) -> Answer {
+        self.view.read(|s| s.check_second_version("node rejoin"))?;
+        let command = Command::History(HistoryChange::TakeBack(name));
+        let outcome = self.write(asked.once(command)).await?;
+        self.hasten_promotions();
+        done(outcome)
+    }
+}

@@ -1,0 +1,287 @@
+//! What the leader concludes from the health that nodes report. It does no I/O.
+//!
+//! A fault must last a while before it counts, and a node must stay well for a while before it is
+//! used again. A fault that all copies share thus moves no primary, although the nodes notice its
+//! beginning and its end at different times.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use mneme_proto::control::{CopyRemoval, TableRef};
+use mneme_proto::health::{NodeHealth, Sickness};
+use mneme_proto::ids::{Epoch, Incarnation, NodeId, Revision, ShardId, ShardIndex, TableId};
+use mneme_proto::map::NodeEntry;
+
+use crate::limits::{
+    FAILURE_BYTES_MAX, NODE_LEASE, NODE_PROBLEMS_MAX, NODES_MAX, RECOVERED_AFTER,
+    RELAPSES_FORGOTTEN, SICK_AFTER,
+};
+use crate::service::leases::Leases;
+use crate::state::State;
+use crate::state::command::Command;
+use crate::state::record::{ReplicaRecord, ShardRecord};
+use crate::state::sickness::Diagnosis;
+
+/// What the leader has heard of the nodes' health in its term.
+#[derive(Debug, Default)]
+pub(super) struct HealthReports {
+    nodes: BTreeMap<NodeId, Watched>,
+    /// The nodes that each node is to probe.
+    probes: BTreeMap<NodeId, BTreeSet<NodeId>>,
+    /// The revision and the time at which the leader first saw each vacancy that names a lease.
+    vacancies: BTreeMap<(ShardId, Epoch), (Revision, Duration)>,
+}
+
+/// One node.
+#[derive(Debug, Default)]
+struct Watched {
+    incarnation: Incarnation,
+    health: NodeHealth,
+    /// The node has stopped serving what was taken from it up to this revision.
+    assigned: Revision,
+    /// When it last reported a fault of its disk.
+    disk_fault_at: Option<Duration>,
+    /// Since when something is wrong with it.
+    wrong_since: Option<Duration>,
+    /// Since when nothing is.
+    well_since: Duration,
+    /// How often it has fallen sick lately.
+    relapses: u32,
+}
+
+impl Watched {
+    /// Returns what the state is to record, given what is `wrong` now and what it has `recorded`.
+    fn judge(
+        &mut self,
+        wrong: Option<Sickness>,
+        recorded: Option<Sickness>,
+        now: Duration,
+    ) -> Option<Sickness> {
+        let Some(sickness) = wrong else {
+            self.wrong_since = None;
+            let well_for = now.saturating_sub(self.well_since);
+            self.relapses *= u32::from(well_for < RELAPSES_FORGOTTEN);
+            let doubled = RECOVERED_AFTER[0] * (1 << self.relapses.saturating_sub(1).min(16));
+            return recorded.filter(|_| well_for < doubled.min(RECOVERED_AFTER[1]));
+        };
+        self.well_since = now;
+        let has_lasted = now >= *self.wrong_since.get_or_insert(now) + SICK_AFTER;
+        // Other nodes have confirmed that a node is cut off.
+        if !has_lasted && sickness != Sickness::CutOff {
+            return recorded;
+        }
+        self.relapses += u32::from(recorded.is_none());
+        Some(sickness)
+    }
+}
+
+/// All sets of mutable rows that have several copies and a primary.
+fn led_sets(state: &State) -> impl Iterator<Item = (ShardId, &ShardRecord, NodeId)> {
+    let tables = state.tables();
+    let tables = tables.filter(|table| table.is_replicated() && table.takes_pushes());
+    tables.flat_map(|table| {
+        (0..).zip(&table.shards).filter_map(|(index, set)| {
+            let (table, shard) = (table.id, ShardIndex(index));
+            Some((ShardId { table, shard }, set, set.primary()?.node))
+        })
+    })
+}
+
+/// Returns the commands that mark nodes as sick or well, and that depose sick primaries. Call it
+/// before [`promotions`](super::promotions), which relies on the vacancies that it notes.
+pub fn diagnose(state: &State, leases: &mut Leases, now: Duration) -> Vec<Command> {
+    leases.note_vacancies(state, now);
+    if !state.has_second_version() {
+        return Vec::new();
+    }
+    let mut deposed = leases.cut_off_primaries(state, now);
+    let cut_off: BTreeSet<_> = deposed.iter().map(|(_, _, node)| *node).collect();
+    let (mut found, mut failing) = (Vec::new(), BTreeSet::new());
+    for record in state.nodes().filter(|node| !node.entry.dead) {
+        let (node, recorded) = (record.entry.node, record.sickness);
+        let watched = leases.health.nodes.get_mut(&node);
+        let Some(watched) = watched.filter(|w| w.incarnation == record.entry.incarnation) else {
+            continue;
+        };
+        let stays_cut_off =
+            recorded == Some(Sickness::CutOff) && !watched.health.unreached.is_empty();
+        let is_cut_off = stays_cut_off || cut_off.contains(&node);
+        let disk = watched.health.disk;
+        let sickness = watched.judge(
+            disk.or(is_cut_off.then_some(Sickness::CutOff)),
+            recorded,
+            now,
+        );
+        if sickness != recorded {
+            found.push(Diagnosis::Node(node, record.entry.incarnation, sickness));
+        }
+        failing.extend((disk.is_some() && sickness == disk).then_some(node));
+    }
+    if !failing.is_empty() {
+        let can_leave = |set| leases.successors(state, set, now).next().is_some();
+        let sets =
+            led_sets(state).filter(|(_, set, node)| failing.contains(node) && can_leave(set));
+        deposed.extend(sets.map(|(id, set, node)| (id, set.epoch, node)));
+    }
+    if !deposed.is_empty() {
+        let shards = deposed.into_iter().map(|(id, epoch, _)| (id, epoch));
+        found.push(Diagnosis::Depose(shards.collect()));
+    }
+    found.into_iter().map(Command::Diagnose).collect()
+}
+
+impl Leases {
+    /// Records the health in a node's heartbeat, and the revision up to which the node has applied
+    /// its assignments.
+    pub fn hear_health(
+        &mut self,
+        (node, incarnation): (NodeId, Incarnation),
+        assigned: Revision,
+        mut health: NodeHealth,
+        now: Duration,
+    ) {
+        health.unreached.truncate(NODES_MAX);
+        health.reached.truncate(NODES_MAX);
+        health.problems.truncate(NODE_PROBLEMS_MAX);
+        for text in health
+            .problems
+            .iter_mut()
+            .flat_map(|p| [&mut p.0, &mut p.1])
+        {
+            *text = text.chars().take(FAILURE_BYTES_MAX).collect();
+        }
+        let watched = self.health.nodes.entry(node).or_insert_with(|| Watched {
+            well_since: now,
+            ..Watched::default()
+        });
+        watched.disk_fault_at = health.disk.map(|_| now).or(watched.disk_fault_at);
+        (watched.incarnation, watched.health, watched.assigned) = (incarnation, health, assigned);
+    }
+
+    /// What a node has last said of its health.
+    pub(super) fn health_of(&self, node: NodeId) -> Option<&NodeHealth> {
+        self.health.nodes.get(&node).map(|watched| &watched.health)
+    }
+
+    /// What is wrong with a node or was until just now, and for how long it has been.
+    pub(super) fn sickness(
+        &self,
+        state: &State,
+        node: NodeId,
+        now: Duration,
+    ) -> Option<(Sickness, Duration)> {
+        let watched = self.health.nodes.get(&node);
+        let reported = watched.filter(|_| state.has_second_version());
+        let sickness = reported
+            .and_then(|w| w.health.disk)
+            .or(state.sickness(node))?;
+        let since = watched.and_then(|watched| watched.wrong_since);
+        Some((sickness, now.saturating_sub(since.unwrap_or(now))))
+    }
+
+    /// The nodes that `node` is to probe: those that it has not reached, and its fellow backups
+    /// under a primary that reaches none of them.
+    #[must_use]
+    pub fn probes(&self, state: &State, node: NodeId) -> Vec<NodeEntry> {
+        let unreached = self.health_of(node).into_iter().flat_map(|h| &h.unreached);
+        let asked = self.health.probes.get(&node).into_iter().flatten();
+        let nodes = BTreeSet::from_iter(unreached.chain(asked)).into_iter();
+        let nodes = nodes.filter(|other| !state.is_dead(**other));
+        nodes
+            .filter_map(|other| Some(state.node(*other)?.entry.clone()))
+            .collect()
+    }
+
+    /// Whether a primary may have a copy removed. One with a sick disk may not while the copy is
+    /// live: it would drop the copy that is to take over.
+    #[must_use]
+    pub fn may_remove(
+        &self,
+        state: &State,
+        (primary, table): (NodeId, TableId),
+        copy: &CopyRemoval,
+        now: Duration,
+    ) -> bool {
+        let watched = self.health.nodes.get(&primary);
+        let fault_at = watched.and_then(|watched| watched.disk_fault_at);
+        let is_sick = fault_at.is_some_and(|at| now < at + SICK_AFTER);
+        let table = state.table(&TableRef::Id(table)).ok();
+        let set = table.and_then(|table| table.shards.get(copy.shard.0 as usize));
+        let mut members = set.into_iter().flat_map(ShardRecord::members);
+        let is_live = members.any(|member| member.node == copy.node && state.is_live(member));
+        !(is_sick && is_live && state.has_second_version())
+    }
+
+    /// Whether the last primary of a vacant set has stopped although its process runs: it has
+    /// confirmed that, or the last lease is over that it got without hearing of the vacancy (I-3).
+    pub(super) fn has_released(
+        &self,
+        vacancy: (ShardId, Epoch),
+        (node, incarnation): (NodeId, Incarnation),
+        now: Duration,
+    ) -> bool {
+        let Some((revision, seen)) = self.health.vacancies.get(&vacancy) else {
+            return false;
+        };
+        // What a later process confirms says nothing of the readers of this one.
+        let watched = self.health.nodes.get(&node);
+        let has_confirmed =
+            watched.is_some_and(|w| w.incarnation == incarnation && w.assigned >= *revision);
+        has_confirmed || now >= *seen + NODE_LEASE
+    }
+
+    /// Notes the vacancies that name a lease, and forgets those that have ended.
+    pub(super) fn note_vacancies(&mut self, state: &State, now: Duration) {
+        let before = std::mem::take(&mut self.health.vacancies);
+        for table in state.tables().filter(|table| table.tally.vacant > 0) {
+            for (shard, set) in (0..).map(ShardIndex).zip(&table.shards) {
+                if set.vacancy.is_some_and(|v| v.leased_to.is_some()) {
+                    let table = table.id;
+                    let key = (ShardId { table, shard }, set.epoch);
+                    let seen = before.get(&key).copied().unwrap_or((state.revision(), now));
+                    self.health.vacancies.insert(key, seen);
+                }
+            }
+        }
+    }
+
+    /// The backups that could take over at once, and whose disks are well.
+    fn successors<'a>(
+        &'a self,
+        state: &'a State,
+        set: &'a ShardRecord,
+        now: Duration,
+    ) -> impl Iterator<Item = &'a ReplicaRecord> {
+        set.members().skip(1).filter(move |copy| {
+            state.is_promotable(copy)
+                && self.is_responsive(copy.node, copy.incarnation, now)
+                && !state.has_sick_disk(copy.node)
+                && self.health_of(copy.node).is_none_or(|h| h.disk.is_none())
+        })
+    }
+
+    /// The sets whose primary reaches none of its backups while two of these reach each other.
+    /// Backups are asked to find that out.
+    fn cut_off_primaries(&mut self, state: &State, now: Duration) -> Vec<(ShardId, Epoch, NodeId)> {
+        let (mut found, mut probes) = (Vec::new(), BTreeMap::<_, BTreeSet<_>>::new());
+        let mut reports = self.health.nodes.iter();
+        let is_any = reports.any(|(n, w)| !w.health.unreached.is_empty() && !state.is_dead(*n));
+        for (id, set, primary) in led_sets(state).take_while(|_| is_any) {
+            let unreached = self.health_of(primary).map_or(&[][..], |h| &h.unreached);
+            let mut live = set.members().skip(1).filter(|copy| state.is_live(copy));
+            if !live.all(|copy| unreached.contains(&copy.node)) {
+                continue;
+            }
+            let backups = Vec::from_iter(self.successors(state, set, now).map(|copy| copy.node));
+            let mut are_linked = false;
+            for (at, node) in backups.iter().enumerate() {
+                let (others, health) = (&backups[at + 1..], self.health_of(*node));
+                probes.entry(*node).or_default().extend(others);
+                are_linked |= health.is_some_and(|h| others.iter().any(|o| h.reached.contains(o)));
+            }
+            found.extend(are_linked.then_some((id, set.epoch, primary)));
+        }
+        self.health.probes = probes;
+        found
+    }
+}

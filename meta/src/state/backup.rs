@@ -1,0 +1,143 @@
+//! Backups of what nodes do not record, and their use in a new catalogue.
+
+use mneme_proto::backup::{CatalogueBackup, TableBackup, TenantBackup};
+use mneme_proto::grant::Grant;
+use mneme_proto::limits::TENANTS_MAX;
+use mneme_proto::lineage::Leader;
+use mneme_proto::maintenance::ClusterSettings;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::revocation::Revocations;
+use mneme_proto::tenant::TenantChange;
+use serde::{Deserialize, Serialize};
+
+use crate::limits::{GRANTS_MAX, REPOSITORIES_MAX, REVOCATIONS_MAX, TABLES_MAX};
+use crate::state::State;
+use crate::state::command::Outcome;
+use crate::state::rebuild::Rebuilt;
+use crate::state::revocations::merged;
+use crate::state::tenants::TenantRecord;
+
+/// What a new catalogue is filled with.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Restoration {
+    /// What the nodes have recorded, with the cluster version and the history that they had
+    /// followed. None if the cluster is new as well.
+    pub rebuilt: Option<(Rebuilt, u32, Vec<Leader>)>,
+    /// What nodes do not record.
+    pub backup: Option<CatalogueBackup>,
+}
+
+/// Checks that a backup keeps the limits of a catalogue (I-12).
+///
+/// # Errors
+/// [`Refusal::Schema`].
+pub fn check(backup: &CatalogueBackup) -> Result<(), Refusal> {
+    for tenant in &backup.tenants {
+        TenantChange::default().apply(&mut { tenant.limits }, &mut Vec::new())?;
+    }
+    let fits = backup.tenants.len() <= TENANTS_MAX
+        && backup.repositories.len() <= REPOSITORIES_MAX
+        && backup.revocations.len() <= REVOCATIONS_MAX
+        && backup.tables.len() <= 2 * TABLES_MAX
+        && backup.tables.iter().all(|t| t.grants.len() <= GRANTS_MAX)
+        && backup.settings.copy_bytes_per_s >= ClusterSettings::COPY_BYTES_PER_S_MIN;
+    fits.then_some(()).ok_or_else(|| Refusal::Schema {
+        field: "the backup".into(),
+        why: "it exceeds the limits of a catalogue, so no catalogue has written it".into(),
+    })
+}
+
+impl State {
+    /// What nodes do not record, and the grants of all tables.
+    #[must_use]
+    pub fn backup(&self) -> CatalogueBackup {
+        let tenant = |(name, record): (&String, &TenantRecord)| TenantBackup {
+            name: name.clone(),
+            is_closed: record.is_closed,
+            limits: record.limits,
+            admins: record.admins.clone(),
+        };
+        let table = |id, (tenant, name): &(String, String), grants| TableBackup {
+            id,
+            tenant: tenant.clone(),
+            name: name.clone(),
+            grants,
+        };
+        let existing = self.names.iter();
+        let existing = existing.map(|(name, id)| table(Some(*id), name, self.tables[id].grants()));
+        let awaited = self.awaited_grants.iter();
+        let awaited = awaited.map(|(name, grants)| table(None, name, grants.clone()));
+        let draining = self.nodes().filter(|node| node.is_draining);
+        let mut backup = CatalogueBackup::default();
+        backup.cluster = self.cluster.unwrap_or_default();
+        backup.lineage = self.lineage(None);
+        backup.settings = self.upkeep.settings;
+        backup.draining = draining.map(|node| node.entry.name.clone()).collect();
+        backup.tenants = self.tenants().map(tenant).collect();
+        backup.repositories.clone_from(&self.repositories);
+        backup.revocations.clone_from(&self.revocations.list);
+        backup.tables = existing.chain(awaited).collect();
+        backup.last_table = self.given.table;
+        backup
+    }
+
+    /// Fills a catalogue that has never had a table.
+    pub(super) fn restore(&mut self, restoration: Restoration) -> Result<Outcome, Refusal> {
+        self.check_young()?;
+        let is_new_cluster = restoration.rebuilt.is_none();
+        match restoration.rebuilt {
+            Some((rebuilt, version, leaders)) => {
+                self.rebuild(rebuilt)?;
+                (self.upkeep.version, self.history.leaders) = (version, leaders);
+            }
+            None => drop(self.advance()),
+        }
+        if let Some(backup) = restoration.backup {
+            self.take_backup(backup, is_new_cluster);
+        }
+        Ok(self.done())
+    }
+
+    /// Nodes have newer grants and revocations than a backup, so only a new cluster takes these. It
+    /// takes no drains, because its nodes are others.
+    fn take_backup(&mut self, backup: CatalogueBackup, is_new_cluster: bool) {
+        self.upkeep.settings = backup.settings;
+        for tenant in backup.tenants {
+            let record = TenantRecord {
+                is_closed: tenant.is_closed,
+                limits: tenant.limits,
+                admins: tenant.admins,
+            };
+            self.tenants.insert(tenant.name, record);
+        }
+        for repository in backup.repositories {
+            let all = &mut self.repositories;
+            all.retain(|other| other.name != repository.name && other.url != repository.url);
+            all.insert(
+                all.partition_point(|r| r.name < repository.name),
+                repository,
+            );
+        }
+        for table in backup.tables {
+            let name = (table.tenant, table.name);
+            let is_awaited = is_new_cluster || table.id.is_none();
+            if is_awaited && !table.grants.is_empty() && !self.names.contains_key(&name) {
+                self.awaited_grants.insert(name, table.grants);
+            }
+        }
+        if is_new_cluster {
+            let list = merged(backup.revocations.iter().chain(&self.revocations.list));
+            let changed = self.revision;
+            self.revocations = Revocations { changed, list };
+        } else {
+            for node in self.nodes.values_mut() {
+                node.is_draining = backup.draining.contains(&node.entry.name);
+            }
+        }
+    }
+
+    /// Takes the grants that a backup has left for the first table of this name.
+    pub(super) fn take_awaited_grants(&mut self, name: &(String, String)) -> Vec<Grant> {
+        self.awaited_grants.remove(name).unwrap_or_default()
+    }
+}

@@ -1,0 +1,203 @@
+//! The catalogue's history, and the nodes that have followed another one.
+//!
+//! A node that refuses the catalogue may hold newer rows than the other copies of its sets, or
+//! older ones. Nothing tells which, so these sets have no primary until the right catalogue is back
+//! or an operator has taken the node back (I-1, I-4).
+
+use std::collections::BTreeMap;
+
+use mneme_proto::ids::{ClusterId, NodeId, ShardIndex};
+use mneme_proto::lineage::{self, Leader, Lineage, Position};
+use mneme_proto::refusal::Refusal;
+use mneme_proto::version::CLUSTER_VERSION_SECOND;
+use serde::{Deserialize, Serialize};
+
+use crate::state::State;
+use crate::state::command::Outcome;
+use crate::state::record::{ShardRecord, TableRecord};
+
+/// The leaders so far, and the nodes that do not know them. It is empty in cluster version 1.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct History {
+    pub(super) leaders: Vec<Leader>,
+    /// By name, because the catalogue may not know the node.
+    pub(super) refusing: BTreeMap<String, Refusing>,
+}
+
+/// A node that has followed another history.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Refusing {
+    /// How far it has followed that history.
+    pub position: Position,
+    /// Whether an operator has told it to obey this catalogue.
+    pub is_taken_back: bool,
+}
+
+/// A change of the history.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum HistoryChange {
+    /// Sets the id and the version of a new cluster. It has no effect if the cluster has an id.
+    Found(ClusterId, u32),
+    /// The leader of this random id makes the changes from here on.
+    Leads(u64),
+    /// The node of this name has followed another history up to this position.
+    Refuses(String, Position),
+    /// An operator takes the node of this name back.
+    TakeBack(String),
+    /// The node of this name follows this history.
+    Obeys(String),
+}
+
+impl State {
+    /// Whether the cluster has version 2 or a later one.
+    #[must_use]
+    pub const fn has_second_version(&self) -> bool {
+        self.upkeep.version >= CLUSTER_VERSION_SECOND
+    }
+
+    /// Refuses `what` in a cluster of version 1.
+    ///
+    /// # Errors
+    /// [`Refusal::Schema`] with the remedy.
+    pub fn check_second_version(&self, what: &str) -> Result<(), Refusal> {
+        if self.has_second_version() {
+            return Ok(());
+        }
+        Err(Refusal::Schema {
+            field: what.into(),
+            why: "it needs cluster version 2: upgrade all nodes and members, and run `mneme \
+                  cluster finalize`"
+                .into(),
+        })
+    }
+
+    /// The leaders so far, oldest first.
+    #[must_use]
+    pub fn leaders(&self) -> &[Leader] {
+        &self.history.leaders
+    }
+
+    /// Whether the history went through `position`.
+    #[must_use]
+    pub fn went_through(&self, position: Position) -> bool {
+        lineage::contains(self.leaders(), self.revision, position)
+    }
+
+    /// The history. A node that has followed the newest leader, `known`, is sent only that one.
+    #[must_use]
+    pub fn lineage(&self, known: Option<u64>) -> Lineage {
+        let leaders = match self.leaders() {
+            [.., last] if Some(last.id) == known => vec![*last],
+            all => all.to_vec(),
+        };
+        let revision = self.revision;
+        Lineage { leaders, revision }
+    }
+
+    /// The nodes that have followed another history, by name.
+    #[must_use]
+    pub const fn refusing(&self) -> &BTreeMap<String, Refusing> {
+        &self.history.refusing
+    }
+
+    /// Whether a node of the set refuses the catalogue.
+    #[must_use]
+    pub fn is_disputed(&self, set: &ShardRecord) -> bool {
+        let refuses = |node: NodeId| {
+            let refusing = self
+                .node(node)
+                .and_then(|n| self.refusing().get(&n.entry.name));
+            refusing.is_some_and(|refusing| !refusing.is_taken_back)
+        };
+        !self.refusing().is_empty() && set.members().any(|copy| refuses(copy.node))
+    }
+
+    pub(super) fn change_history(&mut self, change: HistoryChange) -> Result<Outcome, Refusal> {
+        match change {
+            HistoryChange::Found(cluster, version) => {
+                if self.cluster.is_none() {
+                    self.upkeep.version = version;
+                }
+                return Ok(self.found(cluster));
+            }
+            _ if !self.has_second_version() => {}
+            HistoryChange::Leads(id) => {
+                let (from, term) = (self.revision, self.term);
+                lineage::append(&mut self.history.leaders, Leader { id, from, term });
+            }
+            HistoryChange::Refuses(name, position) => self.note_refusal(name, position),
+            HistoryChange::TakeBack(name) => self.take_back(&name)?,
+            HistoryChange::Obeys(name) => {
+                if self.history.refusing.remove(&name).is_some() {
+                    self.advance();
+                }
+            }
+        }
+        Ok(self.done())
+    }
+
+    /// Records a refusal, and ends the primaries of the node's sets, which may have old rows.
+    fn note_refusal(&mut self, name: String, position: Position) {
+        let (node, is_taken_back) = (self.node_named(&name).map(|n| n.entry.node), false);
+        let refusing = Refusing {
+            position,
+            is_taken_back,
+        };
+        if self.refusing().get(&name).map(|r| r.position) == Some(position) {
+            return;
+        }
+        self.history.refusing.insert(name, refusing);
+        self.advance();
+        if let Some(node) = node {
+            self.change_shared_sets(node, |table, index| {
+                table.shards[index.0 as usize].depose();
+            });
+        }
+    }
+
+    /// Takes a node's copies out of the sets that have others, because they may hold pushes of the
+    /// other history.
+    fn take_back(&mut self, name: &str) -> Result<(), Refusal> {
+        if !self.refusing().contains_key(name) {
+            return Err(Refusal::Schema {
+                field: format!("node '{name}'"),
+                why: "it has not refused this catalogue: start it once, and see `mneme status`"
+                    .into(),
+            });
+        }
+        let known = self.node_named(name).map(|_| self.dead_node_named(name));
+        let node = known.transpose()?;
+        self.advance();
+        let refusing = self.history.refusing.entry(name.into());
+        refusing.and_modify(|refusing| refusing.is_taken_back = true);
+        let Some(node) = node else {
+            return Ok(());
+        };
+        self.change_shared_sets(node, |table, index| {
+            let set = &mut table.shards[index.0 as usize];
+            set.epoch.0 += 1;
+            let removed = Vec::from_iter(set.replicas.extract_if(.., |copy| copy.node == node));
+            for copy in &removed {
+                table.note_removed(index, copy);
+            }
+        });
+        Ok(())
+    }
+
+    /// Changes each set of mutable rows that has a copy on `node` and an intact one elsewhere.
+    fn change_shared_sets(&mut self, node: NodeId, change: impl Fn(&mut TableRecord, ShardIndex)) {
+        let is_shared =
+            |set: &ShardRecord| set.replica(node).is_some() && set.has_copy_beside(node);
+        let tables = self.tables().filter(|table| table.takes_pushes());
+        let tables = tables.filter(|table| table.shards.iter().any(is_shared));
+        for id in Vec::from_iter(tables.map(|table| table.id)) {
+            self.reshape(id, |table| {
+                for index in 0..table.shards.len() {
+                    if is_shared(&table.shards[index]) {
+                        change(table, ShardIndex(index as u32));
+                    }
+                }
+            });
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! Nodes that renew their leases and cannot do their work.
+//!
+//! A sick primary is *deposed*: its set gets a vacancy, as if its node had died. The node learns of
+//! that from its next lease renewal, which needs no disk. The vacancy names its lease, so no copy
+//! is promoted before it has stopped (I-3).
+
+use mneme_proto::health::Sickness;
+use mneme_proto::ids::{Epoch, Incarnation, NodeId, ShardId, TableId};
+use mneme_proto::refusal::Refusal;
+use serde::{Deserialize, Serialize};
+
+use crate::state::State;
+use crate::state::command::Outcome;
+use crate::state::moves::Changed;
+use crate::state::record::{ReplicaRecord, ShardRecord, Vacancy};
+
+/// What the leader has concluded from the nodes' health.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Diagnosis {
+    /// A process is sick, or has recovered.
+    Node(NodeId, Incarnation, Option<Sickness>),
+    /// The primaries of the sets that are still in these epochs must give way.
+    Depose(Vec<(ShardId, Epoch)>),
+}
+
+impl ShardRecord {
+    /// Ends the epoch of a primary that may still run.
+    pub(super) fn depose(&mut self) {
+        if let Some(primary) = self.primary() {
+            let leased_to = Some((primary.node, primary.incarnation));
+            self.end_primary(true, Vacancy { leased_to });
+        }
+    }
+}
+
+impl State {
+    /// What is wrong with a node that runs.
+    #[must_use]
+    pub fn sickness(&self, node: NodeId) -> Option<Sickness> {
+        self.node(node)?.sickness
+    }
+
+    /// Whether a node's disk hangs, is full or has failed, or has only just recovered.
+    #[must_use]
+    pub fn has_sick_disk(&self, node: NodeId) -> bool {
+        self.sickness(node).is_some_and(|s| s != Sickness::CutOff)
+    }
+
+    pub(super) fn diagnose(&mut self, diagnosis: Diagnosis) -> Result<Outcome, Refusal> {
+        match diagnosis {
+            Diagnosis::Node(node, incarnation, sickness) => {
+                if self.check_incarnation(node, incarnation)?.sickness != sickness {
+                    self.advance();
+                    self.nodes.entry(node).and_modify(|n| n.sickness = sickness);
+                }
+                Ok(self.done())
+            }
+            Diagnosis::Depose(shards) => {
+                let mut changed = Changed::new();
+                for (id, epoch) in shards {
+                    if let Some(set) = self.deposed(id, epoch) {
+                        let sets = changed.entry(id.table).or_default();
+                        sets.insert(id.shard, (set, None));
+                    }
+                }
+                Ok(self.change_sets(changed))
+            }
+        }
+    }
+
+    /// The set without a primary, if it is still in `epoch` and another copy can take over.
+    fn deposed(&self, id: ShardId, epoch: Epoch) -> Option<ShardRecord> {
+        let table = self.tables.get(&id.table).filter(|t| t.takes_pushes())?;
+        let set = table.shards.get(id.shard.0 as usize)?;
+        let has_successor = set.members().skip(1).any(|copy| self.is_promotable(copy));
+        let mut next = (set.epoch == epoch && has_successor).then(|| set.clone())?;
+        next.depose();
+        Some(next)
+    }
+
+    /// Takes the copies on sick disks out of a table's sets before a new version is made, where a
+    /// healthy copy holds all that they hold.
+    pub(super) fn leave_out_sick_copies(&mut self, id: TableId) {
+        let table = &self.tables[&id];
+        let mut leaving = Vec::new();
+        for (index, set) in table.shards.iter().enumerate() {
+            let replaces = |other: &ReplicaRecord, copy: &ReplicaRecord| {
+                let holds = |generation| other.region(generation).is_some();
+                self.is_live(other)
+                    && !self.has_sick_disk(other.node)
+                    && (copy.lacks_mutable || !other.lacks_mutable)
+                    && (table.loading || holds(table.generation))
+                    && (holds(table.previous) || !copy.contents.contains_key(&table.previous))
+            };
+            let leaves = |copy: &&ReplicaRecord| {
+                self.has_sick_disk(copy.node)
+                    && !(table.takes_pushes() && set.is_led_by(copy.node))
+                    && set.members().any(|other| replaces(other, copy))
+            };
+            leaving.extend(set.members().filter(leaves).map(|c| (index, c.clone())));
+        }
+        if leaving.is_empty() {
+            return;
+        }
+        self.reshape(id, |table| {
+            for (index, copy) in leaving {
+                let set = &mut table.shards[index];
+                set.epoch.0 += 1;
+                set.replicas.retain(|other| other.node != copy.node);
+                table.note_removed((index as u32).into(), &copy);
+            }
+        });
+    }
+}

@@ -1,0 +1,224 @@
+//! A node's link to its catalogue, which obeys only the history that the node has followed.
+//!
+//! Each request names how far the node has come, and the catalogue carries it out only if its
+//! history went through that point. A catalogue that was started from an old copy of its directory
+//! thus gives the node no lease and no map, however far its revision has risen since (I-1, I-4).
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use mneme_net::catalogue::{CatalogueError, CatalogueLink};
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
+use mneme_proto::health::NodeHealth;
+use mneme_proto::ids::ClusterId;
+use mneme_proto::lineage::{Lineage, NodeCall, Position};
+use mneme_proto::map::NodeEntry;
+use mneme_proto::refusal::Refusal;
+
+use super::unexpected;
+use crate::node::directory::{DataDir, DataError};
+use crate::node::error::NodeError;
+
+/// The link, and the history that the node has followed.
+pub(crate) struct Follower {
+    pub(crate) link: CatalogueLink,
+    name: String,
+    directory: Arc<DataDir>,
+    /// The cluster, and how far its history has been followed.
+    followed: Mutex<(ClusterId, Lineage)>,
+    /// The position in the data directory. It is locked while that is written.
+    stored: Mutex<Option<Position>>,
+}
+
+/// Why a request was not carried out.
+#[derive(Debug)]
+pub(crate) enum AskError {
+    Catalogue(CatalogueError),
+    /// The catalogue has another history.
+    OtherHistory(DataError),
+    /// The catalogue has this other history, and an operator has told the node to obey it.
+    TakenBack(Lineage),
+}
+
+impl<E: Into<CatalogueError>> From<E> for AskError {
+    fn from(error: E) -> Self {
+        Self::Catalogue(error.into())
+    }
+}
+
+impl From<AskError> for NodeError {
+    fn from(error: AskError) -> Self {
+        match error {
+            AskError::Catalogue(error) => error.into(),
+            AskError::OtherHistory(error) => error.into(),
+            AskError::TakenBack(_) => {
+                tracing::warn!("the node was taken back, and starts again");
+                Self::Rebuilt
+            }
+        }
+    }
+}
+
+impl Follower {
+    /// Reads the history from the data directory. A damaged record is added to `damage`, and the
+    /// node then adopts the first history that it meets.
+    pub(crate) fn new(
+        link: CatalogueLink,
+        name: &str,
+        directory: &Arc<DataDir>,
+        damage: &mut Vec<DataError>,
+    ) -> Result<Self, DataError> {
+        let followed = directory.lineage(damage)?.unwrap_or_default();
+        Ok(Self {
+            link,
+            name: name.into(),
+            directory: Arc::clone(directory),
+            stored: followed.1.end().into(),
+            followed: followed.into(),
+        })
+    }
+
+    fn followed(&self) -> MutexGuard<'_, (ClusterId, Lineage)> {
+        self.followed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets the node's cluster, and forgets the history of any other.
+    pub(super) fn enter(&self, cluster: ClusterId) {
+        let mut followed = self.followed();
+        if followed.0 != cluster {
+            *followed = (cluster, Lineage::default());
+        }
+    }
+
+    /// Forgets a history that the node has only just met, and must not follow.
+    pub(super) fn forget_history(&self) {
+        self.followed().1 = Lineage::default();
+    }
+
+    /// The history as far as the node has followed it.
+    pub(crate) fn lineage(&self) -> Lineage {
+        self.followed().1.clone()
+    }
+
+    /// How far the node has followed a history.
+    pub(super) fn position(&self) -> Option<Position> {
+        self.followed().1.end()
+    }
+
+    /// Writes the history to the data directory, unless it is there. It blocks.
+    pub(crate) fn store(&self) -> Result<(), DataError> {
+        let mut stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
+        if self
+            .position()
+            .is_some_and(|position| Some(position) != *stored)
+        {
+            let followed = self.followed().clone();
+            self.directory.put_lineage(&followed)?;
+            *stored = followed.1.end();
+        }
+        Ok(())
+    }
+
+    /// Obeys another history from now on, and keeps a copy of all rows aside first. Nothing else
+    /// may be writing to the directory.
+    pub(super) fn change_history(&self, lineage: Lineage) -> Result<(), DataError> {
+        let folder = self.directory.copy_all_aside()?;
+        let folder = folder.display();
+        tracing::warn!("the node obeys this catalogue again; its former files are in {folder}");
+        self.followed().1 = lineage;
+        self.store()
+    }
+
+    /// Sends a request.
+    pub(crate) async fn ask(
+        &self,
+        request: CatalogueRequest,
+        deadline: Instant,
+    ) -> Result<CatalogueResponse, AskError> {
+        Ok(self.ask_with(request, None, deadline).await?.0)
+    }
+
+    /// Sends a request with the node's health. Also returns the nodes to probe.
+    pub(super) async fn ask_with(
+        &self,
+        request: CatalogueRequest,
+        health: Option<NodeHealth>,
+        deadline: Instant,
+    ) -> Result<(CatalogueResponse, Vec<NodeEntry>), AskError> {
+        loop {
+            let position = self.position();
+            let call = CatalogueRequest::Following(NodeCall {
+                position,
+                health: health.clone(),
+                request: request.to_bytes().into(),
+            });
+            let reply = match (self.link.ask(call, deadline).await, position) {
+                (Ok(CatalogueResponse::Followed(reply)), _) => reply,
+                // A catalogue of release 0.3.0 has no history.
+                (Err(CatalogueError::Refused(Refusal::Version { .. })), None) => {
+                    return Ok((self.link.ask(request, deadline).await?, Vec::new()));
+                }
+                (Err(CatalogueError::Refused(Refusal::Version { .. })), Some(position)) => {
+                    return Err(self.other_history(position));
+                }
+                (answer, _) => return Err(unexpected(&answer?).into()),
+            };
+            match (reply.response, position) {
+                (Some(response), _) if self.advance(position, &reply.lineage) => {
+                    return Ok((CatalogueResponse::from_bytes(&response)?, reply.probe));
+                }
+                (None, Some(position)) if !self.adopt_rebuilt(&reply.lineage) => {
+                    return Err(self.refuse(position, reply.lineage, deadline).await);
+                }
+                // The catalogue has checked a position that the node has left meanwhile.
+                _ => {}
+            }
+        }
+    }
+
+    /// Follows the history of a catalogue that went through `sent`. Returns false if that does not
+    /// show that it went through the node's present position too.
+    fn advance(&self, sent: Option<Position>, told: &Lineage) -> bool {
+        let (_, own) = &mut *self.followed();
+        let leader = |lineage: &Lineage| lineage.end().map(|end| end.leader);
+        if leader(told) == leader(own) {
+            own.revision = own.revision.max(told.revision);
+        } else if sent == own.end() || told.continues(own) {
+            own.clone_from(told);
+        } else {
+            // The late answer of an earlier leader is still one of this history.
+            return told.end().is_some() && own.continues(told);
+        }
+        true
+    }
+
+    fn adopt_rebuilt(&self, told: &Lineage) -> bool {
+        let (_, own) = &mut *self.followed();
+        let is_chosen = told.continues(own) || told.was_rebuilt_without(own);
+        if is_chosen {
+            own.clone_from(told);
+        }
+        is_chosen
+    }
+
+    /// Tells the catalogue of the refusal, so that it promotes no copy that may be older.
+    async fn refuse(&self, position: Position, told: Lineage, deadline: Instant) -> AskError {
+        let name = self.name.clone();
+        let refuses = CatalogueRequest::Refuses { name, position };
+        match self.link.ask(refuses, deadline).await {
+            Ok(CatalogueResponse::Rejoins(true)) => AskError::TakenBack(told),
+            _ => self.other_history(position),
+        }
+    }
+
+    fn other_history(&self, seen: Position) -> AskError {
+        let (name, seen) = (&self.name, seen.revision);
+        let why = format!(
+            "the catalogue is older than this node, or has another history: it lacks changes that \
+             the node saw up to revision {seen}. Start the catalogue over its newest --data, or \
+             found a new one and run `mneme catalogue rebuild`. If the node has followed the wrong \
+             catalogue, run `mneme node rejoin {name}`"
+        );
+        AskError::OtherHistory(DataError::record(self.directory.root(), why))
+    }
+}

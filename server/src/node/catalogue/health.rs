@@ -1,0 +1,84 @@
+//! What the node says of its links to other nodes and of its files, for the next heartbeat.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use mneme_proto::health::{NodeHealth, Sickness};
+use mneme_proto::ids::NodeId;
+use mneme_proto::map::NodeEntry;
+
+use crate::limits::PROBE_COUNTS_FOR;
+
+/// The node's health apart from that of its disk.
+#[derive(Debug, Default)]
+pub(crate) struct HealthBoard(Mutex<Board>);
+
+#[derive(Debug, Default)]
+struct Board {
+    /// The backups that do not answer, of sets in which none does.
+    unreached: BTreeSet<NodeId>,
+    /// The nodes that the catalogue wants probed.
+    probe: Vec<NodeEntry>,
+    /// When each of these last answered.
+    reached: BTreeMap<NodeId, Instant>,
+    problems: BTreeMap<&'static str, String>,
+}
+
+impl HealthBoard {
+    fn lock(&self) -> MutexGuard<'_, Board> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes that a primary reaches none of these backups. They are probed until one answers.
+    pub(crate) fn note_unreached(&self, backups: Vec<NodeId>) {
+        self.lock().unreached.extend(backups);
+    }
+
+    /// Notes that a node has answered a probe.
+    pub(crate) fn note_reached(&self, node: NodeId) {
+        let mut board = self.lock();
+        board.reached.insert(node, Instant::now());
+        if board.unreached.contains(&node) {
+            // Primaries that are still cut off say so again.
+            board.unreached.clear();
+        }
+    }
+
+    /// The nodes to probe.
+    pub(crate) fn probes(&self) -> Vec<NodeEntry> {
+        self.lock().probe.clone()
+    }
+
+    /// Takes the answer to a heartbeat that named `unreached`. Those that are not to be probed are
+    /// dead.
+    pub(super) fn set_probes(&self, unreached: &[NodeId], probe: Vec<NodeEntry>) {
+        let mut board = self.lock();
+        let is_probed = |node: &NodeId| probe.iter().any(|entry| entry.node == *node);
+        (board.unreached).retain(|node| is_probed(node) || !unreached.contains(node));
+        board.probe = probe;
+    }
+
+    /// Sets or clears what an operator is told for this cause.
+    pub(crate) fn set_problem(&self, cause: &'static str, what: Option<String>) {
+        match what {
+            Some(what) => self.lock().problems.insert(cause, what),
+            None => self.lock().problems.remove(cause),
+        };
+    }
+
+    /// The report for a heartbeat.
+    pub(super) fn report(&self, disk: Option<Sickness>) -> NodeHealth {
+        let mut board = self.lock();
+        board
+            .reached
+            .retain(|_, at| at.elapsed() < PROBE_COUNTS_FOR);
+        let problem = |(cause, what): (&&str, &String)| ((*cause).into(), what.clone());
+        NodeHealth {
+            disk,
+            unreached: board.unreached.iter().copied().collect(),
+            reached: board.reached.keys().copied().collect(),
+            problems: board.problems.iter().map(problem).collect(),
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Watches the node's disk. Everything here that touches the disk runs on a thread of its own, so
+//! the heartbeats go on while it hangs.
+
+use std::io::ErrorKind;
+use std::sync::Arc;
+use std::time::Instant;
+
+use mneme_proto::health::{NodeProblem, Sickness};
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::sleep;
+
+use super::Node;
+use super::catalogue::CatalogueConnection;
+use super::directory::DataDir;
+use crate::disk_health::Stalls;
+use crate::limits::{DISK_LOOK_INTERVAL, DISK_PROBE_INTERVAL};
+use crate::resources::check_disk;
+
+type Fault = Option<(Sickness, String)>;
+
+impl Node {
+    /// Keeps the engine's view of the disk current, until the node stops.
+    pub(super) async fn watch_disk(self: Arc<Self>) {
+        let (mut stalls, mut probed, mut syncs) = (Stalls::default(), None, 0);
+        let (mut probe, mut due): (Option<JoinHandle<Fault>>, _) = (None, Instant::now());
+        let mut has_synced = false;
+        loop {
+            if probe.is_none() && Instant::now() >= due {
+                due = Instant::now() + DISK_PROBE_INTERVAL;
+                let is_proven = has_synced && probed.is_none();
+                let directory = Arc::clone(&self.storage.directory);
+                probe = Some(spawn_blocking(move || check(&directory, !is_proven)));
+            }
+            sleep(DISK_LOOK_INTERVAL).await;
+            if let Some(ended) = probe.take_if(|probe| probe.is_finished()) {
+                probed = ended.await.ok().flatten();
+            }
+            let now = self.log().figures().syncs;
+            has_synced = std::mem::replace(&mut syncs, now) != now;
+            let waits = (probe.is_some(), self.log().waits_for_disk());
+            let health = stalls.look(waits, has_synced, probed.as_ref());
+            let before = self.engine().disk_health.send_replace(health.clone());
+            let kind = |fault: &Fault| fault.as_ref().map(|fault| fault.0);
+            match health.fault {
+                same if kind(&same) == kind(&before.fault) => {}
+                Some((_, what)) => tracing::error!("{what}"),
+                None => tracing::info!("the disk works again"),
+            }
+        }
+    }
+
+    /// Stores the catalogue's history and lists the files that are aside, until the node stops.
+    pub(super) async fn keep_records(self: Arc<Self>) {
+        loop {
+            let (catalogue, storage) = (Arc::clone(&self.catalogue), Arc::clone(&self.storage));
+            // A panic there has been printed already.
+            let _ = spawn_blocking(move || keep(&catalogue, &storage.directory)).await;
+            sleep(DISK_PROBE_INTERVAL).await;
+        }
+    }
+}
+
+/// Checks that the disk has room and, if it `writes`, that it completes a write.
+fn check(directory: &DataDir, writes: bool) -> Fault {
+    if let Err(full) = check_disk(directory.root()) {
+        return Some((Sickness::DiskFull, full));
+    }
+    let error = writes.then(|| directory.probe())?.err()?;
+    Some(match error.kind() {
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => {
+            let what = format!("the disk under its --data is full: {error}");
+            (Sickness::DiskFull, what)
+        }
+        _ => {
+            let what = format!("the disk under its --data fails: {error}: check it");
+            (Sickness::DiskFailed, what)
+        }
+    })
+}
+
+fn keep(catalogue: &CatalogueConnection, directory: &DataDir) {
+    if let Err(error) = catalogue.follower.store() {
+        tracing::debug!(%error, "the catalogue's history is not stored yet");
+    }
+    let aside = directory.names_aside().unwrap_or_default();
+    let what = (!aside.is_empty()).then(|| {
+        format!(
+            "it keeps rows that the catalogue does not know, until you delete them from the folder \
+             `aside` of its --data: {}",
+            aside.join(", ")
+        )
+    });
+    catalogue.health.set_problem(NodeProblem::FILES_ASIDE, what);
+}

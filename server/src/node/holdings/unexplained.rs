@@ -1,0 +1,45 @@
+//! Finds the rows on disk that a map would have deleted although they may be the last good ones.
+//!
+//! A map explains why a copy or a version is gone if the catalogue has known it, and the shard has
+//! a live copy. A catalogue that was rebuilt without this node has not known it. A shard without a
+//! live copy has none that is better than an old one.
+
+use mneme_proto::ids::{ShardIndex, TableGeneration};
+use mneme_proto::map::TableMap;
+
+use super::follow::is_wanted;
+use crate::node::storage::HeldTable;
+use crate::tables::{LocalShard, Table};
+
+/// Whether following `map` would delete rows that it does not explain. `table` is made from it.
+pub(super) fn loses_rows(map: &TableMap, table: &Table, held: &HeldTable) -> bool {
+    let record = held.record.as_ref();
+    let is_rebuilt = record.is_some_and(|record| record.revision.term() < map.revision.term());
+    // Calls `is_kept` with the shard's place, unless the map explains what it lacks.
+    let is_lost = |shard: &ShardIndex, is_kept: &dyn Fn(&LocalShard) -> bool| {
+        let at = shard.0 as usize;
+        let (Some(set), Some(place)) = (map.shards.get(at), table.places.get(at)) else {
+            return true;
+        };
+        (is_rebuilt || map.live_copies(set).next().is_none()) && !is_kept(place)
+    };
+    let has_mutable = table.is_mutable() || map.options.replaced.is_some();
+    let journals = held.records.iter().filter(|(_, r)| r.journal.is_some());
+    let journals = journals.map(|(shard, record)| (shard, record.began));
+    let files = held.replaced.iter().map(|(shard, f)| (shard, f.began));
+    let loses_mutable = journals.chain(files).any(|(shard, began)| {
+        is_lost(shard, &|place| {
+            place.mine && has_mutable && place.began == began
+                || place.kept == Some(began)
+                || place.joins() && place.epoch == began
+        })
+    });
+    let loses_sealed = |generation: &TableGeneration, shard| {
+        is_lost(shard, &|place| place.mine && is_wanted(map, *generation))
+    };
+    let mut unread = held.files.iter();
+    let mut loaded = held.sealed.iter();
+    loses_mutable
+        || unread.any(|(generation, set)| set.keys().any(|s| loses_sealed(generation, s)))
+        || loaded.any(|(generation, set)| set.keys().any(|s| loses_sealed(generation, s)))
+}

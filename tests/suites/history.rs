@@ -1,0 +1,266 @@
+//! Catalogues that are started from old copies, backups of the catalogue, and rows that a catalogue
+//! does not know.
+
+use std::fs;
+use std::process::Command;
+
+use mneme_tests::fleet::Fleet;
+use mneme_tests::limits::SOON;
+use mneme_tests::rows::Rows;
+use mneme_tests::wait_until;
+
+const ROW: &str = "--kind hashed --dtype f32 --dim 1 --optimizer sgd --opt lr=1 --shards 2";
+
+/// Two nodes with the table `t`, which has two copies and has taken one push.
+fn pair() -> Fleet {
+    let fleet = Fleet::start(&[128; 2]);
+    fleet.ok(&format!("table create t {ROW} --replicas 2"));
+    add(&fleet, "t");
+    fleet
+}
+
+fn add(fleet: &Fleet, table: &str) {
+    Rows::open(&fleet.client(), table).gradient(&Vec::from_iter(0..16), &[-1.0; 16]);
+}
+
+fn count(fleet: &Fleet, table: &str) -> f32 {
+    let counts = Rows::open(&fleet.client(), table).pull(&Vec::from_iter(0..16));
+    assert_eq!(counts, [counts[0]; 16]);
+    counts[0]
+}
+
+/// Replaces the folder `to` by a copy of `from`.
+fn copy(fleet: &Fleet, from: &str, to: &str) {
+    let _ = fs::remove_dir_all(fleet.path(to));
+    let paths = [from, to].map(|name| fleet.path(name));
+    assert!(
+        Command::new("cp")
+            .arg("-a")
+            .args(paths)
+            .status()
+            .unwrap()
+            .success()
+    );
+}
+
+/// Starts the catalogue over a copy of the folder `from`, or anew.
+fn swap_catalogue(fleet: &mut Fleet, from: Option<&str>) {
+    fleet.meta.kill();
+    match from {
+        Some(from) => copy(fleet, from, "m1"),
+        None => fs::remove_dir_all(fleet.path("m1")).unwrap(),
+    }
+    fleet.start_meta();
+}
+
+fn problems(fleet: &Fleet) -> Vec<String> {
+    let problems = fleet.client().health().unwrap().nodes.into_iter();
+    problems
+        .map(|p| format!("{} {}", p.node, p.cause))
+        .collect()
+}
+
+fn until_awaited(fleet: &Fleet, nodes: usize) {
+    wait_until(SOON, "nodes that await a rebuild", || {
+        fleet.client().status().unwrap().waiting.len() == nodes
+    });
+}
+
+fn until_refused(fleet: &mut Fleet, node: usize) {
+    let process = fleet.start_again(node);
+    assert!(!process.wait(SOON).success());
+    let said = process.stderr();
+    assert!(
+        said.contains("the catalogue is older than this node"),
+        "{said}"
+    );
+}
+
+/// A pair of which `n0` has stopped with one push, and `n1` with two. The folder `old` has the
+/// catalogue as `n0` knows it, and `new` as `n1` does. The catalogue runs over `old`.
+fn forked() -> Fleet {
+    let mut fleet = pair();
+    fleet.nodes[0].kill();
+    fleet.meta.pause();
+    copy(&fleet, "m1", "old");
+    fleet.meta.resume();
+    add(&fleet, "t");
+    fleet.stop(1);
+    fleet.meta.kill();
+    copy(&fleet, "m1", "new");
+    swap_catalogue(&mut fleet, Some("old"));
+    fleet
+}
+
+/// Raises the catalogue's revision beyond all that a node has seen.
+fn catch_up(fleet: &Fleet) {
+    for seconds in 400..420 {
+        fleet.ok(&format!("cluster set --repair-after {seconds}s"));
+    }
+}
+
+/// I-1, I-4.
+#[test]
+fn an_old_catalogue_serves_no_old_rows_however_far_it_has_caught_up() {
+    let mut fleet = forked();
+    catch_up(&fleet);
+    until_refused(&mut fleet, 1);
+    fleet.start_again(0).line("ready");
+    assert_eq!(problems(&fleet), ["n1 refuses_catalogue"]);
+    fleet.refused("pull t --keys 1 --deadline 5s", &[]);
+
+    // `n0` has now followed the wrong catalogue, and keeps running under the right one.
+    swap_catalogue(&mut fleet, Some("new"));
+    fleet.start_again(1).line("ready");
+    assert_eq!(count(&fleet, "t"), 2.0);
+    wait_until(SOON, "a refusal", || {
+        problems(&fleet) == ["n0 refuses_catalogue"]
+    });
+    fleet.refused("node rejoin n1", &["node 'n1'", "has not refused"]);
+    fleet.ok("node rejoin n0");
+    wait_until(SOON, "its return", || {
+        problems(&fleet) == ["n0 files_aside"]
+    });
+    assert!(fleet.path("n0/aside/data/tables/1/table").exists());
+    fleet.ok("cluster wait");
+    fleet.ok("table verify t");
+    fleet.lose(1);
+    assert_eq!(count(&fleet, "t"), 2.0);
+}
+
+#[test]
+fn a_running_node_keeps_its_memory_until_its_catalogue_is_back() {
+    let mut fleet = Fleet::start(&[128]);
+    fleet.meta.pause();
+    copy(&fleet, "m1", "old");
+    fleet.meta.resume();
+    fleet.ok(&format!("table create m {ROW} --durability memory"));
+    add(&fleet, "m");
+    fleet.meta.kill();
+    copy(&fleet, "m1", "new");
+    swap_catalogue(&mut fleet, Some("old"));
+    catch_up(&fleet);
+    wait_until(SOON, "a refusal", || {
+        problems(&fleet) == ["n0 refuses_catalogue"]
+    });
+    swap_catalogue(&mut fleet, Some("new"));
+    assert_eq!(count(&fleet, "m"), 1.0);
+}
+
+/// I-1: `n0` has the higher revision, and the older rows.
+#[test]
+fn a_rebuild_does_not_compare_two_histories() {
+    let mut fleet = forked();
+    catch_up(&fleet);
+    fleet.start_again(0).line("ready");
+    swap_catalogue(&mut fleet, None);
+    fleet.start_again(1);
+    until_awaited(&fleet, 2);
+    fleet.refused("catalogue rebuild --yes", &["n0", "n1", "followed another"]);
+    fleet.nodes[0].kill();
+    let rebuild = ["catalogue", "rebuild", "--yes"];
+    wait_until(SOON, "a rebuild", || {
+        fleet.mneme().run(&rebuild).stdout.contains("rebuilt")
+    });
+    assert_eq!(count(&fleet, "t"), 2.0);
+    until_refused(&mut fleet, 0);
+}
+
+#[test]
+fn a_rebuild_takes_from_a_backup_what_nodes_do_not_record() {
+    let mut fleet = Fleet::start(&[128]);
+    fleet.ok(&format!("table create dropped {ROW}"));
+    add(&fleet, "dropped");
+    fleet.stop(0);
+    copy(&fleet, "n0/tables/1", "dropped");
+    fleet.start_again(0).line("ready");
+    fleet.ok("table drop dropped");
+    fleet.ok("tenant create red --max-tables 3");
+    fleet.ok(&format!("repository add shelf {}", fleet.path("certs").display()));
+    fleet.ok("cluster set --repair-after 7s");
+    assert_eq!(fleet.ok("catalogue backup file")["tenants"], 1);
+    fleet.ok("catalogue backup file");
+    fleet.refused(
+        "catalogue backup client.toml",
+        &["client.toml", "not replaced"],
+    );
+    fleet.ok(&format!("table create red/newer {ROW}"));
+    add(&fleet, "red/newer");
+    // As if the node had missed the drop.
+    fleet.stop(0);
+    copy(&fleet, "dropped", "n0/tables/1");
+
+    swap_catalogue(&mut fleet, None);
+    fleet.refused("catalogue backup file", &["another cluster"]);
+    fleet.start_again(0);
+    until_awaited(&fleet, 1);
+    let text = fs::read_to_string(fleet.path("file")).unwrap();
+    fs::write(fleet.path("edited"), text.replace("shelf", "shell")).unwrap();
+    fleet.refused("catalogue rebuild --from edited", &["edited", "damaged"]);
+    fleet.ok("catalogue rebuild --from file");
+    assert_eq!(count(&fleet, "red/newer"), 1.0);
+    assert_eq!(
+        fleet.ok("table list")["tables"].as_array().unwrap().len(),
+        1
+    );
+    assert_eq!(fleet.ok("cluster show")["repair_after_s"], 7.0);
+    let shown = |what| fleet.mneme().ok(&[what, "list"]).stdout;
+    assert!(shown("repository").contains("shelf") && shown("tenant").contains("red"));
+    wait_until(SOON, "files aside", || {
+        problems(&fleet) == ["n0 files_aside"]
+    });
+}
+
+#[test]
+fn a_backup_fills_an_empty_cluster_and_leaves_the_grants() {
+    let (old, new) = (Fleet::start(&[128]), Fleet::start(&[128]));
+    old.ok("tenant create red");
+    old.ok(&format!("table create red/t {ROW}"));
+    old.ok("grant red/t ann write");
+    let (file, place) = (old.path("file"), old.path("snapshots"));
+    let (file, place) = (file.display(), place.display());
+    old.ok(&format!("snapshot create red/t --to {place}"));
+    old.ok(&format!("catalogue backup {file}"));
+    new.ok(&format!("catalogue rebuild --from {file}"));
+    new.ok(&format!("snapshot restore {place} --as red/t"));
+    let grants = |fleet: &Fleet| fleet.client().grants("red/t").unwrap();
+    assert_eq!(grants(&new), grants(&old));
+    new.refused(
+        &format!("catalogue rebuild --from {file}"),
+        &["nothing to rebuild"],
+    );
+}
+
+/// I-1: `n0` has a removed copy, which is all that is left when `n1` burns after a rebuild.
+#[test]
+fn a_rebuild_keeps_removed_copies() {
+    let mut fleet = pair();
+    fleet.stop(0);
+    add(&fleet, "t");
+    swap_catalogue(&mut fleet, None);
+    fleet.start_again(0);
+    until_awaited(&fleet, 2);
+    fleet.nodes[1].kill();
+    fleet.ok("catalogue rebuild");
+    wait_until(SOON, "a live and a dead node", || {
+        fleet.node(0)["state"] == "alive" && fleet.node(1)["state"] == "dead"
+    });
+    fleet.ok("node remove n1");
+    fleet.ok("table recover t --accept-loss");
+    assert_eq!(count(&fleet, "t"), 1.0);
+}
+
+/// I-1: the catalogue has forgotten the copy on `n0`, and has no other that is left.
+#[test]
+fn a_node_keeps_an_old_copy_of_a_shard_that_has_no_live_one() {
+    let mut fleet = pair();
+    fleet.stop(0);
+    fleet.ok("table set t --replicas 1");
+    fleet.ok("cluster wait");
+    fleet.lose(1);
+    fleet.start_again(0).line("ready");
+    wait_until(SOON, "files aside", || {
+        problems(&fleet) == ["n0 files_aside"]
+    });
+    assert!(fleet.path("n0/aside/1/mutable").exists() && fleet.path("n0/aside/wal").exists());
+}

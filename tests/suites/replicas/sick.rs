@@ -1,0 +1,161 @@
+//! Nodes that renew their leases and cannot do their work. The sick one is always `n0`.
+
+use std::path::Path;
+use std::time::Duration;
+
+use mneme_client::{PathChoice, PushOptions};
+use mneme_proto::frame::PushMode;
+use mneme_tests::fleet::{Fleet, NodeSetup};
+use mneme_tests::hosts::{Hosts, LoopDisk, SmallDisk};
+use mneme_tests::limits::SOON;
+use mneme_tests::rows::Rows;
+use mneme_tests::{http, wait_until};
+
+use super::{create, equal_copies, heal, sealed, workload};
+
+/// The time within which a healthy copy takes over, with a margin for a busy host.
+const TAKEN_OVER: Duration = Duration::from_secs(20);
+
+const KEYS: usize = 64;
+
+/// Three nodes, of which the first has its data in `disk`.
+fn fleet_on(disk: &Path) -> Fleet {
+    let mut fleet = Fleet::start(&[]);
+    for data in [Some(disk.join("data")), None, None] {
+        let setup = NodeSetup {
+            mib: 256,
+            data,
+            ..NodeSetup::default()
+        };
+        fleet.add(setup).line("ready");
+    }
+    fleet
+}
+
+/// Adds 1 to keys of all shards, and returns the count that they all have then.
+fn count(rows: &Rows) -> f32 {
+    let options = PushOptions {
+        deadline: Some(TAKEN_OVER),
+        ..PushOptions::default()
+    };
+    let keys = Vec::from_iter(0..KEYS as u64);
+    let pushed = (rows.table).push(PushMode::Gradient, &keys, &[-1.0; KEYS], &options);
+    pushed.unwrap_or_else(|error| panic!("no copy took over: {error}"));
+    let counts = workload::pull(rows, &keys);
+    assert_eq!(counts, [counts[0]; KEYS]);
+    counts[0]
+}
+
+fn causes(fleet: &Fleet) -> Vec<String> {
+    let problems = fleet.client().health().unwrap().nodes.into_iter();
+    problems
+        .map(|p| format!("{} {}", p.node, p.cause))
+        .collect()
+}
+
+fn leads(fleet: &Fleet, table: &str) -> bool {
+    let described = fleet.ok(&format!("table describe {table}"));
+    let mut sets = described["replica_sets"].as_array().unwrap().iter();
+    sets.any(|set| set["primary"] == "n0")
+}
+
+/// I-1, I-3.
+#[test]
+#[ignore = "needs loop devices"]
+fn a_primary_on_a_hung_disk_is_replaced_and_comes_back() {
+    let disk = LoopDisk::new();
+    let fleet = fleet_on(disk.path());
+    create(&fleet, "alone", "--durability memory");
+    create(&fleet, "twice", "--replicas 2");
+    let [alone, twice] = ["alone", "twice"].map(|name| Rows::open(&fleet.client(), name));
+    assert_eq!([count(&alone), count(&twice)], [1.0; 2]);
+    sealed::import(&fleet);
+
+    let frozen = disk.freeze();
+    assert_eq!([count(&twice), count(&alone)], [2.0; 2]);
+    assert_eq!(causes(&fleet), ["n0 disk_hung"]);
+    let series = "mneme_catalogue_node_problems{node=\"n0\",cause=\"disk_hung\"}";
+    assert_eq!(http::series(&fleet.meta.metrics(), series), Some(1.0));
+    let shards = fleet.node(0)["shards"].as_u64();
+    create(&fleet, "new", "--replicas 2");
+    fleet.ok("table seal new");
+    assert!(fleet.node(0)["shards"].as_u64() <= shards);
+    fleet.refused("node drain n0 --wait", &["alone", "n0", "hangs"]);
+    fleet.ok("node undrain n0");
+
+    drop(frozen);
+    wait_until(SOON, "a recovery", || causes(&fleet).is_empty());
+    heal(&fleet);
+    assert_eq!(count(&twice), 3.0);
+    assert_eq!(equal_copies(&fleet, "twice"), (2, 2));
+}
+
+#[test]
+#[ignore = "needs mounts"]
+fn a_node_with_a_full_disk_gives_way_and_can_be_drained() {
+    let disk = SmallDisk::new(200);
+    let fleet = fleet_on(disk.path());
+    create(&fleet, "t", "--replicas 2");
+    let rows = Rows::open(&fleet.client(), "t");
+    assert_eq!(count(&rows), 1.0);
+    let _filler = disk.fill();
+    wait_until(TAKEN_OVER, "other primaries", || !leads(&fleet, "t"));
+    assert_eq!(count(&rows), 2.0);
+    assert_eq!(causes(&fleet), ["n0 disk_full"]);
+    fleet.ok("node drain n0 --wait");
+    heal(&fleet);
+    assert_eq!(count(&rows), 3.0);
+    assert_eq!(equal_copies(&fleet, "t"), (2, 2));
+}
+
+#[test]
+#[ignore = "needs loop devices"]
+fn all_copies_on_a_failed_disk_are_made_again_at_once() {
+    let disk = LoopDisk::new();
+    let fleet = fleet_on(disk.path());
+    create(&fleet, "alone", "--durability memory");
+    create(&fleet, "twice", "--replicas 2");
+    let [alone, twice] = ["alone", "twice"].map(|name| Rows::open(&fleet.client(), name));
+    assert_eq!([count(&alone), count(&twice)], [1.0; 2]);
+    let (keys, values) = sealed::import(&fleet);
+    disk.fail();
+    wait_until(2 * SOON, "an empty node", || fleet.node(0)["shards"] == 0);
+    assert_eq!(causes(&fleet), ["n0 disk_failed"]);
+    assert_eq!([count(&alone), count(&twice)], [2.0; 2]);
+    assert_eq!(
+        workload::pull(&Rows::open(&fleet.client(), "t"), &keys),
+        values
+    );
+}
+
+/// I-3.
+#[test]
+#[ignore = "needs network namespaces"]
+fn a_primary_that_is_cut_off_drops_no_backups() {
+    let hosts = Hosts::new(4);
+    hosts.at(4, || {
+        let mut fleet = Fleet::start_at(&hosts.address(4), &[]);
+        for host in 1..=3 {
+            let setup = NodeSetup {
+                mib: 256,
+                host: Some((hosts.namespace(host), hosts.address(host))),
+                ..NodeSetup::default()
+            };
+            fleet.add(setup).line("ready");
+        }
+        create(&fleet, "t", "--replicas 3 --min-replicas 2");
+        create(&fleet, "u", "--replicas 3");
+        let tables = ["t", "u"].map(|name| Rows::open(&fleet.client_by(PathChoice::Quic), name));
+        assert_eq!(tables.each_ref().map(count), [1.0; 2]);
+        hosts.cut(&[1], &[2, 3], true);
+        assert_eq!(tables.each_ref().map(count), [2.0; 2]);
+        assert!(!leads(&fleet, "t") && !leads(&fleet, "u"));
+        assert_eq!(equal_copies(&fleet, "u"), (2, 2));
+        assert_eq!(causes(&fleet), ["n0 cut_off"]);
+
+        hosts.cut(&[1], &[2, 3], false);
+        wait_until(SOON, "a recovery", || causes(&fleet).is_empty());
+        heal(&fleet);
+        assert_eq!(equal_copies(&fleet, "t"), (3, 3));
+    });
+}
