@@ -217,12 +217,19 @@ impl Elections {
             .runtime_config()
             .heartbeat(alone || !self.gives_way());
         let (me, node) = self.transport.me();
-        if self.leads() || !has_vote(&group, me, node.disk) {
+        if self.leads()
+            || group
+                .get_node(&me)
+                .is_none_or(|listed| listed.disk != node.disk)
+        {
             return Some(patience.now);
         }
         let quiet = self.heard().await?.quiet;
         let unheard = quiet.as_millis() as u64 >= LEAD_DOUBT_MS;
         self.alone.store(unheard, Ordering::Relaxed);
+        if !has_vote(&group, me, node.disk) {
+            return Some(patience.now);
+        }
         if !alone && quiet < patience.now {
             return Some(patience.now - quiet);
         }

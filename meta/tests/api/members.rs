@@ -136,6 +136,17 @@ async fn without_a_majority_a_member_is_not_ready() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn without_its_leader_a_standby_is_not_ready() {
+    let site = Site::new();
+    let leader = site.open(true).await;
+    let standby = Catalogue::open(site.member(2, &[&leader])).await.unwrap();
+    assert_eq!(standby.health(), Ok(()));
+    leader.shutdown().await;
+    until("the standby knows", || standby.health().is_err()).await;
+    standby.shutdown().await;
+}
+
 /// A member that lost its disk has lost its votes, so it is not admitted until an operator confirms
 /// it. It then catches up from a snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
