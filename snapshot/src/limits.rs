@@ -26,6 +26,10 @@ pub const EARLIER_FILES_MAX: usize = 32;
 /// The age from which `prune` takes an unfinished snapshot for one whose writer has died.
 pub const UNFINISHED_KEPT: Duration = Duration::from_secs(24 * 3600);
 
+/// The threads with which `prune` reads a snapshot that it keeps. Several let reading and hashing
+/// overlap.
+pub const PRUNE_THREADS: usize = 4;
+
 /// The size of the parts of an upload to S3, and of reads from it. Smaller requests would spend
 /// most of their time waiting for the first byte.
 pub const S3_PART_BYTES: usize = 8 << 20;

@@ -142,6 +142,18 @@ pub fn group_of(spec: &TableSpec, shard: u32, other_count: u32) -> u32 {
 }
 
 impl Manifest {
+    /// Whether both snapshots hold the same tables. A table that has the name of an earlier one but
+    /// other rows is another table.
+    pub(crate) fn has_tables_like(&self, other: &Self) -> bool {
+        let is_in_other = |own: &StoredTable| {
+            other.tables.iter().any(|StoredTable { spec, .. }| {
+                (&spec.tenant, &spec.name) == (&own.spec.tenant, &own.spec.name)
+                    && own.has_rows_like(spec)
+            })
+        };
+        self.tables.len() == other.tables.len() && self.tables.iter().all(is_in_other)
+    }
+
     /// The contents of the file.
     ///
     /// # Errors

@@ -12,6 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
+use std::thread;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use mneme_proto::schema::validate_name;
@@ -21,7 +22,7 @@ use mneme_proto::snapshot::{
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
-use crate::limits::{READ_BYTES_MAX, UNFINISHED_KEPT};
+use crate::limits::{PRUNE_THREADS, READ_BYTES_MAX, UNFINISHED_KEPT};
 use crate::manifest::Manifest;
 use crate::read::{Files, verify};
 use crate::store::{DATA, MANIFEST_END, Store, name_of};
@@ -285,20 +286,9 @@ impl Store {
                  {why}"
             )));
         }
-        let (mut newer, mut old) = (BTreeMap::new(), Vec::new());
-        let mut stale = Vec::new();
-        for manifest in contents.complete.iter().rev() {
-            let tables = manifest
-                .tables
-                .iter()
-                .map(|t| (&t.spec.tenant, &t.spec.name));
-            let count = newer.entry(BTreeSet::from_iter(tables)).or_insert(0);
-            if *count >= keep {
-                old.insert(0, manifest.name.clone());
-                stale.push(manifest.id);
-            }
-            *count += 1;
-        }
+        let (surplus, warning) = self.surplus(&contents.complete, keep as usize)?;
+        let old = Vec::from_iter(surplus.iter().map(|manifest| manifest.name.clone()));
+        let mut stale = Vec::from_iter(surplus.iter().map(|manifest| manifest.id));
         let mut names = old.clone();
         let until_ms = now_ms().saturating_sub(UNFINISHED_KEPT.as_millis() as u64);
         for (id, announced) in contents.really_unfinished() {
@@ -307,13 +297,69 @@ impl Store {
                 stale.push(*id);
             }
         }
-        match dry_run {
-            true => Ok(Removed {
+        let mut removed = match dry_run {
+            true => Removed {
                 removed: names,
                 ..Removed::default()
-            }),
-            false => self.remove_all(names, &old, &stale),
+            },
+            false => self.remove_all(names, &old, &stale)?,
+        };
+        removed.warning = warning.or(removed.warning);
+        Ok(removed)
+    }
+
+    /// The snapshots that come before `keep` intact ones of the same tables, the oldest first, and
+    /// a warning if one of the newest is damaged. Those that take the place of others are read.
+    fn surplus<'a>(
+        &self,
+        complete: &'a [Manifest],
+        keep: usize,
+    ) -> Result<(Vec<&'a Manifest>, Option<String>), Error> {
+        let mut series = Vec::<Vec<&Manifest>>::new();
+        for manifest in complete {
+            match series.iter_mut().find(|s| s[0].has_tables_like(manifest)) {
+                Some(earlier) => earlier.push(manifest),
+                None => series.push(vec![manifest]),
+            }
         }
+        let (mut surplus, mut warning) = (Vec::new(), None);
+        for mut older in series {
+            let mut wanted = keep;
+            while wanted > 0 && older.len() > wanted {
+                let newest = older.pop().expect("more than `wanted` are left");
+                match self.verify_all(newest) {
+                    Ok(()) => wanted -= 1,
+                    Err(fault @ Error::Damaged { .. }) => {
+                        let name = &newest.name;
+                        let why = format!("snapshot '{name}' stays and does not count: {fault}");
+                        warning.get_or_insert(why);
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            if wanted == 0 {
+                surplus.append(&mut older);
+            }
+        }
+        surplus.sort_by_key(|manifest| (manifest.created_ms, &manifest.name));
+        Ok((surplus, warning))
+    }
+
+    /// Reads and checks all shards of a snapshot, several at a time.
+    fn verify_all(&self, manifest: &Manifest) -> Result<(), Error> {
+        let tables = manifest.tables.iter();
+        let shards = Vec::from_iter(tables.flat_map(|t| t.shards.iter().map(|s| (s, t.shape()))));
+        let parts = shards.chunks(shards.len().div_ceil(PRUNE_THREADS).max(1));
+        thread::scope(|scope| {
+            let readers = Vec::from_iter(parts.map(|part| {
+                scope.spawn(move || {
+                    part.iter()
+                        .try_for_each(|(s, shape)| verify(self, s, *shape))
+                })
+            }));
+            let mut readers = readers.into_iter();
+            readers.try_for_each(|reader| reader.join().expect("a reader does not panic"))
+        })
     }
 
     /// Removes manifests and announcements, and frees files. `names` are for the report.

@@ -165,7 +165,8 @@ pub fn removed_text(removed: &Removed, is_dry_run: bool) -> String {
         names => names.join(", "),
     };
     match (&removed.warning, is_dry_run) {
-        (_, true) => format!("would delete {names}"),
+        (None, true) => format!("would delete {names}"),
+        (Some(why), true) => format!("would delete {names}\nwarning: {why}"),
         (Some(why), _) => format!("deleted {names}\nwarning: {why}"),
         (None, _) => format!("deleted {names}; {} freed", bytes(removed.freed_bytes)),
     }

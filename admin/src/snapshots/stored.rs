@@ -209,8 +209,9 @@ impl Snapshots {
         self.remove(PlaceRequest::Delete { names })
     }
 
-    /// Deletes all but the newest `keep` snapshots of each set of tables, and unfinished snapshots
-    /// that are older than a day.
+    /// Deletes all but the newest `keep` intact snapshots of each set of tables, and unfinished
+    /// snapshots that are older than a day. It first reads those that it keeps. A damaged one among
+    /// them stays, does not count, and is named in the warning.
     ///
     /// # Errors
     /// `keep` is 0, or the place cannot be changed.
@@ -300,12 +301,13 @@ impl Snapshots {
         };
         let manifest = Manifest::read(self, &name)?;
         let manifest = manifest.ok_or_else(|| Store::unknown(&self.place, &name))?;
+        let names = Vec::from_iter(manifest.tables.iter().map(|t| t.spec.full_name()));
         match tables.iter().find(|table| manifest.table(table).is_none()) {
             None => Ok(manifest),
             Some(table) => Err(SnapshotError::Options(format!(
                 "snapshot {} has no table '{table}': it has {}",
                 self.reference(&name),
-                mneme_files::listed(manifest.tables.iter().map(|t| t.spec.name.as_str()))
+                mneme_files::listed(names.iter().map(String::as_str))
             ))),
         }
     }

@@ -49,7 +49,7 @@ enum Command {
     Prune {
         /// A directory or a repository.
         place: Place,
-        /// How many of the newest snapshots stay, for each set of tables.
+        /// How many of the newest intact snapshots stay, for each set of tables. They are verified.
         #[arg(long, value_name = "N")]
         keep: NonZeroU32,
         /// Delete nothing; name the snapshots that would go.

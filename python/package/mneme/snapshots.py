@@ -212,7 +212,7 @@ class Snapshots:
         return dict(json.loads(self._native.delete([*names])))
 
     def prune(self, keep: int, *, dry_run: bool = False) -> dict[str, Any]:
-        """Deletes all but the newest `keep` snapshots of each set of tables.
+        """Deletes all but the newest `keep` intact snapshots of each set of tables.
 
         It also deletes unfinished snapshots that were begun more than a day ago.
         """

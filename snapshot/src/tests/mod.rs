@@ -217,6 +217,32 @@ fn an_incremental_snapshot_writes_the_changes_and_outlives_its_base() {
 }
 
 #[test]
+fn a_damaged_snapshot_does_not_take_the_place_of_an_intact_one() {
+    let (folder, store) = place();
+    for number in 1..=3 {
+        take(&store, number, None, &rows(0..40, number)).unwrap();
+    }
+    let file = format!("data/{}.0.rows", SnapshotId(3));
+    std::fs::remove_file(folder.path().join(file)).unwrap();
+    let removed = prune(&store, 1).unwrap();
+    assert_eq!(removed.removed, ["s1"]);
+    assert!(removed.warning.unwrap().contains("'s3' stays"));
+    assert_eq!(read(&store, 2).unwrap(), rows(0..40, 2));
+    take(&store, 4, None, &changed()).unwrap();
+    assert_eq!(prune(&store, 1).unwrap().removed, ["s2", "s3"]);
+}
+
+#[test]
+fn a_snapshot_of_another_table_of_the_name_does_not_count() {
+    let (_folder, store) = place();
+    let mut earlier = write(&store, 1, None, &changed()).unwrap();
+    earlier.tables[0].spec.schema = RowSchema::single(Dtype::F32, 2);
+    commit(&store, &earlier).unwrap();
+    take(&store, 2, None, &changed()).unwrap();
+    assert_eq!(prune(&store, 1).unwrap(), Removed::default());
+}
+
+#[test]
 fn a_long_chain_lets_go_of_old_files() {
     let (_folder, store) = place();
     let mut model = rows(0..200, 0);
