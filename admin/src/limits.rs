@@ -17,6 +17,9 @@ pub const MEMORY_FREED_WITHIN: Duration = Duration::from_secs(2);
 /// How often an import checks the free memory while it waits.
 pub const MEMORY_ASKED_EVERY: Duration = Duration::from_millis(200);
 
+/// How often a replacement asks whether all nodes have reported, which they do twice a second.
+pub const HEARTBEATS_ASKED_EVERY: Duration = Duration::from_millis(50);
+
 /// Pulls of a key that `where` makes to measure a path. The first one opens the connection.
 pub const PATH_PROBES: usize = 8;
 

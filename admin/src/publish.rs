@@ -304,12 +304,21 @@ impl Publish {
         progress: OnProgress<'_>,
     ) -> Result<Published, ImportError> {
         let keys = source.keys.iter().flat_map(|keys| &keys.numbers);
-        capacity::for_version(client, target, source.rows, keys, self.replace_previous)?;
+        let ids = source
+            .keys
+            .as_ref()
+            .and_then(|keys| keys.strings.as_deref());
+        let incoming = capacity::Incoming::of(target, source.rows, keys, ids)?;
+        if self.replace_previous && target.versions()?.previous.is_some() {
+            // No rollback is given up for rows that cannot be read or cast.
+            self.copy(source, None, progress)?;
+        }
+        capacity::make_room_for_version(client, target, &incoming, self.replace_previous)?;
         let mut loader = match &source.keys {
             Some(keys) => target.load(LoadRows::Keys(&keys.numbers), self.deadline),
             None => target.load_dense(source.rows, self.deadline),
         }?;
-        let copied = self.copy(source, &mut loader, progress);
+        let copied = self.copy(source, Some(&mut loader), progress);
         match copied.and_then(|deleted| self.check_source(client, source).map(|()| deleted)) {
             Ok(deleted_rows) => Ok(Published {
                 table: self.name.clone(),
@@ -327,11 +336,12 @@ impl Publish {
         }
     }
 
-    /// Sends all rows to the loader. Returns how many keys had no row any more.
+    /// Reads all rows, and sends them to the loader if there is one. Returns how many keys had no
+    /// row any more.
     fn copy(
         &self,
         source: &Source,
-        loader: &mut Loader,
+        mut loader: Option<&mut Loader>,
         progress: OnProgress<'_>,
     ) -> Result<u64, ImportError> {
         let from = &source.begun.spec.schema;
@@ -361,6 +371,9 @@ impl Publish {
             if let Some(dtype) = self.cast.filter(|dtype| from.dtype() != Some(*dtype)) {
                 rows = cast(from, &rows, dtype).map_err(|at| self.overflow(&keys, at, dtype))?;
             }
+            let Some(loader) = &mut loader else {
+                continue;
+            };
             match (&source.keys, &keys.strings) {
                 (None, _) => loader.put_bytes(LoadAt::Row(first), rows.into()),
                 (_, Some(ids)) => loader.put_strings(ids, &rows),

@@ -76,6 +76,7 @@ pub mod limits;
 mod maintenance;
 mod many;
 mod maps;
+mod node_removal;
 mod observe;
 mod options;
 mod paths;
@@ -140,6 +141,7 @@ pub use mneme_proto::table_limits::TableLimits;
 pub use mneme_proto::table_options::{RowSeed, TableOptions};
 pub use mneme_proto::tenant::{Quota, TenantChange, TenantLimits, TenantStatus, TenantUsage};
 pub use mneme_proto::traffic::TableTraffic;
+pub use node_removal::NodeRemoval;
 pub use options::{
     ChangeReport, PartialPull, PathChoice, PathReport, PullOptions, PushOptions, PushReport,
     Transport, Values, WhereReport,

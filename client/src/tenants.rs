@@ -1,7 +1,9 @@
 //! Tenants: creating and changing them, and their use against their limits.
 
+use mneme_proto::capacity::MemoryNeed;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::TableSpec;
 use mneme_proto::tenant::{TenantChange, TenantEdit, TenantRequest, TenantStatus, split_name};
 
 use crate::client::Client;
@@ -103,6 +105,23 @@ impl Client {
             Ok(_) | Err(ClientError::Refused(Refusal::Version { .. })) => Ok(()),
             Err(error) => Err(error),
         }
+    }
+
+    /// Asks whether nodes have memory for a table, which [`Client::status`] does not show to a
+    /// tenant. The refusal is [`Refusal::Limit`], without the free bytes (I-13).
+    #[doc(hidden)]
+    pub async fn check_memory(
+        &self,
+        spec: &TableSpec,
+        needs: &[MemoryNeed],
+    ) -> Result<(), ClientError> {
+        let request = TenantRequest::CheckMemory {
+            tenant: spec.tenant.clone(),
+            table: spec.name.clone(),
+            tier: spec.tier,
+            needs: needs.to_vec(),
+        };
+        self.ask_about_tenants(request).await.map(drop)
     }
 
     async fn edit_tenant(&self, edit: TenantEdit) -> Result<(), ClientError> {

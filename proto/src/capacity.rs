@@ -1,8 +1,38 @@
 //! Free memory by tier, computed from the pools that nodes report. The catalogue places shards
 //! with it, and clients check with it that an import fits.
 
+use std::collections::BTreeMap;
+
+use rkyv::{Archive, Deserialize, Serialize};
+
 use crate::control::PoolReport;
+use crate::ids::NodeId;
 use crate::schema::{SchemaError, TierChoice};
+
+/// Memory that some nodes must have free together.
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct MemoryNeed {
+    /// The nodes. An empty list stands for all live nodes.
+    pub nodes: Vec<NodeId>,
+    /// The bytes.
+    pub bytes: u64,
+}
+
+/// The first need that is not met, and the bytes that its nodes have. `free` has the free bytes of
+/// each live node. A need that names only other nodes is passed over.
+#[must_use]
+pub fn unmet<'a>(
+    needs: &'a [MemoryNeed],
+    free: &BTreeMap<NodeId, u64>,
+) -> Option<(&'a MemoryNeed, u64)> {
+    let all = free.values().copied().fold(0, u64::saturating_add);
+    needs.iter().find_map(|need| {
+        let named = need.nodes.iter().filter_map(|node| free.get(node).copied());
+        let sum = named.reduce(u64::saturating_add);
+        let has = sum.or(need.nodes.is_empty().then_some(all))?;
+        (need.bytes > has).then_some((need, has))
+    })
+}
 
 /// What a node's pools of a tier have left; none if the node has no pool of that tier.
 #[must_use]

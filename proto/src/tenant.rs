@@ -6,11 +6,12 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use crate::capacity::MemoryNeed;
 use crate::holders::Viewed;
 use crate::ids::{Epoch, Incarnation, NodeId, Revision, ShardIndex, TableGeneration, TableId};
 use crate::limits::{DENSE_ROW_OVERHEAD_BYTES, HASHED_ROW_OVERHEAD_BYTES, TENANT_WEIGHT_MAX};
 use crate::readable::bytes;
-use crate::schema::{SchemaError, TableKind, TableSpec, validate_name};
+use crate::schema::{SchemaError, TableKind, TableSpec, TierChoice, validate_name};
 
 /// The tenant of principals whose certificates name none.
 pub const TENANT_DEFAULT: &str = "default";
@@ -346,6 +347,15 @@ pub enum TenantRequest {
         node: NodeId,
         incarnation: Incarnation,
         claim: Claim,
+    },
+    /// Whether nodes have this much memory free for a table, which need not exist. Nothing is
+    /// reserved. The answer is `Done`, or a `Refusal::Limit` that says what was asked and where,
+    /// but not what is free (I-13).
+    CheckMemory {
+        tenant: String,
+        table: String,
+        tier: TierChoice,
+        needs: Vec<MemoryNeed>,
     },
 }
 

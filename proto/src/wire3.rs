@@ -9,6 +9,7 @@ use bytes::Bytes;
 use crate::control::{CatalogueRequest, NodeRequest};
 use crate::frame::FrameKind;
 use crate::refusal::Refusal;
+use crate::tenant::TenantRequest;
 use crate::translation::Server;
 use crate::version::WIRE_VERSION;
 
@@ -27,7 +28,8 @@ pub fn check_request(server: Server, kind: FrameKind, body: &[Bytes]) -> Result<
     let is_later = match (kind, server) {
         (FrameKind::Control, Server::Catalogue) => matches!(
             Ask::from_bytes(&body.concat()),
-            Ok(Ask::Following(_)
+            Ok(Ask::Tenant(TenantRequest::CheckMemory { .. })
+                | Ask::Following(_)
                 | Ask::Refuses { .. }
                 | Ask::RejoinNode { .. }
                 | Ask::RememberWithLineage(_)

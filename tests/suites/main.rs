@@ -20,6 +20,7 @@ mod files;
 mod fuzz;
 mod grants;
 mod hostile;
+mod last_copies;
 mod members;
 mod membership;
 mod networks;

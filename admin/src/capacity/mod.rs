@@ -4,10 +4,12 @@
 mod cluster;
 mod nodes;
 mod quota;
+mod room;
 mod sizes;
 
 pub use cluster::check_cluster;
+pub(crate) use nodes::{Incoming, for_replacement, make_room_for_version, plan_version};
 pub use nodes::{for_keys, for_version};
-pub(crate) use nodes::{for_replacement, for_replacement_of, plan_version, plan_version_of};
 pub(crate) use quota::{keys_within_quota, quota_bytes, replacement_bytes, within_limits};
+pub(crate) use room::{await_heartbeats, lack};
 pub use sizes::{check_copies, check_tier, free_bytes, page_bytes, table_bytes};

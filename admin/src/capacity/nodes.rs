@@ -2,28 +2,104 @@
 //! memory in the cluster is not enough, because each key belongs to one particular node.
 
 use std::collections::BTreeMap;
-use std::thread;
-use std::time::Instant;
 
-use mneme_client::ShardReport;
 use mneme_client::blocking::{Client, Table};
+use mneme_client::{ClientError, TableReport};
+use mneme_memory::StringIds;
 use mneme_memory::plan::{index_bytes, mutable_bytes_on, sealed_bytes_on};
-use mneme_proto::capacity::free_bytes;
+use mneme_proto::capacity::MemoryNeed;
+use mneme_proto::control::{ClusterStatus, SealedVersion};
 use mneme_proto::ids::NodeId;
-use mneme_proto::map::{NodeEntry, TableMap};
+use mneme_proto::map::{NodeEntry, TableMap, TableState};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::TableSpec;
+use mneme_proto::schema::{Durability, TableSpec};
 
-use super::quota::missing;
+use super::quota::{missing, quota_bytes, within_limits};
+use super::room::{await_heartbeats, lack, lack_now};
 use super::sizes::{page_bytes, takes_shards};
-use crate::limits::{MEMORY_ASKED_EVERY, MEMORY_FREED_WITHIN};
-use crate::text::{bytes, of};
-use crate::{ImportError, Refused};
-
-/// Bytes by node.
-type Bytes = BTreeMap<NodeId, u64>;
+use crate::text::of;
+use crate::{ImportError, Views};
 
 const REMEDY: &str = "give it a larger pool, or import into a new table";
+
+/// The rows that are to replace those of a table.
+pub(crate) struct Incoming {
+    pub(crate) rows: u64,
+    /// The rows of each shard. Those of a dense table are not used.
+    pub(crate) counts: Vec<u64>,
+    /// The memory that the string id of a row takes on average.
+    pub(crate) id_bytes: u64,
+}
+
+impl Incoming {
+    /// `rows` rows, with these keys if the table is hashed. `ids` are some or all of their ids.
+    pub(crate) fn of<'k>(
+        table: &Table,
+        rows: u64,
+        keys: impl Iterator<Item = &'k u64>,
+        ids: Option<&[String]>,
+    ) -> Result<Self, ClientError> {
+        let counts = match table.spec().dense_layout() {
+            Some(_) => Vec::new(),
+            None => table.rows_per_shard(keys)?,
+        };
+        Ok(Self::counted(rows, counts, ids))
+    }
+
+    /// As [`Incoming::of`], given the rows of each shard.
+    pub(crate) fn counted(rows: u64, counts: Vec<u64>, ids: Option<&[String]>) -> Self {
+        let ids = ids.unwrap_or_default();
+        let all: u64 = ids.iter().map(|id| StringIds::cost(id)).sum();
+        let id_bytes = all.div_ceil(ids.len().max(1) as u64);
+        Self {
+            rows,
+            counts,
+            id_bytes,
+        }
+    }
+}
+
+/// The memory that rows need beyond what their table gives up for them.
+#[derive(Clone, Default)]
+pub(crate) struct Wanted {
+    on_nodes: BTreeMap<NodeId, u64>,
+    /// The bytes of copies whose nodes the catalogue has yet to choose.
+    unplaced: u64,
+    /// The nodes that it chooses from.
+    takers: Vec<NodeId>,
+}
+
+impl Wanted {
+    fn add(&mut self, node: NodeId, bytes: u64) {
+        *self.on_nodes.entry(node).or_default() += bytes;
+    }
+
+    fn subtract(&mut self, node: NodeId, bytes: u64) {
+        let wanted = self.on_nodes.entry(node);
+        wanted.and_modify(|wanted| *wanted = wanted.saturating_sub(bytes));
+    }
+
+    fn needs(&self) -> Vec<MemoryNeed> {
+        let each = self
+            .on_nodes
+            .iter()
+            .map(|(node, bytes)| (vec![*node], *bytes));
+        let together = (self.unplaced > 0).then(|| {
+            let own = self.takers.iter().filter_map(|n| self.on_nodes.get(n));
+            (self.takers.clone(), self.unplaced + own.sum::<u64>())
+        });
+        let all = each.chain(together);
+        all.map(|(nodes, bytes)| MemoryNeed { nodes, bytes })
+            .collect()
+    }
+
+    fn check(&self, client: &Client, spec: &TableSpec, remedy: &str) -> Result<(), ImportError> {
+        match lack(client, spec, &self.needs())? {
+            Some(lack) => Err(lack.refusal("", "the rows", remedy).into()),
+            None => Ok(()),
+        }
+    }
+}
 
 /// Refuses to assign rows of these keys to a mutable table if a node has no room for its part.
 ///
@@ -36,7 +112,7 @@ pub fn for_keys(client: &Client, table: &Table, keys: &[u64]) -> Result<(), Impo
     if let Some(node) = report.dead.first() {
         let why = format!(
             "node '{node}' is dead: start it, or empty the table with `mneme table reset {}`",
-            spec.name
+            spec.full_name()
         );
         return Err(Refusal::Unavailable { why }.into());
     }
@@ -46,11 +122,11 @@ pub fn for_keys(client: &Client, table: &Table, keys: &[u64]) -> Result<(), Impo
     let map = table.map();
     let wanted = |keys: &[u64]| {
         let new = table.rows_per_shard(keys)?;
-        let mut wanted = Bytes::new();
+        let mut wanted = Wanted::default();
         for shard in &report.shards {
             let rows = shard.region.rows + new[shard.shard.0 as usize];
             for node in nodes_of(&map, shard.shard.0) {
-                let (page, wanted) = (page_bytes([node], spec.tier), wanted.entry(node.node));
+                let page = page_bytes([node], spec.tier);
                 let bytes =
                     mutable_bytes_on(page, rows, spec.row_bytes(), spec.state_bytes(), true);
                 let mut more = bytes.saturating_sub(shard.region.bytes);
@@ -58,20 +134,20 @@ pub fn for_keys(client: &Client, table: &Table, keys: &[u64]) -> Result<(), Impo
                 if more > 0 && index_bytes(rows) > index_bytes(shard.region.rows) {
                     more += index_bytes(rows * 2 / 3);
                 }
-                *wanted.or_default() += more;
+                wanted.add(node.node, more);
             }
         }
         Ok::<_, ImportError>(wanted)
     };
-    if lack(client, table, &wanted(keys)?, REMEDY)?.is_none() {
+    if lack_now(client, &spec, &wanted(keys)?.needs())?.is_none() {
         return Ok(());
     }
-    check(client, table, &wanted(&missing(table, keys)?)?, REMEDY)
+    wanted(&missing(table, keys)?)?.check(client, &spec, REMEDY)
 }
 
 /// Checks that each node has memory for its part of a new version. `keys` are those of a hashed
-/// table. With `replace_previous` it releases the previous version, once that is known to free
-/// enough.
+/// table. With `replace_previous` it releases the previous version, once the published one is
+/// known to be there, and the new one to fit the memory, the table's limit and the quota.
 ///
 /// # Errors
 /// [`ImportError::Refused`], which names the node, the bytes that it needs, the bytes that it has
@@ -83,157 +159,235 @@ pub fn for_version<'k>(
     keys: impl Iterator<Item = &'k u64>,
     replace_previous: bool,
 ) -> Result<(), ImportError> {
-    if let Some(wanted) = plan_version(client, table, rows, keys, replace_previous)? {
+    let incoming = Incoming::of(table, rows, keys, None)?;
+    make_room_for_version(client, table, &incoming, replace_previous)
+}
+
+/// [`for_version`], given the rows in full.
+pub(crate) fn make_room_for_version(
+    client: &Client,
+    table: &Table,
+    incoming: &Incoming,
+    replace_previous: bool,
+) -> Result<(), ImportError> {
+    if let Some(wanted) = plan_version(client, table, incoming, replace_previous)? {
         table.release_previous()?;
         // A node releases memory only after its readers are gone, so this check may fail too early.
         // The nodes check again when the load begins.
-        let _ = check(client, table, &wanted, REMEDY);
+        let _ = wanted.check(client, &table.spec(), REMEDY);
     }
     Ok(())
 }
 
-/// The checks of [`for_version`], which change nothing. Returns the bytes that each node needs if
-/// the previous version is to be released.
-pub(crate) fn plan_version<'k>(
+/// The checks of [`for_version`], which change nothing. Returns the memory that the version needs
+/// if the previous one is to be released.
+pub(crate) fn plan_version(
     client: &Client,
     table: &Table,
-    rows: u64,
-    keys: impl Iterator<Item = &'k u64>,
+    incoming: &Incoming,
     replace_previous: bool,
-) -> Result<Option<Bytes>, ImportError> {
-    let counts = match table.spec().dense_layout() {
-        Some(_) => Vec::new(),
-        None => table.rows_per_shard(keys)?,
-    };
-    plan_version_of(client, table, rows, counts, replace_previous)
-}
-
-/// [`plan_version`], given the rows of each shard of a hashed table.
-pub(crate) fn plan_version_of(
-    client: &Client,
-    table: &Table,
-    rows: u64,
-    counts: Vec<u64>,
-    replace_previous: bool,
-) -> Result<Option<Bytes>, ImportError> {
-    let map = table.map();
-    let dense = map.spec.dense_layout().map(|layout| layout.with_rows(rows));
-    let rows = match dense {
-        Some(layout) => (0..map.spec.shards)
-            .map(|s| layout.rows_of_shard(s))
-            .collect(),
-        None => counts,
-    };
-    let mut wanted = Bytes::new();
-    for (shard, rows) in (0..).zip(rows) {
+) -> Result<Option<Wanted>, ImportError> {
+    let mut previous = table.versions()?.previous;
+    let mut remedy = REMEDY;
+    if let Some(previous) = previous.as_mut().filter(|_| replace_previous) {
+        if is_viewed(client, table, previous)? {
+            // Its release frees neither memory nor quota.
+            previous.replicas.clear();
+            remedy = "close the views of the previous version, which keep its memory";
+        }
+        check_release(client, table, incoming, previous)?;
+    }
+    let (map, mut wanted) = (table.map(), Wanted::default());
+    let spec = &map.spec;
+    let dense = spec.dense_layout().map(|all| all.with_rows(incoming.rows));
+    for shard in 0..spec.shards {
+        let rows = dense.map_or_else(
+            || incoming.counts[shard as usize],
+            |d| d.rows_of_shard(shard),
+        );
+        let bytes = |page| {
+            sealed_bytes_on(page, rows, spec.row_bytes(), dense.is_none())
+                + rows * incoming.id_bytes
+        };
         for node in nodes_of(&map, shard) {
-            let page = page_bytes([node], map.spec.tier);
-            *wanted.entry(node.node).or_default() +=
-                sealed_bytes_on(page, rows, map.spec.row_bytes(), dense.is_none());
+            wanted.add(node.node, bytes(page_bytes([node], spec.tier)));
+        }
+        if nodes_of(&map, shard).all(|node| node.dead) {
+            wanted.unplaced += bytes(1);
         }
     }
-    let Some(previous) = table.versions()?.previous else {
-        return check(client, table, &wanted, REMEDY).map(|()| None);
+    if wanted.unplaced > 0 {
+        let status = client.status()?;
+        let takers = takers(client, &status, spec)?;
+        check_copies_left(&map, takers.len().min(1), 1)?;
+        wanted.takers = takers.iter().map(|node| node.node).collect();
+    }
+    let Some(previous) = previous else {
+        return wanted.check(client, spec, REMEDY).map(|()| None);
     };
     let mut beyond_previous = wanted.clone();
     for replica in previous.replicas {
-        let bytes = beyond_previous.entry(replica.node).or_default();
-        *bytes = bytes.saturating_sub(replica.region.bytes);
+        beyond_previous.subtract(replica.node, replica.region.bytes);
     }
-    check(client, table, &beyond_previous, REMEDY)?;
+    beyond_previous.check(client, spec, remedy)?;
     if !replace_previous {
         let remedy = "--replace-previous releases the version that is kept for a rollback first";
-        return check(client, table, &wanted, remedy).map(|()| None);
+        return wanted.check(client, spec, remedy).map(|()| None);
     }
     Ok(Some(wanted))
 }
 
-/// Refuses `rows` rows with these keys if they would not fit even after the table was emptied.
-pub(crate) fn for_replacement<'k>(
-    client: &Client,
-    table: &Table,
-    rows: u64,
-    keys: impl Iterator<Item = &'k u64>,
-) -> Result<(), ImportError> {
-    for_replacement_of(client, table, rows, table.rows_per_shard(keys)?)
+fn is_viewed(client: &Client, table: &Table, version: &SealedVersion) -> Result<bool, ClientError> {
+    if !Views::are_possible(table) {
+        return Ok(false);
+    }
+    let holders = Views::OfTable(table.id()).holders(client, false)?;
+    Ok(holders.iter().any(|h| h.generation == version.generation))
 }
 
-/// [`for_replacement`], given a count for each shard. Those of a dense table are not used.
-pub(crate) fn for_replacement_of(
+/// Checks all but memory that must hold before the previous version is given up for a new one.
+fn check_release(
     client: &Client,
     table: &Table,
-    rows: u64,
-    counts: Vec<u64>,
+    incoming: &Incoming,
+    previous: &SealedVersion,
 ) -> Result<(), ImportError> {
-    let (spec, report) = (table.spec(), table.describe()?);
+    await_heartbeats(client)?;
+    let report = table.describe()?;
+    let (map, name) = (table.map(), report.spec.full_name());
+    if !(report.lost.is_empty() && report.out_of_service.is_empty()) {
+        return Err(Refusal::TableState {
+            state: "without its published version".into(),
+            remedy: format!(
+                "the previous one is the last that is whole: leave --replace-previous out, or run \
+                 `mneme table rollback {name}` first"
+            ),
+            table: name,
+        }
+        .into());
+    }
+    check_disks(&map, &client.status()?)?;
+    within_limits(client, &map.spec, &[], incoming.rows, true)?;
+    let replicas = previous.replicas.iter();
+    let freed = BTreeMap::from_iter(replicas.map(|copy| (copy.shard, copy.region.rows)));
+    let more = incoming.rows.saturating_sub(freed.values().sum());
+    let bytes = quota_bytes(&map.spec, map.options.copies(), more, true);
+    Ok(client.check_quota(&name, bytes)?)
+}
+
+/// Refuses rows that a table would not take after a reset. The reset leaves copies on their nodes
+/// unless these are dead, and makes the sets as full as it can.
+pub(crate) fn for_replacement(
+    client: &Client,
+    table: &Table,
+    incoming: &Incoming,
+) -> Result<(), ImportError> {
+    let (report, status) = (table.describe()?, client.status()?);
     let map = table.map();
-    let (mut fit, copies) = (client.status()?.nodes, map.options.copies());
-    fit.retain(|node| takes_shards(node, spec.tier));
-    check_min_copies(&spec.name, map.options.min_copies(), fit.len())?;
-    // With no more nodes than copies, the reset gives every node every shard.
-    let is_everywhere = copies > 1 && fit.len() <= copies as usize;
-    let short = map.copies().under_replicated_shards;
-    if !is_everywhere && (!report.dead.is_empty() || copies > 1 && short > 0) {
-        // The reset puts shards on other nodes, so only the cluster as a whole can be checked.
-        let live = |shard: &ShardReport| {
-            let set = &map.shards[shard.shard.0 as usize];
-            shard.region.bytes * map.live_copies(set).count() as u64
-        };
-        let reused = report.shards.iter().map(live).sum();
-        let table = (TableSpec::clone(&spec), copies);
-        return super::check_cluster(client, &"after the reset", table, rows, false, reused);
+    let (spec, takers) = (&map.spec, takers(client, &status, &map.spec)?);
+    let (dense, mut wanted) = (spec.dense_layout(), Wanted::default());
+    if spec.durability == Durability::Disk {
+        check_disks(&map, &status)?;
     }
-    // The map lists all shards. The report lacks those that are out of service, and the reset makes
-    // these anew too.
-    let dense = spec.dense_layout();
-    let is_hashed = dense.is_none();
-    let mut wanted = Bytes::new();
-    for (index, rows) in (0..).zip(counts) {
-        let is_served = report.shards.iter().any(|served| served.shard.0 == index);
-        let rows = dense.map_or(rows, |layout| layout.rows_of_shard(index));
-        let mut nodes = Vec::from_iter(nodes_of(&map, index));
-        let (set, holds) = (&map.shards[index as usize], is_served && !is_hashed);
-        if is_everywhere {
-            nodes = fit.iter().map(|node| &node.entry).collect();
-        }
-        // A dense shard that is served has its memory already.
-        let has_copy = |id| {
-            map.live_copies(set)
-                .any(|c| map.nodes[c.node as usize].node == id)
-        };
-        for node in nodes
-            .into_iter()
-            .filter(|node| !(holds && has_copy(node.node)))
-        {
-            let page = page_bytes([node], spec.tier);
+    wanted.takers = takers.iter().map(|node| node.node).collect();
+    let (held, mut freed) = (held_bytes(&map, &report, &status), Vec::new());
+    for (shard, set) in (0..).zip(&map.shards) {
+        let rows = dense.map_or_else(
+            || incoming.counts[shard as usize],
+            |d| d.rows_of_shard(shard),
+        );
+        let bytes = |page| {
             // While an index grows, the old and the new one exist together.
-            let growing = if is_hashed {
-                index_bytes(rows * 2 / 3)
-            } else {
-                0
-            };
-            *wanted.entry(node.node).or_default() += growing
-                + mutable_bytes_on(page, rows, spec.row_bytes(), spec.state_bytes(), is_hashed);
+            let growing = dense.map_or_else(|| index_bytes(rows * 2 / 3), |_| 0);
+            let (row, state) = (spec.row_bytes(), spec.state_bytes());
+            growing
+                + rows * incoming.id_bytes
+                + mutable_bytes_on(page, rows, row, state, dense.is_none())
+        };
+        let mut nodes = Vec::from_iter(nodes_of(&map, shard).filter(|node| !node.dead));
+        let is_spare = |taker: &&NodeEntry| nodes.iter().all(|node| node.node != taker.node);
+        let spare = Vec::from_iter(takers.iter().copied().filter(is_spare));
+        let added = spare.len().min(map.options.copies() as usize - nodes.len());
+        check_copies_left(&map, nodes.len() + added, map.options.min_copies())?;
+        match added == spare.len() {
+            true => nodes.extend(spare),
+            false => wanted.unplaced += added as u64 * bytes(1),
+        }
+        let has_copy = |node| {
+            let mut live = map.live_copies(set);
+            live.any(|copy| map.nodes[copy.node as usize].node == node)
+        };
+        for node in nodes {
+            let held = held.get(&shard).filter(|_| has_copy(node.node));
+            // A mutable dense shard has its memory already.
+            if held.is_none() || dense.is_none() || map.generation.0 != 0 {
+                wanted.add(node.node, bytes(page_bytes([node], spec.tier)));
+                freed.extend(held.map(|bytes| (node.node, *bytes)));
+            }
         }
     }
-    for shard in report.shards.iter().filter(|_| is_hashed) {
-        for node in nodes_of(&map, shard.shard.0) {
-            let freed = |bytes: &mut u64| *bytes = bytes.saturating_sub(shard.region.bytes);
-            wanted.entry(node.node).and_modify(freed);
-        }
+    for (node, bytes) in freed {
+        wanted.subtract(node, bytes);
     }
-    check(client, table, &wanted, REMEDY)
+    wanted.check(client, spec, REMEDY)
 }
 
-/// Checks that a table whose reset can use so many `nodes` has the copies that its pushes need.
-fn check_min_copies(table: &str, least: u32, nodes: usize) -> Result<(), Refusal> {
-    if least == 1 || nodes >= least as usize {
-        return Ok(());
+/// The memory of one copy of each shard that has any. Nodes do not describe a lost table, so its
+/// shards are taken to be of one size.
+fn held_bytes(map: &TableMap, report: &TableReport, status: &ClusterStatus) -> BTreeMap<u32, u64> {
+    if map.state != TableState::Lost {
+        let shards = report.shards.iter();
+        return shards.map(|s| (s.shard.0, s.region.bytes)).collect();
     }
+    let listed = status.tables.iter().find(|table| table.table == map.table);
+    let left = (map.shards.len() - report.lost.len()).max(1) as u64;
+    let each = listed.map_or(0, |table| table.bytes) / left;
+    (0..map.spec.shards).map(|shard| (shard, each)).collect()
+}
+
+/// The nodes on which the catalogue would place new copies of a table.
+fn takers<'a>(
+    client: &Client,
+    status: &'a ClusterStatus,
+    spec: &TableSpec,
+) -> Result<Vec<&'a NodeEntry>, ClientError> {
+    let draining = match client.maintenance_status() {
+        // A cluster of release 0.2.0 has no drains.
+        Err(ClientError::Refused(Refusal::Version { .. })) => Vec::new(),
+        status => status?.draining,
+    };
+    let fit = status.nodes.iter().filter(|n| takes_shards(n, spec.tier));
+    let fit = fit.map(|node| &node.entry);
+    Ok(fit.filter(|node| !draining.contains(&node.name)).collect())
+}
+
+/// Checks that a shard for which there are so many `nodes` has the `least` copies that it needs.
+fn check_copies_left(map: &TableMap, nodes: usize, least: u32) -> Result<(), Refusal> {
+    let why = match nodes {
+        0 => return Err(Refusal::NoNodes),
+        _ if nodes >= least as usize => return Ok(()),
+        _ => format!(
+            "the emptied table would refuse pushes: it needs {least} copies, and {} can take \
+             shards; start more, or run `mneme table set {} --min-replicas N`",
+            of(nodes as u64, "node"),
+            map.spec.full_name(),
+        ),
+    };
+    Err(Refusal::Unavailable { why })
+}
+
+/// Refuses a table that has a copy on a live node whose disk takes no writes.
+fn check_disks(map: &TableMap, status: &ClusterStatus) -> Result<(), Refusal> {
+    let Some(node) = status.nodes.iter().find(|node| {
+        let has_copy = map.nodes.iter().any(|own| own.node == node.entry.node);
+        node.alive && has_copy && node.disk.as_ref().is_some_and(|disk| disk.unwritable)
+    }) else {
+        return Ok(());
+    };
     let why = format!(
-        "the emptied table would refuse pushes: it needs {least} copies, and {} can take \
-         shards; start more, or run `mneme table set {table} --min-replicas N`",
-        of(nodes as u64, "node"),
+        "node '{}' could not store the new rows of '{}': see its disk in `mneme node list`",
+        node.entry.name,
+        map.spec.full_name()
     );
     Err(Refusal::Unavailable { why })
 }
@@ -243,49 +397,4 @@ fn nodes_of(map: &TableMap, shard: u32) -> impl Iterator<Item = &NodeEntry> {
     let copies = map.shards[shard as usize].replicas.iter();
     let copies = copies.take(map.options.copies() as usize);
     copies.map(|copy| &map.nodes[copy.node as usize])
-}
-
-/// Checks the nodes' free memory, and retries briefly: memory that was just released shows up only
-/// with a later heartbeat.
-fn check(client: &Client, table: &Table, wanted: &Bytes, remedy: &str) -> Result<(), ImportError> {
-    let until = Instant::now() + MEMORY_FREED_WITHIN;
-    while let Some(lack) = lack(client, table, wanted, remedy)? {
-        if Instant::now() >= until {
-            return Err(lack.into());
-        }
-        thread::sleep(MEMORY_ASKED_EVERY);
-    }
-    Ok(())
-}
-
-/// The refusal for the first live node that has less free memory than it needs.
-fn lack(
-    client: &Client,
-    table: &Table,
-    wanted: &Bytes,
-    remedy: &str,
-) -> Result<Option<Refused>, ImportError> {
-    let nodes = client.status()?.nodes;
-    Ok(nodes.iter().filter(|node| node.alive).find_map(|node| {
-        let (name, free) = (
-            &node.entry.name,
-            free_bytes(&node.pools, table.spec().tier)?,
-        );
-        let asked = *wanted
-            .get(&node.entry.node)
-            .filter(|asked| **asked > free)?;
-        let line = format!(
-            "the memory that the rows would take on node '{name}' is {asked} B, it has {free} B \
-             free ({} asked, {} free): {remedy}",
-            bytes(asked),
-            bytes(free)
-        );
-        let refusal = Refusal::Limit {
-            what: "memory".into(),
-            asked,
-            used: 0,
-            limit: free,
-        };
-        Some(Refused::new(line, refusal))
-    }))
 }

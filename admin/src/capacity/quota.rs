@@ -37,7 +37,7 @@ pub(crate) fn within_limits(
     if there.saturating_add(new) <= max.rows {
         return Ok(());
     }
-    Err(max.refusal(&spec.name, new, there, max.rows).into())
+    Err(max.refusal(&spec.full_name(), new, there, max.rows).into())
 }
 
 /// The bytes that `copies` copies of `rows` rows count towards a tenant's quota.

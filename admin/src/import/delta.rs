@@ -242,7 +242,12 @@ impl Delta {
         // Deleted rows make room for as many new ones, so only the surplus needs memory.
         let is_new = |at: &usize| self.changes.previous[*at] == 0;
         let surplus = (0..count).filter(is_new).skip(count - set.len());
-        capacity::for_keys(client, table, &keys.select(surplus).numbers)?;
+        let surplus = keys.select(surplus).numbers;
+        capacity::for_keys(client, table, &surplus)?;
+        if table.spec().kind == TableKind::Hashed && !surplus.is_empty() {
+            capacity::within_limits(client, &table.spec(), &surplus, surplus.len() as u64, false)?;
+            capacity::keys_within_quota(client, table, &surplus)?;
+        }
         let options = PushOptions {
             deadline: Some(self.deadline),
             ..PushOptions::default()
@@ -289,10 +294,9 @@ impl Delta {
         let rows = spec
             .dense_layout()
             .map_or(counts.iter().sum(), |layout| layout.rows());
-        let replaces = import.replace_previous;
-        if capacity::plan_version_of(client, table, rows, counts.clone(), replaces)?.is_some() {
-            table.release_previous()?;
-        }
+        let ids = self.changes.keys.strings.as_deref();
+        let incoming = capacity::Incoming::counted(rows, counts.clone(), ids);
+        capacity::make_room_for_version(client, table, &incoming, import.replace_previous)?;
         let mut loader = match spec.kind {
             TableKind::Dense { rows } => table.load_dense(rows, Some(self.deadline))?,
             TableKind::Hashed => table.load(LoadRows::PerShard(&counts), Some(self.deadline))?,

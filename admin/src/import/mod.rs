@@ -166,6 +166,9 @@ impl Import {
                 .extend(existing.and_then(|table| sealing_warning(import, &table)));
             return Ok(report);
         }
+        if let Some(found) = &existing {
+            target::check_replacement(import, client, found, &mut source, progress)?;
+        }
         let table = target::open(import, client, existing.as_ref(), &source)?;
         let replaces = import.seal && !import.no_publish;
         let replaced = replaces

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use mneme_client::ClientError;
 use mneme_client::blocking::{Client, Table};
-use mneme_files::RowKeys;
+use mneme_files::{RowKeys, read_ahead};
 use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
@@ -14,10 +14,10 @@ use mneme_proto::table_options::{RowSeed, TableOptions};
 use mneme_proto::tenant::split_name;
 
 use super::Import;
-use super::source::Source;
-use crate::capacity::{self, check_cluster};
+use super::source::{OnProgress, Source};
+use crate::capacity::{self, Incoming, check_cluster};
 use crate::limits::MEMORY_DRAINED_WITHIN;
-use crate::{ImportError, Refused};
+use crate::{ImportError, Progress, Refused};
 
 /// Checks that the rows fit the cluster and the table's limits. Changes nothing.
 pub(super) fn fits(
@@ -46,40 +46,59 @@ pub(super) fn fits(
             &found.spec,
             &keys.numbers,
             rows,
-            import.seal || import.replace,
+            import.seal || empties(import, found),
         )
         .map_err(|error| error.about(&file))?;
     }
     fits_quota(import, client, found, source)?;
-    if is_gone(found) && !import.seal {
-        // A reset makes as many copies as there are nodes for, and at least one.
-        return check_cluster(
-            client,
-            &file,
-            (found.spec.clone(), 1),
-            rows,
-            false,
-            found.bytes,
-        );
-    }
     let table = client.table(&import.name)?;
     let fits = match import {
-        Import { replace: true, .. } => {
-            capacity::for_replacement(client, &table, rows, source.kept_keys())
+        _ if empties(import, found) => {
+            capacity::for_replacement(client, &table, &incoming(&table, source)?)
         }
         // A real import checks the nodes when it has opened the table.
         Import { dry_run: false, .. } => Ok(()),
-        Import { seal: true, .. } => capacity::plan_version(
-            client,
-            &table,
-            rows,
-            source.kept_keys(),
-            import.replace_previous,
-        )
-        .map(drop),
+        Import { seal: true, .. } => {
+            let incoming = incoming(&table, source)?;
+            capacity::plan_version(client, &table, &incoming, import.replace_previous).map(drop)
+        }
         Import { .. } => fits_nodes(import, client, source, &table),
     };
     fits.map_err(|error| error.about(&file))
+}
+
+fn incoming(table: &Table, source: &Source) -> Result<Incoming, ClientError> {
+    let ids = source
+        .keys
+        .as_ref()
+        .and_then(|keys| keys.strings.as_deref());
+    Incoming::of(table, source.rows(), source.kept_keys(), ids)
+}
+
+/// Reads all rows once if the import gives up others for them, and then checks again that they fit.
+/// Some faults of a file show only when its rows are read. Changes nothing.
+pub(super) fn check_replacement(
+    import: &Import,
+    client: &Client,
+    found: &TableSummary,
+    source: &mut Source,
+    progress: OnProgress<'_>,
+) -> Result<(), ImportError> {
+    if !(empties(import, found) || import.replace_previous) {
+        return Ok(());
+    }
+    let nothing = Progress {
+        done_rows: 0,
+        total_rows: source.file.rows(),
+    };
+    read_ahead(&mut source.file, |_, _| {
+        match progress(nothing).is_break() {
+            true => Err(ImportError::Interrupted),
+            false => Ok(()),
+        }
+    })?;
+    capacity::await_heartbeats(client)?;
+    fits(import, client, Some(found), source)
 }
 
 /// Checks that what the import adds to an existing table fits the quota of its tenant.
@@ -91,12 +110,12 @@ fn fits_quota(
 ) -> Result<(), ClientError> {
     let (table, rows) = (client.table(&import.name)?, source.rows());
     let bytes = match &source.keys {
-        // The nodes check a version before its first row, when a previous one has been released.
+        // The nodes check a version before its first row, and `plan_version` before a release.
         _ if import.seal && (!import.dry_run || import.replace_previous) => return Ok(()),
         _ if import.seal => {
             capacity::quota_bytes(&found.spec, table.map().options.copies(), rows, true)
         }
-        _ if import.replace || is_gone(found) => capacity::replacement_bytes(&table, found, rows),
+        _ if empties(import, found) => capacity::replacement_bytes(&table, found, rows),
         Some(keys) if found.spec.kind == TableKind::Hashed => {
             return capacity::keys_within_quota(client, &table, &keys.numbers);
         }
@@ -105,9 +124,9 @@ fn fits_quota(
     client.check_quota(&import.name, bytes)
 }
 
-/// Whether a table must be reset before it accepts pushes.
-const fn is_gone(table: &TableSummary) -> bool {
-    matches!(table.state, TableState::Lost | TableState::Loading)
+/// Whether the import resets the table: on request, or because it accepts no pushes before.
+const fn empties(import: &Import, table: &TableSummary) -> bool {
+    import.replace || !import.seal && matches!(table.state, TableState::Lost | TableState::Loading)
 }
 
 /// The table that the rows go to, created or emptied where it has to be.
@@ -125,7 +144,7 @@ pub(super) fn open(
                 options.to_load(import.seal),
             )?
         }
-        Some(found) if import.replace || is_gone(found) && !import.seal => {
+        Some(found) if empties(import, found) => {
             crate::error::check_not_cache(&client.table(&import.name)?, "an import")?;
             client.reset_table(&import.name)?
         }
@@ -141,13 +160,8 @@ pub(super) fn fits_nodes(
     table: &Table,
 ) -> Result<(), ImportError> {
     if import.seal {
-        return capacity::for_version(
-            client,
-            table,
-            source.rows(),
-            source.kept_keys(),
-            import.replace_previous,
-        );
+        let incoming = incoming(table, source)?;
+        return capacity::make_room_for_version(client, table, &incoming, import.replace_previous);
     }
     let keys = source.keys.as_ref().map_or(&[][..], |keys| &keys.numbers);
     // A node frees the memory of emptied shards once their readers have let go of them.
@@ -211,12 +225,12 @@ pub(super) fn existing(
     client: &Client,
 ) -> Result<Option<TableSummary>, ImportError> {
     let found = find(client, &import.name)?;
-    let name = &import.name;
-    let (tenant, bare) = split_name(name, &client.config().tenant);
+    let (tenant, bare) = split_name(&import.name, &client.config().tenant);
+    let name = &format!("{tenant}/{bare}");
     match &found {
         Some(_) if import.create => {
             let line = format!("table '{name}' exists already: leave --create out, or drop it");
-            let table = name.clone();
+            let table = import.name.clone();
             Err(Refused::new(line, Refusal::TableExists { table }).into())
         }
         Some(table) if table.state == TableState::Sealed && !import.seal && !import.delta => {
@@ -252,7 +266,7 @@ pub(super) fn existing(
             if import.create {
                 return Err(ImportError::Options(line));
             }
-            let table = name.clone();
+            let table = import.name.clone();
             Err(Refused::new(line, Refusal::UnknownTable { table }).into())
         }
         _ => Ok(found),
@@ -285,7 +299,7 @@ fn may_replace(import: &Import, client: &Client, found: &TableSummary) -> Result
     if !(import.replace || import.seal) || found.state == TableState::Loading {
         return Ok(());
     }
-    let name = &import.name;
+    let name = &found.spec.full_name();
     if client.table_by_id(found.table)?.map().options.protected {
         return Err(Refusal::TableState {
             table: name.clone(),

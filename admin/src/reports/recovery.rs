@@ -1,5 +1,6 @@
 //! What a recovery keeps and loses, as `mneme table recover` prints it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mneme_client::blocking::Table;
@@ -12,6 +13,7 @@ use crate::text::{columns, count, of, plain};
 #[derive(Debug, Serialize)]
 pub struct Recovery {
     table: String,
+    tenant: String,
     /// Whether the shards were brought back; if not, nothing was changed.
     recovered: bool,
     shards: Vec<ShardLine>,
@@ -27,6 +29,8 @@ struct ShardLine {
     emptied: bool,
     entries_lost: Option<u64>,
     checkpoint_damaged: bool,
+    /// Dead nodes whose copies are given up.
+    dead_copies: Vec<String>,
 }
 
 impl From<RecoveredShard> for ShardLine {
@@ -39,6 +43,7 @@ impl From<RecoveredShard> for ShardLine {
             emptied: shard.is_emptied,
             entries_lost: shard.entries_lost,
             checkpoint_damaged: shard.checkpoint_damaged,
+            dead_copies: shard.dead_copies,
         }
     }
 }
@@ -50,10 +55,14 @@ impl ShardLine {
             Some(entries) => format!("{} of the log (pushes)", of(entries, "record")),
             None => "an unknown number of pushes".into(),
         };
-        match (self.emptied, self.checkpoint_damaged) {
+        let rows = match (self.emptied, self.checkpoint_damaged) {
             (true, _) => "all rows".into(),
             (_, true) => format!("rows of the checkpoint, and {pushes}"),
             _ => pushes,
+        };
+        match self.dead_copies.join(", ") {
+            nodes if nodes.is_empty() => rows,
+            nodes => format!("{rows}; the copy on {nodes}"),
         }
     }
 }
@@ -74,6 +83,7 @@ impl Recovery {
         };
         Ok(Self {
             table: table.spec().name.clone(),
+            tenant: table.spec().tenant.clone(),
             recovered: accept_loss && !report.shards.is_empty(),
             shards: report.shards.into_iter().map(Into::into).collect(),
             dead_nodes: report.dead,
@@ -90,6 +100,13 @@ impl Recovery {
     #[must_use]
     pub fn dead_nodes(&self) -> &[String] {
         &self.dead_nodes
+    }
+
+    /// Dead nodes that may have better copies of the shards. The recovery gives these up.
+    #[must_use]
+    pub fn dead_copies(&self) -> BTreeSet<&str> {
+        let nodes = self.shards.iter().flat_map(|shard| &shard.dead_copies);
+        nodes.map(String::as_str).collect()
     }
 
     /// What each shard keeps and loses, for people.

@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 use mneme_admin::{Awaited, Views};
 use mneme_client::{Maintenance, MoveCause, StopObstacle};
 use mneme_proto::control::{CatalogueRequest, NodeStatus, PoolReport};
-use mneme_proto::map::TableState;
+use mneme_proto::tenant::split_name;
 use serde::Serialize;
 
 use super::{Session, holders, moves};
@@ -59,7 +59,7 @@ enum NodeCommand {
         name: String,
     },
     /// Forget a dead node that is gone for ever. Tables that had their only copy of a shard on it
-    /// become lost.
+    /// become lost. The command names them, and what else is lost.
     Remove {
         /// The node.
         name: String,
@@ -276,30 +276,47 @@ fn rename(node: &str, new_name: &str, session: &Session) -> anyhow::Result<()> {
 struct Removed<'a> {
     node: &'a str,
     did: &'static str,
-    /// All tables that are lost afterwards.
-    lost: Vec<String>,
+    /// All tables that are lost afterwards, without their tenants.
+    lost: Vec<&'a str>,
+    /// The same as `TENANT/TABLE`, like the tables that follow.
+    lost_tables: &'a [String],
+    earlier_copies_lost: &'a [String],
+    rollbacks_lost: &'a [String],
+    earlier_copies_on: &'a [String],
+}
+
+impl Removed<'_> {
+    fn text(&self) -> String {
+        let lost = "save what is left with `mneme export --partial`, then recover (`mneme table \
+                    recover`), import or reset the lost tables";
+        let others = "before a recovery, run the nodes that keep earlier copies of these";
+        let earlier = "it kept earlier copies, which may have been the last, of";
+        let parts = [
+            (lost, self.lost_tables),
+            (others, self.earlier_copies_on),
+            (earlier, self.earlier_copies_lost),
+            ("no rollback is left for", self.rollbacks_lost),
+        ];
+        let parts = parts.iter().filter(|(_, names)| !names.is_empty());
+        let parts = parts.map(|(what, names)| format!("; {what}: {}", names.join(", ")));
+        format!("node '{}' removed{}", self.node, String::from_iter(parts))
+    }
 }
 
 fn remove(name: &str, session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
-    session.ask_catalogue(CatalogueRequest::RemoveNode { name: name.into() }, None)?;
-    let tables = client.list_tables()?.into_iter();
+    let removal = client.remove_node(name)?;
     client.close();
-    let lost = tables.filter(|table| table.state == TableState::Lost);
     let removed = Removed {
         node: name,
         did: "removed",
-        lost: lost.map(|table| table.spec.name).collect(),
+        lost: removal.lost.iter().map(|t| split_name(t, "").1).collect(),
+        lost_tables: &removal.lost,
+        earlier_copies_lost: &removal.earlier_copies_lost,
+        rollbacks_lost: &removal.rollbacks_lost,
+        earlier_copies_on: &removal.earlier_copies_on,
     };
-    session.output.print(&removed, || {
-        match listed(removed.lost.iter().map(String::as_str)) {
-            lost if lost.is_empty() => format!("node '{name}' removed"),
-            lost => format!(
-                "node '{name}' removed; save what is left with `mneme export --partial`, then \
-                 recover (`mneme table recover`), import or reset the lost tables: {lost}"
-            ),
-        }
-    })?;
+    session.output.print(&removed, || removed.text())?;
     Ok(())
 }
 

@@ -4,6 +4,7 @@ use mneme_proto::maintenance::{Maintenance, MaintenanceStatus, StopObstacle};
 
 use super::Client;
 use crate::error::ClientError;
+use crate::node_removal::NodeRemoval;
 use crate::options::ChangeReport;
 
 impl Client {
@@ -37,6 +38,14 @@ impl Client {
     /// The same as the async method.
     pub fn stop_obstacles(&self, node: &str) -> Result<Vec<StopObstacle>, ClientError> {
         self.drive(self.inner.stop_obstacles(node))
+    }
+
+    /// See [`crate::Client::remove_node`].
+    ///
+    /// # Errors
+    /// The same as the async method.
+    pub fn remove_node(&self, node: &str) -> Result<NodeRemoval, ClientError> {
+        self.drive(self.inner.remove_node(node))
     }
 
     /// See [`crate::Client::relocate_table`].

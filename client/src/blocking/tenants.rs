@@ -1,5 +1,7 @@
 //! Blocking calls about tenants.
 
+use mneme_proto::capacity::MemoryNeed;
+use mneme_proto::schema::TableSpec;
 use mneme_proto::tenant::{TenantChange, TenantStatus};
 
 use super::Client;
@@ -52,5 +54,11 @@ impl Client {
     /// The same as the async method.
     pub fn check_quota(&self, table: &str, bytes: u64) -> Result<(), ClientError> {
         self.drive(self.inner.check_quota(table, bytes))
+    }
+
+    /// See [`crate::Client::check_memory`].
+    #[doc(hidden)]
+    pub fn check_memory(&self, spec: &TableSpec, needs: &[MemoryNeed]) -> Result<(), ClientError> {
+        self.drive(self.inner.check_memory(spec, needs))
     }
 }

@@ -9,7 +9,7 @@ use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, CopyRemoval, NodeRequest, NodeResponse, TableRef,
 };
 use mneme_proto::ids::ShardIndex;
-use mneme_proto::moves::RemovedRows;
+use mneme_proto::moves::{RemovedCopy, RemovedRows};
 use mneme_proto::recovery::Salvaged;
 use mneme_proto::refusal::Refusal;
 use tokio::time::timeout_at;
@@ -50,6 +50,9 @@ pub struct RecoveredShard {
     pub entries_lost: Option<u64>,
     /// Whether a part of the shard's checkpoint is lost. The lost rows may then be of any age.
     pub checkpoint_damaged: bool,
+    /// Dead nodes that may have a better copy of the shard, which the recovery gives up. If such a
+    /// node is started first, the recovery takes its copy into account.
+    pub dead_copies: Vec<String>,
 }
 
 impl RecoveredShard {
@@ -62,6 +65,7 @@ impl RecoveredShard {
             is_emptied: !salvaged.has_files,
             entries_lost: salvaged.entries_lost,
             checkpoint_damaged: salvaged.has_files && salvaged.checkpoint_damaged,
+            dead_copies: Vec::new(),
         }
     }
 }
@@ -85,6 +89,7 @@ impl Table {
     ///
     /// A replicated shard is recovered only if no copy of it is intact. The copy that loses least
     /// is kept, which may be one that was removed from its set, and the others are dropped.
+    /// That includes the [`RecoveredShard::dead_copies`], so look at the plan first.
     ///
     /// # Errors
     /// [`Refusal::TableState`] for a sealed table, and for shards that only lack memory;
@@ -108,7 +113,7 @@ impl Table {
         let mut router = cached.refresh(&cached.router(), soon()).await?;
         if router.generation.0 != 0 {
             return Err(ClientError::Refused(Refusal::TableState {
-                table: router.spec.name.clone(),
+                table: router.spec.full_name(),
                 state: "sealed".into(),
                 remedy: "a version is served whole or not at all; restore its files and restart \
                          the node, or import it again"
@@ -120,8 +125,11 @@ impl Table {
             other => return Err(crate::cluster::unexpected(&other)),
         };
         let is_listed = |name: &str| nodes.iter().any(|node| node.entry.name == name);
+        let removed = self.list_removed(&router, until).await?;
+        let dead_copies = dead_copies(&router, &removed, is_listed);
+        let removed = self.read_removed(removed, until).await?;
         let restored = self
-            .use_removed_copies(&router, is_listed, apply, until)
+            .use_removed_copies(&router, removed, is_listed, apply, until)
             .await?;
         let is_restored = |shard: ShardIndex| restored.iter().any(|found| found.shard == shard);
         let mut report = on_dead_nodes(&router, is_listed);
@@ -155,6 +163,9 @@ impl Table {
         }
         report.shards.extend(restored);
         report.shards.sort_by_key(|shard| shard.shard);
+        for shard in &mut report.shards {
+            (shard.dead_copies).clone_from(&dead_copies[shard.shard.0 as usize]);
+        }
         cached.refresh(&router, soon()).await?;
         Ok(report)
     }
@@ -164,22 +175,23 @@ impl Table {
     async fn use_removed_copies(
         &self,
         router: &Router,
+        mut removed: Vec<(RecoveredShard, CopyRemoval)>,
         is_listed: impl Fn(&str) -> bool,
         apply: bool,
         until: Instant,
     ) -> Result<Vec<RecoveredShard>, ClientError> {
-        let mut removed = self.removed_copies(router, until).await?;
         if removed.is_empty() {
             return Ok(Vec::new());
         }
         let mut listed = self.salvage_on(&candidates(router), false, until).await?;
         listed.extend(on_dead_nodes(router, is_listed).shards);
         let listed = best_copies(listed);
-        removed.sort_by_key(|(copy, _)| loss(copy));
-        removed.dedup_by_key(|(copy, _)| copy.shard);
         removed.retain(|(copy, _)| {
             let best = listed.iter().find(|best| best.shard == copy.shard);
-            best.is_some_and(|best| loss(copy) < loss(best))
+            // A copy that has all entries which the catalogue knows of lacks a push at least.
+            let mut copy = copy.clone();
+            copy.entries_lost.get_or_insert(1);
+            best.is_some_and(|best| loss(&copy) < loss(best))
         });
         let (restored, copies): (Vec<_>, Vec<_>) = removed.into_iter().unzip();
         if apply && !copies.is_empty() {
@@ -197,23 +209,31 @@ impl Table {
         Ok(restored)
     }
 
-    /// What live nodes keep of the table's removed copies.
-    async fn removed_copies(
+    async fn list_removed(
         &self,
         router: &Router,
         until: Instant,
-    ) -> Result<Vec<(RecoveredShard, CopyRemoval)>, ClientError> {
-        let (table, cached, mut found) = (self.id(), self.cached(), Vec::new());
+    ) -> Result<Vec<RemovedCopy>, ClientError> {
         if !router.is_replicated {
             return Ok(Vec::new());
         }
         let request = CatalogueRequest::ListRemovedCopies {
-            table: TableRef::Id(table),
+            table: TableRef::Id(self.id()),
         };
-        let mut all = match cached.ask(request, until).await? {
-            CatalogueResponse::RemovedCopies(all) => all,
-            other => return Err(crate::cluster::unexpected(&other)),
-        };
+        match self.cached().ask(request, until).await? {
+            CatalogueResponse::RemovedCopies(all) => Ok(all),
+            other => Err(crate::cluster::unexpected(&other)),
+        }
+    }
+
+    /// For each shard, the newest of these removed copies that a live node can read.
+    async fn read_removed(
+        &self,
+        mut all: Vec<RemovedCopy>,
+        until: Instant,
+    ) -> Result<Vec<(RecoveredShard, CopyRemoval)>, ClientError> {
+        let (table, cached, mut found) = (self.id(), self.cached(), Vec::new());
+        all.retain(|copy| !copy.node.dead);
         all.sort_by_key(|copy| copy.node.node);
         for copies in all.chunk_by(|a, b| a.node.node == b.node.node) {
             let route = Arc::new(NodeRoute::of(&copies[0].node, None, Vec::new()));
@@ -298,6 +318,32 @@ fn candidates(router: &Router) -> Vec<Candidate> {
     }
     nodes.retain(|(route, _)| !route.dead);
     nodes
+}
+
+/// For each shard, the dead nodes that have a listed or a removed copy of it and may return.
+fn dead_copies(
+    router: &Router,
+    removed: &[RemovedCopy],
+    is_listed: impl Fn(&str) -> bool,
+) -> Vec<Vec<String>> {
+    let map = router.map();
+    let mut copies = vec![Vec::new(); map.shards.len()];
+    let listed = map.shards.iter().enumerate().flat_map(|(index, shard)| {
+        let nodes = shard
+            .replicas
+            .iter()
+            .map(|copy| &map.nodes[copy.node as usize]);
+        nodes.map(move |node| (index, node))
+    });
+    let removed = removed
+        .iter()
+        .map(|copy| (copy.shard.0 as usize, &copy.node));
+    for (index, node) in listed.chain(removed) {
+        if node.dead && is_listed(&node.name) {
+            copies[index].push(node.name.clone());
+        }
+    }
+    copies
 }
 
 /// Orders the copies of each shard by what their recovery loses.

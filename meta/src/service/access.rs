@@ -69,6 +69,7 @@ pub(super) fn word(request: &CatalogueRequest) -> &'static str {
         CatalogueRequest::Tenant(TenantRequest::Edit(_)) => "change_tenants",
         CatalogueRequest::Tenant(TenantRequest::List) => "list_tenants",
         CatalogueRequest::Tenant(TenantRequest::CheckRoom { .. }) => "check_a_quota",
+        CatalogueRequest::Tenant(TenantRequest::CheckMemory { .. }) => "check_memory",
         CatalogueRequest::Tenant(TenantRequest::Claim { .. }) => "claim_a_quota",
         CatalogueRequest::Following(_) => "follow",
         CatalogueRequest::Refuses { .. } => "refuse_the_catalogue",
@@ -168,7 +169,8 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         Ask::Tenant(request) => match request {
             TenantRequest::Edit(_) => Rule::Admins,
             TenantRequest::List => Rule::Anyone,
-            TenantRequest::CheckRoom { tenant, table, .. } => Rule::Writers(tenant, table),
+            TenantRequest::CheckRoom { tenant, table, .. }
+            | TenantRequest::CheckMemory { tenant, table, .. } => Rule::Writers(tenant, table),
             TenantRequest::Claim { node, .. } => Rule::Node(*node),
         },
         Ask::Join { .. } | Ask::AnnounceMember { .. } => Rule::Members,

@@ -107,7 +107,7 @@ impl Member {
 
     /// Waits for the next heartbeat of every live node, and returns those that send none in time. A
     /// node that has just been killed is not dead yet, but must not count as a reserve.
-    async fn silent_nodes(&self) -> Vec<NodeId> {
+    pub(super) async fn silent_nodes(&self) -> Vec<NodeId> {
         let asked = self.leases().1;
         loop {
             let (silent, waited) = {

@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mneme_net::Role;
+use mneme_proto::capacity::{MemoryNeed, free_bytes, unmet};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, NodeStatus, TableRef};
 use mneme_proto::ids::{NodeId, Revision};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{TableKind, TableSpec};
+use mneme_proto::schema::{TableKind, TableSpec, TierChoice};
 use mneme_proto::table_options::TableOptions;
 use mneme_proto::tenant::{
     Claim, Quota, RowCount, TENANT_DEFAULT, TenantChange, TenantEdit, TenantLimits, TenantReport,
@@ -154,6 +155,7 @@ fn visible<'a>(peer: &'a Caller, state: &'a State) -> BTreeSet<&'a str> {
 
 /// Leaves only what the tables that `peer` may read take of the nodes, so that their figures say
 /// nothing of other tables (I-13). A cluster without created tenants shows its figures to all.
+/// Whether rows fit must therefore be asked with [`TenantRequest::CheckMemory`].
 pub(super) fn hide_others(peer: &Caller, state: &State, nodes: &mut [NodeStatus]) {
     let has_tenants = peer.tenant.is_some() || state.tenants().any(|(_, t)| t.is_closed);
     if peer.role != Role::Client || !has_tenants {
@@ -189,6 +191,11 @@ impl Member {
             TenantRequest::List => Ok(CatalogueResponse::Tenants(self.list_tenants(asked.peer))),
             TenantRequest::CheckRoom { tenant, bytes, .. } => {
                 self.check_room(&tenant, bytes)?;
+                let revision = self.view.revision();
+                Ok(CatalogueResponse::Done { revision })
+            }
+            TenantRequest::CheckMemory { tier, needs, .. } => {
+                self.check_memory(tier, &needs)?;
                 let revision = self.view.revision();
                 Ok(CatalogueResponse::Done { revision })
             }
@@ -277,6 +284,42 @@ impl Member {
         })
     }
 
+    /// Refuses memory that the live nodes lack. The refusal does not say what they have (I-13).
+    fn check_memory(&self, tier: TierChoice, needs: &[MemoryNeed]) -> Result<(), Refusal> {
+        let (leases, now) = self.leases();
+        self.view.read(|state| {
+            let free = |node| Some((node, free_bytes(leases.pools(state.node(node)?), tier)?));
+            let live = leases.live_nodes(state, now).into_iter();
+            let Some((need, _)) = unmet(needs, &live.filter_map(free).collect()) else {
+                return Ok(());
+            };
+            let only = need.nodes.first().filter(|_| need.nodes.len() == 1);
+            Err(Refusal::Limit {
+                what: match only.and_then(|node| state.node(*node)) {
+                    Some(node) => format!("memory on node '{}'", node.entry.name),
+                    None => "memory".into(),
+                },
+                asked: need.bytes,
+                used: 0,
+                limit: 0,
+            })
+        })
+    }
+
+    /// Refuses a number of replicas that would end the last copies of a shard.
+    async fn check_fewer_copies(&self, table: &TableRef, copies: u64) -> Result<(), Refusal> {
+        let check = |silent: &dyn Fn(NodeId) -> bool| {
+            let check = |state: &State| state.check_removed_stay(table, copies, silent);
+            self.view.read(check)
+        };
+        // Heartbeats are awaited only if the answer depends on them.
+        if check(&|_| true).is_ok() {
+            return Ok(());
+        }
+        let silent = self.silent_nodes().await;
+        check(&|node| silent.contains(&node))
+    }
+
     /// Refuses a new table for which its tenant has no room. An empty one needs room for a row. The
     /// caller holds `placing`.
     pub(super) fn check_creation(
@@ -299,8 +342,9 @@ impl Member {
         self.check_room(&spec.tenant, bytes.max(spec.quota_row_bytes(loading)))
     }
 
-    /// Refuses a reset or a change of replicas for which the table's tenant has no room. The caller
-    /// keeps the returned lock until it has written the command.
+    /// Refuses a reset or a change of replicas for which the table's tenant has no room, and a
+    /// change that would end the last copies of a shard. The caller keeps the returned lock until
+    /// it has written the command.
     pub(super) async fn check_growth(
         &self,
         request: &CatalogueRequest,
@@ -316,6 +360,9 @@ impl Member {
             }
             _ => return Ok(None),
         };
+        if let Some(copies) = replicas {
+            self.check_fewer_copies(table, copies).await?;
+        }
         let turn = self.placing.lock().await;
         let (tenant, more) = {
             let (leases, _) = self.leases();

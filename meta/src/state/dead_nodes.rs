@@ -18,7 +18,7 @@ use mneme_proto::refusal::Refusal;
 
 use crate::state::State;
 use crate::state::command::{Move, Outcome};
-use crate::state::record::{MUTABLE, ReplicaRecord, ShardRecord, TableRecord};
+use crate::state::record::{MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord};
 
 impl State {
     /// Whether a node is dead, or not known at all.
@@ -206,23 +206,24 @@ impl State {
     /// Applies a change that may add or remove replicas of a table, and notifies the nodes that
     /// followed the table before or must do so afterwards.
     pub(super) fn reshape(&mut self, id: TableId, change: impl FnOnce(&mut TableRecord)) {
+        let forgets_early = self.forgets_removed_early();
         let table = self.tables.get_mut(&id).expect("its caller found it");
-        let mut count = |table: &TableRecord, by| {
+        let count = |records: &mut BTreeMap<NodeId, NodeRecord>, table: &TableRecord, by| {
             for replica in table.replicas() {
-                let node = self.nodes.entry(replica.node);
+                let node = records.entry(replica.node);
                 node.and_modify(|node| node.shards = node.shards.saturating_add_signed(by));
             }
         };
         let mut nodes = table.followers();
-        count(table, -1);
+        count(&mut self.nodes, table, -1);
         change(table);
         if table.loads.is_empty() {
             let sets = table.shards.iter_mut().map(|shard| &mut shard.replicas);
             sets.for_each(|set| set.retain(|replica| !replica.stand_in));
         }
-        table.forget_finished_changes();
+        table.forget_finished_changes(|set| forgets_early || set.has_rows_in(&self.nodes));
         table.count();
-        count(table, 1);
+        count(&mut self.nodes, table, 1);
         nodes.append(&mut table.followers());
         self.note_to(nodes, Change::Table(id));
         self.forget_removed();

@@ -53,7 +53,7 @@ pub struct ShardMove {
 pub struct SetChanges {
     /// Moves, including those whose epoch has just ended.
     pub(super) moves: BTreeMap<ShardIndex, ShardMove>,
-    /// The mutable copies that were removed from sets that are still short.
+    /// The mutable copies that were removed from sets that are still short, or are not served.
     pub(super) removed: BTreeMap<ShardIndex, Vec<(NodeId, CopyId)>>,
     /// Rows must leave the regions of earlier generations.
     pub regions_from: Generation,
@@ -100,15 +100,20 @@ impl TableRecord {
         }
     }
 
-    /// Forgets the moves whose epochs have ended, and the removed copies of full sets.
-    pub(super) fn forget_finished_changes(&mut self) {
+    /// Forgets the moves whose epochs have ended, and the removed copies of full sets that
+    /// `can_do_without` them.
+    pub(super) fn forget_finished_changes(
+        &mut self,
+        can_do_without: impl Fn(&ShardRecord) -> bool,
+    ) {
         let (shards, copies) = (&self.shards, self.options.copies() as usize);
         let moves = &mut self.changes.moves;
         moves.retain(|index, running| shards[index.0 as usize].epoch == running.epoch);
         self.changes.removed.retain(|index, removed| {
             let shard = &shards[index.0 as usize];
             removed.retain(|(node, _)| shard.replica(*node).is_none());
-            shard.members().count() < copies && !removed.is_empty()
+            let is_needed = shard.members().count() < copies || !can_do_without(shard);
+            is_needed && !removed.is_empty()
         });
     }
 

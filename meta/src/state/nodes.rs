@@ -137,6 +137,9 @@ impl State {
             return Err(Refusal::Unavailable { why });
         }
         self.set_dead(node, false);
+        for table in Vec::from_iter(self.tables.keys().copied()) {
+            self.release_removed(table);
+        }
         Ok(self.done())
     }
 

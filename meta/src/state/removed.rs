@@ -1,14 +1,27 @@
 //! Mutable copies that were removed from their sets. Their nodes keep them on disk until the sets
-//! are full again, so that an operator can fall back on one if all listed copies are lost.
+//! are full and served again, so that an operator can fall back on one if all listed copies are
+//! lost.
+
+use std::collections::BTreeMap;
 
 use mneme_proto::control::{CopyRemoval, TableRef};
-use mneme_proto::ids::{NodeId, ShardIndex};
+use mneme_proto::ids::{NodeId, ShardIndex, TableId};
 use mneme_proto::moves::RemovedCopy;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::version::CLUSTER_VERSION_SECOND;
 
 use crate::state::State;
 use crate::state::command::Outcome;
-use crate::state::record::{ReplicaRecord, TableRecord};
+use crate::state::record::{MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord};
+
+impl ShardRecord {
+    /// Whether one of `nodes` is not dead, and has reported the mutable rows of a listed copy.
+    pub(super) fn has_rows_in(&self, nodes: &BTreeMap<NodeId, NodeRecord>) -> bool {
+        let runs = |node| nodes.get(&node).is_some_and(|node| !node.entry.dead);
+        self.members()
+            .any(|copy| !copy.gone && copy.region(MUTABLE).is_some() && runs(copy.node))
+    }
+}
 
 impl TableRecord {
     /// Notes that a copy has left its set.
@@ -19,7 +32,7 @@ impl TableRecord {
         }
     }
 
-    /// The nodes whose copies were removed from a set that is still short.
+    /// The nodes whose copies were removed from a set, and are kept.
     pub fn removed_from(&self, shard: ShardIndex) -> impl Iterator<Item = NodeId> {
         let removed = self.changes.removed.get(&shard).into_iter().flatten();
         removed.map(|(node, _)| *node)
@@ -27,18 +40,76 @@ impl TableRecord {
 }
 
 impl State {
-    /// The removed copies of a table that live nodes keep.
+    /// Whether a full set forgets its removed copies even if none of its own is live. Release 0.3.0
+    /// does that, and all members must decide alike.
+    pub(super) const fn forgets_removed_early(&self) -> bool {
+        self.upkeep().version < CLUSTER_VERSION_SECOND
+    }
+
+    /// Forgets the removed copies of a table's full sets that have a live copy again.
+    pub(super) fn release_removed(&mut self, id: TableId) {
+        let is_due = |table: &TableRecord| {
+            let sets = table.changes.removed.keys();
+            sets.map(|shard| &table.shards[shard.0 as usize])
+                .any(|set| {
+                    set.members().count() >= table.options.copies() as usize
+                        && set.has_rows_in(&self.nodes)
+                })
+        };
+        if !self.forgets_removed_early() && self.table(&TableRef::Id(id)).is_ok_and(is_due) {
+            self.advance();
+            self.reshape(id, |_| {});
+        }
+    }
+
+    /// Checks that a table with `copies` replicas would forget no removed copy of a shard whose
+    /// listed copies may be lost. A `silent` node is not known to be dead yet.
+    ///
+    /// # Errors
+    /// [`Refusal::TableState`]; [`Refusal::UnknownTable`].
+    pub fn check_removed_stay(
+        &self,
+        table: &TableRef,
+        copies: u64,
+        silent: &dyn Fn(NodeId) -> bool,
+    ) -> Result<(), Refusal> {
+        let table = self.table(table)?;
+        let is_heard = |copy: &ReplicaRecord| self.is_promotable(copy) && !silent(copy.node);
+        let is_last = |shard: &&ShardIndex| {
+            let set = &table.shards[shard.0 as usize];
+            let is_forgotten = set.members().count() as u64 >= copies
+                && (self.forgets_removed_early() || set.has_rows_in(&self.nodes));
+            is_forgotten && !set.members().any(is_heard)
+        };
+        let Some(shard) = table.changes.removed.keys().find(is_last) else {
+            return Ok(());
+        };
+        let name = table.spec.full_name();
+        Err(Refusal::TableState {
+            state: format!("without a live copy of shard {shard}"),
+            remedy: format!(
+                "fewer replicas would delete an earlier copy that may be the last: start the \
+                 shard's node first, or run `mneme table recover {name}`"
+            ),
+            table: name,
+        })
+    }
+
+    /// The removed copies of a table that nodes keep. Those on dead nodes are listed only for
+    /// shards without a live copy, because clients of release 0.3.0 ask every listed node.
     #[must_use]
     pub fn removed_copies(&self, table: &TableRecord) -> Vec<RemovedCopy> {
         let mut copies = Vec::new();
         for &shard in table.changes.removed.keys() {
             let set = &table.shards[shard.0 as usize];
             let committed = set.members().map(|copy| copy.position.index).max();
-            let live = table.removed_from(shard).filter(|n| !self.is_dead(*n));
-            copies.extend(live.map(|node| RemovedCopy {
+            let is_served = set.has_rows_in(&self.nodes);
+            let keepers = table.removed_from(shard).filter_map(|n| self.nodes.get(&n));
+            let keepers = keepers.filter(|node| !(node.removed || node.entry.dead && is_served));
+            copies.extend(keepers.map(|node| RemovedCopy {
                 shard,
                 epoch: set.epoch,
-                node: self.nodes[&node].entry.clone(),
+                node: node.entry.clone(),
                 committed: committed.unwrap_or_default(),
             }));
         }
@@ -63,9 +134,12 @@ impl State {
             Some((wanted.shard.0 as usize, copy))
         };
         let restored: Option<Vec<_>> = copies.iter().map(restored).collect();
+        let name = record.spec.full_name();
         let restored = restored.ok_or_else(|| Refusal::Conflict {
-            what: format!("table '{}'", record.spec.name),
-            why: "its copies have changed meanwhile: run `mneme table recover` again".into(),
+            what: format!("table '{name}'"),
+            why: format!(
+                "its copies have changed meanwhile: run `mneme table recover {name}` again"
+            ),
         })?;
         let id = record.id;
         self.advance();

@@ -72,6 +72,7 @@ impl State {
                 // `reshape` also removes stand-in replicas once the last load has ended.
                 Effect::Map => self.reshape(table, |_| {}),
             }
+            self.release_removed(table);
         }
         Ok(self.done())
     }

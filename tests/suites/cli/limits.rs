@@ -108,7 +108,7 @@ fn an_import_over_a_limit_is_refused_before_its_first_row() {
     };
     let (fits, over) = (write("fits", 100), write("over", 101));
     let rows = Rows::create(&client, limited("t", 100));
-    let why = ["'t' is at its limit", "max-rows is 100"];
+    let why = ["'default/t' is at its limit", "max-rows is 100"];
     mneme.refused(1, &over, &why);
     assert_eq!(rows.count(), 0);
     mneme.ok(&fits);

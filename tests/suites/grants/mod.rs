@@ -4,4 +4,4 @@
 mod bodies;
 mod commands;
 mod requests;
-mod tenants;
+pub mod tenants;

@@ -22,7 +22,7 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 /// Issues a client's certificate, and returns its configuration. That keeps `tenant = "default"`.
-fn member(dev: &Dev, name: &str, tenant: Option<&str>) -> PathBuf {
+pub fn member(dev: &Dev, name: &str, tenant: Option<&str>) -> PathBuf {
     let option = tenant.map_or_else(String::new, |tenant| format!(" --tenant {tenant}"));
     let issue = format!("cert issue {name} --authority certs/authority --out certs/{name}{option}");
     dev.mneme().in_folder(dev.data()).ok(&words(&issue));

@@ -1,12 +1,12 @@
 //! The table that one table of a snapshot is restored into: checked, and then created or emptied.
 
 use std::collections::BTreeMap;
-use std::thread;
 use std::time::Instant;
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, CreateOptions};
 use mneme_memory::StringIds;
+use mneme_proto::capacity::MemoryNeed;
 use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
@@ -16,9 +16,8 @@ use mneme_snapshot::{StoredTable, group_of};
 
 use super::Restore;
 use crate::capacity::{self, check_cluster};
-use crate::limits::{MEMORY_ASKED_EVERY, MEMORY_DRAINED_WITHIN, MEMORY_FREED_WITHIN};
+use crate::limits::MEMORY_DRAINED_WITHIN;
 use crate::snapshots::SnapshotError;
-use crate::text::bytes;
 use crate::{ImportError, Refused};
 
 /// A table of the snapshot, and the table that it becomes.
@@ -145,31 +144,12 @@ impl<'a> Target<'a> {
         self.quota_bytes = match (self.is_sealed, self.replace_previous) {
             (false, _) => capacity::replacement_bytes(&table, found, rows),
             (true, false) => capacity::quota_bytes(&self.spec, self.copies, rows, true),
-            // The nodes check it before its first row, when the previous version may be released.
+            // `check_nodes` checks it before the previous version is released.
             (true, true) => 0,
         };
-        self.check_existing(client, &table)?;
+        self.check_nodes(client, &table)?;
         self.existing = Some(table);
         Ok(())
-    }
-
-    /// Checks that the rows fit, before anything of the existing table is given up.
-    fn check_existing(&self, client: &Client, table: &Table) -> Result<(), ImportError> {
-        if !self.is_gone {
-            return self.check_nodes(client, table).map(drop);
-        }
-        // A reset makes as many copies as there are nodes for, and at least one.
-        let (spec, rows) = (TableSpec::clone(&table.spec()), self.stored.rows());
-        capacity::within_limits(client, &spec, &[], rows, true)?;
-        let what = format!("table '{}'", spec.name);
-        check_cluster(
-            client,
-            &what,
-            (spec, 1),
-            rows,
-            self.is_sealed,
-            self.reused_bytes,
-        )
     }
 
     /// Opens an existing table if the restore may replace its rows.
@@ -308,10 +288,15 @@ impl<'a> Target<'a> {
         if self.spec.kind == TableKind::Hashed {
             capacity::within_limits(client, &table.spec(), &[], rows, true)?;
         }
+        let incoming = capacity::Incoming {
+            rows,
+            counts,
+            id_bytes: self.id_bytes().div_ceil(rows.max(1)),
+        };
         if !self.is_sealed {
-            return capacity::for_replacement_of(client, table, rows, counts).map(|()| false);
+            return capacity::for_replacement(client, table, &incoming).map(|()| false);
         }
-        let plan = capacity::plan_version_of(client, table, rows, counts, self.replace_previous);
+        let plan = capacity::plan_version(client, table, &incoming, self.replace_previous);
         plan.map(|release| release.is_some())
     }
 
@@ -331,7 +316,7 @@ impl<'a> Target<'a> {
             Some(table) => {
                 // Verifying may have taken long, and the tables before this one have taken memory.
                 check_name(client, table)?;
-                self.check_existing(client, table)?;
+                self.check_nodes(client, table)?;
                 self.is_touched = true;
                 client.set_table(name, &[flag(TableOptions::RESTORING, true)])?;
                 client.reset_table(name)?
@@ -372,16 +357,16 @@ impl<'a> Target<'a> {
         Ok(client.set_table(&self.name, &options)?)
     }
 
+    /// The memory that the string ids of one copy take.
+    fn id_bytes(&self) -> u64 {
+        let shards = self.stored.shards.iter();
+        let ids = shards.map(|s| s.id_bytes + s.rows * StringIds::cost(""));
+        ids.filter(|_| self.stored.shape().has_ids).sum()
+    }
+
     /// The least memory that all copies of the table take beyond what they have.
     fn bytes(&self) -> u64 {
-        let (rows, shards) = (self.stored.rows(), &self.stored.shards);
-        let ids = match self.stored.shape().has_ids {
-            true => shards
-                .iter()
-                .map(|s| s.id_bytes + s.rows * StringIds::cost(""))
-                .sum(),
-            false => 0,
-        };
+        let (rows, ids) = (self.stored.rows(), self.id_bytes());
         let one = capacity::table_bytes(&self.spec, rows, self.is_sealed, 1).saturating_add(ids);
         let copies = if self.is_gone { 1 } else { self.copies };
         one.saturating_sub(self.reused_bytes)
@@ -442,35 +427,26 @@ pub(super) fn check_memory(
             0,
         )?;
     }
-    if targets.len() == 1 {
-        return Ok(());
+    if targets.iter().any(Target::loses_rows) {
+        capacity::await_heartbeats(client)?;
     }
-    let asked = targets
-        .iter()
-        .map(Target::bytes)
-        .fold(0, u64::saturating_add);
-    // Memory that was just released shows up only with a later heartbeat.
-    let until = Instant::now() + MEMORY_FREED_WITHIN;
-    let free = loop {
-        match capacity::free_bytes(&client.status()?, TierChoice::Auto) {
-            free if asked <= free => return Ok(()),
-            free if Instant::now() >= until => break free,
-            _ => thread::sleep(MEMORY_ASKED_EVERY),
-        }
+    let [first, _, ..] = targets else {
+        return Ok(());
     };
-    let line = format!(
-        "{snapshot}: the memory that its tables would take is {asked} B, the cluster has {free} B \
-         free ({} asked, {} free): add a node or larger pools",
-        bytes(asked),
-        bytes(free)
-    );
-    let refusal = Refusal::Limit {
-        what: "memory".into(),
-        asked,
-        used: 0,
-        limit: free,
+    let all = targets.iter().map(Target::bytes);
+    let need = MemoryNeed {
+        nodes: Vec::new(),
+        bytes: all.fold(0, u64::saturating_add),
     };
-    Err(Refused::new(line, refusal).into())
+    let any_tier = TableSpec {
+        tier: TierChoice::Auto,
+        ..first.spec.clone()
+    };
+    let (prefix, remedy) = (format!("{snapshot}: "), "add a node or larger pools");
+    match capacity::lack(client, &any_tier, &[need])? {
+        Some(lack) => Err(lack.refusal(&prefix, "its tables", remedy).into()),
+        None => Ok(()),
+    }
 }
 
 /// Drops the tables that a failed restore has created. Returns words on what is left.

@@ -128,6 +128,12 @@ pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
             client.create_table_with(spec, args.copies.options().to_load(true))?
         }
     };
+    if args.replace_previous && existing.is_some() {
+        // No rollback is given up for a file that cannot be read.
+        for layer in &mut layers {
+            read_ahead(layer, |_, _| anyhow::Ok(()))?;
+        }
+    }
     let stored = capacity::for_version(&client, &table, rows, [].iter(), args.replace_previous)
         .with_context(|| args.file.display().to_string())
         .and_then(|()| args.store(session, &mut layers, &table, rows));

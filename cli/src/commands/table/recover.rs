@@ -6,12 +6,14 @@ use mneme_admin::reports::Recovery;
 use mneme_admin::text::of;
 
 use crate::commands::Session;
+use crate::files::listed;
 
 /// Bring lost and damaged shards of a mutable table back with the rows that can still be read.
 ///
 /// Other shards keep their rows. Without --accept-loss it shows what would be lost, changes
 /// nothing, and fails. If a missing file or directory can be put back, do that and restart its node
-/// instead: after a recovery it is of no use.
+/// instead: after a recovery it is of no use. The same holds for a copy on a dead node that the
+/// plan names.
 #[derive(Debug, Args)]
 pub struct RecoverArgs {
     /// The table.
@@ -28,7 +30,7 @@ pub struct RecoverArgs {
 /// fails.
 pub fn run(args: &RecoverArgs, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(&args.name)?;
-    let (name, deadline) = (&args.name, session.step_deadline());
+    let (name, deadline) = (table.spec().full_name(), session.step_deadline());
     let mut recovery = Recovery::run(&table, false, deadline)?;
     let shards = of(recovery.shards() as u64, "shard");
     if recovery.shards() == 0 {
@@ -40,15 +42,24 @@ pub fn run(args: &RecoverArgs, session: &Session) -> anyhow::Result<()> {
             })?;
     } else if !args.accept_loss {
         session.output.print(&recovery, || recovery.text())?;
-        bail!("nothing was changed: add --accept-loss to bring {shards} back with this loss");
+        let first = match listed(recovery.dead_copies().into_iter()) {
+            nodes if nodes.is_empty() => nodes,
+            nodes => format!("start {nodes} to recover from the copies there, or "),
+        };
+        bail!(
+            "nothing was changed: {first}add --accept-loss to bring {shards} back with this loss"
+        );
     } else {
         if !session.output.json {
             session.output.print(&recovery, || recovery.text())?;
         }
         recovery = Recovery::run(&table, true, deadline)?;
-        session
-            .output
-            .print(&recovery, || format!("table '{name}': {shards} recovered"))?;
+        let given_up = match listed(recovery.dead_copies().into_iter()) {
+            nodes if nodes.is_empty() => nodes,
+            nodes => format!("; their copies on {nodes} are given up"),
+        };
+        let line = || format!("table '{name}': {shards} recovered{given_up}");
+        session.output.print(&recovery, line)?;
     }
     client.close();
     if let Some(node) = recovery.dead_nodes().first() {

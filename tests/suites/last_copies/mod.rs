@@ -1,0 +1,11 @@
+//! No command of an operator removes the last good copy without saying so.
+//!
+//! * [`removed`]: `table recover`, `node remove` and `table set` beside copies that left their set.
+//! * [`replacements`]: `--replace`, `--replace-previous` and deltas that cannot succeed.
+
+mod removed;
+mod replacements;
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
