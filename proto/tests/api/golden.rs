@@ -14,6 +14,7 @@ use mneme_proto::frame::{
 };
 use mneme_proto::map::TableMap;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::tenant::TenantRequest;
 use mneme_proto::translation::Server;
 use mneme_proto::version::WIRE_VERSION;
 use mneme_proto::wire3;
@@ -112,6 +113,19 @@ fn version_3_is_sent_only_what_it_knows() {
         let sent = listed(requests.iter().filter(is_sent).map(|bytes| bytes.to_vec()));
         assert!(sent == std::fs::read(golden_path(name)).unwrap(), "{name}");
     }
+}
+
+/// The samples have one request about tenants, which version 3 knows.
+#[test]
+fn version_3_is_not_asked_about_memory() {
+    let request = CatalogueRequest::Tenant(TenantRequest::CheckMemory {
+        tenant: "red".into(),
+        table: "t".into(),
+        tier: Default::default(),
+        needs: Vec::new(),
+    });
+    let body = [request.to_bytes()];
+    assert!(wire3::check_request(Server::Catalogue, FrameKind::Control, &body).is_err());
 }
 
 #[test]

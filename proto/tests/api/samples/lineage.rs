@@ -1,12 +1,9 @@
 //! Messages about the catalogue's history and the health of nodes.
 
 use mneme_proto::backup::CatalogueBackup;
-use mneme_proto::capacity::MemoryNeed;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::health::{ClusterHealth, NodeHealth};
 use mneme_proto::lineage::{Lineage, NodeCall, NodeReply, Position};
-use mneme_proto::schema::TierChoice;
-use mneme_proto::tenant::TenantRequest;
 
 use super::{REVISION, records};
 
@@ -34,15 +31,6 @@ pub(super) fn requests() -> Vec<CatalogueRequest> {
             backup: Box::default(),
         },
         CatalogueRequest::Health,
-        CatalogueRequest::Tenant(TenantRequest::CheckMemory {
-            tenant: "red".into(),
-            table: "t".into(),
-            tier: TierChoice::Auto,
-            needs: vec![MemoryNeed {
-                nodes: vec![1.into()],
-                bytes: 1 << 30,
-            }],
-        }),
     ]
 }
 
