@@ -75,11 +75,14 @@ impl ClusterLink {
     }
 
     fn back_up(&self, py: Python<'_>, file: PathBuf) -> PyResult<String> {
-        let written = self.0.get().call(py, None, |client| match backup::write(client, &file) {
-            Ok(report) => json(&report).map(Ok),
-            Err(BackupError::Client(error)) => Err(error),
-            Err(other) => Ok(Err(other)),
-        })?;
+        let written = self
+            .0
+            .get()
+            .call(py, None, |client| match backup::write(client, &file) {
+                Ok(report) => json(&report).map(Ok),
+                Err(BackupError::Client(error)) => Err(error),
+                Err(other) => Ok(Err(other)),
+            })?;
         written.map_err(|error| errors::plain(py, "InvalidError", error))
     }
 

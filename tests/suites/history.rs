@@ -176,7 +176,10 @@ fn a_rebuild_takes_from_a_backup_what_nodes_do_not_record() {
     fleet.start_again(0).line("ready");
     fleet.ok("table drop dropped");
     fleet.ok("tenant create red --max-tables 3");
-    fleet.ok(&format!("repository add shelf {}", fleet.path("certs").display()));
+    fleet.ok(&format!(
+        "repository add shelf {}",
+        fleet.path("certs").display()
+    ));
     fleet.ok("cluster set --repair-after 7s");
     assert_eq!(fleet.ok("catalogue backup file")["tenants"], 1);
     fleet.ok("catalogue backup file");

@@ -21,6 +21,7 @@ mod fuzz;
 mod grants;
 mod history;
 mod hostile;
+mod last_copies;
 mod members;
 mod membership;
 mod networks;

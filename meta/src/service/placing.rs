@@ -188,8 +188,7 @@ impl Member {
                 return Ok(None);
             }
             let staying = |shard: &ShardRecord| -> Vec<NodeId> {
-                let nodes = shard.members().map(|copy| copy.node);
-                nodes.filter(|node| !state.is_dead(*node)).collect()
+                state.staying(shard).map(|copy| copy.node).collect()
             };
             let before: Vec<_> = table.shards.iter().map(staying).collect();
             let (mut sets, targets) = (before.clone(), leases.targets(state, table.spec.tier, now));

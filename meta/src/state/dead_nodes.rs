@@ -18,7 +18,7 @@ use mneme_proto::refusal::Refusal;
 
 use crate::state::State;
 use crate::state::command::{Move, Outcome};
-use crate::state::record::{MUTABLE, ReplicaRecord, ShardRecord, TableRecord};
+use crate::state::record::{MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord};
 
 impl State {
     /// Whether a node is dead, or not known at all.
@@ -48,7 +48,20 @@ impl State {
         found.map(|(index, _)| ShardIndex(index)).collect()
     }
 
-    /// The sets of these shards without their members on dead nodes, and filled from `moves`. A set
+    /// The members that stay when a set begins anew: not those on dead nodes, and not backups on
+    /// sick disks if there are others. A primary that runs has a lease, and must stay (I-3).
+    pub(crate) fn staying<'a>(
+        &'a self,
+        set: &'a ShardRecord,
+    ) -> impl Iterator<Item = &'a ReplicaRecord> {
+        let live = || set.members().filter(|copy| !self.is_dead(copy.node));
+        let are_all_sick = live().all(|copy| self.has_sick_disk(copy.node));
+        live().filter(move |copy| {
+            are_all_sick || set.is_led_by(copy.node) || !self.has_sick_disk(copy.node)
+        })
+    }
+
+    /// The sets of these shards with their members that stay, and filled from `moves`. A set
     /// that would be empty is left out. The caller must begin the sets anew.
     pub(super) fn refilled(
         &self,
@@ -57,8 +70,7 @@ impl State {
         moves: &[Move],
     ) -> BTreeMap<usize, Vec<ReplicaRecord>> {
         let staying = |index: usize| {
-            let members = table.shards[index].members();
-            let members = members.filter(|copy| !self.is_dead(copy.node));
+            let members = self.staying(&table.shards[index]);
             (index, members.cloned().collect::<Vec<_>>())
         };
         let mut sets: BTreeMap<_, _> = shards.map(staying).collect();
@@ -206,23 +218,24 @@ impl State {
     /// Applies a change that may add or remove replicas of a table, and notifies the nodes that
     /// followed the table before or must do so afterwards.
     pub(super) fn reshape(&mut self, id: TableId, change: impl FnOnce(&mut TableRecord)) {
+        let forgets_early = self.forgets_removed_early();
         let table = self.tables.get_mut(&id).expect("its caller found it");
-        let mut count = |table: &TableRecord, by| {
+        let count = |records: &mut BTreeMap<NodeId, NodeRecord>, table: &TableRecord, by| {
             for replica in table.replicas() {
-                let node = self.nodes.entry(replica.node);
+                let node = records.entry(replica.node);
                 node.and_modify(|node| node.shards = node.shards.saturating_add_signed(by));
             }
         };
         let mut nodes = table.followers();
-        count(table, -1);
+        count(&mut self.nodes, table, -1);
         change(table);
         if table.loads.is_empty() {
             let sets = table.shards.iter_mut().map(|shard| &mut shard.replicas);
             sets.for_each(|set| set.retain(|replica| !replica.stand_in));
         }
-        table.forget_finished_changes();
+        table.forget_finished_changes(|set| forgets_early || set.has_rows_in(&self.nodes));
         table.count();
-        count(table, 1);
+        count(&mut self.nodes, table, 1);
         nodes.append(&mut table.followers());
         self.note_to(nodes, Change::Table(id));
         self.forget_removed();

@@ -14,6 +14,7 @@ use mneme_proto::frame::{
 };
 use mneme_proto::map::TableMap;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::tenant::TenantRequest;
 use mneme_proto::translation::Server;
 use mneme_proto::version::WIRE_VERSION;
 use mneme_proto::wire3;
@@ -114,6 +115,19 @@ fn version_3_is_sent_only_what_it_knows() {
     }
 }
 
+/// The samples have one request about tenants, which version 3 knows.
+#[test]
+fn version_3_is_not_asked_about_memory() {
+    let request = CatalogueRequest::Tenant(TenantRequest::CheckMemory {
+        tenant: "red".into(),
+        table: "t".into(),
+        tier: Default::default(),
+        needs: Vec::new(),
+    });
+    let body = [request.to_bytes()];
+    assert!(wire3::check_request(Server::Catalogue, FrameKind::Control, &body).is_err());
+}
+
 #[test]
 fn create_table() {
     let archives = samples::create_tables()
@@ -129,6 +143,19 @@ fn parse(frame: &[u8]) -> (FrameHeader, FrameKind, &[u8]) {
         .expect("a header");
     let (header, kind) = FrameHeader::parse(head).expect("a frame");
     (header, kind, body)
+}
+
+/// The frames with the released version in their headers.
+fn as_released(mut frames: &[u8]) -> Vec<u8> {
+    let mut released = Vec::new();
+    while !frames.is_empty() {
+        let (mut header, _, rest) = parse(frames);
+        header.version = WIRE_VERSION_RELEASED.into();
+        let (body, rest) = rest.split_at(header.body_bytes.get() as usize);
+        released.extend([header.as_bytes(), body].concat());
+        frames = rest;
+    }
+    released
 }
 
 #[test]
@@ -163,11 +190,7 @@ fn frames() {
     let view = LoadView::parse(parse(&load).2, frames::ROW_BYTES).expect("a load");
     assert_eq!((view.keys.len(), view.rows.len()), (3, 36));
 
-    let check_golden = |name, frame: &[u8]| {
-        let (mut header, _, body) = parse(frame);
-        header.version = WIRE_VERSION_RELEASED.into();
-        check_golden(name, &[header.as_bytes(), body].concat());
-    };
+    let check_golden = |name, frames: &[u8]| check_golden(name, &as_released(frames));
     check_golden("frame_pull", &pull);
     check_golden("frame_pulled", &pulled);
     check_golden("frame_push", &push);
