@@ -396,6 +396,7 @@ impl std::str::FromStr for Span {
             "s" => Duration::from_secs(number),
             "m" => Duration::from_secs(number.checked_mul(60).ok_or_else(bad)?),
             "h" => Duration::from_secs(number.checked_mul(3600).ok_or_else(bad)?),
+            "d" => Duration::from_secs(number.checked_mul(86_400).ok_or_else(bad)?),
             _ => return Err(bad()),
         };
         Ok(Self(time))
@@ -472,7 +473,7 @@ mod tests {
             "2m".parse::<Span>().expect("valid").0,
             Duration::from_secs(120)
         );
-        for bad in ["", "5", "s", "-1s", "5 s", "1d", "99999999999999999999s"] {
+        for bad in ["", "5", "s", "-1s", "5 s", "1w", "99999999999999999999s"] {
             assert!(bad.parse::<Span>().is_err(), "{bad}");
         }
     }

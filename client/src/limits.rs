@@ -132,6 +132,12 @@ pub(crate) const RETRIES_AFTER_FAIL_OVER: u32 = 6;
 /// The pause before copies that were at different positions are compared again.
 pub(crate) const VERIFY_PAUSE: Duration = Duration::from_millis(100);
 
+/// The longest that a node may take to scrub one table.
+pub(crate) const SCRUB_WAIT: Duration = Duration::from_secs(86_400);
+
+/// The pause between two questions whether a node that scrubs still answers.
+pub(crate) const SCRUB_PROBE_PAUSE: Duration = Duration::from_secs(1);
+
 /// The default for how long the coalescer lets a small pull wait for others to join.
 pub const COALESCE_US_DEFAULT: u64 = 20;
 

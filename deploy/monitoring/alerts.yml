@@ -78,6 +78,18 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is full, has failed, or has damaged files"
           runbook_url: docs/runbook.md#mnemediskfault
+      - alert: MnemeDamagedFiles
+        expr: mneme_damaged_files > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} has damaged files that it cannot write again"
+          runbook_url: docs/runbook.md#mnemedamagedfiles
+      - alert: MnemeFilesRepaired
+        expr: increase(mneme_scrub_repaired_files_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has found damaged files, and has written them again"
+          runbook_url: docs/runbook.md#mnemefilesrepaired
       - alert: MnemeDiskFillingUp
         expr: |
           predict_linear(mneme_disk_free_bytes[1h], 4 * 3600) < 0

@@ -59,6 +59,11 @@ impl StringIds {
         }
     }
 
+    /// Whether every id still has the hash that is its key.
+    pub(crate) fn are_intact(&self) -> bool {
+        self.ids.iter().all(|(key, id)| string_key(id) == *key)
+    }
+
     /// All ids as a list, in the order of their keys.
     pub(crate) fn list_all(&self) -> Vec<u8> {
         let mut list = Vec::new();

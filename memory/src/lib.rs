@@ -49,7 +49,7 @@ mod mapped {
     pub use crate::pool::huge::SmallPages;
     pub use crate::pool::region;
     pub use crate::pool::{Pool, PoolError, PoolUsage};
-    pub use crate::sealed::file::{LoadAs, SealedFileError};
+    pub use crate::sealed::file::{FileImage, LoadAs, SealedFileError};
     pub use crate::sealed::{Digests, SealError, SealedBuilder, SealedShard, SealedSpec};
     pub use crate::spec::{PoolSpec, PoolSpecError, parse_size};
     pub use crate::system::sysfs;

@@ -117,3 +117,6 @@ const _: () = assert!(mneme_proto::limits::DENSE_ROWS_MAX <= SLOTS_MAX);
 /// From this size on, whole extents are registered for RDMA apart from the small pages at their
 /// ends. A card's cache holds the translations of a smaller window anyway.
 pub(crate) const RUN_APART_BYTES: u64 = 8 * EXTENT_BYTES;
+
+/// The bytes of a sealed file that a check reads at once, between two pauses of its caller.
+pub const CHECKED_BYTES_AT_ONCE: u64 = 1 << 20;

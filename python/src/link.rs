@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use mneme_admin::limits::LONG_STEP_DEADLINE;
-use mneme_admin::reports::{Description, Recovery, Status, TableLine, Verification};
+use mneme_admin::reports::{Description, Recovery, Scrub, Status, TableLine, Verification};
 use mneme_client::{CONFIG_VARIABLE, ClientError, ClientSettings, Level, TENANT_DEFAULT, blocking};
 use mneme_proto::ids::{TableGeneration, TableId};
 use numpy::PyUntypedArray;
@@ -330,6 +330,15 @@ impl Link {
         let deadline = deadline_of(py, deadline)?.unwrap_or(mneme_admin::limits::VERIFY_DEADLINE);
         self.call(py, Some(name), |client| {
             json(&Verification::run(&client.table(name)?, Some(deadline))?)
+        })
+    }
+
+    /// As `mneme table scrub --json`.
+    #[pyo3(signature = (name, deadline))]
+    fn scrub_table(&self, py: Python<'_>, name: &str, deadline: Option<f64>) -> PyResult<String> {
+        let deadline = deadline_of(py, deadline)?;
+        self.call(py, Some(name), |client| {
+            json(&Scrub::run(&client.table(name)?, deadline)?)
         })
     }
 

@@ -28,3 +28,6 @@ def test_copies_are_made_compared_and_sealed(tmp_path: pathlib.Path) -> None:
         report = client.table("s").verify()
         assert report["equal"]
         assert [copy["rows"] for copy in report["shards"][0]["copies"]] == [5, 5]
+        report = client.table("s").scrub()
+        assert report["intact"]
+        assert [node["files"] > 0 for node in report["nodes"]] == [True, True]

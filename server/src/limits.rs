@@ -1,11 +1,13 @@
 //! Every bound of the storage node, with its reason.
 
 mod rdma;
+mod scrub;
 
 use std::time::Duration;
 
 use mneme_proto::limits::{CONTROL_BODY_BYTES_MAX, FRAME_BODY_BYTES_MAX, FRAME_KEYS_MAX};
 pub use rdma::*;
+pub use scrub::*;
 
 /// Push sessions of one shard, in bytes: 40,000 clients that push to every shard fit twice.
 pub const SESSIONS_BYTES_MAX: u64 = 8 << 20;

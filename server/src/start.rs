@@ -27,7 +27,8 @@ use tokio::time::timeout;
 
 use crate::http::{NodeProbe, StartupProbe};
 use crate::limits::{
-    BACKGROUND_THREADS, CLOSE_WAIT, SERVING_THREADS_MAX, SERVING_THREADS_PER_SENDING_THREAD,
+    BACKGROUND_THREADS, CLOSE_WAIT, SCRUB_INTERVAL_DEFAULT, SERVING_THREADS_MAX,
+    SERVING_THREADS_PER_SENDING_THREAD,
 };
 use crate::node::directory::DataDir;
 use crate::node::{Node, NodeError, Process};
@@ -87,6 +88,8 @@ pub struct NodeSettings {
     /// A directory for the local socket, which clients in other containers mount at the same path.
     /// Without it the socket is abstract, and only the node's network namespace sees it.
     pub socket_dir: Option<PathBuf>,
+    /// The time between two checks of each sealed file and checkpoint. The default is a week.
+    pub scrub_interval: Duration,
 }
 
 impl From<NodeOptions> for NodeSettings {
@@ -96,6 +99,7 @@ impl From<NodeOptions> for NodeSettings {
             tcp: TcpMode::default(),
             fair_service: true,
             socket_dir: None,
+            scrub_interval: SCRUB_INTERVAL_DEFAULT,
         }
     }
 }
@@ -209,7 +213,7 @@ impl Node {
         });
         match started {
             Ok((node, http)) => {
-                let tasks = node.spawn_tasks(background.handle());
+                let tasks = node.spawn_tasks(background.handle(), settings.scrub_interval);
                 let (stop, thread) = serving.serve(Resources {
                     engine: Arc::clone(node.engine()),
                     sharing: Arc::clone(node.sharing()),

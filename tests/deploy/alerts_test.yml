@@ -130,6 +130,32 @@ tests:
             exp_annotations:
               summary: "The disk of n1 is full, has failed, or has damaged files"
               runbook_url: docs/runbook.md#mnemediskfault
+  - name: MnemeDamagedFiles
+    interval: 1m
+    input_series:
+      - {series: 'mneme_damaged_files{job="mneme",instance="n1"}', values: 0x9 1x20}
+    alert_rule_test:
+      - {alertname: MnemeDamagedFiles, eval_time: 9m}
+      - alertname: MnemeDamagedFiles
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: mneme, instance: n1, severity: critical}
+            exp_annotations:
+              summary: "n1 has damaged files that it cannot write again"
+              runbook_url: docs/runbook.md#mnemedamagedfiles
+  - name: MnemeFilesRepaired
+    interval: 1m
+    input_series:
+      - {series: 'mneme_scrub_repaired_files_total{job="mneme",instance="n1"}', values: 0x9 1x20}
+    alert_rule_test:
+      - {alertname: MnemeFilesRepaired, eval_time: 9m}
+      - alertname: MnemeFilesRepaired
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {job: mneme, instance: n1, severity: warning}
+            exp_annotations:
+              summary: "n1 has found damaged files, and has written them again"
+              runbook_url: docs/runbook.md#mnemefilesrepaired
   - name: MnemeDiskFillingUp
     interval: 1m
     input_series:

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::{Args, Subcommand};
+use mneme_client::Span;
 use mneme_memory::{PoolSpec, parse_size};
 use mneme_meta::{Catalogue, CatalogueOptions, Clock};
 use mneme_net::rdma::Rdma;
@@ -145,6 +146,10 @@ pub struct ServerArgs {
     /// and costs disk bandwidth [default: the size of a node's tables on disk, at least 256MiB].
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     checkpoint_after: Option<u64>,
+    /// The time between two checks of each sealed file and checkpoint in the background, such as
+    /// 12h [default: 7d].
+    #[arg(long, value_name = "TIME")]
+    scrub_interval: Option<Span>,
     /// Turn off segmentation offload, for network cards that lose batched packets.
     #[arg(long)]
     no_gso: bool,
@@ -346,6 +351,7 @@ pub fn server(mut args: ServerArgs, session: &Session) -> anyhow::Result<()> {
             let mut settings = NodeSettings::from(options.clone());
             (settings.tcp, settings.fair_service) = (args.tcp, !args.no_fair_service);
             settings.socket_dir.clone_from(&args.socket_dir);
+            settings.scrub_interval = args.scrub_interval.map_or(settings.scrub_interval, |s| s.0);
             let starting = tokio::task::spawn_blocking(|| Node::start_with_settings(settings));
             let node = tokio::select! {
                 // A node that still waits for its catalogue has acknowledged nothing, so it is

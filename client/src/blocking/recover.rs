@@ -9,6 +9,7 @@ use super::{Client, Table};
 use crate::error::ClientError;
 use crate::table::missing::MissingShard;
 use crate::table::recover::RecoveryReport;
+use crate::table::scrub::ScrubReport;
 use crate::table::verify::VerifyReport;
 
 impl Client {
@@ -36,6 +37,14 @@ impl Table {
     /// The same as the async method.
     pub fn verify(&self, deadline: Option<Duration>) -> Result<VerifyReport, ClientError> {
         self.drive(self.inner.verify(deadline))
+    }
+
+    /// See [`crate::Table::scrub`].
+    ///
+    /// # Errors
+    /// The same as the async method.
+    pub fn scrub(&self, deadline: Option<Duration>) -> Result<ScrubReport, ClientError> {
+        self.drive(self.inner.scrub(deadline))
     }
 
     /// See [`crate::Table::missing_shards`].

@@ -11,6 +11,7 @@ mod persist;
 pub(crate) mod recover;
 mod reports;
 pub(crate) mod scan;
+pub(crate) mod scrub;
 pub(crate) mod strings;
 pub(crate) mod verify;
 mod whereabouts;

@@ -108,13 +108,11 @@ impl SlotHeader {
     }
 
     /// The sequence number, without validation.
-    #[cfg(all(test, not(loom)))]
     pub(crate) fn seq(&self) -> u64 {
         self.seq.load(Ordering::Relaxed)
     }
 
     /// The stored CRC32C, without validation.
-    #[cfg(all(test, not(loom)))]
     pub(crate) fn crc(&self) -> u32 {
         self.check.load(Ordering::Relaxed) as u32
     }

@@ -224,6 +224,16 @@ impl MutableWriter {
         unsafe { std::slice::from_raw_parts(self.shared.row(slot.0), self.shared.row_bytes) }
     }
 
+    /// Whether the key and the row in the slot with this number have the checksum that was written
+    /// with them. `None` behind the last slot. Optimizer state has no checksum.
+    #[must_use]
+    pub fn is_intact(&self, slot: u64) -> Option<bool> {
+        (slot < self.high).then(|| {
+            let (header, row) = (self.shared.slot(slot), self.row(Slot(slot)));
+            header.crc() == slot_crc(header.key(), header.seq(), header.flags(), row)
+        })
+    }
+
     /// A slot's optimizer state; empty when there is none.
     #[inline(always)]
     #[must_use]

@@ -39,7 +39,7 @@ use crate::pool::{Pool, PoolError};
 
 const MAGIC: u64 = u64::from_le_bytes(*b"mnemesea");
 const VERSION: u32 = 1;
-const HEAD_BYTES: u64 = size_of::<Head>() as u64;
+pub(super) const HEAD_BYTES: u64 = size_of::<Head>() as u64;
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
@@ -169,7 +169,7 @@ pub struct LoadAs {
     pub seed: u64,
 }
 
-fn io_at<'a>(
+pub(super) fn io_at<'a>(
     call: &'static str,
     path: &'a Path,
 ) -> impl FnOnce(io::Error) -> SealedFileError + use<'a> {
@@ -186,8 +186,40 @@ fn head_crc(mut head: Head, chunks: &[u8]) -> u32 {
 }
 
 /// Where the content starts: after header page, head and chunk digests, at a whole page.
-const fn content_offset(chunks: u64) -> u64 {
+pub(super) const fn content_offset(chunks: u64) -> u64 {
     (HEADER_PAGE_BYTES + HEAD_BYTES + chunks * 4).next_multiple_of(HEADER_PAGE_BYTES)
+}
+
+/// What a shard's file holds beside the slab. With it, the file's bytes can be read from memory.
+#[derive(Debug)]
+pub struct FileImage {
+    head: Vec<u8>,
+    ids: Vec<u8>,
+}
+
+impl FileImage {
+    fn parts<'a>(&'a self, shard: &'a SealedShard) -> [&'a [u8]; 3] {
+        [&self.head, shard.inner.content(), &self.ids]
+    }
+
+    /// The length of the file of `shard`, which this image was made of.
+    #[must_use]
+    pub fn bytes(&self, shard: &SealedShard) -> u64 {
+        self.parts(shard).iter().map(|part| part.len() as u64).sum()
+    }
+
+    /// Up to `bytes_max` bytes of that file from `offset` on. It is empty at the file's end.
+    #[must_use]
+    pub fn piece<'a>(&'a self, shard: &'a SealedShard, offset: u64, bytes_max: usize) -> &'a [u8] {
+        let mut offset = offset as usize;
+        for part in self.parts(shard) {
+            if offset < part.len() {
+                return &part[offset..][..bytes_max.min(part.len() - offset)];
+            }
+            offset -= part.len();
+        }
+        &[]
+    }
 }
 
 impl SealedShard {
@@ -196,6 +228,19 @@ impl SealedShard {
     /// # Errors
     /// If a write to `out` fails.
     pub fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
+        let image = self.image();
+        let mut parts = image.parts(self).into_iter();
+        parts.try_for_each(|part| out.write_all(part))
+    }
+
+    /// The image of the shard's file, or `None` if its rows or string ids are damaged in memory.
+    /// It reads all of them.
+    #[must_use]
+    pub fn checked_image(&self) -> Option<FileImage> {
+        (self.verify() && self.inner.ids.are_intact()).then(|| self.image())
+    }
+
+    fn image(&self) -> FileImage {
         let inner = &*self.inner;
         let digests: Vec<U32> = inner
             .digests
@@ -220,14 +265,10 @@ impl SealedShard {
             ids_bytes: (ids.len() as u64).into(),
         };
         head.crc = head_crc(head, digests.as_bytes()).into();
-        out.write_all(self.header().encode().as_slice())?;
-        out.write_all(head.as_bytes())?;
-        out.write_all(digests.as_bytes())?;
-        let offset = content_offset(digests.len() as u64);
-        let padding = offset - HEADER_PAGE_BYTES - HEAD_BYTES - digests.len() as u64 * 4;
-        out.write_all(&vec![0; padding as usize])?;
-        out.write_all(inner.content())?;
-        out.write_all(&ids)
+        let page = self.header().encode();
+        let mut head = [page.as_slice(), head.as_bytes(), digests.as_bytes()].concat();
+        head.resize(content_offset(digests.len() as u64) as usize, 0);
+        FileImage { head, ids }
     }
 
     /// Saves the shard as `path`: writes a temporary file beside it, fsyncs and renames that, and
@@ -325,7 +366,7 @@ pub(super) struct SealedInfo {
     pub(super) digests: Digests,
     planes: Vec<PlaneLayout>,
     /// The byte range of the string ids in the file.
-    ids: Range<u64>,
+    pub(super) ids: Range<u64>,
 }
 
 impl SealedInfo {

@@ -7,6 +7,7 @@
 
 mod adopt;
 mod builder;
+mod check;
 pub mod file;
 
 use std::io;

@@ -392,6 +392,15 @@ class Table(_mneme.Table):
         report: dict[str, Any] = json.loads(self._client._link.verify_table(self.name, deadline))
         return report
 
+    def scrub(self, *, deadline: Optional[float] = None) -> dict[str, Any]:
+        """Checks the table's files on all nodes, and writes the damaged ones again.
+
+        Returns what `mneme table scrub --json` prints; its "intact" is the result. The call takes
+        as long as the nodes need: `deadline` bounds only the seconds for which one may be silent.
+        """
+        report: dict[str, Any] = json.loads(self._client._link.scrub_table(self.name, deadline))
+        return report
+
     def reset(self) -> None:
         """Removes all rows of a mutable table, or of one that is lost, which can be used again."""
         with contextlib.suppress(MnemeError):  # whatever became of them, their rows go

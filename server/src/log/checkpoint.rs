@@ -200,6 +200,38 @@ pub(super) fn read(
     Ok(seen)
 }
 
+/// Checks every byte of a checkpoint on the disk, and returns the index of its head.
+pub(super) fn check(
+    file: &dyn DiskFile,
+    journal: JournalId,
+    between: &mut Between<'_>,
+) -> Result<LogIndex> {
+    file.evict();
+    let mut reader = Reader {
+        file,
+        bytes: file.bytes()?,
+        start: 0,
+        offset: 0,
+    };
+    if reader.header(journal)?.bytes != reader.bytes {
+        return Err(reader.damaged("the checkpoint has another length than its header says"));
+    }
+    let (mut work, mut record, mut evicted) = (Work::default(), Vec::new(), 0);
+    reader.next(&mut record)?;
+    let index = index_of_head(&record).map_err(|e| reader.damaged(e))?;
+    while reader.offset < reader.bytes {
+        reader.next(&mut record)?;
+        work.entry.decode(&record).map_err(|e| reader.damaged(e))?;
+        between(record.len() as u64)?;
+        if reader.offset - evicted >= CHECKPOINT_SYNC_BYTES {
+            file.evict();
+            evicted = reader.offset;
+        }
+    }
+    file.evict();
+    Ok(index)
+}
+
 /// What could be read of a checkpoint.
 #[derive(Debug, Default)]
 pub(super) struct Readable {

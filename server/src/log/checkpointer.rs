@@ -57,7 +57,7 @@ impl Checkpointer {
         let (mut usages, mut checkpoints, mut bytes) = (Vec::new(), Vec::new(), 0);
         for journal in &journals {
             let state = journal.state();
-            let lacks_base = state.checkpointed < journal.base;
+            let lacks_base = state.checkpointed < journal.base || state.is_rewrite_due;
             let can_advance = lacks_base || !state.is_pinned_by_uncommitted();
             usages.push(JournalUsage {
                 pin: state.pin,
@@ -124,6 +124,8 @@ impl Checkpointer {
         };
         let mut between = |bytes| {
             self.log.check_wanted(journal)?;
+            let pieces = &self.log.counters.checkpoint_pieces;
+            pieces.fetch_add(1, Ordering::Relaxed);
             between(bytes)
         };
         match checkpoint::write(&*self.log.disk, journal, &shard, &mut between) {

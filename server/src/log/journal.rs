@@ -51,6 +51,8 @@ pub(super) struct State {
     pub(super) checkpointed: LogIndex,
     /// The size of the checkpoint file.
     pub(super) checkpoint_bytes: u64,
+    /// Whether a scrub waits for a checkpoint in place of a damaged one.
+    pub(super) is_rewrite_due: bool,
     /// The approximate size that a new checkpoint would have.
     pub(super) shard_bytes: u64,
 }
@@ -145,6 +147,7 @@ impl State {
     /// Records that the checkpoint in progress is durable.
     pub(super) fn end_checkpoint(&mut self, index: LogIndex, bytes: u64) {
         self.pin = self.next_pin;
+        self.is_rewrite_due = false;
         (self.checkpointed, self.checkpoint_bytes) = (index, bytes);
     }
 }

@@ -15,6 +15,7 @@
 //! `docs/formats.md` describes the files.
 
 mod checkpoint;
+mod checkpoint_scrub;
 mod checkpointer;
 mod disk;
 mod error;
@@ -95,6 +96,7 @@ struct Counters {
     free_bytes: AtomicU64,
     syncs: AtomicU64,
     checkpoints: AtomicU64,
+    checkpoint_pieces: AtomicU64,
 }
 
 /// A log's disk usage and counters.

@@ -23,7 +23,7 @@ pub(super) struct JournalUsage {
     /// Whether a checkpoint can move its pin: its shard is in memory, and the entry at the pin does
     /// not wait for other copies.
     pub(super) is_live: bool,
-    /// Whether it waits for its first checkpoint.
+    /// Whether it waits for its first checkpoint, or for one in place of a damaged one.
     pub(super) lacks_base: bool,
 }
 

@@ -10,7 +10,7 @@ use super::disk::{Disk, Folder, Result};
 use super::{JournalId, Log, LogError, Primary, checkpoint, lock};
 
 /// The journal that the header of a standalone checkpoint names.
-const NO_JOURNAL: JournalId = JournalId(0);
+pub(super) const NO_JOURNAL: JournalId = JournalId(0);
 
 impl Log {
     /// Writes a shard's rows and optimizer state to the file `name` in `folder`, whole or not at

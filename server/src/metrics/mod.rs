@@ -5,6 +5,7 @@
 mod tenants;
 
 mod retention;
+pub(crate) mod scrub;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -81,6 +81,7 @@ impl Node {
             NodeRequest::Digests { table } => self.digests(table).await,
             NodeRequest::RemovedRows { table } => self.holdings.removed_rows(table).await,
             NodeRequest::CountIdleRows { table, ms } => self.count_idle_rows(table, ms).await,
+            NodeRequest::Scrub { table } => self.scrubber.answer(table).await,
             NodeRequest::Persist { table } => self.holdings.persist(table).await,
             NodeRequest::Snapshot { table, request } => {
                 let answer = self.snapshots.answer(peer, table, request).await;

@@ -65,6 +65,7 @@ impl Node {
                 .activity
                 .set_loading(self.holdings.open_loads.tables());
             self.sharing().forget_idle();
+            self.holdings.offers.forget_idle();
             self.engine().pieces.forget_old(now_ms());
             self.engine().lanes.forget_idle(now_ms());
             self.holdings.write_pending_records().await;

@@ -26,6 +26,7 @@ mod recovery;
 mod replication;
 mod retry;
 mod scan;
+mod scrub;
 mod snapshots;
 mod stop;
 mod storage;
@@ -35,6 +36,7 @@ mod watch;
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mneme_memory::Pool;
 use mneme_net::catalogue::CatalogueLink;
@@ -55,6 +57,7 @@ use holdings::Holdings;
 use loads::Loads;
 use positions::PositionReporter;
 use recovery::Recovery;
+use scrub::Scrubber;
 use snapshots::Snapshots;
 use storage::{HeldTable, Storage};
 use unregistered::Pending;
@@ -75,6 +78,7 @@ pub struct Node {
     snapshots: Snapshots,
     recovery: Arc<Recovery>,
     positions: Arc<PositionReporter>,
+    scrubber: Arc<Scrubber>,
     /// The outstanding registration of a process that started unregistered.
     pending: Option<Pending>,
 }
@@ -177,13 +181,18 @@ impl Node {
             snapshots: Snapshots::new(&holdings),
             recovery: Arc::new(Recovery::new(&holdings)),
             positions: Arc::new(PositionReporter::new(&holdings)),
+            scrubber: Arc::new(Scrubber::new(&holdings)),
             holdings,
             pending,
         }))
     }
 
     /// Spawns the background tasks that run for the node's lifetime.
-    pub(crate) fn spawn_tasks(self: &Arc<Self>, background: &Handle) -> JoinSet<()> {
+    pub(crate) fn spawn_tasks(
+        self: &Arc<Self>,
+        background: &Handle,
+        scrub_interval: Duration,
+    ) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
         if let Some(pending) = self.pending.clone() {
             tasks.spawn_on(Arc::clone(self).serve_unregistered(pending), background);
@@ -199,6 +208,7 @@ impl Node {
             Box::pin(Arc::clone(self).free_memory()),
             Box::pin(Arc::clone(self).remove_rows()),
             Box::pin(Arc::clone(&self.holdings).relocate()),
+            Box::pin(Arc::clone(&self.scrubber).run(scrub_interval)),
             Box::pin(Arc::clone(self).watch_for_rebuild()),
         ];
         for task in of_registered {

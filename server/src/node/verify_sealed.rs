@@ -31,7 +31,11 @@ pub(super) async fn verify_adopted(holdings: Arc<Holdings>) {
 }
 
 /// Takes a damaged shard out of use and loads it again.
-async fn replace_damaged(holdings: &Holdings, kept: UnverifiedShard, sealed: Arc<SealedShard>) {
+pub(super) async fn replace_damaged(
+    holdings: &Holdings,
+    kept: UnverifiedShard,
+    sealed: Arc<SealedShard>,
+) {
     let UnverifiedShard {
         table,
         generation,

@@ -4,6 +4,7 @@
 //! * [`faults`]: that workload while nodes are killed, stopped, cut off or wiped.
 //! * [`links`]: the paths between a primary and its backups.
 //! * [`sealed`]: versions, and reads of them while a node fails.
+//! * [`scrub`]: damaged files, found by a scrub or met by a repair.
 //! * [`commands`]: what users ask for and are shown.
 //! * [`repairs`]: copies that are made again, and removed ones that an operator falls back on.
 //! * [`moves`]: drains, rebalancing, new regions and other numbers of copies.
@@ -17,6 +18,7 @@ mod moves;
 mod released;
 mod repairs;
 mod restarts;
+mod scrub;
 mod sealed;
 pub mod workload;
 

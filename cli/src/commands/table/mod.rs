@@ -15,7 +15,7 @@ use anyhow::bail;
 use clap::{ArgGroup, Args, Subcommand};
 use mneme_admin::Awaited;
 use mneme_admin::limits::VERIFY_DEADLINE;
-use mneme_admin::reports::{TableLine, Verification, list_text};
+use mneme_admin::reports::{Scrub, TableLine, Verification, list_text};
 use mneme_client::ChangeReport;
 use mneme_memory::parse_size;
 use mneme_proto::retention::Retention;
@@ -57,6 +57,10 @@ enum TableCommand {
     /// unless they are equal. Copies are compared at one log position, so pushes must pause for a
     /// moment before --deadline.
     Verify(Named),
+    /// Check the table's sealed files and checkpoints on all nodes, and write damaged ones again
+    /// from memory or from another copy. It fails if damage remains or a node does not answer.
+    /// It takes as long as the nodes need: --deadline bounds only how long one may be silent.
+    Scrub(Named),
     Views(views::ViewsArgs),
 }
 
@@ -235,7 +239,16 @@ pub fn run(args: &TableArgs, session: &Session) -> anyhow::Result<()> {
         TableCommand::Scan(args) => scan::run(args, session),
         TableCommand::Recover(args) => recover::run(args, session),
         TableCommand::Verify(args) => verify(&args.name, session),
+        TableCommand::Scrub(args) => scrub(&args.name, session),
     }
+}
+
+fn scrub(name: &str, session: &Session) -> anyhow::Result<()> {
+    let (client, table) = session.table(name)?;
+    let scrub = Scrub::run(&table, session.deadline)?;
+    client.close();
+    session.output.print(&scrub, || scrub.text())?;
+    scrub.failure().map_or(Ok(()), |why| bail!(why))
 }
 
 fn verify(name: &str, session: &Session) -> anyhow::Result<()> {

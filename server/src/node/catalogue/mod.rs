@@ -41,6 +41,7 @@ pub(crate) use activity::{ActivityBoard, CopyProgress};
 pub(crate) use certificates::Revoked;
 pub(crate) use number_block::NumberBlock;
 pub(crate) use ownership::{OwnCatalogue, Ownership};
+pub(crate) use placement::peer;
 pub(crate) use registration::{Applicant, Registered, Registration, find_majority};
 pub(crate) use remembered::{FoundCatalogue, RememberedTables, find_catalogue};
 

@@ -106,7 +106,7 @@ fn role_of(map: &TableMap, shard: &ShardEntry, own: &ReplicaEntry) -> ShardRole 
     ShardRole::Primary(peers.collect())
 }
 
-fn peer(node: &NodeEntry, is_gone: bool) -> Peer {
+pub(crate) fn peer(node: &NodeEntry, is_gone: bool) -> Peer {
     Peer {
         member: Member {
             node: node.node,

@@ -81,6 +81,11 @@ impl DataDir {
         Ok(tables)
     }
 
+    /// Reads the folder of one table. It writes nothing.
+    pub(crate) fn stored_table(&self, table: TableId) -> Result<StoredTable, DataError> {
+        StoredTable::read(table, &self.table_dir(table))
+    }
+
     /// Reads the folders of all tables, including folders with missing or damaged records.
     ///
     /// # Errors

@@ -6,6 +6,7 @@ mod durability;
 mod empty_shards;
 mod follow;
 mod joining;
+mod offers;
 mod on_record;
 mod open_loads;
 mod recovering;
@@ -32,10 +33,12 @@ use super::replication::Replication;
 use super::storage::{HeldTable, Storage};
 use crate::engine::Engine;
 use crate::tables::Table;
+use offers::Offers;
 use refresh::Lookups;
 
 pub(crate) use open_loads::{LoadKey, OpenLoad, OpenLoads};
 pub(crate) use recovering::RecoveringTables;
+pub(crate) use sealed_copies::{Part, ShardFile, Temporary};
 
 type TableCell = Arc<tokio::sync::Mutex<HeldTable>>;
 
@@ -51,6 +54,7 @@ pub(crate) struct Holdings {
     pub(super) open_loads: Arc<OpenLoads>,
     pub(super) recovering: RecoveringTables,
     lookups: Lookups,
+    pub(super) offers: Offers,
     /// Locked while the file of a replaced shard is written. It holds the tables whose last such
     /// write failed, with the reason.
     writing_replaced: tokio::sync::Mutex<FxHashMap<TableId, String>>,
@@ -92,6 +96,7 @@ impl Holdings {
             open_loads: Arc::default(),
             recovering,
             lookups: Lookups::default(),
+            offers: Offers::default(),
             writing_replaced: tokio::sync::Mutex::default(),
             putting_away: tokio::sync::Mutex::default(),
             followed: watch::Sender::new(false),

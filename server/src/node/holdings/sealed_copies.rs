@@ -1,14 +1,14 @@
 //! Copying a sealed shard to a joiner. The joiner fetches the shard's files from a listed copy: the
 //! published version, the previous one, and the mutable rows that the first version replaced. It
-//! checks each before it tells the catalogue (I-8).
+//! checks each before it tells the catalogue (I-8), and asks the next copy for what is damaged or
+//! missing. A scrub fetches single files in the same way. `offers` has the other side.
 
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
 
-use std::fs::File;
+use std::fmt;
 use std::io::Write;
-use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,15 +19,14 @@ use mneme_proto::codec;
 use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration, TableId};
 use mneme_proto::moves::MoveEnd;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::table_options::ReplacedShard;
 use rkyv::{Archive, Deserialize, Serialize};
 use tokio::task::block_in_place;
 use tokio::time::{sleep, sleep_until};
 
 use super::Holdings;
-use super::replaced::state_of;
 use crate::limits::{COPY_PIECE_BYTES, DISK_RESERVE_BYTES, RETRY_PAUSE};
-use crate::log::Log;
+use crate::log::{Log, LogError};
+use crate::node::catalogue::peer;
 use crate::node::directory::{DataDir, MutableRecord, ReplacedFile, SealedFile};
 use crate::node::error::internal;
 use crate::node::storage::load_error;
@@ -35,7 +34,7 @@ use crate::tables::{MoveRole, Peer, Table};
 
 /// One file of a sealed shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
-enum ShardFile {
+pub(crate) enum ShardFile {
     Version {
         generation: TableGeneration,
         digest: u64,
@@ -46,28 +45,62 @@ enum ShardFile {
     },
 }
 
+/// What a file holds, whichever copy it is of.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Part {
+    Version(TableGeneration),
+    Replaced,
+}
+
+impl fmt::Display for Part {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Version(generation) => write!(f, "version {generation}"),
+            Self::Replaced => f.write_str("the mutable rows that a rollback needs"),
+        }
+    }
+}
+
+impl ShardFile {
+    pub(crate) const fn part(self) -> Part {
+        match self {
+            Self::Version { generation, .. } => Part::Version(generation),
+            Self::Replaced { .. } => Part::Replaced,
+        }
+    }
+}
+
+/// The length with which a [`FileList`] names a file that is missing.
+pub(super) const MISSING_BYTES: u64 = 1;
+
 /// A joiner's request: for the [`FileList`], or for bytes of a file from an offset on. Bytes are
 /// answered behind the microseconds, as u64, for which the source's bandwidth limit delays the next
 /// request.
 #[derive(Debug, Archive, Serialize, Deserialize)]
-struct FileRequest {
-    shard: ShardIndex,
-    epoch: Epoch,
-    read: Option<(ShardFile, u64)>,
+pub(super) struct FileRequest {
+    pub(super) shard: ShardIndex,
+    pub(super) epoch: Epoch,
+    pub(super) read: Option<(ShardFile, u64)>,
 }
 
 #[derive(Debug, Default, Archive, Serialize, Deserialize)]
-struct FileList {
+pub(super) struct FileList {
     /// Each file with its length.
-    files: Vec<(ShardFile, u64)>,
+    pub(super) files: Vec<(ShardFile, u64)>,
     /// Whether a rollback could restore the mutable rows. Those that took no push have no file.
-    has_mutable: bool,
+    pub(super) has_mutable: bool,
     /// Whether they are still being written, so that the joiner must ask again.
-    is_writing: bool,
+    pub(super) is_writing: bool,
 }
 
 /// A file that is being copied. It is removed unless it has been given its place.
-struct Temporary(PathBuf);
+pub(crate) struct Temporary(pub(crate) PathBuf);
+
+impl Temporary {
+    pub(crate) fn in_folder(folder: &Path) -> Self {
+        Self(folder.join(format!("{:016x}", rand::random::<u64>())))
+    }
+}
 
 impl Drop for Temporary {
     fn drop(&mut self) {
@@ -78,8 +111,21 @@ impl Drop for Temporary {
 /// A file that has arrived and was checked, with its rows if it is a version.
 type Arrived = (ShardFile, Temporary, Option<Arc<SealedShard>>);
 
+/// How far a joiner has come.
+#[derive(Default)]
+struct Fetch {
+    wanted: Vec<Part>,
+    arrived: Vec<Arrived>,
+    /// Whether a source has asked the joiner to come back.
+    is_writing: bool,
+    /// Why a source gave no file, or a damaged one.
+    failure: Option<Refusal>,
+    /// Why a file that may be intact was not copied. The joiner must not go on without it.
+    obstacle: Option<Refusal>,
+}
+
 impl Holdings {
-    fn path_of(&self, table: TableId, shard: ShardIndex, file: ShardFile) -> PathBuf {
+    pub(crate) fn path_of(&self, table: TableId, shard: ShardIndex, file: ShardFile) -> PathBuf {
         let directory = &self.storage.directory;
         match file {
             ShardFile::Version { generation, digest } => {
@@ -92,109 +138,160 @@ impl Holdings {
         }
     }
 
-    /// Answers a [`FileRequest`] of the node `joiner`, if the catalogue lists it as that (I-13).
-    pub(crate) async fn read_file(
-        &self,
-        joiner: &str,
-        id: TableId,
-        request: &[u8],
-    ) -> Result<Vec<Bytes>, Refusal> {
-        let FileRequest { shard, epoch, read } = codec::decode(request).map_err(internal)?;
-        let is_listed = |table: &Arc<Table>| {
-            let place = table
-                .places
-                .get(shard.0 as usize)
-                .filter(|p| p.epoch == epoch);
-            let peer = place.and_then(|place| place.joining_peer());
-            table.is_sealed() && peer.is_some_and(|peer| peer.name == joiner)
-        };
-        let table = match self.engine.tables.get(id).filter(is_listed) {
-            Some(table) => Some(table),
-            None => Some(self.refresh(id).await?).filter(is_listed),
-        };
-        let table = table.ok_or(Refusal::NotServed { shard })?;
-        let Some((file, offset)) = read else {
-            return Ok(vec![codec::encode_bytes(
-                &self.list_files(&table, shard).await?,
-            )]);
-        };
-        let (path, mut bytes) = (self.path_of(id, shard, file), Vec::new());
-        bytes.resize(self.engine.pacer.piece_bytes(), 0);
-        let read = block_in_place(|| File::open(&path)?.read_at(&mut bytes, offset));
-        bytes.truncate(read.map_err(|error| internal(format!("{}: {error}", path.display())))?);
-        let pause_us = self
-            .engine
-            .pacer
-            .send(bytes.len(), Instant::now())
-            .as_micros() as u64;
-        Ok(vec![
-            Bytes::copy_from_slice(&pause_us.to_le_bytes()),
-            bytes.into(),
-        ])
-    }
-
-    async fn list_files(&self, table: &Table, shard: ShardIndex) -> Result<FileList, Refusal> {
-        let cell = self.table_cell(table.id);
-        let (held, mut list) = (cell.lock().await, FileList::default());
-        let loaded = |generation| {
-            let digest = held
-                .sealed
-                .get(&generation)?
-                .get(&shard)?
-                .digests()
-                .combined;
-            Some(ShardFile::Version { generation, digest })
-        };
-        let mut files = Vec::from_iter(
-            [table.generation, table.previous]
-                .into_iter()
-                .filter_map(loaded),
-        );
-        if held.keeps_replaced() {
-            let began = table.places[shard.0 as usize].began;
-            let state = state_of(&held, shard, began);
-            list.has_mutable = matches!(state, ReplacedShard::Kept(_));
-            list.is_writing = state == ReplacedShard::Writing;
-            if let Some(why) = self.write_failure(table.id).filter(|_| list.is_writing) {
-                let why = format!(
-                    "the mutable rows that a rollback needs cannot be written: {why}; `mneme table \
-                     release {} --mutable` gives them up",
-                    table.spec.name
-                );
-                return Err(Refusal::Unavailable { why });
-            }
-            let rows = held.replaced_file(shard, began).map(|file| file.rows);
-            files.extend(rows.map(|rows| ShardFile::Replaced { began, rows }));
-        }
-        for file in files {
-            // A missing file fails the joiner's first read, with its name.
-            let bytes = std::fs::metadata(self.path_of(table.id, shard, file));
-            list.files
-                .push((file, bytes.map_or(1, |found| found.len())));
-        }
-        Ok(list)
-    }
-
-    /// Copies a sealed shard from the first source that has it intact.
+    /// Copies a sealed shard, each file from the first source that has it intact. The copy is made
+    /// without the previous version or the replaced rows if no source has them intact.
     pub(super) async fn join_sealed(
         &self,
         table: &Table,
         shard: ShardIndex,
         epoch: Epoch,
     ) -> Result<MoveEnd, Refusal> {
-        let mut failure = Refusal::NotServed { shard };
         let Some(MoveRole::Joiner { sources }) = table.places[shard.0 as usize].moving.as_deref()
         else {
-            return Err(failure);
+            return Err(Refusal::NotServed { shard });
         };
-        for source in sources {
-            match self.fetch_files(table, (shard, epoch), source).await {
-                Ok((arrived, has_mutable)) => {
-                    return self
-                        .place_files(table.id, (shard, epoch), arrived, has_mutable)
+        let versions = [table.generation, table.previous].into_iter();
+        let mut fetch = Fetch {
+            wanted: versions.filter(|g| g.0 != 0).map(Part::Version).collect(),
+            ..Fetch::default()
+        };
+        let keeps_replaced = self.table_cell(table.id).lock().await.keeps_replaced();
+        fetch
+            .wanted
+            .extend(keeps_replaced.then_some(Part::Replaced));
+        loop {
+            for source in sources {
+                if !fetch.wanted.is_empty() {
+                    self.fetch_from(table, (shard, epoch), source, &mut fetch)
                         .await;
                 }
-                Err(refusal) => failure = refusal,
+            }
+            if fetch.wanted.is_empty() || !std::mem::take(&mut fetch.is_writing) {
+                break;
+            }
+            sleep(RETRY_PAUSE[1] / 4).await;
+        }
+        if let Some(obstacle) = fetch.obstacle.filter(|_| !fetch.wanted.is_empty()) {
+            return Err(obstacle);
+        }
+        if fetch.wanted.contains(&Part::Version(table.generation)) {
+            return Err(fetch.failure.unwrap_or(Refusal::NotServed { shard }));
+        }
+        for part in &fetch.wanted {
+            let name = table.spec.full_name();
+            tracing::warn!("no source of shard {shard} of '{name}' has an intact file of {part}");
+        }
+        let has_mutable = keeps_replaced && !fetch.wanted.contains(&Part::Replaced);
+        self.place_files(table.id, (shard, epoch), fetch.arrived, has_mutable)
+            .await
+    }
+
+    /// Fetches what a source has of the wanted parts.
+    async fn fetch_from(
+        &self,
+        table: &Table,
+        set: (ShardIndex, Epoch),
+        source: &Peer,
+        fetch: &mut Fetch,
+    ) {
+        let mut list = match self.list_of(table.id, set, source).await {
+            Ok(list) if list.is_writing => {
+                fetch.is_writing = true;
+                return;
+            }
+            Ok(list) => list,
+            Err(refusal) => {
+                fetch.failure = Some(refusal);
+                return;
+            }
+        };
+        let lists = |part| list.files.iter().any(|(file, _)| file.part() == part);
+        if !lists(Part::Version(table.generation)) {
+            let why = format!("node '{}' has not loaded the shard", source.name);
+            fetch.failure.get_or_insert(Refusal::Unavailable { why });
+        }
+        if list.has_mutable && !lists(Part::Replaced) {
+            fetch.wanted.retain(|part| *part != Part::Replaced);
+        }
+        list.files
+            .retain(|(file, _)| fetch.wanted.contains(&file.part()));
+        let fetched = self
+            .fetch_files(table, set, source, list.files, fetch)
+            .await;
+        fetch.obstacle = fetched.err().or(fetch.obstacle.take());
+    }
+
+    /// Fetches and checks files, and passes over the damaged ones.
+    async fn fetch_files(
+        &self,
+        table: &Table,
+        (shard, epoch): (ShardIndex, Epoch),
+        source: &Peer,
+        files: Vec<(ShardFile, u64)>,
+        fetch: &mut Fetch,
+    ) -> Result<(), Refusal> {
+        let all = files.iter().fold(0, |sum, file| file.1.saturating_add(sum));
+        let folder = self.joining_folder(table.id, (shard, epoch), all).await?;
+        let activity = &self.catalogue.activity;
+        let (progress, mut done) = (activity.copying(table.rules.shard_id(shard.0)), 0);
+        for (file, bytes) in files {
+            let temporary = Temporary::in_folder(&folder);
+            let show = |offset| progress.set(done + offset, all);
+            let from = (table.id, (shard, epoch), source);
+            self.download(from, (file, bytes), &temporary, &show)
+                .await?;
+            done = done.saturating_add(bytes);
+            match self.check_file(table, shard, file, &temporary).await? {
+                Ok(rows) => {
+                    fetch.wanted.retain(|part| *part != file.part());
+                    fetch.arrived.push((file, temporary, rows));
+                }
+                Err(error) if error.is_damage() => {
+                    let (node, part) = (&source.name, file.part());
+                    let why = format!("node '{node}' has a damaged file of {part}: {error}");
+                    fetch.failure = Some(Refusal::Unavailable { why });
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Fetches one part of a shard from the first other copy whose file passes `check`.
+    ///
+    /// # Errors
+    /// Why no copy has given it.
+    pub(crate) async fn fetch_part(
+        &self,
+        (id, shard, part): (TableId, ShardIndex, Part),
+        temporary: &Temporary,
+        progress: &(dyn Fn(u64) + Sync),
+        check: &(dyn Fn(ShardFile) -> Result<(), LogError> + Sync),
+    ) -> Result<ShardFile, String> {
+        let map = self.catalogue.map_of(id).await.map_err(|e| e.to_string())?;
+        let entry = &map.shards[shard.0 as usize];
+        let nodes = map
+            .live_copies(entry)
+            .map(|copy| &map.nodes[copy.node as usize]);
+        let others = nodes.filter(|node| node.node != self.catalogue.registration.node);
+        let sources: Vec<_> = others.map(|node| peer(node, false)).collect();
+        let (set, mut failure) = ((shard, entry.epoch), "no other copy has it".to_owned());
+        for source in &sources {
+            let fetched = async {
+                let mut files = self.list_of(id, set, source).await?.files.into_iter();
+                let Some(listed) = files.find(|(file, _)| file.part() == part) else {
+                    return Ok(None);
+                };
+                self.check_room(listed.1)?;
+                self.download((id, set, source), listed, temporary, progress)
+                    .await?;
+                let is_intact = block_in_place(|| check(listed.0)).is_ok();
+                Ok::<_, Refusal>(is_intact.then_some(listed.0))
+            };
+            match fetched.await {
+                Ok(Some(file)) => return Ok(file),
+                Ok(None) => {}
+                Err(refusal) => failure = refusal.to_string(),
             }
         }
         Err(failure)
@@ -214,68 +311,59 @@ impl Holdings {
         })
     }
 
-    async fn fetch_files(
+    async fn list_of(
         &self,
-        table: &Table,
+        table: TableId,
         (shard, epoch): (ShardIndex, Epoch),
         source: &Peer,
-    ) -> Result<(Vec<Arrived>, bool), Refusal> {
-        let mut request = FileRequest {
-            shard,
-            epoch,
-            read: None,
-        };
-        let list = loop {
-            let answer = self.ask_source(table.id, source, &request).await?;
-            match codec::decode::<FileList>(&answer).map_err(internal)? {
-                list if list.is_writing => sleep(RETRY_PAUSE[1] / 4).await,
-                list => break list,
-            }
-        };
-        let is_published = |(file, _): &(ShardFile, u64)| match file {
-            ShardFile::Version { generation, .. } => *generation == table.generation,
-            ShardFile::Replaced { .. } => false,
-        };
-        if !list.files.iter().any(is_published) {
-            let why = format!("node '{}' has not loaded the shard", source.name);
-            return Err(Refusal::Unavailable { why });
+    ) -> Result<FileList, Refusal> {
+        let read = None;
+        let request = FileRequest { shard, epoch, read };
+        codec::decode(&self.ask_source(table, source, &request).await?).map_err(internal)
+    }
+
+    /// Copies a file as far as its source can read it. The caller checks the result. `progress` is
+    /// told how many bytes have arrived.
+    async fn download(
+        &self,
+        (table, (shard, epoch), source): (TableId, (ShardIndex, Epoch), &Peer),
+        (file, bytes): (ShardFile, u64),
+        Temporary(path): &Temporary,
+        progress: &(dyn Fn(u64) + Sync),
+    ) -> Result<(), Refusal> {
+        let failed = |error| internal(format!("{}: {error}", path.display()));
+        let mut written = block_in_place(|| private::create(path)).map_err(failed)?;
+        let mut offset = 0;
+        while offset < bytes && bytes != MISSING_BYTES {
+            let (read, asked) = (Some((file, offset)), Instant::now());
+            let request = FileRequest { shard, epoch, read };
+            let answer = self.ask_source(table, source, &request).await?;
+            let piece = answer.split_first_chunk();
+            let Some((pause_us, piece)) = piece.filter(|(_, piece)| !piece.is_empty()) else {
+                break;
+            };
+            block_in_place(|| written.write_all(piece)).map_err(failed)?;
+            offset += piece.len() as u64;
+            progress(offset);
+            let own = self.engine.pacer.receive(piece.len(), asked);
+            let pause = own.max(Duration::from_micros(u64::from_le_bytes(*pause_us)));
+            sleep_until((asked + pause.min(RETRY_PAUSE[1])).into()).await;
         }
-        let all = list
-            .files
-            .iter()
-            .fold(0, |sum, (_, bytes)| bytes.saturating_add(sum));
-        let folder = self.joining_folder(table.id, (shard, epoch), all).await?;
-        let progress = self
-            .catalogue
-            .activity
-            .copying(table.rules.shard_id(shard.0));
-        let (mut arrived, mut done) = (Vec::new(), 0);
-        for (number, (file, bytes)) in list.files.into_iter().enumerate() {
-            let temporary = Temporary(folder.join(format!("{shard}.{epoch}.{number}")));
-            let failed = |error| internal(format!("{}: {error}", temporary.0.display()));
-            let (mut written, mut offset) = (private::create(&temporary.0).map_err(failed)?, 0);
-            while offset < bytes {
-                request.read = Some((file, offset));
-                let (asked, answer) = (
-                    Instant::now(),
-                    self.ask_source(table.id, source, &request).await?,
-                );
-                let piece = answer
-                    .split_first_chunk()
-                    .filter(|(_, piece)| !piece.is_empty());
-                let (pause_us, piece) = piece.ok_or_else(|| internal("a file ends too early"))?;
-                block_in_place(|| written.write_all(piece)).map_err(failed)?;
-                (offset, done) = (offset + piece.len() as u64, done + piece.len() as u64);
-                progress.set(done, all);
-                let own = self.engine.pacer.receive(piece.len(), asked);
-                let pause = own.max(Duration::from_micros(u64::from_le_bytes(*pause_us)));
-                sleep_until((asked + pause.min(RETRY_PAUSE[1])).into()).await;
-            }
-            block_in_place(|| written.sync_all()).map_err(failed)?;
-            let rows = self.check_file(table, shard, file, &temporary).await?;
-            arrived.push((file, temporary, rows));
+        block_in_place(|| written.sync_all()).map_err(failed)
+    }
+
+    /// Checks that the disk has room for a file of `bytes`.
+    pub(crate) fn check_room(&self, bytes: u64) -> Result<(), Refusal> {
+        let free = self.storage.log.figures().free_bytes;
+        if bytes.saturating_add(DISK_RESERVE_BYTES + COPY_PIECE_BYTES) > free {
+            return Err(Refusal::Limit {
+                what: "bytes of the node's disk".into(),
+                asked: bytes,
+                used: 0,
+                limit: free.saturating_sub(DISK_RESERVE_BYTES),
+            });
         }
-        Ok((arrived, list.has_mutable))
+        Ok(())
     }
 
     /// Returns the folder for a joiner's files, if the disk has room for `bytes` more.
@@ -287,15 +375,7 @@ impl Holdings {
     ) -> Result<PathBuf, Refusal> {
         let checked = self.storage.check_resources(2);
         checked.map_err(|why| Refusal::Unavailable { why })?;
-        let free = self.storage.log.figures().free_bytes;
-        if bytes.saturating_add(DISK_RESERVE_BYTES + COPY_PIECE_BYTES) > free {
-            return Err(Refusal::Limit {
-                what: "bytes of the node's disk".into(),
-                asked: bytes,
-                used: 0,
-                limit: free.saturating_sub(DISK_RESERVE_BYTES),
-            });
-        }
+        self.check_room(bytes)?;
         // The table's lock keeps the folder from being made again after a drop.
         let cell = self.table_cell(table);
         let mut held = cell.lock().await;
@@ -310,11 +390,10 @@ impl Holdings {
         shard: ShardIndex,
         file: ShardFile,
         Temporary(path): &Temporary,
-    ) -> Result<Option<Arc<SealedShard>>, Refusal> {
+    ) -> Result<Result<Option<Arc<SealedShard>>, LogError>, Refusal> {
         let ShardFile::Version { generation, digest } = file else {
-            let name = path.file_name().unwrap_or_default().to_string_lossy();
-            block_in_place(|| Log::check_standalone(path.parent().unwrap_or(path), &name))?;
-            return Ok(None);
+            let checked = block_in_place(|| Log::scrub_standalone(path, &mut |_| Ok(())));
+            return Ok(checked.map(|()| None));
         };
         let mut numbers = self.catalogue.numbers(1).await?;
         let maker = self.storage.shard_maker(&table.spec, &table.rules);
@@ -323,11 +402,14 @@ impl Holdings {
             path: path.clone(),
         };
         let loaded = block_in_place(|| maker.load((generation, shard), &stored, &mut numbers));
-        let loaded = loaded.map_err(|error| load_error(path, error))?;
-        match loaded.digests().combined == digest {
-            true => Ok(Some(loaded)),
-            false => Err(internal("the copied file has another digest than its name")),
-        }
+        Ok(match loaded {
+            Ok(loaded) if loaded.digests().combined == digest => Ok(Some(loaded)),
+            Ok(_) => Err(LogError::invalid(
+                path,
+                "it has another digest than its name",
+            )),
+            Err(error) => Err(load_error(path, error)),
+        })
     }
 
     /// Gives the files their places, so that a later process finds them if the copy is listed.

@@ -1,0 +1,85 @@
+//! Checking a sealed file on the disk, without taking memory for its rows.
+
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId};
+use mneme_proto::limits::DIGEST_CHUNK_BYTES;
+use rustix::fs::{Advice, fadvise};
+
+use super::SealedShard;
+use super::file::{HEAD_BYTES, LoadAs, SealedFileError, SealedInfo, content_offset, io_at};
+use crate::limits::{CHECKED_BYTES_AT_ONCE, HEADER_PAGE_BYTES};
+
+impl SealedShard {
+    /// Checks every byte of a file that [`SealedShard::save`] wrote, and returns its combined
+    /// digest. It drops the file from the page cache, so that it reads the disk. `between` is called
+    /// with the size of each piece that was read.
+    ///
+    /// # Errors
+    /// [`SealedFileError`], also for an error of `between`.
+    pub fn check_file(
+        path: &Path,
+        (cluster, shard): (ClusterId, ShardId),
+        between: &dyn Fn(u64) -> io::Result<()>,
+    ) -> Result<u64, SealedFileError> {
+        let cached = std::fs::File::open(path).map_err(io_at("opening", path))?;
+        // This is only advice, so a file system may reject it.
+        let evict = || fadvise(&cached, 0, None, Advice::DontNeed).ok();
+        evict();
+        let load = LoadAs {
+            cluster,
+            shard,
+            region: RegionId(0),
+            generation: Generation(0),
+            seed: 0,
+        };
+        let (info, file) = SealedInfo::open(path, &load)?;
+        let read = |range: Range<u64>| {
+            let mut bytes = vec![0; (range.end - range.start) as usize];
+            let read = file.read_exact_at(&mut bytes, range.start);
+            let read = read.and_then(|()| between(bytes.len() as u64));
+            read.map(|()| bytes).map_err(io_at("reading", path))
+        };
+        let crc_of = |range: Range<u64>| {
+            let mut starts = range.clone().step_by(CHECKED_BYTES_AT_ONCE as usize);
+            let crc = starts.try_fold(0, |crc, start| {
+                let piece = read(start..range.end.min(start + CHECKED_BYTES_AT_ONCE));
+                piece.map(|piece| crc32c::crc32c_append(crc, &piece))
+            });
+            evict();
+            crc
+        };
+        let damaged = |why: &str| SealedFileError::Head {
+            path: path.to_owned(),
+            why: why.into(),
+        };
+        let chunks = info.digests.chunks.len() as u64;
+        let content = content_offset(chunks);
+        let padding = read(HEADER_PAGE_BYTES + HEAD_BYTES + 4 * chunks..content)?;
+        if padding.iter().any(|byte| *byte != 0) {
+            return Err(damaged("the padding behind its head is damaged"));
+        }
+        for (chunk, &expected) in (0..).zip(&info.digests.chunks) {
+            let start = content + chunk * DIGEST_CHUNK_BYTES;
+            let computed = crc_of(start..info.ids.start.min(start + DIGEST_CHUNK_BYTES))?;
+            if computed != expected {
+                return Err(SealedFileError::Chunk {
+                    path: path.to_owned(),
+                    chunk,
+                    expected,
+                    computed,
+                });
+            }
+        }
+        if info.ids.end - info.ids.start >= 4 {
+            let end = info.ids.end - 4;
+            if read(end..info.ids.end)? != crc_of(info.ids.start..end)?.to_le_bytes() {
+                return Err(damaged("its string ids are damaged"));
+            }
+        }
+        Ok(info.digests.combined)
+    }
+}

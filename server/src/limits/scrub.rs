@@ -1,0 +1,35 @@
+//! The bounds of checking files, and of offering them to other nodes.
+
+use std::time::Duration;
+
+/// The default time between two checks of a file.
+pub const SCRUB_INTERVAL_DEFAULT: Duration = Duration::from_secs(7 * 86_400);
+
+/// The most that the background scrub reads: 18 TiB in a week.
+pub(crate) const SCRUB_BYTES_PER_S: u64 = 32 << 20;
+
+/// The most that requested scrubs read. They take turns, so the log keeps a share of the disk.
+pub(crate) const SCRUB_REQUESTED_BYTES_PER_S: u64 = 512 << 20;
+
+/// The least and the most time between two searches for files that are due, missing or still
+/// damaged.
+pub(crate) const SCRUB_PAUSE: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(600)];
+
+/// A requested scrub that makes no progress for so long is given up.
+pub(crate) const SCRUB_STALL: Duration = Duration::from_secs(60);
+
+/// How long a requested scrub waits for the catalogue to replace copies that are out of service.
+pub(crate) const SCRUB_REPAIR_WAIT: Duration = Duration::from_secs(10);
+
+/// The slots whose checksums are compared under one hold of a shard's lock.
+pub(crate) const SCRUB_SLOTS_AT_ONCE: u64 = 256;
+
+/// A file that is written again is fsynced after so many bytes, so that no fsync takes long.
+pub(crate) const SCRUB_SYNC_BYTES: u64 = 64 << 20;
+
+/// How long a node waits for a table's lock before it offers the table's files without it. A task
+/// that writes to a hung disk holds the lock for ever.
+pub(crate) const OFFER_LOCK_WAIT: Duration = Duration::from_millis(300);
+
+/// An offer of files that was not read for so long is dropped. A later read makes it again.
+pub(crate) const OFFER_IDLE: Duration = Duration::from_secs(30);

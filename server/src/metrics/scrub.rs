@@ -1,0 +1,45 @@
+//! The metrics of the checks of files.
+
+use prometheus_client::encoding::text::encode_registry;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+
+use super::{counter, gauge};
+
+#[derive(Debug)]
+pub(crate) struct ScrubMetrics {
+    registry: Registry,
+    pub(crate) files: Counter,
+    pub(crate) bytes: Counter,
+    pub(crate) found: Counter,
+    pub(crate) repaired: Counter,
+    remaining: Gauge,
+}
+
+impl ScrubMetrics {
+    pub(crate) fn new() -> Self {
+        let mut registry = Registry::with_prefix("mneme");
+        let r = &mut registry;
+        Self {
+            files: counter(r, "scrub_files", "Sealed files and checkpoints checked"),
+            bytes: counter(r, "scrub_bytes", "Bytes read for these checks"),
+            found: counter(r, "scrub_damaged_files", "Files found damaged or missing"),
+            repaired: counter(r, "scrub_repaired_files", "Damaged files written again"),
+            remaining: gauge(
+                r,
+                "damaged_files",
+                "Files that are still damaged or missing",
+            ),
+            registry,
+        }
+    }
+
+    /// The metrics as text, without the mark that ends an exposition.
+    pub(crate) fn text(&self, remaining: usize) -> String {
+        self.remaining.set(remaining as i64);
+        let mut text = String::new();
+        encode_registry(&mut text, &self.registry).expect("writing to a string cannot fail");
+        text
+    }
+}

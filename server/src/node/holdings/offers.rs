@@ -1,0 +1,228 @@
+//! The files of a sealed shard as a node offers them to a joiner or to another copy.
+//!
+//! Versions are served from memory, after their digests were checked. The node neither writes to
+//! its disk for this nor follows a map, so a disk that is damaged, full, failed or hung does not
+//! keep them from being copied. Only the replaced mutable rows must be read from their file.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Instant;
+
+use bytes::Bytes;
+use mneme_memory::{FileImage, SealedShard};
+use mneme_proto::codec;
+use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration, TableId};
+use mneme_proto::map::{ReplicaEntry, TableMap};
+use mneme_proto::refusal::Refusal;
+use mneme_proto::table_options::ReplacedShard;
+use rustc_hash::FxHashMap;
+use tokio::task::block_in_place;
+use tokio::time::timeout;
+
+use super::Holdings;
+use super::replaced::state_of;
+use super::sealed_copies::{FileList, FileRequest, MISSING_BYTES, ShardFile};
+use crate::limits::{OFFER_IDLE, OFFER_LOCK_WAIT};
+use crate::node::error::internal;
+use crate::node::storage::HeldTable;
+
+/// A shard in an epoch, and the name of the node that reads its files.
+type OfferKey = (TableId, ShardIndex, Epoch, String);
+
+/// Each file with the place that its bytes come from.
+type Offer = Arc<[(ShardFile, Origin)]>;
+
+/// The versions of a shard that are in memory.
+type Versions = Vec<(TableGeneration, Arc<SealedShard>)>;
+
+enum Origin {
+    /// The reference is weak, so that an offer keeps no dropped version in memory.
+    Memory(Weak<SealedShard>, FileImage),
+    Disk(PathBuf),
+}
+
+impl Origin {
+    fn is_there(&self) -> bool {
+        !matches!(self, Self::Memory(rows, _) if rows.strong_count() == 0)
+    }
+
+    fn bytes(&self) -> u64 {
+        let bytes = match self {
+            Self::Memory(rows, image) => rows.upgrade().map(|rows| image.bytes(&rows)),
+            Self::Disk(path) => path.metadata().ok().map(|found| found.len()),
+        };
+        bytes.unwrap_or(MISSING_BYTES)
+    }
+
+    /// A piece of the file. It is empty if the file cannot be read, which the reader takes as
+    /// damage.
+    fn read(&self, offset: u64, bytes_max: usize) -> Option<Vec<u8>> {
+        match self {
+            Self::Memory(rows, image) => {
+                Some(image.piece(&*rows.upgrade()?, offset, bytes_max).to_vec())
+            }
+            Self::Disk(path) => {
+                let mut bytes = vec![0; bytes_max];
+                let read = File::open(path).and_then(|file| file.read_at(&mut bytes, offset));
+                let read = read.inspect_err(|error| tracing::warn!("{}: {error}", path.display()));
+                bytes.truncate(read.unwrap_or(0));
+                Some(bytes)
+            }
+        }
+    }
+}
+
+/// The offers that are being read, each with the time of its last use.
+#[derive(Default)]
+pub(crate) struct Offers(Mutex<FxHashMap<OfferKey, (Instant, Offer)>>);
+
+impl Offers {
+    fn lock(&self) -> MutexGuard<'_, FxHashMap<OfferKey, (Instant, Offer)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn get(&self, key: &OfferKey) -> Option<Offer> {
+        let mut offers = self.lock();
+        let (used, offer) = offers.get_mut(key)?;
+        *used = Instant::now();
+        let is_whole = offer.iter().all(|(_, origin)| origin.is_there());
+        is_whole.then(|| Arc::clone(offer))
+    }
+
+    pub(crate) fn forget_idle(&self) {
+        self.lock()
+            .retain(|_, (used, _)| used.elapsed() < OFFER_IDLE);
+    }
+}
+
+impl Holdings {
+    /// Answers a [`FileRequest`] of the node `reader`.
+    pub(crate) async fn read_file(
+        &self,
+        reader: &str,
+        id: TableId,
+        request: &[u8],
+    ) -> Result<Vec<Bytes>, Refusal> {
+        let FileRequest { shard, epoch, read } = codec::decode(request).map_err(internal)?;
+        let key = (id, shard, epoch, reader.to_owned());
+        let Some((file, offset)) = read else {
+            return Ok(vec![codec::encode_bytes(&self.make_offer(&key).await?)]);
+        };
+        if self.offers.get(&key).is_none() {
+            self.make_offer(&key).await?;
+        }
+        let (offer, pacer) = (self.offers.get(&key), &self.engine.pacer);
+        let mut files = offer.iter().flat_map(|offer| offer.iter());
+        let bytes = files
+            .find(|(offered, _)| *offered == file)
+            .and_then(|(_, origin)| block_in_place(|| origin.read(offset, pacer.piece_bytes())))
+            .ok_or(Refusal::NotServed { shard })?;
+        let pause_us = pacer.send(bytes.len(), Instant::now()).as_micros() as u64;
+        Ok(vec![
+            Bytes::copy_from_slice(&pause_us.to_le_bytes()),
+            bytes.into(),
+        ])
+    }
+
+    /// Offers a shard's files, if the catalogue lists the reader as its joiner or as another of its
+    /// copies (I-13).
+    async fn make_offer(&self, key: &OfferKey) -> Result<FileList, Refusal> {
+        let (id, shard, epoch, reader) = (key.0, key.1, key.2, &key.3);
+        let map = self.catalogue.map_of(id).await?;
+        let places = self.catalogue.registration.places_of(&map)?;
+        let place = places.get(shard.0 as usize).filter(|place| place.mine);
+        let place = place.ok_or(Refusal::NotServed { shard })?;
+        let joiner = place.joining_peer().filter(|_| place.epoch == epoch);
+        let is_joiner = map.generation.0 != 0 && joiner.is_some_and(|peer| peer.name == *reader);
+        let is_reader = |copy: &ReplicaEntry| map.nodes[copy.node as usize].name == *reader;
+        if !is_joiner && !map.shards[shard.0 as usize].replicas.iter().any(is_reader) {
+            return Err(Refusal::NotServed { shard });
+        }
+        let (mut versions, replaced) = self.contents_of(&map, shard, place.began).await;
+        let mut list = FileList {
+            files: Vec::new(),
+            has_mutable: matches!(replaced, Some((ReplacedShard::Kept(_), _))),
+            is_writing: matches!(replaced, Some((ReplacedShard::Writing, _))),
+        };
+        if list.is_writing {
+            return self.write_failure(id).map_or(Ok(list), |why| {
+                let why = format!(
+                    "the mutable rows that a rollback needs cannot be written: {why}; `mneme table \
+                     release {} --mutable` gives them up",
+                    map.spec.full_name()
+                );
+                Err(Refusal::Unavailable { why })
+            });
+        }
+        versions.retain(|(of, _)| !is_joiner || [map.generation, map.previous].contains(of));
+        versions.sort_by_key(|(generation, _)| *generation != map.generation);
+        let on_disk = |file| Origin::Disk(self.path_of(id, shard, file));
+        let version = |(generation, rows): (TableGeneration, Arc<SealedShard>)| {
+            let digest = rows.digests().combined;
+            let file = ShardFile::Version { generation, digest };
+            let in_memory = |image| Origin::Memory(Arc::downgrade(&rows), image);
+            let origin = rows
+                .checked_image()
+                .map_or_else(|| on_disk(file), in_memory);
+            (file, origin)
+        };
+        let replaced = replaced.and_then(|(_, file)| file);
+        let replaced = replaced.map(|file| (file, on_disk(file)));
+        block_in_place(|| {
+            let offer: Offer = versions.into_iter().map(version).chain(replaced).collect();
+            let lengths = offer.iter().map(|(file, origin)| (*file, origin.bytes()));
+            list.files = lengths.collect();
+            let mut offers = self.offers.lock();
+            offers.insert(key.clone(), (Instant::now(), offer));
+        });
+        Ok(list)
+    }
+
+    /// A shard's versions in memory, and the state and the file of its replaced rows if the table
+    /// keeps them.
+    async fn contents_of(
+        &self,
+        map: &TableMap,
+        shard: ShardIndex,
+        began: Epoch,
+    ) -> (Versions, Option<(ReplacedShard, Option<ShardFile>)>) {
+        let are_kept = map.generation.0 != 0 && map.options.replaced.is_some();
+        let replaced = |held: &HeldTable| {
+            let file = held.replaced_file(shard, began);
+            let file = file.map(|file| ShardFile::Replaced {
+                began,
+                rows: file.rows,
+            });
+            (state_of(held, shard, began), file)
+        };
+        let cell = self.table_cell(map.table);
+        if let Ok(held) = timeout(OFFER_LOCK_WAIT, cell.lock()).await {
+            let sets = held.sealed.iter();
+            let versions = sets.filter_map(|(of, set)| Some((*of, Arc::clone(set.get(&shard)?))));
+            return (versions.collect(), are_kept.then(|| replaced(&held)));
+        }
+        let table = self.engine.tables.get(map.table);
+        // A table that lags behind the map may lack a version that the lock's holder is adding.
+        let table = table.filter(|table| table.generation == map.generation);
+        let Some(table) = table else {
+            return (Vec::new(), Some((ReplacedShard::Writing, None)));
+        };
+        let sets = table.sealed.iter();
+        let versions = sets.filter_map(|(of, set)| Some((*of, Arc::clone(set.get(&shard)?))));
+        let from_disk = || {
+            let stored = self.storage.directory.stored_table(map.table).ok()?;
+            let held = HeldTable::found(stored, &self.storage.log);
+            Some(match replaced(&held) {
+                // The disk does not show the rows that are still in memory.
+                (ReplacedShard::Missing(_), _) if held.records.contains_key(&shard) => {
+                    (ReplacedShard::Writing, None)
+                }
+                found => found,
+            })
+        };
+        let replaced = are_kept.then(|| block_in_place(from_disk)).flatten();
+        (versions.collect(), replaced)
+    }
+}

@@ -1,0 +1,144 @@
+//! The files that a node should have of a table, and the check of each.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use mneme_memory::SealedShard;
+use mneme_proto::ids::{ShardId, ShardIndex, TableId};
+
+use super::{Pass, Scrubber};
+use crate::log::{JournalId, Log, LogError};
+use crate::node::holdings::{Part, ShardFile};
+use crate::node::storage::{HeldTable, load_error};
+
+/// A file that the node should have.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct OwnFile {
+    pub(super) shard: ShardIndex,
+    pub(super) kind: Kind,
+    pub(super) path: PathBuf,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// A version, or the mutable rows that the first version replaced.
+    Sealed(ShardFile),
+    /// Such a file that was missing when the node started, so that its name is not known.
+    Missing(Part),
+    /// The rows of a copy that was removed from its set, or that a rollback is restoring.
+    Removed,
+    Checkpoint(JournalId),
+}
+
+impl Scrubber {
+    pub(super) async fn files_of(&self, table: TableId) -> Vec<OwnFile> {
+        let cell = self.holdings.table_cell(table);
+        self.list(table, &*cell.lock().await)
+    }
+
+    /// The files that a start has found damaged.
+    pub(super) async fn unloadable(&self, table: TableId) -> Vec<PathBuf> {
+        let cell = self.holdings.table_cell(table);
+        let held = cell.lock().await;
+        let damaged = held.unloaded.iter().filter(|(_, error)| error.is_damage());
+        let files = damaged.filter_map(|((of, shard), _)| held.files.get(of)?.get(shard));
+        files.map(|file| file.path.clone()).collect()
+    }
+
+    /// Lists a table's files, apart from those of copies that the catalogue has given up.
+    pub(super) fn list(&self, id: TableId, held: &HeldTable) -> Vec<OwnFile> {
+        let (holdings, storage) = (&self.holdings, &self.holdings.storage);
+        let (Some(table), Some(record)) = (holdings.engine.tables.get(id), &held.record) else {
+            return Vec::new();
+        };
+        let mut files = Vec::new();
+        let places = (0..).map(ShardIndex).zip(&table.places);
+        for (shard, place) in places.filter(|(_, p)| p.mine && !p.lost || p.kept.is_some()) {
+            let mut add = |kind, path| files.push(OwnFile { shard, kind, path });
+            let mut add_missing = |part, folder: PathBuf| {
+                add(Kind::Missing(part), folder.join(format!("{shard}.*")));
+            };
+            let versions = versions_of(held, shard);
+            let previous = Part::Version(record.previous);
+            if record.previous.0 != 0 && !versions.iter().any(|file| file.part() == previous) {
+                add_missing(previous, storage.directory.sealed_dir(id, record.previous));
+            }
+            let (mutable, replaced) = (held.records.get(&shard), held.replaced.get(&shard));
+            let needs_file = mutable.is_some_and(|r| r.touched && r.journal.is_none())
+                && held.keeps_replaced()
+                && !held.mutable.contains_key(&shard);
+            if needs_file && replaced.is_none() {
+                add_missing(Part::Replaced, storage.directory.replaced_path(id));
+            }
+            for file in versions {
+                add(Kind::Sealed(file), holdings.path_of(id, shard, file));
+            }
+            if let Some(file) = replaced {
+                let (began, rows) = (file.began, file.rows);
+                let file = ShardFile::Replaced { began, rows };
+                let kind = match held.keeps_replaced() && began == place.began {
+                    true => Kind::Sealed(file),
+                    false => Kind::Removed,
+                };
+                add(kind, holdings.path_of(id, shard, file));
+            }
+            if let Some(journal) = mutable.and_then(|record| record.journal)
+                && !held.outages.contains_key(&shard)
+                && let Some(path) = storage.log.checkpoint_path(journal.id)
+            {
+                add(Kind::Checkpoint(journal.id), path);
+            }
+        }
+        files
+    }
+
+    /// Reads all of a file from the disk.
+    pub(super) fn check(&self, table: TableId, file: &OwnFile, pass: Pass) -> Result<(), LogError> {
+        let (path, shard) = (&file.path, file.shard);
+        let mut between = |bytes| {
+            self.metrics.bytes.inc_by(bytes);
+            self.pace(bytes, pass)
+        };
+        match file.kind {
+            Kind::Sealed(ShardFile::Version { digest, .. }) => {
+                self.check_version(path, ShardId { table, shard }, digest, &between)
+            }
+            Kind::Sealed(ShardFile::Replaced { .. }) | Kind::Removed => {
+                Log::scrub_standalone(path, &mut between)
+            }
+            Kind::Missing(_) => Err(LogError::invalid(path, "the file is missing")),
+            Kind::Checkpoint(journal) => {
+                let log = &self.holdings.storage.log;
+                log.scrub_checkpoint(journal, &mut between)
+            }
+        }
+    }
+
+    fn check_version(
+        &self,
+        path: &Path,
+        shard: ShardId,
+        digest: u64,
+        between: &dyn Fn(u64) -> Result<(), LogError>,
+    ) -> Result<(), LogError> {
+        let between = |bytes| between(bytes).map_err(io::Error::other);
+        let found = SealedShard::check_file(path, (self.holdings.storage.cluster, shard), &between);
+        match found.map_err(|error| load_error(path, error))? == digest {
+            true => Ok(()),
+            false => Err(LogError::invalid(
+                path,
+                "it holds other rows than its name says",
+            )),
+        }
+    }
+}
+
+/// The files of a shard's published, previous and staged versions, in memory or not.
+fn versions_of(held: &HeldTable, shard: ShardIndex) -> Vec<ShardFile> {
+    let loaded = held.sealed.iter();
+    let loaded = loaded.filter_map(|(of, set)| Some((*of, set.get(&shard)?.digests().combined)));
+    let unloaded = held.files.iter();
+    let unloaded = unloaded.filter_map(|(of, files)| Some((*of, files.get(&shard)?.digest)));
+    let file = |(generation, digest)| ShardFile::Version { generation, digest };
+    loaded.chain(unloaded).map(file).collect()
+}

@@ -1,0 +1,269 @@
+//! Scrubbing: a node checks its sealed files and checkpoints, in the background and on request.
+//!
+//! A check sets the file's modification time, and a file is due when that time is older than the
+//! interval. The schedule thus survives restarts, file by file, and a new file waits a whole
+//! interval. `files` lists and checks the files, and `rewrite` replaces the damaged ones.
+
+mod files;
+mod rewrite;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+
+use mneme_proto::control::NodeResponse;
+use mneme_proto::ids::TableId;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::scrub::ScrubReport;
+use tokio::task::{JoinSet, block_in_place};
+use tokio::time::{sleep, timeout};
+
+use super::Node;
+use super::error::internal;
+use super::holdings::Holdings;
+use crate::limits::{
+    RETRY_PAUSE, SCRUB_BYTES_PER_S, SCRUB_PAUSE, SCRUB_REPAIR_WAIT, SCRUB_REQUESTED_BYTES_PER_S,
+    SCRUB_STALL,
+};
+use crate::log::LogError;
+use crate::metrics::scrub::ScrubMetrics;
+use crate::tables::Table;
+use files::OwnFile;
+
+/// Checks the files of a node, and remembers those that stay damaged.
+pub(super) struct Scrubber {
+    holdings: Arc<Holdings>,
+    metrics: ScrubMetrics,
+    damaged: Mutex<BTreeMap<TableId, BTreeSet<PathBuf>>>,
+    /// Held by the requested scrub that has its turn.
+    turn: tokio::sync::Mutex<()>,
+    /// Grows with each piece that is read or written.
+    steps: AtomicU64,
+}
+
+/// Which files a scrub checks, and how fast.
+#[derive(Clone, Copy)]
+struct Pass {
+    /// The time since its last check after which a file is due.
+    interval: Duration,
+    bytes_per_s: u64,
+}
+
+impl Node {
+    /// A line about the files that are damaged and could not be written again, if there are any.
+    /// It names no table, so every principal may read it (I-13).
+    #[must_use]
+    pub fn damage(&self) -> Option<String> {
+        let files = match self.scrubber.remaining() {
+            0 => return None,
+            1 => "1 file is".into(),
+            files => format!("{files} files are"),
+        };
+        Some(format!(
+            "{files} damaged or missing: the node's log names the tables for `mneme table scrub`"
+        ))
+    }
+
+    /// The metrics of the scrubs as text.
+    pub(crate) fn scrub_metrics(&self) -> String {
+        self.scrubber.metrics.text(self.scrubber.remaining())
+    }
+}
+
+impl Scrubber {
+    pub(super) fn new(holdings: &Arc<Holdings>) -> Self {
+        Self {
+            holdings: Arc::clone(holdings),
+            metrics: ScrubMetrics::new(),
+            damaged: Mutex::default(),
+            turn: tokio::sync::Mutex::default(),
+            steps: AtomicU64::new(0),
+        }
+    }
+
+    /// Checks each file once in `interval`.
+    pub(super) async fn run(self: Arc<Self>, interval: Duration) {
+        let mut followed = self.holdings.followed.subscribe();
+        // The sender lives as long as the holdings.
+        let _ = followed.wait_for(|followed| *followed).await;
+        self.holdings.recovering.emptied().await;
+        let pass = Pass {
+            interval,
+            bytes_per_s: SCRUB_BYTES_PER_S,
+        };
+        loop {
+            for table in self.holdings.table_ids() {
+                // It fails only when the node stops.
+                let _ = self.scrub(table, pass).await;
+            }
+            sleep((interval / 2).clamp(SCRUB_PAUSE[0], SCRUB_PAUSE[1])).await;
+        }
+    }
+
+    /// Answers `NodeRequest::Scrub`, however long that takes while it makes progress.
+    pub(super) async fn answer(self: &Arc<Self>, table: TableId) -> Result<NodeResponse, Refusal> {
+        let log = &self.holdings.storage.log;
+        let progress = || self.steps.load(Ordering::Relaxed) + log.checkpoint_progress();
+        // The work has a task of its own, because a hung disk blocks that task.
+        let mut work = JoinSet::new();
+        work.spawn(Arc::clone(self).scrub_now(table));
+        loop {
+            let before = progress();
+            if let Ok(Some(ended)) = timeout(SCRUB_STALL, work.join_next()).await {
+                return ended.map_err(internal)?.map(NodeResponse::Scrubbed);
+            }
+            if progress() == before {
+                let why = format!(
+                    "the scrub has made no progress for {} s: check the node's disk, and try again",
+                    SCRUB_STALL.as_secs()
+                );
+                return Err(Refusal::Unavailable { why });
+            }
+        }
+    }
+
+    async fn scrub_now(self: Arc<Self>, id: TableId) -> Result<ScrubReport, Refusal> {
+        let _turn = self.turn.lock().await;
+        let table = || self.holdings.engine.tables.get(id);
+        // This waits for the table's recovery. A node whose disk has failed may follow no map.
+        if let Err(refusal) = self.holdings.refresh(id).await {
+            table().ok_or(refusal)?;
+        }
+        let began = Instant::now();
+        while table().is_some_and(|table| table.awaited_copies() > 0)
+            && began.elapsed() < SCRUB_REPAIR_WAIT
+        {
+            sleep(RETRY_PAUSE[0]).await;
+        }
+        let pass = Pass {
+            interval: Duration::ZERO,
+            bytes_per_s: SCRUB_REQUESTED_BYTES_PER_S,
+        };
+        let mut report = self.scrub(id, pass).await?;
+        report
+            .damaged
+            .extend(table().iter().flat_map(|t| unserved(t)));
+        Ok(report)
+    }
+
+    /// Checks the files of a table that are due or known to be damaged.
+    async fn scrub(&self, table: TableId, pass: Pass) -> Result<ScrubReport, LogError> {
+        let (files, mut report) = (self.files_of(table).await, ScrubReport::default());
+        let mut known = self.damaged().get(&table).cloned().unwrap_or_default();
+        known.extend(self.unloadable(table).await);
+        known.retain(|path| {
+            let is_listed = files.iter().any(|file| file.path == *path);
+            if !is_listed {
+                self.note(table, path, false);
+            }
+            is_listed
+        });
+        for file in &files {
+            let found = block_in_place(|| file.path.metadata()).ok();
+            let found = found.filter(std::fs::Metadata::is_file);
+            let age = found
+                .as_ref()
+                .and_then(|f| f.modified().ok()?.elapsed().ok());
+            if age.is_some_and(|age| age < pass.interval) && !known.contains(&file.path) {
+                continue;
+            }
+            let checked = block_in_place(|| self.check(table, file, pass));
+            self.holdings.storage.log.check_open()?;
+            self.metrics.files.inc();
+            report.files += 1;
+            report.bytes += found.map_or(0, |found| found.len());
+            match checked {
+                Ok(()) => {
+                    self.note(table, &file.path, false);
+                    // If this fails, the file is only checked again too early.
+                    let _ =
+                        block_in_place(|| File::open(&file.path)?.set_modified(SystemTime::now()));
+                }
+                // The node itself may have removed the file meanwhile.
+                Err(_) if !self.files_of(table).await.contains(file) => {}
+                Err(error) => {
+                    self.handle_damage(table, file, &error, pass, &mut report)
+                        .await
+                }
+            }
+        }
+        Ok(report)
+    }
+
+    async fn handle_damage(
+        &self,
+        table: TableId,
+        file: &OwnFile,
+        error: &LogError,
+        pass: Pass,
+        report: &mut ScrubReport,
+    ) {
+        let known = self.holdings.engine.tables.get(table);
+        let name = known.map_or_else(|| format!("#{table}"), |known| known.spec.full_name());
+        let what = format!("shard {} of '{name}': {error}", file.shard);
+        let rewritten = self.rewrite(table, file, pass).await;
+        let is_new = !self.note(table, &file.path, rewritten.is_err());
+        self.metrics.found.inc_by(is_new.into());
+        match rewritten {
+            Ok(origin) => {
+                let line = format!("{what}; it was written again from {origin}");
+                tracing::warn!("{line}");
+                self.metrics.repaired.inc();
+                report.repaired.push(line);
+            }
+            Err(why) => {
+                let line = format!("{what}; it cannot be written again: {why}");
+                if is_new {
+                    tracing::error!("{line}");
+                }
+                report.damaged.push(line);
+            }
+        }
+    }
+
+    /// Records whether a file is damaged. Returns whether it was known to be.
+    fn note(&self, table: TableId, path: &Path, is_damaged: bool) -> bool {
+        let mut damaged = self.damaged();
+        match is_damaged {
+            true => !damaged.entry(table).or_default().insert(path.to_owned()),
+            false => damaged
+                .get_mut(&table)
+                .is_some_and(|paths| paths.remove(path)),
+        }
+    }
+
+    /// Counts a piece, and pauses the thread for its share of the rate.
+    fn pace(&self, bytes: u64, pass: Pass) -> Result<(), LogError> {
+        self.steps.fetch_add(1, Ordering::Relaxed);
+        let seconds = bytes as f64 / pass.bytes_per_s as f64;
+        std::thread::sleep(Duration::from_secs_f64(seconds));
+        self.holdings.storage.log.check_open()
+    }
+
+    /// The number of files that are still damaged.
+    fn remaining(&self) -> usize {
+        let mut damaged = self.damaged();
+        damaged.retain(|table, _| self.holdings.engine.tables.get(*table).is_some());
+        damaged.values().map(BTreeSet::len).sum()
+    }
+
+    fn damaged(&self) -> MutexGuard<'_, BTreeMap<TableId, BTreeSet<PathBuf>>> {
+        self.damaged.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A line for each shard that the node cannot serve, so that it has no rows to write a file from.
+fn unserved(table: &Table) -> Vec<String> {
+    let own = (0..).zip(&table.places).filter(|(_, place)| place.mine);
+    let lines = own.filter_map(|(shard, place)| match &place.outage {
+        Some(outage) => Some(table.outage_line(shard, outage)),
+        None => place.lost.then(|| {
+            let name = table.spec.full_name();
+            format!("shard {shard} of '{name}' is lost on this node: see `mneme status`")
+        }),
+    });
+    lines.collect()
+}

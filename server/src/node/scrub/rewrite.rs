@@ -1,0 +1,192 @@
+//! Writing a damaged file again, from memory or from another copy.
+//!
+//! The new file is written under a temporary name while the table follows other changes. It takes
+//! the old one's place under the table's lock, if the table still needs it.
+
+use std::io::{self, Write};
+use std::path::Path;
+use std::sync::Arc;
+
+use mneme_memory::{FileImage, SealedShard};
+use mneme_net::private;
+use mneme_proto::ids::TableId;
+use tokio::task::block_in_place;
+
+use super::files::{Kind, OwnFile};
+use super::{Pass, Scrubber};
+use crate::limits::{COPY_PIECE_BYTES, SCRUB_SYNC_BYTES};
+use crate::node::directory::{DataDir, DataError, ReplacedFile, SealedFile};
+use crate::node::holdings::{Part, ShardFile, Temporary};
+use crate::node::storage::{HeldTable, UnverifiedShard};
+use crate::node::verify_sealed::replace_damaged;
+
+const FROM_MEMORY: &str = "memory";
+const FROM_A_COPY: &str = "another copy";
+
+fn line(error: impl std::fmt::Display) -> String {
+    error.to_string()
+}
+
+impl Scrubber {
+    /// Replaces a damaged file. Returns where its rows came from, or why it stays damaged.
+    pub(super) async fn rewrite(
+        &self,
+        table: TableId,
+        file: &OwnFile,
+        pass: Pass,
+    ) -> Result<&'static str, String> {
+        let (holdings, shard) = (&self.holdings, file.shard);
+        let (generation, digest) = match file.kind {
+            Kind::Sealed(ShardFile::Version { generation, digest }) => (generation, digest),
+            Kind::Sealed(ShardFile::Replaced { .. }) => {
+                return self.fetch(table, file, Part::Replaced, pass).await;
+            }
+            Kind::Missing(part) => return self.fetch(table, file, part, pass).await,
+            Kind::Removed => return Err("no other node has this removed copy".into()),
+            Kind::Checkpoint(journal) => {
+                let log = &holdings.storage.log;
+                return log.rewrite_checkpoint(journal).await.map(|()| FROM_MEMORY);
+            }
+        };
+        let cell = holdings.table_cell(table);
+        let in_memory = |held: &HeldTable| held.sealed.get(&generation)?.get(&shard).cloned();
+        let Some(rows) = in_memory(&*cell.lock().await) else {
+            return self
+                .fetch(table, file, Part::Version(generation), pass)
+                .await;
+        };
+        if let Some(image) = block_in_place(|| rows.checked_image()) {
+            holdings.check_room(image.bytes(&rows)).map_err(line)?;
+            let temporary = self.temporary(table, file).await?;
+            let saved = block_in_place(|| self.save(&image, &rows, &temporary.0, pass));
+            saved.map_err(|error| format!("{}: {error}", temporary.0.display()))?;
+            let new = ShardFile::Version { generation, digest };
+            return self
+                .place(table, file, new, &temporary)
+                .await
+                .map(|()| FROM_MEMORY);
+        }
+        let fetched = self
+            .fetch(table, file, Part::Version(generation), pass)
+            .await;
+        // Damaged rows must not be served, whether or not there is a file to load now.
+        let path = file.path.clone();
+        let stored = SealedFile { digest, path };
+        let damaged = UnverifiedShard::new(table, generation, shard, stored, &rows);
+        replace_damaged(holdings, damaged, rows).await;
+        fetched.map_err(|why| format!("its rows in memory are damaged too, and {why}"))
+    }
+
+    /// Writes a version's file from memory.
+    fn save(
+        &self,
+        image: &FileImage,
+        rows: &Arc<SealedShard>,
+        path: &Path,
+        pass: Pass,
+    ) -> io::Result<()> {
+        let (mut file, mut offset, mut synced) = (private::create(path)?, 0, 0);
+        while offset < image.bytes(rows) {
+            let piece = image.piece(rows, offset, COPY_PIECE_BYTES as usize);
+            file.write_all(piece)?;
+            offset += piece.len() as u64;
+            if offset - synced >= SCRUB_SYNC_BYTES {
+                file.sync_data()?;
+                synced = offset;
+            }
+            self.pace(piece.len() as u64, pass)
+                .map_err(io::Error::other)?;
+        }
+        file.sync_all()
+    }
+
+    /// Replaces a file by that of another copy, and loads it if it is a version that is not in
+    /// memory.
+    async fn fetch(
+        &self,
+        table: TableId,
+        file: &OwnFile,
+        part: Part,
+        pass: Pass,
+    ) -> Result<&'static str, String> {
+        let temporary = self.temporary(table, file).await?;
+        let check = |offered| {
+            let kind = match file.kind {
+                // The rows must be those that this node had.
+                Kind::Sealed(ShardFile::Version { .. }) => file.kind,
+                _ => Kind::Sealed(offered),
+            };
+            let (shard, path) = (file.shard, temporary.0.clone());
+            self.check(table, &OwnFile { shard, kind, path }, pass)
+        };
+        // The limit on copying paces the transfer.
+        let progress = |_| drop(self.pace(0, pass));
+        let wanted = (table, file.shard, part);
+        let fetching = self
+            .holdings
+            .fetch_part(wanted, &temporary, &progress, &check);
+        self.place(table, file, fetching.await?, &temporary).await?;
+        if let Err(refusal) = self.holdings.refresh(table).await {
+            tracing::debug!(%table, %refusal, "a fetched file is loaded with the next map");
+        }
+        Ok(FROM_A_COPY)
+    }
+
+    /// A name for the new file. The table's lock keeps its folder from being made after a drop.
+    async fn temporary(&self, table: TableId, file: &OwnFile) -> Result<Temporary, String> {
+        let cell = self.holdings.table_cell(table);
+        let held = cell.lock().await;
+        if !self.list(table, &held).contains(file) {
+            return Err("the table has changed meanwhile: scrub it again".into());
+        }
+        let folder = block_in_place(|| self.holdings.storage.directory.joining_folder(table));
+        Ok(Temporary::in_folder(&folder.map_err(line)?))
+    }
+
+    /// Puts a checked file in the place of `old`, unless the table no longer needs that.
+    async fn place(
+        &self,
+        table: TableId,
+        old: &OwnFile,
+        new: ShardFile,
+        temporary: &Temporary,
+    ) -> Result<(), String> {
+        let cell = self.holdings.table_cell(table);
+        let mut held = cell.lock().await;
+        if !self.list(table, &held).contains(old) {
+            return Ok(());
+        }
+        let (directory, shard) = (&self.holdings.storage.directory, old.shard);
+        let placed = block_in_place(|| match new {
+            ShardFile::Version { generation, digest } => {
+                let path = directory.sealed_path(table, generation, shard, digest)?;
+                DataDir::place_file(&temporary.0, &path)?;
+                let loaded = held.sealed.get(&generation);
+                if !loaded.is_some_and(|set| set.contains_key(&shard)) {
+                    held.unloaded.remove(&(generation, shard));
+                    let files = held.files.entry(generation).or_default();
+                    files.insert(shard, SealedFile { digest, path });
+                }
+                Ok::<_, DataError>(())
+            }
+            ShardFile::Replaced { began, rows } => {
+                // The name has the id of this node's copy.
+                let own = held.replaced.get(&shard).map(|file| file.began);
+                let began = own
+                    .or(held.records.get(&shard).map(|r| r.began))
+                    .unwrap_or(began);
+                let file = ReplacedFile { began, rows };
+                let path = directory.replaced_folder(table)?.join(file.name(shard));
+                DataDir::place_file(&temporary.0, &path)?;
+                let older = held
+                    .replaced
+                    .insert(shard, file)
+                    .filter(|older| *older != file);
+                older.map_or(Ok(()), |older| {
+                    directory.remove_replaced(table, &older.name(shard))
+                })
+            }
+        });
+        placed.map_err(line)
+    }
+}
