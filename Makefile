@@ -16,7 +16,7 @@ BINARY := $(if $(filter dev,$(PROFILE)),$(ALL) --lib --bins --examples,--locked 
 DEMO_TABLE := .demo/model.safetensors
 DEMO_TENSOR := embeddings.word_embeddings.weight
 
-.PHONY: help demo build wheel dist release docs debug test test-build test-deploy test-workspace test-python test-torch test-redis test-engines test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim soak
+.PHONY: help demo build wheel dist release docs debug test test-build test-deploy test-workspace test-python test-torch test-redis test-engines test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim soak soak-upgrade soak-faults
 
 help: ## List the targets.
 	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-12s %s\n' "$$name" "$$what"; done
@@ -164,7 +164,7 @@ SIMULATION := cd tests/simulation && CARGO_TARGET_DIR=$(abspath $(TARGET))/simul
 sim: ## Simulate catalogue, nodes and clients: SEEDS=10000 histories of lost messages, disks and processes.
 	export MNEME_SIM_SEEDS=$(SEEDS) && $(SIMULATION) --release no_seed_breaks_a_rule -- --nocapture
 
-soak: vm debug ## Long runs, not in CI: property tests with many cases, deeper loom, process tests repeated.
+soak: vm debug soak-upgrade soak-faults ## Long runs, not in CI: property tests with many cases, deeper loom, process tests repeated, random faults, an upgrade.
 	PROPTEST_CASES=20000 $(CARGO) test --locked --release -p mneme-proto -p mneme-memory -p mneme-net -p mneme-meta -p mneme-server -p mneme-client
 	LOOM_MAX_PREEMPTIONS=5 RUSTFLAGS="--cfg loom -A dead_code -A unused" $(CARGO) test --locked --release -p mneme-memory --lib --target-dir $(TARGET)/loom
 	for round in {1..20}; do $(MAKE) test-workspace || exit 1; done
@@ -180,6 +180,18 @@ soak: vm debug ## Long runs, not in CI: property tests with many cases, deeper l
 	MNEME_KILLS=20 $(CARGO) test --locked -p mneme-tests --test suites -- members:: retries:: storm::
 	MNEME_RELEASED=$$(scripts/released_binaries $(TARGET)/released); export MNEME_RELEASED; \
 	MNEME_KILLS=30 $(CARGO) test --locked -p mneme-tests --test suites replicas:: -- $$(scripts/test_options tests/suites/replicas) --test-threads 1 --nocapture
+
+# Both need root. `make soak-faults SOAK_SEED=7 SOAK_SECONDS=300 FAULTS=hung_disk,flip` repeats a part.
+SOAK_SECONDS ?= 1800
+SOAK_SEED ?= $$RANDOM
+SOAK := PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$$(scripts/python_site $(TARGET)) $$(scripts/python_env $(TARGET))/bin/python
+soak-faults: debug build ## Random faults against real processes with checking clients, for SOAK_SECONDS=1800 (as root).
+	$(SOAK) tests/soak/random_faults.py --mneme $(BUILT)/mneme $(if $(FAULTS),--faults $(FAULTS)) $(SOAK_SEED) $(SOAK_SECONDS)
+
+# The last of the released binaries is the newest.
+soak-upgrade: debug ## A rolling upgrade from the last release under pushes and pulls (as root).
+	released=$$(scripts/released_binaries $(TARGET)/released); \
+	$(SOAK) tests/soak/rolling_upgrade.py --old "$${released##*:}" --mneme $(TARGET)/debug/mneme
 
 # One target at a time: two cargo processes would only wait for each other.
 .NOTPARALLEL:

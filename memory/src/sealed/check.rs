@@ -15,8 +15,8 @@ use crate::limits::{CHECKED_BYTES_AT_ONCE, HEADER_PAGE_BYTES};
 
 impl SealedShard {
     /// Checks every byte of a file that [`SealedShard::save`] wrote, and returns its combined
-    /// digest. It drops the file from the page cache, so that it reads the disk. `between` is called
-    /// with the size of each piece that was read.
+    /// digest. It drops the file from the page cache, so that it reads the disk. `between` is
+    /// called with the size of each piece that was read.
     ///
     /// # Errors
     /// [`SealedFileError`], also for an error of `between`.
