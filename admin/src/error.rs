@@ -125,7 +125,7 @@ pub enum ExportError {
 /// Refuses `what` for a cache. Its nodes cannot, since they see only ordinary pulls.
 pub(crate) fn check_not_cache(table: &Table, what: &str) -> Result<(), ClientError> {
     match table.map().options.cache_layout {
-        Some(_) => Err(not_for_caches(what, &table.spec().name).into()),
+        Some(_) => Err(not_for_caches(what, &table.spec().full_name()).into()),
         None => Ok(()),
     }
 }

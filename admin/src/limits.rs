@@ -51,6 +51,10 @@ pub const PROGRESS_EVERY: Duration = Duration::from_millis(100);
 /// The lines of moves that a text shows.
 pub const MOVE_GROUPS_SHOWN: usize = 20;
 
+/// How long a wait for moves waits for a node to send a heartbeat or be declared dead. It is many
+/// leases.
+pub(crate) const HEARTBEAT_AWAITED_MAX: Duration = Duration::from_secs(30);
+
 /// How often a wait for moves asks the catalogue.
 pub const MOVES_POLL_INTERVAL: Duration = Duration::from_millis(200);
 

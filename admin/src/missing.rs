@@ -31,7 +31,7 @@ pub fn missing_line(spec: &TableSpec, missing: &[MissingShard]) -> Option<String
     Some(format!(
         "table '{}': {} of {} shards are missing ({} on {}), and --partial gives the rows of the \
          others: {why}",
-        spec.name,
+        spec.full_name(),
         shards.len(),
         spec.shards,
         shards_text(&shards),

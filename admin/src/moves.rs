@@ -4,8 +4,9 @@ use std::time::Instant;
 
 use mneme_client::blocking::Client;
 use mneme_client::{ClientError, MoveCause, MoveGroup, Refusal};
+use mneme_proto::tenant::split_name;
 
-use crate::limits::MOVES_BLOCKED_MAX;
+use crate::limits::{HEARTBEAT_AWAITED_MAX, MOVES_BLOCKED_MAX};
 
 /// What a [`MoveWait`] waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,18 +25,22 @@ pub enum Awaited {
 }
 
 impl Awaited {
-    fn includes(&self, group: &MoveGroup) -> bool {
+    fn includes(&self, group: &MoveGroup, own_tenant: &str) -> bool {
+        let is_of = |table| {
+            let (tenant, name) = split_name(table, own_tenant);
+            group.table == name && group.tenant.as_ref().is_none_or(|own| own == tenant)
+        };
         match self {
             Self::All => true,
             Self::Drain(node) => group.from.as_ref() == Some(node),
             Self::Rebalance => group.cause == MoveCause::Rebalance,
             Self::Settings(table) => {
                 let causes = [MoveCause::Repair, MoveCause::Trim, MoveCause::Tier];
-                group.table == *table && causes.contains(&group.cause)
+                is_of(table) && causes.contains(&group.cause)
             }
             // A copy that moves for another reason has not left its region yet either.
             Self::Relocation(table) => {
-                group.table == *table && (group.cause != MoveCause::Repair || group.running > 0)
+                is_of(table) && (group.cause != MoveCause::Repair || group.running > 0)
             }
         }
     }
@@ -48,28 +53,56 @@ pub struct MoveWait {
     awaited: Awaited,
     /// When a move last could go on.
     unblocked: Instant,
+    begun: Instant,
+    /// Whether each node has sent a heartbeat since then, or is dead.
+    has_heard_all: bool,
 }
 
 impl MoveWait {
     /// Begins to wait.
     #[must_use]
     pub fn new(awaited: Awaited) -> Self {
-        let unblocked = Instant::now();
-        Self { awaited, unblocked }
+        let now = Instant::now();
+        Self {
+            awaited,
+            unblocked: now,
+            begun: now,
+            has_heard_all: false,
+        }
     }
 
-    /// Returns the bytes that are left, or `None` when the moves have ended.
+    /// Checks for heartbeats from after the wait began. A node that has just died is still listed
+    /// as alive, and nothing is planned for its copies yet.
+    fn hear_nodes(&mut self, client: &Client) -> Result<(), ClientError> {
+        let waited = self.begun.elapsed();
+        let mut nodes = client.status()?.nodes.into_iter();
+        match nodes.find(|n| !n.entry.dead && u128::from(n.silent_ms) >= waited.as_millis()) {
+            Some(node) if waited >= HEARTBEAT_AWAITED_MAX => {
+                let name = node.entry.name;
+                let why = format!("node '{name}' sends no heartbeats: see `mneme node list`");
+                return Err(blocked(&why));
+            }
+            silent => self.has_heard_all = silent.is_none(),
+        }
+        Ok(())
+    }
+
+    /// Returns the bytes that are left, or `None` when the moves have ended. That is never said
+    /// from heartbeats that are older than the wait.
     ///
     /// # Errors
     /// [`Refusal::Unavailable`] with the obstacle if the moves have been blocked for some seconds,
     /// or were cancelled; [`ClientError::Catalogue`].
     pub fn poll(&mut self, client: &Client) -> Result<Option<u64>, ClientError> {
-        let status = client.maintenance_status()?;
+        if !self.has_heard_all {
+            self.hear_nodes(client)?;
+        }
+        let (status, tenant) = (client.maintenance_status()?, &client.config().tenant);
         let own = || {
             status
                 .moves
                 .iter()
-                .filter(|group| self.awaited.includes(group))
+                .filter(|group| self.awaited.includes(group, tenant))
         };
         let is_left = match &self.awaited {
             Awaited::Drain(node) if !status.draining.contains(node) => {
@@ -83,9 +116,9 @@ impl MoveWait {
             _ => own().next().is_some(),
         };
         if !is_left {
-            return Ok(None);
+            return Ok((!self.has_heard_all).then_some(0));
         }
-        let obstacle = own().find_map(|g| Some((&g.table, g.waits_for.as_ref()?)));
+        let obstacle = own().find_map(|g| Some((g.listed_name(tenant), g.waits_for.as_ref()?)));
         match obstacle.filter(|_| own().all(|group| group.waits_for.is_some())) {
             Some((table, why)) if self.unblocked.elapsed() >= MOVES_BLOCKED_MAX => {
                 return Err(blocked(&format!(

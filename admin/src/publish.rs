@@ -84,6 +84,15 @@ impl Published {
     }
 }
 
+/// Whether a table has rows. It fails if none are counted and the count lacks a node.
+fn has_rows(table: &Table) -> Result<bool, ImportError> {
+    let report = table.describe()?;
+    if report.rows == 0 {
+        report.check_counted()?;
+    }
+    Ok(report.rows > 0)
+}
+
 /// The table that is read, as it was when the publication began.
 struct Source {
     table: Table,
@@ -189,7 +198,7 @@ impl Publish {
             return Err(ImportError::Options(format!(
                 "--from names the table itself: publish into another, or end its training with \
                  `mneme table seal {}`",
-                self.name
+                from.full_name()
             )));
         }
         let mut schema = from.schema.clone();
@@ -198,7 +207,7 @@ impl Publish {
                 return Err(ImportError::Options(format!(
                     "--cast rounds floats to floats, not the {} of table '{}' to {to}",
                     elements(&schema),
-                    self.source
+                    from.full_name()
                 )));
             }
             schema.planes.iter_mut().for_each(|plane| plane.dtype = to);
@@ -221,14 +230,15 @@ impl Publish {
         wanted: &TableSpec,
         from: &TableMap,
     ) -> Result<(), ImportError> {
-        let (name, source, spec) = (&self.name, &self.source, target.spec());
+        let spec = target.spec();
+        let (name, source) = (spec.full_name(), from.spec.full_name());
         let has_other_use = spec.optimizer != Optimizer::None || from.state == TableState::Sealed;
-        if target.state() == TableState::Mutable && has_other_use && target.describe()?.rows > 0 {
+        if target.state() == TableState::Mutable && has_other_use && has_rows(target)? {
             let remedy = format!(
                 "a version from '{source}' would replace its rows and end its pushes; publish \
                  into another table, or seal this one first"
             );
-            let (table, state) = (name.clone(), "mutable".into());
+            let (table, state) = (self.name.clone(), "mutable".into());
             return Err(Refusal::TableState {
                 table,
                 state,
@@ -285,7 +295,7 @@ impl Publish {
             }
         };
         if rows == 0 {
-            let line = format!("table '{}' has no rows to publish", self.source);
+            let line = format!("table '{}' has no rows to publish", begun.spec.full_name());
             return Err(ImportError::Mismatch(line));
         }
         Ok(Source {

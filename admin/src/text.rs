@@ -3,8 +3,10 @@
 use std::borrow::Cow;
 
 use comfy_table::{Table, presets};
+use mneme_client::blocking::Client;
 use mneme_client::{ClientError, Refusal};
 pub use mneme_proto::readable::bytes;
+use mneme_proto::tenant::{full_name, listed_name, split_name};
 
 /// Escapes line breaks and terminal control characters. Use it for text from other parties, such as
 /// names of tensors, files and domains, or refusals.
@@ -62,6 +64,20 @@ pub fn fields<'a>(fields: impl IntoIterator<Item = (&'a str, String)>) -> String
 fn trimmed(table: &Table) -> String {
     let lines: Vec<String> = table.lines().map(|l| l.trim_end().to_owned()).collect();
     lines.join("\n")
+}
+
+/// A name that the client has given, as `TENANT/TABLE`: the form for suggested commands.
+#[must_use]
+pub fn in_full(client: &Client, name: &str) -> String {
+    full_name(name, &client.config().tenant)
+}
+
+/// A name that the client has given, as lists and reports show it.
+#[must_use]
+pub fn as_listed(client: &Client, name: &str) -> String {
+    let own = &client.config().tenant;
+    let (tenant, name) = split_name(name, own);
+    listed_name(tenant, name, own)
 }
 
 /// A suffix that names the tenant, for errors about an unknown table. The refusal itself does not.

@@ -306,8 +306,9 @@ impl Client {
     /// [`Refusal::UnknownTable`]; [`ClientError::Catalogue`].
     #[tracing::instrument(level = "debug", skip_all, fields(table = name))]
     pub async fn drop_table(&self, name: &str) -> Result<(), ClientError> {
+        let table = self.table(name).await?;
         let request = CatalogueRequest::DropTable {
-            table: TableRef::Id(self.table(name).await?.id()),
+            table: TableRef::Id(table.id()),
         };
         match self
             .0
@@ -322,8 +323,7 @@ impl Client {
             Err(ClientError::Refused(
                 Refusal::UnknownTable { .. } | Refusal::NotPermitted { has: None, .. },
             )) => Ok(()),
-            Err(ClientError::Refused(refusal)) => Err(refusal.of_table(name).into()),
-            Err(other) => Err(other),
+            Err(other) => Err(other.of_table(&table.name())),
         }
     }
 

@@ -11,6 +11,7 @@ use futures::future::join_all;
 use mneme_net::{CatalogueError, CatalogueLink, Endpoint, Identity, LinkOptions};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::tenant::TenantRequest;
 use tokio::runtime::Handle;
 use tokio::time::timeout_at;
 
@@ -35,6 +36,8 @@ pub(crate) struct ClusterLinks {
     pub(crate) budget: Budget,
     /// The runtime for tasks that outlive a call.
     pub(crate) runtime: Handle,
+    /// See [`ClientSettings::full_names`].
+    pub(crate) full_names: bool,
     is_closed: AtomicBool,
 }
 
@@ -62,6 +65,7 @@ impl ClusterLinks {
             caches: Caches::new(settings.cache_bytes),
             budget: Budget::new(Instant::now()),
             runtime: Handle::current(),
+            full_names: settings.full_names,
             is_closed: AtomicBool::new(false),
             endpoint,
             config,
@@ -98,36 +102,28 @@ impl ClusterLinks {
         Box::pin(async move {
             // Wait a little past the deadline: the link's own error says more than a plain timeout.
             let at_last = deadline + LAST_WORD;
-            let full_name = self.foreign_name(&request);
+            let named = named_table(&request);
+            let named = named.map(|(tenant, name)| (tenant.to_owned(), name.to_owned()));
             let answer = timeout_at(at_last.into(), self.catalogue.ask(request, deadline)).await;
-            let mut answer = answer.map_err(|_| self.silent_catalogue("the deadline passed"))?;
-            if let Some(full_name) = full_name
-                && let Err(CatalogueError::Refused(
-                    Refusal::UnknownTable { table } | Refusal::NotPermitted { table, .. },
-                )) = &mut answer
-            {
-                *table = full_name;
-            }
-            Ok(answer?)
+            let answer = answer.map_err(|_| self.silent_catalogue("the deadline passed"))?;
+            answer.map_err(|error| match (ClientError::from(error), named) {
+                // This refusal suggests no command, and callers add the tenant to its text.
+                (error @ ClientError::Refused(Refusal::UnknownTable { .. }), Some((tenant, _)))
+                    if tenant == self.config.tenant =>
+                {
+                    error
+                }
+                (error, Some((tenant, name))) => error.of_table(&self.table_name(&tenant, &name)),
+                (error, None) => error,
+            })
         })
     }
 
-    /// `TENANT/TABLE`, if the request names a table of another tenant than this client's.
-    fn foreign_name(&self, request: &CatalogueRequest) -> Option<String> {
-        use CatalogueRequest as Ask;
-        let (Ask::GetMap { table }
-        | Ask::ResetTable { table }
-        | Ask::SetTable { table, .. }
-        | Ask::Grant { table, .. }
-        | Ask::Grants { table }) = request
-        else {
-            return None;
-        };
-        match table {
-            TableRef::Name { tenant, name } if *tenant != self.config.tenant => {
-                Some(format!("{tenant}/{name}"))
-            }
-            _ => None,
+    /// The name of a table in errors. Peers leave its tenant out.
+    pub(crate) fn table_name(&self, tenant: &str, name: &str) -> String {
+        match self.full_names || tenant != self.config.tenant {
+            true => format!("{tenant}/{name}"),
+            false => name.into(),
         }
     }
 
@@ -152,6 +148,24 @@ impl ClusterLinks {
             .collect();
         let (seeds, last) = (seeds.join(","), last.to_owned());
         ClientError::Catalogue(CatalogueError::Unreachable { seeds, last })
+    }
+}
+
+/// The tenant and the name of the table that a request names, unless it does so by id.
+fn named_table(request: &CatalogueRequest) -> Option<(&str, &str)> {
+    use CatalogueRequest as Ask;
+    match request {
+        Ask::CreateTable { spec, .. } => Some((&spec.tenant, &spec.name)),
+        Ask::Tenant(TenantRequest::CheckRoom { tenant, table, .. }) => Some((tenant, table)),
+        Ask::GetMap { table }
+        | Ask::ResetTable { table }
+        | Ask::SetTable { table, .. }
+        | Ask::Grant { table, .. }
+        | Ask::Grants { table } => match table {
+            TableRef::Name { tenant, name } => Some((tenant, name)),
+            TableRef::Id(_) => None,
+        },
+        _ => None,
     }
 }
 

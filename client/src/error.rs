@@ -254,6 +254,14 @@ impl NodeFault {
         }
     }
 
+    /// Puts the table's name into a refusal.
+    pub(crate) fn of_table(self, name: &str) -> Self {
+        match self {
+            Self::Refused(refusal) => Self::Refused(refusal.of_table(name)),
+            other => other,
+        }
+    }
+
     /// The refusal, if the node has refused for a rate of the client's tenant.
     pub(crate) fn throttled(&self) -> Option<&Refusal> {
         match self {

@@ -4,6 +4,12 @@ use std::time::Duration;
 
 use mneme_proto::limits::{FRAME_BODY_BYTES_MAX, FRAME_KEYS_MAX, ROW_BYTES_MAX};
 
+/// How long a description waits for shards that are between two primaries. A promotion takes less.
+pub(crate) const TAKE_OVER_WAIT: Duration = Duration::from_secs(2);
+
+/// How often a description asks for such shards again.
+pub(crate) const TAKE_OVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// How often a rollback to the mutable table asks whether the nodes have written or read its rows.
 pub(crate) const REPLACED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 

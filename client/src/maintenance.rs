@@ -62,7 +62,12 @@ impl Client {
         let (cluster, node) = (self.cluster(), node.into());
         let request = CatalogueRequest::Stoppable { node };
         match cluster.ask(request, cluster.deadline(None)).await? {
-            CatalogueResponse::StopObstacles(obstacles) => Ok(obstacles),
+            CatalogueResponse::StopObstacles(mut obstacles) => {
+                for obstacle in obstacles.iter_mut().filter(|_| !cluster.full_names) {
+                    take_tenant(&mut obstacle.table);
+                }
+                Ok(obstacles)
+            }
             other => Err(unexpected(&other)),
         }
     }
@@ -85,8 +90,21 @@ impl Client {
     ) -> Result<MaintenanceStatus, ClientError> {
         let cluster = self.cluster();
         match cluster.ask(request, cluster.deadline(None)).await? {
-            CatalogueResponse::Maintenance(status) => Ok(status),
+            CatalogueResponse::Maintenance(mut status) => {
+                for group in &mut status.moves {
+                    group.tenant = take_tenant(&mut group.table);
+                }
+                Ok(status)
+            }
             other => Err(unexpected(&other)),
         }
     }
+}
+
+/// Takes the tenant out of `TENANT/TABLE`. A catalogue of release 0.3.0 sends the name alone.
+fn take_tenant(name: &mut String) -> Option<String> {
+    let (tenant, bare) = name.split_once('/')?;
+    let tenant = tenant.to_owned();
+    *name = bare.to_owned();
+    Some(tenant)
 }

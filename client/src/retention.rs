@@ -1,11 +1,9 @@
 //! Refuses a change of a table's options that would remove rows, unless the caller confirms it.
 
-use std::collections::BTreeMap;
-
 use futures::future::try_join_all;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::retention::{Retention, Tightening, Ttl, rows_to_evict};
+use mneme_proto::retention::{Retention, Tightening, Ttl};
 use mneme_proto::schema::SchemaError;
 
 use crate::client::Client;
@@ -64,7 +62,7 @@ impl Table {
         let report = self.describe().await?;
         let refuse = |what: String| {
             let why = format!("{what}: repeat it with --yes");
-            let change = format!("the change of table '{}'", report.spec.name);
+            let change = format!("the change of table '{}'", report.spec.full_name());
             Err(Refusal::from(SchemaError::new(&change, why)).into())
         };
         let rows = report.rows;
@@ -74,21 +72,10 @@ impl Table {
                 None => Ok(()),
             };
         }
-        if !(report.dead.is_empty() && report.lost.is_empty() && report.out_of_service.is_empty()) {
+        if !(report.uncounted.is_empty() && report.lost.is_empty()) {
             return refuse("it may remove rows, and not all shards can be asked how many".into());
         }
-        // Each node keeps to its own part of the limit.
-        let mut nodes = BTreeMap::<_, (u64, u64)>::new();
-        for shard in &report.shards {
-            let (rows, shards) = nodes.entry(shard.node).or_default();
-            (*rows, *shards) = (*rows + shard.region.rows, *shards + 1);
-        }
-        let on_node = |(rows, shards): (u64, u64)| {
-            let part =
-                u128::from(tightening.rows_max?) * u128::from(shards) / report.shards.len() as u128;
-            Some(rows_to_evict(rows, (part as u64).max(1)))
-        };
-        let evicted: u64 = nodes.into_values().filter_map(on_node).sum();
+        let evicted = (tightening.rows_max).map_or(0, |max| report.rows_to_evict(max));
         if let Some(ms) = tightening.ttl_ms.filter(|_| rows > 0) {
             let (idle, ttl) = (self.count_idle_rows(ms).await?, Ttl(ms));
             if idle > evicted {

@@ -134,6 +134,10 @@ pub(crate) struct Router {
     pub(crate) state: TableState,
     pub(crate) generation: TableGeneration,
     pub(crate) spec: Arc<TableSpec>,
+    /// The table's name in errors. The cached map adds the tenant where that is needed.
+    pub(crate) name: String,
+    /// Whether a restore has begun and not ended.
+    pub(crate) is_restoring: bool,
     /// Answered for absent keys.
     pub(crate) default_row: Vec<u8>,
     dense: Option<DenseLayout>,
@@ -192,7 +196,9 @@ impl Router {
             dense: spec.dense_layout(),
             default_row: spec.default_row(),
             hash_shift: 63 - spec.shards.trailing_zeros(),
+            name: spec.name.clone(),
             spec: Arc::new(spec),
+            is_restoring: map.options.restoring,
             is_replicated: map.options.is_replicated(),
             is_cache: map.options.cache_layout.is_some(),
             epochs: shards
@@ -376,13 +382,21 @@ impl Router {
         all
     }
 
+    /// Refuses a table whose restore has not ended.
+    pub(crate) fn check_restored(&self) -> Result<(), Refusal> {
+        match self.is_restoring {
+            true => Err(Refusal::half_restored(&self.spec).of_table(&self.name)),
+            false => Ok(()),
+        }
+    }
+
     /// Refuses pushes to a table that is sealed or lost. Other states may end by themselves.
     pub(crate) fn check_pushable(&self) -> Result<(), Refusal> {
         match self.state {
-            _ if self.is_cache => Err(cache::not_for_caches("a push", &self.spec.name)),
+            _ if self.is_cache => Err(cache::not_for_caches("a push", &self.spec.full_name())),
             TableState::Lost => self.check_served(),
             TableState::Sealed => Err(Refusal::TableState {
-                table: self.spec.name.clone(),
+                table: self.name.clone(),
                 state: self.state.word().into(),
                 remedy:
                     "a sealed table never changes; `mneme import --seal` publishes a new version"
@@ -397,15 +411,15 @@ impl Router {
     pub(crate) fn check_served(&self) -> Result<(), Refusal> {
         match self.state {
             TableState::Lost => Err(Refusal::TableLost {
-                table: self.spec.name.clone(),
+                table: self.name.clone(),
             }),
             TableState::Creating => Err(Refusal::TableState {
-                table: self.spec.name.clone(),
+                table: self.name.clone(),
                 state: self.state.word().into(),
                 remedy: "wait until its nodes have made its shards".into(),
             }),
             TableState::Loading => Err(Refusal::TableState {
-                table: self.spec.name.clone(),
+                table: self.name.clone(),
                 state: self.state.word().into(),
                 remedy: LOADING_REMEDY.into(),
             }),

@@ -26,6 +26,12 @@ pub struct ClientSettings {
     pub tcp: TcpMode,
     /// Memory for hot rows of sealed tables, all tables together. 0 turns the cache off.
     pub cache_bytes: u64,
+    /// Whether errors name the client's own tables as `TENANT/TABLE` too, so that the commands
+    /// which they suggest mean the same table to everybody. [`Client::stop_obstacles`] then names
+    /// all tables so. It is no key of the file.
+    ///
+    /// [`Client::stop_obstacles`]: crate::Client::stop_obstacles
+    pub full_names: bool,
 }
 
 impl From<ClientConfig> for ClientSettings {
@@ -34,6 +40,7 @@ impl From<ClientConfig> for ClientSettings {
             config,
             tcp: TcpMode::default(),
             cache_bytes: 0,
+            full_names: false,
         }
     }
 }
@@ -82,6 +89,7 @@ impl ClientSettings {
             config: keys.try_into().map_err(invalid)?,
             tcp: tcp.map_or(Ok(TcpMode::default()), parse_tcp)?,
             cache_bytes: cache_bytes.map_or(Ok(0), parse_cache_bytes)?,
+            full_names: false,
         };
         settings.validate()?;
         Ok(settings)

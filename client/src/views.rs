@@ -167,7 +167,8 @@ impl Table {
         deadline: Instant,
     ) -> Result<View, ClientError> {
         router.check_served()?;
-        let name = &router.spec.name;
+        router.check_restored()?;
+        let name = &router.spec.full_name();
         let Some(&layout) = router.dense() else {
             return Err(refused(format!(
                 "'{name}' is hashed, so its rows have no fixed places"

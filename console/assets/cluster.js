@@ -71,7 +71,7 @@ function moves({ moves, more_moves, copied_bytes_per_s }) {
     const label = [
       badge(group.cause, group.running ? "info" : undefined),
       " ",
-      h("b", group.table),
+      h("b", group.label),
       h("span.soft", way),
     ];
     const state = group.running

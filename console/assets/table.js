@@ -15,6 +15,7 @@ import {
   prose,
   stats,
   table,
+  tableRows,
   tableState,
   trafficStats,
 } from "./widgets.js";
@@ -108,7 +109,7 @@ export function tablePage(overview, { id }) {
       h("a.button", { href: link(`key/${id}`) }, "Look up a key"),
     ),
     stats(
-      ["Rows", count(summary.rows), `${summary.kind}, ${bytes(summary.row_bytes)} each`],
+      ["Rows", tableRows(summary), `${summary.kind}, ${bytes(summary.row_bytes)} each`],
       ["Memory", bytes(summary.bytes), "of one copy"],
       ["Shards", count(summary.shards), copies],
       ...trafficStats(summary.rates),

@@ -2,7 +2,7 @@
 
 import { choose, use } from "./api.js";
 import { h } from "./dom.js";
-import { bytes, count, of } from "./format.js";
+import { bytes, of } from "./format.js";
 import {
   figures,
   loaded,
@@ -11,6 +11,7 @@ import {
   rateColumns,
   table,
   tableLink,
+  tableRows,
   tableState,
 } from "./widgets.js";
 
@@ -18,7 +19,7 @@ const COLUMNS = [
   { title: "Table", cell: tableLink, sort: "name" },
   { title: "State", cell: tableState, sort: "state" },
   { title: "Kind", cell: (row) => row.kind, class: "minor" },
-  figures("Rows", (row) => count(row.rows), true, "rows"),
+  figures("Rows", tableRows, true, "rows"),
   figures("Memory", (row) => bytes(row.bytes), true, "bytes"),
   figures(
     "Shards",

@@ -2,7 +2,7 @@
 
 import { choose, link } from "./api.js";
 import { h } from "./dom.js";
-import { latency, rate } from "./format.js";
+import { count, latency, rate } from "./format.js";
 
 /** A titled box. `aside` stands at the right of the title. */
 export function card(title, aside, ...content) {
@@ -122,10 +122,15 @@ export function choice(label, name, options, chosen) {
 
 export const tableLink = (table) => h("a.name", { href: link(`tables/${table.id}`) }, table.label);
 
+/** A table's rows, with the nodes that the count lacks. */
+export const tableRows = ({ rows, uncounted }) =>
+  count(rows) + (uncounted.length ? ` (${uncounted.join(", ")} not counted)` : "");
+
 export function tableState(table) {
   if (table.state === "lost") return badge("lost", "critical");
   if (table.unavailable_shards)
     return badge(`${table.unavailable_shards} of ${table.shards} shards unavailable`, "critical");
+  if (table.restoring) return badge("restore incomplete", "critical");
   if (table.below_min_shards) return badge("refuses pushes", "critical");
   if (table.under_replicated_shards) return badge("lacks copies", "warning");
   return badge(table.state, { mutable: "good", sealed: "info" }[table.state]);

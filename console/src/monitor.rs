@@ -201,6 +201,7 @@ impl Sampler {
             status,
             upkeep,
             copies,
+            health: client.health()?,
             members,
             tenants: optional(client.tenants())?,
             outages: self.outages.clone(),

@@ -262,6 +262,9 @@ pub const CONTROL_INTERVAL_MIN: Duration = Duration::from_millis(5);
 /// How often the controller looks for a copy to promote while a shard has no primary.
 pub const PROMOTION_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Lists call the rows of a node uncounted once it has been silent for longer: four heartbeats.
+pub const COUNT_CURRENT_FOR: Duration = Duration::from_secs(2);
+
 /// A copy is promoted only if its node was heard from this recently: two heartbeats.
 pub const PROMOTED_HEARD_WITHIN: Duration = Duration::from_secs(1);
 

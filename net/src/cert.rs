@@ -18,7 +18,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
     GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints,
 };
-use rustls::pki_types::DnsName;
+use rustls::pki_types::{DnsName, UnixTime};
 
 use crate::date::utc;
 use crate::limits::{AUTHORITY_VALIDITY, CERT_BACKDATE, CERT_FILE_BYTES_MAX, CERT_VALIDITY};
@@ -377,6 +377,17 @@ fn write_file(path: &Path, text: &str, mode: u32) -> Result<(), CertError> {
         let _ = fs::remove_file(&temporary);
         CertError::file(path, e)
     })
+}
+
+/// The words on a certificate whose validity begins after `now`.
+pub(crate) fn not_yet_valid(not_before: UnixTime, now: UnixTime) -> String {
+    let date = |time: UnixTime| utc(SystemTime::UNIX_EPOCH + Duration::from_secs(time.as_secs()));
+    format!(
+        "certificate is not valid before {}, and this host's clock says {}: set the clock right, \
+         here or where the certificate was issued",
+        date(not_before),
+        date(now)
+    )
 }
 
 /// How long after `now` a certificate remains valid; zero once it has expired.

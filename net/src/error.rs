@@ -136,11 +136,11 @@ pub fn unanswered(addr: impl fmt::Display) -> String {
 pub enum HandshakeFault {
     /// The peer does not speak this protocol.
     NoCommonProtocol,
-    /// A certificate has expired.
+    /// A certificate is not valid at this time.
     Expired {
         /// Whose certificate it is: `the peer's` or `this end's`.
         whose: &'static str,
-        /// The end of its validity, where known.
+        /// When it expired. `None` if it has not expired by this host's clock.
         not_after: Option<SystemTime>,
     },
     /// The peer's certificate was issued by an authority that this end does not know.
@@ -205,7 +205,11 @@ impl fmt::Display for HandshakeFault {
                 whose,
                 not_after: None,
             } => {
-                write!(f, "{whose} certificate expired: issue a new one")
+                write!(
+                    f,
+                    "{whose} certificate is not yet valid, or no longer, by the peer's clock: set \
+                     the clocks of both hosts right"
+                )
             }
             Self::OtherAuthority => f.write_str(
                 "the peer's certificate was issued by another authority than this end's ca.pem",

@@ -136,9 +136,10 @@ pub(crate) fn dial_error(
 /// Converts a TLS alert from the peer into the reason why it rejected this end.
 pub(crate) fn of_alert(alert: u64, not_after: SystemTime) -> Option<HandshakeFault> {
     Some(match alert {
+        // TLS has one alert for a certificate that has expired and for one that is not yet valid.
         45 => HandshakeFault::Expired {
             whose: "this end's",
-            not_after: Some(not_after),
+            not_after: (not_after < SystemTime::now()).then_some(not_after),
         },
         44 => HandshakeFault::Revoked {
             whose: "this end's",

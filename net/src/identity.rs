@@ -251,6 +251,10 @@ fn examine(
             path: path.to_owned(),
             not_after: certificate.not_after,
         }),
+        Err(webpki::Error::CertNotValidYet { time, not_before }) => {
+            let why = crate::cert::not_yet_valid(not_before, time);
+            Err(CertError::content(path, format!("the {why}")))
+        }
         Err(webpki::Error::UnknownIssuer | webpki::Error::InvalidSignatureForPublicKey) => {
             Err(CertError::OtherAuthority(path.to_owned()))
         }

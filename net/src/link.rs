@@ -208,7 +208,7 @@ impl Link {
         let ended = utc(self.connected().peer.not_after);
         let peer = self.peer();
         self.close(&format!(
-            "the certificate of {peer} expired on {ended}: issue a new one"
+            "the certificate of {peer} expired on {ended}: issue a new one, or correct the clock"
         ));
     }
 

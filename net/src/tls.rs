@@ -260,6 +260,10 @@ impl HandshakeFault {
                 whose: "the peer's",
                 not_after: Some(UNIX_EPOCH + Duration::from_secs(not_after.as_secs())),
             },
+            CertificateError::NotValidYetContext { time, not_before } => {
+                let why = crate::cert::not_yet_valid(*not_before, *time);
+                Self::Other(format!("the peer's {why}"))
+            }
             CertificateError::UnknownIssuer | CertificateError::BadSignature => {
                 Self::OtherAuthority
             }

@@ -89,6 +89,12 @@ impl NodeProblem {
         let (node, cause) = (node.into(), cause.into());
         Self { node, cause, what }
     }
+
+    /// Whether the cause is the node's disk.
+    #[must_use]
+    pub fn is_of_disk(&self) -> bool {
+        self.cause.starts_with("disk_")
+    }
 }
 
 /// What lists must say of a table beside its summary.

@@ -195,6 +195,11 @@ pub struct MoveGroup {
     pub bytes_left: u64,
     /// What keeps the moves from beginning, other than the limits of copying.
     pub waits_for: Option<String>,
+    /// The table's tenant. A catalogue of release 0.3.0 does not tell it. It travels as a part of
+    /// `table`, because the message is released.
+    #[rkyv(with = rkyv::with::Skip)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
 }
 
 impl MoveGroup {
@@ -210,6 +215,16 @@ impl MoveGroup {
             running: 0,
             bytes_left: 0,
             waits_for: None,
+            tenant: None,
+        }
+    }
+
+    /// The table's name in lists for a client of the tenant `own`.
+    #[must_use]
+    pub fn listed_name(&self, own: &str) -> String {
+        match &self.tenant {
+            Some(tenant) => crate::tenant::listed_name(tenant, &self.table, own),
+            None => self.table.clone(),
         }
     }
 }

@@ -12,9 +12,9 @@ use crate::grant::Level;
 use crate::ids::{Epoch, ShardIndex, TableGeneration};
 use crate::limits::ERROR_KEYS_NAMED_MAX;
 use crate::readable::bytes;
-use crate::schema::SchemaError;
+use crate::schema::{SchemaError, TableSpec};
 use crate::table_limits::MAX_BYTES;
-use crate::tenant::{Quota, over_quota_line};
+use crate::tenant::{Quota, over_quota_line, split_name};
 
 /// Why a request was refused. A refused request, or refused part of one, changed nothing.
 #[derive(
@@ -204,26 +204,35 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Replaces a table id in the refusal by `name`. A request that names a table by id is refused
-    /// with that id, but its caller knows the table by name.
+    /// Puts `name` in place of the table's id, or of its name without the tenant. A request that
+    /// names a table by id is refused with that id, but its caller knows the table by name.
     #[must_use]
-    pub fn of_table(self, name: &str) -> Self {
-        match self {
-            Self::NotPermitted {
-                principal,
-                table,
-                needs,
-                has,
-            } if table.starts_with('#') => Self::NotPermitted {
-                principal,
-                table: name.to_owned(),
-                needs,
-                has,
-            },
-            Self::UnknownTable { table } if table.starts_with('#') => Self::UnknownTable {
-                table: name.to_owned(),
-            },
-            other => other,
+    pub fn of_table(mut self, name: &str) -> Self {
+        if let Self::UnknownTable { table }
+        | Self::TableExists { table }
+        | Self::TableState { table, .. }
+        | Self::TableLost { table }
+        | Self::ShardFailed { table, .. }
+        | Self::NotPermitted { table, .. }
+        | Self::TableLimit { table, .. } = &mut self
+            && (table.starts_with('#') || table == split_name(name, "").1)
+        {
+            name.clone_into(table);
+        }
+        self
+    }
+
+    /// The refusal of a table whose restore has begun and not ended.
+    #[must_use]
+    pub fn half_restored(spec: &TableSpec) -> Self {
+        Self::TableState {
+            table: spec.name.clone(),
+            state: "being restored, or its restore was interrupted".into(),
+            remedy: format!(
+                "repeat the restore with --replace, or accept its rows with `mneme table set {} \
+                 --opt restoring=false`",
+                spec.full_name()
+            ),
         }
     }
 

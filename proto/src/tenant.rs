@@ -28,6 +28,24 @@ pub fn split_name<'a>(name: &'a str, own: &'a str) -> (&'a str, &'a str) {
     name.split_once('/').unwrap_or((own, name))
 }
 
+/// `TENANT/TABLE` for a name that a client of the tenant `own` has given. Errors and suggested
+/// commands use it, because it means the same table to everybody.
+#[must_use]
+pub fn full_name(name: &str, own: &str) -> String {
+    let (tenant, name) = split_name(name, own);
+    format!("{tenant}/{name}")
+}
+
+/// How lists and reports name a table to a client of the tenant `own`: as `TENANT/TABLE`, unless
+/// the table and the client are both of the tenant `default`.
+#[must_use]
+pub fn listed_name(tenant: &str, name: &str, own: &str) -> String {
+    match tenant == TENANT_DEFAULT && own == TENANT_DEFAULT {
+        true => name.into(),
+        false => format!("{tenant}/{name}"),
+    }
+}
+
 impl TableSpec {
     /// `TENANT/TABLE`, which names the table for a client of any tenant.
     #[must_use]

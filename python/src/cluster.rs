@@ -1,7 +1,7 @@
 //! The upkeep of a cluster. Reports travel as the JSON that the command line prints.
 
 use mneme_admin::limits::MOVES_POLL_INTERVAL;
-use mneme_admin::reports::{Traffic, Upkeep};
+use mneme_admin::reports::{Obstacle, Traffic, Upkeep};
 use mneme_admin::{Awaited, MoveWait};
 use mneme_client::Maintenance;
 use pyo3::prelude::*;
@@ -72,7 +72,7 @@ impl ClusterLink {
 
     fn stop_obstacles(&self, py: Python<'_>, node: &str) -> PyResult<String> {
         let link = self.0.get();
-        link.call(py, None, |client| json(&client.stop_obstacles(node)?))
+        link.call(py, None, |client| json(&Obstacle::all(client, node)?))
     }
 
     /// Waits for the moves of the kind `what`; `name` is that of a node or a table.

@@ -182,7 +182,7 @@ impl Link {
     fn new(py: Python<'_>, config: &str, now: bool) -> PyResult<Self> {
         let read = ClientSettings::from_toml(config);
         let mut settings = read.map_err(|error| errors::plain(py, "ConfigError", error))?;
-        settings.config.interrupt = Some(SIGNALS);
+        (settings.config.interrupt, settings.full_names) = (Some(SIGNALS), true);
         let connection = match now {
             true => Connection::Made(connect(py, &settings)?),
             false => Connection::Later,
@@ -379,6 +379,13 @@ impl Link {
     /// As `mneme table list --json`: the list alone.
     fn list_tables(&self, py: Python<'_>) -> PyResult<String> {
         self.call(py, None, |client| json(&TableLine::all(client)?))
+    }
+
+    /// The warnings about loaded rows that the table removes. It had evicted so many before.
+    fn removal_warnings(&self, py: Python<'_>, name: &str, evicted: u64) -> PyResult<Vec<String>> {
+        self.call(py, Some(name), |client| {
+            Ok(mneme_admin::Removals::after(evicted).warnings(&client.table(name)?))
+        })
     }
 
     /// As `mneme status --json`.

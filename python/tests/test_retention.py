@@ -174,7 +174,8 @@ def test_snapshots_keep_ages_and_counts(cluster, name, tmp_path, in_repository):
     # The values of these rows stay as they are, but their ages and counts change.
     table.push([0, 1], np.ones((2, 2), np.float32), mode="assign")
     snapshots.create([name], name="second", since="first")
-    snapshots.restore("second", rename={name: f"{name}.again"})
+    with pytest.warns(UserWarning, match="--ttl none"):
+        snapshots.restore("second", rename={name: f"{name}.again"})
     again = cluster.table(f"{name}.again")
     assert (again.describe()["ttl_ms"], again.describe()["evict"]) == (3_600_000, "lru")
     assert frequent_keys(cluster, again, 2, tmp_path) == [0, 1]

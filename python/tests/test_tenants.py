@@ -38,8 +38,7 @@ def test_a_restore_that_cannot_finish_keeps_the_table(own_cluster, tmp_path):
     table.push(np.arange(100), np.ones((100, 4), np.float32), mode="assign")
     snapshots = own_cluster.snapshots(tmp_path)
     snapshots.create(["red/t"], name="s")
-    with pytest.raises(mneme.InvalidError, match="'red/t' of another tenant"):
-        snapshots.restore("s", replace=True)
+    assert snapshots.restore("s", replace=True)["tables"][0]["table"] == "red/t"
     own_cluster.tenants.set("red", max_bytes=3200)
     with pytest.raises(mneme.QuotaError):
         snapshots.restore("s", replace=True, rename={"red/t": "red/t"})

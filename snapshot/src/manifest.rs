@@ -123,7 +123,10 @@ impl StoredTable {
         self.spec.validate().map_err(|error| error.to_string())?;
         let listed = self.shards.iter().map(|shard| shard.shard.0);
         if self.shards.is_empty() || !listed.eq(0..self.spec.shards) {
-            return Err(format!("it lacks shards of table '{}'", self.spec.name));
+            return Err(format!(
+                "it lacks shards of table '{}'",
+                self.spec.full_name()
+            ));
         }
         Ok(())
     }

@@ -10,6 +10,7 @@ mod caches;
 mod certificates;
 mod cli;
 mod clients;
+mod counts;
 mod cxl;
 mod disaster;
 mod durability;

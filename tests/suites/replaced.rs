@@ -196,7 +196,7 @@ fn a_protected_table_keeps_its_rows() {
     mneme.ok(&[&import[..], &["--no-publish"]].concat());
     mneme.ok(&["table", "set", "t", "--protect"]);
     assert_eq!(mneme.json(&["table", "describe", "t"])["protected"], true);
-    let words = ["protected", "mneme table set t --no-protect"];
+    let words = ["protected", "mneme table set default/t --no-protect"];
     for command in ["drop", "reset", "seal", "publish"] {
         mneme.refused(1, &["table", command, "t"], &words);
     }

@@ -200,7 +200,7 @@ fn a_table_made_to_be_loaded() {
     mneme.ok(&["import", "t", file, "--create", "--seal", "--no-publish"]);
     let state = |mneme: &Mneme| mneme.json(&["table", "list"])["tables"][0]["state"].clone();
     assert_eq!(state(&mneme), "loading");
-    let why = ["'t' is loading", "table reset"];
+    let why = ["'default/t' is loading", "table reset"];
     mneme.refused(1, &["pull", "t", "--keys", "9"], &why);
     let row = serde_json::to_string(&[vec![1.0; dim]]).expect("JSON");
     let push = ["push", "t", "--mode", "assign", "--keys", "9", "--values"];

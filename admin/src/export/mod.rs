@@ -18,6 +18,7 @@ use mneme_proto::frame::Missing;
 use mneme_proto::map::TableMap;
 use mneme_proto::retention::Usage;
 use mneme_proto::schema::{TableKind, TableSpec};
+use mneme_proto::tenant::{TENANT_DEFAULT, listed_name};
 use serde::Serialize;
 
 use crate::error::check_not_cache;
@@ -44,6 +45,8 @@ pub struct Export {
 pub struct Exported {
     /// The table's name.
     pub table: String,
+    /// The table's tenant.
+    pub tenant: String,
     /// Rows that were written.
     pub rows: u64,
     /// The bytes of the written rows, without their keys.
@@ -80,7 +83,7 @@ impl Exported {
         };
         format!(
             "table '{}': {rows}, {size} in {}{note}",
-            self.table,
+            listed_name(&self.tenant, &self.table, TENANT_DEFAULT),
             files.join(", ")
         )
     }
@@ -118,7 +121,7 @@ impl Export {
 
     /// Refuses a minimum count that the table cannot compare.
     fn check_min_count(&self, map: &TableMap) -> Result<(), ExportError> {
-        let (name, most) = (&map.spec.name, Usage::COUNT_MAX);
+        let (name, most) = (&map.spec.full_name(), Usage::COUNT_MAX);
         Err(ExportError::Options(match self.min_count {
             0 | 1 => return Ok(()),
             _ if map.generation.0 != 0 => {
@@ -195,7 +198,7 @@ impl Export {
         if self.state && is_sealed {
             return Err(ExportError::Options(format!(
                 "table '{}' is sealed: it keeps no optimizer state; leave --state out",
-                spec.name
+                spec.full_name()
             )));
         }
         self.check_min_count(&begun)?;
@@ -292,7 +295,7 @@ fn check_version(table: &Table, begun: &TableMap) -> Result<(), ExportError> {
     }
     Err(ExportError::Changed(format!(
         "table '{}' got another version while it was read: try again",
-        begun.spec.name
+        begun.spec.full_name()
     )))
 }
 
@@ -339,6 +342,7 @@ fn write(
     check_version(table, begun)?;
     Ok(Exported {
         table: spec.name.clone(),
+        tenant: spec.tenant.clone(),
         rows,
         bytes: rows * stride as u64,
         files: writer.finish()?,

@@ -48,6 +48,7 @@ pub(super) fn export_scanned(
     check_version(table, begun)?;
     Ok(Exported {
         table: spec.name.clone(),
+        tenant: spec.tenant.clone(),
         rows,
         bytes: rows * stride as u64,
         files: writer.finish()?,

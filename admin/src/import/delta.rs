@@ -25,7 +25,7 @@ use mneme_snapshot::{Row, RowHashes};
 use super::source::{OnProgress, elements};
 use super::{Import, Imported};
 use crate::limits::LONG_STEP_DEADLINE;
-use crate::{ImportError, Progress, capacity, keyed, loading};
+use crate::{ImportError, Progress, Removals, capacity, keyed, loading};
 
 /// A delta that has been read and checked against the table's definition.
 pub(super) struct Delta {
@@ -66,7 +66,7 @@ impl Delta {
         if let Some(why) = misfit(import, &note, table) {
             return Err(ImportError::Mismatch(format!(
                 "{file}: table '{}' {why}",
-                spec.name
+                spec.full_name()
             )));
         }
         let parts = spec.state_parts().into_iter().filter(|_| note.with_state);
@@ -136,7 +136,11 @@ impl Delta {
             report.bytes = report.rows * self.stride as u64;
             match (import.dry_run, generation.0) {
                 (true, _) => {}
-                (false, 0) => self.apply_in_place(client, &table, progress)?,
+                (false, 0) => {
+                    let removals = Removals::before_load(&table);
+                    self.apply_in_place(client, &table, progress)?;
+                    report.warnings = removals.warnings(&table);
+                }
                 (false, _) => {
                     generation = self.load(import, client, (&table, generation), progress)?;
                 }
@@ -277,7 +281,9 @@ impl Delta {
             ..TableSpec::clone(&table.spec())
         };
         let mut counts = vec![0_u64; spec.shards as usize];
-        for shard in table.describe()?.shards {
+        let described = table.describe()?;
+        described.check_counted()?;
+        for shard in described.shards {
             counts[shard.shard.0 as usize] = shard.region.rows;
         }
         for (at, key) in self.changes.keys.numbers.iter().enumerate() {
@@ -309,7 +315,7 @@ impl Delta {
                 if table.versions()?.published == from {
                     return Ok(());
                 }
-                let what = format!("table '{}'", spec.name);
+                let what = format!("table '{}'", spec.full_name());
                 let why = "another version was published".into();
                 Err(Refusal::Conflict { what, why }.into())
             });

@@ -24,7 +24,8 @@ pub use source::elements;
 pub use target::find;
 
 use crate::s3::LocalCopy;
-use crate::{ImportError, Progress};
+use crate::text::in_full;
+use crate::{ImportError, Progress, Removals};
 use delta::Delta;
 use source::{OnProgress, Source};
 
@@ -84,6 +85,10 @@ impl Import {
         self.validate()?;
         self.validate_redis()?;
         let existing = target::existing(self, client)?;
+        if let Some(table) = &existing {
+            // Its rows could not be pulled afterwards.
+            client.table_by_id(table.table)?.check_restored()?;
+        }
         let (mut import, mut copies) = (self.clone(), Vec::new());
         for path in [&mut import.file].into_iter().chain(&mut import.keys) {
             if let Some(copy) = LocalCopy::of(path)? {
@@ -128,6 +133,7 @@ impl CheckedImport<'_> {
             Contents::Delta(delta) => delta.apply(import, client, progress),
         };
         let mut report = stored.map_err(|error| explain(&self.copies, error))?;
+        report.name_for(client);
         report.skipped_rows += self.skipped.bad.0;
         report.first_skipped = report.first_skipped.take().or(self.skipped.bad.1);
         if self.skipped.others > 0 {
@@ -171,6 +177,7 @@ impl Import {
         let replaced = replaces
             .then(|| mutable_rows(&table, existing.as_ref()))
             .flatten();
+        let removals = Removals::before_load(&table);
         let stored = target::fits_nodes(import, client, &source, &table)
             .map_err(|error| error.about(import.file.display()))
             .and_then(|()| {
@@ -193,11 +200,14 @@ impl Import {
         report.generation = stored.map_err(|error| match import.replace {
             true => error.about(format!(
                 "table '{}' was emptied and is incomplete, import again",
-                import.name
+                in_full(client, &import.name)
             )),
             false => error,
         })?;
         report.warnings.extend(source.non_finite_warning());
+        if !import.seal {
+            report.warnings.extend(removals.warnings(&table));
+        }
         Ok(report)
     }
 }
@@ -209,7 +219,7 @@ fn sealing_warning(import: &Import, table: &TableSummary) -> Option<String> {
     (import.seal && is_mutable).then(|| {
         format!(
             "table '{}' is mutable: publishing this version replaces its rows and ends its pushes",
-            import.name
+            table.spec.full_name()
         )
     })
 }
@@ -223,6 +233,7 @@ fn mutable_rows(table: &Table, listed: Option<&TableSummary>) -> Option<(u64, bo
     }
     let is_whole = map.state == TableState::Mutable && map.nodes.iter().all(|node| !node.dead);
     // Prefer the nodes' count. The catalogue's is up to one heartbeat old, so it is a fallback.
-    let rows = table.describe().map_or(listed?.rows, |report| report.rows);
+    let report = table.describe().ok().filter(|r| r.uncounted.is_empty());
+    let rows = report.map_or(listed?.rows, |report| report.rows);
     (rows > 0 || !is_whole).then_some((rows, is_whole))
 }

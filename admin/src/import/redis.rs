@@ -116,7 +116,7 @@ impl Import {
         if let Some(spec) = spec.filter(|_| self.redis.is_padded)
             && (spec.schema.dtype() != Some(Dtype::U8) || spec.row_bytes() as usize <= LENGTH_BYTES)
         {
-            let (name, rows) = (&spec.name, spec.schema.words());
+            let (name, rows) = (&spec.full_name(), spec.schema.words());
             let line =
                 format!("--padded needs rows of more than 4 u8, and table '{name}' has {rows}");
             return Err(ImportError::Options(line));

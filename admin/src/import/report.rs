@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use mneme_client::blocking::Client;
 use mneme_files::delta::DeltaNote;
 use mneme_files::listed;
 use mneme_proto::numeric::widen;
@@ -11,7 +12,7 @@ use super::Import;
 use super::source::{Source, elements};
 use crate::ImportError;
 use crate::limits::{PREVIEW_ROWS, PREVIEW_VALUES};
-use crate::text::{bytes, columns, fields, number, of, special};
+use crate::text::{as_listed, bytes, columns, fields, in_full, number, of, special};
 
 const DRY_RUN: &str = "dry run";
 
@@ -90,6 +91,12 @@ pub struct Imported {
     pub first_rows: Vec<PreviewRow>,
     #[serde(skip)]
     has_key_file: bool,
+    /// The table's name in the text.
+    #[serde(skip)]
+    listed_name: String,
+    /// The table's name in suggested commands.
+    #[serde(skip)]
+    full_name: String,
 }
 
 /// A row that a dry run would store.
@@ -180,12 +187,20 @@ impl Imported {
     pub fn new(table: &str, rows: u64, bytes: u64, state: &'static str, generation: u64) -> Self {
         Self {
             table: table.to_owned(),
+            listed_name: table.to_owned(),
+            full_name: table.to_owned(),
             rows,
             bytes,
             state,
             generation,
             ..Self::default()
         }
+    }
+
+    /// Makes the text name the table with its tenant. `client` is the one that has imported.
+    pub fn name_for(&mut self, client: &Client) {
+        self.listed_name = as_listed(client, &self.table);
+        self.full_name = in_full(client, &self.table);
     }
 
     /// Creates the report on a checked file. The generation is filled in after the rows are stored.
@@ -250,14 +265,14 @@ impl Imported {
     }
 
     fn delta_text(&self, snapshot: &str) -> String {
-        let (table, version) = (&self.table, self.generation);
+        let (table, name, version) = (&self.listed_name, &self.full_name, self.generation);
         let (set, deleted) = (of(self.rows, "row"), of(self.deleted_rows, "row"));
         let outcome = match self.state {
             _ if self.already_applied => {
                 return format!("table '{table}' is at snapshot '{snapshot}' already");
             }
             DRY_RUN => "dry run, nothing was stored".into(),
-            "waiting" => format!("version {version} waits for `mneme table publish {table}`"),
+            "waiting" => format!("version {version} waits for `mneme table publish {name}`"),
             "sealed" => format!("version {version} is published"),
             _ => "applied in place".into(),
         };
@@ -268,7 +283,8 @@ impl Imported {
     #[must_use]
     pub fn text(&self) -> String {
         if let Some(snapshot) = &self.snapshot {
-            return self.delta_text(snapshot);
+            let warnings = self.warnings.iter().map(|why| format!("\nwarning: {why}"));
+            return self.delta_text(snapshot) + &String::from_iter(warnings);
         }
         let head = match self.state {
             DRY_RUN => self.plan_text(),
@@ -325,7 +341,7 @@ impl Imported {
         };
         format!(
             "table '{}': {rows}, {size}, {how}{}",
-            self.table,
+            self.listed_name,
             self.keys_text()
         )
     }
@@ -356,7 +372,7 @@ impl Imported {
         };
         let (files, no_column) = (paths(&self.files), "no column".to_owned());
         let head = fields([
-            ("table", self.table.clone()),
+            ("table", self.listed_name.clone()),
             (
                 "rows",
                 format!("{}, {}", of(self.rows, "row"), bytes(self.bytes)),
@@ -399,7 +415,7 @@ impl Imported {
 
     fn replaced_text(&self) -> String {
         self.replaced_rows.map_or_else(String::new, |rows| {
-            let (rows, name) = (of(rows, "row"), &self.table);
+            let (rows, name) = (of(rows, "row"), &self.full_name);
             if self.replaced_incomplete {
                 return format!(
                     "\nit replaced a mutable table with shards that were lost or on dead nodes, so \

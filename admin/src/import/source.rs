@@ -306,11 +306,11 @@ impl Source {
             refuse!(
                 Mismatch,
                 "{file} has rows of {found}, table '{}' of {wanted}{advice}",
-                spec.name
+                spec.full_name()
             );
         }
         if import.replace && self.rows() == 0 {
-            let (file, name) = (import.file.display(), &spec.name);
+            let (file, name) = (import.file.display(), &spec.full_name());
             refuse!(
                 Mismatch,
                 "{file} has no rows: `mneme table reset {name}` empties the table"
@@ -325,7 +325,7 @@ impl Source {
                     Mismatch,
                     "{file} has {found}, table '{}' has {rows}: only a new version (--seal) \
                      changes that number",
-                    spec.name
+                    spec.full_name()
                 )
             }
             (TableKind::Hashed, None) if import.no_keys => {
@@ -341,7 +341,7 @@ impl Source {
                     Mismatch,
                     "table '{}' is hashed and {} has no keys: give {keys}, or --no-keys for \
                      positions",
-                    spec.name,
+                    spec.full_name(),
                     import.file.display()
                 )
             }
@@ -355,7 +355,7 @@ impl Source {
         let Some(RowKeys { numbers: keys, .. }) = &self.keys else {
             return Ok(());
         };
-        let name = &spec.name;
+        let name = &spec.full_name();
         if let Some(at) = keys.iter().position(|id| *id >= rows) {
             let id = keys[at];
             let (given, at) = (self.as_given(id), self.position(at));
@@ -376,7 +376,7 @@ impl Source {
     /// Sorts the rows of a dense table's new version by id. The version may have any number of
     /// rows, but their ids must start at 0 and have no gap.
     fn order_version(&mut self, import: &Import, spec: &TableSpec) -> Result<(), ImportError> {
-        let (file, found, name) = (import.file.display(), self.rows(), &spec.name);
+        let (file, found, name) = (import.file.display(), self.rows(), &spec.full_name());
         if found == 0 && spec.kind != (TableKind::Dense { rows: 0 }) {
             refuse!(
                 Mismatch,

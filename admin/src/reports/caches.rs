@@ -3,6 +3,7 @@
 use mneme_client::blocking::{Cache, Client};
 use mneme_client::{CacheUsage, ClientError, ValueLocation};
 use mneme_proto::map::Tier;
+use mneme_proto::tenant::{TENANT_DEFAULT, listed_name};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -61,7 +62,10 @@ impl CacheDescription {
         let (usage, piece) = (&self.usage, bytes(self.piece_bytes as u64));
         let lookups = format!("{} hits, {} misses", count(usage.hits), count(usage.misses));
         let mut lines = vec![
-            ("name", self.name.clone()),
+            (
+                "name",
+                listed_name(&self.tenant, &self.name, TENANT_DEFAULT),
+            ),
             (
                 "memory",
                 format!("{} in pieces of {piece}", bytes(self.bytes)),
@@ -81,7 +85,7 @@ impl CacheDescription {
         fields(lines)
     }
 
-    /// One line for each cache. Those of other tenants than `own` are shown as `TENANT/CACHE`.
+    /// One line for each cache. `own` is the tenant of the client that is shown the list.
     #[must_use]
     pub fn list_text(all: &[Self], own: &str) -> String {
         if all.is_empty() {
@@ -90,10 +94,7 @@ impl CacheDescription {
         let line = |cache: &Self| {
             let usage = &cache.usage;
             [
-                match cache.tenant == own {
-                    true => cache.name.clone(),
-                    false => format!("{}/{}", cache.tenant, cache.name),
-                },
+                listed_name(&cache.tenant, &cache.name, own),
                 bytes(cache.bytes),
                 bytes(usage.used_bytes),
                 count(usage.values),

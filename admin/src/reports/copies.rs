@@ -6,6 +6,7 @@ use std::time::Duration;
 use mneme_client::blocking::Table;
 use mneme_client::{ClientError, TableCopies, TableMap, Verdict, VerifiedCopy, VerifiedShard};
 use mneme_proto::map::{ReplicaEntry, ReplicaRole, ShardEntry};
+use mneme_proto::tenant::{TENANT_DEFAULT, listed_name};
 use serde::Serialize;
 
 use crate::text::{columns, count, of};
@@ -147,6 +148,7 @@ impl SetLine {
 #[derive(Debug, Serialize)]
 pub struct Verification {
     table: String,
+    tenant: String,
     /// Whether the live copies of every shard are equal.
     equal: bool,
     #[serde(flatten)]
@@ -194,6 +196,7 @@ impl Verification {
         let report = table.verify(deadline)?;
         Ok(Self {
             table: table.spec().name.clone(),
+            tenant: table.spec().tenant.clone(),
             equal: report.is_equal(),
             copies: Copies::of(&table.map()),
             shards: report.shards.into_iter().map(Into::into).collect(),
@@ -210,7 +213,7 @@ impl Verification {
     #[must_use]
     pub fn failure(&self) -> Option<String> {
         let shards = |verdict| self.with(verdict).count() as u64;
-        let table = &self.table;
+        let table = format!("{}/{}", self.tenant, self.table);
         match (shards(Verdict::Different), shards(Verdict::Undecided)) {
             (0, 0) => None,
             (0, undecided) => Some(format!(
@@ -232,7 +235,7 @@ impl Verification {
         let (all, equal) = (self.shards.len(), self.with(Verdict::Equal).count());
         let mut text = format!(
             "table '{}': the copies of {equal} of {all} shards are equal",
-            self.table
+            listed_name(&self.tenant, &self.table, TENANT_DEFAULT)
         );
         if self.copies.replicas == 1 {
             text += "\nit has one copy of each shard, so nothing was compared";

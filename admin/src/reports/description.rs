@@ -31,6 +31,9 @@ pub struct Description {
     restoring: bool,
     state: &'static str,
     rows: u64,
+    /// The nodes whose rows and bytes are not counted.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    uncounted: Vec<String>,
     bytes: u64,
     planes: Vec<Plane>,
     dim: u32,
@@ -164,6 +167,7 @@ impl Description {
             rdma_reads: spec.rdma_reads,
             state: report.state.word(),
             rows: rows_of(&spec.kind, report.rows),
+            uncounted: report.uncounted.clone(),
             bytes: report.bytes,
             planes: spec.schema.planes.clone(),
             dim: spec.schema.dim(),
@@ -233,6 +237,9 @@ impl Description {
     /// shard is shown.
     fn missing_lines(&self) -> Vec<(&'static str, String)> {
         let mut lines = Vec::from_iter(self.outage.iter().map(|o| ("unavailable", o.place())));
+        if !self.uncounted.is_empty() {
+            lines.push(("not counted", self.uncounted.join(", ")));
+        }
         lines.extend(
             self.copies
                 .shortage(self.shards)
@@ -303,10 +310,11 @@ impl Description {
         }
         lines.extend(self.retention.iter().flat_map(RetentionLines::lines));
         lines.extend(self.protected.then(|| ("protected", "yes".into())));
-        let incomplete = "under way or interrupted, so rows may be missing";
+        let incomplete = "under way or interrupted, so pulls and pushes are refused";
         lines.extend(self.restoring.then(|| ("restore", incomplete.into())));
-        let kept = "kept on disk until `mneme table release --mutable`";
-        lines.extend(self.keeps_mutable.then(|| ("mutable rows", kept.into())));
+        let name = format!("{}/{}", self.tenant, self.name);
+        let kept = format!("kept on disk until `mneme table release {name} --mutable`");
+        lines.extend(self.keeps_mutable.then_some(("mutable rows", kept)));
         lines.extend(self.engram.as_deref().into_iter().flat_map(engram_lines));
         if let Some(grants) = &self.grants {
             let grants: Vec<String> = grants

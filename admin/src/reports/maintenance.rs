@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mneme_client::{MaintenanceStatus, MoveGroup, Versions};
+use mneme_client::blocking::Client;
+use mneme_client::{ClientError, MaintenanceStatus, MoveGroup, StopObstacle, Versions};
+use mneme_proto::tenant::{TENANT_DEFAULT, listed_name};
 use serde::Serialize;
 
 use crate::limits::MOVE_GROUPS_SHOWN;
@@ -26,6 +28,46 @@ pub struct Upkeep {
     copied_bytes_per_s: u64,
     /// An estimate from the recent rate; none while nothing is copied.
     seconds_left: Option<u64>,
+    /// The tenant of the client that is shown the text.
+    #[serde(skip)]
+    own_tenant: String,
+}
+
+/// A table that needs a node, as `mneme node stoppable` prints it.
+#[derive(Debug, Serialize)]
+#[non_exhaustive]
+pub struct Obstacle {
+    /// The table's name without its tenant, and the shards that need the node.
+    #[serde(flatten)]
+    pub found: StopObstacle,
+    /// The table's name in the text.
+    #[serde(skip)]
+    pub listed_name: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    tenant: Option<String>,
+}
+
+impl Obstacle {
+    /// The obstacles to a stop of `node`. They have tenants if the client has the setting
+    /// `full_names`.
+    ///
+    /// # Errors
+    /// As [`Client::stop_obstacles`].
+    pub fn all(client: &Client, node: &str) -> Result<Vec<Self>, ClientError> {
+        let of = |mut found: StopObstacle| {
+            let (mut tenant, mut listed) = (None, found.table.clone());
+            if let Some((own, name)) = found.table.clone().split_once('/') {
+                listed = listed_name(own, name, &client.config().tenant);
+                (tenant, found.table) = (Some(own.into()), name.into());
+            }
+            Self {
+                found,
+                listed_name: listed,
+                tenant,
+            }
+        };
+        Ok(client.stop_obstacles(node)?.into_iter().map(of).collect())
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -66,11 +108,21 @@ impl From<MaintenanceStatus> for Upkeep {
             bytes_left,
             copied_bytes_per_s: status.copied_bytes_per_s,
             seconds_left: seconds_left.filter(|_| bytes_left > 0).map(|s| s + 1),
+            own_tenant: TENANT_DEFAULT.into(),
         }
     }
 }
 
 impl Upkeep {
+    /// The report with the names of tables as lists show them to a client of the tenant `own`.
+    #[must_use]
+    pub fn for_tenant(status: MaintenanceStatus, own: &str) -> Self {
+        Self {
+            own_tenant: own.into(),
+            ..status.into()
+        }
+    }
+
     /// Whether a node is being drained, or has been.
     #[must_use]
     pub fn is_draining(&self, node: &str) -> bool {
@@ -125,7 +177,8 @@ impl Upkeep {
                 group.from.clone().unwrap_or_default(),
             );
             let (shards, left) = (count(group.shards.into()), bytes(group.bytes_left));
-            [cause, group.table.clone(), from, to, shards, left, state]
+            let table = group.listed_name(&self.own_tenant);
+            [cause, table, from, to, shards, left, state]
         };
         // What waits is what an operator may have to act on.
         let mut groups: Vec<_> = self.moves.iter().collect();

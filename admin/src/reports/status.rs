@@ -9,12 +9,13 @@ use mneme_net::date::utc;
 use mneme_net::limits::CERT_WARNINGS;
 use mneme_net::tcp::TcpMode;
 use mneme_proto::control::{ClusterStatus, DiskReport, NodeStatus, PoolReport};
+use mneme_proto::health::ClusterHealth;
 use serde::Serialize;
 
-use super::Upkeep;
 use super::tables::{TableLine, lines, list_text};
 use super::tenants::{TenantLine, tenants_text};
-use crate::text::{bytes, columns, fields, plain};
+use super::{NodeProblems, Upkeep};
+use crate::text::{bytes, columns, fields};
 
 /// The cluster as it is printed.
 #[derive(Debug, Serialize)]
@@ -93,10 +94,12 @@ struct Node {
     pools: Vec<PoolReport>,
     disk: Option<DiskReport>,
     certificate_expires: CertEnd,
+    #[serde(flatten)]
+    problems: NodeProblems,
 }
 
-impl From<&NodeStatus> for Node {
-    fn from(node: &NodeStatus) -> Self {
+impl Node {
+    fn new(node: &NodeStatus, health: &ClusterHealth) -> Self {
         let tcp = node.entry.media.iter().find_map(TcpMode::offered);
         Self {
             name: node.entry.name.clone(),
@@ -112,6 +115,7 @@ impl From<&NodeStatus> for Node {
             pools: node.pools.clone(),
             disk: node.disk.clone(),
             certificate_expires: CertEnd::new(node.cert_not_after_s, SystemTime::now()),
+            problems: NodeProblems::of(node, health),
         }
     }
 }
@@ -132,9 +136,9 @@ impl Status {
     /// # Errors
     /// As [`Client::status`].
     pub fn of(client: &Client) -> Result<Self, ClientError> {
-        let status = client.status()?;
+        let (status, health) = (client.status()?, client.health()?);
         let upkeep = match client.maintenance_status() {
-            Ok(upkeep) => Some(upkeep.into()),
+            Ok(upkeep) => Some(Upkeep::for_tenant(upkeep, &client.config().tenant)),
             Err(ClientError::Refused(Refusal::Version { .. })) => None,
             Err(error) => return Err(error),
         };
@@ -145,11 +149,11 @@ impl Status {
         Ok(Self {
             upkeep,
             tenants,
-            ..Self::new(&status, lines(client, &status)?)
+            ..Self::new(&status, &health, lines(client, &status, health.clone())?)
         })
     }
 
-    fn new(status: &ClusterStatus, tables: Vec<TableLine>) -> Self {
+    fn new(status: &ClusterStatus, health: &ClusterHealth, tables: Vec<TableLine>) -> Self {
         let ends = status.member_certs_not_after_s.iter().copied();
         let ends = ends.chain(std::iter::repeat(None));
         let member = |((id, address), end): (&(u64, String), _)| Member {
@@ -162,7 +166,7 @@ impl Status {
             revision: status.revision.0,
             leader: status.leader,
             members: status.members.iter().zip(ends).map(member).collect(),
-            nodes: status.nodes.iter().map(Node::from).collect(),
+            nodes: status.nodes.iter().map(|n| Node::new(n, health)).collect(),
             tables,
             tenants: Vec::new(),
             upkeep: None,
@@ -177,7 +181,7 @@ impl Status {
         }
     }
 
-    /// A line for each certificate that ends soon, and for each disk with a fault.
+    /// A line for each certificate that ends soon, and for each problem of a node.
     fn warnings(&self) -> String {
         let members = self
             .members
@@ -189,12 +193,9 @@ impl Status {
             .map(|n| (&n.certificate_expires, "node", n.name.clone()));
         let lines = members.chain(nodes);
         let lines = lines.filter_map(|(end, kind, name)| end.warning(&format!("{kind} {name}")));
-        let fault = |node: &Node| {
-            let fault = node.disk.as_ref()?.fault.as_ref()?;
-            Some(format!("node {}: {}", node.name, plain(fault)))
-        };
-        let lines = lines.chain(self.nodes.iter().filter_map(fault));
-        lines.map(|line| format!("\n\n{line}")).collect()
+        let problems = self.nodes.iter().map(|node| node.problems.text(&node.name));
+        let lines = lines.map(|line| format!("\n\n{line}"));
+        lines.chain(problems).collect()
     }
 
     fn state_text(&self, node: &Node) -> String {

@@ -1,9 +1,14 @@
 //! The list of tables, as `mneme table list` prints it.
 
+use std::num::NonZeroU32;
+
 use mneme_client::ClientError;
 use mneme_client::blocking::Client;
 use mneme_proto::control::{ClusterStatus, NodeStatus, TableSummary};
+use mneme_proto::health::ClusterHealth;
+use mneme_proto::map::TableState;
 use mneme_proto::schema::TableKind;
+use mneme_proto::tenant::{TENANT_DEFAULT, listed_name};
 use serde::Serialize;
 
 use super::copies::Copies;
@@ -16,12 +21,19 @@ use crate::text::{bytes, columns, count};
 pub struct TableLine {
     name: String,
     tenant: String,
-    /// Whether the client must name the table as `TENANT/TABLE`.
+    /// The name in the text.
     #[serde(skip)]
-    is_foreign: bool,
+    listed_name: String,
     kind: &'static str,
     state: &'static str,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    restoring: bool,
     rows: u64,
+    /// The nodes whose present rows the count lacks.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    uncounted: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    shards_in_one_domain: Option<NonZeroU32>,
     bytes: u64,
     row_bytes: u32,
     shards: u32,
@@ -38,7 +50,10 @@ impl From<&TableSummary> for TableLine {
         Self {
             name: spec.name.clone(),
             tenant: spec.tenant.clone(),
-            is_foreign: false,
+            listed_name: listed_name(&spec.tenant, &spec.name, TENANT_DEFAULT),
+            restoring: false,
+            uncounted: Vec::new(),
+            shards_in_one_domain: None,
             kind: kind_word(&spec.kind),
             state: table.state.word(),
             rows: rows_of(&spec.kind, table.rows),
@@ -58,7 +73,7 @@ impl TableLine {
     /// # Errors
     /// As [`Client::status`].
     pub fn all(client: &Client) -> Result<Vec<Self>, ClientError> {
-        lines(client, &client.status()?)
+        lines(client, &client.status()?, client.health()?)
     }
 
     /// Adds what the table's map says of dead nodes.
@@ -81,9 +96,36 @@ impl TableLine {
             ),
             None => self.state.into(),
         };
-        match self.copies.shortage(self.shards) {
-            Some(shortage) => format!("{state}, {shortage}"),
-            None => state,
+        let restore = self.restoring.then(|| "restore incomplete".into());
+        let together = self.shards_in_one_domain.map(|shards| {
+            format!(
+                "{shards} of {} shards with copies in one failure domain",
+                self.shards
+            )
+        });
+        let parts = [
+            Some(state),
+            restore,
+            self.copies.shortage(self.shards),
+            together,
+        ];
+        Vec::from_iter(parts.into_iter().flatten()).join(", ")
+    }
+
+    fn rows_text(&self) -> String {
+        match &self.uncounted[..] {
+            [] => count(self.rows),
+            nodes => format!("{} ({} not counted)", count(self.rows), nodes.join(", ")),
+        }
+    }
+
+    /// Takes over what the catalogue notes on the table.
+    fn note(&mut self, health: &ClusterHealth, summary: &TableSummary) {
+        if let Ok(at) = (health.tables).binary_search_by_key(&summary.table, |notes| notes.table) {
+            let notes = &health.tables[at];
+            self.restoring = notes.is_restoring;
+            self.uncounted.clone_from(&notes.uncounted);
+            self.shards_in_one_domain = NonZeroU32::new(notes.shards_in_one_domain);
         }
     }
 }
@@ -98,6 +140,7 @@ impl TableLine {
 pub(super) fn lines(
     client: &Client,
     status: &ClusterStatus,
+    mut health: ClusterHealth,
 ) -> Result<Vec<TableLine>, ClientError> {
     let summaries = &status.tables;
     let replicated = client.list_copies()?;
@@ -110,7 +153,8 @@ pub(super) fn lines(
     let mut asks = summaries.len() <= TABLES_COUNTED_MAX || any_fault;
     let counted = |summary: &TableSummary| {
         let mut line = TableLine::from(summary);
-        line.is_foreign = line.tenant != client.config().tenant;
+        line.listed_name = listed_name(&line.tenant, &line.name, &client.config().tenant);
+        line.note(&health, summary);
         if let Ok(at) = replicated.binary_search_by_key(&summary.table, |copies| copies.table) {
             line.copies = (&replicated[at]).into();
         }
@@ -123,14 +167,23 @@ pub(super) fn lines(
             Ok((Outage::of(&table.map(), &report.out_of_service), report))
         };
         match (asks && (line.outage.is_none() || any_fault)).then(describe) {
-            Some(Ok((Some(outage), _))) => line.outage = Some(outage),
+            Some(Ok((Some(outage), report))) => {
+                line.outage = Some(outage);
+                if summary.state == TableState::Mutable && line.kind == "hashed" {
+                    (line.rows, line.uncounted) = (report.rows, report.uncounted);
+                }
+            }
             Some(Ok((None, report))) => {
                 line.rows = rows_of(&summary.spec.kind, report.rows);
-                line.bytes = report.bytes;
+                (line.bytes, line.uncounted) = (report.bytes, report.uncounted);
             }
             Some(Err(ClientError::Refused(_))) | None => {}
             Some(Err(error @ ClientError::Interrupted)) => return Err(error),
-            Some(Err(_)) => asks = false,
+            Some(Err(_)) => {
+                // By now the catalogue misses that node too, and names it for the other tables.
+                (asks, health) = (false, client.health()?);
+                line.note(&health, summary);
+            }
         }
         Ok(line)
     };
@@ -139,7 +192,7 @@ pub(super) fn lines(
     Ok(lines)
 }
 
-/// Formats tables as aligned columns. Those of other tenants are shown as `TENANT/TABLE`.
+/// Formats tables as aligned columns.
 #[must_use]
 pub fn list_text(tables: &[TableLine]) -> String {
     if tables.is_empty() {
@@ -148,13 +201,10 @@ pub fn list_text(tables: &[TableLine]) -> String {
     let header = ["name", "kind", "state", "rows", "memory", "row", "shards"];
     let rows = tables.iter().map(|table| {
         [
-            match table.is_foreign {
-                true => format!("{}/{}", table.tenant, table.name),
-                false => table.name.clone(),
-            },
+            table.listed_name.clone(),
             table.kind.into(),
             table.state_text(),
-            count(table.rows),
+            table.rows_text(),
             bytes(table.bytes),
             format!("{} B", table.row_bytes),
             match table.copies.replicas {

@@ -233,7 +233,7 @@ impl Traffic {
             columns(&header, lines.into_iter().map(line))
         };
         let name = |table: &TableRates| match self.tenants.len() {
-            1 => table.name.clone(),
+            1 if table.tenant == mneme_proto::tenant::TENANT_DEFAULT => table.name.clone(),
             _ => format!("{}/{}", table.tenant, table.name),
         };
         let mut parts = vec![match self.tables.is_empty() {

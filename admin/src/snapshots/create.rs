@@ -255,7 +255,7 @@ fn comparable<'a>(base: &'a Manifest, table: &StoredTable) -> Result<&'a [Stored
         Some(old) if old.spec.shards != table.spec.shards => "has another number of shards",
         Some(old) => return Ok(&old.shards),
     };
-    let (table, base) = (&table.spec.name, &base.name);
+    let (table, base) = (&table.spec.full_name(), &base.name);
     Err(format!(
         "table '{table}' was written in full, because snapshot '{base}' {why}"
     ))
@@ -294,6 +294,7 @@ impl Job {
             written_bytes: info.written_bytes,
             begin_ms: begin_time.as_micros() as f64 / 1e3,
             warnings: self.warnings,
+            listed_names: super::reports::listed_names(&self.manifest, self.snapshots.own_tenant()),
         })
     }
 

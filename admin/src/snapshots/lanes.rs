@@ -76,7 +76,7 @@ impl Lanes {
                 let base = |shard: &ShardIndex| bases.get(shard.0 as usize).cloned();
                 self.lanes.push(Lane {
                     position,
-                    table: (map.table, map.spec.name.clone()),
+                    table: (map.table, map.spec.full_name()),
                     generation: map.generation,
                     shape,
                     node: node.clone(),

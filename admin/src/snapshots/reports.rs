@@ -4,8 +4,11 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use mneme_net::date::utc;
 use mneme_proto::snapshot::{Removed, SnapshotInfo, SnapshotState};
+use mneme_proto::tenant::listed_name;
+use mneme_snapshot::Manifest;
 use serde::Serialize;
 
+use super::Snapshots;
 use crate::text::{bytes, columns, count, of};
 
 /// A snapshot that was taken.
@@ -30,6 +33,9 @@ pub struct Created {
     pub begin_ms: f64,
     /// Why tables were written in full although a base was named.
     pub warnings: Vec<String>,
+    /// The names of its tables in the text.
+    #[serde(skip)]
+    pub(super) listed_names: Vec<String>,
 }
 
 impl Created {
@@ -46,7 +52,7 @@ impl Created {
             "snapshot {}: {} of {}{changed}, {} written",
             self.snapshot,
             of(self.rows, "row"),
-            self.tables.join(", "),
+            self.listed_names.join(", "),
             bytes(self.written_bytes)
         );
         let warnings = self.warnings.iter().map(|why| format!("\nwarning: {why}"));
@@ -64,7 +70,8 @@ pub struct Restored {
     pub name: String,
     /// The tables that were restored.
     pub tables: Vec<RestoredTable>,
-    /// Where a table's settings differ from the snapshot's although no option asked for that.
+    /// Where a table's tenant or settings differ from the snapshot's although no option asked for
+    /// that, and which options remove restored rows.
     pub warnings: Vec<String>,
 }
 
@@ -74,6 +81,11 @@ pub struct Restored {
 pub struct RestoredTable {
     /// The table's name in the cluster.
     pub table: String,
+    /// Its tenant.
+    pub tenant: String,
+    /// Its name in the text.
+    #[serde(skip)]
+    pub(super) listed_name: String,
     /// Its rows.
     pub rows: u64,
     /// Its shards.
@@ -92,7 +104,7 @@ impl Restored {
             let shards = of(table.shards.into(), "shard");
             format!(
                 "table '{}': {} in {shards}, {}, {} {}\n",
-                table.table,
+                table.listed_name,
                 of(table.rows, "row"),
                 table.state,
                 if table.replaced {
@@ -120,14 +132,50 @@ pub struct Verified {
     pub tables: Vec<String>,
     /// The rows that were checked.
     pub rows: u64,
+    /// The names of its tables in the text.
+    #[serde(skip)]
+    pub(super) listed_names: Vec<String>,
 }
 
 impl Verified {
     /// The report as human-readable text.
     #[must_use]
     pub fn text(&self) -> String {
-        let (rows, tables) = (of(self.rows, "row"), self.tables.join(", "));
+        let (rows, tables) = (of(self.rows, "row"), self.listed_names.join(", "));
         format!("snapshot {} is intact: {rows} of {tables}", self.snapshot)
+    }
+}
+
+/// The names of a snapshot's tables, as lists show them to a client of the tenant `own`.
+pub(super) fn listed_names(manifest: &Manifest, own: &str) -> Vec<String> {
+    let specs = manifest.tables.iter().map(|table| &table.spec);
+    specs
+        .map(|s| listed_name(&s.tenant, &s.name, own))
+        .collect()
+}
+
+impl Snapshots {
+    /// A list of this place as human-readable text, with the tenant of each table.
+    #[must_use]
+    pub fn text_of(&self, all: &[SnapshotInfo]) -> String {
+        let named = |info: &SnapshotInfo| {
+            let own = self.own_tenant();
+            // The list has the tenant of the first table only.
+            let read = || Manifest::read(self, &info.name).ok().flatten();
+            let tables = match (info.tables.len() > 1).then(read).flatten() {
+                Some(manifest) => listed_names(&manifest, own),
+                None => Vec::from_iter(
+                    info.tables
+                        .iter()
+                        .map(|t| listed_name(&info.tenant, t, own)),
+                ),
+            };
+            SnapshotInfo {
+                tables,
+                ..info.clone()
+            }
+        };
+        list_text(&Vec::from_iter(all.iter().map(named)))
     }
 }
 

@@ -261,6 +261,7 @@ impl Snapshots {
             name: info.name,
             tables: info.tables,
             rows: info.rows,
+            listed_names: super::reports::listed_names(&manifest, self.own_tenant()),
         })
     }
 
@@ -286,6 +287,11 @@ impl Snapshots {
     /// A snapshot of this place as text.
     pub(super) fn reference(&self, name: &str) -> String {
         format!("{}@{name}", self.place)
+    }
+
+    /// The tenant of the client that has opened the place.
+    pub(super) fn own_tenant(&self) -> &str {
+        (self.tenant.as_deref()).unwrap_or(mneme_proto::tenant::TENANT_DEFAULT)
     }
 
     /// Reads a manifest. Without a name it takes the newest snapshot that has all of `tables`.

@@ -169,7 +169,7 @@ fn named(path: &Path) -> String {
 /// Tells a silent node from a miss, which a program need not do but a person must.
 fn check_answered(cache: &Cache) -> anyhow::Result<()> {
     if cache.failures() > 0 {
-        let name = &cache.table().spec().name;
+        let name = &cache.table().spec().full_name();
         bail!("a node of cache '{name}' does not answer: see `mneme cache describe {name}`");
     }
     Ok(())

@@ -94,16 +94,15 @@ pub fn run(args: &GrantArgs, session: &Session) -> anyhow::Result<()> {
         level: level.map_or("none", Level::word),
         unreached: &report.unreached,
     };
-    let note = unreached::note(&report);
+    let (table, note) = (session.listed(&args.table)?, unreached::note(&report));
     let who = match args.principal.strip_prefix(TENANT_PREFIX) {
         Some(tenant) => format!("tenant '{tenant}'"),
         None => format!("client '{}'", args.principal),
     };
     session.output.print(&granted, || match level {
-        Some(level) => format!("{who} may {} table '{}'{note}", level.verb(), args.table),
+        Some(level) => format!("{who} may {} table '{table}'{note}", level.verb()),
         None => format!(
-            "{who} has no grant on table '{}'{}{note}",
-            args.table,
+            "{who} has no grant on table '{table}'{}{note}",
             if is_unknown {
                 ", and had none before"
             } else {

@@ -41,6 +41,7 @@ use mneme_client::{ClientConfig, ClientSettings, TENANT_DEFAULT, blocking};
 use mneme_net::{CatalogueLink, Endpoint, Identity, LinkOptions};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::frame::Missing;
+use mneme_proto::tenant::{listed_name, split_name};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::limits::{LONG_STEP_DEADLINE, OPEN_FILES_WANTED};
@@ -81,12 +82,20 @@ impl Session {
         })
     }
 
+    /// A table's name that the user has given, as reports show it.
+    fn listed(&self, name: &str) -> anyhow::Result<String> {
+        let own = self.tenant()?;
+        let (tenant, name) = split_name(name, &own);
+        Ok(listed_name(tenant, name, &own))
+    }
+
     /// All settings of a client of the cluster.
     ///
     /// # Errors
     /// As [`Session::client_config`].
     pub fn client_settings(&self) -> anyhow::Result<ClientSettings> {
         let mut settings = settings::client_settings(self.file.as_ref())?;
+        settings.full_names = true;
         if let Some(deadline) = self.deadline {
             settings.config.deadline = deadline;
         }

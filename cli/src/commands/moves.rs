@@ -54,7 +54,7 @@ pub(super) fn print(
     line: &str,
     status: MaintenanceStatus,
 ) -> anyhow::Result<()> {
-    let upkeep = Upkeep::from(status);
+    let upkeep = Upkeep::for_tenant(status, &session.tenant()?);
     let text = || format!("{line}\n\n{}", upkeep.moves_text());
     Ok(session.output.print(&upkeep, text)?)
 }

@@ -3,15 +3,16 @@
 use anyhow::bail;
 use clap::{Args, Subcommand};
 use mneme_admin::{Awaited, Views};
-use mneme_client::{Maintenance, MoveCause, StopObstacle};
+use mneme_client::{Maintenance, MoveCause};
 use mneme_proto::control::{CatalogueRequest, NodeStatus, PoolReport};
+use mneme_proto::health::ClusterHealth;
 use mneme_proto::map::TableState;
 use serde::Serialize;
 
 use super::{Session, holders, moves};
 use crate::files::listed;
-use crate::output::{bytes, columns, plain};
-use mneme_admin::reports::state_word;
+use crate::output::{bytes, columns};
+use mneme_admin::reports::{NodeProblems, Obstacle, state_word};
 
 /// List, drain, rebalance, rename and remove storage nodes.
 #[derive(Debug, Args)]
@@ -91,10 +92,12 @@ struct Node {
     shards: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     fault: Option<String>,
+    #[serde(flatten)]
+    problems: NodeProblems,
 }
 
-impl From<&NodeStatus> for Node {
-    fn from(node: &NodeStatus) -> Self {
+impl Node {
+    fn new(node: &NodeStatus, health: &ClusterHealth) -> Self {
         let sum = |of: fn(&PoolReport) -> u64| node.pools.iter().map(of).sum();
         Self {
             name: node.entry.name.clone(),
@@ -106,6 +109,7 @@ impl From<&NodeStatus> for Node {
             limit_bytes: sum(|pool| pool.limit_bytes),
             shards: node.shards,
             fault: node.disk.as_ref().and_then(|disk| disk.fault.clone()),
+            problems: NodeProblems::of(node, health),
         }
     }
 }
@@ -127,14 +131,7 @@ impl Nodes {
         let header = [
             "node", "id", "domain", "state", "address", "used", "memory", "shards",
         ];
-        let fault = |node: &Node| {
-            Some(format!(
-                "\n\nnode {}: {}",
-                node.name,
-                plain(node.fault.as_ref()?)
-            ))
-        };
-        let faults: String = self.nodes.iter().filter_map(fault).collect();
+        let faults = String::from_iter(self.nodes.iter().map(|n| n.problems.text(&n.name)));
         columns(&header, self.nodes.iter().map(line)) + &faults
     }
 }
@@ -216,18 +213,19 @@ fn rebalance(runs: bool, wait: bool, session: &Session) -> anyhow::Result<()> {
 struct Stoppable<'a> {
     node: &'a str,
     stoppable: bool,
-    tables: &'a [StopObstacle],
+    tables: &'a [Obstacle],
 }
 
 fn stoppable(node: &str, session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
-    let tables = &client.stop_obstacles(node)?;
+    let tables = &Obstacle::all(&client, node)?;
     client.close();
     let stoppable = tables.is_empty();
-    let line = |table: &StopObstacle| {
-        let shards = [table.unserved_shards, table.shards_below_min_replicas];
+    let line = |table: &Obstacle| {
+        let found = &table.found;
+        let shards = [found.unserved_shards, found.shards_below_min_replicas];
         let [unserved, refusing] = shards.map(|shards| shards.to_string());
-        [table.table.clone(), unserved, refusing]
+        [table.listed_name.clone(), unserved, refusing]
     };
     let header = ["table", "shards not served", "shards below min-replicas"];
     session.output.print(
@@ -242,7 +240,7 @@ fn stoppable(node: &str, session: &Session) -> anyhow::Result<()> {
         },
     )?;
     if !stoppable {
-        let names = listed(tables.iter().map(|table| table.table.as_str()));
+        let names = listed(tables.iter().map(|table| table.listed_name.as_str()));
         bail!(
             "node '{node}' is needed by {names}: wait for missing copies (`mneme cluster wait`), \
              give the tables more (`mneme table set --replicas`), or drain the node"
@@ -305,10 +303,10 @@ fn remove(name: &str, session: &Session) -> anyhow::Result<()> {
 
 fn list(session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
-    let status = client.status()?;
+    let (status, health) = (client.status()?, client.health()?);
     client.close();
     let nodes = Nodes {
-        nodes: status.nodes.iter().map(Node::from).collect(),
+        nodes: status.nodes.iter().map(|n| Node::new(n, &health)).collect(),
     };
     session.output.print(&nodes, || nodes.text())?;
     Ok(())

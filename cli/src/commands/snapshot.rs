@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use clap::{Args, Subcommand};
 use mneme_admin::Progress;
 use mneme_admin::snapshots::{
-    Place, Restore, Snapshot, SnapshotError, SnapshotRef, Snapshots, list_text, removed_text,
+    Place, Restore, Snapshot, SnapshotError, SnapshotRef, Snapshots, removed_text,
 };
 use mneme_proto::schema::TierChoice;
 
@@ -116,8 +116,12 @@ pub fn run(args: &SnapshotArgs, session: &Session) -> anyhow::Result<()> {
         Command::Create(args) => create(args, session)?,
         Command::Restore(args) => restore(args, session)?,
         Command::List { place } => {
-            let all = in_place(session, place, Snapshots::list)?;
-            output.print(&all, || list_text(&all))?;
+            let (all, text) = in_place(session, place, |snapshots| {
+                let all = snapshots.list()?;
+                let text = (!output.json).then(|| snapshots.text_of(&all));
+                Ok((all, text))
+            })?;
+            output.print(&all, || text.unwrap_or_default())?;
         }
         Command::Verify { snapshot } => {
             let (name, never) = (snapshot.name.as_deref(), Interrupt::default());

@@ -70,6 +70,6 @@ pub fn run(args: &ClusterArgs, session: &Session) -> anyhow::Result<()> {
         }
     };
     client.close();
-    let upkeep = Upkeep::from(status);
+    let upkeep = Upkeep::for_tenant(status, &session.tenant()?);
     Ok(session.output.print(&upkeep, || upkeep.text())?)
 }

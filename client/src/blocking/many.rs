@@ -44,7 +44,10 @@ impl Client {
             true => Ok(&table.inner),
             false => Err(Refusal::Mode {
                 mode: "a call of several tables".into(),
-                why: format!("table '{}' was opened by another client", table.spec().name),
+                why: format!(
+                    "table '{}' was opened by another client",
+                    table.spec().full_name()
+                ),
             }),
         }
     }

@@ -148,7 +148,7 @@ impl Cache {
             self.geometry.value_bytes_max(),
         );
         if let Some(asked) = longest.filter(|longest| *longest > limit) {
-            let name = &self.table.spec().name;
+            let name = &self.table.spec().full_name();
             return Err(ClientError::Refused(Refusal::Limit {
                 what: format!("bytes of one value of cache '{name}', an eighth of a shard"),
                 asked,

@@ -195,7 +195,7 @@ impl Cache {
         let map = table.map();
         let geometry = CacheGeometry::of(&map.spec, &map.options);
         let found = geometry.zip(map.options.cache_layout);
-        let (geometry, layout) = found.ok_or_else(|| cache::no_cache(&map.spec.name))?;
+        let (geometry, layout) = found.ok_or_else(|| cache::no_cache(&map.spec.full_name()))?;
         Ok(Self::new(table, geometry, layout))
     }
 }

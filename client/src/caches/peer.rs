@@ -64,7 +64,7 @@ pub(super) struct NodePeer<'a> {
 
 impl NodePeer<'_> {
     fn fault(&self, fault: ControlFault) -> Fault {
-        let (node, cache) = (&self.link.route.name, &self.regions.router.spec.name);
+        let (node, cache) = (&self.link.route.name, &self.regions.router.name);
         tracing::debug!(%node, %cache, ?fault, "a request to a cache has failed");
         match fault {
             ControlFault::Refused(refusal) if refusal.wants_new_map() => Fault::Stale,

@@ -133,7 +133,7 @@ impl Table {
         let numbers: &EngramSpec = spec.engram.as_ref().ok_or_else(|| {
             let why = format!(
                 "table '{}' has no multipliers, primes and offsets: make it by `mneme engram`",
-                spec.name
+                spec.full_name()
             );
             Refusal::from(SchemaError::new("engram", why))
         })?;

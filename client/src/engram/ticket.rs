@@ -102,7 +102,7 @@ impl Ticket {
             return Err(ClientError::shape("the buffer", found, wanted));
         }
         let late = |why| ClientError::Prefetch {
-            table: self.engram.table.spec().name.clone(),
+            table: self.engram.table.name(),
             why,
         };
         let (buffers, pulled) = match self.fetch {

@@ -43,7 +43,7 @@ impl CachedMap {
         if faults.is_empty() {
             return Ok(report);
         }
-        let table = router.spec.name.clone();
+        let table = router.name.clone();
         Err(ClientError::Unavailable(Unavailable::new(table, faults)))
     }
 

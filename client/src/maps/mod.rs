@@ -61,9 +61,11 @@ impl CachedMap {
             salt: rand::random(),
             avoided: Vec::new(),
         };
+        let mut router = with_preference(router, &preference);
+        router.name = cluster.table_name(&router.spec.tenant, &router.spec.name);
         Self {
             cluster,
-            router: ArcSwap::from_pointee(with_preference(router, &preference)),
+            router: ArcSwap::from_pointee(router),
             preference: preference.into(),
             replaced: Notify::new(),
             refreshing: Mutex::new(()),
@@ -117,7 +119,7 @@ impl CachedMap {
             .cluster
             .ask_map(CatalogueRequest::GetMap { table }, deadline)
             .await
-            .map_err(|error| error.of_table(&seen.spec.name))?;
+            .map_err(|error| error.of_table(&seen.name))?;
         Ok(self.store(Router::new(&map)?))
     }
 
@@ -131,7 +133,8 @@ impl CachedMap {
     }
 
     /// The caller holds the lock of the preference.
-    fn replace(&self, router: Router) {
+    fn replace(&self, mut router: Router) {
+        router.name.clone_from(&self.router.load().name);
         self.router.store(Arc::new(router));
         self.replaced.notify_waiters();
     }
@@ -179,7 +182,7 @@ impl CachedMap {
         deadline: Instant,
     ) -> Result<CatalogueResponse, ClientError> {
         let asked = self.cluster.ask(request, deadline).await;
-        asked.map_err(|error| error.of_table(&self.router().spec.name))
+        asked.map_err(|error| error.of_table(&self.router().name))
     }
 
     /// Waits until the table's nodes have made its shards.

@@ -28,9 +28,9 @@ impl CachedMap {
 
     pub(crate) fn node_error(&self, route: &NodeRoute, fault: ControlFault) -> ClientError {
         match fault {
-            ControlFault::Refused(refusal) => refusal.of_table(&self.router().spec.name).into(),
+            ControlFault::Refused(refusal) => refusal.of_table(&self.router().name).into(),
             ControlFault::Node(why) => ClientError::Unavailable(Unavailable::new(
-                self.router().spec.name.clone(),
+                self.router().name.clone(),
                 vec![UnavailableKeys {
                     node: route.name.to_string(),
                     address: route.address.to_string(),

@@ -58,7 +58,7 @@ impl Puller {
         let row_bytes = mapped.row_bytes();
         let fits = out.len() == keys.len() * row_bytes && statuses.len() == keys.len();
         let begun_ns = now_ns();
-        if !fits || mapped.is_due(begun_ns) {
+        if !fits || mapped.router.is_restoring || mapped.is_due(begun_ns) {
             return FastPull::Miss;
         }
         let mut out = Out {

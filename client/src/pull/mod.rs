@@ -149,6 +149,12 @@ impl Puller {
             router = Box::pin(self.map.served(router, deadline)).await?;
         }
         loop {
+            if router.is_restoring {
+                // The cached map may be old, so only a fresh one refuses.
+                router = self.map.refresh(&router, deadline).await?;
+                router.check_restored()?;
+                (pending, whole) = (None, true);
+            }
             check_shape(&router, ask, out)?;
             let by = backoff.timeout(now, deadline);
             if pending.is_none() && can_read(ask) {
@@ -186,7 +192,7 @@ impl Puller {
                 return complete(cached, keys, out, true).await;
             }
             if let Some(refusal) = failed.iter().find_map(permanent) {
-                return Err(refusal.clone().of_table(&router.spec.name).into());
+                return Err(refusal.clone().of_table(&router.name).into());
             }
             keep_causes(&mut causes, &mut failed);
             let mut fresh = None;
@@ -409,7 +415,7 @@ fn named(router: &Router, failed: Failed) -> UnavailableKeys {
         node: node.map_or("none".into(), |n| n.name.to_string()),
         address: node.map_or("no address".into(), |n| n.address.to_string()),
         positions: failed.positions,
-        why: failed.why,
+        why: failed.why.of_table(&router.name),
     }
 }
 

@@ -228,7 +228,7 @@ async fn sources<'a>(
                     positions: plan.positions[keys].to_vec(),
                     why: no_path(why),
                 };
-                let (table, faults) = (router.spec.name.clone(), vec![named(router, failed)]);
+                let (table, faults) = (router.name.clone(), vec![named(router, failed)]);
                 return Err(ClientError::Unavailable(Unavailable::new(table, faults)));
             }
         } else if !attached.rails[0].is_empty() {

@@ -257,7 +257,7 @@ fn add(sum: &mut [u8], row: &[u8]) {
 fn unless_sealed(router: &Router, refusal: Refusal) -> Refusal {
     match router.state {
         TableState::Sealed => Refusal::TableState {
-            table: router.spec.name.clone(),
+            table: router.name.clone(),
             state: router.state.word().into(),
             remedy: "it takes no pushes; train in a mutable table with an optimizer".into(),
         },

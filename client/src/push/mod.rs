@@ -186,7 +186,17 @@ async fn wait_for_peer(peer: Option<Arc<Pusher>>, push: &Push, deadline: Instant
 
 /// Whether this map has no objection to a push.
 fn is_admitted(router: &Router, push: &Push) -> bool {
-    router.state == TableState::Mutable && over_limit(router, push).is_none()
+    router.state == TableState::Mutable
+        && check_restored(router, push).is_ok()
+        && over_limit(router, push).is_none()
+}
+
+/// Refuses a push to a half-restored table, unless it assigns rows as the restore does.
+fn check_restored(router: &Router, push: &Push) -> Result<(), Refusal> {
+    match push.mode {
+        PushMode::Assign => Ok(()),
+        _ => router.check_restored(),
+    }
 }
 
 /// Checks a push against the table's state and limit. The cached map may be old, so only a fresh
@@ -197,6 +207,7 @@ async fn admit(map: &CachedMap, push: &Push, deadline: Instant) -> Result<(), No
         router = map.refresh(&router, deadline).await?;
     }
     router.check_pushable()?;
+    check_restored(&router, push)?;
     over_limit(&router, push).map_or(Ok(()), Err)
 }
 

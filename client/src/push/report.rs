@@ -32,14 +32,16 @@ pub(super) fn failure(
     outcomes: Vec<Outcome>,
     source: Arc<dyn PushSource>,
 ) -> ClientError {
-    let table = &router.spec.name;
+    let table = &router.name;
     let is_in_doubt = outcomes.iter().any(Outcome::is_in_doubt);
     let is_partly_applied = outcomes.iter().any(Outcome::is_applied);
     let parts = outcomes.into_iter().zip(&push.merged.parts);
     let parts = parts.map(|(outcome, part)| {
         let fate = match outcome.fate {
             Fate::Refused(refusal) => Fate::Refused(refusal.of_table(table)),
-            fate => fate,
+            Fate::NotSent(why) => Fate::NotSent(why.of_table(table)),
+            Fate::InDoubt(why) => Fate::InDoubt(why.of_table(table)),
+            applied @ Fate::Applied { .. } => applied,
         };
         PartFate::new(part.shard, part.keys.len() as u32, fate)
     });

@@ -1,13 +1,18 @@
 //! Describes a table with the row and byte counts that its nodes report.
 
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
 use mneme_proto::ids::{NodeId, ShardIndex, TableGeneration, TableId};
-use mneme_proto::map::{Descriptor, TableState, Tier};
-use mneme_proto::retention::RetentionReport;
+use mneme_proto::map::{Descriptor, TableMap, TableState, Tier};
+use mneme_proto::refusal::Refusal;
+use mneme_proto::retention::{RetentionReport, rows_to_evict};
 use mneme_proto::schema::{Durability, TableSpec};
 
 use super::Table;
-use super::missing::MissingShard;
+use super::missing::{AWAITS_COPY, MissingShard};
 use crate::error::ClientError;
+use crate::limits::{TAKE_OVER_POLL_INTERVAL, TAKE_OVER_WAIT};
 
 /// A table with the row and byte counts that its nodes currently report.
 #[derive(Debug, Clone, PartialEq)]
@@ -41,6 +46,82 @@ pub struct TableReport {
     pub is_on_disk: bool,
     /// What the shards in `shards` have admitted and removed.
     pub retention: RetentionReport,
+    /// The names of the nodes whose shards are missing from `shards`, and so from `rows`.
+    pub uncounted: Vec<String>,
+}
+
+impl TableReport {
+    /// Checks that `rows` and `shards` lack no node, before something is decided by them.
+    ///
+    /// # Errors
+    /// [`Refusal::Unavailable`], which names the nodes.
+    pub fn check_counted(&self) -> Result<(), Refusal> {
+        if self.uncounted.is_empty() {
+            return Ok(());
+        }
+        let (table, nodes) = (self.spec.full_name(), self.uncounted.join(", "));
+        let why = format!(
+            "the rows of table '{table}' on {nodes} cannot be counted: see `mneme table describe \
+             {table}`"
+        );
+        Err(Refusal::Unavailable { why })
+    }
+
+    /// The rows that the table would evict to keep to a limit of `rows_max`. Each node keeps to
+    /// its own part of the limit.
+    #[must_use]
+    pub fn rows_to_evict(&self, rows_max: u64) -> u64 {
+        let mut nodes = BTreeMap::<_, (u64, u128)>::new();
+        for shard in &self.shards {
+            let (rows, shards) = nodes.entry(shard.node).or_default();
+            (*rows, *shards) = (*rows + shard.region.rows, *shards + 1);
+        }
+        let on_node = |(rows, shards): (u64, u128)| {
+            let part = u128::from(rows_max) * shards / self.shards.len() as u128;
+            rows_to_evict(rows, (part as u64).max(1))
+        };
+        nodes.into_values().map(on_node).sum()
+    }
+
+    /// Fills `uncounted`. Returns whether a missing shard is only on its way to another node.
+    fn find_uncounted(&mut self, map: &TableMap) -> bool {
+        if !matches!(self.state, TableState::Mutable | TableState::Sealed) {
+            return false;
+        }
+        let (mut names, mut is_moving) = (BTreeSet::new(), false);
+        for (index, shard) in (0..).map(ShardIndex).zip(&map.shards) {
+            if self
+                .shards
+                .binary_search_by_key(&index, |s| s.shard)
+                .is_ok()
+            {
+                continue;
+            }
+            // The first copy is the primary, or was it until the fail-over that is under way.
+            let first = shard.replicas.first();
+            let Some(first) = first.and_then(|copy| map.nodes.get(copy.node as usize)) else {
+                continue;
+            };
+            let outage = self
+                .out_of_service
+                .binary_search_by_key(&index, |s| s.shard);
+            let name = match outage.map(|at| &mut self.out_of_service[at]) {
+                Ok(outage) if outage.why == AWAITS_COPY => {
+                    is_moving = true;
+                    outage.node.clone_from(&first.name);
+                    &first.name
+                }
+                Ok(outage) => &outage.node,
+                Err(_) => {
+                    is_moving |= map.live_copies(shard).next().is_some();
+                    &first.name
+                }
+            };
+            names.insert(name.clone());
+        }
+        self.uncounted = names.into_iter().collect();
+        is_moving
+    }
 }
 
 /// A shard with its node, region and memory tier.
@@ -60,14 +141,33 @@ pub struct ShardReport {
 }
 
 impl Table {
-    /// The table with its rows and bytes, as its nodes count them now.
+    /// The table with its rows and bytes, as its nodes count them now. It waits briefly for a
+    /// fail-over that is under way. [`TableReport::uncounted`] names the nodes that it lacks.
     ///
     /// # Errors
     /// [`ClientError::Unavailable`], or the refusal of a node.
     #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
     pub async fn describe(&self) -> Result<TableReport, ClientError> {
+        let (deadline, mut until) = (self.cluster().deadline(None), None);
+        loop {
+            let (mut report, map) = self.describe_now(deadline).await?;
+            let now = Instant::now();
+            // Half of the time that is left stays for the last try.
+            let wait = TAKE_OVER_WAIT.min(deadline.saturating_duration_since(now) / 2);
+            let until = *until.get_or_insert(now + wait);
+            if !report.find_uncounted(&map) || now + TAKE_OVER_POLL_INTERVAL >= until {
+                return Ok(report);
+            }
+            tokio::time::sleep(TAKE_OVER_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Asks each node once. Returns the report without `uncounted`, and the map that it is of.
+    async fn describe_now(
+        &self,
+        deadline: Instant,
+    ) -> Result<(TableReport, TableMap), ClientError> {
         let cached = self.cached();
-        let deadline = self.cluster().deadline(None);
         cached.refresh(&cached.router(), deadline).await?;
         let (router, inspected) = match cached.router() {
             router if router.check_served().is_err() => (router, Vec::new()),
@@ -100,12 +200,14 @@ impl Table {
             }));
         }
         shards.sort_by_key(|report| report.shard);
+        // Both nodes of a move may have told of the same shard.
+        shards.dedup_by_key(|report| report.shard);
         out_of_service.sort_by_key(|missing: &MissingShard| missing.shard);
         let lost = (0..).zip(&map.shards);
         let lost = lost.filter(|(_, shard)| shard.replicas.iter().all(|replica| replica.lost));
         let lost = lost.map(|(shard, _)| ShardIndex(shard)).collect();
-        Ok(TableReport {
-            spec: map.spec,
+        let report = TableReport {
+            spec: map.spec.clone(),
             table: map.table,
             state: map.state,
             generation: map.generation,
@@ -118,6 +220,8 @@ impl Table {
             out_of_service,
             is_on_disk,
             retention,
-        })
+            uncounted: Vec::new(),
+        };
+        Ok((report, map))
     }
 }

@@ -19,7 +19,7 @@ pub(crate) fn check_same(found: &TableMap, wanted: &TableSpec, copies: u32) -> R
         field: field.into(),
         why: format!(
             "table '{}' exists with {has}, not {wants}: drop it or choose another name",
-            wanted.name
+            wanted.full_name()
         ),
     })
 }

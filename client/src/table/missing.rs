@@ -18,6 +18,9 @@ use crate::router::{NodeRoute, Router};
 /// A node, the shards that it was asked about, and its answer unless it is dead.
 pub(super) type Inspected = (Arc<NodeRoute>, Vec<ShardIndex>, Option<Inspection>);
 
+/// The reason of a shard that is between two primaries.
+pub(super) const AWAITS_COPY: &str = "it waits for a copy to take over";
+
 /// A shard whose rows cannot be read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -64,7 +67,7 @@ impl Table {
                 let why = match is_lost {
                     _ if outages.iter().any(|outage| outage.shard == shard) => continue,
                     true => Refusal::TableLost {
-                        table: map.spec.name.clone(),
+                        table: map.spec.full_name(),
                     }
                     .to_string(),
                     false if route.dead => format!("node '{}' is dead: start it", route.name),
@@ -147,7 +150,7 @@ impl Table {
             .out_of_service
             .extend(silent.map(|&shard| ShardOutage {
                 shard,
-                why: "it waits for a copy to take over".into(),
+                why: AWAITS_COPY.into(),
                 is_recovering: true,
             }));
         Ok((route, shards, Some(found)))

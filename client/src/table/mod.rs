@@ -66,6 +66,11 @@ impl Table {
         self.0.map.router().spec.clone()
     }
 
+    /// The table's name in errors.
+    pub(crate) fn name(&self) -> String {
+        self.0.map.router().name.clone()
+    }
+
     /// The table's id.
     #[must_use]
     pub fn id(&self) -> TableId {
@@ -184,7 +189,7 @@ impl Table {
         if faults.is_empty() {
             return check_missing(keys, statuses, options.missing);
         }
-        Err(unavailable(self.spec().name.clone(), faults))
+        Err(unavailable(self.name(), faults))
     }
 
     /// Like [`Table::pull`], but converts the rows to f32, whatever their dtypes. Each key gets
@@ -438,7 +443,7 @@ impl Table {
                 Err(NotPushed::Failed(error)) => Err(error),
                 Err(NotPushed::OverLimit(max, rows)) => {
                     let held = self.describe().await?;
-                    let refusal = max.refusal(&held.spec.name, rows, held.rows, max.rows);
+                    let refusal = max.refusal(&self.name(), rows, held.rows, max.rows);
                     Err(refusal.into())
                 }
             }

@@ -22,7 +22,7 @@ impl Table {
         let answers = cached.ask_nodes(requests.collect(), deadline).await;
         answers.map(drop).map_err(|error| {
             ClientError::Refused(Refusal::TableState {
-                table: router.spec.name.clone(),
+                table: router.name.clone(),
                 state: "set to disk, but not all its rows are there yet".into(),
                 remedy: format!("its nodes go on; set it again to wait for them ({error})"),
             })

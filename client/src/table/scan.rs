@@ -306,7 +306,7 @@ impl Scan {
             fresh.state == TableState::Sealed || fresh.spec.dense_layout().is_some();
         if has_moved && self.cursor != 0 && !has_same_slots {
             return Err(Refusal::Conflict {
-                what: format!("the scan of shard {shard} of '{}'", fresh.spec.name),
+                what: format!("the scan of shard {shard} of '{}'", fresh.spec.full_name()),
                 why: "its rows have moved, or their node has restarted: begin again".into(),
             });
         }

@@ -149,7 +149,7 @@ impl Table {
 
     pub(super) fn refused(&self, remedy: &str) -> ClientError {
         Refusal::TableState {
-            table: self.spec().name.clone(),
+            table: self.name(),
             state: self.state().word().into(),
             remedy: remedy.into(),
         }

@@ -26,19 +26,7 @@ impl Table {
     /// # Errors
     /// [`Refusal::TableState`] if one is under way or was interrupted.
     pub fn check_restored(&self) -> Result<(), Refusal> {
-        let map = self.map();
-        let table = &map.spec.name;
-        match map.options.restoring {
-            false => Ok(()),
-            true => Err(Refusal::TableState {
-                table: table.clone(),
-                state: "being restored, or its restore was interrupted".into(),
-                remedy: format!(
-                    "repeat the restore with --replace, or accept its rows with `mneme table set \
-                     {table} --opt restoring=false`"
-                ),
-            }),
-        }
+        self.cached().router().check_restored()
     }
 
     /// Copies a mutable table, as it is now, into a sealed generation and publishes it. Pushes

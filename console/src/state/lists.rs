@@ -118,6 +118,8 @@ pub(super) fn tiers(status: &ClusterStatus) -> Vec<TierUse> {
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Move {
     pub(crate) table: String,
+    /// The name, after its tenant if that is not the viewer's.
+    pub(crate) label: String,
     pub(crate) cause: MoveCause,
     pub(crate) from: Vec<String>,
     pub(crate) to: Vec<String>,
@@ -131,11 +133,18 @@ pub(crate) struct Move {
 }
 
 /// The moves that are listed, running ones first, and the number of the others.
-pub(super) fn moves(upkeep: &MaintenanceStatus, before: &[Move]) -> (Vec<Move>, usize) {
+pub(super) fn moves(
+    upkeep: &MaintenanceStatus,
+    before: &[Move],
+    viewer: &Viewer,
+) -> (Vec<Move>, usize) {
     let mut all = BTreeMap::new();
     for group in &upkeep.moves {
-        let sum = all.entry((group.cause, &group.table)).or_insert(Move {
+        let tenant = group.tenant.as_ref().unwrap_or(&viewer.tenant);
+        let label = table_label(tenant, &group.table, viewer);
+        let sum = all.entry((group.cause, label.clone())).or_insert(Move {
             table: group.table.clone(),
+            label,
             cause: group.cause,
             from: Vec::new(),
             to: Vec::new(),
@@ -158,7 +167,7 @@ pub(super) fn moves(upkeep: &MaintenanceStatus, before: &[Move]) -> (Vec<Move>, 
     let more = moves.len().saturating_sub(MOVES_LISTED_MAX);
     moves.truncate(MOVES_LISTED_MAX);
     for sum in &mut moves {
-        let is_same = |earlier: &&Move| (earlier.cause, &earlier.table) == (sum.cause, &sum.table);
+        let is_same = |earlier: &&Move| (earlier.cause, &earlier.label) == (sum.cause, &sum.label);
         let earlier = before.iter().find(is_same);
         sum.shards = sum.shards_left.max(earlier.map_or(0, |e| e.shards));
         sum.bytes = sum.bytes_left.max(earlier.map_or(0, |e| e.bytes));
@@ -176,6 +185,9 @@ pub(crate) struct Table {
     pub(crate) id: TableId,
     /// The name, after its tenant if that is not the viewer's.
     pub(crate) label: String,
+    /// `TENANT/TABLE`, for problems and their commands.
+    #[serde(skip)]
+    pub(crate) full_name: String,
     pub(crate) tenant: String,
     pub(crate) kind: &'static str,
     pub(crate) state: TableState,
@@ -188,13 +200,19 @@ pub(crate) struct Table {
     pub(crate) unavailable_shards: u32,
     pub(crate) under_replicated_shards: u32,
     pub(crate) below_min_shards: u32,
+    pub(crate) shards_in_one_domain: u32,
+    pub(crate) restoring: bool,
+    /// The nodes whose present rows the count lacks.
+    pub(crate) uncounted: Vec<String>,
     pub(crate) rates: Rates,
 }
 
 impl Table {
     /// Whether it needs attention.
     pub(crate) fn is_troubled(&self) -> bool {
-        self.state == TableState::Lost || self.unavailable_shards + self.under_replicated_shards > 0
+        self.state == TableState::Lost
+            || self.restoring
+            || self.unavailable_shards + self.under_replicated_shards > 0
     }
 }
 
@@ -209,14 +227,20 @@ pub(crate) fn table_label(tenant: &str, name: &str, viewer: &Viewer) -> String {
 /// The tables, ordered by id.
 pub(super) fn tables(seen: &Observation, viewer: &Viewer) -> Vec<Table> {
     let copies: BTreeMap<_, _> = seen.copies.iter().map(|c| (c.table, c)).collect();
+    let notes: BTreeMap<_, _> = seen.health.tables.iter().map(|n| (n.table, n)).collect();
     let busy = seen.traffic.tables.iter();
     let rates: BTreeMap<_, _> = busy.map(|table| (table.id, table.rates)).collect();
     let table = |summary: &TableSummary| {
         let (id, spec) = (summary.table, &summary.spec);
         let is_served = matches!(summary.state, TableState::Mutable | TableState::Sealed);
         let short = copies.get(&id).filter(|_| is_served);
+        let notes = notes.get(&id).copied().cloned().unwrap_or_default();
         Table {
             id,
+            full_name: spec.full_name(),
+            shards_in_one_domain: notes.shards_in_one_domain,
+            restoring: notes.is_restoring,
+            uncounted: notes.uncounted,
             label: table_label(&spec.tenant, &spec.name, viewer),
             tenant: spec.tenant.clone(),
             kind: kind_word(&spec.kind),

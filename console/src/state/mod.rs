@@ -13,6 +13,7 @@ use mneme_admin::reports::{NamedRates, Rates, Traffic, Upkeep};
 use mneme_client::{
     ClusterStatus, MaintenanceStatus, MemberStatus, TableCopies, TableId, TenantStatus,
 };
+use mneme_proto::health::ClusterHealth;
 use serde::Serialize;
 
 use crate::limits::{CHART_SERIES_MAX, EVENTS_MAX, NAMES_LISTED_MAX};
@@ -27,6 +28,7 @@ pub(crate) struct Observation {
     pub(crate) status: ClusterStatus,
     pub(crate) upkeep: MaintenanceStatus,
     pub(crate) copies: Vec<TableCopies>,
+    pub(crate) health: ClusterHealth,
     /// Empty unless the principal is an admin.
     pub(crate) members: Vec<MemberStatus>,
     /// Those whose quotas the principal may see.
@@ -93,7 +95,7 @@ impl Overview {
     /// The overview that follows this one when the cluster has answered.
     pub(crate) fn next(&self, seen: Observation, now_ms: u64) -> Self {
         let tables = lists::tables(&seen, &self.viewer);
-        let (moves, more_moves) = lists::moves(&seen.upkeep, &self.moves);
+        let (moves, more_moves) = lists::moves(&seen.upkeep, &self.moves, &self.viewer);
         let busiest = seen.traffic.tables.iter().take(CHART_SERIES_MAX);
         let busiest = busiest.filter_map(|busy| find(&tables, busy.id).cloned());
         let mut next = Self {

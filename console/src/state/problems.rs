@@ -3,6 +3,7 @@
 use mneme_admin::text::of;
 use mneme_client::{MemberRole, MoveCause, PoolReport, TableState, TenantStatus};
 use mneme_net::limits::CERT_WARNINGS;
+use mneme_proto::health::NodeProblem;
 use serde::Serialize;
 
 use super::{Move, Node, Observation, Overview, Subject, Table};
@@ -55,8 +56,10 @@ pub(super) fn find(now: &Overview, seen: &Observation) -> Vec<Problem> {
     let mut found = Found::default();
     of_catalogue(now, seen, &mut found);
     of_processes(now, &mut found);
-    of_storage(now, &mut found);
+    of_health(seen, &mut found);
+    of_storage(now, seen, &mut found);
     of_tables(now, &mut found);
+    of_notes(now, &mut found);
     of_copies(now, &mut found);
     of_tenants(seen, &mut found);
     of_certificates(now, &mut found);
@@ -72,6 +75,15 @@ fn nodes(now: &Overview, is_one: impl Fn(&Node) -> bool) -> Option<Subject<'_>> 
 fn tables(now: &Overview, is_one: impl Fn(&Table) -> bool) -> Option<Subject<'_>> {
     let tables = now.tables.iter().filter(|table| is_one(table));
     Subject::new("Table", tables.map(|table| &table.label))
+}
+
+/// What stands in a command for the tables that `is_one` selects.
+fn table_argument(now: &Overview, is_one: impl Fn(&Table) -> bool) -> &str {
+    let mut tables = now.tables.iter().filter(|table| is_one(table));
+    match (tables.next(), tables.next()) {
+        (Some(only), None) => &only.full_name,
+        _ => "TENANT/NAME",
+    }
 }
 
 fn of_catalogue(now: &Overview, seen: &Observation, found: &mut Found) {
@@ -145,8 +157,26 @@ fn of_processes(now: &Overview, found: &mut Found) {
     }
 }
 
-fn of_storage(now: &Overview, found: &mut Found) {
-    let live = now.nodes.iter().filter(|node| node.state != "dead");
+fn of_health(seen: &Observation, found: &mut Found) {
+    for problem in seen.health.nodes.iter().take(PROBLEMS_OF_A_KIND_MAX) {
+        let severity = match problem.cause.as_str() {
+            NodeProblem::FILES_ASIDE | NodeProblem::DAMAGED_FILE => Severity::Warning,
+            _ => Severity::Critical,
+        };
+        let what = format!("Node {}: {}.", problem.node, problem.what);
+        found.add(severity, what, "The node's log has the details.");
+    }
+}
+
+fn of_storage(now: &Overview, seen: &Observation, found: &mut Found) {
+    let is_told = |node: &Node| {
+        let mut told = seen.health.nodes.iter();
+        told.any(|problem| problem.node == node.name && problem.is_of_disk())
+    };
+    let live = now
+        .nodes
+        .iter()
+        .filter(|n| n.state != "dead" && !is_told(n));
     let faults = live.filter_map(|node| Some((&node.name, node.disk.fault.as_ref()?)));
     for (name, fault) in faults.take(PROBLEMS_OF_A_KIND_MAX) {
         found.add(
@@ -188,8 +218,9 @@ fn of_storage(now: &Overview, found: &mut Found) {
 }
 
 fn of_tables(now: &Overview, found: &mut Found) {
-    if let Some(lost) = tables(now, |table| table.state == TableState::Lost) {
-        let name = lost.argument();
+    let is_lost = |table: &Table| table.state == TableState::Lost;
+    if let Some(lost) = tables(now, is_lost) {
+        let name = table_argument(now, is_lost);
         found.add(
             Severity::Critical,
             lost.says(
@@ -202,7 +233,8 @@ fn of_tables(now: &Overview, found: &mut Found) {
             ),
         );
     }
-    if let Some(cut_off) = tables(now, |table| table.unavailable_shards > 0) {
+    let is_cut_off = |table: &Table| table.unavailable_shards > 0;
+    if let Some(cut_off) = tables(now, is_cut_off) {
         let shards = now.tables.iter().map(|t| u64::from(t.unavailable_shards));
         let what = format!("{} that no node serves", of(shards.sum(), "shard"));
         found.add(
@@ -211,11 +243,12 @@ fn of_tables(now: &Overview, found: &mut Found) {
             format!(
                 "Start the dead nodes. Afterwards `mneme table set {} --replicas 2` lets a table \
                  outlast such a loss.",
-                cut_off.argument()
+                table_argument(now, is_cut_off)
             ),
         );
     }
-    if let Some(short) = tables(now, |t| t.below_min_shards > t.unavailable_shards) {
+    let is_short = |table: &Table| table.below_min_shards > table.unavailable_shards;
+    if let Some(short) = tables(now, is_short) {
         let why = "pushes to shards with fewer copies than min-replicas";
         found.add(
             Severity::Critical,
@@ -223,8 +256,38 @@ fn of_tables(now: &Overview, found: &mut Found) {
             format!(
                 "Start the missing nodes, wait for the repair, or accept the risk with `mneme \
                  table set {} --min-replicas 1`.",
-                short.argument()
+                table_argument(now, is_short)
             ),
+        );
+    }
+}
+
+fn of_notes(now: &Overview, found: &mut Found) {
+    let is_restoring = |table: &Table| table.restoring;
+    if let Some(half) = tables(now, is_restoring) {
+        found.add(
+            Severity::Critical,
+            half.says(
+                "is half restored and refuses pulls",
+                "are half restored and refuse pulls",
+            ),
+            format!(
+                "Wait for the restore. If it was interrupted, repeat it with `--replace`, or \
+                 accept the rows with `mneme table set {} --opt restoring=false`.",
+                table_argument(now, is_restoring)
+            ),
+        );
+    }
+    if let Some(close) = tables(now, |table| table.shards_in_one_domain > 0) {
+        let shards = now.tables.iter().map(|t| u64::from(t.shards_in_one_domain));
+        let what = format!(
+            "copies of {} in one failure domain",
+            of(shards.sum(), "shard")
+        );
+        found.add(
+            Severity::Warning,
+            close.says(&format!("has {what}"), &format!("have {what}")),
+            "They move apart by themselves when a node of another domain has room.",
         );
     }
 }
@@ -246,7 +309,7 @@ fn of_copies(now: &Overview, found: &mut Found) {
     let others = now.moves.iter().filter(|m| !is_repair(m) && m.running == 0);
     let blocked = others.filter_map(|group| Some((group, group.waits_for.as_ref()?)));
     for (group, why) in blocked.take(PROBLEMS_OF_A_KIND_MAX) {
-        let (table, cause) = (&group.table, group.cause.word());
+        let (table, cause) = (&group.label, group.cause.word());
         found.add(
             Severity::Warning,
             format!("Copies of table {table} cannot move ({cause}): {why}."),

@@ -63,6 +63,7 @@ fn healthy(nodes: u64, tables: u64) -> Observation {
         },
         upkeep: MaintenanceStatus::default(),
         copies: Vec::new(),
+        health: ClusterHealth::default(),
         members: Vec::new(),
         tenants: Vec::new(),
         outages: BTreeMap::new(),
@@ -172,4 +173,24 @@ fn a_tenant_without_tables_is_listed_and_one_near_its_quota_is_a_problem() {
     assert!(listed.eq([("blue", false), ("red", true)]));
     assert_eq!(now.problems.len(), 1);
     assert!(now.problems[0].remedy.contains("mneme tenant set red"));
+}
+
+#[test]
+fn notes_on_nodes_and_tables_are_problems_whose_commands_name_the_tenant() {
+    use mneme_proto::health::{NodeProblem, TableNotes};
+    let (mut seen, mut notes) = (healthy(1, 1), TableNotes::default());
+    (notes.table, notes.is_restoring, notes.shards_in_one_domain) = (1.into(), true, 2);
+    seen.health.tables = vec![notes];
+    seen.health.nodes = vec![NodeProblem::new("n1", "disk_hung", "its disk hangs".into())];
+    seen.status.tables[0].spec.tenant = "red".into();
+    let mut before = Overview::default();
+    before.viewer.tenant = "red".into();
+    let now = before.next(seen, NOW_MS);
+    let [node, restore, domain] = &now.problems[..] else {
+        panic!("{:?}", now.problems);
+    };
+    assert_eq!(node.what, "Node n1: its disk hangs.");
+    assert!(restore.remedy.contains("`mneme table set red/t1 --opt"));
+    assert!(domain.what.contains("2 shards in one failure domain"));
+    assert!(now.tables[0].is_troubled());
 }

@@ -49,6 +49,7 @@ fn table_entry(table: &state::Table) -> Entry<'_> {
         name: &table.label,
         state: match (table.unavailable_shards, table.under_replicated_shards) {
             (1.., _) => "unavailable".into(),
+            _ if table.restoring => "restoring".into(),
             (_, 1..) => "lacks copies".into(),
             _ => table.state.word().into(),
         },

@@ -381,8 +381,11 @@ pub(super) fn check_made(
         return Ok(());
     }
     Err(Refusal::Conflict {
-        what: format!("the request to create table '{name}'"),
-        why: format!("its number made table '{}' before; take another", spec.name),
+        what: format!("the request to create table '{tenant}/{name}'"),
+        why: format!(
+            "its number made table '{}' before; take another",
+            spec.full_name()
+        ),
     })
 }
 

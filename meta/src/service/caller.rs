@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::Deref;
 
 use mneme_net::{Certificate, Principal};
-use mneme_proto::tenant::{TENANT_DEFAULT, TENANT_PREFIX};
+use mneme_proto::tenant::{TENANT_DEFAULT, TENANT_PREFIX, split_name};
 
 /// A principal with its tenant. It displays as the principal does.
 #[derive(Debug, Clone)]
@@ -14,6 +14,8 @@ pub(super) struct Caller {
     pub(super) tenant: Option<String>,
     /// The name under which grants to its whole tenant are stored.
     pub(super) grantee: String,
+    /// Whether it is of release 0.3.0 or older, and so expects no tenant in the names of lists.
+    pub(super) is_released: bool,
 }
 
 impl Caller {
@@ -23,6 +25,15 @@ impl Caller {
             grantee: format!("{TENANT_PREFIX}{own}"),
             principal,
             tenant,
+            is_released: false,
+        }
+    }
+
+    /// The form in which a list of moves or obstacles tells it the name `TENANT/TABLE`.
+    pub(super) fn table_name(&self, full_name: &str) -> String {
+        match self.is_released {
+            true => split_name(full_name, "").1.into(),
+            false => full_name.into(),
         }
     }
 

@@ -64,6 +64,31 @@ impl Counts {
         (rows, bytes)
     }
 
+    /// The names of the nodes whose present rows [`Counts::sum`] lacks: they are dead or silent, or
+    /// have sent no count since they became the primaries that they are.
+    pub(super) fn uncounted(
+        &self,
+        state: &State,
+        table: &TableRecord,
+        is_silent: impl Fn(NodeId) -> bool,
+    ) -> Vec<String> {
+        if !table.takes_pushes() || table.spec.dense_layout().is_some() {
+            return Vec::new();
+        }
+        let mut first_shards = BTreeMap::new();
+        for (index, shard) in (0..).zip(&table.shards) {
+            if let Some(primary) = shard.replicas.first() {
+                first_shards.entry(primary.node).or_insert(index);
+            }
+        }
+        first_shards.retain(|node, first| {
+            let is_current = (self.of(table, *node)).is_some_and(|count| count.shard.0 == *first);
+            !is_current || state.is_dead(*node) || is_silent(*node)
+        });
+        let nodes = first_shards.into_keys().filter_map(|node| state.node(node));
+        nodes.map(|node| node.entry.name.clone()).collect()
+    }
+
     /// A node's count for a table, unless it refers to a copy that has since been replaced or lost.
     pub(super) fn of(&self, table: &TableRecord, node: NodeId) -> Option<&TableCount> {
         let counts = self.0.get(&node)?;

@@ -86,7 +86,8 @@ async fn serve_request(member: Arc<Member>, mut request: Request) {
     };
     let number = header.request.get();
     let given_up = request.given_up();
-    let peer = Caller::from(&*request.link().certificate());
+    let mut peer = Caller::from(&*request.link().certificate());
+    peer.is_released = request.link().version() <= mneme_proto::wire3::VERSION;
     // A command in flight may still be committed after its caller has gone. A retry is then
     // recognised by its request number, or finds the change already made.
     let response = tokio::select! {

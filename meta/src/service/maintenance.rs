@@ -59,9 +59,12 @@ impl Member {
             }
             Ask::Stoppable { node } => {
                 let silent = self.silent_nodes().await;
-                let obstacles = self
+                let mut obstacles = self
                     .view
                     .read(|state| state.stop_obstacles(&node, &silent))?;
+                for obstacle in &mut obstacles {
+                    obstacle.table = asked.peer.table_name(&obstacle.table);
+                }
                 return Ok(CatalogueResponse::StopObstacles(obstacles));
             }
             Ask::ListRemovedCopies { table } => {
@@ -233,7 +236,7 @@ fn groups(state: &State, peer: &Caller, tasks: Vec<Task>, progress: &Progress) -
         };
         let key = (plan.cause, id, from, waits_for.clone());
         let group = groups.entry(key).or_insert_with(|| {
-            let mut group = MoveGroup::new(table.spec.name.clone(), plan.cause);
+            let mut group = MoveGroup::new(peer.table_name(&table.spec.full_name()), plan.cause);
             (group.from, group.waits_for) = (name(from), waits_for);
             group
         });

@@ -117,7 +117,7 @@ impl State {
         let record = self.table(&TableRef::Id(table))?;
         if record.state() == TableState::Creating {
             // The controller replaces a copy that is never made, so that the set begins full.
-            let why = format!("table '{}' is still being created", record.spec.name);
+            let why = format!("table '{}' is still being created", record.spec.full_name());
             return Err(Refusal::Unavailable { why });
         }
         let mut leaving = BTreeMap::<usize, BTreeSet<NodeId>>::new();

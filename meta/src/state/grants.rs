@@ -34,7 +34,7 @@ impl State {
         }
         if had.is_none() && record.grants.len() == GRANTS_MAX {
             return Err(Refusal::Limit {
-                what: format!("grants of table '{}'", record.spec.name),
+                what: format!("grants of table '{}'", record.spec.full_name()),
                 asked: 1,
                 used: GRANTS_MAX as u64,
                 limit: GRANTS_MAX as u64,

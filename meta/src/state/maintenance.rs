@@ -157,8 +157,8 @@ impl State {
         Ok(self.done())
     }
 
-    /// The tables that a stop of the node would leave without service in some shard. The copies on
-    /// the `silent` nodes do not count.
+    /// The tables that a stop of the node would leave without service in some shard, each as
+    /// `TENANT/TABLE`. The copies on the `silent` nodes do not count.
     ///
     /// # Errors
     /// [`Refusal::Schema`] if there is no such node.
@@ -189,7 +189,7 @@ impl State {
                 }
             }
             (unserved_shards + shards_below_min_replicas > 0).then(|| StopObstacle {
-                table: table.spec.name.clone(),
+                table: table.spec.full_name(),
                 unserved_shards,
                 shards_below_min_replicas,
             })

@@ -172,7 +172,7 @@ impl State {
             return Ok(());
         }
         let why = format!("{} replicas are named, it has {replicas}", named.len());
-        Err(conflict(format!("table '{}'", table.spec.name), why))
+        Err(conflict(format!("table '{}'", table.spec.full_name()), why))
     }
 }
 
@@ -216,7 +216,10 @@ impl TableRecord {
         if generation != MUTABLE && known {
             return Ok(());
         }
-        let what = format!("generation {generation} of table '{}'", self.spec.name);
+        let what = format!(
+            "generation {generation} of table '{}'",
+            self.spec.full_name()
+        );
         Err(conflict(what, "its load was given up; load it again"))
     }
 

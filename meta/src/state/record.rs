@@ -375,13 +375,13 @@ impl TableRecord {
         if !self.options.protected {
             return Ok(());
         }
-        let table = self.spec.name.clone();
+        let table = self.spec.full_name();
         Err(Refusal::TableState {
             remedy: format!(
                 "it cannot be {what} until `mneme table set {table} --no-protect` allows that"
             ),
             state: "protected".into(),
-            table,
+            table: self.spec.name.clone(),
         })
     }
 

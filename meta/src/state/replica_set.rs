@@ -133,7 +133,11 @@ impl State {
         let shard = shard.ok_or(Refusal::NotServed { shard: id.shard })?;
         self.check_change(table, shard, change)?;
         let next = shard.after(change.step).map_err(|why| Refusal::Conflict {
-            what: format!("the set of shard {} of '{}'", id.shard, table.spec.name),
+            what: format!(
+                "the set of shard {} of '{}'",
+                id.shard,
+                table.spec.full_name()
+            ),
             why: why.into(),
         })?;
 

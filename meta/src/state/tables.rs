@@ -41,7 +41,7 @@ impl State {
         options.validate()?;
         cache::validate(&spec, &options)?;
         if loading && options.cache_layout.is_some() {
-            return Err(cache::not_for_caches("a sealed version", &spec.name));
+            return Err(cache::not_for_caches("a sealed version", &spec.full_name()));
         }
         options.retention.validate(&spec)?;
         let copies = options.copies() as usize;

@@ -258,6 +258,37 @@ async fn an_expired_certificate_is_named_with_its_date() {
     assert_eq!(found.to_string(), expected);
 }
 
+#[tokio::test]
+async fn a_certificate_that_is_not_yet_valid_points_at_the_clock() {
+    let (authority, day) = (Authority::new(), Duration::from_secs(86_400));
+    let from = SystemTime::now() + day;
+    let check = |text: String| {
+        assert!(
+            text.contains("clock") && !text.contains("expired"),
+            "{text}"
+        )
+    };
+    let early = |role, name: &str| {
+        let out = authority.dir_of(role, name);
+        issue_between(&authority.path(), role, name, &out, from, from + day).expect("issued");
+        check(Identity::load(&out).expect_err("early").to_string());
+        Identity::load_at(&out, from + day / 2).expect("valid then")
+    };
+    let options = LinkOptions::default;
+    let node = Endpoint::bind(loopback(), early(Role::Node, "new"), options()).expect("a port");
+    check(
+        fault(&authority.dialer(), node.local_addr(), Role::Node)
+            .await
+            .to_string(),
+    );
+    let dialer = Endpoint::dialer(early(Role::Client, "new"), options()).expect("a port");
+    check(
+        fault(&dialer, authority.node().local_addr(), Role::Node)
+            .await
+            .to_string(),
+    );
+}
+
 /// If nobody answers, the caller gets an error at its deadline.
 #[tokio::test]
 async fn silence_is_reported_at_the_deadline() {

@@ -64,6 +64,8 @@ def import_dataframe(
     for first in range(0, 0 if dry_run else len(rows), count):
         piece = slice(first, first + count)
         table.push(keys[piece], rows[piece], mode="assign", deadline=deadline)
+    if "evicted_rows" in described and not dry_run:
+        warnings += table._client._link.removal_warnings(table.name, described["evicted_rows"])
     first_rows = [
         {"key": str(ids[at]), "values": [value for part in parts for value in part[at].tolist()]}
         for at in range(min(len(ids), PREVIEW_ROWS if dry_run else 0))

@@ -197,7 +197,10 @@ class Snapshots:
             "replicas": None if replicas is None else _count("replicas", replicas),
             "tier": tier,
         }
-        return dict(json.loads(self._native.restore(name, options)))
+        report = dict(json.loads(self._native.restore(name, options)))
+        for line in report["warnings"]:
+            warnings.warn(words.in_python(line), stacklevel=2)
+        return report
 
     def list(self) -> Sequence[dict[str, Any]]:
         """All snapshots, the oldest first, as `mneme snapshot list --json` prints them."""

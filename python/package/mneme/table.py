@@ -70,6 +70,9 @@ class Table(_mneme.Table):
         described = self.describe()
         if described["kind"] == "hashed" and "out_of_service" in described:
             raise UnavailableError(described["out_of_service"][0]["why"])
+        if described["kind"] == "hashed" and "uncounted" in described:
+            name, nodes = f"{described['tenant']}/{described['name']}", described["uncounted"]
+            raise UnavailableError(f"the rows of '{name}' on {', '.join(nodes)} cannot be counted")
         return int(described["rows"])
 
     def __bool__(self) -> bool:

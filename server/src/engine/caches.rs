@@ -125,7 +125,7 @@ impl Engine {
         places: &[ShardAt],
     ) -> Result<Vec<Option<CacheShard<'a>>>, Refusal> {
         let geometry = table.rules.cache;
-        let geometry = geometry.ok_or_else(|| cache::no_cache(&table.spec.name))?;
+        let geometry = geometry.ok_or_else(|| cache::no_cache(&table.spec.full_name()))?;
         check_limit("names", places.len() as u64, CACHE_NAMES_MAX as u64)?;
         self.moment().check_lease()?;
         let shard = |at: &ShardAt| match table.mutable(at.shard.0, at.epoch) {

@@ -49,8 +49,10 @@ pub struct Pulled {
 ///
 /// # Errors
 /// [`Refusal::Limit`] if the answer would not fit a frame, so that the client must split its batch;
-/// [`Refusal::TableState`] if the pull asks to create missing rows in a sealed table.
+/// [`Refusal::TableState`] if the table is half restored, or the pull asks to create missing rows
+/// in a sealed one.
 pub fn layout(table: &Table, view: &PullView<'_>) -> Result<Layout, Refusal> {
+    table.check_restored()?;
     if view.missing == Missing::Init {
         table.check_mutable()?;
     }

@@ -80,6 +80,7 @@ pub fn order_parts<'t>(
     let mut left_open: Option<(u32, Refusal)> = None;
     let mut ids = view.ids;
     let mut at = 0;
+    let may_restore = view.mode == PushMode::Assign && view.assigned != Assigned::Initial;
     for part in view.parts {
         let to = at + part.keys.get() as usize;
         let data = PartData {
@@ -102,6 +103,10 @@ pub fn order_parts<'t>(
         let settled = settled
             .and_then(|()| moment.check_lease())
             .and_then(|()| table.check_mutable())
+            .and_then(|()| match may_restore {
+                true => Ok(()),
+                false => table.check_restored(),
+            })
             .and_then(|()| table.mutable(shard, epoch))
             .and_then(|mutable| {
                 commit.order(mutable, |core| {

@@ -40,7 +40,7 @@ impl Node {
                 match freed {
                     Ok(()) => drop(failing.remove(&table.id)),
                     Err(refusal) if failing.insert(table.id) => tracing::warn!(
-                        table = %table.spec.name, %refusal,
+                        table = %table.spec.full_name(), %refusal,
                         "unused memory is not freed yet; the node keeps trying"
                     ),
                     Err(_) => {}
@@ -79,7 +79,8 @@ impl Node {
             });
             for table in tables {
                 if let Err(refusal) = self.holdings.check_log(&table).await {
-                    tracing::debug!(table = %table.spec.name, %refusal, "not out of service yet");
+                    let name = table.spec.full_name();
+                    tracing::debug!(table = %name, %refusal, "not out of service yet");
                 }
             }
         }
@@ -121,7 +122,7 @@ fn maintain_memory(table: &Table) {
             Ok::<_, PoolError>(())
         };
         if let Err(error) = maintain() {
-            let table = &table.spec.name;
+            let table = &table.spec.full_name();
             tracing::warn!(%table, %shard, %error, "an index could not end its growth");
         }
     }

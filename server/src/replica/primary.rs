@@ -285,7 +285,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             return Err(Refusal::Unavailable { why });
         }
         Err(Refusal::TableState {
-            table: table.into(),
+            table: self.shard.rules().bare_name().into(),
             state: format!("short of copies (shard {shard} has {working} of {least})"),
             remedy,
         })

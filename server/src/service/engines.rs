@@ -25,7 +25,7 @@ pub(super) fn check_not_cache(table: &Table, request: &NodeRequest) -> Result<()
         NodeRequest::Snapshot { .. } => "a snapshot",
         _ => return Ok(()),
     };
-    Err(cache::not_for_caches(what, &table.spec.name))
+    Err(cache::not_for_caches(what, &table.spec.full_name()))
 }
 
 impl<B: Background> Service<B> {

@@ -203,7 +203,7 @@ impl<R: Rows> Shard<R> {
         self.rows.set_served(is_served.then_some(self.epoch));
     }
 
-    /// The name of the shard's table.
+    /// The shard's table, as `TENANT/TABLE`.
     pub(crate) fn table_name(&self) -> &str {
         &self.rules.name
     }
@@ -231,7 +231,7 @@ impl<R: Rows> Shard<R> {
             return Ok(());
         }
         Err(Refusal::TableState {
-            table: self.rules.name.clone(),
+            table: self.rules.bare_name().into(),
             state: "being sealed".into(),
             remedy: "push again if the seal is given up".into(),
         })

@@ -21,7 +21,7 @@ use crate::optimizer::init::RowInit;
 pub struct TableRules {
     /// The table.
     pub table: TableId,
-    /// The table's name, for refusals.
+    /// The table as `TENANT/TABLE`, for messages.
     pub name: String,
     /// Bytes of a row.
     pub row_bytes: usize,
@@ -53,7 +53,7 @@ pub struct TableRules {
     pub retention: Retention,
     /// How often the ages of all rows were set to zero.
     pub age_resets: u32,
-    /// Whether a restore is filling the table. No row is removed meanwhile.
+    /// Whether a restore is filling the table. No row is pulled or removed meanwhile.
     pub is_restoring: bool,
     optimizer: Optimizer,
     key_type: KeyType,
@@ -73,7 +73,7 @@ impl TableRules {
         let seed = options.row_seed_of(table, spec);
         Self {
             table,
-            name: spec.name.clone(),
+            name: spec.full_name(),
             row_bytes: spec.row_bytes() as usize,
             state_bytes: spec.state_bytes() as usize,
             dim: spec.schema.dim() as usize,
@@ -93,6 +93,11 @@ impl TableRules {
             optimizer: spec.optimizer,
             key_type: spec.key_type,
         }
+    }
+
+    /// The name without the tenant, as the fields of refusals have it.
+    pub(crate) fn bare_name(&self) -> &str {
+        mneme_proto::tenant::split_name(&self.name, "").1
     }
 
     /// Whether these are the rules of the same spec with `options`.

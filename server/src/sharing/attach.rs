@@ -39,6 +39,7 @@ impl Sharing {
         generation: TableGeneration,
         shards: &[ShardIndex],
     ) -> Result<(NodeResponse, Vec<OwnedFd>), Refusal> {
+        table.check_restored()?;
         if shards.len() > LOCAL_FILES_MAX {
             return Err(Refusal::Limit {
                 what: "shards attached by one request".into(),

@@ -76,7 +76,8 @@ fn viewed(
     generation: TableGeneration,
     shard: ShardIndex,
 ) -> Result<&Arc<SealedShard>, Refusal> {
-    let name = &table.spec.name;
+    let name = &table.spec.full_name();
+    table.check_restored()?;
     table.current_source(generation, shard)?;
     let set = table.sealed.get(&generation);
     let set = set.filter(|_| table.rules.dense.is_some());

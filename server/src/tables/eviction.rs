@@ -79,7 +79,7 @@ pub(super) fn make_room(
     if evicted == rows {
         return Ok(());
     }
-    let name = &table.spec.name;
+    let name = &table.spec.full_name();
     let why = format!("table '{name}' is full, and the rows that it could evict are being changed");
     Err(Refusal::Unavailable { why })
 }

@@ -314,9 +314,9 @@ impl Table {
             });
         }
         match place.mutable.as_deref() {
-            _ if !place.is_primary() => Err(not_serving(&self.spec.name, index)),
+            _ if !place.is_primary() => Err(not_serving(&self.rules.name, index)),
             Some(mutable) if mutable.is_serving() => Ok(mutable),
-            Some(_) => Err(not_serving(&self.spec.name, index)),
+            Some(_) => Err(not_serving(&self.rules.name, index)),
             None => Err(self.unavailable(shard, place)),
         }
     }
@@ -332,7 +332,7 @@ impl Table {
     }
 
     fn unavailable(&self, shard: u32, place: &LocalShard) -> Refusal {
-        let name = &self.spec.name;
+        let name = &self.spec.full_name();
         let why = match &place.outage {
             Some(outage) => self.outage_line(shard, outage),
             None => format!("shard {shard} of '{name}' is being made"),
@@ -342,7 +342,7 @@ impl Table {
 
     /// Says why a shard is not served, and what brings it back.
     pub(crate) fn outage_line(&self, shard: u32, outage: &Outage) -> String {
-        let name = &self.spec.name;
+        let name = &self.spec.full_name();
         format!(
             "shard {shard} of '{name}' is {}",
             outage.explain(name, self.is_sealed())
@@ -376,6 +376,18 @@ impl Table {
             state: state.word().into(),
             remedy: remedy.into(),
         })
+    }
+
+    /// Refuses to serve a table whose restore has not ended.
+    ///
+    /// # Errors
+    /// [`Refusal::TableState`].
+    #[inline]
+    pub fn check_restored(&self) -> Result<(), Refusal> {
+        match self.rules.is_restoring {
+            true => Err(Refusal::half_restored(&self.spec)),
+            false => Ok(()),
+        }
     }
 
     /// The refusal for a table whose rows were lost with an earlier process of the node.

@@ -37,7 +37,7 @@ fn what_goes_over_a_limit_changes_nothing() {
         (&4.into(), &().into())
     );
 
-    let full = ["'t' is at its limit", "max-rows is 4"];
+    let full = ["'default/t' is at its limit", "max-rows is 4"];
     let push = |mode: &str, keys: &str| {
         let values = vec!["[1]"; keys.split(',').count()].join(",");
         [
@@ -108,7 +108,7 @@ fn an_import_over_a_limit_is_refused_before_its_first_row() {
     };
     let (fits, over) = (write("fits", 100), write("over", 101));
     let rows = Rows::create(&client, limited("t", 100));
-    let why = ["'t' is at its limit", "max-rows is 100"];
+    let why = ["'default/t' is at its limit", "max-rows is 100"];
     mneme.refused(1, &over, &why);
     assert_eq!(rows.count(), 0);
     mneme.ok(&fits);

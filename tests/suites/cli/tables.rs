@@ -45,7 +45,7 @@ fn tables_come_and_go() {
         &[
             "table", "create", "a", "--kind", "hashed", "--dtype", "f32", "--dim", "4",
         ],
-        &["'a'", "exists"],
+        &["'default/a'", "exists"],
     );
     mneme.ok(&["table", "drop", "a"]);
     assert!(listed(&mneme, "a").is_none());

@@ -103,7 +103,7 @@ fn a_shard_that_cannot_be_recovered_says_why() {
     let pull = ["pull", "t", "--keys", "1"];
     dev.restart_with(&["--memory", "dram:16MiB"]);
     dev.mneme()
-        .refused(1, &pull, &["shard 0 of 't'", "more --memory"]);
+        .refused(1, &pull, &["shard 0 of 'default/t'", "more --memory"]);
     dev.stop();
     dev.restart_with(&[]);
     assert_eq!(Rows::open(&dev.client(), "t").lane(4999), 1.0);

@@ -196,7 +196,7 @@ fn a_made_table_is_loaded_and_loaded_again() {
     mneme.refused(
         1,
         &["engram", "import", "t", "x.npy", "--create"],
-        &["'t' exists"],
+        &["'default/t' exists"],
     );
 }
 

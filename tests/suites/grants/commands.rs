@@ -35,9 +35,9 @@ fn a_level_allows_what_it_says() {
             command,
             &[
                 "permission denied",
-                "no table 'emb'",
+                "no table 'default/emb'",
                 "client 'ann'",
-                "mneme grant emb ann",
+                "mneme grant default/emb ann",
             ],
         );
     }
@@ -57,8 +57,8 @@ fn a_level_allows_what_it_says() {
             1,
             command,
             &[
-                "client 'ann' may read table 'emb', not write it",
-                "`mneme grant emb ann write`",
+                "client 'ann' may read table 'default/emb', not write it",
+                "`mneme grant default/emb ann write`",
             ],
         );
     }
@@ -69,7 +69,7 @@ fn a_level_allows_what_it_says() {
         &["table", "drop", "emb"],
         &["grant", "emb", "ann", "admin"],
     ] {
-        ann.refused(1, command, &["may read table 'emb', not"]);
+        ann.refused(1, command, &["may read table 'default/emb', not"]);
     }
 
     admin.ok(&["grant", "emb", "ann", "write"]);
@@ -79,7 +79,7 @@ fn a_level_allows_what_it_says() {
     ann.refused(
         1,
         &["table", "seal", "emb"],
-        &["may write table 'emb', not administer it"],
+        &["may write table 'default/emb', not administer it"],
     );
     assert!(
         ann.json(&["table", "describe", "emb"])
@@ -123,7 +123,7 @@ fn a_writer_ends_nobodys_pushes() {
             &[&import, extra].concat(),
             &[
                 "the first version of table 'emb' ends its pushes",
-                "may write table 'emb', not administer it",
+                "may write table 'default/emb', not administer it",
             ],
         );
     }
@@ -219,7 +219,10 @@ fn grants_outlive_the_catalogue_and_end_under_a_warm_client() {
         line.starts_with("permission denied: there is no table 'bobs' that client 'ann' may read"),
         "{line}"
     );
-    assert!(line.contains("`mneme grant bobs ann read`"), "{line}");
+    assert!(
+        line.contains("`mneme grant default/bobs ann read`"),
+        "{line}"
+    );
     assert_eq!(rows.pull(&[7]), [5.0, 6.0]);
 }
 

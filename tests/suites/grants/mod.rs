@@ -3,5 +3,6 @@
 
 mod bodies;
 mod commands;
+mod names;
 mod requests;
 mod tenants;

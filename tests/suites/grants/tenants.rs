@@ -17,12 +17,12 @@ use serde_json::json;
 /// What a row of four f32 counts in a hashed table without an optimizer.
 const ROW_BYTES: u64 = 16 + 48;
 
-fn words(line: &str) -> Vec<&str> {
+pub(super) fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 
 /// Issues a client's certificate, and returns its configuration. That keeps `tenant = "default"`.
-fn member(dev: &Dev, name: &str, tenant: Option<&str>) -> PathBuf {
+pub(super) fn member(dev: &Dev, name: &str, tenant: Option<&str>) -> PathBuf {
     let option = tenant.map_or_else(String::new, |tenant| format!(" --tenant {tenant}"));
     let issue = format!("cert issue {name} --authority certs/authority --out certs/{name}{option}");
     dev.mneme().in_folder(dev.data()).ok(&words(&issue));
@@ -36,7 +36,7 @@ fn member(dev: &Dev, name: &str, tenant: Option<&str>) -> PathBuf {
     config
 }
 
-fn connect(config: &std::path::Path) -> Client {
+pub(super) fn connect(config: &std::path::Path) -> Client {
     let mut config = ClientConfig::load(config).unwrap();
     (config.path, config.deadline) = (PathChoice::Quic, limits::SOON);
     Client::connect(config).unwrap()

@@ -6,6 +6,7 @@
 //! * [`deltas`]: incremental snapshots, and changes that are shipped to another table.
 //! * [`faults`]: damaged files, and processes that die or pause.
 //! * [`moves`]: snapshots and restores while shards get new regions, nodes and copies.
+//! * [`removals`]: warnings about loaded rows that a table removes again.
 //! * [`overlaps`]: other commands during a restore, and other callers in the same place.
 
 mod deltas;
@@ -13,6 +14,7 @@ mod faults;
 mod moves;
 mod overlaps;
 mod points;
+mod removals;
 mod repositories;
 mod restores;
 

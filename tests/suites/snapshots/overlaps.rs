@@ -3,11 +3,13 @@
 use std::ops::ControlFlow;
 
 use mneme_admin::snapshots::{Place, Restore, Restored, Snapshot, SnapshotError};
-use mneme_client::{ClientConfig, LoadRows};
+use mneme_client::blocking::Table;
+use mneme_client::{ClientConfig, ClientError, LoadRows, PathChoice, PullOptions, Refusal};
 use mneme_proto::control::NodeRequest;
 use mneme_proto::snapshot::SnapshotRequest;
 use mneme_snapshot::{Manifest, Store};
 use mneme_tests::limits::SOON;
+use mneme_tests::wait_until;
 
 use super::*;
 
@@ -125,4 +127,45 @@ fn a_node_renews_a_load_that_is_open() {
         client.ask_nodes(&requests, SOON).unwrap()[0].is_ok()
     };
     assert!(renews(loader.generation().0) && !renews(loader.generation().0 + 1));
+}
+
+#[test]
+fn a_half_restored_table_takes_only_assigns_and_is_marked() {
+    let (fleet, client) = saved();
+    let clients = [PathChoice::Local, PathChoice::Quic].map(|path| fleet.client_by(path));
+    let tables = clients.each_ref().map(|client| client.table("t").unwrap());
+    let pull = |table: &Table| table.pull(&[1], &mut [0; 20], &PullOptions::default());
+    assert!(tables.iter().all(|table| pull(table).is_ok()));
+    fleet.ok("export t t.npz");
+    fleet.ok("table set t --opt restoring=true");
+    let is_refused = |error: ClientError| {
+        let is_state = matches!(error.refusal(), Some(Refusal::TableState { .. }));
+        is_state
+            && error
+                .to_string()
+                .contains("set default/t --opt restoring=false")
+    };
+    for table in &tables {
+        // Rows that are mapped already are read until the client has the new map.
+        wait_until(SOON, "a refused pull", || {
+            pull(table).is_err_and(is_refused)
+        });
+    }
+    let push = |mode, values| tables[1].push(mode, &[1], values, &PushOptions::default());
+    let row = Values::F32(&[1.0; 5]);
+    for (mode, values) in [
+        (PushMode::Gradient, row),
+        (PushMode::Add, row),
+        (PushMode::Delete, Values::None),
+    ] {
+        assert!(push(mode, values).is_err_and(is_refused), "{mode}");
+    }
+    push(PushMode::Assign, row).unwrap();
+    fleet.refused("import t t.npz", &["being restored"]);
+    assert_eq!(fleet.ok("table list")["tables"][0]["restoring"], true);
+    let status = fleet.mneme().ok(&["status"]).stdout;
+    assert!(status.contains("restore incomplete"), "{status}");
+    fleet.ok("snapshot restore shared@a --replace");
+    assert!(tables.iter().all(|table| pull(table).is_ok()));
+    train(&client, "t", 0..100, 2);
 }

@@ -119,7 +119,7 @@ fn a_restore_that_does_not_fit_is_refused_beforehand() {
     });
     small.refused(
         "snapshot restore ./local --table a",
-        &["table 'a'", "would take is 20"],
+        &["table 'default/a'", "would take is 20"],
     );
 }
 
@@ -195,7 +195,7 @@ fn slips_are_named() {
         ("restore ./local --as c", "has 2 tables"),
         (
             "restore ./local --as a=c --as b=c",
-            "both be restored as 'c'",
+            "both be restored as 'default/c'",
         ),
         ("restore ./local@one --table c", "has no table 'c'"),
         ("restore ./empty", "has no complete snapshot"),

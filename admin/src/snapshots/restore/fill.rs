@@ -2,11 +2,12 @@
 //! nodes from a repository.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use mneme_client::LoadRows;
 use mneme_client::blocking::{Client, Loader, Node, Table};
+use mneme_client::{ClientError, LoadRows};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::{ShardIndex, TableGeneration};
 use mneme_proto::mix64::shard_of_key;
@@ -47,7 +48,7 @@ impl Filler<'_> {
     ) -> Result<(), SnapshotError> {
         let is_local = self.snapshots.directory().is_some();
         if !target.is_sealed {
-            match is_local {
+            return match is_local {
                 true => self.read_here(target, progress, |shard, rows| {
                     let clock = target.stored.shape().has_usage.then_some(shard.clock);
                     Ok(loading::assign(table, rows, clock, self.deadline)?)
@@ -56,8 +57,7 @@ impl Filler<'_> {
                     let nodes = table.serving_nodes()?.1;
                     self.read_at_nodes(target, (table, TableGeneration(0)), &nodes, progress)
                 }
-            }?;
-            return check_rows(target, table);
+            };
         }
         let loader = self.begin_load(target, table)?;
         let (generation, nodes) = (loader.generation(), loader.nodes());
@@ -237,14 +237,27 @@ impl Filler<'_> {
 }
 
 /// Checks that a mutable table has the snapshot's number of rows. It has not if somebody has pushed
-/// new keys or reset it meanwhile.
-fn check_rows(target: &Target<'_>, table: &Table) -> Result<(), SnapshotError> {
-    let (found, wanted) = (table.describe()?.rows, target.stored.rows());
+/// new keys or reset it meanwhile. Returns a warning if the rows cannot be counted: each was
+/// acknowledged, so that is no reason to give the table up.
+pub(super) fn check_rows(
+    target: &Target<'_>,
+    table: &Table,
+) -> Result<Option<String>, SnapshotError> {
+    let uncounted =
+        |why: &dyn Display| Some(format!("all rows were stored, but not counted: {why}"));
+    let report = match table.describe() {
+        Err(ClientError::Unavailable(why)) => return Ok(uncounted(&why)),
+        report => report?,
+    };
+    if let Err(why) = report.check_counted() {
+        return Ok(uncounted(&why));
+    }
+    let (found, wanted) = (report.rows, target.stored.rows());
     if found == wanted {
-        return Ok(());
+        return Ok(None);
     }
     Err(Refusal::Conflict {
-        what: format!("table '{}'", target.spec.name),
+        what: format!("table '{}'", target.spec.full_name()),
         why: format!("it has {found} rows, and the snapshot {wanted}: stop its writers first"),
     }
     .into())

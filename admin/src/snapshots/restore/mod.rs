@@ -12,12 +12,15 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use mneme_client::blocking::Client;
-use mneme_proto::schema::TierChoice;
+use mneme_client::{ClientError, Refusal};
+use mneme_proto::schema::{TableSpec, TierChoice};
 use mneme_snapshot::{Manifest, StoredTable};
 
 use super::parallel::{OnProgress, Tally};
 use super::{Restored, RestoredTable, SnapshotError, SnapshotRef, Snapshots};
+use crate::Removals;
 use crate::limits::LONG_STEP_DEADLINE;
+use crate::text::{as_listed, in_full};
 use fill::Filler;
 use target::Target;
 
@@ -149,8 +152,16 @@ impl Restore {
         let mut restore = |target: &mut Target<'_>| {
             let table = target.open(client)?;
             filler.fill(target, &table, progress)?;
+            if !target.is_sealed {
+                let uncounted = fill::check_rows(target, &table)?;
+                target.warnings.extend(uncounted);
+                // The table is new or was emptied, and removes no row until it is complete.
+                target.warnings.extend(Removals::after(0).warnings(&table));
+            }
             Ok(RestoredTable {
                 table: target.name.clone(),
+                tenant: target.spec.tenant.clone(),
+                listed_name: as_listed(client, &target.name),
                 rows: target.stored.rows(),
                 shards: target.spec.shards,
                 state: if target.is_sealed {
@@ -170,7 +181,7 @@ impl Restore {
             snapshot,
             name: manifest.name.clone(),
             tables,
-            warnings: targets.into_iter().filter_map(|t| t.warning).collect(),
+            warnings: targets.into_iter().flat_map(|t| t.warnings).collect(),
         })
     }
 
@@ -219,21 +230,60 @@ impl Restore {
             let mut names = self.names.iter();
             let renamed =
                 names.find(|(old, _)| old.as_ref().is_none_or(|old| stored.is_named(old)));
-            let in_full = named(stored).filter(|name| **name != stored.spec.name);
-            let given = renamed.map(|(_, new)| new).or(in_full);
-            let name = given.unwrap_or(&stored.spec.name);
-            if targets.iter().any(|target| target.name == *name) {
-                return refuse(format!("two tables would both be restored as '{name}'"));
+            let is_in_full = named(stored).is_some_and(|name| *name != stored.spec.name);
+            let (name, warning) = match renamed {
+                Some((_, new)) => (new.clone(), None),
+                None => self.own_name(client, &stored.spec, is_in_full)?,
+            };
+            let full = in_full(client, &name);
+            if targets.iter().any(|target| target.spec.full_name() == full) {
+                return refuse(format!("two tables would both be restored as '{full}'"));
             }
-            if given.is_none() && stored.spec.tenant != client.config().tenant && self.replace {
-                let full = stored.spec.full_name();
-                return refuse(format!(
-                    "the snapshot holds '{full}' of another tenant: name the table to \
-                     replace, as in --table {full}"
-                ));
-            }
-            targets.push(Target::plan(self, client, stored, name, &existing)?);
+            let mut target = Target::plan(self, client, stored, &name, &existing)?;
+            target.warnings.extend(warning);
+            targets.push(target);
         }
         Ok(targets)
+    }
+
+    /// The name of a table that is not renamed. It keeps its tenant if the client may create tables
+    /// there. Otherwise it gets the client's, and a warning. `is_in_full` says whether the caller
+    /// has named it with its tenant.
+    fn own_name(
+        &self,
+        client: &Client,
+        spec: &TableSpec,
+        is_in_full: bool,
+    ) -> Result<(String, Option<String>), SnapshotError> {
+        let (full, own) = (spec.full_name(), &client.config().tenant);
+        if spec.tenant == *own && !is_in_full {
+            return Ok((spec.name.clone(), None));
+        }
+        // An admin of a table may replace its rows without the right to create one.
+        if spec.tenant == *own || is_in_full && self.replace || may_create(client, &spec.tenant)? {
+            return Ok((full, None));
+        }
+        if self.replace {
+            return Err(SnapshotError::Options(format!(
+                "the snapshot holds '{full}' of another tenant: name the table to replace, as in \
+                 --table {full}"
+            )));
+        }
+        let warning = format!(
+            "table '{full}' was restored as '{own}/{}', because this client may not create tables \
+             in tenant '{}'",
+            spec.name, spec.tenant
+        );
+        Ok((spec.name.clone(), Some(warning)))
+    }
+}
+
+/// Whether the client may create tables in a tenant.
+fn may_create(client: &Client, tenant: &str) -> Result<bool, ClientError> {
+    // No table has an empty name, so only the right to create one passes this check.
+    match client.check_quota(&format!("{tenant}/"), 0) {
+        Ok(()) | Err(ClientError::Refused(Refusal::OverQuota { .. })) => Ok(true),
+        Err(ClientError::Refused(Refusal::NotPermitted { .. })) => Ok(false),
+        Err(error) => Err(error),
     }
 }

@@ -28,7 +28,7 @@ pub(super) struct Target<'a> {
     pub(super) spec: TableSpec,
     pub(super) is_sealed: bool,
     pub(super) existing: Option<Table>,
-    pub(super) warning: Option<String>,
+    pub(super) warnings: Vec<String>,
     created: Option<Table>,
     /// The memory of the existing table that the rows can use.
     reused_bytes: u64,
@@ -93,7 +93,7 @@ impl<'a> Target<'a> {
             spec,
             is_sealed,
             existing: None,
-            warning: None,
+            warnings: Vec::new(),
             created: None,
             reused_bytes: 0,
             is_gone: false,
@@ -113,14 +113,14 @@ impl<'a> Target<'a> {
     fn raise_limits(&mut self) {
         let rows = self.stored.rows();
         while let Some(max) = self.spec.rows_max().filter(|max| max.rows < rows) {
-            let name = &self.name;
+            let name = &self.spec.full_name();
             // The refusal names the tighter limit, and the rows in that limit's unit.
             let Refusal::TableLimit { option, asked, .. } = max.refusal(name, rows, 0, 0) else {
                 break;
             };
-            self.warning = Some(format!(
+            self.warnings = vec![format!(
                 "the limit of table '{name}' was raised to its {rows} rows"
-            ));
+            )];
             if self.spec.limits.set(&option, &asked.to_string()) != Ok(true) || asked == u64::MAX {
                 break;
             }
@@ -161,7 +161,7 @@ impl<'a> Target<'a> {
         // A reset makes as many copies as there are nodes for, and at least one.
         let (spec, rows) = (TableSpec::clone(&table.spec()), self.stored.rows());
         capacity::within_limits(client, &spec, &[], rows, true)?;
-        let what = format!("table '{}'", spec.name);
+        let what = format!("table '{}'", spec.full_name());
         check_cluster(
             client,
             &what,
@@ -179,7 +179,7 @@ impl<'a> Target<'a> {
         client: &Client,
         found: &TableSummary,
     ) -> Result<Table, SnapshotError> {
-        let name = &self.name;
+        let name = &self.spec.full_name();
         if !restore.replace {
             if let Ok(table) = client.table(name) {
                 table.check_restored()?;
@@ -188,7 +188,7 @@ impl<'a> Target<'a> {
                 "table '{name}' exists already: --replace replaces its rows, and --as NAME \
                  restores beside it"
             );
-            let table = name.clone();
+            let table = self.name.clone();
             return Err(Refused::new(line, Refusal::TableExists { table }).into());
         }
         // Only an admin of the table may list its grants.
@@ -197,7 +197,7 @@ impl<'a> Target<'a> {
         crate::error::check_not_cache(&table, "a restore")?;
         let options = table.map().options;
         let refuse = |state: &str, remedy: String| {
-            let (table, state) = (name.clone(), state.to_owned());
+            let (table, state) = (self.name.clone(), state.to_owned());
             Err(Refusal::TableState {
                 table,
                 state,
@@ -395,7 +395,7 @@ fn flag(name: &str, value: bool) -> (String, String) {
 
 /// Checks that a table still has its name, so that a change by that name affects no other table.
 fn check_name(client: &Client, table: &Table) -> Result<(), SnapshotError> {
-    let name = &table.spec().name;
+    let name = &table.spec().full_name();
     if client.table(&table.spec().full_name())?.id() == table.id() {
         return Ok(());
     }
@@ -431,7 +431,7 @@ pub(super) fn check_memory(
 ) -> Result<(), SnapshotError> {
     let new = Vec::from_iter(targets.iter().filter(|target| target.existing.is_none()));
     for target in &new {
-        let what = format!("table '{}' of {snapshot}", target.stored.spec.name);
+        let what = format!("table '{}' of {snapshot}", target.stored.spec.full_name());
         let table = (target.spec.clone(), target.copies);
         check_cluster(
             client,
@@ -484,7 +484,7 @@ pub(super) fn undo(client: &Client, targets: &[Target<'_>]) -> String {
     };
     let touched = targets.iter().filter(|target| target.is_touched);
     let left = Vec::from_iter(touched.filter(is_left));
-    let names = left.iter().map(|target| target.name.as_str());
+    let names = left.iter().map(|target| target.spec.full_name());
     let names = Vec::from_iter(names).join("', '");
     match &left[..] {
         [] => "nothing was restored".into(),

@@ -136,7 +136,8 @@ pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
         let _ = client.drop_table(&args.name);
     }
     let state = if args.no_publish { "waiting" } else { "sealed" };
-    let imported = Imported::new(&args.name, rows, rows * row_bytes, state, stored?);
+    let mut imported = Imported::new(&args.name, rows, rows * row_bytes, state, stored?);
+    imported.name_for(&client);
     client.close();
     session.output.print(&imported, || imported.text())?;
     Ok(())
@@ -149,7 +150,7 @@ impl ImportArgs {
         existing: Option<&TableSummary>,
         given: Option<EngramSpec>,
     ) -> anyhow::Result<Option<EngramSpec>> {
-        let name = &self.name;
+        let name = existing.map_or_else(|| self.name.clone(), |found| found.spec.full_name());
         if existing.is_some() && self.create {
             bail!("table '{name}' exists already: leave --create out, or drop it");
         }

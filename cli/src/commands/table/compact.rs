@@ -31,6 +31,7 @@ pub(super) fn run(args: &CompactArgs, session: &Session) -> anyhow::Result<()> {
     }
     let status = client.maintenance_status()?;
     client.close();
+    let name = session.listed(name)?;
     let line = match (args.cancel, args.wait) {
         (true, _) => format!("table '{name}' is not compacted further"),
         (false, true) => format!("table '{name}' compacted"),

@@ -276,6 +276,7 @@ fn changed(session: &Session, table: &str, report: &ChangeReport) -> anyhow::Res
         did: "changed",
         unreached: &report.unreached,
     };
+    let table = session.listed(table)?;
     let text = || format!("table '{table}' changed{}", super::unreached::note(report));
     Ok(session.output.print(&changed, text)?)
 }
@@ -291,6 +292,7 @@ fn did(
         did,
         generation,
     };
+    let table = session.listed(table)?;
     session.output.print(&done, || match generation {
         Some(generation) => format!("table '{table}' {did}, generation {generation}"),
         None => format!("table '{table}' {did}"),

@@ -45,6 +45,7 @@ pub(super) fn rollback(args: &RollbackArgs, session: &Session) -> anyhow::Result
         true => table.rollback_to_mutable(deadline).map(|_| 0)?,
         false => table.rollback(deadline)?.0,
     };
+    let full = table.spec().full_name();
     client.close();
     if generation != 0 {
         return did(session, name, "rolled back", Some(generation));
@@ -56,8 +57,8 @@ pub(super) fn rollback(args: &RollbackArgs, session: &Session) -> anyhow::Result
     };
     Ok(session.output.print(&done, || {
         format!(
-            "table '{name}' rolled back to its mutable rows; generation {published} stays staged \
-             until `mneme table publish {name}` or `mneme table release {name} --staged`"
+            "table '{full}' rolled back to its mutable rows; generation {published} stays staged \
+             until `mneme table publish {full}` or `mneme table release {full} --staged`"
         )
     })?)
 }
@@ -80,6 +81,7 @@ pub(super) fn release(args: &ReleaseArgs, session: &Session) -> anyhow::Result<(
         did: "released",
         generation: None,
     };
-    let line = || format!("table '{}' keeps no such rows any more", args.name);
+    let name = session.listed(&args.name)?;
+    let line = || format!("table '{name}' keeps no such rows any more");
     Ok(session.output.print(&done, line)?)
 }

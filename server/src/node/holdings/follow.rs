@@ -155,7 +155,10 @@ impl Holdings {
         let lost = table.places.iter().filter(|p| p.lost && p.outage.is_none());
         let shards = lost.count();
         if shards > 0 && table.is_replicated && !table.is_lost {
-            let (folder, name) = (self.storage.directory.table_dir(table.id), &table.spec.name);
+            let (folder, name) = (
+                self.storage.directory.table_dir(table.id),
+                &table.spec.full_name(),
+            );
             let folder = folder.display();
             tracing::warn!("{folder} lacks {shards} copies of '{name}'; other nodes serve them");
         } else if shards > 0 && (table.is_sealed() || table.spec.durability == Durability::Disk) {

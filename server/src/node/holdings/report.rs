@@ -19,7 +19,8 @@ impl Holdings {
     ) -> Result<(), Refusal> {
         let mut reports = self.reports(table, held);
         for ((generation, shard), why) in failures {
-            tracing::warn!(table = %table.spec.name, %shard, %why, "a shard could not be made");
+            let name = table.spec.full_name();
+            tracing::warn!(table = %name, %shard, %why, "a shard could not be made");
             let Some(place) = table.places.get(shard.0 as usize) else {
                 continue;
             };

@@ -188,7 +188,8 @@ impl Recovery {
                 }
                 Err(error) => {
                     let outage = Outage::Failed(error.into());
-                    let name = held.record.as_ref().map_or("", |record| &record.spec.name);
+                    let name = held.record.as_ref().map(|record| record.spec.full_name());
+                    let name = &name.unwrap_or_default();
                     tracing::error!(
                         "shard {index} of '{name}' is {}",
                         outage.explain(name, false)

@@ -222,7 +222,7 @@ impl Recovery {
             let current = held.record.as_ref().filter(|r| r.generation.0 == 0);
             if current.map(|r| r.shards[shard.0 as usize].began) != Some(rows.began) {
                 return Err(Refusal::Conflict {
-                    what: format!("table '{}'", table.spec.name),
+                    what: format!("table '{}'", table.spec.full_name()),
                     why: "it was reset, replaced or dropped".into(),
                 });
             }
@@ -240,7 +240,7 @@ impl Recovery {
         (held.recorded, held.records) = (records.clone(), records);
         replaced.iter().for_each(|old| log.discard(old.id));
         for (shard, rows) in shards {
-            tracing::warn!(table = %table.spec.name, %shard, "a shard was salvaged");
+            tracing::warn!(table = %table.spec.full_name(), %shard, "a shard was salvaged");
             held.outages.remove(shard);
             held.mutable.insert(*shard, Arc::clone(rows));
         }

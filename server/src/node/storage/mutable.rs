@@ -187,7 +187,8 @@ impl Storage {
                 // A full disk must not keep a table of durability `memory` from being served. The
                 // table's record is written before its first push at the latest.
                 Err(error) if !needs_record => {
-                    tracing::debug!(table = %table.spec.name, %error, "its record is not written");
+                    let name = table.spec.full_name();
+                    tracing::debug!(table = %name, %error, "its record is not written");
                 }
                 Err(error) => return Err(internal(error)),
             }

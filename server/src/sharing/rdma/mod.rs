@@ -189,6 +189,7 @@ impl RdmaSharing {
         wanted: &[(ShardIndex, Epoch)],
     ) -> Result<RdmaResponse, Refusal> {
         check_count("shards", wanted.len(), RDMA_ATTACH_SHARDS_MAX)?;
+        table.check_restored()?;
         let mut sessions = lock(&self.sessions);
         let Some(session) = sessions.of(peer, session) else {
             return Ok(RdmaResponse::Closed);

@@ -1,0 +1,131 @@
+//! Messages, lists and suggested commands name a table with its tenant.
+
+use mneme_client::{Refusal, StopObstacle};
+use mneme_tests::fleet::Fleet;
+use mneme_tests::{Dev, Mneme};
+
+use super::tenants::{connect, member, words};
+
+const NEW: &str = "--kind hashed --dtype f32 --dim 1";
+
+#[test]
+fn the_remedy_for_a_lost_table_does_not_name_its_namesake() {
+    let mut fleet = Fleet::start(&[64]);
+    fleet.ok(&format!("table create items {NEW}"));
+    fleet.ok(&format!("table create red/items {NEW} --durability memory"));
+    fleet.ok("push red/items --mode assign --keys 1 --values [[1]]");
+    fleet.restart(0);
+    fleet.refused(
+        "pull red/items --keys 1",
+        &["`mneme table reset red/items`"],
+    );
+}
+
+#[test]
+fn suggested_commands_mean_the_same_table_to_everybody() {
+    let dev = Dev::start_with(&["--nodes", "1"]);
+    let admin = dev.mneme();
+    admin.ok(&words("tenant create red"));
+    let config = member(&dev, "ann", Some("red"));
+    let ann = Mneme::on(&config);
+    admin.ok(&words(&format!("table create items {NEW}")));
+    admin.ok(&words("grant items ann read"));
+    let create = format!("table create items {NEW} --max-rows 1 --protect");
+    ann.ok(&words(&create));
+    ann.ok(&words("push items --mode assign --keys 1 --values [[1]]"));
+    let push = "--mode assign --keys 2 --values [[1]]";
+    for (who, line, remedy) in [
+        (
+            &ann,
+            format!("push default/items {push}"),
+            "grant default/items ann write",
+        ),
+        (
+            &ann,
+            "table drop default/items".into(),
+            "grant default/items ann admin",
+        ),
+        (
+            &ann,
+            format!("push items {push}"),
+            "set red/items --max-rows",
+        ),
+        (
+            &admin,
+            format!("push red/items {push}"),
+            "set red/items --max-rows",
+        ),
+        (
+            &ann,
+            "table reset items".into(),
+            "set red/items --no-protect",
+        ),
+        (
+            &admin,
+            "table drop red/items".into(),
+            "'red/items' is protected",
+        ),
+    ] {
+        who.refused(1, &words(&line), &[remedy]);
+    }
+    let list = ann.ok(&words("table list")).stdout;
+    assert!(list.contains("red/items") && list.contains("default/items"));
+    // A program finds the name of its own table in a refusal as it has given it.
+    let error = connect(&config).reset_table("items").unwrap_err();
+    assert!(matches!(error.refusal(), Some(Refusal::TableState { table, .. }) if table == "items"));
+}
+
+#[test]
+fn moves_and_obstacles_tell_tables_of_one_name_apart() {
+    let fleet = Fleet::start(&[64]);
+    for name in ["items", "red/items"] {
+        fleet.ok(&format!("table create {name} {NEW}"));
+    }
+    let node = fleet.node(0)["name"].as_str().unwrap().to_owned();
+    fleet.refused(&format!("node stoppable {node}"), &["items, red/items"]);
+    let obstacles = fleet.client().stop_obstacles(&node).unwrap();
+    assert!(
+        obstacles
+            .iter()
+            .all(|StopObstacle { table, .. }| table == "items")
+    );
+    let moves = &fleet.ok(&format!("node drain {node}"))["moves"];
+    assert_eq!([&moves[1]["tenant"], &moves[1]["table"]], ["red", "items"]);
+    let shown = fleet.mneme().ok(&words("cluster show")).stdout;
+    assert!(shown.contains("red/items"), "{shown}");
+    fleet.ok(&format!("node undrain {node}"));
+    // The wait for one table does not end, or fail, by the moves of the other.
+    fleet.ok("table set red/items --replicas 2");
+    fleet.ok("table set items --replicas 1 --wait");
+}
+
+#[test]
+fn a_restore_keeps_the_tenant_if_the_caller_may_create_tables_there() {
+    let dev = Dev::start_with(&["--nodes", "1"]);
+    let admin = dev.mneme().in_folder(dev.data());
+    for line in [
+        "tenant create red".into(),
+        "tenant create blue".into(),
+        format!("table create plain {NEW}"),
+        format!("table create red/items {NEW}"),
+        "snapshot create plain red/items --to ./s".into(),
+        "table drop red/items".into(),
+    ] {
+        admin.ok(&words(&line));
+    }
+    let list = admin.ok(&words("snapshot list ./s")).stdout;
+    assert!(list.contains("plain, red/items"), "{list}");
+    let restore = words("snapshot restore ./s --table items");
+    assert_eq!(admin.json(&restore)["tables"][0]["tenant"], "red");
+    admin.ok(&words("snapshot restore ./s --table items --replace"));
+    admin.refused(1, &words("table describe items"), &["no table"]);
+
+    let bob = Mneme::on(member(&dev, "bob", Some("blue"))).in_folder(dev.data());
+    let said = bob.ok(&restore).stdout;
+    assert!(
+        said.contains("'red/items' was restored as 'blue/items'"),
+        "{said}"
+    );
+    let replace = words("snapshot restore ./s --table items --replace");
+    bob.refused(1, &replace, &["of another tenant"]);
+}
