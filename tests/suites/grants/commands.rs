@@ -219,10 +219,7 @@ fn grants_outlive_the_catalogue_and_end_under_a_warm_client() {
         line.starts_with("permission denied: there is no table 'bobs' that client 'ann' may read"),
         "{line}"
     );
-    assert!(
-        line.contains("`mneme grant default/bobs ann read`"),
-        "{line}"
-    );
+    assert!(line.contains("`mneme grant bobs ann read`"), "{line}");
     assert_eq!(rows.pull(&[7]), [5.0, 6.0]);
 }
 

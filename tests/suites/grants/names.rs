@@ -82,7 +82,10 @@ fn moves_and_obstacles_tell_tables_of_one_name_apart() {
         fleet.ok(&format!("table create {name} {NEW}"));
     }
     let node = fleet.node(0)["name"].as_str().unwrap().to_owned();
-    fleet.refused(&format!("node stoppable {node}"), &["items, red/items"]);
+    let asked = fleet.mneme().run(&["node", "stoppable", &node, "--json"]);
+    assert!(asked.stderr.contains("items, red/items"), "{asked:?}");
+    let second = &asked.json()["tables"][1];
+    assert_eq!([&second["tenant"], &second["table"]], ["red", "items"]);
     let obstacles = fleet.client().stop_obstacles(&node).unwrap();
     assert!(
         obstacles
