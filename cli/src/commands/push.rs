@@ -305,7 +305,7 @@ fn failed(failure: &PushFailure, mode: PushMode) -> Failed<'_> {
     Failed {
         not_applied: named(failure.ids_not_applied(), failure.keys_not_applied()),
         in_doubt: named(failure.ids_in_doubt(), failure.keys_in_doubt()),
-        table: &failure.table,
+        table: mneme_proto::tenant::split_name(&failure.table, "").1,
         mode: mode.word(),
         parts: failure.parts.iter().map(part).collect(),
     }

@@ -50,7 +50,7 @@ impl Table {
         };
         let medium = region.and_then(medium);
         Ok(WhereReport {
-            table: router.name.clone(),
+            table: router.spec.name.clone(),
             key,
             shard,
             node: route.name.to_string(),

@@ -96,10 +96,8 @@ fn moves_and_obstacles_tell_tables_of_one_name_apart() {
     assert_eq!([&moves[1]["tenant"], &moves[1]["table"]], ["red", "items"]);
     let shown = fleet.mneme().ok(&words("cluster show")).stdout;
     assert!(shown.contains("red/items"), "{shown}");
-    fleet.ok(&format!("node undrain {node}"));
-    // The wait for one table does not end, or fail, by the moves of the other.
-    fleet.ok("table set red/items --replicas 2");
-    fleet.ok("table set items --replicas 1 --wait");
+    // A wait for a table of another tenant sees that table's moves.
+    fleet.refused("table compact red/items --wait", &["'red/items' waits"]);
 }
 
 #[test]

@@ -110,7 +110,8 @@ fn the_newest_snapshot_is_the_last_one_of_the_own_tenant_whatever_the_clocks_say
     let (tenant, own) = ("other".to_owned(), client.config().clone());
     let other = Client::connect(ClientConfig { tenant, ..own }).unwrap();
     let place = Place::Repository("shared".into());
-    assert_eq!(Restore::new(place.clone()).run(&other).unwrap().name, "b");
+    let restore = Restore::new(place.clone()).rename(None, "t");
+    assert_eq!(restore.run(&other).unwrap().name, "b");
     Snapshot::new(["t"], place).name("c").run(&other).unwrap();
     assert_eq!(fleet.ok("snapshot restore shared --replace")["name"], "b");
 }
