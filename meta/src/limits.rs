@@ -262,6 +262,9 @@ pub const CONTROL_INTERVAL_MIN: Duration = Duration::from_millis(5);
 /// How often the controller looks for a copy to promote while a shard has no primary.
 pub const PROMOTION_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Lists call the rows of a node uncounted once it has been silent for longer: four heartbeats.
+pub const COUNT_CURRENT_FOR: Duration = Duration::from_secs(2);
+
 /// A copy is promoted only if its node was heard from this recently: two heartbeats.
 pub const PROMOTED_HEARD_WITHIN: Duration = Duration::from_secs(1);
 
@@ -270,6 +273,10 @@ pub const PROMOTIONS_MAX: usize = 65_536;
 
 /// How often the leader plans moves while nothing wakes it.
 pub const MOVES_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How often the leader plans while there is nothing to do and the state does not change. The wait
+/// for a sick node may be over by then, or a node in another failure domain may have room.
+pub const MOVES_IDLE: Duration = Duration::from_secs(10);
 
 /// The shortest pause between two plans, in which finished moves gather.
 pub const MOVES_INTERVAL_MIN: Duration = Duration::from_millis(20);

@@ -267,3 +267,20 @@ fn a_node_keeps_an_old_copy_of_a_shard_that_has_no_live_one() {
     });
     assert!(fleet.path("n0/aside/1/mutable").exists() && fleet.path("n0/aside/wal").exists());
 }
+
+/// I-1: the same for a process that has run all the time, and has missed the changes.
+#[test]
+fn a_node_that_was_away_keeps_such_a_copy_too() {
+    let mut fleet = pair();
+    fleet.nodes[0].pause();
+    wait_until(SOON, "a dead node", || fleet.node(0)["state"] == "dead");
+    add(&fleet, "t");
+    fleet.ok("table set t --replicas 1");
+    fleet.ok("cluster wait");
+    fleet.lose(1);
+    fleet.restart_meta();
+    fleet.nodes[0].resume();
+    wait_until(SOON, "files aside", || {
+        problems(&fleet) == ["n0 files_aside"]
+    });
+}

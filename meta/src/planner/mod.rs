@@ -180,15 +180,6 @@ pub fn plan(state: &State, observed: &Observed, rebalances: bool) -> Vec<Task> {
     planner.tasks
 }
 
-/// Whether a later plan may have other tasks although the state stays as it is: a sick node is
-/// waited for, or copies that share a failure domain have nowhere to go yet.
-#[must_use]
-pub fn may_want_more(state: &State) -> bool {
-    let (domains, mut sets) = (state.domains(), state.tables().flat_map(|t| &t.shards));
-    state.nodes().any(|node| node.sickness.is_some())
-        || sets.any(|set| state.shares_domain(set, domains))
-}
-
 impl<'a> Planner<'a> {
     fn add(&mut self, shard: Shard<'a>, plan: MovePlan, mut state: TaskState) {
         if state == TaskState::Ready {

@@ -345,7 +345,7 @@ fn copies_that_share_a_failure_domain_move_apart_when_they_can() {
         .get_mut(&NodeId(3))
         .unwrap()
         .is_responsive = false;
-    assert!(cluster.plan().is_empty() && may_want_more(&cluster.state));
+    assert!(cluster.plan().is_empty());
     cluster
         .observed
         .nodes
@@ -354,7 +354,7 @@ fn copies_that_share_a_failure_domain_move_apart_when_they_can() {
         .is_responsive = true;
     assert_eq!(cluster.settle().len(), 2);
     assert_eq!(cluster.sets(table), [[1, 3], [2, 3], [1, 3]]);
-    assert!(!may_want_more(&cluster.state));
+    assert!(cluster.plan().is_empty());
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::time::Duration;
 use mneme_proto::control::CatalogueResponse;
 use mneme_proto::health::{ClusterHealth, NodeProblem, Sickness, TableNotes};
 
+use crate::limits::COUNT_CURRENT_FOR;
 use crate::service::access;
 use crate::service::caller::Caller;
 use crate::service::leases::Leases;
@@ -17,10 +18,23 @@ impl Member {
     pub(super) fn cluster_health(&self, peer: &Caller) -> CatalogueResponse {
         let mut health = ClusterHealth::default();
         let (leases, now) = self.leases();
+        let is_silent = |node| leases.silent(node, now) > COUNT_CURRENT_FOR;
         self.view.read(|state| {
             health.nodes = node_problems(state, &leases, now);
             let readable = state.tables().filter(|t| access::may_read(peer, t, state));
-            health.tables = readable.filter_map(table_notes).collect();
+            let domains = state.domains();
+            let notes = |table: &TableRecord| {
+                let mut notes = TableNotes::default();
+                notes.is_restoring = table.options.restoring;
+                notes.uncounted = leases.counts.uncounted(state, table, is_silent);
+                let sets = table.shards.iter();
+                notes.shards_in_one_domain =
+                    sets.filter(|set| state.shares_domain(set, domains)).count() as u32;
+                let has_any = notes != TableNotes::default();
+                notes.table = table.id;
+                has_any.then_some(notes)
+            };
+            health.tables = readable.filter_map(notes).collect();
         });
         CatalogueResponse::Health(health)
     }
@@ -63,13 +77,4 @@ pub(super) fn node_problems(state: &State, leases: &Leases, now: Duration) -> Ve
         }
     }
     problems
-}
-
-/// What lists must say of a table, if anything.
-fn table_notes(table: &TableRecord) -> Option<TableNotes> {
-    let mut notes = TableNotes::default();
-    notes.is_restoring = table.options.restoring;
-    let has_any = notes != TableNotes::default();
-    notes.table = table.id;
-    has_any.then_some(notes)
 }

@@ -10,10 +10,10 @@ use mneme_proto::ids::{NodeId, Revision, ShardId, TableGeneration, TableId};
 use mneme_proto::maintenance::{Maintenance, MoveCause};
 use mneme_proto::moves::Activity;
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::limits::{
-    FAILURE_BYTES_MAX, MOVE_FAILURE_PAUSE, MOVE_FAILURE_PAUSE_MAX, MOVE_FAILURES_KEPT,
+    FAILURE_BYTES_MAX, MOVE_FAILURE_PAUSE, MOVE_FAILURE_PAUSE_MAX, MOVE_FAILURES_KEPT, MOVES_IDLE,
     MOVES_INTERVAL, MOVES_INTERVAL_MIN, REPORTED_WITHIN,
 };
 use crate::planner::{self, NodeFacts, Observed, Task, TaskState};
@@ -132,8 +132,8 @@ impl Leases {
 /// Spawns the task. It acts while the member leads and ends when the member is dropped.
 pub(super) fn move_copies(member: Weak<Member>, woken: Arc<Notify>) {
     tokio::spawn(async move {
-        // A plan without tasks stays so until the state changes.
-        let mut idle_at: Option<Revision> = None;
+        // A plan without tasks is seldom made again while the state stays as it is.
+        let mut idle: Option<(Revision, Instant)> = None;
         loop {
             sleep(MOVES_INTERVAL_MIN).await;
             let _ = timeout(MOVES_INTERVAL, woken.notified()).await;
@@ -141,11 +141,13 @@ pub(super) fn move_copies(member: Weak<Member>, woken: Arc<Notify>) {
                 return;
             };
             let revision = member.view.revision();
-            if !member.leads() || idle_at == Some(revision) {
+            let is_idle =
+                |(at, since): (_, Instant)| at == revision && since.elapsed() < MOVES_IDLE;
+            if !member.leads() || idle.is_some_and(is_idle) {
                 continue;
             }
             match member.move_once().await {
-                Ok(is_idle) => idle_at = is_idle.then_some(revision),
+                Ok(is_idle) => idle = is_idle.then(|| (revision, Instant::now())),
                 Err(declined) => tracing::debug!(?declined, "no move was begun"),
             }
         }
@@ -172,7 +174,7 @@ impl Member {
         let (state, observed) = self.observe();
         let is_rebalancing = state.upkeep().is_rebalancing;
         let mut tasks = planner::plan(&state, &observed, is_rebalancing);
-        let is_idle = tasks.is_empty() && !is_rebalancing && !planner::may_want_more(&state);
+        let is_idle = tasks.is_empty() && !is_rebalancing;
         // A new leader knows the sizes of mutable shards once their nodes have sent counts.
         let knows_sizes = {
             let (leases, now) = self.leases();

@@ -11,6 +11,7 @@ use mneme_proto::control::{CopyRemoval, TableRef};
 use mneme_proto::health::{NodeHealth, Sickness};
 use mneme_proto::ids::{Epoch, Incarnation, NodeId, Revision, ShardId, ShardIndex, TableId};
 use mneme_proto::map::NodeEntry;
+use mneme_proto::schema::Durability;
 
 use crate::limits::{
     FAILURE_BYTES_MAX, NODE_LEASE, NODE_PROBLEMS_MAX, NODES_MAX, RECOVERED_AFTER,
@@ -193,7 +194,8 @@ impl Leases {
     }
 
     /// Whether a primary may have a copy removed. One with a sick disk may not while the copy is
-    /// live: it would drop the copy that is to take over.
+    /// live: it would drop the copy that is to take over. But a primary that may well go on is not
+    /// held up by a copy that cannot take over.
     #[must_use]
     pub fn may_remove(
         &self,
@@ -202,14 +204,24 @@ impl Leases {
         copy: &CopyRemoval,
         now: Duration,
     ) -> bool {
-        let watched = self.health.nodes.get(&primary);
-        let fault_at = watched.and_then(|watched| watched.disk_fault_at);
-        let is_sick = fault_at.is_some_and(|at| now < at + SICK_AFTER);
+        let is_sick = match self.health.nodes.get(&primary) {
+            Some(watched) => (watched.disk_fault_at).is_some_and(|at| now < at + SICK_AFTER),
+            // This leader has not heard from it yet.
+            None => state.has_sick_disk(primary),
+        };
         let table = state.table(&TableRef::Id(table)).ok();
         let set = table.and_then(|table| table.shards.get(copy.shard.0 as usize));
         let mut members = set.into_iter().flat_map(ShardRecord::members);
-        let is_live = members.any(|member| member.node == copy.node && state.is_live(member));
-        !(is_sick && is_live && state.has_second_version())
+        let member = members.find(|member| member.node == copy.node && state.is_live(member));
+        let Some(member) = member.filter(|_| is_sick && state.has_second_version()) else {
+            return true;
+        };
+        let disk = |node| self.health_of(node).and_then(|health| health.disk);
+        // A disk counts as full while the log still has room.
+        let may_go_on = disk(primary) == Some(Sickness::DiskFull)
+            || table.is_some_and(|table| table.spec.durability == Durability::Memory);
+        let is_worse = disk(copy.node).is_some_and(|other| Some(other) != disk(primary));
+        may_go_on && (is_worse || !state.is_promotable(member))
     }
 
     /// Whether the last primary of a vacant set has stopped although its process runs: it has

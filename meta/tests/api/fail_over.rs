@@ -1,13 +1,19 @@
 //! Replicated tables in the state machine: vacancies, promotions, removals, versions and rebuilds.
 
+use std::time::Duration;
+
 use mneme_meta::log_store::format::{decode, encode};
+use mneme_meta::service::Leases;
 use mneme_meta::state::State;
 use mneme_meta::state::command::{Command, Outcome};
 use mneme_meta::state::events::Since;
 use mneme_meta::state::fail_over::Promotion;
+use mneme_meta::state::history::HistoryChange;
 use mneme_meta::state::rebuild::plan;
 use mneme_meta::state::record::{ShardRecord, TableRecord};
+use mneme_meta::state::sickness::Diagnosis;
 use mneme_proto::control::{Change, CopyRemoval, Held, HeldShard, ShardStatus, TableRef};
+use mneme_proto::health::{NodeHealth, Sickness};
 use mneme_proto::ids::{ClusterId, Epoch, LogIndex, NodeId, ShardId, ShardIndex, TableId};
 use mneme_proto::map::TableState;
 use mneme_proto::records::{self, Fate, NodeRecords, RememberedTable};
@@ -30,7 +36,10 @@ struct Set {
 
 impl Set {
     fn new(durability: Durability) -> Self {
-        let mut cluster = Cluster::new();
+        Self::of(Cluster::new(), durability)
+    }
+
+    fn of(mut cluster: Cluster, durability: Durability) -> Self {
         let nodes = Vec::from_iter((0..4).map(|n| cluster.register(&format!("n{n}"), vec![])));
         let (mut spec, mut options) = (spec("t"), TableOptions::default());
         (spec.shards, spec.durability, options.replicas) = (1, durability, 3);
@@ -419,4 +428,42 @@ fn a_rollback_does_not_bring_a_lost_copy_back() {
     let table = TableRef::Id(table);
     set.apply(Command::RestoreMutable { table });
     assert_eq!((set.members(), set.primary()), (vec![1, 2], None));
+}
+
+#[test]
+fn a_primary_on_a_sick_disk_drops_only_a_copy_that_cannot_take_over() {
+    use Sickness::{DiskFull, DiskHung};
+    let (mut cluster, now) = (Cluster::default(), Duration::ZERO);
+    (cluster.state).apply(Command::History(HistoryChange::Found(ClusterId(77), 2)));
+    let mut set = Set::of(cluster, Durability::Disk);
+    let [primary, backup] = [0, 1].map(|at| (set.nodes[at].node, set.nodes[at].incarnation));
+    let copy = CopyRemoval {
+        shard: SHARD,
+        epoch: set.shard().epoch,
+        node: backup.0,
+    };
+    let may_remove = |set: &Set, disks: &[Option<Sickness>]| {
+        let mut leases = Leases::new(now);
+        for (process, &disk) in [primary, backup].into_iter().zip(disks) {
+            let health = NodeHealth {
+                disk,
+                ..NodeHealth::default()
+            };
+            leases.hear_health(process, 0.into(), health, now);
+        }
+        leases.may_remove(&set.cluster.state, (primary.0, set.table), &copy, now)
+    };
+    assert!(may_remove(&set, &[None, None]) && may_remove(&set, &[]));
+    for disk in [DiskFull, DiskHung].map(Some) {
+        assert!(!may_remove(&set, &[disk, None]) && !may_remove(&set, &[disk, disk]));
+    }
+    assert!(may_remove(&set, &[Some(DiskFull), Some(DiskHung)]));
+    assert!(!may_remove(&set, &[Some(DiskHung), Some(DiskFull)]));
+    // A new leader has heard no heartbeat yet.
+    set.apply(Command::Diagnose(Diagnosis::Node(
+        primary.0,
+        primary.1,
+        Some(DiskHung),
+    )));
+    assert!(!may_remove(&set, &[]));
 }

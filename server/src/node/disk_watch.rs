@@ -49,9 +49,11 @@ impl Node {
         }
     }
 
-    /// Stores the catalogue's history and lists the files that are aside, until the node stops.
+    /// Stores the catalogue's history, and reports files that are damaged or aside, until the node
+    /// stops.
     pub(super) async fn keep_records(self: Arc<Self>) {
         loop {
+            (self.catalogue.health).set_problem(NodeProblem::DAMAGED_FILE, self.damage());
             let (catalogue, storage) = (Arc::clone(&self.catalogue), Arc::clone(&self.storage));
             // A panic there has been printed already.
             let _ = spawn_blocking(move || keep(&catalogue, &storage.directory)).await;

@@ -5,12 +5,14 @@
 //! reply therefore grants memory for the next entries, and the primary orders no new row beyond the
 //! smallest grant.
 
+use std::time::Duration;
+
 use mneme_proto::ids::{Epoch, LogIndex, NodeId};
 use mneme_proto::refusal::Refusal;
 
 use super::progress::{Asking, Progress, Removal};
 use super::{Append, CopyPart, LogStore, Replica, Reply, Role, Stage, Verdict};
-use crate::limits::{BACKUP_SHORTAGE_KEPT, CUT_OFF_WAIT};
+use crate::limits::{BACKUP_SHORTAGE_KEPT, BACKUP_SILENCE, CUT_OFF_WAIT};
 use crate::shard::entry::Entry;
 use crate::shard::rows::{Room, Rows};
 use crate::shard::work::Work;
@@ -281,15 +283,19 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     }
 
     /// The backups whose nodes run, if there are several and none of them answers. The fault may
-    /// then be the primary's own.
+    /// then be the primary's own. Backups that wait for their disks answer more often than this.
     #[must_use]
     pub fn unreached_backups(&self) -> Vec<NodeId> {
+        self.all_unreached_for(BACKUP_SILENCE)
+    }
+
+    fn all_unreached_for(&self, time: Duration) -> Vec<NodeId> {
         let live = || {
             self.backups
                 .iter()
                 .filter(|b| !b.is_joiner && b.absence.is_none())
         };
-        match live().count() > 1 && live().all(|b| b.silence.unreached_for().is_some()) {
+        match live().count() > 1 && live().all(|b| b.silence.unreached_for() >= Some(time)) {
             true => live().map(|backup| backup.node).collect(),
             false => Vec::new(),
         }
@@ -301,7 +307,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     pub fn awaits_verdict(&self, node: NodeId) -> bool {
         let unreached_for = self.backup(node).and_then(|b| b.silence.unreached_for());
         unreached_for.is_some_and(|time| time < CUT_OFF_WAIT)
-            && self.unreached_backups().contains(&node)
+            && self.all_unreached_for(Duration::ZERO).contains(&node)
     }
 
     fn working_copies(&self) -> usize {
@@ -327,7 +333,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             return Err(Refusal::Unavailable { why });
         }
         Err(Refusal::TableState {
-            table: table.into(),
+            table: self.shard.rules().bare_name().into(),
             state: format!("short of copies (shard {shard} has {working} of {least})"),
             remedy,
         })

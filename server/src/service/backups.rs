@@ -12,7 +12,7 @@ use zerocopy::FromBytes;
 
 use super::{Answer, Answered, Background, Service};
 use crate::engine::backups::{FILE_REQUEST, PieceHeader};
-use crate::limits::{BACKUP_MAP_WAIT, BACKUP_SILENCE};
+use crate::limits::{BACKUP_MAP_WAIT, DISK_HUNG_AFTER};
 use crate::replica::{Append, Verdict};
 use crate::tables::Table;
 
@@ -25,9 +25,9 @@ impl<B: Background> Service<B> {
             let (table, request) = (TableId(header.table.get()), body.slice_ref(request));
             let (background, sender) = (Arc::clone(&self.background), sender.to_owned());
             let reading = async move { background.read_file(&sender, table, request).await };
-            // The joiner tries another source.
+            // The joiner tries another source. What is in memory is served before that.
             let hangs = async {
-                sleep(BACKUP_SILENCE).await;
+                sleep(DISK_HUNG_AFTER).await;
                 self.until_disk_hangs().await
             };
             return tokio::select! {

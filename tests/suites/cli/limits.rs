@@ -37,7 +37,7 @@ fn what_goes_over_a_limit_changes_nothing() {
         (&4.into(), &().into())
     );
 
-    let full = ["'t' is at its limit", "max-rows is 4"];
+    let full = ["'default/t' is at its limit", "max-rows is 4"];
     let push = |mode: &str, keys: &str| {
         let values = vec!["[1]"; keys.split(',').count()].join(",");
         [

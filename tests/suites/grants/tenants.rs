@@ -17,7 +17,7 @@ use serde_json::json;
 /// What a row of four f32 counts in a hashed table without an optimizer.
 const ROW_BYTES: u64 = 16 + 48;
 
-fn words(line: &str) -> Vec<&str> {
+pub(super) fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
 
@@ -36,7 +36,7 @@ pub fn member(dev: &Dev, name: &str, tenant: Option<&str>) -> PathBuf {
     config
 }
 
-fn connect(config: &std::path::Path) -> Client {
+pub(super) fn connect(config: &std::path::Path) -> Client {
     let mut config = ClientConfig::load(config).unwrap();
     (config.path, config.deadline) = (PathChoice::Quic, limits::SOON);
     Client::connect(config).unwrap()

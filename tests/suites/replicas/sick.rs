@@ -91,6 +91,55 @@ fn a_primary_on_a_hung_disk_is_replaced_and_comes_back() {
 }
 
 #[test]
+#[ignore = "needs loop devices"]
+fn a_hang_that_all_copies_share_changes_no_set() {
+    let (disk, mut fleet) = (LoopDisk::new(), Fleet::start(&[]));
+    for node in 0..3 {
+        let setup = NodeSetup {
+            mib: 256,
+            data: Some(disk.path().join(node.to_string())),
+            ..NodeSetup::default()
+        };
+        fleet.add(setup).line("ready");
+    }
+    create(&fleet, "t", "--replicas 3");
+    let rows = Rows::open(&fleet.client(), "t");
+    assert_eq!(count(&rows), 1.0);
+    let sets = || Vec::from_iter(rows.table.map().shards.iter().map(|set| set.epoch));
+    let before = sets();
+    let frozen = disk.freeze();
+    std::thread::scope(|scope| {
+        let push = scope.spawn(|| count(&rows));
+        let hung = ["n0 disk_hung", "n1 disk_hung", "n2 disk_hung"];
+        wait_until(SOON, "three hung disks", || causes(&fleet) == hung);
+        drop(frozen);
+        assert_eq!(push.join().unwrap(), 2.0);
+    });
+    assert_eq!((count(&rows), sets()), (3.0, before));
+}
+
+#[test]
+fn copies_in_one_failure_domain_are_reported_until_they_can_move_apart() {
+    let mut fleet = Fleet::start(&[]);
+    for options in ["--domain a", "--domain a", "--domain b"] {
+        let setup = NodeSetup {
+            mib: 256,
+            options,
+            ..NodeSetup::default()
+        };
+        fleet.add(setup).line("ready");
+    }
+    fleet.lose(2);
+    create(&fleet, "t", "--replicas 2");
+    let together = |fleet: &Fleet| fleet.ok("table describe t")["shards_in_one_domain"].as_u64();
+    assert!(together(&fleet) > Some(0));
+    fleet.start_again(2).line("ready");
+    wait_until(SOON, "copies in both domains", || {
+        together(&fleet).is_none()
+    });
+}
+
+#[test]
 #[ignore = "needs mounts"]
 fn a_node_with_a_full_disk_gives_way_and_can_be_drained() {
     let disk = SmallDisk::new(200);

@@ -55,8 +55,7 @@ struct Pass {
 impl Node {
     /// A line about the files that are damaged and could not be written again, if there are any.
     /// It names no table, so every principal may read it (I-13).
-    #[must_use]
-    pub fn damage(&self) -> Option<String> {
+    pub(super) fn damage(&self) -> Option<String> {
         let files = match self.scrubber.remaining() {
             0 => return None,
             1 => "1 file is".into(),

@@ -154,6 +154,7 @@ impl Storage {
         kept_in: Option<Revision>,
     ) {
         held.end_joins(|_, _| false);
+        let has_run = !held.mutable.is_empty();
         held.mutable.append(&mut held.removed);
         for mutable in std::mem::take(&mut held.mutable).into_values() {
             self.drop_shard(table, mutable, None);
@@ -163,7 +164,7 @@ impl Storage {
         }
         let journals = held.journals();
         if let Some(revision) = kept_in.filter(|_| self.directory.has_table(table)) {
-            let copied = self.copy_log_aside(&held, revision);
+            let copied = self.copy_log_aside(&held, has_run, revision);
             match copied.and_then(|()| self.directory.set_aside(table)) {
                 Ok(path) => tracing::warn!(
                     %table, path = %path.display(),
@@ -191,7 +192,9 @@ impl Storage {
         revision: Revision,
     ) -> Result<(), Refusal> {
         if held.aside_after != Some(held.revision) {
-            self.copy_log_aside(held, revision).map_err(internal)?;
+            let has_run = !held.mutable.is_empty();
+            self.copy_log_aside(held, has_run, revision)
+                .map_err(internal)?;
             let path = self.directory.copy_table_aside(table).map_err(internal)?;
             held.aside_after = Some(held.revision);
             let path = path.display();
@@ -200,12 +203,18 @@ impl Storage {
         Ok(())
     }
 
-    /// Copies the log to `aside` if a table has journals. Rows that the catalogue does not list
-    /// take no pushes, so one copy serves all tables whose maps were not followed since.
-    fn copy_log_aside(&self, held: &HeldTable, revision: Revision) -> Result<(), DataError> {
+    /// Copies the log to `aside` if a table has journals. One copy serves all tables whose maps were
+    /// not followed since, except one that `has_run` and may have taken pushes by an older map.
+    fn copy_log_aside(
+        &self,
+        held: &HeldTable,
+        has_run: bool,
+        revision: Revision,
+    ) -> Result<(), DataError> {
         let copied = self.log_is_aside.lock();
         let mut copied = copied.unwrap_or_else(PoisonError::into_inner);
-        if !held.journals().is_empty() && copied.is_none_or(|copied| copied <= held.revision) {
+        let is_old = has_run || copied.is_none_or(|copied| copied <= held.revision);
+        if is_old && !held.journals().is_empty() {
             self.directory.copy_log_aside()?;
             *copied = Some(revision);
         }
