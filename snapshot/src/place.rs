@@ -45,7 +45,7 @@ pub(crate) struct Announcement {
 
 /// All that a place holds, except for data files.
 #[derive(Debug, Default)]
-struct Contents {
+pub(crate) struct Contents {
     unfinished: BTreeMap<SnapshotId, Announcement>,
     /// The oldest first.
     complete: Vec<Manifest>,
@@ -226,7 +226,7 @@ impl Store {
         self.free(Some(id), &mut Removed::default())
     }
 
-    fn contents(&self) -> Result<Contents, Error> {
+    pub(crate) fn contents(&self) -> Result<Contents, Error> {
         let mut contents = Contents::default();
         for (file, _) in self.list("")? {
             let id = file.strip_suffix(ANNOUNCEMENT_END);
@@ -279,7 +279,15 @@ impl Store {
             let why = "at least one snapshot must be kept: `snapshot delete` removes the last";
             return Err(Error::Refused(why.into()));
         }
-        let contents = self.contents()?;
+        self.prune_listed(&self.contents()?, keep, dry_run)
+    }
+
+    pub(crate) fn prune_listed(
+        &self,
+        contents: &Contents,
+        keep: u32,
+        dry_run: bool,
+    ) -> Result<Removed, Error> {
         if let Some((name, why)) = contents.damaged.first() {
             return Err(Error::Refused(format!(
                 "nothing was deleted, because it is unknown which files snapshot '{name}' needs: \
@@ -287,6 +295,19 @@ impl Store {
             )));
         }
         let (surplus, warning) = self.surplus(&contents.complete, keep as usize)?;
+        // Reading the snapshots may have taken long.
+        let left = BTreeSet::from_iter(self.contents()?.complete.iter().map(|found| found.id));
+        if let Some(gone) = contents
+            .complete
+            .iter()
+            .find(|listed| !left.contains(&listed.id))
+        {
+            let name = &gone.name;
+            let why = format!(
+                "snapshot '{name}' was deleted meanwhile, so nothing was pruned: try again"
+            );
+            return Err(Error::Refused(why));
+        }
         let old = Vec::from_iter(surplus.iter().map(|manifest| manifest.name.clone()));
         let mut stale = Vec::from_iter(surplus.iter().map(|manifest| manifest.id));
         let mut names = old.clone();
@@ -304,7 +325,8 @@ impl Store {
             },
             false => self.remove_all(names, &old, &stale)?,
         };
-        removed.warning = warning.or(removed.warning);
+        let warnings = warning.into_iter().chain(removed.warning);
+        removed.warning = warnings.reduce(|first, second| format!("{first}; {second}"));
         Ok(removed)
     }
 

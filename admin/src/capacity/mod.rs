@@ -8,7 +8,7 @@ mod room;
 mod sizes;
 
 pub use cluster::check_cluster;
-pub(crate) use nodes::{Incoming, for_replacement, make_room_for_version, plan_version};
+pub(crate) use nodes::{Incoming, Wanted, for_replacement, make_room_for_version, plan_version};
 pub use nodes::{for_keys, for_version};
 pub(crate) use quota::{keys_within_quota, quota_bytes, replacement_bytes, within_limits};
 pub(crate) use room::{await_heartbeats, lack};

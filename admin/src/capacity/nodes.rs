@@ -79,7 +79,15 @@ impl Wanted {
         wanted.and_modify(|wanted| *wanted = wanted.saturating_sub(bytes));
     }
 
-    fn needs(&self) -> Vec<MemoryNeed> {
+    /// Adds what another table needs.
+    pub(crate) fn and(mut self, other: &Self) -> Self {
+        for (node, bytes) in &other.on_nodes {
+            self.add(*node, *bytes);
+        }
+        self
+    }
+
+    pub(crate) fn needs(&self) -> Vec<MemoryNeed> {
         let each = self
             .on_nodes
             .iter()
@@ -119,6 +127,7 @@ pub fn for_keys(client: &Client, table: &Table, keys: &[u64]) -> Result<(), Impo
     if spec.dense_layout().is_some() {
         return Ok(());
     }
+    report.check_counted()?;
     let map = table.map();
     let wanted = |keys: &[u64]| {
         let new = table.rows_per_shard(keys)?;
@@ -170,7 +179,7 @@ pub(crate) fn make_room_for_version(
     incoming: &Incoming,
     replace_previous: bool,
 ) -> Result<(), ImportError> {
-    if let Some(wanted) = plan_version(client, table, incoming, replace_previous)? {
+    if let (_, Some(wanted)) = plan_version(client, table, incoming, replace_previous)? {
         table.release_previous()?;
         // A node releases memory only after its readers are gone, so this check may fail too early.
         // The nodes check again when the load begins.
@@ -179,14 +188,14 @@ pub(crate) fn make_room_for_version(
     Ok(())
 }
 
-/// The checks of [`for_version`], which change nothing. Returns the memory that the version needs
-/// if the previous one is to be released.
+/// The checks of [`for_version`], which change nothing. Returns by how much the table grows, and
+/// the memory that the version needs if the previous one is to be released.
 pub(crate) fn plan_version(
     client: &Client,
     table: &Table,
     incoming: &Incoming,
     replace_previous: bool,
-) -> Result<Option<Wanted>, ImportError> {
+) -> Result<(Wanted, Option<Wanted>), ImportError> {
     let mut previous = table.versions()?.previous;
     let mut remedy = REMEDY;
     if let Some(previous) = previous.as_mut().filter(|_| replace_previous) {
@@ -223,7 +232,7 @@ pub(crate) fn plan_version(
         wanted.takers = takers.iter().map(|node| node.node).collect();
     }
     let Some(previous) = previous else {
-        return wanted.check(client, spec, REMEDY).map(|()| None);
+        return wanted.check(client, spec, REMEDY).map(|()| (wanted, None));
     };
     let mut beyond_previous = wanted.clone();
     for replica in previous.replicas {
@@ -232,9 +241,9 @@ pub(crate) fn plan_version(
     beyond_previous.check(client, spec, remedy)?;
     if !replace_previous {
         let remedy = "--replace-previous releases the version that is kept for a rollback first";
-        return wanted.check(client, spec, remedy).map(|()| None);
+        return wanted.check(client, spec, remedy).map(|()| (wanted, None));
     }
-    Ok(Some(wanted))
+    Ok((beyond_previous, Some(wanted)))
 }
 
 fn is_viewed(client: &Client, table: &Table, version: &SealedVersion) -> Result<bool, ClientError> {
@@ -276,12 +285,12 @@ fn check_release(
 }
 
 /// Refuses rows that a table would not take after a reset. The reset leaves copies on their nodes
-/// unless these are dead, and makes the sets as full as it can.
+/// unless these are dead, and makes the sets as full as it can. Returns by how much it grows.
 pub(crate) fn for_replacement(
     client: &Client,
     table: &Table,
     incoming: &Incoming,
-) -> Result<(), ImportError> {
+) -> Result<Wanted, ImportError> {
     let (report, status) = (table.describe()?, client.status()?);
     let map = table.map();
     let (spec, takers) = (&map.spec, takers(client, &status, &map.spec)?);
@@ -329,7 +338,7 @@ pub(crate) fn for_replacement(
     for (node, bytes) in freed {
         wanted.subtract(node, bytes);
     }
-    wanted.check(client, spec, REMEDY)
+    wanted.check(client, spec, REMEDY).map(|()| wanted)
 }
 
 /// The memory of one copy of each shard that has any. Nodes do not describe a lost table, so its

@@ -28,7 +28,9 @@ pub(crate) fn within_limits(
     if !replaces {
         let table = client.table(&spec.full_name())?;
         if table.map().options.retention.evict.is_none() {
-            there = table.describe()?.rows;
+            let report = table.describe()?;
+            report.check_counted()?;
+            there = report.rows;
         }
         if there > 0 && there.saturating_add(new) > max.rows {
             new = missing(&table, keys)?.len() as u64;
@@ -52,7 +54,10 @@ pub(crate) fn replacement_bytes(table: &Table, listed: &TableSummary, rows: u64)
         (_, TableState::Loading) => 0,
         (TableKind::Dense { rows }, _) => rows,
         // The catalogue's count is a few seconds old, so it is only the fallback.
-        (TableKind::Hashed, _) => table.describe().map_or(listed.rows, |report| report.rows),
+        (TableKind::Hashed, _) => match table.describe() {
+            Ok(report) if report.uncounted.is_empty() => report.rows,
+            _ => listed.rows,
+        },
     };
     quota_bytes(
         &map.spec,

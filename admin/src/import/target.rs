@@ -54,7 +54,7 @@ pub(super) fn fits(
     let table = client.table(&import.name)?;
     let fits = match import {
         _ if empties(import, found) => {
-            capacity::for_replacement(client, &table, &incoming(&table, source)?)
+            capacity::for_replacement(client, &table, &incoming(&table, source)?).map(drop)
         }
         // A real import checks the nodes when it has opened the table.
         Import { dry_run: false, .. } => Ok(()),

@@ -236,7 +236,7 @@ impl<'a> Planner<'a> {
     /// Why no copy of the shard can leave its node at present.
     fn obstacle(&self, shard: Shard<'a>) -> Option<String> {
         if self.observed.loading.contains(&shard.table.id) {
-            let name = &shard.table.spec.name;
+            let name = shard.table.spec.full_name();
             return Some(format!(
                 "a version is being loaded or is staged: publish it, or run `mneme table release \
                  {name} --staged`"

@@ -213,13 +213,13 @@ fn drain(node: &str, drains: bool) -> Maintenance {
 #[test]
 fn a_dead_node_is_waited_for_and_then_replaced_in_another_domain() {
     let mut cluster = Cluster::new(&["a", "b", "a", "c"]);
-    let table = cluster.create(&[&[1, 2], &[1, 3]]);
+    let table = cluster.create(&[&[1, 2], &[4, 3]]);
     cluster.lose(2, 10);
     assert!(cluster.obstacle().contains("'n2' may come back for 291 s"));
     assert_eq!(cluster.settle(), []);
     cluster.lose(2, 301);
     cluster.settle();
-    assert_eq!(cluster.sets(table), [[1, 4], [1, 3]]);
+    assert_eq!(cluster.sets(table), [[1, 4], [4, 3]]);
     assert_eq!(cluster.plan(), []);
 }
 

@@ -69,7 +69,10 @@ impl Member {
             }
             Ask::ListRemovedCopies { table } => {
                 let list = |state: &State| state.table(&table).map(|t| state.removed_copies(t));
-                return Ok(CatalogueResponse::RemovedCopies(self.view.read(list)?));
+                let mut copies = self.view.read(list)?;
+                // A client of release 0.3.0 fails unless every listed node answers.
+                copies.retain(|copy| !(asked.peer.is_released && copy.node.dead));
+                return Ok(CatalogueResponse::RemovedCopies(copies));
             }
             Ask::Maintain(change) => {
                 tracing::info!(by = %asked.peer, ?change, "an operator's change");

@@ -96,7 +96,7 @@ impl State {
     }
 
     /// The removed copies of a table that nodes keep. Those on dead nodes are listed only for
-    /// shards without a live copy, because clients of release 0.3.0 ask every listed node.
+    /// shards without a live copy.
     #[must_use]
     pub fn removed_copies(&self, table: &TableRecord) -> Vec<RemovedCopy> {
         let mut copies = Vec::new();

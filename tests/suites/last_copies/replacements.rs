@@ -6,7 +6,7 @@ use std::path::Path;
 
 use mneme_admin::Import;
 use mneme_tests::files::{f32_bytes, write_npy};
-use mneme_tests::fleet::Fleet;
+use mneme_tests::fleet::{Fleet, NodeSetup};
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
 use mneme_tests::{Dev, Mneme, wait_until};
@@ -201,4 +201,28 @@ fn a_delta_beyond_the_limit_deletes_nothing() {
     }
     fleet.refused("import copy delta.safetensors --delta", &["max-rows"]);
     assert_eq!(Rows::open(&fleet.client(), "copy").lane(1), 1.0);
+}
+
+#[test]
+fn tables_that_fit_their_node_only_one_by_one_are_not_replaced() {
+    let mut fleet = Fleet::start(&[64]);
+    write_rows(&fleet.path("small.npy"), 10, 1.0);
+    write_rows(&fleet.path("large.npy"), 12 << 10, 2.0);
+    for table in ["a", "b"] {
+        fleet.ok(&format!("table create {table} {HASHED} --shards 1"));
+        fleet.ok(&format!("import {table} large.npy --no-keys"));
+    }
+    fleet.ok("snapshot create a b --to ./saved");
+    for table in ["a", "b"] {
+        fleet.ok(&format!("import {table} small.npy --no-keys --replace"));
+    }
+    let fill = words("table create c --kind dense --rows 40000 --dtype f32 --dim 256");
+    wait_until(SOON, "room for c", || fleet.mneme().run(&fill).code == 0);
+    let empty = NodeSetup {
+        mib: 256,
+        ..NodeSetup::default()
+    };
+    fleet.add(empty).line("ready");
+    fleet.refused("snapshot restore ./saved --replace", &["its tables", "n0"]);
+    assert_eq!(Rows::open(&fleet.client(), "a").lane(5), 1.0);
 }

@@ -78,3 +78,20 @@ fn released_clients_count_exactly_once_through_a_fail_over() {
         (0..rounds(1)).for_each(|_| fail_over(&mut fleet, &binary));
     }
 }
+
+/// Its `table recover` asks every node that the catalogue lists as the keeper of a removed copy.
+#[test]
+#[ignore = "needs released binaries"]
+fn the_last_release_recovers_a_table_while_the_keeper_of_a_copy_is_dead() {
+    let binaries = std::env::var_os("MNEME_RELEASED").unwrap();
+    let binary = std::env::split_paths(&binaries).last().unwrap();
+    let mut fleet = Fleet::start(&[32; 2]);
+    create(&fleet, "t", "--replicas 2");
+    fleet.lose(0);
+    Rows::open(&fleet.client(), "t").assign(&Vec::from_iter(0..64), &[1.0; 64]);
+    fleet.lose(1);
+    std::fs::remove_dir_all(fleet.path("n1")).unwrap();
+    fleet.start_again(1).line("ready");
+    let line = "table recover t --accept-loss";
+    assert!(run(&binary, &fleet.path("client.toml"), line).is_some());
+}

@@ -168,6 +168,12 @@ fn files_that_are_not_in_memory_come_from_another_copy() {
     replaced.iter().for_each(|file| flip(file));
     fails(&fleet, "'default/t' are still damaged on n0, n1");
     assert_eq!(total(&fleet.nodes[0].metrics(), "mneme_damaged_files"), 1.0);
+    wait_until(SOON, "a status that names the node", || {
+        let problems = fleet.client().health().unwrap().nodes;
+        problems
+            .iter()
+            .any(|p| p.node == "n0" && p.cause == "damaged_file")
+    });
     flip(&replaced[1]);
     scrub(&fleet, 1, "another copy");
     assert_eq!(total(&fleet.nodes[0].metrics(), "mneme_damaged_files"), 0.0);
@@ -247,6 +253,35 @@ fn a_joiner_takes_replaced_rows_from_the_copy_that_has_them_intact() {
     fleet.lose(1);
     fleet.ok("table rollback t");
     check_rows(&fleet);
+}
+
+#[test]
+fn a_move_waits_for_a_file_that_cannot_be_opened_at_present() {
+    let mut fleet = Fleet::start(&[256]);
+    create(&fleet, "");
+    let (file, aside) = (seal(&fleet, 1).remove(0), fleet.path("file"));
+    fs::rename(&file, &aside).unwrap();
+    std::os::unix::fs::symlink(&file, &file).unwrap();
+    add_node(&mut fleet);
+    fleet.refused("node drain n0 --wait", &["cannot be read"]);
+    fs::rename(aside, file).unwrap();
+    wait_until(SOON, "an empty node", || fleet.node(0)["shards"] == 0);
+    fleet.ok("table rollback t");
+    check_rows(&fleet);
+}
+
+#[test]
+fn a_previous_version_that_is_not_in_memory_moves_too() {
+    let mut fleet = Fleet::start(&[128]);
+    fleet.ok("table create from --kind dense --rows 24000 --dtype f32 --dim 256 --shards 1");
+    fleet.ok("table publish t --from from");
+    fleet.ok("table publish t --from from");
+    fleet.ok("table drop from --yes");
+    fleet.setup(0).mib = 40;
+    fleet.restart(0).line("ready");
+    add_node(&mut fleet);
+    fleet.ok("node drain n0 --wait");
+    fleet.ok("table rollback t");
 }
 
 /// The node's next write of the table's record waits for ever, as on a hung disk: its temporary

@@ -15,7 +15,7 @@ use mneme_proto::table_options::TableOptions;
 use mneme_snapshot::{StoredTable, group_of};
 
 use super::Restore;
-use crate::capacity::{self, check_cluster};
+use crate::capacity::{self, Wanted, check_cluster};
 use crate::limits::MEMORY_DRAINED_WITHIN;
 use crate::snapshots::SnapshotError;
 use crate::{ImportError, Refused};
@@ -31,6 +31,8 @@ pub(super) struct Target<'a> {
     created: Option<Table>,
     /// The memory of the existing table that the rows can use.
     reused_bytes: u64,
+    /// What the existing table needs beyond that, on each node.
+    growth: Wanted,
     /// Whether the existing table is lost or was never loaded, so that it serves no shard.
     is_gone: bool,
     options: CreateOptions,
@@ -95,6 +97,7 @@ impl<'a> Target<'a> {
             warnings: Vec::new(),
             created: None,
             reused_bytes: 0,
+            growth: Wanted::default(),
             is_gone: false,
             options,
             copies,
@@ -147,7 +150,7 @@ impl<'a> Target<'a> {
             // `check_nodes` checks it before the previous version is released.
             (true, true) => 0,
         };
-        self.check_nodes(client, &table)?;
+        (self.growth, _) = self.check_nodes(client, &table)?;
         self.existing = Some(table);
         Ok(())
     }
@@ -282,8 +285,8 @@ impl<'a> Target<'a> {
     }
 
     /// Checks the table's limit, and that each of its nodes has room for its part of the rows.
-    /// Returns whether the previous version must be released first.
-    fn check_nodes(&self, client: &Client, table: &Table) -> Result<bool, ImportError> {
+    /// Returns by how much it grows, and whether the previous version must be released first.
+    fn check_nodes(&self, client: &Client, table: &Table) -> Result<(Wanted, bool), ImportError> {
         let (rows, counts) = (self.stored.rows(), self.rows_per_shard());
         if self.spec.kind == TableKind::Hashed {
             capacity::within_limits(client, &table.spec(), &[], rows, true)?;
@@ -294,10 +297,10 @@ impl<'a> Target<'a> {
             id_bytes: self.id_bytes().div_ceil(rows.max(1)),
         };
         if !self.is_sealed {
-            return capacity::for_replacement(client, table, &incoming).map(|()| false);
+            return capacity::for_replacement(client, table, &incoming).map(|more| (more, false));
         }
         let plan = capacity::plan_version(client, table, &incoming, self.replace_previous);
-        plan.map(|release| release.is_some())
+        plan.map(|(more, release)| (more, release.is_some()))
     }
 
     /// Creates or empties the table, so that it can take the rows.
@@ -338,8 +341,8 @@ impl<'a> Target<'a> {
         };
         loop {
             match self.check_nodes(client, &table) {
-                Ok(false) => return Ok(table),
-                Ok(true) => return Ok(table.release_previous().map(|()| table.clone())?),
+                Ok((_, false)) => return Ok(table),
+                Ok((_, true)) => return Ok(table.release_previous().map(|()| table.clone())?),
                 Err(error) if may_pass(&error) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -434,16 +437,18 @@ pub(super) fn check_memory(
         return Ok(());
     };
     let all = targets.iter().map(Target::bytes);
-    let need = MemoryNeed {
+    let mut needs = vec![MemoryNeed {
         nodes: Vec::new(),
         bytes: all.fold(0, u64::saturating_add),
-    };
+    }];
+    let growth = targets.iter().map(|target| &target.growth);
+    needs.extend(growth.fold(Wanted::default(), Wanted::and).needs());
     let any_tier = TableSpec {
         tier: TierChoice::Auto,
         ..first.spec.clone()
     };
     let (prefix, remedy) = (format!("{snapshot}: "), "add a node or larger pools");
-    match capacity::lack(client, &any_tier, &[need])? {
+    match capacity::lack(client, &any_tier, &needs)? {
         Some(lack) => Err(lack.refusal(&prefix, "its tables", remedy).into()),
         None => Ok(()),
     }

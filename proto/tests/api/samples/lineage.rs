@@ -1,6 +1,5 @@
 //! Messages about the catalogue's history and the health of nodes.
 
-use mneme_proto::backup::CatalogueBackup;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::health::{ClusterHealth, NodeHealth};
 use mneme_proto::lineage::{Lineage, NodeCall, NodeReply, Position};
@@ -42,7 +41,7 @@ pub(super) fn responses() -> Vec<CatalogueResponse> {
             response: None,
         }),
         CatalogueResponse::Rejoins(true),
-        CatalogueResponse::Backup(Box::new(CatalogueBackup::default())),
+        CatalogueResponse::Backup(Box::default()),
         CatalogueResponse::Health(ClusterHealth::default()),
     ]
 }

@@ -2,11 +2,13 @@
 //!
 //! Versions are served from memory, after their digests were checked. The node neither writes to
 //! its disk for this nor follows a map, so a disk that is damaged, full, failed or hung does not
-//! keep them from being copied. Only the replaced mutable rows must be read from their file.
+//! keep them from being copied. Only the replaced mutable rows, and a version that is not in memory,
+//! must be read from their files.
 
 use std::fs::File;
+use std::io;
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Instant;
 
@@ -18,6 +20,7 @@ use mneme_proto::map::{ReplicaEntry, TableMap};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::table_options::ReplacedShard;
 use rustc_hash::FxHashMap;
+use rustix::io::Errno;
 use tokio::task::block_in_place;
 use tokio::time::timeout;
 
@@ -34,8 +37,8 @@ type OfferKey = (TableId, ShardIndex, Epoch, String);
 /// Each file with the place that its bytes come from.
 type Offer = Arc<[(ShardFile, Origin)]>;
 
-/// The versions of a shard that are in memory.
-type Versions = Vec<(TableGeneration, Arc<SealedShard>)>;
+/// The versions of a shard, each with its digest, and with its rows if they are in memory.
+type Versions = Vec<(TableGeneration, u64, Option<Arc<SealedShard>>)>;
 
 enum Origin {
     /// The reference is weak, so that an offer keeps no dropped version in memory.
@@ -48,29 +51,43 @@ impl Origin {
         !matches!(self, Self::Memory(rows, _) if rows.strong_count() == 0)
     }
 
-    fn bytes(&self) -> u64 {
+    fn bytes(&self) -> Result<u64, Refusal> {
         let bytes = match self {
             Self::Memory(rows, image) => rows.upgrade().map(|rows| image.bytes(&rows)),
-            Self::Disk(path) => path.metadata().ok().map(|found| found.len()),
+            Self::Disk(path) => unless_damaged(path, path.metadata())?.map(|found| found.len()),
         };
-        bytes.unwrap_or(MISSING_BYTES)
+        Ok(bytes.unwrap_or(MISSING_BYTES))
     }
 
-    /// A piece of the file. It is empty if the file cannot be read, which the reader takes as
-    /// damage.
-    fn read(&self, offset: u64, bytes_max: usize) -> Option<Vec<u8>> {
+    /// A piece of the file. It is empty if the file is damaged, and `None` if its rows are dropped.
+    fn read(&self, offset: u64, bytes_max: usize) -> Result<Option<Vec<u8>>, Refusal> {
         match self {
             Self::Memory(rows, image) => {
-                Some(image.piece(&*rows.upgrade()?, offset, bytes_max).to_vec())
+                let piece = |rows: Arc<_>| image.piece(&rows, offset, bytes_max).to_vec();
+                Ok(rows.upgrade().map(piece))
             }
             Self::Disk(path) => {
                 let mut bytes = vec![0; bytes_max];
                 let read = File::open(path).and_then(|file| file.read_at(&mut bytes, offset));
-                let read = read.inspect_err(|error| tracing::warn!("{}: {error}", path.display()));
-                bytes.truncate(read.unwrap_or(0));
-                Some(bytes)
+                bytes.truncate(unless_damaged(path, read)?.unwrap_or(0));
+                Ok(Some(bytes))
             }
         }
+    }
+}
+
+/// `None` if the file is missing or its disk cannot read it. Another error may pass, so the reader
+/// must not go on without the file.
+fn unless_damaged<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>, Refusal> {
+    let error = match result {
+        Ok(found) => return Ok(Some(found)),
+        Err(error) => error,
+    };
+    tracing::warn!("{}: {error}", path.display());
+    let why = format!("a file of the shard cannot be read: {error}");
+    match Errno::from_io_error(&error) {
+        Some(Errno::NOENT | Errno::IO | Errno::UCLEAN | Errno::BADMSG) => Ok(None),
+        _ => Err(Refusal::Unavailable { why }),
     }
 }
 
@@ -117,7 +134,9 @@ impl Holdings {
         let mut files = offer.iter().flat_map(|offer| offer.iter());
         let bytes = files
             .find(|(offered, _)| *offered == file)
-            .and_then(|(_, origin)| block_in_place(|| origin.read(offset, pacer.piece_bytes())))
+            .map_or(Ok(None), |(_, origin)| {
+                block_in_place(|| origin.read(offset, pacer.piece_bytes()))
+            })?
             .ok_or(Refusal::NotServed { shard })?;
         let pause_us = pacer.send(bytes.len(), Instant::now()).as_micros() as u64;
         Ok(vec![
@@ -156,31 +175,34 @@ impl Holdings {
                 Err(Refusal::Unavailable { why })
             });
         }
-        versions.retain(|(of, _)| !is_joiner || [map.generation, map.previous].contains(of));
-        versions.sort_by_key(|(generation, _)| *generation != map.generation);
+        versions.retain(|(of, ..)| !is_joiner || [map.generation, map.previous].contains(of));
+        versions.sort_by_key(|(generation, ..)| *generation != map.generation);
         let on_disk = |file| Origin::Disk(self.path_of(id, shard, file));
-        let version = |(generation, rows): (TableGeneration, Arc<SealedShard>)| {
-            let digest = rows.digests().combined;
+        let version = |(generation, digest, rows): (_, _, Option<Arc<SealedShard>>)| {
             let file = ShardFile::Version { generation, digest };
-            let in_memory = |image| Origin::Memory(Arc::downgrade(&rows), image);
-            let origin = rows
-                .checked_image()
-                .map_or_else(|| on_disk(file), in_memory);
-            (file, origin)
+            let in_memory = |rows: Arc<SealedShard>| {
+                Some(Origin::Memory(Arc::downgrade(&rows), rows.checked_image()?))
+            };
+            (
+                file,
+                rows.and_then(in_memory).unwrap_or_else(|| on_disk(file)),
+            )
         };
         let replaced = replaced.and_then(|(_, file)| file);
         let replaced = replaced.map(|file| (file, on_disk(file)));
         block_in_place(|| {
             let offer: Offer = versions.into_iter().map(version).chain(replaced).collect();
-            let lengths = offer.iter().map(|(file, origin)| (*file, origin.bytes()));
-            list.files = lengths.collect();
+            let lengths = offer
+                .iter()
+                .map(|(file, origin)| Ok((*file, origin.bytes()?)));
+            list.files = lengths.collect::<Result<_, Refusal>>()?;
             let mut offers = self.offers.lock();
             offers.insert(key.clone(), (Instant::now(), offer));
-        });
-        Ok(list)
+            Ok(list)
+        })
     }
 
-    /// A shard's versions in memory, and the state and the file of its replaced rows if the table
+    /// A shard's versions, and the state and the file of its replaced rows if the table
     /// keeps them.
     async fn contents_of(
         &self,
@@ -197,11 +219,21 @@ impl Holdings {
             });
             (state_of(held, shard, began), file)
         };
+        let loaded =
+            |of, rows: &Arc<SealedShard>| (of, rows.digests().combined, Some(Arc::clone(rows)));
+        let unloaded = |held: &HeldTable| -> Versions {
+            let sets = held.files.iter();
+            sets.filter_map(|(of, set)| Some((*of, set.get(&shard)?.digest, None)))
+                .collect()
+        };
         let cell = self.table_cell(map.table);
         if let Ok(held) = timeout(OFFER_LOCK_WAIT, cell.lock()).await {
             let sets = held.sealed.iter();
-            let versions = sets.filter_map(|(of, set)| Some((*of, Arc::clone(set.get(&shard)?))));
-            return (versions.collect(), are_kept.then(|| replaced(&held)));
+            let versions = sets.filter_map(|(of, set)| Some(loaded(*of, set.get(&shard)?)));
+            return (
+                versions.chain(unloaded(&held)).collect(),
+                are_kept.then(|| replaced(&held)),
+            );
         }
         let table = self.engine.tables.get(map.table);
         // A table that lags behind the map may lack a version that the lock's holder is adding.
@@ -210,19 +242,28 @@ impl Holdings {
             return (Vec::new(), Some((ReplacedShard::Writing, None)));
         };
         let sets = table.sealed.iter();
-        let versions = sets.filter_map(|(of, set)| Some((*of, Arc::clone(set.get(&shard)?))));
-        let from_disk = || {
-            let stored = self.storage.directory.stored_table(map.table).ok()?;
-            let held = HeldTable::found(stored, &self.storage.log);
-            Some(match replaced(&held) {
-                // The disk does not show the rows that are still in memory.
-                (ReplacedShard::Missing(_), _) if held.records.contains_key(&shard) => {
-                    (ReplacedShard::Writing, None)
-                }
-                found => found,
-            })
+        let mut versions: Versions = sets
+            .filter_map(|(of, set)| Some(loaded(*of, set.get(&shard)?)))
+            .collect();
+        let is_loaded =
+            |wanted: TableGeneration| wanted.0 == 0 || versions.iter().any(|v| v.0 == wanted);
+        if !are_kept && is_loaded(map.previous) {
+            return (versions, None);
+        }
+        let Ok(stored) = block_in_place(|| self.storage.directory.stored_table(map.table)) else {
+            return (versions, Some((ReplacedShard::Writing, None)));
         };
-        let replaced = are_kept.then(|| block_in_place(from_disk)).flatten();
-        (versions.collect(), replaced)
+        let held = block_in_place(|| HeldTable::found(stored, &self.storage.log));
+        let mut on_disk = unloaded(&held);
+        on_disk.retain(|(of, ..)| !is_loaded(*of));
+        versions.append(&mut on_disk);
+        let replaced = are_kept.then(|| match replaced(&held) {
+            // The disk does not show the rows that are still in memory.
+            (ReplacedShard::Missing(_), _) if held.records.contains_key(&shard) => {
+                (ReplacedShard::Writing, None)
+            }
+            found => found,
+        });
+        (versions, replaced)
     }
 }

@@ -118,7 +118,7 @@ struct Fetch {
     arrived: Vec<Arrived>,
     /// Whether a source has asked the joiner to come back.
     is_writing: bool,
-    /// Why a source gave no file, or a damaged one.
+    /// Why a source that answered gave no file, or a damaged one.
     failure: Option<Refusal>,
     /// Why a file that may be intact was not copied. The joiner must not go on without it.
     obstacle: Option<Refusal>,
@@ -201,7 +201,7 @@ impl Holdings {
             }
             Ok(list) => list,
             Err(refusal) => {
-                fetch.failure = Some(refusal);
+                fetch.obstacle = Some(refusal);
                 return;
             }
         };

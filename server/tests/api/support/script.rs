@@ -12,6 +12,7 @@ use mneme_proto::control::{
 use mneme_proto::frame::FrameKind;
 use mneme_proto::heartbeat::{AssignedShard, Assignments};
 use mneme_proto::ids::{Generation, Incarnation, NodeId, Revision, ShardIndex, TableId};
+use mneme_proto::lineage::{Lineage, NodeReply};
 use mneme_proto::map::{Medium, TableMap};
 use mneme_proto::recovery::NodeState;
 use mneme_proto::refusal::Refusal;
@@ -48,7 +49,10 @@ pub async fn serve(link: Link, script: Arc<Mutex<Script>>) {
             let Ok((_, FrameKind::Control, body)) = request.read().await else {
                 return;
             };
-            let asked: CatalogueRequest = decode(&body.into_contiguous()).unwrap();
+            let CatalogueRequest::Following(call) = decode(&body.into_contiguous()).unwrap() else {
+                panic!("a node names its history in every request");
+            };
+            let asked = CatalogueRequest::from_bytes(&call.request).unwrap();
             if let CatalogueRequest::Watch { from, wait_ms } = asked {
                 // A bounded wait for news, as the catalogue's own.
                 let wait = Duration::from_millis(wait_ms.min(500).into());
@@ -64,7 +68,15 @@ pub async fn serve(link: Link, script: Arc<Mutex<Script>>) {
             if silent {
                 return;
             }
-            let answer = script.lock().unwrap().answer(asked);
+            let answer = match script.lock().unwrap().answer(asked) {
+                refused @ CatalogueResponse::Refused(_) => refused,
+                // A catalogue of cluster version 1 has no history.
+                answer => CatalogueResponse::Followed(NodeReply {
+                    lineage: Lineage::default(),
+                    probe: Vec::new(),
+                    response: Some(answer.to_bytes().into()),
+                }),
+            };
             let _ = request
                 .answer(FrameKind::Control, vec![encode_bytes(&answer)])
                 .await;
