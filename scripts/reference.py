@@ -204,7 +204,7 @@ def configuration(old: str) -> str:
             is_optional = re.search(r"#\[serde\(\s*default", attributes)
             rows.append((f"`{key}`", default if is_optional else "required", doc))
     for key, _, doc in rust_members("client", "struct ClientSettings"):
-        if key != "config":
+        if key not in ("config", "full_names"):
             rows.append((f"`{key}`", f"`{example[key]}`", doc))
     return annotated_table(("key", "default", "meaning"), rows, old)
 

@@ -74,7 +74,8 @@ impl BackupReport {
             count => format!("{count} repositories"),
         };
         format!(
-            "{}: revision {} of cluster {}, with {tenants}, {repositories} and the grants of {tables}",
+            "{}: revision {} of cluster {}, with {tenants}, {repositories} and the grants of \
+             {tables}",
             self.file, self.revision, self.cluster
         )
     }
@@ -83,8 +84,8 @@ impl BackupReport {
 /// Backs up the catalogue to `file`, which is replaced whole or not at all.
 ///
 /// # Errors
-/// [`BackupError`], also if the file exists and is not a backup of this cluster. A job that backs
-/// up a catalogue which has just been founded anew thus keeps the file that its rebuild needs.
+/// [`BackupError`], also if the file exists and is not an earlier backup of this cluster. A job
+/// that backs up a new or an old catalogue thus keeps the file that the rebuild needs.
 pub fn write(client: &Client, file: &Path) -> Result<BackupReport, BackupError> {
     let backup = client.catalogue_backup()?;
     let written = match decode(file) {
@@ -92,6 +93,10 @@ pub fn write(client: &Client, file: &Path) -> Result<BackupReport, BackupError> 
             "it is the backup of another cluster, {:016x}: give another file",
             old.cluster.0
         ))),
+        Ok(old) if !follows(&backup, &old) => Err(invalid(
+            "it is newer than the catalogue, or of another history, and is not replaced: the \
+             catalogue may run over an old copy of its --data: see `mneme status`",
+        )),
         Err(error) if file.metadata().is_ok_and(|found| found.len() > 0) => Err(io::Error::other(
             format!("{error}, and is not replaced: give another file"),
         )),
@@ -99,6 +104,12 @@ pub fn write(client: &Client, file: &Path) -> Result<BackupReport, BackupError> 
     };
     written.map_err(|source| at(file, source))?;
     Ok(BackupReport::new(file, &backup))
+}
+
+/// Whether the catalogue of `new` went through that of `old`, or has been rebuilt since.
+fn follows(new: &CatalogueBackup, old: &CatalogueBackup) -> bool {
+    let (new, old) = (&new.lineage, &old.lineage);
+    new.revision.term() > old.revision.term() || new.revision >= old.revision && new.continues(old)
 }
 
 /// Reads a backup.

@@ -20,7 +20,7 @@ def test_a_damaged_shard_is_left_out_and_recovered(tmp_path: pathlib.Path) -> No
 
     with mneme.dev(data=tmp_path) as client:
         table = client.table("t")
-        with pytest.raises(mneme.UnavailableError, match="table recover t"):
+        with pytest.raises(mneme.UnavailableError, match="table recover default/t"):
             len(table)
         assert 50 < sum(len(keys) for keys, _ in table.scan(partial=True)) < 100
         plan = table.recover()

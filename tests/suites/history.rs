@@ -147,6 +147,42 @@ fn a_running_node_keeps_its_memory_until_its_catalogue_is_back() {
     assert_eq!(count(&fleet, "m"), 1.0);
 }
 
+/// I-4.
+#[test]
+fn an_old_catalogue_gives_out_no_replaced_version_and_replaces_no_backup() {
+    let mut fleet = pair();
+    fleet.ok("table publish s --from t");
+    fleet.meta.pause();
+    copy(&fleet, "m1", "old");
+    fleet.meta.resume();
+    add(&fleet, "t");
+    fleet.ok("table publish s --from t");
+    fleet.ok("catalogue backup file");
+    swap_catalogue(&mut fleet, Some("old"));
+    wait_until(SOON, "two refusals", || problems(&fleet).len() == 2);
+    fleet.refused("pull s --keys 1", &["'default/s' refuse this catalogue"]);
+    catch_up(&fleet);
+    fleet.refused("catalogue backup file", &["not replaced", "old copy"]);
+    fleet.refused("node rejoin n9", &["no node of this name"]);
+}
+
+#[test]
+fn a_rebuild_names_the_tables_of_the_backup_that_do_not_come_back() {
+    let mut fleet = pair();
+    fleet.ok(&format!("table create gone {ROW}"));
+    fleet.ok("catalogue backup file");
+    fleet.ok("table drop gone");
+    wait_until(SOON, "removed files", || {
+        ["n0", "n1"]
+            .iter()
+            .all(|node| !fleet.path(&format!("{node}/tables/2")).exists())
+    });
+    swap_catalogue(&mut fleet, None);
+    until_awaited(&fleet, 2);
+    let plan = fleet.ok("catalogue rebuild --from file --dry-run");
+    assert_eq!(plan["not_found"], serde_json::json!(["default/gone"]));
+}
+
 /// I-1: `n0` has the higher revision, and the older rows.
 #[test]
 fn a_rebuild_does_not_compare_two_histories() {

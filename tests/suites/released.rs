@@ -92,7 +92,9 @@ fn differences(at: &str, then: &Value, now: &Value, found: &mut Vec<String>) {
     let of_demo =
         at.starts_with("answers.json: demo ") && (key == "node" || key.starts_with("loss_"));
     let of_shared = at.starts_with(SHARED) && VARYING_IF_SHARED.iter().any(|end| at.ends_with(end));
-    let varies = VARYING.contains(&key) || of_demo || of_shared;
+    // A later release speaks later cluster versions.
+    let is_version = key == "finalizable_version" || at.ends_with(".processes.max");
+    let varies = VARYING.contains(&key) || is_version || of_demo || of_shared;
     match (then, now) {
         (Value::Object(then), Value::Object(now)) => {
             for (key, value) in then {

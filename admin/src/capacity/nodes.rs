@@ -20,7 +20,7 @@ use super::sizes::{page_bytes, takes_shards};
 use crate::text::of;
 use crate::{ImportError, Views};
 
-const REMEDY: &str = "give it a larger pool, or import into a new table";
+const REMEDY: &str = "give it a larger pool, or add nodes and import into a new table";
 
 /// The rows that are to replace those of a table.
 pub(crate) struct Incoming {

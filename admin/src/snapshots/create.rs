@@ -134,7 +134,8 @@ impl Snapshot {
         let is_repeated = |at: &usize| (0..*at).any(|other| bare(other) == bare(*at));
         if let Some(at) = (0..self.tables.len()).find(is_repeated) {
             let why = format!(
-                "table '{}' is named twice: tables of one name need a snapshot each",
+                "table '{}' is named twice: tables of one name need a snapshot each, also if they \
+                 are of different tenants",
                 bare(at)
             );
             return Err(SnapshotError::Options(why));

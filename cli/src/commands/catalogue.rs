@@ -1,6 +1,7 @@
 //! `mneme catalogue`: backs up the catalogue, and rebuilds one that lost all its disks from the
 //! nodes' records.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::bail;
@@ -61,6 +62,9 @@ struct Rebuild {
     tables: Vec<Table>,
     #[serde(skip_serializing_if = "Option::is_none")]
     backup: Option<BackupReport>,
+    /// The tables of the backup of which no node that has answered knows.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    not_found: Vec<String>,
 }
 
 #[derive(Serialize)]
@@ -110,6 +114,7 @@ impl From<&RebuildPlan> for Rebuild {
             nodes: plan.nodes.iter().map(Node::from).collect(),
             tables: plan.tables.iter().map(Table::from).collect(),
             backup: None,
+            not_found: Vec::new(),
         }
     }
 }
@@ -126,6 +131,13 @@ impl Rebuild {
             );
         }
         let backup = backup.map_or(String::new(), |backup| format!("\n\nwith {backup}"));
+        let not_found = match self.not_found.join(", ") {
+            names if names.is_empty() => names,
+            names => format!(
+                "\nthese tables of the backup do not come back, because they were dropped since or \
+                 are only on nodes that have not answered: {names}"
+            ),
+        };
         let nodes = self.nodes.iter().map(|node| {
             let state = match (node.answered, node.lives) {
                 (false, _) => "has not answered",
@@ -144,7 +156,7 @@ impl Rebuild {
         });
         let done = if self.done { "\n\nrebuilt" } else { "" };
         format!(
-            "{}\n\n{}{backup}{done}",
+            "{}\n\n{}{backup}{not_found}{done}",
             columns(&["node", "address", "state"], nodes),
             columns(&["table", "comes back", "without"], tables)
         )
@@ -181,6 +193,8 @@ fn rebuild(
     let report = from
         .zip(backup.as_ref())
         .map(|(file, b)| BackupReport::new(file, b));
+    let tables = backup.iter().flat_map(|backup| &backup.tables);
+    let mut not_found = BTreeSet::from_iter(tables.map(|t| format!("{}/{}", t.tenant, t.name)));
     let request = match backup.map(Box::new) {
         Some(backup) => CatalogueRequest::RebuildFrom {
             dry_run,
@@ -203,8 +217,12 @@ fn rebuild(
             missing.join(", ")
         );
     }
+    for table in &plan.tables {
+        not_found.remove(&format!("{}/{}", table.tenant, table.name));
+    }
     let rebuild = Rebuild {
         backup: report,
+        not_found: not_found.into_iter().collect(),
         ..Rebuild::from(&plan)
     };
     session.output.print(&rebuild, || rebuild.text())?;

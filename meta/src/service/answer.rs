@@ -176,7 +176,10 @@ impl Member {
             Ok::<_, Refusal>(match peer.role {
                 // Each node gets a map with its own shards, which cannot be shared.
                 Role::Node => encode(),
-                _ => self.maps.get(state.revision(), record.id, encode),
+                _ => {
+                    state.check_undisputed(record)?;
+                    self.maps.get(state.revision(), record.id, encode)
+                }
             })
         })?;
         Ok(map)

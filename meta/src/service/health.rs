@@ -45,7 +45,7 @@ pub(super) fn node_problems(state: &State, leases: &Leases, now: Duration) -> Ve
     let mut problems = Vec::new();
     for (name, _) in state.refusing().iter().filter(|(_, r)| !r.is_taken_back) {
         let what = format!(
-            "it has followed another history of the catalogue, so its replicated tables are not \
+            "it has followed another history of the catalogue, so its tables may not be \
              served: start the catalogue over its newest --data, or rebuild it; if the node is the \
              one that is wrong, run `mneme node rejoin {name}`"
         );

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::State;
 use crate::state::command::Outcome;
-use crate::state::record::{ShardRecord, TableRecord};
+use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
 
 /// The leaders so far, and the nodes that do not know them. It is empty in cluster version 1.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -103,13 +103,33 @@ impl State {
     /// Whether a node of the set refuses the catalogue.
     #[must_use]
     pub fn is_disputed(&self, set: &ShardRecord) -> bool {
-        let refuses = |node: NodeId| {
-            let refusing = self
-                .node(node)
-                .and_then(|n| self.refusing().get(&n.entry.name));
-            refusing.is_some_and(|refusing| !refusing.is_taken_back)
-        };
-        !self.refusing().is_empty() && set.members().any(|copy| refuses(copy.node))
+        !self.refusing().is_empty() && set.members().any(|copy| self.is_refused_by(copy.node))
+    }
+
+    fn is_refused_by(&self, node: NodeId) -> bool {
+        let refusing = self
+            .node(node)
+            .and_then(|n| self.refusing().get(&n.entry.name));
+        refusing.is_some_and(|refusing| !refusing.is_taken_back)
+    }
+
+    /// Checks that a client may have the table's map. A node that refuses the catalogue still
+    /// serves sealed rows, and this map may name a version that has been replaced.
+    ///
+    /// # Errors
+    /// [`Refusal::Unavailable`] if only such nodes can serve one of its shards.
+    pub fn check_undisputed(&self, table: &TableRecord) -> Result<(), Refusal> {
+        let is_obeyed = |copy: &ReplicaRecord| self.is_live(copy) && !self.is_refused_by(copy.node);
+        let is_refused = |set: &ShardRecord| self.is_disputed(set) && !set.members().any(is_obeyed);
+        if self.refusing().is_empty() || !table.shards.iter().any(is_refused) {
+            return Ok(());
+        }
+        let why = format!(
+            "nodes of table '{}' refuse this catalogue, which may be an old copy: see \
+             `mneme status`",
+            table.spec.full_name()
+        );
+        Err(Refusal::Unavailable { why })
     }
 
     pub(super) fn change_history(&mut self, change: HistoryChange) -> Result<Outcome, Refusal> {
@@ -159,10 +179,14 @@ impl State {
     /// other history.
     fn take_back(&mut self, name: &str) -> Result<(), Refusal> {
         if !self.refusing().contains_key(name) {
+            let why = match self.node_named(name) {
+                Some(node) if node.entry.dead => "it has not refused this catalogue: start it once",
+                Some(_) => "it has not refused this catalogue, and is in use",
+                None => "no node of this name is known, or has refused this catalogue",
+            };
             return Err(Refusal::Schema {
                 field: format!("node '{name}'"),
-                why: "it has not refused this catalogue: start it once, and see `mneme status`"
-                    .into(),
+                why: format!("{why}; see `mneme status`"),
             });
         }
         let known = self.node_named(name).map(|_| self.dead_node_named(name));

@@ -74,6 +74,8 @@ class Exported:
     files: list[str]
     #: The table has optimizer state, and the file has not.
     state_left_out: bool = False
+    #: The table's tenant.
+    tenant: str = field(default="default", compare=False)
 
 
 def import_file(

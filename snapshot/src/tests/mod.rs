@@ -233,19 +233,16 @@ fn a_damaged_snapshot_does_not_take_the_place_of_an_intact_one() {
 }
 
 #[test]
-fn nothing_is_pruned_if_a_snapshot_was_taken_again_meanwhile() {
+fn nothing_is_pruned_if_the_snapshot_to_keep_was_deleted_meanwhile() {
     let (_folder, store) = place();
     for number in 1..=2 {
         take(&store, number, None, &changed()).unwrap();
     }
     let listed = store.contents().unwrap();
-    store.remove("s1.snapshot").unwrap();
-    let mut again = write(&store, 3, None, &changed()).unwrap();
-    again.name = "s1".into();
-    commit(&store, &again).unwrap();
+    store.remove("s2.snapshot").unwrap();
     let refused = store.prune_listed(&listed, 1, false).unwrap_err();
-    assert!(refused.to_string().contains("'s1' was deleted meanwhile"));
-    assert_eq!(data_files(&store), 4);
+    assert!(refused.to_string().contains("'s2' was deleted meanwhile"));
+    assert_eq!(read(&store, 1).unwrap(), changed());
 }
 
 #[test]

@@ -2,7 +2,6 @@
 //! them.
 
 use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -303,9 +302,8 @@ impl Wire for SimulatedWire {
             };
             // Let Raft's own timeout fire first.
             let within = within + Duration::from_millis(1);
-            let mut hasher = DefaultHasher::new();
-            letter.hash(&mut hasher);
-            let reply = group.exchange(from, to, hasher.finish(), within, |member| {
+            // Its length stands for it, because the id that a leader records is random.
+            let reply = group.exchange(from, to, letter.len() as u64, within, |member| {
                 let letter = letter.clone();
                 async move { member.receive(&letter).await.ok() }
             });

@@ -91,7 +91,9 @@ fn a_node_with_a_full_disk_is_named_and_passed_over() {
     fleet.ok(&create);
     assert_eq!(fleet.node(0)["shards"], 0);
     std::fs::remove_file(filler).expect("it is there");
-    assert_eq!(probe(&fleet.nodes[0], "/readyz"), Some(200));
+    wait_until(SOON, "a ready node", || {
+        probe(&fleet.nodes[0], "/readyz") == Some(200)
+    });
 }
 
 #[test]

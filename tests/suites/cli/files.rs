@@ -183,7 +183,7 @@ fn a_new_version_replaces_the_old_one() {
     let import = ["import", "t", &text, "--seal"];
     write_npy(&file, "<f4", &[4, 2], &f32_bytes(&[1.0; 8]));
     mneme.ok(&[&import[..], &["--create"]].concat());
-    mneme.refused(1, &[&import[..], &["--create"]].concat(), &["'t'"]);
+    mneme.refused(1, &[&import[..], &["--create"]].concat(), &["'default/t'"]);
     write_npy(&file, "<f4", &[4, 2], &f32_bytes(&[2.0; 8]));
     mneme.ok(&import);
     let pull = || mneme.json(&["pull", "t", "--keys", "0,3"])["rows"][1]["values"][1].clone();

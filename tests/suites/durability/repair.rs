@@ -128,7 +128,7 @@ fn rows_are_recovered_without_their_record() {
     let checked = fleet.mneme().run(&["server", "check", "--data", "n0"]);
     assert!(checked.stdout.contains("mutable"), "{}", checked.stdout);
     fleet.start_again(0).line("ready");
-    fleet.refused("pull t --keys 1", &["lost", "table recover t"]);
+    fleet.refused("pull t --keys 1", &["lost", "table recover default/t"]);
     fleet.ok("table recover t --accept-loss");
     assert_eq!(
         values(&fleet, "t", &keys(0..50)).expect("served"),

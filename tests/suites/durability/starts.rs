@@ -83,7 +83,7 @@ fn an_older_copy_of_a_directory_is_not_served() {
     fleet.start_again(0).line("ready");
     let error = values(&fleet, "t", &KEYS).expect_err("older").to_string();
     assert!(
-        error.contains("older") && error.contains("table recover t"),
+        error.contains("older") && error.contains("table recover default/t"),
         "{error}"
     );
     fleet.refused("pull cache --keys 1", &["lost"]);

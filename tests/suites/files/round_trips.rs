@@ -202,7 +202,7 @@ fn exports_say_what_they_wrote() {
     let exported = site.mneme.json(&["export", "t", &npy]);
     assert_eq!(
         exported,
-        json!({"table": "t", "rows": 1, "bytes": 8, "files": [npy]})
+        json!({"table": "t", "tenant": "default", "rows": 1, "bytes": 8, "files": [npy]})
     );
     let nowhere = site.text("no/such/folder/x.npy");
     let error = site

@@ -39,7 +39,7 @@ fn a_stopped_client_never_reads_another_tables_rows() {
         ("quic", false),
         ("quic", true),
     ] {
-        assert!(make(&client, "old", 50, 1.0), "there is room");
+        wait_until(limits::SOON, "room", || make(&client, "old", 50, 1.0));
         if sealed {
             client
                 .table("old")

@@ -276,7 +276,7 @@ fn a_previous_version_that_is_not_in_memory_moves_too() {
     fleet.ok("table create from --kind dense --rows 24000 --dtype f32 --dim 256 --shards 1");
     fleet.ok("table publish t --from from");
     fleet.ok("table publish t --from from");
-    fleet.ok("table drop from --yes");
+    fleet.ok("table drop from");
     fleet.setup(0).mib = 40;
     fleet.restart(0).line("ready");
     add_node(&mut fleet);

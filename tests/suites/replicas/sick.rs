@@ -131,7 +131,8 @@ fn copies_in_one_failure_domain_are_reported_until_they_can_move_apart() {
     }
     fleet.lose(2);
     create(&fleet, "t", "--replicas 2");
-    let together = |fleet: &Fleet| fleet.ok("table describe t")["shards_in_one_domain"].as_u64();
+    let together =
+        |fleet: &Fleet| fleet.ok("table list")["tables"][0]["shards_in_one_domain"].as_u64();
     assert!(together(&fleet) > Some(0));
     fleet.start_again(2).line("ready");
     wait_until(SOON, "copies in both domains", || {

@@ -148,7 +148,7 @@ impl CatalogueConnection {
     }
 
     /// The node stops if another process has replaced it, or if it has been taken back. Under a
-    /// catalogue of another history it goes on without a lease, and so keeps the rows in its memory.
+    /// catalogue of another history it goes on without a lease, and so keeps its rows in memory.
     fn refusal_of(&self, error: AskError) -> Refusal {
         let why = match error {
             AskError::Catalogue(CatalogueError::Refused(refusal)) => {

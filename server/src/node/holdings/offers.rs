@@ -2,8 +2,8 @@
 //!
 //! Versions are served from memory, after their digests were checked. The node neither writes to
 //! its disk for this nor follows a map, so a disk that is damaged, full, failed or hung does not
-//! keep them from being copied. Only the replaced mutable rows, and a version that is not in memory,
-//! must be read from their files.
+//! keep them from being copied. Only the replaced mutable rows, and a version that is not in
+//! memory, must be read from their files.
 
 use std::fs::File;
 use std::io;

@@ -203,8 +203,8 @@ impl Storage {
         Ok(())
     }
 
-    /// Copies the log to `aside` if a table has journals. One copy serves all tables whose maps were
-    /// not followed since, except one that `has_run` and may have taken pushes by an older map.
+    /// Copies the log to `aside` if a table has journals. One copy serves all tables whose maps
+    /// were not followed since, except one that `has_run` and may have taken pushes by an old map.
     fn copy_log_aside(
         &self,
         held: &HeldTable,

@@ -49,10 +49,12 @@ pub async fn serve(link: Link, script: Arc<Mutex<Script>>) {
             let Ok((_, FrameKind::Control, body)) = request.read().await else {
                 return;
             };
-            let CatalogueRequest::Following(call) = decode(&body.into_contiguous()).unwrap() else {
-                panic!("a node names its history in every request");
+            let (asked, is_wrapped) = match decode(&body.into_contiguous()).unwrap() {
+                CatalogueRequest::Following(call) => {
+                    (CatalogueRequest::from_bytes(&call.request).unwrap(), true)
+                }
+                asked => (asked, false),
             };
-            let asked = CatalogueRequest::from_bytes(&call.request).unwrap();
             if let CatalogueRequest::Watch { from, wait_ms } = asked {
                 // A bounded wait for news, as the catalogue's own.
                 let wait = Duration::from_millis(wait_ms.min(500).into());
@@ -69,7 +71,7 @@ pub async fn serve(link: Link, script: Arc<Mutex<Script>>) {
                 return;
             }
             let answer = match script.lock().unwrap().answer(asked) {
-                refused @ CatalogueResponse::Refused(_) => refused,
+                answer if !is_wrapped || matches!(answer, CatalogueResponse::Refused(_)) => answer,
                 // A catalogue of cluster version 1 has no history.
                 answer => CatalogueResponse::Followed(NodeReply {
                     lineage: Lineage::default(),
