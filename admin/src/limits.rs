@@ -17,6 +17,9 @@ pub const MEMORY_FREED_WITHIN: Duration = Duration::from_secs(2);
 /// How often an import checks the free memory while it waits.
 pub const MEMORY_ASKED_EVERY: Duration = Duration::from_millis(200);
 
+/// How often a replacement asks whether all nodes have reported, which they do twice a second.
+pub const HEARTBEATS_ASKED_EVERY: Duration = Duration::from_millis(50);
+
 /// Pulls of a key that `where` makes to measure a path. The first one opens the connection.
 pub const PATH_PROBES: usize = 8;
 
@@ -51,6 +54,10 @@ pub const PROGRESS_EVERY: Duration = Duration::from_millis(100);
 /// The lines of moves that a text shows.
 pub const MOVE_GROUPS_SHOWN: usize = 20;
 
+/// How long a wait for moves waits for a node to send a heartbeat or be declared dead. It is many
+/// leases.
+pub(crate) const HEARTBEAT_AWAITED_MAX: Duration = Duration::from_secs(30);
+
 /// How often a wait for moves asks the catalogue.
 pub const MOVES_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -68,3 +75,6 @@ pub const REDIS_CONNECT_WITHIN: Duration = Duration::from_secs(10);
 /// The keys that an import asks Redis for at a time. Redis serves nobody else for the millisecond
 /// that this takes.
 pub const REDIS_KEYS_AT_ONCE: u32 = 1000;
+
+/// The most that is read of a catalogue's backup. One answer of the catalogue is an eighth of this.
+pub(crate) const BACKUP_BYTES_MAX: u64 = 64 << 20;

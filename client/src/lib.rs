@@ -76,6 +76,7 @@ pub mod limits;
 mod maintenance;
 mod many;
 mod maps;
+mod node_removal;
 mod observe;
 mod options;
 mod paths;
@@ -111,6 +112,7 @@ pub use many::{Keys, TablePull, TablePush};
 pub use mneme_net::rdma::{DeviceChoice, Rdma, RdmaError};
 pub use mneme_net::tcp::TcpMode;
 pub use mneme_net::{CatalogueError, CertError, HostPort, NetError};
+pub use mneme_proto::backup::CatalogueBackup;
 pub use mneme_proto::cache::{CacheGeometry, CacheUsage};
 pub use mneme_proto::control::{
     ClusterStatus, MemberRole, MemberStatus, NodeStatus, PoolReport, SealedReplica, SealedVersion,
@@ -121,6 +123,7 @@ pub use mneme_proto::engram::{
 };
 pub use mneme_proto::frame::{Missing, PushMode, Status};
 pub use mneme_proto::grant::{Grant, Level};
+pub use mneme_proto::health::{ClusterHealth, NodeProblem, TableNotes};
 pub use mneme_proto::holders::ViewHolder;
 pub use mneme_proto::ids::{NodeId, ShardIndex, TableGeneration, TableId};
 pub use mneme_proto::maintenance::{
@@ -139,6 +142,7 @@ pub use mneme_proto::table_limits::TableLimits;
 pub use mneme_proto::table_options::{RowSeed, TableOptions};
 pub use mneme_proto::tenant::{Quota, TenantChange, TenantLimits, TenantStatus, TenantUsage};
 pub use mneme_proto::traffic::TableTraffic;
+pub use node_removal::NodeRemoval;
 pub use options::{
     ChangeReport, PartialPull, PathChoice, PathReport, PullOptions, PushOptions, PushReport,
     Transport, Values, WhereReport,
@@ -158,6 +162,7 @@ pub use table::describe::{ShardReport, TableReport};
 pub use table::missing::MissingShard;
 pub use table::recover::{RecoveredShard, RecoveryReport};
 pub use table::scan::{Scan, ScanRows};
+pub use table::scrub::{ScrubReport, ScrubbedNode};
 pub use table::verify::{Verdict, VerifiedCopy, VerifiedShard, VerifyReport};
 pub use versions::load::{LoadAt, LoadRows, Loader};
 pub use views::View;

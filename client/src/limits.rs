@@ -4,6 +4,12 @@ use std::time::Duration;
 
 use mneme_proto::limits::{FRAME_BODY_BYTES_MAX, FRAME_KEYS_MAX, ROW_BYTES_MAX};
 
+/// How long a description waits for shards that are between two primaries. A promotion takes less.
+pub(crate) const TAKE_OVER_WAIT: Duration = Duration::from_secs(2);
+
+/// How often a description asks for such shards again.
+pub(crate) const TAKE_OVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// How often a rollback to the mutable table asks whether the nodes have written or read its rows.
 pub(crate) const REPLACED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -131,6 +137,12 @@ pub(crate) const RETRIES_AFTER_FAIL_OVER: u32 = 6;
 
 /// The pause before copies that were at different positions are compared again.
 pub(crate) const VERIFY_PAUSE: Duration = Duration::from_millis(100);
+
+/// The longest that a node may take to scrub one table.
+pub(crate) const SCRUB_WAIT: Duration = Duration::from_secs(86_400);
+
+/// The pause between two questions whether a node that scrubs still answers.
+pub(crate) const SCRUB_PROBE_PAUSE: Duration = Duration::from_secs(1);
 
 /// The default for how long the coalescer lets a small pull wait for others to join.
 pub const COALESCE_US_DEFAULT: u64 = 20;

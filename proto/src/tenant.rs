@@ -6,11 +6,12 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use crate::capacity::MemoryNeed;
 use crate::holders::Viewed;
 use crate::ids::{Epoch, Incarnation, NodeId, Revision, ShardIndex, TableGeneration, TableId};
 use crate::limits::{DENSE_ROW_OVERHEAD_BYTES, HASHED_ROW_OVERHEAD_BYTES, TENANT_WEIGHT_MAX};
 use crate::readable::bytes;
-use crate::schema::{SchemaError, TableKind, TableSpec, validate_name};
+use crate::schema::{SchemaError, TableKind, TableSpec, TierChoice, validate_name};
 
 /// The tenant of principals whose certificates name none.
 pub const TENANT_DEFAULT: &str = "default";
@@ -26,6 +27,24 @@ pub const ADMIN_PREFIX: &str = "admin:";
 #[must_use]
 pub fn split_name<'a>(name: &'a str, own: &'a str) -> (&'a str, &'a str) {
     name.split_once('/').unwrap_or((own, name))
+}
+
+/// `TENANT/TABLE` for a name that a client of the tenant `own` has given. Errors and suggested
+/// commands use it, because it means the same table to everybody.
+#[must_use]
+pub fn full_name(name: &str, own: &str) -> String {
+    let (tenant, name) = split_name(name, own);
+    format!("{tenant}/{name}")
+}
+
+/// How lists and reports name a table to a client of the tenant `own`: as `TENANT/TABLE`, unless
+/// the table and the client are both of the tenant `default`.
+#[must_use]
+pub fn listed_name(tenant: &str, name: &str, own: &str) -> String {
+    match tenant == TENANT_DEFAULT && own == TENANT_DEFAULT {
+        true => name.into(),
+        false => format!("{tenant}/{name}"),
+    }
 }
 
 impl TableSpec {
@@ -346,6 +365,15 @@ pub enum TenantRequest {
         node: NodeId,
         incarnation: Incarnation,
         claim: Claim,
+    },
+    /// Whether nodes have this much memory free for a table, which need not exist. Nothing is
+    /// reserved. The answer is `Done`, or a `Refusal::Limit` that says what was asked and where,
+    /// but not what is free (I-13).
+    CheckMemory {
+        tenant: String,
+        table: String,
+        tier: TierChoice,
+        needs: Vec<MemoryNeed>,
     },
 }
 

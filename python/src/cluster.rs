@@ -1,11 +1,15 @@
 //! The upkeep of a cluster. Reports travel as the JSON that the command line prints.
 
+use std::path::PathBuf;
+
+use mneme_admin::backup::{self, BackupError};
 use mneme_admin::limits::MOVES_POLL_INTERVAL;
-use mneme_admin::reports::{Traffic, Upkeep};
+use mneme_admin::reports::{Obstacle, Traffic, Upkeep};
 use mneme_admin::{Awaited, MoveWait};
 use mneme_client::Maintenance;
 use pyo3::prelude::*;
 
+use crate::errors;
 use crate::link::{Link, json};
 
 /// The calls of `mneme.Cluster`.
@@ -70,9 +74,21 @@ impl ClusterLink {
         self.maintain(py, Maintenance::Finalize)
     }
 
+    fn back_up(&self, py: Python<'_>, file: PathBuf) -> PyResult<String> {
+        let written = self
+            .0
+            .get()
+            .call(py, None, |client| match backup::write(client, &file) {
+                Ok(report) => json(&report).map(Ok),
+                Err(BackupError::Client(error)) => Err(error),
+                Err(other) => Ok(Err(other)),
+            })?;
+        written.map_err(|error| errors::plain(py, "InvalidError", error))
+    }
+
     fn stop_obstacles(&self, py: Python<'_>, node: &str) -> PyResult<String> {
         let link = self.0.get();
-        link.call(py, None, |client| json(&client.stop_obstacles(node)?))
+        link.call(py, None, |client| json(&Obstacle::all(client, node)?))
     }
 
     /// Waits for the moves of the kind `what`; `name` is that of a node or a table.

@@ -32,9 +32,21 @@ def test_a_table_is_copied_drained_rebalanced_and_compacted():
         table.compact(wait=True)
         client.grant("t", "ann", None, hard=True)
         np.testing.assert_array_equal(table.pull(keys), rows)
-        assert cluster.finalize() == 1
+        assert cluster.finalize() == 2
         with pytest.raises(mneme.InvalidError, match="no-such"):
             cluster.drain("no-such")
+
+
+def test_a_backup_of_the_catalogue_replaces_only_an_earlier_one(tmp_path):
+    with mneme.dev() as client:
+        backup, other = tmp_path / "backup", tmp_path / "other"
+        assert client.cluster.back_up(backup)["tables"] == 0
+        client.create_table("t", dim=4)
+        assert client.cluster.back_up(backup)["tables"] == 1
+        other.write_text("notes")
+        with pytest.raises(mneme.MnemeError, match="other"):
+            client.cluster.back_up(other)
+        assert other.read_text() == "notes"
 
 
 def test_traffic_names_the_table_that_is_pulled():

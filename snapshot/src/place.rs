@@ -12,6 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
+use std::thread;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use mneme_proto::schema::validate_name;
@@ -21,7 +22,7 @@ use mneme_proto::snapshot::{
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
-use crate::limits::{READ_BYTES_MAX, UNFINISHED_KEPT};
+use crate::limits::{PRUNE_THREADS, READ_BYTES_MAX, UNFINISHED_KEPT};
 use crate::manifest::Manifest;
 use crate::read::{Files, verify};
 use crate::store::{DATA, MANIFEST_END, Store, name_of};
@@ -44,7 +45,7 @@ pub(crate) struct Announcement {
 
 /// All that a place holds, except for data files.
 #[derive(Debug, Default)]
-struct Contents {
+pub(crate) struct Contents {
     unfinished: BTreeMap<SnapshotId, Announcement>,
     /// The oldest first.
     complete: Vec<Manifest>,
@@ -225,7 +226,7 @@ impl Store {
         self.free(Some(id), &mut Removed::default())
     }
 
-    fn contents(&self) -> Result<Contents, Error> {
+    pub(crate) fn contents(&self) -> Result<Contents, Error> {
         let mut contents = Contents::default();
         for (file, _) in self.list("")? {
             let id = file.strip_suffix(ANNOUNCEMENT_END);
@@ -278,27 +279,37 @@ impl Store {
             let why = "at least one snapshot must be kept: `snapshot delete` removes the last";
             return Err(Error::Refused(why.into()));
         }
-        let contents = self.contents()?;
+        self.prune_listed(&self.contents()?, keep, dry_run)
+    }
+
+    pub(crate) fn prune_listed(
+        &self,
+        contents: &Contents,
+        keep: u32,
+        dry_run: bool,
+    ) -> Result<Removed, Error> {
         if let Some((name, why)) = contents.damaged.first() {
             return Err(Error::Refused(format!(
                 "nothing was deleted, because it is unknown which files snapshot '{name}' needs: \
                  {why}"
             )));
         }
-        let (mut newer, mut old) = (BTreeMap::new(), Vec::new());
-        let mut stale = Vec::new();
-        for manifest in contents.complete.iter().rev() {
-            let tables = manifest
-                .tables
-                .iter()
-                .map(|t| (&t.spec.tenant, &t.spec.name));
-            let count = newer.entry(BTreeSet::from_iter(tables)).or_insert(0);
-            if *count >= keep {
-                old.insert(0, manifest.name.clone());
-                stale.push(manifest.id);
-            }
-            *count += 1;
+        let (surplus, warning) = self.surplus(&contents.complete, keep as usize)?;
+        // Reading the snapshots may have taken long.
+        let left = BTreeSet::from_iter(self.contents()?.complete.iter().map(|found| found.id));
+        if let Some(gone) = contents
+            .complete
+            .iter()
+            .find(|listed| !left.contains(&listed.id))
+        {
+            let name = &gone.name;
+            let why = format!(
+                "snapshot '{name}' was deleted meanwhile, so nothing was pruned: try again"
+            );
+            return Err(Error::Refused(why));
         }
+        let old = Vec::from_iter(surplus.iter().map(|manifest| manifest.name.clone()));
+        let mut stale = Vec::from_iter(surplus.iter().map(|manifest| manifest.id));
         let mut names = old.clone();
         let until_ms = now_ms().saturating_sub(UNFINISHED_KEPT.as_millis() as u64);
         for (id, announced) in contents.really_unfinished() {
@@ -307,13 +318,70 @@ impl Store {
                 stale.push(*id);
             }
         }
-        match dry_run {
-            true => Ok(Removed {
+        let mut removed = match dry_run {
+            true => Removed {
                 removed: names,
                 ..Removed::default()
-            }),
-            false => self.remove_all(names, &old, &stale),
+            },
+            false => self.remove_all(names, &old, &stale)?,
+        };
+        let warnings = warning.into_iter().chain(removed.warning);
+        removed.warning = warnings.reduce(|first, second| format!("{first}; {second}"));
+        Ok(removed)
+    }
+
+    /// The snapshots that come before `keep` intact ones of the same tables, the oldest first, and
+    /// a warning if one of the newest is damaged. Those that take the place of others are read.
+    fn surplus<'a>(
+        &self,
+        complete: &'a [Manifest],
+        keep: usize,
+    ) -> Result<(Vec<&'a Manifest>, Option<String>), Error> {
+        let mut series = Vec::<Vec<&Manifest>>::new();
+        for manifest in complete {
+            match series.iter_mut().find(|s| s[0].has_tables_like(manifest)) {
+                Some(earlier) => earlier.push(manifest),
+                None => series.push(vec![manifest]),
+            }
         }
+        let (mut surplus, mut warning) = (Vec::new(), None);
+        for mut older in series {
+            let mut wanted = keep;
+            while wanted > 0 && older.len() > wanted {
+                let newest = older.pop().expect("more than `wanted` are left");
+                match self.verify_all(newest) {
+                    Ok(()) => wanted -= 1,
+                    Err(fault @ Error::Damaged { .. }) => {
+                        let name = &newest.name;
+                        let why = format!("snapshot '{name}' stays and does not count: {fault}");
+                        warning.get_or_insert(why);
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            if wanted == 0 {
+                surplus.append(&mut older);
+            }
+        }
+        surplus.sort_by_key(|manifest| (manifest.created_ms, &manifest.name));
+        Ok((surplus, warning))
+    }
+
+    /// Reads and checks all shards of a snapshot, several at a time.
+    fn verify_all(&self, manifest: &Manifest) -> Result<(), Error> {
+        let tables = manifest.tables.iter();
+        let shards = Vec::from_iter(tables.flat_map(|t| t.shards.iter().map(|s| (s, t.shape()))));
+        let parts = shards.chunks(shards.len().div_ceil(PRUNE_THREADS).max(1));
+        thread::scope(|scope| {
+            let readers = Vec::from_iter(parts.map(|part| {
+                scope.spawn(move || {
+                    part.iter()
+                        .try_for_each(|(s, shape)| verify(self, s, *shape))
+                })
+            }));
+            let mut readers = readers.into_iter();
+            readers.try_for_each(|reader| reader.join().expect("a reader does not panic"))
+        })
     }
 
     /// Removes manifests and announcements, and frees files. `names` are for the report.

@@ -25,7 +25,7 @@ use mneme_snapshot::{Row, RowHashes};
 use super::source::{OnProgress, elements};
 use super::{Import, Imported};
 use crate::limits::LONG_STEP_DEADLINE;
-use crate::{ImportError, Progress, capacity, keyed, loading};
+use crate::{ImportError, Progress, Removals, capacity, keyed, loading};
 
 /// A delta that has been read and checked against the table's definition.
 pub(super) struct Delta {
@@ -66,7 +66,7 @@ impl Delta {
         if let Some(why) = misfit(import, &note, table) {
             return Err(ImportError::Mismatch(format!(
                 "{file}: table '{}' {why}",
-                spec.name
+                spec.full_name()
             )));
         }
         let parts = spec.state_parts().into_iter().filter(|_| note.with_state);
@@ -136,7 +136,11 @@ impl Delta {
             report.bytes = report.rows * self.stride as u64;
             match (import.dry_run, generation.0) {
                 (true, _) => {}
-                (false, 0) => self.apply_in_place(client, &table, progress)?,
+                (false, 0) => {
+                    let removals = Removals::before_load(&table);
+                    self.apply_in_place(client, &table, progress)?;
+                    report.warnings = removals.warnings(&table);
+                }
                 (false, _) => {
                     generation = self.load(import, client, (&table, generation), progress)?;
                 }
@@ -242,7 +246,12 @@ impl Delta {
         // Deleted rows make room for as many new ones, so only the surplus needs memory.
         let is_new = |at: &usize| self.changes.previous[*at] == 0;
         let surplus = (0..count).filter(is_new).skip(count - set.len());
-        capacity::for_keys(client, table, &keys.select(surplus).numbers)?;
+        let surplus = keys.select(surplus).numbers;
+        capacity::for_keys(client, table, &surplus)?;
+        if table.spec().kind == TableKind::Hashed && !surplus.is_empty() {
+            capacity::within_limits(client, &table.spec(), &surplus, surplus.len() as u64, false)?;
+            capacity::keys_within_quota(client, table, &surplus)?;
+        }
         let options = PushOptions {
             deadline: Some(self.deadline),
             ..PushOptions::default()
@@ -277,7 +286,9 @@ impl Delta {
             ..TableSpec::clone(&table.spec())
         };
         let mut counts = vec![0_u64; spec.shards as usize];
-        for shard in table.describe()?.shards {
+        let described = table.describe()?;
+        described.check_counted()?;
+        for shard in described.shards {
             counts[shard.shard.0 as usize] = shard.region.rows;
         }
         for (at, key) in self.changes.keys.numbers.iter().enumerate() {
@@ -289,10 +300,9 @@ impl Delta {
         let rows = spec
             .dense_layout()
             .map_or(counts.iter().sum(), |layout| layout.rows());
-        let replaces = import.replace_previous;
-        if capacity::plan_version_of(client, table, rows, counts.clone(), replaces)?.is_some() {
-            table.release_previous()?;
-        }
+        let ids = self.changes.keys.strings.as_deref();
+        let incoming = capacity::Incoming::counted(rows, counts.clone(), ids);
+        capacity::make_room_for_version(client, table, &incoming, import.replace_previous)?;
         let mut loader = match spec.kind {
             TableKind::Dense { rows } => table.load_dense(rows, Some(self.deadline))?,
             TableKind::Hashed => table.load(LoadRows::PerShard(&counts), Some(self.deadline))?,
@@ -309,7 +319,7 @@ impl Delta {
                 if table.versions()?.published == from {
                     return Ok(());
                 }
-                let what = format!("table '{}'", spec.name);
+                let what = format!("table '{}'", spec.full_name());
                 let why = "another version was published".into();
                 Err(Refusal::Conflict { what, why }.into())
             });

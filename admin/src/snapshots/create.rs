@@ -134,7 +134,8 @@ impl Snapshot {
         let is_repeated = |at: &usize| (0..*at).any(|other| bare(other) == bare(*at));
         if let Some(at) = (0..self.tables.len()).find(is_repeated) {
             let why = format!(
-                "table '{}' is named twice: tables of one name need a snapshot each",
+                "table '{}' is named twice: tables of one name need a snapshot each, also if they \
+                 are of different tenants",
                 bare(at)
             );
             return Err(SnapshotError::Options(why));
@@ -255,7 +256,7 @@ fn comparable<'a>(base: &'a Manifest, table: &StoredTable) -> Result<&'a [Stored
         Some(old) if old.spec.shards != table.spec.shards => "has another number of shards",
         Some(old) => return Ok(&old.shards),
     };
-    let (table, base) = (&table.spec.name, &base.name);
+    let (table, base) = (&table.spec.full_name(), &base.name);
     Err(format!(
         "table '{table}' was written in full, because snapshot '{base}' {why}"
     ))
@@ -294,6 +295,7 @@ impl Job {
             written_bytes: info.written_bytes,
             begin_ms: begin_time.as_micros() as f64 / 1e3,
             warnings: self.warnings,
+            listed_names: super::reports::listed_names(&self.manifest, self.snapshots.own_tenant()),
         })
     }
 

@@ -3,17 +3,18 @@
 use anyhow::bail;
 use clap::{Args, Subcommand};
 use mneme_admin::{Awaited, Views};
-use mneme_client::{Maintenance, MoveCause, StopObstacle};
+use mneme_client::{Maintenance, MoveCause};
 use mneme_proto::control::{CatalogueRequest, NodeStatus, PoolReport};
-use mneme_proto::map::TableState;
+use mneme_proto::health::ClusterHealth;
+use mneme_proto::tenant::split_name;
 use serde::Serialize;
 
 use super::{Session, holders, moves};
 use crate::files::listed;
-use crate::output::{bytes, columns, plain};
-use mneme_admin::reports::state_word;
+use crate::output::{bytes, columns};
+use mneme_admin::reports::{NodeProblems, Obstacle, state_word};
 
-/// List, drain, rebalance, rename and remove storage nodes.
+/// List, drain, rebalance, rename, remove and take back storage nodes.
 #[derive(Debug, Args)]
 pub struct NodeArgs {
     #[command(subcommand)]
@@ -59,7 +60,7 @@ enum NodeCommand {
         name: String,
     },
     /// Forget a dead node that is gone for ever. Tables that had their only copy of a shard on it
-    /// become lost.
+    /// become lost. The command names them, and what else is lost.
     Remove {
         /// The node.
         name: String,
@@ -71,6 +72,15 @@ enum NodeCommand {
         name: String,
         /// Its new name.
         new_name: String,
+    },
+    /// Take back a node that refuses the catalogue because it has followed the wrong one.
+    ///
+    /// Its copies of replicated tables are made again from the others, so what was pushed to them
+    /// under the wrong catalogue is lost. It keeps its former files in the folder `aside` of its
+    /// --data. Make sure first that the catalogue which runs is the right one.
+    Rejoin {
+        /// The node, which `mneme status` shows as refusing the catalogue.
+        name: String,
     },
 }
 
@@ -91,10 +101,12 @@ struct Node {
     shards: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     fault: Option<String>,
+    #[serde(flatten)]
+    problems: NodeProblems,
 }
 
-impl From<&NodeStatus> for Node {
-    fn from(node: &NodeStatus) -> Self {
+impl Node {
+    fn new(node: &NodeStatus, health: &ClusterHealth) -> Self {
         let sum = |of: fn(&PoolReport) -> u64| node.pools.iter().map(of).sum();
         Self {
             name: node.entry.name.clone(),
@@ -106,6 +118,7 @@ impl From<&NodeStatus> for Node {
             limit_bytes: sum(|pool| pool.limit_bytes),
             shards: node.shards,
             fault: node.disk.as_ref().and_then(|disk| disk.fault.clone()),
+            problems: NodeProblems::of(node, health),
         }
     }
 }
@@ -127,14 +140,7 @@ impl Nodes {
         let header = [
             "node", "id", "domain", "state", "address", "used", "memory", "shards",
         ];
-        let fault = |node: &Node| {
-            Some(format!(
-                "\n\nnode {}: {}",
-                node.name,
-                plain(node.fault.as_ref()?)
-            ))
-        };
-        let faults: String = self.nodes.iter().filter_map(fault).collect();
+        let faults = String::from_iter(self.nodes.iter().map(|n| n.problems.text(&n.name)));
         columns(&header, self.nodes.iter().map(line)) + &faults
     }
 }
@@ -155,7 +161,15 @@ pub fn run(args: &NodeArgs, session: &Session) -> anyhow::Result<()> {
         NodeCommand::Stoppable { name } => stoppable(name, session),
         NodeCommand::Remove { name } => remove(name, session),
         NodeCommand::Rename { name, new_name } => rename(name, new_name, session),
+        NodeCommand::Rejoin { name } => rejoin(name, session),
     }
+}
+
+fn rejoin(node: &str, session: &Session) -> anyhow::Result<()> {
+    session.ask_catalogue(CatalogueRequest::RejoinNode { name: node.into() }, None)?;
+    let rejoined = serde_json::json!({"node": node, "did": "rejoined"});
+    let line = || format!("node '{node}' is taken back: start it, unless it runs");
+    Ok(session.output.print(&rejoined, line)?)
 }
 
 fn drain(
@@ -216,18 +230,19 @@ fn rebalance(runs: bool, wait: bool, session: &Session) -> anyhow::Result<()> {
 struct Stoppable<'a> {
     node: &'a str,
     stoppable: bool,
-    tables: &'a [StopObstacle],
+    tables: &'a [Obstacle],
 }
 
 fn stoppable(node: &str, session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
-    let tables = &client.stop_obstacles(node)?;
+    let tables = &Obstacle::all(&client, node)?;
     client.close();
     let stoppable = tables.is_empty();
-    let line = |table: &StopObstacle| {
-        let shards = [table.unserved_shards, table.shards_below_min_replicas];
+    let line = |table: &Obstacle| {
+        let found = &table.found;
+        let shards = [found.unserved_shards, found.shards_below_min_replicas];
         let [unserved, refusing] = shards.map(|shards| shards.to_string());
-        [table.table.clone(), unserved, refusing]
+        [table.listed_name.clone(), unserved, refusing]
     };
     let header = ["table", "shards not served", "shards below min-replicas"];
     session.output.print(
@@ -242,7 +257,7 @@ fn stoppable(node: &str, session: &Session) -> anyhow::Result<()> {
         },
     )?;
     if !stoppable {
-        let names = listed(tables.iter().map(|table| table.table.as_str()));
+        let names = listed(tables.iter().map(|table| table.listed_name.as_str()));
         bail!(
             "node '{node}' is needed by {names}: wait for missing copies (`mneme cluster wait`), \
              give the tables more (`mneme table set --replicas`), or drain the node"
@@ -276,39 +291,56 @@ fn rename(node: &str, new_name: &str, session: &Session) -> anyhow::Result<()> {
 struct Removed<'a> {
     node: &'a str,
     did: &'static str,
-    /// All tables that are lost afterwards.
-    lost: Vec<String>,
+    /// All tables that are lost afterwards, without their tenants.
+    lost: Vec<&'a str>,
+    /// The same as `TENANT/TABLE`, like the tables that follow.
+    lost_tables: &'a [String],
+    earlier_copies_lost: &'a [String],
+    rollbacks_lost: &'a [String],
+    earlier_copies_on: &'a [String],
+}
+
+impl Removed<'_> {
+    fn text(&self) -> String {
+        let lost = "save what is left with `mneme export --partial`, then recover (`mneme table \
+                    recover`), import or reset the lost tables";
+        let others = "before a recovery, run the nodes that keep earlier copies of these";
+        let earlier = "it kept earlier copies, which may have been the last, of";
+        let parts = [
+            (lost, self.lost_tables),
+            (others, self.earlier_copies_on),
+            (earlier, self.earlier_copies_lost),
+            ("no rollback is left for", self.rollbacks_lost),
+        ];
+        let parts = parts.iter().filter(|(_, names)| !names.is_empty());
+        let parts = parts.map(|(what, names)| format!("; {what}: {}", names.join(", ")));
+        format!("node '{}' removed{}", self.node, String::from_iter(parts))
+    }
 }
 
 fn remove(name: &str, session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
-    session.ask_catalogue(CatalogueRequest::RemoveNode { name: name.into() }, None)?;
-    let tables = client.list_tables()?.into_iter();
+    let removal = client.remove_node(name)?;
     client.close();
-    let lost = tables.filter(|table| table.state == TableState::Lost);
     let removed = Removed {
         node: name,
         did: "removed",
-        lost: lost.map(|table| table.spec.name).collect(),
+        lost: removal.lost.iter().map(|t| split_name(t, "").1).collect(),
+        lost_tables: &removal.lost,
+        earlier_copies_lost: &removal.earlier_copies_lost,
+        rollbacks_lost: &removal.rollbacks_lost,
+        earlier_copies_on: &removal.earlier_copies_on,
     };
-    session.output.print(&removed, || {
-        match listed(removed.lost.iter().map(String::as_str)) {
-            lost if lost.is_empty() => format!("node '{name}' removed"),
-            lost => format!(
-                "node '{name}' removed; save what is left with `mneme export --partial`, then \
-                 recover (`mneme table recover`), import or reset the lost tables: {lost}"
-            ),
-        }
-    })?;
+    session.output.print(&removed, || removed.text())?;
     Ok(())
 }
 
 fn list(session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
-    let status = client.status()?;
+    let (status, health) = (client.status()?, client.health()?);
     client.close();
     let nodes = Nodes {
-        nodes: status.nodes.iter().map(Node::from).collect(),
+        nodes: status.nodes.iter().map(|n| Node::new(n, &health)).collect(),
     };
     session.output.print(&nodes, || nodes.text())?;
     Ok(())

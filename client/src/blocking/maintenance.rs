@@ -1,9 +1,11 @@
 //! Blocking calls about the upkeep of a cluster.
 
+use mneme_proto::backup::CatalogueBackup;
 use mneme_proto::maintenance::{Maintenance, MaintenanceStatus, StopObstacle};
 
 use super::Client;
 use crate::error::ClientError;
+use crate::node_removal::NodeRemoval;
 use crate::options::ChangeReport;
 
 impl Client {
@@ -13,6 +15,14 @@ impl Client {
     /// The same as the async method.
     pub fn maintenance_status(&self) -> Result<MaintenanceStatus, ClientError> {
         self.drive(self.inner.maintenance_status())
+    }
+
+    /// See [`crate::Client::catalogue_backup`].
+    ///
+    /// # Errors
+    /// The same as the async method.
+    pub fn catalogue_backup(&self) -> Result<CatalogueBackup, ClientError> {
+        self.drive(self.inner.catalogue_backup())
     }
 
     /// See [`crate::Client::plan_rebalance`].
@@ -37,6 +47,14 @@ impl Client {
     /// The same as the async method.
     pub fn stop_obstacles(&self, node: &str) -> Result<Vec<StopObstacle>, ClientError> {
         self.drive(self.inner.stop_obstacles(node))
+    }
+
+    /// See [`crate::Client::remove_node`].
+    ///
+    /// # Errors
+    /// The same as the async method.
+    pub fn remove_node(&self, node: &str) -> Result<NodeRemoval, ClientError> {
+        self.drive(self.inner.remove_node(node))
     }
 
     /// See [`crate::Client::relocate_table`].

@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use mneme_proto::control::TableCopies;
+use mneme_proto::health::ClusterHealth;
 
 use super::{Client, Table};
 use crate::error::ClientError;
 use crate::table::missing::MissingShard;
 use crate::table::recover::RecoveryReport;
+use crate::table::scrub::ScrubReport;
 use crate::table::verify::VerifyReport;
 
 impl Client {
@@ -18,6 +20,14 @@ impl Client {
     pub fn list_copies(&self) -> Result<Vec<TableCopies>, ClientError> {
         self.drive(self.inner.list_copies())
     }
+
+    /// See [`crate::Client::health`].
+    ///
+    /// # Errors
+    /// The same as the async method.
+    pub fn health(&self) -> Result<ClusterHealth, ClientError> {
+        self.drive(self.inner.health())
+    }
 }
 
 impl Table {
@@ -27,6 +37,14 @@ impl Table {
     /// The same as the async method.
     pub fn verify(&self, deadline: Option<Duration>) -> Result<VerifyReport, ClientError> {
         self.drive(self.inner.verify(deadline))
+    }
+
+    /// See [`crate::Table::scrub`].
+    ///
+    /// # Errors
+    /// The same as the async method.
+    pub fn scrub(&self, deadline: Option<Duration>) -> Result<ScrubReport, ClientError> {
+        self.drive(self.inner.scrub(deadline))
     }
 
     /// See [`crate::Table::missing_shards`].

@@ -11,6 +11,7 @@ mod persist;
 pub(crate) mod recover;
 mod reports;
 pub(crate) mod scan;
+pub(crate) mod scrub;
 pub(crate) mod strings;
 pub(crate) mod verify;
 mod whereabouts;
@@ -64,6 +65,11 @@ impl Table {
     #[must_use]
     pub fn spec(&self) -> Arc<TableSpec> {
         self.0.map.router().spec.clone()
+    }
+
+    /// The table's name in errors.
+    pub(crate) fn name(&self) -> String {
+        self.0.map.router().name.clone()
     }
 
     /// The table's id.
@@ -184,7 +190,7 @@ impl Table {
         if faults.is_empty() {
             return check_missing(keys, statuses, options.missing);
         }
-        Err(unavailable(self.spec().name.clone(), faults))
+        Err(unavailable(self.name(), faults))
     }
 
     /// Like [`Table::pull`], but converts the rows to f32, whatever their dtypes. Each key gets
@@ -438,7 +444,7 @@ impl Table {
                 Err(NotPushed::Failed(error)) => Err(error),
                 Err(NotPushed::OverLimit(max, rows)) => {
                     let held = self.describe().await?;
-                    let refusal = max.refusal(&held.spec.name, rows, held.rows, max.rows);
+                    let refusal = max.refusal(&self.name(), rows, held.rows, max.rows);
                     Err(refusal.into())
                 }
             }

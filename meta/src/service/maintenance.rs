@@ -59,14 +59,20 @@ impl Member {
             }
             Ask::Stoppable { node } => {
                 let silent = self.silent_nodes().await;
-                let obstacles = self
+                let mut obstacles = self
                     .view
                     .read(|state| state.stop_obstacles(&node, &silent))?;
+                for obstacle in &mut obstacles {
+                    obstacle.table = asked.peer.table_name(&obstacle.table);
+                }
                 return Ok(CatalogueResponse::StopObstacles(obstacles));
             }
             Ask::ListRemovedCopies { table } => {
                 let list = |state: &State| state.table(&table).map(|t| state.removed_copies(t));
-                return Ok(CatalogueResponse::RemovedCopies(self.view.read(list)?));
+                let mut copies = self.view.read(list)?;
+                // A client of release 0.3.0 fails unless every listed node answers.
+                copies.retain(|copy| !(asked.peer.is_released && copy.node.dead));
+                return Ok(CatalogueResponse::RemovedCopies(copies));
             }
             Ask::Maintain(change) => {
                 tracing::info!(by = %asked.peer, ?change, "an operator's change");
@@ -107,7 +113,7 @@ impl Member {
 
     /// Waits for the next heartbeat of every live node, and returns those that send none in time. A
     /// node that has just been killed is not dead yet, but must not count as a reserve.
-    async fn silent_nodes(&self) -> Vec<NodeId> {
+    pub(super) async fn silent_nodes(&self) -> Vec<NodeId> {
         let asked = self.leases().1;
         loop {
             let (silent, waited) = {
@@ -233,7 +239,7 @@ fn groups(state: &State, peer: &Caller, tasks: Vec<Task>, progress: &Progress) -
         };
         let key = (plan.cause, id, from, waits_for.clone());
         let group = groups.entry(key).or_insert_with(|| {
-            let mut group = MoveGroup::new(table.spec.name.clone(), plan.cause);
+            let mut group = MoveGroup::new(peer.table_name(&table.spec.full_name()), plan.cause);
             (group.from, group.waits_for) = (name(from), waits_for);
             group
         });

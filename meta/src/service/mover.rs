@@ -10,10 +10,10 @@ use mneme_proto::ids::{NodeId, Revision, ShardId, TableGeneration, TableId};
 use mneme_proto::maintenance::{Maintenance, MoveCause};
 use mneme_proto::moves::Activity;
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::limits::{
-    FAILURE_BYTES_MAX, MOVE_FAILURE_PAUSE, MOVE_FAILURE_PAUSE_MAX, MOVE_FAILURES_KEPT,
+    FAILURE_BYTES_MAX, MOVE_FAILURE_PAUSE, MOVE_FAILURE_PAUSE_MAX, MOVE_FAILURES_KEPT, MOVES_IDLE,
     MOVES_INTERVAL, MOVES_INTERVAL_MIN, REPORTED_WITHIN,
 };
 use crate::planner::{self, NodeFacts, Observed, Task, TaskState};
@@ -103,6 +103,7 @@ impl Leases {
                 is_responsive: self.is_responsive(id, node.entry.incarnation, now),
                 pools: self.pools(node).to_vec(),
                 fault: self.fault(id).map(Into::into),
+                sickness: self.sickness(state, id, now),
                 has_failed_joiner: failed_at.is_some_and(|at| now < *at + MOVE_FAILURE_PAUSE),
             };
             (id, facts)
@@ -131,8 +132,8 @@ impl Leases {
 /// Spawns the task. It acts while the member leads and ends when the member is dropped.
 pub(super) fn move_copies(member: Weak<Member>, woken: Arc<Notify>) {
     tokio::spawn(async move {
-        // A plan without tasks stays so until the state changes.
-        let mut idle_at: Option<Revision> = None;
+        // A plan without tasks is seldom made again while the state stays as it is.
+        let mut idle: Option<(Revision, Instant)> = None;
         loop {
             sleep(MOVES_INTERVAL_MIN).await;
             let _ = timeout(MOVES_INTERVAL, woken.notified()).await;
@@ -140,11 +141,13 @@ pub(super) fn move_copies(member: Weak<Member>, woken: Arc<Notify>) {
                 return;
             };
             let revision = member.view.revision();
-            if !member.leads() || idle_at == Some(revision) {
+            let is_idle =
+                |(at, since): (_, Instant)| at == revision && since.elapsed() < MOVES_IDLE;
+            if !member.leads() || idle.is_some_and(is_idle) {
                 continue;
             }
             match member.move_once().await {
-                Ok(is_idle) => idle_at = is_idle.then_some(revision),
+                Ok(is_idle) => idle = is_idle.then(|| (revision, Instant::now())),
                 Err(declined) => tracing::debug!(?declined, "no move was begun"),
             }
         }

@@ -3,6 +3,7 @@
 
 use mneme_net::Role;
 use mneme_proto::control::TableRef;
+use mneme_proto::health::Sickness;
 use mneme_proto::ids::{NodeId, ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableSpec, TierChoice};
@@ -129,6 +130,29 @@ impl Member {
         })
     }
 
+    /// Refuses a new version of a table that has a shard only on disks that hang.
+    pub(super) fn check_loadable(&self, table: &TableRef) -> Result<(), Refusal> {
+        self.view.read(|state| {
+            let table = state.table(table)?;
+            let hangs = |node| state.sickness(node) == Some(Sickness::DiskHung);
+            for (set, index) in table.shards.iter().zip(0..) {
+                let live = || set.members().filter(|copy| state.is_live(copy));
+                let hung = live()
+                    .next()
+                    .filter(|_| live().all(|copy| hangs(copy.node)));
+                if let Some(node) = hung.and_then(|copy| state.node(copy.node)) {
+                    return Err(Refusal::ShardFailed {
+                        why: "its disk hangs: mend it, or stop the node and try again".into(),
+                        table: table.spec.full_name(),
+                        shard: ShardIndex(index),
+                        node: node.entry.name.clone(),
+                    });
+                }
+            }
+            Ok(())
+        })
+    }
+
     /// Live nodes for the shards of a table that are on dead ones.
     ///
     /// # Errors
@@ -164,8 +188,7 @@ impl Member {
                 return Ok(None);
             }
             let staying = |shard: &ShardRecord| -> Vec<NodeId> {
-                let nodes = shard.members().map(|copy| copy.node);
-                nodes.filter(|node| !state.is_dead(*node)).collect()
+                state.staying(shard).map(|copy| copy.node).collect()
             };
             let before: Vec<_> = table.shards.iter().map(staying).collect();
             let (mut sets, targets) = (before.clone(), leases.targets(state, table.spec.tier, now));

@@ -157,8 +157,9 @@ impl State {
         Ok(self.done())
     }
 
-    /// The tables that a stop of the node would leave without service in some shard. The copies on
-    /// the `silent` nodes do not count.
+    /// The tables that a stop of the node would leave without service in some shard, each as
+    /// `TENANT/TABLE`. The copies on the `silent` nodes do not count, nor do mutable ones on sick
+    /// disks.
     ///
     /// # Errors
     /// [`Refusal::Schema`] if there is no such node.
@@ -173,6 +174,7 @@ impl State {
                 copy.node != node
                     && !silent.contains(&copy.node)
                     && self.is_live(copy)
+                    && !(table.takes_pushes() && self.has_sick_disk(copy.node))
                     && copy.region(table.generation).is_some()
             };
             let least = table.options.min_copies() as usize;
@@ -189,7 +191,7 @@ impl State {
                 }
             }
             (unserved_shards + shards_below_min_replicas > 0).then(|| StopObstacle {
-                table: table.spec.name.clone(),
+                table: table.spec.full_name(),
                 unserved_shards,
                 shards_below_min_replicas,
             })

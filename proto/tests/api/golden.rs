@@ -14,8 +14,12 @@ use mneme_proto::frame::{
 };
 use mneme_proto::map::TableMap;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::tenant::TenantRequest;
+use mneme_proto::translation::Server;
 use mneme_proto::version::WIRE_VERSION;
+use mneme_proto::wire3;
 use proptest::prelude::*;
+use zerocopy::IntoBytes;
 
 use crate::samples;
 use crate::samples::frames;
@@ -23,17 +27,15 @@ use crate::samples::frames;
 fn golden_path(name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR"))
         .join("golden")
-        .join(format!("{name}_v{WIRE_VERSION}.bin"))
+        .join(format!("{name}_v{WIRE_VERSION_RELEASED}.bin"))
 }
 
 /// The newest version of the wire that a release speaks. A later one has no golden files yet.
-const WIRE_VERSION_RELEASED: u16 = 3;
+const WIRE_VERSION_RELEASED: u16 = wire3::VERSION;
 
-/// Compares `bytes` with the golden file. `MNEME_BLESS=1` writes one that is missing.
+/// Compares `bytes` with the golden file, after which an unreleased version may have more messages.
+/// `MNEME_BLESS=1` writes a file that is missing.
 fn check_golden(name: &str, bytes: &[u8]) {
-    if WIRE_VERSION > WIRE_VERSION_RELEASED {
-        return;
-    }
     let path = golden_path(name);
     if std::env::var_os("MNEME_BLESS").is_some() && !path.exists() {
         std::fs::write(&path, bytes).expect("the golden folder is writable");
@@ -41,7 +43,7 @@ fn check_golden(name: &str, bytes: &[u8]) {
     let golden = std::fs::read(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     let first = golden.iter().zip(bytes).position(|(a, b)| a != b);
     assert!(
-        golden == bytes,
+        golden == bytes || WIRE_VERSION > WIRE_VERSION_RELEASED && bytes.starts_with(&golden),
         "{name}: {} B are golden, {} B are encoded now, first difference at {first:?}: see \
          src/released.rs",
         golden.len(),
@@ -95,6 +97,37 @@ pins_archives!(node_response, NodeResponse, samples::node_responses());
 pins_archives!(refusal, Refusal, samples::refusals());
 pins_archives!(table_map, TableMap, vec![samples::map()]);
 
+/// A server of version 3 is sent the requests that its release had, and no others.
+#[test]
+fn version_3_is_sent_only_what_it_knows() {
+    let catalogue = samples::catalogue_requests();
+    let catalogue: Vec<_> = catalogue.iter().map(CatalogueRequest::to_bytes).collect();
+    let node = Vec::from_iter(samples::node_requests().iter().map(NodeRequest::to_bytes));
+    for (server, name, requests) in [
+        (Server::Catalogue, "catalogue_request", catalogue),
+        (Server::Node, "node_request", node),
+    ] {
+        let is_sent = |request: &&bytes::Bytes| {
+            wire3::check_request(server, FrameKind::Control, &[(*request).clone()]).is_ok()
+        };
+        let sent = listed(requests.iter().filter(is_sent).map(|bytes| bytes.to_vec()));
+        assert!(sent == std::fs::read(golden_path(name)).unwrap(), "{name}");
+    }
+}
+
+/// The samples have one request about tenants, which version 3 knows.
+#[test]
+fn version_3_is_not_asked_about_memory() {
+    let request = CatalogueRequest::Tenant(TenantRequest::CheckMemory {
+        tenant: "red".into(),
+        table: "t".into(),
+        tier: Default::default(),
+        needs: Vec::new(),
+    });
+    let body = [request.to_bytes()];
+    assert!(wire3::check_request(Server::Catalogue, FrameKind::Control, &body).is_err());
+}
+
 #[test]
 fn create_table() {
     let archives = samples::create_tables()
@@ -110,6 +143,19 @@ fn parse(frame: &[u8]) -> (FrameHeader, FrameKind, &[u8]) {
         .expect("a header");
     let (header, kind) = FrameHeader::parse(head).expect("a frame");
     (header, kind, body)
+}
+
+/// The frames with the released version in their headers.
+fn as_released(mut frames: &[u8]) -> Vec<u8> {
+    let mut released = Vec::new();
+    while !frames.is_empty() {
+        let (mut header, _, rest) = parse(frames);
+        header.version = WIRE_VERSION_RELEASED.into();
+        let (body, rest) = rest.split_at(header.body_bytes.get() as usize);
+        released.extend([header.as_bytes(), body].concat());
+        frames = rest;
+    }
+    released
 }
 
 #[test]
@@ -144,6 +190,7 @@ fn frames() {
     let view = LoadView::parse(parse(&load).2, frames::ROW_BYTES).expect("a load");
     assert_eq!((view.keys.len(), view.rows.len()), (3, 36));
 
+    let check_golden = |name, frames: &[u8]| check_golden(name, &as_released(frames));
     check_golden("frame_pull", &pull);
     check_golden("frame_pulled", &pulled);
     check_golden("frame_push", &push);

@@ -70,6 +70,9 @@ class Table(_mneme.Table):
         described = self.describe()
         if described["kind"] == "hashed" and "out_of_service" in described:
             raise UnavailableError(described["out_of_service"][0]["why"])
+        if described["kind"] == "hashed" and "uncounted" in described:
+            name, nodes = f"{described['tenant']}/{described['name']}", described["uncounted"]
+            raise UnavailableError(f"the rows of '{name}' on {', '.join(nodes)} cannot be counted")
         return int(described["rows"])
 
     def __bool__(self) -> bool:
@@ -390,6 +393,15 @@ class Table(_mneme.Table):
         compared at one log position, so pushes must pause for a moment within `deadline` seconds.
         """
         report: dict[str, Any] = json.loads(self._client._link.verify_table(self.name, deadline))
+        return report
+
+    def scrub(self, *, deadline: Optional[float] = None) -> dict[str, Any]:
+        """Checks the table's files on all nodes, and writes the damaged ones again.
+
+        Returns what `mneme table scrub --json` prints; its "intact" is the result. The call takes
+        as long as the nodes need: `deadline` bounds only the seconds for which one may be silent.
+        """
+        report: dict[str, Any] = json.loads(self._client._link.scrub_table(self.name, deadline))
         return report
 
     def reset(self) -> None:

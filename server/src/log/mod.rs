@@ -15,6 +15,7 @@
 //! `docs/formats.md` describes the files.
 
 mod checkpoint;
+mod checkpoint_scrub;
 mod checkpointer;
 mod disk;
 mod error;
@@ -95,6 +96,7 @@ struct Counters {
     free_bytes: AtomicU64,
     syncs: AtomicU64,
     checkpoints: AtomicU64,
+    checkpoint_pieces: AtomicU64,
 }
 
 /// A log's disk usage and counters.
@@ -326,6 +328,14 @@ impl Log {
     #[must_use]
     pub fn fault(&self) -> Option<String> {
         self.queue.state().fault()
+    }
+
+    /// Whether records wait for nothing but the disk.
+    pub(crate) fn waits_for_disk(&self) -> bool {
+        let is_open = self.found.get().is_some() && self.acknowledged.get().is_some();
+        let state = self.queue.state();
+        let is_running = is_open && !state.closed && state.fault().is_none();
+        is_running && state.last_record_end > self.queue.durable()
     }
 
     /// The error that has stopped the log until the next restart, if any.

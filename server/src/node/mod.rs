@@ -15,6 +15,7 @@ mod check;
 mod control;
 mod digests;
 pub mod directory;
+mod disk_watch;
 mod error;
 mod holdings;
 mod housekeeping;
@@ -26,6 +27,7 @@ mod recovery;
 mod replication;
 mod retry;
 mod scan;
+mod scrub;
 mod snapshots;
 mod stop;
 mod storage;
@@ -35,11 +37,13 @@ mod watch;
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mneme_memory::Pool;
 use mneme_net::catalogue::CatalogueLink;
 use mneme_net::tcp::TcpMode;
 use mneme_net::{Endpoint, Guard};
+use mneme_proto::health::Sickness;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 
@@ -49,12 +53,13 @@ use crate::log::{Log, LogThreads};
 use crate::pools::Pools;
 use crate::sharing::Sharing;
 use crate::sharing::rdma::RdmaSharing;
-use catalogue::{Applicant, CatalogueConnection, Ownership, Revoked};
+use catalogue::{Applicant, CatalogueConnection, Follower, Ownership, Revoked};
 use directory::{DataDir, StoredTable};
 use holdings::Holdings;
 use loads::Loads;
 use positions::PositionReporter;
 use recovery::Recovery;
+use scrub::Scrubber;
 use snapshots::Snapshots;
 use storage::{HeldTable, Storage};
 use unregistered::Pending;
@@ -75,6 +80,7 @@ pub struct Node {
     snapshots: Snapshots,
     recovery: Arc<Recovery>,
     positions: Arc<PositionReporter>,
+    scrubber: Arc<Scrubber>,
     /// The outstanding registration of a process that started unregistered.
     pending: Option<Pending>,
 }
@@ -112,16 +118,15 @@ impl Node {
     /// [`NodeError`]: the data directory, the log or a pool cannot be used, or the catalogue is
     /// silent or refuses the node.
     pub(crate) async fn enter(process: Process) -> Result<Arc<Self>, NodeError> {
-        let directory = process.directory;
+        let directory = Arc::new(process.directory);
         let revoked = Revoked::new(directory.revocations()?, process.guards);
         let began_ms = now_ms();
         let (found, mut damage) = (directory.stored_tables()?, Vec::new());
         let ownership = Ownership::read(&directory, &found, &mut damage)?;
+        let link = Follower::new(process.catalogue, &process.name, &directory, &mut damage)?;
         // Nothing is written until `find_catalogue` has confirmed that the directory belongs to
         // this node.
-        let own = ownership
-            .find_catalogue(&process.catalogue, &process.name)
-            .await?;
+        let own = ownership.find_catalogue(&link, &process.name).await?;
         for error in damage.iter().chain(found.iter().flat_map(|t| &t.damage)) {
             tracing::warn!("{error}: the node goes on without this record");
         }
@@ -145,7 +150,7 @@ impl Node {
             ownership: &ownership,
             held: tables.iter().flat_map(|(id, t)| t.contents(*id)).collect(),
         };
-        let mut registered = applicant.register(&process.catalogue, own).await?;
+        let mut registered = applicant.register(&link, own).await?;
         // Clients may still read the memory of an earlier process in this directory.
         let lease = ownership
             .last
@@ -161,8 +166,6 @@ impl Node {
             process.rdma,
         ));
         let engine = Arc::new(Engine::under(lease, Arc::clone(&log)));
-        let directory = Arc::new(directory);
-        let link = process.catalogue;
         let catalogue =
             CatalogueConnection::new(registered, revoked, link, &engine, &sharing, &directory);
         let catalogue = Arc::new(catalogue);
@@ -177,13 +180,18 @@ impl Node {
             snapshots: Snapshots::new(&holdings),
             recovery: Arc::new(Recovery::new(&holdings)),
             positions: Arc::new(PositionReporter::new(&holdings)),
+            scrubber: Arc::new(Scrubber::new(&holdings)),
             holdings,
             pending,
         }))
     }
 
     /// Spawns the background tasks that run for the node's lifetime.
-    pub(crate) fn spawn_tasks(self: &Arc<Self>, background: &Handle) -> JoinSet<()> {
+    pub(crate) fn spawn_tasks(
+        self: &Arc<Self>,
+        background: &Handle,
+        scrub_interval: Duration,
+    ) -> JoinSet<()> {
         let mut tasks = JoinSet::new();
         if let Some(pending) = self.pending.clone() {
             tasks.spawn_on(Arc::clone(self).serve_unregistered(pending), background);
@@ -193,12 +201,16 @@ impl Node {
             Box::pin(Arc::clone(&self.catalogue).deliver_reports()),
             Box::pin(Arc::clone(&self.catalogue).deliver_claims()),
             Box::pin(Arc::clone(self).watch()),
+            Box::pin(Arc::clone(self).watch_disk()),
+            Box::pin(Arc::clone(self).keep_records()),
+            Box::pin(Arc::clone(&self.holdings).probe_peers()),
             Box::pin(Arc::clone(&self.recovery).run()),
             Box::pin(Arc::clone(&self.positions).run()),
             Box::pin(Arc::clone(self).housekeeping()),
             Box::pin(Arc::clone(self).free_memory()),
             Box::pin(Arc::clone(self).remove_rows()),
             Box::pin(Arc::clone(&self.holdings).relocate()),
+            Box::pin(Arc::clone(&self.scrubber).run(scrub_interval)),
             Box::pin(Arc::clone(self).watch_for_rebuild()),
         ];
         for task in of_registered {
@@ -291,9 +303,10 @@ impl Node {
         if !self.is_ready() {
             return Err("not ready: it is loading its shards".into());
         }
-        match self.catalogue.disk().unwritable {
-            true => Err("the disk is full".into()),
-            false => Ok(()),
+        match self.engine().disk_fault() {
+            Some((Sickness::DiskFull, _)) => Err("the disk is full".into()),
+            Some((_, what)) => Err(what),
+            None => Ok(()),
         }
     }
 

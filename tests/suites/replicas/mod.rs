@@ -4,10 +4,12 @@
 //! * [`faults`]: that workload while nodes are killed, stopped, cut off or wiped.
 //! * [`links`]: the paths between a primary and its backups.
 //! * [`sealed`]: versions, and reads of them while a node fails.
+//! * [`scrub`]: damaged files, found by a scrub or met by a repair.
 //! * [`commands`]: what users ask for and are shown.
 //! * [`repairs`]: copies that are made again, and removed ones that an operator falls back on.
 //! * [`moves`]: drains, rebalancing, new regions and other numbers of copies.
 //! * [`restarts`]: planned stops and rolling upgrades.
+//! * [`sick`]: disks that hang, fill or fail, and primaries that are cut off.
 //! * [`released`]: the clients of earlier releases.
 
 mod commands;
@@ -17,7 +19,9 @@ mod moves;
 mod released;
 mod repairs;
 mod restarts;
+mod scrub;
 mod sealed;
+mod sick;
 pub mod workload;
 
 use std::time::Duration;

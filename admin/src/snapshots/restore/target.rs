@@ -1,12 +1,12 @@
 //! The table that one table of a snapshot is restored into: checked, and then created or emptied.
 
 use std::collections::BTreeMap;
-use std::thread;
 use std::time::Instant;
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, CreateOptions};
 use mneme_memory::StringIds;
+use mneme_proto::capacity::MemoryNeed;
 use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
@@ -15,10 +15,9 @@ use mneme_proto::table_options::TableOptions;
 use mneme_snapshot::{StoredTable, group_of};
 
 use super::Restore;
-use crate::capacity::{self, check_cluster};
-use crate::limits::{MEMORY_ASKED_EVERY, MEMORY_DRAINED_WITHIN, MEMORY_FREED_WITHIN};
+use crate::capacity::{self, Wanted, check_cluster};
+use crate::limits::MEMORY_DRAINED_WITHIN;
 use crate::snapshots::SnapshotError;
-use crate::text::bytes;
 use crate::{ImportError, Refused};
 
 /// A table of the snapshot, and the table that it becomes.
@@ -28,10 +27,12 @@ pub(super) struct Target<'a> {
     pub(super) spec: TableSpec,
     pub(super) is_sealed: bool,
     pub(super) existing: Option<Table>,
-    pub(super) warning: Option<String>,
+    pub(super) warnings: Vec<String>,
     created: Option<Table>,
     /// The memory of the existing table that the rows can use.
     reused_bytes: u64,
+    /// What the existing table needs beyond that, on each node.
+    growth: Wanted,
     /// Whether the existing table is lost or was never loaded, so that it serves no shard.
     is_gone: bool,
     options: CreateOptions,
@@ -93,9 +94,10 @@ impl<'a> Target<'a> {
             spec,
             is_sealed,
             existing: None,
-            warning: None,
+            warnings: Vec::new(),
             created: None,
             reused_bytes: 0,
+            growth: Wanted::default(),
             is_gone: false,
             options,
             copies,
@@ -113,14 +115,14 @@ impl<'a> Target<'a> {
     fn raise_limits(&mut self) {
         let rows = self.stored.rows();
         while let Some(max) = self.spec.rows_max().filter(|max| max.rows < rows) {
-            let name = &self.name;
+            let name = &self.spec.full_name();
             // The refusal names the tighter limit, and the rows in that limit's unit.
             let Refusal::TableLimit { option, asked, .. } = max.refusal(name, rows, 0, 0) else {
                 break;
             };
-            self.warning = Some(format!(
+            self.warnings = vec![format!(
                 "the limit of table '{name}' was raised to its {rows} rows"
-            ));
+            )];
             if self.spec.limits.set(&option, &asked.to_string()) != Ok(true) || asked == u64::MAX {
                 break;
             }
@@ -145,31 +147,12 @@ impl<'a> Target<'a> {
         self.quota_bytes = match (self.is_sealed, self.replace_previous) {
             (false, _) => capacity::replacement_bytes(&table, found, rows),
             (true, false) => capacity::quota_bytes(&self.spec, self.copies, rows, true),
-            // The nodes check it before its first row, when the previous version may be released.
+            // `check_nodes` checks it before the previous version is released.
             (true, true) => 0,
         };
-        self.check_existing(client, &table)?;
+        (self.growth, _) = self.check_nodes(client, &table)?;
         self.existing = Some(table);
         Ok(())
-    }
-
-    /// Checks that the rows fit, before anything of the existing table is given up.
-    fn check_existing(&self, client: &Client, table: &Table) -> Result<(), ImportError> {
-        if !self.is_gone {
-            return self.check_nodes(client, table).map(drop);
-        }
-        // A reset makes as many copies as there are nodes for, and at least one.
-        let (spec, rows) = (TableSpec::clone(&table.spec()), self.stored.rows());
-        capacity::within_limits(client, &spec, &[], rows, true)?;
-        let what = format!("table '{}'", spec.name);
-        check_cluster(
-            client,
-            &what,
-            (spec, 1),
-            rows,
-            self.is_sealed,
-            self.reused_bytes,
-        )
     }
 
     /// Opens an existing table if the restore may replace its rows.
@@ -179,7 +162,7 @@ impl<'a> Target<'a> {
         client: &Client,
         found: &TableSummary,
     ) -> Result<Table, SnapshotError> {
-        let name = &self.name;
+        let name = &self.spec.full_name();
         if !restore.replace {
             if let Ok(table) = client.table(name) {
                 table.check_restored()?;
@@ -188,7 +171,7 @@ impl<'a> Target<'a> {
                 "table '{name}' exists already: --replace replaces its rows, and --as NAME \
                  restores beside it"
             );
-            let table = name.clone();
+            let table = self.name.clone();
             return Err(Refused::new(line, Refusal::TableExists { table }).into());
         }
         // Only an admin of the table may list its grants.
@@ -197,7 +180,7 @@ impl<'a> Target<'a> {
         crate::error::check_not_cache(&table, "a restore")?;
         let options = table.map().options;
         let refuse = |state: &str, remedy: String| {
-            let (table, state) = (name.clone(), state.to_owned());
+            let (table, state) = (self.name.clone(), state.to_owned());
             Err(Refusal::TableState {
                 table,
                 state,
@@ -302,17 +285,22 @@ impl<'a> Target<'a> {
     }
 
     /// Checks the table's limit, and that each of its nodes has room for its part of the rows.
-    /// Returns whether the previous version must be released first.
-    fn check_nodes(&self, client: &Client, table: &Table) -> Result<bool, ImportError> {
+    /// Returns by how much it grows, and whether the previous version must be released first.
+    fn check_nodes(&self, client: &Client, table: &Table) -> Result<(Wanted, bool), ImportError> {
         let (rows, counts) = (self.stored.rows(), self.rows_per_shard());
         if self.spec.kind == TableKind::Hashed {
             capacity::within_limits(client, &table.spec(), &[], rows, true)?;
         }
+        let incoming = capacity::Incoming {
+            rows,
+            counts,
+            id_bytes: self.id_bytes().div_ceil(rows.max(1)),
+        };
         if !self.is_sealed {
-            return capacity::for_replacement_of(client, table, rows, counts).map(|()| false);
+            return capacity::for_replacement(client, table, &incoming).map(|more| (more, false));
         }
-        let plan = capacity::plan_version_of(client, table, rows, counts, self.replace_previous);
-        plan.map(|release| release.is_some())
+        let plan = capacity::plan_version(client, table, &incoming, self.replace_previous);
+        plan.map(|(more, release)| (more, release.is_some()))
     }
 
     /// Creates or empties the table, so that it can take the rows.
@@ -331,7 +319,7 @@ impl<'a> Target<'a> {
             Some(table) => {
                 // Verifying may have taken long, and the tables before this one have taken memory.
                 check_name(client, table)?;
-                self.check_existing(client, table)?;
+                self.check_nodes(client, table)?;
                 self.is_touched = true;
                 client.set_table(name, &[flag(TableOptions::RESTORING, true)])?;
                 client.reset_table(name)?
@@ -353,8 +341,8 @@ impl<'a> Target<'a> {
         };
         loop {
             match self.check_nodes(client, &table) {
-                Ok(false) => return Ok(table),
-                Ok(true) => return Ok(table.release_previous().map(|()| table.clone())?),
+                Ok((_, false)) => return Ok(table),
+                Ok((_, true)) => return Ok(table.release_previous().map(|()| table.clone())?),
                 Err(error) if may_pass(&error) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -372,16 +360,16 @@ impl<'a> Target<'a> {
         Ok(client.set_table(&self.name, &options)?)
     }
 
+    /// The memory that the string ids of one copy take.
+    fn id_bytes(&self) -> u64 {
+        let shards = self.stored.shards.iter();
+        let ids = shards.map(|s| s.id_bytes + s.rows * StringIds::cost(""));
+        ids.filter(|_| self.stored.shape().has_ids).sum()
+    }
+
     /// The least memory that all copies of the table take beyond what they have.
     fn bytes(&self) -> u64 {
-        let (rows, shards) = (self.stored.rows(), &self.stored.shards);
-        let ids = match self.stored.shape().has_ids {
-            true => shards
-                .iter()
-                .map(|s| s.id_bytes + s.rows * StringIds::cost(""))
-                .sum(),
-            false => 0,
-        };
+        let (rows, ids) = (self.stored.rows(), self.id_bytes());
         let one = capacity::table_bytes(&self.spec, rows, self.is_sealed, 1).saturating_add(ids);
         let copies = if self.is_gone { 1 } else { self.copies };
         one.saturating_sub(self.reused_bytes)
@@ -395,7 +383,7 @@ fn flag(name: &str, value: bool) -> (String, String) {
 
 /// Checks that a table still has its name, so that a change by that name affects no other table.
 fn check_name(client: &Client, table: &Table) -> Result<(), SnapshotError> {
-    let name = &table.spec().name;
+    let name = &table.spec().full_name();
     if client.table(&table.spec().full_name())?.id() == table.id() {
         return Ok(());
     }
@@ -431,7 +419,7 @@ pub(super) fn check_memory(
 ) -> Result<(), SnapshotError> {
     let new = Vec::from_iter(targets.iter().filter(|target| target.existing.is_none()));
     for target in &new {
-        let what = format!("table '{}' of {snapshot}", target.stored.spec.name);
+        let what = format!("table '{}' of {snapshot}", target.stored.spec.full_name());
         let table = (target.spec.clone(), target.copies);
         check_cluster(
             client,
@@ -442,35 +430,28 @@ pub(super) fn check_memory(
             0,
         )?;
     }
-    if targets.len() == 1 {
-        return Ok(());
+    if targets.iter().any(Target::loses_rows) {
+        capacity::await_heartbeats(client)?;
     }
-    let asked = targets
-        .iter()
-        .map(Target::bytes)
-        .fold(0, u64::saturating_add);
-    // Memory that was just released shows up only with a later heartbeat.
-    let until = Instant::now() + MEMORY_FREED_WITHIN;
-    let free = loop {
-        match capacity::free_bytes(&client.status()?, TierChoice::Auto) {
-            free if asked <= free => return Ok(()),
-            free if Instant::now() >= until => break free,
-            _ => thread::sleep(MEMORY_ASKED_EVERY),
-        }
+    let [first, _, ..] = targets else {
+        return Ok(());
     };
-    let line = format!(
-        "{snapshot}: the memory that its tables would take is {asked} B, the cluster has {free} B \
-         free ({} asked, {} free): add a node or larger pools",
-        bytes(asked),
-        bytes(free)
-    );
-    let refusal = Refusal::Limit {
-        what: "memory".into(),
-        asked,
-        used: 0,
-        limit: free,
+    let all = targets.iter().map(Target::bytes);
+    let mut needs = vec![MemoryNeed {
+        nodes: Vec::new(),
+        bytes: all.fold(0, u64::saturating_add),
+    }];
+    let growth = targets.iter().map(|target| &target.growth);
+    needs.extend(growth.fold(Wanted::default(), Wanted::and).needs());
+    let any_tier = TableSpec {
+        tier: TierChoice::Auto,
+        ..first.spec.clone()
     };
-    Err(Refused::new(line, refusal).into())
+    let (prefix, remedy) = (format!("{snapshot}: "), "add a node or larger pools");
+    match capacity::lack(client, &any_tier, &needs)? {
+        Some(lack) => Err(lack.refusal(&prefix, "its tables", remedy).into()),
+        None => Ok(()),
+    }
 }
 
 /// Drops the tables that a failed restore has created. Returns words on what is left.
@@ -484,7 +465,7 @@ pub(super) fn undo(client: &Client, targets: &[Target<'_>]) -> String {
     };
     let touched = targets.iter().filter(|target| target.is_touched);
     let left = Vec::from_iter(touched.filter(is_left));
-    let names = left.iter().map(|target| target.name.as_str());
+    let names = left.iter().map(|target| target.spec.full_name());
     let names = Vec::from_iter(names).join("', '");
     match &left[..] {
         [] => "nothing was restored".into(),

@@ -6,6 +6,7 @@ mod durability;
 mod empty_shards;
 mod follow;
 mod joining;
+mod offers;
 mod on_record;
 mod open_loads;
 mod recovering;
@@ -15,6 +16,7 @@ mod removed;
 mod replaced;
 mod report;
 mod sealed_copies;
+mod unexplained;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -32,10 +34,12 @@ use super::replication::Replication;
 use super::storage::{HeldTable, Storage};
 use crate::engine::Engine;
 use crate::tables::Table;
+use offers::Offers;
 use refresh::Lookups;
 
 pub(crate) use open_loads::{LoadKey, OpenLoad, OpenLoads};
 pub(crate) use recovering::RecoveringTables;
+pub(crate) use sealed_copies::{Part, ShardFile, Temporary};
 
 type TableCell = Arc<tokio::sync::Mutex<HeldTable>>;
 
@@ -51,6 +55,7 @@ pub(crate) struct Holdings {
     pub(super) open_loads: Arc<OpenLoads>,
     pub(super) recovering: RecoveringTables,
     lookups: Lookups,
+    pub(super) offers: Offers,
     /// Locked while the file of a replaced shard is written. It holds the tables whose last such
     /// write failed, with the reason.
     writing_replaced: tokio::sync::Mutex<FxHashMap<TableId, String>>,
@@ -92,6 +97,7 @@ impl Holdings {
             open_loads: Arc::default(),
             recovering,
             lookups: Lookups::default(),
+            offers: Offers::default(),
             writing_replaced: tokio::sync::Mutex::default(),
             putting_away: tokio::sync::Mutex::default(),
             followed: watch::Sender::new(false),
@@ -129,14 +135,21 @@ impl Holdings {
         let cell = self.table_cell(table);
         let mut held = cell.lock().await;
         if held.revision <= missed {
-            block_in_place(|| self.drop_held(table, &mut held, missed));
+            block_in_place(|| self.drop_held(table, &mut held, missed, false));
         }
     }
 
     /// Drops a table of which the catalogue lists no shard on this node at `revision`. The table's
     /// files are kept aside if the catalogue may merely have forgotten the table. That is possible
-    /// if the catalogue has been rebuilt since, or if it knows this node by another id.
-    fn drop_held(&self, table: TableId, held: &mut HeldTable, revision: Revision) {
+    /// if the catalogue has been rebuilt since, or if it knows this node by another id. They are
+    /// also kept if they `may_be_last`.
+    fn drop_held(
+        &self,
+        table: TableId,
+        held: &mut HeldTable,
+        revision: Revision,
+        may_be_last: bool,
+    ) {
         self.engine.tables.remove(table);
         self.replication.forget(table);
         self.open_loads.forget_table(table);
@@ -144,9 +157,15 @@ impl Holdings {
         let keep_files = held.record.as_ref().map_or(revision.term() > 0, |record| {
             record.revision.term() < revision.term() || !record.nodes.iter().any(is_ours)
         });
+        let kept_in = (keep_files || may_be_last).then_some(revision);
         self.storage
-            .drop_table(table, std::mem::take(held), keep_files);
+            .drop_table(table, std::mem::take(held), kept_in);
         held.revision = revision;
+    }
+
+    /// Probes the nodes that the catalogue names, until the node stops.
+    pub(super) async fn probe_peers(self: Arc<Self>) {
+        self.replication.probe_peers().await;
     }
 
     /// Lets the log remove the files that no shard claims, unless some shard is missing its files.
