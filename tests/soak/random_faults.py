@@ -12,7 +12,7 @@ from pathlib import Path
 
 from faults import FAULTS, Faults
 from ledger import CLIENTS, SEALED, TABLES, Ledger
-from rig import Rig, open_rig, say
+from rig import CLIENT_HOSTS, Rig, open_rig, say
 from tables import COMMANDS, Tables
 
 ROUNDS_PER_AUDIT = 4
@@ -94,7 +94,9 @@ class Run:
         while True:
             time.sleep(0.1)
             if fault := self._fault:
-                outage_s = time.monotonic() - self._ledger.served_at[:, REPLICATED].min()
+                # The client on a node's host is cut off with that host, so it does not count.
+                served_at = self._ledger.served_at[: len(CLIENT_HOSTS), REPLICATED]
+                outage_s = time.monotonic() - served_at.min()
                 self._outages_s[fault] = max(outage_s, self._outages_s.get(fault, 0))
 
 

@@ -79,7 +79,8 @@ impl History {
         match plague {
             Plague::Random if now_ms < STORM_MS && rng.random_bool(0.015) => {
                 let sickness = Sickness::ALL[rng.random_range(0..4)];
-                let (any, for_ms) = (rng.random_range(0..self.nodes.len()), rng.random_range(0..9000));
+                let any = rng.random_range(0..self.nodes.len());
+                let for_ms = rng.random_range(0..9000);
                 let primary = self.catalogue.set().primary().filter(|_| rng.random_bool(0.7));
                 self.sicken(primary.map_or(any, |p| p.node.0 as usize - 1), sickness, for_ms);
             }
