@@ -39,7 +39,7 @@ fn a_stopped_client_never_reads_another_tables_rows() {
         ("quic", false),
         ("quic", true),
     ] {
-        wait_until(limits::SOON, "room", || make(&client, "old", 50, 1.0));
+        assert!(make(&client, "old", 50, 1.0), "there is room");
         if sealed {
             client
                 .table("old")
