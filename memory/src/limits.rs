@@ -11,8 +11,16 @@ pub const HEADER_PAGE_BYTES: u64 = mneme_proto::layout::HEADER_PAGE_BYTES;
 /// needs so few system calls that populating costs little more than zeroing.
 pub const EXTENT_BYTES: u64 = 2 << 20;
 
-/// The allocation unit of a region below one extent, so that a table with few rows stays small.
+/// The largest allocation unit of a region below one extent, and the step in which an index is
+/// populated.
 pub const PIECE_BYTES: u64 = 64 << 10;
+
+/// The smallest allocation unit, so that a table with few rows stays small.
+pub(crate) const PAGE_BYTES: u64 = 4096;
+
+/// Rounding adds at most one part in this many to a size. That keeps the memory of a tenant near
+/// what its quota counts, and a region of 16 MiB or more still has whole huge pages only.
+pub(crate) const ROUNDING_PART: u64 = 8;
 
 /// The step in which a growing slab populates its extents. One step delays a push by tens of
 /// microseconds.
@@ -92,8 +100,8 @@ pub const ATTACHED_POPULATE_BYTES: u64 = 1 << 30;
 /// affects whole zones rather than single pages.
 pub const PLACEMENT_SAMPLES: usize = 16;
 
-/// The slots whose usages are allocated together: 32 KiB, which is less than the smallest slab.
-pub const USAGES_PER_CHUNK: usize = 4096;
+/// The slots whose usages are allocated together: one page.
+pub const USAGES_PER_CHUNK: usize = 512;
 
 /// The smallest pool on a device: an extent for its directory, and one for rows.
 pub const DEVICE_BYTES_MIN: u64 = 2 * EXTENT_BYTES;

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicPtr, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use crate::layout::header::{LiveHeader, RegionHeader};
+use crate::layout::plan::state_header_bytes;
 use crate::layout::words::copy_in;
 use crate::limits::{
     EXTENT_BYTES, FIRST_SEGMENT_BYTES, HEADER_PAGE_BYTES, INDEX_FILE_OFFSET, POPULATE_BYTES,
@@ -23,6 +24,8 @@ use crate::pool::{Pool, PoolError, Reservation};
 #[derive(Debug)]
 pub(crate) struct Slab {
     stride: u64,
+    /// The size of the header page before the first slot; 0 if the region has none.
+    header_bytes: u64,
     /// Log2 of the first segment's slots.
     first_shift: u32,
     /// The maximum number of slots.
@@ -63,6 +66,7 @@ impl Slab {
         };
         Self {
             stride,
+            header_bytes: HEADER_PAGE_BYTES,
             first_shift,
             slots_max: fixed.unwrap_or(SLOTS_MAX),
             grows: fixed.is_none(),
@@ -70,6 +74,13 @@ impl Slab {
             region: OnceLock::new(),
             grown: Mutex::default(),
         }
+    }
+
+    /// As [`Slab::new`], for optimizer state in `pool`.
+    pub(crate) fn for_state(stride: u64, fixed: Option<u64>, pool: &Pool) -> Self {
+        let mut slab = Self::new(stride, fixed);
+        slab.header_bytes = state_header_bytes(pool.page_bytes());
+        slab
     }
 
     /// The slab of a region whose `slots` slots an earlier process populated.
@@ -81,7 +92,7 @@ impl Slab {
     ) -> Result<Self, PoolError> {
         let slab = Self::new(stride, Some(slots));
         let mut segment = slab.map_segment(region, 0)?;
-        segment.populated_to = taken.bytes();
+        segment.populated_to = taken.bytes().min(segment.span.bytes());
         *slab.grown() = GrowthState {
             segments: vec![segment],
             taken: Some(taken),
@@ -121,7 +132,7 @@ impl Slab {
         }
         let bytes = slots
             .checked_mul(self.stride)
-            .and_then(|bytes| bytes.checked_add(HEADER_PAGE_BYTES))
+            .and_then(|bytes| bytes.checked_add(self.header_bytes))
             .filter(|bytes| *bytes <= INDEX_FILE_OFFSET)
             .ok_or(PoolError::TooLarge {
                 what: "bytes of one slab",
@@ -159,7 +170,7 @@ impl Slab {
         // A growing slab populates only up to the next step boundary; the rest follows on demand.
         let to = if self.grows {
             let step = POPULATE_BYTES.max(region.pool().page_bytes());
-            let used = HEADER_PAGE_BYTES + slots * self.stride;
+            let used = self.header_bytes + slots * self.stride;
             used.next_multiple_of(step).min(bytes)
         } else {
             bytes
@@ -169,7 +180,7 @@ impl Slab {
             drop(grown.taken.as_mut().map(|taken| taken.split(asked)));
             return Err(error);
         }
-        let fit = ((to - HEADER_PAGE_BYTES) / self.stride).min(self.slots_max);
+        let fit = ((to - self.header_bytes) / self.stride).min(self.slots_max);
         debug_assert!(slots <= fit);
         grown.slots = fit.min(self.segment_end(grown.segments.len()));
         Ok(())
@@ -197,7 +208,7 @@ impl Slab {
             .count();
         let span = Arc::clone(&self.grown().segments[segment].span);
         let [from, to] = [slots.start, slots.end]
-            .map(|slot| HEADER_PAGE_BYTES + slot * self.stride - span.offset());
+            .map(|slot| self.header_bytes + slot * self.stride - span.offset());
         let page = span.page_bytes();
         span.check_placement(from - from % page, to.next_multiple_of(page))
     }
@@ -217,19 +228,19 @@ impl Slab {
         let last = self.segment_end(index + 1).min(self.slots_max);
         let used_from = match index {
             0 => 0,
-            _ => HEADER_PAGE_BYTES + first * self.stride,
+            _ => self.header_bytes + first * self.stride,
         };
         // Align the mapping to extents, so that they can become huge pages.
         let from = used_from - used_from % EXTENT_BYTES;
         // Round up as the pool does, so that every counted byte can be populated.
         let to = region
             .pool()
-            .rounded(HEADER_PAGE_BYTES + last * self.stride);
+            .rounded(self.header_bytes + last * self.stride);
         let span = Arc::new(region.map(from, to - from)?);
         let base = span
             .base()
             .wrapping_sub(from as usize)
-            .wrapping_add(HEADER_PAGE_BYTES as usize);
+            .wrapping_add(self.header_bytes as usize);
         self.bases[index].store(base, Ordering::Release);
         Ok(Segment {
             span,
@@ -253,13 +264,14 @@ impl Slab {
         header: &LiveHeader,
         change: impl FnOnce(&mut RegionHeader),
     ) {
-        let region = self.region().filter(|_| self.slots() > 0);
+        let has_page = self.header_bytes > 0 && self.slots() > 0;
+        let region = self.region().filter(|_| has_page);
         header.update(change, |header| {
             match region.map(|region| region.backing.entry()) {
                 None => {}
                 Some(Some(entry)) => entry.publish(header),
                 Some(None) => {
-                    let page = self.address(0).wrapping_sub(HEADER_PAGE_BYTES as usize);
+                    let page = self.address(0).wrapping_sub(self.header_bytes as usize);
                     // SAFETY: the page is mapped and populated, since the slab has slots; the
                     // header's lock makes this its only writer.
                     unsafe { copy_in(page, header.encode().as_slice()) };

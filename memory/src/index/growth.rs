@@ -207,6 +207,10 @@ impl IndexWriter {
         assert!(self.is_idle(), "one growth at a time");
         self.free_retired();
         let bytes = taken.bytes();
+        if bytes >= EXTENT_BYTES {
+            // Only aligned extents can become huge pages.
+            self.next_offset = self.next_offset.next_multiple_of(EXTENT_BYTES);
+        }
         let mut piece = Piece::map(region, self.next_offset, taken)?;
         self.next_offset += bytes;
         if self.table.is_none() {
@@ -386,6 +390,8 @@ impl IndexWriter {
             Growth::Populating(piece) if piece.span().page_bytes() == EXTENT_BYTES => {
                 GROWTH_INSERTS_PER_EXTENT
             }
+            // A small table would overflow meanwhile.
+            Growth::Populating(piece) if piece.bytes() <= PIECE_BYTES => 1,
             Growth::Populating(_) => GROWTH_INSERTS_PER_PIECE,
             Growth::Moving { .. } | Growth::Respilling { .. } => GROWTH_INSERTS_PER_BUCKET,
         };

@@ -9,17 +9,37 @@ use crate::layout::buckets::BUCKET_BYTES;
 use crate::layout::slot::SLOT_HEADER_BYTES;
 use crate::layout::words::padded;
 use crate::limits::{
-    BUCKET_ENTRIES, EXTENT_BYTES, HEADER_PAGE_BYTES, INDEX_LOAD_PERCENT, PIECE_BYTES,
+    BUCKET_ENTRIES, EXTENT_BYTES, HEADER_PAGE_BYTES, INDEX_LOAD_PERCENT, PAGE_BYTES, PIECE_BYTES,
+    ROUNDING_PART,
 };
 
-/// Rounds up to the size that is allocated on ordinary pages: a multiple of 64 KiB up to one extent
-/// (2 MiB), and whole extents above.
+/// Rounds up to the size that is allocated on ordinary pages. That adds less than a page or an
+/// eighth, whichever is more. From 16 MiB on, sizes are whole extents (2 MiB).
 #[must_use]
 pub const fn rounded(bytes: u64) -> u64 {
+    let step = (1 << (bytes | 1).ilog2()) / ROUNDING_PART;
+    bytes.next_multiple_of(match step {
+        ..PAGE_BYTES => PAGE_BYTES,
+        _ if step < largest_step(bytes) => step,
+        _ => largest_step(bytes),
+    })
+}
+
+const fn largest_step(bytes: u64) -> u64 {
     if bytes > EXTENT_BYTES {
-        bytes.next_multiple_of(EXTENT_BYTES)
+        EXTENT_BYTES
     } else {
-        bytes.next_multiple_of(PIECE_BYTES)
+        PIECE_BYTES
+    }
+}
+
+/// The bytes before the first slot of optimizer state, in a pool whose pages have `page` bytes.
+/// Nobody else reads that region, so it has a header only where a device's directory may need one.
+pub(crate) const fn state_header_bytes(page: u64) -> u64 {
+    if page < EXTENT_BYTES {
+        0
+    } else {
+        HEADER_PAGE_BYTES
     }
 }
 
@@ -36,13 +56,17 @@ pub const fn sealed_stride(row_bytes: u32, keyed: bool) -> u64 {
     padded(row_bytes as usize) as u64 + key_bytes as u64
 }
 
-/// Bytes of the index that a shard of `rows` hashed rows has, having grown row by row. Sizes go up
-/// by half from 64 KiB, so that the load stays between 0.53 and 0.8.
+/// Bytes of the index that a shard of `rows` hashed rows has, having grown row by row. Sizes
+/// double from one page to 64 KiB, and then go up by half, so that the load stays between about
+/// 0.53 and 0.8.
 #[must_use]
 pub const fn index_bytes(rows: u64) -> u64 {
-    let mut bytes = PIECE_BYTES;
+    let mut bytes = PAGE_BYTES;
     while rows > rows_at_load(bytes, INDEX_LOAD_PERCENT) {
-        bytes = rounded(bytes / 2 * 3);
+        bytes = match bytes / 2 * 3 {
+            ..PIECE_BYTES => 2 * bytes,
+            more => more.next_multiple_of(largest_step(more)),
+        };
     }
     bytes
 }
@@ -86,7 +110,7 @@ pub const fn mutable_bytes_on(
         return 0;
     }
     let state = if state_bytes > 0 {
-        slab_bytes(rows, padded(state_bytes as usize) as u64)
+        rounded(state_header_bytes(page) + rows * padded(state_bytes as usize) as u64)
     } else {
         0
     };
@@ -147,19 +171,32 @@ mod tests {
         }
     }
 
+    /// I-12. No size exceeds that of release 0.3.0, so a full node fits after its upgrade.
+    #[test]
+    fn rounding_adds_a_page_or_an_eighth() {
+        let around = |bit: u32| [-1, 0, 1, 1 << (bit - 1)].map(|off: i64| (1 << bit) + off);
+        for bytes in (1..40).flat_map(around).map(|bytes| bytes as u64) {
+            let size = rounded(bytes);
+            assert!(size - bytes < PAGE_BYTES.max(bytes / 8), "{bytes}");
+            assert!(size <= bytes.next_multiple_of(largest_step(bytes)));
+            assert_eq!((rounded(size), size % PAGE_BYTES), (size, 0));
+        }
+    }
+
     #[test]
     fn sums_of_known_tables() {
         assert_eq!(mutable_bytes(0, 256, 256, true), 0);
-        // One row: a piece each for slab, state and index.
-        assert_eq!(mutable_bytes(1, 256, 256, true), 3 * PIECE_BYTES);
-        assert_eq!(mutable_bytes(1, 256, 0, false), PIECE_BYTES);
+        // A few rows: a page each for header, rows, state and index.
+        assert_eq!(mutable_bytes(14, 256, 256, true), 16 << 10);
+        assert_eq!(mutable_bytes(14, 256, 0, false), 8 << 10);
+        assert_eq!(sealed_bytes(14, 256, true), 12 << 10);
         let million = mutable_bytes(1_000_000, 256, 256, true);
         assert!(million < 1_000_000 * (512 + 48), "{million}");
         assert_eq!(
             sealed_bytes(1 << 20, 264, false),
             rounded(4096 + (264 << 20))
         );
-        assert_eq!(index_bytes(1), PIECE_BYTES);
+        assert_eq!(index_bytes(1), PAGE_BYTES);
         assert_eq!(index_bytes(5728), PIECE_BYTES);
         assert_eq!(index_bytes(5729), 2 * PIECE_BYTES);
     }

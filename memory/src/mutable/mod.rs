@@ -144,7 +144,7 @@ pub fn create_filled(
     };
     let state_stride = padded(spec.state_bytes as usize) as u64;
     let state = (spec.state_bytes > 0).then(|| writer::StateSlab {
-        slab: Slab::new(state_stride, fixed),
+        slab: Slab::for_state(state_stride, fixed, pool),
         bytes: spec.state_bytes as usize,
         header: LiveHeader::new(RegionHeader {
             region: spec.state_region,

@@ -261,22 +261,24 @@ fn read_sealed_header(file: &File) -> Result<Option<RegionHeader>, String> {
     if header.state != RegionState::Sealed || header.digest == 0 {
         return Ok(None);
     }
-    let (wanted, found) = (kept_bytes(&header), metadata.blocks() * 512);
+    let (wanted, found) = (kept_bytes(&header, metadata.len()), metadata.blocks() * 512);
     if found < wanted {
         return Err(format!("it has {found} bytes of {wanted}"));
     }
     Ok(Some(header))
 }
 
-/// Bytes that a sealed region takes.
-const fn kept_bytes(header: &RegionHeader) -> u64 {
-    plan::slab_bytes(header.slots, header.stride_bytes).saturating_add(header.index_bytes)
+/// Bytes that a sealed region takes, whose file has `length` bytes. Earlier releases rounded sizes
+/// up further.
+fn kept_bytes(header: &RegionHeader, length: u64) -> u64 {
+    let slab = plan::slab_bytes(header.slots, header.stride_bytes);
+    slab.saturating_add(header.index_bytes).max(length)
 }
 
 impl KeptRegion {
     /// The size of the region in bytes.
-    pub(crate) const fn bytes(&self) -> u64 {
-        kept_bytes(&self.header)
+    pub(crate) fn bytes(&self) -> u64 {
+        kept_bytes(&self.header, self.length)
     }
 }
 

@@ -18,7 +18,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use mneme_proto::ids::{ClusterId, PoolId};
 
 use crate::device::{Device, DeviceError, OwnedDevice, Owner, Shortage};
-use crate::limits::{EXTENT_BYTES, PIECE_BYTES, RUNS_MAX};
+use crate::layout::plan;
+use crate::limits::{EXTENT_BYTES, PAGE_BYTES, RUNS_MAX};
 use crate::pool::folder::{Damaged, Folder};
 use crate::pool::machine::check_machine;
 pub use crate::pool::machine::machine_bytes;
@@ -232,16 +233,11 @@ impl Pool {
         self.used_bytes.load(Ordering::Relaxed)
     }
 
-    /// Rounds `bytes` up to the size that this pool allocates: a multiple of 64 KiB up to one
-    /// extent (2 MiB), and whole extents above. Huge pages and devices always use whole extents.
+    /// Rounds `bytes` up to the size that this pool allocates, as [`plan::rounded`] does. Huge
+    /// pages and devices always use whole extents.
     #[must_use]
     pub const fn rounded(&self, bytes: u64) -> u64 {
-        let step = if self.page_bytes() == EXTENT_BYTES || bytes > EXTENT_BYTES {
-            EXTENT_BYTES
-        } else {
-            PIECE_BYTES
-        };
-        bytes.next_multiple_of(step)
+        plan::rounded(bytes).next_multiple_of(self.page_bytes())
     }
 
     /// Leaves the pool to a later process: sealed regions in its folder or on its device stay when
@@ -330,7 +326,7 @@ impl Pool {
         if self.spec.huge || self.device.is_some() {
             EXTENT_BYTES
         } else {
-            4096
+            PAGE_BYTES
         }
     }
 
@@ -506,9 +502,9 @@ mod tests {
     #[test]
     fn rounds_to_pieces_then_extents() {
         let pool = Pool::open(PoolSpec::dram(4 << 20)).unwrap();
-        assert_eq!(pool.rounded(1), 64 << 10);
+        assert_eq!(pool.rounded(1), 4 << 10);
         assert_eq!(pool.rounded(2 << 20), 2 << 20);
-        assert_eq!(pool.rounded((2 << 20) + 1), 4 << 20);
+        assert_eq!(pool.rounded((16 << 20) + 1), 18 << 20);
     }
 
     #[test]

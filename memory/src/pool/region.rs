@@ -112,6 +112,8 @@ impl Region {
         let backing = match pool.folder() {
             Some(folder) => {
                 let (file, named) = folder.create(name)?;
+                // It has no header by which a later process could tell it from a damaged region.
+                named.remove();
                 Backing::Own(BackingFile::new(file, Some(named)))
             }
             None => Backing::Anonymous {

@@ -123,7 +123,7 @@ impl SealedShard {
 
 impl SealedInfo {
     /// Whether a region that an earlier process left holds this file's rows, laid out as this
-    /// process would.
+    /// process would. An earlier release may have made the index larger.
     fn is_of(&self, header: &RegionHeader, load: &LoadAs, pool: &Pool) -> bool {
         let kind = if self.keyed {
             LayoutKind::SealedHashed
@@ -140,6 +140,7 @@ impl SealedInfo {
             && header.digest == self.digests.combined
             && (header.kind, header.rows, header.slots) == (kind, self.rows, self.rows)
             && header.stride_bytes == plan::sealed_stride(self.row_bytes, self.keyed)
-            && header.index_bytes == index_bytes
+            && header.index_bytes >= index_bytes
+            && (self.keyed || header.index_bytes == 0)
     }
 }

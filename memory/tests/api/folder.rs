@@ -101,6 +101,31 @@ fn kill(folder: &Path, held: impl Send + 'static) {
     fs::remove_file(folder.join("lock")).unwrap();
 }
 
+/// Release 0.3.0 rounded a region of this size up to whole extents.
+#[test]
+fn a_larger_region_of_an_earlier_release_is_taken_over() {
+    let (folder, copies) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (pool, copy) = (open(folder.path()), copies.path().join("shard"));
+    let before = sealed(&pool, false);
+    before.save(&copy).unwrap();
+    pool.leave();
+    drop((before, pool));
+    let region = regions(folder.path()).remove(0);
+    let mut bytes = fs::read(&region).unwrap();
+    assert!(bytes.len() < 4 << 20);
+    bytes.resize(4 << 20, 0);
+    fs::write(&region, bytes).unwrap();
+
+    let pool = open(folder.path());
+    let after = SealedShard::adopt(&copy, &pool, &later(1))
+        .unwrap()
+        .unwrap();
+    check_rows(&after);
+    assert_eq!(pool.used_bytes(), 4 << 20);
+    drop(after);
+    assert_eq!(pool.used_bytes(), 0);
+}
+
 /// A later process adopts sealed regions in place, bit for bit and under a new identity (I-6),
 /// whether the earlier one was killed or exited. Regions that nobody adopts are removed.
 #[test]
@@ -178,10 +203,10 @@ fn what_is_no_complete_sealed_region_is_removed() {
             .to_string()
             .contains("another node")
     );
-    // Mutable rows with optimizer state: both are files here.
+    // Mutable rows with optimizer state: the file of the state has no name.
     let (mut writer, reader) = mutable::create(&pool, &spec(MutableKind::Hashed, 16, 8)).unwrap();
     writer.insert(1, &[1; 16], &[2; 8]).unwrap();
-    assert_eq!(regions(folder.path()).len(), 2);
+    assert_eq!(regions(folder.path()).len(), 1);
     let loading = SealedSpec {
         cluster: ClusterId(1),
         shard: shard(),
@@ -204,7 +229,7 @@ fn what_is_no_complete_sealed_region_is_removed() {
     trial.put::<[u64]>(0, &[], &[1; 80]).unwrap();
     let trial = trial.finish().unwrap();
     let unwanted = sealed(&pool, false);
-    assert_eq!(regions(folder.path()).len(), 5);
+    assert_eq!(regions(folder.path()).len(), 4);
     kill(
         folder.path(),
         (writer, reader, builder, trial, unwanted, pool),
