@@ -304,19 +304,28 @@ fn a_node_keeps_an_old_copy_of_a_shard_that_has_no_live_one() {
     assert!(fleet.path("n0/aside/1/mutable").exists() && fleet.path("n0/aside/wal").exists());
 }
 
-/// I-1: the same for a process that has run all the time, and has missed the changes.
+/// I-1: the same for a process that has run all the time, and has missed the changes. A table may
+/// take pushes until its own map is followed, so each needs its own copy of the log.
 #[test]
 fn a_node_that_was_away_keeps_such_a_copy_too() {
     let mut fleet = pair();
+    fleet.ok(&format!("table create u {ROW} --replicas 2"));
+    add(&fleet, "u");
     fleet.nodes[0].pause();
     wait_until(SOON, "a dead node", || fleet.node(0)["state"] == "dead");
-    add(&fleet, "t");
-    fleet.ok("table set t --replicas 1");
+    for table in ["t", "u"] {
+        add(&fleet, table);
+        fleet.ok(&format!("table set {table} --replicas 1"));
+    }
     fleet.ok("cluster wait");
     fleet.lose(1);
     fleet.restart_meta();
     fleet.nodes[0].resume();
-    wait_until(SOON, "files aside", || {
-        problems(&fleet) == ["n0 files_aside"]
+    wait_until(SOON, "both tables aside", || {
+        let is_aside = |table| fleet.path(&format!("n0/aside/{table}")).exists();
+        is_aside(1) && is_aside(2) && problems(&fleet) == ["n0 files_aside"]
     });
+    let names = fs::read_dir(fleet.path("n0/aside")).unwrap().flatten();
+    let logs = names.filter(|entry| entry.file_name().to_string_lossy().starts_with("wal"));
+    assert_eq!(logs.count(), 2);
 }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use mneme_tests::fleet::{Fleet, NodeSetup};
+use mneme_tests::hosts::Hosts;
 use mneme_tests::http::total;
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
@@ -253,6 +254,32 @@ fn a_joiner_takes_replaced_rows_from_the_copy_that_has_them_intact() {
     fleet.lose(1);
     fleet.ok("table rollback t");
     check_rows(&fleet);
+}
+
+#[test]
+#[ignore = "needs network namespaces"]
+fn a_joiner_waits_for_the_source_that_does_not_answer() {
+    let hosts = Hosts::new(4);
+    hosts.at(4, || {
+        let mut fleet = Fleet::start_at(&hosts.address(4), &[]);
+        let on = |host| NodeSetup {
+            mib: 256,
+            host: Some((hosts.namespace(host), hosts.address(host))),
+            ..NodeSetup::default()
+        };
+        fleet.add(on(1)).line("ready");
+        fleet.add(on(2)).line("ready");
+        create(&fleet, "--replicas 2");
+        remove(&seal(&fleet, 2)[0]);
+        hosts.cut(&[2], &[3], true);
+        fleet.add(on(3)).line("ready");
+        fleet.refused("node drain n0 --wait", &["n1"]);
+        hosts.cut(&[2], &[3], false);
+        wait_until(SOON, "an empty node", || fleet.node(0)["shards"] == 0);
+        fleet.lose(1);
+        fleet.ok("table rollback t");
+        check_rows(&fleet);
+    });
 }
 
 #[test]
