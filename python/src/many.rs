@@ -40,7 +40,10 @@ impl Target {
     fn new(link: &Link, table: &Bound<'_, Table>, given: &Any<'_>) -> PyResult<Self> {
         let opened = table.get().opened(table.py())?;
         if !link.is_live(&opened.live) {
-            let line = format!("table '{}' was opened by another client", opened.rows.table);
+            let line = format!(
+                "table '{}' was opened by another client",
+                opened.rows.listed_name
+            );
             return Err(errors::plain(table.py(), "InvalidError", line));
         }
         let mut keys = Keys::NONE;

@@ -2,6 +2,7 @@
 
 use mneme_client::Values;
 use mneme_proto::schema::{Dtype, TableSpec};
+use mneme_proto::tenant::{TENANT_DEFAULT, listed_name};
 use numpy::{PyArrayDescr, PyArrayDescrMethods, PyUntypedArray, PyUntypedArrayMethods};
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
@@ -14,6 +15,8 @@ use crate::errors;
 pub struct RowType {
     /// The table's name.
     pub table: String,
+    /// The same in messages.
+    pub listed_name: String,
     pub dtype: Py<PyArrayDescr>,
     /// Elements of a row; None where a row is one element of a dtype with a field for each plane.
     pub dim: Option<usize>,
@@ -34,6 +37,7 @@ impl RowType {
         let (element, width) = (spec.schema.dtype(), spec.schema.dim() as usize);
         Ok(Self {
             table: spec.name.clone(),
+            listed_name: listed_name(&spec.tenant, &spec.name, TENANT_DEFAULT),
             dtype: dtype.cast_into::<PyArrayDescr>()?.unbind(),
             dim: element.map(|_| width),
             width,
@@ -64,7 +68,7 @@ impl RowType {
     ) -> PyResult<Bound<'py, PyAny>> {
         let py = given.py();
         let shape = PyTuple::new(py, keys.of_rows(self.dim).sizes())?;
-        let arguments = (given, self.dtype.bind(py), shape, &self.table);
+        let arguments = (given, self.dtype.bind(py), shape, &self.listed_name);
         py.import("mneme.arrays")?.call_method1(function, arguments)
     }
 

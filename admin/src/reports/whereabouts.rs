@@ -1,6 +1,7 @@
 //! Where a row is and what each path to it costs, as `mneme where` prints it.
 
 use mneme_client::{ClientError, PathChoice, PullOptions, WhereReport, blocking, string_key};
+use mneme_proto::tenant::{TENANT_DEFAULT, listed_name};
 use serde::Serialize;
 
 use crate::limits::PATH_PROBES;
@@ -10,6 +11,9 @@ use crate::text::{columns, fields};
 #[derive(Debug, Serialize)]
 pub struct Whereabouts {
     table: String,
+    /// The table's name in the text.
+    #[serde(skip)]
+    listed_name: String,
     key: String,
     shard: u32,
     node: String,
@@ -59,7 +63,11 @@ impl Whereabouts {
                 }
             }
         }
-        Ok(table.where_key(key)?.into())
+        let spec = table.spec();
+        Ok(Self {
+            listed_name: listed_name(&spec.tenant, &spec.name, TENANT_DEFAULT),
+            ..table.where_key(key)?.into()
+        })
     }
 
     /// Like `of`, for a string id.
@@ -93,7 +101,7 @@ impl Whereabouts {
         let number = |value: Option<u64>| or_dash(value.map(|v| v.to_string()));
         let tier = self.tier.map(|tier| format!("{tier:?}").to_lowercase());
         let head = fields([
-            ("table", self.table.clone()),
+            ("table", self.listed_name.clone()),
             ("key", self.key.clone()),
             ("shard", self.shard.to_string()),
             ("node", self.node.clone()),
@@ -128,6 +136,7 @@ impl From<WhereReport> for Whereabouts {
             why: path.why,
         };
         Self {
+            listed_name: report.table.clone(),
             table: report.table,
             key: report.key.to_string(),
             shard: report.shard,

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::bail;
 use clap::Args;
 use mneme_admin::text::{columns, of, plain};
+use mneme_proto::tenant::{TENANT_DEFAULT, listed_name};
 use mneme_server::node::Damage;
 use mneme_server::node::directory::DataError;
 use mneme_server::{NodeError, check_directory};
@@ -35,6 +36,7 @@ struct Checked {
 #[derive(Serialize)]
 struct DamageLine {
     table: Option<String>,
+    tenant: Option<String>,
     shard: Option<u32>,
     what: String,
 }
@@ -43,6 +45,7 @@ impl From<Damage> for DamageLine {
     fn from(damage: Damage) -> Self {
         Self {
             table: damage.table,
+            tenant: damage.tenant,
             shard: damage.shard.map(|shard| shard.0),
             what: damage.what,
         }
@@ -56,7 +59,10 @@ impl Checked {
         }
         let line = |line: &DamageLine| {
             let shard = line.shard.map(|shard| shard.to_string());
-            let [table, shard] = [line.table.clone(), shard].map(|cell| cell.unwrap_or("-".into()));
+            let named = line.tenant.as_ref().zip(line.table.as_ref());
+            let table = named.map(|(tenant, name)| listed_name(tenant, name, TENANT_DEFAULT));
+            let table = table.or_else(|| line.table.clone());
+            let [table, shard] = [table, shard].map(|cell| cell.unwrap_or("-".into()));
             [table, shard, plain(&line.what).into()]
         };
         columns(&["table", "shard", "damage"], self.damage.iter().map(line))

@@ -41,6 +41,8 @@ pub struct DirectoryCheck {
 pub struct Damage {
     /// The table's name, or `#ID` if its record cannot be read. None for the node's own files.
     pub table: Option<String>,
+    /// The table's tenant, if its record can be read.
+    pub tenant: Option<String>,
     /// The shard that cannot be served because of the damage.
     pub shard: Option<ShardIndex>,
     /// The file, and what is wrong with it.
@@ -91,8 +93,14 @@ impl DirectoryCheck {
             Some(record) => record.spec.name.clone(),
             None => format!("#{}", table.table),
         };
+        let tenant = table.and_then(|table| Some(table.record.as_ref()?.spec.tenant.clone()));
         let (table, what) = (table.map(name), what.to_string());
-        self.damage.push(Damage { table, shard, what });
+        self.damage.push(Damage {
+            table,
+            tenant,
+            shard,
+            what,
+        });
     }
 
     fn note_if_missing(&mut self, table: Option<&StoredTable>, file: &Path) {

@@ -127,6 +127,8 @@ fn rows_are_recovered_without_their_record() {
     fs::remove_file(fleet.path("n0/tables/1/mutable")).expect("it is there");
     let checked = fleet.mneme().run(&["server", "check", "--data", "n0"]);
     assert!(checked.stdout.contains("mutable"), "{}", checked.stdout);
+    let listed = (fleet.mneme()).run(&["--json", "server", "check", "--data", "n0"]);
+    assert_eq!(listed.json()["damage"][0]["tenant"], "default");
     fleet.start_again(0).line("ready");
     fleet.refused("pull t --keys 1", &["lost", "table recover default/t"]);
     fleet.ok("table recover t --accept-loss");
