@@ -171,6 +171,7 @@ soak: vm debug soak-upgrade soak-faults ## Long runs, not in CI: property tests 
 	MNEME_FRAMES=2000 scripts/test_python $(TARGET) python/tests/test_columns.py
 	MNEME_SOAK=1 scripts/test_python $(TARGET) python/tests/test_caches.py
 	MNEME_CACHE_SEEDS=10000 $(CARGO) test --locked -p mneme-tests --test suites caches::
+	MNEME_QUOTA_SEEDS=100 $(CARGO) test --locked -p mneme-tests --test suites grants::quotas::
 	MNEME_SOAK=1 scripts/test_torch $(TARGET)
 	MNEME_SOAK=1 FEAST=1 scripts/test_redis $(TARGET)
 	MNEME_LOG_SEEDS=200 $(CARGO) test --locked --release -p mneme-server --lib log::

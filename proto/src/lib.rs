@@ -40,6 +40,7 @@ mod node_control;
 pub mod numeric;
 pub mod optimizer;
 pub mod packed;
+pub mod quota;
 pub mod rdma;
 pub mod readable;
 pub mod records;

@@ -9,9 +9,9 @@ use rkyv::{Archive, Deserialize, Serialize};
 use crate::capacity::MemoryNeed;
 use crate::holders::Viewed;
 use crate::ids::{Epoch, Incarnation, NodeId, Revision, ShardIndex, TableGeneration, TableId};
-use crate::limits::{DENSE_ROW_OVERHEAD_BYTES, HASHED_ROW_OVERHEAD_BYTES, TENANT_WEIGHT_MAX};
+use crate::limits::TENANT_WEIGHT_MAX;
 use crate::readable::bytes;
-use crate::schema::{SchemaError, TableKind, TableSpec, TierChoice, validate_name};
+use crate::schema::{SchemaError, TableSpec, TierChoice, validate_name};
 
 /// The tenant of principals whose certificates name none.
 pub const TENANT_DEFAULT: &str = "default";
@@ -63,18 +63,6 @@ impl TableSpec {
             tenant,
             name,
             ..self
-        }
-    }
-
-    /// The bytes that one copy of a row counts towards its tenant's `max-bytes`.
-    #[must_use]
-    pub fn quota_row_bytes(&self, is_sealed: bool) -> u64 {
-        let (row, state) = (u64::from(self.row_bytes()), u64::from(self.state_bytes()));
-        match (self.kind, is_sealed) {
-            (TableKind::Hashed, false) => row + state + HASHED_ROW_OVERHEAD_BYTES,
-            (TableKind::Hashed, true) => row + HASHED_ROW_OVERHEAD_BYTES,
-            (TableKind::Dense { .. }, false) => row + state + DENSE_ROW_OVERHEAD_BYTES,
-            (TableKind::Dense { .. }, true) => row,
         }
     }
 }
@@ -386,7 +374,8 @@ pub struct RowCount {
     pub shard: ShardIndex,
     /// The id of that shard's copy. A reset changes the id, which invalidates the count.
     pub began: Epoch,
-    /// The rows, including those that are ordered and not yet applied.
+    /// The room that is taken, in rows. It includes rows that are ordered and not yet applied,
+    /// the slots of deleted rows, and string ids as the number of rows of their size.
     pub rows: u64,
     /// Orders the counts of one process, which may overtake each other.
     pub sequence: u64,
@@ -395,7 +384,7 @@ pub struct RowCount {
 /// Rows that a node is about to store for a tenant with a byte quota.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Claim {
-    /// `more` new rows of a mutable table.
+    /// Room for `more` rows of a mutable table, counted as in [`RowCount::rows`].
     Rows { count: RowCount, more: u64 },
     /// The node's part of a sealed version. A repeat replaces the earlier claim.
     Version {
@@ -434,7 +423,8 @@ pub struct TenantReport {
     pub applied: Revision,
     /// By tenant.
     pub traffic: Vec<(String, Traffic)>,
-    /// The counts of tables whose tenants have a byte quota.
+    /// The counts of tables whose tenants have a byte quota, and of others that take more room
+    /// than their rows.
     pub counts: Vec<RowCount>,
     /// The versions that have views.
     pub viewed: Vec<Viewed>,
@@ -482,7 +472,9 @@ pub(crate) fn over_quota_line(
     let remedy = match (retry_after_ms, quota) {
         (Some(ms), _) => format!("try again in {ms} ms"),
         (None, Quota::Tables) => "drop a table".into(),
-        (None, _) => "delete rows, drop a table or release a version".into(),
+        (None, _) => "drop a table, release a version, delete rows and compact their table, or \
+                      lower --shards or --sketch-bytes"
+            .into(),
     };
     format!("{line}: {remedy}, or have an admin run `mneme tenant set {tenant} --{option} N`")
 }

@@ -14,6 +14,13 @@ pub use scrub::*;
 /// Push sessions of one shard, in bytes: 40,000 clients that push to every shard fit twice.
 pub const SESSIONS_BYTES_MAX: u64 = 8 << 20;
 
+/// The push sessions of a tenant with a byte quota may take one part in this many of that quota on
+/// each node, and at least [`TENANT_SESSIONS_BYTES_MIN`].
+pub(crate) const TENANT_SESSIONS_QUOTA_PART: u64 = 4;
+
+/// Room for 1,000 clients that push to 20 tables of 16 shards.
+pub(crate) const TENANT_SESSIONS_BYTES_MIN: u64 = 32 << 20;
+
 /// The memory accounted for one session: 48 bytes in a hash map that is half empty after it has
 /// grown.
 pub const SESSION_BYTES: u64 = 96;

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, TableReport};
-use mneme_memory::StringIds;
 use mneme_memory::plan::{index_bytes, mutable_bytes_on, sealed_bytes_on};
 use mneme_proto::capacity::MemoryNeed;
 use mneme_proto::control::{ClusterStatus, SealedVersion};
@@ -14,7 +13,7 @@ use mneme_proto::map::{NodeEntry, TableMap, TableState};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, TableSpec};
 
-use super::quota::{missing, quota_bytes, within_limits};
+use super::quota::{mean_id_bytes, missing, quota_cost, with_ids, within_limits};
 use super::room::{await_heartbeats, lack, lack_now};
 use super::sizes::{page_bytes, takes_shards};
 use crate::text::of;
@@ -48,13 +47,10 @@ impl Incoming {
 
     /// As [`Incoming::of`], given the rows of each shard.
     pub(crate) fn counted(rows: u64, counts: Vec<u64>, ids: Option<&[String]>) -> Self {
-        let ids = ids.unwrap_or_default();
-        let all: u64 = ids.iter().map(|id| StringIds::cost(id)).sum();
-        let id_bytes = all.div_ceil(ids.len().max(1) as u64);
         Self {
             rows,
             counts,
-            id_bytes,
+            id_bytes: mean_id_bytes(ids),
         }
     }
 }
@@ -271,16 +267,15 @@ fn check_release(
                 "the previous one is the last that is whole: leave --replace-previous out, or run \
                  `mneme table rollback {name}` first"
             ),
-            table: name,
+            table: client.name_in_errors(&map.spec),
         }
         .into());
     }
     check_disks(&map, &client.status()?)?;
     within_limits(client, &map.spec, &[], incoming.rows, true)?;
-    let replicas = previous.replicas.iter();
-    let freed = BTreeMap::from_iter(replicas.map(|copy| (copy.shard, copy.region.rows)));
-    let more = incoming.rows.saturating_sub(freed.values().sum());
-    let bytes = quota_bytes(&map.spec, map.options.copies(), more, true);
+    let rows = with_ids(&map.spec, incoming.rows, incoming.id_bytes, true);
+    let more = rows.saturating_sub(previous.quota_rows(&map.spec));
+    let bytes = more.saturating_mul(quota_cost(&map, true).row_bytes);
     Ok(client.check_quota(&name, bytes)?)
 }
 

@@ -2,9 +2,14 @@
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, PullOptions, TableKind, TableState, TableSummary};
+use mneme_files::RowKeys;
 use mneme_files::limits::FILE_CHUNK_BYTES;
+use mneme_memory::StringIds;
 use mneme_proto::frame::Status;
+use mneme_proto::map::TableMap;
+use mneme_proto::quota::QuotaCost;
 use mneme_proto::schema::TableSpec;
+use mneme_proto::string_ids::KeyType;
 
 use crate::ImportError;
 
@@ -39,32 +44,48 @@ pub(crate) fn within_limits(
     if there.saturating_add(new) <= max.rows {
         return Ok(());
     }
-    Err(max.refusal(&spec.full_name(), new, there, max.rows).into())
+    Err(max
+        .refusal(&client.name_in_errors(spec), new, there, max.rows)
+        .into())
 }
 
-/// The bytes that `copies` copies of `rows` rows count towards a tenant's quota.
-pub(crate) fn quota_bytes(spec: &TableSpec, copies: u32, rows: u64, is_sealed: bool) -> u64 {
-    rows.saturating_mul(spec.quota_row_bytes(is_sealed) * u64::from(copies))
+/// What a table's mutable rows, or one of its versions, count towards its tenant's quota.
+pub(crate) fn quota_cost(map: &TableMap, is_sealed: bool) -> QuotaCost {
+    QuotaCost::of(&map.spec, &map.options, is_sealed, &map.nodes)
 }
 
-/// The bytes that a mutable table gains if `rows` rows replace all that it has.
+/// The bytes that a mutable table gains if `rows` rows replace all that it has. They include string
+/// ids. The ids that it has count at their least, and deleted rows not at all.
 pub(crate) fn replacement_bytes(table: &Table, listed: &TableSummary, rows: u64) -> u64 {
-    let map = table.map();
-    let there = match (map.spec.kind, listed.state) {
-        (_, TableState::Loading) => 0,
-        (TableKind::Dense { rows }, _) => rows,
+    let (map, is_sealed) = (table.map(), listed.generation.0 != 0);
+    let there = match map.spec.kind {
+        TableKind::Dense { rows } => rows,
         // The catalogue's count is a few seconds old, so it is only the fallback.
-        (TableKind::Hashed, _) => match table.describe() {
+        TableKind::Hashed => match table.describe() {
             Ok(report) if report.uncounted.is_empty() => report.rows,
             _ => listed.rows,
         },
     };
-    quota_bytes(
-        &map.spec,
-        map.options.copies(),
-        rows.saturating_sub(there),
-        false,
-    )
+    let has_ids = map.spec.key_type == KeyType::String && !is_sealed;
+    let id_bytes = u64::from(has_ids) * there * StringIds::cost("");
+    let there = there + id_bytes / map.spec.quota_row_bytes(false);
+    let now = match listed.state {
+        TableState::Loading => 0,
+        _ => quota_cost(&map, is_sealed).bytes(there),
+    };
+    quota_cost(&map, false).bytes(rows).saturating_sub(now)
+}
+
+/// The number of rows that `rows` rows count as, if each has a string id of `id_bytes`.
+pub(crate) fn with_ids(spec: &TableSpec, rows: u64, id_bytes: u64, is_sealed: bool) -> u64 {
+    rows.saturating_add(spec.quota_rows_for_ids(rows.saturating_mul(id_bytes), is_sealed))
+}
+
+/// The memory that one of these string ids takes on average.
+pub(crate) fn mean_id_bytes(ids: Option<&[String]>) -> u64 {
+    let ids = ids.unwrap_or_default();
+    let all: u64 = ids.iter().map(|id| StringIds::cost(id)).sum();
+    all.div_ceil(ids.len().max(1) as u64)
 }
 
 /// Checks that the keys which are new to a mutable hashed table fit its tenant's quota.
@@ -74,18 +95,18 @@ pub(crate) fn replacement_bytes(table: &Table, listed: &TableSummary, rows: u64)
 pub(crate) fn keys_within_quota(
     client: &Client,
     table: &Table,
-    keys: &[u64],
+    keys: &RowKeys,
 ) -> Result<(), ClientError> {
-    let map = table.map();
-    let check = |rows: usize| {
-        let bytes = quota_bytes(&map.spec, map.options.copies(), rows as u64, false);
-        match rows {
-            0 => Ok(()),
-            _ => client.check_quota(&map.spec.full_name(), bytes),
+    let (map, id_bytes) = (table.map(), mean_id_bytes(keys.strings.as_deref()));
+    let check = |rows: usize| match with_ids(&map.spec, rows as u64, id_bytes, false) {
+        0 => Ok(()),
+        rows => {
+            let bytes = rows.saturating_mul(quota_cost(&map, false).row_bytes);
+            client.check_quota(&map.spec.full_name(), bytes)
         }
     };
-    match check(keys.len()) {
-        Err(error) if error.over_quota().is_some() => check(missing(table, keys)?.len()),
+    match check(keys.numbers.len()) {
+        Err(error) if error.over_quota().is_some() => check(missing(table, &keys.numbers)?.len()),
         checked => checked,
     }
 }

@@ -246,10 +246,11 @@ impl Delta {
         // Deleted rows make room for as many new ones, so only the surplus needs memory.
         let is_new = |at: &usize| self.changes.previous[*at] == 0;
         let surplus = (0..count).filter(is_new).skip(count - set.len());
-        let surplus = keys.select(surplus).numbers;
-        capacity::for_keys(client, table, &surplus)?;
-        if table.spec().kind == TableKind::Hashed && !surplus.is_empty() {
-            capacity::within_limits(client, &table.spec(), &surplus, surplus.len() as u64, false)?;
+        let surplus = keys.select(surplus);
+        let numbers = &surplus.numbers;
+        capacity::for_keys(client, table, numbers)?;
+        if table.spec().kind == TableKind::Hashed && !numbers.is_empty() {
+            capacity::within_limits(client, &table.spec(), numbers, numbers.len() as u64, false)?;
             capacity::keys_within_quota(client, table, &surplus)?;
         }
         let options = PushOptions {

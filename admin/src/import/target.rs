@@ -8,6 +8,7 @@ use mneme_client::blocking::{Client, Table};
 use mneme_files::{RowKeys, read_ahead};
 use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
+use mneme_proto::quota::QuotaCost;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{KeyType, TableKind, TableSpec};
 use mneme_proto::table_options::{RowSeed, TableOptions};
@@ -32,10 +33,15 @@ pub(super) fn fits(
         spec.validate()
             .map_err(|why| ImportError::Mismatch(format!("{file}: {why}")))?;
         let options = import.create_options().table_options();
-        let copies = options.map_err(Refusal::from)?.copies();
-        let bytes = capacity::quota_bytes(&spec, copies, rows, import.seal);
-        client.check_quota(&import.name, bytes)?;
-        return check_cluster(client, &file, (spec, copies), rows, import.seal, 0);
+        let options = options.map_err(Refusal::from)?;
+        // The shards and their nodes are not known yet, so `fits_nodes` checks again.
+        let cost = QuotaCost::of(&spec, &options, import.seal, []);
+        client.check_quota(
+            &import.name,
+            cost.bytes(counted_rows(import, &spec, source)),
+        )?;
+        let table = (spec, options.copies());
+        return check_cluster(client, &file, table, rows, import.seal, 0);
     };
     if import.dry_run {
         may_replace(import, client, found)?;
@@ -67,12 +73,18 @@ pub(super) fn fits(
     fits.map_err(|error| error.about(&file))
 }
 
+fn ids(source: &Source) -> Option<&[String]> {
+    source.keys.as_ref()?.strings.as_deref()
+}
+
 fn incoming(table: &Table, source: &Source) -> Result<Incoming, ClientError> {
-    let ids = source
-        .keys
-        .as_ref()
-        .and_then(|keys| keys.strings.as_deref());
-    Incoming::of(table, source.rows(), source.kept_keys(), ids)
+    Incoming::of(table, source.rows(), source.kept_keys(), ids(source))
+}
+
+/// The number of rows that the source counts as in a quota.
+fn counted_rows(import: &Import, spec: &TableSpec, source: &Source) -> u64 {
+    let id_bytes = capacity::mean_id_bytes(ids(source));
+    capacity::with_ids(spec, source.rows(), id_bytes, import.seal)
 }
 
 /// Reads all rows once if the import gives up others for them, and then checks again that they fit.
@@ -108,16 +120,16 @@ fn fits_quota(
     found: &TableSummary,
     source: &Source,
 ) -> Result<(), ClientError> {
-    let (table, rows) = (client.table(&import.name)?, source.rows());
+    let table = client.table(&import.name)?;
+    let rows = counted_rows(import, &found.spec, source);
+    let is_claimed_at_once = !import.dry_run && ids(source).is_none();
     let bytes = match &source.keys {
         // The nodes check a version before its first row, and `plan_version` before a release.
-        _ if import.seal && (!import.dry_run || import.replace_previous) => return Ok(()),
-        _ if import.seal => {
-            capacity::quota_bytes(&found.spec, table.map().options.copies(), rows, true)
-        }
+        _ if import.seal && (is_claimed_at_once || import.replace_previous) => return Ok(()),
+        _ if import.seal => capacity::quota_cost(&table.map(), true).bytes(rows),
         _ if empties(import, found) => capacity::replacement_bytes(&table, found, rows),
         Some(keys) if found.spec.kind == TableKind::Hashed => {
-            return capacity::keys_within_quota(client, &table, &keys.numbers);
+            return capacity::keys_within_quota(client, &table, keys);
         }
         _ => return Ok(()),
     };
@@ -162,6 +174,9 @@ pub(super) fn fits_nodes(
     if import.seal {
         let incoming = incoming(table, source)?;
         return capacity::make_room_for_version(client, table, &incoming, import.replace_previous);
+    }
+    if let Some(keys) = source.keys.as_ref().filter(|_| import.create) {
+        capacity::keys_within_quota(client, table, keys)?;
     }
     let keys = source.keys.as_ref().map_or(&[][..], |keys| &keys.numbers);
     // A node frees the memory of emptied shards once their readers have let go of them.

@@ -48,6 +48,13 @@ impl Client {
         self.drive(self.inner.drop_tenant(name))
     }
 
+    /// The value of an error's `table` for this client.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn name_in_errors(&self, spec: &TableSpec) -> String {
+        self.inner.cluster().table_name(&spec.tenant, &spec.name)
+    }
+
     /// See [`crate::Client::check_quota`].
     ///
     /// # Errors

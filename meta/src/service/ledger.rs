@@ -7,11 +7,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mneme_proto::control::TableRef;
+use mneme_proto::control::{CatalogueRequest, TableRef};
 use mneme_proto::holders::Viewed;
 use mneme_proto::ids::{Incarnation, NodeId, TableGeneration, TableId};
+use mneme_proto::quota::QuotaCost;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::TableKind;
+use mneme_proto::schema::{TableKind, TableSpec};
+use mneme_proto::table_options::TableOptions;
 use mneme_proto::tenant::{Quota, RowCount};
 
 use crate::limits::QUOTA_SPARE_PART;
@@ -34,7 +36,7 @@ pub(super) struct Ledger {
 /// A version that is being loaded.
 #[derive(Debug, Default)]
 struct Load {
-    /// The bytes that each node has claimed.
+    /// The bytes that each node has claimed for its rows.
     claimed: BTreeMap<Process, u64>,
     /// The bytes that are kept for it until all its nodes have claimed theirs. Loads that begin
     /// together would otherwise each get room on one node, and all fail on another.
@@ -57,7 +59,7 @@ impl Stored {
         let spare = limit
             .saturating_sub(self.bytes)
             .min(limit / QUOTA_SPARE_PART);
-        spare / self.growing.max(1) / row_bytes(table, false)
+        spare / self.growing.max(1) / row_bytes(table)
     }
 }
 
@@ -81,18 +83,44 @@ pub(super) fn check(tenant: &str, asked: u64, used: u64, limit: u64) -> Result<(
     })
 }
 
-/// The bytes of all copies of one row.
-pub(super) fn row_bytes(table: &TableRecord, is_sealed: bool) -> u64 {
-    table.spec.quota_row_bytes(is_sealed).max(1) * u64::from(table.options.copies())
+/// The bytes of all copies of one mutable row.
+fn row_bytes(table: &TableRecord) -> u64 {
+    QuotaCost::of(&table.spec, &table.options, false, []).row_bytes
 }
 
-/// The bytes of a sealed version, as far as its nodes have reported it.
-fn version_bytes(table: &TableRecord, version: TableGeneration) -> u64 {
+/// The costs of a table's mutable rows, and of each of its versions.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Costs {
+    pub(super) mutable: QuotaCost,
+    pub(super) sealed: QuotaCost,
+}
+
+impl Costs {
+    /// The costs of a table with these settings on these nodes.
+    pub(super) fn on(
+        state: &State,
+        (spec, options): (&TableSpec, &TableOptions),
+        nodes: &BTreeSet<NodeId>,
+    ) -> Self {
+        let nodes = || nodes.iter().filter_map(|n| Some(&state.node(*n)?.entry));
+        Self {
+            mutable: QuotaCost::of(spec, options, false, nodes()),
+            sealed: QuotaCost::of(spec, options, true, nodes()),
+        }
+    }
+
+    fn of(state: &State, table: &TableRecord) -> Self {
+        Self::on(state, (&table.spec, &table.options), &table.nodes())
+    }
+}
+
+/// The rows that a sealed version counts as, as far as its nodes have reported it.
+fn version_rows(table: &TableRecord, version: TableGeneration) -> u64 {
     let rows = |shard: &ShardRecord| {
         let regions = shard.replicas.iter().filter_map(|r| r.region(version));
-        regions.map(|region| region.rows).max()
+        regions.map(|region| table.spec.quota_rows_of(region)).max()
     };
-    sum(table.shards.iter().filter_map(rows)).saturating_mul(row_bytes(table, true))
+    sum(table.shards.iter().filter_map(rows))
 }
 
 fn sum(numbers: impl Iterator<Item = u64>) -> u64 {
@@ -105,13 +133,15 @@ fn primary_nodes(table: &TableRecord) -> BTreeSet<NodeId> {
 }
 
 impl Ledger {
-    /// Takes in the counts of a heartbeat, and forgets those that no quota needs any more.
+    /// Takes in the counts of a heartbeat, and forgets those that are outdated. A table with a
+    /// quota keeps its count, since a heartbeat has none during a claim.
     pub(super) fn hear(&mut self, state: &State, process: Process, counts: &[RowCount]) {
         counts.iter().for_each(|count| self.count(process, *count));
         let table = |id: &TableId| state.table(&TableRef::Id(*id)).ok();
         if let Some(rows) = self.rows.get_mut(&process.0) {
             let is_limited = |table: &TableRecord| max_bytes(state, &table.spec.tenant).is_some();
-            rows.retain(|id, _| table(id).is_some_and(is_limited));
+            let heard = BTreeSet::from_iter(counts.iter().map(|count| count.table));
+            rows.retain(|id, _| table(id).is_some_and(|t| is_limited(t) || heard.contains(id)));
         }
         self.loads
             .retain(|(id, version), _| table(id).is_some_and(|t| t.loads.contains(version)));
@@ -154,7 +184,8 @@ impl Ledger {
         };
         for table in state.tables_of(tenant) {
             stored.tables += 1;
-            stored.bytes = (stored.bytes).saturating_add(self.table_bytes(state, counts, table));
+            let bytes = self.table_bytes((state, counts), table, Costs::of(state, table));
+            stored.bytes = stored.bytes.saturating_add(bytes);
             if table.takes_pushes() && table.spec.kind == TableKind::Hashed {
                 stored.growing += primary_nodes(table).len() as u64;
             }
@@ -162,14 +193,20 @@ impl Ledger {
         stored
     }
 
-    /// The bytes of all copies and versions of a table.
-    pub(super) fn table_bytes(&self, state: &State, counts: &Counts, table: &TableRecord) -> u64 {
-        let rows = match table.spec.kind {
+    /// The bytes of all copies and versions of a table, at these costs.
+    fn table_bytes(
+        &self,
+        (state, counts): (&State, &Counts),
+        table: &TableRecord,
+        costs: Costs,
+    ) -> u64 {
+        let mutable = match table.spec.kind {
             _ if !table.takes_pushes() => 0,
-            TableKind::Dense { rows } => rows,
+            TableKind::Dense { rows } => costs.mutable.bytes(rows),
             TableKind::Hashed => {
                 let nodes = primary_nodes(table).into_iter();
-                sum(nodes.map(|node| self.rows_on(counts, table, node)))
+                let rows = nodes.map(|node| self.rows_on(counts, table, node));
+                costs.mutable.bytes(sum(rows))
             }
         };
         let mut versions = table.loads.clone();
@@ -177,8 +214,54 @@ impl Ledger {
         versions.remove(&TableGeneration(0));
         let sealed = versions
             .into_iter()
-            .map(|v| self.sealed_bytes(state, table, v));
-        (rows.saturating_mul(row_bytes(table, false))).saturating_add(sum(sealed))
+            .map(|v| self.sealed_bytes(state, table, v, costs.sealed));
+        mutable.saturating_add(sum(sealed))
+    }
+
+    /// The bytes by which a request makes a table larger. The catalogue does not know how many
+    /// rows of a hashed table a rollback brings back, so the client checks those.
+    pub(super) fn growth(
+        &self,
+        known @ (state, _): (&State, &Counts),
+        table: &TableRecord,
+        request: &CatalogueRequest,
+    ) -> u64 {
+        let costs = Costs::of(state, table);
+        let now = self.table_bytes(known, table, costs);
+        let initial = |kind| match kind {
+            TableKind::Dense { rows } => costs.mutable.bytes(rows),
+            TableKind::Hashed => costs.mutable.bytes(0),
+        };
+        match (request, table.options.replaced) {
+            (CatalogueRequest::ResetTable { .. }, _) => {
+                initial(table.spec.kind).saturating_sub(now)
+            }
+            (CatalogueRequest::RestoreMutable { .. }, Some(replaced)) => {
+                let previous = (table.previous != TableGeneration(0))
+                    .then(|| self.sealed_bytes(state, table, table.previous, costs.sealed));
+                initial(replaced.kind).saturating_sub(previous.unwrap_or(0))
+            }
+            (CatalogueRequest::SetTable { options, .. }, _) => {
+                let (mut spec, mut settings) = (table.spec.clone(), table.options.clone());
+                // The command refuses what is not valid.
+                for (name, value) in options {
+                    match name.as_str() {
+                        TableOptions::TIER => spec.tier = value.parse().unwrap_or(spec.tier),
+                        _ => drop(settings.set(name, value)),
+                    }
+                }
+                if settings.validate().is_err() {
+                    return 0;
+                }
+                let nodes = match spec.tier == table.spec.tier {
+                    true => table.nodes(),
+                    false => state.nodes().map(|node| node.entry.node).collect(),
+                };
+                let costs = Costs::on(state, (&spec, &settings), &nodes);
+                self.table_bytes(known, table, costs).saturating_sub(now)
+            }
+            _ => 0,
+        }
     }
 
     /// The mutable rows of a node's primaries, by the freshest source that knows these copies.
@@ -200,8 +283,14 @@ impl Ledger {
     }
 
     /// The bytes of a version, or those that are claimed for it while it is loaded.
-    fn sealed_bytes(&self, state: &State, table: &TableRecord, version: TableGeneration) -> u64 {
-        let reported = version_bytes(table, version);
+    fn sealed_bytes(
+        &self,
+        state: &State,
+        table: &TableRecord,
+        version: TableGeneration,
+        cost: QuotaCost,
+    ) -> u64 {
+        let reported = version_rows(table, version);
         let runs = |(node, incarnation): &Process| {
             let record = state.check_incarnation(*node, *incarnation);
             record.is_ok_and(|record| !record.entry.dead)
@@ -209,7 +298,12 @@ impl Ledger {
         let load = self.loads.get(&(table.id, version));
         let load = load.filter(|l| table.loads.contains(&version) && l.claimed.keys().any(runs));
         let claimed = load.map(|load| sum(load.claimed.values().copied()).max(load.kept_bytes));
-        reported.max(claimed.unwrap_or(0))
+        match claimed {
+            Some(claimed) => (cost.bytes(reported)).max(claimed.saturating_add(cost.fixed_bytes)),
+            // A load takes no memory before its first claim.
+            None if reported == 0 && table.loads.contains(&version) => 0,
+            None => cost.bytes(reported),
+        }
     }
 
     /// Lets a node add `more` rows to a mutable table. Returns the rows that it may add after them.
@@ -227,7 +321,7 @@ impl Ledger {
         };
         self.count(process, count);
         let mut stored = self.stored(state, counts, tenant);
-        let asked = more.saturating_mul(row_bytes(table, false));
+        let asked = more.saturating_mul(row_bytes(table));
         check(tenant, asked, stored.bytes, limit)?;
         count.rows = count.rows.saturating_add(more);
         self.count(process, count);
@@ -249,17 +343,23 @@ impl Ledger {
             return Ok(());
         };
         let all = self.stored(state, counts, tenant).bytes;
-        let others = all.saturating_sub(self.sealed_bytes(state, table, version));
+        let cost = Costs::of(state, table).sealed;
+        let others = all.saturating_sub(self.sealed_bytes(state, table, version, cost));
         let own = rows.saturating_mul(table.spec.quota_row_bytes(true));
         let mut load = self.loads.remove(&(id, version)).unwrap_or_default();
         if load.claimed.is_empty() {
             let here = table.replicas().filter(|r| r.node == process.0).count();
             let whole = (own / here.max(1) as u64).saturating_mul(table.tally.replicas.into());
-            load.kept_bytes = whole.min(limit.saturating_sub(others));
+            load.kept_bytes = whole.min(
+                limit
+                    .saturating_sub(others)
+                    .saturating_sub(cost.fixed_bytes),
+            );
         }
         load.claimed.insert(process, own);
         // A refused load is abandoned, so what was claimed for it stays removed.
-        check(tenant, sum(load.claimed.values().copied()), others, limit)?;
+        let asked = sum(load.claimed.values().copied().chain([cost.fixed_bytes]));
+        check(tenant, asked, others, limit)?;
         let live = table.nodes().into_iter().filter(|n| !state.is_dead(*n));
         if load.claimed.len() >= live.count() {
             load.kept_bytes = 0;

@@ -39,7 +39,6 @@ impl Member {
         (options.replaced, options.was_replicated) = (None, false);
         options.row_seed.get_or_insert(RowSeed::of_new_table(&spec));
         let turn = self.placing.lock().await;
-        self.check_creation(&spec, &options, loading)?;
         let placed = {
             let (leases, now) = self.leases();
             self.view.read(|state| {
@@ -47,6 +46,7 @@ impl Member {
                 place(&spec, copies, expected_rows, &targets).concat()
             })
         };
+        self.check_creation((&spec, &options), loading, &placed)?;
         let command = Command::CreateTable {
             creator: (peer.role == Role::Client).then(|| peer.name.clone()),
             request,

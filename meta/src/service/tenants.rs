@@ -25,7 +25,7 @@ use crate::service::access;
 use crate::service::answer::{Answer, Asked, done};
 use crate::service::caller::Caller;
 use crate::service::leases::Leases;
-use crate::service::ledger::{self, Ledger, Process, Stored, max_bytes};
+use crate::service::ledger::{self, Costs, Ledger, Process, Stored, max_bytes};
 use crate::service::member::Member;
 use crate::service::rates::Rates;
 use crate::state::State;
@@ -130,14 +130,6 @@ impl Leases {
         }
         shares
     }
-}
-
-/// The bytes of a mutable table when it is made: all rows of a dense one, and none of a hashed one.
-fn initial_bytes(spec: &TableSpec, options: &TableOptions) -> u64 {
-    let TableKind::Dense { rows } = spec.kind else {
-        return 0;
-    };
-    rows.saturating_mul(spec.quota_row_bytes(false) * u64::from(options.copies()))
 }
 
 /// The tenants that `peer` may see (I-13).
@@ -320,13 +312,13 @@ impl Member {
         check(&|node| silent.contains(&node))
     }
 
-    /// Refuses a new table for which its tenant has no room. An empty one needs room for a row. The
-    /// caller holds `placing`.
+    /// Refuses a new table for which its tenant has no room. `placed` has the nodes of all its
+    /// copies. A hashed table needs room for a row. The caller holds `placing`.
     pub(super) fn check_creation(
         &self,
-        spec: &TableSpec,
-        options: &TableOptions,
+        (spec, options): (&TableSpec, &TableOptions),
         loading: bool,
+        placed: &[NodeId],
     ) -> Result<(), Refusal> {
         let (tenant, name) = (spec.tenant.clone(), spec.name.clone());
         let table = TableRef::Name { tenant, name };
@@ -334,48 +326,48 @@ impl Member {
         if self.view.read(|state| state.table(&table).is_ok()) {
             return Ok(());
         }
-        let bytes = if loading {
-            0
-        } else {
-            initial_bytes(spec, options)
+        let (mut spec, nodes) = (spec.clone(), placed.iter().copied().collect());
+        spec.shards = (spec.shards).max(placed.len() as u32 / options.copies());
+        let costs = self.view.read(|s| Costs::on(s, (&spec, options), &nodes));
+        let bytes = match spec.kind {
+            _ if loading => costs.sealed.bytes(1),
+            TableKind::Dense { rows } => costs.mutable.bytes(rows),
+            TableKind::Hashed => costs.mutable.bytes(1),
         };
-        self.check_room(&spec.tenant, bytes.max(spec.quota_row_bytes(loading)))
+        self.check_room(&spec.tenant, bytes)
     }
 
-    /// Refuses a reset or a change of replicas for which the table's tenant has no room, and a
-    /// change that would end the last copies of a shard. The caller keeps the returned lock until
-    /// it has written the command.
+    /// Refuses a reset, a rollback to mutable rows or a change of settings for which the table's
+    /// tenant has no room, and a change that would end the last copies of a shard. The caller keeps
+    /// the returned lock until it has written the command.
     pub(super) async fn check_growth(
         &self,
         request: &CatalogueRequest,
     ) -> Result<Option<MutexGuard<'_, ()>>, Refusal> {
-        let (table, replicas) = match request {
-            CatalogueRequest::ResetTable { table } => (table, None),
-            CatalogueRequest::SetTable { table, options } => {
-                let given = options.iter().rfind(|(o, _)| o == TableOptions::REPLICAS);
-                match given.and_then(|(_, replicas)| replicas.parse::<u32>().ok()) {
-                    Some(replicas) => (table, Some(u64::from(replicas))),
-                    None => return Ok(None),
-                }
-            }
-            _ => return Ok(None),
+        use CatalogueRequest as Ask;
+        let (Ask::ResetTable { table }
+        | Ask::RestoreMutable { table }
+        | Ask::SetTable { table, .. }) = request
+        else {
+            return Ok(None);
         };
-        if let Some(copies) = replicas {
-            self.check_fewer_copies(table, copies).await?;
+        if let Ask::SetTable { options, .. } = request {
+            let given = options.iter().rfind(|(o, _)| o == TableOptions::REPLICAS);
+            if let Some(copies) = given.and_then(|(_, copies)| copies.parse::<u32>().ok()) {
+                self.check_fewer_copies(table, copies.into()).await?;
+            }
+            // A training job sets its rate at each step.
+            if options.iter().all(|(option, _)| option == "lr") {
+                return Ok(None);
+            }
         }
         let turn = self.placing.lock().await;
         let (tenant, more) = {
             let (leases, _) = self.leases();
             self.view.read(|state| {
                 let table = state.table(table)?;
-                let now = (leases.quotas.ledger).table_bytes(state, &leases.counts, table);
-                let then = match replicas {
-                    Some(replicas) => {
-                        (now / u64::from(table.options.copies())).saturating_mul(replicas)
-                    }
-                    None => initial_bytes(&table.spec, &table.options),
-                };
-                Ok::<_, Refusal>((table.spec.tenant.clone(), then.saturating_sub(now)))
+                let more = (leases.quotas.ledger).growth((state, &leases.counts), table, request);
+                Ok::<_, Refusal>((table.spec.tenant.clone(), more))
             })?
         };
         if more > 0 {

@@ -12,6 +12,7 @@ mod rates;
 pub mod replies;
 mod restore;
 mod retention;
+pub(crate) mod sessions;
 mod slots;
 pub(crate) mod tenants;
 
@@ -468,6 +469,7 @@ impl Engine {
             let mut core = table.mutable(shard.0, *epoch)?.core();
             core.check_session(*epoch, moment.now_ms)?;
         }
+        sessions::admit(table, shards.len())?;
         let mut commit = Commit::default();
         let open = |(shard, epoch): &(ShardIndex, Epoch)| {
             commit.order(table.mutable(shard.0, *epoch)?, |core| {

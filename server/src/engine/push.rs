@@ -59,7 +59,10 @@ pub async fn admit<'t>(table: &'t Table, view: &PushView<'_>) -> Result<Admissio
         _ => {
             let parts = view.parts.iter().map(|p| (p.shard.get(), p.keys.get()));
             let keys = keys_by_shard(parts, view.keys);
-            table.allowance.admit(table, view.mode, keys).await
+            (table
+                .allowance
+                .admit_with_ids(table, view.mode, keys, view.ids))
+            .await
         }
     }
 }

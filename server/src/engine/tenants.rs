@@ -254,12 +254,8 @@ impl Engine {
             known.share_budgets(now);
         }
         let (applied, traffic) = (known.applied, known.traffic.clone());
-        let has_quotas = known.quotas.values().any(|quota| quota.limit().is_some());
         drop(known);
-        let tables = match has_quotas {
-            true => self.tables.all(),
-            false => Vec::new(),
-        };
+        let tables = self.tables.all();
         let counts = tables.iter().filter_map(|t| t.allowance.quota_count(t));
         TenantReport {
             applied,

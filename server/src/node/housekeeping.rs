@@ -10,6 +10,7 @@ use tokio::time::MissedTickBehavior;
 
 use super::Node;
 use crate::clock::now_ms;
+use crate::engine::sessions;
 use crate::limits::{CLAIM_INTERVAL, GATHERED_BYTES_AT_ONCE, INDEX_STEPS_AT_ONCE, TICK_INTERVAL};
 use crate::tables::Table;
 
@@ -76,6 +77,10 @@ impl Node {
                 engine.traffic.tick(|id| engine.tables.get(id).is_some());
                 let counts = tables.iter().filter_map(|table| count(table)).collect();
                 *self.catalogue.counts() = Some(counts);
+                tables
+                    .iter()
+                    .for_each(|table| table.allowance.review(table));
+                sessions::review(&tables, now_ms());
                 tables.iter().for_each(|table| maintain_memory(table));
             });
             for table in tables {

@@ -32,6 +32,7 @@ use mneme_proto::ids::{Epoch, LogIndex, SessionId, ShardIndex, TableGeneration};
 use mneme_proto::refusal::Refusal;
 use zerocopy::little_endian::U64;
 
+use crate::limits::SESSION_IDLE_MS_MIN;
 use crate::shard::entry::Entry;
 use crate::shard::rows::{Room, Rows};
 use crate::shard::session::{Outcome, Settled};
@@ -425,6 +426,13 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         if self.prepare(work).is_ok() {
             self.shard.order_expire(idle_ms, now_ms, work);
             self.propose(work);
+        }
+    }
+
+    /// Ends the sessions that have been idle for long enough to make room, if there are any.
+    pub(crate) fn expire_idle_sessions(&mut self, now_ms: u64) {
+        if self.shard.has_idle_session(now_ms) {
+            self.expire_sessions(SESSION_IDLE_MS_MIN, now_ms);
         }
     }
 

@@ -7,7 +7,7 @@ use mneme_proto::refusal::{POOL_BYTES, Refusal};
 use mneme_proto::retention::Usage;
 
 use super::Shard;
-use super::rows::{Rows, TakeRow};
+use super::rows::{Room, Rows, TakeRow};
 
 impl Shard<MutableWriter> {
     /// Advances a resize of the index by `steps` bounded steps. Returns false when no work is left.
@@ -48,6 +48,16 @@ impl Shard<MutableWriter> {
     pub fn copy_bytes(&self) -> u64 {
         let row = size_of::<u64>() + self.rules.row_bytes + self.rules.state_bytes;
         self.rows.len() * row as u64 + self.rows.ids.used_bytes() + self.rows.usage_bytes()
+    }
+
+    /// The room that the shard takes once all entries are committed and `new` rows are added. The
+    /// room of deleted rows stays taken, and new rows use it first.
+    pub(crate) fn room_with(&self, new: Room) -> Room {
+        let pending = self.pending_room();
+        Room {
+            rows: (pending.rows + new.rows).max(self.rows.used_slots()),
+            id_bytes: (pending.id_bytes + new.id_bytes).max(self.rows.ids.bytes()),
+        }
     }
 
     /// Reserves memory for `rows` rows before a copy is loaded, so that the index need not grow.

@@ -22,7 +22,9 @@ use mneme_proto::limits::SESSION_WINDOW;
 use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
 
+use super::Shard;
 use super::refused::Refused;
+use super::rows::Rows;
 use crate::limits::{
     SESSION_BYTES, SESSION_IDLE_MS_MIN, SESSION_NOTE_BYTES, SESSION_NOTES_BYTES_MAX,
     SESSIONS_BYTES_MAX, SESSIONS_EXPIRED_PART,
@@ -168,6 +170,22 @@ pub struct Sessions {
     /// No session can expire before this time. This is not replicated state: it only avoids a scan
     /// of all sessions.
     busy_until_ms: u64,
+    /// Whether the node has no room for further notes. This is not replicated either.
+    drops_notes: bool,
+}
+
+impl<R: Rows> Shard<R> {
+    /// Whether any session has been idle for long enough to expire.
+    pub(crate) fn has_idle_session(&mut self, now_ms: u64) -> bool {
+        let since_ms = self.time_at(now_ms).checked_sub(SESSION_IDLE_MS_MIN);
+        let mut sessions = self.applied.sessions.by_id.values();
+        sessions.any(|session| Some(session.used_ms) <= since_ms)
+    }
+
+    /// Sets whether the details of further outcomes are kept for repeats.
+    pub(crate) const fn keep_notes(&mut self, keeps: bool) {
+        self.applied.sessions.drops_notes = !keeps;
+    }
 }
 
 impl Sessions {
@@ -291,7 +309,8 @@ impl Sessions {
             self.forget((session.0, sequence)..=(session.0, sequence));
         }
         let bytes = settled.note_bytes();
-        if settled.is_noted() && self.notes_bytes + bytes <= SESSION_NOTES_BYTES_MAX {
+        let has_room = !self.drops_notes && self.notes_bytes + bytes <= SESSION_NOTES_BYTES_MAX;
+        if settled.is_noted() && has_room {
             self.notes_bytes += bytes;
             self.notes.insert((session.0, sequence), settled.clone());
         }
@@ -317,7 +336,7 @@ impl Sessions {
             by_id: sessions.collect(),
             notes_bytes: notes.values().map(Settled::note_bytes).sum(),
             notes,
-            busy_until_ms: 0,
+            ..Self::default()
         }
     }
 }

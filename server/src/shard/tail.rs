@@ -63,19 +63,27 @@ impl<R: Rows> Shard<R> {
         (self.rows.len() + self.waiting.promised()).saturating_sub(self.waiting.removals())
     }
 
-    /// How many of `places` would get a row from a push of `mode` that is ordered next.
-    pub(crate) fn count_new(&mut self, places: &[u64], mode: PushMode) -> u64 {
+    /// The rows and string ids once all entries are committed.
+    pub(super) fn pending_room(&self) -> Room {
+        Room {
+            rows: self.pending_rows(),
+            id_bytes: self.rows.ids().used_bytes() + self.waiting.promised_id_bytes(),
+        }
+    }
+
+    /// Keeps those of `places` that would get a row from a push of `mode` that is ordered next.
+    pub(crate) fn keep_new(&mut self, places: &mut Vec<u64>, mode: PushMode) {
         let mut slots = Vec::new();
         self.rows.locate_each(places, &mut slots);
         self.waiting.map();
-        let is_new = |(place, slot): &(&u64, Option<_>)| match self.waiting.row(**place) {
-            Earlier::Untouched => slot.is_none(),
-            earlier => earlier == Earlier::Removed,
-        };
-        let new = places.iter().zip(slots).filter(is_new);
-        let sketch = self.upkeep.sketch.as_ref();
-        new.filter(|(key, _)| !self.rules.filters(mode) || is_admitted(&self.rules, sketch, **key))
-            .count() as u64
+        let (mut slots, sketch) = (slots.into_iter(), self.upkeep.sketch.as_ref());
+        places.retain(|place| {
+            let is_new = match (self.waiting.row(*place), slots.next().flatten()) {
+                (Earlier::Untouched, slot) => slot.is_none(),
+                (earlier, _) => earlier == Earlier::Removed,
+            };
+            is_new && (!self.rules.filters(mode) || is_admitted(&self.rules, sketch, *place))
+        });
     }
 
     /// The memory that the uncommitted entries after `index` take.

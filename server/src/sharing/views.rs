@@ -177,7 +177,7 @@ impl Sharing {
             });
             let shards = view.shards.values();
             for shard in shards.filter(|shard| counted.insert(Arc::as_ptr(shard))) {
-                let bytes = shard.rows() * spec.quota_row_bytes(true);
+                let bytes = (shard.rows() * spec.quota_row_bytes(true)).max(shard.bytes());
                 version.bytes += bytes;
                 version.retired_bytes += if is_retired(shard) { bytes } else { 0 };
             }

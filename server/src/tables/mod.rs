@@ -7,6 +7,7 @@ pub mod access;
 mod commit;
 pub(crate) mod eviction;
 mod mutable_shard;
+mod new_rows;
 pub(crate) mod quota;
 pub mod row_limit;
 mod table;

@@ -46,12 +46,18 @@ impl Claims {
 pub(crate) struct ByteQuota {
     limit: AtomicU64,
     claims: Arc<Claims>,
+    /// The push sessions of the tenant's primaries: as last counted, and those opened since.
+    pub(crate) session_bytes: AtomicU64,
 }
 
 impl ByteQuota {
     pub(crate) fn new(limit: Option<u64>, claims: Arc<Claims>) -> Self {
         let limit = limit.unwrap_or(NO_LIMIT).into();
-        Self { limit, claims }
+        Self {
+            limit,
+            claims,
+            session_bytes: AtomicU64::new(0),
+        }
     }
 
     /// The tenant's `max-bytes`.

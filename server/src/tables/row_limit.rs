@@ -10,7 +10,8 @@
 //! enforce the limit, and a backup takes whatever its primary has admitted.
 //!
 //! The byte quota of the table's tenant works the same way, with a share that the catalogue raises
-//! on request. The claim is made while inserts are blocked, so its count is exact.
+//! on request. The claim is made while inserts are blocked, so its count is exact. It counts room
+//! instead of rows: that includes deleted rows and string ids.
 //!
 //! A table that evicts has rows removed ahead of need, and a frame that finds no room all the same
 //! evicts as many rows as it inserts.
@@ -18,10 +19,12 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use mneme_memory::StringIds;
 use mneme_proto::frame::PushMode;
 use mneme_proto::ids::TableGeneration;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::retention::rows_to_evict;
+use mneme_proto::string_ids::IdList;
 use mneme_proto::table_limits::RowsMax;
 use mneme_proto::tenant::{Claim, RowCount};
 use rustc_hash::FxHashSet;
@@ -31,6 +34,8 @@ use zerocopy::little_endian::U64;
 use crate::clock::now_ms;
 use crate::contention::lock;
 use crate::limits::CLAIM_DEADLINE;
+use crate::shard::rows::Room;
+use crate::tables::new_rows::{NewRows, count_rows, in_rows, room_taken};
 use crate::tables::quota::ByteQuota;
 use crate::tables::{Table, eviction};
 
@@ -66,12 +71,14 @@ pub struct Allowance {
     granted: Mutex<Granted>,
     /// Whether the last count has found rows to evict ahead of need.
     is_tight: AtomicBool,
+    /// The room at the last tick if it exceeded the rows, or else 0.
+    reviewed_room: AtomicU64,
 }
 
 /// What the catalogue has granted of the tenant's byte quota.
 #[derive(Debug, Default)]
 struct Granted {
-    /// The most rows on this node.
+    /// The most room on this node, in rows.
     rows: u64,
     /// The quota's limit at the latest count, and that count's sequence.
     limit: u64,
@@ -90,6 +97,7 @@ impl Default for Allowance {
             credit_limit: AtomicU64::new(u64::MAX),
             granted: Mutex::default(),
             is_tight: AtomicBool::new(false),
+            reviewed_room: AtomicU64::new(0),
         }
     }
 }
@@ -150,19 +158,40 @@ impl Allowance {
     where
         K: Iterator<Item = ShardKeys<'k>> + Clone,
     {
+        self.admit_with_ids(table, mode, keys, IdList(&[])).await
+    }
+
+    /// As [`Allowance::admit`], for a frame whose keys may have string ids.
+    pub(crate) async fn admit_with_ids<'k>(
+        &self,
+        table: &Table,
+        mode: PushMode,
+        keys: impl Iterator<Item = ShardKeys<'k>> + Clone,
+        ids: IdList<'_>,
+    ) -> Result<Admission<'_>, Refusal> {
         let (max, quota) = (table.spec.rows_max(), self.limited_quota());
         if table.rules.dense.is_some() || max.is_none() && quota.is_none() {
             return Ok(Admission::Free);
         }
         let all = keys.clone().map(|(_, keys)| keys.len() as u64).sum();
-        let limit = quota.map_or(u64::MAX, |(_, limit)| limit);
+        // A table's own limit counts rows only.
+        let (limit, ids) = quota.map_or((u64::MAX, IdList(&[])), |(_, limit)| (limit, ids));
+        let id_bytes = ids.map(StringIds::cost).sum();
+        let most = in_rows(
+            table,
+            [Room {
+                rows: all,
+                id_bytes,
+            }],
+        );
+        let look_up = || NewRows::of(table, mode, keys.clone(), ids);
         let shared = self.share.read().await;
         // If a key that was counted as present is deleted, the deletion frees the quota for
         // inserting it again. Where keys are filtered, a count holds only while no push runs. Where
         // rows are evicted, counting them is cheaper and finds new room.
         let is_plain = !table.rules.filters(mode) && table.rules.retention.evict.is_none();
         if self.credit_limit.load(Ordering::Relaxed) == limit
-            && (self.spend(all) || is_plain && self.spend(new_keys(table, mode, keys.clone())))
+            && (self.spend(most) || is_plain && self.spend(look_up().room(table)))
         {
             return Ok(Admission::Shared(shared));
         }
@@ -173,11 +202,8 @@ impl Allowance {
         let is_tight = evicts_at.is_some_and(|limit| rows_to_evict(rows + all, limit) > 0);
         self.is_tight.store(is_tight, Ordering::Relaxed);
         let all_fit = !is_plain && quota.is_none() && all <= alone.saturating_sub(rows);
-        let new = if all_fit {
-            all
-        } else {
-            new_keys(table, mode, keys.clone())
-        };
+        let found = (!all_fit).then(look_up);
+        let new = found.as_ref().map_or(all, NewRows::rows);
         self.credit.store(0, Ordering::Relaxed);
         self.credit_limit.store(limit, Ordering::Relaxed);
         if let Some(max) = max.filter(|_| new > alone.saturating_sub(rows)) {
@@ -189,11 +215,11 @@ impl Allowance {
             let evicted = evict_for(table, max, (rows, new), own)?;
             rows -= evicted.ok_or_else(|| max.refusal(&table.spec.name, new, rows, *alone))?;
         }
-        let granted = match quota {
-            Some(quota) => self.claim_rows(quota, table, rows, new).await?,
+        let spare = match quota.zip(found) {
+            Some((quota, found)) => self.claim_room(quota, table, &found).await?,
             None => u64::MAX,
         };
-        let credit = granted.min(*alone).saturating_sub(rows + new);
+        let credit = spare.min(alone.saturating_sub(rows + new));
         // Half of the room at a time, so that eviction is found due before the room is used up.
         let credit = if evicts_at.is_some() {
             credit / 2
@@ -209,23 +235,24 @@ impl Allowance {
     }
 
     /// The tenant's quota with its limit, if it has one.
-    fn limited_quota(&self) -> Option<(&ByteQuota, u64)> {
+    pub(crate) fn limited_quota(&self) -> Option<(&ByteQuota, u64)> {
         let quota = self.quota.as_deref()?;
         Some((quota, quota.limit()?))
     }
 
-    /// Claims room for `more` rows unless it was granted before. Returns the most rows that the
-    /// node may then have. The caller holds `share` exclusively.
-    async fn claim_rows(
+    /// Claims room for new rows unless it was granted before. Returns the room that is left after
+    /// them. The caller holds `share` exclusively.
+    async fn claim_room(
         &self,
         (quota, limit): (&ByteQuota, u64),
         table: &Table,
-        rows: u64,
-        more: u64,
+        new: &NewRows,
     ) -> Result<u64, Refusal> {
+        let (after, rows) = (new.room_of_table(table), room_taken(table));
+        let more = after.saturating_sub(rows);
         let granted = lock(&self.granted).under(limit).rows;
-        if more <= granted.saturating_sub(rows) {
-            return Ok(granted);
+        if more == 0 || after <= granted {
+            return Ok(granted.saturating_sub(after));
         }
         if now_ms() < lock(&self.granted).silent_until_ms {
             let why = "the catalogue does not answer the claim of a byte quota: try again".into();
@@ -246,9 +273,8 @@ impl Allowance {
                         now_ms() + CLAIM_DEADLINE.as_millis() as u64;
                 }
             })?;
-        let granted = (rows + more).saturating_add(spare);
-        lock(&self.granted).rows = granted;
-        Ok(granted)
+        lock(&self.granted).rows = after.saturating_add(spare);
+        Ok(spare)
     }
 
     /// A count for the catalogue, which supersedes all earlier ones.
@@ -265,13 +291,24 @@ impl Allowance {
         })
     }
 
-    /// The count for a heartbeat, if the table counts towards a quota. There is none during a
-    /// claim, which reports the rows itself.
+    /// Counts the room of a table at a tick, so that heartbeats lock no shard of a tenant without
+    /// a quota.
+    pub(crate) fn review(&self, table: &Table) {
+        let room = Some(room_taken(table)).filter(|room| *room > count_rows(table));
+        (self.reviewed_room).store(room.unwrap_or(0), Ordering::Relaxed);
+    }
+
+    /// The count for a heartbeat, if the table counts towards a quota or takes more room than its
+    /// rows. There is none during a claim, which reports the room itself.
     pub(crate) fn quota_count(&self, table: &Table) -> Option<RowCount> {
         let grows = table.is_mutable() && table.rules.dense.is_none();
-        let quota = self.limited_quota().filter(|_| grows)?;
+        let quota = self.quota.as_deref().filter(|_| grows)?;
         let _no_claim = self.share.try_read().ok()?;
-        self.numbered(quota, table, count_rows(table))
+        match (quota.limit(), self.reviewed_room.load(Ordering::Relaxed)) {
+            (Some(limit), _) => self.numbered((quota, limit), table, room_taken(table)),
+            (None, 0) => None,
+            (None, room) => self.numbered((quota, u64::MAX), table, room),
+        }
     }
 
     /// Takes in the answer to a heartbeat's `count`, unless a later count has superseded it.
@@ -283,7 +320,7 @@ impl Allowance {
         }
     }
 
-    /// Claims the room for this node's `rows` of a sealed version, if the tenant has a byte quota.
+    /// Claims the room for this node's part of a sealed version, if the tenant has a byte quota.
     ///
     /// # Errors
     /// [`Refusal::OverQuota`]; [`Refusal::Unavailable`] if the catalogue does not answer.
@@ -291,7 +328,7 @@ impl Allowance {
         &self,
         table: &Table,
         generation: TableGeneration,
-        rows: u64,
+        room: Room,
     ) -> Result<(), Refusal> {
         let Some((quota, _)) = self.limited_quota() else {
             return Ok(());
@@ -299,7 +336,7 @@ impl Allowance {
         let claim = Claim::Version {
             table: table.id,
             generation,
-            rows,
+            rows: (room.rows).saturating_add(table.spec.quota_rows_for_ids(room.id_bytes, true)),
         };
         quota.claim(claim).await.map(drop)
     }
@@ -323,15 +360,6 @@ impl Granted {
         }
         self
     }
-}
-
-/// The rows of the node's primaries. Uncommitted ones count too: their requests have dropped their
-/// permits.
-fn count_rows(table: &Table) -> u64 {
-    table
-        .primaries()
-        .map(|(_, shard)| shard.core().pending_rows())
-        .sum()
 }
 
 /// Evicts rows so that `new` ones fit beside `rows`, but none of the frame's `own` keys. Returns
@@ -375,21 +403,4 @@ pub fn check_load(table: &Table, rows: u64) -> Result<(), Refusal> {
 pub fn share(table: &Table, max: RowsMax) -> u64 {
     let here = table.places.iter().filter(|p| p.is_primary()).count();
     max.share(here as u32, table.places.len() as u32)
-}
-
-/// How many of the keys neither have a row nor are about to get one, each counted once.
-fn new_keys<'k>(table: &Table, mode: PushMode, keys: impl Iterator<Item = ShardKeys<'k>>) -> u64 {
-    let new = |(shard, keys): ShardKeys<'k>| {
-        let mut keys: Vec<u64> = keys.iter().map(|key| key.get()).collect();
-        keys.retain(|key| table.rules.padding_key != Some(*key));
-        keys.sort_unstable();
-        keys.dedup();
-        let place = table.places.get(shard as usize);
-        // A shard that is not here refuses its part anyway.
-        let Some(mutable) = place.and_then(|place| place.mutable.as_ref()) else {
-            return 0;
-        };
-        mutable.core().unlogged().count_new(&keys, mode)
-    };
-    keys.map(new).sum()
 }

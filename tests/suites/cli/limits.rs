@@ -3,6 +3,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use mneme_admin::Import;
 use mneme_client::ClientError;
 use mneme_proto::frame::PushMode;
 use mneme_proto::refusal::Refusal;
@@ -118,6 +119,22 @@ fn an_import_over_a_limit_is_refused_before_its_first_row() {
     let seal = |file: &[String]| [file, &["--seal".to_owned()]].concat();
     mneme.refused(1, &seal(&over), &why);
     mneme.ok(&seal(&fits));
+}
+
+#[test]
+fn an_import_in_rust_names_its_own_table_without_the_tenant() {
+    let dev = Dev::start_with(&["--nodes", "1"]);
+    let (client, path) = (dev.client(), dev.data().join("rows.npy"));
+    client.create_table(limited("t", 1)).unwrap();
+    write_npy(&path, "<f4", &[2, 1], &f32_bytes(&[1.0; 2]));
+    let refused = Import::new("t", path)
+        .no_keys(true)
+        .run(&client)
+        .unwrap_err();
+    assert!(
+        matches!(refused.refusal(), Some(Refusal::TableLimit { table, .. }) if table == "t"),
+        "{refused:?}"
+    );
 }
 
 /// Many clients at once fill a table to its last row, and not beyond.

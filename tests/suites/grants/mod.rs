@@ -4,5 +4,6 @@
 mod bodies;
 mod commands;
 mod names;
+mod quotas;
 mod requests;
 pub mod tenants;

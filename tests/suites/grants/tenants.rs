@@ -17,6 +17,9 @@ use serde_json::json;
 /// What a row of four f32 counts in a hashed table without an optimizer.
 const ROW_BYTES: u64 = 16 + 48;
 
+/// What the shards of such a table count on the two nodes of `mneme dev`.
+const SHARDS_BYTES: u64 = 32 * (12 << 10);
+
 pub(super) fn words(line: &str) -> Vec<&str> {
     line.split(' ').collect()
 }
@@ -119,6 +122,11 @@ fn two_teams_share_one_table_and_nothing_else() {
     ann.ok(&words("grant items tenant:blue read"));
     assert_eq!(bob.json(&pull)["rows"][0]["values"], json!([5.0]));
     assert!(bob.ok(&words("table list")).stdout.contains("red/items"));
+    assert!(
+        bob.ok(&words("where red/items 7"))
+            .stdout
+            .contains("red/items")
+    );
     let push = words("push red/items --mode assign --keys 7 --values [[6]]");
     bob.refused(1, &push, &["may read table 'red/items', not write it"]);
 
@@ -159,7 +167,7 @@ fn two_teams_share_one_table_and_nothing_else() {
 #[test]
 fn nothing_grows_at_the_byte_quota() {
     let dev = Dev::start();
-    let (admin, limit) = (dev.client(), 20_000 * ROW_BYTES);
+    let (admin, limit) = (dev.client(), 20_000 * ROW_BYTES + 2 * SHARDS_BYTES);
     let settings = TenantChange::default().limit(Quota::Bytes, limit);
     admin.create_tenant("red", settings).unwrap();
     let config = member(&dev, "ann", Some("red"));
@@ -179,13 +187,14 @@ fn nothing_grows_at_the_byte_quota() {
         }
     });
     let count = rows.count();
-    assert!((19_900..=20_600).contains(&count), "{count}");
+    assert!((19_900..=20_970).contains(&count), "{count}");
+    let used = count * ROW_BYTES + 2 * SHARDS_BYTES;
     // The count may be the limit itself, and only a changed limit voids the nodes' allowances.
     let none = TenantChange::default().limit(Quota::Bytes, 1);
     admin.set_tenant("red", none).unwrap();
-    let full = TenantChange::default().limit(Quota::Bytes, count * ROW_BYTES);
+    let full = TenantChange::default().limit(Quota::Bytes, used);
     admin.set_tenant("red", full).unwrap();
-    let at_quota = (Quota::Bytes, count * ROW_BYTES, count * ROW_BYTES);
+    let at_quota = (Quota::Bytes, used, used);
     assert_eq!(quota_of(&assign(&other, [1]).unwrap_err()), at_quota);
     assert_eq!(
         quota_of(&rows.pull_with(&[777], Missing::Init).unwrap_err()),
@@ -211,7 +220,7 @@ fn nothing_grows_at_the_byte_quota() {
         "import new rows.safetensors --create --seal",
         "snapshot restore ./saved --as new",
     ] {
-        let figures = format!("{} used", count * ROW_BYTES);
+        let figures = format!("{used} used");
         ann.refused(1, &words(line), &["tenant 'red' is at its quota", &figures]);
     }
     assert_eq!((rows.count(), rows.lane(7)), (count, 1.0));
@@ -223,8 +232,11 @@ fn nothing_grows_at_the_byte_quota() {
     ann.ok(&words(
         "table create two --kind dense --rows 100 --dtype f32 --dim 4 --replicas 2",
     ));
+    let shards = |name| u64::from(client.table(name).unwrap().spec().shards);
+    let hashed = 1002 * ROW_BYTES + SHARDS_BYTES + shards("new") * (12 << 10);
+    let dense = 2 * (100 * (16 + 24) + shards("two") * (8 << 10));
     wait_until(limits::SOON, "all rows are counted", || {
-        client.tenant("red").unwrap().usage.bytes == 1002 * ROW_BYTES + 2 * 100 * (16 + 24)
+        client.tenant("red").unwrap().usage.bytes == hashed + dense
     });
 }
 

@@ -71,7 +71,7 @@ fn a_tenant_keeps_its_rows_when_a_neighbour_has_filled_the_node() {
 #[test]
 fn no_rollback_is_given_up_for_a_version_beyond_the_quota() {
     let (dev, ann) = two_tenants();
-    dev.mneme().ok(&words("tenant set red --max-bytes 20KiB"));
+    dev.mneme().ok(&words("tenant set red --max-bytes 400KiB"));
     ann.ok(&words("import s small.npy --create --seal"));
     ann.ok(&words("import s small.npy --seal"));
     let large = words("import s large.npy --seal --replace-previous");

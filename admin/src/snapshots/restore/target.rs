@@ -9,6 +9,7 @@ use mneme_memory::StringIds;
 use mneme_proto::capacity::MemoryNeed;
 use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
+use mneme_proto::quota::QuotaCost;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableKind, TableSpec, TierChoice};
 use mneme_proto::table_options::TableOptions;
@@ -83,14 +84,14 @@ impl<'a> Target<'a> {
             })
             .replicas(copies)
             .min_replicas(stored.min_replicas.min(copies));
-        options.table_options().map_err(Refusal::from)?;
+        let settings = options.table_options().map_err(Refusal::from)?;
         let is_named =
             |t: &&TableSummary| (&t.spec.name, &t.spec.tenant) == (&spec.name, &spec.tenant);
         let found = tables.iter().find(is_named);
         let mut target = Self {
             stored,
             name: name.to_owned(),
-            quota_bytes: capacity::quota_bytes(&spec, copies, stored.rows(), is_sealed),
+            quota_bytes: 0,
             spec,
             is_sealed,
             existing: None,
@@ -106,7 +107,13 @@ impl<'a> Target<'a> {
         };
         match found {
             Some(found) => target.replace(restore, client, found)?,
-            None => target.raise_limits(),
+            None => {
+                let nodes = client.status()?.nodes;
+                let nodes = nodes.iter().map(|node| &node.entry);
+                let cost = QuotaCost::of(&target.spec, &settings, is_sealed, nodes);
+                target.quota_bytes = cost.bytes(target.counted_rows());
+                target.raise_limits();
+            }
         }
         Ok(target)
     }
@@ -143,10 +150,10 @@ impl<'a> Target<'a> {
         if !self.is_sealed || self.replace_previous {
             self.reused_bytes = found.bytes;
         }
-        let rows = self.stored.rows();
+        let rows = self.counted_rows();
         self.quota_bytes = match (self.is_sealed, self.replace_previous) {
             (false, _) => capacity::replacement_bytes(&table, found, rows),
-            (true, false) => capacity::quota_bytes(&self.spec, self.copies, rows, true),
+            (true, false) => capacity::quota_cost(&table.map(), true).bytes(rows),
             // `check_nodes` checks it before the previous version is released.
             (true, true) => 0,
         };
@@ -365,6 +372,12 @@ impl<'a> Target<'a> {
         let shards = self.stored.shards.iter();
         let ids = shards.map(|s| s.id_bytes + s.rows * StringIds::cost(""));
         ids.filter(|_| self.stored.shape().has_ids).sum()
+    }
+
+    /// The number of rows that the table counts as in a quota.
+    fn counted_rows(&self) -> u64 {
+        let ids = (self.spec).quota_rows_for_ids(self.id_bytes(), self.is_sealed);
+        self.stored.rows().saturating_add(ids)
     }
 
     /// The least memory that all copies of the table take beyond what they have.

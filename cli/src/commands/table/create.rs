@@ -233,16 +233,6 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
     let tenant = session.tenant()?;
     let spec = args.spec(&tenant)?;
     let copies = args.copies.copies()?;
-    let client = session.client()?;
-    if args.dry_run {
-        let cluster = client.status()?;
-        check_tier(&cluster, spec.tier)?;
-        check_copies(&cluster, spec.tier, copies)?;
-        let plan = Plan::of(spec, copies, args.rows, args.expected_rows, &cluster);
-        client.close();
-        session.output.print(&plan, || plan.text())?;
-        return Ok(());
-    }
     let options = args
         .copies
         .options()
@@ -250,6 +240,17 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
         .exist_ok(args.exist_ok)
         .retention(args.retention.retention()?)
         .protected(args.protect);
+    let client = session.client()?;
+    if args.dry_run {
+        let cluster = client.status()?;
+        check_tier(&cluster, spec.tier)?;
+        check_copies(&cluster, spec.tier, copies)?;
+        let options = options.table_options()?;
+        let plan = Plan::of(spec, &options, args.rows, args.expected_rows, &cluster);
+        client.close();
+        session.output.print(&plan, || plan.text())?;
+        return Ok(());
+    }
     let table = client.create_table_with(spec, options)?;
     let made = Description::of(&client, &table)?;
     client.close();

@@ -4,7 +4,9 @@ use mneme_admin::capacity::{free_bytes, page_bytes, table_bytes};
 use mneme_admin::reports::kind_word;
 use mneme_meta::placement::{self, Target, place};
 use mneme_proto::control::ClusterStatus;
+use mneme_proto::quota::QuotaCost;
 use mneme_proto::schema::{TableKind, TableSpec};
+use mneme_proto::table_options::TableOptions;
 use serde::Serialize;
 
 use crate::output::{bytes, count, fields};
@@ -22,20 +24,24 @@ pub struct Plan {
     nodes: usize,
     mutable_bytes: u64,
     sealed_bytes: u64,
+    /// What the table counts towards its tenant's `max-bytes` while it is mutable.
+    quota_bytes: u64,
+    sealed_quota_bytes: u64,
     free_bytes: u64,
 }
 
 impl Plan {
-    /// Estimates the memory for all `copies` of `spec`. A hashed table is placed for
+    /// Estimates the memory for all copies of `spec`. A hashed table is placed for
     /// `expected_rows` and is assumed to hold `rows` keys.
     #[must_use]
     pub fn of(
         mut spec: TableSpec,
-        copies: u32,
+        options: &TableOptions,
         rows: Option<u64>,
         expected_rows: Option<u64>,
         cluster: &ClusterStatus,
     ) -> Self {
+        let copies = options.copies();
         let fit = cluster
             .nodes
             .iter()
@@ -58,10 +64,9 @@ impl Plan {
             TableKind::Hashed => rows.or(expected_rows).unwrap_or(0),
         };
         let entries = cluster.nodes.iter().map(|node| &node.entry);
-        let page = page_bytes(
-            entries.filter(|entry| nodes.contains(&entry.node)),
-            spec.tier,
-        );
+        let entries = entries.filter(|entry| nodes.contains(&entry.node));
+        let page = page_bytes(entries.clone(), spec.tier);
+        let counted = |sealed| QuotaCost::of(&spec, options, sealed, entries.clone()).bytes(rows);
         let bytes = |sealed| table_bytes(&spec, rows, sealed, page).saturating_mul(copies.into());
         Self {
             replicas: copies,
@@ -73,6 +78,8 @@ impl Plan {
             nodes: nodes.len(),
             mutable_bytes: bytes(false),
             sealed_bytes: bytes(true),
+            quota_bytes: counted(false),
+            sealed_quota_bytes: counted(true),
             free_bytes: free_bytes(cluster, spec.tier),
             name: spec.name,
         }
@@ -92,6 +99,8 @@ impl Plan {
             ("nodes", self.nodes.to_string()),
             ("memory while mutable", bytes(self.mutable_bytes)),
             ("memory when sealed", bytes(self.sealed_bytes)),
+            ("quota while mutable", bytes(self.quota_bytes)),
+            ("quota when sealed", bytes(self.sealed_quota_bytes)),
             ("free in the cluster", bytes(self.free_bytes)),
         ])
     }

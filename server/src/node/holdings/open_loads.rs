@@ -14,6 +14,7 @@ use mneme_proto::tenant::{TENANT_DEFAULT, TENANT_PREFIX};
 
 use crate::clock::now_ms;
 use crate::limits::{LOAD_IDLE, LOADS_MAX, SEAL_IDLE};
+use crate::shard::rows::Room;
 
 /// A load that takes rows. Its shards are filled in parallel.
 #[derive(Debug)]
@@ -22,6 +23,8 @@ pub(crate) struct OpenLoad {
     used_ms: AtomicU64,
     shards: BTreeMap<ShardIndex, Mutex<SealedBuilder>>,
     place: Arc<FairPermit>,
+    /// What it has claimed of its tenant's quota. String ids are claimed as they arrive.
+    pub(crate) claimed: tokio::sync::Mutex<Room>,
 }
 
 /// The table and the generation that is loaded or sealed.
@@ -56,6 +59,7 @@ impl OpenLoad {
             used_ms: now_ms().into(),
             shards,
             place,
+            claimed: Room::default().into(),
         }
     }
 

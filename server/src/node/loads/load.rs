@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use mneme_memory::SealedBuilder;
+use mneme_memory::StringIds;
 use mneme_net::Principal;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::frame::{FrameError, LoadView};
@@ -17,6 +18,7 @@ use crate::engine::load_of;
 use crate::node::holdings::{LoadKey, OpenLoad};
 use crate::node::parallel::parallel_map;
 use crate::shard::refusal_of;
+use crate::shard::rows::Room;
 use crate::tables::Table;
 use crate::tables::row_limit::check_load;
 
@@ -52,7 +54,8 @@ impl Loads {
         }
         let rows: u64 = shards.iter().map(|(_, rows)| *rows).sum();
         check_load(&table, rows)?;
-        (table.allowance.claim_version(&table, generation, rows)).await?;
+        let room = Room { rows, id_bytes: 0 };
+        (table.allowance.claim_version(&table, generation, room)).await?;
         let bytes = rows.saturating_mul(table.rules.row_bytes as u64);
         self.storage.wait_for_memory(&table, bytes).await;
         let mut numbers = self.catalogue.numbers(shards.len() as u64).await?;
@@ -73,6 +76,7 @@ impl Loads {
         })?;
         let shards = shards.into_iter().collect();
         let load = OpenLoad::new(table.rules.row_bytes as u32, shards, permit);
+        *load.claimed.lock().await = room;
         self.open.insert((table.id, generation), load);
         if self.holdings.engine.tables.get(table.id).is_none() {
             // The table was dropped during the allocation, so the load will never be finished.
@@ -116,7 +120,8 @@ impl Loads {
         let malformed = |error: &FrameError| Refusal::Malformed {
             why: error.to_string(),
         };
-        let load = self.open.get(load_of(&body)?)?;
+        let key = load_of(&body)?;
+        let load = self.open.get(key)?;
         let view = LoadView::parse(&body, load.row_bytes()).map_err(|e| malformed(&e))?;
         let shard = ShardIndex(view.header.shard.get());
         let table = self
@@ -124,6 +129,20 @@ impl Loads {
             .table(TableId(view.header.table.get()))
             .await?;
         table.rules.check_ids(!view.ids.0.is_empty())?;
+        if !view.ids.0.is_empty() {
+            let mut claimed = load.claimed.lock().await;
+            let id_bytes = claimed.id_bytes + view.ids.map(StringIds::cost).sum::<u64>();
+            let room = Room {
+                id_bytes,
+                ..*claimed
+            };
+            let granted = table.allowance.claim_version(&table, key.1, room).await;
+            if matches!(granted, Err(Refusal::OverQuota { .. })) {
+                // The catalogue no longer counts this load.
+                block_in_place(|| self.open.give_up(key));
+            }
+            *claimed = granted.map(|()| room)?;
+        }
         block_in_place(|| {
             let mut builder = load.shard(shard)?;
             builder

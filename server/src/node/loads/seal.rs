@@ -20,9 +20,19 @@ use crate::limits::{ROWS_PER_COPY, SEAL_ENTRY_WAIT};
 use crate::log::Primary;
 use crate::node::parallel::parallel_map;
 use crate::shard::refusal_of;
+use crate::shard::rows::Room;
 use crate::shard::rows::Rows;
 use crate::shard::work::Work;
-use crate::tables::{Commit, LocalShard, MutableShard, Outage};
+use crate::tables::{Commit, LocalShard, MutableShard, Outage, Table};
+
+/// The rows and string ids of this node's mutable shards.
+fn room_of_rows(table: &Table) -> Room {
+    let shards = || table.shards().map(|(_, shard)| shard);
+    Room {
+        rows: shards().map(|shard| shard.reader.rows()).sum(),
+        id_bytes: shards().map(|s| s.core().rows().ids.used_bytes()).sum(),
+    }
+}
 
 impl Loads {
     /// Copies the mutable shards of this node into a sealed generation. Pushes are refused until
@@ -49,8 +59,9 @@ impl Loads {
             }
         }
         self.check_resources(table.shards().count())?;
-        let rows = table.shards().map(|(_, shard)| shard.reader.rows()).sum();
-        (table.allowance.claim_version(&table, generation, rows)).await?;
+        (table.allowance)
+            .claim_version(&table, generation, room_of_rows(&table))
+            .await?;
         self.storage.wait_for_memory(&table, table.bytes()).await;
         let mut numbers = self.catalogue.numbers(table.places.len() as u64).await?;
         let copying = self.open.copying((table.id, generation));

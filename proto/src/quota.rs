@@ -1,0 +1,99 @@
+//! What a table counts towards its tenant's `max-bytes` (I-12).
+//!
+//! The figures follow from a table's settings and its number of rows, so that they can be shown
+//! before the table exists. They cover all memory of its shards, except for the rounding of sizes.
+
+use std::collections::BTreeMap;
+
+use crate::control::SealedVersion;
+use crate::layout::HEADER_PAGE_BYTES;
+use crate::limits::{DENSE_ROW_OVERHEAD_BYTES, HASHED_ROW_OVERHEAD_BYTES};
+use crate::map::{Descriptor, NodeEntry};
+use crate::schema::{TableKind, TableSpec};
+use crate::string_ids::KeyType;
+use crate::table_options::TableOptions;
+
+impl TableSpec {
+    /// The bytes that one copy of a row counts towards its tenant's `max-bytes`.
+    #[must_use]
+    pub fn quota_row_bytes(&self, is_sealed: bool) -> u64 {
+        let [row, state] = [self.row_bytes(), self.state_bytes()]
+            .map(|bytes| u64::from(bytes).next_multiple_of(size_of::<u64>() as u64));
+        match (self.kind, is_sealed) {
+            (TableKind::Hashed, false) => row + state + HASHED_ROW_OVERHEAD_BYTES,
+            (TableKind::Hashed, true) => row + HASHED_ROW_OVERHEAD_BYTES,
+            (TableKind::Dense { .. }, false) => row + state + DENSE_ROW_OVERHEAD_BYTES,
+            (TableKind::Dense { .. }, true) => row,
+        }
+    }
+
+    /// The number of rows that count at least as much as string ids of `id_bytes`.
+    #[must_use]
+    pub fn quota_rows_for_ids(&self, id_bytes: u64, is_sealed: bool) -> u64 {
+        id_bytes.div_ceil(self.quota_row_bytes(is_sealed).max(1))
+    }
+
+    /// The number of rows that a sealed shard counts as. Only its node knows the size of its string
+    /// ids, so a shard with ids counts at least the memory that it takes.
+    #[must_use]
+    pub fn quota_rows_of(&self, region: &Descriptor) -> u64 {
+        match self.key_type {
+            KeyType::String => (region.rows).max(self.quota_rows_for_ids(region.bytes, true)),
+            KeyType::U64 => region.rows,
+        }
+    }
+}
+
+impl SealedVersion {
+    /// The number of rows that the version counts as.
+    #[must_use]
+    pub fn quota_rows(&self, spec: &TableSpec) -> u64 {
+        let copies = self.replicas.iter();
+        let shards = copies.map(|copy| (copy.shard, spec.quota_rows_of(&copy.region)));
+        BTreeMap::from_iter(shards).values().sum()
+    }
+}
+
+/// What the mutable rows of a table count, or one sealed version of it, with all their copies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QuotaCost {
+    /// The bytes that count without any row: the least size of each shard, and the sketch.
+    pub fixed_bytes: u64,
+    /// The bytes of each row.
+    pub row_bytes: u64,
+}
+
+impl QuotaCost {
+    /// The cost of a table whose shards are on `nodes`. A shard has a header, and a page each for
+    /// rows, optimizer state and index. That is the largest page that the nodes have in the
+    /// table's tier.
+    pub fn of<'a>(
+        spec: &TableSpec,
+        options: &TableOptions,
+        is_sealed: bool,
+        nodes: impl IntoIterator<Item = &'a NodeEntry>,
+    ) -> Self {
+        let media = nodes.into_iter().flat_map(|node| &node.media);
+        let pages = media.filter(|medium| spec.tier.admits(medium.tier));
+        let page = pages.fold(HEADER_PAGE_BYTES, |page, m| page.max(m.page_bytes.into()));
+        let has_state = !is_sealed && spec.state_bytes() > 0;
+        let parts = 1 + u64::from(has_state) + u64::from(spec.kind == TableKind::Hashed);
+        let (copies, retention) = (u64::from(options.copies()), &options.retention);
+        let sketch = match !is_sealed && retention.filters_keys() {
+            true => retention.effective_sketch_bytes(),
+            false => 0,
+        };
+        let shards = (HEADER_PAGE_BYTES + parts * page) * u64::from(spec.shards.max(1));
+        Self {
+            fixed_bytes: shards.saturating_mul(copies).saturating_add(sketch),
+            row_bytes: spec.quota_row_bytes(is_sealed).max(1) * copies,
+        }
+    }
+
+    /// The bytes that count if there are `rows` rows.
+    #[must_use]
+    pub const fn bytes(self, rows: u64) -> u64 {
+        (rows.saturating_mul(self.row_bytes)).saturating_add(self.fixed_bytes)
+    }
+}

@@ -1,0 +1,82 @@
+//! Counts the rows that a frame would insert, and the room that a table takes on this node. Row
+//! limits and byte quotas are enforced on these counts.
+
+use std::collections::BTreeMap;
+
+use mneme_memory::StringIds;
+use mneme_proto::frame::PushMode;
+use mneme_proto::string_ids::IdList;
+use rustc_hash::FxHashMap;
+
+use crate::shard::rows::Room;
+use crate::tables::Table;
+use crate::tables::row_limit::ShardKeys;
+
+/// The rows of a frame that neither exist nor are about to, by shard.
+#[derive(Debug, Default)]
+pub(super) struct NewRows(BTreeMap<u32, Room>);
+
+impl NewRows {
+    /// Looks the keys up. Each counts once. `ids` has the string id of each key, or none.
+    pub(super) fn of<'k>(
+        table: &Table,
+        mode: PushMode,
+        keys: impl Iterator<Item = ShardKeys<'k>>,
+        mut ids: IdList<'_>,
+    ) -> Self {
+        let mut all = BTreeMap::<u32, Room>::new();
+        for (shard, keys) in keys {
+            let mut keys: Vec<u64> = keys.iter().map(|key| key.get()).collect();
+            let costs = ids.split_off_first(keys.len()).map(StringIds::cost);
+            let costs: FxHashMap<u64, u64> = keys.iter().copied().zip(costs).collect();
+            keys.retain(|key| table.rules.padding_key != Some(*key));
+            keys.sort_unstable();
+            keys.dedup();
+            let place = table.places.get(shard as usize);
+            // A shard that is not here refuses its part anyway.
+            if let Some(mutable) = place.and_then(|place| place.mutable.as_ref()) {
+                mutable.core().unlogged().keep_new(&mut keys, mode);
+                let new = all.entry(shard).or_default();
+                new.rows += keys.len() as u64;
+                new.id_bytes += keys.iter().filter_map(|key| costs.get(key)).sum::<u64>();
+            }
+        }
+        Self(all)
+    }
+
+    /// Their number.
+    pub(super) fn rows(&self) -> u64 {
+        self.0.values().map(|new| new.rows).sum()
+    }
+
+    /// The room that they take if they use none of deleted rows.
+    pub(super) fn room(&self, table: &Table) -> u64 {
+        in_rows(table, self.0.values().copied())
+    }
+
+    /// The room that the node's primaries take with these rows, as a quota counts it.
+    pub(super) fn room_of_table(&self, table: &Table) -> u64 {
+        let new = |shard: u32| self.0.get(&shard).copied().unwrap_or_default();
+        let shards = table.primaries();
+        in_rows(table, shards.map(|(at, s)| s.core().room_with(new(at.0))))
+    }
+}
+
+/// The room that the node's primaries take, as a quota counts it.
+pub(super) fn room_taken(table: &Table) -> u64 {
+    NewRows::default().room_of_table(table)
+}
+
+/// The rows of the node's primaries. Uncommitted ones count too: their requests have dropped their
+/// permits.
+pub(super) fn count_rows(table: &Table) -> u64 {
+    let shards = table.primaries();
+    shards.map(|(_, shard)| shard.core().pending_rows()).sum()
+}
+
+/// The sum of `rooms`, with string ids as the number of rows of their size.
+pub(super) fn in_rows(table: &Table, rooms: impl IntoIterator<Item = Room>) -> u64 {
+    let sum = |(rows, ids), room: Room| (rows + room.rows, ids + room.id_bytes);
+    let (rows, id_bytes) = rooms.into_iter().fold((0, 0), sum);
+    rows + table.spec.quota_rows_for_ids(id_bytes, false)
+}

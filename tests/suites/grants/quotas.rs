@@ -1,0 +1,247 @@
+//! A byte quota bounds the memory that its tenant really takes (I-12).
+
+use mneme_client::blocking::Client;
+use mneme_client::{ClientError, LoadRows, PushMode, PushOptions};
+use mneme_tests::limits::SOON;
+use mneme_tests::{Dev, Mneme, wait_until};
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{Rng, SeedableRng};
+
+use super::tenants::{connect, member, words};
+
+const QUOTA: u64 = 3 << 20;
+
+/// The tenant `red` on two nodes, with one client.
+struct Red {
+    dev: Dev,
+    client: Client,
+    ann: Mneme,
+}
+
+impl Red {
+    fn new() -> Self {
+        let dev = Dev::start_with(&["--nodes", "2"]);
+        (dev.mneme()).ok(&words(&format!("tenant create red --max-bytes {QUOTA}")));
+        let config = member(&dev, "ann", Some("red"));
+        let (client, ann) = (connect(&config), Mneme::on(&config));
+        Self { dev, client, ann }
+    }
+
+    fn counted(&self) -> u64 {
+        self.client.tenant("red").unwrap().usage.bytes
+    }
+
+    /// What the pools of all nodes have given out.
+    fn memory(&mut self) -> u64 {
+        let metrics = self.dev.process().metrics();
+        let pools = metrics.lines().filter_map(|line| {
+            let (_, bytes) = line
+                .strip_prefix("mneme_pool_used_bytes")?
+                .rsplit_once(' ')?;
+            bytes.parse::<f64>().ok()
+        });
+        pools.reduce(|a, b| a + b).expect("a pool") as u64
+    }
+
+    /// Assigns or deletes rows. With an `id_bytes` above 0 the keys are strings of that length.
+    fn push(
+        &self,
+        (name, id_bytes): (&str, usize),
+        mode: PushMode,
+        keys: std::ops::Range<u64>,
+    ) -> Result<(), ClientError> {
+        let (table, options) = (self.client.table(name)?, PushOptions::default());
+        let dim = u64::from(mode != PushMode::Delete) * u64::from(table.spec().row_bytes() / 4);
+        let values = vec![1.0_f32; ((keys.end - keys.start) * dim) as usize];
+        let ids = Vec::from_iter(keys.clone().map(|key| format!("{key:0id_bytes$}")));
+        match id_bytes {
+            0 => table.push(mode, &Vec::from_iter(keys), &values[..], &options),
+            _ => table.push_strings(mode, &ids, &values[..], &options),
+        }
+        .map(drop)
+    }
+
+    /// Adds rows from key `first` on until the quota refuses. Returns the key after the last tried.
+    fn fill(&self, table: (&str, usize), first: u64) -> u64 {
+        let row_bytes = self.client.table(table.0).unwrap().spec().row_bytes();
+        let batch = QUOTA / 16 / (u64::from(row_bytes) + 48 + table.1 as u64);
+        let batches = (0..20).map(|at| first + at * batch..first + (at + 1) * batch);
+        for keys in batches {
+            if let Err(error) = self.push(table, PushMode::Assign, keys.clone()) {
+                assert!(error.over_quota().is_some(), "{error}");
+                return keys.end;
+            }
+        }
+        panic!("{table:?} takes more rows than the quota has room for");
+    }
+
+    /// Runs a command that nothing but the quota may refuse. Returns whether it succeeded.
+    fn attempt(&self, line: &str) -> bool {
+        let said = self.ann.run(&words(line));
+        assert!(
+            said.code == 0 || said.stderr.contains("max-bytes"),
+            "{said:?}"
+        );
+        said.code == 0
+    }
+}
+
+/// Creates a table with random options, and uses all the room that it is given.
+fn take_room(red: &Red, name: &str, rng: &mut StdRng) {
+    let mut any = |options: &[&'static str]| *options.choose(rng).unwrap();
+    let common = [
+        any(&["--shards 1", "--shards 4", "--shards 32", "--shards 128"]),
+        any(&["--replicas 1", "--replicas 1", "--replicas 2"]),
+        "--durability memory",
+    ];
+    let create = format!("table create {name} {}", common.join(" "));
+    let (dim, kind) = (
+        any(&["1", "3", "100"]),
+        any(&["dense", "ids", "hashed", "hashed"]),
+    );
+    let optimizer = any(&["none", "adam"]);
+    let sketch = any(&["4KiB", "1MiB", "100MiB"]);
+    let (id_bytes, rows) = (rng.random_range(8..1000), rng.random_range(1..200_000));
+    let hashed = format!("{create} --kind hashed --dtype f32 --dim {dim} --optimizer {optimizer}");
+    let (line, id_bytes) = match kind {
+        "dense" => (
+            format!("{create} --kind dense --rows {rows} --dtype u8 --dim {dim}"),
+            0,
+        ),
+        "ids" => (format!("{hashed} --key-type string"), id_bytes),
+        _ => (hashed, 0),
+    };
+    if !red.attempt(&line) {
+        return;
+    }
+    if kind != "dense" {
+        let end = match rng.random() {
+            true => red.fill((name, id_bytes), 0),
+            false => red
+                .push((name, id_bytes), PushMode::Assign, 0..900)
+                .map_or(0, |()| 900),
+        };
+        if rng.random() {
+            (red.push((name, id_bytes), PushMode::Delete, end / 20..end)).unwrap();
+        }
+        if rng.random()
+            && red.attempt(&format!(
+                "table set {name} --admit-after 2 --sketch-bytes {sketch}"
+            ))
+        {
+            let pushed = red.push((name, id_bytes), PushMode::Add, 1 << 40..(1 << 40) + 900);
+            assert!(pushed.is_ok() || pushed.unwrap_err().over_quota().is_some());
+        }
+    }
+    if rng.random_ratio(1, 3) {
+        red.attempt(&format!("table seal {name}"));
+    }
+}
+
+/// I-12: the margin is the one that docs/tenants.md states.
+#[test]
+fn random_tables_stay_within_their_quota() {
+    let seeds = std::env::var("MNEME_QUOTA_SEEDS").map_or(3, |seeds| seeds.parse().unwrap());
+    let (mut red, mut most) = (Red::new(), 0);
+    for seed in 0..seeds {
+        let mut rng = StdRng::seed_from_u64(seed);
+        for step in 0..10 {
+            take_room(&red, &format!("t{seed}-{step}"), &mut rng);
+            // Outgrown indexes, and mutable rows that a version has replaced, are freed later.
+            wait_until(SOON, &format!("seed {seed}, step {step} fits"), || {
+                red.memory() <= QUOTA + QUOTA / 4
+            });
+            most = most.max(red.memory());
+            let tables = red.client.list_tables().unwrap();
+            let is_last = step == 9;
+            for table in tables.iter().filter(|_| is_last || rng.random_ratio(1, 4)) {
+                red.client.drop_table(&table.spec.name).unwrap();
+            }
+        }
+    }
+    assert!(most > QUOTA / 2, "the tenant never took more than {most} B");
+}
+
+#[test]
+fn a_dry_run_shows_what_a_table_counts() {
+    let mut red = Red::new();
+    let create = "table create t --kind hashed --dtype f32 --dim 16 --optimizer adagrad";
+    let counts = |red: &Red, bytes: &serde_json::Value| {
+        wait_until(SOON, "the plan is the use", || *bytes == red.counted());
+    };
+    let admitting = format!("{create} --admit-after 2 --sketch-bytes 1MiB");
+    let plan = red
+        .ann
+        .json(&words(&format!("{admitting} --rows 200 --dry-run")));
+    let large = format!("{create} --admit-after 2 --sketch-bytes 120MiB");
+    assert!(!red.attempt(&large) && !red.attempt(&format!("{create} --shards 1024")));
+    red.ann.ok(&words(&admitting));
+    assert!(!red.attempt("table set t --sketch-bytes 120MiB"));
+    red.push(("t", 0), PushMode::Assign, 0..200).unwrap();
+    counts(&red, &plan["quota_bytes"]);
+    assert!(red.memory() <= plan["shards"].as_u64().unwrap() * (16 << 10));
+    red.ann.ok(&words("table seal t"));
+    counts(&red, &plan["sealed_quota_bytes"]);
+
+    // The mutable rows are on disk now. They come back only where there is room for them.
+    red.ann.ok(&words(
+        "table create other --kind hashed --dtype f32 --dim 100",
+    ));
+    red.fill(("other", 0), 0);
+    assert!(!red.attempt("table rollback t"));
+    red.client.drop_table("other").unwrap();
+    red.ann.ok(&words("table rollback t"));
+}
+
+#[test]
+fn deleted_rows_count_until_they_are_compacted() {
+    let red = Red::new();
+    let (ids, other) = (("t", 300), ("other", 0));
+    let create = "--kind hashed --dtype f32 --dim 1 --shards 2";
+    (red.ann).ok(&words(&format!(
+        "table create t {create} --key-type string"
+    )));
+    red.ann.ok(&words(&format!("table create other {create}")));
+    let end = red.fill(ids, 0);
+    assert!(end < QUOTA / 300, "{end}");
+    red.push(ids, PushMode::Delete, 100..end).unwrap();
+    // The same happens to a tenant whose quota an upgrade makes too small.
+    let admin = red.dev.mneme();
+    admin.ok(&words("tenant set red --max-bytes 1MiB"));
+    assert!(red.counted() > QUOTA * 3 / 4);
+    red.push(ids, PushMode::Add, 0..100).unwrap();
+    red.push(ids, PushMode::Assign, end..end + 1000).unwrap();
+    let refused = red.push(other, PushMode::Assign, 0..1).unwrap_err();
+    assert!(refused.to_string().contains("compact"), "{refused}");
+
+    admin.ok(&words("tenant set red --max-bytes none"));
+    wait_until(SOON, "it counts without a quota too", || {
+        red.counted() > QUOTA * 3 / 4
+    });
+    admin.ok(&words("tenant set red --max-bytes 1MiB"));
+    red.ann.ok(&words("table compact t --wait"));
+    wait_until(SOON, "the room is free", || red.counted() < 1 << 20);
+    red.push(other, PushMode::Assign, 0..1000).unwrap();
+}
+
+#[test]
+fn the_string_ids_of_a_version_count_as_they_arrive() {
+    let mut red = Red::new();
+    let create = "table create t --kind hashed --dtype f32 --dim 1 --key-type string --shards 2";
+    red.ann.ok(&words(create));
+    let table = red.client.table("t").unwrap();
+    let load = |rows: usize| {
+        let ids = Vec::from_iter((0..rows).map(|key| format!("{key:01000}")));
+        let keys = Vec::from_iter(ids.iter().map(|id| mneme_client::string_key(id)));
+        let mut loader = table.load(LoadRows::Keys(&keys), None)?;
+        loader.put_strings(&ids, &vec![0; 4 * rows])?;
+        loader.publish()
+    };
+    let refused = load(10_000).unwrap_err();
+    assert!(refused.over_quota().is_some(), "{refused}");
+    load(2000).unwrap();
+    assert!(red.counted() > 2000 * 1000);
+    assert!(load(2000).unwrap_err().over_quota().is_some());
+    wait_until(SOON, "only one version is left", || red.memory() < QUOTA);
+}
