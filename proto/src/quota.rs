@@ -32,26 +32,6 @@ impl TableSpec {
     pub fn quota_rows_for_ids(&self, id_bytes: u64, is_sealed: bool) -> u64 {
         id_bytes.div_ceil(self.quota_row_bytes(is_sealed).max(1))
     }
-
-    /// The number of rows that a sealed shard counts as. Only its node knows the size of its string
-    /// ids, so a shard with ids counts at least the memory that it takes.
-    #[must_use]
-    pub fn quota_rows_of(&self, region: &Descriptor) -> u64 {
-        match self.key_type {
-            KeyType::String => (region.rows).max(self.quota_rows_for_ids(region.bytes, true)),
-            KeyType::U64 => region.rows,
-        }
-    }
-}
-
-impl SealedVersion {
-    /// The number of rows that the version counts as.
-    #[must_use]
-    pub fn quota_rows(&self, spec: &TableSpec) -> u64 {
-        let copies = self.replicas.iter();
-        let shards = copies.map(|copy| (copy.shard, spec.quota_rows_of(&copy.region)));
-        BTreeMap::from_iter(shards).values().sum()
-    }
 }
 
 /// What the mutable rows of a table count, or one sealed version of it, with all their copies.
@@ -62,6 +42,8 @@ pub struct QuotaCost {
     pub fixed_bytes: u64,
     /// The bytes of each row.
     pub row_bytes: u64,
+    /// The least size of one copy of a shard.
+    shard_bytes: u64,
 }
 
 impl QuotaCost {
@@ -84,8 +66,10 @@ impl QuotaCost {
             true => retention.effective_sketch_bytes(),
             false => 0,
         };
-        let shards = (HEADER_PAGE_BYTES + parts * page) * u64::from(spec.shards.max(1));
+        let shard_bytes = HEADER_PAGE_BYTES + parts * page;
+        let shards = shard_bytes * u64::from(spec.shards.max(1));
         Self {
+            shard_bytes,
             fixed_bytes: shards.saturating_mul(copies).saturating_add(sketch),
             row_bytes: spec.quota_row_bytes(is_sealed).max(1) * copies,
         }
@@ -95,5 +79,24 @@ impl QuotaCost {
     #[must_use]
     pub const fn bytes(self, rows: u64) -> u64 {
         (rows.saturating_mul(self.row_bytes)).saturating_add(self.fixed_bytes)
+    }
+
+    /// The number of rows that a sealed shard counts as. Only its node knows the size of its string
+    /// ids, so a shard with ids counts at least the memory that it takes.
+    #[must_use]
+    pub fn rows_of_shard(self, spec: &TableSpec, region: &Descriptor) -> u64 {
+        let beyond = region.bytes.saturating_sub(self.shard_bytes);
+        match spec.key_type {
+            KeyType::String => region.rows.max(spec.quota_rows_for_ids(beyond, true)),
+            KeyType::U64 => region.rows,
+        }
+    }
+
+    /// The number of rows that a version counts as.
+    #[must_use]
+    pub fn rows_of_version(self, spec: &TableSpec, version: &SealedVersion) -> u64 {
+        let copies = version.replicas.iter();
+        let shards = copies.map(|copy| (copy.shard, self.rows_of_shard(spec, &copy.region)));
+        BTreeMap::from_iter(shards).values().sum()
     }
 }

@@ -324,6 +324,9 @@ pub const BACKUP_SHORTAGE_KEPT: Duration = Duration::from_millis(500);
 /// The most rows that a backup reserves memory for ahead, in one shard: two of the largest pushes.
 pub const BACKUP_ROOM_ROWS_MAX: u64 = 2 * FRAME_KEYS_MAX as u64;
 
+/// Under a byte quota, a backup keeps memory ready for one part in this many of its shard's rows.
+pub(crate) const BACKUP_ROOM_QUOTA_PART: u64 = 16;
+
 /// How often a request is ordered again after backups have reserved memory for it. Other requests
 /// may have used that memory first.
 pub const ROOM_TRIES: u32 = 8;

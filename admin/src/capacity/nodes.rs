@@ -274,8 +274,9 @@ fn check_release(
     check_disks(&map, &client.status()?)?;
     within_limits(client, &map.spec, &[], incoming.rows, true)?;
     let rows = with_ids(&map.spec, incoming.rows, incoming.id_bytes, true);
-    let more = rows.saturating_sub(previous.quota_rows(&map.spec));
-    let bytes = more.saturating_mul(quota_cost(&map, true).row_bytes);
+    let cost = quota_cost(&map, true);
+    let more = rows.saturating_sub(cost.rows_of_version(&map.spec, previous));
+    let bytes = more.saturating_mul(cost.row_bytes);
     Ok(client.check_quota(&name, bytes)?)
 }
 

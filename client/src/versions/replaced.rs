@@ -8,10 +8,8 @@ use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse, TableRef,
 };
 use mneme_proto::map::{ShardEntry, TableState};
-use mneme_proto::quota::QuotaCost;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::table_options::ReplacedShard;
-use mneme_proto::tenant::TenantRequest;
 
 use super::copies::{Participant, Participants};
 use crate::cluster::unexpected;
@@ -112,27 +110,6 @@ impl Table {
         }
     }
 
-    /// Checks that `rows` mutable rows fit the tenant's quota in place of the previous version.
-    /// The catalogue checks the rest, but does not know the number of a hashed table's rows.
-    async fn check_quota_for_mutable(&self, rows: u64, until: Instant) -> Result<(), ClientError> {
-        let map = self.map();
-        let cost = |is_sealed| QuotaCost::of(&map.spec, &map.options, is_sealed, &map.nodes);
-        let previous = self.versions_until(until).await?.previous;
-        let freed = previous.map_or(0, |version| cost(true).bytes(version.quota_rows(&map.spec)));
-        let request = CatalogueRequest::Tenant(TenantRequest::CheckRoom {
-            tenant: map.spec.tenant.clone(),
-            table: map.spec.name.clone(),
-            bytes: match cost(false).bytes(rows).checked_sub(freed) {
-                None | Some(0) => return Ok(()),
-                Some(bytes) => bytes,
-            },
-        });
-        match self.cluster().ask(request, until).await {
-            Ok(_) | Err(ClientError::Refused(Refusal::Version { .. })) => Ok(()),
-            Err(error) => Err(error),
-        }
-    }
-
     /// Has the catalogue restore the mutable table, and waits until all its shards are served.
     pub(super) async fn restore_mutable(
         &self,
@@ -143,7 +120,6 @@ impl Table {
         let bytes = rows.saturating_mul(u64::from(spec.row_bytes() + spec.state_bytes()));
         // The nodes read all rows, and write them again as checkpoints.
         let until = self.cluster().deadline(deadline) + 4 * made_within(bytes);
-        self.check_quota_for_mutable(rows, until).await?;
         let table = TableRef::Id(self.id());
         cached
             .ask(CatalogueRequest::RestoreMutable { table }, until)

@@ -19,7 +19,7 @@ use mneme_proto::ids::{ClusterId, PoolId};
 
 use crate::device::{Device, DeviceError, OwnedDevice, Owner, Shortage};
 use crate::layout::plan;
-use crate::limits::{EXTENT_BYTES, PAGE_BYTES, RUNS_MAX};
+use crate::limits::{EXTENT_BYTES, RUNS_MAX};
 use crate::pool::folder::{Damaged, Folder};
 use crate::pool::machine::check_machine;
 pub use crate::pool::machine::machine_bytes;
@@ -33,6 +33,8 @@ pub struct Pool {
     spec: PoolSpec,
     limit_bytes: u64,
     can_be_pinned: bool,
+    /// The size of the system's ordinary pages. Some ARM hosts have 16 or 64 KiB.
+    small_page_bytes: u64,
     used_bytes: AtomicU64,
     /// The pool's regions, for `usage`. Dead entries are removed when a region is registered.
     regions: Mutex<Vec<Weak<Region>>>,
@@ -162,6 +164,8 @@ impl Pool {
         let node = spec.numa.and_then(|node| Sysfs::default().numa_node(node));
         let would_move = node.is_some_and(|node| !node.has_cpus && node.movable_percent > Some(0));
         Ok(Arc::new(Self {
+            // SAFETY: `sysconf` only reads a setting.
+            small_page_bytes: unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as u64,
             can_be_pinned: !would_move
                 && folder.as_ref().is_none_or(Folder::in_memory)
                 && device.as_ref().is_none_or(Device::in_memory),
@@ -326,7 +330,7 @@ impl Pool {
         if self.spec.huge || self.device.is_some() {
             EXTENT_BYTES
         } else {
-            PAGE_BYTES
+            self.small_page_bytes
         }
     }
 

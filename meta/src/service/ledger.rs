@@ -115,10 +115,12 @@ impl Costs {
 }
 
 /// The rows that a sealed version counts as, as far as its nodes have reported it.
-fn version_rows(table: &TableRecord, version: TableGeneration) -> u64 {
+fn version_rows(table: &TableRecord, version: TableGeneration, cost: QuotaCost) -> u64 {
     let rows = |shard: &ShardRecord| {
         let regions = shard.replicas.iter().filter_map(|r| r.region(version));
-        regions.map(|region| table.spec.quota_rows_of(region)).max()
+        regions
+            .map(|region| cost.rows_of_shard(&table.spec, region))
+            .max()
     };
     sum(table.shards.iter().filter_map(rows))
 }
@@ -203,11 +205,7 @@ impl Ledger {
         let mutable = match table.spec.kind {
             _ if !table.takes_pushes() => 0,
             TableKind::Dense { rows } => costs.mutable.bytes(rows),
-            TableKind::Hashed => {
-                let nodes = primary_nodes(table).into_iter();
-                let rows = nodes.map(|node| self.rows_on(counts, table, node));
-                costs.mutable.bytes(sum(rows))
-            }
+            TableKind::Hashed => costs.mutable.bytes(self.hashed_rows(counts, table)),
         };
         let mut versions = table.loads.clone();
         versions.extend([table.generation, table.previous]);
@@ -218,28 +216,29 @@ impl Ledger {
         mutable.saturating_add(sum(sealed))
     }
 
-    /// The bytes by which a request makes a table larger. The catalogue does not know how many
-    /// rows of a hashed table a rollback brings back, so the client checks those.
+    /// The bytes by which a request makes a table larger. Nodes have counted the rows that a
+    /// rollback brings back when its client asked them for those.
     pub(super) fn growth(
         &self,
-        known @ (state, _): (&State, &Counts),
+        known @ (state, counts): (&State, &Counts),
         table: &TableRecord,
         request: &CatalogueRequest,
     ) -> u64 {
         let costs = Costs::of(state, table);
         let now = self.table_bytes(known, table, costs);
-        let initial = |kind| match kind {
+        let mutable = |kind, hashed_rows| match kind {
             TableKind::Dense { rows } => costs.mutable.bytes(rows),
-            TableKind::Hashed => costs.mutable.bytes(0),
+            TableKind::Hashed => costs.mutable.bytes(hashed_rows),
         };
         match (request, table.options.replaced) {
             (CatalogueRequest::ResetTable { .. }, _) => {
-                initial(table.spec.kind).saturating_sub(now)
+                mutable(table.spec.kind, 0).saturating_sub(now)
             }
             (CatalogueRequest::RestoreMutable { .. }, Some(replaced)) => {
                 let previous = (table.previous != TableGeneration(0))
                     .then(|| self.sealed_bytes(state, table, table.previous, costs.sealed));
-                initial(replaced.kind).saturating_sub(previous.unwrap_or(0))
+                mutable(replaced.kind, self.hashed_rows(counts, table))
+                    .saturating_sub(previous.unwrap_or(0))
             }
             (CatalogueRequest::SetTable { options, .. }, _) => {
                 let (mut spec, mut settings) = (table.spec.clone(), table.options.clone());
@@ -264,6 +263,11 @@ impl Ledger {
         }
     }
 
+    fn hashed_rows(&self, counts: &Counts, table: &TableRecord) -> u64 {
+        let nodes = primary_nodes(table).into_iter();
+        sum(nodes.map(|node| self.rows_on(counts, table, node)))
+    }
+
     /// The mutable rows of a node's primaries, by the freshest source that knows these copies.
     fn rows_on(&self, counts: &Counts, table: &TableRecord, node: NodeId) -> u64 {
         let primaries = || table.shards.iter().map(|shard| shard.replicas.first());
@@ -276,7 +280,7 @@ impl Ledger {
         let counted = || counts.of(table, node).map(|count| count.rows);
         let reported = || {
             let own = primaries().flatten().filter(|primary| primary.node == node);
-            sum(own.filter_map(|p| Some(p.region(table.generation)?.rows)))
+            sum(own.filter_map(|p| Some(p.region(TableGeneration(0))?.rows)))
         };
         let rows = claimed.map(|count| count.rows);
         rows.or_else(counted).unwrap_or_else(reported)
@@ -290,7 +294,7 @@ impl Ledger {
         version: TableGeneration,
         cost: QuotaCost,
     ) -> u64 {
-        let reported = version_rows(table, version);
+        let reported = version_rows(table, version, cost);
         let runs = |(node, incarnation): &Process| {
             let record = state.check_incarnation(*node, *incarnation);
             record.is_ok_and(|record| !record.entry.dead)

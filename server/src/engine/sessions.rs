@@ -41,14 +41,15 @@ pub(super) fn admit(table: &Table, sessions: usize) -> Result<(), Refusal> {
     })
 }
 
-/// Counts each tenant's sessions anew. Near the budget, idle sessions expire. Beyond it, shards
-/// keep no further details of outcomes, which open sessions could otherwise add without a bound.
+/// Counts each tenant's sessions anew. Near the budget, idle sessions expire. Open sessions can still
+/// add notes, so shards keep no further ones once these alone take as much as the budget.
 pub(crate) fn review(tables: &[Arc<Table>], now_ms: u64) {
     let mut tenants = BTreeMap::<&str, Vec<&Table>>::new();
     for table in tables {
         tenants.entry(&table.spec.tenant).or_default().push(table);
     }
     let bytes = |(_, shard): (_, &Arc<MutableShard>)| shard.core().sessions().bytes();
+    let notes = |(_, shard): (_, &Arc<MutableShard>)| shard.core().sessions().notes_bytes();
     for tables in tenants.into_values() {
         let copies = || tables.iter().flat_map(|table| table.shards());
         let primaries = || tables.iter().flat_map(|table| table.primaries());
@@ -56,7 +57,7 @@ pub(crate) fn review(tables: &[Arc<Table>], now_ms: u64) {
         if let Some((quota, quota_bytes)) = tables[0].allowance.limited_quota() {
             let (used, limit) = (primaries().map(bytes).sum(), budget(quota_bytes));
             quota.session_bytes.store(used, Ordering::Relaxed);
-            keeps_notes = copies().map(bytes).sum::<u64>() < limit;
+            keeps_notes = copies().map(notes).sum::<u64>() < limit;
             if used > limit - limit / SESSIONS_EXPIRED_PART as u64 {
                 for (_, shard) in primaries() {
                     shard.core().expire_idle_sessions(now_ms);

@@ -90,6 +90,10 @@ pub struct Replica<R, S = Infallible> {
     min_copies: usize,
     /// The memory that backups are asked to keep ready for new rows.
     wanted: Room,
+    /// The most that one of the requests needs which wait for backups to reserve memory.
+    needed: Room,
+    /// Whether the table's tenant has a byte quota, which does not count what backups keep ready.
+    pub(crate) has_quota: bool,
     /// How often this copy has stopped being the primary.
     demotions: u64,
     /// Whether the copy was read from disk and has not met the rest of its set since. The other
@@ -156,6 +160,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             backups: Vec::new(),
             min_copies: 1,
             wanted: Room::NONE,
+            needed: Room::NONE,
+            has_quota: false,
             demotions: 0,
             is_starting: false,
             stage: Stage::Complete,

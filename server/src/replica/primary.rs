@@ -12,7 +12,7 @@ use mneme_proto::refusal::Refusal;
 
 use super::progress::{Asking, Progress, Removal};
 use super::{Append, CopyPart, LogStore, Replica, Reply, Role, Stage, Verdict};
-use crate::limits::{BACKUP_SHORTAGE_KEPT, BACKUP_SILENCE, CUT_OFF_WAIT};
+use crate::limits::{BACKUP_ROOM_QUOTA_PART, BACKUP_SHORTAGE_KEPT, BACKUP_SILENCE, CUT_OFF_WAIT};
 use crate::shard::entry::Entry;
 use crate::shard::rows::{Room, Rows};
 use crate::shard::work::Work;
@@ -165,13 +165,14 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             None if self.copies_to(node) => self.shard.held().index,
             None => return 0,
         };
+        let wanted = self.wanted_of_backups();
         let (shard, moving) = (&self.shard, self.moving.as_mut());
         let append = Append {
             shard: shard.index(),
             epoch: shard.epoch(),
             previous: shard.uncommitted(from).map_or(shard.applied(), Entry::id),
             commit: shard.last(),
-            wanted: self.wanted,
+            wanted,
             part: moving.map_or(CopyPart::None, |m| m.part(shard, node, piece_bytes)),
             entries: Vec::new(),
         };
@@ -352,6 +353,20 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         self.backups.iter().any(|b| b.asking != Asking::No)
     }
 
+    /// The memory that backups are to reserve. Under a quota that is what waiting requests need,
+    /// and otherwise a small part of the shard (I-12).
+    fn wanted_of_backups(&self) -> Room {
+        if !self.has_quota {
+            return self.wanted;
+        }
+        let most = (self.shard.pending_room()).map(|figure| figure / BACKUP_ROOM_QUOTA_PART);
+        let ready = self.wanted.zip(most, u64::min);
+        match self.is_asking() {
+            true => ready.zip(self.needed, u64::max),
+            false => ready,
+        }
+    }
+
     /// Checks that every backup has memory for the entry that was just ordered. The inner error is
     /// the refusal of a backup that is full. The outer error means that the backups are being
     /// asked.
@@ -374,6 +389,10 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         if needed.rows == 0 {
             return Ok(Ok(()));
         }
+        self.needed = match self.is_asking() {
+            true => self.needed.zip(needed, u64::max),
+            false => needed,
+        };
         let mut checked = Ok(Ok(()));
         for backup in &mut self.backups {
             let promised = self.shard.room_after(backup.confirmed);

@@ -201,6 +201,11 @@ impl Sessions {
         self.by_id.len() as u64 * SESSION_BYTES + self.notes_bytes
     }
 
+    /// The part of [`Sessions::bytes`] that the notes take.
+    pub(crate) const fn notes_bytes(&self) -> u64 {
+        self.notes_bytes
+    }
+
     /// Whether none is open.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -285,6 +290,7 @@ impl Sessions {
     /// Applies the entry that expires the sessions last used at or before `until_ms`.
     pub(super) fn expire(&mut self, until_ms: u64) {
         self.by_id.retain(|_, s| s.used_ms > until_ms);
+        self.by_id.shrink_to_fit();
         let by_id = &self.by_id;
         self.notes.retain(|(id, _), _| by_id.contains_key(id));
         self.notes_bytes = self.notes.values().map(Settled::note_bytes).sum();

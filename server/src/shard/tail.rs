@@ -64,7 +64,7 @@ impl<R: Rows> Shard<R> {
     }
 
     /// The rows and string ids once all entries are committed.
-    pub(super) fn pending_room(&self) -> Room {
+    pub(crate) fn pending_room(&self) -> Room {
         Room {
             rows: self.pending_rows(),
             id_bytes: self.rows.ids().used_bytes() + self.waiting.promised_id_bytes(),

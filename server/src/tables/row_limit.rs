@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex};
 
 use mneme_memory::StringIds;
 use mneme_proto::frame::PushMode;
-use mneme_proto::ids::TableGeneration;
+use mneme_proto::ids::{ShardIndex, TableGeneration};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::retention::rows_to_evict;
 use mneme_proto::string_ids::IdList;
@@ -206,7 +206,15 @@ impl Allowance {
         let new = found.as_ref().map_or(all, NewRows::rows);
         self.credit.store(0, Ordering::Relaxed);
         self.credit_limit.store(limit, Ordering::Relaxed);
-        if let Some(max) = max.filter(|_| new > alone.saturating_sub(rows)) {
+        let exceeded = max.filter(|_| new > alone.saturating_sub(rows));
+        let spare = match quota.zip(found) {
+            // The claim comes before the eviction, since a refused frame must remove no row.
+            Some((quota, found)) if exceeded.is_none() || evicts_at.is_some() => {
+                self.claim_room(quota, table, &found).await?
+            }
+            _ => u64::MAX,
+        };
+        if let Some(max) = exceeded {
             let own = || {
                 keys.flat_map(|(_, keys)| keys)
                     .map(|key| key.get())
@@ -215,10 +223,6 @@ impl Allowance {
             let evicted = evict_for(table, max, (rows, new), own)?;
             rows -= evicted.ok_or_else(|| max.refusal(&table.spec.name, new, rows, *alone))?;
         }
-        let spare = match quota.zip(found) {
-            Some((quota, found)) => self.claim_room(quota, table, &found).await?,
-            None => u64::MAX,
-        };
         let credit = spare.min(alone.saturating_sub(rows + new));
         // Half of the room at a time, so that eviction is found due before the room is used up.
         let credit = if evicts_at.is_some() {
@@ -248,6 +252,7 @@ impl Allowance {
         table: &Table,
         new: &NewRows,
     ) -> Result<u64, Refusal> {
+        (table.shards()).for_each(|(_, shard)| shard.core().has_quota = true);
         let (after, rows) = (new.room_of_table(table), room_taken(table));
         let more = after.saturating_sub(rows);
         let granted = lock(&self.granted).under(limit).rows;
@@ -294,6 +299,8 @@ impl Allowance {
     /// Counts the room of a table at a tick, so that heartbeats lock no shard of a tenant without
     /// a quota.
     pub(crate) fn review(&self, table: &Table) {
+        let has_quota = self.limited_quota().is_some();
+        (table.shards()).for_each(|(_, shard)| shard.core().has_quota = has_quota);
         let room = Some(room_taken(table)).filter(|room| *room > count_rows(table));
         (self.reviewed_room).store(room.unwrap_or(0), Ordering::Relaxed);
     }
@@ -308,6 +315,32 @@ impl Allowance {
             (Some(limit), _) => self.numbered((quota, limit), table, room_taken(table)),
             (None, 0) => None,
             (None, room) => self.numbered((quota, u64::MAX), table, room),
+        }
+    }
+
+    /// Tells the catalogue the `room` that a rollback to a sealed table's mutable rows would take
+    /// for this node's primaries, if the tenant has a byte quota.
+    ///
+    /// # Errors
+    /// [`Refusal::Unavailable`] if the catalogue does not answer.
+    pub(crate) async fn report_replaced(&self, table: &Table, room: Room) -> Result<(), Refusal> {
+        let first = (0..)
+            .zip(&table.places)
+            .find(|(_, place)| place.is_primary());
+        let (Some((quota, _)), Some((shard, place))) = (self.limited_quota(), first) else {
+            return Ok(());
+        };
+        let count = RowCount {
+            table: table.id,
+            shard: ShardIndex(shard),
+            began: place.began,
+            rows: in_rows(table, [room]),
+            sequence: quota.next_sequence(),
+        };
+        match quota.claim(Claim::Rows { count, more: 0 }).await {
+            // The rollback may release a version, so its own request is the one to be refused.
+            Ok(_) | Err(Refusal::OverQuota { .. }) => Ok(()),
+            Err(refusal) => Err(refusal),
         }
     }
 

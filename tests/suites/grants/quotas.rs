@@ -1,7 +1,7 @@
 //! A byte quota bounds the memory that its tenant really takes (I-12).
 
 use mneme_client::blocking::Client;
-use mneme_client::{ClientError, LoadRows, PushMode, PushOptions};
+use mneme_client::{ClientError, LoadRows, PushMode, PushOptions, string_key};
 use mneme_tests::limits::SOON;
 use mneme_tests::{Dev, Mneme, wait_until};
 use rand::rngs::StdRng;
@@ -116,11 +116,12 @@ fn take_room(red: &Red, name: &str, rng: &mut StdRng) {
         return;
     }
     if kind != "dense" {
+        let at_once = QUOTA / 3 / (4 * dim.parse::<u64>().unwrap() + 100 + id_bytes as u64);
         let end = match rng.random() {
             true => red.fill((name, id_bytes), 0),
-            false => red
-                .push((name, id_bytes), PushMode::Assign, 0..900)
-                .map_or(0, |()| 900),
+            false => {
+                (red.push((name, id_bytes), PushMode::Assign, 0..at_once)).map_or(0, |()| at_once)
+            }
         };
         if rng.random() {
             (red.push((name, id_bytes), PushMode::Delete, end / 20..end)).unwrap();
@@ -161,6 +162,52 @@ fn random_tables_stay_within_their_quota() {
         }
     }
     assert!(most > QUOTA / 2, "the tenant never took more than {most} B");
+}
+
+#[test]
+fn backups_keep_little_memory_ready() {
+    let mut red = Red::new();
+    let create = "table create t --kind hashed --dtype f32 --dim 250 --shards 1 --replicas 2";
+    red.ann.ok(&words(create));
+    red.push(("t", 0), PushMode::Assign, 0..1400).unwrap();
+    assert!(red.memory() <= QUOTA + QUOTA / 4, "{}", red.memory());
+    red.push(("t", 0), PushMode::Delete, 1..1400).unwrap();
+    red.ann.ok(&words("table compact t --wait"));
+    red.push(("t", 0), PushMode::Assign, 0..2).unwrap();
+    wait_until(SOON, "two small shards", || red.memory() < QUOTA / 16);
+}
+
+#[test]
+fn a_refused_push_evicts_nothing() {
+    let red = Red::new();
+    let create = "table create t --kind hashed --dtype f32 --dim 1 --key-type string --shards 1";
+    red.ann
+        .ok(&words(&format!("{create} --max-rows 20 --evict lru")));
+    red.push(("t", 8), PushMode::Assign, 0..10).unwrap();
+    (red.dev.mneme()).ok(&words("tenant set red --max-bytes 1"));
+    let refused = red
+        .push(("t", 900), PushMode::Assign, 100..120)
+        .unwrap_err();
+    assert!(refused.over_quota().is_some(), "{refused}");
+    assert_eq!(red.client.table("t").unwrap().describe().unwrap().rows, 10);
+}
+
+#[test]
+fn a_rollback_needs_room_for_its_string_ids() {
+    let red = Red::new();
+    let create = "--kind hashed --dtype f32 --dim 1 --key-type string --shards 2";
+    for name in ["a", "b"] {
+        red.ann.ok(&words(&format!("table create {name} {create}")));
+        red.push((name, 1000), PushMode::Assign, 0..2000).unwrap();
+        let table = red.client.table(name).unwrap();
+        let mut loader = table
+            .load(LoadRows::Keys(&[string_key("x")]), None)
+            .unwrap();
+        loader.put_strings(&["x"], &[0; 4]).unwrap();
+        loader.publish().unwrap();
+    }
+    assert_eq!(red.counted() >> 10, 2 * 2 * 12);
+    assert!(red.attempt("table rollback a") && !red.attempt("table rollback b"));
 }
 
 #[test]
@@ -233,7 +280,7 @@ fn the_string_ids_of_a_version_count_as_they_arrive() {
     let table = red.client.table("t").unwrap();
     let load = |rows: usize| {
         let ids = Vec::from_iter((0..rows).map(|key| format!("{key:01000}")));
-        let keys = Vec::from_iter(ids.iter().map(|id| mneme_client::string_key(id)));
+        let keys = Vec::from_iter(ids.iter().map(|id| string_key(id)));
         let mut loader = table.load(LoadRows::Keys(&keys), None)?;
         loader.put_strings(&ids, &vec![0; 4 * rows])?;
         loader.publish()

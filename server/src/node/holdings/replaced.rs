@@ -3,12 +3,14 @@
 
 use std::sync::Arc;
 
+use mneme_memory::StringIds;
 use mneme_memory::plan::mutable_stride;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::{Epoch, ShardIndex, TableId};
 use mneme_proto::readable::bytes;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
+use mneme_proto::string_ids::KeyType;
 use mneme_proto::table_options::ReplacedShard;
 use tokio::task::block_in_place;
 
@@ -16,6 +18,7 @@ use super::Holdings;
 use crate::limits::DISK_RESERVE_BYTES;
 use crate::node::directory::ReplacedFile;
 use crate::node::storage::HeldTable;
+use crate::shard::rows::Room;
 use crate::tables::{MutableShard, Outage, Table};
 
 /// Returns a shard that was closed by a publish and is still in memory.
@@ -162,7 +165,33 @@ impl Holdings {
         if let (Some(why), Some((_, state))) = (obstacle, shards.first_mut()) {
             *state = ReplacedShard::Missing(why);
         }
+        let room = self.replaced_room(&table, &held);
+        drop(held);
+        if is_written && table.is_sealed() {
+            table.allowance.report_replaced(&table, room).await?;
+        }
         Ok(NodeResponse::Replaced(shards))
+    }
+
+    /// The replaced rows of this node's primaries. The size of their string ids follows from that
+    /// of their files.
+    fn replaced_room(&self, table: &Table, held: &HeldTable) -> Room {
+        let folder = self.storage.directory.replaced_path(table.id);
+        let row_bytes = (size_of::<u64>() + table.rules.row_bytes + table.rules.state_bytes) as u64;
+        let files = held.replaced.iter();
+        let own = files.filter(|(index, _)| table.places[index.0 as usize].is_primary());
+        own.fold(Room::NONE, |room, (index, file)| {
+            let id_bytes = match table.spec.key_type {
+                KeyType::U64 => 0,
+                KeyType::String => {
+                    let stored = block_in_place(|| folder.join(file.name(*index)).metadata());
+                    let all = stored.map_or(0, |stored| stored.len());
+                    all.saturating_sub(file.rows * row_bytes) + file.rows * StringIds::cost("")
+                }
+            };
+            let rows = file.rows;
+            room + Room { rows, id_bytes }
+        })
     }
 
     /// Returns why the node could not serve the replaced rows beside the sealed version, or `None`
