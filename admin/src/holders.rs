@@ -67,7 +67,10 @@ pub fn holders_text(holders: &[ViewHolder]) -> String {
 #[must_use]
 pub fn still_held(holders: &[ViewHolder]) -> ClientError {
     ClientError::Refused(Refusal::TableState {
-        table: holders.first().map(|h| h.table.clone()).unwrap_or_default(),
+        table: holders
+            .first()
+            .map(ViewHolder::full_name)
+            .unwrap_or_default(),
         state: format!("held by views of {}", holders_text(holders)),
         remedy: "close them, or end them with --force".into(),
     })

@@ -78,3 +78,6 @@ pub const REDIS_KEYS_AT_ONCE: u32 = 1000;
 
 /// The most that is read of a catalogue's backup. One answer of the catalogue is an eighth of this.
 pub(crate) const BACKUP_BYTES_MAX: u64 = 64 << 20;
+
+/// How many lines a command prints about the access that remains. Its JSON has them all.
+pub(crate) const REMAINING_LISTED_MAX: usize = 10;

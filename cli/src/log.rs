@@ -8,6 +8,7 @@ use std::fmt;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
+use mneme_proto::grant::AUDIT_TARGET;
 use tracing::callsite::Identifier;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::EnvFilter;
@@ -36,8 +37,8 @@ pub(crate) fn start(filter: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The default log format with a rate limit for each call site. Debug and trace lines are not
-/// limited.
+/// The default log format with a rate limit for each call site. Audit, debug and trace lines are
+/// not limited.
 #[derive(Default)]
 struct RateLimitedFormat {
     format: format::Format,
@@ -85,7 +86,7 @@ where
         event: &Event<'_>,
     ) -> fmt::Result {
         let (level, target) = (event.metadata().level(), event.metadata().target());
-        if *level <= Level::INFO {
+        if *level <= Level::INFO && target != AUDIT_TARGET {
             let now = Instant::now();
             let mut kinds = self.kinds.lock().unwrap_or_else(PoisonError::into_inner);
             let kind = kinds.entry(event.metadata().callsite());

@@ -290,7 +290,11 @@ impl Client {
                 check_same(&self.0.open(&map)?.map(), &spec, copies)?;
                 map
             }
-            map => map?,
+            map => {
+                let map = map?;
+                self.warn_of_new_tenant(&spec).await;
+                map
+            }
         };
         match options.to_load {
             true => self.0.open(&map),
@@ -406,7 +410,8 @@ impl Client {
     }
 
     /// Sets another client's access level for a table. `principal` is the name in that client's
-    /// certificate, or `tenant:NAME` for all clients of a tenant. `None` revokes the grant. The
+    /// certificate, `TENANT/NAME` for that name in one tenant only, or `tenant:NAME` for all
+    /// clients of a tenant. `None` revokes the grant, for a bare name also within every tenant. The
     /// call waits for the table's nodes as [`Client::set_table`] does.
     ///
     /// # Errors

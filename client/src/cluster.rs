@@ -2,8 +2,9 @@
 //!
 //! All table operations use these links, but this module knows nothing about tables.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
@@ -38,6 +39,7 @@ pub(crate) struct ClusterLinks {
     pub(crate) runtime: Handle,
     /// See [`ClientSettings::full_names`].
     pub(crate) full_names: bool,
+    used_tenants: Mutex<BTreeMap<String, Option<String>>>,
     is_closed: AtomicBool,
 }
 
@@ -66,6 +68,7 @@ impl ClusterLinks {
             budget: Budget::new(Instant::now()),
             runtime: Handle::current(),
             full_names: settings.full_names,
+            used_tenants: Mutex::default(),
             is_closed: AtomicBool::new(false),
             endpoint,
             config,
@@ -117,6 +120,13 @@ impl ClusterLinks {
                 (error, None) => error,
             })
         })
+    }
+
+    /// The tenants in which this client has created tables. A new one has its warning, until that
+    /// is taken.
+    pub(crate) fn used_tenants(&self) -> MutexGuard<'_, BTreeMap<String, Option<String>>> {
+        let tenants = self.used_tenants.lock();
+        tenants.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The name of a table in errors. Peers leave its tenant out.

@@ -59,6 +59,7 @@
 #[cfg(target_endian = "big")]
 compile_error!("rows and frames are little-endian and are lent to callers in place");
 
+mod audit;
 pub mod blocking;
 mod cache;
 mod caches;
@@ -76,6 +77,7 @@ pub mod limits;
 mod maintenance;
 mod many;
 mod maps;
+mod new_tenants;
 mod node_removal;
 mod observe;
 mod options;
@@ -94,6 +96,7 @@ mod tenants;
 #[cfg(test)]
 mod testing;
 mod versions;
+mod view_access;
 mod views;
 
 pub use bytes::Bytes;

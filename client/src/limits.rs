@@ -241,6 +241,12 @@ pub(crate) const CACHE_READ_BYTES: usize = TCP_FRAME_ROWS_BYTES;
 /// The maps that one call to a cache tries. A name that needs more counts as a miss.
 pub(crate) const CACHE_MAPS_MAX: u32 = 3;
 
+/// How long a view trusts its last look at its access, which takes a system call for each node.
+pub(crate) const VIEW_ACCESS_KEPT: Duration = Duration::from_millis(50);
+
+/// How long an export waits for the catalogue to log it. It does not need the catalogue otherwise.
+pub(crate) const EXPORT_NOTED_WITHIN: Duration = Duration::from_secs(2);
+
 /// How long a node may take to list its views. A silent node must not hold up a drop for long.
 pub(crate) const HOLDERS_LISTED_WITHIN: Duration = Duration::from_secs(1);
 

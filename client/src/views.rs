@@ -30,6 +30,7 @@ use crate::paths::frames::control::{ControlFault, control};
 use crate::paths::frames::socket::SocketSession;
 use crate::router::{NodeRoute, Router};
 use crate::table::Table;
+use crate::view_access::ViewAccess;
 
 /// One version of a sealed dense table, mapped read-only. Its nodes keep that version in memory
 /// until the view is dropped, also if another one is published.
@@ -44,7 +45,7 @@ pub struct View {
     layout: DenseLayout,
     /// `None` for a shard without rows, and for one on another host.
     shards: Vec<Option<Attached>>,
-    sessions: Vec<SocketSession>,
+    access: ViewAccess,
 }
 
 impl View {
@@ -79,10 +80,11 @@ impl View {
         self.shards.get(shard as usize)?.as_ref()?.first_slot()
     }
 
-    /// Whether the memory still holds the version's rows. Once false, it stays so.
+    /// Whether the memory still holds the version's rows, and this client may still read them. It
+    /// turns false within 2 s of the end of the client's grant or certificate, and then stays so.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        self.shards.iter().flatten().all(Attached::is_live)
+        self.shards.iter().flatten().all(Attached::is_live) && self.access.lasts()
     }
 
     /// Copies a row. Returns false if the view does not have it, or is not valid.
@@ -92,7 +94,10 @@ impl View {
     #[must_use]
     pub fn read(&self, row: u64, out: &mut [u8]) -> bool {
         let (place, row_bytes) = (self.layout.locate(row), self.spec.row_bytes() as usize);
-        place.is_some_and(|p| gather(&self.shards, &[p][..], row_bytes, out, &mut [0]).found == 1)
+        self.access.lasts()
+            && place.is_some_and(|p| {
+                gather(&self.shards, &[p][..], row_bytes, out, &mut [0]).found == 1
+            })
     }
 
     /// Maps the shards of a node's answer.
@@ -201,7 +206,7 @@ impl Table {
             generation: router.generation,
             layout,
             shards: vec![None; router.shards() as usize],
-            sessions: Vec::new(),
+            access: ViewAccess::new(self.cluster().endpoint.identity()),
         };
         for (link, shards) in here {
             let failed = |fault| self.cached().node_error(&link.route, fault);
@@ -217,7 +222,8 @@ impl Table {
                     Err(fault) => return Err(failed(fault)),
                 }
             }
-            view.sessions.push(session);
+            let held = session.into_held().map_err(|fault| failed(fault.into()))?;
+            view.access.hold(held);
         }
         Ok(view)
     }
@@ -306,6 +312,7 @@ impl Client {
         };
         for holder in &mut holders {
             holder.node = route.name.to_string();
+            holder.split_names();
         }
         Ok(holders)
     }

@@ -246,6 +246,10 @@ pub const WATCH_WAIT: Duration = Duration::from_secs(30);
 /// It is shorter than a call's default deadline, and the request may be repeated.
 pub const SERVE_WAIT: Duration = Duration::from_secs(4);
 
+/// How long a request that is audited goes on after its link has ended. It is longer than a write
+/// and the wait for the nodes that follows it.
+pub(crate) const AUDITED_AFTER_LINK_MAX: Duration = Duration::from_secs(15);
+
 /// How long a rebuild of the catalogue waits for its nodes to serve again what they have.
 pub const RETURN_WAIT: Duration = Duration::from_secs(10);
 

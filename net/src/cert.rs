@@ -13,6 +13,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use mneme_proto::grantee::Grantee;
 use mneme_proto::schema::validate_name;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
@@ -97,6 +98,20 @@ impl Principal {
     #[must_use]
     pub fn dns_name(&self) -> String {
         format!("{}.{}.{DOMAIN}", self.name, self.role)
+    }
+
+    /// The same principal with the name `TENANT/NAME`, if it has a tenant.
+    #[must_use]
+    pub fn within(&self, tenant: Option<&str>) -> Self {
+        let name = &self.name;
+        let grantee = tenant.map_or(Grantee::Name(name), |tenant| Grantee::InTenant {
+            tenant,
+            name,
+        });
+        Self {
+            role: self.role,
+            name: grantee.to_string(),
+        }
     }
 
     /// The principal of a certificate's DNS name; `None` if it names none.

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use mneme_proto::grantee::Grantee;
 use mneme_proto::revocation::Revocation;
 
 use crate::cert::Certificate;
@@ -14,19 +15,22 @@ impl Revoked {
     pub(crate) fn new(revocations: &[Revocation]) -> Self {
         let mut by_name = HashMap::<String, Vec<Revocation>>::new();
         for revocation in revocations {
-            let of_name = by_name.entry(revocation.name.clone()).or_default();
+            let name = Grantee::of(&revocation.name).name().unwrap_or_default();
+            let of_name = by_name.entry(name.into()).or_default();
             of_name.push(revocation.clone());
         }
         Self(by_name)
     }
 
-    /// Whether a revocation matches the certificate's name and role and covers its time of issue.
+    /// Whether a revocation matches the certificate's name, tenant and role, and covers its time of
+    /// issue.
     pub(crate) fn holds(&self, certificate: &Certificate) -> bool {
         let principal = &certificate.principal;
         let of_name = self.0.get(&principal.name);
         of_name.into_iter().flatten().any(|revocation| {
             let role = revocation.role.as_deref();
             role.is_none_or(|role| role == principal.role.word())
+                && Grantee::of(&revocation.name).includes(certificate.grantee())
                 && certificate.issued_ms <= revocation.issued_until_ms
         })
     }

@@ -295,8 +295,8 @@ pub enum CatalogueRequest {
         table: TableRef,
         options: Vec<(String, String)>,
     },
-    /// Set the access level of a client, or of all clients of `tenant:NAME`, for a table. No
-    /// `level` removes the grant.
+    /// Set the access level of `NAME`, `TENANT/NAME` or `tenant:NAME` for a table. No `level`
+    /// removes the grant.
     Grant {
         table: TableRef,
         principal: String,
@@ -416,6 +416,9 @@ pub enum CatalogueRequest {
     },
     /// The problems of nodes, and of the tables that the principal may read.
     Health,
+    /// Tell the audit log that an export of the table begins, which nodes cannot tell from pulls.
+    /// The answer is `Done`.
+    NoteExport { table: TableRef },
 }
 
 /// A table's sealed generations.

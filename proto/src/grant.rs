@@ -11,6 +11,9 @@ use crate::frame::Missing;
 use crate::ids::TableId;
 use crate::rdma::{Purpose, RdmaRequest};
 
+/// The target of the log lines that say who did what. They are never rate-limited.
+pub const AUDIT_TARGET: &str = "mneme::audit";
+
 /// What a grant allows. Each level includes those below it.
 #[derive(
     Debug,
@@ -84,7 +87,8 @@ impl Level {
     serde::Deserialize,
 )]
 pub struct Grant {
-    /// The name in the client's certificate, or `tenant:NAME` for all clients of a tenant.
+    /// The name in the client's certificate, `TENANT/NAME` for that name in one tenant only, or
+    /// `tenant:NAME` for all clients of a tenant.
     pub principal: String,
     /// The client's access level.
     pub level: Level,

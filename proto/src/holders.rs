@@ -5,10 +5,15 @@ use std::fmt;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
+use crate::grantee::Grantee;
 use crate::ids::{TableGeneration, TableId};
 use crate::readable::bytes;
+use crate::tenant::TENANT_DEFAULT;
 
 /// One view, at one node.
+///
+/// Wire 3 has no room for the tenants. For a client of a later version, a node puts them in front
+/// of `table` and `principal`, and the client calls [`ViewHolder::split_names`].
 #[derive(
     Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
@@ -28,6 +33,57 @@ pub struct ViewHolder {
     pub bytes: u64,
     /// Whether the node has given up any of these shards, so that only views keep their memory.
     pub is_retired: bool,
+    /// The table's tenant. `None` if the node is of release 0.3.0.
+    #[rkyv(with = rkyv::with::Skip)]
+    pub tenant: Option<String>,
+    /// The tenant of the holder: `default` unless its certificate names one. `None` if the node is
+    /// of release 0.3.0.
+    #[rkyv(with = rkyv::with::Skip)]
+    pub principal_tenant: Option<String>,
+}
+
+impl ViewHolder {
+    /// Moves the tenants out of the names that a node has sent.
+    #[doc(hidden)]
+    pub fn split_names(&mut self) {
+        let take_tenant = |name: &mut String| {
+            let (tenant, bare) = name.split_once('/')?;
+            let tenant = tenant.to_owned();
+            *name = bare.to_owned();
+            Some(tenant)
+        };
+        self.tenant = take_tenant(&mut self.table);
+        self.principal_tenant = take_tenant(&mut self.principal);
+    }
+
+    /// The table as `TENANT/TABLE`, if its tenant is known.
+    #[must_use]
+    pub fn full_name(&self) -> String {
+        match &self.tenant {
+            Some(tenant) => format!("{tenant}/{}", self.table),
+            None => self.table.clone(),
+        }
+    }
+
+    /// The holder as `TENANT/NAME`, or by its bare name if it is of the tenant `default`.
+    #[must_use]
+    pub fn listed_principal(&self) -> String {
+        match self.principal_tenant.as_deref() {
+            None | Some(TENANT_DEFAULT) => self.principal.clone(),
+            Some(_) => self.grantee().to_string(),
+        }
+    }
+
+    /// The holder, as exactly as it is known.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn grantee(&self) -> Grantee<'_> {
+        let name = &self.principal;
+        match &self.principal_tenant {
+            Some(tenant) => Grantee::InTenant { tenant, name },
+            None => Grantee::Name(name),
+        }
+    }
 }
 
 impl fmt::Display for ViewHolder {
@@ -36,10 +92,10 @@ impl fmt::Display for ViewHolder {
             f,
             "process {} of '{}' on node '{}' ({} of '{}', generation {})",
             self.process,
-            self.principal,
+            self.listed_principal(),
             self.node,
             bytes(self.bytes),
-            self.table,
+            self.full_name(),
             self.generation
         )
     }

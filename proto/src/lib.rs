@@ -22,6 +22,7 @@ pub mod frame;
 mod frozen;
 pub mod fuzz;
 pub mod grant;
+pub mod grantee;
 pub mod health;
 pub mod heartbeat;
 pub mod holders;

@@ -147,7 +147,8 @@ pub enum Refusal {
     /// the same whether the table is there or not, so that names do not leak (I-13).
     #[error("{}", not_permitted_line(principal, table, *needs, *has))]
     NotPermitted {
-        /// A client's name.
+        /// The client as a grant should name it: `TENANT/NAME` if its certificate names a tenant
+        /// and the cluster has version 2, or else its name.
         principal: String,
         /// As the request named it.
         table: String,

@@ -7,6 +7,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::grant::{Grant, Level};
+use crate::grantee::Grantee;
 use crate::schema::SchemaError;
 
 /// The start of the URL of an S3 bucket.
@@ -32,16 +33,18 @@ pub struct Repository {
     pub name: String,
     /// The absolute path of a directory that all nodes share, or `s3://BUCKET/PREFIX`.
     pub url: String,
-    /// The clients' access levels, ordered by principal. A client is shown only its own.
+    /// The clients' access levels, ordered by principal. A client is shown only those that apply
+    /// to it.
     pub grants: Vec<Grant>,
 }
 
 impl Repository {
-    /// The access level of a client, if it has a grant.
+    /// The highest level that is granted to a client. Given as `TENANT/NAME`, it also has the
+    /// grants to its bare name and to its tenant.
     #[must_use]
     pub fn level(&self, client: &str) -> Option<Level> {
-        let grant = self.grants.iter().find(|grant| grant.principal == client);
-        grant.map(|grant| grant.level)
+        let applies = |grant: &&Grant| Grantee::of(&grant.principal).includes(Grantee::of(client));
+        self.grants.iter().filter(applies).map(|g| g.level).max()
     }
 }
 
@@ -62,7 +65,7 @@ pub enum RepositoryChange {
     Add { name: String, url: String },
     /// Forget a repository and its grants. Its snapshots stay where they are.
     Remove { name: String },
-    /// Set a client's access level; no `level` removes the grant.
+    /// Set the level of `NAME`, `TENANT/NAME` or `tenant:NAME`; no `level` removes the grant.
     Grant {
         name: String,
         principal: String,

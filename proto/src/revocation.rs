@@ -17,7 +17,7 @@ use crate::ids::Revision;
     serde::Deserialize,
 )]
 pub struct Revocation {
-    /// The name in the certificates.
+    /// The name in the certificates, or `TENANT/NAME` for those of one tenant only.
     pub name: String,
     /// The name of the certificates' role. `None` revokes them in every role.
     pub role: Option<String>,

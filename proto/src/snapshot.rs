@@ -397,6 +397,9 @@ pub enum PlaceRequest {
     Delete { names: Vec<String> },
     /// Delete all but the newest `keep` snapshots of each set of tables.
     Prune { keep: u32, dry_run: bool },
+    /// Open a directory and its snapshots to a group of users, given by its name or its number. A
+    /// node does so only for the role `admin`.
+    Share { group: String },
 }
 
 impl PlaceRequest {
@@ -406,7 +409,7 @@ impl PlaceRequest {
         match self {
             Self::Check | Self::List | Self::Read { .. } | Self::Verify { .. } => Level::Read,
             Self::Begin { .. } | Self::Commit { .. } | Self::Abandon { .. } => Level::Write,
-            Self::Delete { .. } | Self::Prune { .. } => Level::Admin,
+            Self::Delete { .. } | Self::Prune { .. } | Self::Share { .. } => Level::Admin,
         }
     }
 }

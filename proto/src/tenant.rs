@@ -4,14 +4,17 @@
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
 
+use std::fmt;
+
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::capacity::MemoryNeed;
+use crate::grantee::Grantee;
 use crate::holders::Viewed;
 use crate::ids::{Epoch, Incarnation, NodeId, Revision, ShardIndex, TableGeneration, TableId};
 use crate::limits::{DENSE_ROW_OVERHEAD_BYTES, HASHED_ROW_OVERHEAD_BYTES, TENANT_WEIGHT_MAX};
 use crate::readable::bytes;
-use crate::schema::{SchemaError, TableKind, TableSpec, TierChoice, validate_name};
+use crate::schema::{SchemaError, TableKind, TableSpec, TierChoice};
 
 /// The tenant of principals whose certificates name none.
 pub const TENANT_DEFAULT: &str = "default";
@@ -221,13 +224,14 @@ impl TenantChange {
         self
     }
 
-    /// Makes a client an admin of the tenant, by the name in its certificate.
+    /// Makes a client an admin of the tenant, by the name in its certificate. `TENANT/NAME` stands
+    /// for that name in one tenant only.
     pub fn admin(mut self, principal: impl Into<String>) -> Self {
         self.admins.push((principal.into(), true));
         self
     }
 
-    /// Takes a client off the list of the tenant's admins.
+    /// Takes a client off the list of the tenant's admins. A bare name also removes `TENANT/NAME`.
     pub fn remove_admin(mut self, principal: impl Into<String>) -> Self {
         self.admins.push((principal.into(), false));
         self
@@ -261,17 +265,43 @@ impl TenantChange {
             return Err(SchemaError::new("weight", why));
         }
         for (principal, is_admin) in &self.admins {
-            validate_name("admin", principal)?;
-            match (admins.binary_search(principal), is_admin) {
-                (Ok(_), true) => {}
-                (Err(at), true) => admins.insert(at, principal.clone()),
-                (Ok(at), false) => drop(admins.remove(at)),
-                // A mistyped name must not look like a revocation.
-                (Err(_), false) => {
-                    let why = format!("'{principal}' is none: see `mneme tenant describe`");
-                    return Err(SchemaError::new("admin", why));
-                }
+            let grantee = Grantee::of(principal);
+            if grantee.name().is_none() {
+                let why = format!("'{principal}' is no client: give NAME or TENANT/NAME");
+                return Err(SchemaError::new("admin", why));
             }
+            grantee.validate("admin")?;
+            if *is_admin {
+                if let Err(at) = admins.binary_search(principal) {
+                    admins.insert(at, principal.clone());
+                }
+                continue;
+            }
+            let before = admins.len();
+            admins.retain(|admin| !grantee.removes(Grantee::of(admin)));
+            // A mistyped name must not look like a revocation.
+            if admins.len() == before {
+                let why = format!("'{principal}' is none: see `mneme tenant describe`");
+                return Err(SchemaError::new("admin", why));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The change as options of `mneme tenant set`, each after a space.
+impl fmt::Display for TenantChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (quota, limit) in &self.limits {
+            let limit = limit.map_or_else(|| "none".into(), |limit| limit.to_string());
+            write!(f, " --{} {limit}", quota.word())?;
+        }
+        if let Some(weight) = self.weight {
+            write!(f, " --weight {weight}")?;
+        }
+        for (principal, is_admin) in &self.admins {
+            let option = if *is_admin { "admin" } else { "remove-admin" };
+            write!(f, " --{option} {principal}")?;
         }
         Ok(())
     }

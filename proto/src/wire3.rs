@@ -9,6 +9,7 @@ use bytes::Bytes;
 use crate::control::{CatalogueRequest, NodeRequest};
 use crate::frame::FrameKind;
 use crate::refusal::Refusal;
+use crate::snapshot::PlaceRequest;
 use crate::tenant::TenantRequest;
 use crate::translation::Server;
 use crate::version::WIRE_VERSION;
@@ -35,11 +36,16 @@ pub fn check_request(server: Server, kind: FrameKind, body: &[Bytes]) -> Result<
                 | Ask::RememberWithLineage(_)
                 | Ask::Backup
                 | Ask::RebuildFrom { .. }
-                | Ask::Health)
+                | Ask::Health
+                | Ask::NoteExport { .. })
         ),
         (FrameKind::Control, Server::Node) => matches!(
             NodeRequest::from_bytes(&body.concat()),
-            Ok(NodeRequest::Scrub { .. })
+            Ok(NodeRequest::Scrub { .. }
+                | NodeRequest::Repository {
+                    request: PlaceRequest::Share { .. },
+                    ..
+                })
         ),
         _ => false,
     };

@@ -17,6 +17,7 @@
 
 #![deny(unsafe_code)]
 
+mod access;
 mod arrays;
 mod caches;
 mod cluster;
@@ -50,6 +51,8 @@ use pyo3::prelude::*;
 /// The module `mneme._mneme`.
 #[pymodule]
 mod _mneme {
+    #[pymodule_export]
+    use crate::access::{remaining_access, table_access, take_warnings};
     #[pymodule_export]
     use crate::caches::{CacheLink, create_cache, list_caches};
     #[pymodule_export]

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use mneme_admin::Progress;
 use mneme_admin::snapshots::{
-    self as admin, DeltaExport, Place, Restore, Snapshot, SnapshotError, add_repository,
+    self as admin, DeltaExport, Place, Restore, Snapshot, SnapshotError, add_shared_repository,
 };
 use mneme_client::blocking::Client;
 use mneme_client::{ClientError, Level, Refusal, RepositoryChange, TierChoice};
@@ -125,16 +125,21 @@ impl Snapshots {
         self.place.to_string()
     }
 
-    #[pyo3(signature = (tables, name, since))]
+    #[pyo3(signature = (tables, name, since, group))]
     fn begin(
         &self,
         py: Python<'_>,
         tables: Vec<String>,
         name: Option<&str>,
         since: Option<&str>,
+        group: Option<&str>,
     ) -> PyResult<PendingSnapshot> {
         let snapshot = Snapshot::new(tables, self.place.clone());
-        let snapshot = snapshot.name(name).since(since).deadline(self.deadline);
+        let snapshot = snapshot
+            .name(name)
+            .since(since)
+            .group(group)
+            .deadline(self.deadline);
         let pending = call(py, self.link.get(), |client, _| snapshot.begin(client))?;
         Ok(PendingSnapshot {
             name: pending.name().to_owned(),
@@ -259,15 +264,16 @@ pub fn list_repositories(py: Python<'_>, link: &Link) -> PyResult<String> {
 
 /// Adds a repository, or without a URL removes it.
 #[pyfunction]
-#[pyo3(signature = (link, name, url))]
+#[pyo3(signature = (link, name, url, group))]
 pub fn set_repository(
     py: Python<'_>,
     link: &Link,
     name: String,
     url: Option<&str>,
+    group: Option<&str>,
 ) -> PyResult<()> {
     call(py, link, |client, _| match url {
-        Some(url) => add_repository(client, &name, url).map(drop),
+        Some(url) => add_shared_repository(client, &name, url, group).map(drop),
         None => Ok(client.change_repository(RepositoryChange::Remove { name })?),
     })
 }

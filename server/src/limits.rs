@@ -269,6 +269,13 @@ pub const NODE_LEASE_HELD: Duration = Duration::from_millis(2250);
 /// waits at most this long.
 pub const CLIENT_LEASE: Duration = Duration::from_secs(2);
 
+/// How often the node checks that the holders of views still have access. With a heartbeat for the
+/// change to arrive and [`VIEW_GRANTS_WITHIN`], a holder is told within [`CLIENT_LEASE`].
+pub const VIEWS_CHECKED_EVERY: Duration = Duration::from_millis(250);
+
+/// How long that check waits for the grants of a table that the node no longer has.
+pub const VIEW_GRANTS_WITHIN: Duration = Duration::from_millis(750);
+
 /// A put into a cache ends when none of its pieces has arrived for this long. Until then its name
 /// counts as busy, and its pieces cannot be evicted.
 pub const RESERVATION_IDLE_MS: u64 = 10_000;

@@ -15,7 +15,7 @@ use mneme_net::http::HttpServer;
 use mneme_net::local::boot_id;
 use mneme_net::rdma::Rdma;
 use mneme_net::tcp::TcpMode;
-use mneme_net::{Endpoint, HostPort, Identity, LinkOptions, Principal};
+use mneme_net::{Certificate, Endpoint, HostPort, Identity, LinkOptions};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
@@ -303,10 +303,14 @@ impl Background for Node {
 
     async fn control(
         &self,
-        peer: &Principal,
+        peer: &Certificate,
         request: NodeRequest,
     ) -> Result<NodeResponse, Refusal> {
         self.answer_control(peer, request).await
+    }
+
+    fn grantee_of(&self, peer: &Certificate) -> String {
+        Self::grantee_of(self, peer)
     }
 
     async fn read_file(

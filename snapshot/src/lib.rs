@@ -37,7 +37,7 @@ pub use index::{Index, RowHashes};
 pub use manifest::{Manifest, StoredTable, group_of};
 pub use place::LATEST;
 pub use read::{Files, Row, read_rows, runs};
-pub use store::{Store, download, upload};
+pub use store::{Store, download, make_directory, upload};
 pub use write::LaneWriter;
 
 /// The version of manifests and chunks that this release writes.

@@ -178,7 +178,10 @@ impl Manifest {
     }
 
     /// Checks and decodes the contents of a file. `file` names it in errors.
-    pub(crate) fn decode(file: &str, bytes: &[u8]) -> Result<Self, Error> {
+    ///
+    /// # Errors
+    /// [`Error::Damaged`], [`Error::Newer`].
+    pub fn decode(file: &str, bytes: &[u8]) -> Result<Self, Error> {
         #[derive(Deserialize)]
         struct Version {
             format: u16,

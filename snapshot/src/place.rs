@@ -25,12 +25,10 @@ use crate::Error;
 use crate::limits::{PRUNE_THREADS, READ_BYTES_MAX, UNFINISHED_KEPT};
 use crate::manifest::Manifest;
 use crate::read::{Files, verify};
-use crate::store::{DATA, MANIFEST_END, Store, name_of};
+use crate::store::{ANNOUNCEMENT_END, DATA, MANIFEST_END, Store, name_of};
 
 /// Stands for the newest complete snapshot, so no snapshot may have this name.
 pub const LATEST: &str = "latest";
-
-const ANNOUNCEMENT_END: &str = ".unfinished";
 
 /// The contents of `ID.unfinished`.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -95,6 +93,7 @@ impl Store {
             PlaceRequest::Begin { id, name, base } => self.begin(caller, id, name, base)?,
             PlaceRequest::Commit { manifest } => self.commit(caller, &manifest)?,
             PlaceRequest::Abandon { id } => self.abandon(caller, id)?,
+            PlaceRequest::Share { group } => self.share(&group)?,
             PlaceRequest::Delete { names } => {
                 return self.delete(names).map(PlaceResponse::Removed);
             }

@@ -225,6 +225,7 @@ fn a_rebuild_takes_from_a_backup_what_nodes_do_not_record() {
     );
     fleet.ok(&format!("table create red/newer {ROW}"));
     add(&fleet, "red/newer");
+    fleet.ok("grant red/newer red/ann read");
     // As if the node had missed the drop.
     fleet.stop(0);
     copy(&fleet, "dropped", "n0/tables/1");
@@ -238,6 +239,8 @@ fn a_rebuild_takes_from_a_backup_what_nodes_do_not_record() {
     fleet.refused("catalogue rebuild --from edited", &["edited", "damaged"]);
     fleet.ok("catalogue rebuild --from file");
     assert_eq!(count(&fleet, "red/newer"), 1.0);
+    let grants = fleet.client().grants("red/newer").unwrap();
+    assert_eq!(grants[0].principal, "red/ann");
     assert_eq!(
         fleet.ok("table list")["tables"].as_array().unwrap().len(),
         1
@@ -256,6 +259,7 @@ fn a_backup_fills_an_empty_cluster_and_leaves_the_grants() {
     old.ok("tenant create red");
     old.ok(&format!("table create red/t {ROW}"));
     old.ok("grant red/t ann write");
+    old.ok("grant red/t red/bob read");
     let (file, place) = (old.path("file"), old.path("snapshots"));
     let (file, place) = (file.display(), place.display());
     old.ok(&format!("snapshot create red/t --to {place}"));

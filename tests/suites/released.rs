@@ -243,6 +243,49 @@ fn a_shared_cluster_of_version_0_3_0() {
     assert!(found.is_empty(), "{found:#?}");
 }
 
+/// A process of release 0.3.0 may still come back, and it knows no name within a tenant.
+#[test]
+fn names_within_tenants_wait_for_cluster_version_2() {
+    let dev = Dev::over(
+        unpack("0.3.0", "cluster"),
+        None,
+        &["--memory", "dram:256MiB"],
+    );
+    let admin = dev.mneme();
+    let run = |line: &'static str| Vec::from_iter(line.split(' '));
+    admin.ok(&run("tenant create green"));
+    let gil = Mneme::on(crate::grants::tenants::member(&dev, "gil", Some("green")));
+    let grants_of = |name| {
+        let create = [
+            "table", "create", name, "--kind", "hashed", "--dtype", "f32", "--dim", "1",
+        ];
+        gil.ok(&create);
+        gil.json(&["table", "describe", name])["grants"].clone()
+    };
+    assert_eq!(grants_of("old"), serde_json::json!({ "gil": "admin" }));
+    admin.ok(&["repository", "add", "r", dev.data().to_str().unwrap()]);
+    let new = [
+        "grant green/old green/gil read",
+        "tenant set green --admin green/gil",
+        "repository grant r green/gil read",
+        "repository grant r tenant:green read",
+        "cert revoke green/ann",
+    ];
+    for line in new {
+        admin.refused(1, &run(line), &["mneme cluster finalize"]);
+    }
+    mneme_tests::wait_until(mneme_tests::limits::SOON, "cluster version 2", || {
+        admin.run(&run("cluster finalize")).code == 0
+    });
+    for line in new {
+        admin.ok(&run(line));
+    }
+    assert_eq!(
+        grants_of("new"),
+        serde_json::json!({ "green/gil": "admin" })
+    );
+}
+
 #[test]
 fn devices_of_releases() {
     for version in ["0.2.0", "0.3.0"] {

@@ -162,6 +162,7 @@ impl Export {
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Exported, ExportError> {
         check_not_cache(table, "an export")?;
+        table.note_export()?;
         self.through_copy(|export| export.write_all(table, progress))
     }
 
@@ -237,6 +238,7 @@ impl Export {
         options: PullOptions,
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Exported, ExportError> {
+        table.note_export()?;
         self.through_copy(|export| {
             write(export, table, &table.map(), Some(keys), options, progress)
         })

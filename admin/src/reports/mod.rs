@@ -1,6 +1,7 @@
 //! Reports on a cluster, its tables and their rows. Each serializes to the JSON that its command
 //! prints with `--json`, and has a text form for people.
 
+mod access;
 mod caches;
 mod copies;
 mod description;
@@ -8,6 +9,7 @@ mod maintenance;
 mod outage;
 mod problems;
 mod recovery;
+mod remaining;
 mod retention;
 mod scrub;
 mod status;
@@ -16,12 +18,14 @@ mod tenants;
 mod traffic;
 mod whereabouts;
 
+pub use access::{Access, AccessEntry, AccessReason};
 pub use caches::{CacheDescription, ValuePlace};
 pub use copies::Verification;
 pub use description::{Description, engram_lines};
 pub use maintenance::{Obstacle, Upkeep};
 pub use problems::NodeProblems;
 pub use recovery::Recovery;
+pub use remaining::Remaining;
 pub use scrub::Scrub;
 pub use status::{Status, state_word};
 pub use tables::{TableLine, kind_word, list_text};

@@ -1,7 +1,5 @@
 //! Takes a snapshot: fixes the points of all shards, and writes the files in the background.
 
-use std::fs::{self, File};
-use std::path::Path;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -9,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use mneme_client::blocking::Client;
 use mneme_proto::snapshot::{PlaceRequest, SnapshotId, SnapshotState, StoredShard, Written};
 use mneme_proto::tenant::split_name;
-use mneme_snapshot::{LATEST, Manifest, StoredTable};
+use mneme_snapshot::{LATEST, Manifest, StoredTable, make_directory};
 
 use super::lanes::Lanes;
 use super::parallel::{Tally, no_thread};
@@ -24,6 +22,7 @@ pub struct Snapshot {
     place: Place,
     name: Option<String>,
     since: Option<String>,
+    group: Option<String>,
     deadline: Option<Duration>,
 }
 
@@ -60,6 +59,7 @@ impl Snapshot {
             place: to,
             name: None,
             since: None,
+            group: None,
             deadline: None,
         }
     }
@@ -75,6 +75,13 @@ impl Snapshot {
     pub fn since<'a>(self, since: impl Into<Option<&'a str>>) -> Self {
         let since = since.into().map(str::to_owned);
         Self { since, ..self }
+    }
+
+    /// Opens the place to a group of users first: see [`Snapshots::share`]. Files in a directory
+    /// are private to their owner otherwise.
+    pub fn group<'a>(self, group: impl Into<Option<&'a str>>) -> Self {
+        let group = group.into().map(str::to_owned);
+        Self { group, ..self }
     }
 
     /// The deadline of each request to a node once the points are fixed. `None` stands for
@@ -146,7 +153,7 @@ impl Snapshot {
         Ok(())
     }
 
-    /// Looks up the tables and the base. It changes nothing but to create the directory.
+    /// Looks up the tables and the base. It changes nothing but the place's directory.
     fn plan(&self, client: &Client) -> Result<Job, SnapshotError> {
         self.check_names()?;
         let snapshots = Snapshots::open(client, &self.place)?.deadline(self.deadline);
@@ -159,9 +166,7 @@ impl Snapshot {
         let served: Vec<_> = self.tables.iter().map(serving).collect::<Result<_, _>>()?;
         let since = self.since.as_deref().map(|since| self.base_of(since));
         let since = since.transpose()?;
-        if let Place::Directory(path) = &self.place {
-            make_directory(path)?;
-        }
+        self.prepare_place(&snapshots)?;
         let since = match since {
             Some(SnapshotRef { name: None, .. }) => {
                 snapshots.newest_of(snapshots.list()?, &self.tables)
@@ -209,6 +214,15 @@ impl Snapshot {
         })
     }
 
+    fn prepare_place(&self, snapshots: &Snapshots) -> Result<(), SnapshotError> {
+        if let Place::Directory(path) = &self.place {
+            let file = path.display().to_string();
+            make_directory(path).map_err(|cause| mneme_snapshot::Error::Io { file, cause })?;
+        }
+        let group = self.group.as_deref();
+        group.map_or(Ok(()), |group| snapshots.share(group))
+    }
+
     /// Parses `since`, which is a name, or a snapshot with this snapshot's place.
     fn base_of(&self, since: &str) -> Result<SnapshotRef, SnapshotError> {
         if since == LATEST || !since.contains(['@', '/']) {
@@ -223,21 +237,6 @@ impl Snapshot {
             base.place, self.place
         )))
     }
-}
-
-/// Creates a directory with its parents, and makes their names durable.
-fn make_directory(path: &Path) -> Result<(), mneme_snapshot::Error> {
-    let make = || {
-        let path = std::path::absolute(path)?;
-        let missing = path.ancestors().take_while(|path| !path.exists()).count();
-        fs::create_dir_all(&path)?;
-        let mut parents = path.ancestors().skip(1).take(missing);
-        parents.try_for_each(|parent| File::open(parent)?.sync_all())
-    };
-    make().map_err(|cause| mneme_snapshot::Error::Io {
-        file: path.display().to_string(),
-        cause,
-    })
 }
 
 /// A name such as `20260301-120005-9f3a`: the time in UTC, and the start of the id.

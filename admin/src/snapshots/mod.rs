@@ -37,7 +37,7 @@ pub use mneme_proto::snapshot::{Removed, SnapshotInfo, SnapshotState};
 pub use place::{Place, SnapshotRef};
 pub use reports::{Created, Restored, RestoredTable, Verified, list_text, removed_text};
 pub use restore::Restore;
-pub use stored::{Snapshots, add_repository};
+pub use stored::{Snapshots, add_repository, add_shared_repository};
 
 /// The name of the threads that work for a snapshot or a restore.
 pub const THREAD_NAME: &str = "mneme-snapshot";

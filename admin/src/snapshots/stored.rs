@@ -59,6 +59,19 @@ pub(super) fn ask(
 /// # Errors
 /// The catalogue's refusal, or the first node's failure. A new repository is removed again then.
 pub fn add_repository(client: &Client, name: &str, url: &str) -> Result<usize, SnapshotError> {
+    add_shared_repository(client, name, url, None)
+}
+
+/// Like [`add_repository`]. With a `group` it first calls [`Snapshots::share`].
+///
+/// # Errors
+/// Those of both.
+pub fn add_shared_repository(
+    client: &Client,
+    name: &str,
+    url: &str,
+    group: Option<&str>,
+) -> Result<usize, SnapshotError> {
     let existed = client.repositories()?.iter().any(|r| r.name == name);
     let (name, url) = (name.to_owned(), url.to_owned());
     client.change_repository(RepositoryChange::Add {
@@ -66,6 +79,9 @@ pub fn add_repository(client: &Client, name: &str, url: &str) -> Result<usize, S
         url,
     })?;
     let check = || {
+        if let Some(group) = group {
+            Snapshots::open(client, &Place::Repository(name.clone()))?.share(group)?;
+        }
         let nodes = client.live_nodes()?;
         let request = NodeRequest::Repository {
             name: name.clone(),
@@ -198,6 +214,29 @@ impl Snapshots {
             PlaceResponse::List(all) => Ok(all),
             _ => Err(SnapshotError::unexpected(&self.place)),
         }
+    }
+
+    /// Opens the place's directory to a group of users, given by its name or its number. They may
+    /// then read, add and delete its snapshots, also later ones. A repository's is changed by a
+    /// node, for the role `admin` only.
+    ///
+    /// # Errors
+    /// There is no such group; the directory holds other files, belongs to another user, or is in
+    /// S3.
+    pub fn share(&self, group: &str) -> Result<(), SnapshotError> {
+        let share = |turn| {
+            self.execute_at(
+                turn,
+                PlaceRequest::Share {
+                    group: group.into(),
+                },
+            )
+        };
+        // The nodes may run as different users, of whom only the owner succeeds.
+        let others = 1..self.executors();
+        others
+            .fold(share(0), |shared, turn| shared.or_else(|_| share(turn)))
+            .map(drop)
     }
 
     /// Deletes snapshots. Files that other snapshots need stay until those are deleted too.

@@ -187,6 +187,11 @@ pub fn run(args: &CertArgs, session: &Session) -> anyhow::Result<()> {
             session.output.print(&made, text)?;
         }
         CertCommand::Issue(args) => {
+            if let Some((tenant, name)) = args.name.split_once('/') {
+                bail!(
+                    "a name has no slash: for a tenant's client, give `{name} --tenant {tenant}`"
+                );
+            }
             let role = args.role();
             if args.tenant.is_some() && role != Role::Client {
                 let name = &args.name;

@@ -2,10 +2,12 @@
 
 use anyhow::bail;
 use clap::{Args, ValueEnum};
+use mneme_admin::reports::Remaining;
 use mneme_admin::{Awaited, Views};
-use mneme_client::Level;
 use mneme_client::blocking::Client;
-use mneme_proto::tenant::TENANT_PREFIX;
+use mneme_client::{Grant, Level};
+use mneme_proto::grantee::Grantee;
+use mneme_proto::tenant::split_name;
 use serde::Serialize;
 
 use super::{Session, holders, moves, unreached};
@@ -14,13 +16,15 @@ use super::{Session, holders, moves, unreached};
 ///
 /// Admins of the table, its creator among them, admins of its tenant, and principals with the
 /// certificate role admin may do this. The command ends when each node of the table has confirmed
-/// the change or has lost its lease, and names the nodes that were not reached. `table describe`
-/// lists a table's grants.
+/// the change or has lost its lease, and names the nodes that were not reached. It says what other
+/// access remains. `table access` lists all of it.
 #[derive(Debug, Args)]
 pub struct GrantArgs {
     /// The table; TENANT/TABLE for one of another tenant.
     table: String,
-    /// The client, by the name in its certificate, or tenant:NAME for all clients of a tenant.
+    /// TENANT/NAME for a client of one tenant, NAME for the clients of that name in every tenant,
+    /// or tenant:NAME for all clients of a tenant. NAME with the level none also revokes each
+    /// TENANT/NAME.
     principal: String,
     /// The level of access.
     #[arg(value_enum)]
@@ -66,6 +70,11 @@ struct Granted<'a> {
     /// Dead nodes, which did not confirm.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     unreached: &'a [String],
+    /// The grants within tenants that a bare name has taken along.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    also_removed: Vec<Grant>,
+    #[serde(skip_serializing_if = "Remaining::is_empty")]
+    remaining: Remaining,
 }
 
 /// Runs the command.
@@ -78,39 +87,60 @@ pub fn run(args: &GrantArgs, session: &Session) -> anyhow::Result<()> {
         bail!("--hard goes with the level none: a client with a grant may map the new regions too");
     }
     let client = session.client()?;
-    // A mistyped name must not look like a revocation.
-    let is_unknown = level.is_none()
-        && client
-            .grants(&args.table)
-            .is_ok_and(|grants| grants.iter().all(|grant| grant.principal != args.principal));
+    let (grantee, before) = (
+        Grantee::of(&args.principal),
+        client.grants(&args.table).ok(),
+    );
     let report = client.grant_with_report(&args.table, &args.principal, level)?;
     if args.hard {
         relocate(&client, args, session)?;
     }
-    client.close();
+    let owner = split_name(&args.table, &client.config().tenant).0;
+    let is_replaced =
+        |g: &&Grant| grantee.replaces(level, owner, (Grantee::of(&g.principal), g.level));
+    let replaced = Vec::from_iter(before.iter().flatten().filter(is_replaced));
+    let others = replaced.iter().filter(|g| g.principal != args.principal);
     let granted = Granted {
         table: &args.table,
         principal: &args.principal,
         level: level.map_or("none", Level::word),
         unreached: &report.unreached,
+        also_removed: others.map(|grant| (*grant).clone()).collect(),
+        remaining: Remaining::on_table(&client, &args.table, &args.principal, level),
     };
-    let (table, note) = (session.listed(&args.table)?, unreached::note(&report));
-    let who = match args.principal.strip_prefix(TENANT_PREFIX) {
-        Some(tenant) => format!("tenant '{tenant}'"),
-        None => format!("client '{}'", args.principal),
+    client.close();
+    let on = format!("table '{}'", session.listed(&args.table)?);
+    let had_none = before.is_some() && replaced.is_empty();
+    let mut text = granted_text(grantee, level, &on, had_none);
+    for grant in &granted.also_removed {
+        text += &format!(
+            "; the grant {} of '{}' is removed",
+            grant.level, grant.principal
+        );
+    }
+    text += &unreached::note(&report);
+    Ok(session
+        .output
+        .print(&granted, || text + &granted.remaining.text())?)
+}
+
+/// Says what a client or a tenant is granted now. A mistyped name must not look like a revocation,
+/// so with `had_none` it says that nothing has changed.
+pub(super) fn granted_text(
+    to: Grantee<'_>,
+    level: Option<Level>,
+    on: &str,
+    had_none: bool,
+) -> String {
+    let who = match to {
+        Grantee::Tenant(tenant) => format!("tenant '{tenant}'"),
+        Grantee::Name(_) | Grantee::InTenant { .. } => format!("client '{to}'"),
     };
-    session.output.print(&granted, || match level {
-        Some(level) => format!("{who} may {} table '{table}'{note}", level.verb()),
-        None => format!(
-            "{who} has no grant on table '{table}'{}{note}",
-            if is_unknown {
-                ", and had none before"
-            } else {
-                ""
-            }
-        ),
-    })?;
-    Ok(())
+    match level {
+        Some(level) => format!("{who} may {} {on}", level.verb()),
+        None if had_none => format!("{who} has no grant on {on}, and had none before"),
+        None => format!("{who} has no grant on {on}"),
+    }
 }
 
 /// Moves the table's rows to new regions, and waits until no view keeps the old ones.

@@ -1,12 +1,15 @@
 //! `mneme repository`: the shared directories and S3 prefixes in which nodes keep snapshots.
 
 use clap::{Args, Subcommand};
-use mneme_admin::snapshots::add_repository;
-use mneme_client::{Repository, RepositoryChange};
-use serde_json::json;
+use mneme_admin::reports::Remaining;
+use mneme_admin::snapshots::add_shared_repository;
+use mneme_client::blocking::Client;
+use mneme_client::{Level, Repository, RepositoryChange};
+use mneme_proto::grantee::Grantee;
+use serde_json::{Value, json};
 
 use super::Session;
-use super::grant::LevelWord;
+use super::grant::{LevelWord, granted_text};
 use crate::output::{columns, of};
 
 /// Manage repositories: places for snapshots that all nodes write and read in parallel.
@@ -29,6 +32,10 @@ enum Command {
         name: String,
         /// The absolute path of an existing directory that all nodes share, or s3://BUCKET/PREFIX.
         url: String,
+        /// Share the directory and its snapshots with this group of users on the nodes' hosts, by
+        /// name or number [default: only the nodes' user may read them].
+        #[arg(long)]
+        group: Option<String>,
     },
     /// List the repositories that this principal may read.
     List,
@@ -37,11 +44,11 @@ enum Command {
         /// The repository.
         name: String,
     },
-    /// Grant a client access to all snapshots in a repository, or revoke it.
+    /// Grant a client or a tenant access to all snapshots in a repository, or revoke it.
     Grant {
         /// The repository.
         name: String,
-        /// The client, by the name in its certificate.
+        /// TENANT/NAME, NAME or tenant:NAME, as for `mneme grant`.
         principal: String,
         /// read lists, verifies and restores; write also creates; admin also deletes; none revokes.
         #[arg(value_enum, hide_possible_values = true)]
@@ -56,8 +63,8 @@ enum Command {
 pub fn run(args: RepositoryArgs, session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
     let (report, text) = match args.command {
-        Command::Add { name, url } => {
-            let nodes = add_repository(&client, &name, &url)?;
+        Command::Add { name, url, group } => {
+            let nodes = add_shared_repository(&client, &name, &url, group.as_deref())?;
             let text = format!(
                 "repository '{name}' is {url}; {} can list it",
                 of(nodes as u64, "node")
@@ -80,22 +87,38 @@ pub fn run(args: RepositoryArgs, session: &Session) -> anyhow::Result<()> {
             name,
             principal,
             level,
-        } => {
-            let level = level.level();
-            let may = level.map_or("has no grant on".into(), |l| format!("may {}", l.verb()));
-            let text = format!("client '{principal}' {may} repository '{name}'");
-            let word = level.map_or("none", |level| level.word());
-            let report = json!({ "repository": name, "principal": principal, "level": word });
-            client.change_repository(RepositoryChange::Grant {
-                name,
-                principal,
-                level,
-            })?;
-            (report, text)
-        }
+        } => grant(&client, &name, &principal, level.level())?,
     };
     client.close();
     Ok(session.output.print(&report, || text)?)
+}
+
+/// Changes a grant, and returns the report and its text.
+fn grant(
+    client: &Client,
+    name: &str,
+    principal: &str,
+    level: Option<Level>,
+) -> anyhow::Result<(Value, String)> {
+    let (grantee, before) = (Grantee::of(principal), client.repositories()?);
+    client.change_repository(RepositoryChange::Grant {
+        name: name.into(),
+        principal: principal.into(),
+        level,
+    })?;
+    let mut grants = before
+        .iter()
+        .filter(|r| r.name == name)
+        .flat_map(|r| &r.grants);
+    let had_none = !grants.any(|grant| grantee.removes(Grantee::of(&grant.principal)));
+    let text = granted_text(grantee, level, &format!("repository '{name}'"), had_none);
+    let remaining = Remaining::on_repository(client, name, principal, level);
+    let word = level.map_or("none", Level::word);
+    let mut report = json!({ "repository": name, "principal": principal, "level": word });
+    if !remaining.is_empty() {
+        report["remaining"] = json!(remaining);
+    }
+    Ok((report, text + &remaining.text()))
 }
 
 fn list_text(all: &[Repository]) -> String {

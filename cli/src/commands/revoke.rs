@@ -4,9 +4,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::bail;
 use clap::Args;
+use mneme_admin::reports::Remaining;
 use mneme_net::Role;
 use mneme_net::date::utc;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
+use mneme_proto::grantee::Grantee;
 use mneme_proto::revocation::Revocation;
 use serde::Serialize;
 
@@ -20,7 +22,7 @@ use crate::output::columns;
 /// issued later under the same name is good. Only admins may do this.
 #[derive(Debug, Args)]
 pub struct RevokeArgs {
-    /// The name in the certificates.
+    /// The name in the certificates of every tenant, or TENANT/NAME for those of one.
     name: String,
     /// Revoke certificates of this role only [default: of every role].
     #[arg(long, value_enum, value_name = "ROLE")]
@@ -30,7 +32,7 @@ pub struct RevokeArgs {
 /// Take all revocations of a name back: its certificates are good again until they expire.
 #[derive(Debug, Args)]
 pub struct UnrevokeArgs {
-    /// The name in the certificates.
+    /// NAME or TENANT/NAME, as it was revoked.
     name: String,
 }
 
@@ -63,6 +65,17 @@ struct Lines {
 #[derive(Serialize)]
 struct Unrevoked<'a> {
     name: &'a str,
+    /// The other revocations that cover certificates of this name.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    still_revoked: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct Revoked<'a> {
+    #[serde(flatten)]
+    line: &'a Line,
+    #[serde(skip_serializing_if = "Remaining::is_empty")]
+    remaining: &'a Remaining,
 }
 
 /// Runs `cert revoke`.
@@ -79,17 +92,47 @@ pub fn revoke(args: &RevokeArgs, session: &Session) -> anyhow::Result<()> {
     };
     let line = Line::from(&revocation);
     change(session, CatalogueRequest::Revoke(revocation))?;
-    session.output.print(&line, || {
-        let role = line
-            .role
-            .as_ref()
-            .map_or(String::new(), |role| format!("{role} "));
-        format!(
-            "certificates of {role}'{}' issued until {} are revoked",
-            line.name, line.issued_until
-        )
-    })?;
+    let remaining = &remaining(args, session);
+    session.output.print(
+        &Revoked {
+            line: &line,
+            remaining,
+        },
+        || {
+            let role = line
+                .role
+                .as_ref()
+                .map_or(String::new(), |role| format!("{role} "));
+            format!(
+                "certificates of {role}'{}' issued until {} are revoked{}",
+                line.name,
+                line.issued_until,
+                remaining.text()
+            )
+        },
+    )?;
     Ok(())
+}
+
+/// The open views of the revoked name. It also warns of a tenant that may be mistyped.
+fn remaining(args: &RevokeArgs, session: &Session) -> Remaining {
+    let may_read = |role| !Role::from(role).may_serve();
+    // The command may have revoked its own certificate.
+    let client = args
+        .role
+        .is_none_or(may_read)
+        .then(|| session.client().ok());
+    let Some(client) = client.flatten() else {
+        return Remaining::default();
+    };
+    if let (Some(tenant), Ok(all)) = (Grantee::of(&args.name).tenant(), client.tenants())
+        && all.iter().all(|known| known.name != tenant)
+    {
+        eprintln!("warning: there is no tenant '{tenant}': see `mneme tenant list`");
+    }
+    let remaining = Remaining::of_certificates(&client, &args.name);
+    client.close();
+    remaining
 }
 
 /// Runs `cert unrevoke`.
@@ -99,8 +142,21 @@ pub fn revoke(args: &RevokeArgs, session: &Session) -> anyhow::Result<()> {
 pub fn unrevoke(args: &UnrevokeArgs, session: &Session) -> anyhow::Result<()> {
     let name = args.name.clone();
     change(session, CatalogueRequest::Unrevoke { name })?;
-    let unrevoked = Unrevoked { name: &args.name };
-    let text = || format!("certificates of '{}' are not revoked any more", args.name);
+    let mut still_revoked = Vec::from_iter(revocations(session)?.into_iter().map(|r| r.name));
+    still_revoked.retain(|name| Grantee::of(name).overlaps(Grantee::of(&args.name)));
+    still_revoked.dedup();
+    let unrevoked = Unrevoked {
+        name: &args.name,
+        still_revoked,
+    };
+    let text = || match &unrevoked.still_revoked[..] {
+        [] => format!("certificates of '{}' are not revoked any more", args.name),
+        names => format!(
+            "the revocation of '{}' is taken back; still revoked: {}",
+            args.name,
+            names.join(", ")
+        ),
+    };
     session.output.print(&unrevoked, text)?;
     Ok(())
 }
@@ -110,11 +166,7 @@ pub fn unrevoke(args: &UnrevokeArgs, session: &Session) -> anyhow::Result<()> {
 /// # Errors
 /// The catalogue is unreachable or refuses the request.
 pub fn list(session: &Session) -> anyhow::Result<()> {
-    let revocations = match session.ask_catalogue(CatalogueRequest::Revocations, None)? {
-        CatalogueResponse::Revocations(revocations) => revocations,
-        other => bail!("the catalogue answered {other:?}"),
-    };
-    let revoked = revocations.list.iter().map(Line::from).collect();
+    let revoked = revocations(session)?.iter().map(Line::from).collect();
     let lines = Lines { revoked };
     session.output.print(&lines, || {
         let line = |line: &Line| {
@@ -127,6 +179,13 @@ pub fn list(session: &Session) -> anyhow::Result<()> {
         )
     })?;
     Ok(())
+}
+
+fn revocations(session: &Session) -> anyhow::Result<Vec<Revocation>> {
+    match session.ask_catalogue(CatalogueRequest::Revocations, None)? {
+        CatalogueResponse::Revocations(revocations) => Ok(revocations.list),
+        other => bail!("the catalogue answered {other:?}"),
+    }
 }
 
 fn change(session: &Session, request: CatalogueRequest) -> anyhow::Result<()> {

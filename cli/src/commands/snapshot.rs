@@ -73,6 +73,10 @@ struct CreateArgs {
     /// Write only the rows that differ from this snapshot in the same place: a name, or `latest`.
     #[arg(long, value_name = "SNAPSHOT")]
     since: Option<String>,
+    /// Share the place's directory with this group of users, by name or number. They may then
+    /// read, add and delete its snapshots, also later ones [default: files are private].
+    #[arg(long)]
+    group: Option<String>,
 }
 
 /// Restore the tables of a snapshot, on any number of nodes and shards.
@@ -189,6 +193,7 @@ fn create(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
     let pending = Snapshot::new(&args.tables, args.to.clone())
         .name(args.name.as_deref())
         .since(args.since.as_deref())
+        .group(args.group.as_deref())
         .deadline(session.deadline)
         .begin(&client)?;
     watched(session, &interrupt, |show| {

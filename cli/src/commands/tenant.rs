@@ -1,8 +1,9 @@
 //! `mneme tenant`: the teams that share a cluster, with their quotas and their admins.
 
 use clap::{Args, Subcommand};
-use mneme_admin::reports::{TenantLine, tenants_text};
+use mneme_admin::reports::{Remaining, TenantLine, tenants_text};
 use mneme_client::{Quota, TenantChange};
+use serde::Serialize;
 use serde_json::json;
 
 use super::Session;
@@ -35,7 +36,8 @@ enum Command {
         name: String,
         #[command(flatten)]
         settings: Settings,
-        /// Take a client off the list of admins; may be repeated.
+        /// Take a client off the list of admins; may be repeated. A bare name also removes each
+        /// TENANT/NAME.
         #[arg(long, value_name = "CLIENT")]
         remove_admin: Vec<String>,
     },
@@ -72,9 +74,18 @@ struct Settings {
     #[arg(long, value_name = "N")]
     weight: Option<u32>,
     /// Make a client an admin, which creates tables in the tenant and administers all of them; may
-    /// be repeated.
+    /// be repeated. TENANT/NAME is a client of one tenant, and NAME those of that name in all.
     #[arg(long, value_name = "CLIENT")]
     admin: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct Report {
+    #[serde(flatten)]
+    tenant: TenantLine,
+    /// What remains of the access of removed admins.
+    #[serde(skip_serializing_if = "Remaining::is_empty")]
+    remaining: Remaining,
 }
 
 fn number_or_none(text: &str) -> Result<Limit, String> {
@@ -112,6 +123,7 @@ impl Settings {
 /// The catalogue is unreachable or refuses the request.
 pub fn run(args: TenantArgs, session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
+    let mut remaining = Remaining::default();
     let name = match args.command {
         Command::Create { name, settings } => {
             client.create_tenant(&name, settings.change())?;
@@ -122,12 +134,16 @@ pub fn run(args: TenantArgs, session: &Session) -> anyhow::Result<()> {
             settings,
             remove_admin,
         } => {
-            let removed = remove_admin.into_iter();
+            let removed = remove_admin.iter();
             let change = removed.fold(settings.change(), TenantChange::remove_admin);
             if change == TenantChange::default() {
                 return Err(Usage("give a setting to change".into()).into());
             }
             client.set_tenant(&name, change)?;
+            for admin in &remove_admin {
+                let of_admin = Remaining::in_tenant(&client, &name, admin);
+                remaining.lines.extend(of_admin.lines);
+            }
             name
         }
         Command::Describe { name } => name,
@@ -139,12 +155,17 @@ pub fn run(args: TenantArgs, session: &Session) -> anyhow::Result<()> {
         }
         Command::Drop { name } => {
             client.drop_tenant(&name)?;
+            let remaining = Remaining::of_tenant(&client, &name);
             client.close();
-            let text = || format!("tenant '{name}' is dropped");
-            return Ok(session.output.print(&json!({ "tenant": name }), text)?);
+            let report = json!({ "tenant": name, "remaining": remaining });
+            let text = || format!("tenant '{name}' is dropped{}", remaining.text());
+            return Ok(session.output.print(&report, text)?);
         }
     };
     let tenant = TenantLine::from(client.tenant(&name)?);
     client.close();
-    Ok(session.output.print(&tenant, || tenant.text())?)
+    let text = tenant.text() + &remaining.text();
+    Ok(session
+        .output
+        .print(&Report { tenant, remaining }, || text)?)
 }

@@ -8,6 +8,7 @@
 //! If the threads move more rows than one core can decrypt, set [`ClientConfig::io_threads`]. Do
 //! not use or drop it within an async runtime.
 
+mod audit;
 mod caches;
 mod changes;
 mod drive;

@@ -133,7 +133,7 @@ impl Client {
             self.cluster().deadline(None) + CACHE_MADE_FACTOR * made_within(options.bytes);
         let request = CatalogueRequest::CreateTable {
             request: rand::random(),
-            spec,
+            spec: spec.clone(),
             loading: false,
             expected_rows: None,
             options: settings,
@@ -145,7 +145,11 @@ impl Client {
                 map.served(map.router(), deadline).await?;
                 Ok(cache)
             }
-            map => Cache::of(self.tables().open_served(&map?, deadline).await?),
+            map => {
+                let map = map?;
+                self.warn_of_new_tenant(&spec).await;
+                Cache::of(self.tables().open_served(&map, deadline).await?)
+            }
         }
     }
 

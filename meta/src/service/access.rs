@@ -76,6 +76,7 @@ pub(super) fn word(request: &CatalogueRequest) -> &'static str {
         CatalogueRequest::RejoinNode { .. } => "rejoin_node",
         CatalogueRequest::Backup => "back_up_the_catalogue",
         CatalogueRequest::Health => "health",
+        CatalogueRequest::NoteExport { .. } => "note_export",
     }
 }
 
@@ -186,7 +187,9 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         | Ask::Revoke(_)
         | Ask::Unrevoke { .. } => Rule::Admins,
         Ask::Revocations | Ask::NodeState { .. } => Rule::AdminsAndNodes,
-        Ask::GetMap { table } | Ask::Versions { table } => Rule::Table(table, Level::Read),
+        Ask::GetMap { table } | Ask::Versions { table } | Ask::NoteExport { table } => {
+            Rule::Table(table, Level::Read)
+        }
         Ask::BeginLoad { table, .. } | Ask::ReleasePrevious { table } => Rule::NewVersion(table),
         Ask::Publish { table, .. } => Rule::Publish(*table),
         Ask::DropTable { table }
@@ -211,7 +214,7 @@ fn level(peer: &Caller, table: &TableRecord, state: &State) -> Option<Level> {
         Role::Client if administers(peer, &table.spec.tenant, state) => Some(Level::Admin),
         Role::Client => {
             let granted = |name: &String| table.grants.get(name).copied();
-            granted(&peer.name).max(granted(&peer.grantee))
+            peer.grantees.iter().filter_map(granted).max()
         }
     }
 }
@@ -219,7 +222,7 @@ fn level(peer: &Caller, table: &TableRecord, state: &State) -> Option<Level> {
 fn administers(peer: &Caller, tenant: &str, state: &State) -> bool {
     state
         .tenant(tenant)
-        .is_some_and(|t| t.has_admin(&peer.name))
+        .is_some_and(|t| t.has_admin(peer.grantee()))
 }
 
 /// A client creates tables in the tenant of its certificate. Without one, it does so in tenants
@@ -339,7 +342,7 @@ fn permitted(
     // Only a principal that may list the table is told its name.
     let named = found.ok().filter(|_| has.is_some());
     Err(Refusal::NotPermitted {
-        principal: peer.name.clone(),
+        principal: peer.recorded(state).name,
         table: named.map_or_else(|| table.to_string(), |record| record.spec.name.clone()),
         needs,
         has,

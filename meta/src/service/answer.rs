@@ -59,13 +59,15 @@ pub(super) fn done(outcome: Outcome) -> Answer {
 pub(super) struct Asked<'a> {
     pub(super) peer: &'a Caller,
     pub(super) identity: u64,
+    /// The sender as the state records it; empty unless the request is deduplicated.
+    recorded: String,
 }
 
 impl Asked<'_> {
     /// Wraps a command so that a retry of this request does not apply it again.
     pub(super) fn once(&self, command: Command) -> Command {
         Command::Once {
-            caller: self.peer.to_string(),
+            caller: self.recorded.clone(),
             number: self.identity,
             command: Box::new(command),
         }
@@ -202,28 +204,41 @@ impl Member {
         number: u64,
         mut request: CatalogueRequest,
     ) -> Answer {
-        let identity = match access::takes_effect_once(&request) {
-            true => identity(number, &request),
-            false => 0,
+        let (identity, recorded) = match access::takes_effect_once(&request) {
+            true => {
+                let recorded = self.view.read(|state| peer.recorded(state));
+                (identity(number, &request), recorded.to_string())
+            }
+            false => (0, String::new()),
         };
         let done_before = self.view.read(|state| {
             let Err(refusal) = access::check(peer, &mut request, state) else {
                 return Ok(None);
             };
-            match state.answered(&peer.to_string(), identity) {
+            match state.answered(&recorded, identity) {
                 Some(Outcome::Done { revision }) if identity != 0 => Ok(Some(*revision)),
                 _ => Err(refusal),
             }
         })?;
-        if let Some(revision) = done_before {
-            return Ok(CatalogueResponse::Done { revision });
-        }
         let audited = self.view.read(|state| audit::describe(&request, state));
-        let answer = self.decide(&Asked { peer, identity }, request).await?;
+        let answer = match done_before {
+            Some(revision) => Ok(CatalogueResponse::Done { revision }),
+            None => {
+                self.decide(
+                    &Asked {
+                        peer,
+                        identity,
+                        recorded,
+                    },
+                    request,
+                )
+                .await
+            }
+        };
         if let Some(what) = audited {
-            audit::log(peer, &what);
+            audit::log(peer, &what, &answer);
         }
-        Ok(answer)
+        answer
     }
 
     async fn decide(self: &Arc<Self>, asked: &Asked<'_>, request: CatalogueRequest) -> Answer {
@@ -270,6 +285,9 @@ impl Member {
             Ask::Watch { from, wait_ms } => self.watch(peer, from, wait_ms).await,
             Ask::Status => self.status(peer),
             Ask::Health => Ok(self.cluster_health(peer)),
+            Ask::NoteExport { .. } => done(Outcome::Done {
+                revision: self.view.revision(),
+            }),
             Ask::Grants { table } => self.grants(&table),
             Ask::Join {
                 member,

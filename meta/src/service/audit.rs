@@ -1,71 +1,160 @@
-//! The audit log: who created, dropped, published, restored or granted what. The leader writes one
-//! line with the target `mneme::audit` for each such request that it has carried out.
+//! The audit log: who changed or exported what. The leader writes a line with the target
+//! [`AUDIT_TARGET`] for each such request that it has carried out, or whose outcome it does not
+//! know. A request that is repeated is logged again, because the first leader may have failed
+//! before it wrote its line.
 
 use mneme_proto::control::{CatalogueRequest, TableRef};
-use mneme_proto::grant::Level;
+use mneme_proto::grant::{AUDIT_TARGET, Level};
+use mneme_proto::maintenance::Maintenance;
+use mneme_proto::repository::{RepositoryChange, normal_url};
 use mneme_proto::table_options::TableOptions;
 use mneme_proto::tenant::{TenantEdit, TenantRequest};
 
+use crate::service::access;
+use crate::service::answer::Answer;
 use crate::service::caller::Caller;
+use crate::service::member::Declined;
 use crate::state::State;
 
+/// Whether a request may belong in the log.
+pub(super) const fn is_wanted(request: &CatalogueRequest) -> bool {
+    use CatalogueRequest as Ask;
+    access::takes_effect_once(request)
+        || matches!(
+            request,
+            Ask::CreateTable { .. }
+                | Ask::AddMember { .. }
+                | Ask::RemoveMember { .. }
+                | Ask::Backup
+                | Ask::NoteExport { .. }
+        )
+}
+
 /// Describes a request that belongs in the log. Call it before the request is carried out, while
-/// its table still has a name.
+/// its table still has a name. Each verb must fit both "it ..." and "it may have ...".
 pub(super) fn describe(request: &CatalogueRequest, state: &State) -> Option<String> {
     use CatalogueRequest as Ask;
-    let named = |table: &TableRef| {
-        Some(format!(
-            "table {}",
-            state.table(table).ok()?.spec.full_name()
-        ))
+    if !is_wanted(request) {
+        return None;
+    }
+    let named = |table: &TableRef| match (state.table(table), table) {
+        (Ok(record), _) => format!("table {}", record.spec.full_name()),
+        (Err(_), TableRef::Name { tenant, name }) => format!("table {tenant}/{name}"),
+        (Err(_), TableRef::Id(_)) => format!("table {table}"),
     };
     Some(match request {
         Ask::CreateTable { spec, .. } => format!("created table {}", spec.full_name()),
-        Ask::DropTable { table } => format!("dropped {}", named(table)?),
-        Ask::ResetTable { table } => format!("emptied {}", named(table)?),
+        Ask::DropTable { table } => format!("dropped {}", named(table)),
+        Ask::ResetTable { table } => format!("emptied {}", named(table)),
+        Ask::NoteExport { table } => format!("started an export of {}", named(table)),
         Ask::Publish {
             table, generation, ..
         } => {
-            let table = named(&TableRef::Id(*table))?;
+            let table = named(&TableRef::Id(*table));
             format!("published version {generation} of {table}")
         }
-        Ask::RestoreMutable { table } => format!("restored the mutable rows of {}", named(table)?),
+        Ask::RestoreMutable { table } => format!("restored the mutable rows of {}", named(table)),
         Ask::RestoreRemovedCopies { table, .. } => {
-            format!("restored removed copies of {}", named(table)?)
+            format!("restored removed copies of {}", named(table))
         }
+        Ask::ReplaceLostShards { table } => format!("emptied the lost shards of {}", named(table)),
         Ask::ReleasePrevious { table } | Ask::ReleaseMutable { table } => {
-            format!("released a version of {}", named(table)?)
+            format!("released a version of {}", named(table))
         }
         Ask::SetTable { table, options } => {
             let ends_restore = (TableOptions::RESTORING.into(), false.to_string());
+            let set = Vec::from_iter(options.iter().map(|(name, to)| format!("{name}={to}")));
             match options.contains(&ends_restore) {
-                true => format!("restored {} from a snapshot", named(table)?),
-                false => format!("set {options:?} of {}", named(table)?),
+                true => format!(
+                    "restored {} from a snapshot ({})",
+                    named(table),
+                    set.join(" ")
+                ),
+                false => format!("set {} of {}", set.join(" "), named(table)),
             }
         }
         Ask::Grant {
             table,
             principal,
             level,
-        } => {
-            let level = level.map_or("none", Level::word);
-            format!("granted {level} on {} to {principal}", named(table)?)
+        } => granted(*level, &named(table), principal),
+        other => return of_cluster(other),
+    })
+}
+
+/// Describes a request that is about no table.
+fn of_cluster(request: &CatalogueRequest) -> Option<String> {
+    use CatalogueRequest as Ask;
+    Some(match request {
+        Ask::ChangeRepository(RepositoryChange::Add { name, url }) => {
+            // A URL that is refused may hold credentials.
+            format!("added repository {name} at {}", normal_url(url).ok()?)
         }
-        Ask::ChangeRepository(change) => format!("changed a repository: {change:?}"),
-        Ask::Revoke(revocation) => format!("revoked certificates of {:?}", revocation.name),
-        Ask::Unrevoke { name } => format!("took back the revocation of {name:?}"),
-        Ask::RejoinNode { name } => format!("took back node {name:?}"),
-        Ask::Backup => "backed up the catalogue".into(),
+        Ask::ChangeRepository(RepositoryChange::Remove { name }) => {
+            format!("removed repository {name}")
+        }
+        Ask::ChangeRepository(RepositoryChange::Grant {
+            name,
+            principal,
+            level,
+        }) => granted(*level, &format!("repository {name}"), principal),
+        Ask::Revoke(revocation) => {
+            let role = revocation.role.as_deref().unwrap_or("every");
+            format!("revoked certificates of {} ({role} role)", revocation.name)
+        }
+        Ask::Unrevoke { name } => format!("unrevoked certificates of {name}"),
         Ask::Tenant(TenantRequest::Edit(edit)) => match edit {
-            TenantEdit::Create { name, change } => format!("created tenant {name}: {change:?}"),
-            TenantEdit::Set { name, change } => format!("changed tenant {name}: {change:?}"),
+            TenantEdit::Create { name, change } => format!("created tenant {name}{change}"),
+            TenantEdit::Set { name, change } => format!("changed tenant {name}{change}"),
             TenantEdit::Drop { name } => format!("dropped tenant {name}"),
         },
+        Ask::Maintain(change) => of_maintenance(change),
+        Ask::RejoinNode { name } => format!("let node {name} rejoin"),
+        Ask::RemoveNode { name } => format!("removed node {name}"),
+        Ask::RenameNode { from, to } => format!("renamed node {from} to {to}"),
+        Ask::AddMember { member } => format!("added member {member} to the catalogue"),
+        Ask::RemoveMember { member } => format!("removed member {member} from the catalogue"),
+        Ask::Backup => "backed up the catalogue".into(),
+        Ask::Rebuild { dry_run: false, .. } => "asked for a rebuild of the catalogue".into(),
+        Ask::RebuildFrom { dry_run: false, .. } => {
+            "asked for a rebuild of the catalogue with a backup".into()
+        }
         _ => return None,
     })
 }
 
-/// Logs that `peer` has done what [`describe`] returned.
-pub(super) fn log(peer: &Caller, what: &str) {
-    tracing::info!(target: "mneme::audit", "{peer} of tenant {} {what}", peer.tenant_name());
+fn of_maintenance(change: &Maintenance) -> String {
+    let verb = |starts: bool| if starts { "started" } else { "ended" };
+    match change {
+        Maintenance::Drain { node, drains } => format!("{} a drain of node {node}", verb(*drains)),
+        Maintenance::Rebalance { runs } => format!("{} a rebalancing", verb(*runs)),
+        Maintenance::Set {
+            repair_after_ms,
+            copy_bytes_per_s,
+        } => {
+            let settings = [
+                repair_after_ms.map(|ms| format!("repair_after_ms={ms}")),
+                copy_bytes_per_s.map(|bytes| format!("copy_bytes_per_s={bytes}")),
+            ];
+            let settings = Vec::from_iter(settings.into_iter().flatten()).join(" ");
+            format!("changed cluster settings: {settings}")
+        }
+        Maintenance::Finalize => "finalized the cluster's upgrade".into(),
+    }
+}
+
+fn granted(level: Option<Level>, on: &str, principal: &str) -> String {
+    let level = level.map_or("none", Level::word);
+    format!("granted {level} on {on} to {principal}")
+}
+
+/// Logs that `peer` has done what [`describe`] returned, unless the answer says that it has not.
+pub(super) fn log(peer: &Caller, what: &str, answer: &Answer) {
+    let doubt = match answer {
+        Ok(_) => return tracing::info!(target: AUDIT_TARGET, "{peer} {what}"),
+        Err(Declined::NotLeader(_)) => "this member could not confirm that it leads".into(),
+        Err(Declined::Refused(refusal)) if refusal.is_transient() => refusal.to_string(),
+        Err(Declined::Refused(_)) => return,
+    };
+    tracing::info!(target: AUDIT_TARGET, "{peer} may have {what}: {doubt}");
 }

@@ -4,16 +4,21 @@ use std::fmt;
 use std::ops::Deref;
 
 use mneme_net::{Certificate, Principal};
-use mneme_proto::tenant::{TENANT_DEFAULT, TENANT_PREFIX, split_name};
+use mneme_proto::grantee::Grantee;
+use mneme_proto::tenant::{TENANT_DEFAULT, split_name};
 
-/// A principal with its tenant. It displays as the principal does.
+use crate::state::State;
+
+/// A principal with its tenant. It displays as `client 'red/ann'`, or without a tenant as the
+/// principal does.
 #[derive(Debug, Clone)]
 pub(super) struct Caller {
     principal: Principal,
     /// The tenant that its certificate names.
     pub(super) tenant: Option<String>,
-    /// The name under which grants to its whole tenant are stored.
-    pub(super) grantee: String,
+    /// The names under which its grants are stored: its own, that within its tenant, and the
+    /// tenant's.
+    pub(super) grantees: [String; 3],
     /// Whether it is of release 0.3.0 or older, and so expects no tenant in the names of lists.
     pub(super) is_released: bool,
 }
@@ -21,8 +26,10 @@ pub(super) struct Caller {
 impl Caller {
     pub(super) fn new(principal: Principal, tenant: Option<String>) -> Self {
         let own = tenant.as_deref().unwrap_or(TENANT_DEFAULT);
+        let name = &principal.name;
+        let within = Grantee::InTenant { tenant: own, name };
         Self {
-            grantee: format!("{TENANT_PREFIX}{own}"),
+            grantees: [Grantee::Name(name), within, Grantee::Tenant(own)].map(|g| g.to_string()),
             principal,
             tenant,
             is_released: false,
@@ -35,6 +42,19 @@ impl Caller {
             true => split_name(full_name, "").1.into(),
             false => full_name.into(),
         }
+    }
+
+    /// The caller within its tenant, as grants are matched against it.
+    pub(super) fn grantee(&self) -> Grantee<'_> {
+        let (tenant, name) = (self.tenant_name(), &self.principal.name);
+        Grantee::InTenant { tenant, name }
+    }
+
+    /// The caller as the state records it. Before cluster version 2 its name lacks the tenant.
+    pub(super) fn recorded(&self, state: &State) -> Principal {
+        let tenant = self.tenant.as_deref();
+        self.principal
+            .within(tenant.filter(|_| state.has_second_version()))
     }
 
     /// The tenant that it belongs to.
@@ -59,6 +79,6 @@ impl Deref for Caller {
 
 impl fmt::Display for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.principal.fmt(f)
+        self.principal.within(self.tenant.as_deref()).fmt(f)
     }
 }

@@ -10,7 +10,8 @@ use mneme_proto::limits::CONTROL_BODY_BYTES_MAX;
 use mneme_proto::refusal::Refusal;
 use tokio::task::JoinSet;
 
-use crate::limits::{CLIENT_LINKS_MAX, SERVER_LINKS_MAX};
+use crate::limits::{AUDITED_AFTER_LINK_MAX, CLIENT_LINKS_MAX, SERVER_LINKS_MAX};
+use crate::service::audit;
 use crate::service::caller::Caller;
 use crate::service::member::Member;
 
@@ -27,13 +28,13 @@ pub(super) async fn serve(member: Arc<Member>, endpoint: Endpoint) {
         tokio::select! {
             link = endpoint.accept() => match link {
                 Some(link) => {
-                    let peer = link.peer();
+                    let peer = link.certificate().qualified();
                     let places = match peer.role {
                         Role::Node | Role::Catalogue => &servers,
                         Role::Client | Role::Admin => &clients,
                     };
                     let host = Party::at(link.peer_addr().ip());
-                    match places.try_take(vec![host, Party::Principal(peer.clone())]) {
+                    match places.try_take(vec![host, Party::Principal(peer)]) {
                         Some(place) => drop(links.spawn(serve_link(member.clone(), link, place))),
                         None => link.close(
                             "the catalogue serves as many links of this client as it may: try \
@@ -60,6 +61,9 @@ async fn serve_link(member: Arc<Member>, link: Link, _place: FairPermit) {
             Some(_) = requests.join_next() => {}
         }
     }
+    // Requests end with their link, except those that the audit log waits for.
+    let rest = async { while requests.join_next().await.is_some() {} };
+    let _ = tokio::time::timeout(AUDITED_AFTER_LINK_MAX, rest).await;
 }
 
 async fn serve_request(member: Arc<Member>, mut request: Request) {
@@ -89,10 +93,12 @@ async fn serve_request(member: Arc<Member>, mut request: Request) {
     let mut peer = Caller::from(&*request.link().certificate());
     peer.is_released = request.link().version() <= mneme_proto::wire3::VERSION;
     // A command in flight may still be committed after its caller has gone. A retry is then
-    // recognised by its request number, or finds the change already made.
+    // recognised by its request number, or finds the change already made. A request that is
+    // audited goes on, so that its line is written.
+    let is_audited = audit::is_wanted(&asked);
     let response = tokio::select! {
         response = member.answer_encoded(&peer, number, asked) => response,
-        () = given_up => return,
+        () = given_up, if !is_audited => return,
     };
     send(request, within_limit(response)).await;
 }

@@ -48,7 +48,8 @@ impl Member {
             })
         };
         let command = Command::CreateTable {
-            creator: (peer.role == Role::Client).then(|| peer.name.clone()),
+            creator: (peer.role == Role::Client)
+                .then(|| self.view.read(|state| peer.recorded(state).name)),
             request,
             spec,
             loading,

@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use mneme_net::date::utc;
 use mneme_net::{Guard, Role};
 use mneme_proto::control::CatalogueResponse;
+use mneme_proto::grantee::Grantee;
 use mneme_proto::limits::NAME_BYTES_MAX;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::revocation::Revocation;
@@ -24,11 +25,18 @@ fn check(revocation: &Revocation, now: SystemTime) -> Result<(), Refusal> {
         field: field.into(),
         why,
     };
-    if revocation.name.is_empty() || revocation.name.len() > NAME_BYTES_MAX {
-        return Err(refused(
-            "name",
-            format!("it takes 1 to {NAME_BYTES_MAX} characters"),
-        ));
+    let grantee = Grantee::of(&revocation.name);
+    let why = match grantee {
+        Grantee::Name(name) if (1..=NAME_BYTES_MAX).contains(&name.len()) => None,
+        Grantee::Name(_) => Some(format!("it takes 1 to {NAME_BYTES_MAX} characters")),
+        Grantee::Tenant(_) => Some(format!(
+            "'{grantee}' is no client: give NAME or TENANT/NAME"
+        )),
+        // The tenant need not exist: the certificates of a dropped one are still valid.
+        Grantee::InTenant { .. } => grantee.validate("name").map(|()| None)?,
+    };
+    if let Some(why) = why {
+        return Err(refused("name", why));
     }
     let is_role = |word: &String| Role::ALL.iter().any(|role| role.word() == word);
     if let Some(word) = revocation.role.as_ref().filter(|word| !is_role(word)) {
@@ -49,6 +57,8 @@ impl Member {
     pub(super) async fn revoke(&self, asked: &Asked<'_>, revocation: Revocation) -> Answer {
         let now = SystemTime::now();
         check(&revocation, now)?;
+        let grantee = Grantee::of(&revocation.name);
+        self.view.read(|state| state.check_form(grantee))?;
         let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();
         let command = Command::Revoke {
             revocation,

@@ -143,7 +143,7 @@ fn initial_bytes(spec: &TableSpec, options: &TableOptions) -> u64 {
 /// The tenants that `peer` may see (I-13).
 fn visible<'a>(peer: &'a Caller, state: &'a State) -> BTreeSet<&'a str> {
     let recorded = state.tenants().filter(|(name, tenant)| {
-        peer.role != Role::Client || *name == peer.tenant_name() || tenant.has_admin(&peer.name)
+        peer.role != Role::Client || *name == peer.tenant_name() || tenant.has_admin(peer.grantee())
     });
     let mut names: BTreeSet<&str> = recorded.map(|(name, _)| name.as_str()).collect();
     if peer.role != Role::Client {

@@ -3,36 +3,54 @@
 
 use mneme_proto::control::{Change, TableRef};
 use mneme_proto::grant::Level;
+use mneme_proto::grantee::Grantee;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::validate_name;
-use mneme_proto::tenant::TENANT_PREFIX;
 
 use crate::limits::GRANTS_MAX;
 use crate::state::State;
 use crate::state::command::Outcome;
 
 impl State {
+    /// Checks whom a grant is for. A grant is given only within a tenant that exists, and can be
+    /// taken from any.
+    pub(super) fn check_grantee(&self, grantee: Grantee<'_>, gives: bool) -> Result<(), Refusal> {
+        grantee.validate("principal")?;
+        self.check_form(grantee)?;
+        let tenant = grantee.tenant().filter(|_| gives);
+        tenant.map_or(Ok(()), |tenant| self.check_tenant(tenant))
+    }
+
+    /// Refuses a name within a tenant as long as nodes and members may not understand it.
+    ///
+    /// # Errors
+    /// [`Refusal::Schema`] with the remedy.
+    pub fn check_form(&self, grantee: Grantee<'_>) -> Result<(), Refusal> {
+        match grantee {
+            Grantee::InTenant { .. } => {
+                self.check_second_version(&format!("the name within a tenant '{grantee}'"))
+            }
+            Grantee::Name(_) | Grantee::Tenant(_) => Ok(()),
+        }
+    }
+
     /// Sets the access level of a client or a tenant, or removes it if `level` is `None`. Nodes
     /// learn of it like any other change of the table's map.
     pub(super) fn grant(
         &mut self,
         table: &TableRef,
-        principal: String,
+        principal: &str,
         level: Option<Level>,
     ) -> Result<Outcome, Refusal> {
-        match principal.strip_prefix(TENANT_PREFIX) {
-            Some(tenant) => {
-                validate_name("tenant", tenant)?;
-                level.map_or(Ok(()), |_| self.check_tenant(tenant))?;
-            }
-            None => validate_name("principal", &principal)?,
-        }
+        let grantee = Grantee::of(principal);
+        self.check_grantee(grantee, level.is_some())?;
         let record = self.table(table)?;
-        let had = record.grants.get(&principal).copied();
-        if had == level {
+        let (mut grants, owner) = (record.grants.clone(), &record.spec.tenant);
+        grants.retain(|held, had| !grantee.replaces(level, owner, (Grantee::of(held), *had)));
+        grants.extend(level.map(|level| (principal.to_owned(), level)));
+        if grants == record.grants {
             return Ok(self.done());
         }
-        if had.is_none() && record.grants.len() == GRANTS_MAX {
+        if grants.len() > GRANTS_MAX.max(record.grants.len()) {
             return Err(Refusal::Limit {
                 what: format!("grants of table '{}'", record.spec.full_name()),
                 asked: 1,
@@ -43,10 +61,7 @@ impl State {
         let id = record.id;
         self.advance();
         let record = self.tables.get_mut(&id).expect("it was found above");
-        match level {
-            Some(level) => record.grants.insert(principal, level),
-            None => record.grants.remove(&principal),
-        };
+        record.grants = grants;
         self.note(Change::Table(id));
         Ok(self.done())
     }

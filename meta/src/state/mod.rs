@@ -173,7 +173,7 @@ impl State {
                 table,
                 principal,
                 level,
-            } => self.grant(&table, principal, level),
+            } => self.grant(&table, &principal, level),
             Command::Rebuild(rebuilt) => self.rebuild(rebuilt),
             Command::Revoke { revocation, now_ms } => self.revoke(revocation, now_ms),
             Command::Unrevoke { name } => self.unrevoke(&name),

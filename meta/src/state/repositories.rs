@@ -1,6 +1,7 @@
 //! The repositories in the catalogue's state: their names, URLs and grants.
 
 use mneme_proto::grant::{Grant, Level};
+use mneme_proto::grantee::Grantee;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::repository::{Repository, RepositoryChange, normal_url};
 use mneme_proto::schema::validate_name;
@@ -27,8 +28,11 @@ fn check_room(what: &str, used: usize, limit: usize) -> Result<(), Refusal> {
 }
 
 fn grant(to: &mut Repository, principal: String, level: Option<Level>) -> Result<(), Refusal> {
-    validate_name("principal", &principal)?;
-    to.grants.retain(|grant| grant.principal != principal);
+    let grantee = Grantee::of(&principal);
+    to.grants.retain(|grant| match level {
+        Some(_) => grant.principal != principal,
+        None => !grantee.removes(Grantee::of(&grant.principal)),
+    });
     if let Some(level) = level {
         check_room("grants of the repository", to.grants.len(), GRANTS_MAX)?;
         to.grants.push(Grant { principal, level });
@@ -78,6 +82,11 @@ impl State {
                 level,
             } => {
                 let at = existing(&name)?;
+                let grantee = Grantee::of(&principal);
+                if let Grantee::Tenant(_) = grantee {
+                    self.check_second_version("a repository's grant to a tenant")?;
+                }
+                self.check_grantee(grantee, level.is_some())?;
                 grant(&mut all[at], principal, level)?;
             }
         }

@@ -3,11 +3,12 @@
 
 use mneme_proto::control::Change;
 use mneme_proto::grant::{Grant, Level};
+use mneme_proto::grantee::Grantee;
 use mneme_proto::limits::TENANTS_MAX;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::validate_name;
 use mneme_proto::tenant::{
-    ADMIN_PREFIX, Quota, TENANT_DEFAULT, TENANT_PREFIX, TenantChange, TenantEdit, TenantLimits,
+    ADMIN_PREFIX, Quota, TENANT_DEFAULT, TenantChange, TenantEdit, TenantLimits,
 };
 use serde::{Deserialize, Serialize};
 
@@ -30,8 +31,9 @@ pub struct TenantRecord {
 impl TenantRecord {
     /// Whether the record lists this client as an admin.
     #[must_use]
-    pub fn has_admin(&self, client: &str) -> bool {
-        self.admins.iter().any(|admin| admin == client)
+    pub fn has_admin(&self, client: Grantee<'_>) -> bool {
+        let mut admins = self.admins.iter();
+        admins.any(|admin| Grantee::of(admin).includes(client))
     }
 }
 
@@ -148,6 +150,11 @@ impl State {
         let mut record = before.clone().unwrap_or_default();
         record.is_closed |= closes;
         change.apply(&mut record.limits, &mut record.admins)?;
+        for admin in record.admins.iter().map(|admin| Grantee::of(admin)) {
+            self.check_form(admin)?;
+            let other = admin.tenant().filter(|tenant| *tenant != name);
+            other.map_or(Ok(()), |tenant| self.check_tenant(tenant))?;
+        }
         check_count("admins of a tenant", record.admins.len(), GRANTS_MAX)?;
         let tenants = self.tenants.len() + usize::from(before.is_none());
         check_count("tenants", tenants, TENANTS_MAX)?;
@@ -165,7 +172,8 @@ impl State {
         Ok(self.done())
     }
 
-    /// The grants to a tenant go with it, so that a later tenant of its name inherits none.
+    /// All that was given to a tenant or to names within it goes with it, so that a later tenant of
+    /// its name inherits nothing.
     fn drop_tenant(&mut self, name: &str) -> Result<Outcome, Refusal> {
         if let tables @ 1.. = self.tables_of(name).count() {
             let why = format!("drop its tables first, it has {tables}: see `mneme table list`");
@@ -175,12 +183,23 @@ impl State {
             return Err(refused(name, "none was created: see `mneme tenant list`"));
         }
         self.advance();
-        let grantee = format!("{TENANT_PREFIX}{name}");
-        let granted = self.tables().filter(|t| t.grants.contains_key(&grantee));
-        for id in granted.map(|table| table.id).collect::<Vec<_>>() {
+        let is_gone = |grantee: &String| Grantee::of(grantee).tenant() == Some(name);
+        let is_changed = |table: &&TableRecord| {
+            let admins = self.tenant(&table.spec.tenant).map(|tenant| &tenant.admins);
+            let mut all = table.grants.keys().chain(admins.into_iter().flatten());
+            all.any(is_gone)
+        };
+        for id in Vec::from_iter(self.tables().filter(is_changed).map(|table| table.id)) {
             let table = self.tables.get_mut(&id).expect("it was found above");
-            table.grants.remove(&grantee);
+            table.grants.retain(|grantee, _| !is_gone(grantee));
             self.note(Change::Table(id));
+        }
+        for tenant in self.tenants.values_mut() {
+            tenant.admins.retain(|admin| !is_gone(admin));
+        }
+        let of_repositories = self.repositories.iter_mut().map(|r| &mut r.grants);
+        for grants in of_repositories.chain(self.awaited_grants.values_mut()) {
+            grants.retain(|grant| !is_gone(&grant.principal));
         }
         Ok(self.done())
     }

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use mneme_proto::grantee::Grantee;
 use mneme_proto::tenant::TENANT_DEFAULT;
 use rcgen::SerialNumber;
 use ring::rand::{SecureRandom, SystemRandom};
@@ -36,6 +37,21 @@ impl Certificate {
     #[must_use]
     pub fn tenant_name(&self) -> &str {
         self.tenant.as_deref().unwrap_or(TENANT_DEFAULT)
+    }
+
+    /// The principal within its tenant, as grants and revocations are matched against it.
+    #[must_use]
+    pub fn grantee(&self) -> Grantee<'_> {
+        let (tenant, name) = (self.tenant_name(), &self.principal.name);
+        Grantee::InTenant { tenant, name }
+    }
+
+    /// The principal with the name `TENANT/NAME` if the certificate names a tenant. Whatever is
+    /// owned by a principal, counted for it or logged of it goes by this, because two tenants may
+    /// have clients of one name.
+    #[must_use]
+    pub fn qualified(&self) -> Principal {
+        self.principal.within(self.tenant.as_deref())
     }
 
     /// The first moment at which the certificate is invalid. The second `not_after` is still valid.

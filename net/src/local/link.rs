@@ -13,7 +13,7 @@ use mneme_proto::frame::{FrameError, FrameKind};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::version::{WIRE_VERSION, WIRE_VERSION_MIN};
 use rustix::io::Errno;
-use rustix::net::{AddressFamily, SocketFlags, SocketType, connect, socket_with};
+use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, connect, recv, socket_with};
 use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
 
@@ -165,10 +165,35 @@ impl LocalLink {
         self.0.closed.load(Ordering::Relaxed)
     }
 
+    /// Keeps the link's idle connections open, without a runtime and for no further call.
+    ///
+    /// # Errors
+    /// [`NetError::Local`] if this process has too many open files.
+    pub fn into_held(self) -> Result<HeldLink, NetError> {
+        let sockets: io::Result<_> = self.0.idle().iter().map(FrameStream::duplicate).collect();
+        sockets.map(HeldLink).map_err(|error| broken(&error))
+    }
+
     /// Whether both are clones of one link.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+/// Connections that are only kept open. They can be watched from any thread, also after a fork.
+#[derive(Debug)]
+pub struct HeldLink(Vec<OwnedFd>);
+
+impl HeldLink {
+    /// Whether the node has sent a frame that nobody asked for. It stays unread, so the answer
+    /// stays true. A node that has only gone away has sent none.
+    #[must_use]
+    pub fn has_notice(&self) -> bool {
+        let flags = RecvFlags::PEEK | RecvFlags::DONTWAIT;
+        let has_bytes =
+            |socket| recv(socket, &mut [0_u8; 1], flags).is_ok_and(|(bytes, _)| bytes > 0);
+        self.0.iter().any(has_bytes)
     }
 }
 

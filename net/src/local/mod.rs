@@ -15,7 +15,7 @@ mod link;
 mod listener;
 mod stream;
 
-pub use link::LocalLink;
+pub use link::{HeldLink, LocalLink};
 pub use listener::{LocalArrival, LocalBuffers, LocalListener, LocalRequest, LocalRequests};
 
 /// The kernel's boot id, which identifies this host until it reboots and is the same in all of its

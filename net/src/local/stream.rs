@@ -85,6 +85,11 @@ impl FrameStream {
         })
     }
 
+    /// Another descriptor of the socket, which belongs to no runtime.
+    pub(super) fn duplicate(&self) -> io::Result<OwnedFd> {
+        self.socket.as_fd().try_clone_to_owned()
+    }
+
     /// Sends a frame as `frame_parts` made it; files go with its first byte.
     pub(super) async fn send(&self, parts: &[Bytes], files: &[OwnedFd]) -> io::Result<()> {
         let (mut rest, mut skip, mut files) = (parts, 0, files);

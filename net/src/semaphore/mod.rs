@@ -20,7 +20,7 @@ pub enum Party {
     /// A host: an IPv4 address, or the /64 network of an IPv6 address, since one host may own all
     /// of it.
     Host(IpAddr),
-    /// A certificate's principal.
+    /// A certificate's principal, [with its tenant](crate::Certificate::qualified).
     Principal(Principal),
     /// A user of this host.
     User(u32),

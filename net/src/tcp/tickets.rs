@@ -38,7 +38,7 @@ impl TcpTickets {
     #[must_use]
     pub fn issue(&self, certificate: &Certificate, now: Instant) -> Option<[u8; 32]> {
         let mut unused = self.unused();
-        let parties = vec![Party::Principal(certificate.principal.clone())];
+        let parties = vec![Party::Principal(certificate.qualified())];
         if !self.permits.has_room(&parties) {
             unused.retain(|_, ticket| now < ticket.until);
         }

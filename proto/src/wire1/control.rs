@@ -63,6 +63,7 @@ frozen! {
         Today::Tenant(_) | Today::Following(_) | Today::Refuses { .. } => None,
         Today::RejoinNode { .. } | Today::RememberWithLineage(_) => None,
         Today::Backup | Today::RebuildFrom { .. } | Today::Health => None,
+        Today::NoteExport { .. } => None,
     }
 
     enum CatalogueResponse = control::CatalogueResponse {

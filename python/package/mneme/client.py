@@ -13,7 +13,7 @@ from typing import Any, Literal, Optional, TypeVar, Union
 
 import numpy.typing as npt
 
-from mneme import _mneme, many, shutdown, views, words
+from mneme import _mneme, many, notices, shutdown, views, words
 from mneme.caches import Caches
 from mneme.calls import Call, Pushes, drain
 from mneme.cluster import Cluster
@@ -343,6 +343,7 @@ class Client(Caches):
         copies = (_copies("replicas", replicas), _copies("min_replicas", min_replicas))
         text, expected = json.dumps(plain, default=words.in_json), words.number(expected_rows)
         self._link.create_table(text, bool(protect), copies, expected, bool(exist_ok))
+        notices.of_new_tenants(self._link)
         return self.table(name)
 
     def publish(
@@ -369,6 +370,7 @@ class Client(Caches):
         dtype = None if cast is None else words.dtype(cast)
         self._pushes.flush(origin, None)
         text = _mneme.publish_from(self._link, name, origin, dtype, replace_previous, deadline)
+        notices.of_new_tenants(self._link)
         report = json.loads(text)
         if deleted := report["deleted_rows"]:
             line = (
@@ -525,9 +527,10 @@ class Client(Caches):
     ) -> Sequence[str]:
         """Lets another client "read", "write" or "admin" a table, by the name in its certificate.
 
-        "tenant:NAME" stands for all clients of a tenant. `None` takes the grant away. Raises
-        `NotPermittedError` unless this client may. It waits for the table's nodes as `Table.set`
-        does, and returns those that were not reached.
+        "red/ann" stands for that name in one tenant only, and "tenant:red" for all clients of a
+        tenant. `None` takes the grant away, for a bare name also within every tenant; the logger
+        `mneme` then says what access remains. Raises `NotPermittedError` unless this client may. It
+        waits for the table's nodes as `Table.set` does, and returns those that were not reached.
 
         With `hard`, taking a grant away also moves the rows out of the regions that the former
         reader may still have mapped, and waits for that. It then waits for their views, or with
@@ -539,6 +542,7 @@ class Client(Caches):
         if hard:
             self.table(name).compact(wait=True)
             views.wait_for_old_regions(self._link, name, force)
+        notices.of_remaining(self._link, "table", name, principal, level)
         return unreached
 
     def _abandon(self) -> None:

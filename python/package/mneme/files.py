@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Optional, Union
 
-from mneme import _mneme, words
+from mneme import _mneme, notices, words
 
 
 @dataclass(frozen=True)
@@ -89,6 +89,7 @@ def import_file(
         if options[option] is not None:
             options[option] = words.dtype(options[option])
     report = json.loads(_mneme.import_file(link, name, os.fspath(path), options))
+    notices.of_new_tenants(link)
     return Imported(**{**report, "warnings": warn(report.get("warnings", ()))})
 
 

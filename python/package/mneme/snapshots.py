@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, Optional, Union
 
-from mneme import _mneme, words
+from mneme import _mneme, notices, words
 from mneme.errors import DeadlineError, InvalidError, MnemeError
 from mneme.table import Table
 
@@ -117,6 +117,10 @@ def _names(tables: Optional[Tables]) -> list[str]:
     return [table if isinstance(table, str) else table.name for table in listed]
 
 
+def _group(given: Union[str, int, None]) -> Optional[str]:
+    return None if given is None else str(given)
+
+
 def _count(name: str, given: Any) -> int:
     count = words.number(given)
     if isinstance(count, bool) or not isinstance(count, int) or not 0 < count < 2**32:
@@ -142,7 +146,12 @@ class Snapshots:
         return f"<mneme.Snapshots in {self._native.place()}>"
 
     def begin(
-        self, tables: Tables, *, name: Optional[str] = None, since: Optional[str] = None
+        self,
+        tables: Tables,
+        *,
+        name: Optional[str] = None,
+        since: Optional[str] = None,
+        group: Union[str, int, None] = None,
     ) -> PendingSnapshot:
         """Begins a snapshot, and returns as soon as the point of every shard is fixed.
 
@@ -150,14 +159,23 @@ class Snapshots:
         Call `Client.flush` first if there are background pushes. `name` must be new; by default it
         is made from the time. With `since` only the rows that differ from that snapshot are
         written; "latest" gives a full snapshot if there is none yet.
+
+        Files in a directory are private to their owner. `group` shares the directory with a group
+        of users, who may then read, add and delete its snapshots, also later ones.
         """
-        return PendingSnapshot(self._link, self._native.begin(_names(tables), name, since))
+        begun = self._native.begin(_names(tables), name, since, _group(group))
+        return PendingSnapshot(self._link, begun)
 
     def create(
-        self, tables: Tables, *, name: Optional[str] = None, since: Optional[str] = None
+        self,
+        tables: Tables,
+        *,
+        name: Optional[str] = None,
+        since: Optional[str] = None,
+        group: Union[str, int, None] = None,
     ) -> Created:
         """Takes a snapshot as `begin` does, and waits until it is complete."""
-        pending = self.begin(tables, name=name, since=since)
+        pending = self.begin(tables, name=name, since=since, group=group)
         try:
             return pending.wait()
         except KeyboardInterrupt:
@@ -198,6 +216,7 @@ class Snapshots:
             "tier": tier,
         }
         report = dict(json.loads(self._native.restore(name, options)))
+        notices.of_new_tenants(self._link)
         for line in report["warnings"]:
             warnings.warn(words.in_python(line), stacklevel=2)
         return report
@@ -248,12 +267,15 @@ class Repositories:
     def __init__(self, link: _mneme.Link) -> None:
         self._link = link
 
-    def add(self, name: str, url: Union[str, os.PathLike[str]]) -> None:
+    def add(
+        self, name: str, url: Union[str, os.PathLike[str]], *, group: Union[str, int, None] = None
+    ) -> None:
         """Adds a directory that all nodes share, or "s3://BUCKET/PREFIX".
 
-        Raises `SnapshotError`, and adds nothing, if a live node cannot list it.
+        `group` shares a directory with a group of users on the nodes' hosts. Raises
+        `SnapshotError`, and adds nothing, if a live node cannot list it.
         """
-        _mneme.set_repository(self._link, name, os.fspath(url))
+        _mneme.set_repository(self._link, name, os.fspath(url), _group(group))
 
     def list(self) -> Sequence[dict[str, Any]]:
         """The repositories that this client may read, each with its "name", "url" and "grants"."""
@@ -261,10 +283,14 @@ class Repositories:
 
     def remove(self, name: str) -> None:
         """Forgets a repository and its grants. Its snapshots are not deleted."""
-        _mneme.set_repository(self._link, name, None)
+        _mneme.set_repository(self._link, name, None, None)
 
     def grant(
         self, name: str, principal: str, level: Optional[Literal["read", "write", "admin"]]
     ) -> None:
-        """Lets a client list and restore, also create, or also delete. `None` revokes."""
+        """Lets a client list and restore, also create, or also delete. `None` revokes.
+
+        `principal` is "ann", "red/ann" or "tenant:red", as for `Client.grant`.
+        """
         _mneme.grant_repository(self._link, name, principal, level)
+        notices.of_remaining(self._link, "repository", name, principal, level)

@@ -236,6 +236,13 @@ class Table(_mneme.Table):
         """
         return list(json.loads(_mneme.view_holders(self._client._link, self.name, force)))
 
+    def access(self) -> list[dict[str, Any]]:
+        """Each "principal" that has access, with its "level" and the "reason".
+
+        These are the entries of `mneme table access --json`. It needs the grant `admin`.
+        """
+        return list(json.loads(_mneme.table_access(self._client._link, self.name))["access"])
+
     def where(self, key: Union[int, str]) -> dict[str, Any]:
         """Where a key's row is, and what every path to it costs: as `mneme where --json`."""
         if isinstance(key, str) and self.key_type == "string":

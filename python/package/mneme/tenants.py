@@ -6,7 +6,7 @@ import json
 from collections.abc import Sequence
 from typing import Any, Literal, Optional, Union
 
-from mneme import _mneme, words
+from mneme import _mneme, notices, words
 from mneme.errors import InvalidError
 
 #: A new limit, `None` for no limit, or "keep".
@@ -21,6 +21,7 @@ class Tenants:
     """
 
     def __init__(self, link: _mneme.Link) -> None:
+        self._client = link
         self._link = _mneme.TenantLink(link)
 
     def create(
@@ -38,7 +39,8 @@ class Tenants:
 
         `max_bytes` and `max_tables` limit its own tables, with replicas and versions. `rows_per_s`
         and `bytes_per_s` limit what its clients ask of all nodes. `weight`, from 1 to 1000, is its
-        share of a busy node. `admins` are names of clients. Raises `InvalidError` if it exists.
+        share of a busy node. `admins` are names of clients, as "red/ann" for one tenant's only.
+        Raises `InvalidError` if it exists.
         """
         limits = _limits(max_bytes, max_tables, rows_per_s, bytes_per_s)
         self._link.change(name, True, limits, _whole("weight", weight, 32), _admins(admins, True))
@@ -57,12 +59,15 @@ class Tenants:
     ) -> None:
         """Changes the settings that are given. `None` removes a limit, and `admins` are added.
 
-        A limit below the present use deletes nothing.
+        A limit below the present use deletes nothing. The logger `mneme` says what access remains
+        to removed admins.
         """
         limits = _limits(max_bytes, max_tables, rows_per_s, bytes_per_s)
         weight = None if weight is None else _whole("weight", weight, 32)
         changed = _admins(admins, True) + _admins(remove_admins, False)
         self._link.change(name, False, limits, weight, changed)
+        for admin, _ in _admins(remove_admins, False):
+            notices.of_remaining(self._client, "tenant", name, admin)
 
     def list(self) -> Sequence[dict[str, Any]]:
         """The tenants that this client may see, each as `describe` returns it."""
@@ -77,6 +82,7 @@ class Tenants:
     def drop(self, name: str) -> None:
         """Removes a tenant that has no tables, and all grants to it."""
         self._link.remove(name)
+        notices.of_remaining(self._client, "tenant", name, None)
 
 
 def _whole(name: str, given: Any, bits: int) -> int:

@@ -114,7 +114,10 @@ class View:
 
     @property
     def valid(self) -> bool:
-        """Whether the memory still holds the version's rows. False after `close`, too."""
+        """Whether the memory still holds the version's rows, and this client may still read them.
+
+        It is False within 2 s of the end of the client's grant or certificate, and after `close`.
+        """
         return self._mapping is not None and self._mapping.is_valid()
 
     @property

@@ -1,15 +1,14 @@
 //! Control requests that take long enough to be worked on in the background: loads, seals, scans,
 //! descriptions.
 
-use mneme_net::Principal;
+use mneme_net::Certificate;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::map::Descriptor;
 use mneme_proto::recovery::{Inspection, ShardOutage};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::snapshot::SnapshotRequest;
 
-use super::Node;
+use super::{Node, audit};
 use crate::tables::{LocalShard, Outage, Table};
 
 impl Node {
@@ -19,23 +18,29 @@ impl Node {
     /// The request's refusal.
     pub(crate) async fn answer_control(
         &self,
-        peer: &Principal,
+        peer: &Certificate,
         request: NodeRequest,
     ) -> Result<NodeResponse, Refusal> {
-        let table = request
-            .needs()
-            .and_then(|(id, _)| self.engine().tables.get(id));
-        let audited = audited(&request).zip(table.map(|table| table.spec.full_name()));
+        let table = request.needs().map(|(id, _)| {
+            let known = self.engine().tables.get(id);
+            known.map_or_else(|| format!("#{id}"), |table| table.spec.full_name())
+        });
+        let audited = audit::describe(&request, &table.unwrap_or_default());
         let answer = self.work_on(peer, request).await?;
-        if let Some((what, table)) = audited {
-            tracing::info!(target: "mneme::audit", "{peer} {what} table {table}");
+        if let Some(what) = audited {
+            audit::log(peer, &what, &answer);
         }
         Ok(answer)
     }
 
+    /// The name that a refusal suggests for a grant to `peer`.
+    pub(crate) fn grantee_of(&self, peer: &Certificate) -> String {
+        self.catalogue.grantee_of(peer)
+    }
+
     async fn work_on(
         &self,
-        peer: &Principal,
+        peer: &Certificate,
         request: NodeRequest,
     ) -> Result<NodeResponse, Refusal> {
         match request {
@@ -43,7 +48,11 @@ impl Node {
                 table,
                 generation,
                 shards,
-            } => self.loads.begin_load(peer, table, generation, shards).await,
+            } => {
+                self.loads
+                    .begin_load(&peer.qualified(), table, generation, shards)
+                    .await
+            }
             NodeRequest::FinishLoad { table, generation } => {
                 self.loads.finish_load(table, generation).await
             }
@@ -147,24 +156,4 @@ impl Node {
         let sealed = sealed.map(|(shard, sealed)| (*shard, pools.describe_sealed(sealed)));
         mutable.chain(sealed).collect()
     }
-}
-
-/// Describes a request for the audit log, if it makes or gives up rows outside of pushes.
-fn audited(request: &NodeRequest) -> Option<String> {
-    Some(match request {
-        NodeRequest::FinishLoad { generation, .. } => format!("loaded version {generation} of"),
-        NodeRequest::SealShards { generation, .. } => format!("sealed version {generation} of"),
-        NodeRequest::AbandonLoad { generation, .. } => format!("gave up version {generation} of"),
-        NodeRequest::Salvage { apply: true, .. } => "salvaged shards of".into(),
-        NodeRequest::Snapshot {
-            request:
-                SnapshotRequest::Restore {
-                    repository,
-                    first_chunk: 0,
-                    ..
-                },
-            ..
-        } => format!("restored rows from repository {repository} into"),
-        _ => return None,
-    })
 }

@@ -10,6 +10,7 @@
 //! ...
 //! ```
 
+mod audit;
 mod catalogue;
 mod check;
 mod control;
@@ -33,6 +34,7 @@ mod stop;
 mod storage;
 mod unregistered;
 mod verify_sealed;
+mod views;
 mod watch;
 
 use std::pin::Pin;
@@ -223,6 +225,7 @@ impl Node {
         }
         tasks.spawn_on(verify_adopted(Arc::clone(&self.holdings)), background);
         tasks.spawn_on(Arc::clone(&self.catalogue).tend_sessions(), background);
+        tasks.spawn_on(Arc::clone(self).watch_views(), background);
         tasks.spawn_on(Arc::clone(self).watch_devices(), background);
         let (sharing, engine) = (Arc::clone(self.sharing()), Arc::clone(self.engine()));
         tasks.spawn_on(

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mneme_net::Principal;
+use mneme_net::Certificate;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
@@ -29,9 +29,12 @@ pub(crate) trait Background: Send + Sync + 'static {
     /// Handles a control request of `peer`, except those about sessions.
     fn control(
         &self,
-        peer: &Principal,
+        peer: &Certificate,
         request: NodeRequest,
     ) -> impl Future<Output = Result<NodeResponse, Refusal>> + Send;
+
+    /// The name that a refusal suggests for a grant to `peer`.
+    fn grantee_of(&self, peer: &Certificate) -> String;
 
     /// Answers the node `joiner`, which asks for the files of a sealed shard.
     fn read_file(

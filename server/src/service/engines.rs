@@ -2,16 +2,15 @@
 
 use std::sync::Arc;
 
-use mneme_net::Certificate;
 use mneme_proto::cache::{self, FillView};
 use mneme_proto::control::{NodeRequest, NodeResponse};
-use mneme_proto::grant::Level;
+use mneme_proto::grant::{AUDIT_TARGET, Level};
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use tokio::task::block_in_place;
 use tokio::time::timeout;
 
-use super::{Answer, Answered, Asker, Background, Service, control_answer, malformed};
+use super::{Answer, Answered, Asker, Background, Caller, Service, control_answer, malformed};
 use crate::limits::CLIENT_LEASE;
 use crate::tables::{Table, access};
 
@@ -80,14 +79,15 @@ impl<B: Background> Service<B> {
         })
     }
 
-    /// Lists the views of `only` or of all tables, as far as `peer` administers them (I-13). With
-    /// `revoke` it first ends those that keep memory which the node has given up.
+    /// Lists the views of `only` or of all tables, as far as the caller administers them (I-13).
+    /// With `revoke` it first ends those that keep memory which the node has given up.
     pub(super) async fn view_holders(
         &self,
-        peer: &Certificate,
+        caller: Caller<'_>,
         only: Option<TableId>,
         revoke: bool,
     ) -> Result<NodeResponse, Refusal> {
+        let peer = caller.certificate;
         let is_wanted = |viewed: &Table| {
             let current = self.engine.tables.get(viewed.id);
             only.is_none_or(|only| only == viewed.id)
@@ -98,7 +98,13 @@ impl<B: Background> Service<B> {
             false => Vec::new(),
         };
         if !ended.is_empty() {
-            tracing::warn!(by = %peer.principal, views = ended.len(), "views were ended by force");
+            let by = peer.qualified();
+            for view in &ended {
+                let mut holder = view.holder(true);
+                holder.split_names();
+                let (of, table) = (holder.listed_principal(), holder.full_name());
+                tracing::warn!(target: AUDIT_TARGET, "{by} ended a view of {of} on table {table}");
+            }
             let sharing = Arc::clone(&self.sharing);
             let free = async move {
                 // Readers under a lease keep the memory too. It is cleared before the answer.
@@ -108,6 +114,7 @@ impl<B: Background> Service<B> {
             };
             self.in_background(free).await?;
         }
-        Ok(NodeResponse::Holders(self.sharing.view_holders(is_wanted)))
+        let holders = self.sharing.view_holders(is_wanted, caller.is_current);
+        Ok(NodeResponse::Holders(holders))
     }
 }

@@ -9,7 +9,7 @@ use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::FrameKind;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::traffic::TrafficPath;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use super::{Arrival, Background, Caller, Service, malformed};
 use crate::limits::RETRY_PAUSE;
@@ -147,7 +147,7 @@ async fn serve_connection<B: Background>(
             biased;
             request = requests.next() => request?,
             // The session ended with its certificate. A client with a newer one opens another.
-            () = &mut ended => None,
+            () = &mut ended => break,
         };
         let Some((_, kind, body)) = request else {
             return Ok(());
@@ -158,6 +158,7 @@ async fn serve_connection<B: Background>(
             certificate: &peer.certificate,
             local: Some(peer),
             arrival: Arrival::by(TrafficPath::Local),
+            is_current: false,
         };
         let answer = service.answer(caller, kind, body).await;
         service.engine.metrics.by_local.inc();
@@ -169,4 +170,31 @@ async fn serve_connection<B: Background>(
         service.busy.begin();
         sent?;
     }
+    match service.sharing.view_denial(peer) {
+        Some(is_denied) => keep_view(peer, is_denied, requests).await,
+        None => Ok(()),
+    }
+}
+
+/// Keeps the connection of a view whose session has ended, until the holder closes it or sends
+/// anything. A revocation is sent as a refusal that nobody asked for. An expiry is not: only the
+/// holder knows whether it has a renewed certificate.
+async fn keep_view(
+    peer: &LocalPeer,
+    mut is_denied: watch::Receiver<bool>,
+    requests: &mut LocalRequests,
+) -> Result<(), NetError> {
+    let has_view = tokio::select! {
+        request = requests.next() => return request.map(drop),
+        has_view = async { is_denied.wait_for(|is| *is).await.is_ok() } => has_view,
+    };
+    if has_view {
+        let refusal = Refusal::PermissionDenied {
+            principal: peer.certificate.qualified().to_string(),
+            action: "read its view any more".into(),
+        };
+        requests.refuse(&refusal).await?;
+        requests.next().await?;
+    }
+    Ok(())
 }

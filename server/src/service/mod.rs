@@ -9,6 +9,7 @@ mod backups;
 mod batch;
 mod engines;
 mod local;
+mod named;
 mod quic;
 mod rdma;
 mod tcp;
@@ -28,8 +29,7 @@ use mneme_net::{BusyPoll, Certificate, Endpoint, FairSemaphore, Principal, Role}
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::{FrameKind, LoadHeader, PullView, PushView};
 use mneme_proto::grant::Level;
-use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration, TableId};
-use mneme_proto::rdma::RdmaRequest;
+use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -52,6 +52,7 @@ use crate::tables::access;
 
 use admission::{Admissions, Asker};
 pub(crate) use background::Background;
+use named::{knows_map, shards_of};
 pub(crate) use threads::{Bound, Listen, Threads};
 use traffic::Arrival;
 
@@ -131,6 +132,8 @@ struct Caller<'a> {
     /// The caller's session, if the request came over the local socket.
     local: Option<&'a LocalPeer>,
     arrival: Arrival,
+    /// Whether it is known to speak a later wire than release 0.3.0. Only QUIC tells.
+    is_current: bool,
 }
 
 /// An answer's kind and body, and the file descriptors to pass with it.
@@ -211,7 +214,7 @@ impl<B: Background> Service<B> {
         kind: FrameKind,
         body: Bytes,
     ) -> Result<Option<Answer>, Refusal> {
-        let peer = asker.caller.principal();
+        let peer = &asker.caller.certificate.principal;
         if (peer.role, kind) == (Role::Node, FrameKind::Member) {
             return self.replicate(&peer.name, &body).await.map(Some);
         }
@@ -376,7 +379,7 @@ impl<B: Background> Service<B> {
                 shards,
                 ..
             } => {
-                let reader = Reader::Pool(self.sharing.pool_session(caller.principal(), session)?);
+                let reader = Reader::Pool(self.sharing.pool_session(&caller.qualified(), session)?);
                 return self.attach(reader, table, generation, shards).await;
             }
             NodeRequest::Rdma(request) => {
@@ -392,7 +395,7 @@ impl<B: Background> Service<B> {
         caller: Caller<'_>,
         request: NodeRequest,
     ) -> Result<NodeResponse, Refusal> {
-        let (background, peer) = (Arc::clone(&self.background), caller.principal().clone());
+        let (background, peer) = (Arc::clone(&self.background), caller.certificate.clone());
         self.in_background(async move { background.control(&peer, request).await })
             .await
     }
@@ -413,15 +416,15 @@ impl<B: Background> Service<B> {
             }
             NodeRequest::TcpTicket => self.tcp_ticket(caller)?,
             NodeRequest::Holders { table, revoke } => {
-                self.view_holders(caller.certificate, table, revoke).await?
+                self.view_holders(caller, table, revoke).await?
             }
             NodeRequest::Traffic(asked) => self.about_traffic(caller.certificate, asked).await?,
             NodeRequest::Repository { .. } => self.control_in_background(caller, request).await?,
             NodeRequest::LocalAccess => sharing.access(caller.certificate)?,
             NodeRequest::Renew { applied } => renew(caller.local()?.session, applied),
-            NodeRequest::PoolAccess => sharing.pool_access(caller.principal())?,
+            NodeRequest::PoolAccess => sharing.pool_access(&caller.qualified())?,
             NodeRequest::PoolRenew { session, applied } => {
-                renew(sharing.pool_session(caller.principal(), session)?, applied)
+                renew(sharing.pool_session(&caller.qualified(), session)?, applied)
             }
             _ => {
                 return Err(Refusal::Malformed {
@@ -464,7 +467,11 @@ impl<B: Background> Service<B> {
         if let Some(table) = known.filter(|table| access::may(peer, table, needs)) {
             return Ok(table);
         }
-        access::permitted(peer, id, self.newer(id).await, needs)
+        let mut found = access::permitted(peer, id, self.newer(id).await, needs);
+        if let Err(Refusal::NotPermitted { principal, .. }) = &mut found {
+            *principal = self.background.grantee_of(peer);
+        }
+        found
     }
 
     /// Refreshes the table from the catalogue, because the request may be based on a newer map.
@@ -497,8 +504,8 @@ impl<B: Background> Service<B> {
 }
 
 impl Caller<'_> {
-    fn principal(&self) -> &Principal {
-        &self.certificate.principal
+    fn qualified(&self) -> Principal {
+        self.certificate.qualified()
     }
 
     /// The caller's session on the local socket, or a refusal if it used another transport.
@@ -518,58 +525,6 @@ impl Answer {
 
     fn bytes(&self) -> usize {
         self.body.iter().map(Bytes::len).sum()
-    }
-}
-
-/// The shards whose rows or sessions a request is about.
-fn shards_of(request: &NodeRequest) -> Vec<u32> {
-    match request {
-        NodeRequest::VoidSequence { shard, .. }
-        | NodeRequest::ResolveSequence { shard, .. }
-        | NodeRequest::Scan { shard, .. } => vec![shard.0],
-        NodeRequest::Attach { shards, .. } | NodeRequest::PoolAttach { shards, .. } => {
-            shards.iter().map(|shard| shard.0).collect()
-        }
-        NodeRequest::OpenSessions { shards, .. }
-        | NodeRequest::Rdma(RdmaRequest::Attach { shards, .. }) => {
-            shards.iter().map(|(shard, _)| shard.0).collect()
-        }
-        NodeRequest::Snapshot { request, .. } => request.shards(),
-        _ => Vec::new(),
-    }
-}
-
-/// Whether the node knows the epochs and generation that a request names.
-fn knows_map(table: &Table, request: &NodeRequest) -> bool {
-    let knows_roles = || shards_of(request).into_iter().all(|s| table.knows_role(s));
-    match request {
-        NodeRequest::VoidSequence { .. } | NodeRequest::Scan { .. } => knows_roles(),
-        NodeRequest::Snapshot { request, .. } => {
-            let (read, shards) = (request.generation_read(), request.shards());
-            read.is_none_or(|generation| table.knows_generation(generation))
-                && shards.iter().all(|shard| table.knows_epoch(*shard, 0))
-                && knows_roles()
-        }
-        NodeRequest::OpenSessions { shards, .. } => shards
-            .iter()
-            .all(|(shard, epoch)| table.knows_epoch(shard.0, epoch.0)),
-        NodeRequest::ResolveSequence { shard, epoch, .. } => table.knows_epoch(shard.0, epoch.0),
-        NodeRequest::Cache { request, .. } => {
-            let mut shards = request.shards().into_iter();
-            shards.all(|at| table.knows_epoch(at.shard.0, at.epoch.0))
-        }
-        NodeRequest::Attach { generation, .. }
-        | NodeRequest::PoolAttach { generation, .. }
-        | NodeRequest::View { generation, .. } => {
-            table.knows_generation(*generation) && knows_roles()
-        }
-        NodeRequest::Rdma(RdmaRequest::Attach {
-            generation, shards, ..
-        }) => {
-            let knows = |(shard, epoch): &(ShardIndex, Epoch)| table.knows_epoch(shard.0, epoch.0);
-            table.knows_generation(*generation) && (table.is_sealed() || shards.iter().all(knows))
-        }
-        _ => true,
     }
 }
 

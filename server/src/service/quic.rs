@@ -23,7 +23,7 @@ pub(super) async fn serve<B: Background>(
     while let Some(link) = endpoint.accept_on(thread).await {
         let parties = vec![
             Party::at(link.peer_addr().ip()),
-            Party::Principal(link.peer().clone()),
+            Party::Principal(link.certificate().qualified()),
         ];
         let Some(place) = service.limits.links.try_take(parties) else {
             link.close("the node serves as many links of this client as it may: try again later");
@@ -68,6 +68,7 @@ async fn serve_request<B: Background>(
         certificate: &certificate,
         local: None,
         arrival: Arrival::by(TrafficPath::Quic),
+        is_current: request.link().version() > mneme_proto::wire3::VERSION,
     };
     let body = body.into_contiguous();
     let answered = service.answer_in_turns(caller, kind, body).await;

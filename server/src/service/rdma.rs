@@ -54,6 +54,7 @@ async fn serve_request<B: Background>(
         certificate: &certificate,
         local: None,
         arrival: Arrival::by(TrafficPath::Rdma),
+        is_current: false,
     };
     let answer = service.answer(caller, frame.kind, frame.body.clone()).await;
     service.engine.metrics.by_rdma.inc();
@@ -82,7 +83,7 @@ impl<B: Background> Service<B> {
         match request {
             RdmaRequest::Renew { session } => {
                 let (rdma, engine) = (self.sharing.rdma(), &self.engine);
-                Ok(rdma.renew((&peer.principal, session), &engine.tables, &engine.lease))
+                Ok(rdma.renew((&peer.qualified(), session), &engine.tables, &engine.lease))
             }
             RdmaRequest::Ports => {
                 self.in_device(DeviceWork::Pairs, |rdma| Ok(rdma.offers()))
@@ -128,13 +129,13 @@ impl<B: Background> Service<B> {
             } => {
                 let table = table.expect("it names a table");
                 self.in_device(DeviceWork::Pinning, move |rdma| {
-                    rdma.attach((&peer.principal, session), &table, generation, &shards)
+                    rdma.attach((&peer.qualified(), session), &table, generation, &shards)
                 })
                 .await
             }
             RdmaRequest::Close { session } => {
                 self.in_device(DeviceWork::Pairs, move |rdma| {
-                    Ok(rdma.close((&peer.principal, session)))
+                    Ok(rdma.close((&peer.qualified(), session)))
                 })
                 .await
             }

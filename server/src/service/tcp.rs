@@ -45,7 +45,7 @@ async fn admit<B: Background>(
     let certificate = requests.certificate();
     let parties = vec![
         Party::at(requests.peer_addr().ip()),
-        Party::Principal(certificate.principal.clone()),
+        Party::Principal(certificate.qualified()),
     ];
     let metrics = &service.engine.metrics;
     let Some(_permit) = service.limits.tcp.try_take(parties) else {
@@ -84,6 +84,7 @@ async fn serve_connection<B: Background>(
             certificate,
             local: None,
             arrival: Arrival::by(path),
+            is_current: false,
         };
         let answer = service.answer(caller, kind, body).await;
         answered.inc();

@@ -67,9 +67,8 @@ impl Tickets {
     /// Issues `token` as a ticket for `certificate`. It can be used once, within `TICKET_LIFE`.
     pub fn issue(&mut self, certificate: &Certificate, token: Token, now_ms: u64) {
         self.unused.retain(|ticket| ticket.until_ms > now_ms);
-        let own = self.unused.iter().enumerate();
-        let mut own =
-            own.filter(|(_, ticket)| ticket.certificate.principal == certificate.principal);
+        let (own, principal) = (self.unused.iter().enumerate(), certificate.qualified());
+        let mut own = own.filter(|(_, ticket)| ticket.certificate.qualified() == principal);
         let oldest = own.next().map(|(at, _)| at);
         if let Some(oldest) = oldest
             && own.count() + 1 >= TICKETS_PER_PRINCIPAL_MAX
@@ -133,6 +132,13 @@ impl Tickets {
         self.unused.retain(|ticket| !over(&ticket.certificate));
         let ended = |session: &&mut SocketSession| over(&session.peer.certificate);
         for session in self.sessions.values_mut().filter(ended) {
+            session.open = None;
+        }
+    }
+
+    /// Ends one session as [`Tickets::end`] does.
+    pub fn end_session(&mut self, token: &Token) {
+        if let Some(session) = self.sessions.get_mut(token) {
             session.open = None;
         }
     }

@@ -2,23 +2,28 @@
 //!
 //! A view has a session of its own on the local socket, with one connection. Until that connection
 //! ends, the view is an owner of its shards. They thus keep their memory, which the pool goes on
-//! counting, after the node has given them up (I-7).
+//! counting, after the node has given them up (I-7). If its holder loses access, the node ends the
+//! session and says so on that connection. The memory stays as it is, since others read it too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 
 use mneme_memory::{RegionState, SealedShard};
+use mneme_net::Certificate;
 use mneme_proto::control::{AttachedShard, NodeResponse};
+use mneme_proto::grant::Level;
 use mneme_proto::holders::{ViewHolder, Viewed};
-use mneme_proto::ids::{ShardIndex, TableGeneration};
+use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::limits::LOCAL_FILES_MAX;
 use mneme_proto::refusal::Refusal;
+use tokio::sync::watch;
 
 use super::attach::file_of;
 use super::client_leases::SessionNumber;
 use super::tickets::LocalPeer;
 use super::{Sharing, lock};
+use crate::tables::access::{self, Grants};
 use crate::tables::{SealedSet, Table};
 
 /// All views of a node, by their sessions.
@@ -31,9 +36,13 @@ pub(crate) struct View {
     /// The table without its shards. It says who may end the view after the table is dropped.
     table: Table,
     generation: TableGeneration,
-    principal: String,
+    peer: LocalPeer,
     process: u32,
     shards: SealedSet,
+    /// Whether the holder's grant or certificate was revoked.
+    is_denied: watch::Sender<bool>,
+    /// Whether the table is dropped, so that its grants change no more.
+    is_dropped: bool,
 }
 
 impl Drop for Views {
@@ -50,10 +59,14 @@ impl View {
         self.shards.values().filter(|shard| is_retired(shard))
     }
 
-    fn holder(&self) -> ViewHolder {
+    /// See [`ViewHolder`] for `with_tenants`.
+    pub(crate) fn holder(&self, with_tenants: bool) -> ViewHolder {
         let mut holder = ViewHolder::default();
-        holder.table.clone_from(&self.table.spec.name);
-        holder.principal.clone_from(&self.principal);
+        let (spec, certificate) = (&self.table.spec, &self.peer.certificate);
+        (holder.table, holder.principal) = match with_tenants {
+            true => (spec.full_name(), certificate.grantee().to_string()),
+            false => (spec.name.clone(), certificate.principal.name.clone()),
+        };
         (holder.generation, holder.process) = (self.generation, self.process);
         holder.bytes = self.shards.values().map(|shard| shard.bytes()).sum();
         holder.is_retired = self.retired().next().is_some();
@@ -138,9 +151,11 @@ impl Sharing {
                 ..table.clone()
             },
             generation,
-            principal: peer.certificate.principal.name.clone(),
+            peer: peer.clone(),
             process,
             shards: SealedSet::new(),
+            is_denied: watch::Sender::new(false),
+            is_dropped: false,
         });
         if (view.table.id, view.generation) != (table.id, generation) {
             return Err(refused("a session has one view, of one version".into()));
@@ -155,11 +170,62 @@ impl Sharing {
         lock(&self.views.0).remove(&peer.session)
     }
 
-    /// The views of the tables that `is_wanted`.
-    pub(crate) fn view_holders(&self, is_wanted: impl Fn(&Table) -> bool) -> Vec<ViewHolder> {
+    /// If the session has a view: whether its holder's access is revoked, now and later.
+    pub(crate) fn view_denial(&self, peer: &LocalPeer) -> Option<watch::Receiver<bool>> {
+        let views = lock(&self.views.0);
+        Some(views.get(&peer.session)?.is_denied.subscribe())
+    }
+
+    /// Ends the sessions of the views whose holders have lost access. `grants_of` gives the grants
+    /// of a table that the node has. Returns the other tables whose grants still matter.
+    pub(crate) fn check_views(
+        &self,
+        is_revoked: impl Fn(&Certificate) -> bool,
+        grants_of: impl Fn(TableId) -> Option<Arc<Grants>>,
+    ) -> BTreeSet<TableId> {
+        let mut unknown = BTreeSet::new();
+        for view in lock(&self.views.0).values_mut() {
+            let is_denied = *view.is_denied.borrow();
+            match grants_of(view.table.id) {
+                Some(grants) => view.table.grants = grants,
+                None if is_denied || view.is_dropped => {}
+                None => drop(unknown.insert(view.table.id)),
+            }
+            let holder = &view.peer.certificate;
+            let may_read = access::may(holder, &view.table, Level::Read) && !is_revoked(holder);
+            if !may_read && !is_denied {
+                view.is_denied.send_replace(true);
+                lock(&self.tickets).end_session(&view.peer.token);
+            }
+        }
+        unknown
+    }
+
+    /// Gives the views of a table that the node no longer has its current grants.
+    pub(crate) fn set_view_grants(&self, table: TableId, grants: &Arc<Grants>) {
+        self.for_views_of(table, |view| view.table.grants = Arc::clone(grants));
+    }
+
+    /// Notes that a table with views is dropped.
+    pub(crate) fn note_dropped(&self, table: TableId) {
+        self.for_views_of(table, |view| view.is_dropped = true);
+    }
+
+    fn for_views_of(&self, table: TableId, change: impl Fn(&mut View)) {
+        let mut views = lock(&self.views.0);
+        let of_table = views.values_mut().filter(|view| view.table.id == table);
+        of_table.for_each(change);
+    }
+
+    /// The views of the tables that `is_wanted`. See [`ViewHolder`] for `with_tenants`.
+    pub(crate) fn view_holders(
+        &self,
+        is_wanted: impl Fn(&Table) -> bool,
+        with_tenants: bool,
+    ) -> Vec<ViewHolder> {
         let views = lock(&self.views.0);
         let wanted = views.values().filter(|view| is_wanted(&view.table));
-        wanted.map(View::holder).collect()
+        wanted.map(|view| view.holder(with_tenants)).collect()
     }
 
     /// What views hold of each version. A shard counts once, however many views it has.

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use mneme_net::{Certificate, Principal, Role};
 use mneme_proto::grant::{Grant, Level};
+use mneme_proto::grantee::Grantee;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::tenant::{ADMIN_PREFIX, TENANT_PREFIX};
+use mneme_proto::tenant::ADMIN_PREFIX;
 use rustc_hash::FxHashMap;
 
 use crate::tables::Table;
@@ -15,9 +16,13 @@ use crate::tables::Table;
 /// The grants of one table. A lookup does not allocate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Grants {
-    clients: FxHashMap<Box<str>, Level>,
-    tenants: FxHashMap<Box<str>, Level>,
+    clients: Levels,
+    tenants: Levels,
+    /// By tenant, the grants to names within it.
+    within: FxHashMap<Box<str>, Levels>,
 }
+
+type Levels = FxHashMap<Box<str>, Level>;
 
 impl Grants {
     /// Indexes the grants from a table's map.
@@ -25,10 +30,14 @@ impl Grants {
     pub fn new(grants: &[Grant]) -> Self {
         let mut all = Self::default();
         for Grant { principal, level } in grants {
-            let client = principal.strip_prefix(ADMIN_PREFIX).unwrap_or(principal);
-            let entry = match principal.strip_prefix(TENANT_PREFIX) {
-                Some(tenant) => all.tenants.entry(tenant.into()),
-                None => all.clients.entry(client.into()),
+            let grantee = principal.strip_prefix(ADMIN_PREFIX).unwrap_or(principal);
+            let entry = match Grantee::of(grantee) {
+                Grantee::Name(name) => all.clients.entry(name.into()),
+                Grantee::Tenant(tenant) => all.tenants.entry(tenant.into()),
+                Grantee::InTenant { tenant, name } => {
+                    let of_tenant = all.within.entry(tenant.into()).or_default();
+                    of_tenant.entry(name.into())
+                }
             };
             let known = entry.or_insert(*level);
             *known = (*known).max(*level);
@@ -39,8 +48,10 @@ impl Grants {
     /// The access level of a client, if it or its tenant has a grant.
     #[must_use]
     pub fn level(&self, client: &Certificate) -> Option<Level> {
-        let own = self.clients.get(client.principal.name.as_str());
-        own.max(self.tenants.get(client.tenant_name())).copied()
+        let (tenant, name) = (client.tenant_name(), client.principal.name.as_str());
+        let within = self.within.get(tenant).and_then(|names| names.get(name));
+        let own = self.clients.get(name).max(within);
+        own.max(self.tenants.get(tenant)).copied()
     }
 }
 

@@ -9,6 +9,7 @@ use mneme_proto::limits::SNAPSHOT_CHUNK_BYTES;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
+use super::sharing::{self, Modes};
 use super::{Backend, Upload};
 
 /// A change of the file system, which tests record or make fail.
@@ -61,8 +62,9 @@ impl Directory {
 
     fn begin(&self, name: &str, is_durable: bool) -> io::Result<NewFile> {
         let path = self.root.join(name);
+        let modes = Modes::of(&self.root).map_err(|error| self.explain(error))?;
         if let Some((folder, _)) = name.split_once('/') {
-            match fs::create_dir(self.root.join(folder)) {
+            match modes.create_folder(&self.root.join(folder)) {
                 Err(error) if error.kind() == ErrorKind::AlreadyExists => {}
                 Err(error) => return Err(self.explain(error)),
                 Ok(()) => sync_folder(&self.root, self.before)?,
@@ -72,7 +74,9 @@ impl Directory {
         let temporary = self.root.join(temporary);
         (self.before)(Step::Create, &path)?;
         Ok(NewFile {
-            file: File::create_new(&temporary).map_err(|error| self.explain(error))?,
+            file: modes
+                .create_file(&temporary)
+                .map_err(|error| self.explain(error))?,
             temporary: Some(temporary),
             path,
             is_durable,
@@ -149,6 +153,10 @@ impl Backend for Directory {
 
     fn sync_removals(&self) -> io::Result<()> {
         sync_folder(&self.root, self.before)
+    }
+
+    fn share(&self, group: &str) -> io::Result<()> {
+        sharing::share(&self.root, group).map_err(|error| self.explain(error))
     }
 
     /// One chunk at a time stays in the processor's cache.

@@ -3,6 +3,7 @@
 pub(crate) mod directory;
 #[cfg(feature = "s3")]
 mod s3;
+mod sharing;
 
 use std::fmt::Debug;
 use std::io::{self, ErrorKind};
@@ -14,12 +15,16 @@ use mneme_proto::snapshot::StoredFile;
 
 use crate::Error;
 use directory::Directory;
+pub use sharing::make_directory;
 
 /// The folder of the `.rows` and `.index` files.
 pub(crate) const DATA: &str = "data";
 
 /// The end of a manifest's file name.
 pub(crate) const MANIFEST_END: &str = ".snapshot";
+
+/// The end of the name of the file that announces an unfinished snapshot.
+pub(crate) const ANNOUNCEMENT_END: &str = ".unfinished";
 
 /// Stores whole files under names. A file is visible only when it is complete, and is never
 /// replaced: creating it again fails with [`ErrorKind::AlreadyExists`].
@@ -41,6 +46,12 @@ pub(crate) trait Backend: Debug + Send + Sync {
 
     /// Makes the removal of manifests durable.
     fn sync_removals(&self) -> io::Result<()>;
+
+    /// Lets a group of users read all files, and add and remove some.
+    fn share(&self, _group: &str) -> io::Result<()> {
+        let why = "only a directory is shared with a group: a bucket has policies of its own";
+        Err(io::Error::new(ErrorKind::Unsupported, why))
+    }
 
     /// The size up to which adjacent chunks are worth reading at once.
     fn batch_bytes(&self) -> u64;
@@ -147,6 +158,10 @@ impl Store {
 
     pub(crate) fn remove(&self, name: &str) -> Result<(), Error> {
         self.about(name, self.backend.remove(name))
+    }
+
+    pub(crate) fn share(&self, group: &str) -> Result<(), Error> {
+        self.about("", self.backend.share(group))
     }
 
     pub(crate) fn sync_removals(&self) -> Result<(), Error> {

@@ -38,12 +38,12 @@ fn suggested_commands_mean_the_same_table_to_everybody() {
         (
             &ann,
             format!("push default/items {push}"),
-            "grant default/items ann write",
+            "grant default/items red/ann write",
         ),
         (
             &ann,
             "table drop default/items".into(),
-            "grant default/items ann admin",
+            "grant default/items red/ann admin",
         ),
         (
             &ann,

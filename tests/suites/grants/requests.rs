@@ -252,6 +252,7 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
         backup: Box::default(),
     },
     CatalogueRequest::Health => CatalogueRequest::Health,
+    CatalogueRequest::NoteExport { .. } => CatalogueRequest::NoteExport { table: of.table.clone() },
 });
 
 every!(node_requests(of: &Target) -> NodeRequest {

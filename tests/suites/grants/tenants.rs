@@ -140,8 +140,8 @@ fn two_teams_share_one_table_and_nothing_else() {
     bob.refused(1, &pull, &["no table 'red/items'"]);
     let log = dev.process().stderr();
     for line in [
-        "client 'ann' of tenant red created table red/items",
-        "client 'ann' of tenant red granted read on table red/items to tenant:blue",
+        "client 'red/ann' created table red/items",
+        "client 'red/ann' granted read on table red/items to tenant:blue",
         "dropped tenant blue",
     ] {
         assert!(log.contains(line), "{line}: {log}");

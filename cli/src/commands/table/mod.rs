@@ -15,7 +15,7 @@ use anyhow::bail;
 use clap::{ArgGroup, Args, Subcommand};
 use mneme_admin::Awaited;
 use mneme_admin::limits::VERIFY_DEADLINE;
-use mneme_admin::reports::{Scrub, TableLine, Verification, list_text};
+use mneme_admin::reports::{Access, Scrub, TableLine, Verification, list_text};
 use mneme_client::ChangeReport;
 use mneme_memory::parse_size;
 use mneme_proto::retention::Retention;
@@ -62,6 +62,9 @@ enum TableCommand {
     /// It takes as long as the nodes need: --deadline bounds only how long one may be silent.
     Scrub(Named),
     Views(views::ViewsArgs),
+    /// List each principal and tenant that has access to a table, with the reason: a role, being
+    /// an admin of its tenant, a grant, or an open view. Only its admins may.
+    Access(Named),
 }
 
 /// A table by name.
@@ -204,6 +207,7 @@ pub fn run(args: &TableArgs, session: &Session) -> anyhow::Result<()> {
         TableCommand::Describe(args) => describe::run(&args.name, session),
         TableCommand::Drop(args) => views::drop(args, session),
         TableCommand::Views(args) => views::list(args, session),
+        TableCommand::Access(args) => access(&args.name, session),
         TableCommand::Reset(args) => {
             let client = session.client()?;
             client.reset_table(&args.name)?;
@@ -260,6 +264,13 @@ fn verify(name: &str, session: &Session) -> anyhow::Result<()> {
         .output
         .print(&verification, || verification.text())?;
     verification.failure().map_or(Ok(()), |why| bail!(why))
+}
+
+fn access(name: &str, session: &Session) -> anyhow::Result<()> {
+    let client = session.client()?;
+    let access = Access::of(&client, name)?;
+    client.close();
+    Ok(session.output.print(&access, || access.text())?)
 }
 
 fn list(session: &Session) -> anyhow::Result<()> {

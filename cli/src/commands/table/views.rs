@@ -41,7 +41,7 @@ pub(super) fn list(args: &ViewsArgs, session: &Session) -> anyhow::Result<()> {
     let line = |view: &ViewHolder| {
         [
             view.node.clone(),
-            view.principal.clone(),
+            view.listed_principal(),
             view.process.to_string(),
             view.generation.to_string(),
             bytes(view.bytes),
@@ -56,8 +56,9 @@ pub(super) fn list(args: &ViewsArgs, session: &Session) -> anyhow::Result<()> {
         "memory",
         "rows",
     ];
+    let listed = session.listed(&args.name)?;
     let text = || match views.is_empty() {
-        true => format!("table '{}' has no views", args.name),
+        true => format!("table '{listed}' has no views"),
         false => columns(&header, views.iter().map(line)),
     };
     Ok(session.output.print(&json!({ "views": views }), text)?)

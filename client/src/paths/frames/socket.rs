@@ -7,7 +7,7 @@ use std::time::Instant;
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
 use mneme_net::link::Answer;
-use mneme_net::local::LocalLink;
+use mneme_net::local::{HeldLink, LocalLink};
 use mneme_net::{NetError, SingleFlight};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::FrameKind;
@@ -172,6 +172,12 @@ impl SocketSession {
 
     pub(crate) fn is_open(&self) -> bool {
         !self.link.is_closed()
+    }
+
+    /// Keeps the session's connection open, for no further call.
+    pub(crate) fn into_held(self) -> Result<HeldLink, NodeFault> {
+        let held = self.link.into_held();
+        held.map_err(|error| no_path(error.to_string()))
     }
 
     pub(super) async fn call(

@@ -30,6 +30,9 @@ pub(super) fn requests() -> Vec<CatalogueRequest> {
             backup: Box::default(),
         },
         CatalogueRequest::Health,
+        CatalogueRequest::NoteExport {
+            table: super::by_name(),
+        },
     ]
 }
 

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use mneme_net::Guard;
 use mneme_net::limits::LINKS_TENDED_EVERY;
+use mneme_net::{Certificate, Guard};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::ids::Revision;
 use mneme_proto::revocation::{Revocation, Revocations};
@@ -30,6 +30,11 @@ impl Revoked {
         Self { known, guards }
     }
 
+    /// Whether a certificate is revoked.
+    pub(crate) fn holds(&self, certificate: &Certificate) -> bool {
+        self.guards[0].has_revoked(certificate)
+    }
+
     /// The list, for rebuilding a lost catalogue.
     pub(crate) async fn list(&self) -> Vec<Revocation> {
         self.known.lock().await.list.clone()
@@ -40,9 +45,9 @@ impl CatalogueConnection {
     /// Ends the sessions on the local socket whose certificates have expired or were revoked. The
     /// endpoint does the same for network links.
     fn end_sessions(&self) {
-        let (now, [guard, _]) = (SystemTime::now(), &self.revoked.guards);
+        let now = SystemTime::now();
         self.sharing
-            .end(|shown| shown.ends() <= now || guard.has_revoked(shown));
+            .end(|shown| shown.ends() <= now || self.revoked.holds(shown));
     }
 
     /// Calls `end_sessions` periodically until the node stops.

@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use mneme_net::Certificate;
 use mneme_net::catalogue::CatalogueError;
 use mneme_proto::codec::kind_of;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, CopyRemoval, TableRef};
@@ -126,6 +127,15 @@ impl CatalogueConnection {
     /// Whether the cluster is known to have version 2 or a later one.
     pub(super) fn has_second_version(&self) -> bool {
         self.version.load(Ordering::Relaxed) >= CLUSTER_VERSION_SECOND
+    }
+
+    /// The name that a refusal suggests for a grant to `peer`. A cluster of version 1 takes none
+    /// within a tenant.
+    pub(super) fn grantee_of(&self, peer: &Certificate) -> String {
+        match self.has_second_version() {
+            true => peer.qualified().name,
+            false => peer.principal.name.clone(),
+        }
     }
 
     /// Asks the catalogue, within the usual deadline.

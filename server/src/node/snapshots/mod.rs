@@ -7,7 +7,7 @@ mod restore;
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use mneme_net::{Principal, Role};
+use mneme_net::{Certificate, Role};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::grant::Level;
 use mneme_proto::ids::TableId;
@@ -50,12 +50,13 @@ impl Snapshots {
     /// Answers a request whose grant on the table has been checked.
     pub(super) async fn answer(
         &self,
-        peer: &Principal,
+        peer: &Certificate,
         table: TableId,
         request: SnapshotRequest,
     ) -> Result<SnapshotResponse, Refusal> {
         let (engine, table) = (&self.holdings.engine, self.holdings.table(table).await?);
-        let own = |lane| (&*table, peer, lane);
+        let owner = peer.qualified();
+        let own = |lane| (&*table, &owner, lane);
         match request {
             SnapshotRequest::Begin {
                 lane,
@@ -120,16 +121,22 @@ impl Snapshots {
     /// Executes a request about the snapshots in a repository.
     pub(super) async fn answer_about(
         &self,
-        peer: &Principal,
+        peer: &Certificate,
         repository: &str,
         request: PlaceRequest,
     ) -> Result<PlaceResponse, Refusal> {
         let store = self.open(peer, repository, request.needs()).await?;
+        if matches!(request, PlaceRequest::Share { .. }) && peer.principal.role != Role::Admin {
+            return Err(Refusal::PermissionDenied {
+                principal: peer.qualified().to_string(),
+                action: format!("share the files of repository '{repository}' with a group"),
+            });
+        }
         let is_long = matches!(
             request,
             PlaceRequest::Verify { .. } | PlaceRequest::Read { .. }
         );
-        let caller = peer.to_string();
+        let caller = peer.qualified().to_string();
         let execute = move || Ok(store.execute(&caller, request)?);
         match is_long {
             true => self.read(execute).await,
@@ -150,7 +157,7 @@ impl Snapshots {
     /// each time, so a revoked grant ends with the request that is running (I-13).
     async fn open(
         &self,
-        peer: &Principal,
+        peer: &Certificate,
         name: &str,
         needs: Level,
     ) -> Result<Arc<Store>, Refusal> {
@@ -159,17 +166,18 @@ impl Snapshots {
             CatalogueResponse::Repositories(all) => all,
             other => return Err(unexpected(&other)),
         };
+        let client = peer.grantee().to_string();
         let mut permitted = all.into_iter().filter(|repository| {
-            peer.role == Role::Admin || repository.level(&peer.name) >= Some(needs)
+            peer.principal.role == Role::Admin || repository.level(&client) >= Some(needs)
         });
         let Some(repository) = permitted.find(|repository| repository.name == name) else {
             return Err(Refusal::PermissionDenied {
-                principal: peer.to_string(),
+                principal: peer.qualified().to_string(),
                 action: format!(
                     "{} repository '{name}': if it exists, an admin can run `mneme repository \
                      grant {name} {} {needs}`",
                     needs.verb(),
-                    peer.name
+                    catalogue.grantee_of(peer)
                 ),
             });
         };

@@ -100,7 +100,7 @@ impl RdmaSharing {
         wanted: &mut Wanted,
     ) -> Result<Vec<FairPermit>, RdmaError> {
         let take = |count| {
-            let party = || vec![Party::Principal(certificate.principal.clone())];
+            let party = || vec![Party::Principal(certificate.qualified())];
             let places: Option<Vec<_>> =
                 (0..count).map(|_| self.places.try_take(party())).collect();
             places.filter(|places| !places.is_empty())

@@ -82,7 +82,7 @@ impl Sessions {
     pub(super) fn of(&mut self, peer: &Principal, id: u64) -> Option<&mut RdmaSession> {
         self.0
             .get_mut(&id)
-            .filter(|session| session.certificate.principal == *peer)
+            .filter(|session| session.certificate.qualified() == *peer)
     }
 
     pub(super) fn close(&mut self, peer: &Principal, id: u64) -> Option<RdmaSession> {

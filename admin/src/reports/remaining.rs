@@ -1,0 +1,202 @@
+//! What remains of somebody's access after a command has taken some away.
+//!
+//! The command has had its effect by then. A question that fails therefore gives a line that says
+//! so, and no error.
+
+use mneme_client::blocking::Client;
+use mneme_client::{ClientError, Level, Refusal, TableId};
+use mneme_proto::grantee::Grantee;
+use mneme_proto::tenant::split_name;
+use serde::Serialize;
+
+use super::access::{AccessEntry, admins_of};
+use crate::limits::REMAINING_LISTED_MAX;
+use crate::text::{in_full, plain};
+use crate::{Views, holders_text};
+
+/// The access that a client or a tenant may still have, with one line for each way.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[serde(transparent)]
+#[non_exhaustive]
+pub struct Remaining {
+    /// The lines.
+    pub lines: Vec<String>,
+}
+
+/// Collects the lines about one grantee.
+struct Search<'a> {
+    client: &'a Client,
+    of: Grantee<'a>,
+    /// The level that it is meant to have. Only more than that is reported.
+    level: Option<Level>,
+    lines: Vec<String>,
+}
+
+impl Remaining {
+    /// After [`Client::grant`]: what gives `principal` more than `level` on the table.
+    #[must_use]
+    pub fn on_table(client: &Client, table: &str, principal: &str, level: Option<Level>) -> Self {
+        Self::search(client, principal, level, |search| {
+            let name = in_full(client, table);
+            let admins = admins_of(client, split_name(&name, "").0)?;
+            search.in_table(&name, &admins.unwrap_or_default())?;
+            let table = level.is_none().then(|| client.table(table)).transpose()?;
+            let viewed = table.filter(Views::are_possible);
+            viewed.map_or(Ok(()), |table| search.in_views(Some(table.id()), None))
+        })
+    }
+
+    /// After a grant on a repository: what gives `principal` more than `level` on it.
+    #[must_use]
+    pub fn on_repository(
+        client: &Client,
+        name: &str,
+        principal: &str,
+        level: Option<Level>,
+    ) -> Self {
+        Self::search(client, principal, level, |search| {
+            let found = client
+                .repositories()?
+                .into_iter()
+                .filter(|r| r.name == name);
+            let entries = found.flat_map(|r| r.grants).map(AccessEntry::of_grant);
+            search.among(entries, &format!("repository '{name}'"), "");
+            Ok(())
+        })
+    }
+
+    /// After `principal` was taken off the admins of a tenant: its access to the tenant's tables.
+    #[must_use]
+    pub fn in_tenant(client: &Client, tenant: &str, principal: &str) -> Self {
+        Self::search(client, principal, None, |search| {
+            let admins = admins_of(client, tenant)?.unwrap_or_default();
+            let admins = admins.into_iter().map(AccessEntry::of_admin);
+            search.among(admins, "all tables", tenant);
+            let tables = client.list_tables()?;
+            for table in tables.iter().filter(|table| table.spec.tenant == tenant) {
+                search.in_table(&table.spec.full_name(), &[])?;
+            }
+            search.in_views(None, Some(tenant))
+        })
+    }
+
+    /// After certificates of `principal` were revoked: its open views.
+    #[must_use]
+    pub fn of_certificates(client: &Client, principal: &str) -> Self {
+        Self::search(client, principal, None, |search| {
+            search.in_views(None, None)
+        })
+    }
+
+    /// After a tenant was dropped: its certificates, and the open views of its clients.
+    #[must_use]
+    pub fn of_tenant(client: &Client, tenant: &str) -> Self {
+        let mut remaining = Self::of_certificates(client, &Grantee::Tenant(tenant).to_string());
+        let certificates = format!(
+            "its certificates, with all grants to their bare names: see `mneme cert revoke \
+             {tenant}/NAME`"
+        );
+        remaining.lines.insert(0, certificates);
+        remaining
+    }
+
+    fn search<'a>(
+        client: &'a Client,
+        principal: &'a str,
+        level: Option<Level>,
+        look: impl FnOnce(&mut Search<'a>) -> Result<(), ClientError>,
+    ) -> Self {
+        let (of, lines) = (Grantee::of(principal), Vec::new());
+        // A tenant's level is the least that its clients have, so more is no surprise.
+        if level.is_some_and(|level| level == Level::Admin || of.name().is_none()) {
+            return Self::default();
+        }
+        let mut search = Search {
+            client,
+            of,
+            level,
+            lines,
+        };
+        match look(&mut search) {
+            Ok(()) => {}
+            Err(ClientError::Refused(Refusal::NotPermitted { .. })) => {
+                search
+                    .lines
+                    .push("not known, since this client is no admin of it any more".into());
+            }
+            Err(error) => search.lines.push(format!("not known: {error}")),
+        }
+        Self {
+            lines: search.lines,
+        }
+    }
+
+    /// Whether nothing remains.
+    #[must_use]
+    pub const fn is_empty(&self) -> bool {
+        self.lines.is_empty()
+    }
+
+    /// The first lines, each after a line break, to follow the command's own text.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let listed = self.lines.iter().take(REMAINING_LISTED_MAX);
+        let text = String::from_iter(listed.map(|line| format!("\nremains: {}", plain(line))));
+        match self.lines.len().saturating_sub(REMAINING_LISTED_MAX) {
+            0 => text,
+            more => format!("{text}\nremains: {more} more: see `mneme table access`"),
+        }
+    }
+}
+
+impl Search<'_> {
+    /// Looks at the grants of the table `TENANT/TABLE`, and at these admins of its tenant.
+    fn in_table(&mut self, name: &str, admins: &[String]) -> Result<(), ClientError> {
+        let grants = self.client.grants(name)?.into_iter();
+        let admins = admins.iter().cloned().map(AccessEntry::of_admin);
+        let entries = admins.chain(grants.map(AccessEntry::of_grant));
+        self.among(entries, &format!("table '{name}'"), split_name(name, "").0);
+        Ok(())
+    }
+
+    fn among(&mut self, entries: impl Iterator<Item = AccessEntry>, on: &str, tenant: &str) {
+        for entry in entries.filter(|entry| Some(entry.level) > self.level) {
+            let held = Grantee::of(&entry.principal);
+            // Only a client's certificate tells its tenant.
+            let condition = match (self.of, held) {
+                _ if !held.overlaps(self.of) => continue,
+                (Grantee::Name(name), Grantee::Tenant(of))
+                | (Grantee::Tenant(of), Grantee::Name(name)) => match self.level {
+                    Some(_) => continue,
+                    None => format!(", which counts if '{name}' is of tenant '{of}'"),
+                },
+                _ => String::new(),
+            };
+            let (verb, why) = (entry.level.verb(), entry.why(tenant));
+            self.lines
+                .push(format!("{held} may {verb} {on} ({why}){condition}"));
+        }
+    }
+
+    fn in_views(
+        &mut self,
+        table: Option<TableId>,
+        tenant: Option<&str>,
+    ) -> Result<(), ClientError> {
+        let mut views = self.client.view_holders(table, None, false)?;
+        views.retain(|view| {
+            let is_of_tenant = tenant
+                .zip(view.tenant.as_deref())
+                .is_none_or(|(a, b)| a == b);
+            is_of_tenant && self.of.overlaps(view.grantee())
+        });
+        if !views.is_empty() {
+            self.lines.push(format!(
+                "open views, whose memory can be read until they are closed or `mneme grant TABLE \
+                 NAME none --hard --force` ends them: {}",
+                holders_text(&views)
+            ));
+        }
+        Ok(())
+    }
+}

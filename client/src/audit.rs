@@ -1,0 +1,44 @@
+//! Calls by which `mneme_admin` reports who has access, and tells the audit log of an export.
+
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
+use mneme_proto::refusal::Refusal;
+use mneme_proto::revocation::Revocation;
+
+use crate::client::Client;
+use crate::cluster::unexpected;
+use crate::error::ClientError;
+use crate::limits::EXPORT_NOTED_WITHIN;
+use crate::table::Table;
+
+impl Client {
+    /// The certificates that are revoked. It needs the role `admin`.
+    pub(crate) async fn revocations(&self) -> Result<Vec<Revocation>, ClientError> {
+        let (cluster, request) = (self.cluster(), CatalogueRequest::Revocations);
+        match cluster.ask(request, cluster.deadline(None)).await? {
+            CatalogueResponse::Revocations(revocations) => Ok(revocations.list),
+            other => Err(unexpected(&other)),
+        }
+    }
+}
+
+impl Table {
+    /// Tells the catalogue that an export begins. Rows must stay readable while the catalogue is
+    /// down, so a failure is only logged.
+    pub(crate) async fn note_export(&self) {
+        let (cluster, table) = (self.cluster(), TableRef::Id(self.id()));
+        let deadline = cluster.deadline(Some(EXPORT_NOTED_WITHIN));
+        match cluster
+            .ask(CatalogueRequest::NoteExport { table }, deadline)
+            .await
+        {
+            // An older catalogue logs no exports, and the export itself reports the others.
+            Ok(_)
+            | Err(ClientError::Refused(
+                Refusal::Version { .. }
+                | Refusal::NotPermitted { .. }
+                | Refusal::UnknownTable { .. },
+            )) => {}
+            Err(error) => tracing::warn!(%error, "the audit log may lack this export"),
+        }
+    }
+}

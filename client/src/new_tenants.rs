@@ -1,0 +1,54 @@
+//! The warning for a table that brings its tenant into being, whose name may be mistyped.
+//!
+//! Released programs create tables in tenants that nobody has created, so that is not refused.
+
+use mneme_proto::schema::TableSpec;
+use mneme_proto::tenant::{TENANT_DEFAULT, TenantLimits};
+
+use crate::client::Client;
+use crate::error::ClientError;
+
+impl Client {
+    /// Warns if a table that was just created is the only sign of its tenant.
+    pub(crate) async fn warn_of_new_tenant(&self, spec: &TableSpec) {
+        let (cluster, tenant) = (self.cluster(), &spec.tenant);
+        // The catalogue refuses a certificate whose tenant was not created.
+        let has_tenant = cluster.endpoint.identity().certificate().tenant.is_some();
+        if tenant == TENANT_DEFAULT || has_tenant || cluster.used_tenants().contains_key(tenant) {
+            return;
+        }
+        // The table exists, whatever becomes of these questions.
+        let Ok(is_new) = self.is_new_tenant(tenant).await else {
+            return;
+        };
+        let warning = is_new.then(|| {
+            format!(
+                "table '{}' is the first of tenant '{tenant}', which nobody has created, so it has \
+                 no quota and no admins: drop the table if that name is mistyped, or have an admin \
+                 run `mneme tenant create {tenant}`",
+                spec.full_name()
+            )
+        });
+        if let Some(warning) = &warning {
+            tracing::warn!("{warning}");
+        }
+        cluster.used_tenants().insert(tenant.clone(), warning);
+    }
+
+    async fn is_new_tenant(&self, name: &str) -> Result<bool, ClientError> {
+        if let Some(tenant) = self.tenants().await?.iter().find(|t| t.name == name) {
+            let is_plain = tenant.admins.is_empty() && tenant.limits == TenantLimits::default();
+            return Ok(tenant.is_open && is_plain && tenant.usage.tables == 1);
+        }
+        let tables = self.list_tables().await?;
+        Ok(tables.iter().filter(|t| t.spec.tenant == name).count() == 1)
+    }
+
+    /// Takes the warnings about new tenants, for bindings that do not show this crate's log.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn take_warnings(&self) -> Vec<String> {
+        let mut tenants = self.cluster().used_tenants();
+        tenants.values_mut().filter_map(Option::take).collect()
+    }
+}

@@ -1,0 +1,80 @@
+//! Whether the holder of a view may still read it (I-13).
+//!
+//! A node says on the view's connection that a grant or a certificate is revoked. The holder looks
+//! there when it is asked, so this needs no task, and works after a fork or when the client is
+//! closed.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use mneme_net::local::HeldLink;
+use mneme_net::{Certificate, Identity};
+
+use crate::clock::now_ns;
+use crate::limits::VIEW_ACCESS_KEPT;
+
+/// The value of `look_at_ns` once the access has ended.
+const ENDED: u64 = u64::MAX;
+
+/// The connections of a view, and what is known of its holder's access.
+#[derive(Debug)]
+pub(crate) struct ViewAccess {
+    links: Vec<HeldLink>,
+    identity: Identity,
+    /// When the newest certificate that was seen ends, in seconds since 1970.
+    ends_s: AtomicU64,
+    /// When to look again. It only rises.
+    look_at_ns: AtomicU64,
+}
+
+fn seconds(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs()
+}
+
+impl ViewAccess {
+    pub(crate) fn new(identity: Identity) -> Self {
+        Self {
+            links: Vec::new(),
+            ends_s: seconds(identity.certificate().ends()).into(),
+            look_at_ns: AtomicU64::new(0),
+            identity,
+        }
+    }
+
+    pub(crate) fn hold(&mut self, link: HeldLink) {
+        self.links.push(link);
+    }
+
+    /// Whether the access lasts. Once false, it stays so.
+    pub(crate) fn lasts(&self) -> bool {
+        let (now_ns, look_at_ns) = (now_ns(), self.look_at_ns.load(Ordering::Relaxed));
+        if now_ns < look_at_ns {
+            return look_at_ns != ENDED;
+        }
+        let next_ns = match self.has_certificate() && !self.links.iter().any(HeldLink::has_notice) {
+            true => now_ns + VIEW_ACCESS_KEPT.as_nanos() as u64,
+            false => ENDED,
+        };
+        let before_ns = self.look_at_ns.fetch_max(next_ns, Ordering::Relaxed);
+        before_ns.max(next_ns) != ENDED
+    }
+
+    /// Whether the certificate has not expired, or was renewed in its directory.
+    fn has_certificate(&self) -> bool {
+        if seconds(SystemTime::now()) < self.ends_s.load(Ordering::Relaxed) {
+            return true;
+        }
+        let is_own =
+            |new: &&Certificate| new.qualified() == self.identity.certificate().qualified();
+        // An expired certificate is not loaded.
+        let loaded = Identity::load(self.identity.dir()).ok();
+        let Some(renewed) = loaded.as_ref().map(Identity::certificate).filter(is_own) else {
+            return false;
+        };
+        self.ends_s
+            .store(seconds(renewed.ends()), Ordering::Relaxed);
+        true
+    }
+}

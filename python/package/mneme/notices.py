@@ -1,0 +1,32 @@
+"""What a call that has succeeded says about access and tenants.
+
+It goes to the logger `mneme`, which prints to stderr by default. As Python warnings these would
+fail the programs that turn warnings into errors.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Literal, Optional
+
+from mneme import _mneme
+
+_log = logging.getLogger("mneme")
+
+
+def of_remaining(
+    link: _mneme.Link,
+    kind: Literal["table", "repository", "tenant"],
+    name: str,
+    principal: Optional[str],
+    level: Optional[str] = None,
+) -> None:
+    """Logs the access that remains after some was taken away."""
+    for line in _mneme.remaining_access(link, kind, name, principal, level):
+        _log.warning("access remains: %s", line)
+
+
+def of_new_tenants(link: _mneme.Link) -> None:
+    """Logs each tenant that a new table has brought into being."""
+    for line in _mneme.take_warnings(link):
+        _log.warning("%s", line)

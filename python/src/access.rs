@@ -1,0 +1,43 @@
+//! Who has access to a table, and what remains after some was taken away.
+
+use mneme_admin::reports::{Access, Remaining};
+use mneme_client::Level;
+use pyo3::prelude::*;
+
+use crate::link::{Link, json};
+
+/// As `mneme table access --json`.
+#[pyfunction]
+pub fn table_access(py: Python<'_>, link: &Link, name: &str) -> PyResult<String> {
+    link.call(py, Some(name), |client| json(&Access::of(client, name)?))
+}
+
+/// What remains beyond `level`, which a change has accepted. `name` is that of a `table`, a
+/// `repository` or a `tenant`, as `kind` says. Without a principal, the tenant was dropped.
+#[pyfunction]
+#[pyo3(signature = (link, kind, name, principal, level))]
+pub fn remaining_access(
+    py: Python<'_>,
+    link: &Link,
+    kind: &str,
+    name: &str,
+    principal: Option<&str>,
+    level: Option<&str>,
+) -> PyResult<Vec<String>> {
+    let level = level.and_then(|word| word.parse::<Level>().ok());
+    link.call(py, None, |client| {
+        let remaining = match (kind, principal) {
+            ("table", Some(of)) => Remaining::on_table(client, name, of, level),
+            ("repository", Some(of)) => Remaining::on_repository(client, name, of, level),
+            (_, Some(of)) => Remaining::in_tenant(client, name, of),
+            (_, None) => Remaining::of_tenant(client, name),
+        };
+        Ok(remaining.lines)
+    })
+}
+
+/// The warnings about tenants that this client's tables have brought into being, each once.
+#[pyfunction]
+pub fn take_warnings(py: Python<'_>, link: &Link) -> PyResult<Vec<String>> {
+    link.call(py, None, |client| Ok(client.take_warnings()))
+}

@@ -1,0 +1,38 @@
+//! Tells the holders of views when their grant or their certificate is revoked (I-13).
+
+use std::sync::Arc;
+
+use futures::future::join_all;
+use mneme_proto::refusal::Refusal;
+use tokio::time::{sleep, timeout};
+
+use super::Node;
+use crate::limits::{VIEW_GRANTS_WITHIN, VIEWS_CHECKED_EVERY};
+use crate::tables::access::Grants;
+
+impl Node {
+    /// Checks the access of all views periodically, until the node stops.
+    pub(super) async fn watch_views(self: Arc<Self>) {
+        let (sharing, tables) = (self.sharing(), &self.engine().tables);
+        loop {
+            sleep(VIEWS_CHECKED_EVERY).await;
+            let is_revoked = |certificate: &_| self.catalogue.revoked.holds(certificate);
+            let known = |id| Some(Arc::clone(&tables.get(id)?.grants));
+            // The node hears of no change of a table whose shards have all moved away.
+            let fetch = async |id| {
+                let map = timeout(VIEW_GRANTS_WITHIN, self.catalogue.map_of(id)).await;
+                match map {
+                    Ok(Ok(map)) => sharing.set_view_grants(id, &Arc::new(Grants::new(&map.grants))),
+                    Ok(Err(Refusal::UnknownTable { .. })) => sharing.note_dropped(id),
+                    // The next round asks again.
+                    Ok(Err(_)) | Err(_) => {}
+                }
+            };
+            let unknown = sharing.check_views(is_revoked, known);
+            if !unknown.is_empty() {
+                join_all(unknown.into_iter().map(&fetch)).await;
+                sharing.check_views(is_revoked, known);
+            }
+        }
+    }
+}
