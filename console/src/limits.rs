@@ -56,17 +56,11 @@ pub const NEXT_SAMPLE_WAIT: Duration = Duration::from_secs(4);
 /// A sample that is older than this is not given to a page that has just been opened.
 pub const SAMPLE_FRESH_MS: u64 = 3000;
 
-/// Open HTTP connections. Further ones wait.
-pub const CONNECTIONS_MAX: usize = 256;
-
 /// Requests that ask the cluster at the same time. Further ones wait.
 pub const QUESTIONS_MAX: usize = 16;
 
 /// How long a TLS handshake or the headers of a request may take.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The pause after a failed `accept`, which usually means that no file descriptor is left.
-pub const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The lengths that a user's own token may have.
 pub const TOKEN_BYTES: std::ops::RangeInclusive<usize> = 16..=256;

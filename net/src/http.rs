@@ -4,11 +4,14 @@
 //! The port has no authentication. Therefore a client that does not finish its request is
 //! disconnected, and the number of connections is bounded (I-12). A listener on a loopback address
 //! answers only requests whose `Host` header names this host, which defeats DNS rebinding.
+//!
+//! The console has other routes, and uses [`serve`] for its connections.
 
+use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use axum::Router;
 use axum::extract::{Request, State};
@@ -16,12 +19,16 @@ use axum::http::{StatusCode, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use hyper::body::Incoming;
 use hyper::server::conn::http1;
+use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 
 use crate::background::boxed;
 use crate::limits::{HTTP_ACCEPT_PAUSE, HTTP_CONNECTIONS_MAX, HTTP_HEADER_TIMEOUT};
@@ -57,7 +64,7 @@ pub trait Probe: Send + Sync + 'static {
 #[derive(Debug)]
 pub struct HttpServer {
     addr: SocketAddr,
-    task: JoinHandle<()>,
+    task: JoinHandle<Infallible>,
 }
 
 impl HttpServer {
@@ -87,7 +94,8 @@ impl HttpServer {
         if addr.ip().is_loopback() {
             router = router.layer(from_fn(for_this_host));
         }
-        let task = tokio::spawn(boxed(accept_loop(listener, router, header_timeout)));
+        let plain = |stream| -> Handshake { Box::pin(async { Ok(Box::new(stream) as _) }) };
+        let task = tokio::spawn(boxed(serve(listener, router, header_timeout, plain)));
         Ok(Self { addr, task })
     }
 
@@ -104,39 +112,88 @@ impl Drop for HttpServer {
     }
 }
 
-/// Accepts and serves connections. Dropping the future closes them.
-async fn accept_loop(listener: TcpListener, router: Router, header_timeout: Duration) {
-    let places = Arc::new(Semaphore::new(HTTP_CONNECTIONS_MAX));
-    let mut connections = JoinSet::new();
+/// A connection with or without TLS. With it, hyper is compiled for one type only.
+pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+
+/// A connection that is ready for HTTP once its TLS handshake, if it has one, has ended.
+pub type Handshake = BoxFuture<'static, io::Result<Box<dyn Stream>>>;
+
+/// Whether a request of a connection is being worked on, and since when that is so or not so. A
+/// client that is slow to send a request, or to read an answer, is idle.
+type Activity = Arc<Mutex<(bool, Instant)>>;
+
+fn lock(activity: &Activity) -> MutexGuard<'_, (bool, Instant)> {
+    activity.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Accepts and serves connections until the future is dropped, which closes them. A client has
+/// `header_timeout` for its handshake, and for the headers of each request.
+///
+/// At the limit of connections, the one that has been idle longest makes room for a new one.
+pub async fn serve(
+    listener: TcpListener,
+    router: Router,
+    header_timeout: Duration,
+    handshake: impl Fn(TcpStream) -> Handshake,
+) -> Infallible {
+    let (mut tasks, mut open) = (JoinSet::new(), Vec::<(AbortHandle, Activity)>::new());
     loop {
-        let place = places.clone().acquire_owned().await;
-        let place = place.expect("the semaphore is never closed");
-        match listener.accept().await {
+        let accepted = listener.accept().await;
+        while tasks.try_join_next().is_some() {}
+        open.retain(|(task, _)| !task.is_finished());
+        // Usually `accept` fails for a lack of file descriptors.
+        if (open.len() >= HTTP_CONNECTIONS_MAX || accepted.is_err())
+            && let Some(oldest) = (0..open.len()).min_by_key(|at| *lock(&open[*at].1))
+        {
+            open.swap_remove(oldest).0.abort();
+        }
+        match accepted {
             Ok((stream, _)) => {
-                let router = router.clone();
-                connections.spawn(boxed(async move {
-                    serve(stream, router, header_timeout).await;
-                    drop(place);
+                let activity = Arc::new(Mutex::new((false, Instant::now())));
+                let served = serve_one(
+                    handshake(stream),
+                    router.clone(),
+                    header_timeout,
+                    activity.clone(),
+                );
+                let task = tasks.spawn(boxed(async move {
+                    if let Err(error) = served.await {
+                        tracing::debug!(%error, "an HTTP connection ended early");
+                    }
                 }));
+                open.push((task, activity));
+                // Its request is read before a backlog of later connections can displace it.
+                tokio::task::yield_now().await;
             }
             Err(error) => {
-                // Usually the process is out of file descriptors. Wait for some to be closed.
                 tracing::warn!(%error, "an HTTP connection was not accepted");
                 tokio::time::sleep(HTTP_ACCEPT_PAUSE).await;
             }
         }
-        while connections.try_join_next().is_some() {}
     }
 }
 
-async fn serve(stream: TcpStream, router: Router, header_timeout: Duration) {
+async fn serve_one(
+    handshake: Handshake,
+    router: Router,
+    header_timeout: Duration,
+    activity: Activity,
+) -> io::Result<()> {
+    let stream = tokio::time::timeout(header_timeout, handshake).await??;
+    let router = TowerToHyperService::new(router);
+    let service = service_fn(move |request: Request<Incoming>| {
+        *lock(&activity) = (true, Instant::now());
+        let activity = activity.clone();
+        let answer = router.call(request);
+        answer.inspect(move |_| *lock(&activity) = (false, Instant::now()))
+    });
     let served = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(header_timeout)
-        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
-    if let Err(error) = served.await {
-        tracing::debug!(%error, "an HTTP connection ended early");
-    }
+        .serve_connection(TokioIo::new(stream), service);
+    served.await.map_err(io::Error::other)
 }
 
 async fn life(State(probe): State<Arc<dyn Probe>>) -> impl IntoResponse {

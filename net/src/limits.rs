@@ -313,7 +313,8 @@ pub const CATALOGUE_LEADER_START: Duration = Duration::from_millis(600);
 /// How long a member may go without a leader before another is asked: an election, with margin.
 pub const CATALOGUE_ELECTION: Duration = Duration::from_millis(1500);
 
-/// Concurrent connections to the HTTP service: several scrapers and probes, with margin.
+/// Concurrent connections to an HTTP port: several scrapers, probes and browsers, with margin. The
+/// one that has been idle longest makes room for a further one.
 pub const HTTP_CONNECTIONS_MAX: usize = 256;
 
 /// Timeout for the headers of an HTTP request. Idle connections are closed after the same time.

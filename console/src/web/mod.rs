@@ -15,21 +15,16 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::middleware::from_fn_with_state;
-use hyper::server::conn::http1;
-use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::service::TowerToHyperService;
 use mneme_client::ClientSettings;
-use mneme_net::background::boxed;
+use mneme_net::http::{Handshake, serve};
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, oneshot};
-use tokio::time::{sleep, timeout};
+use tokio::sync::oneshot;
 use tokio_rustls::TlsAcceptor;
 
-use crate::limits::{ACCEPT_PAUSE, CONNECTIONS_MAX, QUESTIONS_MAX, REQUEST_TIMEOUT, TOKEN_BYTES};
+use crate::limits::{QUESTIONS_MAX, REQUEST_TIMEOUT, TOKEN_BYTES};
 use crate::monitor::{Monitor, Running};
 use access::Secrets;
 
@@ -214,41 +209,15 @@ async fn accept(bound: std::net::TcpListener, tls: Option<TlsAcceptor>, app: Rou
         Ok(listener) => listener,
         Err(error) => return error,
     };
-    let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    loop {
-        let place = places.clone().acquire_owned().await;
-        match listener.accept().await {
-            Ok((stream, _)) => {
-                let (tls, app) = (tls.clone(), app.clone());
-                tokio::spawn(boxed(async move {
-                    if let Err(error) = serve(stream, tls, app).await {
-                        tracing::debug!(%error, "a connection to the console ended early");
-                    }
-                    drop(place);
-                }));
-            }
-            Err(error) => {
-                tracing::warn!(%error, "a connection to the console was not accepted");
-                sleep(ACCEPT_PAUSE).await;
-            }
-        }
-    }
-}
-
-/// A connection with or without TLS. With it, hyper is compiled for one type only.
-trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
-
-async fn serve(stream: TcpStream, tls: Option<TlsAcceptor>, app: Router) -> io::Result<()> {
-    stream.set_nodelay(true)?;
-    let stream: Box<dyn Stream> = match tls {
-        Some(tls) => Box::new(timeout(REQUEST_TIMEOUT, tls.accept(stream)).await??),
-        None => Box::new(stream),
+    let handshake = |stream: TcpStream| -> Handshake {
+        let tls = tls.clone();
+        Box::pin(async move {
+            stream.set_nodelay(true)?;
+            Ok(match tls {
+                Some(tls) => Box::new(tls.accept(stream).await?) as _,
+                None => Box::new(stream) as _,
+            })
+        })
     };
-    let served = http1::Builder::new()
-        .timer(TokioTimer::new())
-        .header_read_timeout(REQUEST_TIMEOUT)
-        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(app));
-    served.await.map_err(io::Error::other)
+    match serve(listener, app, REQUEST_TIMEOUT, handshake).await {}
 }

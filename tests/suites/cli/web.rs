@@ -1,5 +1,10 @@
 //! The HTTP side: `/healthz` and `/metrics`.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use mneme_net::limits::HTTP_CONNECTIONS_MAX;
 use mneme_tests::group::Group;
 use mneme_tests::rows::{Rows, hashed, sgd};
 use mneme_tests::{Dev, http};
@@ -47,4 +52,25 @@ fn without_the_option_nothing_listens() {
         panic!("a node has one TCP port");
     };
     assert!(http::get(for_rows, "/livez").is_none());
+}
+
+/// I-12.
+#[test]
+fn idle_connections_make_room_for_a_probe() {
+    let mut dev = Dev::start_with(&[]);
+    let said = dev.process().stderr();
+    let console = said.split_once("console http://127.0.0.1:").unwrap().1;
+    let console = console.split_once('/').unwrap().0.parse().unwrap();
+    for port in [dev.http_ports()[0], console] {
+        let connect = |_| TcpStream::connect(("127.0.0.1", port)).unwrap();
+        let mut idle = Vec::from_iter((0..HTTP_CONNECTIONS_MAX + 8).map(connect));
+        assert!(http::get(port, "/livez").is_some());
+        idle[0]
+            .set_read_timeout(Some(Duration::from_secs(5)))
+            .unwrap();
+        assert_eq!(idle[0].read(&mut [0]).unwrap(), 0, "the oldest is closed");
+        let newest = idle.last_mut().unwrap();
+        newest.write_all(b"GET /livez HTTP/1.0\r\n\r\n").unwrap();
+        assert_eq!(newest.read(&mut [0]).unwrap(), 1);
+    }
 }
