@@ -2,6 +2,8 @@
 
 import datetime
 import importlib.util
+import json
+import os
 import warnings
 
 import mneme
@@ -99,3 +101,37 @@ def test_late_events_are_skipped_and_long_rows_refused(cluster, name, tmp_path):
     with pytest.raises(mneme.InvalidError, match="raise row_bytes"):
         store.write_to_online_store("stats", drivers([1, 2], NOW).assign(city=["", "x" * 99]))
     assert read(store, FIELDS) == before
+
+
+def test_versions_have_their_own_features_and_config_is_relative(cluster, name, tmp_path):
+    file = tmp_path / "drivers.parquet"
+    (tmp_path / "cluster").symlink_to(os.path.dirname(cluster.config))
+
+    def reopen(has_versions):
+        registry = {"path": "registry.db", "enable_online_feature_view_versioning": has_versions}
+        config = f"cluster/{os.path.basename(cluster.config)}"
+        online_store = {"type": "mneme.feast.MnemeOnlineStore", "config": config}
+        keys = {"project": name, "provider": "local", "registry": registry}
+        (tmp_path / "feature_store.yaml").write_text(
+            json.dumps({**keys, "online_store": online_store})
+        )
+        return feast.FeatureStore(str(tmp_path))
+
+    def feature(reference):
+        found = store.get_online_features([reference], [{"driver": 1}]).to_dict()
+        return found[reference.split(":")[1]][0]
+
+    def materialize(trips, **options):
+        drivers([1], NOW - HOUR, trips).to_parquet(file)
+        store.materialize(NOW - 2 * HOUR, NOW, ["stats"], **options)
+
+    drivers([1], NOW).to_parquet(file)
+    store = reopen(False)
+    apply(store, file, ["trips"])
+    materialize(10)
+    store = reopen(True)
+    apply(store, file, ["trips", "rate"])
+    assert feature("stats:trips") == 11
+    materialize(20)
+    materialize(30, version="v0")
+    assert [*map(feature, ["stats:trips", "stats:rate", "stats@v0:trips"])] == [21, 0.25, 31]

@@ -3,7 +3,8 @@
 Each feature view has a table, and each entity one row. The row's key is the first 8 bytes of the
 SHA-256 of the entity's key. A row holds the next 16 bytes of that digest, the event time, and the
 features: each a hash of its name, its length and its protobuf. Features can thus be added to a view
-and removed from it without a new table.
+and removed from it without a new table. If the registry keeps versions online, the version is part
+of the digest, so each version has its own rows.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import contextlib
 import datetime
 import functools
 import hashlib
+import os
 import re
 import struct
 import warnings
@@ -51,7 +53,7 @@ class MnemeOnlineStoreConfig(FeastConfigBaseModel):
     """The keys of `online_store` in `feature_store.yaml`."""
 
     type: Literal["mneme.feast.MnemeOnlineStore"] = "mneme.feast.MnemeOnlineStore"
-    #: The cluster's `client.toml`. By default it is found as by `mneme.connect`.
+    #: The cluster's `client.toml`, relative to the repository. By default `mneme.connect` finds it.
     config: Optional[str] = None
     #: The row size of a new table. An entity takes 26 B, and each feature 6 B and its value.
     row_bytes: int = 512
@@ -116,21 +118,55 @@ def _microseconds(time: datetime.datetime) -> int:
     return (aware - _EPOCH) // _MICROSECOND
 
 
-def _digests(config: Any, entities: Iterable[Any]) -> tuple[list[int], list[bytes]]:
-    """The key of each entity's row, and the digest that tells it from others of that key."""
-    version = config.entity_key_serialization_version
-    whole = [hashlib.sha256(serialize_entity_key(key, version)).digest() for key in entities]
-    return [int.from_bytes(own[:8], "little") for own in whole], [own[8:24] for own in whole]
+def _version(config: Any, view: Any) -> Optional[int]:
+    """The version of a view that is meant, or `None` if the registry keeps no versions online."""
+    if not getattr(config.registry, "enable_online_feature_view_versioning", False):
+        return None
+    asked: Optional[int] = view.projection.version_tag
+    return asked if asked is not None else view.current_version_number or 0
 
 
-def _pull(table: Table, keys: Sequence[int]) -> list[Optional[_Row]]:
-    return [_Row.read(row.tobytes()) for row in table.pull(np.array(keys, np.uint64))]
+def _find(table: Table, digests: Sequence[bytes]) -> list[Optional[_Row]]:
+    rows = table.pull(np.array([_key(digest) for digest in digests], np.uint64))
+    return [_Row.read(row.tobytes()) for row in rows]
+
+
+def _key(digest: bytes) -> int:
+    return int.from_bytes(digest[:8], "little")
+
+
+def _pull(
+    table: Table, config: Any, view: Any, entities: Iterable[Any]
+) -> tuple[list[int], list[bytes], list[Optional[_Row]]]:
+    """The key of each entity's row, the digest that tells it from others of that key, and the row.
+
+    Until a version has a row of its own for an entity, it has the one from before versions were on.
+    """
+    form, version = config.entity_key_serialization_version, _version(config, view)
+    plain = own = [hashlib.sha256(serialize_entity_key(key, form)).digest() for key in entities]
+    if version is not None:
+        own = [hashlib.sha256(b"%s@v%d" % (digest, version)).digest() for digest in plain]
+    rows = _find(table, own)
+    if version is not None and (absent := [at for at, row in enumerate(rows) if row is None]):
+        for at, row in zip(absent, _find(table, [plain[at] for at in absent])):
+            if row is not None and row.digest == plain[at][8:24]:
+                rows[at] = row._replace(digest=own[at][8:24])
+    return [_key(digest) for digest in own], [digest[8:24] for digest in own], rows
+
+
+def _config_file(config: Any) -> Optional[str]:
+    """A relative path starts at the repository, or else at the working directory."""
+    given: Optional[str] = config.online_store.config
+    if given is None or config.repo_path is None:
+        return given
+    found = os.path.join(config.repo_path, given)
+    return given if os.path.exists(given) and not os.path.exists(found) else found
 
 
 def _write(table: Table, config: Any, view: Any, data: Sequence[Any]) -> None:
-    keys, digests = _digests(config, (entity for entity, *_ in data))
+    keys, digests, found = _pull(table, config, view, (entity for entity, *_ in data))
     known = _by_hash(view, {name for _, values, *_ in data for name in values})
-    rows, changed = dict(zip(keys, _pull(table, keys))), {}
+    rows, changed = dict(zip(keys, found)), {}
     for key, digest, (entity, values, time, _) in zip(keys, digests, data):
         event_us, before = _microseconds(time), rows[key]
         if before is not None and before.digest != digest:
@@ -158,6 +194,9 @@ def _write(table: Table, config: Any, view: Any, data: Sequence[Any]) -> None:
 class MnemeOnlineStore(OnlineStore):
     """Keeps the features of each view in a table named `feast.PROJECT.VIEW`."""
 
+    #: Tells Feast that references such as `view@v1:feature` can be read.
+    _versioned_read_supported = True
+
     def __init__(self) -> None:
         self._client: Optional[Client] = None
         self._tables: dict[str, Table] = {}
@@ -168,7 +207,7 @@ class MnemeOnlineStore(OnlineStore):
 
     def _connect(self, config: Any) -> Client:
         if self._client is None:
-            self._client = connect(config.online_store.config)
+            self._client = connect(_config_file(config))
         return self._client
 
     def _on_table(self, config: Any, view: Any, call: Callable[[Table], T]) -> T:
@@ -206,11 +245,13 @@ class MnemeOnlineStore(OnlineStore):
         requested_features: Optional[Sequence[str]] = None,
     ) -> list[tuple[Optional[datetime.datetime], Optional[dict[str, Any]]]]:
         """The event time and the features of each entity, or `(None, None)` if it has none."""
-        keys, digests = _digests(config, entity_keys)
+        _, digests, rows = self._on_table(
+            config, table, lambda own: _pull(own, config, table, entity_keys)
+        )
         wanted = requested_features or [feature.name for feature in table.features]
         names = {_hash(name): name for name in wanted}
         found: list[tuple[Optional[datetime.datetime], Optional[dict[str, Any]]]] = []
-        for digest, row in zip(digests, self._on_table(config, table, lambda t: _pull(t, keys))):
+        for digest, row in zip(digests, rows):
             if row is None or row.digest != digest or not row.values:
                 found.append((None, None))
                 continue
