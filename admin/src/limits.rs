@@ -76,5 +76,8 @@ pub const REDIS_CONNECT_WITHIN: Duration = Duration::from_secs(10);
 /// that this takes.
 pub const REDIS_KEYS_AT_ONCE: u32 = 1000;
 
+/// The largest value that is fetched from Redis: the largest row of 8-bit elements, given as f32.
+pub(crate) const REDIS_VALUE_BYTES_MAX: u64 = 4 * mneme_proto::limits::ROW_BYTES_MAX as u64;
+
 /// The most that is read of a catalogue's backup. One answer of the catalogue is an eighth of this.
 pub(crate) const BACKUP_BYTES_MAX: u64 = 64 << 20;

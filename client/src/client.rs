@@ -34,6 +34,7 @@ pub struct CreateOptions {
     to_load: bool,
     protected: bool,
     restoring: bool,
+    padded: bool,
     exist_ok: bool,
     row_seed: Option<RowSeed>,
     replicas: Option<u32>,
@@ -62,6 +63,13 @@ impl CreateOptions {
     #[must_use]
     pub const fn protected(mut self, protected: bool) -> Self {
         self.protected = protected;
+        self
+    }
+
+    /// Whether the table is [padded](TableOptions::padded), for Redis values of varying length.
+    #[must_use]
+    pub const fn padded(mut self, padded: bool) -> Self {
+        self.padded = padded;
         self
     }
 
@@ -126,6 +134,7 @@ impl CreateOptions {
         let mut options = TableOptions::default();
         (options.protected, options.row_seed) = (self.protected, self.row_seed);
         (options.restoring, options.retention) = (self.restoring, self.retention);
+        options.padded = self.padded;
         options.replicas = copies(TableOptions::REPLICAS, self.replicas)?;
         options.min_replicas = copies(TableOptions::MIN_REPLICAS, self.min_replicas)?;
         options.validate()?;

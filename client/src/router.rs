@@ -138,6 +138,8 @@ pub(crate) struct Router {
     pub(crate) name: String,
     /// Whether a restore has begun and not ended.
     pub(crate) is_restoring: bool,
+    /// Whether each row holds a length and a value.
+    pub(crate) is_padded: bool,
     /// Answered for absent keys.
     pub(crate) default_row: Vec<u8>,
     dense: Option<DenseLayout>,
@@ -199,6 +201,7 @@ impl Router {
             name: spec.name.clone(),
             spec: Arc::new(spec),
             is_restoring: map.options.restoring,
+            is_padded: map.options.padded,
             is_replicated: map.options.is_replicated(),
             is_cache: map.options.cache_layout.is_some(),
             epochs: shards

@@ -203,6 +203,12 @@ impl DeltaNote {
             ..Changes::default()
         };
         let (stride, row_bytes) = (file.row_bytes(), self.schema.row_bytes() as usize);
+        // A compressed file can hold more than any memory.
+        let bytes = (file.rows() as usize).saturating_mul(stride - MARKS_BYTES);
+        changes.records.try_reserve_exact(bytes).map_err(|_| {
+            let why = format!("its rows take {bytes} B of memory: restore the later snapshot");
+            FileError::unsuitable(path, why)
+        })?;
         crate::read_ahead(&mut file, |_, rows| {
             for stored in rows.chunks_exact(stride) {
                 let (row, rest) = stored.split_at(row_bytes);

@@ -1,13 +1,21 @@
-//! Consecutive commands that share one call to each of their tables: reads, or `SET`s and `MSET`s,
-//! or a single `DEL`, whose count no other may mix with.
+//! Consecutive commands that share their calls to each table.
+//!
+//! The calls are made in *stages*, each with at most one pull, one assignment and one delete. A key
+//! joins the first stage that keeps the order of the commands on it, so any mix on distinct keys
+//! takes one stage. A read of a key that the batch has just assigned takes the assigned row.
 
+use std::collections::HashMap;
 use std::ops::Range;
 use std::rc::Rc;
 
-use mneme_client::{ClientError, PullOptions, PushMode, PushOptions, Refusal, Status, Values};
+use mneme_client::together;
 
+use crate::budget::{Share, Use};
+use crate::call::{Call, Kind};
 use crate::command::RowCommand;
-use crate::limits::{BATCH_BYTES, KEPT_BUFFER_BYTES, ROW_BYTES_MAX, TABLES_AT_ONCE};
+use crate::failure::Failure;
+use crate::info::Count;
+use crate::limits::{BATCH_BYTES, KEPT_BUFFER_BYTES, KEY_BYTES, ROW_BYTES_MAX, TABLES_AT_ONCE};
 use crate::reply::Replies;
 use crate::request::Request;
 use crate::tables::{Tables, Target};
@@ -15,348 +23,363 @@ use crate::tables::{Tables, Target};
 /// Why a command is not added to a batch.
 #[derive(Debug)]
 pub(crate) struct Invalid {
-    pub(crate) line: String,
+    pub(crate) failure: Failure,
     /// The table whose keys or rows the command does not fit.
     pub(crate) target: Option<Rc<Target>>,
 }
 
-impl From<String> for Invalid {
-    fn from(line: String) -> Self {
-        Self { line, target: None }
+impl<F: Into<Failure>> From<F> for Invalid {
+    fn from(failure: F) -> Self {
+        let (failure, target) = (failure.into(), None);
+        Self { failure, target }
     }
 }
+
+/// The calls that are made at the same time, by [`Kind`].
+type Stage = [Call; 3];
 
 /// What a batch asks of one table.
 #[derive(Debug)]
 struct Group {
     target: Rc<Target>,
-    buffers: Buffers,
-    /// The rows that the call has changed, or why it has failed.
-    outcome: Result<u64, Rc<ClientError>>,
+    stages: Vec<Stage>,
+    /// The last use of each key. It stays empty while all keys are in one call.
+    last: HashMap<u64, Place>,
 }
 
-#[derive(Debug, Default)]
-struct Buffers {
-    keys: Vec<u64>,
-    /// The string id of each key that is written.
-    ids: Vec<String>,
-    /// The rows that are written. Those that are read are at its start, and it is not cleared for
-    /// them.
-    rows: Vec<u8>,
-    statuses: Vec<Status>,
+/// A key's call, and its position there.
+#[derive(Debug, Clone, Copy)]
+struct Place {
+    stage: usize,
+    kind: Kind,
+    at: usize,
 }
 
-/// A key's group, and its position there. A key beyond a dense table has none.
-type Place = (usize, Option<usize>);
+/// A key of a command that is being added.
+#[derive(Debug)]
+struct Checked {
+    group: usize,
+    key: u64,
+    prefix_bytes: usize,
+}
+
+#[derive(Debug)]
+struct Queued {
+    command: RowCommand,
+    /// Its part of [`Batch::places`].
+    places: Range<usize>,
+    /// Where its reply belongs among those of the commands that are answered at once.
+    reply_at: usize,
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
-    /// Each command with its part of `places`.
-    commands: Vec<(RowCommand, Range<usize>)>,
-    places: Vec<Place>,
+    commands: Vec<Queued>,
+    /// The group and place of each key. A key beyond a dense table has no place.
+    places: Vec<(usize, Option<Place>)>,
     groups: Vec<Group>,
+    checked: Vec<Checked>,
     /// The bytes of all keys and rows.
     bytes: usize,
-    /// The buffers of the last batch's first group.
-    spare: Buffers,
+    /// The first stage of the last batch's first group, for its memory.
+    spare: Vec<Stage>,
 }
 
 impl Batch {
-    /// Whether `next` may join the batch. Otherwise the batch must run first.
-    pub(crate) fn takes(&self, next: RowCommand) -> bool {
-        let has_room = self.bytes < BATCH_BYTES && self.groups.len() < TABLES_AT_ONCE;
-        self.commands.last().is_none_or(|(last, _)| {
-            has_room && (last.is_read() && next.is_read() || [*last, next] == [RowCommand::Set; 2])
-        })
+    /// Whether the batch must run before it takes another command.
+    pub(crate) const fn is_full(&self) -> bool {
+        self.bytes >= BATCH_BYTES || self.groups.len() >= TABLES_AT_ONCE
     }
 
-    /// Adds a command, whole or not at all.
+    /// The memory that an empty batch keeps.
+    pub(crate) fn held_bytes(&self) -> usize {
+        let calls = self.spare.iter().flatten().map(Call::held_bytes);
+        calls.sum::<usize>() + self.places.capacity() * KEY_BYTES
+    }
+
+    /// Adds a command, whole or not at all. Its reply will follow those that `replies` has.
     pub(crate) async fn add(
         &mut self,
         command: RowCommand,
         request: Request<'_>,
-        tables: &Tables,
+        (tables, share): (&Tables, &Share<'_>),
+        replies: &Replies,
     ) -> Result<(), Invalid> {
-        let (first, groups, bytes) = (self.places.len(), self.groups.len(), self.bytes);
-        let added = self.add_keys(command, request, tables).await;
-        if added.is_ok() {
-            self.commands.push((command, first..self.places.len()));
-            return added;
+        let (groups, first) = (self.groups.len(), self.places.len());
+        let checked = self.check(command, request, tables).await;
+        self.bytes += checked.inspect_err(|_| self.groups.truncate(groups))?;
+        // Each row is in its call, and in a reply or a frame.
+        let needed = 2 * self.bytes + (first + self.checked.len()) * KEY_BYTES;
+        share
+            .reserve(Use::Output, replies.bytes.len() + needed)
+            .await;
+        let mut arguments = request.arguments();
+        for checked in &self.checked {
+            let rest = &arguments.next().unwrap_or_default()[checked.prefix_bytes..];
+            let value = (command == RowCommand::Set)
+                .then(|| arguments.next())
+                .flatten();
+            let group = &mut self.groups[checked.group];
+            let place = group.add(
+                command.kind(),
+                (checked.key, rest),
+                value,
+                self.commands.len(),
+            );
+            self.places.push((checked.group, place));
         }
-        for (group, at) in self.places.drain(first..).rev() {
-            let (group, Some(at)) = (&mut self.groups[group], at) else {
-                continue;
-            };
-            group.buffers.keys.truncate(at);
-            group.buffers.ids.truncate(at);
-        }
-        self.groups.truncate(groups);
-        self.bytes = bytes;
-        added
+        self.commands.push(Queued {
+            command,
+            places: first..self.places.len(),
+            reply_at: replies.bytes.len(),
+        });
+        Ok(())
     }
 
-    async fn add_keys(
+    /// Fills `checked`, and returns the bytes of the command's keys and rows.
+    async fn check(
         &mut self,
         command: RowCommand,
         request: Request<'_>,
         tables: &Tables,
-    ) -> Result<(), Invalid> {
-        let mut arguments = request.arguments();
-        let (bytes_max, groups_max) = (
-            self.bytes + ROW_BYTES_MAX,
-            self.groups.len() + TABLES_AT_ONCE,
-        );
-        while let Some(key) = arguments.next() {
+    ) -> Result<usize, Invalid> {
+        let (mut arguments, mut bytes, mut id_bytes) = (request.arguments(), 0, 0);
+        let groups_max = self.groups.len() + TABLES_AT_ONCE;
+        self.checked.clear();
+        while let Some(whole) = arguments.next() {
             let value = (command == RowCommand::Set)
                 .then(|| arguments.next())
                 .flatten();
-            let (name, rest) = tables.keys.split(key)?;
-            let known = self
-                .groups
-                .iter()
-                .position(|group| group.target.name.as_bytes() == name);
-            let number = known.unwrap_or(self.groups.len());
-            if number == groups_max {
+            let (name, rest) = tables.keys.split(whole)?;
+            let is_named = |group: &Group| group.target.name.as_bytes() == name;
+            let known = self.groups.iter().position(is_named);
+            let group = known.unwrap_or(self.groups.len());
+            if group == groups_max {
                 return Err(format!("a command names at most {TABLES_AT_ONCE} tables").into());
             }
             if known.is_none() {
-                let (target, buffers) = (tables.get(name).await?, std::mem::take(&mut self.spare));
                 self.groups.push(Group {
-                    target,
-                    buffers,
-                    outcome: Ok(0),
+                    target: tables.get(name).await?,
+                    stages: std::mem::take(&mut self.spare),
+                    last: HashMap::new(),
                 });
             }
-            let group = &mut self.groups[number];
-            self.bytes += size_of::<u64>() + group.target.row_bytes;
-            if self.bytes > bytes_max {
+            let target = &self.groups[group].target;
+            bytes += size_of::<u64>() + target.row_bytes;
+            if bytes > ROW_BYTES_MAX {
                 let most = ROW_BYTES_MAX >> 20;
                 return Err(format!("a command takes at most {most} MiB of rows: split it").into());
             }
-            let at = group.add(command, rest, value).map_err(|line| Invalid {
-                line,
-                target: Some(Rc::clone(&group.target)),
-            })?;
-            self.places.push((number, at));
+            let invalid = |line: String| Invalid {
+                failure: line.into(),
+                target: Some(Rc::clone(target)),
+            };
+            let key = target.key(rest).map_err(invalid)?;
+            if !command.is_read() {
+                target.check_write(key, value).map_err(invalid)?;
+                id_bytes += if target.has_strings() { rest.len() } else { 0 };
+            }
+            let prefix_bytes = whole.len() - rest.len();
+            self.checked.push(Checked {
+                group,
+                key,
+                prefix_bytes,
+            });
         }
-        Ok(())
+        Ok(bytes + id_bytes)
     }
 
     /// Makes the calls, and writes the replies of all commands.
     pub(crate) async fn run(&mut self, tables: &Tables, replies: &mut Replies) {
-        let Some((kind, _)) = self.commands.first() else {
+        let Some(first) = self.commands.first().map(|queued| queued.reply_at) else {
             return;
         };
         match &mut self.groups[..] {
-            [only] => only.run(*kind, tables).await,
+            [only] => only.run(tables).await,
             groups => {
-                let calls = groups.iter_mut().map(|group| group.run(*kind, tables));
+                let calls = groups.iter_mut().map(|group| group.run(tables));
                 Box::pin(futures::future::join_all(calls)).await;
             }
         }
-        for (command, places) in &self.commands {
-            let (places, before) = (&self.places[places.clone()], replies.bytes.len());
-            let answered = match command.is_read() {
-                true => answer_read(*command, places, &self.groups, replies),
-                false => Box::pin(self.answer_write(*command, places, replies)).await,
+        let (between, mut from) = (replies.bytes[first..].to_vec(), 0);
+        replies.bytes.truncate(first);
+        if self.bytes > BATCH_BYTES {
+            // Growing step by step would take more than the budget has counted.
+            replies
+                .bytes
+                .reserve_exact(self.bytes + self.places.len() * KEY_BYTES);
+        }
+        for queued in &self.commands {
+            let to = queued.reply_at - first;
+            replies.bytes.extend_from_slice(&between[from..to]);
+            from = to;
+            let (places, before) = (&self.places[queued.places.clone()], replies.bytes.len());
+            let answered = match queued.command.is_read() {
+                true => answer_read(queued.command, places, &self.groups, replies),
+                false => answer_write(queued.command, places, &self.groups, replies),
             };
-            if let Err(line) = answered {
+            if let Err(failure) = answered {
                 replies.bytes.truncate(before);
-                replies.error("ERR", line);
+                replies.failure(&failure);
             }
+        }
+        replies.bytes.extend_from_slice(&between[from..]);
+        self.clear();
+    }
+
+    fn clear(&mut self) {
+        if self.bytes + self.places.len() * KEY_BYTES > KEPT_BUFFER_BYTES {
+            *self = Self::default();
+            return;
+        }
+        if let Some(Group { mut stages, .. }) = self.groups.drain(..).next() {
+            stages.truncate(1);
+            stages.shrink_to(1);
+            stages.iter_mut().flatten().for_each(Call::clear);
+            self.spare = stages;
         }
         self.commands.clear();
         self.places.clear();
-        let first = self.groups.drain(..).next();
-        if let Some(Group { mut buffers, .. }) = first.filter(|_| self.bytes <= KEPT_BUFFER_BYTES) {
-            buffers.keys.clear();
-            buffers.ids.clear();
-            self.spare = buffers;
-        }
         self.bytes = 0;
-    }
-
-    async fn answer_write(
-        &self,
-        command: RowCommand,
-        places: &[Place],
-        replies: &mut Replies,
-    ) -> Result<(), String> {
-        let mut rows = 0;
-        for (number, group) in self.groups.iter().enumerate() {
-            let mut own = places
-                .iter()
-                .filter(|place| place.0 == number)
-                .flat_map(|place| place.1);
-            let Some(first) = own.next() else { continue };
-            let is_refused = |error: &ClientError| match error {
-                ClientError::PartlyRefused(failure) => failure.refusals().next().is_some(),
-                other => matches!(other, ClientError::Refused(_)),
-            };
-            rows += match &group.outcome {
-                Ok(rows) => *rows,
-                // The refusal may be due to another command. Repeating assignments in their order
-                // changes nothing that was applied.
-                Err(error) if self.commands.len() > 1 && is_refused(error) => {
-                    let keys = first..own.next_back().unwrap_or(first) + 1;
-                    group
-                        .push(command, keys)
-                        .await
-                        .map_err(|error| error.to_string())?
-                }
-                Err(error) => return Err(error.to_string()),
-            };
-        }
-        match command {
-            RowCommand::Delete => replies.integer(rows),
-            _ => replies.status("OK"),
-        }
-        Ok(())
     }
 }
 
 impl Group {
-    /// Adds a key, and returns its position.
+    /// Adds a key, with its id, of the command with this `number`.
     #[inline]
     fn add(
         &mut self,
-        command: RowCommand,
-        rest: &[u8],
+        kind: Kind,
+        (key, id): (u64, &[u8]),
         value: Option<&[u8]>,
-    ) -> Result<Option<usize>, String> {
-        let (target, buffers) = (&self.target, &mut self.buffers);
-        let (key, at) = (target.key(rest)?, buffers.keys.len());
-        if command.is_read() && target.is_beyond(key) {
-            return Ok(None);
+        number: usize,
+    ) -> Option<Place> {
+        if kind == Kind::Pull && self.target.is_beyond(key) {
+            return None;
         }
-        if !command.is_read() {
-            target.check_write(key, value)?;
-            buffers.ids.extend(
-                target
-                    .has_strings()
-                    .then(|| String::from_utf8_lossy(rest).into()),
-            );
+        let is_mixed = self.is_mixed_by(kind);
+        let stage = match is_mixed.then(|| self.last.get(&key).copied()).flatten() {
+            None => 0,
+            Some(last) if last.kind == kind => last.stage,
+            Some(last) if (last.kind, kind) == (Kind::Assign, Kind::Pull) => {
+                self.stages[last.stage][Kind::Assign as usize].writers[last.at].1 = true;
+                return Some(last);
+            }
+            Some(last) => last.stage + 1,
+        };
+        if stage == self.stages.len() {
+            self.stages.push(Stage::default());
+        }
+        let (target, call) = (&self.target, &mut self.stages[stage][kind as usize]);
+        let at = call.keys.len();
+        call.keys.push(key);
+        if kind != Kind::Pull && target.has_strings() {
+            call.ids.push(String::from_utf8_lossy(id).into());
         }
         if let Some(value) = value {
-            buffers.rows.truncate(at * target.row_bytes);
-            target.append_row(value, &mut buffers.rows);
+            call.rows.truncate(at * target.row_bytes);
+            target.append_row(value, &mut call.rows);
+            call.writers.push((number, false));
         }
-        buffers.keys.push(key);
-        Ok(Some(at))
-    }
-
-    /// Makes the call. It is made again if the table was dropped and one like it was created.
-    async fn run(&mut self, command: RowCommand, tables: &Tables) {
-        let mut outcome = self.call(command).await;
-        if let Err(ClientError::Refused(
-            Refusal::UnknownTable { .. } | Refusal::NotPermitted { .. },
-        )) = outcome
-            && let Ok(current) = Box::pin(tables.open(&self.target.name)).await
-            && current.table.id() != self.target.table.id()
-        {
-            outcome = match current.is_like(&self.target) {
-                true => {
-                    self.target = current;
-                    self.call(command).await
-                }
-                false => Err(ClientError::Refused(Refusal::Conflict {
-                    what: format!("table '{}'", current.name),
-                    why: "it was created again with other keys or rows: repeat the command".into(),
-                })),
-            };
+        let place = Place { stage, kind, at };
+        if is_mixed {
+            self.last.insert(key, place);
         }
-        self.outcome = outcome.map_err(Rc::new);
+        Some(place)
     }
 
-    async fn call(&mut self, command: RowCommand) -> Result<u64, ClientError> {
-        let count = self.buffers.keys.len();
-        if !command.is_read() {
-            return Box::pin(self.push(command, 0..count)).await;
-        }
-        let Buffers {
-            keys,
-            rows,
-            statuses,
-            ..
-        } = &mut self.buffers;
-        let bytes = count * self.target.row_bytes;
-        rows.resize(bytes.max(rows.len()), 0);
-        statuses.resize(count, Status::Missing);
-        let options = PullOptions::default();
-        let pull = self
-            .target
-            .table
-            .pull_into(keys, &mut rows[..bytes], statuses, &options);
-        pull.await.map(|()| 0)
-    }
-
-    async fn push(&self, command: RowCommand, keys: Range<usize>) -> Result<u64, ClientError> {
-        let (target, buffers, options) = (&self.target, &self.buffers, PushOptions::default());
-        let (mode, values) = match command {
-            RowCommand::Delete => (PushMode::Delete, Values::None),
-            _ => {
-                let rows =
-                    &buffers.rows[keys.start * target.row_bytes..keys.end * target.row_bytes];
-                (PushMode::Assign, Values::Rows(rows))
-            }
-        };
-        let report = match target.has_strings() {
-            true => {
-                target
-                    .table
-                    .push_strings(mode, &buffers.ids[keys], values, &options)
-                    .await
-            }
-            false => {
-                target
-                    .table
-                    .push(mode, &buffers.keys[keys], values, &options)
-                    .await
-            }
-        };
-        Ok(report?.rows)
-    }
-
-    /// The row at a position, if the table has it.
+    /// Whether the group has keys of another kind than `next`. Then `last` has all its keys.
     #[inline]
-    fn row(&self, at: Option<usize>) -> Result<Option<&[u8]>, String> {
-        self.outcome.as_ref().map_err(ToString::to_string)?;
-        let (found, bytes) = (
-            at.filter(|at| self.buffers.statuses[*at] == Status::Found),
-            self.target.row_bytes,
-        );
-        Ok(found.map(|at| &self.buffers.rows[at * bytes..][..bytes]))
+    fn is_mixed_by(&mut self, next: Kind) -> bool {
+        if self.last.is_empty() {
+            let calls = Kind::ALL.into_iter().zip(self.stages.iter().flatten());
+            for (kind, call) in calls.filter(|(kind, _)| *kind != next) {
+                for (at, key) in call.keys.iter().enumerate() {
+                    self.last.insert(*key, Place { stage: 0, kind, at });
+                }
+            }
+        }
+        !self.last.is_empty()
     }
+
+    async fn run(&mut self, tables: &Tables) {
+        let (target, mut outage) = (&*self.target, None::<Rc<Failure>>);
+        for stage in &mut self.stages {
+            let count = stage.iter().filter(|call| !call.keys.is_empty()).count();
+            let calls = Kind::ALL.into_iter().zip(stage.iter_mut());
+            let mut calls = calls.filter(|(_, call)| !call.keys.is_empty());
+            match &outage {
+                // Otherwise each stage would wait until its own deadline.
+                Some(failure) => calls.for_each(|(_, call)| call.skip(failure)),
+                None if count > 1 => {
+                    let calls = calls.map(|(kind, call)| call.run(kind, target, tables));
+                    Box::pin(together(calls)).await;
+                }
+                None => {
+                    if let Some((kind, call)) = calls.next() {
+                        call.run(kind, target, tables).await;
+                    }
+                }
+            }
+            outage = outage.or_else(|| stage.iter().find_map(Call::transient_failure).cloned());
+        }
+    }
+
+    #[inline]
+    fn call(&self, place: Place) -> &Call {
+        &self.stages[place.stage][place.kind as usize]
+    }
+}
+
+fn answer_write(
+    command: RowCommand,
+    places: &[(usize, Option<Place>)],
+    groups: &[Group],
+    replies: &mut Replies,
+) -> Result<(), Failure> {
+    let mut deleted = 0;
+    for (group, place) in places {
+        let place = place.expect("every key that is written has a place");
+        let call = groups[*group].call(place);
+        call.check(place.at)?;
+        deleted += u64::from(command == RowCommand::Delete && call.had_row(place.at));
+    }
+    match command {
+        RowCommand::Delete => replies.integer(deleted),
+        _ => replies.status("OK"),
+    }
+    Ok(())
 }
 
 fn answer_read(
     command: RowCommand,
-    places: &[Place],
+    places: &[(usize, Option<Place>)],
     groups: &[Group],
     replies: &mut Replies,
-) -> Result<(), String> {
+) -> Result<(), Failure> {
     if command == RowCommand::MultiGet {
         replies.array(places.len());
     }
     let mut found = 0;
-    for (group, at) in places {
-        let (target, row) = (&groups[*group].target, groups[*group].row(*at)?);
+    for (group, place) in places {
+        let (group, target) = (&groups[*group], &groups[*group].target);
+        let row = match *place {
+            Some(place) => group
+                .call(place)
+                .row(place.kind, place.at, target.row_bytes)?,
+            None => None,
+        };
         found += u64::from(row.is_some());
         if command != RowCommand::Exists {
-            let unpadded = || {
-                format!(
-                    "a row of table '{}' has no valid length: is it --padded?",
-                    target.name
-                )
-            };
-            replies.bulk(
-                row.map(|row| target.value(row).ok_or_else(unpadded))
-                    .transpose()?,
-            );
+            replies.bulk(row.map(|row| target.value(row)).transpose()?);
         }
     }
     if command == RowCommand::Exists {
         replies.integer(found);
     }
+    replies.counters.add(Count::Hits, found);
+    replies
+        .counters
+        .add(Count::Misses, places.len() as u64 - found);
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 use std::ops::RangeInclusive;
 
+use crate::call::Kind;
 use crate::reply::quoted;
 use crate::request::Request;
 
@@ -21,6 +22,14 @@ impl RowCommand {
     pub(crate) const fn is_read(self) -> bool {
         matches!(self, Self::Get | Self::MultiGet | Self::Exists)
     }
+
+    pub(crate) const fn kind(self) -> Kind {
+        match self {
+            Self::Get | Self::MultiGet | Self::Exists => Kind::Pull,
+            Self::Set => Kind::Assign,
+            Self::Delete => Kind::Delete,
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,6 +45,8 @@ pub(crate) enum Command {
     Echo,
     Select,
     Info,
+    Scan,
+    DbSize,
     Client,
     Config,
     /// `COMMAND`, which interactive clients send for their hints.
@@ -45,7 +56,7 @@ pub(crate) enum Command {
 const ANY: usize = usize::MAX;
 
 /// Each command's name, and how many arguments follow it. The frequent ones come first.
-const COMMANDS: [(&str, Command, RangeInclusive<usize>); 20] = [
+const COMMANDS: [(&str, Command, RangeInclusive<usize>); 22] = [
     ("get", Command::Rows(RowCommand::Get), 1..=1),
     ("mget", Command::Rows(RowCommand::MultiGet), 1..=ANY),
     ("set", Command::Rows(RowCommand::Set), 2..=ANY),
@@ -63,12 +74,22 @@ const COMMANDS: [(&str, Command, RangeInclusive<usize>); 20] = [
     ("echo", Command::Echo, 1..=1),
     ("select", Command::Select, 1..=1),
     ("info", Command::Info, 0..=ANY),
+    ("scan", Command::Scan, 1..=ANY),
+    ("dbsize", Command::DbSize, 0..=0),
     ("client", Command::Client, 1..=ANY),
     ("config", Command::Config, 1..=ANY),
     ("command", Command::Describe, 0..=ANY),
 ];
 
 impl Command {
+    /// Whether the reply can be much longer than the command.
+    pub(crate) const fn may_be_long(self) -> bool {
+        match self {
+            Self::Rows(command) => command.is_read(),
+            other => matches!(other, Self::Scan | Self::Info | Self::Hello | Self::Client),
+        }
+    }
+
     /// The command of a request.
     ///
     /// # Errors
@@ -82,7 +103,7 @@ impl Command {
         let Some((name, command, counts)) = COMMANDS.iter().find(is_named) else {
             let given = quoted(given);
             return Err(format!(
-                "unknown command {given}: mneme has GET, MGET, SET, MSET, DEL and EXISTS"
+                "unknown command {given}: mneme has GET, MGET, SET, MSET, DEL, EXISTS and SCAN"
             ));
         };
         if !counts.contains(&count) || *name == "mset" && count % 2 == 1 {

@@ -3,17 +3,26 @@
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
-use std::task::Poll;
+use std::task::{Poll, ready};
 
+use futures::FutureExt;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-use crate::limits::{BATCH_BYTES, KEPT_BUFFER_BYTES, LINGER, READ_BYTES, STALL_MAX};
+use crate::budget::{Share, Use};
+use crate::info::{Count, Counters};
+use crate::limits::{
+    BATCH_BYTES, DRAIN_BUSY, DRAIN_QUIET, KEPT_BUFFER_BYTES, LINGER, READ_BYTES, STALL_MAX,
+};
 use crate::request::Parser;
 use crate::session::Session;
 
+/// When the gateway began to drain, once it has.
+pub(crate) type Draining = watch::Receiver<Option<Instant>>;
+
 /// A stream, and the bytes from it that have not been answered.
-struct Connection<S> {
+struct Connection<'a, S> {
     stream: S,
     input: Vec<u8>,
     /// Where the next command begins in `input`.
@@ -21,6 +30,9 @@ struct Connection<S> {
     /// Whether the client has sent its last byte.
     has_hung_up: bool,
     parser: Parser,
+    share: &'a Share<'a>,
+    counters: &'a Counters,
+    draining: Draining,
 }
 
 /// Answers commands until the client leaves. Without the password it must leave at `login_by`.
@@ -28,6 +40,7 @@ pub(crate) async fn serve(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     mut session: Session<'_>,
     login_by: Instant,
+    draining: Draining,
 ) -> io::Result<()> {
     let mut connection = Connection {
         stream,
@@ -35,6 +48,9 @@ pub(crate) async fn serve(
         first: 0,
         has_hung_up: false,
         parser: Parser::default(),
+        share: session.share,
+        counters: &session.tables.counters,
+        draining,
     };
     loop {
         let is_drained = connection.answer(&mut session).await;
@@ -50,29 +66,49 @@ pub(crate) async fn serve(
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
+/// Ends when a connection that is between two commands should be closed, because the gateway ends.
+pub(crate) async fn drained(draining: &mut Draining) {
+    let began = draining.wait_for(Option::is_some).await.map(|began| *began);
+    if let Ok(Some(began)) = began {
+        // A client that has just had a reply may have sent its next command already.
+        let quiet = (Instant::now() + DRAIN_QUIET).min(began + DRAIN_BUSY);
+        if quiet > Instant::now() {
+            sleep_until(quiet).await;
+        }
+    }
+}
+
+/// Ends a connection whose client is too slow for the memory that it holds.
+async fn evicted<T>(share: &Share<'_>, counters: &Counters) -> io::Result<T> {
+    share.overdue().await;
+    counters.add(Count::Evicted, 1);
+    tracing::warn!("a slow client was disconnected, because others wait for --max-buffer-bytes");
+    Err(io::ErrorKind::TimedOut.into())
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
     /// Answers the commands that have arrived, until the replies are worth sending. Returns whether
     /// none is left.
     async fn answer(&mut self, session: &mut Session<'_>) -> bool {
-        while session.replies.bytes.len() < BATCH_BYTES && !session.has_ended {
-            let parsed = self
-                .parser
-                .parse(&self.input[self.first..], session.request_bytes_max());
-            if let Ok(Some(request)) = parsed {
-                self.first += request.bytes.len();
-                session.take(request).await;
-                continue;
+        let mut is_drained = false;
+        while !is_drained && !session.has_ended && !session.should_send() {
+            let bytes_max = session.request_bytes_max();
+            match self.parser.parse(&self.input[self.first..], bytes_max) {
+                Ok(Some(request)) => {
+                    self.first += request.bytes.len();
+                    session.take(request).await;
+                }
+                Ok(None) => is_drained = true,
+                Err(error) => {
+                    session
+                        .replies
+                        .error("ERR", format!("Protocol error: {error}"));
+                    session.has_ended = true;
+                }
             }
-            session.flush().await;
-            if let Err(error) = parsed {
-                session
-                    .replies
-                    .error("ERR", format!("Protocol error: {error}"));
-                session.has_ended = true;
-            }
-            return true;
         }
-        false
+        session.flush().await;
+        is_drained
     }
 
     /// Sends the replies, and waits for more commands if none is left. Returns false at the end.
@@ -81,28 +117,106 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         if self.first >= self.input.len() / 2 {
             self.input.drain(..std::mem::take(&mut self.first));
         }
-        let before = self.input.len();
-        self.send(&session.replies.bytes, session.request_bytes_max())
-            .await?;
+        self.settle(session, KEPT_BUFFER_BYTES);
+        let (before, share, counters) = (self.input.len(), self.share, self.counters);
+        let replies = &session.replies.bytes;
+        tokio::select! {
+            biased;
+            sent = self.send(replies, session.request_bytes_max()) => sent?,
+            ended = evicted(share, counters) => return ended,
+        }
+        counters.add(Count::OutputBytes, replies.len() as u64);
+        let is_behind = self.input.len() - self.first > BATCH_BYTES || session.is_in_transaction();
+        if !replies.is_empty() && !is_behind {
+            share.forgive();
+        }
         session.replies.bytes.clear();
+        self.settle(session, KEPT_BUFFER_BYTES);
         if session.has_ended || !is_drained || self.input.len() > before {
             return Ok(!session.has_ended);
         }
-        if session.replies.bytes.capacity() > KEPT_BUFFER_BYTES {
-            session.replies.bytes = Vec::new();
+        Ok(!self.has_hung_up && self.receive(session).await?)
+    }
+
+    /// Frees the unused room of buffers that are larger than `kept_max`, and tells the budget.
+    fn settle(&mut self, session: &mut Session<'_>, kept_max: usize) {
+        if self.input.capacity() > kept_max.max(2 * self.input.len() + READ_BYTES) {
+            self.input.shrink_to(self.input.len() + READ_BYTES);
         }
-        if self.input.is_empty() && self.input.capacity() > KEPT_BUFFER_BYTES {
-            (self.input, self.parser) = Default::default();
+        if self.input.is_empty() && self.parser.held_bytes() > kept_max {
+            self.parser = Parser::default();
         }
-        self.input.reserve(READ_BYTES);
-        Ok(!self.has_hung_up && self.stream.read_buf(&mut self.input).await? > 0)
+        let (transaction, output) = session.trim(kept_max);
+        let input = self.input.capacity() + self.parser.held_bytes();
+        self.share.settle([input, transaction, output]);
+    }
+
+    /// The capacity that `input` needs for the next read.
+    fn wanted_capacity(&self) -> usize {
+        let (used, capacity) = (self.input.len(), self.input.capacity());
+        match capacity - used >= READ_BYTES / 2 {
+            true => capacity,
+            false => used + used.clamp(READ_BYTES, KEPT_BUFFER_BYTES),
+        }
+    }
+
+    /// Makes room for the next read. Returns false if the budget has none.
+    fn try_grow(&mut self) -> bool {
+        let wanted = self.wanted_capacity();
+        let has_room = self
+            .share
+            .try_reserve(Use::Input, wanted + self.parser.held_bytes());
+        if has_room {
+            self.input.reserve_exact(wanted - self.input.len());
+        }
+        has_room
+    }
+
+    fn count(&mut self, received: usize) {
+        self.counters.add(Count::InputBytes, received as u64);
+        self.has_hung_up = received == 0;
+    }
+
+    /// Waits for more bytes. Returns false if the connection is to be closed.
+    async fn receive(&mut self, session: &mut Session<'_>) -> io::Result<bool> {
+        let (share, counters, mut is_trimmed) = (self.share, self.counters, false);
+        let is_idle = self.input.is_empty() && !session.is_in_transaction();
+        let received = loop {
+            while !self.try_grow() {
+                let wanted = self.wanted_capacity() + self.parser.held_bytes();
+                share.reserve(Use::Input, wanted).await;
+            }
+            let is_charged = share.is_charged();
+            tokio::select! {
+                biased;
+                received = self.stream.read_buf(&mut self.input) => break received?,
+                () = drained(&mut self.draining), if is_idle => return Ok(false),
+                () = share.budget.shortage(), if is_charged && !is_trimmed => {}
+                ended = evicted(share, counters), if is_charged && !is_idle => return ended,
+            }
+            self.settle(session, 0);
+            is_trimmed = true;
+        };
+        self.count(received);
+        // All of a pipeline that has arrived goes into one batch.
+        let most = BATCH_BYTES.min(session.request_bytes_max());
+        while self.input.len() == self.input.capacity()
+            && self.input.len() < most
+            && self.try_grow()
+        {
+            match self.stream.read_buf(&mut self.input).now_or_never() {
+                Some(more) => self.count(more?),
+                None => break,
+            }
+        }
+        Ok(received > 0)
     }
 
     /// Sends `bytes`. Meanwhile it receives until `waiting_max` bytes wait, because a client may
     /// send its whole pipeline before it reads the first reply. If it then reads nothing for long,
     /// both ends would wait for ever, so the connection fails.
     async fn send(&mut self, mut bytes: &[u8], waiting_max: usize) -> io::Result<()> {
-        let mut stall = None;
+        let (share, mut stall, mut room) = (self.share, None, None);
         poll_fn(|cx| {
             loop {
                 let stream = Pin::new(&mut self.stream);
@@ -118,16 +232,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
                     continue;
                 }
                 if self.has_hung_up || self.input.len() - self.first >= waiting_max {
-                    let stall =
-                        stall.get_or_insert_with(|| Box::pin(tokio::time::sleep(STALL_MAX)));
+                    let stall = stall.get_or_insert_with(|| Box::pin(sleep(STALL_MAX)));
                     return stall
-                        .as_mut()
-                        .poll(cx)
+                        .poll_unpin(cx)
                         .map(|()| Err(io::ErrorKind::TimedOut.into()));
                 }
-                self.input.reserve(READ_BYTES);
+                while !self.try_grow() {
+                    let wanted = self.wanted_capacity() + self.parser.held_bytes();
+                    let reserve = || Box::pin(share.reserve(Use::Input, wanted));
+                    ready!(room.get_or_insert_with(reserve).poll_unpin(cx));
+                    room = None;
+                }
+                room = None;
                 let received = pin!(self.stream.read_buf(&mut self.input)).poll(cx)?;
-                self.has_hung_up = std::task::ready!(received) == 0;
+                self.count(ready!(received));
             }
         })
         .await

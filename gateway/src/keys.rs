@@ -1,8 +1,11 @@
 //! Which table a key belongs to.
 
 use std::cmp::Reverse;
+use std::collections::HashSet;
 use std::str::FromStr;
+use std::sync::{Mutex, PoisonError};
 
+use mneme_client::{TableId, TableSpec};
 use mneme_proto::schema::validate_name;
 
 use crate::options::GatewayError;
@@ -38,6 +41,8 @@ impl FromStr for Mapping {
 pub(crate) struct Keys {
     mappings: Vec<Mapping>,
     padded: Vec<String>,
+    /// The tables in which the gateway has tried to record that they are padded.
+    recorded: Mutex<HashSet<TableId>>,
 }
 
 impl Keys {
@@ -64,7 +69,12 @@ impl Keys {
                 "--padded {name}: no --map names this table"
             )));
         }
-        Ok(Self { mappings, padded })
+        let recorded = Mutex::default();
+        Ok(Self {
+            mappings,
+            padded,
+            recorded,
+        })
     }
 
     /// The tables that the options name.
@@ -73,9 +83,29 @@ impl Keys {
         mapped.chain(&self.padded).map(String::as_str)
     }
 
-    /// Whether the table's rows hold a length and a value.
+    /// Whether the options say that the table's rows hold a length and a value.
     pub(crate) fn is_padded(&self, table: &str) -> bool {
         self.padded.iter().any(|name| name == table)
+    }
+
+    /// Returns true once for each table.
+    pub(crate) fn should_record(&self, table: TableId) -> bool {
+        let recorded = self.recorded.lock();
+        recorded
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(table)
+    }
+
+    /// The prefixes of a table's keys, for a gateway of this tenant.
+    pub(crate) fn prefixes(&self, spec: &TableSpec, tenant: &str) -> Vec<String> {
+        let is_own = spec.tenant == tenant;
+        if self.mappings.is_empty() {
+            return Vec::from_iter(is_own.then(|| format!("{}:", spec.name)));
+        }
+        let full_name = spec.full_name();
+        let is_named = |m: &&Mapping| m.table == full_name || is_own && m.table == spec.name;
+        let named = self.mappings.iter().filter(is_named);
+        named.map(|mapping| mapping.prefix.clone()).collect()
     }
 
     /// The name of a key's table, and the rest of the key.

@@ -18,28 +18,38 @@
 //! The command line calls this crate. The gateway is an ordinary client of the cluster and keeps no
 //! rows. What it promises:
 //!
-//! * The commands of a connection take effect in their order. Reads that arrive together are one
-//!   pull for each table, and writes one push.
-//! * A reply is nil only if the table has no such row. Any failure is an error.
+//! * The commands of a connection on one key take effect in their order. Commands that arrive
+//!   together share their pulls and pushes as far as that allows.
+//! * A reply is nil only if the table has no such row. Any failure is an error, with the code
+//!   `TRYAGAIN` if it may pass.
 //! * Memory is taken for bytes that have arrived, never for a length that is claimed, and within
-//!   [`limits`] (I-12).
+//!   [`limits`] and one budget for all connections (I-12).
 //!
 //! Without I/O: `request` parses, `reply` encodes, `command` names the commands, and `keys` maps
-//! keys to tables. `session` answers the commands of a connection, with a `batch` for those that
-//! share a call to the `tables`. `connection` moves the bytes, and `server` has the threads.
+//! keys to tables. `session` answers the commands of a connection. Those on rows join a `batch`,
+//! which makes each `call` to the `tables`; `keyspace` and `info` answer those about all tables.
+//! `connection` moves the bytes within the `budget`, and `server` has the threads.
 
 #![forbid(unsafe_code)]
 
 mod batch;
+mod budget;
+mod call;
 mod command;
 mod connection;
+mod credentials;
+mod failure;
+mod glob;
+mod info;
 mod keys;
+mod keyspace;
 pub mod limits;
 mod options;
 mod reply;
 mod request;
 mod server;
 mod session;
+mod shared;
 mod tables;
 
 pub use keys::Mapping;

@@ -1,14 +1,18 @@
 //! Encodes replies, in the version of the protocol that the client has asked for.
 
 use std::fmt::Display;
+use std::sync::Arc;
 
+use crate::failure::Failure;
+use crate::info::{Count, Counters};
 use crate::limits::QUOTED_BYTES_MAX;
 
 /// The replies that have not been sent yet.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Replies {
     pub(crate) bytes: Vec<u8>,
     pub(crate) is_resp3: bool,
+    pub(crate) counters: Arc<Counters>,
 }
 
 impl Replies {
@@ -35,9 +39,22 @@ impl Replies {
 
     /// An error with its code, such as `ERR`. No text can end the line early.
     pub(crate) fn error(&mut self, code: &'static str, text: impl Display) {
+        self.counters.add(Count::Errors, 1);
         let line = format!("-{code} {text}").replace(char::is_control, " ");
         self.bytes.extend_from_slice(line.as_bytes());
         self.bytes.extend_from_slice(b"\r\n");
+    }
+
+    /// Clients such as go-redis repeat a command whose error has the code `TRYAGAIN`.
+    pub(crate) fn failure(&mut self, failure: &Failure) {
+        self.counters
+            .add(Count::TryAgain, failure.is_transient.into());
+        let code = if failure.is_transient {
+            "TRYAGAIN"
+        } else {
+            "ERR"
+        };
+        self.error(code, &failure.line);
     }
 
     pub(crate) fn integer(&mut self, number: u64) {

@@ -67,6 +67,10 @@ pub(crate) struct Parser {
 }
 
 impl Parser {
+    pub(crate) const fn held_bytes(&self) -> usize {
+        self.ranges.capacity() * size_of::<Range<usize>>()
+    }
+
     /// Reads the command at the start of `input`, which may have `bytes_max` bytes. If it returns
     /// `None`, the next call must have the same input with more bytes behind it.
     pub(crate) fn parse<'a>(

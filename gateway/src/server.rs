@@ -3,25 +3,33 @@
 //! Each thread has a runtime and a client of its own, so a read from mapped memory is answered
 //! without waking another thread or sharing a cache line with one.
 
+use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use mneme_client::{Client, ClientSettings};
+use mneme_client::{Client, ClientError, ClientSettings, Refusal};
+use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::sync::watch;
 use tokio::task::{JoinHandle, LocalSet, spawn_blocking, spawn_local};
-use tokio::time::{Instant, sleep, timeout_at};
-use tokio_rustls::TlsAcceptor;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::connection::serve;
+use crate::budget::{Budget, Share};
+use crate::connection::{Draining, drained, serve};
+use crate::credentials::Credentials;
+use crate::failure::is_missing;
+use crate::info::{Count, Counters};
 use crate::keys::Keys;
-use crate::limits::{ACCEPT_PAUSE, LOGIN_WITHIN};
-use crate::options::{GatewayError, GatewayOptions, Password};
+use crate::limits::{ACCEPT_PAUSE, DRAIN_MAX, KEEPALIVE_AFTER, LOGIN_WITHIN};
+use crate::options::{GatewayError, GatewayOptions};
 use crate::session::Session;
+use crate::shared::Shared;
 use crate::tables::{Tables, Target};
 
 /// A running gateway. Dropping it ends all connections.
@@ -29,41 +37,24 @@ use crate::tables::{Tables, Target};
 pub struct Gateway {
     address: SocketAddr,
     shared: Arc<Shared>,
-    accepting: JoinHandle<()>,
+    accepting: JoinHandle<Infallible>,
     threads: Vec<thread::JoinHandle<()>>,
 }
 
-/// What all threads read.
-struct Shared {
-    keys: Arc<Keys>,
-    settings: ClientSettings,
-    password: Option<Password>,
-    tls: Option<TlsAcceptor>,
-}
-
-impl std::fmt::Debug for Shared {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Shared")
-            .field("keys", &self.keys)
-            .finish_non_exhaustive()
-    }
-}
-
-/// The way to a thread, and the number of its connections, which also bounds its queue.
-type Worker = (UnboundedSender<Accepted>, Arc<AtomicUsize>);
+/// The way to a thread. The limit of connections also bounds its queue.
+type Worker = UnboundedSender<Accepted>;
 
 struct Accepted {
     id: u64,
     stream: std::net::TcpStream,
-    _counted: Counted,
 }
 
-/// Counts a connection until it is dropped.
-struct Counted(Arc<AtomicUsize>);
+/// Counts the end of a connection when it is dropped.
+struct Counted<'a>(&'a Counters);
 
-impl Drop for Counted {
+impl Drop for Counted<'_> {
     fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+        self.0.add(Count::Closed, 1);
     }
 }
 
@@ -75,22 +66,37 @@ impl Gateway {
     /// [`GatewayError::Options`], [`GatewayError::Listen`], [`GatewayError::Thread`].
     pub async fn start(
         options: GatewayOptions,
-        settings: ClientSettings,
+        mut settings: ClientSettings,
     ) -> Result<Self, GatewayError> {
         options.validate()?;
-        let shared = Arc::new(Shared {
-            password: options.password()?,
-            tls: options.acceptor()?,
-            keys: Keys::new(options.mappings, options.padded)?.into(),
-            settings,
-        });
+        let credentials = Arc::new(Credentials::load(&options)?);
+        let keys = Keys::new(options.mappings, options.padded)?.into();
         let address = options.listen;
         let (listener, address) =
             listen(address).map_err(|cause| GatewayError::Listen { address, cause })?;
+        // Redis clients do not know the gateway's tenant.
+        settings.full_names = true;
+        let shared = Arc::new(Shared {
+            address,
+            started: std::time::Instant::now(),
+            connections_max: options.connections_max,
+            keys,
+            settings,
+            credentials: Arc::clone(&credentials),
+            budget: Budget::new(options.buffer_bytes_max),
+            counters: (0..options.threads).map(|_| Arc::default()).collect(),
+            drains: AtomicBool::new(false),
+        });
         let spawn = |number| spawn_worker(number, Arc::clone(&shared));
         let spawned: std::io::Result<_> = (0..options.threads).map(spawn).collect();
         let (workers, threads) = spawned.map_err(GatewayError::Thread)?;
-        let accepting = tokio::spawn(accept(listener, workers, options.connections_max));
+        let accepting = accept(listener, workers, Arc::clone(&shared));
+        let accepting = tokio::spawn(async {
+            tokio::select! {
+                never = accepting => never,
+                never = credentials.follow() => never,
+            }
+        });
         Ok(Self {
             address,
             shared,
@@ -104,12 +110,29 @@ impl Gateway {
     /// # Errors
     /// [`GatewayError::Client`]; [`GatewayError::Options`] if a padded table has other rows.
     pub async fn check_tables(&self) -> Result<(), GatewayError> {
+        let missing = self.missing_tables().await?.into_iter().next();
+        missing.map_or(Ok(()), |error| Err(error.into()))
+    }
+
+    /// Like [`Gateway::check_tables`], but a table that does not exist yet, or has no grant for the
+    /// gateway yet, is no error. Returns why each such table cannot be opened.
+    ///
+    /// # Errors
+    /// As [`Gateway::check_tables`].
+    pub async fn missing_tables(&self) -> Result<Vec<ClientError>, GatewayError> {
         let client = Client::connect_with_settings(self.shared.settings.clone()).await?;
-        for name in self.shared.keys.tables() {
-            Target::open(&client, name, &self.shared.keys).await?;
+        let mut missing = Vec::new();
+        for name in BTreeSet::from_iter(self.shared.keys.tables()) {
+            match Target::open(&client, name, &self.shared.keys).await {
+                Err(error) if is_missing(&error) => missing.push(error),
+                Err(ClientError::Refused(Refusal::Schema { field, why })) if field == "padded" => {
+                    return Err(GatewayError::Options(format!("--padded {name}: {why}")));
+                }
+                opened => drop(opened?),
+            }
         }
         client.close().await;
-        Ok(())
+        Ok(missing)
     }
 
     /// The address that it listens on.
@@ -118,9 +141,11 @@ impl Gateway {
         self.address
     }
 
-    /// Ends all connections, and waits until the threads have left the cluster. A write that has
-    /// not been answered is applied once or not at all.
+    /// Closes the port, answers the commands that have arrived, and waits until the threads have
+    /// left the cluster. Each connection is closed between two commands, or else after
+    /// [`DRAIN_MAX`]. A write that has not been answered then is applied once or not at all.
     pub async fn shutdown(mut self) {
+        self.shared.drains.store(true, Ordering::Relaxed);
         self.accepting.abort();
         let threads = std::mem::take(&mut self.threads);
         // A thread that has panicked has said so.
@@ -149,14 +174,11 @@ fn listen(address: SocketAddr) -> std::io::Result<(TcpListener, SocketAddr)> {
 }
 
 /// Gives each connection to the thread that has the fewest.
-async fn accept(listener: TcpListener, workers: Vec<Worker>, connections_max: usize) {
-    let (count, mut has_warned) = (|worker: &Worker| worker.1.load(Ordering::Relaxed), false);
-    for id in 1.. {
-        let mut stream = match listener
-            .accept()
-            .await
-            .and_then(|(stream, _)| stream.into_std())
-        {
+async fn accept(listener: TcpListener, workers: Vec<Worker>, shared: Arc<Shared>) -> Infallible {
+    let (mut id, mut has_warned) = (0, false);
+    loop {
+        let accepted = listener.accept().await;
+        let mut stream = match accepted.and_then(|(stream, _)| stream.into_std()) {
             Ok(stream) => stream,
             Err(error) => {
                 if !std::mem::replace(&mut has_warned, true) {
@@ -166,23 +188,16 @@ async fn accept(listener: TcpListener, workers: Vec<Worker>, connections_max: us
                 continue;
             }
         };
-        has_warned = false;
-        let is_full = workers.iter().map(count).sum::<usize>() >= connections_max;
-        match workers
-            .iter()
-            .min_by_key(|worker| count(worker))
-            .filter(|_| !is_full)
-        {
-            Some((sender, connections)) => {
-                connections.fetch_add(1, Ordering::Relaxed);
-                let _counted = Counted(Arc::clone(connections));
-                drop(sender.send(Accepted {
-                    id,
-                    stream,
-                    _counted,
-                }));
-            }
-            None => drop(stream.write(b"-ERR max number of clients reached\r\n")),
+        (id, has_warned) = (id + 1, false);
+        let threads = workers.iter().zip(&shared.counters);
+        let least = threads.min_by_key(|(_, counters)| counters.connections());
+        let (worker, counters) = least.expect("a gateway has a thread");
+        if shared.connections() < shared.connections_max as u64 {
+            counters.add(Count::Accepted, 1);
+            drop(worker.send(Accepted { id, stream }));
+        } else {
+            counters.add(Count::Rejected, 1);
+            drop(stream.write(b"-ERR max number of clients reached\r\n"));
         }
     }
 }
@@ -201,6 +216,7 @@ fn spawn_worker(
             let tables = Rc::new(Tables::new(
                 Arc::clone(&shared.keys),
                 shared.settings.clone(),
+                Arc::clone(&shared.counters[number]),
             ));
             let connections = LocalSet::new();
             connections.block_on(&runtime, work(receiver, &shared, &tables));
@@ -209,7 +225,7 @@ fn spawn_worker(
                 tables.close().await;
             });
         })?;
-    Ok(((sender, Arc::default()), thread))
+    Ok((sender, thread))
 }
 
 async fn work(
@@ -217,36 +233,47 @@ async fn work(
     shared: &Arc<Shared>,
     tables: &Rc<Tables>,
 ) {
-    while let Some(accepted) = receiver.recv().await {
+    let draining = watch::Sender::new(None);
+    while let Some(Accepted { id, stream }) = receiver.recv().await {
         let (shared, tables) = (Arc::clone(shared), Rc::clone(tables));
+        let draining = draining.subscribe();
         spawn_local(async move {
-            let Accepted {
-                id,
-                stream,
-                _counted,
-            } = accepted;
-            let session = Session::new(id, tables, shared.password.as_ref());
-            if let Err(error) = connect(stream, shared.tls.as_ref(), session).await {
+            let (_counted, share) = (Counted(&tables.counters), Share::new(&shared.budget));
+            let session = Session::new(id, &shared, &tables, &share);
+            if let Err(error) = connect(stream, &shared.credentials, session, draining).await {
                 tracing::debug!(id, %error, "a connection has failed");
             }
         });
+    }
+    if shared.drains.load(Ordering::Relaxed) {
+        draining.send_replace(Some(Instant::now()));
+        // Each connection has a receiver.
+        if timeout(DRAIN_MAX, draining.closed()).await.is_err() {
+            let connections = draining.receiver_count();
+            tracing::warn!(
+                connections,
+                "connections were closed within a command or a reply"
+            );
+        }
     }
 }
 
 async fn connect(
     stream: std::net::TcpStream,
-    tls: Option<&TlsAcceptor>,
+    credentials: &Credentials,
     session: Session<'_>,
+    mut draining: Draining,
 ) -> std::io::Result<()> {
     let (stream, login_by) = (TcpStream::from_std(stream)?, Instant::now() + LOGIN_WITHIN);
     stream.set_nodelay(true)?;
     // Otherwise a client whose host has vanished would count against the limit for ever.
-    socket2::SockRef::from(&stream).set_keepalive(true)?;
-    match tls {
-        Some(tls) => {
-            let stream = timeout_at(login_by, tls.accept(stream)).await??;
-            Box::pin(serve(stream, session, login_by)).await
-        }
-        None => Box::pin(serve(stream, session, login_by)).await,
-    }
+    SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_AFTER))?;
+    let Some(tls) = credentials.acceptor() else {
+        return Box::pin(serve(stream, session, login_by, draining)).await;
+    };
+    let stream = tokio::select! {
+        stream = timeout_at(login_by, tls.accept(stream)) => stream??,
+        () = drained(&mut draining) => return Ok(()),
+    };
+    Box::pin(serve(stream, session, login_by, draining)).await
 }

@@ -1,17 +1,18 @@
 //! The state of one connection, and the answer to each of its commands.
 
-use std::rc::Rc;
+use std::sync::Arc;
 
 use crate::batch::Batch;
+use crate::budget::{Share, Use};
 use crate::command::{Command, RowCommand};
-use crate::limits::{REQUEST_BYTES_MAX, ROW_BYTES_MAX, STRANGER_BYTES_MAX};
-use crate::options::Password;
+use crate::failure::Failure;
+use crate::info::{self, Count, REDIS_VERSION};
+use crate::keyspace::{self, Scan};
+use crate::limits::{BATCH_BYTES, REQUEST_BYTES_MAX, ROW_BYTES_MAX, STRANGER_BYTES_MAX};
 use crate::reply::{Replies, quoted};
 use crate::request::{Parser, Request};
+use crate::shared::Shared;
 use crate::tables::Tables;
-
-/// The version of Redis whose replies these are. Clients choose their commands by it.
-const REDIS_VERSION: &str = "7.2.0";
 
 /// The commands after a `MULTI`.
 #[derive(Debug, Default)]
@@ -27,11 +28,12 @@ pub(crate) struct Session<'a> {
     pub(crate) replies: Replies,
     /// Whether the connection is to be closed after the replies.
     pub(crate) has_ended: bool,
+    pub(crate) tables: &'a Tables,
+    pub(crate) share: &'a Share<'a>,
     id: u64,
     name: Option<Vec<u8>>,
-    password: Option<&'a Password>,
     is_logged_in: bool,
-    tables: Rc<Tables>,
+    shared: &'a Shared,
     batch: Batch,
     transaction: Option<Transaction>,
 }
@@ -40,15 +42,30 @@ fn is(argument: Option<&[u8]>, word: &str) -> bool {
     argument.is_some_and(|argument| argument.eq_ignore_ascii_case(word.as_bytes()))
 }
 
+/// Whether an argument may be a client's name, which is kept outside the budget.
+fn is_name(argument: Option<&[u8]>) -> bool {
+    argument.is_some_and(|name| name.len() <= STRANGER_BYTES_MAX)
+}
+
 impl<'a> Session<'a> {
-    pub(crate) fn new(id: u64, tables: Rc<Tables>, password: Option<&'a Password>) -> Self {
+    pub(crate) fn new(
+        id: u64,
+        shared: &'a Shared,
+        tables: &'a Tables,
+        share: &'a Share<'a>,
+    ) -> Self {
         Self {
-            replies: Replies::default(),
+            replies: Replies {
+                bytes: Vec::new(),
+                is_resp3: false,
+                counters: Arc::clone(&tables.counters),
+            },
             has_ended: false,
             id,
             name: None,
-            password,
-            is_logged_in: password.is_none(),
+            is_logged_in: !shared.credentials.has_password(),
+            shared,
+            share,
             tables,
             batch: Batch::default(),
             transaction: None,
@@ -68,9 +85,32 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Answers the commands that wait for more of their kind.
+    pub(crate) const fn is_in_transaction(&self) -> bool {
+        self.transaction.is_some()
+    }
+
+    /// Whether the replies should be sent before another command is taken.
+    pub(crate) fn should_send(&self) -> bool {
+        self.replies.bytes.len() >= BATCH_BYTES.min(self.request_bytes_max())
+    }
+
+    /// Frees the empty buffers that are larger than `kept_max`. The batch must have run. Returns
+    /// the memory of the transaction, and that of all else.
+    pub(crate) fn trim(&mut self, kept_max: usize) -> (usize, usize) {
+        let replies = &mut self.replies.bytes;
+        if replies.capacity() > kept_max {
+            replies.shrink_to_fit();
+        }
+        if self.batch.held_bytes() > kept_max {
+            self.batch = Batch::default();
+        }
+        let queued = self.transaction.as_ref().map_or(0, |own| own.bytes.len());
+        (queued, replies.capacity() + self.batch.held_bytes())
+    }
+
+    /// Answers the commands that wait in the batch.
     pub(crate) async fn flush(&mut self) {
-        self.batch.run(&self.tables, &mut self.replies).await;
+        self.batch.run(self.tables, &mut self.replies).await;
     }
 
     /// Takes the next command. Its reply may wait until [`Session::flush`].
@@ -78,6 +118,7 @@ impl<'a> Session<'a> {
         if request.len() == 0 {
             return;
         }
+        self.tables.counters.add(Count::Commands, 1);
         match Command::of(request) {
             Ok(Command::Rows(command)) if self.is_logged_in && self.transaction.is_none() => {
                 self.rows(command, request).await;
@@ -88,7 +129,7 @@ impl<'a> Session<'a> {
     }
 
     async fn take_other(&mut self, command: Result<Command, String>, request: Request<'_>) {
-        self.flush().await;
+        self.reserve(request.bytes.len()).await;
         match (command, &mut self.transaction) {
             // A web page can make a browser send an HTTP request here, with commands as its body.
             (Err(_), _) if is(request.get(0), "post") || is(request.get(0), "host:") => {
@@ -99,7 +140,7 @@ impl<'a> Session<'a> {
                 self.replies.error("ERR", line);
             }
             (Ok(command @ (Command::Auth | Command::Hello)), None)
-            | (Ok(command @ Command::Quit), _) => self.answer(command, request),
+            | (Ok(command @ Command::Quit), _) => self.run(command, request).await,
             _ if !self.is_logged_in => self.replies.error("NOAUTH", "Authentication required."),
             (Ok(Command::Exec), Some(_)) => self.execute().await,
             (Ok(Command::Discard), Some(_)) => {
@@ -118,31 +159,80 @@ impl<'a> Session<'a> {
                 );
             }
             (Ok(_), Some(own)) => {
+                let bytes = own.bytes.len() + request.bytes.len();
+                self.share.reserve(Use::Transaction, bytes).await;
                 own.bytes.extend_from_slice(request.bytes);
                 own.commands += 1;
                 self.replies.status("QUEUED");
             }
-            (Ok(command), None) => self.answer(command, request),
+            (Ok(command), None) => self.run(command, request).await,
         }
     }
 
     async fn rows(&mut self, command: RowCommand, request: Request<'_>) {
-        if !self.batch.takes(command) {
+        let needs = (self.tables, self.share);
+        let mut added = self.batch.add(command, request, needs, &self.replies).await;
+        if let Some(target) = added
+            .as_ref()
+            .err()
+            .and_then(|invalid| invalid.target.clone())
+            && Box::pin(self.tables.was_replaced(&target)).await
+        {
+            Box::pin(self.flush()).await;
+            added = Box::pin(self.batch.add(command, request, needs, &self.replies)).await;
+        }
+        if let Err(invalid) = added {
+            self.reserve(invalid.failure.line.len()).await;
+            self.replies.failure(&invalid.failure);
+        } else if self.batch.is_full() {
             self.flush().await;
         }
-        let Err(mut invalid) = self.batch.add(command, request, &self.tables).await else {
-            return;
+    }
+
+    /// Waits until the budget has room for `more` bytes of replies.
+    async fn reserve(&self, more: usize) {
+        self.share
+            .reserve(Use::Output, self.replies.bytes.len() + more)
+            .await;
+    }
+
+    /// Answers a command that joins no batch.
+    async fn run(&mut self, command: Command, request: Request<'_>) {
+        let answered = match command {
+            Command::Info | Command::Scan | Command::DbSize => {
+                self.flush().await;
+                self.survey(command, request).await
+            }
+            // The replies that wait are in the version of the protocol that they were asked in.
+            Command::Hello => {
+                self.flush().await;
+                return self.hello(request);
+            }
+            _ => return self.answer(command, request),
         };
-        self.flush().await;
-        if let Some(target) = &invalid.target
-            && self.tables.was_replaced(target).await
-        {
-            match self.batch.add(command, request, &self.tables).await {
-                Ok(()) => return,
-                Err(again) => invalid = again,
+        if let Err(failure) = answered {
+            self.replies.failure(&failure);
+        }
+    }
+
+    /// Answers a command that is about all tables.
+    async fn survey(&mut self, command: Command, request: Request<'_>) -> Result<(), Failure> {
+        match command {
+            Command::Scan => {
+                let scan = Scan::parse(request)?;
+                self.reserve(scan.bytes_max()).await;
+                scan.answer(self.tables, &mut self.replies).await?;
+            }
+            Command::DbSize => self.replies.integer(keyspace::size(self.tables).await?),
+            _ => {
+                let keys = match info::asks_for(request, "keyspace") {
+                    true => self.tables.reported_keys().await,
+                    false => None,
+                };
+                self.replies.text(&info::text(request, self.shared, keys));
             }
         }
-        self.replies.error("ERR", invalid.line);
+        Ok(())
     }
 
     /// Runs the commands of the transaction. Those of other connections may come between them.
@@ -159,23 +249,20 @@ impl<'a> Session<'a> {
         let bytes_max = self.replies.bytes.len() + ROW_BYTES_MAX;
         while let Ok(Some(request)) = parser.parse(rest, REQUEST_BYTES_MAX) {
             match Command::of(request) {
-                Ok(Command::Rows(command))
-                    if command.is_read() && self.replies.bytes.len() > bytes_max =>
-                {
-                    self.flush().await;
+                Ok(command) if command.may_be_long() && self.replies.bytes.len() > bytes_max => {
                     let most = ROW_BYTES_MAX >> 20;
                     self.replies
                         .error("ERR", format!("a transaction reads at most {most} MiB"));
                 }
                 Ok(Command::Rows(command)) => self.rows(command, request).await,
                 command => {
-                    self.flush().await;
-                    self.answer(command.expect("it was checked when it was queued"), request);
+                    self.reserve(request.bytes.len()).await;
+                    self.run(command.expect("it was checked when it was queued"), request)
+                        .await;
                 }
             }
             rest = &rest[request.bytes.len()..];
         }
-        self.flush().await;
     }
 
     /// Answers a command that is about the connection.
@@ -196,18 +283,13 @@ impl<'a> Session<'a> {
                 self.has_ended = true;
                 replies.status("OK");
             }
-            Command::Info => replies.text(&format!(
-                "# Server\r\nredis_version:{REDIS_VERSION}\r\nserver_name:mneme\r\n\
-                 mneme_version:{}\r\nredis_mode:standalone\r\n\r\n\
-                 # Persistence\r\nloading:0\r\n\r\n# Replication\r\nrole:master\r\n\r\n\
-                 # Cluster\r\ncluster_enabled:0\r\n",
-                env!("CARGO_PKG_VERSION")
-            )),
             Command::Config if is(first, "get") => replies.map(0),
             Command::Describe if first.is_none() => replies.array(0),
             Command::Describe if is(first, "docs") => replies.map(0),
             Command::Client if is(first, "setinfo") && request.len() == 4 => replies.status("OK"),
-            Command::Client if is(first, "setname") && request.len() == 3 => {
+            Command::Client
+                if is(first, "setname") && request.len() == 3 && is_name(request.get(2)) =>
+            {
                 self.name = request
                     .get(2)
                     .filter(|name| !name.is_empty())
@@ -223,7 +305,7 @@ impl<'a> Session<'a> {
                 let line = format!("unknown subcommand {}, or wrong arguments", quoted(&words));
                 replies.error("ERR", line);
             }
-            Command::Auth if self.password.is_none() && request.len() == 2 => {
+            Command::Auth if !self.shared.credentials.has_password() && request.len() == 2 => {
                 let line = "AUTH <password> called without any password configured for the \
                             default user.";
                 replies.error("ERR", line);
@@ -234,16 +316,15 @@ impl<'a> Session<'a> {
                     self.replies.status("OK");
                 }
             }
-            Command::Hello => self.hello(request),
-            Command::Rows(_) => unreachable!("commands on rows join a batch"),
+            Command::Rows(_) | Command::Hello | Command::Info | Command::Scan | Command::DbSize => {
+                unreachable!("the caller answers these")
+            }
         }
     }
 
     /// Returns whether the password is right, and answers if it is not.
     fn log_in(&mut self, user: Option<&[u8]>, given: Option<&[u8]>) -> bool {
-        let is_known = self
-            .password
-            .is_none_or(|password| password.is(given.unwrap_or_default()));
+        let is_known = self.shared.credentials.accepts(given.unwrap_or_default());
         let is_right = is_known && user.is_none_or(|user| user == b"default");
         self.is_logged_in |= is_right;
         if !is_right {
@@ -272,7 +353,7 @@ impl<'a> Session<'a> {
                     return;
                 }
                 at += 3;
-            } else if is(Some(option), "setname") && at + 1 < request.len() {
+            } else if is(Some(option), "setname") && is_name(request.get(at + 1)) {
                 (name, at) = (request.get(at + 1), at + 2);
             } else {
                 return self.replies.error(

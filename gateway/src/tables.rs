@@ -1,20 +1,23 @@
 //! The tables that one thread has open, and what keys and values each of them takes.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
 use mneme_client::{
-    Client, ClientSettings, Dtype, KeyType, Table, TableKind, TableSpec, string_key,
+    Client, ClientError, ClientSettings, KeyType, Refusal, Table, TableId, TableKind, TableOptions,
+    TableSpec, TableState, string_key,
 };
 use mneme_proto::limits::ID_BYTES_MAX;
 use tokio::sync::OnceCell;
+use tokio::time::timeout;
 
+use crate::failure::Failure;
+use crate::info::Counters;
 use crate::keys::{Keys, decimal};
-use crate::limits::REOPEN_EVERY;
-use crate::options::GatewayError;
+use crate::limits::{INFO_KEYS_KEPT, INFO_KEYS_WITHIN, REOPEN_EVERY};
 use crate::reply::quoted;
 
 /// The bytes of a padded row's length.
@@ -25,35 +28,56 @@ const LENGTH_BYTES: usize = size_of::<u32>();
 pub(crate) struct Target {
     /// The name by which it was opened.
     pub(crate) name: String,
+    /// `TENANT/TABLE`, for errors.
+    pub(crate) full_name: String,
     pub(crate) table: Table,
     pub(crate) row_bytes: usize,
+    pub(crate) is_cache: bool,
     spec: Arc<TableSpec>,
     is_padded: bool,
+    /// Whether the table itself said that it is padded.
+    is_recorded: bool,
     opened: Instant,
 }
 
 impl Target {
+    /// Opens a table. If the options say that it is padded, it records that in the table.
     pub(crate) async fn open(
         client: &Client,
         name: &str,
         keys: &Keys,
-    ) -> Result<Self, GatewayError> {
-        let (table, is_padded) = (client.table(name).await?, keys.is_padded(name));
-        let (spec, name) = (table.spec(), name.to_owned());
-        let row_bytes = spec.row_bytes() as usize;
-        if is_padded && (spec.schema.dtype() != Some(Dtype::U8) || row_bytes <= LENGTH_BYTES) {
-            let rows = spec.schema.words();
-            let line = format!(
-                "--padded {name}: it needs rows of more than 4 u8, and the table has {rows}"
-            );
-            return Err(GatewayError::Options(line));
+    ) -> Result<Self, ClientError> {
+        let table = client.table(name).await.map_err(|error| match error {
+            ClientError::Refused(Refusal::UnknownTable { table }) if !table.contains('/') => {
+                let table = format!("{}/{table}", client.config().tenant);
+                Refusal::UnknownTable { table }.into()
+            }
+            other => other,
+        })?;
+        let (spec, options) = (table.spec(), table.map().options);
+        let full_name = spec.full_name();
+        let is_named = keys.is_padded(name) || keys.is_padded(&full_name);
+        if is_named && !options.padded {
+            TableOptions::check_paddable(&spec).map_err(Refusal::from)?;
+            let padded = [(TableOptions::PADDED.into(), true.to_string())];
+            if keys.should_record(table.id())
+                && let Err(error) = client.set_table(name, &padded).await
+            {
+                tracing::warn!(
+                    "every gateway needs --padded {name} until `mneme table set {full_name} \
+                     --padded` has succeeded: {error}"
+                );
+            }
         }
         Ok(Self {
-            name,
+            name: name.to_owned(),
+            full_name,
             table,
-            row_bytes,
+            row_bytes: spec.row_bytes() as usize,
+            is_cache: options.cache_layout.is_some(),
             spec,
-            is_padded,
+            is_padded: is_named || options.padded,
+            is_recorded: options.padded,
             opened: Instant::now(),
         })
     }
@@ -70,6 +94,7 @@ impl Target {
                 own.spec.key_type,
                 own.spec.kind,
                 own.spec.padding_key,
+                own.is_padded,
             )
         };
         form(self) == form(other)
@@ -94,7 +119,7 @@ impl Target {
             format!(
                 "{} is no key of table '{}': {wanted}",
                 quoted(rest),
-                self.name
+                self.full_name
             )
         })
     }
@@ -109,7 +134,7 @@ impl Target {
 
     /// Refuses a write that would not do what it does in Redis. `value` is `None` for a delete.
     pub(crate) fn check_write(&self, key: u64, value: Option<&[u8]>) -> Result<(), String> {
-        let (name, bytes) = (&self.name, self.row_bytes);
+        let (name, bytes) = (&self.full_name, self.row_bytes);
         Err(match value.map(<[u8]>::len) {
             _ if self.spec.padding_key == Some(key) => {
                 format!("{key} is the padding key of table '{name}', which always reads as zeros")
@@ -123,7 +148,7 @@ impl Target {
             }
             Some(found) if !self.is_padded && found != bytes => format!(
                 "the value has {found} B, and a row of table '{name}' has {bytes} B: values of \
-                 other sizes need a table of u8 and --padded"
+                 other sizes need a table of u8 that is created with --padded"
             ),
             _ => return Ok(()),
         })
@@ -139,68 +164,167 @@ impl Target {
         rows.resize(end, 0);
     }
 
-    /// The value in a row. `None` if the row of a padded table has no valid length.
+    /// The value in a row. It fails if the row of a padded table has no valid length.
     #[inline]
-    pub(crate) fn value<'a>(&self, row: &'a [u8]) -> Option<&'a [u8]> {
+    pub(crate) fn value<'a>(&self, row: &'a [u8]) -> Result<&'a [u8], String> {
         if !self.is_padded {
-            return Some(row);
+            return Ok(row);
         }
-        let (length, value) = row.split_first_chunk()?;
-        value.get(..u32::from_le_bytes(*length) as usize)
+        let parts = row.split_first_chunk();
+        let value =
+            parts.and_then(|(length, rest)| rest.get(..u32::from_le_bytes(*length) as usize));
+        value.ok_or_else(|| {
+            let name = &self.full_name;
+            format!(
+                "a row of table '{name}' has no valid length: if its rows are not padded, leave \
+                 out --padded and run `mneme table set {name} --padded false`"
+            )
+        })
     }
+}
+
+/// A table whose rows the gateway serves.
+#[derive(Debug)]
+pub(crate) struct Listed {
+    pub(crate) id: TableId,
+    /// `TENANT/TABLE`.
+    pub(crate) name: String,
+    pub(crate) shards: u32,
+    /// Each row has a key with each of them.
+    pub(crate) prefixes: Vec<String>,
+    /// As the nodes have last reported them to the catalogue.
+    rows: u64,
 }
 
 /// One thread's client. It connects when the thread gets its first key.
 #[derive(Debug)]
 pub(crate) struct Tables {
     pub(crate) keys: Arc<Keys>,
+    pub(crate) counters: Arc<Counters>,
     settings: ClientSettings,
     client: OnceCell<Client>,
     open: RefCell<HashMap<Box<[u8]>, Rc<Target>>>,
+    /// The last time that the catalogue did not answer. Without it, each command of a pipeline
+    /// would wait until its own deadline.
+    outage: RefCell<Option<(Instant, Failure)>>,
+    list: RefCell<Option<Rc<[Listed]>>>,
+    /// The tables of that list that have been opened.
+    scanned: RefCell<HashMap<TableId, Rc<Target>>>,
+    /// The last result of [`Tables::reported_keys`].
+    reported: Cell<Option<(Instant, Option<u64>)>>,
 }
 
 impl Tables {
-    pub(crate) fn new(keys: Arc<Keys>, settings: ClientSettings) -> Self {
+    pub(crate) fn new(keys: Arc<Keys>, settings: ClientSettings, counters: Arc<Counters>) -> Self {
         Self {
             keys,
+            counters,
             settings,
             client: OnceCell::new(),
             open: RefCell::default(),
+            outage: RefCell::default(),
+            list: RefCell::default(),
+            scanned: RefCell::default(),
+            reported: Cell::default(),
         }
     }
 
-    /// The table of a name from [`Keys::split`], or the text of the error.
-    pub(crate) async fn get(&self, name: &[u8]) -> Result<Rc<Target>, String> {
+    async fn client(&self) -> Result<&Client, ClientError> {
+        let connect = || Client::connect_with_settings(self.settings.clone());
+        self.client.get_or_try_init(connect).await
+    }
+
+    /// The table of a name from [`Keys::split`].
+    pub(crate) async fn get(&self, name: &[u8]) -> Result<Rc<Target>, Failure> {
         let known = self.open.borrow().get(name).cloned();
-        match known {
+        match known.filter(|target| target.is_recorded == target.table.is_padded()) {
             Some(target) => Ok(target),
             None => Box::pin(self.open(self.keys.name(name)?)).await,
         }
     }
 
     /// Opens the table of this name, which may be another one than before.
-    pub(crate) async fn open(&self, name: &str) -> Result<Rc<Target>, String> {
-        let connect = || Client::connect_with_settings(self.settings.clone());
-        let client = self
-            .client
-            .get_or_try_init(connect)
-            .await
-            .map_err(|e| e.to_string())?;
-        let target = Target::open(client, name, &self.keys).await;
-        let target = Rc::new(target.map_err(|error| error.to_string())?);
-        self.open
-            .borrow_mut()
-            .insert(name.as_bytes().into(), Rc::clone(&target));
+    pub(crate) async fn open(&self, name: &str) -> Result<Rc<Target>, Failure> {
+        if let Some((at, failure)) = &*self.outage.borrow()
+            && at.elapsed() < REOPEN_EVERY
+        {
+            return Err(failure.clone());
+        }
+        let opened = self.target(name).await.map_err(Failure::from);
+        let outage = opened.as_ref().err().filter(|failure| failure.is_transient);
+        self.outage
+            .replace(outage.map(|failure| (Instant::now(), failure.clone())));
+        let (target, mut open) = (opened?, self.open.borrow_mut());
+        open.insert(name.as_bytes().into(), Rc::clone(&target));
         Ok(target)
+    }
+
+    async fn target(&self, name: &str) -> Result<Rc<Target>, ClientError> {
+        let target = Target::open(self.client().await?, name, &self.keys).await;
+        target.map(Rc::new)
     }
 
     /// Whether the name of a table that has refused a key or value stands for another table by now.
     pub(crate) async fn was_replaced(&self, target: &Target) -> bool {
-        if target.opened.elapsed() < REOPEN_EVERY {
-            return false;
-        }
-        let current = Box::pin(self.open(&target.name)).await;
+        let current = match self.get(target.name.as_bytes()).await {
+            Ok(known) if known.opened.elapsed() >= REOPEN_EVERY => self.open(&target.name).await,
+            known => known,
+        };
         current.is_ok_and(|current| !current.is_like(target))
+    }
+
+    /// Asks the catalogue for the tables that have keys, in the order of their ids.
+    pub(crate) async fn list(&self) -> Result<Rc<[Listed]>, ClientError> {
+        let mut all = self.client().await?.list_tables().await?;
+        all.retain(|table| !matches!(table.state, TableState::Creating | TableState::Loading));
+        all.sort_by_key(|table| table.table);
+        let listed = all.into_iter().map(|table| Listed {
+            id: table.table,
+            name: table.spec.full_name(),
+            shards: table.spec.shards,
+            prefixes: self
+                .keys
+                .prefixes(&table.spec, &self.settings.config.tenant),
+            rows: table.rows,
+        });
+        let listed: Rc<[_]> = listed.filter(|table| !table.prefixes.is_empty()).collect();
+        let is_listed = |id: &TableId| listed.binary_search_by_key(id, |table| table.id).is_ok();
+        self.scanned.borrow_mut().retain(|id, _| is_listed(id));
+        self.list.replace(Some(Rc::clone(&listed)));
+        Ok(listed)
+    }
+
+    pub(crate) fn last_list(&self) -> Option<Rc<[Listed]>> {
+        self.list.borrow().clone()
+    }
+
+    /// Opens a table of a list.
+    pub(crate) async fn listed(&self, table: &Listed) -> Result<Rc<Target>, ClientError> {
+        if let Some(target) = self.scanned.borrow().get(&table.id) {
+            return Ok(Rc::clone(target));
+        }
+        let target = self.target(&table.name).await?;
+        self.scanned
+            .borrow_mut()
+            .insert(table.id, Rc::clone(&target));
+        Ok(target)
+    }
+
+    /// The number of keys by the nodes' last reports, unless the catalogue is slow to tell it.
+    pub(crate) async fn reported_keys(&self) -> Option<u64> {
+        if let Some((at, keys)) = self.reported.get()
+            && at.elapsed() < INFO_KEYS_KEPT
+        {
+            return keys;
+        }
+        let listed = timeout(INFO_KEYS_WITHIN, self.list()).await;
+        let keys_of = |table: &Listed| table.rows * table.prefixes.len() as u64;
+        let keys = listed
+            .ok()
+            .and_then(Result::ok)
+            .map(|all| all.iter().map(keys_of).sum());
+        self.reported.set(Some((Instant::now(), keys)));
+        keys
     }
 
     pub(crate) async fn close(&self) {

@@ -174,6 +174,9 @@ pub const REPOSITORIES_MAX: usize = 32;
 /// size.
 pub const REVOCATIONS_MAX: usize = 4096;
 
+/// The rebuilds that a backup may count. Half of all terms stay for the rebuilds that follow it.
+pub const BACKUP_TERM_MAX: u64 = u64::MAX >> TERM_NUMBERS_BITS >> 1;
+
 /// How long a revocation is kept: no certificate that `mneme cert issue` makes lives longer.
 pub const REVOCATION_KEPT: Duration = mneme_net::limits::AUTHORITY_VALIDITY;
 

@@ -408,6 +408,10 @@ pub struct GroupOutcome {
 /// rate of this push.
 pub const PUSH_WITH_LR: u8 = 1;
 
+/// Set in [`PushHeader::flags`] of a delete: the outcome of each part tells which of its keys had a
+/// row. A part then has at most [`BY_KEY_PART_KEYS_MAX`](crate::limits::BY_KEY_PART_KEYS_MAX) keys.
+pub const PUSH_BY_KEY: u8 = 2;
+
 /// Start of a `Push` body.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
@@ -426,7 +430,7 @@ pub struct PushHeader {
     pub mode: u8,
     /// An [`Assigned`]; 0 in other modes than `assign`.
     pub assigned: u8,
-    /// [`PUSH_WITH_LR`], or 0.
+    /// [`PUSH_WITH_LR`], [`PUSH_BY_KEY`], or 0.
     pub flags: u8,
     /// Reserved, 0.
     pub reserved: u8,
@@ -469,7 +473,7 @@ pub struct PartOutcome {
     pub refusal: U32,
     /// Rows changed, inserted or removed.
     pub rows: U32,
-    /// Keys ignored: the padding key.
+    /// Keys ignored: the padding key. With [`PUSH_BY_KEY`], bit n is set if key n had no row.
     pub ignored: U32,
     /// The log index of the part's entry; 0 when refused.
     pub index: U64,

@@ -61,6 +61,14 @@ pub const DENSE_BLOCK_BYTES: u64 = 2 << 20;
 /// The most pushes in flight for one session and shard. A node remembers as many outcomes.
 pub const SESSION_WINDOW: u64 = 64;
 
+/// The keys of one part of a delete that is answered by key. Each has a bit in the word that a
+/// session keeps of the part, so a repeat gets the same answer (I-2).
+pub const BY_KEY_PART_KEYS_MAX: u32 = u32::BITS;
+
+/// Bits of a scan's cursor that hold the slot of a mutable hashed row. The others mark its region.
+/// By the region layout a slab has at most 2^43 bytes, and a slot more than 16.
+pub const CURSOR_SLOT_BITS: u32 = 39;
+
 /// The most file descriptors in one answer over a local socket. Linux passes 253 at a time.
 pub const LOCAL_FILES_MAX: usize = 250;
 

@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::ids::TableId;
 use crate::limits::REPLICAS_MAX;
 use crate::retention::Retention;
-use crate::schema::{SchemaError, TableKind, TableSpec};
+use crate::schema::{Dtype, SchemaError, TableKind, TableSpec};
 
 /// The settings of a table beside its [`TableSpec`].
 ///
@@ -36,6 +36,15 @@ pub struct TableOptions {
     pub protected: bool,
     /// Whether a restore has begun to fill the table and has not ended, so rows may be missing.
     pub restoring: bool,
+    /// Whether each row holds a value of varying length for Redis clients: its length as a
+    /// little-endian u32, the value, and zeros.
+    // In an archive it takes a byte that earlier releases leave zero and do not read.
+    #[serde(
+        default,
+        deserialize_with = "crate::since::version::<5, _, _>",
+        skip_serializing_if = "crate::since::omits::<5, _>"
+    )]
+    pub padded: bool,
     /// What initial rows are computed from. A table of release 0.2.0 or older has none; see
     /// [`TableOptions::row_seed_of`].
     pub row_seed: Option<RowSeed>,
@@ -65,6 +74,8 @@ impl TableOptions {
     pub const PROTECT: &str = "protect";
     /// The name under which `SetTable` changes [`TableOptions::restoring`].
     pub const RESTORING: &str = "restoring";
+    /// The name under which `SetTable` changes [`TableOptions::padded`].
+    pub const PADDED: &str = "padded";
     /// The name under which `SetTable` changes [`TableOptions::row_seed`].
     pub const ROW_SEED: &str = "row_seed";
     /// The name under which `SetTable` changes [`TableOptions::replicas`].
@@ -115,6 +126,19 @@ impl TableOptions {
         Ok(())
     }
 
+    /// Checks that the rows of a table can hold a length and a value.
+    ///
+    /// # Errors
+    /// [`SchemaError`] unless they have more than 4 u8.
+    pub fn check_paddable(spec: &TableSpec) -> Result<(), SchemaError> {
+        if spec.schema.dtype() == Some(Dtype::U8) && spec.row_bytes() as usize > size_of::<u32>() {
+            return Ok(());
+        }
+        let (name, rows) = (spec.full_name(), spec.schema.words());
+        let why = format!("it needs rows of more than 4 u8, and table '{name}' has {rows}");
+        Err(SchemaError::new(Self::PADDED, why))
+    }
+
     /// Returns the seed that a table's rows are computed from. Tables without one of their own use
     /// the seed of their spec and their id.
     #[must_use]
@@ -139,6 +163,7 @@ impl TableOptions {
         match name {
             Self::PROTECT => self.protected = flag()?,
             Self::RESTORING => self.restoring = flag()?,
+            Self::PADDED => self.padded = flag()?,
             Self::ROW_SEED => self.row_seed = Some(value.parse()?),
             Self::MIN_REPLICAS => self.min_replicas = copies()?,
             Self::REPLICAS => {
@@ -242,7 +267,7 @@ impl FromStr for RowSeed {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::schema::{Dtype, RowSchema};
+    use crate::schema::RowSchema;
 
     fn spec(name: &str) -> TableSpec {
         TableSpec::new(name, TableKind::Hashed, RowSchema::single(Dtype::F32, 1))

@@ -5,12 +5,13 @@ use zerocopy::little_endian::{F64, U64};
 use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 
 use crate::frame::{
-    Assigned, FrameError, LoadHeader, LoadView, Missing, PUSH_WITH_LR, PullGroup, PullHeader,
-    PullView, PulledHeader, PulledView, PushHeader, PushMode, PushPart, PushView, PushedHeader,
-    PushedView,
+    Assigned, FrameError, LoadHeader, LoadView, Missing, PUSH_BY_KEY, PUSH_WITH_LR, PullGroup,
+    PullHeader, PullView, PulledHeader, PulledView, PushHeader, PushMode, PushPart, PushView,
+    PushedHeader, PushedView,
 };
 use crate::limits::{
-    CONTROL_BODY_BYTES_MAX, FRAME_GROUPS_MAX, FRAME_KEYS_MAX, PUSH_VALUE_BYTES_MAX,
+    BY_KEY_PART_KEYS_MAX, CONTROL_BODY_BYTES_MAX, FRAME_GROUPS_MAX, FRAME_KEYS_MAX,
+    PUSH_VALUE_BYTES_MAX,
 };
 use crate::string_ids::IdList;
 
@@ -162,7 +163,7 @@ impl<'a> PushView<'a> {
         let mode = PushMode::from_byte(header.mode)
             .ok_or_else(|| malformed("push", format!("mode {}", header.mode)))?;
         let (lr, rest) = match (header.flags, mode) {
-            (0, _) => (None, rest),
+            (0, _) | (PUSH_BY_KEY, PushMode::Delete) => (None, rest),
             (PUSH_WITH_LR, PushMode::Gradient) => {
                 let (lr, rest) = take::<F64>("push learning rate", rest)?;
                 (Some(lr.get()), rest)
@@ -170,6 +171,9 @@ impl<'a> PushView<'a> {
             (flags, _) => return Err(malformed("push", format!("flags {flags} of {mode}"))),
         };
         let (parts, rest) = take_many::<PushPart>("push parts", rest, header.parts.get())?;
+        for part in parts.iter().filter(|_| header.flags == PUSH_BY_KEY) {
+            bounded("push part keys", part.keys.get(), BY_KEY_PART_KEYS_MAX)?;
+        }
         let (keys, rest) = take_many::<U64>("push keys", rest, header.keys.get())?;
         let bytes = u64::from(header.keys.get()) * u64::from(header.value_bytes.get());
         let (payload, rest) = take_bytes("push payload", rest, bytes)?;

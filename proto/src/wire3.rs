@@ -4,11 +4,15 @@
 //! version have the same bytes in both and need no translation. `tests/api/golden.rs` checks that.
 //! A change of an existing message needs frozen copies here, as in [`wire2`](crate::wire2).
 
+use std::mem::offset_of;
+
 use bytes::Bytes;
 
+use crate::batch;
 use crate::control::{CatalogueRequest, NodeRequest};
-use crate::frame::FrameKind;
+use crate::frame::{FrameKind, PUSH_BY_KEY, PushHeader};
 use crate::refusal::Refusal;
+use crate::table_options::TableOptions;
 use crate::tenant::TenantRequest;
 use crate::translation::Server;
 use crate::version::WIRE_VERSION;
@@ -19,6 +23,21 @@ pub const VERSION: u16 = 3;
 /// The ALPN of this version.
 pub const ALPN: &[u8] = b"mneme/3";
 
+fn is_by_key(push: &[u8]) -> bool {
+    push.get(offset_of!(PushHeader, flags)) == Some(&PUSH_BY_KEY)
+}
+
+/// Whether a request has the option `padded`, which a catalogue of this version would drop.
+fn sets_padded(body: &[Bytes]) -> bool {
+    match CatalogueRequest::from_bytes(&body.concat()) {
+        Ok(CatalogueRequest::CreateTable { options, .. }) => options.padded,
+        Ok(CatalogueRequest::SetTable { options, .. }) => {
+            options.iter().any(|(name, _)| name == TableOptions::PADDED)
+        }
+        _ => false,
+    }
+}
+
 /// Checks that a server of this version knows a request.
 ///
 /// # Errors
@@ -26,6 +45,12 @@ pub const ALPN: &[u8] = b"mneme/3";
 pub fn check_request(server: Server, kind: FrameKind, body: &[Bytes]) -> Result<(), Refusal> {
     use CatalogueRequest as Ask;
     let is_later = match (kind, server) {
+        (FrameKind::Push, _) => body.first().is_some_and(|start| is_by_key(start)),
+        (FrameKind::Batch, _) => batch::parse(&body.concat()).is_ok_and(|items| {
+            let mut items = items.into_iter().flatten();
+            items.any(|(kind, item)| kind == FrameKind::Push && is_by_key(item))
+        }),
+        (FrameKind::Control, Server::Catalogue) if sets_padded(body) => true,
         (FrameKind::Control, Server::Catalogue) => matches!(
             Ask::from_bytes(&body.concat()),
             Ok(Ask::Tenant(TenantRequest::CheckMemory { .. })

@@ -27,10 +27,10 @@ def spread(figures: Sequence[float], digits: int = 2) -> str:
 
 
 @contextlib.contextmanager
-def mneme_command(*arguments: str) -> Iterator[dict[str, Any]]:
+def mneme_command(*arguments: str, binary: str = "mneme") -> Iterator[dict[str, Any]]:
     """Runs `mneme dev` or `mneme resp`. Yields what it prints when it is ready, and its `pid`."""
     with tempfile.TemporaryDirectory() as folder:
-        command = ["mneme", *arguments, "--listen=127.0.0.1:0", "--json"]
+        command = [binary, *arguments, "--listen=127.0.0.1:0", "--json"]
         environment = {**os.environ, "XDG_STATE_HOME": folder, "XDG_DATA_HOME": folder}
         with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment) as process:
             try:

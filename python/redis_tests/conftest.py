@@ -27,13 +27,16 @@ def name():
 
 @pytest.fixture
 def gateway(cluster):
-    """Starts `mneme resp` with the given options, and returns its port."""
+    """Starts `mneme resp` with the given options, and returns its port.
+
+    `gateway.process` is the last one that was started.
+    """
     with contextlib.ExitStack() as stack:
 
-        def start(*options):
-            command = ["mneme", "resp", "--config", cluster.config, "--json", *map(str, options)]
+        def start(*options, config=cluster.config):
+            command = ["mneme", "resp", "--config", config, "--json", *map(str, options)]
             process = subprocess.Popen([*command, "--listen=127.0.0.1:0"], stdout=subprocess.PIPE)
-            stack.enter_context(process)
+            start.process = stack.enter_context(process)
             stack.callback(stop, process)
             return int(json.loads(process.stdout.readline())["listen"].split(":")[1])
 

@@ -146,8 +146,8 @@ def test_rows_are_values_and_errors_say_what_to_do(cluster, name, gateway):
         for command, says in [
             (("HGET", "a", "b"), "unknown command 'HGET'"),
             (("GET", "7"), "not TABLE:KEY"),
-            (("GET", "absent:7"), "absent"),
-            (("GET", f"{name}:x"), "'x' is no key"),
+            (("GET", "absent:7"), "'default/absent'"),
+            (("GET", f"{name}:x"), f"'x' is no key of table 'default/{name}'"),
             (("SET", f"{name}:7", "short"), "has 5 B, and a row .* has 8 B"),
             (("MSET", f"{name}:7", bytes(8), f"{name}:8", "short"), "has 5 B"),
             (("SET", f"{name}:7", row, "EX", 5), "no option such as 'EX'"),
@@ -160,9 +160,10 @@ def test_rows_are_values_and_errors_say_what_to_do(cluster, name, gateway):
         assert r.get(f"{name}:7") == row
         with r.pipeline(transaction=False) as pipeline:
             for key in (8, 9, 7):
-                pipeline.set(f"{name}:{key}", bytes(8))
-            first, second, third = pipeline.execute(raise_on_error=False)
-        assert first and third and "max-rows" in str(second)
+                pipeline.set(f"{name}:{key}", bytes(8)).get(f"{name}:{key}")
+            replies = pipeline.execute(raise_on_error=False)
+        assert "max-rows" in str(replies.pop(2))
+        assert replies == [True, bytes(8), None, True, bytes(8)]
         cluster.drop(name)
         cluster.create_table(name, dim=2, padding_key=0).push([7], [[1, 2]], mode="assign")
         # Until its mapping is withdrawn, the gateway may read the dropped table.
@@ -201,7 +202,7 @@ def test_other_addresses_need_a_password_and_tls(cluster, name, gateway, tmp_pat
     password = ["--password-file", tmp_path / "password"]
     for options, says in [
         (["--listen", "192.0.2.1:6379", *password], "no loopback address"),
-        (["--listen", "127.0.0.1:0", "--map", "a:=absent"], "absent"),
+        (["--listen", "127.0.0.1:0", "--padded", name], "more than 4 u8"),
     ]:
         command = ["mneme", "resp", "--config", cluster.config, *options]
         ended = subprocess.run(command, capture_output=True, text=True, timeout=30)

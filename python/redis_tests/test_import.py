@@ -29,11 +29,13 @@ def test_a_bad_key_or_value_changes_nothing(cluster, name, valkey):
     url, table = f"redis://127.0.0.1:{valkey}", cluster.create_table(name, dim=2, dtype="u8")
     with redis.Redis(port=valkey) as r:
         r.mset({"a:1": "xy", "a:2": "x", "b:1": "xy", "b:x": "xy", "c:1": "xy", "c:01": "yx"})
+        r.setrange("e:1", 1 << 20, "x")
     for match, says in [
         ("a:*", "key 'a:2' has a value of 1 B"),
         ("b:*", "key 'b:x' has no decimal number"),
         ("c:*", "redis://127.0.0.1"),
         ("d:*", "no key matches"),
+        ("e:*", "no row can hold"),
         ("a:1*", "give prefix"),
         (None, "which keys"),
     ]:
@@ -50,5 +52,5 @@ def test_the_gateway_reads_what_redis_held(cluster, name, valkey, gateway):
         r.mset(values)
     cluster.create_table(name, dim=8, dtype="u8", key_type="string")
     cluster.import_file(name, f"redis://127.0.0.1:{valkey}", match="f:*", padded=True, seal=True)
-    with redis.Redis(port=gateway("--map", f"f:={name}", "--padded", name)) as r:
+    with redis.Redis(port=gateway("--map", f"f:={name}")) as r:
         assert r.mget(*values, "f:c") == [*values.values(), None]

@@ -234,12 +234,12 @@ impl Link {
         }
     }
 
-    #[pyo3(signature = (wanted, protect, copies, expected_rows, exist_ok))]
+    #[pyo3(signature = (wanted, flags, copies, expected_rows, exist_ok))]
     fn create_table(
         &self,
         py: Python<'_>,
         wanted: &str,
-        protect: bool,
+        flags: (bool, bool),
         copies: (u32, u32),
         expected_rows: Option<u64>,
         exist_ok: bool,
@@ -249,7 +249,9 @@ impl Link {
             wanted.map_err(|error| errors::of_client(py, None, &error.into()))?;
         let name = spec.name.clone();
         self.call(py, Some(&name), |client| {
-            let options = mneme_client::CreateOptions::default().protected(protect);
+            let (protect, padded) = flags;
+            let options = mneme_client::CreateOptions::default();
+            let options = options.protected(protect).padded(padded);
             let options = options.replicas(copies.0).min_replicas(copies.1);
             let options = options.expected_rows(expected_rows).exist_ok(exist_ok);
             client

@@ -12,6 +12,7 @@ import socket
 import subprocess
 import sys
 import threading
+import zipfile
 from unittest import mock
 
 import mneme
@@ -186,6 +187,19 @@ def test_a_damaged_checkpoint_is_named_and_kept(create, tmp_path, junk):
         with pytest.raises(mneme.FileError, match="checkpoint.pt is damaged"):
             call(module, tmp_path)
     assert [path.read_bytes() for path in tmp_path.iterdir()] == [junk]
+
+
+def test_a_checkpoint_that_unpacks_to_much_more_is_not_loaded(tmp_path):
+    module, file = torch.nn.Embedding(1 << 20, 1, _weight=torch.zeros(1 << 20, 1)), "checkpoint.pt"
+    mneme.torch.save(module, tmp_path / "saved")
+    with (
+        zipfile.ZipFile(tmp_path / "saved" / file) as saved,
+        zipfile.ZipFile(tmp_path / file, "w", zipfile.ZIP_DEFLATED) as packed,
+    ):
+        for name in saved.namelist():
+            packed.writestr(name, saved.read(name))
+    with pytest.raises(mneme.FileError, match="is damaged"):
+        mneme.torch.load(module, tmp_path)
 
 
 def test_new_keys_get_the_same_rows_after_a_load_from_a_repository(cluster, create, tmp_path):

@@ -224,10 +224,6 @@ pub const LOCAL_ARRIVALS_MAX: usize = 16;
 /// Rows of one scan answer, in bytes: half a control frame leaves room for keys and archive.
 pub const SCAN_BYTES_MAX: usize = CONTROL_BODY_BYTES_MAX as usize / 2;
 
-/// Bits of a scan's cursor that hold the slot of a mutable hashed row. The others mark its region.
-/// By the region layout a slab has at most 2^43 bytes, and a slot more than 16.
-pub const CURSOR_SLOT_BITS: u32 = 39;
-
 /// A load that gets no rows for this long is forgotten, so that a client that died does not hold
 /// memory, nor keep a table from taking pushes.
 pub const LOAD_IDLE: Duration = Duration::from_secs(120);

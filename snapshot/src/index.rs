@@ -3,6 +3,7 @@
 //! An index names chunks directly, also those that earlier snapshots wrote. A snapshot therefore
 //! depends on no other manifest or index, and each of its keys is in exactly one of its chunks.
 
+use mneme_proto::limits::FRAME_KEYS_MAX;
 use mneme_proto::retention::Usage;
 use mneme_proto::snapshot::{
     ChunkRef, FileId, RowShape, StoredFile, StoredShard, row_hash, state_hash,
@@ -13,7 +14,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use crate::Error;
 use crate::chunk::{ChunkWriter, Kind};
-use crate::limits::HASHES_PER_CHUNK;
+use crate::limits::{EARLIER_FILES_MAX, HASHES_PER_CHUNK, INDEX_BYTES_MAX, ROWS_CHUNK_BYTES_MAX};
 use crate::read::{Files, read_chunks};
 
 /// A key with the hashes of its row and of its optimizer state.
@@ -121,14 +122,43 @@ impl Index {
     /// [`Error::Damaged`], or the error of `files`.
     pub fn read<F: Files + ?Sized>(files: &F, shard: &StoredShard) -> Result<Self, F::Error> {
         let (file, mut index) = (StoredFile::Index(shard.file), Self::default());
+        if shard.index.bytes > INDEX_BYTES_MAX {
+            return Err(files.invalid(&file, shard.index).into());
+        }
         read_chunks(files, &file, &[shard.index], Kind::Index, |_, payload| {
             let decoded = postcard::from_bytes(payload).ok();
             index = decoded
-                .filter(|index: &Self| index.rows() == shard.rows)
+                .filter(|index: &Self| index.is_possible() && index.rows() == shard.rows)
                 .ok_or_else(|| files.invalid(&file, shard.index))?;
             Ok(())
         })?;
         Ok(index)
+    }
+
+    /// Whether a writer can have made it. No chunk is then larger than its limit or listed twice,
+    /// so the size of the files bounds the time and memory for reading the shard (I-12).
+    fn is_possible(&self) -> bool {
+        let is_before =
+            |a: &ChunkRef, b: &ChunkRef| a.offset.saturating_add(a.bytes.into()) <= b.offset;
+        let fits = |chunk: &RowsChunk| {
+            chunk.at.bytes <= ROWS_CHUNK_BYTES_MAX
+                && chunk.rows <= FRAME_KEYS_MAX.min(chunk.at.bytes / size_of::<u64>() as u32)
+                && [0, chunk.rows.div_ceil(8) as usize].contains(&chunk.current.len())
+        };
+        let is_sound = |(at, layer): (usize, &Layer)| {
+            self.layers[..at]
+                .iter()
+                .all(|other| other.file != layer.file)
+                && layer.chunks.iter().all(fits)
+                && layer.chunks.is_sorted_by(|a, b| is_before(&a.at, &b.at))
+        };
+        self.layers.len() <= EARLIER_FILES_MAX + 1
+            && self.layers.iter().enumerate().all(is_sound)
+            && self
+                .hashes
+                .iter()
+                .all(|chunk| chunk.bytes <= ROWS_CHUNK_BYTES_MAX)
+            && self.hashes.is_sorted_by(is_before)
     }
 
     /// Reads the keys and hashes of the shard's rows, in the order in which its rows are read.

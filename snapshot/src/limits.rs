@@ -10,8 +10,14 @@ pub const READ_BYTES_MAX: u32 = CONTROL_BODY_BYTES_MAX / 2;
 /// The largest manifest. It travels in one control message, and this is enough for 30,000 shards.
 pub const MANIFEST_BYTES_MAX: usize = CONTROL_BODY_BYTES_MAX as usize - (64 << 10);
 
-/// The largest chunk of rows that is read. A writer ends a chunk with the row that fills it.
+/// The largest chunk of rows or hashes. A writer ends a chunk with the row that fills it.
 pub const ROWS_CHUNK_BYTES_MAX: u32 = 4 << 20;
+
+/// The largest index of a shard. It has a bit for each row, and some bytes for each chunk.
+pub const INDEX_BYTES_MAX: u32 = 1 << 30;
+
+/// The most rows of a snapshot. The sum of their sizes still fits 64 bits.
+pub const ROWS_MAX: u64 = 1 << 44;
 
 /// Rows in one chunk of hashes, which makes it 1.5 MiB at most.
 pub const HASHES_PER_CHUNK: usize = 1 << 16;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use mneme_proto::limits::ID_BYTES_MAX;
 use mneme_proto::map::TableMap;
 use mneme_proto::retention::Retention;
 use mneme_proto::schema::{Optimizer, TableKind, TableSpec, validate_name};
@@ -12,7 +13,7 @@ use mneme_proto::table_options::RowSeed;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-use crate::limits::MANIFEST_BYTES_MAX;
+use crate::limits::{MANIFEST_BYTES_MAX, ROWS_MAX};
 use crate::read::Files;
 use crate::{Error, FORMAT_VERSION};
 
@@ -49,6 +50,9 @@ pub struct StoredTable {
     pub sealed: bool,
     /// Whether the table was protected.
     pub protected: bool,
+    /// Whether each row held a length and a value.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub padded: bool,
     /// The copies of each shard.
     pub replicas: u32,
     /// The copies that a shard needed to take pushes.
@@ -87,6 +91,7 @@ impl StoredTable {
             row_seed: map.options.row_seed_of(map.table, &map.spec),
             sealed: map.generation.0 != 0,
             protected: map.options.protected,
+            padded: map.options.padded,
             replicas: map.options.copies(),
             min_replicas: map.options.min_copies(),
             retention: map.options.retention,
@@ -126,6 +131,20 @@ impl StoredTable {
             return Err(format!(
                 "it lacks shards of table '{}'",
                 self.spec.full_name()
+            ));
+        }
+        let is_possible = |shard: &StoredShard| {
+            shard.written_rows <= shard.rows
+                && shard.id_bytes <= shard.rows.saturating_mul(2 * ID_BYTES_MAX as u64)
+        };
+        let rows_max = self
+            .spec
+            .dense_layout()
+            .map_or(ROWS_MAX, |layout| layout.rows());
+        if self.rows() > rows_max || !self.shards.iter().all(is_possible) {
+            let name = self.spec.full_name();
+            return Err(format!(
+                "it counts more rows or ids than table '{name}' can have"
             ));
         }
         Ok(())
@@ -199,6 +218,9 @@ impl Manifest {
         validate_name("name", &manifest.name).map_err(|error| damaged(error.to_string()))?;
         for table in &mut manifest.tables {
             table.complete().map_err(damaged)?;
+        }
+        if manifest.info().rows > ROWS_MAX {
+            return Err(damaged(format!("it counts more than {ROWS_MAX} rows")));
         }
         Ok(manifest)
     }

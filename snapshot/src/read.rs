@@ -3,7 +3,6 @@
 use std::ops::Range;
 
 use mneme_proto::dense::DenseLayout;
-use mneme_proto::limits::FRAME_KEYS_MAX;
 use mneme_proto::retention::{AgeClock, Usage};
 use mneme_proto::snapshot::{ChunkRef, RowShape, StoredFile, StoredShard};
 use mneme_proto::string_ids::IdList;
@@ -13,7 +12,6 @@ use zerocopy::little_endian::U64;
 use crate::Error;
 use crate::chunk::{Kind, payload_of};
 use crate::index::{Index, RowHashes, RowsChunk};
-use crate::limits::ROWS_CHUNK_BYTES_MAX;
 use crate::store::{Store, name_of};
 
 /// The files of a place, read directly or through a node.
@@ -142,11 +140,6 @@ pub fn read_rows<F: Files + ?Sized>(
         let numbered = layer.chunks.iter().zip(numbers.by_ref());
         let wanted = numbered.filter_map(|(chunk, at)| chunks.contains(&at).then_some(chunk));
         let wanted: Vec<&RowsChunk> = wanted.collect();
-        let is_large =
-            |c: &&&RowsChunk| c.at.bytes > ROWS_CHUNK_BYTES_MAX || c.rows > FRAME_KEYS_MAX;
-        if let Some(chunk) = wanted.iter().find(is_large) {
-            return Err(files.invalid(&file, chunk.at).into());
-        }
         let places: Vec<ChunkRef> = wanted.iter().map(|chunk| chunk.at).collect();
         read_chunks(files, &file, &places, Kind::Rows, |at, payload| {
             let rows = current_rows(payload, wanted[at], shape);

@@ -16,6 +16,7 @@ use mneme_files::delta::{Changes, DeltaNote, note_of};
 use mneme_files::limits::FILE_CHUNK_BYTES;
 use mneme_proto::control::{NodeRequest, NodeResponse, TableSummary};
 use mneme_proto::ids::TableGeneration;
+use mneme_proto::limits::DENSE_ROWS_MAX;
 use mneme_proto::mix64::shard_of_key;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableKind, TableSpec};
@@ -395,6 +396,8 @@ fn misfit(import: &Import, note: &DeltaNote, table: &TableSummary) -> Option<Str
         return Some(format!("has rows of {own}, the delta of {other}"));
     } else if note.key_type != spec.key_type || is_hashed(note.kind) != is_hashed(spec.kind) {
         "has another kind of keys than the delta"
+    } else if matches!(note.kind, TableKind::Dense { rows } if rows > DENSE_ROWS_MAX) {
+        "cannot have the number of rows that the delta gives"
     } else if note.kind != spec.kind && !is_sealed {
         "has another number of rows than the delta, which only a sealed table can change"
     } else if note.with_state && (is_sealed || spec.state_bytes() == 0) {

@@ -14,6 +14,7 @@ mod target;
 
 use std::ops::ControlFlow;
 
+use mneme_client::TableOptions;
 use mneme_client::blocking::{Client, Table};
 use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
@@ -38,6 +39,8 @@ pub struct CheckedImport<'a> {
     client: &'a Client,
     /// The keys of Redis that are not in the copy.
     skipped: redis::Skipped,
+    /// Whether the rows are padded, and the table does not say so yet.
+    records_padding: bool,
     existing: Option<TableSummary>,
     contents: Contents,
 }
@@ -85,11 +88,16 @@ impl Import {
         self.validate()?;
         self.validate_redis()?;
         let existing = target::existing(self, client)?;
-        if let Some(table) = &existing {
-            // Its rows could not be pulled afterwards.
-            client.table_by_id(table.table)?.check_restored()?;
-        }
         let (mut import, mut copies) = (self.clone(), Vec::new());
+        let mut records_padding = false;
+        if let Some(found) = &existing {
+            let table = client.table_by_id(found.table)?;
+            // Its rows could not be pulled afterwards.
+            table.check_restored()?;
+            let is_padded = table.map().options.padded;
+            records_padding = self.redis.is_padded && !is_padded && !self.dry_run;
+            import.redis.is_padded |= is_padded && self.redis_url().is_some();
+        }
         for path in [&mut import.file].into_iter().chain(&mut import.keys) {
             if let Some(copy) = LocalCopy::of(path)? {
                 path.clone_from(&copy.path);
@@ -98,7 +106,7 @@ impl Import {
         }
         let mut skipped = redis::Skipped::default();
         if let Some((copy, keys)) =
-            self.copy_from_redis(existing.as_ref().map(|table| &table.spec))?
+            import.copy_from_redis(existing.as_ref().map(|table| &table.spec))?
         {
             (import.file, import.dtype, skipped) = (copy.path.clone(), None, keys);
             copies.push(copy);
@@ -109,6 +117,7 @@ impl Import {
             import,
             copies,
             skipped,
+            records_padding,
             client,
             existing,
         })
@@ -134,6 +143,12 @@ impl CheckedImport<'_> {
         };
         let mut report = stored.map_err(|error| explain(&self.copies, error))?;
         report.name_for(client);
+        if self.records_padding {
+            let padded = [(TableOptions::PADDED.into(), true.to_string())];
+            let failed = client.set_table(&import.name, &padded).err();
+            let warning = |error| format!("every gateway needs --padded for this table: {error}");
+            report.warnings.extend(failed.map(warning));
+        }
         report.skipped_rows += self.skipped.bad.0;
         report.first_skipped = report.first_skipped.take().or(self.skipped.bad.1);
         if self.skipped.others > 0 {

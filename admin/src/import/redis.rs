@@ -6,12 +6,13 @@ use std::time::Duration;
 use mneme_files::{Column, Form, RowKeys};
 use mneme_proto::limits::ID_BYTES_MAX;
 use mneme_proto::schema::{Dtype, KeyType, TableSpec};
-use redis::{Connection, ConnectionInfo, IntoConnectionInfo, RedisError, cmd};
+use mneme_proto::table_options::TableOptions;
+use redis::{Connection, ConnectionInfo, IntoConnectionInfo, RedisError, RedisResult, cmd};
 
 use super::Import;
 use crate::ImportError;
 use crate::export::columns_of;
-use crate::limits::{REDIS_CONNECT_WITHIN, REDIS_KEYS_AT_ONCE};
+use crate::limits::{REDIS_CONNECT_WITHIN, REDIS_KEYS_AT_ONCE, REDIS_VALUE_BYTES_MAX};
 use crate::s3::LocalCopy;
 use crate::spool::{Spool, last_of_each};
 use crate::text::of;
@@ -54,7 +55,7 @@ struct Download<'a> {
 }
 
 impl Import {
-    fn redis_url(&self) -> Option<&str> {
+    pub(super) fn redis_url(&self) -> Option<&str> {
         let schemes = ["redis://", "rediss://", "valkey://", "valkeys://"];
         self.file
             .to_str()
@@ -113,13 +114,9 @@ impl Import {
         };
         let ((pattern, prefix), info) = (self.pattern_and_prefix()?, connection_info(url)?);
         let server = format!("redis://{}", info.addr());
-        if let Some(spec) = spec.filter(|_| self.redis.is_padded)
-            && (spec.schema.dtype() != Some(Dtype::U8) || spec.row_bytes() as usize <= LENGTH_BYTES)
-        {
-            let (name, rows) = (&spec.full_name(), spec.schema.words());
-            let line =
-                format!("--padded needs rows of more than 4 u8, and table '{name}' has {rows}");
-            return Err(ImportError::Options(line));
+        if let Some(spec) = spec.filter(|_| self.redis.is_padded) {
+            let checked = TableOptions::check_paddable(spec);
+            checked.map_err(|error| ImportError::Options(format!("--{error}")))?;
         }
         let copy = LocalCopy::named("rows.safetensors", server.clone())?;
         let mut download = Download {
@@ -196,10 +193,14 @@ impl Download<'_> {
                 .arg(pattern)
                 .arg("COUNT")
                 .arg(REDIS_KEYS_AT_ONCE);
-            let keys: Vec<Vec<u8>>;
-            (cursor, keys) = scan
+            let (next, keys): (u64, _) = scan
                 .query(&mut connection)
                 .map_err(|error| self.failed(&error))?;
+            if std::mem::replace(&mut cursor, next) == next && next != 0 {
+                let line = format!("{}: SCAN stays at cursor {next}: is it Redis?", self.server);
+                return Err(ImportError::Mismatch(line));
+            }
+            let keys = self.without_large(keys, &mut connection)?;
             if !keys.is_empty() {
                 let values = cmd("MGET").arg(&keys).query(&mut connection);
                 let values: Vec<Option<Vec<u8>>> = values.map_err(|error| self.failed(&error))?;
@@ -223,20 +224,53 @@ impl Download<'_> {
                 self.ids.push(id.to_owned());
                 Ok(self.spool.append(&row)?)
             }
-            Err(why) => {
-                let line = format!("key '{:.100}' {why}", String::from_utf8_lossy(key));
-                if !self.import.skip_bad_rows {
-                    let line = format!(
-                        "{}: {line}; --skip-bad-rows leaves such keys out",
-                        self.server
-                    );
-                    return Err(ImportError::Mismatch(line));
+            Err(why) => self.reject(key, &why),
+        }
+    }
+
+    fn reject(&mut self, key: &[u8], why: &str) -> Result<(), ImportError> {
+        let line = format!("key '{:.100}' {why}", String::from_utf8_lossy(key));
+        if !self.import.skip_bad_rows {
+            let line = format!(
+                "{}: {line}; --skip-bad-rows leaves such keys out",
+                self.server
+            );
+            return Err(ImportError::Mismatch(line));
+        }
+        self.skipped.bad.0 += 1;
+        self.skipped.bad.1.get_or_insert(line);
+        Ok(())
+    }
+
+    /// Rejects the values that are too large for any row, before they are fetched (I-12). Redis
+    /// allows 512 MiB for each. A key whose length it does not tell is kept.
+    fn without_large(
+        &mut self,
+        keys: Vec<Vec<u8>>,
+        connection: &mut Connection,
+    ) -> Result<Vec<Vec<u8>>, ImportError> {
+        if keys.is_empty() {
+            return Ok(keys);
+        }
+        let mut asked = redis::pipe();
+        for key in &keys {
+            asked.cmd("STRLEN").arg(key);
+        }
+        let lengths = asked.ignore_errors().query(connection);
+        let lengths: Vec<RedisResult<u64>> = lengths.map_err(|error| self.failed(&error))?;
+        let mut kept = Vec::new();
+        for (key, length) in keys.into_iter().zip(lengths) {
+            match length {
+                Ok(found) if found > REDIS_VALUE_BYTES_MAX => {
+                    self.reject(
+                        &key,
+                        &format!("has a value of {found} B, which no row can hold"),
+                    )?;
                 }
-                self.skipped.bad.0 += 1;
-                self.skipped.bad.1.get_or_insert(line);
-                Ok(())
+                _ => kept.push(key),
             }
         }
+        Ok(kept)
     }
 
     fn id_of<'k>(&self, key: &'k [u8]) -> Result<&'k str, String> {

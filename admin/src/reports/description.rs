@@ -29,6 +29,8 @@ pub struct Description {
     protected: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     restoring: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    padded: bool,
     state: &'static str,
     rows: u64,
     /// The nodes whose rows and bytes are not counted.
@@ -187,6 +189,7 @@ impl Description {
             row_seed,
             protected: map.options.protected,
             restoring: map.options.restoring,
+            padded: map.options.padded,
             keeps_mutable: map.options.replaced.is_some(),
             default: spec.default_value,
             padding_key: spec.padding_key.map(|key| key.to_string()),
@@ -310,6 +313,7 @@ impl Description {
         }
         lines.extend(self.retention.iter().flat_map(RetentionLines::lines));
         lines.extend(self.protected.then(|| ("protected", "yes".into())));
+        lines.extend(self.padded.then(|| ("padded", "yes".into())));
         let incomplete = "under way or interrupted, so pulls and pushes are refused";
         lines.extend(self.restoring.then(|| ("restore", incomplete.into())));
         let name = format!("{}/{}", self.tenant, self.name);

@@ -59,7 +59,8 @@ pub struct ImportCommand {
     /// first wildcard].
     #[arg(long, value_name = "TEXT")]
     prefix: Option<String>,
-    /// Store each Redis value behind its length, for `mneme resp --padded`.
+    /// Store each Redis value behind its length, and record in the table that it is padded. A table
+    /// that is padded already needs no option.
     #[arg(long)]
     padded: bool,
     #[command(flatten)]

@@ -18,9 +18,9 @@ const LISTEN_DEFAULT: &str = "127.0.0.1:6379";
 
 /// Serve rows to Redis clients, until SIGINT or SIGTERM.
 ///
-/// It answers GET, MGET, SET, MSET, DEL and EXISTS, and keeps no state. All its clients act with
-/// its certificate. On a node's host it reads the node's rows in place. Prints `ready
-/// listen=ADDRESS` when it serves.
+/// It answers GET, MGET, SET, MSET, DEL, EXISTS, SCAN and DBSIZE, and keeps no state. All its
+/// clients act with its certificate. On a node's host it reads the node's rows in place. Prints
+/// `ready listen=ADDRESS` when it serves. After the signal it answers what has arrived.
 #[derive(Debug, Args)]
 pub struct RespArgs {
     /// The address. Any but a loopback address needs --password-file, --tls-cert and --tls-key.
@@ -28,10 +28,11 @@ pub struct RespArgs {
     listen: HostPort,
     #[command(flatten)]
     keys: KeyArgs,
-    /// A file with the password that clients must give.
+    /// A file with the password that clients must give. It is read again when it changes.
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
-    /// The certificate chain in PEM. With it all clients must use TLS.
+    /// The certificate chain in PEM. With it all clients must use TLS. It is read again when it
+    /// changes.
     #[arg(long, value_name = "FILE", requires = "tls_key")]
     tls_cert: Option<PathBuf>,
     /// The certificate's private key in PEM.
@@ -43,6 +44,10 @@ pub struct RespArgs {
     /// The most connections at a time.
     #[arg(long, value_name = "N", default_value_t = CONNECTIONS_DEFAULT)]
     max_connections: usize,
+    /// The memory for the commands and replies of all connections. Slow clients are disconnected
+    /// while others wait for it [default: 256MiB].
+    #[arg(long, value_name = "SIZE", value_parser = mneme_memory::parse_size)]
+    max_buffer_bytes: Option<u64>,
 }
 
 /// Which keys of Redis clients are which rows.
@@ -54,7 +59,8 @@ struct KeyArgs {
     #[arg(long, value_name = "PREFIX=TABLE", num_args = 1..)]
     map: Vec<Mapping>,
     /// A table of u8 rows that takes Redis values of any length up to 4 B less than a row; may be
-    /// repeated. In other tables a value is exactly one row.
+    /// repeated. The table records this, so other gateways need not be told. In other tables a
+    /// value is exactly one row.
     #[arg(long, value_name = "TABLE", num_args = 1..)]
     padded: Vec<String>,
 }
@@ -114,8 +120,13 @@ pub fn run(args: RespArgs, session: &Session) -> anyhow::Result<()> {
             (args.password_file, args.tls_cert.zip(args.tls_key));
         options.threads = args.threads.unwrap_or(options.threads);
         options.connections_max = args.max_connections;
+        if let Some(bytes) = args.max_buffer_bytes {
+            options.buffer_bytes_max = bytes as usize;
+        }
         let gateway = Gateway::start(options, settings).await?;
-        gateway.check_tables().await?;
+        for error in gateway.missing_tables().await? {
+            tracing::warn!("some keys get an error until their table can be opened: {error}");
+        }
         let (terminated, listen) = (terminated()?, gateway.address());
         let ready = Ready {
             ready: true,

@@ -359,8 +359,11 @@ async fn locate(
     wanted: Vec<(ShardAt, Digest, u64)>,
 ) -> Result<Vec<Option<Located>>, Fault> {
     let count = wanted.len();
+    // Callers make room for a value by its length (I-12).
+    let longest = peer.geometry().value_bytes_max();
+    let fits = |all: &[Option<Located>]| all.iter().flatten().all(|value| value.length <= longest);
     match peer.ask(CacheRequest::Locate(wanted)).await {
-        Ok(CacheResponse::Located(all)) if all.len() == count => Ok(all),
+        Ok(CacheResponse::Located(all)) if all.len() == count && fits(&all) => Ok(all),
         other => Err(fault_of(other)),
     }
 }

@@ -32,6 +32,8 @@ pub(crate) struct Merged {
     pub(crate) values: Bytes,
     pub(crate) value_bytes: usize,
     pub(crate) assigned: Assigned,
+    /// Whether nodes must tell which keys of each part had a row.
+    pub(crate) by_key: bool,
     /// The string id of each key, as a list.
     pub(crate) ids: Bytes,
     /// By shard, each with a range of keys.
@@ -70,6 +72,8 @@ pub(crate) struct Extras<'a> {
     pub(crate) with_usage: bool,
     /// The string ids that the keys were made of, their lengths checked.
     pub(crate) ids: Option<&'a [&'a str]>,
+    /// For a delete that is answered by key: the most keys of a part.
+    pub(crate) by_key: Option<u32>,
 }
 
 /// Checks and prepares a push.
@@ -88,6 +92,7 @@ pub(crate) fn merge(
         assigned,
         with_usage,
         ids,
+        by_key,
     }: Extras<'_>,
 ) -> Result<Merged, ClientError> {
     let spec = &*router.spec;
@@ -109,7 +114,7 @@ pub(crate) fn merge(
         values: Vec::with_capacity(order.len() * value_bytes),
         parts: Vec::new(),
         ids: Vec::new(),
-        part_keys_max: (PART_BYTES_MAX / key_bytes).min(FRAME_KEYS_MAX as usize),
+        part_keys_max: (PART_BYTES_MAX / key_bytes).min(by_key.unwrap_or(FRAME_KEYS_MAX) as usize),
     };
     let row = |index: u32| &bytes[index as usize * value_bytes..][..value_bytes];
     for run in order.chunk_by(|a, b| a.key == b.key) {
@@ -142,6 +147,8 @@ pub(crate) fn merge(
         keys: Bytes::from_owner(KeyBytes(merged.keys)),
         values: merged.values.into(),
         value_bytes,
+        // The count of a part with one key tells enough.
+        by_key: by_key.is_some() && merged.parts.iter().any(|part| part.keys.len() > 1),
         parts: merged.parts,
         assigned,
         ids: merged.ids.into(),

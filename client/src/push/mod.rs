@@ -35,6 +35,7 @@ use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::string_ids::IdList;
 use mneme_proto::table_limits::RowsMax;
+use rustc_hash::FxHashMap;
 use tracing::Instrument;
 
 use crate::error::{ClientError, PushFailure, PushSource};
@@ -65,7 +66,8 @@ impl<E: Into<ClientError>> From<E> for NotPushed {
 }
 
 /// Sends a push. It takes its place in the order of pushes at the first poll, and goes on without
-/// further polls until the future is dropped.
+/// further polls until the future is dropped. A delete by key adds to `deleted` whether each key of
+/// its applied parts had a row.
 ///
 /// # Errors
 /// [`ClientError::Refused`] and [`ClientError::Unavailable`] if nothing was applied;
@@ -75,6 +77,7 @@ pub(crate) async fn push(
     pusher: &Arc<Pusher>,
     push: Push,
     deadline: Instant,
+    deleted: Option<&mut FxHashMap<u64, bool>>,
 ) -> Result<PushReport, NotPushed> {
     let (push, router) = (Arc::new(push), pusher.map.router());
     pusher.map.cluster.budget.earn();
@@ -98,6 +101,9 @@ pub(crate) async fn push(
         start_after(pusher, id, deadline, admission).await?;
     }
     let outcomes = outcomes(completion).await?;
+    if let Some(deleted) = deleted {
+        deleted.extend(report::deleted(&push, &outcomes));
+    }
     if let Some(report) = report::success(&outcomes) {
         owner.disarm(); // The dispatcher has forgotten the push.
         return Ok(report);

@@ -26,6 +26,7 @@ impl Push {
         let header = |push: &Self| (push.mode, push.step, push.merged.value_bytes, push.path);
         header(self) == header(other)
             && self.lr == other.lr
+            && self.merged.by_key == other.merged.by_key
             && self.merged.assigned == other.merged.assigned
     }
 }
@@ -90,7 +91,7 @@ pub(super) struct Sequence {
 pub(super) struct Applied {
     /// Rows changed, inserted or removed.
     pub(super) rows: u32,
-    /// Keys ignored: the padding key.
+    /// Keys ignored: the padding key. A delete by key has a bit for each key without a row.
     pub(super) ignored: u32,
 }
 

@@ -25,6 +25,22 @@ pub(super) fn success(outcomes: &[Outcome]) -> Option<PushReport> {
     Some(report)
 }
 
+/// Each key of the applied parts of a delete by key, and whether it had a row.
+pub(super) fn deleted(push: &Push, outcomes: &[Outcome]) -> impl Iterator<Item = (u64, bool)> {
+    let keys = push.merged.keys.as_chunks().0;
+    let parts = push.merged.parts.iter().zip(outcomes);
+    parts.flat_map(|(part, outcome)| {
+        let keys = keys[part.keys.clone()].iter().enumerate();
+        keys.filter_map(|(at, key)| {
+            let Fate::Applied { rows } = outcome.fate else {
+                return None;
+            };
+            let had_row = rows > 0 && outcome.ignored >> at & 1 == 0;
+            Some((u64::from_le_bytes(*key), had_row))
+        })
+    })
+}
+
 /// The error of a push of which some part was not applied, or is in doubt.
 pub(super) fn failure(
     router: &Router,

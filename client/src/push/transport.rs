@@ -7,7 +7,9 @@ use bytes::Bytes;
 use mneme_net::Body;
 use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
-use mneme_proto::frame::{FrameKind, PUSH_WITH_LR, PartOutcome, PushHeader, PushPart, PushedView};
+use mneme_proto::frame::{
+    FrameKind, PUSH_BY_KEY, PUSH_WITH_LR, PartOutcome, PushHeader, PushPart, PushedView,
+};
 use mneme_proto::ids::{Epoch, ShardIndex};
 use mneme_proto::refusal::Refusal;
 use zerocopy::IntoBytes;
@@ -174,6 +176,13 @@ impl<'a> Call<'a> {
 
     /// What the answer to an applied part would have said, given the keys that had no row.
     fn applied(self, part: &Part, missing: u32) -> Applied {
+        if part.push.merged.by_key {
+            let rows = (part.keys() as u32).saturating_sub(missing.count_ones());
+            return Applied {
+                rows,
+                ignored: missing,
+            };
+        }
         let is_padding = |key| Some(key) == self.router.spec.padding_key;
         let ignored = u32::from(part.key_values().any(is_padding));
         let rows = (part.keys() as u32).saturating_sub(ignored.saturating_add(missing));
@@ -209,7 +218,10 @@ fn encode(router: &Router, parts: &[(Part, Sequence)]) -> Outgoing {
         value_bytes: (push.merged.value_bytes as u32).into(),
         mode: push.mode as u8,
         assigned: push.merged.assigned as u8,
-        flags: push.lr.map_or(0, |_| PUSH_WITH_LR),
+        flags: match push.merged.by_key {
+            true => PUSH_BY_KEY,
+            false => push.lr.map_or(0, |_| PUSH_WITH_LR),
+        },
         reserved: 0,
     };
     let fixed_bytes = size_of_val(&header) + size_of::<f64>();

@@ -3,6 +3,7 @@
 //! * [`open`]: the tables that a client has in use, and what their handles share.
 //! * [`describe`], [`whereabouts`], [`scan`]: row counts, the location of a row, and all rows.
 
+mod delete;
 pub(crate) mod describe;
 pub(crate) mod existing;
 pub(crate) mod missing;
@@ -84,6 +85,14 @@ impl Table {
         self.0.map.router().state
     }
 
+    /// Whether the table is [padded](crate::TableOptions::padded), without copying the map. It is
+    /// for the Redis gateway.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_padded(&self) -> bool {
+        self.0.map.router().is_padded
+    }
+
     /// The whole cached map.
     #[must_use]
     pub fn map(&self) -> TableMap {
@@ -133,7 +142,8 @@ impl Table {
     /// [`Table::pull`] with the caller's own buffer for statuses, one per key.
     ///
     /// # Errors
-    /// As [`Table::pull`].
+    /// As [`Table::pull`]. If [`ClientError::Unavailable`] lists positions, the others have their
+    /// rows and statuses.
     pub async fn pull_into(
         &self,
         keys: &[u64],
@@ -438,7 +448,13 @@ impl Table {
             };
             let span =
                 tracing::debug_span!("push", table = self.spec().name, %mode, keys = keys.len());
-            let pushing = push(&self.0.all.pushers, &self.0.pusher, prepared, deadline);
+            let pushing = push(
+                &self.0.all.pushers,
+                &self.0.pusher,
+                prepared,
+                deadline,
+                None,
+            );
             match pushing.instrument(span).await {
                 Ok(report) => Ok(report),
                 Err(NotPushed::Failed(error)) => Err(error),
@@ -463,6 +479,7 @@ fn extras<'a>(settings: &PushSettings, ids: Option<&'a [&'a str]>) -> Extras<'a>
         assigned,
         with_usage: settings.with_usage,
         ids,
+        by_key: None,
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use futures::stream::{self, BoxStream, StreamExt};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::{Incarnation, ShardIndex};
-use mneme_proto::limits::FRAME_KEYS_MAX;
+use mneme_proto::limits::{CURSOR_SLOT_BITS, FRAME_KEYS_MAX};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::string_ids::IdList;
@@ -142,6 +142,41 @@ impl Scan {
     /// [`Refusal::Conflict`]. Rows of that shard that were returned before are returned again.
     pub const fn restart_shard(&mut self) {
         self.cursor = 0;
+    }
+
+    /// Where the scan of one shard stands: its next slot, and a mark that changes when the shard's
+    /// rows get other slots. `None` at its end. It is for the Redis gateway.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn position(&self) -> Option<(u64, u64)> {
+        let mark = self.cursor >> CURSOR_SLOT_BITS << CURSOR_SLOT_BITS;
+        (self.shard < self.end).then(|| match self.has_marked_cursor() {
+            true => (self.cursor ^ mark, mark),
+            false => (self.cursor, self.router.generation.0),
+        })
+    }
+
+    /// Goes to a slot that [`Scan::position`] gave, possibly to another client. The caller compares
+    /// the marks. The scan stays at the start of a shard that has at most one row by now.
+    ///
+    /// # Errors
+    /// As [`Scan::next`].
+    #[doc(hidden)]
+    pub async fn seek(&mut self, slot: u64) -> Result<(), ClientError> {
+        self.cursor = 0;
+        self.cursor = match self.has_marked_cursor() && slot > 0 {
+            true => {
+                let first = self.step(ShardIndex(self.shard), 1).await?.next;
+                first.map_or(0, |at| at >> CURSOR_SLOT_BITS << CURSOR_SLOT_BITS | slot)
+            }
+            false => slot,
+        };
+        Ok(())
+    }
+
+    /// Whether cursors name their region, as those of mutable hashed rows do.
+    fn has_marked_cursor(&self) -> bool {
+        self.router.generation.0 == 0 && self.router.dense().is_none()
     }
 
     /// Returns the next rows, at most `rows_max` of them, or `None` when the scan is complete.

@@ -9,6 +9,7 @@ use mneme_proto::control::{CatalogueRequest, Change, TableRef};
 use mneme_proto::grant::Level;
 use mneme_proto::ids::{NodeId, TableId};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::table_options::TableOptions;
 use mneme_proto::tenant::TenantRequest;
 
 use crate::service::caller::Caller;
@@ -189,6 +190,13 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         Ask::GetMap { table } | Ask::Versions { table } => Rule::Table(table, Level::Read),
         Ask::BeginLoad { table, .. } | Ask::ReleasePrevious { table } => Rule::NewVersion(table),
         Ask::Publish { table, .. } => Rule::Publish(*table),
+        Ask::SetTable { table, options } => match &options[..] {
+            // Whoever writes the rows decides their form.
+            [(name, value)] if name == TableOptions::PADDED && value == "true" => {
+                Rule::Table(table, Level::Write)
+            }
+            _ => Rule::Table(table, Level::Admin),
+        },
         Ask::DropTable { table }
         | Ask::ResetTable { table }
         | Ask::RestoreMutable { table }
@@ -196,7 +204,6 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         | Ask::ReplaceLostShards { table }
         | Ask::ListRemovedCopies { table }
         | Ask::RestoreRemovedCopies { table, .. }
-        | Ask::SetTable { table, .. }
         | Ask::Grant { table, .. }
         | Ask::Grants { table } => Rule::Table(table, Level::Admin),
     }

@@ -22,6 +22,12 @@ use crate::state::record::{ShardRecord, TableRecord};
 /// Which shards of a table get new members.
 type Choose = fn(&State, &TableRecord) -> Vec<ShardIndex>;
 
+/// Refuses the option `padded` for other rows, and while a member may be unable to store it.
+fn check_padded(state: &State, spec: &TableSpec) -> Result<(), Refusal> {
+    TableOptions::check_paddable(spec)?;
+    state.check_second_version(TableOptions::PADDED)
+}
+
 impl Member {
     pub(super) async fn create_table(
         &self,
@@ -34,6 +40,9 @@ impl Member {
         self.check_remembered()?;
         spec.validate().map_err(Refusal::from)?;
         options.validate().map_err(Refusal::from)?;
+        if options.padded {
+            self.view.read(|state| check_padded(state, &spec))?;
+        }
         let name = (spec.tenant.clone(), spec.name.clone());
         let (tier, copies) = (spec.tier, options.copies());
         (options.replaced, options.was_replicated) = (None, false);
@@ -110,6 +119,9 @@ impl Member {
         let (leases, _) = self.leases();
         self.view.read(|state| {
             let table = state.table(table)?;
+            if value(TableOptions::PADDED).is_some() {
+                check_padded(state, &table.spec)?;
+            }
             let wanted: (TierChoice, u32) = (
                 tier.unwrap_or(table.spec.tier),
                 copies.unwrap_or(table.options.copies()),

@@ -295,6 +295,7 @@ impl Member {
         mut lineage: Lineage,
         backup: Option<CatalogueBackup>,
     ) -> Result<(Command, RebuildPlan), Refusal> {
+        backup.iter().try_for_each(backup::check)?;
         let (rebuilt, plan) = plan_from(records, backup.as_ref())?;
         let version = self.view.read(|state| state.upkeep().version);
         let has_history = !lineage.leaders.is_empty();
@@ -303,7 +304,6 @@ impl Member {
         }
         self.view.read(|s| s.check_second_version("this rebuild"))?;
         if let Some(backup) = &backup {
-            backup::check(backup)?;
             let is_same_term = backup.lineage.revision.term() == lineage.revision.term();
             if is_same_term && backup.lineage.diverges_from(&lineage) {
                 let why = "the backup is of a catalogue that the nodes have not followed: give \

@@ -2,7 +2,7 @@
 
 use mneme_proto::backup::{CatalogueBackup, TableBackup, TenantBackup};
 use mneme_proto::grant::Grant;
-use mneme_proto::limits::TENANTS_MAX;
+use mneme_proto::limits::{LEADERS_KEPT, TENANTS_MAX};
 use mneme_proto::lineage::Leader;
 use mneme_proto::maintenance::ClusterSettings;
 use mneme_proto::refusal::Refusal;
@@ -10,7 +10,9 @@ use mneme_proto::revocation::Revocations;
 use mneme_proto::tenant::TenantChange;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{GRANTS_MAX, REPOSITORIES_MAX, REVOCATIONS_MAX, TABLES_MAX};
+use crate::limits::{
+    BACKUP_TERM_MAX, GRANTS_MAX, NODES_MAX, REPOSITORIES_MAX, REVOCATIONS_MAX, TABLES_MAX,
+};
 use crate::state::State;
 use crate::state::command::Outcome;
 use crate::state::rebuild::Rebuilt;
@@ -40,6 +42,13 @@ pub fn check(backup: &CatalogueBackup) -> Result<(), Refusal> {
         && backup.revocations.len() <= REVOCATIONS_MAX
         && backup.tables.len() <= 2 * TABLES_MAX
         && backup.tables.iter().all(|t| t.grants.len() <= GRANTS_MAX)
+        && backup
+            .repositories
+            .iter()
+            .all(|r| r.grants.len() <= GRANTS_MAX)
+        && backup.draining.len() <= NODES_MAX
+        && backup.lineage.leaders.len() <= LEADERS_KEPT
+        && backup.lineage.revision.term() <= BACKUP_TERM_MAX
         && backup.settings.copy_bytes_per_s >= ClusterSettings::COPY_BYTES_PER_S_MIN;
     fits.then_some(()).ok_or_else(|| Refusal::Schema {
         field: "the backup".into(),
@@ -139,5 +148,25 @@ impl State {
     /// Takes the grants that a backup has left for the first table of this name.
     pub(super) fn take_awaited_grants(&mut self, name: &(String, String)) -> Vec<Grant> {
         self.awaited_grants.remove(name).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// I-12: the term after the last one would give out the numbers of the first again.
+    #[test]
+    fn a_backup_with_impossible_counts_is_refused() {
+        let is_taken = |change: fn(&mut CatalogueBackup)| {
+            let mut backup = CatalogueBackup::default();
+            change(&mut backup);
+            check(&backup).is_ok()
+        };
+        assert!(is_taken(|_| ()));
+        assert!(!is_taken(|backup| backup.lineage.revision.0 = u64::MAX));
+        assert!(!is_taken(
+            |backup| backup.draining = vec![String::new(); NODES_MAX + 1]
+        ));
     }
 }

@@ -128,6 +128,30 @@ fn version_3_is_not_asked_about_memory() {
     assert!(wire3::check_request(Server::Catalogue, FrameKind::Control, &body).is_err());
 }
 
+/// Its node would take the flag for an error, and its catalogue would drop the option.
+#[test]
+fn version_3_is_sent_no_delete_by_key_and_no_padded_table() {
+    let is_sent =
+        |server, kind, body: &[bytes::Bytes]| wire3::check_request(server, kind, body).is_ok();
+    for flags in [0, mneme_proto::frame::PUSH_BY_KEY] {
+        let mut push = vec![0; size_of::<mneme_proto::frame::PushHeader>()];
+        push[std::mem::offset_of!(mneme_proto::frame::PushHeader, flags)] = flags;
+        let push = vec![push.into()];
+        assert_eq!(is_sent(Server::Node, FrameKind::Push, &push), flags == 0);
+        let batch = mneme_proto::batch::encode(vec![Some((FrameKind::Push, push))]);
+        assert_eq!(is_sent(Server::Node, FrameKind::Batch, &batch), flags == 0);
+    }
+    let mut create = samples::create_tables().remove(0);
+    if let CatalogueRequest::CreateTable { options, .. } = &mut create {
+        options.padded = true;
+    }
+    assert!(!is_sent(
+        Server::Catalogue,
+        FrameKind::Control,
+        &[create.to_bytes()]
+    ));
+}
+
 #[test]
 fn create_table() {
     let archives = samples::create_tables()

@@ -62,7 +62,7 @@ class Link:
     def create_table(
         self,
         wanted: str,
-        protect: bool,
+        flags: tuple[bool, bool],
         copies: tuple[int, int],
         expected_rows: Optional[int],
         exist_ok: bool,

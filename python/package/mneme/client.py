@@ -271,6 +271,7 @@ class Client(Caches):
         sketch_bytes: Optional[int] = None,
         ttl: Union[float, str, datetime.timedelta, None] = None,
         evict: Optional[Literal["lru", "lfu"]] = None,
+        padded: bool = False,
     ) -> Table:
         """Makes a table and opens it.
 
@@ -291,7 +292,8 @@ class Client(Caches):
         With `durability="memory"` pushes wait for no disk, and rows end with their node's process.
         `tier` is the memory that the rows lie in.
         `rdma_reads=False` forbids one-sided RDMA READs. With `protect=True` the table cannot be
-        dropped, reset or sealed. `describe` tells all that is effective.
+        dropped, reset or sealed. With `padded=True` its rows of u8 take Redis values of any length
+        up to 4 B less than a row. `describe` tells all that is effective.
 
         `replicas` is the number of copies of each shard, each on a node of its own. With 2 or more
         the table loses no acknowledged push and is served while any one node fails. A shard refuses
@@ -342,7 +344,8 @@ class Client(Caches):
         plain = {key: words.number(value) for key, value in wanted.items()}
         copies = (_copies("replicas", replicas), _copies("min_replicas", min_replicas))
         text, expected = json.dumps(plain, default=words.in_json), words.number(expected_rows)
-        self._link.create_table(text, bool(protect), copies, expected, bool(exist_ok))
+        flags = (bool(protect), bool(padded))
+        self._link.create_table(text, flags, copies, expected, bool(exist_ok))
         return self.table(name)
 
     def publish(

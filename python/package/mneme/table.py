@@ -257,6 +257,7 @@ class Table(_mneme.Table):
         fewer than `min_replicas` copies. Copies are made, removed or moved in the background for
         another number of `replicas` or another `tier`; `Client.cluster.wait` waits for that.
 
+        `padded` says whether each row holds a length and a Redis value; it changes no row.
         `admit_after`, `sketch_bytes`, `ttl` and `evict` are those of `Client.create_table`; `None`
         switches one off. A change that would remove rows raises `InvalidError` with their number,
         unless `yes=True` confirms it.

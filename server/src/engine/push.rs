@@ -1,7 +1,9 @@
 //! Answers pushes: each part to its shard, in the order of the frame; one outcome per part.
 
 use mneme_proto::codec;
-use mneme_proto::frame::{Assigned, PartOutcome, PushMode, PushPart, PushView, PushedHeader};
+use mneme_proto::frame::{
+    Assigned, PUSH_BY_KEY, PartOutcome, PushMode, PushPart, PushView, PushedHeader,
+};
 use mneme_proto::ids::{Epoch, ShardIndex};
 use mneme_proto::refusal::Refusal;
 use zerocopy::IntoBytes;
@@ -92,6 +94,7 @@ pub fn order_parts<'t>(
                 assigned: view.assigned,
                 ids: ids.split_off_first(to - at),
                 lr: view.lr,
+                by_key: view.header.flags == PUSH_BY_KEY,
             },
         };
         at = to;

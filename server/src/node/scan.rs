@@ -3,13 +3,14 @@
 use mneme_memory::{SealedShard, Slot};
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
+use mneme_proto::limits::CURSOR_SLOT_BITS;
 use mneme_proto::mix64::mix64;
 use mneme_proto::refusal::Refusal;
 use tokio::task::block_in_place;
 
 use super::Node;
 use crate::clock::now_ms;
-use crate::limits::{CURSOR_SLOT_BITS, SCAN_BYTES_MAX};
+use crate::limits::SCAN_BYTES_MAX;
 use crate::shard::rules::TableRules;
 use crate::tables::{MutableShard, Source};
 

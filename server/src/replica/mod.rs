@@ -357,7 +357,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
                 self.shard.refuse_ordered(&shortage, work);
             }
         }
-        let outcome = self.shard.outcome_of(&ordered, work, data.keys);
+        let outcome = self.shard.outcome_of(&ordered, work, data);
         if ordered == Ordered::Entry {
             self.shard.count_keys(work);
             self.propose(work);

@@ -528,9 +528,15 @@ impl<R: Rows> Shard<R> {
 
     /// The outcome that the client of a just-ordered push receives once all waiting entries are
     /// committed.
-    pub fn outcome_of(&self, ordered: &Ordered, work: &Work, keys: &[U64]) -> Outcome {
-        let (settled, index) = self.settled_by(ordered, work);
-        self.outcome(settled, index, keys)
+    pub fn outcome_of(&self, ordered: &Ordered, work: &Work, data: PartData<'_>) -> Outcome {
+        match self.settled_by(ordered, work) {
+            (Settled::Applied { missing }, index) if data.extras.by_key => Outcome::Applied {
+                index: index.0,
+                rows: (data.keys.len() as u32).saturating_sub(missing.count_ones()),
+                ignored: *missing,
+            },
+            (settled, index) => self.outcome(settled, index, data.keys),
+        }
     }
 
     /// The outcome of a sequence that was just ordered, and the index of the entry that must be

@@ -41,7 +41,7 @@ pub enum Outcome {
         index: u64,
         /// Rows changed, inserted or removed.
         rows: u32,
-        /// Keys ignored: the padding key.
+        /// Keys ignored: the padding key. A delete by key has a bit for each key without a row.
         ignored: u32,
     },
     /// The part was refused after it had been ordered; a repeat gets the same refusal.
@@ -55,7 +55,7 @@ pub enum Outcome {
 pub enum Settled {
     /// A push that was applied.
     Applied {
-        /// The number of keys of a delete that had no row.
+        /// The number of keys of a delete that had no row, or a bit for each if it asked by key.
         missing: u32,
     },
     /// A push that was refused and changed nothing.

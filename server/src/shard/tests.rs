@@ -123,6 +123,29 @@ fn table(dim: u32, optimizer: Optimizer) -> TableSpec {
     }
 }
 
+/// I-2.
+#[test]
+fn a_delete_by_key_tells_a_repeat_the_same_keys() {
+    let mut t = Bench::new(&table(1, sgd(1.0)));
+    t.push(PushMode::Assign, &[1, 31], &[1.0, 2.0]);
+    let (part, keys) = (t.part(32, 2), Vec::from_iter((0..32).map(U64::new)));
+    let mut data = PartData {
+        extras: Default::default(),
+        mode: PushMode::Delete,
+        keys: &keys,
+        payload: &[],
+        step: 0,
+    };
+    data.extras.by_key = true;
+    for _ in 0..2 {
+        let outcome = t.shard.push(&part, Ok(()), data, 0, &mut t.work);
+        assert_eq!(
+            applied(&outcome.expect("ordered")),
+            (2, !(1 << 1 | 1 << 31))
+        );
+    }
+}
+
 /// The part of an outcome that a repeat must match: everything except the log index.
 fn told(outcome: Outcome) -> Outcome {
     match outcome {

@@ -43,6 +43,8 @@ pub struct Extras<'a> {
     pub ids: IdList<'a>,
     /// The learning rate of a gradient, in place of the table's.
     pub lr: Option<f64>,
+    /// Whether the outcome of a delete tells which keys had no row, instead of how many.
+    pub by_key: bool,
 }
 
 /// The state that a part is computed on: the applied rows, overlaid by the uncommitted entries.
@@ -125,7 +127,7 @@ impl Work {
 
     /// Computes the effects of a push part and reserves memory for them, without changing any row.
     /// Returns how many keys have no effect: those of a delete without a row, and those that are
-    /// not admitted.
+    /// not admitted. With [`Extras::by_key`] it returns a bit for each such key instead.
     ///
     /// # Errors
     /// The part's refusal: its keys are not strictly ascending or not this shard's, a gradient
@@ -156,6 +158,10 @@ impl Work {
         self.keep_ids(part);
         self.stamp(view, Some(part));
         self.reserve(view)?;
+        if part.extras.by_key {
+            let all = ((1_u64 << part.keys.len()) - 1) as u32;
+            return Ok(self.sources.iter().fold(all, |left, at| left & !(1 << at)));
+        }
         Ok((asked - self.entry.effects.len()) as u32)
     }
 

@@ -1,5 +1,6 @@
 //! Snapshots in a directory, compared with a plain map of rows.
 
+mod claims;
 mod faults;
 
 use std::collections::BTreeMap;

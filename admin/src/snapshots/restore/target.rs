@@ -75,6 +75,7 @@ impl<'a> Target<'a> {
             .expected_rows(Some(stored.rows()))
             .to_load(is_sealed)
             .restoring(true)
+            .padded(stored.padded)
             .row_seed(Some(stored.row_seed))
             .retention(if is_sealed {
                 Default::default()
@@ -354,6 +355,10 @@ impl<'a> Target<'a> {
         let mut options = vec![flag(TableOptions::RESTORING, false)];
         if self.stored.protected && self.existing.is_none() {
             options.push(flag(TableOptions::PROTECT, true));
+        }
+        // An older snapshot of a padded table does not say so, so the option is never taken away.
+        if self.stored.padded && self.existing.is_some() {
+            options.push(flag(TableOptions::PADDED, true));
         }
         let mut own = self.created.iter().chain(&self.existing);
         own.try_for_each(|table| check_name(client, table))?;

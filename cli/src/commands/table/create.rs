@@ -61,6 +61,9 @@ pub struct CreateArgs {
     /// Refuse to drop, reset or seal the table until `table set --no-protect`.
     #[arg(long)]
     protect: bool,
+    /// The rows, of u8, take Redis values of any length up to 4 B less than a row.
+    #[arg(long)]
+    padded: bool,
     /// Succeed if the table exists with these settings. Those that `table set` can change are not
     /// compared, and stay as they are.
     #[arg(long)]
@@ -238,6 +241,9 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
         let cluster = client.status()?;
         check_tier(&cluster, spec.tier)?;
         check_copies(&cluster, spec.tier, copies)?;
+        if args.padded {
+            mneme_client::TableOptions::check_paddable(&spec)?;
+        }
         let plan = Plan::of(spec, copies, args.rows, args.expected_rows, &cluster);
         client.close();
         session.output.print(&plan, || plan.text())?;
@@ -249,6 +255,7 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
         .expected_rows(args.expected_rows)
         .exist_ok(args.exist_ok)
         .retention(args.retention.retention()?)
+        .padded(args.padded)
         .protected(args.protect);
     let table = client.create_table_with(spec, options)?;
     let made = Description::of(&client, &table)?;

@@ -113,6 +113,10 @@ struct SetArgs {
     /// of every pull.
     #[arg(long, value_name = "true|false", group = "change")]
     rdma_reads: Option<bool>,
+    /// Whether each row holds a length and a Redis value. No row is changed.
+    #[arg(long, value_name = "true|false", group = "change")]
+    #[arg(num_args = 0..=1, default_missing_value = "true")]
+    padded: Option<bool>,
     /// Refuse to drop, reset or seal the table, or to replace its rows by another version. Pushes
     /// go on.
     #[arg(long, group = "change", conflicts_with = "no_protect")]
@@ -157,6 +161,9 @@ impl SetArgs {
         let reads = self
             .rdma_reads
             .map(|reads| ("rdma_reads".into(), reads.to_string()));
+        let padded = self
+            .padded
+            .map(|padded| (TableOptions::PADDED.into(), padded.to_string()));
         let protect = (self.protect || self.no_protect)
             .then(|| (TableOptions::PROTECT.into(), self.protect.to_string()));
         let copies = [
@@ -174,6 +181,7 @@ impl SetArgs {
             .chain(self.retention.options())
             .chain(self.yes.then(|| (Retention::YES.into(), true.to_string())))
             .chain(reads)
+            .chain(padded)
             .chain(protect);
         Ok(self.opt.iter().cloned().chain(others).collect())
     }

@@ -13,6 +13,7 @@ import os
 import pathlib
 import pickle
 import warnings
+import zipfile
 from collections.abc import Iterator, Mapping
 from typing import Any, Optional, Union
 
@@ -29,6 +30,9 @@ MANIFEST = "checkpoint.pt"
 
 #: The subfolder that has the snapshot, unless a repository has it.
 TABLES = "tables"
+
+#: The most bytes that a checkpoint may unpack to, for each of its own. torch does not compress.
+CLAIM_RATIO_MAX = 100
 
 
 def save(
@@ -220,6 +224,12 @@ def _read(folder: pathlib.Path) -> Any:
     )
     with open(folder / MANIFEST, "rb") as file:
         try:
+            # torch takes the memory that each member of the archive claims.
+            with zipfile.ZipFile(file) as archive:
+                claimed = sum(member.file_size for member in archive.infolist())
+            if claimed > CLAIM_RATIO_MAX * os.fstat(file.fileno()).st_size:
+                raise ValueError(f"its members claim {claimed} B")
+            file.seek(0)
             saved = torch.load(file, map_location="cpu", weights_only=True)
         except Exception as error:  # the type depends on the bytes at which torch stops
             raise refusal from error

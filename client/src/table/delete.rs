@@ -1,0 +1,106 @@
+//! Deletes that tell of each key whether it had a row, so that many callers can share one push.
+
+use std::time::Instant;
+
+use futures::future::BoxFuture;
+use mneme_proto::frame::PushMode;
+use mneme_proto::limits::BY_KEY_PART_KEYS_MAX;
+use mneme_proto::refusal::Refusal;
+use rustc_hash::FxHashMap;
+
+use super::Table;
+use super::strings::to_store;
+use crate::error::{ClientError, Fate};
+use crate::options::Values;
+use crate::push::merge::{Extras, merge};
+use crate::push::{NotPushed, Push, push};
+
+impl Table {
+    /// Deletes the rows of `keys`, which are the hashes of `ids` if the table has string ids. It is
+    /// for the Redis gateway.
+    ///
+    /// `had_rows` gets the nodes' answer for each key, or `None` if its part was not applied or is
+    /// in doubt. Of the repeats of a key only the first can have had a row.
+    ///
+    /// # Errors
+    /// As [`Table::push`].
+    #[doc(hidden)]
+    pub fn delete_each<'a>(
+        &'a self,
+        keys: &'a [u64],
+        ids: &'a [String],
+        had_rows: &'a mut [Option<bool>],
+    ) -> BoxFuture<'a, Result<(), ClientError>> {
+        Box::pin(async move {
+            let (deadline, mut deleted) = (self.cluster().deadline(None), FxHashMap::default());
+            let (ids, _) = to_store(ids)?;
+            deleted.reserve(keys.len());
+            let parts = BY_KEY_PART_KEYS_MAX;
+            let mut outcome = self.delete(keys, &ids, parts, deadline, &mut deleted).await;
+            // Nodes of release 0.3.0 only count, so each of their keys needs a part of its own.
+            if outcome.as_ref().is_err_and(is_too_new) {
+                let left = || (0..keys.len()).filter(|at| !deleted.contains_key(&keys[*at]));
+                let ids = Vec::from_iter(left().filter_map(|at| ids.get(at).copied()));
+                let keys = Vec::from_iter(left().map(|at| keys[at]));
+                outcome = self.delete(&keys, &ids, 1, deadline, &mut deleted).await;
+            }
+            for (key, had_row) in keys.iter().zip(had_rows) {
+                *had_row = deleted.get_mut(key).map(std::mem::take);
+            }
+            outcome
+        })
+    }
+
+    async fn delete(
+        &self,
+        keys: &[u64],
+        ids: &[&str],
+        part_keys_max: u32,
+        deadline: Instant,
+        deleted: &mut FxHashMap<u64, bool>,
+    ) -> Result<(), ClientError> {
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let extras = Extras {
+            ids: Some(ids).filter(|ids| !ids.is_empty()),
+            by_key: Some(part_keys_max),
+            ..Extras::default()
+        };
+        let (mode, own) = (PushMode::Delete, &self.0);
+        let prepared = Push {
+            merged: merge(&own.map.router(), mode, keys, Values::None, extras)?,
+            mode,
+            step: 0,
+            lr: None,
+            path: self.cluster().config.path,
+        };
+        match push(
+            &own.all.pushers,
+            &own.pusher,
+            prepared,
+            deadline,
+            Some(deleted),
+        )
+        .await
+        {
+            Ok(_) => Ok(()),
+            Err(NotPushed::Failed(error)) => Err(error),
+            Err(NotPushed::OverLimit(..)) => unreachable!("a delete adds no rows"),
+        }
+    }
+}
+
+/// Whether a push has failed only because nodes are of an earlier release.
+fn is_too_new(error: &ClientError) -> bool {
+    match error {
+        ClientError::Refused(Refusal::Version { .. }) => true,
+        ClientError::PartlyRefused(failure) => failure.parts.iter().all(|part| {
+            matches!(
+                part.fate,
+                Fate::Applied { .. } | Fate::Refused(Refusal::Version { .. })
+            )
+        }),
+        _ => false,
+    }
+}

@@ -1,0 +1,221 @@
+//! One budget for the buffers of all connections: commands that have arrived, and replies.
+//!
+//! A connection that finds no room waits. One connection at a time may exceed the budget instead,
+//! so that connections never wait only for each other, and any command fits any budget. While one
+//! waits, those that hold memory for a slow client give it up. The first [`OWN_BYTES`] of each
+//! connection are outside the budget, so small commands never wait.
+
+use std::cell::Cell;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep};
+
+use crate::limits::{OWN_BYTES, SLOW_CLIENT_GRACE};
+
+#[derive(Debug)]
+pub(crate) struct Budget {
+    pub(crate) limit: usize,
+    account: Mutex<Account>,
+    freed: Notify,
+    /// The number of connections that wait for room.
+    waiting: watch::Sender<usize>,
+}
+
+#[derive(Debug, Default)]
+struct Account {
+    used: usize,
+    /// The bytes of the connection that exceeds the budget. They are not part of `used`.
+    overdraft: usize,
+}
+
+impl Budget {
+    pub(crate) fn new(limit: usize) -> Self {
+        Self {
+            limit,
+            account: Mutex::default(),
+            freed: Notify::new(),
+            waiting: watch::Sender::new(0),
+        }
+    }
+
+    fn account(&self) -> MutexGuard<'_, Account> {
+        self.account.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn used(&self) -> usize {
+        let account = self.account();
+        account.used + account.overdraft
+    }
+
+    pub(crate) fn waiting(&self) -> usize {
+        *self.waiting.borrow()
+    }
+
+    /// Ends when a connection waits for room.
+    pub(crate) async fn shortage(&self) {
+        // The sender lives as long as `self`.
+        drop(self.waiting.subscribe().wait_for(|count| *count > 0).await);
+    }
+}
+
+/// What a connection takes memory for.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Use {
+    Input,
+    Transaction,
+    /// Replies, and the keys and rows of the commands that they are to.
+    Output,
+}
+
+/// One connection's part of the budget.
+#[derive(Debug)]
+pub(crate) struct Share<'a> {
+    pub(crate) budget: &'a Budget,
+    /// The bytes of each [`Use`].
+    held: Cell<[usize; 3]>,
+    has_overdraft: Cell<bool>,
+    /// How long the connection has waited for its client since that last caught up.
+    waited: Cell<Duration>,
+}
+
+fn charge(held: [usize; 3]) -> usize {
+    held.iter().sum::<usize>().saturating_sub(OWN_BYTES)
+}
+
+impl<'a> Share<'a> {
+    pub(crate) fn new(budget: &'a Budget) -> Self {
+        Self {
+            budget,
+            held: Cell::default(),
+            has_overdraft: Cell::default(),
+            waited: Cell::default(),
+        }
+    }
+
+    /// Whether the connection holds any of the budget.
+    pub(crate) fn is_charged(&self) -> bool {
+        charge(self.held.get()) > 0
+    }
+
+    /// Raises the bytes of one use to `bytes`. Returns false if there is no room.
+    #[inline]
+    pub(crate) fn try_reserve(&self, what: Use, bytes: usize) -> bool {
+        let mut held = self.held.get();
+        if bytes <= held[what as usize] {
+            return true;
+        }
+        held[what as usize] = bytes;
+        self.change(held, false)
+    }
+
+    /// Like [`Share::try_reserve`], but waits for room.
+    #[inline]
+    pub(crate) async fn reserve(&self, what: Use, bytes: usize) {
+        if !self.try_reserve(what, bytes) {
+            Box::pin(self.wait_for_room(what, bytes)).await;
+        }
+    }
+
+    async fn wait_for_room(&self, what: Use, bytes: usize) {
+        let waiting = &self.budget.waiting;
+        waiting.send_modify(|count| *count += 1);
+        let _counted = OnDrop(|| waiting.send_modify(|count| *count -= 1));
+        loop {
+            let freed = self.budget.freed.notified();
+            if self.try_reserve(what, bytes) {
+                return;
+            }
+            freed.await;
+        }
+    }
+
+    /// Records the bytes that each use has now, whether or not there is room.
+    pub(crate) fn settle(&self, held: [usize; 3]) {
+        self.change(held, true);
+    }
+
+    fn change(&self, held: [usize; 3], is_taken: bool) -> bool {
+        let (before, after) = (charge(self.held.get()), charge(held));
+        if before != after {
+            let (mut account, had_overdraft) = (self.budget.account(), self.has_overdraft.get());
+            let others = account.used - if had_overdraft { 0 } else { before };
+            let fits = after == 0 || others + after <= self.budget.limit;
+            let overdraws = !fits && (had_overdraft || account.overdraft == 0);
+            if !(fits || overdraws || is_taken) {
+                return false;
+            }
+            account.used = others + if overdraws { 0 } else { after };
+            if overdraws || had_overdraft {
+                account.overdraft = if overdraws { after } else { 0 };
+            }
+            drop(account);
+            self.has_overdraft.set(overdraws);
+            if after < before || overdraws != had_overdraft {
+                self.budget.freed.notify_waiters();
+            }
+        }
+        self.held.set(held);
+        true
+    }
+
+    /// Runs while the connection waits for its client. It ends when these waits have lasted too
+    /// long, and another connection needs the memory.
+    pub(crate) async fn overdue(&self) {
+        let began = Instant::now();
+        let _counted = OnDrop(|| self.waited.set(self.waited.get() + began.elapsed()));
+        sleep(SLOW_CLIENT_GRACE.saturating_sub(self.waited.get())).await;
+        loop {
+            self.budget.shortage().await;
+            if self.is_charged() {
+                return;
+            }
+            sleep(SLOW_CLIENT_GRACE).await;
+        }
+    }
+
+    /// Forgets the waits for the client, which has caught up.
+    pub(crate) fn forgive(&self) {
+        self.waited.take();
+    }
+}
+
+impl Drop for Share<'_> {
+    fn drop(&mut self) {
+        self.settle([0; 3]);
+    }
+}
+
+struct OnDrop<F: FnMut()>(F);
+
+impl<F: FnMut()> Drop for OnDrop<F> {
+    fn drop(&mut self) {
+        (self.0)();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    /// I-12.
+    #[test]
+    fn only_one_connection_exceeds_the_budget() {
+        let budget = Budget::new(100);
+        let [first, large, last] = [(); 3].map(|()| Share::new(&budget));
+        assert!(first.try_reserve(Use::Input, OWN_BYTES + 60));
+        assert!(large.try_reserve(Use::Output, OWN_BYTES + 1000));
+        assert!(last.try_reserve(Use::Output, OWN_BYTES + 40));
+        let mut more = Box::pin(last.reserve(Use::Input, 1));
+        assert_eq!(((&mut more).now_or_never(), budget.waiting()), (None, 1));
+        assert!(large.try_reserve(Use::Input, 1000));
+        assert_eq!(budget.used(), 2100);
+        drop(large);
+        assert_eq!((more.now_or_never(), budget.waiting()), (Some(()), 0));
+        drop((first, last));
+        assert_eq!(budget.used(), 0);
+    }
+}
