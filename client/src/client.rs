@@ -296,7 +296,7 @@ impl Client {
                 let request = CatalogueRequest::GetMap { table };
                 let map = self.0.cluster.ask_map(request, deadline).await?;
                 let copies = options.replicas.unwrap_or(1);
-                check_same(&self.0.open(&map)?.map(), &spec, copies)?;
+                check_same(&self.0.open(&map)?.map(), &spec, (copies, options.padded))?;
                 map
             }
             map => {

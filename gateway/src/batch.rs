@@ -15,7 +15,9 @@ use crate::call::{Call, Kind};
 use crate::command::RowCommand;
 use crate::failure::Failure;
 use crate::info::Count;
-use crate::limits::{BATCH_BYTES, KEPT_BUFFER_BYTES, KEY_BYTES, ROW_BYTES_MAX, TABLES_AT_ONCE};
+use crate::limits::{
+    BATCH_BYTES, KEPT_BUFFER_BYTES, KEY_BYTES, ROW_BYTES_MAX, STAGES_MAX, TABLES_AT_ONCE,
+};
 use crate::reply::Replies;
 use crate::request::Request;
 use crate::tables::{Tables, Target};
@@ -87,8 +89,9 @@ pub(crate) struct Batch {
 
 impl Batch {
     /// Whether the batch must run before it takes another command.
-    pub(crate) const fn is_full(&self) -> bool {
-        self.bytes >= BATCH_BYTES || self.groups.len() >= TABLES_AT_ONCE
+    pub(crate) fn is_full(&self) -> bool {
+        let is_deep = self.groups.iter().any(|g| g.stages.len() >= STAGES_MAX);
+        self.bytes >= BATCH_BYTES || self.groups.len() >= TABLES_AT_ONCE || is_deep
     }
 
     /// The memory that an empty batch keeps.
@@ -152,17 +155,12 @@ impl Batch {
                 .flatten();
             let (name, rest) = tables.keys.split(whole)?;
             let is_named = |group: &Group| group.target.name.as_bytes() == name;
-            let known = self.groups.iter().position(is_named);
-            let group = known.unwrap_or(self.groups.len());
+            let group = match self.groups.iter().position(is_named) {
+                Some(known) => known,
+                None => self.group_of(tables.get(name).await?),
+            };
             if group == groups_max {
                 return Err(format!("a command names at most {TABLES_AT_ONCE} tables").into());
-            }
-            if known.is_none() {
-                self.groups.push(Group {
-                    target: tables.get(name).await?,
-                    stages: std::mem::take(&mut self.spare),
-                    last: HashMap::new(),
-                });
             }
             let target = &self.groups[group].target;
             bytes += size_of::<u64>() + target.row_bytes;
@@ -187,6 +185,20 @@ impl Batch {
             });
         }
         Ok(bytes + id_bytes)
+    }
+
+    /// The group of a table, which may be there under another name.
+    fn group_of(&mut self, target: Rc<Target>) -> usize {
+        let is_same = |group: &Group| group.target.table.id() == target.table.id();
+        self.groups.iter().position(is_same).unwrap_or_else(|| {
+            let (stages, last) = (std::mem::take(&mut self.spare), HashMap::new());
+            self.groups.push(Group {
+                target,
+                stages,
+                last,
+            });
+            self.groups.len() - 1
+        })
     }
 
     /// Makes the calls, and writes the replies of all commands.
@@ -314,6 +326,10 @@ impl Group {
                 None if count > 1 => {
                     let calls = calls.map(|(kind, call)| call.run(kind, target, tables));
                     Box::pin(together(calls)).await;
+                    let [_, assign, delete] = stage;
+                    if assign.lacked_room && !delete.keys.is_empty() {
+                        Box::pin(assign.assign_singly(true, target, tables)).await;
+                    }
                 }
                 None => {
                     if let Some((kind, call)) = calls.next() {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
-use crate::limits::{OWN_BYTES, SLOW_CLIENT_GRACE};
+use crate::limits::{OWN_BYTES, SLOW_CLIENT_BYTES_PER_S, SLOW_CLIENT_GRACE};
 
 #[derive(Debug)]
 pub(crate) struct Budget {
@@ -78,6 +78,8 @@ pub(crate) struct Share<'a> {
     has_overdraft: Cell<bool>,
     /// How long the connection has waited for its client since that last caught up.
     waited: Cell<Duration>,
+    /// The start of the present wait, as far as `waited` does not have it.
+    waits_since: Cell<Option<Instant>>,
 }
 
 fn charge(held: [usize; 3]) -> usize {
@@ -91,6 +93,7 @@ impl<'a> Share<'a> {
             held: Cell::default(),
             has_overdraft: Cell::default(),
             waited: Cell::default(),
+            waits_since: Cell::default(),
         }
     }
 
@@ -163,16 +166,36 @@ impl<'a> Share<'a> {
     /// Runs while the connection waits for its client. It ends when these waits have lasted too
     /// long, and another connection needs the memory.
     pub(crate) async fn overdue(&self) {
-        let began = Instant::now();
-        let _counted = OnDrop(|| self.waited.set(self.waited.get() + began.elapsed()));
-        sleep(SLOW_CLIENT_GRACE.saturating_sub(self.waited.get())).await;
+        self.waits_since.set(Some(Instant::now()));
+        let _counted = OnDrop(|| {
+            self.count_wait();
+            self.waits_since.take();
+        });
         loop {
+            sleep(SLOW_CLIENT_GRACE.saturating_sub(self.count_wait())).await;
             self.budget.shortage().await;
-            if self.is_charged() {
-                return;
+            match self.is_charged() {
+                true if self.count_wait() >= SLOW_CLIENT_GRACE => return,
+                true => {}
+                false => sleep(SLOW_CLIENT_GRACE).await,
             }
-            sleep(SLOW_CLIENT_GRACE).await;
         }
+    }
+
+    /// Adds the present wait to `waited`, and returns the sum.
+    fn count_wait(&self) -> Duration {
+        if let Some(since) = self.waits_since.get() {
+            let now = Instant::now();
+            self.waited.set(self.waited.get() + (now - since));
+            self.waits_since.set(Some(now));
+        }
+        self.waited.get()
+    }
+
+    /// Forgets as much of the waits as a client that is fast enough needs to move `bytes`.
+    pub(crate) fn credit(&self, bytes: usize) {
+        let earned = Duration::from_micros(bytes as u64 * 1_000_000 / SLOW_CLIENT_BYTES_PER_S);
+        self.waited.set(self.count_wait().saturating_sub(earned));
     }
 
     /// Forgets the waits for the client, which has caught up.
@@ -217,5 +240,16 @@ mod tests {
         assert_eq!((more.now_or_never(), budget.waiting()), (Some(()), 0));
         drop((first, last));
         assert_eq!(budget.used(), 0);
+    }
+
+    #[test]
+    fn a_client_that_moves_bytes_steadily_is_not_slow() {
+        let budget = Budget::new(100);
+        let share = Share::new(&budget);
+        share.waited.set(SLOW_CLIENT_GRACE);
+        share.credit(1);
+        assert!(share.count_wait() > SLOW_CLIENT_GRACE / 2);
+        share.credit(60 << 20);
+        assert_eq!(share.count_wait(), Duration::ZERO);
     }
 }

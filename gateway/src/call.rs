@@ -30,6 +30,8 @@ pub(crate) struct Call {
     pub(crate) rows: Vec<u8>,
     /// For each assigned key, the number of its command and whether a later one reads its row.
     pub(crate) writers: Vec<(usize, bool)>,
+    /// Whether keys were refused that may fit after a delete, as at a limit or a quota.
+    pub(crate) lacked_room: bool,
     statuses: Vec<Status>,
     had_rows: Vec<Option<bool>>,
     /// Why each key has failed. It is empty if none has.
@@ -46,6 +48,7 @@ impl Call {
         self.writers.clear();
         self.failures.clear();
         self.unchanged.clear();
+        self.lacked_room = false;
     }
 
     pub(crate) const fn held_bytes(&self) -> usize {
@@ -83,7 +86,9 @@ impl Call {
         let Err(error) = outcome else { return };
         self.fail(kind, &error);
         if kind == Kind::Assign && !Failure::from(&error).is_transient {
-            self.assign_singly(is_about_keys(&error), target, tables)
+            let is_shared = self.writers.first().map(|w| w.0) != self.writers.last().map(|w| w.0);
+            self.lacked_room = is_about_keys(&error);
+            self.assign_singly(self.lacked_room && is_shared, target, tables)
                 .await;
         }
     }
@@ -171,10 +176,10 @@ impl Call {
     /// Goes through the commands of a refused assignment in their order. With `repeats` it sends
     /// the failed keys of each alone, because the refusal may be due to another command. A read of
     /// a row that stays refused needs the row that the table has.
-    async fn assign_singly(&mut self, repeats: bool, target: &Target, tables: &Tables) {
+    pub(crate) async fn assign_singly(&mut self, repeats: bool, target: &Target, tables: &Tables) {
         let failed = (0..self.keys.len()).filter(|at| self.failures[*at].is_some());
         let (failed, writers) = (Vec::from_iter(failed), self.writers.clone());
-        let repeats = repeats && writers[0].0 != writers[writers.len() - 1].0;
+        self.unchanged.clear();
         for own in failed.chunk_by(|a, b| writers[*a].0 == writers[*b].0) {
             if repeats {
                 let push = self.alone(Kind::Assign, own, target, tables).await;

@@ -130,6 +130,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
         if !replies.is_empty() && !is_behind {
             share.forgive();
         }
+        // A client that never pauses is never seen idle.
+        let is_late = (*self.draining.borrow()).is_some_and(|at| at.elapsed() >= DRAIN_BUSY);
+        session.has_ended |= is_late && is_drained && !replies.is_empty() && !is_behind;
         session.replies.bytes.clear();
         self.settle(session, KEPT_BUFFER_BYTES);
         if session.has_ended || !is_drained || self.input.len() > before {
@@ -174,6 +177,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
 
     fn count(&mut self, received: usize) {
         self.counters.add(Count::InputBytes, received as u64);
+        self.share.credit(received);
         self.has_hung_up = received == 0;
     }
 
@@ -229,6 +233,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
                         return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
                     }
                     (bytes, stall) = (&bytes[sent..], None);
+                    share.credit(sent);
                     continue;
                 }
                 if self.has_hung_up || self.input.len() - self.first >= waiting_max {

@@ -103,9 +103,9 @@ impl<'a> Scan<'a> {
         Ok(scan)
     }
 
-    /// The memory that the keys and the reply may take.
+    /// The memory that the keys, the reply and the rows of one step may take.
     pub(crate) const fn bytes_max(&self) -> usize {
-        2 * self.count * ID_BYTES_MAX
+        3 * self.count * ID_BYTES_MAX
     }
 
     pub(crate) async fn answer(
@@ -215,7 +215,9 @@ impl<'a> Scan<'a> {
         if scan.position().map(|(_, mark)| check_of(table.id, mark)) != Some(self.cursor.check) {
             scan.restart_shard();
         }
-        if let Some(rows) = scan.next(self.count as u32).await? {
+        // Nodes send whole rows with the keys.
+        let rows = (self.count * ID_BYTES_MAX / target.row_bytes).min(self.count);
+        if let Some(rows) = scan.next(rows.max(1) as u32).await? {
             self.count = self.count.saturating_sub(rows.keys.len());
             self.collect(table, rows, tables);
         }

@@ -44,6 +44,12 @@ pub const KEY_BYTES: usize = 128;
 /// How long a connection may hold memory for a slow client before it is closed for one that waits.
 pub const SLOW_CLIENT_GRACE: Duration = Duration::from_secs(3);
 
+/// A client that sends or reads at least this fast is not slow, however long it takes.
+pub(crate) const SLOW_CLIENT_BYTES_PER_S: u64 = 1 << 20;
+
+/// The calls of one batch that follow each other on a table. Each takes a round trip and memory.
+pub(crate) const STAGES_MAX: usize = 64;
+
 /// The rows that a `SCAN` without `COUNT` looks at. Each call takes round trips to a node, so it is
 /// more than in Redis.
 pub const SCAN_COUNT_DEFAULT: usize = 100;

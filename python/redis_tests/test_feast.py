@@ -135,3 +135,6 @@ def test_versions_have_their_own_features_and_config_is_relative(cluster, name, 
     materialize(20)
     materialize(30, version="v0")
     assert [*map(feature, ["stats:trips", "stats:rate", "stats@v0:trips"])] == [21, 0.25, 31]
+    apply(store, file, ["rate"])
+    apply(store, file, ["trips"])
+    assert feature("stats:trips") != 11

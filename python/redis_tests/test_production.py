@@ -135,6 +135,37 @@ def test_scan_and_dbsize_see_every_key_once(cluster, name, gateway):
         assert sorted(scan()) == sorted(keys[150:])
 
 
+def test_a_delete_makes_room_and_two_names_keep_one_order(cluster, name, gateway):
+    byte_table(cluster, name, 1, max_rows=1, shards=1)
+    port = gateway("--map", f"a:={name}", f"b:=default/{name}")
+    assert exchange(port, b"SET a:0 x\r\n") == b"+OK\r\n" * 2
+    for key in range(20):
+        replies = exchange(port, b"DEL a:%d\r\nSET a:%d y\r\nGET b:%d\r\n" % (key, key + 1, key + 1))
+        assert replies == b":1\r\n+OK\r\n$1\r\ny\r\n+OK\r\n"
+    with pytest.raises(mneme.InvalidError, match="padded"):
+        byte_table(cluster, f"{name}p", 8)
+        byte_table(cluster, f"{name}p", 8, padded=True, exist_ok=True)
+
+
+def test_a_client_that_never_pauses_is_drained(cluster, name, gateway):
+    byte_table(cluster, name, 1)
+    with connect(gateway()) as busy, concurrent.futures.ThreadPoolExecutor() as pool:
+        command = f"SET {name}:1 x\r\n".encode()
+        busy.sendall(command)
+        receive(busy, b"+OK\r\n")
+
+        def send():
+            with contextlib.suppress(OSError):
+                while gateway.process.poll() is None:
+                    busy.sendall(command)
+
+        pool.submit(send)
+        gateway.process.terminate()
+        replies = b"".join(iter(lambda: busy.recv(1 << 16), b""))
+        assert replies == b"+OK\r\n" * (len(replies) // 5)
+        assert gateway.process.wait(8) == 0
+
+
 def test_a_table_records_that_it_is_padded(cluster, name, gateway, tmp_path):
     table = byte_table(cluster, name, 8)
     with redis.Redis(port=gateway("--map", f"late:={name}late", f"={name}")) as running:

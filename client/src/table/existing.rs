@@ -5,13 +5,20 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Optimizer, TableKind, TableSpec};
 
 /// Refuses the first setting in which the tables differ, of those that are fixed at creation.
-pub(crate) fn check_same(found: &TableMap, wanted: &TableSpec, copies: u32) -> Result<(), Refusal> {
+pub(crate) fn check_same(
+    found: &TableMap,
+    wanted: &TableSpec,
+    (copies, padded): (u32, bool),
+) -> Result<(), Refusal> {
     let shards = match wanted.shards {
         0 => found.spec.shards,
         shards => shards,
     };
     let has = settings(&found.spec, found.spec.shards, found.options.copies());
-    let mut pairs = has.into_iter().zip(settings(wanted, shards, copies));
+    let padding = [found.options.padded, found.options.padded || padded];
+    let [has_padding, wants_padding] = padding.map(|is| ("padded", is.to_string()));
+    let pairs = has.into_iter().zip(settings(wanted, shards, copies));
+    let mut pairs = pairs.chain([(has_padding, wants_padding)]);
     let Some(((field, has), (_, wants))) = pairs.find(|(has, wants)| has != wants) else {
         return Ok(());
     };

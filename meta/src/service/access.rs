@@ -9,7 +9,6 @@ use mneme_proto::control::{CatalogueRequest, Change, TableRef};
 use mneme_proto::grant::Level;
 use mneme_proto::ids::{NodeId, TableId};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::table_options::TableOptions;
 use mneme_proto::tenant::TenantRequest;
 
 use crate::service::caller::Caller;
@@ -193,14 +192,8 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         }
         Ask::BeginLoad { table, .. } | Ask::ReleasePrevious { table } => Rule::NewVersion(table),
         Ask::Publish { table, .. } => Rule::Publish(*table),
-        Ask::SetTable { table, options } => match &options[..] {
-            // Whoever writes the rows decides their form.
-            [(name, value)] if name == TableOptions::PADDED && value == "true" => {
-                Rule::Table(table, Level::Write)
-            }
-            _ => Rule::Table(table, Level::Admin),
-        },
         Ask::DropTable { table }
+        | Ask::SetTable { table, .. }
         | Ask::ResetTable { table }
         | Ask::RestoreMutable { table }
         | Ask::ReleaseMutable { table }

@@ -68,6 +68,8 @@ class _Row(NamedTuple):
     event_us: int
     #: The protobuf of each feature, by the hash of its name.
     values: dict[bytes, bytes]
+    #: Whether it is the row from before versions were on.
+    is_inherited: bool = False
 
     @classmethod
     def read(cls, row: bytes) -> Optional[_Row]:
@@ -131,6 +133,10 @@ def _find(table: Table, digests: Sequence[bytes]) -> list[Optional[_Row]]:
     return [_Row.read(row.tobytes()) for row in rows]
 
 
+def _of_version(digest: bytes, version: int) -> bytes:
+    return hashlib.sha256(b"%s@v%d" % (digest, version)).digest()
+
+
 def _key(digest: bytes) -> int:
     return int.from_bytes(digest[:8], "little")
 
@@ -140,17 +146,23 @@ def _pull(
 ) -> tuple[list[int], list[bytes], list[Optional[_Row]]]:
     """The key of each entity's row, the digest that tells it from others of that key, and the row.
 
-    Until a version has a row of its own for an entity, it has the one from before versions were on.
+    Until a version or an earlier one has a row for an entity, it has the one from before versions
+    were on.
     """
     form, version = config.entity_key_serialization_version, _version(config, view)
     plain = own = [hashlib.sha256(serialize_entity_key(key, form)).digest() for key in entities]
     if version is not None:
-        own = [hashlib.sha256(b"%s@v%d" % (digest, version)).digest() for digest in plain]
+        own = [_of_version(digest, version) for digest in plain]
     rows = _find(table, own)
     if version is not None and (absent := [at for at, row in enumerate(rows) if row is None]):
-        for at, row in zip(absent, _find(table, [plain[at] for at in absent])):
-            if row is not None and row.digest == plain[at][8:24]:
-                rows[at] = row._replace(digest=own[at][8:24])
+        found = zip(absent, _find(table, [plain[at] for at in absent]))
+        old = {at: row for at, row in found if row is not None and row.digest == plain[at][8:24]}
+        for earlier in range(version):
+            if old:
+                newer = _find(table, [_of_version(plain[at], earlier) for at in old])
+                old = {at: row for (at, row), new in zip(old.items(), newer) if new is None}
+        for at, row in old.items():
+            rows[at] = row._replace(digest=own[at][8:24], is_inherited=True)
     return [_key(digest) for digest in own], [digest[8:24] for digest in own], rows
 
 
@@ -171,11 +183,15 @@ def _write(table: Table, config: Any, view: Any, data: Sequence[Any]) -> None:
         event_us, before = _microseconds(time), rows[key]
         if before is not None and before.digest != digest:
             raise InvalidError(f"view '{view.name}': another entity has the row of {entity}")
-        if before is not None and before.event_us > event_us:
-            continue
         kept = {k: v for k, v in before.values.items() if k in known} if before else {}
-        kept.update((_hash(name), value.SerializeToString()) for name, value in values.items())
-        row = rows[key] = changed[key] = _Row(digest, event_us, kept)
+        new = {_hash(name): value.SerializeToString() for name, value in values.items()}
+        if before is None or before.event_us <= event_us:
+            row = _Row(digest, event_us, {**kept, **new})
+        elif before.is_inherited:
+            row = _Row(digest, before.event_us, {**new, **kept})
+        else:
+            continue
+        rows[key] = changed[key] = row
         if row.size() > table.dim:
             raise InvalidError(
                 f"view '{view.name}': an entity's features take {row.size()} B, and a row of table "
