@@ -211,7 +211,7 @@ fn a_rebuild_takes_from_a_backup_what_nodes_do_not_record() {
     copy(&fleet, "n0/tables/1", "dropped");
     fleet.start_again(0).line("ready");
     fleet.ok("table drop dropped");
-    fleet.ok("tenant create red --max-tables 3");
+    fleet.ok("tenant create red --max-tables 3 --admin ann --admin bob");
     fleet.ok(&format!(
         "repository add shelf {}",
         fleet.path("certs").display()
@@ -223,6 +223,7 @@ fn a_rebuild_takes_from_a_backup_what_nodes_do_not_record() {
         "catalogue backup client.toml",
         &["client.toml", "not replaced"],
     );
+    fleet.ok("tenant set red --remove-admin bob");
     fleet.ok(&format!("table create red/newer {ROW}"));
     add(&fleet, "red/newer");
     fleet.ok("grant red/newer red/ann read");
@@ -246,6 +247,7 @@ fn a_rebuild_takes_from_a_backup_what_nodes_do_not_record() {
         1
     );
     assert_eq!(fleet.ok("cluster show")["repair_after_s"], 7.0);
+    assert_eq!(fleet.client().tenant("red").unwrap().admins, ["ann"]);
     let shown = |what| fleet.mneme().ok(&[what, "list"]).stdout;
     assert!(shown("repository").contains("shelf") && shown("tenant").contains("red"));
     wait_until(SOON, "files aside", || {

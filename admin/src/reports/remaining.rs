@@ -193,7 +193,7 @@ impl Search<'_> {
         if !views.is_empty() {
             self.lines.push(format!(
                 "open views, whose memory can be read until they are closed or `mneme grant TABLE \
-                 NAME none --hard --force` ends them: {}",
+                 NAME none --hard --force` ends the table's views, also those of other clients: {}",
                 holders_text(&views)
             ));
         }

@@ -232,11 +232,14 @@ impl Snapshots {
                 },
             )
         };
-        // The nodes may run as different users, of whom only the owner succeeds.
+        // The nodes may run as different users. The directory's owner goes first, and then each
+        // shares its own files.
         let others = 1..self.executors();
-        others
-            .fold(share(0), |shared, turn| shared.or_else(|_| share(turn)))
-            .map(drop)
+        (others.clone()).fold(share(0), |shared, turn| shared.or_else(|_| share(turn)))?;
+        if !others.is_empty() {
+            (0..others.end).for_each(|turn| drop(share(turn)));
+        }
+        Ok(())
     }
 
     /// Deletes snapshots. Files that other snapshots need stay until those are deleted too.

@@ -6,6 +6,7 @@
 use mneme_proto::control::{CatalogueRequest, TableRef};
 use mneme_proto::grant::{AUDIT_TARGET, Level};
 use mneme_proto::maintenance::Maintenance;
+use mneme_proto::refusal::Refusal;
 use mneme_proto::repository::{RepositoryChange, normal_url};
 use mneme_proto::table_options::TableOptions;
 use mneme_proto::tenant::{TenantEdit, TenantRequest};
@@ -154,6 +155,10 @@ pub(super) fn log(peer: &Caller, what: &str, answer: &Answer) {
         Ok(_) => return tracing::info!(target: AUDIT_TARGET, "{peer} {what}"),
         Err(Declined::NotLeader(_)) => "this member could not confirm that it leads".into(),
         Err(Declined::Refused(refusal)) if refusal.is_transient() => refusal.to_string(),
+        // The command has taken effect, and a node has failed to follow it.
+        Err(Declined::Refused(failed @ (Refusal::ShardFailed { .. } | Refusal::NoNodes))) => {
+            failed.to_string()
+        }
         Err(Declined::Refused(_)) => return,
     };
     tracing::info!(target: AUDIT_TARGET, "{peer} may have {what}: {doubt}");

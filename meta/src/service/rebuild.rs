@@ -12,6 +12,7 @@ use mneme_proto::ids::NodeId;
 use mneme_proto::lineage::{self, Leader, Lineage};
 use mneme_proto::records::{NodeRecords, RebuildPlan, RememberedTable};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::tenant::ADMIN_PREFIX;
 use mneme_proto::version::CLUSTER_VERSION_FIRST;
 use tokio::time::{sleep, timeout};
 
@@ -143,6 +144,22 @@ pub(super) const fn is_about_history(request: &CatalogueRequest) -> bool {
             | Ask::Refuses { .. }
             | Ask::RejoinNode { .. }
     )
+}
+
+/// Takes the admins out of a backup whom a newer record of a table of their tenant no longer lists
+/// (I-13).
+fn drop_former_admins(backup: &mut CatalogueBackup, records: &[NodeRecords]) {
+    let tables = records.iter().flat_map(|node| &node.tables);
+    let newer = tables.map(|table| &table.record);
+    let newer = newer.filter(|record| record.revision > backup.lineage.revision);
+    for tenant in &mut backup.tenants {
+        let own = newer.clone().filter(|r| r.spec.tenant == tenant.name);
+        if let Some(newest) = own.max_by_key(|record| record.revision) {
+            let listed = newest.grants.iter();
+            let listed = listed.filter_map(|grant| grant.principal.strip_prefix(ADMIN_PREFIX));
+            (tenant.admins).retain(|admin| listed.clone().any(|listed| listed == admin));
+        }
+    }
 }
 
 impl Member {
@@ -293,9 +310,12 @@ impl Member {
         &self,
         records: &[NodeRecords],
         mut lineage: Lineage,
-        backup: Option<CatalogueBackup>,
+        mut backup: Option<CatalogueBackup>,
     ) -> Result<(Command, RebuildPlan), Refusal> {
         backup.iter().try_for_each(backup::check)?;
+        if let Some(backup) = &mut backup {
+            drop_former_admins(backup, records);
+        }
         let (rebuilt, plan) = plan_from(records, backup.as_ref())?;
         let version = self.view.read(|state| state.upkeep().version);
         let has_history = !lineage.leaders.is_empty();

@@ -4,6 +4,7 @@
 use mneme_net::Certificate;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::grant::AUDIT_TARGET;
+use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{PlaceRequest, PlaceResponse, SnapshotRequest, StoredFile};
 use mneme_snapshot::Manifest;
 
@@ -55,9 +56,26 @@ fn in_repository(request: &PlaceRequest) -> Option<String> {
         } => format!("opened snapshot {name} in"),
         PlaceRequest::Delete { .. } => "deleted snapshots in".into(),
         PlaceRequest::Prune { dry_run: false, .. } => "pruned snapshots in".into(),
-        PlaceRequest::Share { group } => format!("gave group {group} the files of"),
+        PlaceRequest::Share { group } => format!("shared with group {group} the files of"),
         _ => return None,
     })
+}
+
+/// Whether a request that fails may have changed files all the same.
+pub(super) const fn may_end_halfway(request: &NodeRequest) -> bool {
+    use PlaceRequest::{Delete, Prune, Share};
+    matches!(
+        request,
+        NodeRequest::Repository {
+            request: Delete { .. } | Prune { .. } | Share { .. },
+            ..
+        }
+    )
+}
+
+/// Logs that such a request has failed.
+pub(super) fn log_doubt(peer: &Certificate, what: &str, why: &Refusal) {
+    tracing::info!(target: AUDIT_TARGET, "{} may have {what}: {why}", peer.qualified());
 }
 
 /// Logs that `peer` has done what [`describe`] returned.

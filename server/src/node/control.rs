@@ -26,11 +26,14 @@ impl Node {
             known.map_or_else(|| format!("#{id}"), |table| table.spec.full_name())
         });
         let audited = audit::describe(&request, &table.unwrap_or_default());
-        let answer = self.work_on(peer, request).await?;
-        if let Some(what) = audited {
-            audit::log(peer, &what, &answer);
+        let may_end_halfway = audit::may_end_halfway(&request);
+        let answer = self.work_on(peer, request).await;
+        match (audited, &answer) {
+            (Some(what), Ok(answer)) => audit::log(peer, &what, answer),
+            (Some(what), Err(why)) if may_end_halfway => audit::log_doubt(peer, &what, why),
+            _ => {}
         }
-        Ok(answer)
+        answer
     }
 
     /// The name that a refusal suggests for a grant to `peer`.

@@ -1,7 +1,8 @@
 //! Who may read the files in a directory (I-13).
 //!
 //! They are private to their owner, unless the directory is *shared*: it has the set-group-ID bit,
-//! and its group may enter it. The directory thus holds the setting, and all its writers follow it.
+//! and its group but nobody else may enter it. The directory thus holds the setting, and all its
+//! writers follow it.
 
 use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind};
@@ -25,6 +26,12 @@ const MODE: u32 = 0o7777;
 /// The list of this host's groups.
 const GROUPS: &str = "/etc/group";
 
+/// Whether a directory of this mode is shared. One that is open to all, as those of projects and
+/// of Kubernetes volumes often are, says nothing about its group.
+const fn is_shared(mode: u32) -> bool {
+    mode & (SHARED | 0o001) == SHARED
+}
+
 /// The modes of what is created in one directory.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Modes {
@@ -35,7 +42,7 @@ pub(super) struct Modes {
 impl Modes {
     pub(super) fn of(root: &Path) -> io::Result<Self> {
         let mode = fs::metadata(root)?.mode();
-        let (file, folder) = match mode & SHARED == SHARED {
+        let (file, folder) = match is_shared(mode) {
             true => (SHARED_FILE, PRIVATE_FOLDER | (mode & SHARED_FOLDER)),
             false => (PRIVATE_FILE, PRIVATE_FOLDER),
         };
@@ -97,11 +104,11 @@ pub fn make_directory(path: &Path) -> io::Result<()> {
     parents.try_for_each(|parent| File::open(parent)?.sync_all())
 }
 
-/// Shares a directory, with the snapshots that it has, with a group of users. If it is shared with
-/// them already, what cannot be changed is passed over, so that each of them can repeat the call.
+/// Shares a directory, with the snapshots that it has, with a group of users. What belongs to
+/// another user is passed over, and that user repeats the call for it.
 pub(super) fn share(root: &Path, group: &str) -> io::Result<()> {
     let (gid, about) = (group_id(group)?, fs::metadata(root)?);
-    let was_shared = about.mode() & SHARED == SHARED && about.gid() == gid;
+    let was_shared = is_shared(about.mode()) && about.gid() == gid;
     let (mut own, mut foreign) = (Vec::new(), None);
     for folder in [DATA, ""].into_iter().filter(|f| root.join(f).exists()) {
         let entries = match fs::read_dir(root.join(folder)) {
@@ -127,11 +134,13 @@ pub(super) fn share(root: &Path, group: &str) -> io::Result<()> {
             return Err(io::Error::other(why));
         }
     }
+    let is_of_other = |path: &Path| path.metadata().is_ok_and(|own| own.uid() != about.uid());
+    let may_stay = |path: &Path| was_shared || is_of_other(path);
     for path in &own {
         match open_to(path, gid) {
             // A temporary file has got its name meanwhile.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
-            Err(error) if error.kind() == ErrorKind::PermissionDenied && was_shared => {}
+            Err(error) if error.kind() == ErrorKind::PermissionDenied && may_stay(path) => {}
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                 let why = format!("only its owner can share it, as a member of group '{group}'");
                 return Err(io::Error::new(error.kind(), why));

@@ -1,6 +1,6 @@
 //! Who has access, what remains when some is taken away, and what the audit log says (I-13).
 
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -212,7 +212,16 @@ fn snapshots_are_private_and_every_change_is_logged() {
     red.ok(&words("snapshot create t --to ./own/inner"));
     assert_modes(&own.join("inner"), 0o2770, 0o640);
 
+    // The directory of a project, which everybody may enter.
     std::fs::create_dir(&shared).unwrap();
+    std::fs::set_permissions(&shared, std::fs::Permissions::from_mode(0o2775)).unwrap();
+    let inner = shared.join("inner");
+    red.ok(&words(&format!(
+        "snapshot create t --to {}",
+        inner.display()
+    )));
+    assert_eq!(inner.metadata().unwrap().permissions().mode() & 0o77, 0);
+    std::fs::remove_dir_all(inner).unwrap();
     admin.ok(&words(&format!(
         "repository add r {} --group {group}",
         shared.display()
