@@ -124,7 +124,11 @@ def test_every_query_of_the_dashboard_returns_data(compose: Compose) -> None:
     # A misspelt metric would make an alert silent for ever.
     known = set(get_json(f"{prometheus}/label/__name__/values")["data"])
     texts = "".join((MONITORING / name).read_text() for name in ("alerts.yml", "dashboard.json"))
-    assert set(re.findall(r"\bmneme_\w+", texts)) - known <= {"mneme_refusals_total"}
+    # These have no series while nothing is wrong, so the reference must name them.
+    on_faults = {"mneme_refusals_total", "mneme_catalogue_node_problems"}
+    assert set(re.findall(r"\bmneme_\w+", texts)) - known <= on_faults
+    reference = (ROOT / "docs/reference/metrics.md").read_text()
+    assert all(f"`{name}`" in reference for name in on_faults)
 
 
 def rules(path: pathlib.Path) -> Any:
