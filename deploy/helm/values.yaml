@@ -98,6 +98,7 @@ resp:
   # A secret of the type kubernetes.io/tls, with a certificate that the Redis clients trust.
   tlsSecret: ""
   extraArgs: []
+  # A gateway has one thread for each core of its limit, or of its request if it has no limit.
   resources:
     requests: {cpu: "1", memory: 256Mi}
 

@@ -37,6 +37,12 @@ def render(values: str) -> list[dict]:
     return [found for found in yaml.safe_load_all(text) if found]
 
 
+def pod_of(objects: list[dict], component: str) -> dict:
+    named = (o for o in objects if o["metadata"]["name"] == f"other-mneme-{component}")
+    [pod] = (o["spec"]["template"]["spec"] for o in named if "template" in o.get("spec", {}))
+    return pod
+
+
 def test_the_chart_has_the_version_of_the_binary() -> None:
     version = run(MNEME, "--version").split()[1]
     assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == version
@@ -56,6 +62,23 @@ def test_the_chart_has_the_version_of_the_binary() -> None:
 def test_a_slip_in_the_values_is_named(values: str, word: str) -> None:
     done = subprocess.run(["helm", "template", CHART, "--set", values], capture_output=True)
     assert done.returncode == 1 and word in done.stderr.decode()
+
+
+@pytest.mark.parametrize(
+    ("values", "threads"),
+    [
+        ("resp.replicas=2", ["--threads=1"]),
+        ("resp.resources.requests.cpu=100m", ["--threads=1"]),
+        ("resp.resources.requests.cpu=2.5", ["--threads=3"]),
+        ("resp.resources.limits.cpu=4000m", ["--threads=4"]),
+        ("resp.extraArgs={--threads=7}", ["--threads=7"]),
+        ("resp.resources=null", []),
+    ],
+)
+def test_the_gateway_has_a_thread_for_each_core(values: str, threads: list[str]) -> None:
+    [gateway] = pod_of(render(f"{GATEWAY},{values}"), "resp")["containers"]
+    assert [word for word in gateway["args"] if "threads" in word] == threads
+    assert gateway["lifecycle"]["preStop"]["exec"]["command"][0] == "sleep"
 
 
 def test_certificates_as_cert_manager_issues_them_work(processes: Processes) -> None:

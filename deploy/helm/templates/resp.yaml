@@ -5,6 +5,9 @@
 {{- if not (and $resp.passwordSecret $resp.tlsSecret) -}}
 {{- fail "the Redis gateway needs resp.passwordSecret and resp.tlsSecret" -}}
 {{- end -}}
+{{- $resources := $resp.resources | default dict -}}
+{{- $cpu := dig "cpu" "" ($resources.limits | default dict) | default (dig "cpu" "" ($resources.requests | default dict)) | toString -}}
+{{- $cores := hasSuffix "m" $cpu | ternary 1000 1 | divf (trimSuffix "m" $cpu | float64) | ceil | int -}}
 apiVersion: v1
 kind: Service
 metadata:
@@ -50,6 +53,9 @@ spec:
             - --password-file=/etc/mneme/password/password
             - --tls-cert=/etc/mneme/tls/tls.crt
             - --tls-key=/etc/mneme/tls/tls.key
+            {{- if and $cores (not (join " " $resp.extraArgs | contains "--threads")) }}
+            - --threads={{ $cores }}
+            {{- end }}
             {{- range $prefix, $table := $resp.map }}
             - {{ printf "--map=%s=%s" $prefix $table | quote }}
             {{- end }}
@@ -64,6 +70,8 @@ spec:
           ports:
             - {name: resp, containerPort: 6379}
           readinessProbe: {tcpSocket: {port: resp}, periodSeconds: 5}
+          # The Service sends new connections here until every host has heard that the pod ends.
+          lifecycle: {preStop: {exec: {command: [sleep, "5"]}}}
           resources: {{ toJson $resp.resources }}
           volumeMounts:
             - {name: client, mountPath: /etc/mneme/client, readOnly: true}
