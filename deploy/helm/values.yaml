@@ -102,6 +102,11 @@ resp:
   resources:
     requests: {cpu: "1", memory: 256Mi}
 
+# The jobs that issue certificates and replace pods.
+jobs:
+  # The job that replaces pods gives up after this time. The next `helm upgrade` goes on from there.
+  updateDeadlineSeconds: 86400
+
 monitoring:
   # A PodMonitor for the Prometheus operator. Pods have the annotations prometheus.io/* in any case.
   podMonitor: false

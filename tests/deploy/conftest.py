@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 from containers import Network
+from kubernetes import Kubernetes
 from support import Processes
 
 
@@ -29,3 +30,9 @@ def processes(tmp_path: pathlib.Path) -> Iterator[Processes]:
 @pytest.fixture(scope="session")
 def network(tmp_path_factory: pytest.TempPathFactory) -> Network:
     return Network(tmp_path_factory.mktemp("network"))
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Kubernetes]:
+    with Processes(tmp_path_factory.mktemp("kubernetes")) as processes:
+        yield Kubernetes(processes)

@@ -10,6 +10,7 @@ import pathlib
 import shlex
 import shutil
 import tempfile
+import threading
 from typing import Any
 
 from support import MNEME, run
@@ -26,8 +27,10 @@ class Network:
     def __init__(self, folder: pathlib.Path) -> None:
         self.folder = folder
         self.hosts = folder / "hosts"
+        self.hosts.touch()
         self._addresses = {"localhost": "127.0.0.1"}
         self._count = 1
+        self._lock = threading.Lock()
         pathlib.Path("/run/netns").mkdir(exist_ok=True)
         run("mount", "-t", "tmpfs", "none", "/run/netns")
         run("ip", "link", "add", "bridge0", "address", "02:00:00:00:00:01", "type", "bridge")
@@ -36,8 +39,9 @@ class Network:
 
     def add(self, name: str) -> str:
         """Makes a host with a new address, which `name` stands for from now on."""
-        self._count += 1
-        address, link = f"10.74.0.{self._count}", f"host{self._count}"
+        with self._lock:
+            self._count += 1
+            address, link = f"10.74.0.{self._count}", f"host{self._count}"
         run("ip", "netns", "add", address)
         run("ip", "link", "add", link, "type", "veth", "peer", "name", "eth0", "netns", address)
         run("ip", "link", "set", link, "master", "bridge0", "up")
@@ -45,8 +49,10 @@ class Network:
         for device in ("lo", "eth0"):
             run("ip", "-n", address, "link", "set", device, "up")
         run("ip", "-n", address, "route", "add", "default", "via", GATEWAY)
-        self._addresses[name] = address
-        self.hosts.write_text("".join(f"{a} {n}\n" for n, a in self._addresses.items()))
+        # Containers read this file meanwhile, so it is never empty. It never gets shorter.
+        with self._lock, self.hosts.open("r+") as hosts:
+            self._addresses[name] = address
+            hosts.write("".join(f"{a} {n}\n" for n, a in self._addresses.items()))
         return address
 
 
@@ -58,6 +64,8 @@ class Container:
     environment: dict[str, str]
     #: By the path inside: the directory outside, and whether it is read-only.
     mounts: dict[str, tuple[pathlib.Path, bool]]
+    binary: pathlib.Path = MNEME
+    directory: str = "/"
 
     def command(self, *words: str) -> list[str]:
         """The command line that runs `words` in the container."""
@@ -69,8 +77,7 @@ class Container:
             (root / name).mkdir()
         (root / "var/run").symlink_to("../run")
         (root / "etc/nsswitch.conf").write_text("hosts: files\n")
-        programs = [MNEME, pathlib.Path(shutil.which("prometheus") or "prometheus")]
-        files = {f"/opt/bin/{program.name}": program for program in programs}
+        files = {"/opt/bin/mneme": self.binary, "/opt/bin/prometheus": shutil.which("prometheus")}
         files |= {"/etc/hosts": self.network.hosts}
         steps = []
         for inside, outside in files.items():
@@ -78,7 +85,7 @@ class Container:
             target.parent.mkdir(parents=True, exist_ok=True)
             target.touch()
             steps.append(["mount", "--bind", outside, target])
-        system = ("/usr", "/dev", "/proc", "/sys", "/etc/ssl")
+        system = ("/usr", "/dev", "/proc", "/sys", "/etc/alternatives", "/etc/ssl")
         mounts = {path: (pathlib.Path(path), False) for path in system} | self.mounts
         for inside, (outside, is_read_only) in mounts.items():
             (root / inside[1:]).mkdir(parents=True, exist_ok=True)
@@ -86,6 +93,7 @@ class Container:
             steps.append(["mount", "--rbind", "-o", mode, outside, root / inside[1:]])
         environment = {"PATH": "/opt/bin:/usr/bin:/usr/sbin", **self.environment}
         start = ["exec", "chroot", f"--userspec={self.user}:{self.user}", root, "env", "-i"]
+        start.append(f"--chdir={self.directory}")
         steps.append([*start, *(f"{name}={value}" for name, value in environment.items()), *words])
         script = "\n".join(shlex.join(map(str, step)) for step in steps)
         return ["ip", "netns", "exec", self.address, "sh", "-ec", script]

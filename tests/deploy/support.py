@@ -80,7 +80,7 @@ class Process:
         return wait_for(f"'{prefix}' in {self.log}", find).removeprefix(prefix).strip()
 
     def succeed(self) -> None:
-        assert self.child.wait(120) == 0, self.log.read_text()
+        assert self.child.wait(300) == 0, self.log.read_text()
 
     def stop(self, how: signal.Signals = signal.SIGKILL) -> None:
         if self.child.poll() is None:

@@ -1,21 +1,16 @@
-"""The Helm chart: a real API server takes its objects, and its pods form a cluster that serves."""
+"""The Helm chart's objects: what the values make of them, and that a real API server takes them."""
 
 from __future__ import annotations
 
-import pathlib
 import shlex
-import signal
 import subprocess
-from collections.abc import Iterator
 
 import pytest
 import yaml
-from containers import Network
-from kubernetes import ZONES, Kubernetes, Pod
-from support import MNEME, ROOT, Processes, get, run, wait_for
+from kubernetes import Kubernetes
+from release import CHART, GATEWAY
+from support import MNEME, ROOT, Processes, run
 
-CHART = ROOT / "deploy/helm"
-GATEWAY = "resp.enabled=true,resp.passwordSecret=password,resp.tlsSecret=tls"
 VARIANTS = [
     "members.replicas=3",
     "members.replicas=1,nodes.replicas=1,zoneLabel=,console.enabled=false",
@@ -24,12 +19,6 @@ VARIANTS = [
     "certificates.source=cert-manager,certificates.clients={trainer},monitoring.podMonitor=true",
     f"certificates.source=existing,nodes.storage.className=fast,{GATEWAY},resp.map.item:=items",
 ]
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory, network: Network) -> Iterator[Kubernetes]:
-    with Processes(tmp_path_factory.mktemp("kubernetes")) as processes:
-        yield Kubernetes(processes, network)
 
 
 def render(values: str) -> list[dict]:
@@ -111,81 +100,3 @@ def test_the_api_server_accepts_the_objects(cluster: Kubernetes, values: str) ->
     objects = [found for found in render(values) if found["apiVersion"] not in foreign]
     check = ["kubectl", "create", "--dry-run=server", "--validate=strict", "--warnings-as-errors"]
     run(*check, "-f", "-", input=yaml.safe_dump_all(objects))
-
-
-def make_secrets_of_the_gateway(folder: pathlib.Path) -> None:
-    files = ["-keyout", folder / "tls.key", "-out", folder / "tls.crt"]
-    run("openssl", "req", "-x509", "-nodes", "-newkey", "rsa", "-subj", "/CN=localhost", *files)
-    pair = [f"--cert={folder}/tls.crt", f"--key={folder}/tls.key"]
-    run("kubectl", "create", "secret", "tls", "tls", *pair)
-    run("kubectl", "create", "secret", "generic", "password", "--from-literal=password=open-sesame")
-
-
-def test_the_pods_serve_through_an_update_and_a_lost_disk(cluster: Kubernetes) -> None:
-    make_secrets_of_the_gateway(cluster.folder)
-    values = f"nodes.memory=256Mi,nodes.cores=1,nodes.socketDir=/run/mneme,{GATEWAY}"
-    release = ["mneme", CHART, "--set", values]
-    cluster.helm("install", *release)
-    sets, deployments = cluster.all("statefulsets"), cluster.all("deployments")
-    nodes, members = (
-        [Pod(cluster, sets[name], f"{name}-{at}", host) for at, host in enumerate(ZONES)]
-        for name in ("mneme-node", "mneme-meta")
-    )
-    console = Pod(cluster, deployments["mneme-console"], "console")
-    for pod in members + nodes:
-        wait_for(f"{pod.name} to be ready", pod.probe)
-        assert pod.probe("livenessProbe")
-    mneme = console.container.mneme
-    status = mneme("status")
-    domains = {node["name"]: node["domain"] for node in status["nodes"]}
-    assert [domains[node.name] for node in nodes] == ["zone-a", "zone-b", "host-2"]
-    url = console.process.line("ready url=")
-    assert "<title>mneme" in run(*console.container.command("curl", "--silent", "--fail", url))
-
-    mneme("table create t --kind dense --rows 6000 --dtype f32 --dim 16 --shards 4 --replicas 2")
-    keys = ",".join(str(key) for key in range(0, 6000, 127))
-    push = f"push t --mode add --keys {keys} --values '{[[1] * 16] * 48}'"
-    mneme(push)
-    mneme("grant t resp read")
-    gateway = Pod(cluster, deployments["mneme-resp"], "resp")
-    gateway.process.line("ready")
-    redis = ["openssl", "s_client", "-quiet", "-connect", f"{gateway.address}:6379"]
-    assert run(*redis, input="AUTH open-sesame\r\nEXISTS t:0\r\nQUIT\r\n").split()[:2] == [
-        "+OK",
-        ":1",
-    ]
-    gateway.process.stop()
-
-    # A rolling update. A push while a node is away takes its copies out of their sets.
-    mneme("cluster set --copy-bandwidth 64KiB")
-    for node in reversed(nodes):
-        node.process.stop(signal.SIGTERM)
-        mneme(f"{push} --deadline 30s")
-        node.start()
-        wait_for(
-            "the node to serve", lambda n=node: get(f"http://{n.address}:7481/readyz")[0] == 200
-        )
-        if node is nodes[-1]:
-            assert not node.probe(), "its copies cannot be back yet"
-            mneme("cluster set --copy-bandwidth 64MiB")
-        wait_for("its copies", node.probe)
-        assert mneme("table describe t")["under_replicated_shards"] == 0
-    assert [row["values"][0] for row in mneme(f"pull t --keys {keys}")["rows"]] == [4] * 48
-
-    # The member that founded the cluster comes back without its disk, and founds no other.
-    members[0].lose_disk()
-    members[0].start()
-    wait_for("its request", lambda: "mneme meta add 1" in members[0].process.log.read_text())
-    assert not members[0].probe()
-    mneme("meta add 1")
-    wait_for("the member", members[0].probe)
-    assert mneme("status")["cluster"] == status["cluster"]
-
-    before = cluster.all("secrets")
-    cluster.helm("upgrade", *release, "--set", "nodes.replicas=4")
-    after = cluster.all("secrets")
-    assert after["mneme-authority"]["data"] == before["mneme-authority"]["data"]
-    assert after["mneme-admin"]["data"] != before["mneme-admin"]["data"]
-    grown = cluster.all("statefulsets")["mneme-node"]
-    assert grown["spec"]["template"] == sets["mneme-node"]["spec"]["template"], "pods would restart"
-    wait_for("the new node", Pod(cluster, grown, "mneme-node-3").probe)

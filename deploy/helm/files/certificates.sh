@@ -1,21 +1,15 @@
 # Issues a certificate for each argument SECRET:ROLE:NAME, and stores it in that secret. The
-# authority is made once, and kept in the secret $AUTHORITY_SECRET.
-account=/var/run/secrets/kubernetes.io/serviceaccount
-host=$KUBERNETES_SERVICE_HOST
-case $host in *:*) host="[$host]" ;; esac
-secrets="https://""$host:$KUBERNETES_SERVICE_PORT/api/v1/namespaces/$POD_NAMESPACE/secrets"
-work=/run/mneme-work
-printf 'Authorization: Bearer %s\n' "$(cat $account/token)" >$work/header
+# authority is made once, and kept in the secret $NAME-authority.
+authority_secret=$NAME-authority
+secrets=/api/v1/namespaces/$POD_NAMESPACE/secrets
 
-# Sends the file `secret` with the method $1 to the URL $2, and prints the HTTP status.
+# Sends the file `secret` with the method $1 to the path $2.
 send() {
-    curl --silent --show-error --retry 5 --cacert $account/ca.crt --header @$work/header \
-        --header 'Content-Type: application/json' --request "$1" --data-binary @$work/secret \
-        --output $work/answer --write-out '%{http_code}' "$2"
+    api "$1" "$2" --retry 5 --data-binary @$work/secret
 }
 
 fail() {
-    echo "secret $1 was not stored: $(cat $work/answer)" >&2
+    echo "secret $1 was not stored: $(refusal)" >&2
     exit 1
 }
 
@@ -34,9 +28,10 @@ if [ ! -e $authority/ca.key ]; then
     authority=$work/authority
     rm -rf $authority
     mneme cert init $authority
-    describe "$AUTHORITY_SECRET" $authority/ca.pem $authority/ca.key
+    describe "$authority_secret" $authority/ca.pem $authority/ca.key
     # An authority that exists is never replaced. The job's next pod mounts it.
-    [ "$(send POST "$secrets")" = 201 ] || fail "$AUTHORITY_SECRET"
+    send POST "$secrets"
+    [ "$status" = 201 ] || fail "$authority_secret"
 fi
 
 for principal in "$@"; do
@@ -44,7 +39,7 @@ for principal in "$@"; do
     out=$work/$secret
     mneme cert issue "$name" --role "${role%:*}" --days "$DAYS" --authority $authority --out "$out"
     describe "$secret" "$out/cert.pem" "$out/key.pem"
-    status=$(send POST "$secrets")
-    [ "$status" != 409 ] || status=$(send PUT "$secrets/$secret")
+    send POST "$secrets"
+    [ "$status" != 409 ] || send PUT "$secrets/$secret"
     case $status in 200 | 201) ;; *) fail "$secret" ;; esac
 done

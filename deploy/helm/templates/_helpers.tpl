@@ -120,6 +120,73 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end }}
 
+{{/* The command that runs a script of the folder `files`. Takes (list $ NAME). */}}
+{{- define "mneme.script" -}}
+command:
+  - /bin/sh
+  - -euc
+  - |
+    {{- (first .).Files.Get "files/api.sh" | trim | nindent 4 }}
+    {{- printf "files/%s.sh" (last .) | (first .).Files.Get | trim | nindent 4 }}
+  - {{ last . }}
+{{- end }}
+
+{{/*
+A job's account, and its role. The role's rules must follow. Takes (list $ ANNOTATIONS COMPONENT).
+*/}}
+{{- define "mneme.jobAccount" -}}
+{{- $name := printf "%s-%s" (include "mneme.name" (first .)) (last .) -}}
+{{- $metadata := dict "name" $name "labels" (include "mneme.labels" . | fromYaml) -}}
+{{- with index . 1 }}{{ $_ := set $metadata "annotations" . }}{{ end -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata: {{- toYaml $metadata | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{- toYaml $metadata | nindent 2 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ (first .).Release.Namespace | quote }}}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{- toYaml $metadata | nindent 2 }}
+{{- end }}
+
+{{/*
+A job's pod, which runs the script of the component's name. It ends inside the container's list of
+variables. Takes (list $ COMPONENT).
+*/}}
+{{- define "mneme.jobPod" -}}
+{{- $ := first . -}}
+metadata:
+  labels: {{- include "mneme.labels" . | nindent 4 }}
+spec:
+  {{- include "mneme.pod" $ | nindent 2 }}
+  {{- include "mneme.placement" (list $ $.Values.members (last .)) | nindent 2 }}
+  serviceAccountName: {{ include "mneme.name" $ }}-{{ last . }}
+  restartPolicy: Never
+  containers:
+    - name: {{ last . }}
+      {{- include "mneme.container" $ | nindent 6 }}
+      {{- include "mneme.script" . | nindent 6 }}
+      resources:
+        requests: {cpu: 100m, memory: 64Mi}
+      env:
+        - {name: NAME, value: {{ include "mneme.name" $ }}}
+        - {name: RELEASE, value: {{ quote $.Release.Name }}}
+        - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+{{- end }}
+
+{{/* How the pods of a StatefulSet are replaced: by the job of update-job.yaml. */}}
+{{- define "mneme.updateStrategy" -}}
+# With Parallel, a rolling update stops a pod although another one is down.
+updateStrategy:
+  type: OnDelete
+  rollingUpdate: null
+{{- end }}
+
 {{/* Spreads a component's pods over zones and hosts. Takes (list $ VALUES COMPONENT). */}}
 {{- define "mneme.placement" -}}
 {{- $selector := include "mneme.selector" (list (first .) (last .)) | fromYaml -}}

@@ -32,8 +32,9 @@ metadata:
 spec:
   serviceName: {{ $name }}
   replicas: {{ .Values.members.replicas }}
-  # No member is ready before the others run. Updates still replace one pod at a time.
+  # No member is ready before the others run.
   podManagementPolicy: Parallel
+  {{- include "mneme.updateStrategy" . | nindent 2 }}
   minReadySeconds: 5
   selector:
     matchLabels: {{- include "mneme.selector" $component | nindent 6 }}

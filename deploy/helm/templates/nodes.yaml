@@ -73,8 +73,9 @@ metadata:
 spec:
   serviceName: {{ $name }}
   replicas: {{ $nodes.replicas }}
-  # A node may need the others to become ready. Updates still replace one pod at a time.
+  # A node may need the others to become ready.
   podManagementPolicy: Parallel
+  {{- include "mneme.updateStrategy" . | nindent 2 }}
   # A primary may still remove the copy of a node that has only just come back.
   minReadySeconds: 10
   selector:
@@ -104,10 +105,7 @@ spec:
         {{- with .Values.zoneLabel }}
         - name: domain
           {{- include "mneme.container" $ | nindent 10 }}
-          command:
-            - /bin/sh
-            - -euc
-            - | {{- $.Files.Get "files/domain.sh" | trim | nindent 14 }}
+          {{- include "mneme.script" (list $ "domain") | nindent 10 }}
           env:
             - {name: ZONE_LABEL, value: {{ quote . }}}
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}

@@ -1,0 +1,187 @@
+"""The chart's pods under Kubernetes' real controllers: they serve, and updates lose nothing."""
+
+from __future__ import annotations
+
+import pathlib
+import shutil
+import signal
+from collections.abc import Iterator
+
+import pytest
+from containers import Network
+from kubelet import Kubelet
+from kubernetes import Kubernetes
+from release import CHART, GATEWAY, IMAGES, SMALL, Release, released_chart
+from support import get, run, wait_for
+
+
+@pytest.fixture
+def release(
+    cluster: Kubernetes, network: Network, request: pytest.FixtureRequest
+) -> Iterator[Release]:
+    """Each test has a release of its own, so that it finds no secrets and no data."""
+    with Kubelet(cluster, network, IMAGES) as kubelet:
+        release = Release(kubelet, f"mneme-{request.function.__code__.co_firstlineno}")
+        yield release
+        run("helm", "uninstall", release.name, "--ignore-not-found")
+        run("kubectl", "delete", "jobs", "--all")
+        wait_for("the pods to end", lambda: not cluster.all("pods"))
+
+
+def make_secrets_of_the_gateway(folder: pathlib.Path) -> None:
+    files = ["-keyout", folder / "tls.key", "-out", folder / "tls.crt"]
+    run("openssl", "req", "-x509", "-nodes", "-newkey", "rsa", "-subj", "/CN=localhost", *files)
+    pair = [f"--cert={folder}/tls.crt", f"--key={folder}/tls.key"]
+    run("kubectl", "create", "secret", "tls", "tls", *pair)
+    run("kubectl", "create", "secret", "generic", "password", "--from-literal=password=open-sesame")
+
+
+def test_the_pods_serve_through_a_restart_and_a_lost_disk(release: Release) -> None:
+    cluster, kubelet, mneme = release.cluster, release.kubelet, release.mneme
+    make_secrets_of_the_gateway(cluster.folder)
+    values = f"{SMALL},nodes.socketDir=/run/mneme,{GATEWAY}"
+    release.helm("install", CHART, "--set", values, "--wait").succeed()
+    nodes, members = release.pods("node"), release.pods("meta")
+    assert [pod.is_ready and pod.probe("livenessProbe") for pod in members + nodes] == [True] * 6
+    status = mneme("status")
+    domains = {node["name"]: node["domain"] for node in status["nodes"]}
+    assert [domains[node.name] for node in nodes] == ["zone-a", "zone-b", "host-2"]
+    console = release.pod("console")
+    url = console.process.line("ready url=")
+    assert "<title>mneme" in run(*console.container.command("curl", "--silent", "--fail", url))
+
+    release.create("t", "--replicas 2")
+    mneme("grant t resp read")
+    redis = ["openssl", "s_client", "-quiet", "-connect", f"{release.pod('resp').address}:6379"]
+    answers = run(*redis, input="AUTH open-sesame\r\nEXISTS t:0\r\nQUIT\r\n")
+    assert answers.split()[:2] == ["+OK", ":1"]
+
+    # A push while a node is away takes its copies out of their sets.
+    mneme("cluster set --copy-bandwidth 64KiB")
+    node = nodes[2]
+    kubelet.down.add(node.name)
+    wait_for("the node to stop", lambda: not node.is_running)
+    release.push("t")
+    kubelet.down.clear()
+    wait_for("the node to serve", lambda: get(f"http://{node.address}:7481/readyz")[0] == 200)
+    assert not node.probe(), "its copies cannot be back yet"
+    mneme("cluster set --copy-bandwidth 64MiB")
+    wait_for("its copies", node.probe)
+    assert mneme("table describe t")["under_replicated_shards"] == 0
+
+    # The member that founded the cluster comes back without its disk, and founds no other.
+    member = members[0]
+    kubelet.down.add(member.name)
+    wait_for("the member to stop", lambda: member.process.child.poll())
+    shutil.rmtree(member.data)
+    kubelet.down.clear()
+    wait_for("its request", lambda: "mneme meta add 1" in member.log())
+    assert not member.probe()
+    mneme("meta add 1")
+    wait_for("the member", member.probe)
+    assert mneme("status")["cluster"] == status["cluster"]
+
+    # More nodes get certificates, and no pod restarts.
+    before = cluster.all("secrets")
+    release.upgrade("--set", "nodes.replicas=4").succeed()
+    after = cluster.all("secrets")
+    authority, admin = f"{release.name}-authority", f"{release.name}-admin"
+    assert after[authority]["data"] == before[authority]["data"]
+    assert after[admin]["data"] != before[admin]["data"]
+    *kept, added = release.pods("node")
+    assert kept == nodes and added.is_ready and release.pods("meta") == members
+    release.check_rows()
+
+
+def test_an_update_of_the_released_chart_waits_for_pods_that_are_down(
+    release: Release, tmp_path: pathlib.Path
+) -> None:
+    kubelet = release.kubelet
+    release.helm("install", released_chart(tmp_path), "--set", SMALL, "--wait").succeed()
+    release.create("on-disk", "--replicas 2")
+    release.create("in-memory", "--replicas 2 --durability memory")
+    # No wait gives these what they lack while a node restarts.
+    release.create("single", "")
+    release.create("strict", "--replicas 3 --min-replicas 3")
+    node, member = release.pod("node-0"), release.pod("meta-0")
+    kubelet.down |= {node.name, member.name}
+    wait_for("both to stop", lambda: not node.is_running and not member.is_running)
+
+    # The pods that are down are replaced, and no other. helm gives up, and the job goes on.
+    helm = release.upgrade("--timeout", "40s")
+    assert helm.child.wait() == 1
+    release.job_says(f"waiting for {member.name} (down)")
+    assert (release.old("meta"), release.old("node")) == ([1, 2], [1, 2])
+    release.push("in-memory")
+
+    kubelet.down.remove(member.name)
+    release.job_says(f"waiting for {node.name} (down)")
+    assert (release.old("meta"), release.old("node")) == ([], [1, 2])
+    release.push("in-memory")
+
+    # The job is cut off in the middle, and Kubernetes runs it again.
+    kubelet.down.clear()
+    wait_for("the next node", lambda: release.old("node") == [1])
+    run("kubectl", "delete", "pod", release.pod("update").name)
+    release.job_says("all pods are up to date")
+    assert release.old("node") == []
+    release.check_rows()
+    assert release.mneme("cluster finalize")
+
+
+def test_a_release_rolls_back_to_the_released_chart_and_forth(
+    release: Release, tmp_path: pathlib.Path
+) -> None:
+    values = f"{SMALL},members.replicas=1,nodes.replicas=1,console.enabled=false"
+    release.helm("install", released_chart(tmp_path), "--set", values).succeed()
+    release.upgrade().succeed()
+    for revision, strategy in (("1", "RollingUpdate"), ("2", "OnDelete")):
+        release.helm("rollback", revision, "--wait").succeed()
+        sets = release.cluster.all("statefulsets").values()
+        assert {found["spec"]["updateStrategy"]["type"] for found in sets} == {strategy}
+        wait_for("its pods", lambda: release.old("meta") == release.old("node") == [])
+
+
+def test_a_bad_update_stops_at_its_first_pod_and_is_rolled_back(release: Release) -> None:
+    release.helm("install", CHART, "--set", f"{SMALL},members.replicas=1").succeed()
+    release.create("t", "--replicas 2 --durability memory")
+    nodes = release.pods("node")
+    run("kubectl", "rollout", "restart", f"statefulset/{release.name}-node")
+    wait_for("the new revision", lambda: release.old("node") == [0, 1, 2])
+
+    helm = release.upgrade("--set", "nodes.extraArgs={--no-such-option}")
+    wait_for("its error", lambda: "--no-such-option" in release.pod("node-2").log())
+    release.job_says(f"waiting for {nodes[2].name} (down)")
+    release.push("t")
+    helm.stop(signal.SIGTERM)
+    assert release.pods("node")[:2] == nodes[:2]
+    release.helm("rollback", "1", "--wait").succeed()
+    assert release.old("node") == [] and not release.kubelet.unsafe_stops
+    release.check_rows()
+
+
+def test_an_update_asks_the_cluster_what_readiness_does_not_tell(release: Release) -> None:
+    kubelet, mneme = release.kubelet, release.mneme
+    release.helm("install", CHART, "--set", f"{SMALL},members.replicas=1").succeed()
+    release.create("t", "--replicas 2 --durability memory")
+    nodes = release.pods("node")
+
+    # Without the catalogue no node is ready, but they all hold rows.
+    kubelet.down.add(release.pod("meta-0").name)
+    wait_for("the leases to end", lambda: not any(node.is_ready for node in nodes))
+    helm = release.upgrade("--set", "nodes.memory=300Mi")
+    release.job_says("meta-0 (down)")
+    run("kubectl", "delete", "job", f"{release.name}-update", "--cascade=foreground")
+    helm.stop(signal.SIGTERM)
+    assert release.pods("node") == nodes
+    kubelet.down.clear()
+    wait_for("the leases", lambda: all(node.is_ready for node in nodes))
+
+    # A node is scaled away without a drain. The others are ready, and have the last copies.
+    helm = release.upgrade("--set", "nodes.memory=300Mi,nodes.replicas=2")
+    release.job_says("it has the last copy of shards of t")
+    assert release.pods("node") == nodes[:2]
+    mneme(f"node drain {nodes[2].name}")
+    helm.succeed()
+    assert release.old("node") == []
+    release.check_rows()
