@@ -124,6 +124,8 @@ class Pod:
         self.data = self.cluster.folder / f"data-{self.name}"
         [self.main] = self.spec["containers"]
         self.is_running = self.is_ready = self.is_deleted = False
+        #: Set it, and this pod serves but is not ready.
+        self.fails_probes = False
         self._reported: Any = None
         self._starts = itertools.count()
 
@@ -173,7 +175,7 @@ class Pod:
         self.process = self._start(self.main, volumes)
         self.is_running = True
         while self._goes_on() and self._may_run() and self.process.child.poll() is None:
-            self.is_ready = self.probe()
+            self.is_ready = not self.fails_probes and self.probe()
             self._report("Running")
         self.is_running = self.is_ready = False
         if self.is_deleted:

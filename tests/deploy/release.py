@@ -20,7 +20,9 @@ IMAGES = {
     "mneme:0.2.0": pathlib.Path(os.environ.get("RELEASED_BINARY", MNEME)),
     f"mneme:{yaml.safe_load((CHART / 'Chart.yaml').read_text())['appVersion']}": MNEME,
 }
-KEYS = ",".join(str(key) for key in range(0, 6000, 127))
+#: A dense table is spread in blocks of 2 MiB. These rows fill eight, and each has some of the keys.
+ROWS = 1 << 18
+KEYS = ",".join(str(at * ROWS // 48) for at in range(48))
 
 
 def released_chart(folder: pathlib.Path) -> pathlib.Path:
@@ -46,7 +48,7 @@ class Release:
         helm = self.helm("upgrade", CHART, "--reuse-values", *arguments)
 
         def has_job() -> bool:
-            assert not self.kubelet.unsafe_stops
+            assert not self.kubelet.unsafe_stops, self.kubelet.unsafe_stops
             assert helm.child.poll() is None, helm.log.read_text()
             return self.kubelet.newest(f"{self.name}-update") is not before
 
@@ -72,7 +74,7 @@ class Release:
         """Waits until the last line of the update's job has `text`."""
 
         def says() -> bool:
-            assert not self.kubelet.unsafe_stops
+            assert not self.kubelet.unsafe_stops, self.kubelet.unsafe_stops
             return text in "".join(self.pod("update").log().splitlines()[-1:])
 
         wait_for(f"the job to say '{text}'", says, within=240)
@@ -82,9 +84,10 @@ class Release:
         return self.pod("console").container.mneme(line)
 
     def create(self, table: str, options: str) -> None:
-        shape = "--kind dense --rows 6000 --dtype f32 --dim 16 --shards 8"
+        shape = f"--kind dense --rows {ROWS} --dtype f32 --dim 16 --shards 8"
         self.mneme(f"table create {table} {shape} {options}")
         self.push(table)
+        assert all(shard["rows"] for shard in self.mneme(f"table describe {table}")["placement"])
 
     def push(self, table: str) -> None:
         self.mneme(

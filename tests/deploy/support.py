@@ -40,7 +40,8 @@ def wait_for(what: str, find: Callable[[], T], within: float = 120) -> T:
 
 def get(url: str, authority: pathlib.Path | None = None) -> tuple[int, str]:
     """The status and the body of an answer; the status is 0 if there is none."""
-    secure = urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=authority))
+    context = authority and ssl.create_default_context(cafile=authority)
+    secure = urllib.request.HTTPSHandler(context=context)
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), secure)
     try:
         with opener.open(url, timeout=20) as answer:

@@ -60,7 +60,7 @@ meta_is_needed() {
         END {
             has_majority = state == "ready" || 2 * answering > voters
             if (voters != 1 && has_majority && 2 * others <= voters)
-                print "only " others + 0 " other members of " voters + 0 " answer: see `mneme meta list`"
+                print "only " others + 0 " of " voters + 0 " members would be left: see `mneme meta list`"
         }' id=$((${pod##*-} + 1)) state="$state" $work/members
 }
 
@@ -100,9 +100,12 @@ look() {
     call GET "$pods?pretty=true&labelSelector=$labels,app.kubernetes.io/component=$1" || return
     scan '
         { pod[at] = value }
+        at == ".items.status.conditions.status" { pod[pod[".items.status.conditions.type"]] = value }
+        at == ".items.status.containerStatuses.state.running" {
+            if (pod[".items.status.containerStatuses.name"] == "'"$1"'") pod["runs"] = 1
+        }
         /^    }/ && at == ".items" {
-            state = pod[".items.status.containerStatuses.ready"] == "true" ? "ready" : "unready"
-            if (!(".items.status.containerStatuses.state.running" in pod)) state = "down"
+            state = !pod["runs"] ? "down" : pod["Ready"] == "True" ? "ready" : "unready"
             if (".items.metadata.deletionTimestamp" in pod) state = "ending"
             print pod[".items.metadata.name"], pod[".items.metadata.uid"],
                 pod[".items.metadata.resourceVersion"],
