@@ -3,12 +3,20 @@
 image:
   # Build it from deploy/Containerfile, and push it to a registry that your cluster can reach.
   repository: mneme
-  # The default is the chart's appVersion.
+  # The default is the chart's appVersion. Put it in quotes: YAML reads 1.10 and 012345 as other numbers.
   tag: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
 clusterDomain: cluster.local
+
+# The number of the pods' user and group. With `auto` the cluster must assign them, as OpenShift does.
+user: 7400
+
+# The account RELEASE-node, of the nodes and the console.
+serviceAccount:
+  # Such as eks.amazonaws.com/role-arn, for S3.
+  annotations: {}
 
 # The label of Kubernetes nodes that names their zone. Pods are spread over its values, and it
 # becomes each storage node's failure domain. With "", each Kubernetes node is a domain of its own.
@@ -73,16 +81,25 @@ nodes:
   # Further arguments of `mneme server`, and variables such as the credentials of S3.
   extraArgs: []
   extraEnv: []
+  # Further volumes, such as a directory repository or the authority of an S3 server.
+  extraVolumes: []
+  extraVolumeMounts: []
+  # The resources of each init container.
+  initResources:
+    requests: {cpu: 100m, memory: 64Mi}
   nodeSelector: {}
   tolerations: []
   priorityClassName: ""
 
 # A pod with the admin's certificate. It serves the web console to `kubectl port-forward`, and
-# `kubectl exec` runs commands in it.
+# `kubectl exec` runs commands in it. They start in /tmp, which is writable and ends with the pod.
 console:
   enabled: true
   resources:
     requests: {cpu: 100m, memory: 256Mi}
+  extraEnv: []
+  extraVolumes: []
+  extraVolumeMounts: []
 
 # The Redis gateway. It acts as the client `resp`, which needs a grant on each of its tables.
 resp:
@@ -101,11 +118,16 @@ resp:
   # A gateway has one thread for each core of its limit, or of its request if it has no limit.
   resources:
     requests: {cpu: "1", memory: 256Mi}
+  nodeSelector: {}
+  tolerations: []
+  priorityClassName: ""
 
 # The jobs that issue certificates and replace pods.
 jobs:
   # The job that replaces pods gives up after this time. The next `helm upgrade` goes on from there.
   updateDeadlineSeconds: 86400
+  resources:
+    requests: {cpu: 100m, memory: 64Mi}
 
 monitoring:
   # A PodMonitor for the Prometheus operator. Pods have the annotations prometheus.io/* in any case.

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+import json
+import pathlib
 import shlex
+import shutil
 import subprocess
+from collections.abc import Iterator
+from typing import Any
 
 import pytest
 import yaml
@@ -18,11 +23,13 @@ VARIANTS = [
     "nodes.rdma.enabled=true,nodes.hugePages=true,nodes.hostNetwork=true,nodes.shareHosts=true",
     "certificates.source=cert-manager,certificates.clients={trainer},monitoring.podMonitor=true",
     f"certificates.source=existing,nodes.storage.className=fast,{GATEWAY},resp.map.item:=items",
+    "user=auto,serviceAccount.annotations.role=s3,global.any=1,enabled=true",
 ]
 
 
-def render(values: str) -> list[dict]:
-    text = run("helm", "template", "other", CHART, "--set", values)
+def render(values: str = "", file: str = "", chart: pathlib.Path = CHART) -> list[dict]:
+    """The objects, with `values` as those of --set, and `file` as the text of a file of values."""
+    text = run("helm", "template", "other", chart, "--set", values, "-f", "-", input=file)
     return [found for found in yaml.safe_load_all(text) if found]
 
 
@@ -46,11 +53,80 @@ def test_the_chart_has_the_version_of_the_binary() -> None:
         ("nodes.memory=4GB", "memory"),
         ("certificates.source=vault", "source"),
         ("resp.enabled=true", "passwordSecret"),
+        ("user=auto,nodes.socketDir=/run/mneme", "user"),
+        ("nodes.hugePages=no", "hugePages"),
+        ("members.resources.limit.cpu=1", "limit"),
+        ("nodes.tolerations[0].efect=NoSchedule", "efect"),
+        ("certificates.issuerRef.nmae=ca", "nmae"),
+        ("enabled=false", "enabled"),
     ],
 )
 def test_a_slip_in_the_values_is_named(values: str, word: str) -> None:
     done = subprocess.run(["helm", "template", CHART, "--set", values], capture_output=True)
     assert done.returncode == 1 and word in done.stderr.decode()
+
+
+def test_every_group_of_values_refuses_an_unknown_key() -> None:
+    def groups(values: dict[str, Any], above: str) -> Iterator[str]:
+        yield above
+        for key, value in values.items():
+            if value and isinstance(value, dict) and "resources" not in key.lower():
+                yield from groups(value, f"{above}{key}.")
+
+    for group in groups(yaml.safe_load((CHART / "values.yaml").read_text()), ""):
+        test_a_slip_in_the_values_is_named(f"{group}misspelt=1", "misspelt")
+
+
+def test_the_values_of_the_release_give_what_the_defaults_give(tmp_path: pathlib.Path) -> None:
+    """`helm upgrade --reuse-values` puts them in the place of the chart's own."""
+    chart = shutil.copytree(CHART, tmp_path / "chart")
+    shutil.copy(ROOT / "tests/released/0.3.0/values.yaml", chart)
+    values = f"{GATEWAY},nodes.socketDir=/run/mneme,resp.priorityClassName=high"
+    assert render(values, chart=chart) == render(values)
+
+
+def test_numbers_in_a_file_of_values_keep_their_digits() -> None:
+    file = """
+    image: {tag: 6801028}
+    nodes: {extraArgs: [--a, 20000000]}
+    resp: {map: {"a:": 20240101}, padded: [20240102]}
+    """
+    objects = render(GATEWAY, file)
+    [node], [gateway] = (pod_of(objects, name)["containers"] for name in ("node", "resp"))
+    assert (node["image"], node["args"][-1]) == ("mneme:6801028", "20000000")
+    assert gateway["args"][-2:] == ["--map=a:=20240101", "--padded=20240102"]
+    with pytest.raises(AssertionError, match="tag"):
+        render(file="image: {tag: 1.10}")
+
+
+def test_nodes_and_the_console_get_the_role_for_s3() -> None:
+    role = {"eks.amazonaws.com/role-arn": "some-role"}
+    objects = render(file=json.dumps({"serviceAccount": {"annotations": role}}))
+    accounts = {o["metadata"]["name"]: o for o in objects if o["kind"] == "ServiceAccount"}
+    for name in ("node", "console"):
+        account = accounts[pod_of(objects, name)["serviceAccountName"]]
+        assert account["metadata"]["annotations"] == role
+
+
+def test_a_quota_and_a_policy_for_users_can_admit_all_pods() -> None:
+    def pods(values: str) -> list[dict]:
+        specs = (found.get("spec", {}) for found in render(f"{GATEWAY},{values}"))
+        return [spec["template"]["spec"] for spec in specs if "template" in spec]
+
+    groups = ("members.resources", "console.resources", "resp.resources", "jobs.resources")
+    limits = ",".join(f"{group}.limits.memory=1Gi" for group in (*groups, "nodes.initResources"))
+    for pod in pods(f"nodes.socketDir=/run/mneme,{limits}"):
+        for container in pod["containers"] + pod.get("initContainers", []):
+            assert container["resources"]["requests"].keys() == {"cpu", "memory"}
+            assert "memory" in container["resources"]["limits"]
+    for pod in pods("user=auto"):
+        assert not pod["securityContext"].keys() & {"runAsUser", "runAsGroup", "fsGroup"}
+
+
+def test_the_limit_of_memory_has_room_for_huge_pages() -> None:
+    [node] = pod_of(render("nodes.hugePages=true"), "node")["containers"]
+    assert node["resources"]["requests"]["memory"] == "1024Mi"
+    assert node["resources"]["limits"] == {"memory": "5120Mi", "hugepages-2Mi": "4Gi"}
 
 
 @pytest.mark.parametrize(

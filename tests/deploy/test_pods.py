@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import base64
+import json
 import pathlib
+import re
 import shutil
 import signal
 from collections.abc import Iterator
@@ -26,6 +29,7 @@ def release(
         run("helm", "uninstall", release.name, "--ignore-not-found")
         run("kubectl", "delete", "jobs", "--all")
         wait_for("the pods to end", lambda: not cluster.all("pods"))
+    assert not kubelet.unsafe_stops
 
 
 def make_secrets_of_the_gateway(folder: pathlib.Path) -> None:
@@ -93,6 +97,53 @@ def test_the_pods_serve_through_a_restart_and_a_lost_disk(release: Release) -> N
     release.check_rows()
 
 
+def test_commands_and_nodes_have_places_to_write(release: Release, tmp_path: pathlib.Path) -> None:
+    (shared := tmp_path / "shared").mkdir()
+    shutil.chown(shared, 1234)
+    volumes = {
+        "extraVolumes": [
+            {"name": "shared", "hostPath": {"path": str(shared), "type": "Directory"}}
+        ],
+        "extraVolumeMounts": [{"name": "shared", "mountPath": "/mnt/shared"}],
+    }
+    (tmp_path / "values").write_text(json.dumps({"nodes": volumes, "console": volumes}))
+    values = ["--set", f"{SMALL},members.replicas=1,user=1234", "-f", tmp_path / "values"]
+    release.helm("install", CHART, *values).succeed()
+    release.create("t", "")
+    release.mneme("export t t.npy")
+    release.mneme("import copy t.npy --create")
+    run(*release.pod("console").container.command("mktemp"))
+    release.mneme("repository add backups /mnt/shared")
+    release.mneme("snapshot create t --to backups")
+    release.mneme("snapshot verify /mnt/shared")
+
+
+def test_a_lost_authority_is_not_replaced(release: Release, tmp_path: pathlib.Path) -> None:
+    authority, admin = f"{release.name}-authority", f"{release.name}-admin"
+    values = f"{SMALL},members.replicas=1,nodes.replicas=1,console.enabled=false"
+    release.helm("install", released_chart(tmp_path), "--set", values).succeed()
+    release.upgrade().succeed()
+    before = release.cluster.all("secrets")
+    for name in (authority, admin):
+        assert "Prune=false" in str(before[name]["metadata"]["annotations"])
+
+    # The admin's secret tells that there was an authority, and without it the members do.
+    for lost, trace in ((authority, admin), (admin, f"{release.name}-meta")):
+        run("kubectl", "delete", "secret", lost)
+        helm = release.helm("upgrade", CHART, "--reuse-values")
+        refusal = f"{authority} is missing, but {trace} exists"
+        wait_for("the refusal", lambda r=refusal: r in release.pod("certificates").log())
+        assert helm.child.wait() == 1 and authority not in release.cluster.all("secrets")
+
+    for key, file in (("tls.crt", "ca.pem"), ("tls.key", "ca.key")):
+        (tmp_path / file).write_bytes(base64.b64decode(before[authority]["data"][key]))
+    run(*release.pod("certificates").log().split("`")[1].split(), cwd=tmp_path)
+    release.upgrade().succeed()
+    assert (
+        release.cluster.all("secrets")[admin]["data"]["ca.crt"] == before[admin]["data"]["ca.crt"]
+    )
+
+
 def test_an_update_of_the_released_chart_waits_for_pods_that_are_down(
     release: Release, tmp_path: pathlib.Path
 ) -> None:
@@ -114,6 +165,10 @@ def test_an_update_of_the_released_chart_waits_for_pods_that_are_down(
     assert (release.old("meta"), release.old("node")) == ([1, 2], [1, 2])
     release.push("in-memory")
 
+    # The majority also needs a member that is not ready.
+    release.pod("meta-1").fails_probes = True
+    release.job_says("meta-1, which cannot stop yet: only 1 of 3")
+
     kubelet.down.remove(member.name)
     release.job_says(f"waiting for {node.name} (down)")
     assert (release.old("meta"), release.old("node")) == ([], [1, 2])
@@ -132,7 +187,9 @@ def test_an_update_of_the_released_chart_waits_for_pods_that_are_down(
 def test_a_release_rolls_back_to_the_released_chart_and_forth(
     release: Release, tmp_path: pathlib.Path
 ) -> None:
+    """Its values that were set to null stay null with --reuse-values."""
     values = f"{SMALL},members.replicas=1,nodes.replicas=1,console.enabled=false"
+    values += ",nodes.tolerations=null,members.resources=null,image.tag=null,zoneLabel=null"
     release.helm("install", released_chart(tmp_path), "--set", values).succeed()
     release.upgrade().succeed()
     for revision, strategy in (("1", "RollingUpdate"), ("2", "OnDelete")):
@@ -155,8 +212,12 @@ def test_a_bad_update_stops_at_its_first_pod_and_is_rolled_back(release: Release
     release.push("t")
     helm.stop(signal.SIGTERM)
     assert release.pods("node")[:2] == nodes[:2]
+    # This node is not ready, but has last copies until the first one is back.
+    nodes[0].fails_probes = True
     release.helm("rollback", "1", "--wait").succeed()
-    assert release.old("node") == [] and not release.kubelet.unsafe_stops
+    replaced = re.findall(r"replacing .*-(\d), which is (\w+)", release.pod("update").log())
+    assert [number for number, _ in replaced] == ["2", "0", "1"] and replaced[1][1] == "unready"
+    assert release.old("node") == []
     release.check_rows()
 
 

@@ -1,3 +1,8 @@
+{{/*
+`helm upgrade --reuse-values` renders these templates with the values of the installed chart. So
+they must work without any value that is newer than release 0.3.0, and repeat its default.
+*/}}
+
 {{/* The prefix of all names. It leaves room for suffixes within the 63 characters of a label. */}}
 {{- define "mneme.name" -}}
 {{- $name := contains "mneme" .Release.Name | ternary .Release.Name (printf "%s-mneme" .Release.Name) -}}
@@ -29,6 +34,29 @@ app.kubernetes.io/managed-by: {{ (first .).Release.Service }}
 {{- range $at := until (int .Values.members.replicas) -}}
 {{ if $at }},{{ end }}{{ include "mneme.name" $ }}-meta-{{ $at }}.{{ include "mneme.domain" (list $ "meta") }}:7400
 {{- end -}}
+{{- end }}
+
+{{/* A string or a number as text. Helm reads numbers as floats, and would print 6.801028e+06. */}}
+{{- define "mneme.text" -}}
+{{ kindIs "float64" . | ternary (toJson .) . }}
+{{- end }}
+
+{{/* The same in quotes. */}}
+{{- define "mneme.string" -}}
+{{ include "mneme.text" . | quote }}
+{{- end }}
+
+{{/* The items of a list, to continue another one. */}}
+{{- define "mneme.items" -}}
+{{- range . }}
+- {{ kindIs "map" . | ternary (toJson .) (include "mneme.string" .) }}
+{{- end }}
+{{- end }}
+
+{{/* The pods' user and group, or nothing if the cluster assigns them. */}}
+{{- define "mneme.user" -}}
+{{- $user := include "mneme.text" (.Values.user | default 7400) -}}
+{{ if ne $user "auto" }}{{ $user }}{{ end }}
 {{- end }}
 
 {{/* A size such as 4Gi, in MiB. */}}
@@ -96,9 +124,11 @@ until [ -e "$cert/key.pem" ]; do sleep 1; done
 enableServiceLinks: false
 securityContext:
   runAsNonRoot: true
-  runAsUser: 7400
-  runAsGroup: 7400
-  fsGroup: 7400
+  {{- with include "mneme.user" . }}
+  runAsUser: {{ . }}
+  runAsGroup: {{ . }}
+  fsGroup: {{ . }}
+  {{- end }}
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
 {{- with .Values.image.pullSecrets }}
@@ -107,7 +137,7 @@ imagePullSecrets: {{ toJson . }}
 {{- end }}
 
 {{- define "mneme.image" -}}
-image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion | include "mneme.text" }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{- end }}
 
@@ -171,12 +201,16 @@ spec:
     - name: {{ last . }}
       {{- include "mneme.container" $ | nindent 6 }}
       {{- include "mneme.script" . | nindent 6 }}
-      resources:
-        requests: {cpu: 100m, memory: 64Mi}
+      {{- include "mneme.scriptResources" ($.Values.jobs).resources | nindent 6 }}
       env:
         - {name: NAME, value: {{ include "mneme.name" $ }}}
         - {name: RELEASE, value: {{ quote $.Release.Name }}}
         - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+{{- end }}
+
+{{/* The resources of a job or an init container. Takes their value. */}}
+{{- define "mneme.scriptResources" -}}
+resources: {{ . | default (dict "requests" (dict "cpu" "100m" "memory" "64Mi")) | toJson }}
 {{- end }}
 
 {{/* How the pods of a StatefulSet are replaced: by the job of update-job.yaml. */}}

@@ -7,6 +7,9 @@
 {{ include "mneme.jobAccount" (list . $hook "certificates") }}
 rules:
   - {apiGroups: [""], resources: [secrets], verbs: [create]}
+  - {apiGroups: [""], resources: [secrets], verbs: [patch], resourceNames: [{{ $prefix }}-authority]}
+  - {apiGroups: [""], resources: [secrets], verbs: [get], resourceNames: [{{ $prefix }}-admin]}
+  - {apiGroups: [apps], resources: [statefulsets], verbs: [get], resourceNames: [{{ $prefix }}-meta]}
   - apiGroups: [""]
     resources: [secrets]
     verbs: [update]
@@ -23,11 +26,14 @@ metadata:
   annotations:
     {{- toYaml $hook | nindent 4 }}
     helm.sh/hook-weight: "1"
+    helm.sh/hook-output-log-policy: hook-failed
 spec:
+  # A refusal is to reach the user before helm's timeout does.
+  backoffLimit: 2
   ttlSecondsAfterFinished: 600
   template:
     {{- include "mneme.jobPod" $component | nindent 4 }}
-            - {name: DAYS, value: {{ quote .Values.certificates.days }}}
+            - {name: DAYS, value: {{ include "mneme.string" .Values.certificates.days }}}
           args: {{- toYaml $principals | nindent 12 }}
           volumeMounts:
             - {name: authority, mountPath: /etc/mneme/authority, readOnly: true}

@@ -63,9 +63,7 @@ spec:
             - --listen=0.0.0.0:7400
             - --http=0.0.0.0:7480
             - --data=/var/lib/mneme/meta
-            {{- range .Values.members.extraArgs }}
-            - {{ quote . }}
-            {{- end }}
+            {{- include "mneme.items" .Values.members.extraArgs | indent 12 }}
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
           ports:

@@ -5,14 +5,21 @@
 {{- /* mneme keeps 1/64 of a limit free of rows, for page tables. */ -}}
 {{- $overhead := include "mneme.mebibytes" $nodes.overhead | int | max (add1 (div $pool 63)) -}}
 {{- $limits := dict "memory" (printf "%dMi" (add $pool $overhead)) -}}
+{{- $request := $limits.memory -}}
 {{- if $nodes.hugePages -}}
-{{- $limits = dict "memory" (printf "%dMi" $overhead) "hugepages-2Mi" $nodes.memory -}}
+{{- /* The limit stays, because cgroups with memory_hugetlb_accounting count huge pages in it. */ -}}
+{{- $request = printf "%dMi" $overhead -}}
+{{- $_ := set $limits "hugepages-2Mi" $nodes.memory -}}
 {{- end -}}
 {{- if $nodes.rdma.enabled -}}
 {{- $limits = merge $limits $nodes.rdma.resources -}}
 {{- end -}}
 {{- if gt (int $nodes.replicas) (int .Values.certificates.maxNodes) -}}
 {{- fail "nodes.replicas is above certificates.maxNodes: raise that too, which restarts the nodes one by one" -}}
+{{- end -}}
+{{- $user := include "mneme.user" . -}}
+{{- if and $nodes.socketDir (not $user) -}}
+{{- fail "nodes.socketDir needs a number as `user`, who is to own that directory" -}}
 {{- end -}}
 apiVersion: v1
 kind: Service
@@ -44,6 +51,9 @@ kind: ServiceAccount
 metadata:
   name: {{ $name }}
   labels: {{- include "mneme.labels" $component | nindent 4 }}
+  {{- with (.Values.serviceAccount).annotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
 automountServiceAccountToken: false
 {{- if .Values.zoneLabel }}
 ---
@@ -109,6 +119,7 @@ spec:
           env:
             - {name: ZONE_LABEL, value: {{ quote . }}}
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
+          {{- include "mneme.scriptResources" $nodes.initResources | nindent 10 }}
           volumeMounts:
             - {name: work, mountPath: /run/mneme-work}
             - {name: account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
@@ -117,8 +128,9 @@ spec:
         # Kubernetes makes a host's directory for root alone.
         - name: socket-dir
           {{- include "mneme.image" $ | nindent 10 }}
-          command: [chown, "7400:7400", {{ quote . }}]
+          command: [chown, "{{ $user }}:{{ $user }}", {{ quote . }}]
           securityContext: {runAsNonRoot: false, runAsUser: 0, capabilities: {drop: [ALL], add: [CHOWN]}}
+          {{- include "mneme.scriptResources" $nodes.initResources | nindent 10 }}
           volumeMounts:
             - {name: socket, mountPath: {{ quote . }}}
         {{- end }}
@@ -165,16 +177,12 @@ spec:
             # No other pod could reach an abstract socket.
             - --no-local
             {{- end }}
-            {{- range $nodes.extraArgs }}
-            - {{ quote . }}
-            {{- end }}
+            {{- include "mneme.items" $nodes.extraArgs | indent 12 }}
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-            {{- range $nodes.extraEnv }}
-            - {{ toJson . }}
-            {{- end }}
+            {{- include "mneme.items" $nodes.extraEnv | indent 12 }}
           ports:
             - {name: quic, containerPort: 7401, protocol: UDP}
             - {name: tcp, containerPort: 7401}
@@ -183,7 +191,7 @@ spec:
           livenessProbe: {httpGet: {path: /livez, port: http}, timeoutSeconds: 5, failureThreshold: 6}
           readinessProbe: {httpGet: {path: /readyz/copies, port: http}, periodSeconds: 2, timeoutSeconds: 2, failureThreshold: 1}
           resources:
-            requests: {cpu: {{ quote $nodes.cores }}, memory: {{ $limits.memory }}}
+            requests: {cpu: {{ quote $nodes.cores }}, memory: {{ $request }}}
             limits: {{ toJson $limits }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/mneme}
@@ -192,6 +200,7 @@ spec:
             {{- with $nodes.socketDir }}
             - {name: socket, mountPath: {{ quote . }}}
             {{- end }}
+            {{- include "mneme.items" $nodes.extraVolumeMounts | indent 12 }}
       volumes:
         {{- include "mneme.podCertificates" (list . .Values.certificates.maxNodes "node") | nindent 8 }}
         - {name: work, emptyDir: {}}
@@ -205,4 +214,5 @@ spec:
         {{- with $nodes.socketDir }}
         - {name: socket, hostPath: {path: {{ quote . }}, type: DirectoryOrCreate}}
         {{- end }}
+        {{- include "mneme.items" $nodes.extraVolumes | indent 8 }}
   volumeClaimTemplates: {{- include "mneme.dataClaim" $nodes.storage | nindent 4 }}

@@ -57,14 +57,12 @@ spec:
             - --threads={{ $cores }}
             {{- end }}
             {{- range $prefix, $table := $resp.map }}
-            - {{ printf "--map=%s=%s" $prefix $table | quote }}
+            - {{ printf "--map=%s=%s" $prefix (include "mneme.text" $table) | quote }}
             {{- end }}
             {{- range $resp.padded }}
-            - {{ printf "--padded=%s" . | quote }}
+            - {{ include "mneme.text" . | printf "--padded=%s" | quote }}
             {{- end }}
-            {{- range $resp.extraArgs }}
-            - {{ quote . }}
-            {{- end }}
+            {{- include "mneme.items" $resp.extraArgs | indent 12 }}
           env:
             - {name: MNEME_CONFIG, value: /etc/mneme/client/client.toml}
           ports:
