@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pathlib
+import re
 
 import pytest
 from support import MNEME, ROOT, run
@@ -54,6 +55,19 @@ def test_the_deb_installs_and_leaves_the_data(
     """
     lines = in_overlays(tmp_path, f"prefix=/usr\n{2 * install}{CHECKS}{end}")
     assert lines == [run(MNEME, "--version").strip(), "describe", "mneme 700"]
+
+
+def test_the_unit_takes_the_drop_in_of_the_page(tmp_path: pathlib.Path) -> None:
+    page = (ROOT / "docs/deployment.md").read_text()
+    [block] = re.findall(r"^sudo mkdir -p /etc/systemd.*?^END$", page, re.M | re.S)
+    script = f"""
+    ln -sf {MNEME} /usr/local/bin/mneme
+    cp {ROOT}/deploy/mneme-server.service /etc/systemd/system
+    {block.replace("sudo ", "")}
+    SYSTEMD_LOG_LEVEL=debug systemd-analyze verify mneme-server.service 2>/dev/null
+    """
+    settings = {line.strip() for line in in_overlays(tmp_path, script)}
+    assert {"ReadWritePaths: -/mnt/backups", "RuntimeDirectory: mneme"} <= settings
 
 
 def test_the_tarball_unpacks_into_usr_local(packages: pathlib.Path, tmp_path: pathlib.Path) -> None:
