@@ -1,21 +1,21 @@
-"""The Helm chart: a real API server takes its objects, and its pods form a cluster that serves."""
+"""The Helm chart's objects: what the values make of them, and that a real API server takes them."""
 
 from __future__ import annotations
 
+import json
 import pathlib
 import shlex
-import signal
+import shutil
 import subprocess
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 import yaml
-from containers import Network
-from kubernetes import ZONES, Kubernetes, Pod
-from support import MNEME, ROOT, Processes, get, run, wait_for
+from kubernetes import Kubernetes
+from release import CHART, GATEWAY
+from support import MNEME, ROOT, Processes, run
 
-CHART = ROOT / "deploy/helm"
-GATEWAY = "resp.enabled=true,resp.passwordSecret=password,resp.tlsSecret=tls"
 VARIANTS = [
     "members.replicas=3",
     "members.replicas=1,nodes.replicas=1,zoneLabel=,console.enabled=false",
@@ -23,18 +23,20 @@ VARIANTS = [
     "nodes.rdma.enabled=true,nodes.hugePages=true,nodes.hostNetwork=true,nodes.shareHosts=true",
     "certificates.source=cert-manager,certificates.clients={trainer},monitoring.podMonitor=true",
     f"certificates.source=existing,nodes.storage.className=fast,{GATEWAY},resp.map.item:=items",
+    "user=auto,serviceAccount.annotations.role=s3,global.any=1,enabled=true",
 ]
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory, network: Network) -> Iterator[Kubernetes]:
-    with Processes(tmp_path_factory.mktemp("kubernetes")) as processes:
-        yield Kubernetes(processes, network)
-
-
-def render(values: str) -> list[dict]:
-    text = run("helm", "template", "other", CHART, "--set", values)
+def render(values: str = "", file: str = "", chart: pathlib.Path = CHART) -> list[dict]:
+    """The objects, with `values` as those of --set, and `file` as the text of a file of values."""
+    text = run("helm", "template", "other", chart, "--set", values, "-f", "-", input=file)
     return [found for found in yaml.safe_load_all(text) if found]
+
+
+def pod_of(objects: list[dict], component: str) -> dict:
+    named = (o for o in objects if o["metadata"]["name"] == f"other-mneme-{component}")
+    [pod] = (o["spec"]["template"]["spec"] for o in named if "template" in o.get("spec", {}))
+    return pod
 
 
 def test_the_chart_has_the_version_of_the_binary() -> None:
@@ -51,11 +53,97 @@ def test_the_chart_has_the_version_of_the_binary() -> None:
         ("nodes.memory=4GB", "memory"),
         ("certificates.source=vault", "source"),
         ("resp.enabled=true", "passwordSecret"),
+        ("user=auto,nodes.socketDir=/run/mneme", "user"),
+        ("nodes.hugePages=no", "hugePages"),
+        ("members.resources.limit.cpu=1", "limit"),
+        ("nodes.tolerations[0].efect=NoSchedule", "efect"),
+        ("certificates.issuerRef.nmae=ca", "nmae"),
+        ("enabled=false", "enabled"),
     ],
 )
 def test_a_slip_in_the_values_is_named(values: str, word: str) -> None:
     done = subprocess.run(["helm", "template", CHART, "--set", values], capture_output=True)
     assert done.returncode == 1 and word in done.stderr.decode()
+
+
+def test_every_group_of_values_refuses_an_unknown_key() -> None:
+    def groups(values: dict[str, Any], above: str) -> Iterator[str]:
+        yield above
+        for key, value in values.items():
+            if value and isinstance(value, dict) and "resources" not in key.lower():
+                yield from groups(value, f"{above}{key}.")
+
+    for group in groups(yaml.safe_load((CHART / "values.yaml").read_text()), ""):
+        test_a_slip_in_the_values_is_named(f"{group}misspelt=1", "misspelt")
+
+
+def test_the_values_of_the_release_give_what_the_defaults_give(tmp_path: pathlib.Path) -> None:
+    """`helm upgrade --reuse-values` puts them in the place of the chart's own."""
+    chart = shutil.copytree(CHART, tmp_path / "chart")
+    shutil.copy(ROOT / "tests/released/0.3.0/values.yaml", chart)
+    values = f"{GATEWAY},nodes.socketDir=/run/mneme,resp.priorityClassName=high"
+    assert render(values, chart=chart) == render(values)
+
+
+def test_numbers_in_a_file_of_values_keep_their_digits() -> None:
+    file = """
+    image: {tag: 6801028}
+    nodes: {extraArgs: [--a, 20000000]}
+    resp: {map: {"a:": 20240101}, padded: [20240102]}
+    """
+    objects = render(GATEWAY, file)
+    [node], [gateway] = (pod_of(objects, name)["containers"] for name in ("node", "resp"))
+    assert (node["image"], node["args"][-1]) == ("mneme:6801028", "20000000")
+    assert gateway["args"][-2:] == ["--map=a:=20240101", "--padded=20240102"]
+    with pytest.raises(AssertionError, match="tag"):
+        render(file="image: {tag: 1.10}")
+
+
+def test_nodes_and_the_console_get_the_role_for_s3() -> None:
+    role = {"eks.amazonaws.com/role-arn": "some-role"}
+    objects = render(file=json.dumps({"serviceAccount": {"annotations": role}}))
+    accounts = {o["metadata"]["name"]: o for o in objects if o["kind"] == "ServiceAccount"}
+    for name in ("node", "console"):
+        account = accounts[pod_of(objects, name)["serviceAccountName"]]
+        assert account["metadata"]["annotations"] == role
+
+
+def test_a_quota_and_a_policy_for_users_can_admit_all_pods() -> None:
+    def pods(values: str) -> list[dict]:
+        specs = (found.get("spec", {}) for found in render(f"{GATEWAY},{values}"))
+        return [spec["template"]["spec"] for spec in specs if "template" in spec]
+
+    groups = ("members.resources", "console.resources", "resp.resources", "jobs.resources")
+    limits = ",".join(f"{group}.limits.memory=1Gi" for group in (*groups, "nodes.initResources"))
+    for pod in pods(f"nodes.socketDir=/run/mneme,{limits}"):
+        for container in pod["containers"] + pod.get("initContainers", []):
+            assert container["resources"]["requests"].keys() == {"cpu", "memory"}
+            assert "memory" in container["resources"]["limits"]
+    for pod in pods("user=auto"):
+        assert not pod["securityContext"].keys() & {"runAsUser", "runAsGroup", "fsGroup"}
+
+
+def test_the_limit_of_memory_has_room_for_huge_pages() -> None:
+    [node] = pod_of(render("nodes.hugePages=true"), "node")["containers"]
+    assert node["resources"]["requests"]["memory"] == "1024Mi"
+    assert node["resources"]["limits"] == {"memory": "5120Mi", "hugepages-2Mi": "4Gi"}
+
+
+@pytest.mark.parametrize(
+    ("values", "threads"),
+    [
+        ("resp.replicas=2", ["--threads=1"]),
+        ("resp.resources.requests.cpu=100m", ["--threads=1"]),
+        ("resp.resources.requests.cpu=2.5", ["--threads=3"]),
+        ("resp.resources.limits.cpu=4000m", ["--threads=4"]),
+        ("resp.extraArgs={--threads=7}", ["--threads=7"]),
+        ("resp.resources=null", []),
+    ],
+)
+def test_the_gateway_has_a_thread_for_each_core(values: str, threads: list[str]) -> None:
+    [gateway] = pod_of(render(f"{GATEWAY},{values}"), "resp")["containers"]
+    assert [word for word in gateway["args"] if "threads" in word] == threads
+    assert gateway["lifecycle"]["preStop"]["exec"]["command"][0] == "sleep"
 
 
 def test_certificates_as_cert_manager_issues_them_work(processes: Processes) -> None:
@@ -88,81 +176,3 @@ def test_the_api_server_accepts_the_objects(cluster: Kubernetes, values: str) ->
     objects = [found for found in render(values) if found["apiVersion"] not in foreign]
     check = ["kubectl", "create", "--dry-run=server", "--validate=strict", "--warnings-as-errors"]
     run(*check, "-f", "-", input=yaml.safe_dump_all(objects))
-
-
-def make_secrets_of_the_gateway(folder: pathlib.Path) -> None:
-    files = ["-keyout", folder / "tls.key", "-out", folder / "tls.crt"]
-    run("openssl", "req", "-x509", "-nodes", "-newkey", "rsa", "-subj", "/CN=localhost", *files)
-    pair = [f"--cert={folder}/tls.crt", f"--key={folder}/tls.key"]
-    run("kubectl", "create", "secret", "tls", "tls", *pair)
-    run("kubectl", "create", "secret", "generic", "password", "--from-literal=password=open-sesame")
-
-
-def test_the_pods_serve_through_an_update_and_a_lost_disk(cluster: Kubernetes) -> None:
-    make_secrets_of_the_gateway(cluster.folder)
-    values = f"nodes.memory=256Mi,nodes.cores=1,nodes.socketDir=/run/mneme,{GATEWAY}"
-    release = ["mneme", CHART, "--set", values]
-    cluster.helm("install", *release)
-    sets, deployments = cluster.all("statefulsets"), cluster.all("deployments")
-    nodes, members = (
-        [Pod(cluster, sets[name], f"{name}-{at}", host) for at, host in enumerate(ZONES)]
-        for name in ("mneme-node", "mneme-meta")
-    )
-    console = Pod(cluster, deployments["mneme-console"], "console")
-    for pod in members + nodes:
-        wait_for(f"{pod.name} to be ready", pod.probe)
-        assert pod.probe("livenessProbe")
-    mneme = console.container.mneme
-    status = mneme("status")
-    domains = {node["name"]: node["domain"] for node in status["nodes"]}
-    assert [domains[node.name] for node in nodes] == ["zone-a", "zone-b", "host-2"]
-    url = console.process.line("ready url=")
-    assert "<title>mneme" in run(*console.container.command("curl", "--silent", "--fail", url))
-
-    mneme("table create t --kind dense --rows 6000 --dtype f32 --dim 16 --shards 4 --replicas 2")
-    keys = ",".join(str(key) for key in range(0, 6000, 127))
-    push = f"push t --mode add --keys {keys} --values '{[[1] * 16] * 48}'"
-    mneme(push)
-    mneme("grant t resp read")
-    gateway = Pod(cluster, deployments["mneme-resp"], "resp")
-    gateway.process.line("ready")
-    redis = ["openssl", "s_client", "-quiet", "-connect", f"{gateway.address}:6379"]
-    assert run(*redis, input="AUTH open-sesame\r\nEXISTS t:0\r\nQUIT\r\n").split()[:2] == [
-        "+OK",
-        ":1",
-    ]
-    gateway.process.stop()
-
-    # A rolling update. A push while a node is away takes its copies out of their sets.
-    mneme("cluster set --copy-bandwidth 64KiB")
-    for node in reversed(nodes):
-        node.process.stop(signal.SIGTERM)
-        mneme(f"{push} --deadline 30s")
-        node.start()
-        wait_for(
-            "the node to serve", lambda n=node: get(f"http://{n.address}:7481/readyz")[0] == 200
-        )
-        if node is nodes[-1]:
-            assert not node.probe(), "its copies cannot be back yet"
-            mneme("cluster set --copy-bandwidth 64MiB")
-        wait_for("its copies", node.probe)
-        assert mneme("table describe t")["under_replicated_shards"] == 0
-    assert [row["values"][0] for row in mneme(f"pull t --keys {keys}")["rows"]] == [4] * 48
-
-    # The member that founded the cluster comes back without its disk, and founds no other.
-    members[0].lose_disk()
-    members[0].start()
-    wait_for("its request", lambda: "mneme meta add 1" in members[0].process.log.read_text())
-    assert not members[0].probe()
-    mneme("meta add 1")
-    wait_for("the member", members[0].probe)
-    assert mneme("status")["cluster"] == status["cluster"]
-
-    before = cluster.all("secrets")
-    cluster.helm("upgrade", *release, "--set", "nodes.replicas=4")
-    after = cluster.all("secrets")
-    assert after["mneme-authority"]["data"] == before["mneme-authority"]["data"]
-    assert after["mneme-admin"]["data"] != before["mneme-admin"]["data"]
-    grown = cluster.all("statefulsets")["mneme-node"]
-    assert grown["spec"]["template"] == sets["mneme-node"]["spec"]["template"], "pods would restart"
-    wait_for("the new node", Pod(cluster, grown, "mneme-node-3").probe)

@@ -1,3 +1,8 @@
+{{/*
+`helm upgrade --reuse-values` renders these templates with the values of the installed chart. So
+they must work without any value that is newer than release 0.3.0, and repeat its default.
+*/}}
+
 {{/* The prefix of all names. It leaves room for suffixes within the 63 characters of a label. */}}
 {{- define "mneme.name" -}}
 {{- $name := contains "mneme" .Release.Name | ternary .Release.Name (printf "%s-mneme" .Release.Name) -}}
@@ -29,6 +34,29 @@ app.kubernetes.io/managed-by: {{ (first .).Release.Service }}
 {{- range $at := until (int .Values.members.replicas) -}}
 {{ if $at }},{{ end }}{{ include "mneme.name" $ }}-meta-{{ $at }}.{{ include "mneme.domain" (list $ "meta") }}:7400
 {{- end -}}
+{{- end }}
+
+{{/* A string or a number as text. Helm reads numbers as floats, and would print 6.801028e+06. */}}
+{{- define "mneme.text" -}}
+{{ kindIs "float64" . | ternary (toJson .) . }}
+{{- end }}
+
+{{/* The same in quotes. */}}
+{{- define "mneme.string" -}}
+{{ include "mneme.text" . | quote }}
+{{- end }}
+
+{{/* The items of a list, to continue another one. */}}
+{{- define "mneme.items" -}}
+{{- range . }}
+- {{ kindIs "map" . | ternary (toJson .) (include "mneme.string" .) }}
+{{- end }}
+{{- end }}
+
+{{/* The pods' user and group, or nothing if the cluster assigns them. */}}
+{{- define "mneme.user" -}}
+{{- $user := include "mneme.text" (.Values.user | default 7400) -}}
+{{ if ne $user "auto" }}{{ $user }}{{ end }}
 {{- end }}
 
 {{/* A size such as 4Gi, in MiB. */}}
@@ -96,9 +124,11 @@ until [ -e "$cert/key.pem" ]; do sleep 1; done
 enableServiceLinks: false
 securityContext:
   runAsNonRoot: true
-  runAsUser: 7400
-  runAsGroup: 7400
-  fsGroup: 7400
+  {{- with include "mneme.user" . }}
+  runAsUser: {{ . }}
+  runAsGroup: {{ . }}
+  fsGroup: {{ . }}
+  {{- end }}
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
 {{- with .Values.image.pullSecrets }}
@@ -107,7 +137,7 @@ imagePullSecrets: {{ toJson . }}
 {{- end }}
 
 {{- define "mneme.image" -}}
-image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion | include "mneme.text" }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{- end }}
 
@@ -118,6 +148,77 @@ securityContext:
   allowPrivilegeEscalation: false
   readOnlyRootFilesystem: true
   capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/* The command that runs a script of the folder `files`. Takes (list $ NAME). */}}
+{{- define "mneme.script" -}}
+command:
+  - /bin/sh
+  - -euc
+  - |
+    {{- (first .).Files.Get "files/api.sh" | trim | nindent 4 }}
+    {{- printf "files/%s.sh" (last .) | (first .).Files.Get | trim | nindent 4 }}
+  - {{ last . }}
+{{- end }}
+
+{{/*
+A job's account, and its role. The role's rules must follow. Takes (list $ ANNOTATIONS COMPONENT).
+*/}}
+{{- define "mneme.jobAccount" -}}
+{{- $name := printf "%s-%s" (include "mneme.name" (first .)) (last .) -}}
+{{- $metadata := dict "name" $name "labels" (include "mneme.labels" . | fromYaml) -}}
+{{- with index . 1 }}{{ $_ := set $metadata "annotations" . }}{{ end -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata: {{- toYaml $metadata | nindent 2 }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{- toYaml $metadata | nindent 2 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ (first .).Release.Namespace | quote }}}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{- toYaml $metadata | nindent 2 }}
+{{- end }}
+
+{{/*
+A job's pod, which runs the script of the component's name. It ends inside the container's list of
+variables. Takes (list $ COMPONENT).
+*/}}
+{{- define "mneme.jobPod" -}}
+{{- $ := first . -}}
+metadata:
+  labels: {{- include "mneme.labels" . | nindent 4 }}
+spec:
+  {{- include "mneme.pod" $ | nindent 2 }}
+  {{- include "mneme.placement" (list $ $.Values.members (last .)) | nindent 2 }}
+  serviceAccountName: {{ include "mneme.name" $ }}-{{ last . }}
+  restartPolicy: Never
+  containers:
+    - name: {{ last . }}
+      {{- include "mneme.container" $ | nindent 6 }}
+      {{- include "mneme.script" . | nindent 6 }}
+      {{- include "mneme.scriptResources" ($.Values.jobs).resources | nindent 6 }}
+      env:
+        - {name: NAME, value: {{ include "mneme.name" $ }}}
+        - {name: RELEASE, value: {{ quote $.Release.Name }}}
+        - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
+{{- end }}
+
+{{/* The resources of a job or an init container. Takes their value. */}}
+{{- define "mneme.scriptResources" -}}
+resources: {{ . | default (dict "requests" (dict "cpu" "100m" "memory" "64Mi")) | toJson }}
+{{- end }}
+
+{{/* How the pods of a StatefulSet are replaced: by the job of update-job.yaml. */}}
+{{- define "mneme.updateStrategy" -}}
+# With Parallel, a rolling update stops a pod although another one is down.
+updateStrategy:
+  type: OnDelete
+  rollingUpdate: null
 {{- end }}
 
 {{/* Spreads a component's pods over zones and hosts. Takes (list $ VALUES COMPONENT). */}}

@@ -4,21 +4,12 @@
 {{- $component := list . "certificates" -}}
 {{- $principals := include "mneme.principals" . | splitList " " -}}
 {{- $hook := dict "helm.sh/hook" "pre-install,pre-upgrade" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" -}}
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: {{ $name }}
-  labels: {{- include "mneme.labels" $component | nindent 4 }}
-  annotations: {{- toYaml $hook | nindent 4 }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: {{ $name }}
-  labels: {{- include "mneme.labels" $component | nindent 4 }}
-  annotations: {{- toYaml $hook | nindent 4 }}
+{{ include "mneme.jobAccount" (list . $hook "certificates") }}
 rules:
   - {apiGroups: [""], resources: [secrets], verbs: [create]}
+  - {apiGroups: [""], resources: [secrets], verbs: [patch], resourceNames: [{{ $prefix }}-authority]}
+  - {apiGroups: [""], resources: [secrets], verbs: [get], resourceNames: [{{ $prefix }}-admin]}
+  - {apiGroups: [apps], resources: [statefulsets], verbs: [get], resourceNames: [{{ $prefix }}-meta]}
   - apiGroups: [""]
     resources: [secrets]
     verbs: [update]
@@ -26,16 +17,6 @@ rules:
       {{- range $principals }}
       - {{ splitList ":" . | first }}
       {{- end }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: {{ $name }}
-  labels: {{- include "mneme.labels" $component | nindent 4 }}
-  annotations: {{- toYaml $hook | nindent 4 }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
-subjects:
-  - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace | quote }}}
 ---
 apiVersion: batch/v1
 kind: Job
@@ -45,32 +26,15 @@ metadata:
   annotations:
     {{- toYaml $hook | nindent 4 }}
     helm.sh/hook-weight: "1"
+    helm.sh/hook-output-log-policy: hook-failed
 spec:
+  # A refusal is to reach the user before helm's timeout does.
+  backoffLimit: 2
   ttlSecondsAfterFinished: 600
   template:
-    metadata:
-      labels: {{- include "mneme.labels" $component | nindent 8 }}
-    spec:
-      {{- include "mneme.pod" . | nindent 6 }}
-      {{- include "mneme.placement" (list . .Values.members "certificates") | nindent 6 }}
-      serviceAccountName: {{ $name }}
-      restartPolicy: Never
-      containers:
-        - name: issue
-          {{- include "mneme.container" . | nindent 10 }}
-          command:
-            - /bin/sh
-            - -euc
-            - | {{- .Files.Get "files/certificates.sh" | trim | nindent 14 }}
-            - issue
+    {{- include "mneme.jobPod" $component | nindent 4 }}
+            - {name: DAYS, value: {{ include "mneme.string" .Values.certificates.days }}}
           args: {{- toYaml $principals | nindent 12 }}
-          env:
-            - {name: AUTHORITY_SECRET, value: {{ $prefix }}-authority}
-            - {name: DAYS, value: {{ quote .Values.certificates.days }}}
-            - {name: RELEASE, value: {{ quote .Release.Name }}}
-            - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
-          resources:
-            requests: {cpu: 100m, memory: 64Mi}
           volumeMounts:
             - {name: authority, mountPath: /etc/mneme/authority, readOnly: true}
             - {name: work, mountPath: /run/mneme-work}

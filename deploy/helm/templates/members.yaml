@@ -32,8 +32,9 @@ metadata:
 spec:
   serviceName: {{ $name }}
   replicas: {{ .Values.members.replicas }}
-  # No member is ready before the others run. Updates still replace one pod at a time.
+  # No member is ready before the others run.
   podManagementPolicy: Parallel
+  {{- include "mneme.updateStrategy" . | nindent 2 }}
   minReadySeconds: 5
   selector:
     matchLabels: {{- include "mneme.selector" $component | nindent 6 }}
@@ -62,9 +63,7 @@ spec:
             - --listen=0.0.0.0:7400
             - --http=0.0.0.0:7480
             - --data=/var/lib/mneme/meta
-            {{- range .Values.members.extraArgs }}
-            - {{ quote . }}
-            {{- end }}
+            {{- include "mneme.items" .Values.members.extraArgs | indent 12 }}
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
           ports:
