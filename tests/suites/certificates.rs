@@ -117,7 +117,9 @@ impl Dialer {
         {
             Ok(_) => Some(true),
             Err(NetError::Handshake { why, .. }) => {
-                assert!(matches!(why, HandshakeFault::Revoked { .. }), "{why}");
+                // A revocation that arrives during the handshake closes the link instead.
+                let is_revoked = matches!(why, HandshakeFault::Revoked { .. });
+                assert!(is_revoked || why.to_string().contains("revoked"), "{why}");
                 Some(false)
             }
             Err(_) => None,

@@ -30,7 +30,7 @@ fn make(client: &Client, name: &str, mib: u64, value: f32) -> bool {
 /// goes to another table. When it resumes it gets an error, never the other table's rows.
 #[test]
 fn a_stopped_client_never_reads_another_tables_rows() {
-    let dev = Dev::start_with(&["--nodes", "1", "--memory", "dram:256MiB"]);
+    let dev = Dev::start_with(&["--nodes", "1", "--memory", "dram:200MiB"]);
     let client = dev.client();
     let config = dev.config().to_str().expect("UTF-8");
     for (path, sealed) in [
@@ -59,7 +59,7 @@ fn a_stopped_client_never_reads_another_tables_rows() {
             reader.pause();
         }
         client.drop_table("old").expect("dropped");
-        // The new table takes 192 MiB in whole extents, which does not fit beside the old 82 MiB.
+        // The new table takes over 160 MiB, which does not fit beside the old 50 MiB.
         wait_until(limits::SOON, "the old table's memory", || {
             make(&client, "new", 160, 2.0)
         });
