@@ -47,6 +47,9 @@ const VARYING: [&str; 23] = [
     "why",
 ];
 
+/// Keys whose values are the memory of tables.
+const MEMORY: [&str; 4] = ["bytes", "mutable_bytes", "sealed_bytes", "usage_bytes"];
+
 /// The record of the cluster with replicas and tenants.
 const SHARED: &str = "shared.json";
 
@@ -95,6 +98,8 @@ fn differences(at: &str, then: &Value, now: &Value, found: &mut Vec<String>) {
     // A later release speaks later cluster versions.
     let is_version = key == "finalizable_version" || at.ends_with(".processes.max");
     let varies = VARYING.contains(&key) || is_version || of_demo || of_shared;
+    // The same rows may take less memory than they did.
+    let is_memory = MEMORY.contains(&key) && (at.contains(": table ") || at.contains(": status"));
     match (then, now) {
         (Value::Object(then), Value::Object(now)) => {
             for (key, value) in then {
@@ -114,6 +119,10 @@ fn differences(at: &str, then: &Value, now: &Value, found: &mut Vec<String>) {
             }
         }
         _ if then == now => {}
+        _ if is_memory
+            && now
+                .as_u64()
+                .is_some_and(|now| now > 0 && Some(now) < then.as_u64()) => {}
         (Value::Number(_), Value::Number(_))
         | (Value::String(_), Value::String(_))
         | (Value::Bool(_), Value::Bool(_))

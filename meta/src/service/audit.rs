@@ -5,6 +5,7 @@
 
 use mneme_proto::control::{CatalogueRequest, TableRef};
 use mneme_proto::grant::{AUDIT_TARGET, Level};
+use mneme_proto::grantee::Grantee;
 use mneme_proto::maintenance::Maintenance;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::repository::{RepositoryChange, normal_url};
@@ -78,7 +79,18 @@ pub(super) fn describe(request: &CatalogueRequest, state: &State) -> Option<Stri
             table,
             principal,
             level,
-        } => granted(*level, &named(table), principal),
+        } => {
+            let mut line = granted(*level, &named(table), principal);
+            if let Ok(record) = state.table(table) {
+                let (grantee, owner) = (Grantee::of(principal), &record.spec.tenant);
+                for (held, had) in record.grants.iter().filter(|(held, _)| *held != principal) {
+                    if grantee.replaces(*level, owner, (Grantee::of(held), *had)) {
+                        line += &format!(", and none to {held}");
+                    }
+                }
+            }
+            line
+        }
         other => return of_cluster(other),
     })
 }

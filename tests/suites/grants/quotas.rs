@@ -177,6 +177,17 @@ fn backups_keep_little_memory_ready() {
     wait_until(SOON, "two small shards", || red.memory() < QUOTA / 16);
 }
 
+/// Empty shards stop counting, so their memory must really be free.
+#[test]
+fn a_description_keeps_no_emptied_shard_in_memory() {
+    let mut red = Red::new();
+    (red.ann).ok(&words("table create t --kind hashed --dtype f32 --dim 250"));
+    red.push(("t", 0), PushMode::Assign, 0..2000).unwrap();
+    red.ann.ok(&words("table describe t"));
+    red.push(("t", 0), PushMode::Delete, 0..2000).unwrap();
+    wait_until(SOON, "empty pools", || red.memory() == 0);
+}
+
 #[test]
 fn a_refused_push_evicts_nothing() {
     let red = Red::new();

@@ -146,8 +146,10 @@ fn two_teams_share_one_table_and_nothing_else() {
     admin.ok(&words("tenant drop blue"));
     admin.ok(&words("tenant create blue"));
     bob.refused(1, &pull, &["no table 'red/items'"]);
+    admin.ok(&words("grant red/items ann read"));
     let log = dev.process().stderr();
     for line in [
+        "granted read on table red/items to ann, and none to red/ann",
         "client 'red/ann' created table red/items",
         "client 'red/ann' granted read on table red/items to tenant:blue",
         "dropped tenant blue",

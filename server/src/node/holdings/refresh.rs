@@ -1,6 +1,6 @@
 //! Fetches a table's map on demand, because a request may be based on a newer map than the node's.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Instant;
 
 use mneme_proto::ids::TableId;
@@ -16,7 +16,8 @@ use crate::tables::Table;
 #[derive(Debug)]
 struct Lookup {
     begun: Instant,
-    found: Result<Arc<Table>, Refusal>,
+    /// It does not own the table, which would keep the memory of shards that get new regions.
+    found: Result<Weak<Table>, Refusal>,
 }
 
 type LookupCell = Arc<tokio::sync::Mutex<Option<Lookup>>>;
@@ -32,8 +33,7 @@ impl Lookup {
 }
 
 impl Lookups {
-    /// Forgets the latest lookup of a changed table, because it keeps shards alive that may have
-    /// been dropped.
+    /// Forgets the latest lookup of a changed table, so that the next one need not wait.
     pub(super) fn forget(&self, table: TableId) {
         let mut looks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         looks.remove(&table);
@@ -106,8 +106,10 @@ impl Holdings {
         let cell = self.lookups.at(table);
         let mut look = cell.lock().await;
         if let Some(look) = &*look {
-            if look.begun > asked {
-                return look.found.clone();
+            if look.begun > asked
+                && let Some(table) = look.found.clone()?.upgrade()
+            {
+                return Ok(table);
             }
             let due = look.begun + REFRESH_INTERVAL;
             tokio::time::sleep_until(due.into()).await;
@@ -116,7 +118,7 @@ impl Holdings {
         let found = self.fetch(table).await;
         *look = Some(Lookup {
             begun,
-            found: found.clone(),
+            found: found.as_ref().map(Arc::downgrade).map_err(Clone::clone),
         });
         found
     }
