@@ -140,7 +140,9 @@ def test_a_delete_makes_room_and_two_names_keep_one_order(cluster, name, gateway
     port = gateway("--map", f"a:={name}", f"b:=default/{name}")
     assert exchange(port, b"SET a:0 x\r\n") == b"+OK\r\n" * 2
     for key in range(20):
-        replies = exchange(port, b"DEL a:%d\r\nSET a:%d y\r\nGET b:%d\r\n" % (key, key + 1, key + 1))
+        replies = exchange(
+            port, b"DEL a:%d\r\nSET a:%d y\r\nGET b:%d\r\n" % (key, key + 1, key + 1)
+        )
         assert replies == b":1\r\n+OK\r\n$1\r\ny\r\n+OK\r\n"
     with pytest.raises(mneme.InvalidError, match="padded"):
         byte_table(cluster, f"{name}p", 8)
