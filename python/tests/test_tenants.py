@@ -4,19 +4,22 @@ import mneme
 import numpy as np
 import pytest
 
+# What a table of 16 shards and 100 rows of four f32 counts.
+FULL = 16 * (12 << 10) + 100 * 64
+
 
 def test_a_tenant_is_created_limited_and_dropped(own_cluster: mneme.Embedded) -> None:
     tenants = own_cluster.tenants
-    tenants.create("red", max_bytes=6400, weight=3, admins=["ann"])
+    tenants.create("red", max_bytes=FULL, weight=3, admins=["ann"])
     table = own_cluster.create_table("red/t", dim=4, optimizer="none")
     table.push(np.arange(100), np.ones((100, 4), np.float32), mode="assign")
     with pytest.raises(mneme.QuotaError) as raised:
         table.push([100], np.ones((1, 4), np.float32), mode="assign")
     error = raised.value
     assert (error.tenant, error.quota, error.retry_after) == ("red", "max_bytes", None)
-    assert (error.asked, error.used, error.limit) == (64, 6400, 6400)
+    assert (error.asked, error.used, error.limit) == (64, FULL, FULL)
     red = tenants.describe("red")
-    assert (red["used"]["bytes"], red["limits"]["weight"], red["admins"]) == (6400, 3, ["ann"])
+    assert (red["used"]["bytes"], red["limits"]["weight"], red["admins"]) == (FULL, 3, ["ann"])
     assert [tenant["name"] for tenant in tenants.list()] == ["default", "red"]
     with pytest.raises(mneme.InvalidError, match="max_tables"):
         tenants.set("red", max_tables=-1)
@@ -33,16 +36,16 @@ def test_a_tenant_is_created_limited_and_dropped(own_cluster: mneme.Embedded) ->
 
 
 def test_a_restore_that_cannot_finish_keeps_the_table(own_cluster, tmp_path):
-    own_cluster.tenants.create("red", max_bytes=6400)
+    own_cluster.tenants.create("red", max_bytes=FULL)
     table = own_cluster.create_table("red/t", dim=4, optimizer="none")
     table.push(np.arange(100), np.ones((100, 4), np.float32), mode="assign")
     snapshots = own_cluster.snapshots(tmp_path)
     snapshots.create(["red/t"], name="s")
     assert snapshots.restore("s", replace=True)["tables"][0]["table"] == "red/t"
-    own_cluster.tenants.set("red", max_bytes=3200)
+    own_cluster.tenants.set("red", max_bytes=FULL - 3200)
     with pytest.raises(mneme.QuotaError):
         snapshots.restore("s", replace=True, rename={"red/t": "red/t"})
     assert len(table) == 100
-    own_cluster.tenants.set("red", max_bytes=12800)
+    own_cluster.tenants.set("red", max_bytes=2 * FULL)
     snapshots.restore("s", replace=True, rename={"red/t": "red/t"})
     assert own_cluster.table("red/t").pull(np.arange(100)).all()

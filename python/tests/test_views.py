@@ -149,18 +149,19 @@ def test_held_memory_counts_against_the_quota(
         while f'"bytes": {used},' not in json.dumps(tenant("describe", "viewers")):
             assert time.monotonic() < end, tenant("describe", "viewers")
 
-    tenant("create", "viewers", "--max-bytes", "50000")
+    tenant("create", "viewers", "--max-bytes", "80000")
     np.save(tmp_path / "rows.npy", rows_of(10))
     cluster.import_file("viewers/t", tmp_path / "rows.npy", create=True, seal=True)
     table = cluster.table("viewers/t")
     views = [table.view(), table.view()]
     cluster.import_file("viewers/t", tmp_path / "rows.npy", seal=True)
     table.release(previous=True)
-    comes_to(40_000)
+    # A version counts 24,000 B of rows and 8 KiB for its shard. Views count what they hold.
+    comes_to(32_192 + 28_672)
     with pytest.raises(mneme.LimitError, match="viewers"):
         cluster.import_file("viewers/t", tmp_path / "rows.npy", seal=True)
     views.clear()
-    comes_to(20_000)
+    comes_to(32_192)
 
 
 def test_a_drop_names_the_holder_and_waits_for_it(cluster: mneme.Embedded, name: str) -> None:

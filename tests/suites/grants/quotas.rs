@@ -179,11 +179,11 @@ fn backups_keep_little_memory_ready() {
 
 /// Empty shards stop counting, so their memory must really be free.
 #[test]
-fn a_description_keeps_no_emptied_shard_in_memory() {
+fn a_change_of_settings_keeps_no_emptied_shard_in_memory() {
     let mut red = Red::new();
     (red.ann).ok(&words("table create t --kind hashed --dtype f32 --dim 250"));
     red.push(("t", 0), PushMode::Assign, 0..2000).unwrap();
-    red.ann.ok(&words("table describe t"));
+    red.ann.ok(&words("table set t --max-rows 9000"));
     red.push(("t", 0), PushMode::Delete, 0..2000).unwrap();
     wait_until(SOON, "empty pools", || red.memory() == 0);
 }
