@@ -16,7 +16,7 @@ BINARY := $(if $(filter dev,$(PROFILE)),$(ALL) --lib --bins --examples,--locked 
 DEMO_TABLE := .demo/model.safetensors
 DEMO_TENSOR := embeddings.word_embeddings.weight
 
-.PHONY: help demo build wheel dist release docs debug test test-build test-deploy test-workspace test-python test-torch test-redis test-engines test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim soak soak-upgrade soak-faults
+.PHONY: help demo build wheel dist release docs debug test test-build test-deploy test-workspace test-python test-torch test-redis test-engines test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim soak soak-upgrade soak-faults soak-s3
 
 help: ## List the targets.
 	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-12s %s\n' "$$name" "$$what"; done
@@ -138,6 +138,7 @@ else
 	$(TARGET)/dist/replicas
 	$(TARGET)/dist/moves
 	benches/snapshots.py --mneme $(TARGET)/dist/mneme
+	benches/s3.py --mneme $(TARGET)/dist/mneme
 	$$(scripts/python_env $(TARGET))/bin/python benches/caches.py --mneme $(TARGET)/dist/mneme
 	benches/tenants.py --mneme $(TARGET)/dist/mneme
 	@why=$$(tests/vm/guest/fetch --check) || { echo "SKIP rdma: $$why"; exit 0; }; set -x; \
@@ -164,7 +165,7 @@ SIMULATION := cd tests/simulation && CARGO_TARGET_DIR=$(abspath $(TARGET))/simul
 sim: ## Simulate catalogue, nodes and clients: SEEDS=10000 histories of lost messages, disks and processes.
 	export MNEME_SIM_SEEDS=$(SEEDS) && $(SIMULATION) --release no_seed_breaks_a_rule -- --nocapture
 
-soak: vm debug soak-upgrade soak-faults ## Long runs, not in CI: property tests with many cases, deeper loom, process tests repeated, random faults, an upgrade.
+soak: vm debug soak-upgrade soak-faults soak-s3 ## Long runs, not in CI: property tests with many cases, deeper loom, process tests repeated, random faults, an upgrade.
 	PROPTEST_CASES=20000 $(CARGO) test --locked --release -p mneme-proto -p mneme-memory -p mneme-net -p mneme-meta -p mneme-server -p mneme-client
 	LOOM_MAX_PREEMPTIONS=5 RUSTFLAGS="--cfg loom -A dead_code -A unused" $(CARGO) test --locked --release -p mneme-memory --lib --target-dir $(TARGET)/loom
 	for round in {1..20}; do $(MAKE) test-workspace || exit 1; done
@@ -193,6 +194,9 @@ soak-faults: debug build ## Random faults against real processes with checking c
 soak-upgrade: debug ## A rolling upgrade from the last release under pushes and pulls (as root).
 	released=$$(scripts/released_binaries $(TARGET)/released); \
 	$(SOAK) tests/soak/rolling_upgrade.py --old "$${released##*:}" --mneme $(TARGET)/debug/mneme
+
+soak-s3: build ## Snapshots, a prune and a restore while a real S3 server is killed (installs it into the user's cache).
+	benches/s3.py --mneme $(BUILT)/mneme --away 60
 
 # One target at a time: two cargo processes would only wait for each other.
 .NOTPARALLEL:

@@ -34,12 +34,12 @@ PLACES = {"repository": "shared", "directory": "./shared"}
 class Cluster:
     """A node with a repository, until `stack` is closed."""
 
-    def __init__(self, options: argparse.Namespace, stack: ExitStack) -> None:
+    def __init__(self, options: argparse.Namespace, stack: ExitStack, tables: int = 1) -> None:
         self.mneme = options.mneme.resolve()
         self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=options.folder)))
         self.environment = {**os.environ, "XDG_STATE_HOME": str(self.folder)}
         self.environment.pop("MNEME_CONFIG", None)
-        memory = options.rows * (RECORD_BYTES + 64) + (1 << 30)
+        memory = tables * options.rows * (RECORD_BYTES + 64) + (1 << 30)
         line = f"dev --data data --memory dram:{memory} --listen 127.0.0.1:0 --http 127.0.0.1:0"
         self.node = stack.enter_context(self.start(line))
         stack.callback(self.node.terminate)

@@ -130,6 +130,7 @@ fn invalid(why: impl Into<String>) -> io::Error {
 }
 
 fn encode(backup: &CatalogueBackup, file: &Path) -> io::Result<()> {
+    mneme_proto::repository::check_local(file).map_err(io::Error::other)?;
     let body = serde_json::to_string_pretty(backup)? + "\n";
     let folder = file.parent().filter(|folder| *folder != Path::new(""));
     let folder = folder.unwrap_or(Path::new("."));

@@ -41,6 +41,21 @@ pub const VERIFY_DEADLINE: Duration = Duration::from_secs(60);
 /// directory. Several let reading, hashing and waiting for the disk overlap.
 pub const SNAPSHOT_REQUESTS_PER_NODE: usize = 4;
 
+/// The pauses before a snapshot is taken again, one for each time. Together they outlast a
+/// fail-over, or the hand-overs of a node that stops.
+pub(crate) const SNAPSHOT_PAUSES: [Duration; 4] = [
+    Duration::from_secs(1),
+    Duration::from_secs(2),
+    Duration::from_secs(4),
+    Duration::from_secs(8),
+];
+
+/// How long a failed snapshot waits for a node to remove its files. The node goes on afterwards.
+pub(crate) const ABANDON_WAIT: Duration = Duration::from_secs(10);
+
+/// A shard with fewer rows always finds the memory to be compared with its base.
+pub(crate) const ALWAYS_COMPARED_ROWS: u64 = 350_000;
+
 /// The most threads of a restore or a verification. With a repository each only waits for a node.
 pub const SNAPSHOT_THREADS_MAX: usize = 512;
 

@@ -1,56 +1,64 @@
 //! Imports from S3 and exports to it, with the caller's credentials. The objects pass through a
-//! temporary folder, because the formats are read and written at many offsets.
+//! temporary folder, because the formats are read and written at many offsets. They lie there under
+//! their keys, so the formats judge them as they judge the same files in any folder.
 
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use mneme_files::FileError;
-use mneme_proto::repository::S3_SCHEME;
+use mneme_proto::repository::{S3_SCHEME, check_local};
+use mneme_snapshot::Mirror;
 use tempfile::TempDir;
 
 use crate::ImportError;
 
-/// The URL that a path stands for, if it is one.
-fn url_of(path: &Path) -> Option<&str> {
-    path.to_str().filter(|text| text.starts_with(S3_SCHEME))
-}
-
-fn failed(path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> FileError {
+fn failed(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> FileError {
     move |source| FileError::Io {
         path: path.into(),
         source,
     }
 }
 
+/// The URL that a path stands for, if it is one of S3.
+///
+/// # Errors
+/// It is another URL.
+fn url_of(path: &Path) -> Result<Option<&str>, FileError> {
+    let url = path.to_str().filter(|text| text.starts_with(S3_SCHEME));
+    if url.is_some() || check_local(path).is_ok() || path.exists() {
+        return Ok(url);
+    }
+    let why = "the only URLs that are understood have the form s3://BUCKET/KEY, as text";
+    Err(failed(path)(io::Error::new(ErrorKind::InvalidInput, why)))
+}
+
 fn temporary_folder() -> Result<TempDir, FileError> {
-    let folder = tempfile::Builder::new().prefix("mneme-copy-").tempdir();
-    folder.map_err(failed(std::env::temp_dir()))
+    // Some errors name a file by its real path.
+    let made = std::env::temp_dir().canonicalize().and_then(|real| {
+        tempfile::Builder::new()
+            .prefix("mneme-copy-")
+            .tempdir_in(real)
+    });
+    made.map_err(failed(std::env::temp_dir()))
 }
 
 /// The local copy of an object or a prefix. It is removed when this is dropped.
 #[derive(Debug)]
 pub(crate) struct LocalCopy {
-    folder: TempDir,
+    _folder: TempDir,
     /// A path in the folder, and the URL that it stands for.
     stands_for: (PathBuf, String),
     pub(crate) path: PathBuf,
 }
 
-impl LocalCopy {
-    /// Makes room for the copy of `path`, if that is a URL.
-    pub(crate) fn to_write(path: &Path) -> Result<Option<Self>, FileError> {
-        let Some((parent, name)) =
-            url_of(path).and_then(|url| url.trim_end_matches('/').rsplit_once('/'))
-        else {
-            return Ok(None);
-        };
-        let folder = temporary_folder()?;
-        Ok(Some(Self {
-            path: folder.path().join(name),
-            stands_for: (folder.path().to_owned(), parent.to_owned()),
-            folder,
-        }))
-    }
+/// The local copy of objects that are about to be written.
+#[derive(Debug)]
+pub(crate) struct Outgoing {
+    pub(crate) copy: LocalCopy,
+    mirror: Mirror,
+}
 
+impl LocalCopy {
     /// Makes room for a file of this name that holds what is at `url`.
     pub(crate) fn named(name: &str, url: String) -> Result<Self, FileError> {
         let folder = temporary_folder()?;
@@ -58,28 +66,56 @@ impl LocalCopy {
         Ok(Self {
             stands_for: (path.clone(), url),
             path,
-            folder,
+            _folder: folder,
         })
     }
 
-    /// Downloads `path`, if that is a URL.
-    pub(crate) fn of(path: &Path) -> Result<Option<Self>, FileError> {
-        let (Some(url), Some(mut copy)) = (url_of(path), Self::to_write(path)?) else {
-            return Ok(None);
-        };
-        copy.path = mneme_snapshot::download(url, copy.folder.path()).map_err(failed(path))?;
-        Ok(Some(copy))
+    fn mirror(url: &str) -> Result<(Self, Mirror), FileError> {
+        let bucket = url[S3_SCHEME.len()..].split('/').next().unwrap_or_default();
+        let mut copy = Self::named("bucket", format!("{S3_SCHEME}{bucket}"))?;
+        let (mirror, path) = Mirror::open(url, &copy.path).map_err(failed(url))?;
+        copy.path = path;
+        Ok((copy, mirror))
     }
 
-    /// Uploads files that were written into the folder, and replaces their paths by their URLs. The
-    /// first goes last, so that whoever finds the rows also finds the file of their keys.
-    pub(crate) fn upload(&self, files: &mut [PathBuf]) -> Result<(), FileError> {
-        for file in files.iter_mut().rev() {
-            let url = self.in_words(&file.to_string_lossy());
-            mneme_snapshot::upload(file, &url).map_err(failed(&url))?;
-            *file = url.into();
+    /// Downloads `path` with the files that belong to it, if it is a URL.
+    pub(crate) fn of(path: &Path) -> Result<Option<Self>, FileError> {
+        let Some(url) = url_of(path)? else {
+            return Ok(None);
+        };
+        let (copy, mirror) = Self::mirror(url)?;
+        let fetched = copy.fetch(&mirror, url.ends_with('/'));
+        fetched.map(|()| Some(copy)).map_err(failed(path))
+    }
+
+    fn fetch(&self, mirror: &Mirror, is_folder: bool) -> io::Result<()> {
+        let path = &self.path;
+        let is_file = !is_folder && mirror.fetch_files(std::slice::from_ref(path))?;
+        if is_file && path.metadata()?.len() > 0 {
+            return mirror
+                .fetch_files(&mneme_files::named_files(path))
+                .map(drop);
         }
-        Ok(())
+        if is_file {
+            // An empty object may mark a folder of its name.
+            std::fs::remove_file(path)?;
+        }
+        let root = &self.stands_for.0;
+        for marker in mneme_files::table_markers(path).filter(|marker| marker.starts_with(root)) {
+            match mirror.fetch_folder(&marker, false) {
+                // A folder that may not be entered shows nothing either.
+                Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
+                listed => drop(listed?),
+            }
+        }
+        match (mirror.fetch_folder(path, true)?, is_file) {
+            (true, _) => Ok(()),
+            (false, true) => std::fs::write(path, ""),
+            (false, false) => {
+                let why = "there is no such object or prefix";
+                Err(io::Error::new(ErrorKind::NotFound, why))
+            }
+        }
     }
 
     /// Replaces the folder's path in a text by the URL that it stands for.
@@ -91,15 +127,45 @@ impl LocalCopy {
     pub(crate) fn explain(&self, mut error: ImportError) -> ImportError {
         match &mut error {
             ImportError::File(
-                FileError::Io { path, .. }
-                | FileError::Malformed { path, .. }
-                | FileError::Unsuitable { path, .. },
-            ) => *path = self.in_words(&path.to_string_lossy()).into(),
+                FileError::Malformed { path, why, .. } | FileError::Unsuitable { path, why },
+            ) => {
+                (*path, *why) = (
+                    self.in_words(&path.to_string_lossy()).into(),
+                    self.in_words(why),
+                )
+            }
+            ImportError::File(FileError::Io { path, .. }) => {
+                *path = self.in_words(&path.to_string_lossy()).into();
+            }
             ImportError::Options(text)
             | ImportError::Mismatch(text)
             | ImportError::Keys { origin: text, .. } => *text = self.in_words(text),
             _ => {}
         }
         error
+    }
+}
+
+impl Outgoing {
+    /// Makes room for the copy of `path` and checks that its server answers, if it is a URL.
+    pub(crate) fn to(path: &Path) -> Result<Option<Self>, FileError> {
+        let Some(url) = url_of(path)? else {
+            return Ok(None);
+        };
+        mneme_files::Format::of(path)?;
+        let (copy, mirror) = LocalCopy::mirror(url)?;
+        mirror.prepare(&copy.path).map_err(failed(path))?;
+        Ok(Some(Self { copy, mirror }))
+    }
+
+    /// Uploads files that were written into the folder, and replaces their paths by their URLs. The
+    /// first goes last, so that whoever finds the rows also finds the file of their keys.
+    pub(crate) fn upload(&self, files: &mut [PathBuf]) -> Result<(), FileError> {
+        for file in files.iter_mut().rev() {
+            let url = self.copy.in_words(&file.to_string_lossy());
+            self.mirror.store(file).map_err(failed(&url))?;
+            *file = url.into();
+        }
+        Ok(())
     }
 }

@@ -14,7 +14,7 @@ use crate::commands::{
 use crate::failure::{FAILED, USAGE, Usage, line, usage_line};
 use crate::log;
 use crate::output::Output;
-use crate::settings::{ConfigFile, with_environment, with_file};
+use crate::settings::{ConfigFile, with_environment, with_file, without_urls};
 
 /// The heading of options that every command has.
 const EVERYWHERE: &str = "Options of every command";
@@ -133,7 +133,7 @@ fn parse(arguments: &[OsString]) -> Result<(Cli, Option<ConfigFile>), u8> {
     if let Some(file) = &file {
         command = with_file(command, file).map_err(fail)?;
     }
-    let parsed = command
+    let parsed = without_urls(command)
         .try_get_matches_from(arguments)
         .and_then(|matches| Cli::from_arg_matches(&matches));
     match parsed {

@@ -4,14 +4,16 @@
 //! `-`, for every command that has them, beside the keys of a client (`catalogue`, `identity` and
 //! so on). Without it, clients use the file of the last `mneme dev`.
 
+use std::any::TypeId;
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
-use clap::builder::FalseyValueParser;
+use clap::builder::{FalseyValueParser, PathBufValueParser, TypedValueParser};
 use clap::{Arg, ArgAction, Command};
 use mneme_client::discovery::{last_dev, last_dev_record, user_dir};
 use mneme_client::{ClientConfig, ClientSettings};
+use mneme_proto::repository::check_local;
 
 /// Keys of the file that configure clients rather than stand for an option.
 const CLIENT_KEYS: [&str; 15] = [
@@ -235,6 +237,25 @@ pub fn with_file(command: Command, file: &ConfigFile) -> anyhow::Result<Command>
             None => option,
         }
     }))
+}
+
+/// Makes every argument that takes a path refuse a URL, unless its command handles those of S3.
+pub fn without_urls(command: Command) -> Command {
+    let of_s3: &[&str] = match command.get_name() {
+        "import" if command.get_arguments().any(|a| a.get_id() == "keys") => &["file", "keys"],
+        "export" => &["file"],
+        "pull" => &["out"],
+        _ => &[],
+    };
+    let local = PathBufValueParser::new().try_map(|path| check_local(&path).map(|()| path));
+    let refusing = |argument: Arg| {
+        let is_path = argument.get_value_parser().type_id() == TypeId::of::<PathBuf>();
+        match is_path && !of_s3.contains(&argument.get_id().as_str()) {
+            true => argument.value_parser(local.clone()),
+            false => argument,
+        }
+    };
+    command.mut_args(refusing).mut_subcommands(without_urls)
 }
 
 fn word(value: &toml::Value) -> Option<String> {

@@ -397,6 +397,9 @@ pub(crate) const LAST_REPORT_WITHIN: Duration = Duration::from_millis(100);
 
 const _: () = assert!(IO_THREADS_MAX <= mneme_proto::limits::RDMA_SESSION_PAIRS_MAX);
 
+/// How often the catalogue is asked whether a node still runs, while it works on a repository.
+pub(crate) const NODE_CHECKED_EVERY: Duration = Duration::from_secs(4);
+
 /// How long a scan pauses while a shard with one copy moves to another node.
 pub const SCAN_MOVE_PAUSE: Duration = Duration::from_millis(50);
 

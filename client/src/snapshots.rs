@@ -1,7 +1,6 @@
 //! The cluster's repositories, and the requests to nodes by which `mneme_admin` takes and restores
 //! snapshots.
 
-use std::future::pending;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,6 +13,7 @@ use mneme_proto::repository::{Repository, RepositoryChange};
 use crate::client::Client;
 use crate::cluster::{ClusterLinks, unexpected};
 use crate::error::{ClientError, NodeFault};
+use crate::limits::NODE_CHECKED_EVERY;
 use crate::paths::frames::control::{ControlFault, control};
 use crate::retry::Tries;
 use crate::router::{NodeRoute, Router};
@@ -30,6 +30,33 @@ impl Client {
             CatalogueResponse::Repositories(all) => Ok(all),
             other => Err(unexpected(&other)),
         }
+    }
+
+    /// The names of those among them that are read-only: nodes neither write nor delete snapshots
+    /// there.
+    ///
+    /// # Errors
+    /// [`ClientError::Catalogue`].
+    pub async fn read_only_repositories(&self) -> Result<Vec<String>, ClientError> {
+        let (cluster, request) = (self.cluster(), CatalogueRequest::ListReadOnly);
+        match cluster.ask(request, cluster.deadline(None)).await {
+            Ok(CatalogueResponse::ReadOnly(all)) => Ok(all),
+            Ok(other) => Err(unexpected(&other)),
+            Err(error) if matches!(error.refusal(), Some(Refusal::Version { .. })) => {
+                Ok(Vec::new())
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(crate) async fn set_read_only(
+        &self,
+        repository: &str,
+        is: bool,
+    ) -> Result<(), ClientError> {
+        let (cluster, repository) = (self.cluster(), repository.to_owned());
+        let request = CatalogueRequest::SetReadOnly { repository, is };
+        cluster.ask(request, cluster.deadline(None)).await.map(drop)
     }
 
     /// Adds or removes a repository, or changes a grant on it.
@@ -111,13 +138,32 @@ impl NodeShards {
         let ended = async {
             match &self.table {
                 Some(table) => table.cached().until(has_ended).await,
-                None => pending().await,
+                None => self.until_ended(cluster).await,
             }
         };
         tokio::select! {
             biased;
             answer = self.ask_again(cluster, request, timeout) => answer,
             () = ended => Err(NodeFault::Dead),
+        }
+    }
+
+    /// Returns when the catalogue says that the node's process has ended. Its link would be given
+    /// up only after most of a minute.
+    async fn until_ended(&self, cluster: &ClusterLinks) {
+        loop {
+            tokio::time::sleep(NODE_CHECKED_EVERY).await;
+            let status = cluster.ask(CatalogueRequest::Status, cluster.deadline(None));
+            let Ok(CatalogueResponse::Status(status)) = status.await else {
+                continue;
+            };
+            let mut same = status
+                .nodes
+                .iter()
+                .filter(|n| n.entry.node == self.route.id);
+            if same.any(|node| !node.alive || node.entry.incarnation > self.route.incarnation) {
+                return;
+            }
         }
     }
 

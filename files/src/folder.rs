@@ -28,6 +28,11 @@ const UNFINISHED: [&str; 8] = [
 /// Folders in which a job keeps its output until it commits.
 const STAGING: [&str; 3] = ["_temporary", ".spark-staging", ".hive-staging"];
 
+/// The folders in which table formats keep their metadata.
+const DELTA: &str = "_delta_log";
+const HUDI: &str = ".hoodie";
+const ICEBERG: &str = "metadata";
+
 /// A parquet file of a folder.
 #[derive(Debug)]
 pub(crate) struct Part {
@@ -46,22 +51,29 @@ pub(crate) struct Listing {
 }
 
 pub(crate) fn list(folder: &Path) -> Result<Listing, FileError> {
-    // The folder may be a partition of a table, or Iceberg's `data`.
     let full = fs::canonicalize(folder).map_err(FileError::io(folder))?;
+    outer_tables(&full).try_for_each(refuse_table_format)?;
+    let mut listing = Listing::default();
+    walk(folder, &[], 0, &mut listing)?;
+    Ok(listing)
+}
+
+/// The folders of the tables that `folder` may be part of: as a partition, or as Iceberg's `data`.
+fn outer_tables(folder: &Path) -> impl Iterator<Item = &Path> {
     let is_inner = |path: &&Path| {
         path.file_name()
             .is_some_and(|name| name == "data" || name.to_string_lossy().contains('='))
     };
-    for parent in full
+    folder
         .ancestors()
         .take_while(is_inner)
         .filter_map(Path::parent)
-    {
-        refuse_table_format(parent)?;
-    }
-    let mut listing = Listing::default();
-    walk(folder, &[], 0, &mut listing)?;
-    Ok(listing)
+}
+
+/// The folders outside `folder` that decide whether its parts are taken. Only their existence and
+/// the names of their files matter.
+pub fn table_markers(folder: &Path) -> impl Iterator<Item = PathBuf> {
+    outer_tables(folder).flat_map(|table| [DELTA, HUDI, ICEBERG].map(|name| table.join(name)))
 }
 
 /// Whether a file begins as parquet files do.
@@ -88,10 +100,10 @@ fn names_in(folder: &Path) -> std::io::Result<Vec<(String, PathBuf)>> {
 /// Refuses a Delta Lake, Hudi or Iceberg table. These formats keep the files of overwritten and
 /// deleted rows beside the current ones.
 fn refuse_table_format(folder: &Path) -> Result<(), FileError> {
-    let metadata = names_in(&folder.join("metadata")).unwrap_or_default();
-    let format = if folder.join("_delta_log").exists() {
+    let metadata = names_in(&folder.join(ICEBERG)).unwrap_or_default();
+    let format = if folder.join(DELTA).exists() {
         "a Delta Lake"
-    } else if folder.join(".hoodie").exists() {
+    } else if folder.join(HUDI).exists() {
         "a Hudi"
     } else if metadata
         .iter()

@@ -66,6 +66,7 @@ use mneme_proto::table_options::RowSeed;
 
 pub use columns::{KeysFrom, column_of_keys};
 pub use duplicates::{DuplicateKeys, KeysError, OnDuplicate, keep_mask};
+pub use folder::table_markers;
 pub use json::read_json;
 pub use options::{ReadOptions, Wanted};
 pub use read_ahead::read_ahead;
@@ -237,6 +238,22 @@ impl Format {
         }
         Ok((Self::Parts, path.to_owned()))
     }
+}
+
+/// The files beside `path` that are opened with it, because it is an index or a manifest that names
+/// them. An invalid one names none.
+#[must_use]
+pub fn named_files(path: &Path) -> Vec<PathBuf> {
+    let names = match Format::of(path) {
+        Ok(Format::SafetensorsIndex) => sharded::file_names(path),
+        Ok(Format::Manifest) => raw::file_names(path),
+        _ => None,
+    };
+    let mut names = names.unwrap_or_default();
+    names.retain(|name| sharded::is_plain_name(name));
+    names.sort();
+    names.dedup();
+    names.iter().map(|name| path.with_file_name(name)).collect()
 }
 
 /// Opens a file or folder, checks it as a whole, and chooses what makes up its rows.

@@ -70,6 +70,13 @@ struct FileOf {
     crc32c: Option<String>,
 }
 
+/// The files that a manifest names, if it can be read.
+pub(crate) fn file_names(path: &Path) -> Option<Vec<String>> {
+    let json = read_json(path, FORMAT, MANIFEST_BYTES_MAX).ok()?;
+    let Manifest { values, keys, .. } = serde_json::from_slice(&json).ok()?;
+    Some([values].into_iter().chain(keys).map(|of| of.file).collect())
+}
+
 /// Opens the rows that a manifest describes, and checks the files' sizes and checksums.
 ///
 /// # Errors

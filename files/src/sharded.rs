@@ -26,6 +26,20 @@ struct Index {
 /// Tensors with their files, in the index' order.
 struct WeightMap(Vec<(String, String)>);
 
+/// The files that an index names, if it can be read.
+pub(crate) fn file_names(path: &Path) -> Option<Vec<String>> {
+    let json = read_json(path, FORMAT, SAFETENSORS_HEADER_BYTES_MAX).ok()?;
+    let index: Index = serde_json::from_slice(&json).ok()?;
+    Some(
+        index
+            .weight_map
+            .0
+            .into_iter()
+            .map(|(_, file)| file)
+            .collect(),
+    )
+}
+
 /// The tensors of an index. If particular tensors are wanted, it opens only their files and those
 /// that may hold the keys. Each opened file is checked as a whole.
 ///

@@ -160,6 +160,7 @@ fn parse_file(text: &str) -> Result<PoolSpec, String> {
     if path.is_empty() {
         return Err("it names no folder".into());
     }
+    mneme_proto::repository::check_local(path.as_ref())?;
     Ok(PoolSpec {
         folder: Some(path.into()),
         ..PoolSpec::dram(parse_size(size)?)

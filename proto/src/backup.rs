@@ -44,6 +44,9 @@ pub struct CatalogueBackup {
     pub tables: Vec<TableBackup>,
     /// The newest table that was ever created.
     pub last_table: TableId,
+    /// The names of the repositories that are read-only.
+    #[serde(default)]
+    pub read_only: Vec<String>,
 }
 
 /// A tenant in a backup.

@@ -419,6 +419,10 @@ pub enum CatalogueRequest {
     /// Tell the audit log that an export of the table begins, which nodes cannot tell from pulls.
     /// The answer is `Done`.
     NoteExport { table: TableRef },
+    /// Set whether nodes refuse to change a repository's files. The answer is `Done`.
+    SetReadOnly { repository: String, is: bool },
+    /// The names of the read-only repositories that the principal may read.
+    ListReadOnly,
 }
 
 /// A table's sealed generations.
@@ -581,4 +585,6 @@ pub enum CatalogueResponse {
     Backup(Box<CatalogueBackup>),
     /// The answer to `Health`.
     Health(ClusterHealth),
+    /// The answer to `ListReadOnly`.
+    ReadOnly(Vec<String>),
 }

@@ -4,6 +4,8 @@
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
 
+use std::path::Path;
+
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::grant::{Grant, Level};
@@ -95,9 +97,41 @@ pub fn normal_url(url: &str) -> Result<String, SchemaError> {
     Err(SchemaError::new("url", why))
 }
 
+/// Checks that a path is not a URL, which would otherwise be taken for a folder such as `s3:`. One
+/// slash after the scheme counts too, because Python's `pathlib` drops the other.
+///
+/// # Errors
+/// A line for the user.
+pub fn check_local(path: &Path) -> Result<(), String> {
+    let text = path.to_string_lossy();
+    let is_scheme = |word: &str| {
+        let fits = |c: char| c.is_ascii_alphanumeric() || c == '+';
+        word.starts_with(char::is_alphabetic) && word.chars().all(fits)
+    };
+    match text.split_once(":/") {
+        Some((scheme, _)) if is_scheme(scheme) => Err(format!(
+            "it is a URL ({scheme}://), and a path on this host is needed; begin a folder of that \
+             name with ./"
+        )),
+        _ => Ok(()),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_url_is_no_local_path() {
+        let is_local = |text: &&str| check_local(Path::new(text)).is_ok();
+        let urls = ["s3://b/a", "s3:/b/a", "S3://b", "gs://b", "file:///a"];
+        assert!(!urls.iter().any(is_local));
+        assert!(
+            ["./s3://b", "/a", "a", "a:b", "12:/a", "a/b:/c"]
+                .iter()
+                .all(is_local)
+        );
+    }
 
     #[test]
     fn urls_are_absolute_and_hold_no_secrets() {

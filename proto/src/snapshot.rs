@@ -18,6 +18,15 @@ use crate::retention::{AgeClock, Usage};
 use crate::schema::{KeyType, TableSpec};
 use crate::string_ids;
 
+/// The words by which a node's [`Refusal::Snapshot`](crate::refusal::Refusal::Snapshot) says that a
+/// lane has failed for a passing reason. Nodes of all releases use them.
+pub const TAKE_AGAIN: &str = "take the snapshot again";
+/// As [`TAKE_AGAIN`], for a lane that has held pushes back for too long.
+pub const PUSHES_WAITED: &str = "while pushes were waiting for it";
+/// As [`TAKE_AGAIN`], for a lane that the node does not know.
+pub const LANE_FORGOTTEN: &str =
+    "the node has restarted, or has not heard of this client for too long";
+
 /// Derives what a value needs to be sent in messages and stored in files.
 macro_rules! stored {
     ($($item:item)*) => {$(
@@ -400,6 +409,33 @@ pub enum PlaceRequest {
     /// Open a directory and its snapshots to a group of users, given by its name or its number. A
     /// node does so only for the role `admin`.
     Share { group: String },
+    /// Try what the place allows. The answer is `Probed`. A node does so only for the role `admin`.
+    Probe(Probe),
+}
+
+/// A step of the test of a new repository.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum Probe {
+    /// List the place, and read from one of its files.
+    Read,
+    /// Write a file by which other nodes recognise the place.
+    Mark(SnapshotId),
+    /// Look for the mark. Then write a file, try to write it again, read it and delete it.
+    Write(SnapshotId),
+    /// Delete the mark.
+    Unmark(SnapshotId),
+}
+
+/// What a [`Probe`] has found.
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum Probed {
+    Works,
+    /// The place cannot be written, or not safely. The field says why.
+    ReadOnly(String),
+    /// Files can be written, but not deleted.
+    AppendOnly(String),
+    /// The node can write, but does not see the mark.
+    Unshared,
 }
 
 impl PlaceRequest {
@@ -410,7 +446,14 @@ impl PlaceRequest {
             Self::Check | Self::List | Self::Read { .. } | Self::Verify { .. } => Level::Read,
             Self::Begin { .. } | Self::Commit { .. } | Self::Abandon { .. } => Level::Write,
             Self::Delete { .. } | Self::Prune { .. } | Self::Share { .. } => Level::Admin,
+            Self::Probe(_) => Level::Admin,
         }
+    }
+
+    /// Whether it only reads the place.
+    #[must_use]
+    pub const fn is_read(&self) -> bool {
+        matches!(self.needs(), Level::Read) || matches!(self, Self::Prune { dry_run: true, .. })
     }
 }
 
@@ -422,4 +465,5 @@ pub enum PlaceResponse {
     /// The answer to `Read`; `None` if there is no such file.
     Bytes(Option<Vec<u8>>),
     Removed(Removed),
+    Probed(Probed),
 }

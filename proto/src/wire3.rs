@@ -62,13 +62,15 @@ pub fn check_request(server: Server, kind: FrameKind, body: &[Bytes]) -> Result<
                 | Ask::Backup
                 | Ask::RebuildFrom { .. }
                 | Ask::Health
+                | Ask::SetReadOnly { .. }
+                | Ask::ListReadOnly
                 | Ask::NoteExport { .. })
         ),
         (FrameKind::Control, Server::Node) => matches!(
             NodeRequest::from_bytes(&body.concat()),
             Ok(NodeRequest::Scrub { .. }
                 | NodeRequest::Repository {
-                    request: PlaceRequest::Share { .. },
+                    request: PlaceRequest::Share { .. } | PlaceRequest::Probe(_),
                     ..
                 })
         ),

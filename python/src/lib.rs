@@ -87,7 +87,8 @@ mod _mneme {
     use crate::scan::Scan;
     #[pymodule_export]
     use crate::snapshots::{
-        PendingSnapshot, Snapshots, grant_repository, list_repositories, set_repository,
+        PendingSnapshot, Snapshots, fault_of_path, grant_repository, list_repositories,
+        set_repository,
     };
     #[pymodule_export]
     use crate::table::{Pushed, Table};

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use mneme_admin::Progress;
 use mneme_admin::snapshots::{
-    self as admin, DeltaExport, Place, Restore, Snapshot, SnapshotError, add_shared_repository,
+    self as admin, DeltaExport, NewRepository, Place, Restore, Snapshot, SnapshotError,
 };
 use mneme_client::blocking::Client;
 use mneme_client::{ClientError, Level, Refusal, RepositoryChange, TierChoice};
@@ -90,6 +90,11 @@ pub struct RestoreOptions {
 }
 
 impl Snapshots {
+    fn snapshot(&self, tables: Vec<String>, [name, since, group]: [Option<&str>; 3]) -> Snapshot {
+        let snapshot = Snapshot::new(tables, self.place.clone()).deadline(self.deadline);
+        snapshot.name(name).since(since).group(group)
+    }
+
     fn report<T: Serialize + Send>(
         &self,
         py: Python<'_>,
@@ -134,17 +139,28 @@ impl Snapshots {
         since: Option<&str>,
         group: Option<&str>,
     ) -> PyResult<PendingSnapshot> {
-        let snapshot = Snapshot::new(tables, self.place.clone());
-        let snapshot = snapshot
-            .name(name)
-            .since(since)
-            .group(group)
-            .deadline(self.deadline);
+        let snapshot = self.snapshot(tables, [name, since, group]);
         let pending = call(py, self.link.get(), |client, _| snapshot.begin(client))?;
         Ok(PendingSnapshot {
             name: pending.name().to_owned(),
             pending: ProcessLocal::new(Mutex::new(Some(pending))),
         })
+    }
+
+    #[pyo3(signature = (tables, name, since, group))]
+    fn create(
+        &self,
+        py: Python<'_>,
+        tables: Vec<String>,
+        name: Option<&str>,
+        since: Option<&str>,
+        group: Option<&str>,
+    ) -> PyResult<String> {
+        let snapshot = self.snapshot(tables, [name, since, group]);
+        let created = call(py, self.link.get(), |client, check| {
+            snapshot.run_with(client, check)
+        });
+        json(py, &created?)
     }
 
     fn restore(&self, py: Python<'_>, name: &str, options: RestoreOptions) -> PyResult<String> {
@@ -259,23 +275,37 @@ impl PendingSnapshot {
 /// Returns what `mneme repository list --json` prints.
 #[pyfunction]
 pub fn list_repositories(py: Python<'_>, link: &Link) -> PyResult<String> {
-    json(py, &call(py, link, |client, _| Ok(client.repositories()?))?)
+    json(
+        py,
+        &call(py, link, |client, _| admin::list_repositories(client))?,
+    )
 }
 
-/// Adds a repository, or without a URL removes it.
+/// Adds a repository, or without a URL removes it. Returns the warnings.
 #[pyfunction]
-#[pyo3(signature = (link, name, url, group))]
+#[pyo3(signature = (link, name, url, group, read_only))]
 pub fn set_repository(
     py: Python<'_>,
     link: &Link,
     name: String,
     url: Option<&str>,
     group: Option<&str>,
-) -> PyResult<()> {
-    call(py, link, |client, _| match url {
-        Some(url) => add_shared_repository(client, &name, url, group).map(drop),
-        None => Ok(client.change_repository(RepositoryChange::Remove { name })?),
+    read_only: bool,
+) -> PyResult<Vec<String>> {
+    call(py, link, |client, _| {
+        let Some(url) = url else {
+            client.change_repository(RepositoryChange::Remove { name })?;
+            return Ok(Vec::new());
+        };
+        let new = NewRepository::new(name, url).group(group);
+        Ok(new.read_only(read_only).run(client)?.warnings)
     })
+}
+
+/// Returns why a path cannot be one on this host, if it is a URL.
+#[pyfunction]
+pub fn fault_of_path(path: PathBuf) -> Option<String> {
+    mneme_proto::repository::check_local(&path).err()
 }
 
 /// Sets a client's access level for a repository.

@@ -6,10 +6,14 @@ Every process gets the endpoint and credentials, so that no library looks for th
 from __future__ import annotations
 
 import itertools
+import json
 import os
+import pathlib
+import socket
 import threading
 from collections.abc import Callable, Iterator
-from typing import Any
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Optional
 
 import mneme
 import numpy as np
@@ -18,12 +22,18 @@ from moto.server import create_backend_app
 from werkzeug.serving import make_server
 from werkzeug.wrappers import Request, Response
 
+SOON_S = 60
+
+
+def refusal(status: int, code: str = "Refused") -> Response:
+    return Response(f"<Error><Code>{code}</Code></Error>", status)
+
 
 class Server:
-    """An S3 server with the bucket `bucket`. It answers with 503 while `fails` says so."""
+    """An S3 server with the bucket `bucket`. `fault` may answer a request in its place."""
 
     def __init__(self) -> None:
-        self.fails: Callable[[Request], bool] = lambda _: False
+        self.fault: Callable[[Request], Optional[Response]] = lambda _: None
         self.app = create_backend_app("s3")
         self.http = make_server("127.0.0.1", 0, self.answer, threaded=True)
         self.direct = self.app.test_client()
@@ -31,19 +41,29 @@ class Server:
 
     def answer(self, environ: dict[str, Any], start: Any) -> Any:
         request = Request(environ)
-        if not self.fails(request):
+        answer = self.fault(request)
+        if answer is None:
             return self.app(environ, start)
-        request.get_data()
-        return Response("try later", 503)(environ, start)
+        if not environ.get("is_served"):
+            request.get_data()
+        return answer(environ, start)
+
+    def serve(self, request: Request) -> Response:
+        request.environ["is_served"] = True
+        return Response.from_app(self.app, request.environ, buffered=True)
+
+    def has_keys(self, prefix: str) -> bool:
+        return f"<Key>{prefix}".encode() in self.direct.get("/bucket?list-type=2").data
 
 
 @pytest.fixture(scope="module")
-def s3() -> Iterator[tuple[Server, mneme.Embedded]]:
+def started() -> Iterator[tuple[Server, mneme.Embedded]]:
     with pytest.MonkeyPatch.context() as patch:
         for variable in [name for name in os.environ if name.startswith("AWS_")]:
             patch.delenv(variable)
         patch.setenv("AWS_ACCESS_KEY_ID", "key")
         patch.setenv("AWS_SECRET_ACCESS_KEY", "secret")
+        patch.setenv("AWS_ENDPOINT_URL_S3", "")
         patch.setenv("NO_PROXY", "127.0.0.1")
         server = Server()
         patch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{server.http.port}")
@@ -61,31 +81,187 @@ def s3() -> Iterator[tuple[Server, mneme.Embedded]]:
             server.http.shutdown()
 
 
-def test_snapshots_outlast_failing_requests(s3: tuple[Server, mneme.Embedded], name: str):
-    (server, cluster), requests = s3, itertools.count()
-    server.fails = lambda _: next(requests) % 5 == 0
-    # One file of 12 MiB takes an upload of two parts.
+@pytest.fixture
+def s3(started: tuple[Server, mneme.Embedded]) -> Iterator[tuple[Server, mneme.Embedded]]:
+    yield started
+    started[0].fault = lambda _: None
+
+
+def filled(cluster: mneme.Embedded, name: str, mib: int) -> mneme.Table:
     table = cluster.create_table(name, dim=1024, optimizer="sgd", shards=1, durability="memory")
-    table.push(
-        range(3000), np.random.default_rng(1).random((3000, 1024), np.float32), mode="assign"
-    )
+    rows = np.random.default_rng(1).random((256 * mib, 1024), np.float32)
+    table.push(range(len(rows)), rows, mode="assign")
+    return table
+
+
+def test_snapshots_outlast_failing_requests(s3: tuple[Server, mneme.Embedded], name: str):
+    (server, cluster), attempts, completed = s3, {}, set()
+
+    def fault(request: Request) -> Optional[Response]:
+        """Refuses each change at first, and then carries it out and loses the answer."""
+        attempt = next(attempts.setdefault((request.method, request.url), itertools.count()))
+        if request.method in ("GET", "HEAD") or "uploads" in request.args:
+            return refusal(503) if attempt == 0 else None
+        if request.url in completed:
+            return refusal(404, "NoSuchUpload")
+        if attempt != 1:
+            return refusal(409, "ConditionalRequestConflict") if attempt == 0 else None
+        server.serve(request)
+        if request.method == "POST":
+            completed.add(request.url)
+        if request.path.endswith(".snapshot"):
+            request.environ["werkzeug.socket"].shutdown(socket.SHUT_RDWR)
+        return refusal(500, "InternalError")
+
+    # One file of 12 MiB takes an upload of two parts.
+    server.fault, table = fault, filled(cluster, name, 12)
     snapshots = cluster.snapshots("cloud")
-    snapshots.create(table, name="a")
+    assert snapshots.create(table, name="a").warnings == [] and completed
     table.delete([7])
     table.push([8], np.ones((1, 1024), np.float32))
     assert snapshots.create(table, name="b", since="a").written_rows == 1
     snapshots.delete("a")
-    assert snapshots.verify()["rows"] == 2999
+    assert snapshots.verify()["rows"] == 3071
     snapshots.restore(rename=f"{name}-copy", shards=4)
-    assert np.array_equal(cluster.table(f"{name}-copy").pull(range(3000)), table.pull(range(3000)))
+    assert np.array_equal(cluster.table(f"{name}-copy").pull(range(3072)), table.pull(range(3072)))
 
-    server.fails = lambda request: request.method == "PUT" and request.path.endswith(".rows")
-    with pytest.raises(mneme.SnapshotError, match=r"was aborted.*\.rows.*503"):
+    def refusing(method: str, end: str, answer: Response) -> Callable[[Request], Any]:
+        return lambda r: answer if r.method == method and r.path.endswith(end) else None
+
+    server.fault = refusing("PUT", ".rows", refusal(403))
+    with pytest.raises(mneme.SnapshotError, match=r"^snapshot .* was aborted.*\.rows.*403"):
         snapshots.create(table, name="c", since="b")
+    # A server that lists a manifest and denies it must not cost the snapshot its files.
+    server.fault = refusing("GET", ".snapshot", refusal(404, "NoSuchKey"))
+    with pytest.raises(mneme.SnapshotError, match="listed, but not found"):
+        snapshots.prune(keep=1)
+    server.fault = lambda _: None
     assert [found["name"] for found in snapshots.list()] == ["b"]
-    server.fails = lambda _: False
     snapshots.delete("b")
-    assert b"<Key>snapshots/" not in server.direct.get("/bucket?list-type=2").data
+    assert not server.has_keys("snapshots/")
+
+
+def test_a_snapshot_is_taken_again(s3: tuple[Server, mneme.Embedded], name: str):
+    (server, cluster), is_away, is_back, parts = s3, threading.Event(), threading.Event(), []
+    table, snapshots = filled(cluster, name, 36), cluster.snapshots("cloud")
+
+    def fault(request: Request) -> Optional[Response]:
+        """Is away from the first file on, and then forgets the first upload."""
+        if request.path.endswith(".rows") and not is_back.is_set():
+            is_away.set()
+            return refusal(503)
+        parts.extend(request.args.getlist("uploadId"))
+        return refusal(404, "NoSuchUpload") if parts and parts[0] in request.url else None
+
+    server.fault = fault
+    with ThreadPoolExecutor() as pool:
+        taking = pool.submit(snapshots.create, table, name="again")
+        assert is_away.wait(SOON_S)
+        for first in range(0, 36 * 256, 256):
+            table.push(range(first, first + 256), np.ones((256, 1024), np.float32), mode="assign")
+        is_back.set()
+        waited, forgotten = taking.result(SOON_S).warnings
+    assert "pushes were waiting" in waited and "forgotten the upload" in forgotten
+    assert snapshots.verify("again")["rows"] == 36 * 256
+    snapshots.delete("again")
+
+
+def test_many_tables_share_the_memory_for_parts(s3: tuple[Server, mneme.Embedded], name: str):
+    (server, cluster), sizes = s3, []
+    # Each node has room for four parts. The others are filled in files.
+    tables, snapshots = [filled(cluster, f"{name}{at}", 9) for at in range(10)], cluster.snapshots("cloud")
+    server.fault = lambda r: sizes.append(r.content_length) if r.args.get("partNumber") == "1" else None
+    snapshots.create(tables, name="full")
+    assert snapshots.create(tables, name="next", since="full").written_rows == 0
+    assert (snapshots.verify("next")["rows"], sizes) == (90 * 256, [8 << 20] * 10)
+    snapshots.delete("full", "next")
+
+
+def test_a_repository_is_tried(s3: tuple[Server, mneme.Embedded], name: str, caplog: Any):
+    (server, cluster), table = s3, s3[1].create_table(name, dim=1)
+
+    def add(fault: Callable[[Request], Any]) -> tuple[bool, str]:
+        server.fault = fault
+        caplog.clear()
+        cluster.repositories.add("tried", "s3://bucket/tried")
+        return cluster.repositories.list()[1]["read_only"], caplog.text
+
+    is_read_only, said = add(lambda r: refusal(403) if r.method == "PUT" else None)
+    assert is_read_only and "cannot write it" in said
+    is_read_only, said = add(lambda r: r.environ.pop("HTTP_IF_NONE_MATCH", None) and None)
+    assert is_read_only and "If-None-Match" in said
+    with pytest.raises(mneme.SnapshotError, match="is read-only"):
+        cluster.snapshots("tried").create(table)
+    assert add(lambda _: None) == (False, "") and not server.has_keys("tried/")
+    is_read_only, said = add(lambda r: refusal(403) if r.method == "DELETE" else None)
+    assert not is_read_only and "cannot delete" in said
+    cluster.snapshots("tried").create(table)
+
+
+def test_a_prefix_is_judged_like_a_folder(s3: tuple[Server, mneme.Embedded], name, tmp_path):
+    (server, cluster), table = s3, s3[1].create_table(name, dim=2)
+    table.push([3, 9], np.array([[1, 2], [3, 4]], np.float32), mode="assign")
+    part, tensors = (
+        pathlib.Path(table.export_file(tmp_path / f"t.{end}").files[0]).read_bytes()
+        for end in ("parquet", "safetensors")
+    )
+    raw = {"mneme_rows": 1, "rows": 1, "dtype": "f32", "dim": 2, "values": {"file": "rows.bin"}}
+    files = {
+        "cut/0.parquet": part,
+        "cut/1.parquet": b"",
+        "marked/": b"",
+        "marked/day=1/": b"",
+        "marked/day=1/0.parquet": part,
+        "running/0.parquet": part,
+        "running/_temporary/": b"",
+        "lake/day=1/0.parquet": part,
+        "lake/_delta_log/0.json": b"{}",
+        "ice/data/0.parquet": part,
+        "ice/metadata/v1.metadata.json": b"{}",
+        "model/1.safetensors": tensors,
+        "model/m.safetensors.index.json": b'{"weight_map": {"keys": "1.safetensors", "values": "1.safetensors"}}',
+        "model/x.safetensors.index.json": b'{"weight_map": {"values": "2.safetensors"}}',
+        "raw/rows.bin": bytes(8),
+        "raw/rows.json": json.dumps(raw).encode(),
+        "empty.npy": b"",
+    }
+    for key, data in files.items():
+        (tmp_path / (key + "x")).parent.mkdir(parents=True, exist_ok=True)
+        if not key.endswith("/"):
+            (tmp_path / key).write_bytes(data)
+        server.direct.put(f"/bucket/judged/{key}", data=data, content_type="binary/octet-stream")
+
+    def verdict(root: str, path: str) -> Any:
+        try:
+            return cluster.import_file(f"{name}-new", f"{root}/{path}", create=True, dry_run=True).rows
+        except mneme.MnemeError as error:
+            return str(error).replace(root, "")
+
+    taken = ["marked", "model/m.safetensors.index.json", "raw/rows.json"]
+    refused = ["cut", "running", "lake/day=1", "ice/data", "model/x.safetensors.index.json", "empty.npy"]
+    for path in taken + refused:
+        local = verdict(str(tmp_path), path)
+        assert (local, isinstance(local, int)) == (verdict("s3://bucket/judged", path), path in taken)
+
+
+def test_a_download_reads_several_ranges_at_once(s3: tuple[Server, mneme.Embedded], name: str):
+    (server, cluster), both = s3, threading.Barrier(2, timeout=10)
+    filled(cluster, name, 9).export_file("s3://bucket/large.npz")
+
+    def fault(request: Request) -> None:
+        if "Range" in request.headers:
+            both.wait()
+
+    server.fault = fault
+    assert cluster.import_file(f"{name}-copy", "s3://bucket/large.npz", create=True).rows == 2304
+    assert not both.broken
+
+
+def test_a_url_is_no_local_path(s3: tuple[Server, mneme.Embedded]):
+    with pytest.raises(mneme.InvalidError, match="place: it is a URL"):
+        s3[1].snapshots(pathlib.Path("s3://bucket/checkpoints"))
+    with pytest.raises(mneme.InvalidError, match="data: it is a URL"):
+        mneme.dev(data="s3://bucket/data")
 
 
 def test_import_and_export_take_urls(s3: tuple[Server, mneme.Embedded], name: str):

@@ -71,6 +71,7 @@ impl NodeProbe {
             tables: tables.iter().map(table).collect(),
             pools: self.node.pools().iter().enumerate().map(pool).collect(),
             reply_bytes: engine.reply_bytes() as u64,
+            snapshot_bytes: self.node.snapshot_bytes(),
             endpoint: self.endpoint.stats(),
             lease_live: engine.moment().lease_live,
             sharing: self.node.sharing().figures(),

@@ -3,6 +3,7 @@
 mod health;
 mod rdma;
 mod scrub;
+mod snapshots;
 
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ pub use health::*;
 use mneme_proto::limits::{CONTROL_BODY_BYTES_MAX, FRAME_BODY_BYTES_MAX, FRAME_KEYS_MAX};
 pub use rdma::*;
 pub use scrub::*;
+pub use snapshots::*;
 
 /// Push sessions of one shard, in bytes: 40,000 clients that push to every shard fit twice.
 pub const SESSIONS_BYTES_MAX: u64 = 8 << 20;
@@ -419,36 +421,6 @@ pub const PROBE_ROWS: usize = 2048;
 
 /// The bytes that a snapshot copies while it holds a shard's lock, which takes some tens of µs.
 pub const CAPTURED_BYTES_AT_ONCE: usize = 256 << 10;
-
-/// The rows that one lane of a snapshot may have saved before pushes to its table wait. A quarter
-/// of it is written before the lane's walk goes on.
-pub const LANE_SAVED_BYTES_MAX: usize = 32 << 20;
-
-/// How long pushes wait for a full lane, also counted from its client's last request. The snapshot
-/// then fails. It is below the default deadline of a push, so that a stalled place or a paused
-/// backup job fails no push.
-pub const LANE_FULL_MAX_MS: u64 = 3_000;
-
-/// How long a lane is kept after its client's last request, while no push waits for it.
-pub const LANE_IDLE_MS: u64 = 60_000;
-
-/// How long a `Poll` waits for a lane that the node writes.
-pub const LANE_POLL_WAIT: Duration = Duration::from_millis(250);
-
-/// The lanes of all snapshots on a node. Each has a thread and its saved rows.
-pub const LANES_MAX: usize = 256;
-
-/// The lanes of one table on a node, enough for four snapshots at a time.
-pub const LANES_PER_TABLE_MAX: usize = 16;
-
-/// How much lower the priority of a thread that writes a lane is, so that pulls come first.
-pub const LANE_NICENESS: i32 = 10;
-
-/// Requests that read rows from repositories at the same time. Each has a thread.
-pub const REPOSITORY_READERS_MAX: usize = 8;
-
-/// The chunks in one step of a restore, which then takes about a second from a fast disk.
-pub const RESTORED_CHUNKS_AT_ONCE: u64 = 256;
 
 /// Threads of the background runtime: one may be busy making a shard while another renews the
 /// lease.

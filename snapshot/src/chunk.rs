@@ -67,10 +67,10 @@ pub(crate) struct ChunkWriter {
 }
 
 impl ChunkWriter {
-    pub(crate) fn create(store: &Store, file: &StoredFile) -> Result<Self, Error> {
+    pub(crate) fn create(store: &Store, file: &StoredFile, bytes_max: u64) -> Result<Self, Error> {
         let name = crate::store::name_of(file)?;
         Ok(Self {
-            upload: store.create(&name)?,
+            upload: store.create(&name, bytes_max)?,
             file: store.describe(&name),
             offset: 0,
         })

@@ -14,7 +14,9 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use crate::Error;
 use crate::chunk::{ChunkWriter, Kind};
-use crate::limits::{EARLIER_FILES_MAX, HASHES_PER_CHUNK, INDEX_BYTES_MAX, ROWS_CHUNK_BYTES_MAX};
+use crate::limits::{
+    EARLIER_FILES_MAX, HASHES_PER_CHUNK, HASHES_READ_BYTES, INDEX_BYTES_MAX, ROWS_CHUNK_BYTES_MAX,
+};
 use crate::read::{Files, read_chunks};
 
 /// A key with the hashes of its row and of its optimizer state.
@@ -171,48 +173,72 @@ impl Index {
         shard: &StoredShard,
         shape: RowShape,
     ) -> Result<Vec<RowHashes>, F::Error> {
-        let (file, mut all) = (StoredFile::Index(shard.file), Vec::new());
-        read_chunks(files, &file, &self.hashes, Kind::Hashes, |_, payload| {
-            let words = <[U64]>::ref_from_bytes(payload).unwrap_or_default();
-            let rows = words.chunks_exact(RowHashes::words(shape));
-            all.extend(rows.map(|words| RowHashes {
-                key: words[0].get(),
-                row: words[1].get(),
-                state: words.get(2).map_or(0, |hash| hash.get()),
-                usage: Usage(words.get(3).map_or(0, |usage| usage.get())),
-            }));
-            Ok(())
-        })?;
+        let mut all = Vec::new();
+        // The number is only a claim so far, so a refusal is no error.
+        let _ = all.try_reserve_exact(shard.rows as usize);
+        for some in self.hashes(files, shard, shape) {
+            all.extend(some?);
+            if all.len() as u64 > shard.rows {
+                break;
+            }
+        }
         if all.len() as u64 != shard.rows {
-            return Err(files.invalid(&file, shard.index).into());
+            return Err(files
+                .invalid(&StoredFile::Index(shard.file), shard.index)
+                .into());
         }
         Ok(all)
     }
 
-    /// Appends the hashes and then the index to a file. Returns the index's chunk.
-    pub(crate) fn write(
-        layers: Vec<Layer>,
-        mut hashes: impl Iterator<Item = RowHashes>,
+    /// The same hashes, some at a time. Their number is not checked.
+    pub(crate) fn hashes<F: Files + ?Sized>(
+        &self,
+        files: &F,
+        shard: &StoredShard,
+        shape: RowShape,
+    ) -> impl Iterator<Item = Result<Vec<RowHashes>, F::Error>> {
+        let file = StoredFile::Index(shard.file);
+        let span = |chunk: &ChunkRef| chunk.offset / HASHES_READ_BYTES;
+        let groups = self.hashes.chunk_by(move |a, b| span(a) == span(b));
+        groups.map(move |chunks| {
+            let mut some = Vec::new();
+            read_chunks(files, &file, chunks, Kind::Hashes, |_, payload| {
+                let words = <[U64]>::ref_from_bytes(payload).unwrap_or_default();
+                let rows = words.chunks_exact(RowHashes::words(shape));
+                some.extend(rows.map(|words| RowHashes {
+                    key: words[0].get(),
+                    row: words[1].get(),
+                    state: words.get(2).map_or(0, |hash| hash.get()),
+                    usage: Usage(words.get(3).map_or(0, |usage| usage.get())),
+                }));
+                Ok(())
+            })?;
+            Ok(some)
+        })
+    }
+
+    /// Appends the hashes of the next rows to the index's file.
+    pub(crate) fn append_hashes(
+        &mut self,
+        hashes: &[RowHashes],
         shape: RowShape,
         to: &mut ChunkWriter,
-    ) -> Result<ChunkRef, Error> {
-        let (mut chunks, mut words) = (Vec::new(), Vec::new());
-        loop {
-            words.clear();
-            for row in hashes.by_ref().take(HASHES_PER_CHUNK) {
+    ) -> Result<(), Error> {
+        for some in hashes.chunks(HASHES_PER_CHUNK) {
+            let mut words = Vec::with_capacity(some.len() * RowHashes::words(shape));
+            for row in some {
                 let all = [row.key, row.row, row.state, row.usage.0].map(U64::new);
                 words.extend_from_slice(&all[..RowHashes::words(shape)]);
             }
-            if words.is_empty() {
-                break;
-            }
-            chunks.push(to.append(Kind::Hashes, &[words.as_bytes()])?);
+            self.hashes
+                .push(to.append(Kind::Hashes, &[words.as_bytes()])?);
         }
-        let index = Self {
-            layers,
-            hashes: chunks,
-        };
-        let payload = postcard::to_stdvec(&index).expect("an index holds only plain values");
+        Ok(())
+    }
+
+    /// Appends the index to its file, and returns its chunk.
+    pub(crate) fn write(&self, to: &mut ChunkWriter) -> Result<ChunkRef, Error> {
+        let payload = postcard::to_stdvec(self).expect("an index holds only plain values");
         to.append(Kind::Index, &[&payload])
     }
 

@@ -11,6 +11,7 @@
 //! * `chunk`, `index` and `manifest` are the formats, which `docs/formats.md` describes.
 //! * `write` turns the pieces of a lane into files, and `read` gives the rows back.
 //! * `place` lists, commits and deletes snapshots, and frees the files that none needs.
+//! * `probe` tries what a new repository allows.
 //!
 //! Nodes call this crate for repositories, and `mneme_admin` for directories on the caller's host.
 //! It knows no cluster, and all its calls block. It promises:
@@ -28,6 +29,7 @@ mod index;
 pub mod limits;
 mod manifest;
 mod place;
+mod probe;
 mod read;
 mod store;
 mod write;
@@ -37,7 +39,7 @@ pub use index::{Index, RowHashes};
 pub use manifest::{Manifest, StoredTable, group_of};
 pub use place::LATEST;
 pub use read::{Files, Row, read_rows, runs};
-pub use store::{Store, download, make_directory, upload};
+pub use store::{Buffers, Mirror, Store, make_directory};
 pub use write::LaneWriter;
 
 /// The version of manifests and chunks that this release writes.

@@ -19,8 +19,15 @@ pub const INDEX_BYTES_MAX: u32 = 1 << 30;
 /// The most rows of a snapshot. The sum of their sizes still fits 64 bits.
 pub const ROWS_MAX: u64 = 1 << 44;
 
-/// Rows in one chunk of hashes, which makes it 1.5 MiB at most.
+/// Rows in one chunk of hashes, which makes it 2 MiB at most.
 pub const HASHES_PER_CHUNK: usize = 1 << 16;
+
+/// The size up to which chunks of hashes are read at once. It bounds the memory of a verification.
+pub const HASHES_READ_BYTES: u64 = 2 << 20;
+
+/// The memory for each row of an earlier snapshot's shard while the rows are compared with it: its
+/// hashes, one and a half slots of a table of positions, a flag and the index's bits.
+pub const BASE_BYTES_PER_ROW: u64 = 40;
 
 /// An incremental snapshot uses an earlier file only while at least one in so many of the rows that
 /// a shard wrote there are still current. It writes the others again, so that old files can go.
@@ -36,21 +43,35 @@ pub const UNFINISHED_KEPT: Duration = Duration::from_secs(24 * 3600);
 /// overlap.
 pub const PRUNE_THREADS: usize = 4;
 
-/// The size of the parts of an upload to S3, and of reads from it. Smaller requests would spend
-/// most of their time waiting for the first byte.
-pub const S3_PART_BYTES: usize = 8 << 20;
+/// The least size of the parts of an upload to S3, and the size of reads from it. Smaller requests
+/// would spend most of their time waiting for the first byte.
+pub const S3_PART_BYTES: u64 = 8 << 20;
 
-/// The size of parts doubles after so many, because S3 takes at most 10,000 for one object.
-pub const S3_PARTS_OF_ONE_SIZE: usize = 1000;
+/// The most parts that S3 takes for one object.
+pub const S3_PARTS_MAX: u64 = 10_000;
 
-/// How often a failed request to S3 is repeated. The pauses add up to several seconds.
-pub const S3_RETRIES: usize = 8;
+/// The parts or ranges that an export or an import has under way. One connection to Amazon's S3
+/// carries less than 100 MB/s.
+pub const S3_PARTS_AT_ONCE: usize = 8;
 
-/// The longest pause before a request to S3 is repeated.
-pub const S3_PAUSE_MAX: Duration = Duration::from_secs(2);
+/// The time after which a failed request to S3 is not repeated. It outlasts a server that is away
+/// for a minute, and it is well below the 15 minutes for which a signature holds.
+pub const S3_RETRIED_FOR: Duration = Duration::from_secs(120);
 
-/// The time after which a failed request to S3 is not repeated.
-pub const S3_RETRIED_FOR: Duration = Duration::from_secs(60);
+/// The same for a server that has never answered, whose address is more likely wrong.
+pub const S3_FIRST_RETRIED_FOR: Duration = Duration::from_secs(10);
+
+/// The first and the longest pause before a request to S3 is repeated.
+pub const S3_PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
+
+/// How long a request to S3 fails before the log says so.
+pub const S3_WARNED_AFTER: Duration = Duration::from_secs(5);
+
+/// How long a failed upload waits for S3 to drop its parts, before its error is reported.
+pub const S3_ABORT_WAIT: Duration = Duration::from_secs(2);
+
+/// How often an export begins an upload that the server forgets, as some do when they restart.
+pub const S3_UPLOAD_ATTEMPTS: usize = 3;
 
 const _: () = assert!(
     SNAPSHOT_CHUNK_BYTES + 2 * PUSH_VALUE_BYTES_MAX as usize <= ROWS_CHUNK_BYTES_MAX as usize

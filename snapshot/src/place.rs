@@ -94,6 +94,7 @@ impl Store {
             PlaceRequest::Commit { manifest } => self.commit(caller, &manifest)?,
             PlaceRequest::Abandon { id } => self.abandon(caller, id)?,
             PlaceRequest::Share { group } => self.share(&group)?,
+            PlaceRequest::Probe(step) => return self.probe(step).map(PlaceResponse::Probed),
             PlaceRequest::Delete { names } => {
                 return self.delete(names).map(PlaceResponse::Removed);
             }
@@ -199,11 +200,7 @@ impl Store {
         let file = name_of(&StoredFile::Manifest(manifest.name.clone()))?;
         match self.put(&file, bytes, true) {
             Err(Error::Io { cause, .. }) if cause.kind() == ErrorKind::AlreadyExists => {
-                // S3 also answers so if it has repeated a request whose first attempt succeeded.
-                let found = self.read_named(&file, 0, bytes.len() as u64 + 1)?;
-                if found.as_deref() != Some(bytes) {
-                    return Err(self.taken(&manifest.name));
-                }
+                return Err(self.taken(&manifest.name));
             }
             other => other?,
         }
@@ -242,7 +239,13 @@ impl Store {
                 continue;
             };
             match Manifest::read(self, name) {
-                Ok(manifest) => contents.complete.extend(manifest),
+                Ok(Some(manifest)) => contents.complete.push(manifest),
+                // A server that is starting may deny a file. Its snapshot must keep its rows.
+                Ok(None) if self.list("")?.iter().any(|(other, _)| *other == file) => {
+                    let why = format!("{} is listed, but not found", self.describe(&file));
+                    return Err(Error::Refused(why + ": try again"));
+                }
+                Ok(None) => {}
                 Err(error @ Error::Io { .. }) => return Err(error),
                 Err(error) => contents.damaged.push((name.to_owned(), error.to_string())),
             }

@@ -181,12 +181,23 @@ pub fn runs<'r, 'a>(
 /// Reads a whole shard, and checks each row against its hashes.
 pub(crate) fn verify(store: &Store, shard: &StoredShard, shape: RowShape) -> Result<(), Error> {
     let index = Index::read(store, shard)?;
-    let mut hashes = index.read_hashes(store, shard, shape)?.into_iter();
-    read_rows(store, &index, shape, 0..index.chunks(), |rows| {
-        let found = |row: &Row<'_>| RowHashes::of_shape(row.key, row.record, shape);
-        match rows.iter().all(|row| hashes.next() == Some(found(row))) {
+    let (mut groups, mut some) = (index.hashes(store, shard, shape), Vec::new().into_iter());
+    let mut expect = |wanted: Option<RowHashes>| {
+        while some.len() == 0
+            && let Some(next) = groups.next()
+        {
+            some = next?.into_iter();
+        }
+        match some.next() == wanted {
             true => Ok(()),
             false => Err(store.invalid(&StoredFile::Index(shard.file), shard.index)),
         }
-    })
+    };
+    read_rows(store, &index, shape, 0..index.chunks(), |rows| {
+        let mut found = rows
+            .iter()
+            .map(|r| RowHashes::of_shape(r.key, r.record, shape));
+        found.try_for_each(|hashes| expect(Some(hashes)))
+    })?;
+    expect(None)
 }

@@ -4,46 +4,51 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use mneme_proto::ids::{LogIndex, ShardIndex};
+use mneme_proto::limits::{ID_BYTES_MAX, SNAPSHOT_CHUNK_BYTES};
 use mneme_proto::retention::AgeClock;
 use mneme_proto::snapshot::{
     FileId, Piece, PieceKind, RowBatch, RowShape, SnapshotId, StoredFile, StoredShard, Written,
 };
 use mneme_proto::string_ids::IdList;
-use rustc_hash::FxHashMap;
 use zerocopy::IntoBytes;
 
 use crate::Error;
 use crate::chunk::{ChunkWriter, Kind};
 use crate::index::{Index, Layer, RowHashes, RowsChunk};
-use crate::limits::{CURRENT_ROWS_ONE_IN, EARLIER_FILES_MAX};
+use crate::limits::{BASE_BYTES_PER_ROW, CURRENT_ROWS_ONE_IN, EARLIER_FILES_MAX};
 use crate::store::Store;
 
 /// The files of a lane that is being written. They are removed if it is dropped unfinished.
 ///
-/// Only the shard that is being walked is compared with its base, so that the hashes of only one
-/// shard are in memory. The saved rows of other shards are all written: a push has just changed
-/// each of them, so most differ from the base anyway.
+/// The hashes of written rows go out with each chunk. Only the shard that is being walked is
+/// compared with its base, so only that base is in memory. The saved rows of other shards are all
+/// written: a push has just changed each of them, so most differ from the base anyway.
 #[derive(Debug)]
 pub struct LaneWriter<'a> {
     store: &'a Store,
     file: FileId,
-    shape: RowShape,
     bases: Vec<StoredShard>,
-    rows: ChunkWriter,
-    indexes: ChunkWriter,
+    to: LaneFiles,
     open: BTreeMap<ShardIndex, OpenShard>,
     ended: Vec<StoredShard>,
     needs: BTreeSet<SnapshotId>,
+}
+
+#[derive(Debug)]
+struct LaneFiles {
+    shape: RowShape,
+    rows: ChunkWriter,
+    indexes: ChunkWriter,
 }
 
 /// A shard whose end has not come yet.
 #[derive(Debug, Default)]
 struct OpenShard {
     chunks: Vec<RowsChunk>,
-    /// The hashes of the rows in `chunks`, and then of those in `changed`.
-    hashes: Vec<RowHashes>,
-    /// Rows that differ from the base, until they fill a chunk.
-    changed: RowBatch,
+    /// It lists the hashes of the rows in `chunks`, and has no layers yet.
+    index: Index,
+    /// Rows that differ from the base, with their hashes, until they fill a chunk.
+    changed: (RowBatch, Vec<RowHashes>),
     id_bytes: u64,
     base: Option<Base>,
 }
@@ -53,8 +58,9 @@ struct OpenShard {
 struct Base {
     index: Index,
     hashes: Vec<RowHashes>,
-    /// The position in `hashes` of each key whose stored row may be used again.
-    positions: FxHashMap<u64, usize>,
+    /// A table with linear probing of the rows that may be used again. A slot holds a position in
+    /// `hashes` plus 1, or 0. The row's hash chooses the slot, since only equal rows are looked for.
+    slots: Vec<u32>,
     /// For each position, whether the row has turned out to be unchanged.
     is_unchanged: Vec<bool>,
 }
@@ -74,22 +80,40 @@ impl Base {
         }
         layers.sort_by_key(|rows| Reverse(rows.len()));
         layers.truncate(EARLIER_FILES_MAX);
-        let mut positions = FxHashMap::default();
-        positions.reserve(layers.iter().map(ExactSizeIterator::len).sum());
-        positions.extend(layers.into_iter().flatten().map(|at| (hashes[at].key, at)));
-        Ok(Self {
+        let mut base = Self {
             is_unchanged: vec![false; hashes.len()],
+            slots: vec![0; hashes.len() * 3 / 2 + 1],
             index,
             hashes,
-            positions,
-        })
+        };
+        for at in layers.into_iter().flatten() {
+            let slot = base.slot_of(base.hashes[at]);
+            // A row beyond the positions that a slot can hold is written again.
+            base.slots[slot] = u32::try_from(at + 1).unwrap_or(0);
+        }
+        Ok(base)
+    }
+
+    /// The slot that holds exactly this row, or else the empty one that would.
+    fn slot_of(&self, row: RowHashes) -> usize {
+        let mut slot = ((u128::from(row.row) * self.slots.len() as u128) >> 64) as usize;
+        while let Some(at) = self.slots[slot].checked_sub(1)
+            && self.hashes[at as usize] != row
+        {
+            slot = if slot + 1 < self.slots.len() {
+                slot + 1
+            } else {
+                0
+            };
+        }
+        slot
     }
 
     /// Returns whether the base has exactly this row, and if so keeps it for the new snapshot.
     fn keeps(&mut self, row: RowHashes) -> bool {
-        let found = self.positions.get(&row.key).copied();
-        let same = found.filter(|at| self.hashes[*at] == row);
-        same.inspect(|at| self.is_unchanged[*at] = true).is_some()
+        let same = self.slots[self.slot_of(row)].checked_sub(1);
+        same.inspect(|at| self.is_unchanged[*at as usize] = true)
+            .is_some()
     }
 }
 
@@ -101,72 +125,106 @@ fn check_end(store: &Store, layer: &Layer) -> Result<(), Error> {
 }
 
 impl OpenShard {
-    fn append(&mut self, rows: &RowBatch, to: &mut ChunkWriter) -> Result<(), Error> {
+    fn append(
+        &mut self,
+        rows: &RowBatch,
+        hashes: &[RowHashes],
+        to: &mut LaneFiles,
+    ) -> Result<(), Error> {
         if !rows.keys.is_empty() {
             let payload = [rows.keys.as_bytes(), &rows.records, &rows.ids];
             self.chunks.push(RowsChunk {
-                at: to.append(Kind::Rows, &payload)?,
+                at: to.rows.append(Kind::Rows, &payload)?,
                 rows: rows.keys.len() as u32,
                 current: Vec::new(),
             });
         }
-        Ok(())
+        self.index.append_hashes(hashes, to.shape, &mut to.indexes)
     }
 
-    fn append_changed(&mut self, to: &mut ChunkWriter) -> Result<(), Error> {
-        let changed = std::mem::take(&mut self.changed);
-        self.append(&changed, to)
+    fn append_changed(&mut self, to: &mut LaneFiles) -> Result<(), Error> {
+        let (rows, hashes) = std::mem::take(&mut self.changed);
+        self.append(&rows, &hashes, to)
     }
 
-    fn add(&mut self, rows: &RowBatch, shape: RowShape, to: &mut ChunkWriter) -> Result<(), Error> {
+    fn add(&mut self, rows: &RowBatch, to: &mut LaneFiles) -> Result<(), Error> {
         self.id_bytes += rows.ids.len() as u64;
-        let records = rows.records.chunks_exact(shape.record_bytes());
+        let shape = to.shape;
+        let records = rows
+            .keys
+            .iter()
+            .zip(rows.records.chunks_exact(shape.record_bytes()));
+        let hashed =
+            records.map(|(key, record)| (RowHashes::of_shape(*key, record, shape), record));
+        if self.base.is_none() {
+            return self.append(rows, &Vec::from_iter(hashed.map(|row| row.0)), to);
+        }
         let mut ids = IdList(&rows.ids);
-        for (key, record) in rows.keys.iter().zip(records) {
-            let (hashes, id) = (RowHashes::of_shape(*key, record, shape), ids.next());
-            let Some(base) = &mut self.base else {
-                self.hashes.push(hashes);
-                continue;
-            };
-            if !base.keeps(hashes) {
-                self.hashes.push(hashes);
-                self.changed.push(*key, record, &[], id);
-                if self.changed.is_full() {
+        for (hashes, record) in hashed {
+            let id = ids.next();
+            if !self.base.as_mut().is_some_and(|base| base.keeps(hashes)) {
+                self.changed.0.push(hashes.key, record, &[], id);
+                self.changed.1.push(hashes);
+                if self.changed.0.is_full() {
                     self.append_changed(to)?;
                 }
             }
         }
-        match self.base {
-            None => self.append(rows, to),
-            Some(_) => Ok(()),
-        }
+        Ok(())
     }
 }
 
 impl<'a> LaneWriter<'a> {
-    /// Begins the files. `bases` are the lane's shards in an earlier snapshot with the same shape
-    /// and shard count, or empty for a full snapshot.
+    /// Begins the files for so many `rows`. `bases` are the lane's shards in an earlier snapshot
+    /// with the same shape and shard count, or empty for a full snapshot.
     ///
     /// # Errors
     /// [`Error::Refused`] unless the snapshot is announced in this place; [`Error::Io`].
     pub fn new(
         store: &'a Store,
         file: FileId,
-        shape: RowShape,
+        (shape, rows): (RowShape, u64),
         bases: Vec<StoredShard>,
     ) -> Result<Self, Error> {
         store.announced(file.snapshot)?;
+        // At worst each row has a chunk of its own, with a header and an entry in the index.
+        let most = |row_bytes: usize| rows * (row_bytes as u64 + 64) + (64 << 10);
+        let id_bytes = if shape.has_ids { ID_BYTES_MAX } else { 0 };
+        let (rows, indexes) = (
+            most(shape.record_bytes() + id_bytes),
+            most(size_of::<RowHashes>()),
+        );
         Ok(Self {
-            rows: ChunkWriter::create(store, &StoredFile::Rows(file))?,
-            indexes: ChunkWriter::create(store, &StoredFile::Index(file))?,
+            to: LaneFiles {
+                shape,
+                rows: ChunkWriter::create(store, &StoredFile::Rows(file), rows)?,
+                indexes: ChunkWriter::create(store, &StoredFile::Index(file), indexes)?,
+            },
             store,
             file,
-            shape,
             bases,
             open: BTreeMap::new(),
             ended: Vec::new(),
             needs: BTreeSet::new(),
         })
+    }
+
+    /// The memory that comparing a shard with its base takes, from its first walked piece to its
+    /// end; 0 if it has no base.
+    #[must_use]
+    pub fn base_bytes(&self, shard: ShardIndex) -> u64 {
+        let base = self.bases.iter().find(|base| base.shard == shard);
+        base.map_or(0, |base| {
+            let changed_bytes = 2 * SNAPSHOT_CHUNK_BYTES as u64;
+            base.rows
+                .saturating_mul(BASE_BYTES_PER_ROW)
+                .saturating_add(changed_bytes)
+        })
+    }
+
+    /// Lets a shard that has not been walked yet be written in full.
+    pub fn forget_base(&mut self, shard: ShardIndex) {
+        self.bases.retain(|base| base.shard != shard);
     }
 
     /// Takes the lane's next piece.
@@ -176,7 +234,7 @@ impl<'a> LaneWriter<'a> {
     /// shard do not add up to its rows.
     pub fn add(&mut self, piece: &Piece) -> Result<(), Error> {
         let rows = &piece.rows;
-        if rows.records.len() != rows.keys.len() * self.shape.record_bytes() {
+        if rows.records.len() != rows.keys.len() * self.to.shape.record_bytes() {
             return Err(Error::Refused("a node sent rows of another size".into()));
         }
         if let PieceKind::End {
@@ -190,10 +248,10 @@ impl<'a> LaneWriter<'a> {
         let shard = self.open.entry(piece.shard).or_default();
         if piece.kind == PieceKind::Walked && shard.base.is_none() {
             let base = self.bases.iter().find(|base| base.shard == piece.shard);
-            let base = base.map(|base| Base::read(self.store, base, self.shape));
+            let base = base.map(|base| Base::read(self.store, base, self.to.shape));
             shard.base = base.transpose()?;
         }
-        shard.add(rows, self.shape, &mut self.rows)
+        shard.add(rows, &mut self.to)
     }
 
     fn end(
@@ -203,30 +261,32 @@ impl<'a> LaneWriter<'a> {
         (log_index, clock): (LogIndex, AgeClock),
     ) -> Result<(), Error> {
         let mut open = self.open.remove(&shard).unwrap_or_default();
-        open.append_changed(&mut self.rows)?;
-        let (mut layers, mut kept) = (Vec::new(), Vec::new());
-        if let Some(mut base) = open.base {
-            base.index.retain(&base.is_unchanged);
-            let mut is_unchanged = base.is_unchanged.iter();
-            base.hashes.retain(|_| is_unchanged.next() == Some(&true));
-            (layers, kept) = (base.index.layers, base.hashes);
-        }
-        let found = (kept.len() + open.hashes.len()) as u64;
-        if found != rows {
-            let why = format!("shard {shard} had {rows} rows, but {found} arrived");
-            return Err(Error::Refused(why));
-        }
-        let earlier = layers.iter().map(|layer| layer.file.snapshot);
-        self.needs.extend(earlier);
-        let written_rows = open.hashes.len() as u64;
+        open.append_changed(&mut self.to)?;
+        let (mut index, to) = (open.index, &mut self.to.indexes);
+        let written_rows = open.chunks.iter().map(|chunk| u64::from(chunk.rows)).sum();
         if written_rows > 0 {
-            layers.push(Layer {
+            index.layers.push(Layer {
                 file: self.file,
                 written_rows,
                 chunks: open.chunks,
             });
         }
-        let hashes = kept.into_iter().chain(open.hashes);
+        if let Some(mut base) = open.base {
+            base.index.retain(&base.is_unchanged);
+            let mut is_unchanged = base.is_unchanged.iter();
+            base.hashes.retain(|_| is_unchanged.next() == Some(&true));
+            index.append_hashes(&base.hashes, self.to.shape, to)?;
+            let earlier = base.index.layers.iter().map(|layer| layer.file.snapshot);
+            self.needs.extend(earlier);
+            index.layers.append(&mut base.index.layers);
+        }
+        if index.rows() != rows {
+            let why = format!(
+                "shard {shard} had {rows} rows, but {} arrived",
+                index.rows()
+            );
+            return Err(Error::Refused(why));
+        }
         self.ended.push(StoredShard {
             shard,
             rows,
@@ -235,7 +295,7 @@ impl<'a> LaneWriter<'a> {
             log_index,
             clock,
             file: self.file,
-            index: Index::write(layers, hashes, self.shape, &mut self.indexes)?,
+            index: index.write(to)?,
         });
         Ok(())
     }
@@ -246,7 +306,7 @@ impl<'a> LaneWriter<'a> {
     /// [`Error::Io`].
     pub fn finish(self) -> Result<Written, Error> {
         Ok(Written {
-            bytes: self.rows.finish()? + self.indexes.finish()?,
+            bytes: self.to.rows.finish()? + self.to.indexes.finish()?,
             shards: self.ended,
             needs: self.needs.into_iter().collect(),
         })

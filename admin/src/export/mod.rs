@@ -24,7 +24,7 @@ use serde::Serialize;
 use crate::error::check_not_cache;
 use crate::limits::LONG_STEP_DEADLINE;
 use crate::missing::{missing_line, missing_shards};
-use crate::s3::LocalCopy;
+use crate::s3::Outgoing;
 use crate::text::{bytes, of, shards_text};
 use crate::{ExportError, Progress, keyed};
 
@@ -171,15 +171,14 @@ impl Export {
         &self,
         write: impl FnOnce(&Self) -> Result<Exported, ExportError>,
     ) -> Result<Exported, ExportError> {
-        let Some(copy) = LocalCopy::to_write(&self.file)? else {
+        let Some(outgoing) = Outgoing::to(&self.file)? else {
             return write(self);
         };
-        Format::of(&self.file)?;
         let mut exported = write(&Self {
-            file: copy.path.clone(),
+            file: outgoing.copy.path.clone(),
             ..self.clone()
         })?;
-        copy.upload(&mut exported.files)?;
+        outgoing.upload(&mut exported.files)?;
         Ok(exported)
     }
 

@@ -323,8 +323,8 @@ impl Source {
                 let (file, found) = (import.file.display(), of(self.file.rows(), "row"));
                 refuse!(
                     Mismatch,
-                    "{file} has {found}, table '{}' has {rows}: only a new version (--seal) \
-                     changes that number",
+                    "{file} has {found}, table '{}' has {rows}: give their row ids with \
+                     --keys, or make a version of another size, without optimizer state, with --seal",
                     spec.full_name()
                 )
             }

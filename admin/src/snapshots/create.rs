@@ -13,6 +13,7 @@ use super::lanes::Lanes;
 use super::parallel::{Tally, no_thread};
 use super::{Created, Place, SnapshotError, SnapshotRef, Snapshots, THREAD_NAME};
 use crate::Progress;
+use crate::limits::ABANDON_WAIT;
 
 /// A snapshot to be taken, with the options of `mneme snapshot create`.
 #[derive(Debug, Clone)]
@@ -90,16 +91,9 @@ impl Snapshot {
         Self { deadline, ..self }
     }
 
-    /// Takes the snapshot, and waits until it is complete.
-    ///
-    /// # Errors
-    /// As [`Snapshot::begin`] and [`PendingSnapshot::wait`].
-    pub fn run(&self, client: &Client) -> Result<Created, SnapshotError> {
-        self.begin(client)?.wait()
-    }
-
     /// Returns as soon as the point of every shard is fixed. The snapshot has all pushes that were
-    /// acknowledged before the call, and none that is made after it.
+    /// acknowledged before the call, and none that is made after it. Unlike [`Snapshot::run`], it
+    /// is therefore never taken again.
     ///
     /// # Errors
     /// A table, the place or the base does not exist or is not granted; the name is taken; a shard
@@ -264,12 +258,16 @@ fn comparable<'a>(base: &'a Manifest, table: &StoredTable) -> Result<&'a [Stored
 impl Job {
     fn finish(mut self, tally: &Tally, begin_time: Duration) -> Result<Created, SnapshotError> {
         let snapshot = self.snapshots.reference(&self.manifest.name);
-        let (written, earlier) = thread::scope(|scope| {
-            let thread = thread::Builder::new().name(THREAD_NAME.into());
-            let listing = thread.spawn_scoped(scope, || self.snapshots.list());
-            let written = self.lanes.write(&self.snapshots, tally);
-            (written, listing.ok().and_then(|l| l.join().ok()?.ok()))
-        });
+        let (thread, place) = (
+            thread::Builder::new().name(THREAD_NAME.into()),
+            self.snapshots.clone(),
+        );
+        let listing = thread.spawn(move || place.list());
+        let written = self.lanes.write(&self.snapshots, tally);
+        self.lanes.end();
+        // A snapshot that has failed does not wait for a place that is away.
+        let listing = listing.ok().filter(|_| written.is_ok());
+        let earlier = listing.and_then(|listing| listing.join().ok()?.ok());
         // The dates order the snapshots, also if this host's clock is behind another's.
         for info in earlier.iter().flatten() {
             if info.state == SnapshotState::Complete {
@@ -277,7 +275,9 @@ impl Job {
                 self.manifest.created_ms = self.manifest.created_ms.max(after_ms);
             }
         }
-        self.lanes.end();
+        if let Ok(written) = &written {
+            self.warnings.extend(self.lanes.uncompared(written));
+        }
         if let Err(error) = written.and_then(|written| self.commit(written)) {
             self.abandon();
             return Err(error.during(format!("snapshot {snapshot} was aborted")));
@@ -309,6 +309,10 @@ impl Job {
             table.shards.sort_by_key(|shard| shard.shard);
         }
         let manifest = manifest.encode()?;
+        if self.snapshots.executors() > 1 {
+            // This finds a node that still runs. The commit cannot be repeated at another.
+            self.snapshots.execute(PlaceRequest::Check)?;
+        }
         self.snapshots
             .execute(PlaceRequest::Commit { manifest })
             .map(drop)
@@ -319,12 +323,11 @@ impl Job {
         self.lanes.end();
         let id = self.manifest.id;
         // The first node may be the one whose failure has ended the snapshot.
-        let mut turns = 0..self.snapshots.executors().min(2);
-        turns.any(|turn| {
-            self.snapshots
-                .execute_at(turn, PlaceRequest::Abandon { id })
-                .is_ok()
-        });
+        let snapshots = self.snapshots.clone().deadline(Some(ABANDON_WAIT));
+        let abandon = || snapshots.execute(PlaceRequest::Abandon { id });
+        if abandon().is_err_and(|error| error.is_node_gone()) {
+            let _ = abandon();
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use mneme_snapshot::{Index, Row, RowHashes, StoredTable, group_of, read_rows};
 use serde::Serialize;
 
 use super::{Place, SnapshotError, SnapshotRef, Snapshots};
-use crate::s3::LocalCopy;
+use crate::s3::Outgoing;
 use crate::text::{bytes, of};
 
 /// An export of the rows that differ between two snapshots, for [`Import::delta`](crate::Import).
@@ -171,12 +171,12 @@ impl DeltaExport {
             since: old.end,
             until: new.end,
         };
-        let copy = LocalCopy::to_write(&self.file)?;
-        let path = copy.as_ref().map_or(&self.file, |copy| &copy.path);
+        let outgoing = Outgoing::to(&self.file)?;
+        let path = outgoing.as_ref().map_or(&self.file, |to| &to.copy.path);
         let mut files = vec![note.write(path, &state, &changes)?];
         let bytes = path.metadata().map_or(0, |about| about.len());
-        if let Some(copy) = &copy {
-            copy.upload(&mut files)?;
+        if let Some(outgoing) = &outgoing {
+            outgoing.upload(&mut files)?;
         }
         let deleted_rows = changes.deleted.iter().filter(|deleted| **deleted).count() as u64;
         Ok(DeltaExported {

@@ -72,6 +72,12 @@ impl SnapshotError {
         }
     }
 
+    /// Whether a node's process has ended or cannot be reached.
+    pub(super) fn is_node_gone(&self) -> bool {
+        use NodeFault::{Dead, Lost, Unreachable};
+        matches!(self.root(), Self::Node { fault, .. } if matches!(**fault, Dead | Lost(_) | Unreachable(_)))
+    }
+
     pub(super) fn during(self, outcome: impl Display) -> Self {
         Self::During {
             outcome: outcome.to_string(),

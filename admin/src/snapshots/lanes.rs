@@ -17,7 +17,9 @@ use mneme_snapshot::{Files, LaneWriter, Store, StoredTable};
 
 use super::parallel::Tally;
 use super::{SnapshotError, Snapshots};
-use crate::limits::{LANES_RENEWED_EVERY, LONG_STEP_DEADLINE, SNAPSHOT_REQUESTS_PER_NODE};
+use crate::limits::{
+    ALWAYS_COMPARED_ROWS, LANES_RENEWED_EVERY, LONG_STEP_DEADLINE, SNAPSHOT_REQUESTS_PER_NODE,
+};
 
 /// All lanes of one snapshot.
 pub(super) struct Lanes {
@@ -43,6 +45,7 @@ struct Lane {
     file: FileId,
     /// Whether all its rows have arrived here, so that the node no longer matters.
     is_read: AtomicBool,
+    rows: u64,
 }
 
 impl Lanes {
@@ -88,6 +91,7 @@ impl Lanes {
                         lane: self.lanes.len() as u32,
                     },
                     is_read: AtomicBool::new(false),
+                    rows: 0,
                 });
             }
         }
@@ -129,11 +133,12 @@ impl Lanes {
             with_usage: lane.shape.has_usage,
         };
         let answers = self.ask(&self.lanes, self.client.config().deadline, begin)?;
-        let rows = answers.iter().map(|answer| match answer {
-            SnapshotResponse::Rows(rows) => *rows,
-            _ => 0,
-        });
-        Ok(rows.sum())
+        for (lane, answer) in self.lanes.iter_mut().zip(answers) {
+            if let SnapshotResponse::Rows(rows) = answer {
+                lane.rows = rows;
+            }
+        }
+        Ok(self.lanes.iter().map(|lane| lane.rows).sum())
     }
 
     /// Tells the nodes to forget the lanes. A node that does not hear it does so after a minute.
@@ -170,13 +175,35 @@ impl Lanes {
         tally.run((&self.lanes, self.lanes.len()), renew, write)
     }
 
+    /// A warning for the first large shard that a node may have written in full for lack of memory.
+    pub(super) fn uncompared(&self, written: &[(usize, Written)]) -> Option<String> {
+        let mut shards = written.iter().flat_map(|(_, written)| &written.shards);
+        shards.find_map(|new| {
+            let lane = self.lanes.get(new.file.lane as usize)?;
+            let base = lane.bases.iter().find(|base| base.shard == new.shard)?;
+            let is_suspect = new.written_rows == new.rows && !lane.is_read.load(Ordering::Relaxed);
+            (is_suspect && base.rows.min(new.rows) > ALWAYS_COMPARED_ROWS).then(|| {
+                let (shard, table, node) = (new.shard, &lane.table.1, lane.node.name());
+                format!(
+                    "shard {shard} of table '{table}' was written in full: most of its rows have \
+                     changed, or node '{node}' lacks the free memory to compare them (see its log)"
+                )
+            })
+        })
+    }
+
     fn write_here(
         &self,
         lane: &Lane,
         store: &Store,
         tally: &Tally,
     ) -> Result<Written, SnapshotError> {
-        let mut writer = LaneWriter::new(store, lane.file, lane.shape, lane.bases.clone())?;
+        let mut writer = LaneWriter::new(
+            store,
+            lane.file,
+            (lane.shape, lane.rows),
+            lane.bases.clone(),
+        )?;
         let read = |lane: &Lane| SnapshotRequest::Read { lane: lane.number };
         while let [SnapshotResponse::Piece(Some(piece))] =
             &self.ask([lane], self.deadline, read)?[..]

@@ -20,6 +20,7 @@
 //! The rows of a directory pass through the client. The nodes write and read a repository
 //! themselves, and execute the client's other requests about it.
 
+mod attempts;
 mod create;
 mod delta;
 mod error;
@@ -27,6 +28,7 @@ mod lanes;
 mod parallel;
 mod place;
 mod reports;
+mod repositories;
 mod restore;
 mod stored;
 
@@ -36,8 +38,11 @@ pub use error::SnapshotError;
 pub use mneme_proto::snapshot::{Removed, SnapshotInfo, SnapshotState};
 pub use place::{Place, SnapshotRef};
 pub use reports::{Created, Restored, RestoredTable, Verified, list_text, removed_text};
+pub use repositories::{
+    AddedRepository, ListedRepository, NewRepository, add_repository, list_repositories,
+};
 pub use restore::Restore;
-pub use stored::{Snapshots, add_repository, add_shared_repository};
+pub use stored::Snapshots;
 
 /// The name of the threads that work for a snapshot or a restore.
 pub const THREAD_NAME: &str = "mneme-snapshot";

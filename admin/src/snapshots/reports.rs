@@ -31,7 +31,7 @@ pub struct Created {
     pub written_bytes: u64,
     /// How long it took to fix the points of all shards, in milliseconds.
     pub begin_ms: f64,
-    /// Why tables were written in full although a base was named.
+    /// Why tables were written in full although a base was named, and why it was taken again.
     pub warnings: Vec<String>,
     /// The names of its tables in the text.
     #[serde(skip)]

@@ -3,9 +3,9 @@
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use mneme_client::RepositoryChange;
 use mneme_client::blocking::{Client, Node};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::limits::SNAPSHOT_CHUNK_BYTES;
@@ -36,8 +36,9 @@ pub struct Snapshots {
 #[derive(Debug, Clone)]
 enum Access {
     Directory(Arc<Store>),
-    /// The live nodes, in random order. The first one executes requests.
-    Repository(Client, Vec<Node>),
+    /// The live nodes, in random order, and whether each has failed since. The first one that has
+    /// not executes requests.
+    Repository(Client, Arc<[(Node, AtomicBool)]>),
 }
 
 /// Sends one request to a node.
@@ -51,57 +52,6 @@ pub(super) fn ask(
         .ask_nodes(&[(node, request)], deadline)?
         .swap_remove(0);
     answer.map_err(|fault| SnapshotError::of_node(node.name(), fault))
-}
-
-/// Adds a repository, and checks that every live node can list it. Returns the number of these
-/// nodes. Adding a repository again with the same URL repeats the check.
-///
-/// # Errors
-/// The catalogue's refusal, or the first node's failure. A new repository is removed again then.
-pub fn add_repository(client: &Client, name: &str, url: &str) -> Result<usize, SnapshotError> {
-    add_shared_repository(client, name, url, None)
-}
-
-/// Like [`add_repository`]. With a `group` it first calls [`Snapshots::share`].
-///
-/// # Errors
-/// Those of both.
-pub fn add_shared_repository(
-    client: &Client,
-    name: &str,
-    url: &str,
-    group: Option<&str>,
-) -> Result<usize, SnapshotError> {
-    let existed = client.repositories()?.iter().any(|r| r.name == name);
-    let (name, url) = (name.to_owned(), url.to_owned());
-    client.change_repository(RepositoryChange::Add {
-        name: name.clone(),
-        url,
-    })?;
-    let check = || {
-        if let Some(group) = group {
-            Snapshots::open(client, &Place::Repository(name.clone()))?.share(group)?;
-        }
-        let nodes = client.live_nodes()?;
-        let request = NodeRequest::Repository {
-            name: name.clone(),
-            request: PlaceRequest::Check,
-        };
-        let requests = Vec::from_iter(nodes.iter().map(|node| (node, request.clone())));
-        let answers = client.ask_nodes(&requests, LONG_STEP_DEADLINE)?;
-        for (node, answer) in nodes.iter().zip(answers) {
-            answer.map_err(|fault| SnapshotError::of_node(node.name(), fault))?;
-        }
-        Ok::<_, SnapshotError>(nodes.len())
-    };
-    match check() {
-        Err(error) if !existed => {
-            let outcome = format!("repository '{name}' was not added");
-            client.change_repository(RepositoryChange::Remove { name })?;
-            Err(error.during(outcome))
-        }
-        checked => checked,
-    }
 }
 
 impl Snapshots {
@@ -146,6 +96,7 @@ impl Snapshots {
         }
         let first = rand::random_range(0..nodes.len());
         nodes.rotate_left(first);
+        let nodes = nodes.into_iter().map(|node| (node, false.into())).collect();
         Ok(Self {
             place: name.clone(),
             access: Access::Repository(client.clone(), nodes),
@@ -175,25 +126,36 @@ impl Snapshots {
         self.execute_at(0, request)
     }
 
-    /// Executes a request. `turn` spreads requests over the nodes of a repository.
+    /// Executes a request. `turn` spreads requests over the nodes of a repository. If the node
+    /// is gone, a request that only reads goes to the next one.
     pub(super) fn execute_at(
         &self,
         turn: usize,
         request: PlaceRequest,
     ) -> Result<PlaceResponse, SnapshotError> {
-        let (client, node) = match &self.access {
+        let (client, nodes) = match &self.access {
             Access::Directory(store) => return Ok(store.execute("", request)?),
-            Access::Repository(client, nodes) => (client, &nodes[turn % nodes.len()]),
+            Access::Repository(client, nodes) => (client, nodes),
         };
+        let is_read = request.is_read();
         let name = self.place.clone();
-        match ask(
-            client,
-            node,
-            NodeRequest::Repository { name, request },
-            self.deadline,
-        )? {
-            NodeResponse::Repository(answer) => Ok(answer),
-            _ => Err(SnapshotError::unexpected(node.name())),
+        let request = NodeRequest::Repository { name, request };
+        let next = || {
+            let all = nodes.iter().cycle().skip(turn % nodes.len());
+            all.take(nodes.len())
+                .find(|(_, is_gone)| !is_gone.load(Ordering::Relaxed))
+        };
+        loop {
+            let (node, is_gone) = next().unwrap_or(&nodes[turn % nodes.len()]);
+            let error = match ask(client, node, request.clone(), self.deadline) {
+                Ok(NodeResponse::Repository(answer)) => return Ok(answer),
+                Ok(_) => return Err(SnapshotError::unexpected(node.name())),
+                Err(error) => error,
+            };
+            is_gone.fetch_or(error.is_node_gone(), Ordering::Relaxed);
+            if !(is_read && error.is_node_gone() && next().is_some()) {
+                return Err(error);
+            }
         }
     }
 

@@ -2,15 +2,15 @@
 
 use clap::{Args, Subcommand};
 use mneme_admin::reports::Remaining;
-use mneme_admin::snapshots::add_shared_repository;
+use mneme_admin::snapshots::{ListedRepository, NewRepository, list_repositories};
 use mneme_client::blocking::Client;
-use mneme_client::{Level, Repository, RepositoryChange};
+use mneme_client::{Level, RepositoryChange};
 use mneme_proto::grantee::Grantee;
 use serde_json::{Value, json};
 
 use super::Session;
 use super::grant::{LevelWord, granted_text};
-use crate::output::{columns, of};
+use crate::output::{columns, plain};
 
 /// Manage repositories: places for snapshots that all nodes write and read in parallel.
 ///
@@ -23,8 +23,9 @@ pub struct RepositoryArgs {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Add a repository, if every live node can list it.
+    /// Add a repository, after every live node has listed it and written, read and deleted a file.
     ///
+    /// If a node cannot write, the repository is read-only. Repeat the command to try again.
     /// The nodes take the endpoint and the credentials of S3 from the AWS_ variables of their own
     /// environment.
     Add {
@@ -36,6 +37,9 @@ enum Command {
         /// name or number [default: only the nodes' user may read them].
         #[arg(long)]
         group: Option<String>,
+        /// Let the nodes only read it, such as the backups of another cluster.
+        #[arg(long)]
+        read_only: bool,
     },
     /// List the repositories that this principal may read.
     List,
@@ -63,19 +67,22 @@ enum Command {
 pub fn run(args: RepositoryArgs, session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
     let (report, text) = match args.command {
-        Command::Add { name, url, group } => {
-            let nodes = add_shared_repository(&client, &name, &url, group.as_deref())?;
-            let text = format!(
-                "repository '{name}' is {url}; {} can list it",
-                of(nodes as u64, "node")
-            );
-            (
-                json!({ "repository": name, "url": url, "nodes": nodes }),
-                text,
-            )
+        Command::Add {
+            name,
+            url,
+            group,
+            read_only,
+        } => {
+            let new = NewRepository::new(name, url).group(group.as_deref());
+            let added = new.read_only(read_only).run(&client)?;
+            added
+                .warnings
+                .iter()
+                .for_each(|why| eprintln!("warning: {}", plain(why)));
+            (json!(added), added.text())
         }
         Command::List => {
-            let all = client.repositories()?;
+            let all = list_repositories(&client)?;
             (json!(all), list_text(&all))
         }
         Command::Remove { name } => {
@@ -121,16 +128,18 @@ fn grant(
     Ok((report, text + &remaining.text()))
 }
 
-fn list_text(all: &[Repository]) -> String {
+fn list_text(all: &[ListedRepository]) -> String {
     if all.is_empty() {
         return "no repositories".into();
     }
-    let row = |repository: &Repository| {
+    let row = |listed: &ListedRepository| {
+        let repository = &listed.repository;
+        let mark = if listed.read_only { " (read-only)" } else { "" };
         let grants = repository.grants.iter();
         let grants = Vec::from_iter(grants.map(|g| format!("{} {}", g.principal, g.level)));
         vec![
             repository.name.clone(),
-            repository.url.clone(),
+            repository.url.clone() + mark,
             grants.join(", "),
         ]
     };

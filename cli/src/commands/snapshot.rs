@@ -14,7 +14,6 @@ use super::Session;
 use super::import::with_progress;
 use crate::failure::Usage;
 use crate::interrupt::Interrupt;
-use crate::limits::PROGRESS_EVERY;
 
 /// Take and restore snapshots: each shard at one moment, with optimizer state and string ids.
 ///
@@ -59,6 +58,8 @@ enum Command {
 }
 
 /// Take a snapshot of tables, while pulls and pushes go on.
+///
+/// It is taken again, up to four times, if pushes had to wait for it or a shard has left its node.
 #[derive(Debug, Args)]
 struct CreateArgs {
     /// The tables.
@@ -190,20 +191,12 @@ fn watched<T>(
 
 fn create(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
     let (client, interrupt) = (session.client()?, Interrupt::watch()?);
-    let pending = Snapshot::new(&args.tables, args.to.clone())
+    let snapshot = Snapshot::new(&args.tables, args.to.clone())
         .name(args.name.as_deref())
         .since(args.since.as_deref())
         .group(args.group.as_deref())
-        .deadline(session.deadline)
-        .begin(&client)?;
-    watched(session, &interrupt, |show| {
-        while !pending.wait_for(PROGRESS_EVERY) {
-            if show(pending.progress()).is_break() {
-                pending.cancel();
-            }
-        }
-    });
-    let created = pending.wait()?;
+        .deadline(session.deadline);
+    let created = watched(session, &interrupt, |show| snapshot.run_with(&client, show))?;
     client.close();
     Ok(session.output.print(&created, || created.text())?)
 }

@@ -40,6 +40,20 @@ impl Client {
         self.drive(self.inner.repositories())
     }
 
+    /// See [`crate::Client::read_only_repositories`].
+    ///
+    /// # Errors
+    /// [`ClientError::Catalogue`].
+    pub fn read_only_repositories(&self) -> Result<Vec<String>, ClientError> {
+        self.drive(self.inner.read_only_repositories())
+    }
+
+    /// Sets whether a repository is read-only.
+    #[doc(hidden)]
+    pub fn set_read_only(&self, repository: &str, is: bool) -> Result<(), ClientError> {
+        self.drive(self.inner.set_read_only(repository, is))
+    }
+
     /// See [`crate::Client::change_repository`].
     ///
     /// # Errors

@@ -58,6 +58,8 @@ pub(super) fn word(request: &CatalogueRequest) -> &'static str {
         CatalogueRequest::ListCopies => "list_copies",
         CatalogueRequest::ChangeRepository(_) => "change_repositories",
         CatalogueRequest::ListRepositories => "list_repositories",
+        CatalogueRequest::SetReadOnly { .. } => "set_read_only",
+        CatalogueRequest::ListReadOnly => "list_read_only",
         CatalogueRequest::FinishMoves { .. } => "finish_moves",
         CatalogueRequest::NodeStops { .. } => "node_stops",
         CatalogueRequest::AnnounceMember { .. } => "announce_member",
@@ -101,6 +103,7 @@ pub(super) const fn takes_effect_once(request: &CatalogueRequest) -> bool {
             | CatalogueRequest::RenameNode { .. }
             | CatalogueRequest::ReplaceLostShards { .. }
             | CatalogueRequest::ChangeRepository(_)
+            | CatalogueRequest::SetReadOnly { .. }
             | CatalogueRequest::Maintain(_)
             | CatalogueRequest::RestoreRemovedCopies { .. }
             | CatalogueRequest::Revoke(_)
@@ -150,12 +153,12 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         }
         | Ask::Watch { .. }
         | Ask::Status => Rule::Anyone,
-        Ask::ListRepositories | Ask::Health => Rule::Anyone,
+        Ask::ListRepositories | Ask::ListReadOnly | Ask::Health => Rule::Anyone,
         Ask::Following(_) => Rule::Nodes,
         Ask::Refuses { name, .. } => Rule::NodeNamed(name),
         Ask::RememberWithLineage(told) => Rule::NodeNamed(&told.0.entry.name),
         Ask::RejoinNode { .. } | Ask::Backup | Ask::RebuildFrom { .. } => Rule::Admins,
-        Ask::ChangeRepository(_) | Ask::ListMoves { .. } => Rule::Admins,
+        Ask::ChangeRepository(_) | Ask::SetReadOnly { .. } | Ask::ListMoves { .. } => Rule::Admins,
         Ask::Register(registration) => Rule::NodeNamed(&registration.name),
         Ask::Remember(records) => Rule::NodeNamed(&records.entry.name),
         Ask::Heartbeat { node, .. }

@@ -279,7 +279,10 @@ impl Member {
             }
             Ask::ListTables => Ok(self.list_tables(peer)),
             Ask::ListCopies => Ok(self.list_copies(peer)),
-            Ask::ListRepositories => Ok(self.list_repositories(peer)),
+            Ask::ListRepositories => {
+                Ok(CatalogueResponse::Repositories(self.repositories_of(peer)))
+            }
+            Ask::ListReadOnly => Ok(CatalogueResponse::ReadOnly(self.read_only_of(peer))),
             Ask::Versions { table } => self.versions(&table),
             Ask::GetMap { table } => Ok(CatalogueResponse::Map(self.encoded_map(peer, &table)?)),
             Ask::Watch { from, wait_ms } => self.watch(peer, from, wait_ms).await,
@@ -346,6 +349,11 @@ impl Member {
             Ask::ReleaseMutable { table } => Command::ReleaseMutable { table },
             Ask::RemoveNode { name } => Command::RemoveNode { name },
             Ask::ChangeRepository(change) => Command::ChangeRepository(change),
+            Ask::SetReadOnly { repository, is } => {
+                let what = "a read-only repository";
+                self.view.read(|state| state.check_second_version(what))?;
+                Command::SetReadOnly(repository, is)
+            }
             Ask::RenameNode { from, to } => Command::RenameNode { from, to },
             Ask::ReplaceLostShards { table } => self.replace_lost_command(table)?,
             Ask::Publish {

@@ -106,6 +106,10 @@ fn of_cluster(request: &CatalogueRequest) -> Option<String> {
         Ask::ChangeRepository(RepositoryChange::Remove { name }) => {
             format!("removed repository {name}")
         }
+        Ask::SetReadOnly { repository, is } => {
+            let state = if *is { "read-only" } else { "writable" };
+            format!("made repository {repository} {state}")
+        }
         Ask::ChangeRepository(RepositoryChange::Grant {
             name,
             principal,

@@ -1,7 +1,7 @@
 //! The list of repositories, as each principal may see it.
 
 use mneme_net::Role;
-use mneme_proto::control::CatalogueResponse;
+use mneme_proto::repository::Repository;
 
 use crate::service::caller::Caller;
 use crate::service::member::Member;
@@ -9,7 +9,7 @@ use crate::service::member::Member;
 impl Member {
     /// A client is told only of the repositories that it may read, and of the grants that apply to
     /// it (I-13).
-    pub(super) fn list_repositories(&self, peer: &Caller) -> CatalogueResponse {
+    pub(super) fn repositories_of(&self, peer: &Caller) -> Vec<Repository> {
         let mut all = self.view.read(|state| state.repositories().to_vec());
         if peer.role == Role::Client {
             for repository in &mut all {
@@ -19,6 +19,13 @@ impl Member {
             }
             all.retain(|repository| !repository.grants.is_empty());
         }
-        CatalogueResponse::Repositories(all)
+        all
+    }
+
+    /// The names of those among them that are read-only.
+    pub(super) fn read_only_of(&self, peer: &Caller) -> Vec<String> {
+        let names = self.repositories_of(peer).into_iter().map(|r| r.name);
+        self.view
+            .read(|state| names.filter(|name| state.is_read_only(name)).collect())
     }
 }

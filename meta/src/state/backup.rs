@@ -84,6 +84,7 @@ impl State {
         backup.draining = draining.map(|node| node.entry.name.clone()).collect();
         backup.tenants = self.tenants().map(tenant).collect();
         backup.repositories.clone_from(&self.repositories);
+        backup.read_only = self.read_only.iter().cloned().collect();
         backup.revocations.clone_from(&self.revocations.list);
         backup.tables = existing.chain(awaited).collect();
         backup.last_table = self.given.table;
@@ -120,6 +121,9 @@ impl State {
             self.tenants.insert(tenant.name, record);
         }
         for repository in backup.repositories {
+            if backup.read_only.contains(&repository.name) {
+                self.read_only.insert(repository.name.clone());
+            }
             let all = &mut self.repositories;
             all.retain(|other| other.name != repository.name && other.url != repository.url);
             all.insert(

@@ -304,6 +304,11 @@ pub enum Command {
     Diagnose(#[serde(serialize_with = "mneme_proto::since::needs::<5, _, _>")] Diagnosis),
     /// Fills a new catalogue from the nodes' records, from a backup, or from both.
     Restore(#[serde(serialize_with = "mneme_proto::since::needs::<5, _, _>")] Box<Restoration>),
+    /// Sets whether the repository of this name is read-only.
+    SetReadOnly(
+        #[serde(serialize_with = "mneme_proto::since::needs::<5, _, _>")] String,
+        bool,
+    ),
 }
 
 /// What applying a command answers.

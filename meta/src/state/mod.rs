@@ -118,6 +118,12 @@ pub struct State {
         skip_serializing_if = "mneme_proto::since::omits::<5, _>"
     )]
     awaited_grants: BTreeMap<(String, String), Vec<Grant>>,
+    /// The names of the repositories whose files the nodes must not change.
+    #[serde(
+        deserialize_with = "mneme_proto::since::version::<5, _, _>",
+        skip_serializing_if = "mneme_proto::since::omits::<5, _>"
+    )]
+    read_only: BTreeSet<String>,
     #[serde(skip)]
     feeds: Feeds,
 }
@@ -178,6 +184,7 @@ impl State {
             Command::Revoke { revocation, now_ms } => self.revoke(revocation, now_ms),
             Command::Unrevoke { name } => self.unrevoke(&name),
             Command::ChangeRepository(change) => self.change_repository(change),
+            Command::SetReadOnly(name, is) => self.set_read_only(name, is),
             Command::EditTenant(edit) => self.edit_tenant(edit),
             Command::ChangeSet(change) => self.change_set(change),
             Command::Promote(promotions) => Ok(self.promote(&promotions)),

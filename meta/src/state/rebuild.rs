@@ -106,6 +106,7 @@ impl State {
             creates: std::mem::take(&mut self.creates),
             answered: std::mem::take(&mut self.answered),
             repositories: std::mem::take(&mut self.repositories),
+            read_only: std::mem::take(&mut self.read_only),
             events: Events::from(revision),
             upkeep: std::mem::take(&mut self.upkeep),
             tenants: std::mem::take(&mut self.tenants),

@@ -48,16 +48,36 @@ impl State {
         &self.repositories
     }
 
+    /// Whether the nodes must not change the repository's files.
+    #[must_use]
+    pub fn is_read_only(&self, repository: &str) -> bool {
+        self.read_only.contains(repository)
+    }
+
+    pub(super) fn set_read_only(&mut self, name: String, is: bool) -> Result<Outcome, Refusal> {
+        self.position_of(&name)?;
+        let has_changed = match is {
+            true => self.read_only.insert(name),
+            false => self.read_only.remove(&name),
+        };
+        if has_changed {
+            self.advance();
+        }
+        Ok(self.done())
+    }
+
+    fn position_of(&self, name: &str) -> Result<usize, Refusal> {
+        let why = "there is none of this name: see `mneme repository list`";
+        let found = self.repositories.iter().position(|r| r.name == name);
+        found.ok_or_else(|| refused(name, why.into()))
+    }
+
     pub(super) fn change_repository(
         &mut self,
         change: RepositoryChange,
     ) -> Result<Outcome, Refusal> {
         let mut all = self.repositories.clone();
         let find = |name: &str| all.binary_search_by(|found| found.name.as_str().cmp(name));
-        let existing = |name: &str| {
-            let why = "there is none of this name: see `mneme repository list`";
-            find(name).map_err(|_| refused(name, why.into()))
-        };
         match change {
             RepositoryChange::Add { name, url } => {
                 validate_name("repository", &name)?;
@@ -73,15 +93,15 @@ impl State {
                 }
             }
             RepositoryChange::Remove { name } => {
-                let at = existing(&name)?;
-                all.remove(at);
+                all.remove(self.position_of(&name)?);
+                self.read_only.remove(&name);
             }
             RepositoryChange::Grant {
                 name,
                 principal,
                 level,
             } => {
-                let at = existing(&name)?;
+                let at = self.position_of(&name)?;
                 let grantee = Grantee::of(&principal);
                 if let Grantee::Tenant(_) = grantee {
                     self.check_second_version("a repository's grant to a tenant")?;

@@ -64,6 +64,7 @@ frozen! {
         Today::RejoinNode { .. } | Today::RememberWithLineage(_) => None,
         Today::Backup | Today::RebuildFrom { .. } | Today::Health => None,
         Today::NoteExport { .. } => None,
+        Today::SetReadOnly { .. } | Today::ListReadOnly => None,
     }
 
     enum CatalogueResponse = control::CatalogueResponse {
@@ -100,6 +101,7 @@ frozen! {
         Today::Maintenance(_) | Today::StopObstacles(_) | Today::RemovedCopies(_) => None,
         Today::Tenants(_) | Today::Claimed { .. } => None,
         Today::Followed(_) | Today::Rejoins(_) | Today::Backup(_) | Today::Health(_) => None,
+        Today::ReadOnly(_) => None,
     }
 
     enum TableRef = control::TableRef {

@@ -71,6 +71,7 @@ frozen! {
         Today::RejoinNode { .. } | Today::RememberWithLineage(_) => None,
         Today::Backup | Today::RebuildFrom { .. } | Today::Health => None,
         Today::NoteExport { .. } => None,
+        Today::SetReadOnly { .. } | Today::ListReadOnly => None,
     }
 
     enum CatalogueResponse = control::CatalogueResponse {
@@ -107,6 +108,7 @@ frozen! {
         Today::Maintenance(_) | Today::StopObstacles(_) | Today::RemovedCopies(_) => None,
         Today::Tenants(_) | Today::Claimed { .. } => None,
         Today::Followed(_) | Today::Rejoins(_) | Today::Backup(_) | Today::Health(_) => None,
+        Today::ReadOnly(_) => None,
     }
 
     struct TableSummary = control::TableSummary {

@@ -18,7 +18,7 @@ import time
 import weakref
 from typing import Any, Union
 
-from mneme import _mneme
+from mneme import _mneme, paths
 from mneme.client import Client, _configuration
 from mneme.command import main
 from mneme.errors import MnemeError
@@ -61,8 +61,9 @@ class Embedded(Client):
         data: Union[str, os.PathLike[str], None],
         options: dict[str, Any],
     ) -> None:
+        kept = None if data is None else paths.local("data", data).absolute()
         self._folder = pathlib.Path(tempfile.mkdtemp(prefix="mneme-"))
-        self._data = self._folder if data is None else pathlib.Path(data).absolute()
+        self._data = kept or self._folder
         self._process = self._start(nodes, memory)
         # Also for one that nobody closes. When the interpreter ends `Client` sees to it, in order.
         self._stop = weakref.finalize(self, _stop, self._process, self._folder, os.getpid())

@@ -1,4 +1,4 @@
-"""What a call that has succeeded says about access and tenants.
+"""What a call that has succeeded says about access, tenants and repositories.
 
 It goes to the logger `mneme`, which prints to stderr by default. As Python warnings these would
 fail the programs that turn warnings into errors.
@@ -7,6 +7,7 @@ fail the programs that turn warnings into errors.
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable
 from typing import Literal, Optional
 
 from mneme import _mneme
@@ -28,5 +29,10 @@ def of_remaining(
 
 def of_new_tenants(link: _mneme.Link) -> None:
     """Logs each tenant that a new table has brought into being."""
-    for line in _mneme.take_warnings(link):
+    of_each(_mneme.take_warnings(link))
+
+
+def of_each(warnings: Iterable[str]) -> None:
+    """Logs these warnings."""
+    for line in warnings:
         _log.warning("%s", line)

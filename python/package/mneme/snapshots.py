@@ -18,7 +18,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal, Optional, Union
 
-from mneme import _mneme, notices, words
+from mneme import _mneme, notices, paths, words
 from mneme.errors import DeadlineError, InvalidError, MnemeError
 from mneme.table import Table
 
@@ -45,7 +45,7 @@ class Created:
     written_bytes: int
     #: How long `begin` took, in milliseconds.
     begin_ms: float
-    #: Why tables were written in full although `since` was given.
+    #: Why tables were written in full although `since` was given, and why it was taken again.
     warnings: list[str]
 
 
@@ -138,8 +138,9 @@ class Snapshots:
     def __init__(
         self, link: _mneme.Link, place: Union[str, os.PathLike[str]], deadline: Optional[float]
     ) -> None:
-        text = place if isinstance(place, str) else os.path.join(os.path.abspath(place), "")
-        self._native = _mneme.Snapshots(link, text, deadline)
+        if not isinstance(place, str):
+            place = os.path.join(os.path.abspath(paths.local("place", place)), "")
+        self._native = _mneme.Snapshots(link, place, deadline)
         self._link = link
 
     def __repr__(self) -> str:
@@ -174,13 +175,12 @@ class Snapshots:
         since: Optional[str] = None,
         group: Union[str, int, None] = None,
     ) -> Created:
-        """Takes a snapshot as `begin` does, and waits until it is complete."""
-        pending = self.begin(tables, name=name, since=since, group=group)
-        try:
-            return pending.wait()
-        except KeyboardInterrupt:
-            pending.cancel()
-            raise
+        """Takes a snapshot with the options of `begin`, and waits until it is complete.
+
+        It is taken again, up to four times, if pushes had to wait for it too long, or if a node
+        fails or a shard moves meanwhile. The result's `warnings` say so.
+        """
+        return Created(**json.loads(self._native.create(_names(tables), name, since, _group(group))))
 
     def restore(
         self,
@@ -268,22 +268,30 @@ class Repositories:
         self._link = link
 
     def add(
-        self, name: str, url: Union[str, os.PathLike[str]], *, group: Union[str, int, None] = None
+        self,
+        name: str,
+        url: Union[str, os.PathLike[str]],
+        *,
+        group: Union[str, int, None] = None,
+        read_only: bool = False,
     ) -> None:
         """Adds a directory that all nodes share, or "s3://BUCKET/PREFIX".
 
+        Every live node writes, reads and deletes a file there. If one cannot write, the repository
+        is read-only, and the logger `mneme` says why. `read_only` makes it so without the test.
         `group` shares a directory with a group of users on the nodes' hosts. Raises
         `SnapshotError`, and adds nothing, if a live node cannot list it.
         """
-        _mneme.set_repository(self._link, name, os.fspath(url), _group(group))
+        url = os.fspath(url)
+        notices.of_each(_mneme.set_repository(self._link, name, url, _group(group), read_only))
 
     def list(self) -> Sequence[dict[str, Any]]:
-        """The repositories that this client may read, each with its "name", "url" and "grants"."""
+        """The repositories that this client may read, as `mneme repository list --json` prints."""
         return [*json.loads(_mneme.list_repositories(self._link))]
 
     def remove(self, name: str) -> None:
         """Forgets a repository and its grants. Its snapshots are not deleted."""
-        _mneme.set_repository(self._link, name, None, None)
+        _mneme.set_repository(self._link, name, None, None, False)
 
     def grant(
         self, name: str, principal: str, level: Optional[Literal["read", "write", "admin"]]

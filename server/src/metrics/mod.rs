@@ -96,6 +96,8 @@ pub struct Figures {
     pub pools: Vec<PoolFigures>,
     /// Bytes of answers under way.
     pub reply_bytes: u64,
+    /// Memory of the snapshots that are being taken.
+    pub snapshot_bytes: u64,
     /// Statistics of the node's network endpoint.
     pub endpoint: EndpointStats,
     /// Whether the node's lease with the catalogue is live.
@@ -250,6 +252,7 @@ pub struct Metrics {
     pool_resident: BytesGauge<PoolLabel>,
     pool_damaged: BytesGauge<PoolLabel>,
     reply_bytes: Gauge,
+    snapshot_bytes: Gauge,
     endpoint: EndpointMetrics,
     lease_live: Gauge,
     client_leases: Gauge,
@@ -397,6 +400,7 @@ impl Metrics {
                 None,
             ),
             reply_bytes: gauge(r, "reply_bytes", "Bytes of answers under way"),
+            snapshot_bytes: gauge(r, "snapshot_bytes", "Memory of the snapshots being taken"),
             endpoint: EndpointMetrics::new(r),
             lease_live: gauge(r, "lease_live", "1 while mutable shards may be served"),
             client_leases: gauge(r, "client_leases", "Leases of clients that read in place"),
@@ -476,6 +480,7 @@ impl Metrics {
                 .set(p.damaged_regions.into());
         }
         self.reply_bytes.set(figures.reply_bytes as i64);
+        self.snapshot_bytes.set(figures.snapshot_bytes as i64);
         self.requests_shown.set(self.requests.get() as i64);
         self.endpoint.set(&figures.endpoint);
         self.lease_live.set(figures.lease_live.into());

@@ -283,6 +283,11 @@ impl Node {
     }
 
     /// The node's loads of sealed versions.
+    /// The memory of the snapshots that are being taken.
+    pub(crate) fn snapshot_bytes(&self) -> u64 {
+        self.snapshots.used_bytes()
+    }
+
     pub(crate) const fn loads(&self) -> &Loads {
         &self.loads
     }

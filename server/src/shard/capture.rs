@@ -24,21 +24,28 @@ pub(crate) struct SavedRows {
     /// The batches of each shard that has any. All but the last are full.
     batches: Mutex<BTreeMap<u32, Vec<RowBatch>>>,
     bytes: AtomicUsize,
+    /// The same sum for all snapshots of the node.
+    node_bytes: Arc<AtomicUsize>,
     is_closed: AtomicBool,
     /// Whether the rows of the captures come with their usage.
     with_usage: bool,
 }
 
 impl SavedRows {
-    pub(crate) fn new(with_usage: bool) -> Self {
+    pub(crate) fn new(with_usage: bool, node_bytes: &Arc<AtomicUsize>) -> Self {
         Self {
             with_usage,
+            node_bytes: Arc::clone(node_bytes),
             ..Self::default()
         }
     }
 
     pub(crate) fn bytes(&self) -> usize {
         self.bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn node_bytes(&self) -> usize {
+        self.node_bytes.load(Ordering::Relaxed)
     }
 
     /// Takes a batch of this shard, or without one of the shard that has saved most.
@@ -53,6 +60,7 @@ impl SavedRows {
             all.remove(&shard);
         }
         self.bytes.fetch_sub(batch.bytes(), Ordering::Relaxed);
+        self.node_bytes.fetch_sub(batch.bytes(), Ordering::Relaxed);
         Some((shard, batch))
     }
 
@@ -61,7 +69,8 @@ impl SavedRows {
         self.is_closed.store(true, Ordering::Relaxed);
         let mut all = lock(&self.batches);
         all.clear();
-        self.bytes.store(0, Ordering::Relaxed);
+        let freed = self.bytes.swap(0, Ordering::Relaxed);
+        self.node_bytes.fetch_sub(freed, Ordering::Relaxed);
     }
 
     fn is_closed(&self) -> bool {
@@ -120,6 +129,10 @@ impl<R: Rows> Shard<R> {
         for capture in &mut self.captures {
             let saved = Arc::clone(&capture.saved);
             let mut all = lock(&saved.batches);
+            // Checked again under the lock, because nothing frees rows after `close`.
+            if saved.is_closed() {
+                continue;
+            }
             for (place, slot) in places.iter().zip(slots) {
                 let Some(slot) = slot.filter(|slot| capture.claim(slot.number())) else {
                     continue;
@@ -137,6 +150,7 @@ impl<R: Rows> Shard<R> {
                 }
                 let added = batch.bytes() - before;
                 saved.bytes.fetch_add(added, Ordering::Relaxed);
+                saved.node_bytes.fetch_add(added, Ordering::Relaxed);
             }
         }
     }

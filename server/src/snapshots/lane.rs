@@ -1,7 +1,7 @@
 //! One lane of a snapshot: the points of some shards of a table, and their rows in pieces.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -9,13 +9,18 @@ use mneme_proto::ids::{LogIndex, ShardIndex, TableGeneration, TableId};
 use mneme_proto::limits::SNAPSHOT_CHUNK_BYTES;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::retention::AgeClock;
-use mneme_proto::snapshot::{Piece, PieceKind, RowBatch, RowShape, SnapshotResponse, Written};
+use mneme_proto::snapshot::{
+    PUSHES_WAITED, Piece, PieceKind, RowBatch, RowShape, SnapshotResponse, TAKE_AGAIN, Written,
+};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::clock::now_ms;
 use crate::contention::lock;
-use crate::limits::{LANE_FULL_MAX_MS, LANE_IDLE_MS, LANE_POLL_WAIT, LANE_SAVED_BYTES_MAX};
+use crate::limits::{
+    LANE_FULL_MAX_MS, LANE_IDLE_MS, LANE_POLL_WAIT, LANE_SAVED_BYTES_MAX, LANE_SAVED_BYTES_MIN,
+    SAVED_BYTES_MAX,
+};
 use crate::shard::capture::SavedRows;
 use crate::shard::work::Work;
 use crate::tables::{Source, Table, Tables};
@@ -23,7 +28,7 @@ use crate::tables::{Source, Table, Tables};
 /// Some shards of a table whose points are fixed.
 #[derive(Debug)]
 pub(crate) struct Lane {
-    table: TableId,
+    pub(crate) table: TableId,
     generation: TableGeneration,
     pub(crate) shape: RowShape,
     /// The rows of all shards at their points.
@@ -65,6 +70,7 @@ impl Lane {
         table: &Table,
         (generation, with_usage): (TableGeneration, bool),
         shards: &[ShardIndex],
+        node_saved_bytes: &Arc<AtomicUsize>,
     ) -> Result<Self, Refusal> {
         if !shards.is_sorted_by(|a, b| a < b) {
             let why = "the shards of a lane must ascend strictly".into();
@@ -77,7 +83,7 @@ impl Lane {
             shape: RowShape::of(&table.spec, generation.0 != 0).with_usage(with_usage),
             rows: 0,
             taken_rows: AtomicU64::new(0),
-            saved: SavedRows::new(with_usage).into(),
+            saved: SavedRows::new(with_usage, node_saved_bytes).into(),
             points: Mutex::default(),
             status: Mutex::default(),
             changed: Notify::new(),
@@ -115,7 +121,21 @@ impl Lane {
     /// # Errors
     /// [`Refusal::Snapshot`] if the lane has failed, or a shard has left this node.
     pub(crate) fn next(&self, tables: &Tables) -> Result<Option<Piece>, Refusal> {
-        let piece = self.take(tables);
+        self.next_if(tables, true)
+    }
+
+    /// The shard that is walked next, until its end has been taken.
+    pub(crate) fn walked_shard(&self) -> Option<ShardIndex> {
+        lock(&self.points).front().map(|point| point.shard)
+    }
+
+    /// As [`Lane::next`]. Unless it `may_walk`, it takes only saved rows, if there are many.
+    pub(crate) fn next_if(
+        &self,
+        tables: &Tables,
+        may_walk: bool,
+    ) -> Result<Option<Piece>, Refusal> {
+        let piece = self.take(tables, may_walk);
         if let Err(why) = &piece {
             self.fail(why);
         }
@@ -133,13 +153,15 @@ impl Lane {
         Ok(piece)
     }
 
-    fn take(&self, tables: &Tables) -> Result<Option<Piece>, String> {
+    fn take(&self, tables: &Tables, may_walk: bool) -> Result<Option<Piece>, String> {
         let mut points = lock(&self.points);
         let Some(point) = points.front_mut() else {
             return Ok(None);
         };
         let piece = |shard, rows, kind| Ok(Some(Piece { shard, rows, kind }));
-        let saved = match self.saved.bytes() >= LANE_SAVED_BYTES_MAX / 4 {
+        let (own, all) = (self.saved.bytes(), self.saved.node_bytes());
+        let is_crowded = all >= SAVED_BYTES_MAX / 2 && own >= LANE_SAVED_BYTES_MIN / 2;
+        let saved = match own >= LANE_SAVED_BYTES_MAX / 4 || is_crowded {
             true => self.saved.take(None),
             false if point.is_walked => self.saved.take(Some(point.shard.0)),
             false => None,
@@ -148,12 +170,15 @@ impl Lane {
             return piece(ShardIndex(shard), rows, PieceKind::Saved);
         }
         let shard = point.shard;
+        if !may_walk {
+            return Ok(None);
+        }
         if !point.is_walked {
             let rows = tables.get(self.table).and_then(|t| self.walk(&t, point));
             let rows = rows.ok_or_else(|| {
                 format!(
                     "shard {shard} has changed its primary or moved to another node, or the table \
-                     was dropped, reset or replaced: take the snapshot again"
+                     was dropped, reset or replaced: {TAKE_AGAIN}"
                 )
             })?;
             return piece(shard, rows, PieceKind::Walked);
@@ -251,7 +276,8 @@ impl Lane {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.saved.bytes() >= LANE_SAVED_BYTES_MAX
+        let (own, all) = (self.saved.bytes(), self.saved.node_bytes());
+        own >= LANE_SAVED_BYTES_MAX || all >= SAVED_BYTES_MAX && own >= LANE_SAVED_BYTES_MIN
     }
 
     /// Returns how much longer a push may wait for room. `None` means that it may go on: there is
@@ -272,7 +298,7 @@ impl Lane {
         if now_ms < until_ms {
             return Some(until_ms - now_ms);
         }
-        self.fail(&format!("{why} while pushes were waiting for it"));
+        self.fail(&format!("{why} {PUSHES_WAITED}"));
         None
     }
 

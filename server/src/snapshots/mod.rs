@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex};
 use mneme_net::Principal;
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::snapshot::LANE_FORGOTTEN;
 use rustc_hash::FxHashMap;
 
 use crate::contention::lock;
@@ -29,6 +30,7 @@ pub(crate) struct Lanes {
     open: Mutex<FxHashMap<LaneKey, Arc<Lane>>>,
     /// The length of `open`, which lets a push skip the lock.
     count: AtomicUsize,
+    saved_bytes: Arc<AtomicUsize>,
 }
 
 impl Lanes {
@@ -46,7 +48,12 @@ impl Lanes {
         if let Some(lane) = lock(&self.open).get(&key) {
             return Ok(Arc::clone(lane));
         }
-        let lane = Arc::new(Lane::begin(table, (generation, with_usage), shards)?);
+        let lane = Arc::new(Lane::begin(
+            table,
+            (generation, with_usage),
+            shards,
+            &self.saved_bytes,
+        )?);
         let mut open = lock(&self.open);
         let of_table = open.keys().filter(|(of, ..)| *of == table.id).count();
         for (what, used, limit) in [
@@ -82,7 +89,7 @@ impl Lanes {
         let key = (table.id, peer.to_string(), number);
         let lane = lock(&self.open).get(&key).cloned();
         let lane = lane.ok_or_else(|| Refusal::Snapshot {
-            why: "the node has restarted, or has not heard of this client for too long".into(),
+            why: LANE_FORGOTTEN.into(),
         })?;
         lane.note_request();
         Ok(lane)
@@ -105,6 +112,11 @@ impl Lanes {
             lane.fail("it was given up");
         }
         self.count.store(open.len(), Ordering::Relaxed);
+    }
+
+    /// The size of the rows that all lanes have saved.
+    pub(crate) fn saved_bytes(&self) -> usize {
+        self.saved_bytes.load(Ordering::Relaxed)
     }
 
     /// Whether a lane of the table has saved as many rows as it may, so that changes must wait.

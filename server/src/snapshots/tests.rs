@@ -170,6 +170,22 @@ fn pushes_wait_until_saved_rows_are_taken() {
     assert_eq!(taken, BTreeMap::from_iter((0..512).map(|key| (key, 1))));
 }
 
+/// I-12: each of these lanes saves a quarter of its own limit.
+#[test]
+fn the_saved_rows_of_all_lanes_are_bounded() {
+    let mut rig = Rig::new(64 << 10);
+    rig.set(0..128, Some(1));
+    let lanes = Vec::from_iter((0..LANES_PER_TABLE_MAX as u64).map(|n| rig.begin(n).unwrap()));
+    rig.set(0..127, Some(2));
+    assert!(!rig.engine.lanes.is_full(rig.table.id));
+    rig.set(127..128, Some(2));
+    assert!(lanes.iter().all(|lane| lane.is_full()));
+    let piece = lanes[0].next_if(&rig.engine.tables, false).unwrap();
+    assert!(piece.is_some() && !rig.engine.lanes.is_full(rig.table.id));
+    rig.engine.lanes.forget_idle(now_ms() + LANE_IDLE_MS + 1);
+    assert_eq!(rig.engine.lanes.saved_bytes(), 0);
+}
+
 #[test]
 fn a_lane_fails_when_pushes_have_waited_too_long() {
     // A push that began to wait that long ago, with a client that is alive; then a silent client.

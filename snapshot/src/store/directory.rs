@@ -52,12 +52,16 @@ impl Directory {
         }
     }
 
-    /// Names the directory in the error if it is the directory that does not exist.
+    /// Names the directory in the error if it does not exist, or is mounted read-only.
     fn explain(&self, error: io::Error) -> io::Error {
-        match error.kind() == ErrorKind::NotFound && !self.root.exists() {
-            true => io::Error::other(format!("there is no directory {}", self.root.display())),
-            false => error,
-        }
+        let root = self.root.display();
+        io::Error::other(match error.kind() {
+            ErrorKind::NotFound if !self.root.exists() => format!("there is no directory {root}"),
+            ErrorKind::ReadOnlyFilesystem => {
+                format!("{error}; under systemd, give the unit ReadWritePaths={root}")
+            }
+            _ => return error,
+        })
     }
 
     fn begin(&self, name: &str, is_durable: bool) -> io::Result<NewFile> {
@@ -102,7 +106,7 @@ fn rename_new(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 impl Backend for Directory {
-    fn create(&self, name: &str) -> io::Result<Box<dyn Upload>> {
+    fn create(&self, name: &str, _: u64) -> io::Result<Box<dyn Upload>> {
         Ok(Box::new(self.begin(name, true)?))
     }
 

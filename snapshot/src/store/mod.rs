@@ -1,5 +1,6 @@
 //! The files of a place, in a directory or under a prefix in S3.
 
+mod buffers;
 pub(crate) mod directory;
 #[cfg(feature = "s3")]
 mod s3;
@@ -7,14 +8,17 @@ mod sharing;
 
 use std::fmt::Debug;
 use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
+use std::path::Path;
+use std::sync::Arc;
 
 use mneme_proto::repository::S3_SCHEME;
 use mneme_proto::schema::validate_name;
 use mneme_proto::snapshot::StoredFile;
 
 use crate::Error;
+pub use buffers::Buffers;
 use directory::Directory;
+pub use s3::Mirror;
 pub use sharing::make_directory;
 
 /// The folder of the `.rows` and `.index` files.
@@ -29,8 +33,8 @@ pub(crate) const ANNOUNCEMENT_END: &str = ".unfinished";
 /// Stores whole files under names. A file is visible only when it is complete, and is never
 /// replaced: creating it again fails with [`ErrorKind::AlreadyExists`].
 pub(crate) trait Backend: Debug + Send + Sync {
-    /// Begins a large file.
-    fn create(&self, name: &str) -> io::Result<Box<dyn Upload>>;
+    /// Begins a large file of at most `bytes_max`.
+    fn create(&self, name: &str, bytes_max: u64) -> io::Result<Box<dyn Upload>>;
 
     /// Writes a small file. Unless it `is_durable`, a power failure may lose or empty it.
     fn put(&self, name: &str, bytes: &[u8], is_durable: bool) -> io::Result<()>;
@@ -98,16 +102,22 @@ impl Store {
 
     /// The place of a repository: an absolute path, or an S3 URL. Errors call it by its `name`. The
     /// endpoint and the credentials of S3 come from the `AWS_` variables of the environment.
+    /// Unless its server `is_known` to work, the first request is repeated only briefly.
     ///
     /// # Errors
     /// [`Error::Io`] if the environment has no credentials, or this build has no S3.
-    pub fn repository(name: &str, url: &str) -> Result<Self, Error> {
+    pub fn repository(
+        name: &str,
+        url: &str,
+        buffers: &Arc<Buffers>,
+        is_known: bool,
+    ) -> Result<Self, Error> {
         if !url.starts_with(S3_SCHEME) {
             return Ok(Self::over(name, Directory::new(Path::new(url))));
         }
         Ok(Self {
             place: name.to_owned(),
-            backend: s3::open(url).map_err(failed(url))?,
+            backend: s3::open(url, buffers, is_known).map_err(failed(url))?,
         })
     }
 
@@ -130,12 +140,22 @@ impl Store {
         result.map_err(|cause| failed(&self.describe(name))(cause))
     }
 
-    pub(crate) fn create(&self, name: &str) -> Result<Box<dyn Upload>, Error> {
-        self.about(name, self.backend.create(name))
+    pub(crate) fn create(&self, name: &str, bytes_max: u64) -> Result<Box<dyn Upload>, Error> {
+        self.about(name, self.backend.create(name, bytes_max))
     }
 
+    /// Writes a small file, unless another has its name. Finding the same bytes there is a success:
+    /// S3 may have stored them at an attempt whose answer was lost.
     pub(crate) fn put(&self, name: &str, bytes: &[u8], is_durable: bool) -> Result<(), Error> {
-        self.about(name, self.backend.put(name, bytes, is_durable))
+        let error = match self.backend.put(name, bytes, is_durable) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => error,
+            ended => return self.about(name, ended),
+        };
+        match self.read_named(name, 0, bytes.len() as u64 + 1)? {
+            Some(found) if found == bytes => Ok(()),
+            Some(_) => self.about(name, Err(error)),
+            None => self.about(name, Err(io::Error::other(error.to_string()))),
+        }
     }
 
     pub(crate) fn read_named(
@@ -176,42 +196,45 @@ fn failed(file: &str) -> impl FnOnce(io::Error) -> Error + '_ {
     }
 }
 
-/// Copies the S3 object at `url` into `folder`, or all objects under it if it is a prefix. Returns
-/// the path of the copy.
-///
-/// # Errors
-/// S3 or the folder fails, there is no such object, or this build has no S3.
-pub fn download(url: &str, folder: &Path) -> io::Result<PathBuf> {
-    s3::download(url, folder)
-}
-
-/// Copies a file to the S3 object at `url`. An existing object is replaced once the new one is
-/// complete.
-///
-/// # Errors
-/// S3 or the file fails, or this build has no S3.
-pub fn upload(file: &Path, url: &str) -> io::Result<()> {
-    s3::upload(file, url)
-}
-
 #[cfg(not(feature = "s3"))]
+#[allow(missing_docs, clippy::missing_errors_doc)]
 mod s3 {
-    use super::{Backend, Path, PathBuf, io};
+    use std::path::PathBuf;
+
+    use super::{Arc, Backend, Buffers, Path, io};
 
     fn absent<T>() -> io::Result<T> {
         let why = "this mneme was built without S3: build it with --features s3";
         Err(io::Error::new(io::ErrorKind::Unsupported, why))
     }
 
-    pub(super) fn open(_: &str) -> io::Result<Box<dyn Backend>> {
+    pub(super) fn open(_: &str, _: &Arc<Buffers>, _: bool) -> io::Result<Box<dyn Backend>> {
         absent()
     }
 
-    pub(super) fn download(_: &str, _: &Path) -> io::Result<PathBuf> {
-        absent()
-    }
+    /// A build without S3 cannot open one.
+    #[derive(Debug)]
+    pub enum Mirror {}
 
-    pub(super) fn upload(_: &Path, _: &str) -> io::Result<()> {
-        absent()
+    impl Mirror {
+        pub fn open(_: &str, _: &Path) -> io::Result<(Self, PathBuf)> {
+            absent()
+        }
+
+        pub fn fetch_files(&self, _: &[PathBuf]) -> io::Result<bool> {
+            match *self {}
+        }
+
+        pub fn fetch_folder(&self, _: &Path, _: bool) -> io::Result<bool> {
+            match *self {}
+        }
+
+        pub fn prepare(&self, _: &Path) -> io::Result<()> {
+            match *self {}
+        }
+
+        pub fn store(&self, _: &Path) -> io::Result<()> {
+            match *self {}
+        }
     }
 }

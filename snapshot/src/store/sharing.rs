@@ -90,6 +90,7 @@ fn undo_umask(file: &File, mode: u32) -> io::Result<()> {
 /// # Errors
 /// The operating system's error.
 pub fn make_directory(path: &Path) -> io::Result<()> {
+    mneme_proto::repository::check_local(path).map_err(io::Error::other)?;
     let path = std::path::absolute(path)?;
     let missing = path.ancestors().take_while(|path| !path.exists()).count();
     if let Some(parent) = path.parent().filter(|_| !path.is_dir()) {

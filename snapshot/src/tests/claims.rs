@@ -20,16 +20,13 @@ fn impossible_counts_are_refused_before_rows_are_read() {
     assert!(!decoded(|shard| shard.rows = u64::MAX));
     assert!(!decoded(|shard| shard.id_bytes = u64::MAX));
 
-    let (shard, shape) = (&manifest.tables[0].shards[0], manifest.tables[0].shape());
+    let shard = &manifest.tables[0].shards[0];
     let is_read = |lane, change: fn(&mut Vec<Layer>)| {
-        let mut layers = Index::read(&store, shard).unwrap().layers;
-        change(&mut layers);
-        let (file, rows) = (
-            FileId { lane, ..shard.file },
-            layers.iter().map(Layer::current_rows).sum(),
-        );
-        let mut to = ChunkWriter::create(&store, &StoredFile::Index(file)).unwrap();
-        let index = Index::write(layers, std::iter::empty(), shape, &mut to).unwrap();
+        let mut index = Index::read(&store, shard).unwrap();
+        change(&mut index.layers);
+        let (file, rows) = (FileId { lane, ..shard.file }, index.rows());
+        let mut to = ChunkWriter::create(&store, &StoredFile::Index(file), 0).unwrap();
+        let index = index.write(&mut to).unwrap();
         to.finish().unwrap();
         Index::read(
             &store,

@@ -185,8 +185,8 @@ struct Interleaved {
 }
 
 impl Backend for Interleaved {
-    fn create(&self, name: &str) -> io::Result<Box<dyn Upload>> {
-        self.directory.create(name)
+    fn create(&self, name: &str, bytes_max: u64) -> io::Result<Box<dyn Upload>> {
+        self.directory.create(name, bytes_max)
     }
 
     fn put(&self, name: &str, bytes: &[u8], is_durable: bool) -> io::Result<()> {

@@ -106,7 +106,7 @@ fn write(store: &Store, number: u64, since: Option<u64>, model: &Model) -> Resul
             lane: 0,
         },
     );
-    let mut writer = LaneWriter::new(store, file, table.shape(), bases)?;
+    let mut writer = LaneWriter::new(store, file, (table.shape(), model.len() as u64), bases)?;
     pieces(model)
         .iter()
         .try_for_each(|piece| writer.add(piece))?;

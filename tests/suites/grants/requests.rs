@@ -253,6 +253,11 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
     },
     CatalogueRequest::Health => CatalogueRequest::Health,
     CatalogueRequest::NoteExport { .. } => CatalogueRequest::NoteExport { table: of.table.clone() },
+    CatalogueRequest::SetReadOnly { .. } => CatalogueRequest::SetReadOnly {
+        repository: "backups".into(),
+        is: true,
+    },
+    CatalogueRequest::ListReadOnly => CatalogueRequest::ListReadOnly,
 });
 
 every!(node_requests(of: &Target) -> NodeRequest {
@@ -415,6 +420,7 @@ fn tells_nothing(request: &CatalogueRequest, answer: &CatalogueResponse, of: &Ta
         CatalogueResponse::Hello { .. } => true,
         CatalogueResponse::Maintenance(status) => status.moves.is_empty(),
         CatalogueResponse::Repositories(all) => all.is_empty(),
+        CatalogueResponse::ReadOnly(all) => all.is_empty(),
         CatalogueResponse::Tables(tables) => tables.iter().all(|t| t.table != of.id),
         CatalogueResponse::Copies(tables) => tables.iter().all(|t| t.table != of.id),
         CatalogueResponse::Health(health) => health.tables.iter().all(|t| t.table != of.id),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use mneme_admin::snapshots::{Place, Snapshot};
+use mneme_admin::snapshots::{Place, Snapshot, Snapshots};
 use mneme_tests::limits::SOON;
 use mneme_tests::process::Process;
 use mneme_tests::rows::Rows;
@@ -62,7 +62,7 @@ const LARGE: &str =
     "--kind dense --rows 2048 --dtype f32 --dim 16384 --shards 2 --durability memory";
 
 #[test]
-fn a_fail_over_aborts_the_snapshot() {
+fn a_fail_over_aborts_a_snapshot_that_was_begun() {
     let mut fleet = cluster(&[512; 2]);
     fleet.ok(&format!("table create t {LARGE} --replicas 2"));
     let client = fleet.client();
@@ -85,6 +85,41 @@ fn a_fail_over_aborts_the_snapshot() {
     assert_eq!(snapshot.run(&client).unwrap().rows, 2048);
 }
 
+/// Starts `mneme snapshot create t`, and pauses it when it has begun to write.
+fn paused_job(fleet: &Fleet) -> Process {
+    let (config, place) = (fleet.path("client.toml"), fleet.path("local"));
+    let (config, place) = (config.to_str().unwrap(), place.to_str().unwrap());
+    let arguments = ["--config", config, "snapshot", "create", "t", "--to", place];
+    let job = Process::start("mneme snapshot", arguments);
+    wait_until(SOON, "the snapshot's first file", || {
+        fleet.path("local/data").exists()
+    });
+    job.pause();
+    job
+}
+
+#[test]
+fn the_command_takes_a_snapshot_again_after_a_fail_over() {
+    let mut fleet = cluster(&[512; 2]);
+    fleet.ok(&format!("table create t {LARGE} --replicas 2"));
+    let client = fleet.client();
+    let shared = Snapshots::open(&client, &Place::Repository("shared".into())).unwrap();
+    fleet.ok("table create small --kind dense --rows 8 --dtype f32 --dim 1 --shards 2");
+    fleet.ok("snapshot create small --to shared");
+    let mut job = paused_job(&fleet);
+    fleet.nodes[0].kill();
+    job.resume();
+    // One of the two shards is first given to the node that has died.
+    assert_eq!(shared.verify(None).unwrap().rows, 8);
+    job.line("taken again");
+    assert!(job.wait(SOON).success(), "{}", job.stderr());
+    assert_eq!(fleet.ok("snapshot verify ./local")["rows"], 2048);
+    assert_eq!(
+        fleet.ok("snapshot list ./local").as_array().unwrap().len(),
+        1
+    );
+}
+
 #[test]
 fn a_paused_backup_job_fails_no_push() {
     let fleet = cluster(&[512]);
@@ -92,28 +127,15 @@ fn a_paused_backup_job_fails_no_push() {
         "table create t {}",
         LARGE.replace("--shards 2", "--shards 1")
     ));
-    let (config, place) = (fleet.path("client.toml"), fleet.path("local"));
-    let (config, place) = (config.to_str().unwrap(), place.to_str().unwrap());
-    let arguments = ["--config", config, "snapshot", "create", "t", "--to", place];
-    let mut job = Process::start("mneme snapshot", arguments);
-    wait_until(SOON, "the snapshot's first file", || {
-        fleet.path("local/data").exists()
-    });
-    job.pause();
+    let mut job = paused_job(&fleet);
     let (rows, values) = (Rows::open(&fleet.client(), "t"), vec![1.0; 32 * 16384]);
     for first in (1024..2048).step_by(32) {
         rows.assign(&Vec::from_iter(first..first + 32), &values);
     }
     assert_eq!(fleet.ok("snapshot list ./local")[0]["state"], "unfinished");
     job.resume();
-    assert_eq!(job.wait(SOON).code(), Some(1));
-    assert!(
-        job.stderr().contains("its client was silent"),
-        "{}",
-        job.stderr()
-    );
-    assert_eq!(
-        std::fs::read_dir(fleet.path("local/data")).unwrap().count(),
-        0
-    );
+    assert!(job.line("taken again").contains("its client was silent"));
+    assert!(job.wait(SOON).success(), "{}", job.stderr());
+    let files = std::fs::read_dir(fleet.path("local/data")).unwrap();
+    assert_eq!(files.count(), 2, "those of the first attempt are gone");
 }

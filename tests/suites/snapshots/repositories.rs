@@ -72,8 +72,33 @@ fn a_repository_is_checked_and_kept() {
     fleet.refused("repository add other relative", &["absolute path"]);
     fleet.refused("repository add shared /tmp", &["remove it first"]);
     fleet.ok(&format!("table create t {} --shards 4", KINDS[0].1));
+    assert_eq!(std::fs::read_dir(fleet.path("shared")).unwrap().count(), 0);
+    fleet.ok("snapshot create t --to shared --name first");
+    // Not even root can make a file there.
+    let added = fleet.ok("repository add fixed /proc/sys");
+    assert!(
+        added["warnings"]
+            .to_string()
+            .contains("is read-only, because node"),
+        "{added}"
+    );
+    let add = format!("repository add shared {}", fleet.path("shared").display());
+    fleet.ok(&format!("{add} --read-only"));
     fleet.restart_meta();
-    assert_eq!(fleet.ok("repository list").as_array().unwrap().len(), 1);
+    let listed = fleet.ok("repository list");
+    assert!(
+        listed[0]["read_only"] == true && listed[1]["read_only"] == true,
+        "{listed}"
+    );
+    for change in [
+        "create t --to shared",
+        "delete shared@first",
+        "prune shared --keep 1",
+    ] {
+        fleet.refused(&format!("snapshot {change}"), &["'shared' is read-only"]);
+    }
+    fleet.ok("snapshot restore shared --replace");
+    assert_eq!(fleet.ok(&add)["read_only"], false);
     fleet.ok("snapshot create t --to shared");
     fleet.ok("repository remove shared");
     fleet.refused("snapshot list shared", &["no repository 'shared'"]);
@@ -93,10 +118,36 @@ fn a_directory_that_the_nodes_do_not_share_gives_no_snapshot() {
         };
         fleet.add(setup).line("ready");
     }
-    fleet.ok("repository add own /proc/self/cwd");
+    let added = fleet.ok("repository add own /proc/self/cwd");
+    assert!(
+        added["warnings"]
+            .to_string()
+            .contains("does not see the files of node"),
+        "{added}"
+    );
     fleet.ok(&format!("table create t {} --shards 4", KINDS[0].1));
     fleet.refused(
         "snapshot create t --to own",
         &["do not all see the same directory"],
     );
+}
+
+#[test]
+fn a_url_never_becomes_a_local_folder() {
+    let trio = Trio::start();
+    let mneme = trio.mneme();
+    mneme.ok(&words(&format!("table create t {}", KINDS[0].1)));
+    for (code, line) in [
+        (2, "dev --data s3://bucket/data"),
+        (2, "dev --memory file:s3://bucket/pool,size=4MiB"),
+        (2, "cert init s3://bucket/authority"),
+        (2, "man gs://bucket/man"),
+        (2, "catalogue backup s3://bucket/catalogue"),
+        (2, "push t --file s3://bucket/rows.npy"),
+        (1, "snapshot create t --to s3:/bucket/snapshots"),
+        (1, "export t gs://bucket/rows.npy"),
+        (1, "import t s3:/bucket/rows.npy"),
+    ] {
+        mneme.refused(code, &words(line), &["URL"]);
+    }
 }

@@ -33,6 +33,11 @@ pub(super) fn requests() -> Vec<CatalogueRequest> {
         CatalogueRequest::NoteExport {
             table: super::by_name(),
         },
+        CatalogueRequest::SetReadOnly {
+            repository: "backups".into(),
+            is: true,
+        },
+        CatalogueRequest::ListReadOnly,
     ]
 }
 
@@ -46,5 +51,6 @@ pub(super) fn responses() -> Vec<CatalogueResponse> {
         CatalogueResponse::Rejoins(true),
         CatalogueResponse::Backup(Box::default()),
         CatalogueResponse::Health(ClusterHealth::default()),
+        CatalogueResponse::ReadOnly(vec!["backups".into()]),
     ]
 }

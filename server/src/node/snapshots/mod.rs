@@ -2,10 +2,11 @@
 //! restores them from there.
 
 mod digest;
+mod memory;
 mod restore;
+mod writer;
 
 use std::sync::{Arc, Mutex};
-use std::thread;
 
 use mneme_net::{Certificate, Role};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
@@ -13,10 +14,11 @@ use mneme_proto::grant::Level;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{
-    FileId, PlaceRequest, PlaceResponse, SnapshotRequest, SnapshotResponse, StoredShard, Written,
+    PlaceRequest, PlaceResponse, Probe, SnapshotRequest, SnapshotResponse,
 };
-use mneme_snapshot::{LaneWriter, Store};
+use mneme_snapshot::Store;
 use rustc_hash::FxHashMap;
+use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::task::{block_in_place, spawn_blocking};
 
@@ -24,27 +26,44 @@ use super::catalogue::unexpected;
 use super::error::internal;
 use super::holdings::Holdings;
 use crate::contention::lock;
-use crate::engine::Engine;
-use crate::limits::{LANE_NICENESS, REPOSITORY_READERS_MAX};
-use crate::snapshots::Lane;
+use crate::limits::{LANES_WORKING_MAX, REPOSITORY_READERS_MAX};
+use memory::Memory;
 use restore::Restore;
+use writer::Writer;
 
 /// Answers the requests about snapshots and repositories.
 pub(crate) struct Snapshots {
     holdings: Arc<Holdings>,
-    /// The repositories that have been used, by name and URL, so that S3 keeps its connections.
-    stores: Mutex<FxHashMap<(String, String), Arc<Store>>>,
+    /// The repositories that have been used, by name, so that S3 keeps its connections.
+    opened: Mutex<FxHashMap<String, Arc<Opened>>>,
     /// Permits to read many rows from a repository.
     readers: Semaphore,
+    memory: Arc<Memory>,
+}
+
+/// A repository that has been used.
+struct Opened {
+    url: String,
+    store: Store,
+    /// Permits to write a piece of a lane.
+    turns: Semaphore,
 }
 
 impl Snapshots {
     pub(super) fn new(holdings: &Arc<Holdings>) -> Self {
+        let storage = &holdings.storage;
+        let pools = Vec::from_iter(storage.pools.iter().cloned());
         Self {
             holdings: Arc::clone(holdings),
-            stores: Mutex::default(),
+            opened: Mutex::default(),
             readers: Semaphore::new(REPOSITORY_READERS_MAX),
+            memory: Memory::new(&pools, storage.directory.root()).into(),
         }
+    }
+
+    /// The memory of saved rows, hashes and the parts of uploads.
+    pub(super) fn used_bytes(&self) -> u64 {
+        self.memory.used_bytes() + self.holdings.engine.lanes.saved_bytes() as u64
     }
 
     /// Answers a request whose grant on the table has been checked.
@@ -83,8 +102,14 @@ impl Snapshots {
                 file,
                 bases,
             } => {
-                let store = self.open(peer, &repository, Level::Write).await?;
-                self.start_writing(engine.lanes.get(own(lane))?, store, file, bases);
+                let writer = Writer {
+                    repository: self.open(peer, &repository, Level::Write).await?,
+                    lane: engine.lanes.get(own(lane))?,
+                    engine: Arc::clone(engine),
+                    memory: Arc::clone(&self.memory),
+                    runtime: Handle::current(),
+                };
+                writer.start(file, bases);
                 Ok(SnapshotResponse::Done)
             }
             SnapshotRequest::Poll { lane } => engine.lanes.get(own(lane))?.poll().await,
@@ -110,9 +135,9 @@ impl Snapshots {
                 generation,
                 targets,
             } => {
-                let store = self.open(peer, &repository, Level::Read).await?;
+                let from = self.open(peer, &repository, Level::Read).await?;
                 let restore = Restore::new(&self.holdings, table, generation, targets).await?;
-                self.read(move || restore.run(&store, &source, shape, first_chunk))
+                self.read(move || restore.run(&from.store, &source, shape, first_chunk))
                     .await
             }
         }
@@ -125,22 +150,55 @@ impl Snapshots {
         repository: &str,
         request: PlaceRequest,
     ) -> Result<PlaceResponse, Refusal> {
-        let store = self.open(peer, repository, request.needs()).await?;
-        if matches!(request, PlaceRequest::Share { .. }) && peer.principal.role != Role::Admin {
+        let mut opened = self.open(peer, repository, request.needs()).await?;
+        let admin_action = match request {
+            PlaceRequest::Share { .. } => Some("share the files of"),
+            PlaceRequest::Probe(_) => Some("test"),
+            _ => None,
+        };
+        if let Some(action) = admin_action.filter(|_| peer.principal.role != Role::Admin) {
             return Err(Refusal::PermissionDenied {
                 principal: peer.qualified().to_string(),
-                action: format!("share the files of repository '{repository}' with a group"),
+                action: format!("{action} repository '{repository}'"),
             });
+        }
+        match request {
+            // A wrong address must show at once.
+            PlaceRequest::Probe(Probe::Read) => {
+                opened = self.connect(repository, &opened.url, false)?
+            }
+            PlaceRequest::Probe(_) => {}
+            _ if request.is_read() => {}
+            _ => self.check_writable(repository).await?,
         }
         let is_long = matches!(
             request,
-            PlaceRequest::Verify { .. } | PlaceRequest::Read { .. }
+            PlaceRequest::Verify { .. } | PlaceRequest::Read { .. } | PlaceRequest::Prune { .. }
         );
         let caller = peer.qualified().to_string();
-        let execute = move || Ok(store.execute(&caller, request)?);
+        let execute = move || Ok(opened.store.execute(&caller, request)?);
         match is_long {
             true => self.read(execute).await,
             false => spawn_blocking(execute).await.map_err(internal)?,
+        }
+    }
+
+    async fn check_writable(&self, name: &str) -> Result<(), Refusal> {
+        match self
+            .holdings
+            .catalogue
+            .ask(CatalogueRequest::ListReadOnly)
+            .await
+        {
+            Ok(CatalogueResponse::ReadOnly(all)) if all.iter().any(|other| other == name) => {
+                let why = format!(
+                    "repository '{name}' is read-only: an admin repeats `mneme repository add` to \
+                     make it writable, or to see why it is not"
+                );
+                Err(Refusal::Snapshot { why })
+            }
+            Ok(_) | Err(Refusal::Version { .. }) => Ok(()),
+            Err(refusal) => Err(refusal),
         }
     }
 
@@ -160,7 +218,7 @@ impl Snapshots {
         peer: &Certificate,
         name: &str,
         needs: Level,
-    ) -> Result<Arc<Store>, Refusal> {
+    ) -> Result<Arc<Opened>, Refusal> {
         let catalogue = &self.holdings.catalogue;
         let all = match catalogue.ask(CatalogueRequest::ListRepositories).await? {
             CatalogueResponse::Repositories(all) => all,
@@ -181,45 +239,22 @@ impl Snapshots {
                 ),
             });
         };
-        let key = (repository.name, repository.url);
-        if let Some(store) = lock(&self.stores).get(&key) {
-            return Ok(Arc::clone(store));
+        let known = lock(&self.opened).get(name).cloned();
+        if let Some(opened) = known.filter(|opened| opened.url == repository.url) {
+            return Ok(opened);
         }
-        let store = Arc::new(block_in_place(|| Store::repository(&key.0, &key.1))?);
-        let mut stores = lock(&self.stores);
-        stores.retain(|(of, _), _| of != name);
-        stores.insert(key, Arc::clone(&store));
-        Ok(store)
+        let opened = self.connect(name, &repository.url, true)?;
+        let mut all = lock(&self.opened);
+        all.retain(|other, known| other != name || known.url == repository.url);
+        Ok(Arc::clone(all.entry(repository.name).or_insert(opened)))
     }
 
-    /// Starts the thread that writes a lane, unless a repeated request has started it.
-    fn start_writing(
-        &self,
-        lane: Arc<Lane>,
-        store: Arc<Store>,
-        file: FileId,
-        bases: Vec<StoredShard>,
-    ) {
-        if !lane.start_writing() {
-            return;
-        }
-        let (engine, own) = (Arc::clone(&self.holdings.engine), Arc::clone(&lane));
-        let write = move || {
-            // On Linux this lowers the priority of the calling thread only.
-            let _ = rustix::process::nice(LANE_NICENESS);
-            let writer = LaneWriter::new(&store, file, own.shape, bases).map_err(Refusal::from);
-            own.finish(writer.and_then(|writer| write_lane(&engine, &own, writer)));
-        };
-        let thread = thread::Builder::new().name("mneme-snapshot".into());
-        if let Err(error) = thread.spawn(write) {
-            lane.finish(Err(internal(error)));
-        }
+    fn connect(&self, name: &str, url: &str, is_known: bool) -> Result<Arc<Opened>, Refusal> {
+        let buffers = &self.memory.buffers;
+        Ok(Arc::new(Opened {
+            url: url.to_owned(),
+            store: block_in_place(|| Store::repository(name, url, buffers, is_known))?,
+            turns: Semaphore::new(LANES_WORKING_MAX),
+        }))
     }
-}
-
-fn write_lane(engine: &Engine, lane: &Lane, mut to: LaneWriter<'_>) -> Result<Written, Refusal> {
-    while let Some(piece) = lane.next(&engine.tables)? {
-        to.add(&piece)?;
-    }
-    Ok(to.finish()?)
 }

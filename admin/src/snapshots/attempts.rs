@@ -1,0 +1,129 @@
+//! Takes a snapshot again if pushes had to wait for it, or if a shard has left its node.
+
+use std::ops::ControlFlow;
+use std::time::{Duration, Instant};
+
+use mneme_client::blocking::Client;
+use mneme_client::{ClientError, NodeFault};
+use mneme_proto::refusal::Refusal;
+use mneme_proto::snapshot::{LANE_FORGOTTEN, PUSHES_WAITED, TAKE_AGAIN};
+
+use super::parallel::OnProgress;
+use super::{Created, PendingSnapshot, Snapshot, SnapshotError};
+use crate::Progress;
+use crate::limits::{PROGRESS_EVERY, SNAPSHOT_PAUSES};
+
+impl Snapshot {
+    /// Takes the snapshot, and waits until it is complete. It has all pushes that were acknowledged
+    /// before the call.
+    ///
+    /// It is taken again, up to four times and with a warning for each, if pushes had to wait for
+    /// it too long, or if a node fails or a shard moves meanwhile.
+    ///
+    /// # Errors
+    /// As [`Snapshot::begin`] and [`PendingSnapshot::wait`].
+    pub fn run(&self, client: &Client) -> Result<Created, SnapshotError> {
+        self.run_with(client, &mut |_| ControlFlow::Continue(()))
+    }
+
+    /// As [`Snapshot::run`]. `progress` is called meanwhile, and may stop it.
+    ///
+    /// # Errors
+    /// As [`Snapshot::run`].
+    pub fn run_with(
+        &self,
+        client: &Client,
+        progress: OnProgress<'_>,
+    ) -> Result<Created, SnapshotError> {
+        let (mut warnings, mut pauses) = (Vec::new(), SNAPSHOT_PAUSES.into_iter());
+        loop {
+            let error = match self.begin(client).and_then(|p| follow(p, progress)) {
+                Ok(mut created) => {
+                    created.warnings.append(&mut warnings);
+                    return Ok(created);
+                }
+                Err(error) => error,
+            };
+            let is_repeated = !warnings.is_empty();
+            let Some(pause) = pauses.next().filter(|_| passes(&error, is_repeated)) else {
+                let attempts = format!("attempt {} has failed too", warnings.len() + 1);
+                return Err(if is_repeated {
+                    error.during(attempts)
+                } else {
+                    error
+                });
+            };
+            warnings.push(format!(
+                "the snapshot was taken again after this failure: {}",
+                reason(&error)
+            ));
+            wait(pause, progress)?;
+        }
+    }
+}
+
+fn follow(pending: PendingSnapshot, progress: OnProgress<'_>) -> Result<Created, SnapshotError> {
+    let mut is_cancelled = false;
+    while !pending.wait_for(PROGRESS_EVERY) {
+        if !is_cancelled && progress(pending.progress()).is_break() {
+            pending.cancel();
+            is_cancelled = true;
+        }
+    }
+    pending
+        .wait()
+        .map_err(|error| match is_cancelled && passes(&error, true) {
+            true => SnapshotError::Interrupted,
+            false => error,
+        })
+}
+
+fn wait(pause: Duration, progress: OnProgress<'_>) -> Result<(), SnapshotError> {
+    let began = Instant::now();
+    while began.elapsed() < pause {
+        let nothing = Progress {
+            done_rows: 0,
+            total_rows: 0,
+        };
+        if progress(nothing).is_break() {
+            return Err(SnapshotError::Interrupted);
+        }
+        std::thread::sleep(PROGRESS_EVERY);
+    }
+    Ok(())
+}
+
+/// Whether another attempt may succeed. A node that is dead from the start is not waited for.
+fn passes(error: &SnapshotError, is_repeated: bool) -> bool {
+    match (error.root(), error.refusal()) {
+        (_, Some(Refusal::Snapshot { why })) => [TAKE_AGAIN, PUSHES_WAITED, LANE_FORGOTTEN]
+            .iter()
+            .any(|words| why.contains(words)),
+        (SnapshotError::Node { .. }, Some(refusal)) => {
+            use Refusal::{GenerationGone, NotServed, WrongEpoch};
+            let has_moved = matches!(
+                refusal,
+                NotServed { .. } | WrongEpoch { .. } | GenerationGone { .. }
+            );
+            has_moved || refusal.is_transient()
+        }
+        (SnapshotError::Node { fault, .. }, None) => {
+            error.is_node_gone() || matches!(**fault, NodeFault::Deadline(_))
+        }
+        (SnapshotError::Client(cause), _) => {
+            is_repeated
+                && matches!(
+                    **cause,
+                    ClientError::Unavailable(_) | ClientError::Node { .. }
+                )
+        }
+        _ => false,
+    }
+}
+
+/// The cause of a failure, without its outcome and its advice.
+fn reason(error: &SnapshotError) -> String {
+    let cause = error.root().to_string();
+    let bare = cause.strip_suffix(TAKE_AGAIN).unwrap_or(&cause);
+    bare.trim_end_matches([' ', ':']).to_owned()
+}

@@ -1,0 +1,51 @@
+//! The bounds of snapshots and restores.
+
+use std::time::Duration;
+
+/// The rows that one lane of a snapshot may have saved before pushes to its table wait. A quarter
+/// of it is written before the lane's walk goes on.
+pub const LANE_SAVED_BYTES_MAX: usize = 32 << 20;
+
+/// The rows that all lanes of a node may have saved. Beyond it, each lane may only have its
+/// [`LANE_SAVED_BYTES_MIN`]. From half of it on, lanes write saved rows first.
+pub(crate) const SAVED_BYTES_MAX: usize = 128 << 20;
+
+/// The rows that a lane may save however many the others have, so that every table takes pushes.
+pub(crate) const LANE_SAVED_BYTES_MIN: usize = 256 << 10;
+
+/// Each of the three shares of memory for writing snapshots is one part in this many of the pools,
+/// within these bounds. With all else they stay below what a cgroup's limit leaves beside the pools.
+pub(crate) const SNAPSHOT_SHARE_PART: u64 = 32;
+pub(crate) const SNAPSHOT_SHARE_BYTES: [u64; 2] = [16 << 20, 64 << 20];
+
+/// The lanes of one repository that work on a piece at the same time. Each then holds about 3 MiB.
+pub(crate) const LANES_WORKING_MAX: usize = 8;
+
+/// How long a lane that waits for memory pauses, unless it has saved rows to write.
+pub(crate) const LANE_MEMORY_PAUSE: Duration = Duration::from_millis(10);
+
+/// How long pushes wait for a full lane, also counted from its client's last request. The snapshot
+/// then fails. It is below the default deadline of a push, so that a stalled place or a paused
+/// backup job fails no push.
+pub const LANE_FULL_MAX_MS: u64 = 3_000;
+
+/// How long a lane is kept after its client's last request, while no push waits for it.
+pub const LANE_IDLE_MS: u64 = 60_000;
+
+/// How long a `Poll` waits for a lane that the node writes.
+pub const LANE_POLL_WAIT: Duration = Duration::from_millis(250);
+
+/// The lanes of all snapshots on a node. Each has a thread and its saved rows.
+pub const LANES_MAX: usize = 256;
+
+/// The lanes of one table on a node, enough for four snapshots at a time.
+pub const LANES_PER_TABLE_MAX: usize = 16;
+
+/// How much lower the priority of a thread that writes a lane is, so that pulls come first.
+pub const LANE_NICENESS: i32 = 10;
+
+/// Requests that read rows from repositories at the same time. Each has a thread.
+pub const REPOSITORY_READERS_MAX: usize = 8;
+
+/// The chunks in one step of a restore, which then takes about a second from a fast disk.
+pub const RESTORED_CHUNKS_AT_ONCE: u64 = 256;

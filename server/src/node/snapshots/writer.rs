@@ -1,0 +1,88 @@
+//! The thread that writes one lane into a repository.
+
+use std::sync::Arc;
+use std::thread;
+
+use mneme_proto::ids::ShardIndex;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::snapshot::{FileId, StoredShard, Written};
+use mneme_snapshot::LaneWriter;
+use tokio::runtime::Handle;
+
+use super::Opened;
+use super::memory::{Granted, Lack, Memory};
+use crate::engine::Engine;
+use crate::limits::{LANE_MEMORY_PAUSE, LANE_NICENESS};
+use crate::node::error::internal;
+use crate::snapshots::Lane;
+
+pub(super) struct Writer {
+    pub(super) engine: Arc<Engine>,
+    pub(super) memory: Arc<Memory>,
+    pub(super) repository: Arc<Opened>,
+    pub(super) lane: Arc<Lane>,
+    pub(super) runtime: Handle,
+}
+
+impl Writer {
+    /// Starts the thread, unless a repeated request has started it.
+    pub(super) fn start(self, file: FileId, bases: Vec<StoredShard>) {
+        let lane = Arc::clone(&self.lane);
+        if !lane.start_writing() {
+            return;
+        }
+        let write = move || {
+            // On Linux this lowers the priority of the calling thread only.
+            let _ = rustix::process::nice(LANE_NICENESS);
+            self.lane.finish(self.write(file, bases));
+        };
+        let thread = thread::Builder::new().name("mneme-snapshot".into());
+        if let Err(error) = thread.spawn(write) {
+            lane.finish(Err(internal(error)));
+        }
+    }
+
+    fn write(&self, file: FileId, bases: Vec<StoredShard>) -> Result<Written, Refusal> {
+        let (lane, store) = (&self.lane, &self.repository.store);
+        let mut to = LaneWriter::new(store, file, (lane.shape, lane.rows), bases)?;
+        while let Some(shard) = lane.walked_shard() {
+            let _hashes = self.memory_for(shard, &mut to)?;
+            while lane.walked_shard() == Some(shard) {
+                self.step(&mut to, true)?;
+            }
+        }
+        Ok(to.finish()?)
+    }
+
+    /// Waits for the memory to compare a shard with its base, and writes saved rows meanwhile so
+    /// that pushes go on. Without that memory the shard is written in full.
+    fn memory_for(
+        &self,
+        shard: ShardIndex,
+        to: &mut LaneWriter<'_>,
+    ) -> Result<Option<Granted<'_>>, Refusal> {
+        let bytes = to.base_bytes(shard);
+        loop {
+            match self.memory.for_hashes(bytes) {
+                Ok(granted) => return Ok(Some(granted)),
+                Err(Lack::ForNow) if self.step(to, false)? => {}
+                Err(Lack::ForNow) => thread::sleep(LANE_MEMORY_PAUSE),
+                Err(Lack::ForGood) => break,
+            }
+        }
+        tracing::warn!(
+            table = %self.lane.table, %shard, needed_bytes = bytes.saturating_mul(2),
+            "a snapshot writes a shard in full, because no dram pool has the free memory to \
+             compare it with its base"
+        );
+        to.forget_base(shard);
+        Ok(None)
+    }
+
+    /// Writes the next piece when it is this lane's turn. Returns whether there was one.
+    fn step(&self, to: &mut LaneWriter<'_>, may_walk: bool) -> Result<bool, Refusal> {
+        let _turn = self.runtime.block_on(self.repository.turns.acquire());
+        let piece = self.lane.next_if(&self.engine.tables, may_walk)?;
+        Ok(piece.map(|piece| to.add(&piece)).transpose()?.is_some())
+    }
+}

@@ -1,0 +1,176 @@
+//! Repeats the HTTP requests that fail for a passing reason.
+//!
+//! `object_store` repeats only those that it knows to be idempotent. mneme's all are: a conditional
+//! write that finds its own bytes has succeeded, and so has an upload whose object exists.
+
+use std::num::NonZeroU32;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use object_store::ClientOptions;
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
+};
+
+use crate::limits::{S3_FIRST_RETRIED_FOR, S3_PAUSES, S3_RETRIED_FOR, S3_WARNED_AFTER};
+
+/// Makes HTTP clients that repeat their requests.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Retries {
+    pub(super) attempts_max: Option<NonZeroU32>,
+    pub(super) allows_http: bool,
+    /// Whether the server is known to exist.
+    pub(super) is_known: bool,
+}
+
+#[derive(Debug)]
+struct Retrying {
+    client: HttpClient,
+    attempts_max: u32,
+    /// Until the server has answered, a failure more likely means a wrong address than an outage.
+    is_known: AtomicBool,
+    has_warned: AtomicBool,
+}
+
+impl Retries {
+    fn over(self, client: HttpClient) -> HttpClient {
+        HttpClient::new(Retrying {
+            client,
+            attempts_max: self.attempts_max.map_or(u32::MAX, NonZeroU32::get),
+            is_known: self.is_known.into(),
+            has_warned: false.into(),
+        })
+    }
+}
+
+impl HttpConnector for Retries {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        let client = match self.allows_http {
+            true => ReqwestConnector::default().connect(&options.clone().with_allow_http(true)),
+            false => ReqwestConnector::default().connect(options),
+        };
+        Ok(self.over(client?))
+    }
+}
+
+/// Whether an answer means that the same request may succeed later.
+fn is_passing(status: u16, is_post: bool, body: &[u8]) -> bool {
+    let has = |code: &str| String::from_utf8_lossy(body).contains(&format!("<Code>{code}<"));
+    match status {
+        // The end of an upload may fail after its status was sent.
+        200 => is_post && (has("InternalError") || has("SlowDown")),
+        400 => has("RequestTimeout") || has("IncompleteBody"),
+        // 409 means that another conditional write was under way. A taken name gets 412.
+        408 | 409 | 429 | 500 | 502..=504 => true,
+        _ => false,
+    }
+}
+
+impl Retrying {
+    /// Sends a request and reads the whole answer. Also returns why it is worth repeating, if it is.
+    async fn attempt(
+        &self,
+        request: &HttpRequest,
+    ) -> (Result<HttpResponse, HttpError>, Option<String>) {
+        let answer = async {
+            let (head, body) = self.client.execute(request.clone()).await?.into_parts();
+            Ok::<_, HttpError>((head, body.bytes().await?))
+        };
+        match answer.await {
+            Ok((head, body)) => {
+                let passes = is_passing(head.status.as_u16(), request.method() == "POST", &body);
+                let why = passes.then(|| head.status.to_string());
+                (Ok(HttpResponse::from_parts(head, body.into())), why)
+            }
+            Err(error) => {
+                let why = error.to_string();
+                (Err(error), Some(why))
+            }
+        }
+    }
+}
+
+/// The pause after so many failed attempts, which have taken `spent`. `None` ends the request.
+fn pause_after(attempts: u32, spent: Duration, is_known: bool) -> Option<Duration> {
+    let limit = if is_known {
+        S3_RETRIED_FOR
+    } else {
+        S3_FIRST_RETRIED_FOR
+    };
+    let [first, longest] = S3_PAUSES;
+    let pause = first
+        .saturating_mul(2_u32.saturating_pow(attempts - 1))
+        .min(longest);
+    (spent < limit).then(|| rand::random_range(pause / 2..=pause))
+}
+
+#[async_trait]
+impl HttpService for Retrying {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let (began, mut attempts) = (Instant::now(), 0);
+        loop {
+            let (answer, failure) = self.attempt(&request).await;
+            attempts += 1;
+            let is_known = self.is_known.fetch_or(answer.is_ok(), Relaxed) || answer.is_ok();
+            let Some(why) = failure else {
+                self.has_warned.store(false, Relaxed);
+                return answer;
+            };
+            let spent = began.elapsed();
+            let pause = pause_after(attempts, spent, is_known);
+            let Some(pause) = pause.filter(|_| attempts < self.attempts_max) else {
+                return answer;
+            };
+            if is_known && spent >= S3_WARNED_AFTER && !self.has_warned.swap(true, Relaxed) {
+                let (host, time) = (request.uri().host(), S3_RETRIED_FOR);
+                tracing::warn!(
+                    host,
+                    why,
+                    "requests to S3 fail: each is repeated for {time:?}"
+                );
+            }
+            tokio::time::sleep(pause).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_is_repeated_until_its_time_is_over() {
+        for (is_known, limit) in [(true, S3_RETRIED_FOR), (false, S3_FIRST_RETRIED_FOR)] {
+            let (mut attempts, mut spent) = (1, Duration::ZERO);
+            while let Some(pause) = pause_after(attempts, spent, is_known) {
+                (attempts, spent) = (attempts + 1, spent + pause);
+            }
+            assert!((limit..limit + S3_PAUSES[1]).contains(&spent), "{spent:?}");
+        }
+    }
+
+    #[test]
+    fn only_passing_failures_are_repeated() {
+        let passes = |(status, is_post, code): (u16, bool, &str)| {
+            is_passing(status, is_post, format!("<Code>{code}</Code>").as_bytes())
+        };
+        assert!(
+            [(200, true, "InternalError"), (400, false, "RequestTimeout")].map(passes) == [true; 2]
+        );
+        assert!(
+            [(200, false, "InternalError"), (400, false, "BadDigest")].map(passes) == [false; 2]
+        );
+        assert!(
+            [409, 500, 503]
+                .iter()
+                .all(|status| passes((*status, false, "")))
+        );
+        assert!(
+            ![403, 404, 412, 501]
+                .iter()
+                .any(|status| passes((*status, false, "")))
+        );
+    }
+}
