@@ -124,7 +124,13 @@ mod tests {
     #[test]
     fn a_url_is_no_local_path() {
         let is_local = |text: &&str| check_local(Path::new(text)).is_ok();
-        let urls = ["s3://b/a", "s3:/b/a", "S3://b", "gs://b", "file:///a"];
+        let urls = [
+            "s3://b/a",
+            "s3:/b/a",
+            "S3://localhost",
+            "gs://localhost",
+            "file:///a",
+        ];
         assert!(!urls.iter().any(is_local));
         assert!(
             ["./s3://b", "/a", "a", "a:b", "12:/a", "a/b:/c"]

@@ -26,7 +26,7 @@ SOON_S = 60
 
 
 def refusal(status: int, code: str = "Refused") -> Response:
-    return Response(f"<Error><Code>{code}</Code></Error>", status)
+    return Response(f"<Error><Code>{code}</Code><Token-0>secret</Token-0></Error>", status)
 
 
 class Server:
@@ -129,7 +129,7 @@ def test_snapshots_outlast_failing_requests(s3: tuple[Server, mneme.Embedded], n
         return lambda r: answer if r.method == method and r.path.endswith(end) else None
 
     server.fault = refusing("PUT", ".rows", refusal(403))
-    with pytest.raises(mneme.SnapshotError, match=r"^snapshot .* was aborted.*\.rows.*403"):
+    with pytest.raises(mneme.SnapshotError, match=r"^snapshot .* was aborted.*\.rows.*403.*Refused$"):
         snapshots.create(table, name="c", since="b")
     # A server that lists a manifest and denies it must not cost the snapshot its files.
     server.fault = refusing("GET", ".snapshot", refusal(404, "NoSuchKey"))
@@ -184,7 +184,8 @@ def test_a_repository_is_tried(s3: tuple[Server, mneme.Embedded], name: str, cap
         server.fault = fault
         caplog.clear()
         cluster.repositories.add("tried", "s3://bucket/tried")
-        return cluster.repositories.list()[1]["read_only"], caplog.text
+        said = "".join(line.getMessage() for line in caplog.records if line.name == "mneme")
+        return cluster.repositories.list()[1]["read_only"], said
 
     is_read_only, said = add(lambda r: refusal(403) if r.method == "PUT" else None)
     assert is_read_only and "cannot write it" in said

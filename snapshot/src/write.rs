@@ -59,7 +59,7 @@ struct Base {
     index: Index,
     hashes: Vec<RowHashes>,
     /// A table with linear probing of the rows that may be used again. A slot holds a position in
-    /// `hashes` plus 1, or 0. The row's hash chooses the slot, since only equal rows are looked for.
+    /// `hashes` plus 1, or 0. The row's hash chooses the slot, since only equal rows are sought.
     slots: Vec<u32>,
     /// For each position, whether the row has turned out to be unchanged.
     is_unchanged: Vec<bool>,

@@ -324,7 +324,7 @@ impl Source {
                 refuse!(
                     Mismatch,
                     "{file} has {found}, table '{}' has {rows}: give their row ids with \
-                     --keys, or make a version of another size, without optimizer state, with --seal",
+                     --keys; --seal changes that number, and keeps no optimizer state",
                     spec.full_name()
                 )
             }

@@ -75,7 +75,10 @@ impl SnapshotError {
     /// Whether a node's process has ended or cannot be reached.
     pub(super) fn is_node_gone(&self) -> bool {
         use NodeFault::{Dead, Lost, Unreachable};
-        matches!(self.root(), Self::Node { fault, .. } if matches!(**fault, Dead | Lost(_) | Unreachable(_)))
+        match self.root() {
+            Self::Node { fault, .. } => matches!(**fault, Dead | Lost(_) | Unreachable(_)),
+            _ => false,
+        }
     }
 
     pub(super) fn during(self, outcome: impl Display) -> Self {

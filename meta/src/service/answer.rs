@@ -279,10 +279,8 @@ impl Member {
             }
             Ask::ListTables => Ok(self.list_tables(peer)),
             Ask::ListCopies => Ok(self.list_copies(peer)),
-            Ask::ListRepositories => {
-                Ok(CatalogueResponse::Repositories(self.repositories_of(peer)))
-            }
-            Ask::ListReadOnly => Ok(CatalogueResponse::ReadOnly(self.read_only_of(peer))),
+            Ask::ListRepositories => Ok(self.list_repositories(peer)),
+            Ask::ListReadOnly => Ok(self.list_read_only(peer)),
             Ask::Versions { table } => self.versions(&table),
             Ask::GetMap { table } => Ok(CatalogueResponse::Map(self.encoded_map(peer, &table)?)),
             Ask::Watch { from, wait_ms } => self.watch(peer, from, wait_ms).await,

@@ -1,6 +1,7 @@
 //! The list of repositories, as each principal may see it.
 
 use mneme_net::Role;
+use mneme_proto::control::CatalogueResponse;
 use mneme_proto::repository::Repository;
 
 use crate::service::caller::Caller;
@@ -9,7 +10,7 @@ use crate::service::member::Member;
 impl Member {
     /// A client is told only of the repositories that it may read, and of the grants that apply to
     /// it (I-13).
-    pub(super) fn repositories_of(&self, peer: &Caller) -> Vec<Repository> {
+    fn repositories_of(&self, peer: &Caller) -> Vec<Repository> {
         let mut all = self.view.read(|state| state.repositories().to_vec());
         if peer.role == Role::Client {
             for repository in &mut all {
@@ -22,10 +23,14 @@ impl Member {
         all
     }
 
-    /// The names of those among them that are read-only.
-    pub(super) fn read_only_of(&self, peer: &Caller) -> Vec<String> {
-        let names = self.repositories_of(peer).into_iter().map(|r| r.name);
+    pub(super) fn list_repositories(&self, peer: &Caller) -> CatalogueResponse {
+        CatalogueResponse::Repositories(self.repositories_of(peer))
+    }
+
+    pub(super) fn list_read_only(&self, peer: &Caller) -> CatalogueResponse {
+        let mut names = Vec::from_iter(self.repositories_of(peer).into_iter().map(|r| r.name));
         self.view
-            .read(|state| names.filter(|name| state.is_read_only(name)).collect())
+            .read(|state| names.retain(|name| state.is_read_only(name)));
+        CatalogueResponse::ReadOnly(names)
     }
 }

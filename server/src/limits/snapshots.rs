@@ -14,7 +14,7 @@ pub(crate) const SAVED_BYTES_MAX: usize = 128 << 20;
 pub(crate) const LANE_SAVED_BYTES_MIN: usize = 256 << 10;
 
 /// Each of the three shares of memory for writing snapshots is one part in this many of the pools,
-/// within these bounds. With all else they stay below what a cgroup's limit leaves beside the pools.
+/// within these bounds. With the saved rows they fit into what a cgroup leaves beside the pools.
 pub(crate) const SNAPSHOT_SHARE_PART: u64 = 32;
 pub(crate) const SNAPSHOT_SHARE_BYTES: [u64; 2] = [16 << 20, 64 << 20];
 

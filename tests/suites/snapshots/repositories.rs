@@ -141,11 +141,11 @@ fn a_url_never_becomes_a_local_folder() {
         (2, "dev --data s3://bucket/data"),
         (2, "dev --memory file:s3://bucket/pool,size=4MiB"),
         (2, "cert init s3://bucket/authority"),
-        (2, "man gs://bucket/man"),
+        (2, "man gs://localhost/man"),
         (2, "catalogue backup s3://bucket/catalogue"),
         (2, "push t --file s3://bucket/rows.npy"),
         (1, "snapshot create t --to s3:/bucket/snapshots"),
-        (1, "export t gs://bucket/rows.npy"),
+        (1, "export t gs://localhost/rows.npy"),
         (1, "import t s3:/bucket/rows.npy"),
     ] {
         mneme.refused(code, &words(line), &["URL"]);

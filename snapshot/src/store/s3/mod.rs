@@ -25,15 +25,33 @@ pub use mirror::Mirror;
 use settings::Settings;
 use upload::NewObject;
 
+/// An error's request and its outcome, in one line. Of a server's answer it keeps only the code and
+/// the message, because the rest may repeat the request's credentials.
+fn in_words(text: &str) -> String {
+    let field = |name: &str| {
+        let rest = text.split_once(&format!("<{name}>"))?.1;
+        Some(rest.split('<').next().unwrap_or(rest))
+    };
+    let own = text.split('<').next().unwrap_or(text);
+    let own = own
+        .split_once("Error performing ")
+        .map_or(own, |(_, rest)| rest);
+    let own = own.replace(" - Server returned non-2xx status code:", ":");
+    let parts = [
+        Some(own.trim_end_matches([':', ' '])),
+        field("Code"),
+        field("Message"),
+    ];
+    let line = Vec::from_iter(parts.into_iter().flatten()).join(": ");
+    Vec::from_iter(line.split_whitespace()).join(" ")
+}
+
 fn io_error(error: object_store::Error) -> io::Error {
     use object_store::Error;
-    // A server's answer may have several lines.
-    let mut text = Vec::from_iter(error.to_string().split_whitespace()).join(" ");
+    let mut text = in_words(&error.to_string());
+    // The HTTP client's own words do not say that a name or a certificate is wrong.
     let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |e| e.source());
-    if let Some(root) = causes.last().map(ToString::to_string)
-        && text.contains("HTTP error")
-        && !text.contains(&root)
-    {
+    if let Some(root) = causes.last().filter(|_| text.contains("HTTP error")) {
         text = format!("{text}: {root}");
     }
     let kind = match error {

@@ -69,7 +69,7 @@ fn is_passing(status: u16, is_post: bool, body: &[u8]) -> bool {
 }
 
 impl Retrying {
-    /// Sends a request and reads the whole answer. Also returns why it is worth repeating, if it is.
+    /// Sends a request and reads the whole answer. Also returns a reason to repeat it, if any.
     async fn attempt(
         &self,
         request: &HttpRequest,

@@ -234,8 +234,9 @@ mod tests {
         use AmazonS3ConfigKey::{AccessKeyId, Endpoint, Region, S3Endpoint, StsEndpoint, Token};
         let role = "ACCESS_KEY_ID= SECRET_ACCESS_KEY= WEB_IDENTITY_TOKEN_FILE=f ROLE_ARN=r";
         let (own, other) = ("http://localhost:1", "http://localhost:2");
-        let china = "https://b.s3.cn-north-1.amazonaws.com.cn";
-        let fips = "https://b.s3-fips.dualstack.us-east-1.amazonaws.com";
+        let url = |host| format!("https://{host}");
+        let china = &*url("b.s3.cn-north-1.amazonaws.com.cn");
+        let fips = &*url("b.s3-fips.dualstack.us-east-1.amazonaws.com");
         for (variables, key, wanted) in [
             (role, AccessKeyId, None),
             ("ACCESS_KEY_ID=c\n", AccessKeyId, Some("c")),
