@@ -9,6 +9,7 @@ starts with the description from the source. `--check` writes nothing and fails 
 
 from __future__ import annotations
 
+import contextlib
 import difflib
 import enum
 import inspect
@@ -129,7 +130,7 @@ def scrape(binary: str) -> dict[str, str]:
                     name, address = line.split()[1].split("=")
                     addresses[name] = address
                 assert line.startswith("ready"), "`mneme dev` did not start"
-                make_all_series_appear(f"{folder}/client.toml")
+                make_all_series_appear(folder)
                 direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
                 return {
                     name: direct.open(f"http://{address}/metrics").read().decode()
@@ -139,11 +140,14 @@ def scrape(binary: str) -> dict[str, str]:
                 cluster.terminate()
 
 
-def make_all_series_appear(config: str) -> None:
-    """Metrics with labels are only shown once there is a table, a quota, or a refused push."""
-    with mneme.connect(config) as client:
+def make_all_series_appear(folder: str) -> None:
+    """Metrics with labels are only shown once there is a table, a quota, a backup or a refusal."""
+    with mneme.connect(f"{folder}/client.toml") as client:
         client.tenants.create("limited", max_tables=1)
         client.create_table("admitting", dim=1, admit_after=2).push([1], [[1]])
+        client.create_table("left-out", dim=1).set(restoring=True)
+        with contextlib.suppress(mneme.SnapshotError):
+            client.snapshots(f"{folder}/backups").create_all()
         table = client.create_table("overflowing", dim=1)
         table.push([1], [[3e38]], mode="add")
         try:

@@ -129,14 +129,24 @@ fn invalid(why: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.into())
 }
 
+/// The contents of a file with this JSON.
+fn framed(json: &str) -> Vec<u8> {
+    let body = format!("{json}\n");
+    let crc = crc32c::crc32c(body.as_bytes());
+    format!("{MAGIC} {FORMAT} {crc:08x}\n{body}").into_bytes()
+}
+
+/// The contents of a file without indentation, for a node that is sent them in one message.
+pub(crate) fn to_bytes(backup: &CatalogueBackup) -> Vec<u8> {
+    framed(&serde_json::to_string(backup).expect("it holds only plain values"))
+}
+
 fn encode(backup: &CatalogueBackup, file: &Path) -> io::Result<()> {
-    let body = serde_json::to_string_pretty(backup)? + "\n";
     let folder = file.parent().filter(|folder| *folder != Path::new(""));
     let folder = folder.unwrap_or(Path::new("."));
     let opened = File::open(folder)?;
     let mut temporary = tempfile::NamedTempFile::new_in(folder)?;
-    let crc = crc32c::crc32c(body.as_bytes());
-    temporary.write_all(format!("{MAGIC} {FORMAT} {crc:08x}\n{body}").as_bytes())?;
+    temporary.write_all(&framed(&serde_json::to_string_pretty(backup)?))?;
     temporary.as_file().sync_all()?;
     temporary.persist(file)?;
     opened.sync_all()
@@ -145,6 +155,11 @@ fn encode(backup: &CatalogueBackup, file: &Path) -> io::Result<()> {
 fn decode(file: &Path) -> io::Result<CatalogueBackup> {
     let mut bytes = Vec::new();
     (File::open(file)?.take(BACKUP_BYTES_MAX)).read_to_end(&mut bytes)?;
+    from_bytes(&bytes)
+}
+
+/// Checks and decodes the contents of a file.
+pub(crate) fn from_bytes(bytes: &[u8]) -> io::Result<CatalogueBackup> {
     let rest = bytes.strip_prefix(MAGIC.as_bytes());
     let rest = rest.ok_or_else(|| invalid("it is not a file of `mneme catalogue backup`"))?;
     let rest = String::from_utf8_lossy(rest);

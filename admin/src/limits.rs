@@ -44,6 +44,19 @@ pub const SNAPSHOT_REQUESTS_PER_NODE: usize = 4;
 /// The most threads of a restore or a verification. With a repository each only waits for a node.
 pub const SNAPSHOT_THREADS_MAX: usize = 512;
 
+/// The tables that a snapshot of all tables takes at one point in time. Each has a lane on each of
+/// its nodes, so this leaves three quarters of a node's lanes to other snapshots.
+pub const SNAPSHOT_ROUND_TABLES_MAX: usize = 64;
+
+/// The lanes of such a round into a directory. Each takes a thread and two of the usual 1024 files.
+pub(crate) const SNAPSHOT_ROUND_LANES_HERE_MAX: usize = 256;
+
+/// How often a round is tried before its tables are tried one by one. A fail-over ends one attempt.
+pub(crate) const SNAPSHOT_ROUND_ATTEMPTS: usize = 3;
+
+/// The most that one shard adds to a manifest.
+pub(crate) const MANIFEST_SHARD_BYTES_MAX: usize = 384;
+
 /// How often a client that writes a snapshot tells the nodes that it is alive. A node whose pushes
 /// wait gives up after three seconds.
 pub const LANES_RENEWED_EVERY: Duration = Duration::from_millis(500);

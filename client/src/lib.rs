@@ -60,6 +60,7 @@
 compile_error!("rows and frames are little-endian and are lent to callers in place");
 
 mod audit;
+mod backups;
 pub mod blocking;
 mod cache;
 mod caches;
@@ -115,7 +116,7 @@ pub use many::{Keys, TablePull, TablePush};
 pub use mneme_net::rdma::{DeviceChoice, Rdma, RdmaError};
 pub use mneme_net::tcp::TcpMode;
 pub use mneme_net::{CatalogueError, CertError, HostPort, NetError};
-pub use mneme_proto::backup::CatalogueBackup;
+pub use mneme_proto::backup::{CatalogueBackup, LastSnapshot};
 pub use mneme_proto::cache::{CacheGeometry, CacheUsage};
 pub use mneme_proto::control::{
     ClusterStatus, MemberRole, MemberStatus, NodeStatus, PoolReport, SealedReplica, SealedVersion,

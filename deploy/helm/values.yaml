@@ -122,6 +122,22 @@ resp:
   tolerations: []
   priorityClassName: ""
 
+# A CronJob that takes a snapshot of all tables and the catalogue, verifies it, and prunes older ones.
+backup:
+  enabled: false
+  # The name that you have given to `mneme repository add`.
+  repository: backups
+  # In the time zone of the Kubernetes controller. The alerts expect a backup every day.
+  schedule: "17 3 * * *"
+  # How many snapshots stay.
+  keep: 7
+  # Write all rows each time, and not only those that have changed.
+  full: false
+  # A run is stopped after this time.
+  deadlineSeconds: 82800
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+
 # The jobs that issue certificates and replace pods.
 jobs:
   # The job that replaces pods gives up after this time. The next `helm upgrade` goes on from there.

@@ -25,6 +25,13 @@ groups:
         annotations:
           summary: "The catalogue keeps electing new leaders"
           runbook_url: docs/runbook.md#mnemecatalogueelections
+      - alert: MnemeMemberMissing
+        expr: max by (job) (mneme_catalogue_voters - mneme_catalogue_voters_answering) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Members of the catalogue do not answer its leader: {{ $value }}"
+          runbook_url: docs/runbook.md#mnememembermissing
       - alert: MnemeNodeDead
         expr: |
           max by (job) (
@@ -119,6 +126,26 @@ groups:
         annotations:
           summary: "Tenant {{ $labels.tenant }} uses over 90 % of {{ $labels.quota }}"
           runbook_url: docs/runbook.md#mnemetenantnearquota
+      # Both are silent until an admin has run `snapshot create --all`, and expect that daily. An age
+      # counts from the start of a snapshot, so 36 hours leave 12 for a run.
+      - alert: MnemeBackupOverdue
+        expr: max by (job) (mneme_catalogue_backup_age_seconds) > 36 * 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "No backup has been completed for {{ $value | humanizeDuration }}"
+          runbook_url: docs/runbook.md#mnemebackupoverdue
+      - alert: MnemeTableNotBackedUp
+        expr: |
+          max by (job, tenant, table) (
+            mneme_catalogue_backup_left_out or mneme_catalogue_snapshot_age_seconds > 36 * 3600
+          )
+          and on (job) mneme_catalogue_backup_age_seconds <= 36 * 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Backups miss table {{ $labels.tenant }}/{{ $labels.table }}"
+          runbook_url: docs/runbook.md#mnemetablenotbackedup
       - alert: MnemeCertificateExpiring
         expr: (mneme_cert_not_after_seconds or mneme_catalogue_cert_not_after_seconds) - time() < 30 * 86400
         for: 10m

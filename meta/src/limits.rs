@@ -104,6 +104,10 @@ pub const CATCH_UP_WAIT: Duration = Duration::from_secs(60);
 /// How long a member that has joined waits for the votes that are due, before it is ready anyway.
 pub(crate) const VOTES_WAIT: Duration = Duration::from_secs(5);
 
+/// The metrics count a voter as answering for this long after its last reply to the leader, which
+/// is many heartbeats.
+pub const VOTER_ANSWERS_WITHIN: Duration = Duration::from_secs(3);
+
 /// The timeout of a ping to another member.
 pub const PING_WAIT: Duration = Duration::from_millis(500);
 

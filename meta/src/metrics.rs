@@ -1,10 +1,11 @@
 //! The catalogue's metrics. Each member has its own registry, so that several members can run in
 //! one process.
 //!
-//! Labels have bounded cardinality: request kinds and states, never a table, a node, a client or an
-//! address.
+//! Labels have bounded cardinality: request kinds and states, never a client or an address. Only
+//! the leader has series for nodes and tables.
 
 use std::sync::atomic::Ordering;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use mneme_net::EndpointStats;
 use mneme_proto::health::NodeProblem;
@@ -53,6 +54,60 @@ pub struct Gauges {
     pub shards_without_primary: u32,
 }
 
+/// What the metrics say of one table's snapshots.
+#[derive(Debug)]
+pub(crate) struct TableSnapshot {
+    pub(crate) tenant: String,
+    pub(crate) table: String,
+    /// The age of its last snapshot, if it has had one.
+    pub(crate) age_s: Option<u64>,
+    /// Whether the last backup lacks it.
+    pub(crate) is_left_out: bool,
+}
+
+/// A gauge that has no series while it has no value.
+type OptionalGauge = Family<[(&'static str, &'static str); 0], Gauge>;
+
+/// A gauge for each value of two labels.
+type PairGauges = Family<[(&'static str, String); 2], Gauge>;
+
+fn signed(number: u64) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
+}
+
+fn set_optional(gauge: &OptionalGauge, value: Option<u64>) {
+    match value {
+        Some(value) => _ = gauge.get_or_create(&[]).set(signed(value)),
+        None => gauge.clear(),
+    }
+}
+
+/// The metrics that are set apart from [`Gauges`].
+#[derive(Debug, Default)]
+struct Watched {
+    voters: Gauge,
+    voters_answering: OptionalGauge,
+    backup_age: OptionalGauge,
+    snapshot_ages: PairGauges,
+    left_out: PairGauges,
+}
+
+impl Watched {
+    fn new(registry: &mut Registry) -> Self {
+        let own = Self::default();
+        registry.register("voters", "Members that have a vote", own.voters.clone());
+        let help = "On the leader, the voters that answer it, including itself";
+        registry.register("voters_answering", help, own.voters_answering.clone());
+        let help = "On the leader, the age of the last snapshot of all tables by an admin";
+        registry.register("backup_age_seconds", help, own.backup_age.clone());
+        let help = "On the leader, the age of the last snapshot of each table that has had one";
+        registry.register("snapshot_age_seconds", help, own.snapshot_ages.clone());
+        let help = "1 on the leader for each table that the last backup lacks";
+        registry.register("backup_left_out", help, own.left_out.clone());
+        own
+    }
+}
+
 /// Counters and gauges of one member.
 #[derive(Debug)]
 pub struct Metrics {
@@ -71,7 +126,9 @@ pub struct Metrics {
     handshakes_failed: Counter,
     nodes: Family<StateLabels, Gauge>,
     tables: Family<StateLabels, Gauge>,
-    node_problems: Family<[(&'static str, String); 2], Gauge>,
+    node_problems: PairGauges,
+    watched: Watched,
+    scrape: Mutex<()>,
 }
 
 impl Default for Metrics {
@@ -123,6 +180,8 @@ impl Default for Metrics {
         let help = "1 on the leader for each node that needs attention, by cause";
         registry.register("node_problems", help, node_problems.clone());
         Self {
+            watched: Watched::new(&mut registry),
+            scrape: Mutex::default(),
             registry,
             requests,
             revision,
@@ -150,6 +209,12 @@ impl Metrics {
         self.requests.get_or_create(&labels).inc();
     }
 
+    /// Waits for other scrapes. Each clears series and sets them again, and a series that is
+    /// missing from one scrape would end its alert.
+    pub(crate) fn begin_scrape(&self) -> MutexGuard<'_, ()> {
+        self.scrape.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Sets the problems that the next text shows.
     pub(crate) fn set_problems<'a>(&self, problems: impl Iterator<Item = &'a NodeProblem>) {
         self.node_problems.clear();
@@ -161,10 +226,32 @@ impl Metrics {
         }
     }
 
+    /// Sets the number of voters, and on the leader the number of those that answer.
+    pub(crate) fn set_voters(&self, voters: usize, answering: Option<usize>) {
+        self.watched.voters.set(signed(voters as u64));
+        set_optional(&self.watched.voters_answering, answering.map(|n| n as u64));
+    }
+
+    /// Sets the ages that the next text shows.
+    pub(crate) fn set_snapshots(&self, backup_age_s: Option<u64>, tables: &[TableSnapshot]) {
+        let own = &self.watched;
+        set_optional(&own.backup_age, backup_age_s);
+        own.snapshot_ages.clear();
+        own.left_out.clear();
+        for of in tables {
+            let labels = [("tenant", of.tenant.clone()), ("table", of.table.clone())];
+            if let Some(age_s) = of.age_s {
+                own.snapshot_ages.get_or_create(&labels).set(signed(age_s));
+            }
+            if of.is_left_out {
+                own.left_out.get_or_create(&labels).set(1);
+            }
+        }
+    }
+
     /// The Prometheus text, with the gauges as given.
     #[must_use]
     pub fn text(&self, now: &Gauges) -> String {
-        let signed = |n: u64| i64::try_from(n).unwrap_or(i64::MAX);
         self.revision.set(signed(now.revision));
         self.leads.set(i64::from(now.leads));
         self.term.set(signed(now.term));

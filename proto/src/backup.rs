@@ -1,5 +1,8 @@
 //! A backup of the catalogue: what nodes do not record. It says nothing about where rows are, so an
-//! old one cannot bring back old rows.
+//! old one cannot bring back old rows. Also what the catalogue is told of snapshots.
+
+// rkyv's resolver enums repeat the fields of struct variants without their docs.
+#![allow(missing_docs)]
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -90,6 +93,53 @@ pub struct TableBackup {
     pub name: String,
     /// The table's grants.
     pub grants: Vec<Grant>,
+}
+
+/// What a client tells the catalogue of a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub struct SnapshotNote {
+    /// How long ago the snapshot was begun. The client's clock need not agree with the leader's.
+    pub age_ms: u64,
+    /// The tables that it holds. Those that the client may not read are passed over.
+    pub tables: Vec<TableId>,
+    /// Set if it is a snapshot of all tables. That counts only for the role `admin`.
+    pub backup: Option<BackupStage>,
+}
+
+/// How far a snapshot of all tables has come.
+#[derive(
+    Debug,
+    Clone,
+    PartialEq,
+    Eq,
+    Archive,
+    Serialize,
+    Deserialize,
+    serde::Serialize,
+    serde::Deserialize,
+)]
+pub enum BackupStage {
+    /// It has begun. A job that never succeeds is overdue from its first attempt.
+    Begun,
+    /// It is complete, but lacks these tables.
+    Complete(Vec<TableId>),
+}
+
+/// When the newest complete snapshot of a table was begun, by the clock of the catalogue's leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum LastSnapshot {
+    /// The cluster records no snapshots before it has cluster version 2.
+    Unknown,
+    /// The table has had none since it was created, or since the catalogue was rebuilt.
+    Never,
+    /// The table has had one. It may have been deleted since.
+    Taken {
+        /// When it was begun, in milliseconds since 1970.
+        begun_ms: u64,
+        /// How long ago that is.
+        age_ms: u64,
+    },
 }
 
 impl CatalogueBackup {

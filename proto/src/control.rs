@@ -8,7 +8,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::backup::CatalogueBackup;
+use crate::backup::{CatalogueBackup, LastSnapshot, SnapshotNote};
 use crate::grant::{Grant, Level};
 use crate::health::ClusterHealth;
 use crate::heartbeat::{Assignments, Roster, Vitals};
@@ -419,6 +419,10 @@ pub enum CatalogueRequest {
     /// Tell the audit log that an export of the table begins, which nodes cannot tell from pulls.
     /// The answer is `Done`.
     NoteExport { table: TableRef },
+    /// Record a snapshot. The answer is `Done`.
+    NoteSnapshot(SnapshotNote),
+    /// When the table's newest snapshot was begun.
+    LastSnapshot { table: TableRef },
 }
 
 /// A table's sealed generations.
@@ -581,4 +585,6 @@ pub enum CatalogueResponse {
     Backup(Box<CatalogueBackup>),
     /// The answer to `Health`.
     Health(ClusterHealth),
+    /// The answer to `LastSnapshot`.
+    LastSnapshot(LastSnapshot),
 }

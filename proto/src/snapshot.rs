@@ -115,7 +115,8 @@ stored! {
         pub created_ms: u64,
         /// The name of the snapshot whose unchanged rows it shares.
         pub since: Option<String>,
-        /// The tenant of its tables.
+        /// The tenant of its tables. A snapshot of all tables lists those of other tenants as
+        /// `TENANT/TABLE`.
         pub tenant: String,
         pub tables: Vec<String>,
         /// The rows of all tables.
@@ -365,6 +366,8 @@ pub enum StoredFile {
     Manifest(String),
     Rows(FileId),
     Index(FileId),
+    /// The backup of the catalogue that belongs to this snapshot.
+    Catalogue(SnapshotId),
 }
 
 /// A request about the snapshots in one place. A node executes it for a repository, and a client
@@ -400,16 +403,37 @@ pub enum PlaceRequest {
     /// Open a directory and its snapshots to a group of users, given by its name or its number. A
     /// node does so only for the role `admin`.
     Share { group: String },
+    /// Write the backup of the catalogue for a snapshot that the caller has begun.
+    WriteCatalogue { id: SnapshotId, backup: Vec<u8> },
 }
 
 impl PlaceRequest {
+    /// What the request does, if a node does that only for the role `admin`. A backup of the
+    /// catalogue names all tenants and grants, and whoever writes one decides those of a new
+    /// cluster (I-13).
+    #[must_use]
+    pub const fn only_for_admins(&self) -> Option<&'static str> {
+        match self {
+            Self::Share { .. } => Some("share with a group the files of"),
+            Self::WriteCatalogue { .. } => Some("write a backup of the catalogue into"),
+            Self::Read {
+                file: StoredFile::Catalogue(_),
+                ..
+            } => Some("read a backup of the catalogue in"),
+            _ => None,
+        }
+    }
+
     /// The level that the request needs on a repository.
     #[must_use]
     pub const fn needs(&self) -> Level {
         match self {
             Self::Check | Self::List | Self::Read { .. } | Self::Verify { .. } => Level::Read,
             Self::Begin { .. } | Self::Commit { .. } | Self::Abandon { .. } => Level::Write,
-            Self::Delete { .. } | Self::Prune { .. } | Self::Share { .. } => Level::Admin,
+            Self::Delete { .. }
+            | Self::Prune { .. }
+            | Self::Share { .. }
+            | Self::WriteCatalogue { .. } => Level::Admin,
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::batch;
 use crate::control::{CatalogueRequest, NodeRequest};
 use crate::frame::{FrameKind, PUSH_BY_KEY, PushHeader};
 use crate::refusal::Refusal;
-use crate::snapshot::PlaceRequest;
+use crate::snapshot::{PlaceRequest, StoredFile};
 use crate::table_options::TableOptions;
 use crate::tenant::TenantRequest;
 use crate::translation::Server;
@@ -62,13 +62,20 @@ pub fn check_request(server: Server, kind: FrameKind, body: &[Bytes]) -> Result<
                 | Ask::Backup
                 | Ask::RebuildFrom { .. }
                 | Ask::Health
-                | Ask::NoteExport { .. })
+                | Ask::NoteExport { .. }
+                | Ask::NoteSnapshot(_)
+                | Ask::LastSnapshot { .. })
         ),
         (FrameKind::Control, Server::Node) => matches!(
             NodeRequest::from_bytes(&body.concat()),
             Ok(NodeRequest::Scrub { .. }
                 | NodeRequest::Repository {
-                    request: PlaceRequest::Share { .. },
+                    request: PlaceRequest::Share { .. }
+                        | PlaceRequest::WriteCatalogue { .. }
+                        | PlaceRequest::Read {
+                            file: StoredFile::Catalogue(_),
+                            ..
+                        },
                     ..
                 })
         ),

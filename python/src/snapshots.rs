@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use mneme_admin::Progress;
 use mneme_admin::snapshots::{
-    self as admin, DeltaExport, Place, Restore, Snapshot, SnapshotError, add_shared_repository,
+    self as admin, DeltaExport, Place, Restore, Snapshot, SnapshotAll, SnapshotError,
+    add_shared_repository,
 };
 use mneme_client::blocking::Client;
 use mneme_client::{ClientError, Level, Refusal, RepositoryChange, TierChoice};
@@ -79,6 +80,7 @@ pub struct Snapshots {
 #[derive(Debug, FromPyObject)]
 #[pyo3(from_item_all)]
 pub struct RestoreOptions {
+    all: bool,
     tables: Vec<String>,
     names: Vec<(Option<String>, String)>,
     replace: bool,
@@ -147,10 +149,32 @@ impl Snapshots {
         })
     }
 
+    #[pyo3(signature = (name, since, group, keep))]
+    fn create_all(
+        &self,
+        py: Python<'_>,
+        name: Option<&str>,
+        since: Option<&str>,
+        group: Option<&str>,
+        keep: Option<NonZeroU32>,
+    ) -> PyResult<String> {
+        let snapshot = SnapshotAll::new(self.place.clone())
+            .name(name)
+            .since(since)
+            .group(group)
+            .keep(keep)
+            .deadline(self.deadline);
+        let created = call(py, self.link.get(), |client, check| {
+            snapshot.run_with(client, check)
+        });
+        json(py, &created?)
+    }
+
     fn restore(&self, py: Python<'_>, name: &str, options: RestoreOptions) -> PyResult<String> {
         let tier = options.tier.map(|word| word.parse::<TierChoice>());
         let tier = tier.transpose();
         let mut restore = Restore::new(self.place.at(name))
+            .all(options.all)
             .tables(options.tables)
             .replace(options.replace)
             .replace_previous(options.replace_previous)

@@ -148,6 +148,7 @@ class Terminal:
         for server in self._servers:
             server.kill()
             server.communicate()
+        self._servers.clear()
 
     def follow(self, block: Block) -> None:
         """Does what a block tells the reader to do, and compares the output."""

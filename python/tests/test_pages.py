@@ -9,6 +9,7 @@ import re
 import shlex
 import socket
 from collections.abc import Iterator
+from typing import Any
 
 import numpy as np
 import pytest
@@ -123,6 +124,76 @@ def test_three_hosts_can_be_set_up(terminal: Terminal) -> None:
             output = block.output and on_loopback(block.output)
             local = dataclasses.replace(block, code=on_loopback(block.code), output=output)
             follow(terminal, local)
+
+
+TWO_TENANTS = """
+mneme tenant create red --max-bytes 64MiB --admin red/ann
+mneme tenant create blue --max-tables 5 --rows-per-s 100000
+mneme table create red/items --kind hashed --dtype f32 --dim 2 --optimizer adam --replicas 2
+mneme table create blue/items --kind dense --rows 9 --dtype f32 --dim 2 --optimizer adagrad
+mneme table create blue/live --kind hashed --dtype f16 --dim 2 --replicas 3
+mneme push red/items --mode gradient --keys 1,2,3 --values '[[1,2],[3,4],[5,6]]'
+mneme push blue/items --mode gradient --keys 2,8 --values '[[7,8],[9,1]]'
+mneme push blue/live --mode assign --keys 5,6 --values '[[2,3],[4,5]]'
+mneme table seal blue/live
+mneme table set blue/live --protect
+mneme grant red/items tenant:blue read
+mneme grant blue/live blue/bob write
+mneme cache create blue/hot --bytes 8MiB
+mneme cert revoke eve
+mneme cluster set --repair-after 77s
+"""
+
+
+def all_that_a_cluster_holds(terminal: Terminal) -> dict[str, object]:
+    def printed(command: str) -> Any:
+        return json.loads(terminal.run(f"mneme {command} --json", command))
+
+    found: dict[str, object] = {
+        "tenants": [{**tenant, "used": None} for tenant in printed("tenant list")["tenants"]],
+        "repositories": [(r["name"], r["grants"]) for r in printed("repository list")],
+        "revoked": printed("cert revoked"),
+        "settings": printed("cluster show")["repair_after_s"],
+    }
+    for table in ("red/items", "blue/items", "blue/live"):
+        described = printed(f"table describe {table}")
+        kept = ("state", "rows", "replicas", "protected", "optimizer", "row_seed", "grants")
+        found[table] = {key: described[key] for key in kept}
+        printed(f"export {table} rows.npz {'' if table == 'blue/live' else '--state'}")
+        with np.load(terminal.directory / "rows.npz") as arrays:
+            order = np.argsort(arrays["keys"]) if "keys" in arrays else slice(None)
+            found[f"rows of {table}"] = {name: arrays[name][order].tobytes() for name in arrays}
+    return found
+
+
+def test_a_destroyed_cluster_comes_back_from_its_backups(terminal: Terminal) -> None:
+    """The last backup is that of the systemd unit. The repository then gets another path."""
+
+    def follow_with(repository: str, steps: list[Block]) -> None:
+        for block in steps:
+            code = block.code.replace("/mnt/backups", f"$PWD/{repository}")
+            follow(terminal, dataclasses.replace(block, code=code))
+
+    first, *others = blocks("docs/backups.md")
+    terminal.start("mneme dev --nodes 3 --data old", first.place)
+    terminal.run(f"{TWO_TENANTS}mkdir first", "the old cluster")
+    follow_with("first", [first])
+    unit = dict(re.findall(r"^(\w+)=(.*)", text("deploy/mneme-backup.service"), re.M))
+    command = unit["ExecStart"].replace("/usr/local/bin/", "").replace("/etc/mneme-backup", "old")
+    later = "mneme push red/items --mode gradient --keys 3,4 --values '[[1,1],[2,2]]'"
+    grant = "mneme repository grant backups red/ann read"
+    terminal.run(f"{later}\n{grant}\n{unit['Environment']}\n{command}", "the unit")
+    before = all_that_a_cluster_holds(terminal)
+    assert len(before["rows of red/items"]) > 3, "it lacks the optimizer's state"
+
+    terminal.close()
+    terminal.run("rm -r old && mv first moved", "the disaster")
+    terminal.start("mneme dev --nodes 3 --data new", first.place)
+    # The job of the new cluster runs too early.
+    early = "mneme snapshot create --all --to backups --keep 1"
+    terminal.run(f"mneme repository add backups $PWD/moved && {early}", "the new cluster")
+    follow_with("moved", others)
+    assert all_that_a_cluster_holds(terminal) == before
 
 
 def test_output_that_differs_from_the_page_is_noticed() -> None:

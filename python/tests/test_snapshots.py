@@ -37,6 +37,22 @@ def test_training_goes_on_after_begin(cluster: mneme.Client, name: str, tmp_path
     assert restored["tables"][0]["rows"] == snapshots.verify()["rows"] == 120
 
 
+def test_all_tables_go_to_a_new_cluster(tmp_path: pathlib.Path):
+    with mneme.dev() as old:
+        old.tenants.create("red", max_tables=3)
+        table, snapshots = trained(old, "red/t"), old.snapshots(tmp_path)
+        assert table.describe()["last_snapshot_age_s"] is None
+        assert snapshots.create_all(since="latest", keep=1)["tables"] == ["red/t"]
+        assert table.describe()["last_snapshot_age_s"] >= 0
+        trained(old, "sick").set(restoring=True)
+        with pytest.raises(mneme.SnapshotError, match="lacks default/sick"):
+            snapshots.create_all(keep=1)
+        saved = table.pull(range(100))
+    with mneme.dev() as new, pytest.warns(UserWarning, match="default/sick"):
+        assert new.snapshots(tmp_path).restore(all=True)["catalogue"]
+        assert np.array_equal(new.table("red/t").pull(range(100)), saved)
+
+
 def test_a_delta_from_a_repository(cluster: mneme.Client, name: str, tmp_path: pathlib.Path):
     cluster.repositories.add(name, tmp_path)
     cluster.repositories.grant(name, "ann", "read")

@@ -5,12 +5,14 @@
 //! PLACE/ID.unfinished        announces a snapshot that is being written
 //! PLACE/data/ID.LANE.rows    chunks of keys, rows, optimizer state and string ids
 //! PLACE/data/ID.LANE.index   for each shard, the hashes of its rows and the chunks that hold them
+//! PLACE/data/ID.0.catalogue  the backup of the catalogue, in an admin's snapshot of all tables
 //! ```
 //!
 //! * `store` reads and writes files, in a directory or in S3.
 //! * `chunk`, `index` and `manifest` are the formats, which `docs/formats.md` describes.
 //! * `write` turns the pieces of a lane into files, and `read` gives the rows back.
 //! * `place` lists, commits and deletes snapshots, and frees the files that none needs.
+//! * `series` decides which snapshots a prune keeps.
 //!
 //! Nodes call this crate for repositories, and `mneme_admin` for directories on the caller's host.
 //! It knows no cluster, and all its calls block. It promises:
@@ -29,6 +31,7 @@ pub mod limits;
 mod manifest;
 mod place;
 mod read;
+mod series;
 mod store;
 mod write;
 
@@ -37,6 +40,7 @@ pub use index::{Index, RowHashes};
 pub use manifest::{Manifest, StoredTable, group_of};
 pub use place::LATEST;
 pub use read::{Files, Row, read_rows, runs};
+pub use series::{Coverage, surplus};
 pub use store::{Store, download, make_directory, upload};
 pub use write::LaneWriter;
 

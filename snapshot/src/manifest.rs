@@ -15,6 +15,7 @@ use serde_json::value::RawValue;
 
 use crate::limits::{MANIFEST_BYTES_MAX, ROWS_MAX};
 use crate::read::Files;
+use crate::series::Coverage;
 use crate::{Error, FORMAT_VERSION};
 
 /// The description of a complete snapshot.
@@ -34,6 +35,9 @@ pub struct Manifest {
     pub written_bytes: u64,
     /// The tables.
     pub tables: Vec<StoredTable>,
+    /// Set if it is a snapshot of all tables that its taker could read.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub all: Option<Coverage>,
 }
 
 /// One table of a snapshot.
@@ -253,17 +257,19 @@ impl Manifest {
     #[must_use]
     pub fn info(&self) -> SnapshotInfo {
         let rows = self.tables.iter().map(StoredTable::rows);
+        let first = self.tables.first().map(|table| &table.spec.tenant);
+        let own = self.all.as_ref().map(|all| &all.tenant);
+        let name = |StoredTable { spec, .. }: &StoredTable| match own {
+            Some(own) if *own != spec.tenant => spec.full_name(),
+            _ => spec.name.clone(),
+        };
         SnapshotInfo {
             name: self.name.clone(),
             state: SnapshotState::Complete,
             created_ms: self.created_ms,
             since: self.since.clone(),
-            tenant: self
-                .tables
-                .first()
-                .map(|t| t.spec.tenant.clone())
-                .unwrap_or_default(),
-            tables: self.tables.iter().map(|t| t.spec.name.clone()).collect(),
+            tenant: own.or(first).cloned().unwrap_or_default(),
+            tables: self.tables.iter().map(name).collect(),
             rows: rows.fold(0, u64::saturating_add),
             written_bytes: self.written_bytes,
             fault: None,

@@ -67,7 +67,7 @@ fn owner_of(file: &str) -> Option<(SnapshotId, bool)> {
     let ([id, lane, kind] | [id, lane, kind, _, "tmp"]) = parts[..] else {
         return None;
     };
-    let is_data = lane.parse::<u32>().is_ok() && ["rows", "index"].contains(&kind);
+    let is_data = lane.parse::<u32>().is_ok() && ["rows", "index", "catalogue"].contains(&kind);
     let id = SnapshotId::parse(id).filter(|_| is_data)?;
     Some((id, kind == "rows" && parts.len() == 3))
 }
@@ -94,6 +94,7 @@ impl Store {
             PlaceRequest::Commit { manifest } => self.commit(caller, &manifest)?,
             PlaceRequest::Abandon { id } => self.abandon(caller, id)?,
             PlaceRequest::Share { group } => self.share(&group)?,
+            PlaceRequest::WriteCatalogue { id, backup } => self.write_catalogue(id, &backup)?,
             PlaceRequest::Delete { names } => {
                 return self.delete(names).map(PlaceResponse::Removed);
             }
@@ -329,7 +330,7 @@ impl Store {
         Ok(removed)
     }
 
-    /// The snapshots that come before `keep` intact ones of the same tables, the oldest first, and
+    /// The snapshots that come before `keep` intact ones of their series, the oldest first, and
     /// a warning if one of the newest is damaged. Those that take the place of others are read.
     fn surplus<'a>(
         &self,
@@ -338,29 +339,24 @@ impl Store {
     ) -> Result<(Vec<&'a Manifest>, Option<String>), Error> {
         let mut series = Vec::<Vec<&Manifest>>::new();
         for manifest in complete {
-            match series.iter_mut().find(|s| s[0].has_tables_like(manifest)) {
+            match series.iter_mut().find(|s| s[0].is_in_series_of(manifest)) {
                 Some(earlier) => earlier.push(manifest),
                 None => series.push(vec![manifest]),
             }
         }
         let (mut surplus, mut warning) = (Vec::new(), None);
-        for mut older in series {
-            let mut wanted = keep;
-            while wanted > 0 && older.len() > wanted {
-                let newest = older.pop().expect("more than `wanted` are left");
-                match self.verify_all(newest) {
-                    Ok(()) => wanted -= 1,
-                    Err(fault @ Error::Damaged { .. }) => {
-                        let name = &newest.name;
-                        let why = format!("snapshot '{name}' stays and does not count: {fault}");
-                        warning.get_or_insert(why);
-                    }
-                    Err(error) => return Err(error),
-                }
+        let mut is_intact = |manifest: &Manifest| match self.verify_all(manifest) {
+            Ok(()) => Ok(true),
+            Err(fault @ Error::Damaged { .. }) => {
+                let name = &manifest.name;
+                let why = format!("snapshot '{name}' stays and does not count: {fault}");
+                warning.get_or_insert(why);
+                Ok(false)
             }
-            if wanted == 0 {
-                surplus.append(&mut older);
-            }
+            Err(error) => Err(error),
+        };
+        for series in series {
+            surplus.extend(crate::series::surplus(series, keep, &mut is_intact)?);
         }
         surplus.sort_by_key(|manifest| (manifest.created_ms, &manifest.name));
         Ok((surplus, warning))
@@ -368,6 +364,7 @@ impl Store {
 
     /// Reads and checks all shards of a snapshot, several at a time.
     fn verify_all(&self, manifest: &Manifest) -> Result<(), Error> {
+        manifest.read_catalogue(self)?;
         let tables = manifest.tables.iter();
         let shards = Vec::from_iter(tables.flat_map(|t| t.shards.iter().map(|s| (s, t.shape()))));
         let parts = shards.chunks(shards.len().div_ceil(PRUNE_THREADS).max(1));

@@ -253,3 +253,56 @@ tests:
             exp_annotations:
               summary: "The catalogue has no leader, so mutable tables do not serve"
               runbook_url: docs/runbook.md#mnemecataloguehasnoleader
+  - name: MnemeMemberMissing
+    interval: 1m
+    input_series:
+      - {series: 'mneme_catalogue_voters{job="mneme",instance="m1"}', values: 3x30}
+      - {series: 'mneme_catalogue_voters{job="mneme",instance="m2"}', values: 3x30}
+      - {series: 'mneme_catalogue_voters_answering{job="mneme",instance="m1"}', values: 3x9 2x20}
+    alert_rule_test:
+      - {alertname: MnemeMemberMissing, eval_time: 13m}
+      - alertname: MnemeMemberMissing
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {job: mneme, severity: warning}
+            exp_annotations:
+              summary: "Members of the catalogue do not answer its leader: 1"
+              runbook_url: docs/runbook.md#mnememembermissing
+  - name: MnemeBackupOverdue
+    interval: 1m
+    input_series:
+      - {series: 'mneme_catalogue_backup_age_seconds{job="mneme",instance="m1"}', values: 129000+60x30}
+      - {series: 'mneme_catalogue_snapshot_age_seconds{job="mneme",instance="m1",tenant="a",table="t"}', values: 129000+60x30}
+    alert_rule_test:
+      - {alertname: MnemeBackupOverdue, eval_time: 9m}
+      - {alertname: MnemeTableNotBackedUp, eval_time: 20m}
+      - alertname: MnemeBackupOverdue
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: mneme, severity: warning}
+            exp_annotations:
+              summary: "No backup has been completed for 1d 12h 10m 0s"
+              runbook_url: docs/runbook.md#mnemebackupoverdue
+  - name: MnemeTableNotBackedUp
+    interval: 1m
+    input_series:
+      - {series: 'mneme_catalogue_backup_age_seconds{job="mneme",instance="m1"}', values: 0+60x30}
+      - {series: 'mneme_catalogue_snapshot_age_seconds{job="mneme",instance="m1",tenant="a",table="new"}', values: 0+60x30}
+      - {series: 'mneme_catalogue_snapshot_age_seconds{job="mneme",instance="m1",tenant="a",table="old"}', values: 129000+60x30}
+      - {series: 'mneme_catalogue_backup_left_out{job="mneme",instance="m1",tenant="b",table="never"}', values: _x10 1x20}
+      # This cluster has no backups, and once took a snapshot by hand.
+      - {series: 'mneme_catalogue_snapshot_age_seconds{job="mneme-2",instance="x",tenant="a",table="t"}', values: 999999x30}
+    alert_rule_test:
+      - {alertname: MnemeTableNotBackedUp, eval_time: 9m}
+      - {alertname: MnemeBackupOverdue, eval_time: 20m}
+      - alertname: MnemeTableNotBackedUp
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: mneme, tenant: a, table: old, severity: warning}
+            exp_annotations:
+              summary: "Backups miss table a/old"
+              runbook_url: docs/runbook.md#mnemetablenotbackedup
+          - exp_labels: {job: mneme, tenant: b, table: never, severity: warning}
+            exp_annotations:
+              summary: "Backups miss table b/never"
+              runbook_url: docs/runbook.md#mnemetablenotbackedup

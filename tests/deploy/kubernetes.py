@@ -57,7 +57,7 @@ class Kubernetes:
             kubeconfig=folder / "kubeconfig",
             secure_port=0,
             leader_elect="false",
-            controllers=f"{CONTROLLERS},root-ca-cert-publisher",
+            controllers=f"{CONTROLLERS},cronjob,root-ca-cert-publisher",
             root_ca_file=self.authority,
             # With this gate, a rolling update would count the pods that are down.
             feature_gates="MaxUnavailableStatefulSet=false",

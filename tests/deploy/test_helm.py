@@ -17,7 +17,7 @@ from release import CHART, GATEWAY
 from support import MNEME, ROOT, Processes, run
 
 VARIANTS = [
-    "members.replicas=3",
+    "members.replicas=3,backup.enabled=true",
     "members.replicas=1,nodes.replicas=1,zoneLabel=,console.enabled=false",
     "members.replicas=5,nodes.replicas=200,certificates.maxNodes=200,nodes.memory=1Ti",
     "nodes.rdma.enabled=true,nodes.hugePages=true,nodes.hostNetwork=true,nodes.shareHosts=true",
@@ -59,6 +59,8 @@ def test_the_chart_has_the_version_of_the_binary() -> None:
         ("nodes.tolerations[0].efect=NoSchedule", "efect"),
         ("certificates.issuerRef.nmae=ca", "nmae"),
         ("enabled=false", "enabled"),
+        ("backup.keep=0", "keep"),
+        ("backup.repository=s3://bucket", "repository"),
     ],
 )
 def test_a_slip_in_the_values_is_named(values: str, word: str) -> None:

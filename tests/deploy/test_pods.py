@@ -117,6 +117,10 @@ def test_commands_and_nodes_have_places_to_write(release: Release, tmp_path: pat
     release.mneme("snapshot create t --to backups")
     release.mneme("snapshot verify /mnt/shared")
 
+    release.upgrade("--set", "backup.enabled=true,backup.schedule=* * * * *").succeed()
+    wait_for("a backup", lambda: "verified" in release.pod("backup").log(), within=180)
+    assert "all tables (copy, t), the catalogue" in release.pod("backup").log()
+
 
 def test_a_lost_authority_is_not_replaced(release: Release, tmp_path: pathlib.Path) -> None:
     authority, admin = f"{release.name}-authority", f"{release.name}-admin"

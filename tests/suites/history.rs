@@ -267,6 +267,13 @@ fn a_backup_fills_an_empty_cluster_and_leaves_the_grants() {
     old.ok(&format!("snapshot create red/t --to {place}"));
     old.ok(&format!("catalogue backup {file}"));
     new.ok(&format!("catalogue rebuild --from {file}"));
+    // A restore that fails drops its table, and is repeated.
+    let (spec, client) = (old.client().table("red/t").unwrap().spec(), new.client());
+    let restoring = mneme_client::CreateOptions::default().restoring(true);
+    client
+        .create_table_with((*spec).clone(), restoring)
+        .unwrap();
+    new.ok("table drop red/t");
     new.ok(&format!("snapshot restore {place} --as red/t"));
     let grants = |fleet: &Fleet| fleet.client().grants("red/t").unwrap();
     assert_eq!(grants(&new), grants(&old));

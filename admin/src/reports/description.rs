@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::time::{Duration, UNIX_EPOCH};
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientError, Grant, Level, MissingShard, RowSeed, TableMap, TableReport};
+use mneme_client::{
+    ClientError, Grant, LastSnapshot, Level, MissingShard, RowSeed, TableMap, TableReport,
+};
 use mneme_proto::engram::{EngramLayer, EngramSpec};
 use mneme_proto::map::{Tier, TierChoice};
 use mneme_proto::refusal::Refusal;
@@ -12,6 +15,7 @@ use mneme_proto::schema::{Durability, Initializer, Optimizer, OptionValue, Plane
 use serde::Serialize;
 
 use super::copies::{Copies, SetLine};
+use super::maintenance::time;
 use super::outage::Outage;
 use super::retention::RetentionLines;
 use super::tables::{kind_word, rows_of};
@@ -70,6 +74,9 @@ pub struct Description {
     previous_generation: u64,
     /// Whether the mutable table that a sealed version replaced is kept for a rollback.
     keeps_mutable: bool,
+    /// When its last snapshot was begun. It is absent if the cluster does not record that.
+    #[serde(flatten)]
+    last_snapshot: Option<SnapshotAge>,
     /// The grants by principal. Only admins may see them.
     #[serde(skip_serializing_if = "Option::is_none")]
     grants: Option<BTreeMap<String, Level>>,
@@ -83,6 +90,34 @@ pub struct Description {
     lost_shards: Vec<u32>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     out_of_service: Vec<OutageLine>,
+}
+
+/// Both are null for a table that has had no snapshot.
+#[derive(Debug, Default, Serialize)]
+struct SnapshotAge {
+    last_snapshot_ms: Option<u64>,
+    last_snapshot_age_s: Option<u64>,
+}
+
+impl SnapshotAge {
+    fn of(last: LastSnapshot) -> Option<Self> {
+        match last {
+            LastSnapshot::Taken { begun_ms, age_ms } => Some(Self {
+                last_snapshot_ms: Some(begun_ms),
+                last_snapshot_age_s: Some(age_ms / 1000),
+            }),
+            LastSnapshot::Never => Some(Self::default()),
+            _ => None,
+        }
+    }
+
+    fn text(&self) -> String {
+        let Some((ms, age_s)) = self.last_snapshot_ms.zip(self.last_snapshot_age_s) else {
+            return "never".into();
+        };
+        let date = mneme_net::date::utc(UNIX_EPOCH + Duration::from_millis(ms));
+        format!("{} ago, {date}", time(age_s))
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -144,7 +179,10 @@ impl Description {
             Err(ClientError::Refused(Refusal::NotPermitted { .. })) => None,
             Err(error) => return Err(error),
         };
-        Ok(Self::new(&report, grants, &table.map()))
+        Ok(Self {
+            last_snapshot: SnapshotAge::of(table.last_snapshot()?),
+            ..Self::new(&report, grants, &table.map())
+        })
     }
 
     fn new(report: &TableReport, grants: Option<Vec<Grant>>, map: &TableMap) -> Self {
@@ -201,6 +239,7 @@ impl Description {
             engram: spec.engram.clone(),
             generation: report.generation.0,
             previous_generation: report.previous.0,
+            last_snapshot: None,
             grants: grants.map(|all| all.into_iter().map(|g| (g.principal, g.level)).collect()),
             placement: placement.collect(),
             copies: Copies::of(map),
@@ -319,6 +358,9 @@ impl Description {
         let name = format!("{}/{}", self.tenant, self.name);
         let kept = format!("kept on disk until `mneme table release {name} --mutable`");
         lines.extend(self.keeps_mutable.then_some(("mutable rows", kept)));
+        let unknown = || "not recorded before `mneme cluster finalize`".into();
+        let age = self.last_snapshot.as_ref();
+        lines.push(("last snapshot", age.map_or_else(unknown, SnapshotAge::text)));
         lines.extend(self.engram.as_deref().into_iter().flat_map(engram_lines));
         if let Some(grants) = &self.grants {
             let grants: Vec<String> = grants

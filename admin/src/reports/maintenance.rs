@@ -234,7 +234,7 @@ impl Upkeep {
 }
 
 /// A time in the largest unit of which it has at least two.
-fn time(seconds: u64) -> String {
+pub(super) fn time(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
         120..7200 => format!("{} min", seconds / 60),

@@ -1,5 +1,7 @@
 //! Takes a snapshot: fixes the points of all shards, and writes the files in the background.
 
+pub(super) mod all;
+
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -126,8 +128,12 @@ impl Snapshot {
             ended: Condvar::new(),
         });
         let (own, begin_time) = (Arc::clone(&shared), began.elapsed());
+        let (client, tables) = (client.clone(), job.lanes.table_ids());
         let finish = move || {
             let outcome = job.finish(&own.tally, begin_time);
+            if outcome.is_ok() {
+                client.note_snapshot(began, tables, None);
+            }
             *own.outcome.lock().unwrap_or_else(PoisonError::into_inner) = Some(outcome);
             own.ended.notify_all();
         };
@@ -205,6 +211,7 @@ impl Snapshot {
             needs: Default::default(),
             written_bytes: 0,
             tables,
+            all: None,
         };
         Ok(Job {
             snapshots,
@@ -247,7 +254,8 @@ fn name_at(time: SystemTime, id: SnapshotId) -> String {
 
 /// The table's shards in the base, or a warning if the rows cannot be compared shard by shard.
 fn comparable<'a>(base: &'a Manifest, table: &StoredTable) -> Result<&'a [StoredShard], String> {
-    let why = match base.table(&table.spec.name) {
+    let own = base.table(&table.spec.full_name());
+    let why = match own.or_else(|| base.table(&table.spec.name)) {
         None => "lacks it",
         Some(old) if !old.has_rows_like(&table.spec) || old.shape() != table.shape() => {
             "has other columns or optimizer state"

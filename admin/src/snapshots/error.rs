@@ -6,6 +6,7 @@ use mneme_client::{ClientError, NodeFault};
 use mneme_files::FileError;
 use mneme_proto::refusal::Refusal;
 
+use super::CreatedAll;
 use crate::{ImportError, Refused};
 
 /// Why a snapshot was not taken, restored, verified or deleted. It displays as one line.
@@ -38,6 +39,9 @@ pub enum SnapshotError {
     /// The caller has cancelled the operation.
     #[error("it was interrupted")]
     Interrupted,
+    /// A snapshot of all tables exists, but it lacks something, or its place was not pruned.
+    #[error("{}", .0.shortfall())]
+    Incomplete(Box<CreatedAll>),
     /// Another error, with what it means for the operation as a whole.
     #[error("{outcome}: {cause}")]
     During {

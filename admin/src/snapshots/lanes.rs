@@ -93,6 +93,22 @@ impl Lanes {
         }
     }
 
+    /// The tables, each once.
+    pub(super) fn table_ids(&self) -> Vec<TableId> {
+        let mut ids = Vec::from_iter(self.lanes.iter().map(|lane| lane.table.0));
+        ids.dedup();
+        ids
+    }
+
+    /// Numbers the files from `first`, because other lanes of the snapshot have written before.
+    /// Returns the next free number.
+    pub(super) fn number_files(&mut self, first: u32) -> u32 {
+        for (lane, number) in self.lanes.iter_mut().zip(first..) {
+            lane.file.lane = number;
+        }
+        first + self.lanes.len() as u32
+    }
+
     /// Sends a request for each of these lanes at once, and returns their answers in order.
     fn ask<'a>(
         &self,

@@ -28,8 +28,10 @@ mod parallel;
 mod place;
 mod reports;
 mod restore;
+mod series;
 mod stored;
 
+pub use create::all::{CreatedAll, LeftOut, SnapshotAll};
 pub use create::{PendingSnapshot, Snapshot};
 pub use delta::{DeltaExport, DeltaExported};
 pub use error::SnapshotError;

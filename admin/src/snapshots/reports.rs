@@ -70,6 +70,9 @@ pub struct Restored {
     pub name: String,
     /// The tables that were restored.
     pub tables: Vec<RestoredTable>,
+    /// Whether the catalogue was filled from the snapshot's backup of it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub catalogue: bool,
     /// Where a table's tenant or settings differ from the snapshot's although no option asked for
     /// that, and which options remove restored rows.
     pub warnings: Vec<String>,
@@ -116,7 +119,16 @@ impl Restored {
             )
         };
         let warnings = self.warnings.iter().map(|why| format!("warning: {why}\n"));
-        self.tables.iter().map(line).chain(warnings).collect()
+        let catalogue = self.catalogue.then(|| {
+            let snapshot = &self.snapshot;
+            format!("tenants, quotas, grants, repositories and settings: from {snapshot}\n")
+        });
+        let tables = self.tables.iter().map(line);
+        catalogue
+            .into_iter()
+            .chain(tables)
+            .chain(warnings)
+            .collect()
     }
 }
 
@@ -149,9 +161,20 @@ impl Verified {
 /// The names of a snapshot's tables, as lists show them to a client of the tenant `own`.
 pub(super) fn listed_names(manifest: &Manifest, own: &str) -> Vec<String> {
     let specs = manifest.tables.iter().map(|table| &table.spec);
-    specs
-        .map(|s| listed_name(&s.tenant, &s.name, own))
-        .collect()
+    let names = Vec::from_iter(specs.map(|s| listed_name(&s.tenant, &s.name, own)));
+    let Some(all) = &manifest.all else {
+        return names;
+    };
+    let listed = |names: &[String]| mneme_files::listed(names.iter().map(String::as_str));
+    let mut text = match names.is_empty() {
+        true => "all tables (none)".into(),
+        false => format!("all tables ({})", listed(&names)),
+    };
+    if !all.left_out.is_empty() {
+        text += &format!(" but {}", listed(&all.left_out));
+    }
+    let catalogue = all.catalogue.map(|_| "the catalogue".into());
+    [text].into_iter().chain(catalogue).collect()
 }
 
 impl Snapshots {
@@ -160,9 +183,10 @@ impl Snapshots {
     pub fn text_of(&self, all: &[SnapshotInfo]) -> String {
         let named = |info: &SnapshotInfo| {
             let own = self.own_tenant();
-            // The list has the tenant of the first table only.
+            // The list has the tenant of the first table only, and does not say whether all were
+            // taken.
             let read = || Manifest::read(self, &info.name).ok().flatten();
-            let tables = match (info.tables.len() > 1).then(read).flatten() {
+            let tables = match (info.state == SnapshotState::Complete).then(read).flatten() {
                 Some(manifest) => listed_names(&manifest, own),
                 None => Vec::from_iter(
                     info.tables

@@ -252,8 +252,9 @@ impl Snapshots {
     }
 
     /// Deletes all but the newest `keep` intact snapshots of each set of tables, and unfinished
-    /// snapshots that are older than a day. It first reads those that it keeps. A damaged one among
-    /// them stays, does not count, and is named in the warning.
+    /// snapshots that are older than a day. One caller's snapshots of all tables of one cluster are
+    /// one set. It first reads those that it keeps. A damaged one among them stays, does not count,
+    /// and is named in the warning.
     ///
     /// # Errors
     /// `keep` is 0, or the place cannot be changed.
@@ -297,6 +298,9 @@ impl Snapshots {
         progress: OnProgress<'_>,
     ) -> Result<Verified, SnapshotError> {
         let manifest = self.manifest(name, &[])?;
+        if self.may_read_catalogue() {
+            manifest.read_catalogue(self)?;
+        }
         self.verify_tables(&Vec::from_iter(&manifest.tables), progress)?;
         let info = manifest.info();
         Ok(Verified {
@@ -306,6 +310,14 @@ impl Snapshots {
             rows: info.rows,
             listed_names: super::reports::listed_names(&manifest, self.own_tenant()),
         })
+    }
+
+    /// Whether the caller may read the backups of the catalogue in this place.
+    pub(super) fn may_read_catalogue(&self) -> bool {
+        match &self.access {
+            Access::Directory(_) => true,
+            Access::Repository(client, _) => client.name_unless_admin().is_none(),
+        }
     }
 
     pub(super) fn verify_tables(
@@ -350,6 +362,16 @@ impl Snapshots {
         let manifest = Manifest::read(self, &name)?;
         let manifest = manifest.ok_or_else(|| Store::unknown(&self.place, &name))?;
         let names = Vec::from_iter(manifest.tables.iter().map(|t| t.spec.full_name()));
+        for table in tables {
+            let alike = names.iter().filter(|full| split_name(full, "").1 == table);
+            if let alike @ [_, _, ..] = &Vec::from_iter(alike.map(String::as_str))[..] {
+                return Err(SnapshotError::Options(format!(
+                    "snapshot {} has '{table}' in several tenants: name one of {}",
+                    self.reference(&name),
+                    mneme_files::listed(alike.iter().copied())
+                )));
+            }
+        }
         match tables.iter().find(|table| manifest.table(table).is_none()) {
             None => Ok(manifest),
             Some(table) => Err(SnapshotError::Options(format!(
@@ -384,16 +406,19 @@ impl Snapshots {
         mut all: Vec<SnapshotInfo>,
         tables: &[String],
     ) -> Option<String> {
-        let is_own = |info: &SnapshotInfo| self.tenant.as_ref() == Some(&info.tenant);
+        let is_own = |info: &SnapshotInfo| {
+            let mut tenants = info.tables.iter().map(|name| split_name(name, "").0);
+            (self.tenant.as_deref())
+                .is_some_and(|own| own == info.tenant || tenants.any(|t| t == own))
+        };
         all.retain(|info| info.state == SnapshotState::Complete);
         if all.iter().any(is_own) && !tables.iter().any(|name| name.contains('/')) {
             all.retain(is_own);
         }
         let fits = |info: &SnapshotInfo| {
-            let mut names = tables.iter().map(|name| split_name(name, &info.tenant));
-            names.all(|(tenant, name)| {
-                tenant == info.tenant && info.tables.iter().any(|own| own == name)
-            })
+            let held = info.tables.iter().map(|own| split_name(own, &info.tenant));
+            let is_held = |name: &String| held.clone().any(|own| split_name(name, own.0) == own);
+            tables.iter().all(is_held)
         };
         all.into_iter().rfind(fits).map(|info| info.name)
     }

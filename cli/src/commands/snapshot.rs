@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use clap::{Args, Subcommand};
 use mneme_admin::Progress;
 use mneme_admin::snapshots::{
-    Place, Restore, Snapshot, SnapshotError, SnapshotRef, Snapshots, removed_text,
+    Place, Restore, Snapshot, SnapshotAll, SnapshotError, SnapshotRef, Snapshots, removed_text,
 };
 use mneme_proto::schema::TierChoice;
 
@@ -62,8 +62,15 @@ enum Command {
 #[derive(Debug, Args)]
 struct CreateArgs {
     /// The tables.
-    #[arg(required = true, value_name = "TABLE")]
+    #[arg(required_unless_present = "all", value_name = "TABLE")]
     tables: Vec<String>,
+    /// Take all tables that you may read. An admin takes those of all tenants, and a backup of the
+    /// catalogue. A table that cannot be taken is named, and the command then ends as failed.
+    #[arg(long, conflicts_with = "tables")]
+    all: bool,
+    /// With --all: verify the snapshot, and then delete all but your newest N of all tables.
+    #[arg(long, value_name = "N", conflicts_with = "tables")]
+    keep: Option<NonZeroU32>,
     /// A directory, which is created if it is missing, or a repository.
     #[arg(long, value_name = "PLACE")]
     to: Place,
@@ -84,6 +91,10 @@ struct CreateArgs {
 struct RestoreArgs {
     /// PLACE@NAME, or PLACE for the newest snapshot.
     snapshot: SnapshotRef,
+    /// Restore your newest snapshot of `create --all`. For an admin, a cluster that has never had a
+    /// table first gets its tenants, quotas, grants, repositories, revocations and settings.
+    #[arg(long, conflicts_with_all = ["table", "names"])]
+    all: bool,
     /// Restore only this table; may be repeated [default: all].
     #[arg(long, value_name = "TABLE")]
     table: Vec<String>,
@@ -117,6 +128,7 @@ struct RestoreArgs {
 pub fn run(args: &SnapshotArgs, session: &Session) -> anyhow::Result<()> {
     let output = session.output;
     match &args.command {
+        Command::Create(args) if args.all => create_all(args, session)?,
         Command::Create(args) => create(args, session)?,
         Command::Restore(args) => restore(args, session)?,
         Command::List { place } => {
@@ -208,8 +220,30 @@ fn create(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
     Ok(session.output.print(&created, || created.text())?)
 }
 
+fn create_all(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
+    let (client, interrupt) = (session.client()?, Interrupt::watch()?);
+    let snapshot = SnapshotAll::new(args.to.clone())
+        .name(args.name.as_deref())
+        .since(args.since.as_deref())
+        .group(args.group.as_deref())
+        .keep(args.keep)
+        .deadline(session.deadline);
+    let outcome = watched(session, &interrupt, |show| snapshot.run_with(&client, show));
+    client.close();
+    let created = match &outcome {
+        Ok(created) => Some(created),
+        Err(SnapshotError::Incomplete(created)) => Some(&**created),
+        Err(_) => None,
+    };
+    if let Some(created) = created {
+        session.output.print(created, || created.text())?;
+    }
+    Ok(outcome.map(drop)?)
+}
+
 fn restore(args: &RestoreArgs, session: &Session) -> anyhow::Result<()> {
     let mut restore = Restore::new(args.snapshot.clone())
+        .all(args.all)
         .tables(&args.table)
         .replace(args.replace)
         .replace_previous(args.replace_previous)

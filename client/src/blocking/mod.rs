@@ -9,6 +9,7 @@
 //! not use or drop it within an async runtime.
 
 mod audit;
+mod backups;
 mod caches;
 mod changes;
 mod drive;

@@ -1,10 +1,11 @@
 //! Tracks the addresses of members, and sends messages to them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::log_store::format::{self, FormatError};
@@ -66,6 +67,8 @@ struct Inner {
     wire: Box<dyn Wire>,
     /// The latest address of each member and disk. It may be newer than the membership's.
     seen: Mutex<BTreeMap<(MemberId, u64), String>>,
+    /// When each member last gave a proper reply.
+    answered: Mutex<BTreeMap<MemberId, Instant>>,
     /// Whether this member was told that it has been removed.
     dismissed: watch::Sender<bool>,
 }
@@ -78,6 +81,7 @@ impl Transport {
             node,
             wire,
             seen: Mutex::default(),
+            answered: Mutex::default(),
             dismissed: watch::Sender::new(false),
         }))
     }
@@ -161,8 +165,23 @@ impl Transport {
                 self.leave();
                 Err(TransportError::Odd { member: to })
             }
-            reply => Ok(reply),
+            reply => {
+                self.answered().insert(to, Instant::now());
+                Ok(reply)
+            }
         }
+    }
+
+    /// Whether a member has replied to this one `within` that time. A leader writes to all members
+    /// many times a second.
+    pub(crate) fn has_answered(&self, member: MemberId, within: Duration) -> bool {
+        let last = self.answered().get(&member).copied();
+        member == self.0.me || last.is_some_and(|last| last.elapsed() < within)
+    }
+
+    fn answered(&self) -> MutexGuard<'_, BTreeMap<MemberId, Instant>> {
+        let answered = self.0.answered.lock();
+        answered.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether the member at `node` answers.

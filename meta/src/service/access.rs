@@ -77,6 +77,8 @@ pub(super) fn word(request: &CatalogueRequest) -> &'static str {
         CatalogueRequest::Backup => "back_up_the_catalogue",
         CatalogueRequest::Health => "health",
         CatalogueRequest::NoteExport { .. } => "note_export",
+        CatalogueRequest::NoteSnapshot(_) => "note_snapshot",
+        CatalogueRequest::LastSnapshot { .. } => "last_snapshot",
     }
 }
 
@@ -150,7 +152,7 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         }
         | Ask::Watch { .. }
         | Ask::Status => Rule::Anyone,
-        Ask::ListRepositories | Ask::Health => Rule::Anyone,
+        Ask::ListRepositories | Ask::Health | Ask::NoteSnapshot(_) => Rule::Anyone,
         Ask::Following(_) => Rule::Nodes,
         Ask::Refuses { name, .. } => Rule::NodeNamed(name),
         Ask::RememberWithLineage(told) => Rule::NodeNamed(&told.0.entry.name),
@@ -187,9 +189,8 @@ fn rule(request: &mut CatalogueRequest) -> Rule<'_> {
         | Ask::Revoke(_)
         | Ask::Unrevoke { .. } => Rule::Admins,
         Ask::Revocations | Ask::NodeState { .. } => Rule::AdminsAndNodes,
-        Ask::GetMap { table } | Ask::Versions { table } | Ask::NoteExport { table } => {
-            Rule::Table(table, Level::Read)
-        }
+        Ask::GetMap { table } | Ask::Versions { table } => Rule::Table(table, Level::Read),
+        Ask::NoteExport { table } | Ask::LastSnapshot { table } => Rule::Table(table, Level::Read),
         Ask::BeginLoad { table, .. } | Ask::ReleasePrevious { table } => Rule::NewVersion(table),
         Ask::Publish { table, .. } => Rule::Publish(*table),
         Ask::DropTable { table }

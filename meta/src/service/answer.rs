@@ -288,6 +288,8 @@ impl Member {
             Ask::NoteExport { .. } => done(Outcome::Done {
                 revision: self.view.revision(),
             }),
+            Ask::NoteSnapshot(note) => self.note_snapshot(peer, note).await,
+            Ask::LastSnapshot { table } => self.last_snapshot(&table),
             Ask::Grants { table } => self.grants(&table),
             Ask::Join {
                 member,

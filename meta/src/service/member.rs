@@ -13,7 +13,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::elections::Elections;
-use crate::limits::{LEAD_DOUBT_MS, WRITE_WAIT};
+use crate::limits::{LEAD_DOUBT_MS, VOTER_ANSWERS_WITHIN, WRITE_WAIT};
 use crate::log_store::LogStore;
 use crate::log_store::database::CatalogueStore;
 use crate::log_store::format::FormatError;
@@ -318,6 +318,7 @@ impl Member {
     }
 
     pub(super) fn metrics_text(&self, endpoint: EndpointStats) -> String {
+        let _turn = self.metrics.begin_scrape();
         let raft = self.raft.metrics().borrow().clone();
         let states = [
             TableState::Creating,
@@ -340,6 +341,11 @@ impl Member {
         self.metrics
             .set_problems(problems.iter().filter(|_| self.leads()));
         drop(leases);
+        self.sample_snapshots();
+        let voters = Vec::from_iter(raft.membership_config.voter_ids());
+        let answers = |id: &&MemberId| self.transport.has_answered(**id, VOTER_ANSWERS_WITHIN);
+        let answering = self.leads().then(|| voters.iter().filter(answers).count());
+        self.metrics.set_voters(voters.len(), answering);
         let (under_replicated_shards, shards_without_primary) = self.view.read(|state| {
             let replicated = || state.tables().filter(|table| table.is_replicated());
             let short = replicated().map(|table| state.copies(table).under_replicated_shards);

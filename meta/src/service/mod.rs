@@ -29,6 +29,7 @@ mod revocations;
 mod rounds;
 mod shared_maps;
 mod sickness;
+mod snapshots;
 mod tenants;
 #[cfg(test)]
 mod tests;

@@ -75,6 +75,7 @@ impl State {
         let existing = self.names.iter();
         let existing = existing.map(|(name, id)| table(Some(*id), name, self.tables[id].grants()));
         let awaited = self.awaited_grants.iter();
+        let awaited = awaited.filter(|(name, _)| !self.names.contains_key(name));
         let awaited = awaited.map(|(name, grants)| table(None, name, grants.clone()));
         let draining = self.nodes().filter(|node| node.is_draining);
         let mut backup = CatalogueBackup::default();
@@ -119,9 +120,15 @@ impl State {
             };
             self.tenants.insert(tenant.name, record);
         }
-        for repository in backup.repositories {
+        let added = self.repositories.clone();
+        for mut repository in backup.repositories {
+            // The operator has just said where the snapshots are now, and what to call the place.
+            let same_name = added.iter().find(|own| own.name == repository.name);
+            if let Some(own) = same_name.or(added.iter().find(|own| own.url == repository.url)) {
+                (repository.name, repository.url) = (own.name.clone(), own.url.clone());
+            }
             let all = &mut self.repositories;
-            all.retain(|other| other.name != repository.name && other.url != repository.url);
+            all.retain(|other| other.name != repository.name);
             all.insert(
                 all.partition_point(|r| r.name < repository.name),
                 repository,
@@ -145,9 +152,17 @@ impl State {
         }
     }
 
-    /// Takes the grants that a backup has left for the first table of this name.
-    pub(super) fn take_awaited_grants(&mut self, name: &(String, String)) -> Vec<Grant> {
-        self.awaited_grants.remove(name).unwrap_or_default()
+    /// Takes the grants that a backup has left for the first table of this name. They stay until
+    /// a restore has ended, because one that fails drops its tables and is repeated.
+    pub(super) fn take_awaited_grants(
+        &mut self,
+        name: &(String, String),
+        is_restoring: bool,
+    ) -> Vec<Grant> {
+        match is_restoring {
+            true => self.awaited_grants.get(name).cloned().unwrap_or_default(),
+            false => self.awaited_grants.remove(name).unwrap_or_default(),
+        }
     }
 }
 

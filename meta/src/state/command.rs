@@ -30,6 +30,7 @@ use crate::state::moves::MovePlan;
 use crate::state::rebuild::Rebuilt;
 use crate::state::replica_set::SetChange;
 use crate::state::sickness::Diagnosis;
+use crate::state::snapshots::NotedSnapshot;
 use crate::state::stored_spec;
 
 /// A node that may take shards, as the leader saw it when the command was made.
@@ -304,6 +305,8 @@ pub enum Command {
     Diagnose(#[serde(serialize_with = "mneme_proto::since::needs::<5, _, _>")] Diagnosis),
     /// Fills a new catalogue from the nodes' records, from a backup, or from both.
     Restore(#[serde(serialize_with = "mneme_proto::since::needs::<5, _, _>")] Box<Restoration>),
+    /// Records the time of a snapshot.
+    NoteSnapshot(#[serde(serialize_with = "mneme_proto::since::needs::<5, _, _>")] NotedSnapshot),
 }
 
 /// What applying a command answers.

@@ -32,6 +32,7 @@ mod report;
 mod repositories;
 mod revocations;
 pub mod sickness;
+pub mod snapshots;
 mod stored_spec;
 mod tables;
 pub mod tenants;
@@ -54,6 +55,7 @@ use crate::state::feeds::Feeds;
 use crate::state::history::History;
 use crate::state::maintenance::Upkeep;
 use crate::state::record::{NodeRecord, TableRecord};
+use crate::state::snapshots::SnapshotTimes;
 use crate::state::tenants::TenantRecord;
 
 /// The last number given out of each kind (I-6).
@@ -118,6 +120,11 @@ pub struct State {
         skip_serializing_if = "mneme_proto::since::omits::<5, _>"
     )]
     awaited_grants: BTreeMap<(String, String), Vec<Grant>>,
+    #[serde(
+        deserialize_with = "mneme_proto::since::version::<5, _, _>",
+        skip_serializing_if = "mneme_proto::since::omits::<5, _>"
+    )]
+    snapshot_times: SnapshotTimes,
     #[serde(skip)]
     feeds: Feeds,
 }
@@ -198,6 +205,7 @@ impl State {
             } => self.once(caller, number, *command),
             Command::History(change) => self.change_history(change),
             Command::Restore(restoration) => self.restore(*restoration),
+            Command::NoteSnapshot(noted) => Ok(self.note_snapshot(noted)),
             Command::RegisterV3(_)
             | Command::Register(_)
             | Command::ReportPositions { .. }

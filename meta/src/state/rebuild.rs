@@ -88,6 +88,7 @@ impl State {
             ((spec.tenant.clone(), spec.name.clone()), table.id)
         };
         *self = Self {
+            snapshot_times: Default::default(),
             cluster: Some(rebuilt.cluster),
             revision,
             given: Given {

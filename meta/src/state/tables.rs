@@ -74,8 +74,10 @@ impl State {
             .chunks_exact(copies)
             .map(|set| ShardRecord::new(set.iter().map(&mut take)))
             .collect();
-        let awaited = self.take_awaited_grants(&name).into_iter();
-        let awaited = awaited.map(|grant| (grant.principal, grant.level));
+        let awaited = self.take_awaited_grants(&name, options.restoring);
+        let awaited = awaited
+            .into_iter()
+            .map(|grant| (grant.principal, grant.level));
         self.names.insert(name, id);
         let mut record = TableRecord {
             id,
@@ -279,6 +281,10 @@ impl State {
         let is_relocated = regions_from != record.changes.regions_from;
         if spec != record.spec || settings != record.options || is_relocated {
             let id = record.id;
+            self.take_awaited_grants(
+                &(spec.tenant.clone(), spec.name.clone()),
+                settings.restoring,
+            );
             self.advance();
             self.reshape(id, |record| {
                 (record.spec, record.options) = (spec, settings);

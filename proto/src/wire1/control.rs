@@ -63,7 +63,7 @@ frozen! {
         Today::Tenant(_) | Today::Following(_) | Today::Refuses { .. } => None,
         Today::RejoinNode { .. } | Today::RememberWithLineage(_) => None,
         Today::Backup | Today::RebuildFrom { .. } | Today::Health => None,
-        Today::NoteExport { .. } => None,
+        Today::NoteExport { .. } | Today::NoteSnapshot(_) | Today::LastSnapshot { .. } => None,
     }
 
     enum CatalogueResponse = control::CatalogueResponse {
@@ -100,6 +100,7 @@ frozen! {
         Today::Maintenance(_) | Today::StopObstacles(_) | Today::RemovedCopies(_) => None,
         Today::Tenants(_) | Today::Claimed { .. } => None,
         Today::Followed(_) | Today::Rejoins(_) | Today::Backup(_) | Today::Health(_) => None,
+        Today::LastSnapshot(_) => None,
     }
 
     enum TableRef = control::TableRef {

@@ -182,10 +182,29 @@ class Snapshots:
             pending.cancel()
             raise
 
+    def create_all(
+        self,
+        *,
+        name: Optional[str] = None,
+        since: Optional[str] = None,
+        group: Union[str, int, None] = None,
+        keep: Optional[int] = None,
+    ) -> dict[str, Any]:
+        """Takes a snapshot of all tables, and returns what `snapshot create --all --json` prints.
+
+        An admin takes those of all tenants, and a backup of the catalogue. `keep` verifies the
+        snapshot, and then deletes all but the caller's newest `keep` snapshots of all tables.
+
+        If a table cannot be taken, the snapshot has the others, and `SnapshotError` names it.
+        """
+        kept = None if keep is None else _count("keep", keep)
+        return dict(json.loads(self._native.create_all(name, since, _group(group), kept)))
+
     def restore(
         self,
         name: str = "latest",
         *,
+        all: bool = False,
         tables: Optional[Tables] = None,
         rename: Union[str, Mapping[str, str], None] = None,
         replace: bool = False,
@@ -202,10 +221,14 @@ class Snapshots:
         releases the version that a sealed table keeps for a rollback. `seal` makes sealed versions
         for serving. `shards`, `replicas` and `tier` of new tables are by default the snapshot's.
 
+        With `all`, "latest" is the caller's newest snapshot of `create_all`. For an admin, a
+        cluster that has never had a table first gets its tenants, quotas, grants and repositories.
+
         Raises `TableExistsError`, `TableStateError`, `InvalidError` or `LimitError` before anything
         has changed.
         """
         options = {
+            "all": all,
             "tables": _names(tables),
             "names": [(None, rename)] if isinstance(rename, str) else [*(rename or {}).items()],
             "replace": replace,

@@ -54,6 +54,11 @@ fn in_repository(request: &PlaceRequest) -> Option<String> {
             offset: 0,
             ..
         } => format!("opened snapshot {name} in"),
+        PlaceRequest::Read {
+            file: StoredFile::Catalogue(id),
+            offset: 0,
+            ..
+        } => format!("read the catalogue's backup {id} in"),
         PlaceRequest::Delete { .. } => "deleted snapshots in".into(),
         PlaceRequest::Prune { dry_run: false, .. } => "pruned snapshots in".into(),
         PlaceRequest::Share { group } => format!("shared with group {group} the files of"),

@@ -155,7 +155,13 @@ pub(super) fn share(root: &Path, group: &str) -> io::Result<()> {
 fn is_file_of_place(name: &str) -> bool {
     let temporary = name.strip_suffix(".tmp").and_then(|n| n.rsplit_once('.'));
     let name = temporary.map_or(name, |(name, _)| name);
-    let ends = [MANIFEST_END, ANNOUNCEMENT_END, ".rows", ".index"];
+    let ends = [
+        MANIFEST_END,
+        ANNOUNCEMENT_END,
+        ".rows",
+        ".index",
+        ".catalogue",
+    ];
     ends.iter().any(|end| name.ends_with(end))
 }
 

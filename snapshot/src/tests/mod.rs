@@ -113,6 +113,7 @@ fn write(store: &Store, number: u64, since: Option<u64>, model: &Model) -> Resul
     let written = writer.finish()?;
     table.shards = written.shards;
     Ok(Manifest {
+        all: None,
         name,
         id,
         created_ms: number,

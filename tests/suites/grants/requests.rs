@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use mneme_net::{
     Answer, CatalogueError, CatalogueLink, Endpoint, Identity, Link, LinkOptions, LocalLink, Role,
 };
+use mneme_proto::backup::SnapshotNote;
 use mneme_proto::batch;
 use mneme_proto::cache::CacheRequest;
 use mneme_proto::codec::{decode, encode_bytes};
@@ -253,6 +254,14 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
     },
     CatalogueRequest::Health => CatalogueRequest::Health,
     CatalogueRequest::NoteExport { .. } => CatalogueRequest::NoteExport { table: of.table.clone() },
+    CatalogueRequest::NoteSnapshot(_) => CatalogueRequest::NoteSnapshot(SnapshotNote {
+        age_ms: 0,
+        tables: vec![of.id],
+        backup: None,
+    }),
+    CatalogueRequest::LastSnapshot { .. } => CatalogueRequest::LastSnapshot {
+        table: of.table.clone(),
+    },
 });
 
 every!(node_requests(of: &Target) -> NodeRequest {
@@ -413,6 +422,7 @@ fn tells_nothing(request: &CatalogueRequest, answer: &CatalogueResponse, of: &Ta
         }
         CatalogueResponse::Refused(refusal) => denies(refusal),
         CatalogueResponse::Hello { .. } => true,
+        CatalogueResponse::Done { .. } => matches!(request, CatalogueRequest::NoteSnapshot(_)),
         CatalogueResponse::Maintenance(status) => status.moves.is_empty(),
         CatalogueResponse::Repositories(all) => all.is_empty(),
         CatalogueResponse::Tables(tables) => tables.iter().all(|t| t.table != of.id),

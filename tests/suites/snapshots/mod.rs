@@ -3,12 +3,14 @@
 //! * [`points`]: what a snapshot holds while clients push, and training after a restore.
 //! * [`restores`]: every kind of table, on other nodes and shards, and over existing tables.
 //! * [`repositories`]: their grants, and nodes that cannot reach them.
+//! * [`all`]: snapshots of all tables, their pruning, and their ages.
 //! * [`deltas`]: incremental snapshots, and changes that are shipped to another table.
 //! * [`faults`]: damaged files, and processes that die or pause.
 //! * [`moves`]: snapshots and restores while shards get new regions, nodes and copies.
 //! * [`removals`]: warnings about loaded rows that a table removes again.
 //! * [`overlaps`]: other commands during a restore, and other callers in the same place.
 
+mod all;
 mod deltas;
 mod faults;
 mod moves;

@@ -1,9 +1,11 @@
 //! Restores the tables of a snapshot.
 //!
+//! `all` first fills a new cluster's catalogue, if that is asked for.
 //! `target` checks each table before anything changes, and then creates or empties it. `fill` moves
 //! the rows. If that fails, the tables that the restore has created are dropped. A table that is
 //! created or emptied has the option `restoring` until all tables are complete.
 
+mod all;
 mod fill;
 mod target;
 
@@ -32,6 +34,7 @@ pub struct Restore {
     tables: Vec<String>,
     /// New names. A pair without the old name is for the only table.
     names: Vec<(Option<String>, String)>,
+    all: bool,
     replace: bool,
     replace_previous: bool,
     seal: bool,
@@ -48,6 +51,7 @@ impl Restore {
             from: from.into(),
             tables: Vec::new(),
             names: Vec::new(),
+            all: false,
             replace: false,
             replace_previous: false,
             seal: false,
@@ -56,6 +60,13 @@ impl Restore {
             tier: None,
             deadline: None,
         }
+    }
+
+    /// Restores all that [`SnapshotAll`](super::SnapshotAll) has taken. Without a name that is the
+    /// caller's newest such snapshot. For the role `admin`, a cluster that has never had a table
+    /// first gets the tenants, quotas, grants, repositories, revocations and settings.
+    pub fn all(self, all: bool) -> Self {
+        Self { all, ..self }
     }
 
     /// Restores only these tables, by their names in the snapshot.
@@ -131,10 +142,10 @@ impl Restore {
         progress: OnProgress<'_>,
     ) -> Result<Restored, SnapshotError> {
         let snapshots = Snapshots::open(client, &self.from.place)?.deadline(self.deadline);
-        let renamed = self.names.iter().filter_map(|(old, _)| old.clone());
-        let needed = Vec::from_iter(self.tables.iter().cloned().chain(renamed));
-        let manifest = snapshots.manifest(self.from.name.as_deref(), &needed)?;
+        let manifest = self.manifest(client, &snapshots)?;
         let snapshot = snapshots.reference(&manifest.name);
+        let (has_filled, mut warnings) =
+            self.begin_with_catalogue(client, &snapshots, &manifest)?;
         let mut targets = self.targets(client, &manifest)?;
         target::check_quotas(client, &targets)?;
         target::check_memory(client, &snapshot, &targets)?;
@@ -177,11 +188,13 @@ impl Restore {
         targets
             .iter()
             .try_for_each(|target| target.complete(client))?;
+        warnings.extend(targets.into_iter().flat_map(|target| target.warnings));
         Ok(Restored {
             snapshot,
             name: manifest.name.clone(),
             tables,
-            warnings: targets.into_iter().flat_map(|t| t.warnings).collect(),
+            catalogue: has_filled,
+            warnings,
         })
     }
 

@@ -1,10 +1,11 @@
 //! Messages about the catalogue's history and the health of nodes.
 
+use mneme_proto::backup::{BackupStage, LastSnapshot, SnapshotNote};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::health::{ClusterHealth, NodeHealth};
 use mneme_proto::lineage::{Lineage, NodeCall, NodeReply, Position};
 
-use super::{REVISION, records};
+use super::{REVISION, TABLE, records};
 
 pub(super) fn requests() -> Vec<CatalogueRequest> {
     let position = Position {
@@ -33,6 +34,14 @@ pub(super) fn requests() -> Vec<CatalogueRequest> {
         CatalogueRequest::NoteExport {
             table: super::by_name(),
         },
+        CatalogueRequest::NoteSnapshot(SnapshotNote {
+            age_ms: 94,
+            tables: vec![TABLE],
+            backup: Some(BackupStage::Complete(vec![TABLE])),
+        }),
+        CatalogueRequest::LastSnapshot {
+            table: super::by_name(),
+        },
     ]
 }
 
@@ -46,5 +55,9 @@ pub(super) fn responses() -> Vec<CatalogueResponse> {
         CatalogueResponse::Rejoins(true),
         CatalogueResponse::Backup(Box::default()),
         CatalogueResponse::Health(ClusterHealth::default()),
+        CatalogueResponse::LastSnapshot(LastSnapshot::Taken {
+            begun_ms: 95,
+            age_ms: 96,
+        }),
     ]
 }

@@ -126,10 +126,12 @@ impl Snapshots {
         request: PlaceRequest,
     ) -> Result<PlaceResponse, Refusal> {
         let store = self.open(peer, repository, request.needs()).await?;
-        if matches!(request, PlaceRequest::Share { .. }) && peer.principal.role != Role::Admin {
+        if let Some(action) = request.only_for_admins()
+            && peer.principal.role != Role::Admin
+        {
             return Err(Refusal::PermissionDenied {
                 principal: peer.qualified().to_string(),
-                action: format!("share the files of repository '{repository}' with a group"),
+                action: format!("{action} repository '{repository}'"),
             });
         }
         let is_long = matches!(

@@ -1,0 +1,262 @@
+//! Takes one snapshot of all tables that the client may read, with a backup of the catalogue.
+//!
+//! `rounds` writes the tables, and names those that it cannot take. They are committed as one
+//! ordinary snapshot, so every command, and release 0.3.0, reads it like any other.
+
+mod report;
+mod rounds;
+
+use std::num::NonZeroU32;
+use std::ops::ControlFlow;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use mneme_client::blocking::Client;
+use mneme_proto::backup::BackupStage;
+use mneme_proto::ids::TableId;
+use mneme_proto::snapshot::{PlaceRequest, SnapshotId};
+use mneme_proto::version::CLUSTER_VERSION_FIRST;
+use mneme_snapshot::{Coverage, Manifest};
+
+use super::{Job, Snapshot, name_at};
+use crate::snapshots::lanes::Lanes;
+use crate::snapshots::parallel::{OnProgress, Tally};
+use crate::snapshots::{Place, SnapshotError, Snapshots};
+pub use report::{CreatedAll, LeftOut};
+use rounds::Rounds;
+
+const NO_CATALOGUE_YET: &str = "the catalogue is not in the snapshot, and the ages of snapshots \
+                                are not recorded, before `mneme cluster finalize`";
+
+/// A snapshot of all tables, with the options of `mneme snapshot create --all`.
+///
+/// For the role `admin` it holds the tables of all tenants, and a backup of the catalogue. Up to
+/// [`SNAPSHOT_ROUND_TABLES_MAX`](crate::limits::SNAPSHOT_ROUND_TABLES_MAX) tables are taken at one
+/// point in time, and more in rounds. Caches are passed over.
+#[derive(Debug, Clone)]
+#[must_use]
+pub struct SnapshotAll {
+    options: Snapshot,
+    keep: Option<NonZeroU32>,
+}
+
+/// A snapshot that is committed, with what the catalogue is to be told of it.
+struct Taken {
+    report: CreatedAll,
+    coverage: Coverage,
+    tables: Vec<TableId>,
+    left_out: Vec<TableId>,
+}
+
+impl SnapshotAll {
+    /// A snapshot into this place. A directory is created if it is missing.
+    pub fn new(to: Place) -> Self {
+        Self {
+            options: Snapshot::new([""; 0], to),
+            keep: None,
+        }
+    }
+
+    /// The snapshot's name, which must be new in its place. By default it is made from the time.
+    pub fn name<'a>(self, name: impl Into<Option<&'a str>>) -> Self {
+        let options = self.options.name(name);
+        Self { options, ..self }
+    }
+
+    /// Writes only the rows that differ from this snapshot in the same place. `latest` stands for
+    /// the caller's newest snapshot of all tables of this cluster, whichever tables that has.
+    pub fn since<'a>(self, since: impl Into<Option<&'a str>>) -> Self {
+        let options = self.options.since(since);
+        Self { options, ..self }
+    }
+
+    /// Opens the place to a group of users first: see [`Snapshots::share`].
+    pub fn group<'a>(self, group: impl Into<Option<&'a str>>) -> Self {
+        let options = self.options.group(group);
+        Self { options, ..self }
+    }
+
+    /// The deadline of each request to a node, as [`Snapshot::deadline`] has it.
+    pub fn deadline(self, deadline: Option<Duration>) -> Self {
+        let options = self.options.deadline(deadline);
+        Self { options, ..self }
+    }
+
+    /// Verifies the snapshot, and then deletes all but the newest `keep` of the caller's snapshots
+    /// of all tables of this cluster. Other snapshots in the place stay.
+    pub fn keep(self, keep: impl Into<Option<NonZeroU32>>) -> Self {
+        let keep = keep.into();
+        Self { keep, ..self }
+    }
+
+    /// Takes the snapshot, and waits until it is complete.
+    ///
+    /// # Errors
+    /// [`SnapshotError::Incomplete`] with the report, if the snapshot exists but lacks a table or
+    /// the catalogue, or if it was not pruned. After any other error there is no intact snapshot.
+    pub fn run(&self, client: &Client) -> Result<CreatedAll, SnapshotError> {
+        self.run_with(client, &mut |_| ControlFlow::Continue(()))
+    }
+
+    /// As [`SnapshotAll::run`]. `progress` is called meanwhile, and may stop the snapshot.
+    ///
+    /// # Errors
+    /// As [`SnapshotAll::run`].
+    pub fn run_with(
+        &self,
+        client: &Client,
+        progress: OnProgress<'_>,
+    ) -> Result<CreatedAll, SnapshotError> {
+        let began = Instant::now();
+        client.note_snapshot(began, Vec::new(), Some(BackupStage::Begun));
+        let mut taken = self.take(client, progress)?;
+        if self.keep.is_some() {
+            taken = self.verified(client, taken, progress)?;
+        }
+        let mut report = taken.report;
+        let stage = BackupStage::Complete(taken.left_out);
+        client.note_snapshot(
+            began,
+            taken.tables,
+            report.faults.is_empty().then_some(stage),
+        );
+        if let Some(keep) = self.keep {
+            let newest = (&*report.created.name, &taken.coverage);
+            let prune = |place: Snapshots| place.prune_series(newest, keep, progress);
+            match open(&self.options, client).and_then(prune) {
+                Ok(removed) => report.pruned = Some(removed),
+                Err(error) => report.faults.push(format!("the pruning failed: {error}")),
+            }
+        }
+        match report.left_out.is_empty() && report.faults.is_empty() {
+            true => Ok(report),
+            false => Err(SnapshotError::Incomplete(Box::new(report))),
+        }
+    }
+
+    /// Verifies a snapshot. An incremental one that fails is replaced by a full one, because all
+    /// later ones would share a damaged file of its base too.
+    fn verified(
+        &self,
+        client: &Client,
+        taken: Taken,
+        progress: OnProgress<'_>,
+    ) -> Result<Taken, SnapshotError> {
+        let (created, snapshots) = (&taken.report.created, open(&self.options, client)?);
+        let Err(error) = snapshots.verify_with(Some(&created.name), progress) else {
+            return Ok(taken);
+        };
+        if created.since.is_none() || matches!(error, SnapshotError::Interrupted) {
+            return Err(error.during(format!("snapshot {} was not verified", created.snapshot)));
+        }
+        let full = self.clone().since(None);
+        snapshots.delete(std::slice::from_ref(&created.name))?;
+        let again = full.take(client, progress)?;
+        let mut again = full.verified(client, again, progress)?;
+        let warning = format!("it was taken again in full, because it failed to verify: {error}");
+        again.report.created.warnings.push(warning);
+        Ok(again)
+    }
+
+    /// Writes and commits the snapshot.
+    fn take(&self, client: &Client, progress: OnProgress<'_>) -> Result<Taken, SnapshotError> {
+        let options = &self.options;
+        let (snapshots, status) = (open(options, client)?, client.status()?);
+        let mut coverage = Coverage {
+            cluster: format!("{:016x}", status.cluster.0),
+            client: client.name_unless_admin(),
+            tenant: client.config().tenant.clone(),
+            left_out: Vec::new(),
+            catalogue: None,
+        };
+        let since = options.since.as_deref().map(|since| options.base_of(since));
+        let since = since.transpose()?;
+        options.prepare_place(&snapshots)?;
+        let base = match since.map(|since| since.name) {
+            Some(Some(name)) => Some(snapshots.manifest(Some(&name), &[])?),
+            Some(None) => snapshots.newest_in_series(&coverage)?,
+            None => None,
+        };
+        let mut job = self.job(client, snapshots, base.as_ref());
+        let mut rounds = Rounds::new(client, options, base, &status);
+        let mut faults = Vec::new();
+        let mut write = || {
+            job.snapshots.execute(PlaceRequest::Begin {
+                id: job.manifest.id,
+                name: job.manifest.name.clone(),
+                base: job.manifest.since.clone(),
+            })?;
+            if coverage.client.is_none() {
+                match write_catalogue(client, &mut job) {
+                    Ok(checksum) => coverage.catalogue = checksum,
+                    Err(error) => faults.push(format!("it lacks the catalogue: {error}")),
+                }
+            }
+            rounds.write(&mut job.manifest, progress)?;
+            // The node that has begun the snapshot may have died meanwhile.
+            open(options, client).map(|snapshots| job.snapshots = snapshots)
+        };
+        if let Err(error) = write() {
+            job.abandon();
+            return Err(error.during("no snapshot was taken"));
+        }
+        let (left_out_ids, left_out): (_, Vec<_>) = rounds.left_out.into_iter().unzip();
+        coverage.left_out = left_out.iter().map(|of| of.table.clone()).collect();
+        job.manifest.all = Some(coverage.clone());
+        job.warnings.extend(rounds.warnings);
+        let report = CreatedAll {
+            created: job.finish(&Tally::default(), rounds.begin_time)?,
+            catalogue: coverage.catalogue.is_some(),
+            points: rounds.points,
+            caches: rounds.caches,
+            left_out,
+            pruned: None,
+            faults,
+        };
+        Ok(Taken {
+            report,
+            coverage,
+            tables: rounds.taken,
+            left_out: left_out_ids,
+        })
+    }
+
+    /// A job without lanes. It commits what the rounds have added to its manifest.
+    fn job(&self, client: &Client, snapshots: Snapshots, base: Option<&Manifest>) -> Job {
+        let (id, now) = (SnapshotId(rand::random()), SystemTime::now());
+        let name = self.options.name.clone();
+        let since_epoch = now.duration_since(UNIX_EPOCH).unwrap_or_default();
+        Job {
+            snapshots,
+            manifest: Manifest {
+                name: name.unwrap_or_else(|| name_at(now, id)),
+                id,
+                created_ms: since_epoch.as_millis() as u64,
+                since: base.map(|base| base.name.clone()),
+                needs: Default::default(),
+                written_bytes: 0,
+                tables: Vec::new(),
+                all: None,
+            },
+            lanes: Lanes::new(client, id, self.options.deadline),
+            warnings: Vec::new(),
+        }
+    }
+}
+
+/// Opens the place through the nodes that are alive now.
+fn open(options: &Snapshot, client: &Client) -> Result<Snapshots, SnapshotError> {
+    Ok(Snapshots::open(client, &options.place)?.deadline(options.deadline))
+}
+
+/// Writes a backup of the catalogue beside the snapshot, and returns its checksum. A cluster that
+/// may still go back to release 0.3.0 writes none, because that release would never free the file.
+fn write_catalogue(client: &Client, job: &mut Job) -> Result<Option<u32>, SnapshotError> {
+    if client.maintenance_status()?.version == CLUSTER_VERSION_FIRST {
+        job.warnings.push(NO_CATALOGUE_YET.into());
+        return Ok(None);
+    }
+    let backup = crate::backup::to_bytes(&client.catalogue_backup()?);
+    let (id, checksum) = (job.manifest.id, crc32c::crc32c(&backup));
+    let request = PlaceRequest::WriteCatalogue { id, backup };
+    job.snapshots.execute(request).map(|_| Some(checksum))
+}

@@ -1,0 +1,317 @@
+//! Writes the tables of a snapshot in rounds, because a node takes only so many lanes at once. The
+//! tables of one round share a point in time.
+//!
+//! A table that is not served, or whose round keeps failing, is tried alone at the end. So a sick
+//! table costs no other its snapshot.
+
+use std::ops::ControlFlow;
+use std::time::{Duration, Instant};
+
+use mneme_client::blocking::{Client, Node};
+use mneme_client::{ClusterStatus, TableMap, TableSummary};
+use mneme_proto::ids::TableId;
+use mneme_proto::snapshot::{PlaceRequest, StoredFile};
+use mneme_snapshot::limits::MANIFEST_BYTES_MAX;
+use mneme_snapshot::{Manifest, StoredTable};
+
+use super::{LeftOut, open};
+use crate::Progress;
+use crate::limits::{
+    MANIFEST_SHARD_BYTES_MAX, SNAPSHOT_ROUND_ATTEMPTS, SNAPSHOT_ROUND_LANES_HERE_MAX,
+    SNAPSHOT_ROUND_TABLES_MAX,
+};
+use crate::snapshots::create::comparable;
+use crate::snapshots::lanes::Lanes;
+use crate::snapshots::parallel::{OnProgress, Tally};
+use crate::snapshots::{Place, Snapshot, SnapshotError};
+
+/// The rounds of one snapshot, and what has become of its tables.
+pub(super) struct Rounds<'a> {
+    client: &'a Client,
+    options: &'a Snapshot,
+    base: Option<Manifest>,
+    status: &'a ClusterStatus,
+    /// The number of the next lane's files.
+    next_file: u32,
+    /// The space that is left in the manifest.
+    room_bytes: usize,
+    done_rows: u64,
+    pub(super) taken: Vec<TableId>,
+    pub(super) left_out: Vec<(TableId, LeftOut)>,
+    pub(super) caches: Vec<String>,
+    pub(super) warnings: Vec<String>,
+    pub(super) points: u32,
+    /// The longest time that a round took to fix its point.
+    pub(super) begin_time: Duration,
+}
+
+/// A table with the nodes that serve it now.
+struct Served {
+    map: TableMap,
+    nodes: Vec<Node>,
+    /// The most that it adds to the manifest.
+    bytes: usize,
+}
+
+fn json_bytes(table: &StoredTable) -> usize {
+    serde_json::to_vec(table).map_or(0, |json| json.len())
+}
+
+/// Splits sorted tables into rounds of at most `most`. A tenant that fits one round gets one.
+fn split<T: Copy>(tables: &[T], most: usize, is_same_tenant: fn(&T, &T) -> bool) -> Vec<Vec<T>> {
+    let mut rounds = Vec::<Vec<T>>::new();
+    for part in tables
+        .chunk_by(is_same_tenant)
+        .flat_map(|own| own.chunks(most))
+    {
+        match rounds.last_mut() {
+            Some(last) if last.len() + part.len() <= most => last.extend(part),
+            _ => rounds.push(part.to_vec()),
+        }
+    }
+    rounds
+}
+
+impl<'a> Rounds<'a> {
+    pub(super) fn new(
+        client: &'a Client,
+        options: &'a Snapshot,
+        base: Option<Manifest>,
+        status: &'a ClusterStatus,
+    ) -> Self {
+        // The manifest must have room for the names of all tables that are left out.
+        let names = status.tables.iter().map(|t| t.spec.full_name().len() + 3);
+        Self {
+            client,
+            options,
+            base,
+            status,
+            next_file: 0,
+            room_bytes: (MANIFEST_BYTES_MAX * 63 / 64).saturating_sub(names.sum()),
+            done_rows: 0,
+            taken: Vec::new(),
+            left_out: Vec::new(),
+            caches: Vec::new(),
+            warnings: Vec::new(),
+            points: 0,
+            begin_time: Duration::ZERO,
+        }
+    }
+
+    /// Writes all tables that can be taken, and adds them to `manifest`.
+    ///
+    /// # Errors
+    /// The caller has interrupted it, or the place or the catalogue does not answer.
+    pub(super) fn write(
+        &mut self,
+        manifest: &mut Manifest,
+        progress: OnProgress<'_>,
+    ) -> Result<(), SnapshotError> {
+        let mut tables = Vec::from_iter(&self.status.tables);
+        tables.sort_by_key(|table| (&table.spec.tenant, &table.spec.name));
+        let most = match self.options.place {
+            Place::Directory(_) => SNAPSHOT_ROUND_LANES_HERE_MAX / self.status.nodes.len().max(1),
+            Place::Repository(_) => usize::MAX,
+        };
+        let most = most.clamp(1, SNAPSHOT_ROUND_TABLES_MAX);
+        let mut alone = Vec::new();
+        for round in split(&tables, most, |a, b| a.spec.tenant == b.spec.tenant) {
+            alone.extend(self.write_together(round, manifest, progress)?);
+        }
+        for table in alone {
+            if let Err(why) = self.write_alone(table, manifest, progress)? {
+                let (id, table) = (table.table, table.spec.full_name());
+                self.left_out.push((id, LeftOut { table, why }));
+            }
+        }
+        if !self.left_out.is_empty() {
+            // A table that was dropped meanwhile is not missed.
+            let listed = self.client.list_tables()?;
+            (self.left_out).retain(|(id, _)| listed.iter().any(|table| table.table == *id));
+        }
+        (manifest.tables).sort_by_cached_key(|table| table.spec.full_name());
+        Ok(())
+    }
+
+    /// Writes one round, and returns those of its tables that it has not taken.
+    fn write_together(
+        &mut self,
+        mut round: Vec<&'a TableSummary>,
+        manifest: &mut Manifest,
+        progress: OnProgress<'_>,
+    ) -> Result<Vec<&'a TableSummary>, SnapshotError> {
+        let mut rest = Vec::new();
+        for _ in 0..SNAPSHOT_ROUND_ATTEMPTS {
+            let (mut served, mut room_bytes) = (Vec::new(), self.room_bytes);
+            for table in std::mem::take(&mut round) {
+                self.show(0, progress)?;
+                match self.look_up(table, room_bytes) {
+                    Ok(None) => {}
+                    Ok(Some(found)) => {
+                        room_bytes -= found.bytes;
+                        served.push(found);
+                        round.push(table);
+                    }
+                    Err(_) => rest.push(table),
+                }
+            }
+            match self.attempt(&served, true, manifest, progress) {
+                Ok(()) => return Ok(rest),
+                Err(error) => drop(self.blame_tables(error, manifest)?),
+            }
+        }
+        rest.append(&mut round);
+        Ok(rest)
+    }
+
+    /// Writes one table, or else says why that has failed. The second attempt does without the
+    /// base, whose files may be damaged.
+    fn write_alone(
+        &mut self,
+        table: &TableSummary,
+        manifest: &mut Manifest,
+        progress: OnProgress<'_>,
+    ) -> Result<Result<(), String>, SnapshotError> {
+        let mut outcome = Ok(());
+        for with_base in [true, false] {
+            self.show(0, progress)?;
+            let served = match self.look_up(table, self.room_bytes) {
+                Ok(served) => Vec::from_iter(served),
+                Err(error) => return Ok(Err(error.to_string())),
+            };
+            match self.attempt(&served, with_base, manifest, progress) {
+                Ok(()) => {
+                    if let (Err(why), Some(_)) = (outcome, &self.base) {
+                        let name = table.spec.full_name();
+                        (self.warnings).push(format!("table '{name}' was written in full: {why}"));
+                    }
+                    return Ok(Ok(()));
+                }
+                Err(error) => outcome = Err(self.blame_tables(error, manifest)?),
+            }
+        }
+        Ok(outcome)
+    }
+
+    /// Finds the nodes that serve a table. Returns `None` for a cache.
+    fn look_up(
+        &mut self,
+        table: &TableSummary,
+        room_bytes: usize,
+    ) -> Result<Option<Served>, SnapshotError> {
+        let name = table.spec.full_name();
+        let table = self.client.table(&name)?;
+        if table.map().options.cache_layout.is_some() {
+            self.caches.push(name);
+            return Ok(None);
+        }
+        let served = table.serving_nodes();
+        table.check_restored()?;
+        let (map, nodes) = served?;
+        let shards_bytes = map.spec.shards as usize * MANIFEST_SHARD_BYTES_MAX;
+        let bytes = json_bytes(&StoredTable::of(&map)) + shards_bytes;
+        if bytes > room_bytes {
+            let why = "the snapshot has no room for more shards: take one of this table by name";
+            return Err(SnapshotError::Options(why.into()));
+        }
+        Ok(Some(Served { map, nodes, bytes }))
+    }
+
+    /// Returns the text of an error that may concern only some tables. It returns the error itself
+    /// if it would meet every table, each after a long wait.
+    fn blame_tables(
+        &self,
+        error: SnapshotError,
+        manifest: &Manifest,
+    ) -> Result<String, SnapshotError> {
+        let snapshots = open(self.options, self.client)?;
+        let read = |turn| {
+            let file = StoredFile::Manifest(manifest.name.clone());
+            let (offset, bytes) = (0, 1);
+            let request = PlaceRequest::Read {
+                file,
+                offset,
+                bytes,
+            };
+            snapshots.execute_at(turn, request).is_ok()
+        };
+        // The first node may be the one that has failed.
+        let is_interrupted = matches!(error.root(), SnapshotError::Interrupted);
+        match is_interrupted || !(0..snapshots.executors().min(2)).any(read) {
+            true => Err(error),
+            false => Ok(error.to_string()),
+        }
+    }
+
+    /// Shows the progress, with `rows` of the current round.
+    fn show(&self, rows: u64, progress: OnProgress<'_>) -> Result<(), SnapshotError> {
+        let total_rows = self.status.tables.iter().map(|table| table.rows).sum();
+        let done_rows = (self.done_rows + rows).min(total_rows);
+        match progress(Progress {
+            done_rows,
+            total_rows,
+        }) {
+            ControlFlow::Continue(()) => Ok(()),
+            ControlFlow::Break(()) => Err(SnapshotError::Interrupted),
+        }
+    }
+
+    /// Takes tables at one point in time. The files of an attempt that fails go with the snapshot.
+    fn attempt(
+        &mut self,
+        served: &[Served],
+        with_base: bool,
+        manifest: &mut Manifest,
+        progress: OnProgress<'_>,
+    ) -> Result<(), SnapshotError> {
+        if served.is_empty() {
+            return Ok(());
+        }
+        let snapshots = open(self.options, self.client)?;
+        let mut lanes = Lanes::new(self.client, manifest.id, self.options.deadline);
+        let (mut tables, mut warnings) = (Vec::new(), Vec::new());
+        for Served { map, nodes, .. } in served {
+            let table = StoredTable::of(map);
+            let has_it = |base: &&Manifest| base.table(&map.spec.full_name()).is_some();
+            let base = self.base.as_ref().filter(|_| with_base).filter(has_it);
+            let bases = base.map_or(Ok(&[][..]), |base| comparable(base, &table));
+            let bases = bases.map_err(|why| warnings.push(why)).unwrap_or_default();
+            let each = Lanes::per_node(&snapshots, served.len(), nodes.len());
+            lanes.add((tables.len(), map), nodes.clone(), each, bases);
+            tables.push(table);
+        }
+        self.next_file = lanes.number_files(self.next_file);
+        let began = Instant::now();
+        let written = lanes.begin().and_then(|rows| {
+            self.begin_time = self.begin_time.max(began.elapsed());
+            let tally = Tally::new(rows);
+            let show = || self.show(tally.progress().done_rows, progress);
+            tally.run((&[()], 1), show, |()| lanes.write(&snapshots, &tally))
+        });
+        lanes.end();
+        for (table, written) in written?.into_iter().flatten() {
+            tables[table].shards.extend(written.shards);
+            manifest.needs.extend(written.needs);
+            manifest.written_bytes += written.bytes;
+        }
+        let bytes = tables.iter().map(json_bytes).sum();
+        self.room_bytes = self.room_bytes.saturating_sub(bytes);
+        self.done_rows += tables.iter().map(StoredTable::rows).sum::<u64>();
+        self.points += 1;
+        self.taken.extend(lanes.table_ids());
+        self.warnings.extend(warnings);
+        manifest.tables.extend(tables);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tenant_that_fits_one_round_is_not_split() {
+        let rounds = split(b"abbcccddddde", 4, u8::eq);
+        assert_eq!(rounds, [&b"abb"[..], b"ccc", b"dddd", b"de"]);
+    }
+}

@@ -1,0 +1,74 @@
+//! Chooses the snapshot of a restore, and uses what a snapshot of all tables has beside them.
+
+use mneme_client::blocking::Client;
+use mneme_proto::snapshot::StoredFile;
+use mneme_snapshot::{Files, Manifest};
+
+use super::Restore;
+use crate::snapshots::{SnapshotError, Snapshots};
+
+impl Restore {
+    /// Reads the manifest of the snapshot that is meant.
+    pub(super) fn manifest(
+        &self,
+        client: &Client,
+        snapshots: &Snapshots,
+    ) -> Result<Manifest, SnapshotError> {
+        let renamed = self.names.iter().filter_map(|(old, _)| old.clone());
+        let needed = Vec::from_iter(self.tables.iter().cloned().chain(renamed));
+        let why = match (self.all, self.from.name.as_deref()) {
+            (false, name) => return snapshots.manifest(name, &needed),
+            _ if !self.tables.is_empty() || !self.names.is_empty() => {
+                "--all restores every table under its name: leave --table and --as out".into()
+            }
+            (true, None) => return snapshots.newest_of_all(client.name_unless_admin().as_deref()),
+            (true, Some(name)) => match snapshots.manifest(Some(name), &[])? {
+                manifest if manifest.all.is_some() => return Ok(manifest),
+                _ => format!(
+                    "snapshot {} was not taken with --all: leave that out",
+                    snapshots.reference(name)
+                ),
+            },
+        };
+        Err(SnapshotError::Options(why))
+    }
+
+    /// Fills a new cluster's catalogue from the snapshot, if that is asked for. Returns whether it
+    /// has, and warnings about what the restore does not bring back.
+    pub(super) fn begin_with_catalogue(
+        &self,
+        client: &Client,
+        snapshots: &Snapshots,
+        manifest: &Manifest,
+    ) -> Result<(bool, Vec<String>), SnapshotError> {
+        let Some(all) = manifest.all.as_ref().filter(|_| self.tables.is_empty()) else {
+            return Ok((false, Vec::new()));
+        };
+        let place = snapshots.place();
+        let mut warnings = Vec::from_iter(all.left_out.iter().map(|table| {
+            format!(
+                "the snapshot lacks table '{table}': `mneme snapshot restore {place} --table \
+                 {table}` restores the newest that has it"
+            )
+        }));
+        let why = if client.name_unless_admin().is_some() {
+            return Ok((false, warnings));
+        } else if !self.all {
+            "that takes --all, in a cluster that has never had a table"
+        } else if let Some(bytes) = manifest.read_catalogue(snapshots)? {
+            let file = snapshots.path(&StoredFile::Catalogue(manifest.id));
+            let backup = crate::backup::from_bytes(&bytes);
+            let backup = backup.map_err(|cause| mneme_snapshot::Error::Io { file, cause })?;
+            if client.fill_catalogue(backup)? {
+                return Ok((true, warnings));
+            }
+            "this cluster has had tables, and keeps its own"
+        } else {
+            "the snapshot has no backup of the catalogue"
+        };
+        warnings.push(format!(
+            "tenants, quotas and grants were not restored: {why}"
+        ));
+        Ok((false, warnings))
+    }
+}

@@ -1,0 +1,77 @@
+//! What the catalogue records of snapshots, and the use of its backup in a new cluster.
+
+use std::time::Instant;
+
+use mneme_proto::backup::{BackupStage, CatalogueBackup, LastSnapshot, SnapshotNote};
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
+use mneme_proto::ids::TableId;
+use mneme_proto::refusal::Refusal;
+
+use crate::client::Client;
+use crate::cluster::unexpected;
+use crate::error::ClientError;
+use crate::table::Table;
+
+impl Client {
+    /// Tells the catalogue of a snapshot that was begun at `began`. The snapshot does not depend on
+    /// that, so a failure is only logged.
+    pub(crate) async fn note_snapshot(
+        &self,
+        began: Instant,
+        tables: Vec<TableId>,
+        backup: Option<BackupStage>,
+    ) {
+        let request = CatalogueRequest::NoteSnapshot(SnapshotNote {
+            age_ms: began.elapsed().as_millis() as u64,
+            tables,
+            backup,
+        });
+        let cluster = self.cluster();
+        match cluster.ask(request, cluster.deadline(None)).await {
+            Ok(_) | Err(ClientError::Refused(Refusal::Version { .. })) => {}
+            Err(error) => tracing::warn!(%error, "`table describe` may not show this snapshot"),
+        }
+    }
+
+    /// Fills the catalogue from a backup if it has never had a table. Returns whether it has.
+    pub(crate) async fn fill_catalogue(
+        &self,
+        backup: CatalogueBackup,
+    ) -> Result<bool, ClientError> {
+        let cluster = self.cluster();
+        let ask = |request| cluster.ask(request, cluster.deadline(None));
+        // This is refused while nodes await a rebuild, which only an operator may begin.
+        ask(CatalogueRequest::Backup).await?;
+        match ask(CatalogueRequest::Hello).await? {
+            CatalogueResponse::Hello { young: true, .. } => {}
+            CatalogueResponse::Hello { .. } => return Ok(false),
+            other => return Err(unexpected(&other)),
+        }
+        let request = CatalogueRequest::RebuildFrom {
+            dry_run: false,
+            sure: false,
+            backup: Box::new(backup),
+        };
+        match ask(request).await? {
+            CatalogueResponse::Rebuilt(plan) => Ok(plan.done.is_some()),
+            other => Err(unexpected(&other)),
+        }
+    }
+}
+
+impl Table {
+    /// When the table's newest complete snapshot was begun, whoever took it and wherever it lies.
+    ///
+    /// # Errors
+    /// [`ClientError::Refused`] if the table was dropped; [`ClientError::Catalogue`].
+    pub async fn last_snapshot(&self) -> Result<LastSnapshot, ClientError> {
+        let (cluster, table) = (self.cluster(), TableRef::Id(self.id()));
+        let request = CatalogueRequest::LastSnapshot { table };
+        match cluster.ask(request, cluster.deadline(None)).await {
+            Ok(CatalogueResponse::LastSnapshot(last)) => Ok(last),
+            Ok(other) => Err(unexpected(&other)),
+            Err(ClientError::Refused(Refusal::Version { .. })) => Ok(LastSnapshot::Unknown),
+            Err(error) => Err(error),
+        }
+    }
+}

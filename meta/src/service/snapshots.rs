@@ -1,0 +1,94 @@
+//! Records the snapshots that clients report, and tells their ages.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use mneme_net::Role;
+use mneme_proto::backup::{BackupStage, LastSnapshot, SnapshotNote};
+use mneme_proto::control::{CatalogueResponse, TableRef};
+use mneme_proto::ids::TableId;
+use mneme_proto::refusal::Refusal;
+
+use crate::metrics::TableSnapshot;
+use crate::service::access;
+use crate::service::answer::{Answer, done};
+use crate::service::caller::Caller;
+use crate::service::member::Member;
+use crate::state::State;
+use crate::state::command::{Command, Outcome};
+use crate::state::snapshots::NotedSnapshot;
+
+fn now_ms() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    since.unwrap_or_default().as_millis() as u64
+}
+
+/// The tables among `ids` that exist and that `peer` may read, each once and in order.
+fn readable(mut ids: Vec<TableId>, peer: &Caller, state: &State) -> Vec<TableId> {
+    ids.sort_unstable();
+    let tables = state.tables().filter(|t| ids.binary_search(&t.id).is_ok());
+    let tables = tables.filter(|table| access::may_read(peer, table, state));
+    tables.map(|table| table.id).collect()
+}
+
+impl Member {
+    /// Answers `NoteSnapshot`. The answer is the same whatever tables it names (I-13).
+    pub(super) async fn note_snapshot(&self, peer: &Caller, note: SnapshotNote) -> Answer {
+        let noted = self.view.read(|state| {
+            let stage = |stage| match stage {
+                BackupStage::Complete(ids) => BackupStage::Complete(readable(ids, peer, state)),
+                BackupStage::Begun => BackupStage::Begun,
+            };
+            let noted = NotedSnapshot {
+                begun_ms: now_ms().saturating_sub(note.age_ms),
+                tables: readable(note.tables, peer, state),
+                backup: note.backup.filter(|_| peer.role == Role::Admin).map(stage),
+            };
+            let says_anything = !noted.tables.is_empty() || noted.backup.is_some();
+            let takes_snapshots = matches!(peer.role, Role::Admin | Role::Client);
+            (state.has_second_version() && says_anything && takes_snapshots).then_some(noted)
+        });
+        done(match noted {
+            Some(noted) => self.write(Command::NoteSnapshot(noted)).await?,
+            None => Outcome::Done {
+                revision: self.view.revision(),
+            },
+        })
+    }
+
+    /// Answers `LastSnapshot`.
+    pub(super) fn last_snapshot(&self, table: &TableRef) -> Answer {
+        let last = self.view.read(|state| {
+            let begun_ms = state.snapshot_times().tables.get(&state.table(table)?.id);
+            Ok::<_, Refusal>(match begun_ms {
+                Some(&begun_ms) => LastSnapshot::Taken {
+                    begun_ms,
+                    age_ms: now_ms().saturating_sub(begun_ms),
+                },
+                None if state.has_second_version() => LastSnapshot::Never,
+                None => LastSnapshot::Unknown,
+            })
+        })?;
+        Ok(CatalogueResponse::LastSnapshot(last))
+    }
+
+    /// Sets the metrics about snapshots. Only the leader has them, since there is a series for each
+    /// table.
+    pub(super) fn sample_snapshots(&self) {
+        if !self.leads() {
+            return self.metrics.set_snapshots(None, &[]);
+        }
+        let now_ms = now_ms();
+        let age_s = |then_ms: u64| now_ms.saturating_sub(then_ms) / 1000;
+        let (backup_age_s, tables) = self.view.read(|state| {
+            let times = state.snapshot_times();
+            let tables = state.tables().map(|table| TableSnapshot {
+                tenant: table.spec.tenant.clone(),
+                table: table.spec.name.clone(),
+                age_s: times.tables.get(&table.id).copied().map(age_s),
+                is_left_out: times.left_out.binary_search(&table.id).is_ok(),
+            });
+            (times.backup_ms.map(age_s), Vec::from_iter(tables))
+        });
+        self.metrics.set_snapshots(backup_age_s, &tables);
+    }
+}

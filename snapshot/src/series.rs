@@ -1,0 +1,113 @@
+//! Snapshots of all tables. Their tables change from one to the next, so they form a series by who
+//! took them, and of which cluster. Each may have a backup of the catalogue beside it.
+
+use std::collections::BTreeMap;
+
+use mneme_proto::snapshot::{SnapshotId, StoredFile};
+use serde::{Deserialize, Serialize};
+
+use crate::Error;
+use crate::limits::MANIFEST_BYTES_MAX;
+use crate::manifest::Manifest;
+use crate::read::Files;
+use crate::store::{Store, name_of};
+
+/// What the manifest of a snapshot of all tables says beyond them. Release 0.3.0 ignores it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Coverage {
+    /// The cluster's id. A new cluster begins a new series, so that its backups never displace
+    /// those from which it is yet to be restored.
+    pub cluster: String,
+    /// The client that took it, as `TENANT/NAME`; `None` for the role `admin`.
+    pub client: Option<String>,
+    /// The tenant in which that caller's bare names are.
+    pub tenant: String,
+    /// The tables that existed and could not be taken, as `TENANT/TABLE`.
+    pub left_out: Vec<String>,
+    /// The CRC32C of the backup of the catalogue, if there is one.
+    pub catalogue: Option<u32>,
+}
+
+impl Coverage {
+    /// Whether both are of one series.
+    #[must_use]
+    pub fn continues(&self, other: &Self) -> bool {
+        (&self.cluster, &self.client) == (&other.cluster, &other.client)
+    }
+}
+
+impl Manifest {
+    /// Whether `prune` counts both snapshots together.
+    pub(crate) fn is_in_series_of(&self, other: &Self) -> bool {
+        match (&self.all, &other.all) {
+            (Some(own), Some(other)) => own.continues(other),
+            (None, None) => self.has_tables_like(other),
+            _ => false,
+        }
+    }
+
+    /// Reads and checks the snapshot's backup of the catalogue, if it has one.
+    ///
+    /// # Errors
+    /// [`Error::Damaged`], or the error of `files`.
+    pub fn read_catalogue<F: Files>(&self, files: &F) -> Result<Option<Vec<u8>>, F::Error> {
+        let Some(checksum) = self.all.as_ref().and_then(|all| all.catalogue) else {
+            return Ok(None);
+        };
+        let file = StoredFile::Catalogue(self.id);
+        let why = match files.read(&file, 0, MANIFEST_BYTES_MAX as u64)? {
+            Some(bytes) if crc32c::crc32c(&bytes) == checksum => return Ok(Some(bytes)),
+            Some(_) => "it fails its checksum",
+            None => "it is missing",
+        };
+        Err(Error::damaged(files.path(&file), why).into())
+    }
+}
+
+impl Store {
+    /// Writes the backup of the catalogue for a snapshot that has been begun.
+    pub(crate) fn write_catalogue(&self, id: SnapshotId, backup: &[u8]) -> Result<(), Error> {
+        self.announced(id)?;
+        self.put(&name_of(&StoredFile::Catalogue(id))?, backup, true)
+    }
+}
+
+/// The snapshots of one series that can go, the newest first. `series` has the oldest first.
+///
+/// The newest `keep` intact snapshots stay. A table that one of these has left out keeps its own
+/// newest `keep`, so a table that is lost for long does not lose its last snapshots too.
+/// `is_intact` is asked only about snapshots that stay, and about none if there are at most `keep`.
+///
+/// # Errors
+/// That of `is_intact`.
+pub fn surplus<'a, E>(
+    mut series: Vec<&'a Manifest>,
+    keep: usize,
+    mut is_intact: impl FnMut(&Manifest) -> Result<bool, E>,
+) -> Result<Vec<&'a Manifest>, E> {
+    let names = |of: &Manifest| Vec::from_iter(of.tables.iter().map(|t| t.spec.full_name()));
+    let (mut wanted, mut lacking, mut copies) = (keep, Vec::new(), BTreeMap::new());
+    let mut surplus = Vec::new();
+    while series.len() > wanted
+        && let Some(newest) = series.pop()
+    {
+        let has = names(newest);
+        let is_short = |name: &&String| copies.get(*name).is_none_or(|count| *count < keep);
+        if wanted == 0 && !lacking.iter().filter(is_short).any(|n| has.contains(n)) {
+            surplus.push(newest);
+            continue;
+        }
+        if wanted > 0 {
+            lacking.extend(newest.all.iter().flat_map(|all| all.left_out.clone()));
+            lacking.sort_unstable();
+            lacking.dedup();
+        }
+        if is_intact(newest)? {
+            wanted = wanted.saturating_sub(1);
+            for name in has {
+                *copies.entry(name).or_insert(0_usize) += 1;
+            }
+        }
+    }
+    Ok(surplus)
+}

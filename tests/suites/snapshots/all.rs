@@ -1,0 +1,224 @@
+//! Snapshots of all tables, their pruning, and the ages that the catalogue records.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use mneme_client::LastSnapshot;
+use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::snapshot::{PlaceRequest, SnapshotId, StoredFile};
+use mneme_tests::http::{series, total};
+use mneme_tests::wait::wait_for;
+use mneme_tests::{Mneme, Trio};
+use serde_json::{Value, json};
+
+use super::*;
+
+const SMALL: &str = "--kind hashed --dtype f32 --dim 2 --optimizer adagrad --shards 1";
+
+fn words(line: &str) -> Vec<&str> {
+    line.split_whitespace().collect()
+}
+
+fn names(fleet: &Fleet) -> Vec<String> {
+    let listed = fleet.ok("snapshot list shared");
+    let name = |info: &Value| info["name"].as_str().unwrap().to_owned();
+    listed.as_array().unwrap().iter().map(name).collect()
+}
+
+/// The data files of a place that have this extension.
+fn files(place: &std::path::Path, extension: &str) -> Vec<PathBuf> {
+    let all = std::fs::read_dir(place.join("data")).unwrap();
+    let all = all.map(|entry| entry.unwrap().path());
+    all.filter(|path| path.extension().is_some_and(|own| own == extension))
+        .collect()
+}
+
+#[test]
+fn a_series_goes_on_while_tables_come_go_and_fall_sick() {
+    let fleet = cluster(&[256; 2]);
+    let client = fleet.client();
+    let nightly = |name: &str| {
+        format!("snapshot create --all --to shared --since latest --keep 2 --name {name}")
+    };
+    assert_eq!(fleet.ok(&nightly("empty"))["catalogue"], true);
+    for name in ["t", "red/t", "gone"] {
+        fleet.ok(&format!("table create {name} {SMALL}"));
+        train(&client, name, 0..10, 1);
+    }
+    fleet.ok("cache create hot --bytes 8MiB");
+    assert_eq!(
+        client.table("t").unwrap().last_snapshot().unwrap(),
+        LastSnapshot::Never
+    );
+    fleet.ok("snapshot create gone --to shared --name by-hand");
+    let last = client.table("gone").unwrap().last_snapshot().unwrap();
+    assert!(matches!(last, LastSnapshot::Taken { .. }), "{last:?}");
+    let first = fleet.ok(&nightly("a"));
+    assert_eq!(first["tables"], json!(["gone", "t", "red/t"]));
+    assert_eq!(first["caches"], json!(["default/hot"]));
+
+    fleet.ok("table drop gone");
+    fleet.ok(&format!("table create new {SMALL}"));
+    train(&client, "new", 0..3, 1);
+    let second = fleet.ok(&nightly("b"));
+    assert_eq!(
+        (&second["since"], &second["written_rows"]),
+        (&json!("a"), &json!(3))
+    );
+    assert_eq!(names(&fleet), ["by-hand", "a", "b"]);
+    fleet.refused("snapshot restore shared --table t", &["default/t, red/t"]);
+
+    // A table that is left out keeps its snapshots for as long as that lasts.
+    fleet.ok("table set new --opt restoring=true");
+    for name in ["c", "d", "e"] {
+        let line = nightly(name);
+        let failed = fleet.mneme().run(&words(&line));
+        assert!(
+            failed.code == 1 && failed.stderr.contains("it lacks default/new"),
+            "{failed:?}"
+        );
+    }
+    assert_eq!(names(&fleet), ["by-hand", "b", "d", "e"]);
+    assert_eq!(
+        fleet.ok("snapshot prune shared --keep 1")["removed"],
+        json!(["d"])
+    );
+    assert_eq!(files(&fleet.path("shared"), "catalogue").len(), 2);
+    assert_eq!(
+        fleet.ok("snapshot restore shared --table new --replace")["name"],
+        "b"
+    );
+
+    // The next snapshot would share this damage.
+    for file in files(&fleet.path("shared"), "rows") {
+        let mut bytes = std::fs::read(&file).unwrap();
+        *bytes.last_mut().unwrap() ^= 1;
+        std::fs::write(file, bytes).unwrap();
+    }
+    assert_eq!(fleet.ok(&nightly("f"))["since"], Value::Null);
+    fleet.ok("snapshot restore shared --table red/t --as copy");
+    assert_eq!(contents(&client, "copy"), contents(&client, "red/t"));
+}
+
+/// The metrics of the member that leads and hears this many voters, and its index.
+fn leader(fleet: &mut Fleet, members: &[usize], answering: f64) -> (usize, String) {
+    wait_for(Duration::from_secs(30), "a leader", || {
+        let mut all = members.iter().map(|&at| (at, fleet.member(at).metrics()));
+        all.find(|(_, text)| total(text, "mneme_catalogue_voters_answering") == answering)
+    })
+}
+
+#[test]
+fn the_next_leader_knows_the_ages_and_who_is_missing() {
+    let mut fleet = Fleet::with_three_members(&[256]);
+    fleet.ok(&format!("table create lost {SMALL} --durability memory"));
+    fleet.ok(&format!("table create t {SMALL}"));
+    train(&fleet.client(), "lost", 0..3, 1);
+    fleet.restart(0).line("ready");
+    let (first, before) = leader(&mut fleet, &[0, 1, 2], 3.0);
+    assert!(!before.contains("_age_seconds{"), "{before}");
+    let failed = fleet
+        .mneme()
+        .run(&words("snapshot create --all --to ./all --json"));
+    assert_eq!(failed.code, 1, "{failed:?}");
+    assert_eq!(failed.json()["left_out"][0]["table"], "default/lost");
+    let taken = fleet.ok("table describe t")["last_snapshot_ms"].clone();
+
+    fleet.member(first).kill();
+    let (_, after) = leader(&mut fleet, &[(first + 1) % 3, (first + 2) % 3], 2.0);
+    let of = |metric, table| {
+        let name = format!(r#"mneme_catalogue_{metric}{{tenant="default",table="{table}"}}"#);
+        series(&after, &name).is_some()
+    };
+    assert!(of("snapshot_age_seconds", "t") && !of("snapshot_age_seconds", "lost"));
+    assert!(of("backup_left_out", "lost") && !of("backup_left_out", "t"));
+    assert!(
+        after.contains("\nmneme_catalogue_backup_age_seconds"),
+        "{after}"
+    );
+    assert_eq!(series(&after, "mneme_catalogue_voters"), Some(3.0));
+    assert!(taken.is_u64() && fleet.ok("table describe t")["last_snapshot_ms"] == taken);
+    assert_eq!(
+        fleet.ok("table describe lost").get("last_snapshot_age_s"),
+        Some(&Value::Null)
+    );
+}
+
+#[test]
+fn more_tables_than_a_node_has_lanes_are_taken_in_rounds() {
+    let fleet = cluster(&[256]);
+    let client = fleet.client();
+    fleet.ok(&format!("table create t {SMALL} --durability memory"));
+    let mut spec = (*client.table("t").unwrap().spec()).clone();
+    for number in 0..260 {
+        spec.name = format!("t{number}");
+        client.create_table(spec.clone()).unwrap();
+    }
+    for name in ["t", "t99"] {
+        train(&client, name, 0..name.len() as u64, 1);
+    }
+    let created = fleet.ok("snapshot create --all --to shared --keep 1");
+    assert_eq!(
+        (&created["points"], &created["rows"]),
+        (&json!(5), &json!(4))
+    );
+    fleet.ok("snapshot restore shared --table t99 --as copy");
+    assert_eq!(contents(&client, "copy"), contents(&client, "t99"));
+}
+
+/// I-13
+#[test]
+fn a_client_takes_what_it_may_read_and_never_the_catalogue() {
+    let trio = Trio::start();
+    let config = trio.principal("ann");
+    let (admin, ann) = (trio.mneme(), Mneme::on(&config));
+    let folder = trio.folder().join("shared");
+    std::fs::create_dir(&folder).unwrap();
+    for line in [
+        &format!("repository add shared {}", folder.display()),
+        &format!("table create t {SMALL}"),
+        &format!("table create secret {SMALL}"),
+        "grant t ann read",
+        "repository grant shared ann admin",
+        "snapshot create --all --to shared --name whole",
+    ] {
+        admin.ok(&words(line));
+    }
+    let own = ann.json(&words(
+        "snapshot create --all --to shared --since latest --keep 1",
+    ));
+    assert_eq!(
+        (&own["tables"], &own["catalogue"]),
+        (&json!(["t"]), &json!(false))
+    );
+    assert_eq!(
+        (&own["since"], &own["pruned"]["removed"]),
+        (&Value::Null, &json!([]))
+    );
+    ann.ok(&words("snapshot verify shared@whole"));
+
+    let backup = files(&folder, "catalogue").remove(0);
+    let id = SnapshotId::parse(&backup.file_name().unwrap().to_str().unwrap()[..16]).unwrap();
+    let client = Client::connect(mneme_client::ClientConfig::load(&config).unwrap()).unwrap();
+    let read = PlaceRequest::Read {
+        file: StoredFile::Catalogue(id),
+        offset: 0,
+        bytes: 100,
+    };
+    for request in [read, PlaceRequest::WriteCatalogue { id, backup: vec![] }] {
+        let (node, name) = (&client.live_nodes().unwrap()[0], "shared".into());
+        let asked = [(node, NodeRequest::Repository { name, request })];
+        let answer = client.ask_nodes(&asked, Duration::from_secs(30)).unwrap();
+        let answer: &Result<NodeResponse, _> = &answer[0];
+        assert!(
+            format!("{answer:?}").contains("PermissionDenied"),
+            "{answer:?}"
+        );
+    }
+    std::fs::write(&backup, "damaged").unwrap();
+    admin.refused(
+        1,
+        &words("snapshot verify shared@whole"),
+        &["catalogue is damaged"],
+    );
+}
