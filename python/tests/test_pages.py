@@ -162,7 +162,8 @@ def all_that_a_cluster_holds(terminal: Terminal) -> dict[str, object]:
         printed(f"export {table} rows.npz {'' if table == 'blue/live' else '--state'}")
         with np.load(terminal.directory / "rows.npz") as arrays:
             order = np.argsort(arrays["keys"]) if "keys" in arrays else slice(None)
-            found[f"rows of {table}"] = {name: arrays[name][order].tobytes() for name in arrays}
+            by_row = (name for name in arrays if len(arrays[name]) == described["rows"])
+            found[f"rows of {table}"] = {name: arrays[name][order].tobytes() for name in by_row}
     return found
 
 

@@ -31,13 +31,15 @@ mod restore;
 mod series;
 mod stored;
 
-pub use create::all::{CreatedAll, LeftOut, SnapshotAll};
+pub use create::all::SnapshotAll;
 pub use create::{PendingSnapshot, Snapshot};
 pub use delta::{DeltaExport, DeltaExported};
 pub use error::SnapshotError;
 pub use mneme_proto::snapshot::{Removed, SnapshotInfo, SnapshotState};
 pub use place::{Place, SnapshotRef};
-pub use reports::{Created, Restored, RestoredTable, Verified, list_text, removed_text};
+pub use reports::{
+    Created, CreatedAll, LeftOut, Restored, RestoredTable, Verified, list_text, removed_text,
+};
 pub use restore::Restore;
 pub use stored::{Snapshots, add_repository, add_shared_repository};
 

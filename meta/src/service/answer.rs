@@ -11,7 +11,7 @@ use mneme_net::{Principal, Role};
 use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, ClusterStatus, CopyRemoval, NodeStatus, TableRef,
 };
-use mneme_proto::ids::TableId;
+use mneme_proto::ids::{NodeId, TableId};
 use mneme_proto::refusal::Refusal;
 use ring::digest::{Context, SHA256};
 
@@ -258,9 +258,7 @@ impl Member {
             Ask::Report { .. } | Ask::ReportPositions { .. } | Ask::RemoveCopies { .. } => {
                 self.report(request).await
             }
-            Ask::NodeState { node } => Ok(CatalogueResponse::NodeState(
-                self.view.read(|state| state.node_state(node)),
-            )),
+            Ask::NodeState { node } => Ok(self.node_state(node)),
             Ask::TakeGenerations {
                 node,
                 incarnation,
@@ -429,6 +427,10 @@ impl Member {
         let outcome = self.write(command).await?;
         self.hasten_promotions();
         done(outcome)
+    }
+
+    fn node_state(&self, node: NodeId) -> CatalogueResponse {
+        CatalogueResponse::NodeState(self.view.read(|state| state.node_state(node)))
     }
 
     fn list_copies(&self, peer: &Caller) -> CatalogueResponse {

@@ -166,15 +166,11 @@ impl State {
             Command::AbandonTable { table } => self.abandon_table(table),
             Command::DropTable { table } => self.drop_table(&table),
             Command::ResetTable { table, moves } => self.reset_table(&table, &moves),
-            Command::BeginLoad { table, stand_ins } => self.begin_load(&table, &stand_ins),
-            Command::Publish {
-                table,
-                generation,
-                replicas,
-                keep_mutable,
-            } => self.publish(table, generation, replicas, keep_mutable),
-            Command::RestoreMutable { table } => self.restore_mutable(&table),
-            Command::ReleaseMutable { table } => self.release_mutable(&table),
+            Command::BeginLoad { .. }
+            | Command::Publish { .. }
+            | Command::RestoreMutable { .. }
+            | Command::ReleaseMutable { .. }
+            | Command::ReleasePrevious { .. } => self.decide_for_version(command),
             Command::SetTable { table, options } => self.set_table(&table, &options),
             Command::Grant {
                 table,
@@ -190,7 +186,6 @@ impl State {
             Command::Promote(promotions) => Ok(self.promote(&promotions)),
             Command::RemoveCopies { by, table, copies } => self.remove_copies(by, table, &copies),
             Command::MoveShards { table, moves } => self.move_shards(table, &moves),
-            Command::ReleasePrevious { table } => self.release_previous(&table),
             Command::StartMoves(plans) => Ok(self.start_moves(&plans)),
             Command::FinishMoves { by, table, moves } => self.finish_moves(by, table, &moves),
             Command::CancelMoves(moves) => Ok(self.cancel_moves(&moves)),
@@ -216,6 +211,23 @@ impl State {
             | Command::Diagnose(_)
             | Command::NodeDied { .. }
             | Command::NodeReturned { .. } => self.decide_for_node(command),
+        }
+    }
+
+    /// Applies a command about the versions of a table.
+    fn decide_for_version(&mut self, command: Command) -> Result<Outcome, Refusal> {
+        match command {
+            Command::BeginLoad { table, stand_ins } => self.begin_load(&table, &stand_ins),
+            Command::Publish {
+                table,
+                generation,
+                replicas,
+                keep_mutable,
+            } => self.publish(table, generation, replicas, keep_mutable),
+            Command::RestoreMutable { table } => self.restore_mutable(&table),
+            Command::ReleaseMutable { table } => self.release_mutable(&table),
+            Command::ReleasePrevious { table } => self.release_previous(&table),
+            other => self.decide(other),
         }
     }
 

@@ -254,11 +254,9 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
     },
     CatalogueRequest::Health => CatalogueRequest::Health,
     CatalogueRequest::NoteExport { .. } => CatalogueRequest::NoteExport { table: of.table.clone() },
-    CatalogueRequest::NoteSnapshot(_) => CatalogueRequest::NoteSnapshot(SnapshotNote {
-        age_ms: 0,
-        tables: vec![of.id],
-        backup: None,
-    }),
+    CatalogueRequest::NoteSnapshot(_) => CatalogueRequest::NoteSnapshot(
+        SnapshotNote { age_ms: 0, tables: vec![of.id], backup: None },
+    ),
     CatalogueRequest::LastSnapshot { .. } => CatalogueRequest::LastSnapshot {
         table: of.table.clone(),
     },

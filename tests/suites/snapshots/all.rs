@@ -89,13 +89,22 @@ fn a_series_goes_on_while_tables_come_go_and_fall_sick() {
         "b"
     );
 
-    // The next snapshot would share this damage.
-    for file in files(&fleet.path("shared"), "rows") {
-        let mut bytes = std::fs::read(&file).unwrap();
-        *bytes.last_mut().unwrap() ^= 1;
-        std::fs::write(file, bytes).unwrap();
-    }
-    assert_eq!(fleet.ok(&nightly("f"))["since"], Value::Null);
+    // A writer notices damage in the last chunk of a file. Only a verification finds it earlier.
+    fleet.ok("table create wide --kind dense --rows 600 --dtype f32 --dim 1024 --shards 1");
+    let damage = |least_bytes: usize| {
+        for file in files(&fleet.path("shared"), "rows") {
+            let mut bytes = std::fs::read(&file).unwrap();
+            if bytes.len() >= least_bytes {
+                bytes[20] ^= 1;
+                std::fs::write(file, bytes).unwrap();
+            }
+        }
+    };
+    damage(21);
+    let healed = fleet.ok(&nightly("f"));
+    assert_eq!(healed["written_rows"], healed["rows"]);
+    damage(2 << 20);
+    assert_eq!(fleet.ok(&nightly("g"))["since"], Value::Null);
     fleet.ok("snapshot restore shared --table red/t --as copy");
     assert_eq!(contents(&client, "copy"), contents(&client, "red/t"));
 }

@@ -3,7 +3,6 @@
 //! `rounds` writes the tables, and names those that it cannot take. They are committed as one
 //! ordinary snapshot, so every command, and release 0.3.0, reads it like any other.
 
-mod report;
 mod rounds;
 
 use std::num::NonZeroU32;
@@ -20,8 +19,7 @@ use mneme_snapshot::{Coverage, Manifest};
 use super::{Job, Snapshot, name_at};
 use crate::snapshots::lanes::Lanes;
 use crate::snapshots::parallel::{OnProgress, Tally};
-use crate::snapshots::{Place, SnapshotError, Snapshots};
-pub use report::{CreatedAll, LeftOut};
+use crate::snapshots::{CreatedAll, Place, SnapshotError, Snapshots};
 use rounds::Rounds;
 
 const NO_CATALOGUE_YET: &str = "the catalogue is not in the snapshot, and the ages of snapshots \

@@ -14,7 +14,7 @@ use mneme_proto::snapshot::{PlaceRequest, StoredFile};
 use mneme_snapshot::limits::MANIFEST_BYTES_MAX;
 use mneme_snapshot::{Manifest, StoredTable};
 
-use super::{LeftOut, open};
+use super::open;
 use crate::Progress;
 use crate::limits::{
     MANIFEST_SHARD_BYTES_MAX, SNAPSHOT_ROUND_ATTEMPTS, SNAPSHOT_ROUND_LANES_HERE_MAX,
@@ -23,7 +23,7 @@ use crate::limits::{
 use crate::snapshots::create::comparable;
 use crate::snapshots::lanes::Lanes;
 use crate::snapshots::parallel::{OnProgress, Tally};
-use crate::snapshots::{Place, Snapshot, SnapshotError};
+use crate::snapshots::{LeftOut, Place, Snapshot, SnapshotError};
 
 /// The rounds of one snapshot, and what has become of its tables.
 pub(super) struct Rounds<'a> {
