@@ -8,7 +8,7 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use crate::backup::CatalogueBackup;
+use crate::backup::{CatalogueBackup, LastSnapshot, SnapshotNote};
 use crate::grant::{Grant, Level};
 use crate::health::ClusterHealth;
 use crate::heartbeat::{Assignments, Roster, Vitals};
@@ -423,6 +423,10 @@ pub enum CatalogueRequest {
     SetReadOnly { repository: String, is: bool },
     /// The names of the read-only repositories that the principal may read.
     ListReadOnly,
+    /// Record a snapshot. The answer is `Done`.
+    NoteSnapshot(SnapshotNote),
+    /// When the table's newest snapshot was begun.
+    LastSnapshot { table: TableRef },
 }
 
 /// A table's sealed generations.
@@ -587,4 +591,6 @@ pub enum CatalogueResponse {
     Health(ClusterHealth),
     /// The answer to `ListReadOnly`.
     ReadOnly(Vec<String>),
+    /// The answer to `LastSnapshot`.
+    LastSnapshot(LastSnapshot),
 }

@@ -53,10 +53,7 @@ impl Snapshot {
                     error
                 });
             };
-            warnings.push(format!(
-                "the snapshot was taken again after this failure: {}",
-                reason(&error)
-            ));
+            warnings.push(warning(&error));
             wait(pause, progress)?;
         }
     }
@@ -78,7 +75,7 @@ fn follow(pending: PendingSnapshot, progress: OnProgress<'_>) -> Result<Created,
         })
 }
 
-fn wait(pause: Duration, progress: OnProgress<'_>) -> Result<(), SnapshotError> {
+pub(super) fn wait(pause: Duration, progress: OnProgress<'_>) -> Result<(), SnapshotError> {
     let began = Instant::now();
     while began.elapsed() < pause {
         let nothing = Progress {
@@ -94,7 +91,7 @@ fn wait(pause: Duration, progress: OnProgress<'_>) -> Result<(), SnapshotError> 
 }
 
 /// Whether another attempt may succeed. A node that is dead from the start is not waited for.
-fn passes(error: &SnapshotError, is_repeated: bool) -> bool {
+pub(super) fn passes(error: &SnapshotError, is_repeated: bool) -> bool {
     match (error.root(), error.refusal()) {
         (_, Some(Refusal::Snapshot { why })) => [TAKE_AGAIN, PUSHES_WAITED, LANE_FORGOTTEN]
             .iter()
@@ -121,9 +118,10 @@ fn passes(error: &SnapshotError, is_repeated: bool) -> bool {
     }
 }
 
-/// The cause of a failure, without its outcome and its advice.
-fn reason(error: &SnapshotError) -> String {
+/// Says why a snapshot was taken again, without the failure's outcome and advice.
+pub(super) fn warning(error: &SnapshotError) -> String {
     let cause = error.root().to_string();
     let bare = cause.strip_suffix(TAKE_AGAIN).unwrap_or(&cause);
-    bare.trim_end_matches([' ', ':']).to_owned()
+    let bare = bare.trim_end_matches([' ', ':']);
+    format!("the snapshot was taken again after this failure: {bare}")
 }

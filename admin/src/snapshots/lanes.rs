@@ -97,6 +97,22 @@ impl Lanes {
         }
     }
 
+    /// The tables, each once.
+    pub(super) fn table_ids(&self) -> Vec<TableId> {
+        let mut ids = Vec::from_iter(self.lanes.iter().map(|lane| lane.table.0));
+        ids.dedup();
+        ids
+    }
+
+    /// Numbers the files from `first`, because other lanes of the snapshot have written before.
+    /// Returns the next free number.
+    pub(super) fn number_files(&mut self, first: u32) -> u32 {
+        for (lane, number) in self.lanes.iter_mut().zip(first..) {
+            lane.file.lane = number;
+        }
+        first + self.lanes.len() as u32
+    }
+
     /// Sends a request for each of these lanes at once, and returns their answers in order.
     fn ask<'a>(
         &self,
@@ -179,7 +195,7 @@ impl Lanes {
     pub(super) fn uncompared(&self, written: &[(usize, Written)]) -> Option<String> {
         let mut shards = written.iter().flat_map(|(_, written)| &written.shards);
         shards.find_map(|new| {
-            let lane = self.lanes.get(new.file.lane as usize)?;
+            let lane = self.lanes.iter().find(|lane| lane.file == new.file)?;
             let base = lane.bases.iter().find(|base| base.shard == new.shard)?;
             let is_suspect = new.written_rows == new.rows && !lane.is_read.load(Ordering::Relaxed);
             (is_suspect && base.rows.min(new.rows) > ALWAYS_COMPARED_ROWS).then(|| {

@@ -30,14 +30,18 @@ mod place;
 mod reports;
 mod repositories;
 mod restore;
+mod series;
 mod stored;
 
+pub use create::all::SnapshotAll;
 pub use create::{PendingSnapshot, Snapshot};
 pub use delta::{DeltaExport, DeltaExported};
 pub use error::SnapshotError;
 pub use mneme_proto::snapshot::{Removed, SnapshotInfo, SnapshotState};
 pub use place::{Place, SnapshotRef};
-pub use reports::{Created, Restored, RestoredTable, Verified, list_text, removed_text};
+pub use reports::{
+    Created, CreatedAll, LeftOut, Restored, RestoredTable, Verified, list_text, removed_text,
+};
 pub use repositories::{
     AddedRepository, ListedRepository, NewRepository, add_repository, list_repositories,
 };

@@ -60,6 +60,66 @@ impl Created {
     }
 }
 
+/// A snapshot of all tables that was taken.
+#[derive(Debug, Clone, Serialize)]
+#[non_exhaustive]
+pub struct CreatedAll {
+    /// The snapshot. Tables of other tenants than the client's are listed as `TENANT/TABLE`.
+    #[serde(flatten)]
+    pub created: Created,
+    /// Whether it has a backup of the catalogue.
+    pub catalogue: bool,
+    /// The points in time at which its tables were taken.
+    pub points: u32,
+    /// The caches, which no snapshot holds, as `TENANT/TABLE`.
+    pub caches: Vec<String>,
+    /// The tables that could not be taken.
+    pub left_out: Vec<LeftOut>,
+    /// The older snapshots that were deleted for it.
+    pub pruned: Option<Removed>,
+    /// What else has failed: the backup of the catalogue, or the pruning.
+    pub faults: Vec<String>,
+}
+
+/// A table that a snapshot of all tables lacks.
+#[derive(Debug, Clone, Serialize)]
+#[non_exhaustive]
+pub struct LeftOut {
+    /// The table, as `TENANT/TABLE`.
+    pub table: String,
+    /// Why it could not be taken.
+    pub why: String,
+}
+
+impl CreatedAll {
+    /// The report as human-readable text.
+    #[must_use]
+    pub fn text(&self) -> String {
+        let mut lines = vec![self.created.text()];
+        if self.points > 1 {
+            lines.push(format!("taken at {} points in time", self.points));
+        }
+        if !self.caches.is_empty() {
+            lines.push(format!("without the caches {}", self.caches.join(", ")));
+        }
+        let left_out = self.left_out.iter();
+        lines.extend(left_out.map(|of| format!("left out {}: {}", of.table, of.why)));
+        let pruned = self.pruned.iter();
+        lines.extend(pruned.map(|removed| format!("verified; {}", removed_text(removed, false))));
+        lines.join("\n")
+    }
+
+    /// One line about what is missing or has failed.
+    pub(super) fn shortfall(&self) -> String {
+        let names = mneme_files::listed(self.left_out.iter().map(|of| of.table.as_str()));
+        let first = self.left_out.first();
+        let lack = first.map(|first| format!("it lacks {names}: {}", first.why));
+        let all = Vec::from_iter(lack.into_iter().chain(self.faults.iter().cloned()));
+        let snapshot = &self.created.snapshot;
+        format!("snapshot {snapshot} was taken, but {}", all.join("; "))
+    }
+}
+
 /// A snapshot that was restored.
 #[derive(Debug, Clone, Serialize)]
 #[non_exhaustive]
@@ -70,6 +130,9 @@ pub struct Restored {
     pub name: String,
     /// The tables that were restored.
     pub tables: Vec<RestoredTable>,
+    /// Whether the catalogue was filled from the snapshot's backup of it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub catalogue: bool,
     /// Where a table's tenant or settings differ from the snapshot's although no option asked for
     /// that, and which options remove restored rows.
     pub warnings: Vec<String>,
@@ -116,7 +179,16 @@ impl Restored {
             )
         };
         let warnings = self.warnings.iter().map(|why| format!("warning: {why}\n"));
-        self.tables.iter().map(line).chain(warnings).collect()
+        let catalogue = self.catalogue.then(|| {
+            let snapshot = &self.snapshot;
+            format!("tenants, quotas, grants, repositories and settings: from {snapshot}\n")
+        });
+        let tables = self.tables.iter().map(line);
+        catalogue
+            .into_iter()
+            .chain(tables)
+            .chain(warnings)
+            .collect()
     }
 }
 
@@ -149,9 +221,20 @@ impl Verified {
 /// The names of a snapshot's tables, as lists show them to a client of the tenant `own`.
 pub(super) fn listed_names(manifest: &Manifest, own: &str) -> Vec<String> {
     let specs = manifest.tables.iter().map(|table| &table.spec);
-    specs
-        .map(|s| listed_name(&s.tenant, &s.name, own))
-        .collect()
+    let names = Vec::from_iter(specs.map(|s| listed_name(&s.tenant, &s.name, own)));
+    let Some(all) = &manifest.all else {
+        return names;
+    };
+    let listed = |names: &[String]| mneme_files::listed(names.iter().map(String::as_str));
+    let mut text = match names.is_empty() {
+        true => "all tables (none)".into(),
+        false => format!("all tables ({})", listed(&names)),
+    };
+    if !all.left_out.is_empty() {
+        text += &format!(" but {}", listed(&all.left_out));
+    }
+    let catalogue = all.catalogue.map(|_| "the catalogue".into());
+    [text].into_iter().chain(catalogue).collect()
 }
 
 impl Snapshots {
@@ -160,9 +243,10 @@ impl Snapshots {
     pub fn text_of(&self, all: &[SnapshotInfo]) -> String {
         let named = |info: &SnapshotInfo| {
             let own = self.own_tenant();
-            // The list has the tenant of the first table only.
+            // The list has the tenant of the first table only, and does not say whether all were
+            // taken.
             let read = || Manifest::read(self, &info.name).ok().flatten();
-            let tables = match (info.tables.len() > 1).then(read).flatten() {
+            let tables = match (info.state == SnapshotState::Complete).then(read).flatten() {
                 Some(manifest) => listed_names(&manifest, own),
                 None => Vec::from_iter(
                     info.tables

@@ -32,6 +32,7 @@ mod report;
 mod repositories;
 mod revocations;
 pub mod sickness;
+pub mod snapshots;
 mod stored_spec;
 mod tables;
 pub mod tenants;
@@ -54,6 +55,7 @@ use crate::state::feeds::Feeds;
 use crate::state::history::History;
 use crate::state::maintenance::Upkeep;
 use crate::state::record::{NodeRecord, TableRecord};
+use crate::state::snapshots::SnapshotTimes;
 use crate::state::tenants::TenantRecord;
 
 /// The last number given out of each kind (I-6).
@@ -124,6 +126,11 @@ pub struct State {
         skip_serializing_if = "mneme_proto::since::omits::<5, _>"
     )]
     read_only: BTreeSet<String>,
+    #[serde(
+        deserialize_with = "mneme_proto::since::version::<5, _, _>",
+        skip_serializing_if = "mneme_proto::since::omits::<5, _>"
+    )]
+    snapshot_times: SnapshotTimes,
     #[serde(skip)]
     feeds: Feeds,
 }
@@ -165,15 +172,11 @@ impl State {
             Command::AbandonTable { table } => self.abandon_table(table),
             Command::DropTable { table } => self.drop_table(&table),
             Command::ResetTable { table, moves } => self.reset_table(&table, &moves),
-            Command::BeginLoad { table, stand_ins } => self.begin_load(&table, &stand_ins),
-            Command::Publish {
-                table,
-                generation,
-                replicas,
-                keep_mutable,
-            } => self.publish(table, generation, replicas, keep_mutable),
-            Command::RestoreMutable { table } => self.restore_mutable(&table),
-            Command::ReleaseMutable { table } => self.release_mutable(&table),
+            Command::BeginLoad { .. }
+            | Command::Publish { .. }
+            | Command::RestoreMutable { .. }
+            | Command::ReleaseMutable { .. }
+            | Command::ReleasePrevious { .. } => self.decide_for_version(command),
             Command::SetTable { table, options } => self.set_table(&table, &options),
             Command::Grant {
                 table,
@@ -190,7 +193,6 @@ impl State {
             Command::Promote(promotions) => Ok(self.promote(&promotions)),
             Command::RemoveCopies { by, table, copies } => self.remove_copies(by, table, &copies),
             Command::MoveShards { table, moves } => self.move_shards(table, &moves),
-            Command::ReleasePrevious { table } => self.release_previous(&table),
             Command::StartMoves(plans) => Ok(self.start_moves(&plans)),
             Command::FinishMoves { by, table, moves } => self.finish_moves(by, table, &moves),
             Command::CancelMoves(moves) => Ok(self.cancel_moves(&moves)),
@@ -205,6 +207,7 @@ impl State {
             } => self.once(caller, number, *command),
             Command::History(change) => self.change_history(change),
             Command::Restore(restoration) => self.restore(*restoration),
+            Command::NoteSnapshot(noted) => Ok(self.note_snapshot(noted)),
             Command::RegisterV3(_)
             | Command::Register(_)
             | Command::ReportPositions { .. }
@@ -215,6 +218,23 @@ impl State {
             | Command::Diagnose(_)
             | Command::NodeDied { .. }
             | Command::NodeReturned { .. } => self.decide_for_node(command),
+        }
+    }
+
+    /// Applies a command about the versions of a table.
+    fn decide_for_version(&mut self, command: Command) -> Result<Outcome, Refusal> {
+        match command {
+            Command::BeginLoad { table, stand_ins } => self.begin_load(&table, &stand_ins),
+            Command::Publish {
+                table,
+                generation,
+                replicas,
+                keep_mutable,
+            } => self.publish(table, generation, replicas, keep_mutable),
+            Command::RestoreMutable { table } => self.restore_mutable(&table),
+            Command::ReleaseMutable { table } => self.release_mutable(&table),
+            Command::ReleasePrevious { table } => self.release_previous(&table),
+            other => self.decide(other),
         }
     }
 

@@ -1,10 +1,11 @@
 //! Messages about the catalogue's history and the health of nodes.
 
+use mneme_proto::backup::{BackupStage, LastSnapshot, SnapshotNote};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::health::{ClusterHealth, NodeHealth};
 use mneme_proto::lineage::{Lineage, NodeCall, NodeReply, Position};
 
-use super::{REVISION, records};
+use super::{REVISION, TABLE, records};
 
 pub(super) fn requests() -> Vec<CatalogueRequest> {
     let position = Position {
@@ -38,6 +39,14 @@ pub(super) fn requests() -> Vec<CatalogueRequest> {
             is: true,
         },
         CatalogueRequest::ListReadOnly,
+        CatalogueRequest::NoteSnapshot(SnapshotNote {
+            age_ms: 94,
+            tables: vec![TABLE],
+            backup: Some(BackupStage::Complete(vec![TABLE])),
+        }),
+        CatalogueRequest::LastSnapshot {
+            table: super::by_name(),
+        },
     ]
 }
 
@@ -52,5 +61,9 @@ pub(super) fn responses() -> Vec<CatalogueResponse> {
         CatalogueResponse::Backup(Box::default()),
         CatalogueResponse::Health(ClusterHealth::default()),
         CatalogueResponse::ReadOnly(vec!["backups".into()]),
+        CatalogueResponse::LastSnapshot(LastSnapshot::Taken {
+            begun_ms: 95,
+            age_ms: 96,
+        }),
     ]
 }

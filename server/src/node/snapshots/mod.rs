@@ -151,12 +151,9 @@ impl Snapshots {
         request: PlaceRequest,
     ) -> Result<PlaceResponse, Refusal> {
         let mut opened = self.open(peer, repository, request.needs()).await?;
-        let admin_action = match request {
-            PlaceRequest::Share { .. } => Some("share the files of"),
-            PlaceRequest::Probe(_) => Some("test"),
-            _ => None,
-        };
-        if let Some(action) = admin_action.filter(|_| peer.principal.role != Role::Admin) {
+        if let Some(action) = request.only_for_admins()
+            && peer.principal.role != Role::Admin
+        {
             return Err(Refusal::PermissionDenied {
                 principal: peer.qualified().to_string(),
                 action: format!("{action} repository '{repository}'"),
@@ -165,7 +162,7 @@ impl Snapshots {
         match request {
             // A wrong address must show at once.
             PlaceRequest::Probe(Probe::Read) => {
-                opened = self.connect(repository, &opened.url, false)?
+                opened = self.connect(repository, &opened.url, false)?;
             }
             PlaceRequest::Probe(_) => {}
             _ if request.is_read() => {}
