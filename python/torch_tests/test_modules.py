@@ -33,6 +33,7 @@ def step_both(local, remote, outputs):
         optimizer.step()
 
 
+@pytest.mark.filterwarnings("ignore:.*padding_idx . that is not zero")
 @pytest.mark.parametrize("padding_idx", [None, 3, -1])
 @pytest.mark.parametrize("mode", [None, "sum", "mean", "max", "weighted"])
 def test_outputs_and_steps_equal_those_of_torch(create, mode, padding_idx):

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import math
 import sys
+import warnings
 
 import mneme
 import mneme.torch
 import numpy as np
+import pytest
 import torch
 from torch import distributed, nn
 
@@ -92,12 +94,44 @@ def unsynchronized(client, prefix, rank, folder):
     return module([1]).item()
 
 
+def uneven(client, prefix, rank, synchronous):
+    """Rank r has r + 1 batches under `join()`. Returns their rows, or why they were refused."""
+    table = client.create_table(f"{prefix}-join", dim=1, optimizer="sgd", exist_ok=True)
+    model = nn.Sequential(mneme.torch.Embedding(table), nn.Linear(1, 1))
+    sparse = mneme.torch.Optimizer(model, lr=1, synchronous=synchronous)
+    model = nn.parallel.DistributedDataParallel(model)
+    try:
+        with model.join():
+            for step in range(rank + 1):
+                model(torch.tensor([rank + step])).sum().backward()
+                sparse.step()
+                sparse.flush()
+    except RuntimeError as error:
+        return str(error)
+    return table.pull([0, 1, 2]).ravel().tolist()
+
+
+def late_process_group(client, prefix):
+    """Returns a check, for later, that an optimizer which is older than the group warns."""
+    table = client.create_table(f"{prefix}-early", dim=1, exist_ok=True)
+    sparse = mneme.torch.Optimizer(mneme.torch.Embedding(table))
+
+    def check():
+        with pytest.warns(UserWarning, match="after init_process_group"):
+            sparse.step()
+
+    return check
+
+
 if __name__ == "__main__":
     config, prefix, rank, ranks, folder = sys.argv[1:]
     torch.set_num_threads(1)
+    warnings.filterwarnings("error", module="mneme")
     store = distributed.FileStore(f"{folder}/store", int(ranks))
-    distributed.init_process_group("gloo", store=store, rank=int(rank), world_size=int(ranks))
     with mneme.connect(config, deadline=60) as client:
+        check = late_process_group(client, prefix)
+        distributed.init_process_group(store=store, rank=int(rank), world_size=int(ranks))
+        check()
         trainer = Trainer(client, prefix, int(rank), int(ranks))
         trainer.train(range(5))
         mneme.torch.save(trainer.wrapped, folder, trainer.state)
@@ -106,4 +140,7 @@ if __name__ == "__main__":
         weights = trainer.train(range(5, 10))
         row = unsynchronized(client, prefix, int(rank), folder)
         torch.save((weights, trainer.scaler.get_scale(), row), f"{folder}/{rank}.pt")
-    distributed.destroy_process_group()
+        assert all(uneven(client, prefix, int(rank), synchronous=False))
+        # This comes last: rank 0 waits in `join()` until the refused rank has ended.
+        refusal = uneven(client, prefix, int(rank), synchronous=True)
+        assert rank == "0" or "synchronous=False" in refusal

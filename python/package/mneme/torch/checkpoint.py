@@ -25,6 +25,7 @@ from mneme.torch.lookup import Source
 from mneme.torch.modules import dense_state_dict, table_modules
 from mneme.torch.pushes import Pusher
 from mneme.torch.ranks import Ranks
+from mneme.torch.wrappers import plain_name, unwrapped
 
 MANIFEST = "checkpoint.pt"
 
@@ -53,7 +54,8 @@ def save(
     Rank 0 writes. All ranks must call it, unless they train synchronously: those are at one step
     already, so the call returns at once on the other ranks.
     """
-    model, folder, ranks = _unwrapped(model), pathlib.Path(folder), Ranks.of(process_group)
+    model, folder = unwrapped(model), pathlib.Path(folder)
+    ranks = Ranks.of(process_group, (module._like.device for _, module in table_modules(model)))
     sources = _sources(model)
     pushers, writes = _pushers(sources), ranks is None or ranks.rank == 0
     if pushers and all(pusher.is_synchronous for pusher in pushers):
@@ -84,7 +86,7 @@ def _write(
         for place, own in sources.items()
     }
     others = {name: _state_of(own) for name, own in state.items()}
-    saved = {"tables": tables, "model": dense_state_dict(model), "state": others}
+    saved = {"tables": tables, "model": _dense(model), "state": others}
     for name, value in (*others.items(), *saved["model"].items(), ("repository", repository)):
         _check_loadable(name, value)
     folder.mkdir(parents=True, exist_ok=True)
@@ -109,6 +111,19 @@ def _write(
         os.close(descriptor)
     if earlier is not None and not earlier["repository"]:
         _delete(client, folder / TABLES, earlier["snapshot"])
+
+
+def _dense(model: torch.nn.Module) -> dict[str, Any]:
+    """The model's state without its tables."""
+    state = dense_state_dict(model)
+    for name, value in state.items():
+        if hasattr(value, "to_local") and value.to_local().shape != value.shape:
+            raise InvalidError(
+                f"each rank has a part of {name}, and only rank 0 would write: give "
+                "mneme.torch.dense_state_dict(model) to torch.distributed.checkpoint, and save "
+                "only the modules of tables here"
+            )
+    return {plain_name(model, name): value for name, value in state.items()}
 
 
 def _check_loadable(name: str, value: Any) -> None:
@@ -149,18 +164,21 @@ def load(
     object in `state` gets its `load_state_dict`. Returns all saved state by name. All ranks must
     call it and see the folder. The snapshot is verified before the first row is replaced.
     """
-    model, folder, ranks = _unwrapped(model), pathlib.Path(folder), Ranks.of(process_group)
+    model, folder = unwrapped(model), pathlib.Path(folder)
+    ranks = Ranks.of(process_group, (module._like.device for _, module in table_modules(model)))
     sources = _sources(model)
     # Rank 0 may still be saving, and the others pushing.
     with _together(ranks):
         for source in sources.values():
             if source.gradient is not None:
                 source.gradient.clear()
+                source.gradient.watch.on_clear()
                 source.gradient.pusher.abandon()
             with contextlib.suppress(MnemeError):  # these rows are about to be replaced
                 source.table.flush()
     with _together(ranks):
         saved, client = _read(folder), _client(sources)
+        _rename(model, saved)
         names = _new_names(folder, saved["tables"], sources)
         _load_process(model, folder, saved, state or {})
     with _together(ranks):
@@ -168,6 +186,18 @@ def load(
             snapshots = client.snapshots(saved["repository"] or folder / TABLES)
             snapshots.restore(saved["snapshot"], rename=names, replace=True)
     return dict(saved["state"])
+
+
+def _rename(model: torch.nn.Module, saved: Any) -> None:
+    """Gives the entries of a checkpoint the names that they have in `model`, with its wrappers."""
+    own = {plain_name(model, name): name for name in dense_state_dict(model)}
+    saved["model"] = {
+        own.get(name) or own.get(plain_name(model, name), name): value
+        for name, value in saved["model"].items()
+    }
+    saved["tables"] = {
+        _place(model, *place[:-1].rsplit("[", 1)): table for place, table in saved["tables"].items()
+    }
 
 
 def _new_names(folder: pathlib.Path, tables: Any, sources: Mapping[str, Source]) -> dict[str, str]:
@@ -245,11 +275,15 @@ def _state_of(own: Any) -> Any:
 def _sources(model: torch.nn.Module) -> dict[str, Source]:
     """The mutable tables, by their module's name and their position in it."""
     return {
-        f"{name}[{at}]": source
+        _place(model, name, at): source
         for name, module in table_modules(model)
         for at, source in enumerate(module.sources)
         if not source.is_sealed
     }
+
+
+def _place(model: torch.nn.Module, module: str, position: object) -> str:
+    return f"{plain_name(model, module)}[{position}]"
 
 
 def _pushers(sources: Mapping[str, Source]) -> set[Pusher]:
@@ -262,10 +296,3 @@ def _client(sources: Mapping[str, Source]) -> Optional[Client]:
     if len(clients) > 1:
         raise InvalidError(f"a checkpoint has the tables of one cluster, not of {list(clients)}")
     return next(iter(clients.values()), None)
-
-
-def _unwrapped(model: torch.nn.Module) -> torch.nn.Module:
-    """The model inside `torch.compile` and `DistributedDataParallel`, which change its names."""
-    if isinstance(model, torch.nn.parallel.DistributedDataParallel):
-        return _unwrapped(model.module)
-    return _unwrapped(model._orig_mod) if hasattr(model, "_orig_mod") else model

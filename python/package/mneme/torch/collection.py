@@ -66,6 +66,7 @@ class EmbeddingBagCollection(TableModule):
         and perhaps `weights_or_none()`. Or it is a dict by feature, of two-dimensional ids or of
         the tuple of arguments that `EmbeddingBag` takes: ids, offsets and perhaps weights.
         """
+        self._refuse_tracing(features)
         bags = self._bags(features)
         pulled = self._pull(self._ids(bags))
         pooled: dict[str, torch.Tensor] = {}

@@ -11,6 +11,7 @@ import torch
 
 from mneme import arrays, engram
 from mneme.table import Table
+from mneme.torch.modules import is_traced
 from mneme.torch.tensors import as_tensor
 
 Array = npt.NDArray[Any]
@@ -89,6 +90,9 @@ class Engram(torch.nn.Module):
     ) -> torch.Tensor:
         """The rows of `layer`, or of the module's. Without either, a table's several layers are the
         first axis. With `last`, only each text's last tokens have rows."""
+        if is_traced(tokens):
+            name = self._engram.table.name
+            raise RuntimeError(f"the Engram table '{name}' cannot be traced: look it up eagerly")
         layer, ids = self.layer if layer is None else layer, _host(tokens)
         rows = self._prefetched(ids, layer, last)
         if rows is None:

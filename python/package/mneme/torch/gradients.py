@@ -10,6 +10,7 @@ import numpy.typing as npt
 import torch
 
 from mneme.torch.pushes import Pusher
+from mneme.torch.watch import Watch
 
 #: int64 keys, or string ids as objects.
 Keys = npt.NDArray[Any]
@@ -40,9 +41,10 @@ def summed(parts: Sequence[SparseRows]) -> Optional[SparseRows]:
 class Gradient:
     """What backward passes have computed for a table, whichever modules use it."""
 
-    def __init__(self, pusher: Pusher) -> None:
+    def __init__(self, pusher: Pusher, watch: Watch) -> None:
         #: Sends the steps of the table's optimizer.
         self.pusher = pusher
+        self.watch = watch
         #: The results of backward passes that are not part of `total` yet.
         self.parts: list[SparseRows] = []
         #: The sum. Among synchronous ranks it is the average, of the keys that this rank pushes.

@@ -38,6 +38,10 @@ Ids = Any
 class Source:
     """A table as one module uses it."""
 
+    #: A negative `padding_idx` that `from_pretrained` has counted from the end of a hashed table's
+    #: rows. It is an id of such a table too, and that id is padding as well.
+    negative_padding: Optional[int] = None
+
     def __init__(self, table: Table, padding_idx: Union[int, str, None]) -> None:
         if not isinstance(table, Table):
             raise TypeError(f"{table!r:.60} is no mneme.Table: open one with client.table(name)")
@@ -81,12 +85,17 @@ class Source:
             given = to_host(given)
         return arrays.keys(given).view(np.int64)
 
+    def is_padding(self, ids: Any) -> Any:
+        """Which ids of an array or tensor are padding."""
+        found = ids == self.padding
+        return found if self.negative_padding is None else found | (ids == self.negative_padding)
+
     def distinct(self, ids: Keys) -> tuple[Keys, Keys]:
         """The keys to pull, and each id's position among them. Padding comes after the last."""
         ids = ids.ravel()
         if self.padding is None:
             return _unique(ids)
-        is_key = ids != self.padding
+        is_key = ~self.is_padding(ids)
         keys, positions = _unique(ids[is_key])
         index = np.full(len(ids), len(keys))
         index[is_key] = positions
@@ -103,6 +112,7 @@ class Source:
             )
         elif values is not None:
             self.gradient.parts.append(SparseRows(keys, values.detach()[: len(keys)]))
+            self.gradient.watch.on_gradient(self.table.name)
             self._count_pass(self.gradient)
 
     def _count_pass(self, gradient: Gradient) -> None:
@@ -212,6 +222,7 @@ class Puller:
                 rows.register_post_accumulate_grad_hook(functools.partial(source.collect, keys))
                 if source.gradient is not None:
                     source.gradient.begins_pass = True
+                    source.gradient.watch.on_lookup(source.table.name)
             padding_idx = None if source.padding is None else len(keys)
             pulled[source] = Pulled(rows, torch.from_numpy(index).to(device), padding_idx)
         return pulled

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextvars
 import functools
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Callable, Optional, TypeVar, Union, cast
 
@@ -20,6 +21,9 @@ F = TypeVar("F", bound=Callable[..., None])
 
 #: `from_pretrained` assigns this many elements in one push.
 ASSIGNED_AT_ONCE = 1 << 22
+
+#: `from_pretrained` reads this many elements back, to see whether the table has rounded them.
+COMPARED_MAX = 1 << 16
 
 #: The options of a table that its module takes too.
 RETENTION = ("admit_after", "sketch_bytes", "ttl", "evict", "max_rows", "max_bytes")
@@ -39,6 +43,11 @@ def dense_state_dict(model: torch.nn.Module) -> dict[str, Any]:
 class TableModule(torch.nn.Module):
     """A module whose rows are in tables. They are not among its parameters."""
 
+    #: Whether `parameters()` has yet to say that it is empty.
+    _warns_of_parameters = True
+    #: Whether `requires_grad_(True)` has said that it is trained among frozen parameters.
+    _is_unfrozen = False
+
     def __init__(
         self,
         sources: Sequence[Source],
@@ -57,13 +66,46 @@ class TableModule(torch.nn.Module):
 
     def requires_grad_(self, requires_grad: bool = True) -> Any:
         """Freezes or unfreezes the module. A parent module's method does not call this one."""
-        self.freeze = not requires_grad
+        self.freeze, self._is_unfrozen = not requires_grad, requires_grad
         return self
+
+    def named_parameters(
+        self, prefix: str = "", recurse: bool = True, remove_duplicate: bool = True
+    ) -> Any:
+        """There are none. A module that is trained warns once, as does its `parameters()`."""
+        # torch's own walks over all modules ask each of them with recurse=False.
+        if recurse and self._warns_of_parameters and not self.freeze:
+            for source in [source for source in self.sources if not source.is_sealed][:1]:
+                self._warns_of_parameters = False
+                warnings.warn(
+                    f"the rows of table '{source.table.name}' are not among parameters(): freeze "
+                    "them with their module's requires_grad_(False), and train them with "
+                    "mneme.torch.Optimizer",
+                    stacklevel=2,
+                )
+        return super().named_parameters(prefix, recurse, remove_duplicate)
 
     def _is_training(self) -> bool:
         # `no_grad` counts as training: reentrant activation checkpointing runs its first pass under
         # it, and that pass must read the same rows as the second.
         return self.training and not self.freeze and not torch.is_inference_mode_enabled()
+
+    def _refuse_tracing(self, input: Any) -> None:
+        """A tracer would record the rows of its example, or no rows at all."""
+        if is_traced(input) or (
+            torch._C._are_functorch_transforms_active()
+            and torch.is_grad_enabled()
+            and self._is_training()
+            and not all(source.is_sealed for source in self.sources)
+        ):
+            raise RuntimeError(
+                f"this lookup in table '{self.sources[0].table.name}' cannot be traced, exported "
+                "or transformed: run it eagerly, or with torch.compile"
+            )
+
+    def __prepare_scriptable__(self) -> None:
+        name = self.sources[0].table.name
+        raise RuntimeError(f"torch.jit.script cannot look up table '{name}': use torch.compile")
 
     def _pull(self, ids: Mapping[Source, Keys]) -> dict[Source, Pulled]:
         return self._puller.pull(ids, self._like.device, self._is_training())
@@ -92,6 +134,12 @@ class TableModule(torch.nn.Module):
         remedy = "call mneme.torch.save, or make a new module to use the same table"
         self._refuse_copy("a copy or pickle of the module", remedy)
         return super().__getstate__()
+
+
+def is_traced(input: Any) -> bool:
+    """Whether `torch.export`, `torch.jit.trace` or `torch.fx` records this call."""
+    is_proxy = isinstance(input, torch.fx.Proxy)
+    return is_proxy or torch.compiler.is_exporting() or bool(torch.jit.is_tracing())
 
 
 def table_modules(model: torch.nn.Module) -> Iterator[tuple[str, TableModule]]:
@@ -162,8 +210,9 @@ class _OneTable(TableModule):
     ) -> M:
         """Assigns row `i` of `embeddings` to key `i` of `table`, and returns a module of it.
 
-        `options` are those of the constructor. As in torch, the module is frozen by default, and
-        `padding_idx` reads as its row of `embeddings`.
+        `options` are those of the constructor. As in torch, the module is frozen by default,
+        `padding_idx` reads as its row of `embeddings`, and a negative one counts from their end.
+        It warns where the table will give other results than torch.
         """
         defaults = {"device": embeddings.device, "dtype": embeddings.dtype}
         make: Callable[..., M] = cls
@@ -171,12 +220,16 @@ class _OneTable(TableModule):
         source, shape = module.sources[0], tuple(embeddings.shape)
         if shape[1:] != (source.dim,) or source.rows not in (None, shape[0]):
             raise ValueError(f"embeddings have shape {shape}, which does not fit {table}")
-        piece = max(1, ASSIGNED_AT_ONCE // source.dim)
-        for first in range(0, shape[0], piece):
-            rows = embeddings.detach()[first : first + piece].to("cpu", torch.float32)
-            table.push(np.arange(first, first + len(rows)), rows, mode="assign")
+        given = options.get("padding_idx")
+        if isinstance(given, (int, np.integer)) and source.rows is None and -shape[0] <= given < 0:
+            source.negative_padding, source.padding = int(given), shape[0] + int(given)
         if isinstance(source.padding, int) and 0 <= source.padding < shape[0]:
             source.padding_row.copy_(embeddings.detach()[source.padding])
+        before = table.describe()
+        for _ in assign(table, embeddings):
+            continue
+        for line in _differences(module, embeddings.detach(), given is not None, before):
+            warnings.warn(f"table '{table.name}' {line}", stacklevel=2)
         return module
 
     def prefetch(self, input: Ids) -> None:
@@ -188,6 +241,39 @@ class _OneTable(TableModule):
 
     def extra_repr(self) -> str:
         return f"'{self.table.name}', {self.embedding_dim}"
+
+
+def assign(table: Table, embeddings: torch.Tensor) -> Iterator[int]:
+    """Assigns row `i` to key `i`, piece by piece. Yields the number of rows that are done."""
+    piece = max(1, ASSIGNED_AT_ONCE // table.dim)
+    for first in range(0, len(embeddings), piece):
+        rows = embeddings.detach()[first : first + piece].to("cpu", torch.float32)
+        table.push(np.arange(first, first + len(rows)), rows, mode="assign")
+        yield first + len(rows)
+
+
+def _differences(
+    module: _OneTable, embeddings: torch.Tensor, has_padding_idx: bool, before: Any
+) -> Iterator[str]:
+    """How a table that was `before` and has been given `embeddings` differs from torch's module."""
+    source, own = module.sources[0], before["padding_key"]
+    if isinstance(module, Embedding) and source.padding_row.any():
+        yield (
+            f"has a row at padding_idx {source.padding} that is not zero. Other modules with this "
+            "padding_idx read zeros: leave it out where you serve, or call mneme.torch.load there"
+        )
+    keys = np.arange(min(len(embeddings), max(1, COMPARED_MAX // source.dim)))
+    if own is not None:
+        keys = keys[keys != int(own)]
+        if int(own) < len(embeddings) and (int(own) != source.padding or not has_padding_idx):
+            yield f"neither keeps nor trains the row of its padding_key {own}: make it padding_idx"
+    stored = source.table.pull(keys, out=torch.empty(len(keys), source.dim, device="cpu"))
+    if not torch.equal(stored.double(), embeddings[keys].to("cpu", torch.float64)):
+        yield f"has rounded these {embeddings.dtype} rows: f32 is the widest dtype of a table"
+    if not module.freeze and source.rows is None and before["rows"] and before["state_bytes"]:
+        yield "keeps the optimizer state of the rows that it had: call table.reset() first"
+    if before.get("ttl_ms") or before.get("evict"):
+        yield "may remove these rows, because it has ttl or evict: use a table without these"
 
 
 class Embedding(_OneTable):
@@ -219,6 +305,7 @@ class Embedding(_OneTable):
     @torch.compiler.disable
     def forward(self, input: Ids) -> torch.Tensor:
         """The row of each id: a tensor, or an array or nested list of integers or strings."""
+        self._refuse_tracing(input)
         source = self.sources[0]
         ids = source.ids(input)
         rows = select(self._pull({source: ids})[source])
@@ -257,6 +344,7 @@ class EmbeddingBag(_OneTable):
         per_sample_weights: Optional[torch.Tensor] = None,
     ) -> torch.Tensor:
         """One row for each bag: a row of two-dimensional ids, or the ids from an offset on."""
+        self._refuse_tracing(input)
         source = self.sources[0]
         ids = source.ids(input)
         pulled = self._pull({source: ids})[source]

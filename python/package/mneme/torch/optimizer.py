@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any, Callable, Optional, Union
 
 import torch
@@ -14,8 +14,9 @@ from mneme.torch.gradients import Gradient
 from mneme.torch.lookup import Source
 from mneme.torch.modules import TableModule, table_modules
 from mneme.torch.pushes import Push, Pusher
-from mneme.torch.ranks import Ranks
+from mneme.torch.ranks import Ranks, is_distributed
 from mneme.torch.tensors import to_host
+from mneme.torch.watch import Watch, parameters_of
 
 
 class _Placeholder(torch.nn.Parameter):
@@ -38,14 +39,14 @@ class _Trained:
     """A table that an optimizer trains, with all its uses in the model."""
 
     def __init__(
-        self, group: int, module: TableModule, pusher: Pusher, settle: Callable[[], None]
+        self, group: int, module: TableModule, gradient: Gradient, settle: Callable[[], None]
     ) -> None:
         #: The index of its parameter group.
         self.group = group
         #: The first module that uses it.
         self.module = module
         self.sources: list[Source] = []
-        self.gradient = Gradient(pusher)
+        self.gradient = gradient
         self.placeholder = _Placeholder.of(self._settled_values)
         self._settle = settle
         self._has_warned = False
@@ -64,6 +65,7 @@ class _Trained:
 
     def _settled_values(self) -> Optional[torch.Tensor]:
         self._settle()
+        self.gradient.watch.on_handled()
         return self.values
 
     @property
@@ -112,27 +114,28 @@ class Optimizer(torch.optim.Optimizer):
     ) -> None:
         self._tables: dict[object, _Trained] = {}
         self._pusher = Pusher(synchronous)
-        groups = self._find_tables(model, lr)
+        given = _given_groups(model)
+        self._watch = Watch([own for group in given for own in parameters_of(group["params"])])
+        self._towers = [tower for group in given for tower in _towers(group["params"], [])]
+        groups = self._find_tables(given, lr)
         for table in self._tables.values():
             groups[table.group]["params"].append(table.placeholder)
         # GradScaler finds here whether the gradients of any rank have overflowed.
         groups[0]["params"].append(_Placeholder.of(self._overflow))
         super().__init__(groups, {"lr": groups[0]["lr"]})
-        self._ranks = Ranks.of(process_group) if synchronous else None
+        devices = [table.device for table in self._tables.values()]
+        self._ranks = Ranks.of(process_group, devices) if synchronous else None
+        self._was_alone = synchronous and not is_distributed()
         self._is_settled, self._ranks_are_finite = False, True
         self._check_ranks_agree()
         for table in self._tables.values():
             for source in table.sources:
                 source.gradient = table.gradient
 
-    def _find_tables(self, model: Any, lr: Optional[float]) -> list[dict[str, Any]]:
+    def _find_tables(self, given_groups: Any, lr: Optional[float]) -> list[dict[str, Any]]:
         """Returns the parameter groups, still empty: one for each given group and rate."""
         groups: list[dict[str, Any]] = []
-        for given in [{"params": model}] if isinstance(model, torch.nn.Module) else model:
-            if not isinstance(given, dict) or not isinstance(given.get("params"), torch.nn.Module):
-                raise TypeError("mneme.torch.Optimizer takes the model, not its parameters")
-            if unknown := set(given) - {"params", "lr", "initial_lr", "name"}:
-                raise ValueError(f"{sorted(unknown)}: give these options when creating the table")
+        for given in given_groups:
             first, by_rate = len(groups), dict[float, int]()
             for module, source in _trainable(given["params"]):
                 rate = given.get("lr", lr)
@@ -140,8 +143,9 @@ class Optimizer(torch.optim.Optimizer):
                 if rate not in by_rate:
                     by_rate[rate] = len(groups)
                     groups.append({**given, "params": [], "lr": rate})
+                gradient = Gradient(self._pusher, self._watch)
                 table = self._tables.setdefault(
-                    source.identity, _Trained(by_rate[rate], module, self._pusher, self._settle)
+                    source.identity, _Trained(by_rate[rate], module, gradient, self._settle)
                 )
                 if table.group < first:
                     raise ValueError(f"table '{source.table.name}' is in two parameter groups")
@@ -185,6 +189,7 @@ class Optimizer(torch.optim.Optimizer):
 
     def _values(self) -> list[torch.Tensor]:
         self._settle()
+        self._watch.on_handled()
         return [table.values for table in self._tables.values() if table.values is not None]
 
     def zero_grad(self, set_to_none: bool = True) -> None:
@@ -194,6 +199,7 @@ class Optimizer(torch.optim.Optimizer):
 
     def _clear(self) -> None:
         self._is_settled, self._ranks_are_finite = False, True
+        self._watch.on_clear()
         for table in self._tables.values():
             table.gradient.clear()
 
@@ -247,9 +253,9 @@ class Optimizer(torch.optim.Optimizer):
 
     def _step(self) -> None:
         self._settle()
+        self._warn()
         for table in self._tables.values():
             table.gradient.passes = 0
-            table.warn_if_in_eval()
         try:
             if getattr(self, "found_inf", None):
                 return
@@ -269,6 +275,20 @@ class Optimizer(torch.optim.Optimizer):
         if failures:
             self._pusher.has_failed = True
             raise PushError(f"the push failed on {failures:.0f} of the ranks: see their errors")
+
+    def _warn(self) -> None:
+        self._watch.on_step()
+        for table in self._tables.values():
+            table.warn_if_in_eval()
+        for tower in self._towers:
+            tower.warn_if_frozen()
+        if self._was_alone and Ranks.of(None) is not None:
+            self._was_alone = False
+            warnings.warn(
+                "the ranks do not train synchronously, because this mneme.torch.Optimizer is older "
+                "than their process group: make it after init_process_group",
+                stacklevel=1,
+            )
 
     def _check_gradients(self) -> None:
         for table in self._tables.values():
@@ -310,6 +330,46 @@ class Optimizer(torch.optim.Optimizer):
         super().load_state_dict(state_dict)
         for table in self._tables.values():
             table.steps = int(self.state[table.placeholder]["step"])
+
+
+class _Tower:
+    """A module of tables, and the parameters of the nearest module around it that has any."""
+
+    def __init__(self, module: TableModule, parameters: list[torch.nn.Parameter]) -> None:
+        self._module, self._parameters = module, parameters
+
+    def warn_if_frozen(self) -> None:
+        """Warns at the first step that trains the tables although the parameters are frozen."""
+        module = self._module
+        if not self._parameters or any(own.requires_grad for own in self._parameters):
+            module._is_unfrozen = False
+        elif module.training and not (module.freeze or module._is_unfrozen):
+            self._parameters = []
+            warnings.warn(
+                f"table '{module.sources[0].table.name}' is trained although all parameters around "
+                "it are frozen: freeze it with its own module's requires_grad_(False), or confirm "
+                "with requires_grad_(True)",
+                stacklevel=1,
+            )
+
+
+def _towers(module: torch.nn.Module, around: list[torch.nn.Parameter]) -> Iterator[_Tower]:
+    if not isinstance(module, TableModule):
+        around = parameters_of(module) or around
+        for child in module.children():
+            yield from _towers(child, around)
+    elif around and not all(source.is_sealed for source in module.sources):
+        yield _Tower(module, around)
+
+
+def _given_groups(model: Any) -> list[dict[str, Any]]:
+    groups = [{"params": model}] if isinstance(model, torch.nn.Module) else list(model)
+    for group in groups:
+        if not isinstance(group, dict) or not isinstance(group.get("params"), torch.nn.Module):
+            raise TypeError("mneme.torch.Optimizer takes the model, not its parameters")
+        if unknown := set(group) - {"params", "lr", "initial_lr", "name"}:
+            raise ValueError(f"{sorted(unknown)}: give these options when creating the table")
+    return groups
 
 
 def _trainable(model: torch.nn.Module) -> Iterable[tuple[TableModule, Source]]:

@@ -7,7 +7,7 @@ rank thus sends and receives about one batch a step, however many ranks there ar
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Optional
 
 import numpy as np
@@ -23,29 +23,47 @@ from mneme.torch.tensors import to_host
 _NO_GRADIENT = -1
 
 
+def is_distributed() -> bool:
+    """Whether there is a default process group."""
+    return bool(distributed.is_available() and distributed.is_initialized())
+
+
 class Ranks:
     """A process group. All its ranks must call each method, in the same order."""
 
-    def __init__(self, group: Any) -> None:
+    def __init__(self, group: Any, devices: Iterable[torch.device]) -> None:
         self.group = group
         self.size: int = distributed.get_world_size(group)
         self.rank: int = distributed.get_rank(group)
-        # NCCL moves only tensors that are on a GPU.
-        is_on_gpu = str(distributed.get_backend(group)) in ("nccl", "cuda:nccl")
-        self.device = torch.device("cuda" if is_on_gpu else "cpu")
+        self.device = _device(distributed.get_backend_config(group), devices)
 
     @classmethod
-    def of(cls, group: Any) -> Optional[Ranks]:
-        """The ranks of a group, or of the default one. `None` if this process is alone."""
-        if not (distributed.is_available() and distributed.is_initialized()):
+    def of(cls, group: Any, devices: Iterable[torch.device] = ()) -> Optional[Ranks]:
+        """The ranks of a group, or of the default one. `None` if this process is alone.
+
+        `devices` are those of the model, for a backend that moves no host memory.
+        """
+        if not is_distributed():
             return None
-        return cls(group) if distributed.get_world_size(group) > 1 else None
+        return cls(group, devices) if distributed.get_world_size(group) > 1 else None
 
     def gather(self, own: object) -> list[Any]:
         """The object of each rank."""
         found: list[Any] = [None] * self.size
-        distributed.all_gather_object(found, own, self.group)
+        with torch.accelerator.device_index(self.device.index):
+            distributed.all_gather_object(found, own, self.group)
         return found
+
+    def _check_nobody_has_joined(self) -> None:
+        """A rank without more input waits in `Join` for this very all-reduce, and adds zero."""
+        present = torch.ones(1, device=self.device)
+        distributed.all_reduce(present, group=self.group)
+        if int(present) != self.size:
+            raise RuntimeError(
+                "a rank has run out of input in join(), and synchronous tables need all ranks in "
+                "each step: give the ranks equally many batches, or train uneven ones with "
+                "mneme.torch.Optimizer(model, synchronous=False)"
+            )
 
     def reduce(self, own: float, *, largest: bool = False) -> float:
         """The sum of the ranks' numbers, or the largest."""
@@ -59,6 +77,7 @@ class Ranks:
     ) -> tuple[list[Optional[SparseRows]], bool]:
         """Each table's average gradient for the keys that this rank owns, and whether the
         gradients of all ranks are finite. A table has `None` if no rank has a gradient for it."""
+        self._check_nobody_has_joined()
         # For each rank and table: the bytes of keys and of values, and whether they are finite.
         sizes = np.zeros((self.size, len(sources), 3), np.int64)
         pieces: list[list[Keys]] = [[] for _ in range(self.size)]
@@ -100,6 +119,14 @@ class Ranks:
         received = own.new_empty(own.shape if expected is None else sum(expected))
         distributed.all_to_all_single(received, own, expected, sent, self.group)
         return np.asarray(received.cpu())
+
+
+def _device(backends: str, devices: Iterable[torch.device]) -> torch.device:
+    """Where a group with `backends`, such as "cpu:gloo,cuda:nccl", wants its tensors."""
+    kinds = [pair.split(":")[0] for pair in backends.split(",")]
+    if "cpu" in kinds:
+        return torch.device("cpu")
+    return next((device for device in devices if device.type in kinds), torch.device(kinds[0]))
 
 
 def _unpack(data: Keys, sizes: Keys, sources: Sequence[Source]) -> list[list[SparseRows]]:

@@ -36,7 +36,8 @@ def to_host(tensor: torch.Tensor) -> torch.Tensor:
     """A tensor in host memory. From a CUDA device it is copied into a pinned buffer."""
     if tensor.device.type != "cuda":
         return tensor.cpu()
-    return torch.empty(tensor.shape, dtype=tensor.dtype, pin_memory=True).copy_(tensor)
+    pinned = torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu", pin_memory=True)
+    return pinned.copy_(tensor)
 
 
 def staging(rows: int, dim: int, device: torch.device) -> torch.Tensor:

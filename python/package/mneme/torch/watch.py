@@ -1,0 +1,147 @@
+"""Warns when a training loop treats a model's parameters in one way and its tables in another.
+
+Rows are not parameters, so whatever goes through `model.parameters()` misses them. `Watch` notices
+that by its effect on the parameters. It only ever warns, once for each cause.
+"""
+
+from __future__ import annotations
+
+import functools
+import warnings
+import weakref
+from collections.abc import Sequence
+from typing import Any, Optional
+
+import torch
+from torch.optim.optimizer import (
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+
+_WARNINGS = {
+    "forgotten": "table '{}' is not trained: another optimizer has stepped twice while its "
+    "gradients wait: call step() of its mneme.torch.Optimizer too",
+    "changed": "the gradients of the model's parameters were cleared or changed, and those of "
+    "table '{}' were not: model.zero_grad() and torch.nn.utils.clip_grad_* do not see tables, so "
+    "call zero_grad, clip_grad_norm_ or clip_grad_value_ of its mneme.torch.Optimizer",
+    "no gradient": "table '{}' was looked up and has no gradient: backward(inputs=...) and "
+    "torch.autograd.grad do not reach tables, so call backward() without inputs",
+}
+
+
+def parameters_of(module: torch.nn.Module) -> list[torch.nn.Parameter]:
+    """`module.parameters()`, without the warning that a module of tables gives."""
+    return [parameter for _, parameter in torch.nn.Module.named_parameters(module)]
+
+
+class Watch:
+    """Follows the parameters of one optimizer's model from a backward pass to the next step."""
+
+    def __init__(self, parameters: Sequence[torch.nn.Parameter]) -> None:
+        self.parameters = parameters
+        self._warned: set[str] = set()
+        #: A table that was looked up for training, and the gradients that tables have had.
+        self._looked_up: Optional[str] = None
+        self._gradients = 0
+        #: `_gradients` at the last step of each other optimizer since the tables' own.
+        self._steps: dict[int, int] = {}
+        self._hook: Any = None
+        self.on_clear()
+        _watches().add(self)
+
+    def on_lookup(self, table: str) -> None:
+        """A lookup will ask for a gradient."""
+        self._looked_up = table
+
+    def on_gradient(self, table: str) -> None:
+        """A backward pass, which is still running, has reached a table."""
+        self._waiting: Optional[str] = table
+        self._gradients += 1
+        self._remember_after_pass()
+
+    def on_handled(self) -> None:
+        """The tables' gradients are clipped or unscaled too."""
+        self._is_handled = True
+
+    def on_step(self) -> None:
+        """The tables take a step."""
+        self._compare()
+        if self._has_changed and not self._is_handled:
+            self._warn("changed", self._waiting)
+        if self._looked_up is not None and not self._gradients:
+            self._warn("no gradient", self._looked_up)
+        self._steps.clear()
+
+    def on_clear(self) -> None:
+        """The tables' gradients are gone."""
+        if self._hook is not None:
+            self._hook.remove()
+        self._waiting = self._hook = None
+        #: One parameter with its gradient, and that gradient's version after the last pass.
+        self._seen: Optional[tuple[torch.Tensor, torch.Tensor, int]] = None
+        self._is_queued = self._has_changed = self._is_handled = self._is_over = False
+
+    def before_other_step(self) -> None:
+        """Any optimizer begins a step, in and after which it may change its gradients."""
+        if self._waiting is not None:
+            self._compare()
+            self._seen, self._is_over = None, True
+
+    def after_other_step(self, optimizer: object) -> None:
+        """Any optimizer has made a step."""
+        if self._waiting is not None:
+            self._seen, self._is_over = None, True
+            # Only a new gradient shows a new iteration: a subclass's step runs the hooks twice.
+            if self._steps.setdefault(id(optimizer), self._gradients) != self._gradients:
+                self._warn("forgotten", self._waiting)
+
+    def _compare(self) -> None:
+        if self._seen is not None:
+            parameter, gradient, version = self._seen
+            self._has_changed |= parameter.grad is not gradient or gradient._version != version
+            self._seen = None
+
+    def _before_accumulation(self, _: torch.Tensor) -> None:
+        self._compare()
+        self._remember_after_pass()
+
+    def _remember_after_pass(self) -> None:
+        if not (self._is_queued or self._is_over):
+            self._is_queued = True
+            # Queued twice, it comes after DistributedDataParallel has written its averages.
+            queue = torch.autograd.Variable._execution_engine.queue_callback
+            queue(functools.partial(queue, self._remember))
+
+    def _remember(self) -> None:
+        self._is_queued = False
+        parameter = next(
+            (p for p in self.parameters if p.requires_grad and p.grad is not None), None
+        )
+        if parameter is not None:
+            self._seen = parameter, parameter.grad, parameter.grad._version
+            if self._hook is not None:
+                self._hook.remove()
+            self._hook = parameter.register_hook(self._before_accumulation)
+
+    def _warn(self, cause: str, table: Optional[str]) -> None:
+        if cause not in self._warned:
+            self._warned.add(cause)
+            warnings.warn(_WARNINGS[cause].format(table), stacklevel=1)
+
+
+@functools.cache
+def _watches() -> weakref.WeakSet[Watch]:
+    """All watches of the process. The first call registers the hooks that tell them of steps."""
+    watches: weakref.WeakSet[Watch] = weakref.WeakSet()
+
+    def before(*_: Any) -> None:
+        for watch in () if torch.compiler.is_compiling() else list(watches):
+            watch.before_other_step()
+
+    def after(optimizer: object, *_: Any) -> None:
+        for watch in () if torch.compiler.is_compiling() else list(watches):
+            watch.after_other_step(optimizer)
+
+    register_optimizer_step_pre_hook(before)
+    register_optimizer_step_post_hook(after)
+    return watches
