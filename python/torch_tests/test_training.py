@@ -48,6 +48,10 @@ def test_two_ranks_equal_one_process_with_the_joined_batch(cluster, tmp_path):
         assert_close(weights, wanted, atol=1e-6, rtol=0)
         assert unsynchronized == -3
         assert scale == alone.scaler.get_scale() == 2**15
+    # One process takes the tables of both ranks by their names.
+    tables = [cluster.table(f"ranks-True-{name}") for name in ("both", "b", "a")]
+    mneme.torch.load(torch.nn.ModuleList(map(mneme.torch.Embedding, tables)), tmp_path / "own-True")
+    assert tables[2].pull([7]).item() == pytest.approx(-0.5, rel=1e-4)
 
 
 class Server:
@@ -138,6 +142,26 @@ def test_training_goes_on_in_a_new_cluster(cluster, tmp_path):
         steps = range(mneme.torch.load(second.model, tmp_path, second.state)["step"], 10)
         assert 99 not in second.model.tables[0]
         assert_close(second.train(steps), first.train(steps), atol=0, rtol=0)
+
+
+def test_a_serving_model_takes_the_parameters_and_changes_no_table(cluster, create, tmp_path):
+    def model(table):
+        rows = mneme.torch.Embedding(table, padding_idx=0, freeze=True)
+        return torch.nn.Sequential(rows, torch.nn.Linear(4, 1))
+
+    table, ids = create(), torch.tensor([0, 1])
+    trained = model(table)
+    with pytest.warns(UserWarning, match="padding_idx"):
+        trained[0] = mneme.torch.Embedding.from_pretrained(torch.randn(2, 4), table, padding_idx=0)
+    mneme.torch.save(trained, tmp_path)
+    cluster.publish(f"{table.name}-served", source=table)
+    wanted = trained(ids)
+    table.push([1], torch.ones(1, 4), mode="assign")
+    served, live = model(cluster.table(f"{table.name}-served")), model(table)
+    mneme.torch.load(served, tmp_path)
+    mneme.torch.load(live, tmp_path, tables=False)
+    assert torch.equal(served(ids), wanted) and torch.equal(live(ids), trained(ids))
+    assert (table.pull([1]) == 1).all()
 
 
 def test_a_table_that_was_lost_is_loaded(server):

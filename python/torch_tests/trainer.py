@@ -94,6 +94,55 @@ def unsynchronized(client, prefix, rank, folder):
     return module([1]).item()
 
 
+def own_tables(client, prefix, rank, folder, synchronous):
+    """Rank 0 has one table, and rank 1 that and two more. Each row has the gradient rank + 1."""
+
+    def make(suffix):
+        adam = {"optimizer": "adam", "options": {"step": "caller", "lr": 0.5}}
+        kinds = {"a": adam, "b": {"optimizer": "sgd", "key_type": "string"}} if rank else {}
+        kinds["both"] = {"optimizer": "sgd"}
+        tables = [
+            client.create_table(f"{prefix}-{synchronous}-{name}{suffix}", dim=1, exist_ok=True, **k)
+            for name, k in kinds.items()
+        ]
+        model = nn.ModuleList(mneme.torch.Embedding(table) for table in tables)
+        sparse = mneme.torch.Optimizer(model, synchronous=synchronous)
+        schedule = torch.optim.lr_scheduler.ExponentialLR(sparse, 0.5)
+        return model, {"sparse": sparse, "schedule": schedule}
+
+    def step(model, state):
+        ids = [["x" if module.table.key_type == "string" else 7] for module in model]
+        sum(module(own).sum() for module, own in zip(model, ids)).mul(rank + 1).backward()
+        state["sparse"].step()
+        state["schedule"].step()
+        state["sparse"].flush()
+        distributed.barrier()
+        return [module.table.pull(own).item() for module, own in zip(model, ids)]
+
+    model, state = make("")
+    both = -0.015 if synchronous else -0.03
+    assert step(model, state) == pytest.approx([-0.5, -0.02, both] if rank else [both], rel=1e-4)
+    if rank == 0 or not synchronous:
+        mneme.torch.save(model, f"{folder}/own-{synchronous}", state)
+    wanted = step(model, state)
+    for loaded in ((model, state), make("-renamed")):
+        mneme.torch.load(loaded[0], f"{folder}/own-{synchronous}", loaded[1])
+        assert step(*loaded) == pytest.approx(wanted)
+
+
+def without_tables(client, prefix, rank, folder):
+    """Rank 1 has no table at all."""
+    table = client.create_table(f"{prefix}-only", dim=1, optimizer="sgd", exist_ok=True)
+    model = nn.ModuleList([] if rank else [mneme.torch.Embedding(table)])
+    sparse = mneme.torch.Optimizer(model, lr=1)
+    for call in (mneme.torch.save, mneme.torch.load):
+        for module in model:
+            module([1]).sum().backward()
+        sparse.step()
+        call(model, f"{folder}/only", {"sparse": sparse})
+    assert table.pull([1]).item() == -1
+
+
 def uneven(client, prefix, rank, synchronous):
     """Rank r has r + 1 batches under `join()`. Returns their rows, or why they were refused."""
     table = client.create_table(f"{prefix}-join", dim=1, optimizer="sgd", exist_ok=True)
@@ -126,7 +175,7 @@ def late_process_group(client, prefix):
 if __name__ == "__main__":
     config, prefix, rank, ranks, folder = sys.argv[1:]
     torch.set_num_threads(1)
-    warnings.filterwarnings("error", module="mneme")
+    warnings.filterwarnings("error", category=UserWarning, module="mneme|__main__")
     store = distributed.FileStore(f"{folder}/store", int(ranks))
     with mneme.connect(config, deadline=60) as client:
         check = late_process_group(client, prefix)
@@ -140,6 +189,9 @@ if __name__ == "__main__":
         weights = trainer.train(range(5, 10))
         row = unsynchronized(client, prefix, int(rank), folder)
         torch.save((weights, trainer.scaler.get_scale(), row), f"{folder}/{rank}.pt")
+        for synchronous in (True, False):
+            own_tables(client, prefix, int(rank), folder, synchronous)
+        without_tables(client, prefix, int(rank), folder)
         assert all(uneven(client, prefix, int(rank), synchronous=False))
         # This comes last: rank 0 waits in `join()` until the refused rank has ended.
         refusal = uneven(client, prefix, int(rank), synchronous=True)

@@ -14,15 +14,17 @@ import pathlib
 import pickle
 import warnings
 import zipfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Optional, Union
 
 import torch
 
 from mneme.client import Client
 from mneme.errors import FileError, InvalidError, MnemeError, PushError
+from mneme.torch import places
 from mneme.torch.lookup import Source
 from mneme.torch.modules import dense_state_dict, table_modules
+from mneme.torch.optimizer import Optimizer
 from mneme.torch.pushes import Pusher
 from mneme.torch.ranks import Ranks
 from mneme.torch.wrappers import plain_name, unwrapped
@@ -51,48 +53,77 @@ def save(
     checkpoint in `folder` is replaced once this one is whole. With `repository` the nodes write the
     snapshot there, and the earlier checkpoint's snapshot is kept.
 
-    Rank 0 writes. All ranks must call it, unless they train synchronously: those are at one step
-    already, so the call returns at once on the other ranks.
+    Rank 0 writes its own parameters, and the tables of all ranks. All ranks must call it, unless
+    they train synchronously: those are at one step already, so the call returns at once on the
+    other ranks.
     """
     model, folder = unwrapped(model), pathlib.Path(folder)
-    ranks = Ranks.of(process_group, (module._like.device for _, module in table_modules(model)))
-    sources = _sources(model)
-    pushers, writes = _pushers(sources), ranks is None or ranks.rank == 0
-    if pushers and all(pusher.is_synchronous for pusher in pushers):
-        ranks = None
+    ranks, pushers = Ranks.of(process_group, places.devices(model)), places.pushers(model)
+    writes, by_rank = ranks is None or ranks.rank == 0, {}
+    if ranks is not None and pushers and all(pusher.is_synchronous for pusher in pushers):
+        by_rank, ranks = _known_tables(pushers, ranks), None
     with _together(ranks):
         if any(pusher.is_synchronous and pusher.has_failed for pusher in pushers):
             raise PushError("the last step has failed: call step() again before you save")
         for pusher in pushers:
             pusher.flush()
-        for source in sources.values():
+        for source in places.sources(model).values():
             source.table.flush()
+    if ranks is not None:
+        by_rank = _gathered_tables(model, state or {}, ranks)
     with _together(ranks):
         if writes:
-            _write(model, folder, state or {}, repository)
+            others = {name: _state_of(own) for name, own in (state or {}).items()}
+            _write(model, folder, {"model": _dense(model), "state": others, **by_rank}, repository)
+
+
+def _differ(by_rank: Sequence[Sequence[places.Entry]]) -> bool:
+    return len({frozenset(entry["name"] for entry in own) for own in by_rank}) > 1
+
+
+def _known_tables(pushers: set[Pusher], ranks: Ranks) -> dict[str, Any]:
+    """The tables of synchronous ranks, if they differ, as their optimizers have learnt them."""
+    by_rank: list[list[places.Entry]] = [[] for _ in range(ranks.size)]
+    for pusher in pushers:
+        if len(pusher.entries) != ranks.size:
+            warnings.warn(
+                "the checkpoint lacks tables that only ranks outside the optimizer's process group "
+                "have: give save and the optimizer the same process_group",
+                stacklevel=3,
+            )
+        for own, known in zip(by_rank, pusher.entries):
+            own += [{**entry, "steps": pusher.steps[entry["name"]]} for entry in known]
+    return {"ranks": by_rank} if _differ(by_rank) else {}
+
+
+def _gathered_tables(model: torch.nn.Module, state: Mapping[str, Any], ranks: Ranks) -> Any:
+    """The tables of asynchronous ranks, if they differ, and the state that differs with them."""
+    by_rank = ranks.gather(places.entries(model))
+    if not _differ(by_rank):
+        return {}
+    own = {
+        name: part.state_dict()
+        for name, part in state.items()
+        if isinstance(getattr(part, "optimizer", part), Optimizer)  # or a scheduler of one
+    }
+    return {"ranks": by_rank, "rank_states": ranks.gather(own)}
 
 
 def _write(
-    model: torch.nn.Module,
-    folder: pathlib.Path,
-    state: Mapping[str, Any],
-    repository: Optional[str],
+    model: torch.nn.Module, folder: pathlib.Path, saved: dict[str, Any], repository: Optional[str]
 ) -> None:
-    sources = _sources(model)
-    client = _client(sources)
+    client = _client(model)
     earlier = _read(folder) if (folder / MANIFEST).exists() else None
-    tables = {
-        place: {"name": own.table.name, "steps": own.steps, "padding_row": own.padding_row}
-        for place, own in sources.items()
-    }
-    others = {name: _state_of(own) for name, own in state.items()}
-    saved = {"tables": tables, "model": _dense(model), "state": others}
-    for name, value in (*others.items(), *saved["model"].items(), ("repository", repository)):
+    saved["tables"] = {entry["place"]: entry for entry in places.entries(model)}
+    names = sorted({entry["name"] for entry in _all_entries(saved)})
+    if names and client is None:
+        raise InvalidError(f"rank 0 has no table through which to save {names}: give it one")
+    for name, value in (*saved["state"].items(), *saved["model"].items()):
         _check_loadable(name, value)
+    _check_loadable("repository", repository)
     folder.mkdir(parents=True, exist_ok=True)
     snapshot, pending = None, folder / f"{MANIFEST}.{os.getpid()}"
     if client is not None:
-        names = sorted({source.table.name for source in sources.values()})
         snapshot = client.snapshots(repository or folder / TABLES).create(names).name
     try:
         with open(pending, "wb") as out:
@@ -156,17 +187,21 @@ def load(
     folder: Union[str, os.PathLike[str]],
     state: Optional[Mapping[str, Any]] = None,
     *,
+    tables: bool = True,
     process_group: Any = None,
 ) -> dict[str, Any]:
     """Loads what `save` wrote. It replaces all rows and optimizer state of the model's tables.
 
-    The tables are those of the modules at the same places, whatever their names and cluster. Each
-    object in `state` gets its `load_state_dict`. Returns all saved state by name. All ranks must
-    call it and see the folder. The snapshot is verified before the first row is replaced.
+    The tables are those of the modules at the same places, whatever their names and cluster. Where
+    ranks have different tables, they are found by name first. Sealed tables stay as they are, and
+    with `tables=False` all do.
+
+    Each object in `state` gets its `load_state_dict`. Returns all saved state by name. All ranks
+    must call it and see the folder. The snapshot is verified before the first row is replaced.
     """
     model, folder = unwrapped(model), pathlib.Path(folder)
-    ranks = Ranks.of(process_group, (module._like.device for _, module in table_modules(model)))
-    sources = _sources(model)
+    ranks = Ranks.of(process_group, places.devices(model))
+    sources = places.sources(model) if tables else {}
     # Rank 0 may still be saving, and the others pushing.
     with _together(ranks):
         for source in sources.values():
@@ -177,14 +212,19 @@ def load(
             with contextlib.suppress(MnemeError):  # these rows are about to be replaced
                 source.table.flush()
     with _together(ranks):
-        saved, client = _read(folder), _client(sources)
+        saved = _read(folder)
         _rename(model, saved)
-        names = _new_names(folder, saved["tables"], sources)
-        _load_process(model, folder, saved, state or {})
+        found = _find(model, folder, saved, ranks) if tables else {}
+        names = _new_names(folder, found, sources)
+        _load_process(model, folder, saved, state or {}, ranks)
+        _load_entries(model, folder, saved, found)
+    told = ranks.gather((names, places.entries(model))) if ranks else [(names, [])]
+    for pusher in places.pushers(model) if tables else ():
+        if len(pusher.entries) == len(told):
+            pusher.learn([entries for _, entries in told])
     with _together(ranks):
-        if client is not None and (ranks is None or ranks.rank == 0):
-            snapshots = client.snapshots(saved["repository"] or folder / TABLES)
-            snapshots.restore(saved["snapshot"], rename=names, replace=True)
+        if tables and (ranks is None or ranks.rank == 0):
+            _restore(model, folder, saved, [names for names, _ in told])
     return dict(saved["state"])
 
 
@@ -196,15 +236,46 @@ def _rename(model: torch.nn.Module, saved: Any) -> None:
         for name, value in saved["model"].items()
     }
     saved["tables"] = {
-        _place(model, *place[:-1].rsplit("[", 1)): table for place, table in saved["tables"].items()
+        places.place(model, *place[:-1].rsplit("[", 1)): entry
+        for place, entry in saved["tables"].items()
     }
 
 
-def _new_names(folder: pathlib.Path, tables: Any, sources: Mapping[str, Source]) -> dict[str, str]:
+def _all_entries(saved: Any) -> list[places.Entry]:
+    return [*(entry for own in saved.get("ranks", ()) for entry in own), *saved["tables"].values()]
+
+
+def _find(
+    model: torch.nn.Module, folder: pathlib.Path, saved: Any, ranks: Optional[Ranks]
+) -> dict[str, places.Entry]:
+    """The checkpoint's entry for each place of a mutable table in the model."""
+    sources, sealed = places.sources(model), places.sources(model, sealed=True)
+    named = {entry["name"]: entry for entry in _all_entries(saved)}
+    by_name = {place: named.get(source.table.name, {}) for place, source in sources.items()}
+    by_place, by_rank = saved["tables"], saved.get("ranks")
+    if by_rank and all(by_name.values()):
+        return by_name
+    if by_rank and ranks is not None and ranks.rank and len(by_rank) == ranks.size:
+        by_place = {entry["place"]: entry for entry in by_rank[ranks.rank]}
+    elif by_rank and (ranks is None or len(by_rank) != ranks.size):
+        wanted = [source.table.name for source in sources.values()]
+        raise InvalidError(
+            f"{folder} has the tables {list(named)} of {len(by_rank)} ranks, the model {wanted}: "
+            "use these names, or as many ranks"
+        )
+    if set(by_place) - set(sealed) == set(sources):
+        return {place: by_place[place] for place in sources}
+    if ranks is not None and all(by_name.values()):
+        return by_name
+    raise InvalidError(
+        f"{folder} has the tables {list(by_place)}, the model {list(sources)}: with tables=False "
+        "only the parameters are loaded"
+    )
+
+
+def _new_names(folder: pathlib.Path, found: Any, sources: Mapping[str, Source]) -> dict[str, str]:
     """The name of the model's table for each table of the checkpoint."""
-    if set(tables) != set(sources):
-        raise InvalidError(f"{folder} has the tables {list(tables)}, the model {list(sources)}")
-    pairs = {(tables[place]["name"], source.table.name) for place, source in sources.items()}
+    pairs = {(found[place]["name"], source.table.name) for place, source in sources.items()}
     names = dict(pairs)
     if len(set(names.values())) != len(pairs):
         raise InvalidError(f"the modules of {folder} share tables differently: {sorted(pairs)}")
@@ -212,24 +283,58 @@ def _new_names(folder: pathlib.Path, tables: Any, sources: Mapping[str, Source])
 
 
 def _load_process(
-    model: torch.nn.Module, folder: pathlib.Path, saved: Any, state: Mapping[str, Any]
+    model: torch.nn.Module,
+    folder: pathlib.Path,
+    saved: Any,
+    state: Mapping[str, Any],
+    ranks: Optional[Ranks],
 ) -> None:
     """Loads the state that each process has for itself."""
     if absent := [name for name in state if name not in saved["state"]]:
         raise InvalidError(f"{folder} has no state {absent}: it has {list(saved['state'])}")
+    if ranks is not None and len(saved.get("rank_states", ())) == ranks.size:
+        saved["state"].update(saved["rank_states"][ranks.rank])
     model.load_state_dict(saved["model"])
     for name, own in state.items():
         if hasattr(own, "load_state_dict"):
             own.load_state_dict(saved["state"][name])
-    for place, source in _sources(model).items():
-        table = saved["tables"][place]
-        if len(table["padding_row"]) != source.dim:
+
+
+def _load_entries(model: torch.nn.Module, folder: pathlib.Path, saved: Any, found: Any) -> None:
+    """Loads what the modules keep of their tables."""
+    sources = places.sources(model)
+    for place, entry in found.items():
+        source = sources[place]
+        if len(entry["padding_row"]) != source.dim:
             raise InvalidError(
-                f"the rows of '{table['name']}' in {folder} do not fit {source.table}"
+                f"the rows of '{entry['name']}' in {folder} do not fit {source.table}"
             )
-        source.steps, source.padding_row = table["steps"], table["padding_row"]
+        source.steps, source.padding_row = entry["steps"], entry["padding_row"]
+    for place, source in {**sources, **places.sources(model, sealed=True)}.items():
+        row = saved["tables"].get(place, {}).get("padding_row", ())
+        if place not in found and "ranks" not in saved and len(row) == source.dim:
+            source.padding_row = row
     for _, module in table_modules(model):
         module._puller.forget()
+
+
+def _restore(
+    model: torch.nn.Module, folder: pathlib.Path, saved: Any, by_rank: Sequence[dict[str, str]]
+) -> None:
+    """Replaces the rows of all ranks' tables. `by_rank` has the new names that each rank wants."""
+    names = {old: new for own in reversed(by_rank) for old, new in own.items()}
+    if lacking := {new for own in by_rank for new in own.values()} - set(names.values()):
+        line = f"{folder} has no rows for the tables {sorted(lacking)} of other ranks"
+        warnings.warn(f"{line}: they stay as they are", stacklevel=3)
+    unused = {entry["name"] for entry in _all_entries(saved)} - set(names)
+    if unused and not places.sources(model, sealed=True):
+        warnings.warn(f"no rank has the tables {sorted(unused)} of {folder}", stacklevel=3)
+    if names:
+        if (client := _client(model)) is None:
+            raise InvalidError(f"rank 0 has no table through which to load {folder}: give it one")
+        snapshots = client.snapshots(saved["repository"] or folder / TABLES)
+        chosen = list(names) if unused else None
+        snapshots.restore(saved["snapshot"], tables=chosen, rename=names, replace=True)
 
 
 @contextlib.contextmanager
@@ -272,27 +377,9 @@ def _state_of(own: Any) -> Any:
     return own.state_dict() if hasattr(own, "state_dict") else own
 
 
-def _sources(model: torch.nn.Module) -> dict[str, Source]:
-    """The mutable tables, by their module's name and their position in it."""
-    return {
-        _place(model, name, at): source
-        for name, module in table_modules(model)
-        for at, source in enumerate(module.sources)
-        if not source.is_sealed
-    }
-
-
-def _place(model: torch.nn.Module, module: str, position: object) -> str:
-    return f"{plain_name(model, module)}[{position}]"
-
-
-def _pushers(sources: Mapping[str, Source]) -> set[Pusher]:
-    return {source.gradient.pusher for source in sources.values() if source.gradient is not None}
-
-
-def _client(sources: Mapping[str, Source]) -> Optional[Client]:
-    """A client of the tables' cluster. `None` if there is no table."""
-    clients = {source.identity[0]: source.table._client for source in sources.values()}
+def _client(model: torch.nn.Module) -> Optional[Client]:
+    """A client of the mutable tables' cluster. `None` if there is no such table."""
+    clients = {own.identity[0]: own.table._client for own in places.sources(model).values()}
     if len(clients) > 1:
         raise InvalidError(f"a checkpoint has the tables of one cluster, not of {list(clients)}")
     return next(iter(clients.values()), None)

@@ -37,6 +37,15 @@ class Pusher:
         self._in_flight: Optional[tuple[list[Push], Call[Any]]] = None
         #: The errors of pushes that may be partly applied.
         self._resumable: list[MnemeError] = []
+        #: The mutable tables of each synchronous rank, so that rank 0 can save without the others.
+        self.entries: list[list[dict[str, Any]]] = []
+        #: The steps that these have taken, by name.
+        self.steps: dict[str, int] = {}
+
+    def learn(self, entries: list[list[dict[str, Any]]]) -> None:
+        """Takes what each rank has said of its tables."""
+        self.entries = entries
+        self.steps = {entry["name"]: entry["steps"] for own in entries for entry in own}
 
     def push(self, pushes: Sequence[Push]) -> None:
         """Finishes earlier steps, and then makes this one. An asynchronous step is only begun."""

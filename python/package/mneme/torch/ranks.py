@@ -1,14 +1,15 @@
 """The ranks of `torch.distributed` that train synchronously.
 
-Each key has one owner among them, which receives the key's gradients and pushes their average. A
-rank thus sends and receives about one batch a step, however many ranks there are.
+Each key has one owner among the ranks that have its table. The owner receives the key's gradients
+and pushes their average. A rank thus sends and receives about one batch a step, however many ranks
+there are.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Sequence
-from typing import Any, Optional
+from typing import Any, NamedTuple, Optional
 
 import numpy as np
 import torch
@@ -16,11 +17,20 @@ from torch import distributed
 
 from mneme._mneme import string_key
 from mneme.torch.gradients import Keys, SparseRows, summed
-from mneme.torch.lookup import Source
 from mneme.torch.tensors import to_host
 
 #: The size that a rank announces for a table of which it has no gradient.
 _NO_GRADIENT = -1
+
+
+class Shared(NamedTuple):
+    """What all ranks know of a table."""
+
+    name: str
+    dim: int
+    has_strings: bool
+    #: The ranks that have the table, in ascending order.
+    ranks: list[int]
 
 
 def is_distributed() -> bool:
@@ -73,45 +83,27 @@ class Ranks:
         return float(number)
 
     def average(
-        self, sources: Sequence[Source], gradients: Sequence[Optional[SparseRows]]
+        self, tables: Sequence[Shared], gradients: Sequence[Optional[SparseRows]]
     ) -> tuple[list[Optional[SparseRows]], bool]:
         """Each table's average gradient for the keys that this rank owns, and whether the
         gradients of all ranks are finite. A table has `None` if no rank has a gradient for it."""
         self._check_nobody_has_joined()
         # For each rank and table: the bytes of keys and of values, and whether they are finite.
-        sizes = np.zeros((self.size, len(sources), 3), np.int64)
+        sizes = np.zeros((self.size, len(tables), 3), np.int64)
         pieces: list[list[Keys]] = [[] for _ in range(self.size)]
-        for at, rows in enumerate(gradients):
+        for at, (table, rows) in enumerate(zip(tables, gradients)):
             if rows is None:
                 sizes[:, at] = (_NO_GRADIENT, 0, True)
                 continue
             sizes[:, at, 2] = rows.is_finite()
-            for rank, (keys, values) in enumerate(self._by_owner(rows)):
+            for rank, (keys, values) in zip(table.ranks, _by_owner(rows, len(table.ranks))):
                 pieces[rank] += [keys, values]
                 sizes[rank, at, :2] = (len(keys), len(values))
         announced = self._swap(sizes, None, None)
         sent, expected = (own[:, :, :2].clip(min=0).sum((1, 2)) for own in (sizes, announced))
         data = np.concatenate([np.empty(0, np.uint8), *(p for own in pieces for p in own)])
-        parts = _unpack(self._swap(data, sent.tolist(), expected.tolist()), announced, sources)
+        parts = _unpack(self._swap(data, sent.tolist(), expected.tolist()), announced, tables)
         return [summed(own) for own in parts], bool(announced[:, :, 2].all())
-
-    def _by_owner(self, rows: SparseRows) -> list[tuple[Keys, Keys]]:
-        """For each rank the bytes of its keys, and of their share of the average."""
-        has_strings = rows.keys.dtype == object
-        numbers = (
-            np.array([string_key(k) for k in rows.keys], np.uint64) if has_strings else rows.keys
-        )
-        # Fibonacci hashing spreads keys that are multiples of the number of ranks, too.
-        mixed = numbers.view(np.uint64) * np.uint64(0x9E3779B97F4A7C15) >> np.uint64(32)
-        owners = mixed.astype(np.int64) % self.size
-        order = np.argsort(owners, kind="stable")
-        ends = np.bincount(owners, minlength=self.size).cumsum()[:-1]
-        shares = to_host(rows.values / self.size).numpy()[order]
-        packed = []
-        for keys, values in zip(np.split(rows.keys[order], ends), np.split(shares, ends)):
-            data = json.dumps(keys.tolist()).encode() if has_strings else keys.tobytes()
-            packed.append((np.frombuffer(data, np.uint8), values.ravel().view(np.uint8)))
-        return packed
 
     def _swap(self, data: Keys, sent: Optional[list[int]], expected: Optional[list[int]]) -> Keys:
         """Sends a slice of `data` to each rank, and joins the slices that they send."""
@@ -129,18 +121,35 @@ def _device(backends: str, devices: Iterable[torch.device]) -> torch.device:
     return next((device for device in devices if device.type in kinds), torch.device(kinds[0]))
 
 
-def _unpack(data: Keys, sizes: Keys, sources: Sequence[Source]) -> list[list[SparseRows]]:
+def _by_owner(rows: SparseRows, ranks: int) -> list[tuple[Keys, Keys]]:
+    """For each of a table's ranks the bytes of its keys, and of their share of the average."""
+    has_strings = rows.keys.dtype == object
+    numbers = np.array([string_key(k) for k in rows.keys], np.uint64) if has_strings else rows.keys
+    # Fibonacci hashing spreads keys that are multiples of the number of ranks, too.
+    mixed = numbers.view(np.uint64) * np.uint64(0x9E3779B97F4A7C15) >> np.uint64(32)
+    owners = mixed.astype(np.int64) % ranks
+    order = np.argsort(owners, kind="stable")
+    ends = np.bincount(owners, minlength=ranks).cumsum()[:-1]
+    shares = to_host(rows.values / ranks).numpy()[order]
+    packed = []
+    for keys, values in zip(np.split(rows.keys[order], ends), np.split(shares, ends)):
+        data = json.dumps(keys.tolist()).encode() if has_strings else keys.tobytes()
+        packed.append((np.frombuffer(data, np.uint8), values.ravel().view(np.uint8)))
+    return packed
+
+
+def _unpack(data: Keys, sizes: Keys, tables: Sequence[Shared]) -> list[list[SparseRows]]:
     """The parts of each table's gradient, in the order of the ranks that sent them."""
-    parts: list[list[SparseRows]] = [[] for _ in sources]
+    parts: list[list[SparseRows]] = [[] for _ in tables]
     for of_rank in sizes.tolist():
-        for own, source, (key_bytes, value_bytes, _) in zip(parts, sources, of_rank):
+        for own, table, (key_bytes, value_bytes, _) in zip(parts, tables, of_rank):
             if key_bytes == _NO_GRADIENT:
                 continue
             key_data, values, data = np.split(data, [key_bytes, key_bytes + value_bytes])
-            if source.has_strings:
-                keys = np.array(json.loads(key_data.tobytes()), dtype=object)
+            if table.has_strings:
+                keys = np.array(json.loads(key_data.tobytes() or "[]"), dtype=object)
             else:
                 keys = key_data.view(np.int64)
             values = np.require(values.view(np.float32), requirements="A")
-            own.append(SparseRows(keys, torch.from_numpy(values.reshape(-1, source.dim))))
+            own.append(SparseRows(keys, torch.from_numpy(values.reshape(-1, table.dim))))
     return parts

@@ -1,7 +1,7 @@
 """Warns when a training loop treats a model's parameters in one way and its tables in another.
 
 Rows are not parameters, so whatever goes through `model.parameters()` misses them. `Watch` notices
-that by its effect on the parameters. It only ever warns, once for each cause.
+that by its effect on the parameters. It only ever warns, once for each cause and table.
 """
 
 from __future__ import annotations
@@ -26,6 +26,12 @@ _WARNINGS = {
     "call zero_grad, clip_grad_norm_ or clip_grad_value_ of its mneme.torch.Optimizer",
     "no gradient": "table '{}' was looked up and has no gradient: backward(inputs=...) and "
     "torch.autograd.grad do not reach tables, so call backward() without inputs",
+    "eval": "table '{}' is not trained, because its module is in eval() mode: call model.train(), "
+    "or give the module freeze=True",
+    "frozen": "table '{}' is trained although all parameters around it are frozen: freeze it with "
+    "its own module's requires_grad_(False), or confirm with requires_grad_(True)",
+    "late group": "the ranks do not train synchronously, because this mneme.torch.Optimizer is "
+    "older than their process group: make it after init_process_group",
 }
 
 
@@ -39,12 +45,14 @@ class Watch:
 
     def __init__(self, parameters: Sequence[torch.nn.Parameter]) -> None:
         self.parameters = parameters
-        self._warned: set[str] = set()
+        self._warned: set[tuple[str, Optional[str]]] = set()
         #: A table that was looked up for training, and the gradients that tables have had.
         self._looked_up: Optional[str] = None
         self._gradients = 0
         #: `_gradients` at the last step of each other optimizer since the tables' own.
         self._steps: dict[int, int] = {}
+        #: The first table whose gradients wait for a step.
+        self._waiting: Optional[str] = None
         self._hook: Any = None
         self.on_clear()
         _watches().add(self)
@@ -55,7 +63,7 @@ class Watch:
 
     def on_gradient(self, table: str) -> None:
         """A backward pass, which is still running, has reached a table."""
-        self._waiting: Optional[str] = table
+        self._waiting = self._waiting or table
         self._gradients += 1
         self._remember_after_pass()
 
@@ -67,9 +75,9 @@ class Watch:
         """The tables take a step."""
         self._compare()
         if self._has_changed and not self._is_handled:
-            self._warn("changed", self._waiting)
+            self.warn("changed", self._waiting)
         if self._looked_up is not None and not self._gradients:
-            self._warn("no gradient", self._looked_up)
+            self.warn("no gradient", self._looked_up)
         self._steps.clear()
 
     def on_clear(self) -> None:
@@ -93,7 +101,7 @@ class Watch:
             self._seen, self._is_over = None, True
             # Only a new gradient shows a new iteration: a subclass's step runs the hooks twice.
             if self._steps.setdefault(id(optimizer), self._gradients) != self._gradients:
-                self._warn("forgotten", self._waiting)
+                self.warn("forgotten", self._waiting)
 
     def _compare(self) -> None:
         if self._seen is not None:
@@ -123,9 +131,10 @@ class Watch:
                 self._hook.remove()
             self._hook = parameter.register_hook(self._before_accumulation)
 
-    def _warn(self, cause: str, table: Optional[str]) -> None:
-        if cause not in self._warned:
-            self._warned.add(cause)
+    def warn(self, cause: str, table: Optional[str] = None) -> None:
+        """Gives a warning, unless it was given for this table before."""
+        if (cause, table) not in self._warned:
+            self._warned.add((cause, table))
             warnings.warn(_WARNINGS[cause].format(table), stacklevel=1)
 
 
