@@ -143,6 +143,13 @@ def without_tables(client, prefix, rank, folder):
     assert table.pull([1]).item() == -1
 
 
+def offloaded(client, prefix, rank):
+    """The ranks have different weights. As with DistributedDataParallel, those of rank 0 count."""
+    model = nn.Sequential(nn.Embedding.from_pretrained(torch.full((2, 1), rank + 1.0)))
+    mneme.torch.offload(model, client, prefix)
+    assert model(torch.tensor(1)) == 1
+
+
 def uneven(client, prefix, rank, synchronous):
     """Rank r has r + 1 batches under `join()`. Returns their rows, or why they were refused."""
     table = client.create_table(f"{prefix}-join", dim=1, optimizer="sgd", exist_ok=True)
@@ -192,6 +199,7 @@ if __name__ == "__main__":
         for synchronous in (True, False):
             own_tables(client, prefix, int(rank), folder, synchronous)
         without_tables(client, prefix, int(rank), folder)
+        offloaded(client, prefix, int(rank))
         assert all(uneven(client, prefix, int(rank), synchronous=False))
         # This comes last: rank 0 waits in `join()` until the refused rank has ended.
         refusal = uneven(client, prefix, int(rank), synchronous=True)

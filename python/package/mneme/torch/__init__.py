@@ -18,6 +18,7 @@ from mneme.torch.checkpoint import load, save
 from mneme.torch.collection import EmbeddingBagCollection
 from mneme.torch.engram import Engram
 from mneme.torch.modules import Embedding, EmbeddingBag, dense_state_dict
+from mneme.torch.offloading import offload
 from mneme.torch.optimizer import Optimizer
 from mneme.torch.tensors import as_tensor
 
@@ -30,5 +31,6 @@ __all__ = [
     "as_tensor",
     "dense_state_dict",
     "load",
+    "offload",
     "save",
 ]

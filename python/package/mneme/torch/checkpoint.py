@@ -14,7 +14,7 @@ import pathlib
 import pickle
 import warnings
 import zipfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Optional, Union
 
 import torch
@@ -26,7 +26,7 @@ from mneme.torch.lookup import Source
 from mneme.torch.modules import dense_state_dict, table_modules
 from mneme.torch.optimizer import Optimizer
 from mneme.torch.pushes import Pusher
-from mneme.torch.ranks import Ranks
+from mneme.torch.ranks import Ranks, together
 from mneme.torch.wrappers import plain_name, unwrapped
 
 MANIFEST = "checkpoint.pt"
@@ -62,7 +62,7 @@ def save(
     writes, by_rank = ranks is None or ranks.rank == 0, {}
     if ranks is not None and pushers and all(pusher.is_synchronous for pusher in pushers):
         by_rank, ranks = _known_tables(pushers, ranks), None
-    with _together(ranks):
+    with together(ranks, "the checkpoint"):
         if any(pusher.is_synchronous and pusher.has_failed for pusher in pushers):
             raise PushError("the last step has failed: call step() again before you save")
         for pusher in pushers:
@@ -71,7 +71,7 @@ def save(
             source.table.flush()
     if ranks is not None:
         by_rank = _gathered_tables(model, state or {}, ranks)
-    with _together(ranks):
+    with together(ranks, "the checkpoint"):
         if writes:
             others = {name: _state_of(own) for name, own in (state or {}).items()}
             _write(model, folder, {"model": _dense(model), "state": others, **by_rank}, repository)
@@ -203,7 +203,7 @@ def load(
     ranks = Ranks.of(process_group, places.devices(model))
     sources = places.sources(model) if tables else {}
     # Rank 0 may still be saving, and the others pushing.
-    with _together(ranks):
+    with together(ranks, "the checkpoint"):
         for source in sources.values():
             if source.gradient is not None:
                 source.gradient.clear()
@@ -211,7 +211,7 @@ def load(
                 source.gradient.pusher.abandon()
             with contextlib.suppress(MnemeError):  # these rows are about to be replaced
                 source.table.flush()
-    with _together(ranks):
+    with together(ranks, "the checkpoint"):
         saved = _read(folder)
         _rename(model, saved)
         found = _find(model, folder, saved, ranks) if tables else {}
@@ -222,7 +222,7 @@ def load(
     for pusher in places.pushers(model) if tables else ():
         if len(pusher.entries) == len(told):
             pusher.learn([entries for _, entries in told])
-    with _together(ranks):
+    with together(ranks, "the checkpoint"):
         if tables and (ranks is None or ranks.rank == 0):
             _restore(model, folder, saved, [names for names, _ in told])
     return dict(saved["state"])
@@ -335,20 +335,6 @@ def _restore(
         snapshots = client.snapshots(saved["repository"] or folder / TABLES)
         chosen = list(names) if unused else None
         snapshots.restore(saved["snapshot"], tables=chosen, rename=names, replace=True)
-
-
-@contextlib.contextmanager
-def _together(ranks: Optional[Ranks]) -> Iterator[None]:
-    """Ends with a barrier, and raises on all ranks if the block has raised on one."""
-    try:
-        yield
-    except Exception as error:
-        if ranks is not None:
-            ranks.gather(str(error))
-        raise
-    for rank, line in enumerate(ranks.gather(None) if ranks else ()):
-        if line is not None:
-            raise MnemeError(f"the checkpoint failed on rank {rank}: {line}")
 
 
 def _read(folder: pathlib.Path) -> Any:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Optional, Union
 
 import numpy as np
@@ -14,6 +14,18 @@ from mneme.torch.lookup import Source
 from mneme.torch.modules import TableModule, set_retention
 from mneme.torch.pooling import checked_mode, pool
 from mneme.torch.tensors import to_host
+
+_UNEVEN = "the input must have equally many lengths for each key, and their values"
+
+
+class Jagged(NamedTuple):
+    """The input of all keys, one after the other, as a `KeyedJaggedTensor` has it."""
+
+    values: Any
+    lengths: Any
+    weights: Optional[torch.Tensor]
+    #: The number of bags of each key, if they differ.
+    bags: Optional[list[int]]
 
 
 class _Bags(NamedTuple):
@@ -30,6 +42,9 @@ class EmbeddingBagCollection(TableModule):
     Features may share a table. `mode` is that of all features, or a dict by feature. `padding_idx`
     counts for all tables. The other options are those of `Embedding`.
     """
+
+    #: The key in the input of each feature that has another name.
+    _key_of: Mapping[str, str] = {}
 
     def __init__(
         self,
@@ -98,14 +113,25 @@ class EmbeddingBagCollection(TableModule):
         if not (isinstance(features, Mapping) or hasattr(features, "lengths")):
             raise TypeError(f"features are {type(features).__name__}: a dict by feature is wanted")
         names = list(features.keys())
-        if absent := [feature for feature in self._source_of if feature not in names]:
+        keys = {name: self._key_of.get(name, name) for name in self._source_of}
+        if absent := [key for key in keys.values() if key not in names]:
             raise ValueError(f"the input lacks the features {absent}: it has {names}")
         if isinstance(features, Mapping):
             return {
-                name: _of_arguments(name, own, features[name])
+                name: _of_arguments(name, own, features[keys[name]])
                 for name, own in self._source_of.items()
             }
-        return _of_jagged(self._source_of, names, features)
+        parts = dict(zip(names, _split(self._jagged(features), len(names))))
+        return {
+            name: parts[keys[name]]._replace(ids=own.ids(parts[keys[name]].ids))
+            for name, own in self._source_of.items()
+        }
+
+    def _jagged(self, features: Any) -> Jagged:
+        if getattr(features, "variable_stride_per_key", bool)():
+            raise ValueError(_UNEVEN)
+        weights = getattr(features, "weights_or_none", lambda: None)()
+        return Jagged(features.values(), features.lengths(), weights, None)
 
     def _ids(self, bags: Mapping[str, _Bags]) -> dict[Source, Keys]:
         """The ids of each table, in the order in which its features are pooled."""
@@ -137,21 +163,18 @@ def _of_arguments(feature: str, source: Source, given: Any) -> _Bags:
     return _Bags(ids, lengths, weights)
 
 
-def _of_jagged(sources: Mapping[str, Source], names: list[str], jagged: Any) -> dict[str, _Bags]:
-    values, lengths = jagged.values(), _integers(jagged.lengths())
-    is_uneven = getattr(jagged, "variable_stride_per_key", bool)()
-    if is_uneven or len(lengths) % len(names) or lengths.sum() != len(values):
-        raise ValueError("the input must have equally many lengths for each key, and their values")
+def _split(jagged: Jagged, keys: int) -> Iterator[_Bags]:
+    """The bags of each key, with their ids as they were given."""
+    values, lengths, weights = jagged.values, _integers(jagged.lengths), jagged.weights
+    bags = jagged.bags or [len(lengths) // keys] * keys
+    if sum(bags) != len(lengths) or lengths.sum() != len(values):
+        raise ValueError(_UNEVEN)
     values = to_host(values) if isinstance(values, torch.Tensor) else values
-    weights = getattr(jagged, "weights_or_none", lambda: None)()
-    bags, first = {}, 0
-    for name, own in zip(names, lengths.reshape(len(names), -1)):
+    first = 0
+    for own in np.split(lengths, np.cumsum(bags[:-1], dtype=np.int64)):
         end = first + int(own.sum())
-        if name in sources:
-            ids = sources[name].ids(values[first:end])
-            bags[name] = _Bags(ids, own, None if weights is None else weights[first:end])
+        yield _Bags(values[first:end], own, None if weights is None else weights[first:end])
         first = end
-    return bags
 
 
 def _weights(features: Sequence[_Bags]) -> Optional[torch.Tensor]:

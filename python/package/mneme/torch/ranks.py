@@ -7,8 +7,9 @@ there are.
 
 from __future__ import annotations
 
+import contextlib
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, Optional
 
 import numpy as np
@@ -16,6 +17,7 @@ import torch
 from torch import distributed
 
 from mneme._mneme import string_key
+from mneme.errors import MnemeError
 from mneme.torch.gradients import Keys, SparseRows, summed
 from mneme.torch.tensors import to_host
 
@@ -111,6 +113,20 @@ class Ranks:
         received = own.new_empty(own.shape if expected is None else sum(expected))
         distributed.all_to_all_single(received, own, expected, sent, self.group)
         return np.asarray(received.cpu())
+
+
+@contextlib.contextmanager
+def together(ranks: Optional[Ranks], what: str) -> Iterator[None]:
+    """Ends with a barrier, and raises on all ranks if the block has raised on one."""
+    try:
+        yield
+    except Exception as error:
+        if ranks is not None:
+            ranks.gather(str(error))
+        raise
+    for rank, line in enumerate(ranks.gather(None) if ranks else ()):
+        if line is not None:
+            raise MnemeError(f"{what} failed on rank {rank}: {line}")
 
 
 def _device(backends: str, devices: Iterable[torch.device]) -> torch.device:

@@ -1,0 +1,38 @@
+"""The `init` of a table that draws its rows as a function of torch would."""
+
+from __future__ import annotations
+
+from typing import Any, Callable, Optional
+
+import torch
+from torch.utils._python_dispatch import TorchDispatchMode
+
+
+class _Recorder(TorchDispatchMode):
+    """Notes what the last operation on all elements of a weight has left there."""
+
+    def __init__(self, shape: torch.Size) -> None:
+        super().__init__()
+        self._shape = shape
+        self.init: Optional[str] = None
+
+    def __torch_dispatch__(self, op: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if op._schema.is_mutable and getattr(args[0], "shape", None) == self._shape:
+            name = op.overloadpacket.__name__
+            if name in ("normal_", "uniform_"):
+                # Both have the defaults 0 and 1, which the dispatcher leaves out.
+                first, second = (args[at] if at < len(args) else at - 1 for at in (1, 2))
+                self.init = f"{name[:-1]}:{first}:{second}"
+            elif name == "fill_" and isinstance(args[1], (int, float)):
+                self.init = f"constant:{args[1]}"
+            else:
+                self.init = "zeros" if name == "zero_" else None
+        return op(*args, **(kwargs or {}))
+
+
+def recorded(initialize: Callable[[], object], shape: torch.Size) -> Optional[str]:
+    """What `initialize` does to a weight on the meta device. `None` if a table cannot do that."""
+    recorder = _Recorder(shape)
+    with recorder:
+        initialize()
+    return recorder.init

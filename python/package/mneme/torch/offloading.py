@@ -1,0 +1,235 @@
+"""`offload`: moves the embeddings of any model into tables."""
+
+from __future__ import annotations
+
+import collections
+import functools
+import importlib
+import logging
+import math
+import re
+import sys
+import warnings
+from collections.abc import Iterator, Mapping
+from typing import Any, Callable, Optional, Union
+
+import torch
+from torch import nn
+
+from mneme.client import Client
+from mneme.errors import InvalidError
+from mneme.table import Table
+from mneme.torch import filling, initializers
+from mneme.torch.modules import assign, table_modules
+from mneme.torch.ranks import Ranks, together
+from mneme.torch.replacements import has_hooks, replacement
+from mneme.torch.wrappers import plain_name
+
+_KINDS = (nn.Embedding, nn.EmbeddingBag)
+
+_log = logging.getLogger("mneme")
+
+
+def offload(
+    model: nn.Module,
+    client: Client,
+    prefix: str = "",
+    *,
+    optimizer: Optional[str] = "adagrad",
+    options: Optional[Mapping[str, Union[float, str]]] = None,
+    filter: Optional[Callable[[str, nn.Module], bool]] = None,
+    process_group: Any = None,
+    **table_options: Any,
+) -> dict[str, Table]:
+    """Replaces a model's embeddings in place by modules of tables. Returns each module's table.
+
+    It takes each `nn.Embedding` and `nn.EmbeddingBag`, or those for which `filter(name, module)`
+    is true. A TorchRec `EmbeddingBagCollection` becomes one module if all its bags are taken.
+    Embeddings that share a weight share a table. A warning names those that a table cannot replace.
+
+    A table has its module's name after `prefix`. `optimizer`, `options` and `table_options` are
+    those of `Client.create_table`, but a table is dense by default. A new table gets the module's
+    weights, or on the meta device their distribution. A table that exists keeps its rows.
+
+    Call it on all ranks, before making optimizers and `DistributedDataParallel`. The lowest rank
+    that has a table fills it. Raises `InvalidError` if a table exists and does not fit.
+    """
+    if not isinstance(client, Client):
+        raise TypeError(f"{client!r:.60} is no mneme.Client: make one with mneme.connect()")
+    groups = _pick(model, filter)
+    names = [_table_name(prefix, next(iter(group))) for group in groups]
+    if twice := [name for name, count in collections.Counter(names).items() if count > 1]:
+        raise ValueError(f"two modules would have the table '{twice[0]}': rename one of them")
+    firsts = {name: next(iter(group.values())) for name, group in zip(names, groups)}
+    ranks = Ranks.of(process_group, (own.device for own in model.parameters() if not own.is_meta))
+    earlier = {name for own in ranks.gather(names)[: ranks.rank] for name in own} if ranks else ()
+    given = {"kind": "dense", "optimizer": optimizer, "options": options, **table_options}
+    with together(ranks, "offload"):
+        own = {name: module for name, module in firsts.items() if name not in earlier}
+        _create(model, client, own, given)
+    tables = {name: _fitting(client.table(name), firsts[name], given) for name in names}
+    _replace(model, {old: tables[name] for name, own in zip(names, groups) for old in own.values()})
+    return {module: tables[name] for name, group in zip(names, groups) for module in group}
+
+
+def _pick(model: nn.Module, filter: Any) -> list[dict[str, nn.Module]]:
+    """The modules to replace, by name, in a group for each weight."""
+    if isinstance(model, _KINDS):
+        raise TypeError("offload replaces the modules inside a model: wrap it in nn.Sequential")
+    picked, holders = {}, collections.defaultdict(list)
+    for path, module in model.named_modules():
+        name = plain_name(model, path)
+        if isinstance(module, nn.parallel.DistributedDataParallel):
+            raise TypeError("call offload before you wrap the model in DistributedDataParallel")
+        if isinstance(module, _KINDS) and (filter is None or filter(name, module)):
+            picked[name] = module
+        for tensor in (*module.parameters(recurse=False), *module.buffers(recurse=False)):
+            holders[_memory(tensor)].append((name, tensor))
+    skipped = {name: why for name, module in picked.items() if (why := _obstacle(module))}
+    free = {name: module for name, module in picked.items() if name not in skipped}
+    groups: dict[int, dict[str, nn.Module]] = {}
+    for name, module in free.items():
+        memory, view = _memory(module.weight), _view(module.weight)
+        tied = [other for other, own in holders[memory] if other not in free or _view(own) != view]
+        if tied:
+            skipped[name] = f"its weight is tied to {tied[0] or 'the model'}"
+        else:
+            groups.setdefault(memory, {})[name] = module
+    if skipped:
+        listed = ", ".join(f"{name} ({why})" for name, why in skipped.items())
+        warnings.warn(f"offload leaves these modules in torch: {listed}", stacklevel=3)
+    elif not groups and not any(table_modules(model)):
+        warnings.warn("offload has found no nn.Embedding or nn.EmbeddingBag to take", stacklevel=3)
+    return list(groups.values())
+
+
+def _memory(tensor: torch.Tensor) -> int:
+    """Equal for tensors that share memory, also on the meta device."""
+    is_plain = type(tensor) in (torch.Tensor, nn.Parameter) and tensor.layout == torch.strided
+    return int(tensor.untyped_storage()._cdata) if is_plain else id(tensor)
+
+
+def _view(tensor: torch.Tensor) -> object:
+    return tensor.storage_offset(), tensor.shape, tensor.stride()
+
+
+def _obstacle(module: nn.Module) -> Optional[str]:
+    """Why a table would not compute what the module does."""
+    if not any(getattr(module.forward, "__func__", None) is kind.forward for kind in _KINDS):
+        return "it has its own forward"
+    if module.max_norm is not None:
+        return "it has max_norm"
+    if module.scale_grad_by_freq:
+        return "it has scale_grad_by_freq"
+    if list(module.state_dict()) != ["weight"] or type(module.weight) is not nn.Parameter:
+        return "it has other state than a plain weight"
+    return "it has hooks" if has_hooks(module) else None
+
+
+def _table_name(prefix: str, module: str) -> str:
+    name = re.sub(r"[^\w.-]", "_", module, flags=re.ASCII)
+    if not prefix or prefix.endswith("/"):
+        return prefix + name.lstrip("_.-")
+    return f"{prefix}.{name}" if prefix[-1].isalnum() else prefix + name
+
+
+def _create(
+    model: nn.Module, client: Client, modules: Mapping[str, nn.Module], given: dict[str, Any]
+) -> None:
+    """Creates and fills the tables that do not exist."""
+    initialize, kept = _torchrec().initializers(model) if _torchrec() else {}, []
+    for name, module in modules.items():
+        rows, dim = module.weight.shape
+        sizes = {"dim": dim, "rows" if given["kind"] == "dense" else "expected_rows": rows}
+        init = given.get("init") or _init(name, module, initialize.get(module))
+        options = {"seed": torch.initial_seed(), **sizes, **given, "init": init}
+        if not filling.open_or_fill(client, name, options, functools.partial(_fill, module))[1]:
+            kept.append(name)
+    if kept:
+        _log.warning("offload: these tables exist, and keep their rows: %s", ", ".join(kept))
+
+
+def _init(name: str, module: nn.Module, initialize: Optional[Callable[[Any], Any]]) -> str:
+    """The distribution of the module's weight. With weights it counts only for new ids."""
+    blank = nn.Parameter(torch.empty_like(module.weight, device="meta"))
+    old, module._parameters["weight"] = module.weight, blank
+    try:
+        reset = module.reset_parameters if initialize is None else lambda: initialize(blank.data)
+        init = initializers.recorded(reset, blank.shape)
+    except (RuntimeError, NotImplementedError):  # it needs the values
+        init = None
+    finally:
+        module._parameters["weight"] = old
+    if old.is_meta and init is None:
+        raise InvalidError(
+            f"table '{name}' cannot draw its rows as its module on the meta device does: give "
+            'offload an init, such as "normal:0:0.02" or "uniform:-0.1:0.1"'
+        )
+    if old.is_meta and initialize is None and old._version > blank._version:
+        warnings.warn(
+            f"table '{name}' gets the init {init} of its module's reset_parameters, and not what "
+            "was done to the weight on the meta device since: give offload an init",
+            stacklevel=4,
+        )
+    return init or "zeros"
+
+
+def _fill(module: nn.Module, table: Table) -> Iterator[int]:
+    if not module.weight.is_meta:
+        yield from assign(table, module.weight)
+    elif module.padding_idx is not None:
+        table.push([module.padding_idx], [[0.0] * table.dim], mode="assign")
+
+
+def _fitting(table: Table, module: nn.Module, given: dict[str, Any]) -> Table:
+    """Raises if a table, which somebody else may have created, is not what `offload` would make."""
+    found, (rows, dim) = table.describe(), module.weight.shape
+    pairs = {"dim": (found["dim"], dim), "key_type": (found["key_type"], "u64")}
+    if found["kind"] == "dense":
+        pairs["rows"] = found["rows"], rows
+    if found["state"] != "sealed" and module.weight.requires_grad and given["optimizer"]:
+        pairs["optimizer"] = found["optimizer"]["name"], given["optimizer"]
+        for name, value in (given["options"] or {}).items():
+            has = found["optimizer"]["options"].get(name)
+            if name != "lr" and not _is_same(has, value):
+                pairs[name] = has, value
+    for what, (has, wanted) in pairs.items():
+        if has != wanted:
+            raise InvalidError(
+                f"table '{table.name}' exists with {what} {has}, not {wanted}: drop it, or give "
+                "offload another prefix"
+            )
+    return table
+
+
+def _is_same(has: Any, wanted: Any) -> bool:
+    """A table keeps numbers as f32."""
+    return (
+        math.isclose(has, float(wanted), rel_tol=1e-6) if isinstance(has, float) else has == wanted
+    )
+
+
+def _replace(model: nn.Module, tables: Mapping[nn.Module, Table]) -> None:
+    new = _torchrec().collections(model, tables) if _torchrec() else {}
+    for parent in list(model.modules()):
+        for name, old in list(parent._modules.items()) if parent not in new else ():
+            if old in tables and old not in new:
+                new[old] = replacement(old, tables[old])
+            if old in new:
+                setattr(parent, name, new[old])
+    for old, table in tables.items():
+        if old.weight.requires_grad:
+            old.weight.register_hook(functools.partial(_warn_of_gradient, table.name))
+
+
+def _warn_of_gradient(table: str, _: torch.Tensor) -> None:
+    warnings.warn(
+        f"the model still uses the weight that table '{table}' has replaced, for example to "
+        "regularize it, and that does not reach the table: use the module's output instead",
+        stacklevel=1,
+    )
+
+
+def _torchrec() -> Any:
+    """The adapter, if the program has imported TorchRec."""
+    return importlib.import_module("mneme.torchrec") if "torchrec" in sys.modules else None

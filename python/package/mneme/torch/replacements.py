@@ -1,0 +1,114 @@
+"""The modules that `offload` puts in the place of `nn.Embedding` and `nn.EmbeddingBag`."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+from mneme.table import Table
+from mneme.torch.modules import Embedding, EmbeddingBag, TableModule
+
+
+class Weight:
+    """What a model may still ask of a weight whose rows are in a table."""
+
+    def __init__(self, module: TableModule, shape: torch.Size) -> None:
+        self._module, self.shape = module, shape
+
+    @property
+    def device(self) -> torch.device:
+        return self._module._like.device
+
+    @property
+    def dtype(self) -> torch.dtype:
+        return self._module._like.dtype
+
+    @property
+    def requires_grad(self) -> bool:
+        return not self._module.freeze
+
+    @requires_grad.setter
+    def requires_grad(self, requires_grad: bool) -> None:
+        self._module.requires_grad_(requires_grad)
+
+    def requires_grad_(self, requires_grad: bool = True) -> Weight:
+        self.requires_grad = requires_grad
+        return self
+
+    def size(self, dim: Any = None) -> Any:
+        return self.shape if dim is None else self.shape[dim]
+
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(_NO_VALUES)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name not in ("_module", "shape", "requires_grad"):
+            raise AttributeError(_NO_VALUES)
+        super().__setattr__(name, value)
+
+    @classmethod
+    def __torch_function__(cls, *_: Any, **__: Any) -> Any:
+        raise RuntimeError(_NO_VALUES)
+
+
+_NO_VALUES = (
+    "the rows of this weight are in a mneme table: initialize it before offload, read it with "
+    "module.table.pull(ids), or leave its module out with offload's filter"
+)
+
+
+class _Offloaded(TableModule):
+    _shape: torch.Size
+
+    @property
+    def weight(self) -> Weight:
+        return Weight(self, self._shape)
+
+    @property
+    def num_embeddings(self) -> int:
+        return int(self._shape[0])
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        if name == "weight":
+            raise AttributeError(_NO_VALUES)
+        super().__setattr__(name, value)
+
+
+class OffloadedEmbedding(_Offloaded, Embedding):
+    """An `Embedding` that answers as the module did that it replaces."""
+
+
+class OffloadedEmbeddingBag(_Offloaded, EmbeddingBag):
+    """An `EmbeddingBag` that answers as the module did that it replaces."""
+
+
+def has_hooks(module: torch.nn.Module) -> bool:
+    """Whether a call of the module runs hooks, which its replacement would not have."""
+    forward = module._forward_pre_hooks or module._forward_hooks
+    return bool(forward or module._backward_pre_hooks or module._backward_hooks)
+
+
+def like(weight: torch.Tensor) -> dict[str, Any]:
+    """The options of a module that takes the place of a weight."""
+    device = "cpu" if weight.is_meta else weight.device
+    return {"freeze": not weight.requires_grad, "device": device, "dtype": weight.dtype}
+
+
+def replacement(old: torch.nn.Module, table: Table) -> TableModule:
+    """A module of `table` that computes what `old` does."""
+    options = {**like(old.weight), "padding_idx": old.padding_idx}
+    new: _Offloaded
+    if isinstance(old, torch.nn.Embedding):
+        new = OffloadedEmbedding(table, **options)
+    else:
+        last = old.include_last_offset
+        new = OffloadedEmbeddingBag(table, mode=old.mode, include_last_offset=last, **options)
+    new._shape = old.weight.shape
+    if old.padding_idx is not None:
+        # It is never trained, so the table has the first weights' row also after a restart.
+        row = torch.empty(1, table.dim, dtype=torch.float32, device="cpu")
+        table.pull([old.padding_idx], out=row)
+        new.sources[0].padding_row = row[0]
+    new.train(old.training)
+    return new

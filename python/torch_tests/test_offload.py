@@ -1,0 +1,145 @@
+"""`offload` against the model that it was given."""
+
+from __future__ import annotations
+
+import copy
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
+
+import mneme
+import mneme.torch
+import numpy as np
+import pytest
+import torch
+from mneme.torch import filling, offloading
+from torch import nn
+from torch.testing import assert_close
+
+IDS = torch.tensor([[0, 1, 1], [3, 4, 0]])
+
+
+@pytest.fixture
+def offload(cluster, request):
+    """Offloads into tables of SGD whose names begin with that of the test."""
+    torch.manual_seed(0)
+
+    def offload(model, **options):
+        defaults = {"optimizer": "sgd", "durability": "memory", "shards": 1}
+        return mneme.torch.offload(model, cluster, request.node.name, **{**defaults, **options})
+
+    return offload
+
+
+class Model(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.words = nn.Embedding(5, 4, padding_idx=-5)
+        self.bags = nn.ModuleDict({"sum of": nn.EmbeddingBag(5, 4, mode="sum")})
+        self.bags["tied"] = nn.EmbeddingBag(5, 4, mode="max")
+        self.bags["tied"].weight = self.bags["sum of"].weight
+        self.frozen = nn.Embedding.from_pretrained(torch.randn(5, 4), padding_idx=1)
+        self.again, self.head = self.words, nn.Linear(4, 1)
+
+    def forward(self, ids):
+        ids = ids.to(self.words.weight.device)
+        rows = (self.words(ids) * self.again(ids) + self.frozen(ids)).sum(1)
+        return self.head(rows + sum(bag(ids) for bag in self.bags.values())).square().mean()
+
+
+def test_an_offloaded_model_trains_as_before_and_a_restart_keeps_its_rows(offload, caplog):
+    local = Model()
+    remote, restarted = copy.deepcopy(local), Model()
+    tables = offload(remote)
+    assert list(tables) == ["words", "bags.sum of", "bags.tied", "frozen"]
+    assert tables["bags.tied"] is tables["bags.sum of"] and remote.again is remote.words
+    assert [name for name, _ in remote.named_parameters()] == ["head.weight", "head.bias"]
+    for model, more in ((local, []), (remote, [mneme.torch.Optimizer(remote, 0.01)])):
+        optimizers = [torch.optim.SGD(model.parameters(), 0.01), *more]
+        for _ in range(3):
+            model.zero_grad()
+            model(IDS).backward()
+            for optimizer in optimizers:
+                optimizer.step()
+    offload(restarted)
+    restarted.head = remote.head
+    assert_close([remote(IDS), restarted(IDS)], [local(IDS)] * 2)
+    assert "keep their rows" in caplog.text
+    with pytest.raises(mneme.InvalidError, match="exists with optimizer sgd, not adam"):
+        offload(Model(), optimizer="adam")
+
+
+def test_a_weight_answers_what_needs_no_rows(offload):
+    model = nn.Sequential(nn.Embedding(5, 4, dtype=torch.bfloat16))
+    old = model[0].weight
+    offload(model, kind="hashed")
+    weight = model[0].weight
+    assert (weight.shape, weight.dtype, weight.device) == (old.shape, old.dtype, old.device)
+    assert torch.equal(model.eval()(IDS), old[IDS]) and model[0].num_embeddings == 5
+    weight.requires_grad = False
+    assert model[0].freeze
+    for call in (
+        lambda: nn.init.normal_(weight),
+        lambda: weight.data,
+        lambda: setattr(weight, "data", old),
+        lambda: setattr(model[0], "weight", old),
+    ):
+        with pytest.raises((AttributeError, RuntimeError), match="initialize it before offload"):
+            call()
+    with pytest.warns(UserWarning, match="still uses the weight"):
+        old.square().sum().backward()
+
+
+def test_what_a_table_cannot_replace_is_skipped_and_named(offload):
+    class Scaled(nn.Embedding):
+        def forward(self, ids):
+            return super().forward(ids) * 2
+
+    model = nn.ModuleDict({name: nn.Embedding(5, 4) for name in ("tied", "hooked", "small", "ok")})
+    model.update({"head": nn.Linear(4, 5), "own": Scaled(5, 4)})
+    model["normed"] = nn.Embedding(5, 4, max_norm=1)
+    model["head"].weight = model["tied"].weight
+    model["hooked"].register_forward_hook(print)
+    said = r"hooked \(it has hooks.*own \(it has its own forward.*max_norm.*tied \(.* to head\)$"
+    with pytest.warns(UserWarning, match=said):
+        assert list(offload(model, filter=lambda name, _: name != "small")) == ["ok"]
+    assert sum(isinstance(module, nn.Embedding) for module in model.values()) == 5
+
+
+def test_a_module_on_the_meta_device_keeps_its_distribution(offload):
+    class Uniform(nn.Embedding):
+        def reset_parameters(self):
+            nn.init.uniform_(self.weight, 2, 3)
+
+    with torch.device("meta"):
+        model = nn.Sequential(nn.Embedding(10**12, 4, padding_idx=0), Uniform(10**12, 4))
+        changed = nn.ModuleDict({"changed": nn.Embedding(5, 4)})
+    offload(model, kind="hashed")
+    normal, uniform = (module(torch.arange(500) * 10**9) for module in model)
+    assert not normal[0].any() and 0.9 < normal.std() < 1.1 and abs(normal.mean()) < 0.1
+    assert 2 <= uniform.min() < 2.1 < 2.9 < uniform.max() <= 3
+    nn.init.zeros_(changed["changed"].weight)
+    with pytest.warns(UserWarning, match="give offload an init"):
+        offload(changed)
+
+
+def test_nobody_takes_a_table_for_whole_while_it_is_being_filled(cluster, offload, monkeypatch):
+    def model(value):
+        return nn.Sequential(nn.Embedding.from_pretrained(torch.full((5, 4), value)))
+
+    def stalled(module, table):
+        with pytest.raises(mneme.TableStateError, match="half filled"):
+            offload(model(2.0))
+        monkeypatch.undo()
+        late.append(pool.submit(lambda: offload(model(3.0))["0"].pull(np.arange(5))))
+        yield from offloading.assign(table, module.weight)
+
+    monkeypatch.setattr(offloading, "_fill", mock.Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(KeyboardInterrupt):
+        offload(model(0.0))
+    monkeypatch.setattr(offloading, "_fill", stalled)
+    monkeypatch.setattr(filling, "SILENCE_MAX_S", 0)
+    with ThreadPoolExecutor() as pool:
+        late = []
+        table = offload(model(1.0))["0"]
+        assert (late[0].result() == 1).all()
+    assert table.describe()["max_bytes"] is None
