@@ -9,6 +9,7 @@ starts with the description from the source. `--check` writes nothing and fails 
 
 from __future__ import annotations
 
+import ast
 import difflib
 import enum
 import inspect
@@ -20,7 +21,7 @@ import sys
 import tempfile
 import urllib.request
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, Callable
+from typing import Any, Callable, Optional, Union
 
 import mneme
 
@@ -256,6 +257,10 @@ def signature(name: str, function: Any) -> str:
             words.append("*")
         # ruff also formats the Python blocks of pages, and it wants double quotes.
         words.append(str(parameter.replace(annotation=parameter.empty)).replace("'", '"'))
+    return call_block(name, words)
+
+
+def call_block(name: str, words: Sequence[str]) -> str:
     line = f"{name}({', '.join(words)})"
     if len(line) > 100:
         line = f"{name}(\n" + "".join(f"    {word},\n" for word in words) + ")"
@@ -305,6 +310,71 @@ def python_api() -> str:
     return "\n\n".join(parts)
 
 
+# mneme.torch and its adapters. They are read as text, because their imports are not installed.
+
+PACKAGE = ROOT / "python/package"
+
+Definition = Union[ast.ClassDef, ast.FunctionDef]
+
+
+def parsed(module: str) -> list[ast.stmt]:
+    path = PACKAGE / module.replace(".", "/")
+    source = path / "__init__.py" if path.is_dir() else path.with_suffix(".py")
+    return ast.parse(source.read_text()).body
+
+
+def definition(module: str, name: str) -> Optional[tuple[str, Definition]]:
+    """The module that defines a name which `module` has, and the definition."""
+    for node in parsed(module):
+        if isinstance(node, (ast.ClassDef, ast.FunctionDef)) and node.name == name:
+            return module, node
+        is_own = isinstance(node, ast.ImportFrom) and str(node.module).startswith("mneme.")
+        if is_own and name in (alias.name for alias in node.names):
+            return definition(node.module, name)
+    return None
+
+
+def methods(module: str, cls: ast.ClassDef) -> dict[str, ast.FunctionDef]:
+    """The methods of a class, and of the bases that it names without a module."""
+    found = {}
+    for base in cls.bases:
+        if isinstance(base, ast.Name) and (own := definition(module, base.id)):
+            found.update(methods(*own))
+    return found | {node.name: node for node in cls.body if isinstance(node, ast.FunctionDef)}
+
+
+def parsed_signature(name: str, function: ast.FunctionDef) -> str:
+    for node in ast.walk(function.args):
+        if isinstance(node, ast.arg):
+            node.annotation = None
+    words = ast.unparse(function.args).replace("'", '"').split(", ")
+    return call_block(name, [word for word in words if word not in ("self", "cls", "")])
+
+
+def definition_text(module: str, node: Definition) -> Iterator[str]:
+    members = methods(module, node) if isinstance(node, ast.ClassDef) else {"__init__": node}
+    if "__init__" in members:
+        yield parsed_signature(node.name, members["__init__"])
+    yield from paragraphs(ast.get_docstring(node) or "")
+    for name, member in sorted(members.items()):
+        if not name.startswith("_") and name != "extra_repr" and ast.get_docstring(member):
+            yield f"### {node.name}.{name}"
+            if "property" not in map(ast.unparse, member.decorator_list):
+                yield parsed_signature(name, member)
+            yield from paragraphs(ast.get_docstring(member))
+
+
+def torch_api() -> str:
+    parts = []
+    for module in ("torch", "lightning", "accelerate", "transformers", "torchrec"):
+        module = f"mneme.{module}"
+        assignments = (node for node in parsed(module) if isinstance(node, ast.Assign))
+        names = next(own.value for own in assignments if ast.unparse(own.targets[0]) == "__all__")
+        for name in ast.literal_eval(names):
+            parts += [f"## {module}.{name}", *definition_text(*definition(module, name))]
+    return "\n\n".join(parts)
+
+
 def generators(binary: str) -> dict[str, Callable[[str], str]]:
     """For each section's name, the function that makes its new text from its old one."""
     scraped = scrape(binary)
@@ -317,6 +387,7 @@ def generators(binary: str) -> dict[str, Callable[[str], str]]:
         "client-errors": lambda old: rust_errors("client", "ClientError", old),
         "refusals": lambda old: rust_errors("proto", "Refusal", old),
         "python-api": lambda _: python_api(),
+        "torch-api": lambda _: torch_api(),
     }
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 
 import mneme
@@ -127,6 +128,34 @@ def test_a_step_equals_that_of_torch(cluster, create, case):
         remote, [dense, sparse], ids, lambda most: sparse.clip_grad_norm_(most, remote.parameters())
     )
     assert not torch.equal(rows.weight.data, weights)
+    assert_close(rows_of(table), rows.weight.data, atol=1e-6, rtol=0)
+    assert_close(remote.head.weight, local.head.weight, atol=1e-6, rtol=0)
+
+
+def test_a_combined_optimizer_equals_one_of_torch(create):
+    """With a schedule, an overflow, clipping, and a state that is loaded in between."""
+    weights, ids = torch.randn(ROWS, 4), torch.randint(ROWS, (24,))
+    table = create(optimizer="adagrad", options={"acc0": 0.1})
+    rows = nn.Embedding.from_pretrained(weights.clone(), freeze=False)
+    first = mneme.torch.Embedding.from_pretrained(weights, table, freeze=False)
+    local, remote = Towers(rows, rows), Towers(first, first)
+    for model in (local, remote):
+        optimizer = torch.optim.Adagrad(model.parameters(), 0.1, initial_accumulator_value=0.1)
+        clip = functools.partial(nn.utils.clip_grad_norm_, list(model.parameters()))
+        if model is remote:
+            optimizer = mneme.torch.CombinedOptimizer(optimizer, mneme.torch.Optimizer(model, 0.1))
+            clip = optimizer.clip_grad_norm_
+        schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+        scaler = torch.amp.GradScaler("cpu")
+        for factor in (1, math.inf, 1):
+            optimizer.load_state_dict(optimizer.state_dict())
+            optimizer.zero_grad()
+            scaler.scale(model(ids) * factor).backward()
+            scaler.unscale_(optimizer)
+            clip(0.1)
+            scaler.step(optimizer)
+            scaler.update()
+            schedule.step()
     assert_close(rows_of(table), rows.weight.data, atol=1e-6, rtol=0)
     assert_close(remote.head.weight, local.head.weight, atol=1e-6, rtol=0)
 

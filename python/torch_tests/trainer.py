@@ -141,6 +141,8 @@ def without_tables(client, prefix, rank, folder):
         sparse.step()
         call(model, f"{folder}/only", {"sparse": sparse})
     assert table.pull([1]).item() == -1
+    with pytest.warns(UserWarning, match="lacks the gradients that other ranks have"):
+        nn.utils.clip_grad_norm_(sparse.param_groups[0]["params"], 1)
 
 
 def offloaded(client, prefix, rank):

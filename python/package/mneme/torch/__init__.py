@@ -16,6 +16,7 @@ except ModuleNotFoundError as _error:
 
 from mneme.torch.checkpoint import load, save
 from mneme.torch.collection import EmbeddingBagCollection
+from mneme.torch.combined import CombinedOptimizer
 from mneme.torch.engram import Engram
 from mneme.torch.modules import Embedding, EmbeddingBag, dense_state_dict
 from mneme.torch.offloading import offload
@@ -23,6 +24,7 @@ from mneme.torch.optimizer import Optimizer
 from mneme.torch.tensors import as_tensor
 
 __all__ = [
+    "CombinedOptimizer",
     "Embedding",
     "EmbeddingBag",
     "EmbeddingBagCollection",

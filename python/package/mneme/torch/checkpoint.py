@@ -15,7 +15,7 @@ import pickle
 import warnings
 import zipfile
 from collections.abc import Mapping, Sequence
-from typing import Any, Optional, Union
+from typing import Any, Callable, Optional, Union
 
 import torch
 
@@ -33,6 +33,9 @@ MANIFEST = "checkpoint.pt"
 
 #: The subfolder that has the snapshot, unless a repository has it.
 TABLES = "tables"
+
+#: Where a trainer's checkpoint has its tables.
+SUBFOLDER = "mneme"
 
 #: The most bytes that a checkpoint may unpack to, for each of its own. torch does not compress.
 CLAIM_RATIO_MAX = 100
@@ -57,8 +60,31 @@ def save(
     they train synchronously: those are at one step already, so the call returns at once on the
     other ranks.
     """
-    model, folder = unwrapped(model), pathlib.Path(folder)
-    ranks, pushers = Ranks.of(process_group, places.devices(model)), places.pushers(model)
+    _save(unwrapped(model), pathlib.Path(folder), state or {}, _dense, repository, process_group)
+
+
+def save_tables(model: torch.nn.Module, folder: pathlib.Path) -> None:
+    """`save` for a trainer that writes all other state itself."""
+    _save(unwrapped(model), folder, {}, lambda _: None, None, None)
+
+
+def load_tables(model: torch.nn.Module, folder: pathlib.Path) -> None:
+    """Loads what `save_tables` wrote. A model without mutable tables needs no such folder."""
+    if folder.exists():
+        load(model, folder)
+    elif places.sources(model):
+        raise FileError(f"{folder} with the checkpoint's tables is missing: copy it there too")
+
+
+def _save(
+    model: torch.nn.Module,
+    folder: pathlib.Path,
+    state: Mapping[str, Any],
+    dense: Callable[[torch.nn.Module], Optional[dict[str, Any]]],
+    repository: Optional[str],
+    group: Any,
+) -> None:
+    ranks, pushers = Ranks.of(group, places.devices(model)), places.pushers(model)
     writes, by_rank = ranks is None or ranks.rank == 0, {}
     if ranks is not None and pushers and all(pusher.is_synchronous for pusher in pushers):
         by_rank, ranks = _known_tables(pushers, ranks), None
@@ -70,11 +96,11 @@ def save(
         for source in places.sources(model).values():
             source.table.flush()
     if ranks is not None:
-        by_rank = _gathered_tables(model, state or {}, ranks)
+        by_rank = _gathered_tables(model, state, ranks)
     with together(ranks, "the checkpoint"):
         if writes:
-            others = {name: _state_of(own) for name, own in (state or {}).items()}
-            _write(model, folder, {"model": _dense(model), "state": others, **by_rank}, repository)
+            others = {name: _state_of(own) for name, own in state.items()}
+            _write(model, folder, {"model": dense(model), "state": others, **by_rank}, repository)
 
 
 def _differ(by_rank: Sequence[Sequence[places.Entry]]) -> bool:
@@ -118,7 +144,7 @@ def _write(
     names = sorted({entry["name"] for entry in _all_entries(saved)})
     if names and client is None:
         raise InvalidError(f"rank 0 has no table through which to save {names}: give it one")
-    for name, value in (*saved["state"].items(), *saved["model"].items()):
+    for name, value in (*saved["state"].items(), *(saved["model"] or {}).items()):
         _check_loadable(name, value)
     _check_loadable("repository", repository)
     folder.mkdir(parents=True, exist_ok=True)
@@ -194,7 +220,7 @@ def load(
 
     The tables are those of the modules at the same places, whatever their names and cluster. Where
     ranks have different tables, they are found by name first. Sealed tables stay as they are, and
-    with `tables=False` all do.
+    with `tables=False` all do. The subfolder `mneme` of a trainer's checkpoint has only tables.
 
     Each object in `state` gets its `load_state_dict`. Returns all saved state by name. All ranks
     must call it and see the folder. The snapshot is verified before the first row is replaced.
@@ -230,11 +256,12 @@ def load(
 
 def _rename(model: torch.nn.Module, saved: Any) -> None:
     """Gives the entries of a checkpoint the names that they have in `model`, with its wrappers."""
-    own = {plain_name(model, name): name for name in dense_state_dict(model)}
-    saved["model"] = {
-        own.get(name) or own.get(plain_name(model, name), name): value
-        for name, value in saved["model"].items()
-    }
+    if saved["model"] is not None:
+        own = {plain_name(model, name): name for name in dense_state_dict(model)}
+        saved["model"] = {
+            own.get(name) or own.get(plain_name(model, name), name): value
+            for name, value in saved["model"].items()
+        }
     saved["tables"] = {
         places.place(model, *place[:-1].rsplit("[", 1)): entry
         for place, entry in saved["tables"].items()
@@ -294,7 +321,8 @@ def _load_process(
         raise InvalidError(f"{folder} has no state {absent}: it has {list(saved['state'])}")
     if ranks is not None and len(saved.get("rank_states", ())) == ranks.size:
         saved["state"].update(saved["rank_states"][ranks.rank])
-    model.load_state_dict(saved["model"])
+    if saved["model"] is not None:
+        model.load_state_dict(saved["model"])
     for name, own in state.items():
         if hasattr(own, "load_state_dict"):
             own.load_state_dict(saved["state"][name])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import contextvars
 import functools
 import warnings
@@ -28,16 +29,26 @@ COMPARED_MAX = 1 << 16
 #: The options of a table that its module takes too.
 RETENTION = ("admit_after", "sketch_bytes", "ttl", "evict", "max_rows", "max_bytes")
 
+#: A module's entry in a checkpoint of Lightning. It stops a load that would leave the tables out.
+MARK = "rows_in_mneme"
+
 _wants_dense_only = contextvars.ContextVar("wants_dense_only", default=False)
+
+
+@contextlib.contextmanager
+def dense_only() -> Iterator[None]:
+    """Lets `state_dict` leave the tables out, for a caller that saves or loads them too."""
+    token = _wants_dense_only.set(True)
+    try:
+        yield
+    finally:
+        _wants_dense_only.reset(token)
 
 
 def dense_state_dict(model: torch.nn.Module) -> dict[str, Any]:
     """The `state_dict` of a model without its tables, for a program that saves these separately."""
-    token = _wants_dense_only.set(True)
-    try:
+    with dense_only():
         return dict(model.state_dict())
-    finally:
-        _wants_dense_only.reset(token)
 
 
 class TableModule(torch.nn.Module):
@@ -85,6 +96,9 @@ class TableModule(torch.nn.Module):
                 )
         return super().named_parameters(prefix, recurse, remove_duplicate)
 
+    def _is_sealed(self) -> bool:
+        return all(source.is_sealed for source in self.sources)
+
     def _is_training(self) -> bool:
         # `no_grad` counts as training: reentrant activation checkpointing runs its first pass under
         # it, and that pass must read the same rows as the second.
@@ -96,7 +110,7 @@ class TableModule(torch.nn.Module):
             torch._C._are_functorch_transforms_active()
             and torch.is_grad_enabled()
             and self._is_training()
-            and not all(source.is_sealed for source in self.sources)
+            and not self._is_sealed()
         ):
             raise RuntimeError(
                 f"this lookup in table '{self.sources[0].table.name}' cannot be traced, exported "
@@ -122,13 +136,25 @@ class TableModule(torch.nn.Module):
 
     def _save_to_state_dict(self, *arguments: Any, **options: Any) -> None:
         if not _wants_dense_only.get():
-            remedy = "call mneme.torch.save, or mneme.torch.dense_state_dict for the rest alone"
+            remedy = (
+                "call mneme.torch.save, or mneme.torch.dense_state_dict for the rest alone; for a "
+                "trainer use mneme.lightning.Tables, mneme.accelerate.Accelerator or "
+                "mneme.transformers.Trainer"
+            )
             self._refuse_copy("a state_dict", remedy)
 
     def _load_from_state_dict(self, state: Mapping[str, Any], prefix: str, *rest: Any) -> None:
         errors = rest[-1]
         for name in (name for name in state if name.startswith(prefix)):
-            errors.append(f"{name}: load_state_dict sets no rows of a table: call from_pretrained")
+            if name != prefix + MARK:
+                errors.append(
+                    f"{name}: load_state_dict sets no rows of a table: call from_pretrained"
+                )
+            elif not self._is_sealed():
+                errors.append(
+                    f"{name}: the rows are beside this checkpoint: call mneme.lightning.load, or "
+                    "give its path to a trainer that has mneme.lightning.Tables"
+                )
 
     def __getstate__(self) -> Any:
         remedy = "call mneme.torch.save, or make a new module to use the same table"

@@ -70,7 +70,6 @@ class Optimizer(torch.optim.Optimizer):
         self._tables.clear()
         self._tables.pusher.drop_failed()
 
-    @torch.no_grad()
     def clip_grad_norm_(
         self, max_norm: float, parameters: Iterable[torch.Tensor] = (), norm_type: float = 2.0
     ) -> torch.Tensor:
@@ -80,19 +79,7 @@ class Optimizer(torch.optim.Optimizer):
         gradients, as those of `DistributedDataParallel` do.
         """
         parameters = [parameters] if isinstance(parameters, torch.Tensor) else parameters
-        dense, sparse = [p.grad for p in parameters if p.grad is not None], self._tables.values()
-        norm_type = float(norm_type)
-        norm = _norm(sparse, norm_type)
-        if self._tables.ranks is not None and norm_type == math.inf:
-            norm = self._tables.ranks.reduce(norm, largest=True)
-        elif self._tables.ranks is not None:
-            norm = self._tables.ranks.reduce(norm**norm_type) ** (1 / norm_type)
-        norms = torch.tensor([norm, _norm(dense, norm_type)], dtype=torch.float64, device="cpu")
-        total = torch.linalg.vector_norm(norms, norm_type)
-        if (factor := max_norm / (float(total) + 1e-6)) < 1:
-            for gradient in (*dense, *sparse):
-                gradient.mul_(factor)
-        return total.float()
+        return clip_norm([self], max_norm, parameters, norm_type)
 
     def clip_grad_value_(self, clip_value: float) -> None:
         """`torch.nn.utils.clip_grad_value_` of the tables' gradients."""
@@ -201,6 +188,34 @@ class Optimizer(torch.optim.Optimizer):
             table.steps = int(self.state[table.placeholder]["step"])
 
 
+@torch.no_grad()
+def clip_norm(
+    optimizers: Iterable[Optimizer],
+    max_norm: float,
+    parameters: Iterable[torch.Tensor],
+    norm_type: float,
+) -> torch.Tensor:
+    """Clips the tables of several optimizers and `parameters` by one norm, and returns it."""
+    gradients = [own.grad for own in parameters if own.grad is not None]
+    norm_type = float(norm_type)
+    dense, norms = _norm(gradients, norm_type), []
+    for optimizer in optimizers:
+        sparse, ranks = optimizer._tables.values(), optimizer._tables.ranks
+        norm = _norm(sparse, norm_type)
+        if ranks is not None and norm_type == math.inf:
+            norm = ranks.reduce(norm, largest=True)
+        elif ranks is not None:
+            norm = ranks.reduce(norm**norm_type) ** (1 / norm_type)
+        norms.append(norm)
+        gradients += sparse
+    joined = torch.tensor([*norms, dense], dtype=torch.float64, device="cpu")
+    total = torch.linalg.vector_norm(joined, norm_type)
+    if (factor := max_norm / (float(total) + 1e-6)) < 1:
+        for gradient in gradients:
+            gradient.mul_(factor)
+    return total.float()
+
+
 def _towers(
     module: torch.nn.Module, around: list[torch.Tensor]
 ) -> Iterator[tuple[TableModule, list[torch.Tensor]]]:
@@ -209,7 +224,7 @@ def _towers(
         around = parameters_of(module) or around
         for child in module.children():
             yield from _towers(child, around)
-    elif around and not all(source.is_sealed for source in module.sources):
+    elif around and not module._is_sealed():
         yield module, around
 
 

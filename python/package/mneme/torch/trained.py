@@ -7,6 +7,7 @@ so that all have the same parameter groups and the same `state_dict`.
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Iterator, Sequence
 from typing import Any, Callable, Optional
 
@@ -36,6 +37,23 @@ class Placeholder(torch.nn.Parameter):
     @property
     def grad(self) -> Optional[torch.Tensor]:
         return self.read()
+
+
+class _WarnsOfNorm(torch.Tensor):
+    """A gradient in `param_groups`, which among ranks have only those of this rank's keys."""
+
+    @classmethod
+    def __torch_function__(
+        cls, function: Any, types: Any, args: Any = (), kwargs: Any = None
+    ) -> Any:
+        if getattr(function, "__name__", "").endswith("norm"):
+            warnings.warn(
+                "a norm over param_groups lacks the gradients that other ranks have of the tables: "
+                "call clip_grad_norm_ of the mneme.torch.Optimizer, or use the trainer's adapter",
+                stacklevel=1,
+            )
+        with torch._C.DisableTorchFunctionSubclass():
+            return function(*args, **(kwargs or {}))
 
 
 class TrainedTable:
@@ -154,7 +172,8 @@ class TrainedTables:
     def overflow(self) -> torch.Tensor:
         """Zero, or NaN if the gradients of any rank are not finite."""
         self.settle()
-        return torch.tensor([0.0 if self.ranks_are_finite else math.nan], device=self.device)
+        found = torch.tensor([0.0 if self.ranks_are_finite else math.nan], device=self.device)
+        return found if self.ranks is None else found.as_subclass(_WarnsOfNorm)
 
     def clear(self) -> None:
         """Forgets all gradients."""
