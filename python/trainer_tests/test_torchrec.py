@@ -104,6 +104,16 @@ def test_a_collection_gives_what_it_gave(cluster, case):
     assert remote[0].embedding_bags["t1"].weight.shape == (ROWS, 4)
 
 
+def test_dlrm_compiles_into_one_graph_for_serving(cluster):
+    local, features = dlrm(0).eval(), torch.randn(BATCH, 2)
+    remote = copy.deepcopy(local)
+    mneme.torch.offload(remote, cluster, "compiled")
+    compiled = torch.compile(remote, fullgraph=True, backend="aot_eager")
+    with torch.no_grad():
+        for seed in range(3):
+            assert_close(compiled(features, jagged(seed)), local(features, jagged(seed)))
+
+
 def test_a_collection_on_the_meta_device_keeps_its_distribution(cluster):
     def offloaded(prefix, **options):
         model = nn.Sequential(collection(device=torch.device("meta"), **options))

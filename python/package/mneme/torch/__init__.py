@@ -3,6 +3,8 @@
     bag = mneme.torch.EmbeddingBag(client.table("items"), mode="sum")
     sparse = mneme.torch.Optimizer(model, lr=0.1)
 
+`offload(model, client)` puts such modules in the place of a model's own embeddings.
+
 A module pulls the rows of its batch in `forward`, and `Optimizer.step` pushes their gradients. The
 rest of the package does not import torch. This part is tested with torch 2.13.
 """
@@ -20,6 +22,7 @@ from mneme.torch.combined import CombinedOptimizer
 from mneme.torch.engram import Engram
 from mneme.torch.modules import Embedding, EmbeddingBag, dense_state_dict
 from mneme.torch.offloading import offload
+from mneme.torch.operators import use_client
 from mneme.torch.optimizer import Optimizer
 from mneme.torch.tensors import as_tensor
 
@@ -35,4 +38,5 @@ __all__ = [
     "load",
     "offload",
     "save",
+    "use_client",
 ]

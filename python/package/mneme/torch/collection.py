@@ -9,10 +9,11 @@ import numpy as np
 import torch
 
 from mneme.table import Table
+from mneme.torch import operators
 from mneme.torch.gradients import Keys
 from mneme.torch.lookup import Source
-from mneme.torch.modules import TableModule, set_retention
-from mneme.torch.pooling import checked_mode, pool
+from mneme.torch.modules import TableModule, eager, set_retention
+from mneme.torch.pooling import Pulled, checked_mode, pool
 from mneme.torch.tensors import to_host
 
 _UNEVEN = "the input must have equally many lengths for each key, and their values"
@@ -73,7 +74,6 @@ class EmbeddingBagCollection(TableModule):
         for feature, source in features.items():
             self._groups[source].setdefault(checked_mode(modes[feature]), []).append(feature)
 
-    @torch.compiler.disable
     def forward(self, features: Any) -> dict[str, torch.Tensor]:
         """The pooled rows of each feature, in the order of `tables`.
 
@@ -81,6 +81,40 @@ class EmbeddingBagCollection(TableModule):
         and perhaps `weights_or_none()`. Or it is a dict by feature, of two-dimensional ids or of
         the tuple of arguments that `EmbeddingBag` takes: ids, offsets and perhaps weights.
         """
+        arguments = self._traced_arguments(features) if self._takes_operator() else None
+        return self._forward(features) if arguments is None else self._by_operator(arguments)
+
+    def _traced_arguments(self, features: Any) -> Optional[dict[str, tuple[Any, ...]]]:
+        """Each feature's ids, offsets and weights. `None` if the operator cannot take them."""
+        keys = self._keys(features)
+        if isinstance(features, Mapping):
+            given = {key: _arguments(features[key]) for key in keys.values()}
+        else:
+            names, jagged = list(features.keys()), self._jagged(features)
+            # `jit.trace` would keep the numbers of ids that its example has.
+            if torch.jit.is_tracing() or not self._takes_operator(jagged.values, jagged.lengths):
+                return None
+            given = dict(zip(names, _split_tensors(jagged, len(names))))
+        arguments = {name: given[key] for name, key in keys.items()}
+        return arguments if self._takes_operator(*[own[0] for own in arguments.values()]) else None
+
+    def _by_operator(self, arguments: Mapping[str, tuple[Any, ...]]) -> dict[str, torch.Tensor]:
+        modes = [
+            [(name, mode) for mode, names in groups.items() for name in names]
+            for groups in self._groups.values()
+        ]
+        ids = [torch.cat([arguments[name][0].reshape(-1) for name, _ in own]) for own in modes]
+        pooled = {}
+        for own, found in zip(modes, operators.pull(self.sources, ids, self._like.device)):
+            indexes = found.index.split([arguments[name][0].numel() for name, _ in own])
+            for (name, mode), index in zip(own, indexes):
+                given, offsets, weights = arguments[name]
+                pulled = Pulled(found.rows, index.view_as(given), found.padding_idx)
+                pooled[name] = pool(pulled, offsets, weights, mode, False).to(self._like.dtype)
+        return {feature: pooled[feature] for feature in self._source_of}
+
+    @eager
+    def _forward(self, features: Any) -> dict[str, torch.Tensor]:
         self._refuse_tracing(features)
         bags = self._bags(features)
         pulled = self._pull(self._ids(bags))
@@ -109,18 +143,24 @@ class EmbeddingBagCollection(TableModule):
     def extra_repr(self) -> str:
         return ", ".join(f"{name}='{own.table.name}'" for name, own in self._source_of.items())
 
-    def _bags(self, features: Any) -> dict[str, _Bags]:
+    def _keys(self, features: Any) -> dict[str, str]:
+        """The key in the input of each feature."""
         if not (isinstance(features, Mapping) or hasattr(features, "lengths")):
             raise TypeError(f"features are {type(features).__name__}: a dict by feature is wanted")
         names = list(features.keys())
         keys = {name: self._key_of.get(name, name) for name in self._source_of}
         if absent := [key for key in keys.values() if key not in names]:
             raise ValueError(f"the input lacks the features {absent}: it has {names}")
+        return keys
+
+    def _bags(self, features: Any) -> dict[str, _Bags]:
+        keys = self._keys(features)
         if isinstance(features, Mapping):
             return {
                 name: _of_arguments(name, own, features[keys[name]])
                 for name, own in self._source_of.items()
             }
+        names = list(features.keys())
         parts = dict(zip(names, _split(self._jagged(features), len(names))))
         return {
             name: parts[keys[name]]._replace(ids=own.ids(parts[keys[name]].ids))
@@ -145,10 +185,13 @@ def _integers(given: Any) -> Keys:
     return np.asarray(to_host(given) if isinstance(given, torch.Tensor) else given, np.int64)
 
 
+def _arguments(given: Any) -> tuple[Any, ...]:
+    """The ids, offsets and weights in a dict's entry."""
+    return (*given, None, None)[:3] if isinstance(given, tuple) else (given, None, None)
+
+
 def _of_arguments(feature: str, source: Source, given: Any) -> _Bags:
-    ids, offsets, weights = (
-        (*given, None, None)[:3] if isinstance(given, tuple) else (given, None, None)
-    )
+    ids, offsets, weights = _arguments(given)
     ids = source.ids(ids)
     if ids.ndim != (2 if offsets is None else 1):
         raise ValueError(
@@ -175,6 +218,16 @@ def _split(jagged: Jagged, keys: int) -> Iterator[_Bags]:
         end = first + int(own.sum())
         yield _Bags(values[first:end], own, None if weights is None else weights[first:end])
         first = end
+
+
+def _split_tensors(jagged: Jagged, keys: int) -> list[tuple[Any, ...]]:
+    """The ids, offsets and weights of each key, by operators that a compiler can trace."""
+    lengths = jagged.lengths
+    lengths = lengths.split(jagged.bags) if jagged.bags else lengths.view(keys, -1).unbind()
+    counts = torch.stack([own.sum() for own in lengths]).tolist()
+    weights = [None] * keys if jagged.weights is None else jagged.weights.split(counts)
+    offsets = [own.cumsum(0) - own for own in lengths]
+    return list(zip(jagged.values.split(counts), offsets, weights))
 
 
 def _weights(features: Sequence[_Bags]) -> Optional[torch.Tensor]:

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import collections
 import functools
+import itertools
 import warnings
+import weakref
 from collections.abc import Mapping
 from typing import Any, Optional, Union
 
@@ -33,6 +35,10 @@ PASSES_PER_STEP_MAX = 300
 
 #: A tensor, array or nested list of integers; or an array or nested list of strings.
 Ids = Any
+
+#: The sources of this process. A graph holds a source's handle in place of its client.
+by_handle: weakref.WeakValueDictionary[str, Source] = weakref.WeakValueDictionary()
+_handles = itertools.count()
 
 
 class Source:
@@ -62,6 +68,17 @@ class Source:
         self.gradient: Optional[Gradient] = None
         #: The steps that the table has taken, for optimizers with `step=caller`.
         self.steps = 0
+        self._register()
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.__dict__.update(state)
+        self._register()
+
+    def _register(self) -> None:
+        # `torch.compile` cannot read the name from the table, which is a native object.
+        self.name: str = self.table.name
+        self.handle = str(next(_handles))
+        by_handle[self.handle] = self
 
     def _padding(self, given: Union[int, str, None], own: Optional[str]) -> Union[int, str, None]:
         if given is None and own is None:

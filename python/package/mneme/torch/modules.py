@@ -13,6 +13,7 @@ import numpy as np
 import torch
 
 from mneme.table import Table
+from mneme.torch import operators
 from mneme.torch.gradients import Keys
 from mneme.torch.lookup import Ids, Puller, Source
 from mneme.torch.pooling import Pulled, checked_mode, pool, select
@@ -31,6 +32,14 @@ RETENTION = ("admit_after", "sketch_bytes", "ttl", "evict", "max_rows", "max_byt
 
 #: A module's entry in a checkpoint of Lightning. It stops a load that would leave the tables out.
 MARK = "rows_in_mneme"
+
+_WHAT_IS_TRACED = (
+    "torch.export takes a module in eval() mode with tensors of ids, and torch.compile without "
+    "fullgraph takes any"
+)
+
+#: Makes `torch.compile` run a method between its graphs.
+eager = torch.compiler.disable(reason=f"it looks up a mneme table: {_WHAT_IS_TRACED}")
 
 _wants_dense_only = contextvars.ContextVar("wants_dense_only", default=False)
 
@@ -104,6 +113,20 @@ class TableModule(torch.nn.Module):
         # it, and that pass must read the same rows as the second.
         return self.training and not self.freeze and not torch.is_inference_mode_enabled()
 
+    def _takes_operator(self, *ids: Any) -> bool:
+        """Whether a lookup is being traced, and is one that the operator can make."""
+        is_recorded = (
+            torch.compiler.is_compiling()
+            or torch.jit.is_tracing()
+            or torch._C._are_functorch_transforms_active()
+        )
+        return (
+            is_recorded
+            and (not self.training or self.freeze or self._is_sealed())
+            and all(isinstance(own, torch.Tensor) for own in ids)
+            and not any(source.has_strings for source in self.sources)
+        )
+
     def _refuse_tracing(self, input: Any) -> None:
         """A tracer would record the rows of its example, or no rows at all."""
         if is_traced(input) or (
@@ -112,14 +135,12 @@ class TableModule(torch.nn.Module):
             and self._is_training()
             and not self._is_sealed()
         ):
-            raise RuntimeError(
-                f"this lookup in table '{self.sources[0].table.name}' cannot be traced, exported "
-                "or transformed: run it eagerly, or with torch.compile"
-            )
+            name = self.sources[0].name
+            raise RuntimeError(f"this lookup in table '{name}' cannot be traced: {_WHAT_IS_TRACED}")
 
     def __prepare_scriptable__(self) -> None:
-        name = self.sources[0].table.name
-        raise RuntimeError(f"torch.jit.script cannot look up table '{name}': use torch.compile")
+        name = self.sources[0].name
+        raise RuntimeError(f"torch.jit.script cannot look up table '{name}': {_WHAT_IS_TRACED}")
 
     def _pull(self, ids: Mapping[Source, Keys]) -> dict[Source, Pulled]:
         return self._puller.pull(ids, self._like.device, self._is_training())
@@ -265,6 +286,10 @@ class _OneTable(TableModule):
         """
         self._prefetch({self.sources[0]: self.sources[0].ids(input)})
 
+    def _pull_by_operator(self, ids: torch.Tensor) -> Pulled:
+        rows, index, padding = operators.pull(self.sources, [ids.reshape(-1)], self._like.device)[0]
+        return Pulled(rows, index.view_as(ids), padding)
+
     def extra_repr(self) -> str:
         return f"'{self.table.name}', {self.embedding_dim}"
 
@@ -329,9 +354,15 @@ class Embedding(_OneTable):
         source = set_retention(Source(table, padding_idx), retention)
         super().__init__([source], freeze, device, dtype)
 
-    @torch.compiler.disable
     def forward(self, input: Ids) -> torch.Tensor:
         """The row of each id: a tensor, or an array or nested list of integers or strings."""
+        if not self._takes_operator(input):
+            return self._forward(input)
+        rows, index, _ = self._pull_by_operator(input)
+        return torch.nn.functional.embedding(index, rows).to(self._like.dtype)
+
+    @eager
+    def _forward(self, input: Ids) -> torch.Tensor:
         self._refuse_tracing(input)
         source = self.sources[0]
         ids = source.ids(input)
@@ -363,7 +394,6 @@ class EmbeddingBag(_OneTable):
         self.mode = checked_mode(mode)
         self.include_last_offset = include_last_offset
 
-    @torch.compiler.disable
     def forward(
         self,
         input: Ids,
@@ -371,12 +401,20 @@ class EmbeddingBag(_OneTable):
         per_sample_weights: Optional[torch.Tensor] = None,
     ) -> torch.Tensor:
         """One row for each bag: a row of two-dimensional ids, or the ids from an offset on."""
+        if not self._takes_operator(input):
+            return self._forward(input, offsets, per_sample_weights)
+        return self._pool(self._pull_by_operator(input), offsets, per_sample_weights)
+
+    @eager
+    def _forward(self, input: Ids, offsets: Any, weights: Any) -> torch.Tensor:
         self._refuse_tracing(input)
         source = self.sources[0]
         ids = source.ids(input)
         pulled = self._pull({source: ids})[source]
-        pulled = pulled._replace(index=pulled.index.view(ids.shape))
-        bags = pool(pulled, offsets, per_sample_weights, self.mode, self.include_last_offset)
+        return self._pool(pulled._replace(index=pulled.index.view(ids.shape)), offsets, weights)
+
+    def _pool(self, pulled: Pulled, offsets: Any, weights: Any) -> torch.Tensor:
+        bags = pool(pulled, offsets, weights, self.mode, self.include_last_offset)
         return bags.to(self._like.dtype)
 
     def extra_repr(self) -> str:

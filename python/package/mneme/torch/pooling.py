@@ -15,19 +15,22 @@ from torch.nn import functional
 
 from mneme.torch.gradients import Keys
 
+#: In the order in which torch numbers them.
+_MODES = ("sum", "mean", "max")
+
 
 class Pulled(NamedTuple):
     """The rows of a batch. `rows[index]` has one for each id."""
 
     rows: torch.Tensor
     index: torch.Tensor
-    #: The position of the padding row, which is the last, if the module has one.
+    #: The position of the padding row, if the module has one.
     padding_idx: Optional[int]
 
 
 def checked_mode(mode: str) -> str:
     """A mode of pooling."""
-    if mode not in ("sum", "mean", "max"):
+    if mode not in _MODES:
         raise ValueError(f"mode: {mode!r} is none of sum, mean, max")
     return mode
 
@@ -44,8 +47,15 @@ def pool(
 ) -> torch.Tensor:
     """Reduces each bag of pulled rows to one row, as `torch.nn.functional.embedding_bag` does."""
     rows, index, padding_idx = pulled
-    offsets = None if offsets is None else torch.as_tensor(offsets).to(index)
-    weights = None if weights is None else torch.as_tensor(weights).to(rows)
+    offsets, weights = _like(offsets, index), _like(weights, rows)
+    if padding_idx is not None and torch.compiler.is_compiling():
+        # With a padding_idx, `embedding_bag` would fix the number of rows, and so the batch size.
+        if offsets is None:
+            offsets = torch.arange(index.shape[0], device=index.device) * index.shape[1]
+            index, include_last_offset = index.flatten(), False
+        weights = None if weights is None else weights.flatten()
+        more = False, _MODES.index(mode), False, weights, include_last_offset, padding_idx
+        return torch.ops.aten._embedding_bag(rows, index, offsets, *more)[0]
     options = {"mode": mode, "include_last_offset": include_last_offset, "padding_idx": padding_idx}
     trains_only_rows = rows.requires_grad and (weights is None or not weights.requires_grad)
     if rows.is_cpu and trains_only_rows and mode != "max":
@@ -53,6 +63,12 @@ def pool(
         if uses_all_ids:
             return _Pool.apply(rows, index, offsets, weights, options)
     return functional.embedding_bag(index, rows, offsets, per_sample_weights=weights, **options)
+
+
+def _like(given: Any, other: torch.Tensor) -> Optional[torch.Tensor]:
+    if given is None:
+        return None
+    return (given if isinstance(given, torch.Tensor) else torch.as_tensor(given)).to(other)
 
 
 class _Select(torch.autograd.Function):
