@@ -40,6 +40,8 @@ def test_tokens_become_the_rows_of_each_layer(cluster: mneme.Embedded) -> None:
     assert not module(tokens, 5).any()
     with pytest.raises(mneme.InvalidError, match="layer"):
         module(tokens, 2)
+    with pytest.raises(RuntimeError, match="cannot be traced"):
+        torch.jit.trace(module, tokens)
 
 
 def test_fp8_is_dequantised_with_its_scales(cluster: mneme.Embedded) -> None:

@@ -152,6 +152,16 @@ def offloaded(client, prefix, rank):
     assert model(torch.tensor(1)) == 1
 
 
+def sharded(folder):
+    """Each rank has half of a parameter, as with FSDP."""
+    from torch.distributed import tensor
+
+    model, mesh = nn.Linear(1, 2), tensor.init_device_mesh("cpu", (2,))
+    model.weight = nn.Parameter(tensor.distribute_tensor(model.weight, mesh, [tensor.Shard(0)]))
+    with pytest.raises(mneme.MnemeError, match="each rank has a part of weight"):
+        mneme.torch.save(model, f"{folder}/sharded")
+
+
 def uneven(client, prefix, rank, synchronous):
     """Rank r has r + 1 batches under `join()`. Returns their rows, or why they were refused."""
     table = client.create_table(f"{prefix}-join", dim=1, optimizer="sgd", exist_ok=True)
@@ -202,6 +212,7 @@ if __name__ == "__main__":
             own_tables(client, prefix, int(rank), folder, synchronous)
         without_tables(client, prefix, int(rank), folder)
         offloaded(client, prefix, int(rank))
+        sharded(folder)
         assert all(uneven(client, prefix, int(rank), synchronous=False))
         # This comes last: rank 0 waits in `join()` until the refused rank has ended.
         refusal = uneven(client, prefix, int(rank), synchronous=True)

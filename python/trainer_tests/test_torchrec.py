@@ -102,6 +102,9 @@ def test_a_collection_gives_what_it_gave(cluster, case):
     assert remote[0].is_weighted() == local[0].is_weighted() and remote[0].device == local[0].device
     assert [config.name for config in remote[0].embedding_bag_configs()] == ["t0", "t1"]
     assert remote[0].embedding_bags["t1"].weight.shape == (ROWS, 4)
+    if case != "filtered":
+        with pytest.raises(RuntimeError, match="freeze together"):
+            remote[0].embedding_bags["t1"].weight.requires_grad = False
 
 
 def test_dlrm_compiles_into_one_graph_for_serving(cluster):

@@ -22,9 +22,9 @@ import torch
 from mneme.client import Client
 from mneme.errors import FileError, InvalidError, MnemeError, PushError
 from mneme.torch import places
+from mneme.torch.combined import sparse_of
 from mneme.torch.lookup import Source
 from mneme.torch.modules import dense_state_dict, table_modules
-from mneme.torch.optimizer import Optimizer
 from mneme.torch.pushes import Pusher
 from mneme.torch.ranks import Ranks, together
 from mneme.torch.wrappers import plain_name, unwrapped
@@ -127,11 +127,8 @@ def _gathered_tables(model: torch.nn.Module, state: Mapping[str, Any], ranks: Ra
     by_rank = ranks.gather(places.entries(model))
     if not _differ(by_rank):
         return {}
-    own = {
-        name: part.state_dict()
-        for name, part in state.items()
-        if isinstance(getattr(part, "optimizer", part), Optimizer)  # or a scheduler of one
-    }
+    # These are the optimizers of tables, and their schedulers.
+    own = {name: _state_of(part) for name, part in state.items() if sparse_of(part) is not None}
     return {"ranks": by_rank, "rank_states": ranks.gather(own)}
 
 

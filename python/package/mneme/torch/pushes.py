@@ -43,9 +43,12 @@ class Pusher:
         self.steps: dict[str, int] = {}
 
     def learn(self, entries: list[list[dict[str, Any]]]) -> None:
-        """Takes what each rank has said of its tables."""
-        self.entries = entries
-        self.steps = {entry["name"]: entry["steps"] for own in entries for entry in own}
+        """Takes the steps and padding rows that each rank has told of some of its tables."""
+        self.steps.update({entry["name"]: entry["steps"] for own in entries for entry in own})
+        for known, told in zip(self.entries, entries):
+            rows = {entry["name"]: entry["padding_row"] for entry in told}
+            for entry in known:
+                entry["padding_row"] = rows.get(entry["name"], entry["padding_row"])
 
     def push(self, pushes: Sequence[Push]) -> None:
         """Finishes earlier steps, and then makes this one. An asynchronous step is only begun."""

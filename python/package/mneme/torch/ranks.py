@@ -68,7 +68,7 @@ class Ranks:
 
     def _check_nobody_has_joined(self) -> None:
         """A rank without more input waits in `Join` for this very all-reduce, and adds zero."""
-        present = torch.ones(1, device=self.device)
+        present = torch.ones(1, dtype=torch.float32, device=self.device)
         distributed.all_reduce(present, group=self.group)
         if int(present) != self.size:
             raise RuntimeError(

@@ -30,6 +30,11 @@ class Weight:
 
     @requires_grad.setter
     def requires_grad(self, requires_grad: bool) -> None:
+        if len(self._module.sources) > 1:
+            raise RuntimeError(
+                "the tables of a collection freeze together: call its requires_grad_, or freeze "
+                "single bags before offload"
+            )
         self._module.requires_grad_(requires_grad)
 
     def requires_grad_(self, requires_grad: bool = True) -> Weight:

@@ -132,7 +132,8 @@ class TrainedTables:
         """Learns the tables of the other ranks, and which ranks have each table."""
         entries = [entry for model in models for entry in places.entries(model)]
         told = ranks.gather(([(table.shared, table.group) for table in self], entries))
-        self.pusher.learn([theirs for _, theirs in told])
+        self.pusher.entries = [theirs for _, theirs in told]
+        self.pusher.learn(self.pusher.entries)
         if not self._tables:
             places.without_tables.update(dict.fromkeys(models, self.pusher))
         own = dict(zip(_keys([table.shared for table in self]), self))
