@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import collections
 import functools
+import itertools
 import warnings
+import weakref
 from collections.abc import Mapping
 from typing import Any, Optional, Union
 
@@ -34,9 +36,17 @@ PASSES_PER_STEP_MAX = 300
 #: A tensor, array or nested list of integers; or an array or nested list of strings.
 Ids = Any
 
+#: The sources of this process. A graph holds a source's handle in place of its client.
+by_handle: weakref.WeakValueDictionary[str, Source] = weakref.WeakValueDictionary()
+_handles = itertools.count()
+
 
 class Source:
     """A table as one module uses it."""
+
+    #: A negative `padding_idx` that `from_pretrained` has counted from the end of a hashed table's
+    #: rows. It is an id of such a table too, and that id is padding as well.
+    negative_padding: Optional[int] = None
 
     def __init__(self, table: Table, padding_idx: Union[int, str, None]) -> None:
         if not isinstance(table, Table):
@@ -58,6 +68,17 @@ class Source:
         self.gradient: Optional[Gradient] = None
         #: The steps that the table has taken, for optimizers with `step=caller`.
         self.steps = 0
+        self._register()
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        self.__dict__.update(state)
+        self._register()
+
+    def _register(self) -> None:
+        # `torch.compile` cannot read the name from the table, which is a native object.
+        self.name: str = self.table.name
+        self.handle = str(next(_handles))
+        by_handle[self.handle] = self
 
     def _padding(self, given: Union[int, str, None], own: Optional[str]) -> Union[int, str, None]:
         if given is None and own is None:
@@ -81,12 +102,17 @@ class Source:
             given = to_host(given)
         return arrays.keys(given).view(np.int64)
 
+    def is_padding(self, ids: Any) -> Any:
+        """Which ids of an array or tensor are padding."""
+        found = ids == self.padding
+        return found if self.negative_padding is None else found | (ids == self.negative_padding)
+
     def distinct(self, ids: Keys) -> tuple[Keys, Keys]:
         """The keys to pull, and each id's position among them. Padding comes after the last."""
         ids = ids.ravel()
         if self.padding is None:
             return _unique(ids)
-        is_key = ids != self.padding
+        is_key = ~self.is_padding(ids)
         keys, positions = _unique(ids[is_key])
         index = np.full(len(ids), len(keys))
         index[is_key] = positions
@@ -103,6 +129,7 @@ class Source:
             )
         elif values is not None:
             self.gradient.parts.append(SparseRows(keys, values.detach()[: len(keys)]))
+            self.gradient.watch.on_gradient(self.table.name)
             self._count_pass(self.gradient)
 
     def _count_pass(self, gradient: Gradient) -> None:
@@ -212,6 +239,7 @@ class Puller:
                 rows.register_post_accumulate_grad_hook(functools.partial(source.collect, keys))
                 if source.gradient is not None:
                     source.gradient.begins_pass = True
+                    source.gradient.watch.on_lookup(source.table.name)
             padding_idx = None if source.padding is None else len(keys)
             pulled[source] = Pulled(rows, torch.from_numpy(index).to(device), padding_idx)
         return pulled

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import contextvars
 import functools
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Callable, Optional, TypeVar, Union, cast
 
@@ -11,6 +13,7 @@ import numpy as np
 import torch
 
 from mneme.table import Table
+from mneme.torch import operators
 from mneme.torch.gradients import Keys
 from mneme.torch.lookup import Ids, Puller, Source
 from mneme.torch.pooling import Pulled, checked_mode, pool, select
@@ -21,23 +24,49 @@ F = TypeVar("F", bound=Callable[..., None])
 #: `from_pretrained` assigns this many elements in one push.
 ASSIGNED_AT_ONCE = 1 << 22
 
+#: `from_pretrained` reads this many elements back, to see whether the table has rounded them.
+COMPARED_MAX = 1 << 16
+
 #: The options of a table that its module takes too.
 RETENTION = ("admit_after", "sketch_bytes", "ttl", "evict", "max_rows", "max_bytes")
+
+#: A module's entry in a checkpoint of Lightning. It stops a load that would leave the tables out.
+MARK = "rows_in_mneme"
+
+_WHAT_IS_TRACED = (
+    "torch.export takes a module in eval() mode with tensors of ids, and torch.compile without "
+    "fullgraph takes any"
+)
+
+#: Makes `torch.compile` run a method between its graphs.
+eager = torch.compiler.disable(reason=f"it looks up a mneme table: {_WHAT_IS_TRACED}")
 
 _wants_dense_only = contextvars.ContextVar("wants_dense_only", default=False)
 
 
-def dense_state_dict(model: torch.nn.Module) -> dict[str, Any]:
-    """The `state_dict` of a model without its tables, for a program that saves these separately."""
+@contextlib.contextmanager
+def dense_only() -> Iterator[None]:
+    """Lets `state_dict` leave the tables out, for a caller that saves or loads them too."""
     token = _wants_dense_only.set(True)
     try:
-        return dict(model.state_dict())
+        yield
     finally:
         _wants_dense_only.reset(token)
 
 
+def dense_state_dict(model: torch.nn.Module) -> dict[str, Any]:
+    """The `state_dict` of a model without its tables, for a program that saves these separately."""
+    with dense_only():
+        return dict(model.state_dict())
+
+
 class TableModule(torch.nn.Module):
     """A module whose rows are in tables. They are not among its parameters."""
+
+    #: Whether `parameters()` has yet to say that it is empty.
+    _warns_of_parameters = True
+    #: Whether `requires_grad_(True)` has said that it is trained among frozen parameters.
+    _is_unfrozen = False
 
     def __init__(
         self,
@@ -57,13 +86,61 @@ class TableModule(torch.nn.Module):
 
     def requires_grad_(self, requires_grad: bool = True) -> Any:
         """Freezes or unfreezes the module. A parent module's method does not call this one."""
-        self.freeze = not requires_grad
+        self.freeze, self._is_unfrozen = not requires_grad, requires_grad
         return self
+
+    def named_parameters(
+        self, prefix: str = "", recurse: bool = True, remove_duplicate: bool = True
+    ) -> Any:
+        """There are none. A module that is trained warns once, as does its `parameters()`."""
+        # torch's own walks over all modules ask each of them with recurse=False.
+        if recurse and self._warns_of_parameters and not self.freeze:
+            for source in [source for source in self.sources if not source.is_sealed][:1]:
+                self._warns_of_parameters = False
+                warnings.warn(
+                    f"the rows of table '{source.table.name}' are not among parameters(): freeze "
+                    "them with their module's requires_grad_(False), and train them with "
+                    "mneme.torch.Optimizer",
+                    stacklevel=2,
+                )
+        return super().named_parameters(prefix, recurse, remove_duplicate)
+
+    def _is_sealed(self) -> bool:
+        return all(source.is_sealed for source in self.sources)
 
     def _is_training(self) -> bool:
         # `no_grad` counts as training: reentrant activation checkpointing runs its first pass under
         # it, and that pass must read the same rows as the second.
         return self.training and not self.freeze and not torch.is_inference_mode_enabled()
+
+    def _takes_operator(self, *ids: Any) -> bool:
+        """Whether a lookup is being traced, and is one that the operator can make."""
+        is_recorded = (
+            torch.compiler.is_compiling()
+            or torch.jit.is_tracing()
+            or torch._C._are_functorch_transforms_active()
+        )
+        return (
+            is_recorded
+            and (not self.training or self.freeze or self._is_sealed())
+            and all(isinstance(own, torch.Tensor) for own in ids)
+            and not any(source.has_strings for source in self.sources)
+        )
+
+    def _refuse_tracing(self, input: Any) -> None:
+        """A tracer would record the rows of its example, or no rows at all."""
+        if is_traced(input) or (
+            torch._C._are_functorch_transforms_active()
+            and torch.is_grad_enabled()
+            and self._is_training()
+            and not self._is_sealed()
+        ):
+            name = self.sources[0].name
+            raise RuntimeError(f"this lookup in table '{name}' cannot be traced: {_WHAT_IS_TRACED}")
+
+    def __prepare_scriptable__(self) -> None:
+        name = self.sources[0].name
+        raise RuntimeError(f"torch.jit.script cannot look up table '{name}': {_WHAT_IS_TRACED}")
 
     def _pull(self, ids: Mapping[Source, Keys]) -> dict[Source, Pulled]:
         return self._puller.pull(ids, self._like.device, self._is_training())
@@ -80,18 +157,36 @@ class TableModule(torch.nn.Module):
 
     def _save_to_state_dict(self, *arguments: Any, **options: Any) -> None:
         if not _wants_dense_only.get():
-            remedy = "call mneme.torch.save, or mneme.torch.dense_state_dict for the rest alone"
+            remedy = (
+                "call mneme.torch.save, or mneme.torch.dense_state_dict for the rest alone; for a "
+                "trainer use mneme.lightning.Tables, mneme.accelerate.Accelerator or "
+                "mneme.transformers.Trainer"
+            )
             self._refuse_copy("a state_dict", remedy)
 
     def _load_from_state_dict(self, state: Mapping[str, Any], prefix: str, *rest: Any) -> None:
         errors = rest[-1]
         for name in (name for name in state if name.startswith(prefix)):
-            errors.append(f"{name}: load_state_dict sets no rows of a table: call from_pretrained")
+            if name != prefix + MARK:
+                errors.append(
+                    f"{name}: load_state_dict sets no rows of a table: call from_pretrained"
+                )
+            elif not self._is_sealed():
+                errors.append(
+                    f"{name}: the rows are beside this checkpoint: call mneme.lightning.load, or "
+                    "give its path to a trainer that has mneme.lightning.Tables"
+                )
 
     def __getstate__(self) -> Any:
         remedy = "call mneme.torch.save, or make a new module to use the same table"
         self._refuse_copy("a copy or pickle of the module", remedy)
         return super().__getstate__()
+
+
+def is_traced(input: Any) -> bool:
+    """Whether `torch.export`, `torch.jit.trace` or `torch.fx` records this call."""
+    is_proxy = isinstance(input, torch.fx.Proxy)
+    return is_proxy or torch.compiler.is_exporting() or bool(torch.jit.is_tracing())
 
 
 def table_modules(model: torch.nn.Module) -> Iterator[tuple[str, TableModule]]:
@@ -162,8 +257,9 @@ class _OneTable(TableModule):
     ) -> M:
         """Assigns row `i` of `embeddings` to key `i` of `table`, and returns a module of it.
 
-        `options` are those of the constructor. As in torch, the module is frozen by default, and
-        `padding_idx` reads as its row of `embeddings`.
+        `options` are those of the constructor. As in torch, the module is frozen by default,
+        `padding_idx` reads as its row of `embeddings`, and a negative one counts from their end.
+        It warns where the table will give other results than torch.
         """
         defaults = {"device": embeddings.device, "dtype": embeddings.dtype}
         make: Callable[..., M] = cls
@@ -171,12 +267,16 @@ class _OneTable(TableModule):
         source, shape = module.sources[0], tuple(embeddings.shape)
         if shape[1:] != (source.dim,) or source.rows not in (None, shape[0]):
             raise ValueError(f"embeddings have shape {shape}, which does not fit {table}")
-        piece = max(1, ASSIGNED_AT_ONCE // source.dim)
-        for first in range(0, shape[0], piece):
-            rows = embeddings.detach()[first : first + piece].to("cpu", torch.float32)
-            table.push(np.arange(first, first + len(rows)), rows, mode="assign")
+        given = options.get("padding_idx")
+        if isinstance(given, (int, np.integer)) and source.rows is None and -shape[0] <= given < 0:
+            source.negative_padding, source.padding = int(given), shape[0] + int(given)
         if isinstance(source.padding, int) and 0 <= source.padding < shape[0]:
             source.padding_row.copy_(embeddings.detach()[source.padding])
+        before = table.describe()
+        for _ in assign(table, embeddings):
+            continue
+        for line in _differences(module, embeddings.detach(), given is not None, before):
+            warnings.warn(f"table '{table.name}' {line}", stacklevel=2)
         return module
 
     def prefetch(self, input: Ids) -> None:
@@ -186,8 +286,46 @@ class _OneTable(TableModule):
         """
         self._prefetch({self.sources[0]: self.sources[0].ids(input)})
 
+    def _pull_by_operator(self, ids: torch.Tensor) -> Pulled:
+        rows, index, padding = operators.pull(self.sources, [ids.reshape(-1)], self._like.device)[0]
+        return Pulled(rows, index.view_as(ids), padding)
+
     def extra_repr(self) -> str:
         return f"'{self.table.name}', {self.embedding_dim}"
+
+
+def assign(table: Table, embeddings: torch.Tensor) -> Iterator[int]:
+    """Assigns row `i` to key `i`, piece by piece. Yields the number of rows that are done."""
+    piece = max(1, ASSIGNED_AT_ONCE // table.dim)
+    for first in range(0, len(embeddings), piece):
+        rows = embeddings.detach()[first : first + piece].to("cpu", torch.float32)
+        table.push(np.arange(first, first + len(rows)), rows, mode="assign")
+        yield first + len(rows)
+
+
+def _differences(
+    module: _OneTable, embeddings: torch.Tensor, has_padding_idx: bool, before: Any
+) -> Iterator[str]:
+    """How a table that was `before` and has been given `embeddings` differs from torch's module."""
+    source, own = module.sources[0], before["padding_key"]
+    if isinstance(module, Embedding) and source.padding_row.any():
+        yield (
+            f"has a row at padding_idx {source.padding} that is not zero. Other modules with this "
+            "padding_idx read zeros: leave it out where you serve, or call mneme.torch.load there"
+        )
+    keys = np.arange(min(len(embeddings), max(1, COMPARED_MAX // source.dim)))
+    if own is not None:
+        keys = keys[keys != int(own)]
+        if int(own) < len(embeddings) and (int(own) != source.padding or not has_padding_idx):
+            yield f"neither keeps nor trains the row of its padding_key {own}: make it padding_idx"
+    stored = torch.empty(len(keys), source.dim, dtype=torch.float32, device="cpu")
+    source.table.pull(keys, out=stored)
+    if not torch.equal(stored.double(), embeddings[keys].to("cpu", torch.float64)):
+        yield f"has rounded these {embeddings.dtype} rows: f32 is the widest dtype of a table"
+    if not module.freeze and source.rows is None and before["rows"] and before["state_bytes"]:
+        yield "keeps the optimizer state of the rows that it had: call table.reset() first"
+    if before.get("ttl_ms") or before.get("evict"):
+        yield "may remove these rows, because it has ttl or evict: use a table without these"
 
 
 class Embedding(_OneTable):
@@ -216,9 +354,16 @@ class Embedding(_OneTable):
         source = set_retention(Source(table, padding_idx), retention)
         super().__init__([source], freeze, device, dtype)
 
-    @torch.compiler.disable
     def forward(self, input: Ids) -> torch.Tensor:
         """The row of each id: a tensor, or an array or nested list of integers or strings."""
+        if not self._takes_operator(input):
+            return self._forward(input)
+        rows, index, _ = self._pull_by_operator(input)
+        return torch.nn.functional.embedding(index, rows).to(self._like.dtype)
+
+    @eager
+    def _forward(self, input: Ids) -> torch.Tensor:
+        self._refuse_tracing(input)
         source = self.sources[0]
         ids = source.ids(input)
         rows = select(self._pull({source: ids})[source])
@@ -249,7 +394,6 @@ class EmbeddingBag(_OneTable):
         self.mode = checked_mode(mode)
         self.include_last_offset = include_last_offset
 
-    @torch.compiler.disable
     def forward(
         self,
         input: Ids,
@@ -257,11 +401,20 @@ class EmbeddingBag(_OneTable):
         per_sample_weights: Optional[torch.Tensor] = None,
     ) -> torch.Tensor:
         """One row for each bag: a row of two-dimensional ids, or the ids from an offset on."""
+        if not self._takes_operator(input):
+            return self._forward(input, offsets, per_sample_weights)
+        return self._pool(self._pull_by_operator(input), offsets, per_sample_weights)
+
+    @eager
+    def _forward(self, input: Ids, offsets: Any, weights: Any) -> torch.Tensor:
+        self._refuse_tracing(input)
         source = self.sources[0]
         ids = source.ids(input)
         pulled = self._pull({source: ids})[source]
-        pulled = pulled._replace(index=pulled.index.view(ids.shape))
-        bags = pool(pulled, offsets, per_sample_weights, self.mode, self.include_last_offset)
+        return self._pool(pulled._replace(index=pulled.index.view(ids.shape)), offsets, weights)
+
+    def _pool(self, pulled: Pulled, offsets: Any, weights: Any) -> torch.Tensor:
+        bags = pool(pulled, offsets, weights, self.mode, self.include_last_offset)
         return bags.to(self._like.dtype)
 
     def extra_repr(self) -> str:

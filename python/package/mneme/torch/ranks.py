@@ -1,51 +1,81 @@
 """The ranks of `torch.distributed` that train synchronously.
 
-Each key has one owner among them, which receives the key's gradients and pushes their average. A
-rank thus sends and receives about one batch a step, however many ranks there are.
+Each key has one owner among the ranks that have its table. The owner receives the key's gradients
+and pushes their average. A rank thus sends and receives about one batch a step, however many ranks
+there are.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
-from collections.abc import Sequence
-from typing import Any, Optional
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple, Optional
 
 import numpy as np
 import torch
 from torch import distributed
 
 from mneme._mneme import string_key
+from mneme.errors import MnemeError
 from mneme.torch.gradients import Keys, SparseRows, summed
-from mneme.torch.lookup import Source
 from mneme.torch.tensors import to_host
 
 #: The size that a rank announces for a table of which it has no gradient.
 _NO_GRADIENT = -1
 
 
+class Shared(NamedTuple):
+    """What all ranks know of a table."""
+
+    name: str
+    dim: int
+    has_strings: bool
+    #: The ranks that have the table, in ascending order.
+    ranks: list[int]
+
+
+def is_distributed() -> bool:
+    """Whether there is a default process group."""
+    return bool(distributed.is_available() and distributed.is_initialized())
+
+
 class Ranks:
     """A process group. All its ranks must call each method, in the same order."""
 
-    def __init__(self, group: Any) -> None:
+    def __init__(self, group: Any, devices: Iterable[torch.device]) -> None:
         self.group = group
         self.size: int = distributed.get_world_size(group)
         self.rank: int = distributed.get_rank(group)
-        # NCCL moves only tensors that are on a GPU.
-        is_on_gpu = str(distributed.get_backend(group)) in ("nccl", "cuda:nccl")
-        self.device = torch.device("cuda" if is_on_gpu else "cpu")
+        self.device = _device(distributed.get_backend_config(group), devices)
 
     @classmethod
-    def of(cls, group: Any) -> Optional[Ranks]:
-        """The ranks of a group, or of the default one. `None` if this process is alone."""
-        if not (distributed.is_available() and distributed.is_initialized()):
+    def of(cls, group: Any, devices: Iterable[torch.device] = ()) -> Optional[Ranks]:
+        """The ranks of a group, or of the default one. `None` if this process is alone.
+
+        `devices` are those of the model, for a backend that moves no host memory.
+        """
+        if not is_distributed():
             return None
-        return cls(group) if distributed.get_world_size(group) > 1 else None
+        return cls(group, devices) if distributed.get_world_size(group) > 1 else None
 
     def gather(self, own: object) -> list[Any]:
         """The object of each rank."""
         found: list[Any] = [None] * self.size
-        distributed.all_gather_object(found, own, self.group)
+        with torch.accelerator.device_index(self.device.index):
+            distributed.all_gather_object(found, own, self.group)
         return found
+
+    def _check_nobody_has_joined(self) -> None:
+        """A rank without more input waits in `Join` for this very all-reduce, and adds zero."""
+        present = torch.ones(1, dtype=torch.float32, device=self.device)
+        distributed.all_reduce(present, group=self.group)
+        if int(present) != self.size:
+            raise RuntimeError(
+                "a rank has run out of input in join(), and synchronous tables need all ranks in "
+                "each step: give the ranks equally many batches, or train uneven ones with "
+                "mneme.torch.Optimizer(model, synchronous=False)"
+            )
 
     def reduce(self, own: float, *, largest: bool = False) -> float:
         """The sum of the ranks' numbers, or the largest."""
@@ -55,44 +85,27 @@ class Ranks:
         return float(number)
 
     def average(
-        self, sources: Sequence[Source], gradients: Sequence[Optional[SparseRows]]
+        self, tables: Sequence[Shared], gradients: Sequence[Optional[SparseRows]]
     ) -> tuple[list[Optional[SparseRows]], bool]:
         """Each table's average gradient for the keys that this rank owns, and whether the
         gradients of all ranks are finite. A table has `None` if no rank has a gradient for it."""
+        self._check_nobody_has_joined()
         # For each rank and table: the bytes of keys and of values, and whether they are finite.
-        sizes = np.zeros((self.size, len(sources), 3), np.int64)
+        sizes = np.zeros((self.size, len(tables), 3), np.int64)
         pieces: list[list[Keys]] = [[] for _ in range(self.size)]
-        for at, rows in enumerate(gradients):
+        for at, (table, rows) in enumerate(zip(tables, gradients)):
             if rows is None:
                 sizes[:, at] = (_NO_GRADIENT, 0, True)
                 continue
             sizes[:, at, 2] = rows.is_finite()
-            for rank, (keys, values) in enumerate(self._by_owner(rows)):
+            for rank, (keys, values) in zip(table.ranks, _by_owner(rows, len(table.ranks))):
                 pieces[rank] += [keys, values]
                 sizes[rank, at, :2] = (len(keys), len(values))
         announced = self._swap(sizes, None, None)
         sent, expected = (own[:, :, :2].clip(min=0).sum((1, 2)) for own in (sizes, announced))
         data = np.concatenate([np.empty(0, np.uint8), *(p for own in pieces for p in own)])
-        parts = _unpack(self._swap(data, sent.tolist(), expected.tolist()), announced, sources)
+        parts = _unpack(self._swap(data, sent.tolist(), expected.tolist()), announced, tables)
         return [summed(own) for own in parts], bool(announced[:, :, 2].all())
-
-    def _by_owner(self, rows: SparseRows) -> list[tuple[Keys, Keys]]:
-        """For each rank the bytes of its keys, and of their share of the average."""
-        has_strings = rows.keys.dtype == object
-        numbers = (
-            np.array([string_key(k) for k in rows.keys], np.uint64) if has_strings else rows.keys
-        )
-        # Fibonacci hashing spreads keys that are multiples of the number of ranks, too.
-        mixed = numbers.view(np.uint64) * np.uint64(0x9E3779B97F4A7C15) >> np.uint64(32)
-        owners = mixed.astype(np.int64) % self.size
-        order = np.argsort(owners, kind="stable")
-        ends = np.bincount(owners, minlength=self.size).cumsum()[:-1]
-        shares = to_host(rows.values / self.size).numpy()[order]
-        packed = []
-        for keys, values in zip(np.split(rows.keys[order], ends), np.split(shares, ends)):
-            data = json.dumps(keys.tolist()).encode() if has_strings else keys.tobytes()
-            packed.append((np.frombuffer(data, np.uint8), values.ravel().view(np.uint8)))
-        return packed
 
     def _swap(self, data: Keys, sent: Optional[list[int]], expected: Optional[list[int]]) -> Keys:
         """Sends a slice of `data` to each rank, and joins the slices that they send."""
@@ -102,18 +115,57 @@ class Ranks:
         return np.asarray(received.cpu())
 
 
-def _unpack(data: Keys, sizes: Keys, sources: Sequence[Source]) -> list[list[SparseRows]]:
+@contextlib.contextmanager
+def together(ranks: Optional[Ranks], what: str) -> Iterator[None]:
+    """Ends with a barrier, and raises on all ranks if the block has raised on one."""
+    try:
+        yield
+    except Exception as error:
+        if ranks is not None:
+            ranks.gather(str(error))
+        raise
+    for rank, line in enumerate(ranks.gather(None) if ranks else ()):
+        if line is not None:
+            raise MnemeError(f"{what} failed on rank {rank}: {line}")
+
+
+def _device(backends: str, devices: Iterable[torch.device]) -> torch.device:
+    """Where a group with `backends`, such as "cpu:gloo,cuda:nccl", wants its tensors."""
+    kinds = [pair.split(":")[0] for pair in backends.split(",")]
+    if "cpu" in kinds:
+        return torch.device("cpu")
+    return next((device for device in devices if device.type in kinds), torch.device(kinds[0]))
+
+
+def _by_owner(rows: SparseRows, ranks: int) -> list[tuple[Keys, Keys]]:
+    """For each of a table's ranks the bytes of its keys, and of their share of the average."""
+    has_strings = rows.keys.dtype == object
+    numbers = np.array([string_key(k) for k in rows.keys], np.uint64) if has_strings else rows.keys
+    # Fibonacci hashing spreads keys that are multiples of the number of ranks, too.
+    mixed = numbers.view(np.uint64) * np.uint64(0x9E3779B97F4A7C15) >> np.uint64(32)
+    owners = mixed.astype(np.int64) % ranks
+    order = np.argsort(owners, kind="stable")
+    ends = np.bincount(owners, minlength=ranks).cumsum()[:-1]
+    shares = to_host(rows.values / ranks).numpy()[order]
+    packed = []
+    for keys, values in zip(np.split(rows.keys[order], ends), np.split(shares, ends)):
+        data = json.dumps(keys.tolist()).encode() if has_strings else keys.tobytes()
+        packed.append((np.frombuffer(data, np.uint8), values.ravel().view(np.uint8)))
+    return packed
+
+
+def _unpack(data: Keys, sizes: Keys, tables: Sequence[Shared]) -> list[list[SparseRows]]:
     """The parts of each table's gradient, in the order of the ranks that sent them."""
-    parts: list[list[SparseRows]] = [[] for _ in sources]
+    parts: list[list[SparseRows]] = [[] for _ in tables]
     for of_rank in sizes.tolist():
-        for own, source, (key_bytes, value_bytes, _) in zip(parts, sources, of_rank):
+        for own, table, (key_bytes, value_bytes, _) in zip(parts, tables, of_rank):
             if key_bytes == _NO_GRADIENT:
                 continue
             key_data, values, data = np.split(data, [key_bytes, key_bytes + value_bytes])
-            if source.has_strings:
-                keys = np.array(json.loads(key_data.tobytes()), dtype=object)
+            if table.has_strings:
+                keys = np.array(json.loads(key_data.tobytes() or "[]"), dtype=object)
             else:
                 keys = key_data.view(np.int64)
             values = np.require(values.view(np.float32), requirements="A")
-            own.append(SparseRows(keys, torch.from_numpy(values.reshape(-1, source.dim))))
+            own.append(SparseRows(keys, torch.from_numpy(values.reshape(-1, table.dim))))
     return parts
