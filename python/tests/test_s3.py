@@ -88,6 +88,15 @@ def test_snapshots_outlast_failing_requests(s3: tuple[Server, mneme.Embedded], n
     assert b"<Key>snapshots/" not in server.direct.get("/bucket?list-type=2").data
 
 
+def test_the_catalogue_lies_beside_its_snapshot(s3: tuple[Server, mneme.Embedded]):
+    server, cluster = s3
+    cluster.repositories.add("nightly", "s3://bucket/nightly")
+    snapshots = cluster.snapshots("nightly")
+    snapshots.create_all(name="a")
+    assert snapshots.create_all(since="latest", keep=1)["pruned"]["removed"] == ["a"]
+    assert server.direct.get("/bucket?list-type=2").data.count(b".catalogue</Key>") == 1
+
+
 def test_import_and_export_take_urls(s3: tuple[Server, mneme.Embedded], name: str):
     _, cluster = s3
     table = cluster.create_table(name, dim=2)

@@ -102,7 +102,6 @@ def test_every_query_of_the_dashboard_returns_data(compose: Compose) -> None:
     prometheus = f"http://{compose.containers['prometheus'].address}:9090/api/v1"
     client.mneme("tenant create red --max-tables 4")
     client.mneme("table create red/t --kind dense --rows 10000 --dtype f32 --dim 16 --replicas 2")
-    client.mneme("snapshot create --all --to /tmp/backups")
     with Processes(compose.processes.folder) as load:
         for what in ("pull red/t --path local", "push red/t --path tcp"):
             line = f"mneme bench {what} --batch 48 --seconds 120".split()
@@ -125,9 +124,10 @@ def test_every_query_of_the_dashboard_returns_data(compose: Compose) -> None:
     # A misspelt metric would make an alert silent for ever.
     known = set(get_json(f"{prometheus}/label/__name__/values")["data"])
     texts = "".join((MONITORING / name).read_text() for name in ("alerts.yml", "dashboard.json"))
-    # These have no series while nothing is wrong, so the reference must name them.
+    # These have no series while nothing is wrong or backed up, so the reference must name them.
     on_faults = {"mneme_refusals_total", "mneme_catalogue_node_problems"}
-    on_faults |= {"mneme_catalogue_backup_left_out"}
+    of_backups = ("backup_left_out", "backup_age_seconds", "snapshot_age_seconds")
+    on_faults |= {f"mneme_catalogue_{name}" for name in of_backups}
     assert set(re.findall(r"\bmneme_\w+", texts)) - known <= on_faults
     reference = (ROOT / "docs/reference/metrics.md").read_text()
     assert all(f"`{name}`" in reference for name in on_faults)

@@ -10,7 +10,8 @@ from support import MNEME, ROOT, run
 
 CHECKS = """
 mneme --version
-systemd-analyze verify "$prefix"/lib/systemd/system/mneme-{{meta,server,backup}.service,backup.timer} 2>&1
+systemd-analyze verify "$prefix"/lib/systemd/system/mneme-{meta,server}.service 2>&1
+systemd-analyze verify "$prefix"/lib/systemd/system/mneme-backup.{service,timer} 2>&1
 grep -q "^ExecStart=$prefix/bin/mneme " "$prefix"/lib/systemd/system/mneme-server.service
 zgrep -q "optimizer" "$prefix"/share/man/man1/mneme-table-create.1.gz
 source "$prefix"/share/bash-completion/completions/mneme
