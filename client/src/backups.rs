@@ -40,8 +40,6 @@ impl Client {
     ) -> Result<bool, ClientError> {
         let cluster = self.cluster();
         let ask = |request| cluster.ask(request, cluster.deadline(None));
-        // This is refused while nodes await a rebuild, which only an operator may begin.
-        ask(CatalogueRequest::Backup).await?;
         match ask(CatalogueRequest::Hello).await? {
             CatalogueResponse::Hello { young: true, .. } => {}
             CatalogueResponse::Hello { .. } => return Ok(false),

@@ -45,11 +45,17 @@ def test_all_tables_go_to_a_new_cluster(tmp_path: pathlib.Path):
         assert snapshots.create_all(since="latest", keep=1)["tables"] == ["red/t"]
         assert table.describe()["last_snapshot_age_s"] >= 0
         trained(old, "sick").set(restoring=True)
+        old.tenants.set("red", max_bytes=1024)
         with pytest.raises(mneme.SnapshotError, match="lacks default/sick"):
             snapshots.create_all(keep=1)
         saved = table.pull(range(100))
-    with mneme.dev() as new, pytest.warns(UserWarning, match="default/sick"):
-        assert new.snapshots(tmp_path).restore(all=True)["catalogue"]
+    with mneme.dev() as new:
+        with pytest.raises(mneme.MnemeError, match="quota"):
+            new.snapshots(tmp_path).restore(all=True)
+        new.tenants.set("red", max_bytes=None)
+        with pytest.warns(UserWarning, match="default/sick|keeps its quotas") as warned:
+            assert new.snapshots(tmp_path).restore(all=True)["catalogue"]
+        assert len(warned) == 2
         assert np.array_equal(new.table("red/t").pull(range(100)), saved)
 
 

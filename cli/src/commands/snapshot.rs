@@ -69,7 +69,7 @@ struct CreateArgs {
     #[arg(long, conflicts_with = "tables")]
     all: bool,
     /// With --all: verify the snapshot, and then delete all but your newest N of all tables.
-    #[arg(long, value_name = "N", conflicts_with = "tables")]
+    #[arg(long, value_name = "N", requires = "all", conflicts_with = "tables")]
     keep: Option<NonZeroU32>,
     /// A directory, which is created if it is missing, or a repository.
     #[arg(long, value_name = "PLACE")]

@@ -1,14 +1,16 @@
 //! Snapshots of all tables, their pruning, and the ages that the catalogue records.
 
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mneme_admin::snapshots::{SnapshotAll, SnapshotError};
 use mneme_client::LastSnapshot;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::snapshot::{PlaceRequest, SnapshotId, StoredFile};
 use mneme_tests::http::{series, total};
 use mneme_tests::wait::wait_for;
-use mneme_tests::{Mneme, Trio};
+use mneme_tests::{Mneme, Process, Trio};
 use serde_json::{Value, json};
 
 use super::*;
@@ -107,6 +109,31 @@ fn a_series_goes_on_while_tables_come_go_and_fall_sick() {
     assert_eq!(fleet.ok(&nightly("g"))["since"], Value::Null);
     fleet.ok("snapshot restore shared --table red/t --as copy");
     assert_eq!(contents(&client, "copy"), contents(&client, "red/t"));
+}
+
+#[test]
+fn a_node_that_dies_meanwhile_costs_only_the_tables_that_it_had_alone() {
+    let mut fleet = cluster(&[256; 3]);
+    let client = fleet.client();
+    for (name, replicas) in [("single", 1), ("twice", 2)] {
+        let options = "--kind hashed --dtype f32 --dim 2 --optimizer sgd --shards 4";
+        fleet.ok(&format!(
+            "table create {name} {options} --replicas {replicas}"
+        ));
+        train(&client, name, 0..100, 1);
+    }
+    let mut node = fleet.nodes.first_mut();
+    let mut kill = |_| {
+        node.take().into_iter().for_each(Process::kill);
+        ControlFlow::Continue(())
+    };
+    let outcome = SnapshotAll::new("shared".parse().unwrap()).run_with(&client, &mut kill);
+    let Err(SnapshotError::Incomplete(report)) = outcome else {
+        panic!("{outcome:?}");
+    };
+    assert_eq!(report.created.tables, ["twice"]);
+    assert_eq!(report.left_out[0].table, "default/single");
+    assert_eq!(fleet.ok("snapshot verify shared")["rows"], 100);
 }
 
 /// The metrics of the member that leads and hears this many voters, and its index.

@@ -1,5 +1,6 @@
 //! Chooses the snapshot of a restore, and uses what a snapshot of all tables has beside them.
 
+use mneme_client::CatalogueBackup;
 use mneme_client::blocking::Client;
 use mneme_proto::snapshot::StoredFile;
 use mneme_snapshot::{Files, Manifest};
@@ -58,8 +59,11 @@ impl Restore {
         } else if let Some(bytes) = manifest.read_catalogue(snapshots)? {
             let file = snapshots.path(&StoredFile::Catalogue(manifest.id));
             let backup = crate::backup::from_bytes(&bytes);
-            let backup = backup.map_err(|cause| mneme_snapshot::Error::Io { file, cause })?;
+            let mut backup = backup.map_err(|cause| mneme_snapshot::Error::Io { file, cause })?;
+            // This is refused while nodes await a rebuild, which only an operator may begin.
+            let kept = keep_quotas(&client.catalogue_backup()?, &mut backup);
             if client.fill_catalogue(backup)? {
+                warnings.extend(kept);
                 return Ok((true, warnings));
             }
             "this cluster has had tables, and keeps its own"
@@ -71,4 +75,21 @@ impl Restore {
         ));
         Ok((false, warnings))
     }
+}
+
+/// Leaves tenants that exist their quotas, and returns a warning for each that differs. An operator
+/// may have raised one for this restore.
+fn keep_quotas(present: &CatalogueBackup, backup: &mut CatalogueBackup) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for tenant in &mut backup.tenants {
+        let own = present.tenants.iter().find(|own| own.name == tenant.name);
+        if let Some(own) = own.filter(|own| own.limits != tenant.limits) {
+            tenant.limits = own.limits;
+            warnings.push(format!(
+                "tenant '{}' exists already and keeps its quotas, which differ from the snapshot's",
+                own.name
+            ));
+        }
+    }
+    warnings
 }
