@@ -50,11 +50,17 @@ pub(crate) const SNAPSHOT_PAUSES: [Duration; 4] = [
     Duration::from_secs(8),
 ];
 
+/// How long a snapshot that was interrupted waits for its beginning, so that it can remove its
+/// announcement.
+pub(crate) const BEGIN_WAIT: Duration = Duration::from_secs(2);
+
 /// How long a failed snapshot waits for a node to remove its files. The node goes on afterwards.
 pub(crate) const ABANDON_WAIT: Duration = Duration::from_secs(10);
 
-/// A shard with fewer rows always finds the memory to be compared with its base.
-pub(crate) const ALWAYS_COMPARED_ROWS: u64 = 350_000;
+/// A shard with fewer rows always finds the memory to be compared with its base: a node has at
+/// least 16 MiB for that, of which 2 MiB hold changed rows.
+pub(crate) const ALWAYS_COMPARED_ROWS: u64 =
+    (14 << 20) / mneme_snapshot::limits::BASE_BYTES_PER_ROW;
 
 /// The most threads of a restore or a verification. With a repository each only waits for a node.
 pub const SNAPSHOT_THREADS_MAX: usize = 512;

@@ -52,10 +52,13 @@ impl Client {
     pub(crate) async fn set_read_only(
         &self,
         repository: &str,
-        is: bool,
+        read_only: bool,
     ) -> Result<(), ClientError> {
         let (cluster, repository) = (self.cluster(), repository.to_owned());
-        let request = CatalogueRequest::SetReadOnly { repository, is };
+        let request = CatalogueRequest::SetReadOnly {
+            repository,
+            read_only,
+        };
         cluster.ask(request, cluster.deadline(None)).await.map(drop)
     }
 

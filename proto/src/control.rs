@@ -420,7 +420,7 @@ pub enum CatalogueRequest {
     /// The answer is `Done`.
     NoteExport { table: TableRef },
     /// Set whether nodes refuse to change a repository's files. The answer is `Done`.
-    SetReadOnly { repository: String, is: bool },
+    SetReadOnly { repository: String, read_only: bool },
     /// The names of the read-only repositories that the principal may read.
     ListReadOnly,
     /// Record a snapshot. The answer is `Done`.

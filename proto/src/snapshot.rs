@@ -438,7 +438,7 @@ pub enum Probed {
     /// The place cannot be written, or not safely. The field says why.
     ReadOnly(String),
     /// Files can be written, but not deleted.
-    AppendOnly(String),
+    CannotDelete(String),
     /// The node can write, but does not see the mark.
     Unshared,
 }

@@ -131,10 +131,13 @@ def test_snapshots_outlast_failing_requests(s3: tuple[Server, mneme.Embedded], n
     server.fault = refusing("PUT", ".rows", refusal(403))
     with pytest.raises(mneme.SnapshotError, match=r"^snapshot .* was aborted.*\.rows.*403.*Refused$"):
         snapshots.create(table, name="c", since="b")
-    # A server that lists a manifest and denies it must not cost the snapshot its files.
-    server.fault = refusing("GET", ".snapshot", refusal(404, "NoSuchKey"))
-    with pytest.raises(mneme.SnapshotError, match="listed, but not found"):
-        snapshots.prune(keep=1)
+    # A server that lists a file and does not find it must not cost a snapshot its rows.
+    server.direct.put("/bucket/snapshots/0000000000000001.unfinished", data=b"-")
+    for end in (".snapshot", ".unfinished"):
+        server.fault = refusing("GET", end, refusal(404, "NoSuchKey"))
+        with pytest.raises(mneme.SnapshotError, match=f"{end} is listed, but not found"):
+            snapshots.prune(keep=1)
+    server.direct.delete("/bucket/snapshots/0000000000000001.unfinished")
     server.fault = lambda _: None
     assert [found["name"] for found in snapshots.list()] == ["b"]
     snapshots.delete("b")
@@ -164,6 +167,22 @@ def test_a_snapshot_is_taken_again(s3: tuple[Server, mneme.Embedded], name: str)
     assert "pushes were waiting" in waited and "forgotten the upload" in forgotten
     assert snapshots.verify("again")["rows"] == 36 * 256
     snapshots.delete("again")
+
+
+def test_a_commit_without_an_answer_counts(s3: tuple[Server, mneme.Embedded], name: str):
+    (server, cluster), has_ended = s3, threading.Event()
+
+    def fault(request: Request) -> Optional[Response]:
+        if request.method != "PUT" or not request.path.endswith(".snapshot"):
+            return None
+        answer = server.serve(request)
+        has_ended.wait(SOON_S)
+        return answer
+
+    server.fault, snapshots = fault, cluster.snapshots("cloud", deadline=3)
+    assert snapshots.create(filled(cluster, name, 1), name="late").warnings == []
+    has_ended.set()
+    cluster.snapshots("cloud").delete("late")
 
 
 def test_many_tables_share_the_memory_for_parts(s3: tuple[Server, mneme.Embedded], name: str):
@@ -197,6 +216,7 @@ def test_a_repository_is_tried(s3: tuple[Server, mneme.Embedded], name: str, cap
     is_read_only, said = add(lambda r: refusal(403) if r.method == "DELETE" else None)
     assert not is_read_only and "cannot delete" in said
     cluster.snapshots("tried").create(table)
+    assert add(lambda r: refusal(403) if r.method == "PUT" and "/data/" in r.path else None)[0]
 
 
 def test_a_prefix_is_judged_like_a_folder(s3: tuple[Server, mneme.Embedded], name, tmp_path):

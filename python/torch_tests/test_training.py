@@ -210,6 +210,8 @@ def test_a_damaged_checkpoint_is_named_and_kept(create, tmp_path, junk):
     for call in (mneme.torch.save, mneme.torch.load):
         with pytest.raises(mneme.FileError, match="checkpoint.pt is damaged"):
             call(module, tmp_path)
+        with pytest.raises(mneme.InvalidError, match="folder: it is a URL"):
+            call(module, "s3://bucket/checkpoint")
     assert [path.read_bytes() for path in tmp_path.iterdir()] == [junk]
 
 

@@ -173,6 +173,17 @@ impl Index {
         shard: &StoredShard,
         shape: RowShape,
     ) -> Result<Vec<RowHashes>, F::Error> {
+        self.read_hashes_with(files, shard, shape, || Ok(()))
+    }
+
+    /// The same, and calls `between` after each read.
+    pub(crate) fn read_hashes_with<F: Files + ?Sized, E: From<F::Error>>(
+        &self,
+        files: &F,
+        shard: &StoredShard,
+        shape: RowShape,
+        mut between: impl FnMut() -> Result<(), E>,
+    ) -> Result<Vec<RowHashes>, E> {
         let mut all = Vec::new();
         // The number is only a claim so far, so a refusal is no error.
         let _ = all.try_reserve_exact(shard.rows as usize);
@@ -181,11 +192,11 @@ impl Index {
             if all.len() as u64 > shard.rows {
                 break;
             }
+            between()?;
         }
         if all.len() as u64 != shard.rows {
-            return Err(files
-                .invalid(&StoredFile::Index(shard.file), shard.index)
-                .into());
+            let invalid = files.invalid(&StoredFile::Index(shard.file), shard.index);
+            return Err(F::Error::from(invalid).into());
         }
         Ok(all)
     }

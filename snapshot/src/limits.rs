@@ -23,7 +23,11 @@ pub const ROWS_MAX: u64 = 1 << 44;
 pub const HASHES_PER_CHUNK: usize = 1 << 16;
 
 /// The size up to which chunks of hashes are read at once. It bounds the memory of a verification.
-pub const HASHES_READ_BYTES: u64 = 2 << 20;
+pub const HASHES_READ_BYTES: u64 = 4 << 20;
+
+/// The most bytes between two chunks that are read at once. The shards of a lane take turns in its
+/// files, and reading this much takes less time than another request to S3.
+pub const GAP_BYTES_MAX: u64 = 2 << 20;
 
 /// The memory for each row of an earlier snapshot's shard while the rows are compared with it: its
 /// hashes, one and a half slots of a table of positions, a flag and the index's bits.
@@ -46,6 +50,9 @@ pub const PRUNE_THREADS: usize = 4;
 /// The least size of the parts of an upload to S3, and the size of reads from it. Smaller requests
 /// would spend most of their time waiting for the first byte.
 pub const S3_PART_BYTES: u64 = 8 << 20;
+
+/// The free space that parts in temporary files leave on their disk, for the node's log.
+pub const DISK_SPARED_BYTES: u64 = 128 << 20;
 
 /// The most parts that S3 takes for one object.
 pub const S3_PARTS_MAX: u64 = 10_000;

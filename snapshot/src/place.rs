@@ -223,13 +223,28 @@ impl Store {
         self.free(Some(id), &mut Removed::default())
     }
 
+    /// Checks that a file which was listed and then not found has been deleted. A server that is
+    /// starting may answer "not found" by mistake, and the files that it names must not be freed.
+    fn check_gone(&self, file: &str) -> Result<(), Error> {
+        if self.list("")?.iter().all(|(other, _)| other != file) {
+            return Ok(());
+        }
+        let why = format!(
+            "{} is listed, but not found: try again",
+            self.describe(file)
+        );
+        Err(Error::Refused(why))
+    }
+
     pub(crate) fn contents(&self) -> Result<Contents, Error> {
         let mut contents = Contents::default();
         for (file, _) in self.list("")? {
             let id = file.strip_suffix(ANNOUNCEMENT_END);
             if let Some(id) = id.and_then(SnapshotId::parse) {
-                let found = self.announcement(id)?;
-                contents.unfinished.extend(found.map(|found| (id, found)));
+                match self.announcement(id)? {
+                    Some(found) => drop(contents.unfinished.insert(id, found)),
+                    None => self.check_gone(&file)?,
+                }
             }
         }
         // Listed again, so that a snapshot which was committed meanwhile is seen in one form.
@@ -241,12 +256,7 @@ impl Store {
             };
             match Manifest::read(self, name) {
                 Ok(Some(manifest)) => contents.complete.push(manifest),
-                // A server that is starting may deny a file. Its snapshot must keep its rows.
-                Ok(None) if self.list("")?.iter().any(|(other, _)| *other == file) => {
-                    let why = format!("{} is listed, but not found", self.describe(&file));
-                    return Err(Error::Refused(why + ": try again"));
-                }
-                Ok(None) => {}
+                Ok(None) => self.check_gone(&file)?,
                 Err(error @ Error::Io { .. }) => return Err(error),
                 Err(error) => contents.damaged.push((name.to_owned(), error.to_string())),
             }

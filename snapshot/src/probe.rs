@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use mneme_proto::snapshot::{Probe, Probed, SnapshotId};
 
 use crate::Error;
-use crate::store::{MANIFEST_END, Store};
+use crate::store::{DATA, MANIFEST_END, Store};
 
 fn file_of(id: SnapshotId) -> String {
     format!("{id}.probe")
@@ -16,7 +16,7 @@ impl Store {
         let read_only = |error: Error| Probed::ReadOnly(error.to_string());
         Ok(match step {
             Probe::Read => {
-                let files = self.list("")?;
+                let files = self.list(DATA).and_then(|_| self.list(""))?;
                 if let Some((name, _)) = files.iter().find(|file| file.0.ends_with(MANIFEST_END)) {
                     self.read_named(name, 0, 1)?;
                 }
@@ -27,14 +27,18 @@ impl Store {
                 written.map_or_else(read_only, |()| Probed::Works)
             }
             Probe::Write(mark) => {
-                let file = file_of(SnapshotId(rand::random()));
+                let mut file = file_of(SnapshotId(rand::random()));
+                if !self.list(DATA)?.is_empty() {
+                    // The folder of a place that was copied may have other permissions.
+                    file = format!("{DATA}/{file}");
+                }
                 let (written, removed) = (self.write_twice(&file), self.remove(&file));
                 let seen = self.read_named(&file_of(mark), 0, 1);
                 match (written, seen, removed) {
                     (Err(error), ..) => read_only(error),
                     (_, Err(error), _) => return Err(error),
                     (_, Ok(None), _) => Probed::Unshared,
-                    (.., Err(error)) => Probed::AppendOnly(error.to_string()),
+                    (.., Err(error)) => Probed::CannotDelete(error.to_string()),
                     _ => Probed::Works,
                 }
             }

@@ -12,6 +12,7 @@ use zerocopy::little_endian::U64;
 use crate::Error;
 use crate::chunk::{Kind, payload_of};
 use crate::index::{Index, RowHashes, RowsChunk};
+use crate::limits::GAP_BYTES_MAX;
 use crate::store::{Store, name_of};
 
 /// The files of a place, read directly or through a node.
@@ -22,7 +23,7 @@ pub trait Files {
     /// The place's name in errors.
     fn place(&self) -> &str;
 
-    /// The size up to which adjacent chunks are worth reading at once.
+    /// The size up to which nearby chunks are worth reading at once.
     fn batch_bytes(&self) -> u64;
 
     /// Reads a part of a file. The result is shorter where the file ends, and `None` if there is no
@@ -104,7 +105,9 @@ pub(crate) fn read_chunks<F: Files + ?Sized>(
     let mut first = 0;
     while let Some(start) = chunks.get(first).map(|chunk| chunk.offset) {
         let is_joined = |pair: &&[ChunkRef]| {
-            end_of(&pair[0]) == pair[1].offset && end_of(&pair[1]) - start <= files.batch_bytes()
+            let gap = pair[1].offset.checked_sub(end_of(&pair[0]));
+            gap.is_some_and(|gap| gap <= GAP_BYTES_MAX)
+                && end_of(&pair[1]) - start <= files.batch_bytes()
         };
         let last = first + chunks[first..].windows(2).take_while(is_joined).count();
         let Some(bytes) = files.read(file, start, end_of(&chunks[last]) - start)? else {

@@ -15,7 +15,7 @@ use zerocopy::IntoBytes;
 use crate::Error;
 use crate::chunk::{ChunkWriter, Kind};
 use crate::index::{Index, Layer, RowHashes, RowsChunk};
-use crate::limits::{BASE_BYTES_PER_ROW, CURRENT_ROWS_ONE_IN, EARLIER_FILES_MAX};
+use crate::limits::{BASE_BYTES_PER_ROW, CURRENT_ROWS_ONE_IN, EARLIER_FILES_MAX, HASHES_PER_CHUNK};
 use crate::store::Store;
 
 /// The files of a lane that is being written. They are removed if it is dropped unfinished.
@@ -66,14 +66,20 @@ struct Base {
 }
 
 impl Base {
-    fn read(store: &Store, shard: &StoredShard, shape: RowShape) -> Result<Self, Error> {
+    fn read<E: From<Error>>(
+        store: &Store,
+        shard: &StoredShard,
+        shape: RowShape,
+        mut between: impl FnMut() -> Result<(), E>,
+    ) -> Result<Self, E> {
         let index = Index::read(store, shard)?;
-        let hashes = index.read_hashes(store, shard, shape)?;
+        let hashes = index.read_hashes_with(store, shard, shape, &mut between)?;
         let (mut layers, mut first) = (Vec::new(), 0);
         for layer in &index.layers {
             let rows = layer.current_rows();
             if rows * CURRENT_ROWS_ONE_IN >= layer.written_rows {
                 check_end(store, layer)?;
+                between()?;
                 layers.push(first..first + rows as usize);
             }
             first += rows as usize;
@@ -90,6 +96,9 @@ impl Base {
             let slot = base.slot_of(base.hashes[at]);
             // A row beyond the positions that a slot can hold is written again.
             base.slots[slot] = u32::try_from(at + 1).unwrap_or(0);
+            if (at + 1) % HASHES_PER_CHUNK == 0 {
+                between()?;
+            }
         }
         Ok(base)
     }
@@ -222,9 +231,27 @@ impl<'a> LaneWriter<'a> {
         })
     }
 
-    /// Lets a shard that has not been walked yet be written in full.
-    pub fn forget_base(&mut self, shard: ShardIndex) {
-        self.bases.retain(|base| base.shard != shard);
+    /// Takes a shard's base away. Unless the base has been read, the shard is written in full.
+    pub fn take_base(&mut self, shard: ShardIndex) -> Option<StoredShard> {
+        let at = self.bases.iter().position(|base| base.shard == shard)?;
+        Some(self.bases.swap_remove(at))
+    }
+
+    /// Reads a shard's base, as its first walked piece otherwise does. That may take long, so
+    /// `between` is called now and then, and may add saved rows.
+    ///
+    /// # Errors
+    /// [`Error::Io`], [`Error::Damaged`], or that of `between`.
+    pub fn read_base<E: From<Error>>(
+        &mut self,
+        shard: ShardIndex,
+        mut between: impl FnMut(&mut Self) -> Result<(), E>,
+    ) -> Result<(), E> {
+        if let Some(stored) = self.take_base(shard) {
+            let base = Base::read(self.store, &stored, self.to.shape, || between(self))?;
+            self.open.entry(shard).or_default().base = Some(base);
+        }
+        Ok(())
     }
 
     /// Takes the lane's next piece.
@@ -245,12 +272,10 @@ impl<'a> LaneWriter<'a> {
         {
             return self.end(piece.shard, rows, (log_index, clock));
         }
-        let shard = self.open.entry(piece.shard).or_default();
-        if piece.kind == PieceKind::Walked && shard.base.is_none() {
-            let base = self.bases.iter().find(|base| base.shard == piece.shard);
-            let base = base.map(|base| Base::read(self.store, base, self.to.shape));
-            shard.base = base.transpose()?;
+        if piece.kind == PieceKind::Walked {
+            self.read_base(piece.shard, |_| Ok::<_, Error>(()))?;
         }
+        let shard = self.open.entry(piece.shard).or_default();
         shard.add(rows, &mut self.to)
     }
 

@@ -1,6 +1,8 @@
 //! Takes a snapshot again if pushes had to wait for it, or if a shard has left its node.
 
 use std::ops::ControlFlow;
+use std::sync::mpsc::{RecvTimeoutError, SendError, sync_channel};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use mneme_client::blocking::Client;
@@ -8,10 +10,15 @@ use mneme_client::{ClientError, NodeFault};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{LANE_FORGOTTEN, PUSHES_WAITED, TAKE_AGAIN};
 
-use super::parallel::OnProgress;
-use super::{Created, PendingSnapshot, Snapshot, SnapshotError};
+use super::parallel::{OnProgress, no_thread};
+use super::{Created, PendingSnapshot, Snapshot, SnapshotError, THREAD_NAME};
 use crate::Progress;
-use crate::limits::{PROGRESS_EVERY, SNAPSHOT_PAUSES};
+use crate::limits::{BEGIN_WAIT, PROGRESS_EVERY, SNAPSHOT_PAUSES};
+
+const NO_ROWS: Progress = Progress {
+    done_rows: 0,
+    total_rows: 0,
+};
 
 impl Snapshot {
     /// Takes the snapshot, and waits until it is complete. It has all pushes that were acknowledged
@@ -37,7 +44,7 @@ impl Snapshot {
     ) -> Result<Created, SnapshotError> {
         let (mut warnings, mut pauses) = (Vec::new(), SNAPSHOT_PAUSES.into_iter());
         loop {
-            let error = match self.begin(client).and_then(|p| follow(p, progress)) {
+            let error = match self.attempt(client, progress) {
                 Ok(mut created) => {
                     created.warnings.append(&mut warnings);
                     return Ok(created);
@@ -55,6 +62,25 @@ impl Snapshot {
             };
             warnings.push(warning(&error));
             wait(pause, progress)?;
+        }
+    }
+
+    /// The snapshot is begun on a thread, so that the caller can stop while the place is away.
+    fn attempt(&self, client: &Client, progress: OnProgress<'_>) -> Result<Created, SnapshotError> {
+        let (own, client, (sender, begun)) = (self.clone(), client.clone(), sync_channel(0));
+        let begin = move || {
+            if let Err(SendError(Ok(unwanted))) = sender.send(own.begin(&client)) {
+                unwanted.cancel();
+            }
+        };
+        let thread = thread::Builder::new().name(THREAD_NAME.into());
+        thread.spawn(begin).map_err(|error| no_thread(&error))?;
+        loop {
+            match begun.recv_timeout(BEGIN_WAIT) {
+                Ok(pending) => return follow(pending?, progress),
+                Err(RecvTimeoutError::Timeout) if progress(NO_ROWS).is_continue() => {}
+                Err(_) => return Err(SnapshotError::Interrupted),
+            }
         }
     }
 }
@@ -78,14 +104,10 @@ fn follow(pending: PendingSnapshot, progress: OnProgress<'_>) -> Result<Created,
 pub(super) fn wait(pause: Duration, progress: OnProgress<'_>) -> Result<(), SnapshotError> {
     let began = Instant::now();
     while began.elapsed() < pause {
-        let nothing = Progress {
-            done_rows: 0,
-            total_rows: 0,
-        };
-        if progress(nothing).is_break() {
+        if progress(NO_ROWS).is_break() {
             return Err(SnapshotError::Interrupted);
         }
-        std::thread::sleep(PROGRESS_EVERY);
+        thread::sleep(PROGRESS_EVERY);
     }
     Ok(())
 }

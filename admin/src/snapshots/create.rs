@@ -284,7 +284,7 @@ impl Job {
             }
         }
         if let Ok(written) = &written {
-            self.warnings.extend(self.lanes.uncompared(written));
+            self.warnings.extend(self.lanes.full_shard_warning(written));
         }
         if let Err(error) = written.and_then(|written| self.commit(written)) {
             self.abandon();
@@ -321,9 +321,16 @@ impl Job {
             // This finds a node that still runs. The commit cannot be repeated at another.
             self.snapshots.execute(PlaceRequest::Check)?;
         }
-        self.snapshots
-            .execute(PlaceRequest::Commit { manifest })
-            .map(drop)
+        let Err(error) = self.snapshots.execute(PlaceRequest::Commit { manifest }) else {
+            return Ok(());
+        };
+        // A node that has not answered may have written the manifest.
+        let is_in_doubt = matches!(error, SnapshotError::Node { .. }) && error.refusal().is_none();
+        let stored = is_in_doubt.then(|| Manifest::read(&self.snapshots, &self.manifest.name));
+        match stored {
+            Some(Ok(Some(stored))) if stored.id == self.manifest.id => Ok(()),
+            _ => Err(error),
+        }
     }
 
     /// Ends the lanes and removes the files. If that fails, the snapshot stays unfinished.

@@ -192,7 +192,7 @@ impl Lanes {
     }
 
     /// A warning for the first large shard that a node may have written in full for lack of memory.
-    pub(super) fn uncompared(&self, written: &[(usize, Written)]) -> Option<String> {
+    pub(super) fn full_shard_warning(&self, written: &[(usize, Written)]) -> Option<String> {
         let mut shards = written.iter().flat_map(|(_, written)| &written.shards);
         shards.find_map(|new| {
             let lane = self.lanes.iter().find(|lane| lane.file == new.file)?;

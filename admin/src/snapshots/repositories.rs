@@ -141,7 +141,8 @@ impl NewRepository {
         if read_only != was_read_only {
             match client.set_read_only(name, read_only) {
                 Err(error) if !self.read_only && error.refusal().is_some() => {
-                    warnings.push(format!("the nodes will still try to write it: {error}"));
+                    warnings.push(format!("the catalogue has not recorded that: {error}"));
+                    read_only = was_read_only;
                 }
                 set => set?,
             }
@@ -164,7 +165,7 @@ impl NewRepository {
             return Ok(marked);
         }
         let found = ask(nodes, Probe::Write(mark));
-        // The step before reports a node that cannot delete.
+        // `Probe::Write` has reported a node that cannot delete.
         let _ = ask(&nodes[..1], Probe::Unmark(mark));
         found
     }
@@ -192,7 +193,7 @@ fn worst_of<'a>(all: impl Iterator<Item = (&'a str, &'a Probed)>) -> Option<(&'a
     all.min_by_key(|(_, found)| match found {
         Probed::ReadOnly(_) => 0,
         Probed::Unshared => 1,
-        Probed::AppendOnly(_) => 2,
+        Probed::CannotDelete(_) => 2,
         Probed::Works => 3,
     })
 }
@@ -209,7 +210,7 @@ fn warning(name: &str, (node, first): (&str, &str), found: &Probed) -> Option<St
             "snapshots to '{name}' will fail, because node '{node}' does not see the files of \
              node '{first}': all nodes need the same directory or server"
         ),
-        Probed::AppendOnly(why) => format!(
+        Probed::CannotDelete(why) => format!(
             "`snapshot delete` and `prune` will fail, because node '{node}' cannot delete in \
              '{name}': {why}"
         ),

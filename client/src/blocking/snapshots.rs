@@ -50,8 +50,8 @@ impl Client {
 
     /// Sets whether a repository is read-only.
     #[doc(hidden)]
-    pub fn set_read_only(&self, repository: &str, is: bool) -> Result<(), ClientError> {
-        self.drive(self.inner.set_read_only(repository, is))
+    pub fn set_read_only(&self, repository: &str, read_only: bool) -> Result<(), ClientError> {
+        self.drive(self.inner.set_read_only(repository, read_only))
     }
 
     /// See [`crate::Client::change_repository`].

@@ -347,10 +347,13 @@ impl Member {
             Ask::ReleaseMutable { table } => Command::ReleaseMutable { table },
             Ask::RemoveNode { name } => Command::RemoveNode { name },
             Ask::ChangeRepository(change) => Command::ChangeRepository(change),
-            Ask::SetReadOnly { repository, is } => {
+            Ask::SetReadOnly {
+                repository,
+                read_only,
+            } => {
                 let what = "a read-only repository";
                 self.view.read(|state| state.check_second_version(what))?;
-                Command::SetReadOnly(repository, is)
+                Command::SetReadOnly(repository, read_only)
             }
             Ask::RenameNode { from, to } => Command::RenameNode { from, to },
             Ask::ReplaceLostShards { table } => self.replace_lost_command(table)?,

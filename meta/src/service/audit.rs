@@ -106,8 +106,11 @@ fn of_cluster(request: &CatalogueRequest) -> Option<String> {
         Ask::ChangeRepository(RepositoryChange::Remove { name }) => {
             format!("removed repository {name}")
         }
-        Ask::SetReadOnly { repository, is } => {
-            let state = if *is { "read-only" } else { "writable" };
+        Ask::SetReadOnly {
+            repository,
+            read_only,
+        } => {
+            let state = if *read_only { "read-only" } else { "writable" };
             format!("made repository {repository} {state}")
         }
         Ask::ChangeRepository(RepositoryChange::Grant {

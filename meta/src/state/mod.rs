@@ -187,7 +187,7 @@ impl State {
             Command::Revoke { revocation, now_ms } => self.revoke(revocation, now_ms),
             Command::Unrevoke { name } => self.unrevoke(&name),
             Command::ChangeRepository(change) => self.change_repository(change),
-            Command::SetReadOnly(name, is) => self.set_read_only(name, is),
+            Command::SetReadOnly(name, read_only) => self.set_read_only(name, read_only),
             Command::EditTenant(edit) => self.edit_tenant(edit),
             Command::ChangeSet(change) => self.change_set(change),
             Command::Promote(promotions) => Ok(self.promote(&promotions)),

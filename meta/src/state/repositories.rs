@@ -54,9 +54,13 @@ impl State {
         self.read_only.contains(repository)
     }
 
-    pub(super) fn set_read_only(&mut self, name: String, is: bool) -> Result<Outcome, Refusal> {
+    pub(super) fn set_read_only(
+        &mut self,
+        name: String,
+        read_only: bool,
+    ) -> Result<Outcome, Refusal> {
         self.position_of(&name)?;
-        let has_changed = match is {
+        let has_changed = match read_only {
             true => self.read_only.insert(name),
             false => self.read_only.remove(&name),
         };

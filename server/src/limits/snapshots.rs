@@ -21,7 +21,7 @@ pub(crate) const SNAPSHOT_SHARE_BYTES: [u64; 2] = [16 << 20, 64 << 20];
 /// The lanes of one repository that work on a piece at the same time. Each then holds about 3 MiB.
 pub(crate) const LANES_WORKING_MAX: usize = 8;
 
-/// How long a lane that waits for memory pauses, unless it has saved rows to write.
+/// How often a lane or a push looks whether other lanes have freed the memory that it waits for.
 pub(crate) const LANE_MEMORY_PAUSE: Duration = Duration::from_millis(10);
 
 /// How long pushes wait for a full lane, also counted from its client's last request. The snapshot

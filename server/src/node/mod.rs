@@ -282,12 +282,12 @@ impl Node {
         &self.holdings
     }
 
-    /// The node's loads of sealed versions.
     /// The memory of the snapshots that are being taken.
     pub(crate) fn snapshot_bytes(&self) -> u64 {
         self.snapshots.used_bytes()
     }
 
+    /// The node's loads of sealed versions.
     pub(crate) const fn loads(&self) -> &Loads {
         &self.loads
     }

@@ -18,8 +18,8 @@ use tokio::time::timeout;
 use crate::clock::now_ms;
 use crate::contention::lock;
 use crate::limits::{
-    LANE_FULL_MAX_MS, LANE_IDLE_MS, LANE_POLL_WAIT, LANE_SAVED_BYTES_MAX, LANE_SAVED_BYTES_MIN,
-    SAVED_BYTES_MAX,
+    LANE_FULL_MAX_MS, LANE_IDLE_MS, LANE_MEMORY_PAUSE, LANE_POLL_WAIT, LANE_SAVED_BYTES_MAX,
+    LANE_SAVED_BYTES_MIN, SAVED_BYTES_MAX,
 };
 use crate::shard::capture::SavedRows;
 use crate::shard::work::Work;
@@ -285,6 +285,7 @@ impl Lane {
     pub(super) fn patience_ms(&self, now_ms: u64) -> Option<u64> {
         let mut status = lock(&self.status);
         if !self.is_full() || status.outcome.is_some() {
+            status.full_since_ms = None;
             return None;
         }
         let since_ms = *status.full_since_ms.get_or_insert(now_ms);
@@ -308,7 +309,9 @@ impl Lane {
             let Some(left_ms) = self.patience_ms(now_ms()) else {
                 return;
             };
-            let _ = timeout(Duration::from_millis(left_ms), changed).await;
+            // Other lanes make room too, and do not say so.
+            let step = Duration::from_millis(left_ms).min(LANE_MEMORY_PAUSE);
+            let _ = timeout(step, changed).await;
         }
     }
 }

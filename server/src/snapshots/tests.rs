@@ -11,6 +11,10 @@ use mneme_proto::snapshot::PieceKind;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
+use std::time::Duration;
+
+use tokio::time::timeout;
+
 use super::*;
 use crate::clock::now_ms;
 use crate::engine::Engine;
@@ -180,8 +184,20 @@ fn the_saved_rows_of_all_lanes_are_bounded() {
     assert!(!rig.engine.lanes.is_full(rig.table.id));
     rig.set(127..128, Some(2));
     assert!(lanes.iter().all(|lane| lane.is_full()));
-    let piece = lanes[0].next_if(&rig.engine.tables, false).unwrap();
-    assert!(piece.is_some() && !rig.engine.lanes.is_full(rig.table.id));
+    ended(async {
+        let mut room = std::pin::pin!(lanes[1].until_room());
+        assert!(timeout(Duration::ZERO, &mut room).await.is_err());
+        assert!(
+            lanes[0]
+                .next_if(&rig.engine.tables, false)
+                .unwrap()
+                .is_some()
+        );
+        let early = Duration::from_millis(LANE_FULL_MAX_MS * 2 / 3);
+        timeout(early, room)
+            .await
+            .expect("another lane has made room");
+    });
     rig.engine.lanes.forget_idle(now_ms() + LANE_IDLE_MS + 1);
     assert_eq!(rig.engine.lanes.saved_bytes(), 0);
 }

@@ -2,7 +2,7 @@
 //!
 //! A part takes memory from one share while it is filled, and from another while it is sent. Every
 //! lane of a snapshot must be able to go on, or pushes would wait. So a part that finds the first
-//! share used up is filled in a temporary file. It may wait for the second, because each request
+//! share used up goes on in a temporary file. It may wait for the second, because each request
 //! ends by itself.
 
 // Only uploads to S3 have parts.
@@ -16,6 +16,8 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use crate::limits::DISK_SPARED_BYTES;
+
 /// The memory for the parts of uploads. A permit stands for one byte.
 #[derive(Debug)]
 pub struct Buffers {
@@ -25,12 +27,13 @@ pub struct Buffers {
     folder: PathBuf,
 }
 
-/// A part that is being filled.
-#[derive(Debug)]
-pub(crate) enum Part {
-    Memory(Vec<u8>, #[allow(dead_code)] OwnedSemaphorePermit),
-    /// A file without a name, and its size.
-    File(File, u64),
+/// A part that is being filled: some pieces in memory, and then the rest in a file without a name.
+#[derive(Debug, Default)]
+pub(crate) struct Part {
+    pieces: Vec<Vec<u8>>,
+    permits: Vec<OwnedSemaphorePermit>,
+    rest: Option<File>,
+    rest_bytes: usize,
 }
 
 impl Buffers {
@@ -58,47 +61,48 @@ impl Buffers {
         io::Error::other(format!("a part of it cannot be kept in {folder}: {error}"))
     }
 
-    /// Begins a part of at most `bytes`.
-    pub(crate) fn begin(&self, bytes: u64) -> io::Result<Part> {
-        let permits = u32::try_from(bytes).unwrap_or(u32::MAX);
-        match Arc::clone(&self.filling).try_acquire_many_owned(permits) {
-            Ok(permit) => Ok(Part::Memory(Vec::with_capacity(bytes as usize), permit)),
-            Err(_) => match tempfile::tempfile_in(&self.folder) {
-                Ok(file) => Ok(Part::File(file, 0)),
-                Err(error) => Err(self.explain(&error)),
-            },
+    pub(crate) fn append(&self, part: &mut Part, piece: &[u8]) -> io::Result<()> {
+        let permits = u32::try_from(piece.len()).unwrap_or(u32::MAX);
+        if part.rest.is_none()
+            && let Ok(permit) = Arc::clone(&self.filling).try_acquire_many_owned(permits)
+        {
+            part.pieces.push(piece.to_vec());
+            part.permits.push(permit);
+            return Ok(());
         }
+        self.spill(part, piece)
+            .map_err(|error| self.explain(&error))
     }
 
-    pub(crate) fn append(&self, part: &mut Part, more: &[u8]) -> io::Result<()> {
-        match part {
-            Part::Memory(bytes, _) => bytes.extend_from_slice(more),
-            Part::File(file, bytes) => {
-                file.write_all(more).map_err(|error| self.explain(&error))?;
-                *bytes += more.len() as u64;
-            }
+    fn spill(&self, part: &mut Part, piece: &[u8]) -> io::Result<()> {
+        let disk = rustix::fs::statvfs(&self.folder)?;
+        if disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < DISK_SPARED_BYTES {
+            return Err(io::ErrorKind::StorageFull.into());
         }
-        Ok(())
-    }
-
-    /// Waits for room to send a part. The permit must be kept for as long as its bytes are.
-    pub(crate) async fn finish(&self, part: Part) -> io::Result<(Vec<u8>, OwnedSemaphorePermit)> {
-        let bytes = match &part {
-            Part::Memory(bytes, _) => bytes.len() as u64,
-            Part::File(_, bytes) => *bytes,
+        let file = match &mut part.rest {
+            Some(file) => file,
+            none => none.insert(tempfile::tempfile_in(&self.folder)?),
         };
-        let permits = bytes.min(self.share_bytes.into()) as u32;
+        part.rest_bytes += piece.len();
+        file.write_all(piece)
+    }
+
+    /// Waits for room to send a part, and returns its pieces. The permit must be kept for as long
+    /// as they are.
+    pub(crate) async fn finish(
+        &self,
+        mut part: Part,
+    ) -> io::Result<(Vec<Vec<u8>>, OwnedSemaphorePermit)> {
+        let bytes = part.pieces.iter().map(Vec::len).sum::<usize>() + part.rest_bytes;
+        let permits = bytes.min(self.share_bytes as usize) as u32;
         let permit = Arc::clone(&self.sending).acquire_many_owned(permits).await;
-        let permit = permit.expect("the semaphore is never closed");
-        match part {
-            Part::Memory(bytes, _) => Ok((bytes, permit)),
-            Part::File(file, _) => {
-                let mut all = vec![0; bytes as usize];
-                let read = file.read_exact_at(&mut all, 0);
-                read.map_err(|error| self.explain(&error))?;
-                Ok((all, permit))
-            }
+        if let Some(file) = part.rest {
+            let mut rest = vec![0; part.rest_bytes];
+            let read = file.read_exact_at(&mut rest, 0);
+            read.map_err(|error| self.explain(&error))?;
+            part.pieces.push(rest);
         }
+        Ok((part.pieces, permit.expect("the semaphore is never closed")))
     }
 }
 
@@ -113,21 +117,18 @@ mod tests {
     async fn any_number_of_parts_is_filled_within_the_shares() {
         let folder = tempfile::TempDir::new().unwrap();
         let buffers = Buffers::new(8, folder.path());
-        let mut parts = Vec::from_iter((0..5).map(|_| buffers.begin(4).unwrap()));
-        for (at, part) in parts.iter_mut().enumerate() {
-            (0..2).for_each(|_| buffers.append(part, &[at as u8; 2]).unwrap());
+        let mut parts = Vec::from_iter((0..5).map(|_| Part::default()));
+        for piece in [[1, 2], [3, 4]] {
+            (parts.iter_mut()).for_each(|part| buffers.append(part, &piece).unwrap());
         }
         assert_eq!(buffers.used_bytes(), 8);
         let mut finish = || buffers.finish(parts.pop().unwrap());
         let sent = [finish().await.unwrap(), finish().await.unwrap()];
-        assert_eq!((&sent[1].0, buffers.used_bytes()), (&vec![3; 4], 16));
-        assert!(
-            tokio::time::timeout(Duration::ZERO, finish())
-                .await
-                .is_err()
-        );
-        drop(sent);
-        assert_eq!(finish().await.unwrap().0, [1; 4]);
-        assert_eq!(buffers.used_bytes(), 4);
+        assert!(sent.iter().all(|part| part.0.concat() == [1, 2, 3, 4]));
+        assert_eq!(buffers.used_bytes(), 6 + 8);
+        let third = tokio::time::timeout(Duration::ZERO, finish()).await;
+        assert!(third.is_err(), "it waits");
+        drop((sent, parts));
+        assert_eq!(buffers.used_bytes(), 0);
     }
 }

@@ -57,7 +57,7 @@ pub(crate) trait Backend: Debug + Send + Sync {
         Err(io::Error::new(ErrorKind::Unsupported, why))
     }
 
-    /// The size up to which adjacent chunks are worth reading at once.
+    /// The size up to which nearby chunks are worth reading at once.
     fn batch_bytes(&self) -> u64;
 }
 
@@ -103,7 +103,7 @@ impl Store {
 
     /// The place of a repository: an absolute path, or an S3 URL. Errors call it by its `name`. The
     /// endpoint and the credentials of S3 come from the `AWS_` variables of the environment.
-    /// Unless its server `is_known` to work, the first request is repeated only briefly.
+    /// Unless `is_server_known`, the first request is repeated only briefly.
     ///
     /// # Errors
     /// [`Error::Io`] if the environment has no credentials, or this build has no S3.
@@ -111,14 +111,14 @@ impl Store {
         name: &str,
         url: &str,
         buffers: &Arc<Buffers>,
-        is_known: bool,
+        is_server_known: bool,
     ) -> Result<Self, Error> {
         if !url.starts_with(S3_SCHEME) {
             return Ok(Self::over(name, Directory::new(Path::new(url))));
         }
         Ok(Self {
             place: name.to_owned(),
-            backend: s3::open(url, buffers, is_known).map_err(failed(url))?,
+            backend: s3::open(url, buffers, is_server_known).map_err(failed(url))?,
         })
     }
 

@@ -6,6 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use mneme_proto::snapshot::StoredFile;
 use rustix::io::Errno;
 
 use super::*;
@@ -246,4 +247,54 @@ fn two_deleters_leave_a_writer_the_files_of_its_base() {
         commit(&store, &manifest).unwrap();
         assert_eq!(read(&store, 3).unwrap(), changed(), "listing {at}");
     }
+}
+
+/// The shards of a lane take turns in its files when pushes save their rows.
+#[test]
+fn the_hashes_of_a_shard_take_one_read_although_others_lie_between() {
+    struct Counting<'a>(&'a Store, Cell<usize>);
+    impl crate::Files for Counting<'_> {
+        type Error = Error;
+
+        fn place(&self) -> &str {
+            self.0.place()
+        }
+
+        fn batch_bytes(&self) -> u64 {
+            self.0.batch_bytes()
+        }
+
+        fn read(
+            &self,
+            file: &StoredFile,
+            offset: u64,
+            bytes: u64,
+        ) -> Result<Option<Vec<u8>>, Error> {
+            self.1.set(self.1.get() + 1);
+            self.0.read(file, offset, bytes)
+        }
+    }
+    let (_folder, store) = place();
+    let (id, name, base) = (SnapshotId(9), "mixed".into(), None);
+    store
+        .execute("ann", PlaceRequest::Begin { id, name, base })
+        .unwrap();
+    let (file, shape) = (
+        FileId {
+            snapshot: id,
+            lane: 0,
+        },
+        table().shape(),
+    );
+    let mut writer = LaneWriter::new(&store, file, (shape, 200), Vec::new()).unwrap();
+    let mut all = pieces(&rows(0..200, 0));
+    all.sort_by_key(|piece| piece.rows.keys.first().map_or(u64::MAX, |key| key % 97));
+    all.iter().for_each(|piece| writer.add(piece).unwrap());
+    let shard = &writer.finish().unwrap().shards[0];
+    let (index, files) = (
+        Index::read(&store, shard).unwrap(),
+        Counting(&store, Cell::new(0)),
+    );
+    index.read_hashes(&files, shard, shape).unwrap();
+    assert_eq!(files.1.get(), 1);
 }

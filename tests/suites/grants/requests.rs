@@ -256,7 +256,7 @@ every!(catalogue_requests(of: &Target) -> CatalogueRequest {
     CatalogueRequest::NoteExport { .. } => CatalogueRequest::NoteExport { table: of.table.clone() },
     CatalogueRequest::SetReadOnly { .. } => CatalogueRequest::SetReadOnly {
         repository: "backups".into(),
-        is: true,
+        read_only: true,
     },
     CatalogueRequest::ListReadOnly => CatalogueRequest::ListReadOnly,
     CatalogueRequest::NoteSnapshot(_) => CatalogueRequest::NoteSnapshot(

@@ -59,7 +59,7 @@ fn a_damaged_snapshot_changes_no_table() {
 
 /// 128 MiB in two shards, so that a snapshot takes many requests.
 const LARGE: &str =
-    "--kind dense --rows 2048 --dtype f32 --dim 16384 --shards 2 --durability memory";
+    "--kind dense --rows 2048 --dtype f32 --dim 16384 --shards 2 --durability memory --deadline 1m";
 
 #[test]
 fn a_fail_over_aborts_a_snapshot_that_was_begun() {

@@ -36,7 +36,7 @@ pub(super) fn requests() -> Vec<CatalogueRequest> {
         },
         CatalogueRequest::SetReadOnly {
             repository: "backups".into(),
-            is: true,
+            read_only: true,
         },
         CatalogueRequest::ListReadOnly,
         CatalogueRequest::NoteSnapshot(SnapshotNote {

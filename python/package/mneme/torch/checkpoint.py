@@ -19,6 +19,7 @@ from typing import Any, Callable, Optional, Union
 
 import torch
 
+from mneme import paths
 from mneme.client import Client
 from mneme.errors import FileError, InvalidError, MnemeError, PushError
 from mneme.torch import places
@@ -84,6 +85,7 @@ def _save(
     repository: Optional[str],
     group: Any,
 ) -> None:
+    paths.local("folder", folder)
     ranks, pushers = Ranks.of(group, places.devices(model)), places.pushers(model)
     writes, by_rank = ranks is None or ranks.rank == 0, {}
     if ranks is not None and pushers and all(pusher.is_synchronous for pusher in pushers):
@@ -222,7 +224,7 @@ def load(
     Each object in `state` gets its `load_state_dict`. Returns all saved state by name. All ranks
     must call it and see the folder. The snapshot is verified before the first row is replaced.
     """
-    model, folder = unwrapped(model), pathlib.Path(folder)
+    model, folder = unwrapped(model), paths.local("folder", folder)
     ranks = Ranks.of(process_group, places.devices(model))
     sources = places.sources(model) if tables else {}
     # Rank 0 may still be saving, and the others pushing.

@@ -164,7 +164,7 @@ impl Snapshots {
             PlaceRequest::Probe(Probe::Read) => {
                 opened = self.connect(repository, &opened.url, false)?;
             }
-            PlaceRequest::Probe(_) => {}
+            PlaceRequest::Probe(_) | PlaceRequest::Share { .. } => {}
             _ if request.is_read() => {}
             _ => self.check_writable(repository).await?,
         }
@@ -246,11 +246,16 @@ impl Snapshots {
         Ok(Arc::clone(all.entry(repository.name).or_insert(opened)))
     }
 
-    fn connect(&self, name: &str, url: &str, is_known: bool) -> Result<Arc<Opened>, Refusal> {
+    fn connect(
+        &self,
+        name: &str,
+        url: &str,
+        is_server_known: bool,
+    ) -> Result<Arc<Opened>, Refusal> {
         let buffers = &self.memory.buffers;
         Ok(Arc::new(Opened {
             url: url.to_owned(),
-            store: block_in_place(|| Store::repository(name, url, buffers, is_known))?,
+            store: block_in_place(|| Store::repository(name, url, buffers, is_server_known))?,
             turns: Semaphore::new(LANES_WORKING_MAX),
         }))
     }

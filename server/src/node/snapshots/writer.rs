@@ -8,6 +8,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{FileId, StoredShard, Written};
 use mneme_snapshot::LaneWriter;
 use tokio::runtime::Handle;
+use tokio::sync::SemaphorePermit;
 
 use super::Opened;
 use super::memory::{Granted, Lack, Memory};
@@ -47,6 +48,14 @@ impl Writer {
         let mut to = LaneWriter::new(store, file, (lane.shape, lane.rows), bases)?;
         while let Some(shard) = lane.walked_shard() {
             let _hashes = self.memory_for(shard, &mut to)?;
+            let mut turn = Some(self.turn());
+            to.read_base(shard, |to| {
+                turn = None;
+                while self.step(to, false)? {}
+                turn = Some(self.turn());
+                Ok::<_, Refusal>(())
+            })?;
+            drop(turn);
             while lane.walked_shard() == Some(shard) {
                 self.step(&mut to, true)?;
             }
@@ -75,13 +84,19 @@ impl Writer {
             "a snapshot writes a shard in full, because no dram pool has the free memory to \
              compare it with its base"
         );
-        to.forget_base(shard);
+        to.take_base(shard);
         Ok(None)
+    }
+
+    /// Waits until this lane may hold a piece, or some hashes that it has read.
+    fn turn(&self) -> SemaphorePermit<'_> {
+        let turn = self.runtime.block_on(self.repository.turns.acquire());
+        turn.expect("the semaphore is never closed")
     }
 
     /// Writes the next piece when it is this lane's turn. Returns whether there was one.
     fn step(&self, to: &mut LaneWriter<'_>, may_walk: bool) -> Result<bool, Refusal> {
-        let _turn = self.runtime.block_on(self.repository.turns.acquire());
+        let _turn = self.turn();
         let piece = self.lane.next_if(&self.engine.tables, may_walk)?;
         Ok(piece.map(|piece| to.add(&piece)).transpose()?.is_some())
     }

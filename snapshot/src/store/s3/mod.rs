@@ -27,7 +27,7 @@ use upload::NewObject;
 
 /// An error's request and its outcome, in one line. Of a server's answer it keeps only the code and
 /// the message, because the rest may repeat the request's credentials.
-fn in_words(text: &str) -> String {
+fn one_line(text: &str) -> String {
     let field = |name: &str| {
         let rest = text.split_once(&format!("<{name}>"))?.1;
         Some(rest.split('<').next().unwrap_or(rest))
@@ -48,7 +48,7 @@ fn in_words(text: &str) -> String {
 
 fn io_error(error: object_store::Error) -> io::Error {
     use object_store::Error;
-    let mut text = in_words(&error.to_string());
+    let mut text = one_line(&error.to_string());
     // The HTTP client's own words do not say that a name or a certificate is wrong.
     let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |e| e.source());
     if let Some(root) = causes.last().filter(|_| text.contains("HTTP error")) {
@@ -73,9 +73,9 @@ struct Bucket {
 }
 
 impl Bucket {
-    /// Returns the bucket of a URL, and the key or prefix in it. Unless it `is_known` to work, its
+    /// Returns the bucket of a URL, and the key or prefix in it. Unless `is_server_known`, its
     /// first request is repeated only briefly.
-    fn open(url: &str, is_known: bool) -> io::Result<(Arc<Self>, Key)> {
+    fn open(url: &str, is_server_known: bool) -> io::Result<(Arc<Self>, Key)> {
         let rest = url.strip_prefix(S3_SCHEME).unwrap_or(url);
         let (name, key) = rest.split_once('/').unwrap_or((rest, ""));
         let fits = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
@@ -85,7 +85,7 @@ impl Bucket {
         let key = Key::parse(key).map_err(io::Error::other)?;
         // This fails only if the process has a provider already.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let builder = Settings::of_process().and_then(|all| all.builder(name, is_known));
+        let builder = Settings::of_process().and_then(|all| all.builder(name, is_server_known));
         let client = builder.map_err(io::Error::other)?.build();
         let runtime = Builder::new_multi_thread()
             .worker_threads(2)
@@ -194,9 +194,9 @@ impl Backend for Prefix {
 pub(super) fn open(
     url: &str,
     buffers: &Arc<Buffers>,
-    is_known: bool,
+    is_server_known: bool,
 ) -> io::Result<Box<dyn Backend>> {
-    let (bucket, prefix) = Bucket::open(url, is_known)?;
+    let (bucket, prefix) = Bucket::open(url, is_server_known)?;
     let buffers = Arc::clone(buffers);
     Ok(Box::new(Prefix {
         bucket,

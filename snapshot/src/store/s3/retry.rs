@@ -1,7 +1,8 @@
 //! Repeats the HTTP requests that fail for a passing reason.
 //!
-//! `object_store` repeats only those that it knows to be idempotent. mneme's all are: a conditional
-//! write that finds its own bytes has succeeded, and so has an upload whose object exists.
+//! `object_store` repeats only those that it knows to be idempotent. mneme can repeat all: a
+//! conditional write that finds its own bytes has succeeded, and so has an upload whose object
+//! exists. A repeated deletion would also remove a snapshot that has just taken the same name.
 
 use std::num::NonZeroU32;
 use std::sync::atomic::AtomicBool;
@@ -22,7 +23,7 @@ pub(super) struct Retries {
     pub(super) attempts_max: Option<NonZeroU32>,
     pub(super) allows_http: bool,
     /// Whether the server is known to exist.
-    pub(super) is_known: bool,
+    pub(super) is_server_known: bool,
 }
 
 #[derive(Debug)]
@@ -30,7 +31,7 @@ struct Retrying {
     client: HttpClient,
     attempts_max: u32,
     /// Until the server has answered, a failure more likely means a wrong address than an outage.
-    is_known: AtomicBool,
+    is_server_known: AtomicBool,
     has_warned: AtomicBool,
 }
 
@@ -39,7 +40,7 @@ impl Retries {
         HttpClient::new(Retrying {
             client,
             attempts_max: self.attempts_max.map_or(u32::MAX, NonZeroU32::get),
-            is_known: self.is_known.into(),
+            is_server_known: self.is_server_known.into(),
             has_warned: false.into(),
         })
     }
@@ -93,8 +94,8 @@ impl Retrying {
 }
 
 /// The pause after so many failed attempts, which have taken `spent`. `None` ends the request.
-fn pause_after(attempts: u32, spent: Duration, is_known: bool) -> Option<Duration> {
-    let limit = if is_known {
+fn pause_after(attempts: u32, spent: Duration, is_server_known: bool) -> Option<Duration> {
+    let limit = if is_server_known {
         S3_RETRIED_FOR
     } else {
         S3_FIRST_RETRIED_FOR
@@ -113,17 +114,18 @@ impl HttpService for Retrying {
         loop {
             let (answer, failure) = self.attempt(&request).await;
             attempts += 1;
-            let is_known = self.is_known.fetch_or(answer.is_ok(), Relaxed) || answer.is_ok();
+            let is_server_known =
+                self.is_server_known.fetch_or(answer.is_ok(), Relaxed) || answer.is_ok();
             let Some(why) = failure else {
                 self.has_warned.store(false, Relaxed);
                 return answer;
             };
             let spent = began.elapsed();
-            let pause = pause_after(attempts, spent, is_known);
+            let pause = pause_after(attempts, spent, is_server_known);
             let Some(pause) = pause.filter(|_| attempts < self.attempts_max) else {
                 return answer;
             };
-            if is_known && spent >= S3_WARNED_AFTER && !self.has_warned.swap(true, Relaxed) {
+            if is_server_known && spent >= S3_WARNED_AFTER && !self.has_warned.swap(true, Relaxed) {
                 let (host, time) = (request.uri().host(), S3_RETRIED_FOR);
                 tracing::warn!(
                     host,
@@ -142,9 +144,9 @@ mod tests {
 
     #[test]
     fn a_request_is_repeated_until_its_time_is_over() {
-        for (is_known, limit) in [(true, S3_RETRIED_FOR), (false, S3_FIRST_RETRIED_FOR)] {
+        for (is_server_known, limit) in [(true, S3_RETRIED_FOR), (false, S3_FIRST_RETRIED_FOR)] {
             let (mut attempts, mut spent) = (1, Duration::ZERO);
-            while let Some(pause) = pause_after(attempts, spent, is_known) {
+            while let Some(pause) = pause_after(attempts, spent, is_server_known) {
                 (attempts, spent) = (attempts + 1, spent + pause);
             }
             assert!((limit..limit + S3_PAUSES[1]).contains(&spent), "{spent:?}");

@@ -78,21 +78,36 @@ impl Settings {
 
     /// `object_store` panics at values that fit no URL or header.
     fn check_values(&self) -> Result<(), String> {
+        let is_word = |text: &str| {
+            text.chars()
+                .all(|c| c.is_ascii_graphic() && !"\"<>`".contains(c))
+        };
         let is_url = |text: &str| {
             let is_http = |url: reqwest::Url| ["http", "https"].contains(&url.scheme());
-            text.contains("://") && reqwest::Url::parse(text).is_ok_and(is_http)
+            text.contains("://") && reqwest::Url::parse(text).is_ok_and(is_http) && is_word(text)
         };
-        let is_word = |text: &str| text.chars().all(|c| c.is_ascii_graphic());
         for (name, value) in &self.0 {
             let is_endpoint = ENDPOINTS.contains(&name.as_str());
-            if is_endpoint && !(is_url(value) && is_word(value)) {
+            if is_endpoint && !is_url(value) {
                 return Err(format!(
                     "AWS_ENDPOINT_URL or {name} is no URL: it must begin with http:// or https://"
                 ));
             }
-            let is_sent = ["AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN", "AWS_REGION"];
-            if is_sent.contains(&name.as_str()) && !is_word(value) {
-                return Err(format!("{name} has a space or a special character"));
+            let is_valid = match name.as_str() {
+                "AWS_METADATA_ENDPOINT" | "AWS_CONTAINER_CREDENTIALS_FULL_URI" => is_url(value),
+                "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI" => {
+                    value.starts_with('/') && is_word(value)
+                }
+                "AWS_REGION" => value
+                    .chars()
+                    .all(|c| c.is_ascii_alphanumeric() || "-_".contains(c)),
+                "AWS_ACCESS_KEY_ID" | "AWS_SESSION_TOKEN" => is_word(value),
+                _ => true,
+            };
+            if !is_valid {
+                return Err(format!(
+                    "{name} is malformed: it has quotes or a special character, or it lacks its start"
+                ));
             }
         }
         Ok(())
@@ -150,30 +165,33 @@ impl Settings {
         }
     }
 
-    /// Prepares a client. Unless the server `is_known` to work, its first request is repeated only
-    /// briefly.
-    pub(super) fn builder(&self, bucket: &str, is_known: bool) -> Result<AmazonS3Builder, String> {
+    /// Prepares a client. Unless `is_server_known`, its first request is repeated only briefly.
+    pub(super) fn builder(
+        &self,
+        bucket: &str,
+        is_server_known: bool,
+    ) -> Result<AmazonS3Builder, String> {
         let mut builder = AmazonS3Builder::new().with_client_options(self.options()?);
         if let Some(host) = self.amazon_host("sts") {
             builder =
                 builder.with_config(AmazonS3ConfigKey::StsEndpoint, format!("https://{host}"));
-        }
-        if let (None, Some(host)) = (self.get(ENDPOINTS[0]), self.amazon_host("s3")) {
-            // These hosts want the bucket in their name.
-            builder = builder.with_endpoint(format!("https://{bucket}.{host}"));
-            builder = builder.with_virtual_hosted_style_request(true);
         }
         for (name, value) in &self.0 {
             if let Ok(key) = name.to_ascii_lowercase().parse() {
                 builder = builder.with_config(key, value);
             }
         }
+        if let (None, Some(host)) = (self.get(ENDPOINTS[0]), self.amazon_host("s3")) {
+            // These hosts want the bucket in their name.
+            builder = builder.with_endpoint(format!("https://{bucket}.{host}"));
+            builder = builder.with_virtual_hosted_style_request(true);
+        }
         let attempts = self.get("AWS_MAX_ATTEMPTS").map(str::parse).transpose();
         let is_plain = |url: &str| url.to_ascii_lowercase().starts_with("http:");
         let retries = Retries {
             attempts_max: attempts.map_err(|_| "AWS_MAX_ATTEMPTS is no number above 0")?,
             allows_http: ENDPOINTS.iter().filter_map(|n| self.get(n)).any(is_plain),
-            is_known,
+            is_server_known,
         };
         let never = RetryConfig {
             max_retries: 0,
@@ -222,6 +240,8 @@ mod tests {
             ),
             (&format!("{KEY} ENDPOINT_URL=localhost:9000"), "is no URL"),
             (&format!("{KEY} SESSION_TOKEN=a\nb"), "special character"),
+            ("METADATA_ENDPOINT=localhost:1", "malformed"),
+            (&format!("{KEY} REGION='own'"), "malformed"),
             (&format!("{KEY} CA_BUNDLE=/dev/null"), "no certificate"),
             (&format!("{KEY} MAX_ATTEMPTS=0"), "no number"),
         ] {

@@ -4,9 +4,11 @@ use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
+use bytes::Bytes;
 use mneme_proto::snapshot::TAKE_AGAIN;
 use object_store::path::Path as Key;
-use object_store::{MultipartUpload, ObjectStoreExt};
+use object_store::{MultipartUpload, ObjectStoreExt, PutPayload};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinHandle;
 
 use super::Bucket;
@@ -23,7 +25,6 @@ pub(super) struct NewObject {
     /// The version of the object that this one replaces.
     pub(super) replaced: Option<String>,
     bytes: u64,
-    bytes_max: u64,
     /// The size of all parts but the last. Some servers refuse parts of different sizes.
     part_bytes: u64,
     part: Option<Part>,
@@ -60,7 +61,6 @@ impl NewObject {
             key,
             replaced: None,
             bytes: 0,
-            bytes_max,
             part_bytes: part_bytes(bytes_max),
             part: None,
             upload: None,
@@ -81,32 +81,31 @@ impl NewObject {
         Ok(())
     }
 
-    fn send_part(&mut self) -> io::Result<()> {
-        self.collect(false)?;
-        let (bucket, Some(part)) = (&self.bucket, self.part.take()) else {
-            return Ok(());
-        };
-        let upload = match &mut self.upload {
-            Some(upload) => upload,
-            none => none.insert(bucket.run(bucket.client.put_multipart(&self.key))?),
-        };
-        let (bytes, permit) = bucket.runtime().block_on(self.buffers.finish(part))?;
-        let request = upload.put_part(bytes.into());
-        self.sending.push_back(bucket.runtime().spawn(async move {
-            let _permit = permit;
-            request.await
-        }));
-        Ok(())
+    /// Takes the part that is being filled, once there is room to send it.
+    fn take_part(&mut self) -> io::Result<(PutPayload, OwnedSemaphorePermit)> {
+        let finished = self.buffers.finish(self.part.take().unwrap_or_default());
+        let (pieces, permit) = self.bucket.runtime().block_on(finished)?;
+        Ok((pieces.into_iter().map(Bytes::from).collect(), permit))
     }
 
-    fn put_whole(&mut self) -> io::Result<()> {
-        let (bucket, part) = (&self.bucket, self.part.take());
-        let whole = part.map(|part| bucket.runtime().block_on(self.buffers.finish(part)));
-        let (bytes, _permit) = whole.transpose()?.unzip();
-        let put = bucket
-            .client
-            .put(&self.key, bytes.unwrap_or_default().into());
-        bucket.run(put).map(drop)
+    fn send_part(&mut self) -> io::Result<()> {
+        self.collect(false)?;
+        if self.upload.is_none() {
+            let begin = self.bucket.client.put_multipart(&self.key);
+            self.upload = Some(self.bucket.run(begin)?);
+        }
+        let (payload, permit) = self.take_part()?;
+        let request = self
+            .upload
+            .as_mut()
+            .expect("it has begun")
+            .put_part(payload);
+        let sending = self.bucket.runtime().spawn(async move {
+            let _permit = permit;
+            request.await
+        });
+        self.sending.push_back(sending);
+        Ok(())
     }
 }
 
@@ -115,12 +114,8 @@ impl Upload for NewObject {
         while !bytes.is_empty() {
             let room = self.part_bytes - self.bytes % self.part_bytes;
             let (now, later) = bytes.split_at(bytes.len().min(room as usize));
-            let left = self.bytes_max.saturating_sub(self.bytes);
-            let part = match &mut self.part {
-                Some(part) => part,
-                none => none.insert(self.buffers.begin(room.min(left))?),
-            };
-            self.buffers.append(part, now)?;
+            self.buffers
+                .append(self.part.get_or_insert_default(), now)?;
             self.bytes += now.len() as u64;
             if now.len() as u64 == room {
                 self.send_part()?;
@@ -132,9 +127,13 @@ impl Upload for NewObject {
 
     fn finish(mut self: Box<Self>) -> io::Result<()> {
         if self.upload.is_none() {
-            return self.put_whole();
+            let (payload, _permit) = self.take_part()?;
+            let put = self.bucket.client.put(&self.key, payload);
+            return self.bucket.run(put).map(drop);
         }
-        self.send_part()?;
+        if self.part.is_some() {
+            self.send_part()?;
+        }
         self.collect(true)?;
         let this = &mut *self;
         let upload = this.upload.as_mut().expect("it has begun");

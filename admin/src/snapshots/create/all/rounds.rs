@@ -296,7 +296,7 @@ impl<'a> Rounds<'a> {
         });
         lanes.end();
         let written = written?.concat();
-        warnings.extend(lanes.uncompared(&written));
+        warnings.extend(lanes.full_shard_warning(&written));
         for (table, written) in written {
             tables[table].shards.extend(written.shards);
             manifest.needs.extend(written.needs);
