@@ -137,8 +137,8 @@ def test_snapshots_outlast_failing_requests(s3: tuple[Server, mneme.Embedded], n
         server.fault = refusing("GET", end, refusal(404, "NoSuchKey"))
         with pytest.raises(mneme.SnapshotError, match=f"{end} is listed, but not found"):
             snapshots.prune(keep=1)
-    server.direct.delete("/bucket/snapshots/0000000000000001.unfinished")
     server.fault = lambda _: None
+    snapshots.delete("0000000000000001")
     assert [found["name"] for found in snapshots.list()] == ["b"]
     snapshots.delete("b")
     assert not server.has_keys("snapshots/")

@@ -1,6 +1,7 @@
 //! Takes a snapshot: fixes the points of all shards, and writes the files in the background.
 
 pub(super) mod all;
+mod attempts;
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread;

@@ -20,7 +20,6 @@
 //! The rows of a directory pass through the client. The nodes write and read a repository
 //! themselves, and execute the client's other requests about it.
 
-mod attempts;
 mod create;
 mod delta;
 mod error;

@@ -7,4 +7,5 @@ mod commands;
 mod names;
 mod quotas;
 mod requests;
+mod samples;
 pub mod tenants;

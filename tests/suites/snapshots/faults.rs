@@ -85,6 +85,8 @@ fn a_fail_over_aborts_a_snapshot_that_was_begun() {
     assert_eq!(snapshot.run(&client).unwrap().rows, 2048);
 }
 
+const TAKEN_AGAIN: &str = "warning: the snapshot was taken again";
+
 /// Starts `mneme snapshot create t`, and pauses it when it has begun to write.
 fn paused_job(fleet: &Fleet) -> Process {
     let (config, place) = (fleet.path("client.toml"), fleet.path("local"));
@@ -111,7 +113,7 @@ fn the_command_takes_a_snapshot_again_after_a_fail_over() {
     job.resume();
     // One of the two shards is first given to the node that has died.
     assert_eq!(shared.verify(None).unwrap().rows, 8);
-    job.line("taken again");
+    assert!(job.line(TAKEN_AGAIN).contains("node 'n0'"));
     assert!(job.wait(SOON).success(), "{}", job.stderr());
     assert_eq!(fleet.ok("snapshot verify ./local")["rows"], 2048);
     assert_eq!(
@@ -134,7 +136,7 @@ fn a_paused_backup_job_fails_no_push() {
     }
     assert_eq!(fleet.ok("snapshot list ./local")[0]["state"], "unfinished");
     job.resume();
-    assert!(job.line("taken again").contains("its client was silent"));
+    assert!(job.line(TAKEN_AGAIN).contains("its client was silent"));
     assert!(job.wait(SOON).success(), "{}", job.stderr());
     let files = std::fs::read_dir(fleet.path("local/data")).unwrap();
     assert_eq!(files.count(), 2, "those of the first attempt are gone");

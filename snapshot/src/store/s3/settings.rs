@@ -106,7 +106,7 @@ impl Settings {
             };
             if !is_valid {
                 return Err(format!(
-                    "{name} is malformed: it has quotes or a special character, or it lacks its start"
+                    "{name} is malformed: look for quotes, a special character or a missing scheme"
                 ));
             }
         }

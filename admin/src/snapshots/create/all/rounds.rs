@@ -20,10 +20,10 @@ use crate::limits::{
     MANIFEST_SHARD_BYTES_MAX, SNAPSHOT_PAUSES, SNAPSHOT_ROUND_LANES_HERE_MAX,
     SNAPSHOT_ROUND_TABLES_MAX,
 };
-use crate::snapshots::create::comparable;
+use crate::snapshots::create::{attempts, comparable};
 use crate::snapshots::lanes::Lanes;
 use crate::snapshots::parallel::{OnProgress, Tally};
-use crate::snapshots::{LeftOut, Place, Snapshot, SnapshotError, attempts};
+use crate::snapshots::{LeftOut, Place, Snapshot, SnapshotError};
 
 /// The rounds of one snapshot, and what has become of its tables.
 pub(super) struct Rounds<'a> {

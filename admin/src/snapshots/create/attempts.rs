@@ -10,10 +10,11 @@ use mneme_client::{ClientError, NodeFault};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{LANE_FORGOTTEN, PUSHES_WAITED, TAKE_AGAIN};
 
-use super::parallel::{OnProgress, no_thread};
-use super::{Created, PendingSnapshot, Snapshot, SnapshotError, THREAD_NAME};
+use super::{PendingSnapshot, Snapshot};
 use crate::Progress;
 use crate::limits::{BEGIN_WAIT, PROGRESS_EVERY, SNAPSHOT_PAUSES};
+use crate::snapshots::parallel::{OnProgress, no_thread};
+use crate::snapshots::{Created, SnapshotError, THREAD_NAME};
 
 const NO_ROWS: Progress = Progress {
     done_rows: 0,
@@ -142,7 +143,12 @@ pub(super) fn passes(error: &SnapshotError, is_repeated: bool) -> bool {
 
 /// Says why a snapshot was taken again, without the failure's outcome and advice.
 pub(super) fn warning(error: &SnapshotError) -> String {
-    let cause = error.root().to_string();
+    let cause = match error.root() {
+        SnapshotError::Node { node, .. } if error.is_node_gone() => {
+            format!("node '{node}' was lost")
+        }
+        other => other.to_string(),
+    };
     let bare = cause.strip_suffix(TAKE_AGAIN).unwrap_or(&cause);
     let bare = bare.trim_end_matches([' ', ':']);
     format!("the snapshot was taken again after this failure: {bare}")
