@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Snapshots, restores, exports and imports against SeaweedFS, beside `rclone copy` of the same files.
+"""Snapshots, restores, exports and imports against SeaweedFS, beside `rclone copy` of their files.
 
 With `--away SECONDS` it measures nothing. It kills the server in the middle of a snapshot, an
 incremental snapshot, a prune and a restore, starts it again after that time, and fails unless the
@@ -52,7 +52,7 @@ class Server:
         os.environ.update(KEY, AWS_ENDPOINT_URL=url, NO_PROXY="127.0.0.1")
         os.environ.update(RCLONE_S3_ENDPOINT=url, RCLONE_S3_PROVIDER="SeaweedFS")
         os.environ.update(RCLONE_S3_ENV_AUTH="true", RCLONE_CONFIG=os.devnull)
-        self.folder, self.log = folder, stack.enter_context(open(folder / "log", "ab"))
+        self.folder, self.log = folder, stack.enter_context((folder / "log").open("ab"))
         self.start()
         stack.callback(self.kill)
         until = time.monotonic() + READY_S

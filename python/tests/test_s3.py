@@ -129,7 +129,9 @@ def test_snapshots_outlast_failing_requests(s3: tuple[Server, mneme.Embedded], n
         return lambda r: answer if r.method == method and r.path.endswith(end) else None
 
     server.fault = refusing("PUT", ".rows", refusal(403))
-    with pytest.raises(mneme.SnapshotError, match=r"^snapshot .* was aborted.*\.rows.*403.*Refused$"):
+    with pytest.raises(
+        mneme.SnapshotError, match=r"^snapshot .* was aborted.*\.rows.*403.*Refused$"
+    ):
         snapshots.create(table, name="c", since="b")
     # A server that lists a file and does not find it must not cost a snapshot its rows.
     server.direct.put("/bucket/snapshots/0000000000000001.unfinished", data=b"-")
@@ -187,9 +189,14 @@ def test_a_commit_without_an_answer_counts(s3: tuple[Server, mneme.Embedded], na
 
 def test_many_tables_share_the_memory_for_parts(s3: tuple[Server, mneme.Embedded], name: str):
     (server, cluster), sizes = s3, []
-    # Each node has room for four parts. The others are filled in files.
-    tables, snapshots = [filled(cluster, f"{name}{at}", 9) for at in range(10)], cluster.snapshots("cloud")
-    server.fault = lambda r: sizes.append(r.content_length) if r.args.get("partNumber") == "1" else None
+    # A node has memory for four of these parts, and fills any others in files.
+    tables = [filled(cluster, f"{name}{at}", 9) for at in range(10)]
+
+    def fault(request: Request) -> None:
+        if request.args.get("partNumber") == "1":
+            sizes.append(request.content_length)
+
+    server.fault, snapshots = fault, cluster.snapshots("cloud")
     snapshots.create(tables, name="full")
     assert snapshots.create(tables, name="next", since="full").written_rows == 0
     assert (snapshots.verify("next")["rows"], sizes) == (90 * 256, [8 << 20] * 10)
@@ -227,6 +234,7 @@ def test_a_prefix_is_judged_like_a_folder(s3: tuple[Server, mneme.Embedded], nam
         for end in ("parquet", "safetensors")
     )
     raw = {"mneme_rows": 1, "rows": 1, "dtype": "f32", "dim": 2, "values": {"file": "rows.bin"}}
+    index = dict.fromkeys(["keys", "values"], "1.safetensors")
     files = {
         "cut/0.parquet": part,
         "cut/1.parquet": b"",
@@ -240,7 +248,7 @@ def test_a_prefix_is_judged_like_a_folder(s3: tuple[Server, mneme.Embedded], nam
         "ice/data/0.parquet": part,
         "ice/metadata/v1.metadata.json": b"{}",
         "model/1.safetensors": tensors,
-        "model/m.safetensors.index.json": b'{"weight_map": {"keys": "1.safetensors", "values": "1.safetensors"}}',
+        "model/m.safetensors.index.json": json.dumps({"weight_map": index}).encode(),
         "model/x.safetensors.index.json": b'{"weight_map": {"values": "2.safetensors"}}',
         "raw/rows.bin": bytes(8),
         "raw/rows.json": json.dumps(raw).encode(),
@@ -254,15 +262,27 @@ def test_a_prefix_is_judged_like_a_folder(s3: tuple[Server, mneme.Embedded], nam
 
     def verdict(root: str, path: str) -> Any:
         try:
-            return cluster.import_file(f"{name}-new", f"{root}/{path}", create=True, dry_run=True).rows
+            return cluster.import_file(
+                f"{name}-new", f"{root}/{path}", create=True, dry_run=True
+            ).rows
         except mneme.MnemeError as error:
             return str(error).replace(root, "")
 
     taken = ["marked", "model/m.safetensors.index.json", "raw/rows.json"]
-    refused = ["cut", "running", "lake/day=1", "ice/data", "model/x.safetensors.index.json", "empty.npy"]
+    refused = [
+        "cut",
+        "running",
+        "lake/day=1",
+        "ice/data",
+        "model/x.safetensors.index.json",
+        "empty.npy",
+    ]
     for path in taken + refused:
         local = verdict(str(tmp_path), path)
-        assert (local, isinstance(local, int)) == (verdict("s3://bucket/judged", path), path in taken)
+        assert (local, isinstance(local, int)) == (
+            verdict("s3://bucket/judged", path),
+            path in taken,
+        )
 
 
 def test_a_download_reads_several_ranges_at_once(s3: tuple[Server, mneme.Embedded], name: str):

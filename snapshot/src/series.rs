@@ -46,6 +46,21 @@ impl Manifest {
         }
     }
 
+    /// The names of the tables that it has, and of those that it should have and lacks. The
+    /// catalogue is among them, with a name that no table has.
+    fn parts(&self) -> (Vec<String>, Vec<String>) {
+        let mut has = Vec::from_iter(self.tables.iter().map(|t| t.spec.full_name()));
+        let Some(all) = &self.all else {
+            return (has, Vec::new());
+        };
+        let mut lacks = all.left_out.clone();
+        match all.catalogue {
+            Some(_) => has.push(String::new()),
+            None => lacks.push(String::new()),
+        }
+        (has, lacks)
+    }
+
     /// Reads and checks the snapshot's backup of the catalogue, if it has one.
     ///
     /// # Errors
@@ -75,30 +90,30 @@ impl Store {
 /// The snapshots of one series that can go, the newest first. `series` has the oldest first.
 ///
 /// The newest `keep` intact snapshots stay. A table that one of these has left out keeps its own
-/// newest `keep`, so a table that is lost for long does not lose its last snapshots too.
+/// newest `keep`, so a table that is lost for long does not lose its last snapshots too. The same
+/// holds for the catalogue.
 /// `is_intact` is asked only about snapshots that stay, and about none if there are at most `keep`.
 ///
 /// # Errors
 /// That of `is_intact`.
-pub fn surplus<'a, E>(
-    mut series: Vec<&'a Manifest>,
+pub fn surplus<E>(
+    mut series: Vec<&Manifest>,
     keep: usize,
     mut is_intact: impl FnMut(&Manifest) -> Result<bool, E>,
-) -> Result<Vec<&'a Manifest>, E> {
-    let names = |of: &Manifest| Vec::from_iter(of.tables.iter().map(|t| t.spec.full_name()));
+) -> Result<Vec<&Manifest>, E> {
     let (mut wanted, mut lacking, mut copies) = (keep, Vec::new(), BTreeMap::new());
     let mut surplus = Vec::new();
     while series.len() > wanted
         && let Some(newest) = series.pop()
     {
-        let has = names(newest);
+        let (has, lacks) = newest.parts();
         let is_short = |name: &&String| copies.get(*name).is_none_or(|count| *count < keep);
         if wanted == 0 && !lacking.iter().filter(is_short).any(|n| has.contains(n)) {
             surplus.push(newest);
             continue;
         }
         if wanted > 0 {
-            lacking.extend(newest.all.iter().flat_map(|all| all.left_out.clone()));
+            lacking.extend(lacks);
             lacking.sort_unstable();
             lacking.dedup();
         }

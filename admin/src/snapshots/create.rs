@@ -250,7 +250,7 @@ fn name_at(time: SystemTime, id: SnapshotId) -> String {
 /// The table's shards in the base, or a warning if the rows cannot be compared shard by shard.
 fn comparable<'a>(base: &'a Manifest, table: &StoredTable) -> Result<&'a [StoredShard], String> {
     let own = base.table(&table.spec.full_name());
-    let why = match own.or_else(|| base.table(&table.spec.name)) {
+    let why = match own.or_else(|| base.table(&table.spec.name).filter(|_| base.all.is_none())) {
         None => "lacks it",
         Some(old) if !old.has_rows_like(&table.spec) || old.shape() != table.shape() => {
             "has other columns or optimizer state"

@@ -76,6 +76,17 @@ impl SnapshotError {
         }
     }
 
+    /// Whether a snapshot's file is missing or changed, as opposed to out of reach.
+    pub(super) fn is_damage(&self) -> bool {
+        match self.refusal() {
+            Some(Refusal::Snapshot { why }) => why.contains(" is damaged: "),
+            _ => matches!(
+                self.root(),
+                Self::Files(mneme_snapshot::Error::Damaged { .. })
+            ),
+        }
+    }
+
     /// Whether a node's process has ended or cannot be reached.
     pub(super) fn is_node_gone(&self) -> bool {
         use NodeFault::{Dead, Lost, Unreachable};

@@ -16,6 +16,26 @@ fn check_readable(listed: &[SnapshotInfo], hence: &str) -> Result<(), Error> {
     fault.map_or(Ok(()), |why| Err(Error::Refused(format!("{why}; {hence}"))))
 }
 
+/// A snapshot that may be meant in place of the one `at` this position, with the reason. The
+/// newest comes first in `all`.
+fn rival(all: &[Manifest], at: usize) -> Option<(&str, &'static str)> {
+    let own = all.get(at)?.all.as_ref()?;
+    let oldest = all
+        .iter()
+        .rposition(|m| m.all.as_ref().is_some_and(|all| all.continues(own)))?;
+    let mut others = all[..=oldest].iter().enumerate();
+    others.find_map(|(position, other)| {
+        let its = other.all.as_ref()?;
+        let why = match its.continues(own) {
+            false if !other.tables.is_empty() => "is of another cluster that ran at the same time",
+            true if position < at => "has a newer catalogue and no table",
+            true if its.catalogue.is_some() && own.catalogue.is_none() => "has the catalogue",
+            _ => return None,
+        };
+        Some((&*other.name, why))
+    })
+}
+
 impl Snapshots {
     /// Reads the listed snapshots of all tables that `is_wanted` accepts, the newest first.
     fn of_all_tables<'a>(
@@ -46,18 +66,24 @@ impl Snapshots {
         let (listed, place) = (self.list()?, self.place());
         let hence = format!("it may be the newest snapshot, so name one as {place}@NAME");
         check_readable(&listed, &hence)?;
-        let mut empty = None;
-        for found in self.of_all_tables(&listed, |all| all.client.as_deref() == client) {
-            match found? {
-                found if found.tables.is_empty() => empty = empty.or(Some(found)),
-                found => return Ok(found),
+        let all = self.of_all_tables(&listed, |all| all.client.as_deref() == client);
+        let mut all: Vec<_> = all.collect::<Result<_, _>>()?;
+        let at = all.iter().position(|found| !found.tables.is_empty());
+        let at = at.unwrap_or(0);
+        let why = match (all.get(at), rival(&all, at)) {
+            (Some(_), None) => return Ok(all.swap_remove(at)),
+            (Some(Manifest { name, .. }), Some((other, why))) => format!(
+                "'{name}' is the newest snapshot with tables, but '{other}' {why}: name one as \
+                 {place}@NAME"
+            ),
+            (None, _) => {
+                let who = client.map_or("an admin".into(), |name| format!("client '{name}'"));
+                format!(
+                    "{place} has no snapshot of all tables by {who}: see `mneme snapshot list {place}`"
+                )
             }
-        }
-        let who = client.map_or("an admin".into(), |name| format!("client '{name}'"));
-        let why = format!(
-            "{place} has no snapshot of all tables by {who}: see `mneme snapshot list {place}`"
-        );
-        Ok(empty.ok_or(Error::Refused(why))?)
+        };
+        Err(Error::Refused(why).into())
     }
 
     /// Like [`Snapshots::prune`], for the series of a snapshot that has just been verified. All
@@ -92,7 +118,15 @@ impl Snapshots {
             info.state == SnapshotState::Unfinished
                 && begun.elapsed().is_ok_and(|age| age > UNFINISHED_KEPT)
         };
-        let stale = listed.iter().filter(is_stale).map(|info| info.name.clone());
+        // Reading the snapshots may have taken long, and names may have gone to others.
+        let now = self.list()?;
+        let is_own = |info: &&SnapshotInfo| series.iter().any(|own| own.name == info.name);
+        let complete = listed.iter().filter(|i| i.state == SnapshotState::Complete);
+        if let Some(gone) = complete.filter(is_own).find(|info| !now.contains(info)) {
+            let why = format!("snapshot '{}' was deleted meanwhile", gone.name);
+            return Err(Error::Refused(why).into());
+        }
+        let stale = now.iter().filter(is_stale).map(|info| info.name.clone());
         let old = old.iter().rev().map(|manifest| manifest.name.clone());
         let mut removed = self.delete(&Vec::from_iter(old.chain(stale)))?;
         removed.warning = warning.or(removed.warning);

@@ -333,6 +333,18 @@ impl Snapshots {
                     mneme_files::listed(alike.iter().copied())
                 )));
             }
+            let is_foreign = |found: &&StoredTable| {
+                manifest.all.is_some()
+                    && found.spec.name == *table
+                    && found.spec.tenant != self.own_tenant()
+            };
+            if let Some(found) = manifest.table(table).filter(is_foreign) {
+                return Err(SnapshotError::Options(format!(
+                    "snapshot {} has '{table}' only in another tenant: write {} if that is meant",
+                    self.reference(&name),
+                    found.spec.full_name()
+                )));
+            }
         }
         match tables.iter().find(|table| manifest.table(table).is_none()) {
             None => Ok(manifest),
@@ -374,12 +386,19 @@ impl Snapshots {
                 .is_some_and(|own| own == info.tenant || tenants.any(|t| t == own))
         };
         all.retain(|info| info.state == SnapshotState::Complete);
-        if all.iter().any(is_own) && !tables.iter().any(|name| name.contains('/')) {
+        let has_own = all.iter().any(is_own);
+        if has_own && !tables.iter().any(|name| name.contains('/')) {
             all.retain(is_own);
         }
         let fits = |info: &SnapshotInfo| {
             let held = info.tables.iter().map(|own| split_name(own, &info.tenant));
-            let is_held = |name: &String| held.clone().any(|own| split_name(name, own.0) == own);
+            let is_mixed = info.tables.iter().any(|own| own.contains('/'));
+            let tenant = if has_own || is_mixed {
+                self.own_tenant()
+            } else {
+                &info.tenant
+            };
+            let is_held = |name: &String| held.clone().any(|own| split_name(name, tenant) == own);
             tables.iter().all(is_held)
         };
         all.into_iter().rfind(fits).map(|info| info.name)

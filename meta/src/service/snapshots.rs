@@ -22,11 +22,12 @@ fn now_ms() -> u64 {
     since.unwrap_or_default().as_millis() as u64
 }
 
-/// The tables among `ids` that exist and that `peer` may read, each once and in order.
+/// The tables among `ids` that `peer` may read, each once and in order, without caches.
 fn readable(mut ids: Vec<TableId>, peer: &Caller, state: &State) -> Vec<TableId> {
     ids.sort_unstable();
     let tables = state.tables().filter(|t| ids.binary_search(&t.id).is_ok());
     let tables = tables.filter(|table| access::may_read(peer, table, state));
+    let tables = tables.filter(|table| table.options.cache_layout.is_none());
     tables.map(|table| table.id).collect()
 }
 

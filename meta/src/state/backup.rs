@@ -6,6 +6,7 @@ use mneme_proto::limits::{LEADERS_KEPT, TENANTS_MAX};
 use mneme_proto::lineage::Leader;
 use mneme_proto::maintenance::ClusterSettings;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::repository::Repository;
 use mneme_proto::revocation::Revocations;
 use mneme_proto::tenant::TenantChange;
 use serde::{Deserialize, Serialize};
@@ -121,21 +122,10 @@ impl State {
             };
             self.tenants.insert(tenant.name, record);
         }
-        let added = self.repositories.clone();
-        for mut repository in backup.repositories {
-            // The operator has just said where the snapshots are now, and what to call the place.
-            let same_name = added.iter().find(|own| own.name == repository.name);
-            if let Some(own) = same_name.or(added.iter().find(|own| own.url == repository.url)) {
-                (repository.name, repository.url) = (own.name.clone(), own.url.clone());
-            } else if backup.read_only.contains(&repository.name) {
-                self.read_only.insert(repository.name.clone());
-            }
-            let all = &mut self.repositories;
-            all.retain(|other| other.name != repository.name);
-            all.insert(
-                all.partition_point(|r| r.name < repository.name),
-                repository,
-            );
+        self.take_repositories(&backup.repositories, &backup.read_only);
+        if is_new_cluster {
+            // An earlier attempt may have taken another backup.
+            self.awaited_grants.clear();
         }
         for table in backup.tables {
             let name = (table.tenant, table.name);
@@ -151,6 +141,28 @@ impl State {
         } else {
             for node in self.nodes.values_mut() {
                 node.is_draining = backup.draining.contains(&node.entry.name);
+            }
+        }
+    }
+
+    /// The operator has just said where the snapshots are, and what to call the place. So a
+    /// repository that exists stays as it is, and gets the grants of the one with its URL, or else
+    /// of the one with its name.
+    fn take_repositories(&mut self, old: &[Repository], read_only: &[String]) {
+        for own in &mut self.repositories {
+            let same = old.iter().find(|old| old.url == own.url);
+            if let Some(same) = same.or(old.iter().find(|old| old.name == own.name)) {
+                own.grants.clone_from(&same.grants);
+            }
+        }
+        for old in old {
+            let all = &mut self.repositories;
+            if all
+                .iter()
+                .all(|own| own.name != old.name && own.url != old.url)
+            {
+                all.insert(all.partition_point(|own| own.name < old.name), old.clone());
+                (self.read_only).extend(read_only.contains(&old.name).then(|| old.name.clone()));
             }
         }
     }
@@ -171,9 +183,49 @@ impl State {
 
 #[cfg(test)]
 mod tests {
+    use mneme_proto::grant::Level;
+    use mneme_proto::tenant::TenantEdit;
+
     use super::*;
+    use crate::state::command::Command;
 
     /// I-12: the term after the last one would give out the numbers of the first again.
+    #[test]
+    fn grants_follow_the_place_and_go_with_their_tenant() {
+        let repository = |name: &str, url: &str, principals: &[&str]| Repository {
+            name: name.into(),
+            url: url.into(),
+            grants: principals
+                .iter()
+                .map(|name| Grant {
+                    principal: (*name).into(),
+                    level: Level::Read,
+                })
+                .collect(),
+        };
+        let (mut state, mut backup) = (State::default(), CatalogueBackup::default());
+        state.repositories = vec![repository("backups", "/all", &[])];
+        backup.repositories = vec![
+            repository("all", "/all", &["ann"]),
+            repository("backups", "/red", &["bob"]),
+        ];
+        let awaited = |state: &mut State| {
+            state
+                .awaited_grants
+                .insert(("red".into(), "t".into()), Vec::new())
+        };
+        awaited(&mut state);
+        state.take_backup(backup, true);
+        assert_eq!(
+            state.repositories,
+            [repository("backups", "/all", &["ann"])]
+        );
+        assert!(awaited(&mut state).is_none());
+        state.tenants.insert("red".into(), TenantRecord::default());
+        state.apply(Command::EditTenant(TenantEdit::Drop { name: "red".into() }));
+        assert!(state.awaited_grants.is_empty());
+    }
+
     #[test]
     fn a_backup_with_impossible_counts_is_refused() {
         let is_taken = |change: fn(&mut CatalogueBackup)| {

@@ -50,7 +50,9 @@ impl State {
             Some(BackupStage::Begun) => times.backup_ms = times.backup_ms.or(Some(noted.begun_ms)),
             Some(BackupStage::Complete(left_out)) => {
                 times.backup_ms = times.backup_ms.max(Some(noted.begun_ms));
-                times.left_out = left_out;
+                times.left_out.extend(left_out);
+                times.left_out.sort_unstable();
+                times.left_out.dedup();
             }
             None => {}
         }

@@ -281,10 +281,10 @@ impl State {
         let is_relocated = regions_from != record.changes.regions_from;
         if spec != record.spec || settings != record.options || is_relocated {
             let id = record.id;
-            self.take_awaited_grants(
-                &(spec.tenant.clone(), spec.name.clone()),
-                settings.restoring,
-            );
+            if !settings.restoring {
+                // The table has had them since it was created.
+                (self.awaited_grants).remove(&(spec.tenant.clone(), spec.name.clone()));
+            }
             self.advance();
             self.reshape(id, |record| {
                 (record.spec, record.options) = (spec, settings);

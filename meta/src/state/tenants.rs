@@ -197,6 +197,7 @@ impl State {
         for tenant in self.tenants.values_mut() {
             tenant.admins.retain(|admin| !is_gone(admin));
         }
+        self.awaited_grants.retain(|(tenant, _), _| tenant != name);
         let of_repositories = self.repositories.iter_mut().map(|r| &mut r.grants);
         for grants in of_repositories.chain(self.awaited_grants.values_mut()) {
             grants.retain(|grant| !is_gone(&grant.principal));

@@ -180,7 +180,9 @@ class Snapshots:
         It is taken again, up to four times, if pushes had to wait for it too long, or if a node
         fails or a shard moves meanwhile. The result's `warnings` say so.
         """
-        return Created(**json.loads(self._native.create(_names(tables), name, since, _group(group))))
+        return Created(
+            **json.loads(self._native.create(_names(tables), name, since, _group(group)))
+        )
 
     def create_all(
         self,

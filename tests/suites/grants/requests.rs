@@ -18,7 +18,7 @@ use mneme_proto::schema::TableSpec;
 use mneme_tests::Trio;
 use mneme_tests::rows::{Rows, hashed, sgd};
 
-use super::samples::{Target, catalogue_requests, frames, node_requests};
+use super::samples::{Target, catalogue_requests, frames};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 

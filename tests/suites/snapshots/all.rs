@@ -8,6 +8,7 @@ use mneme_admin::snapshots::{SnapshotAll, SnapshotError};
 use mneme_client::LastSnapshot;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::snapshot::{PlaceRequest, SnapshotId, StoredFile};
+use mneme_snapshot::{Coverage, Manifest};
 use mneme_tests::http::{series, total};
 use mneme_tests::wait::wait_for;
 use mneme_tests::{Mneme, Process, Trio};
@@ -109,6 +110,54 @@ fn a_series_goes_on_while_tables_come_go_and_fall_sick() {
     assert_eq!(fleet.ok(&nightly("g"))["since"], Value::Null);
     fleet.ok("snapshot restore shared --table red/t --as copy");
     assert_eq!(contents(&client, "copy"), contents(&client, "red/t"));
+}
+
+#[test]
+fn a_restore_takes_nothing_that_was_not_meant() {
+    let fleet = cluster(&[256]);
+    for line in [
+        &format!("table create t {SMALL}"),
+        &format!("table create red/t {SMALL}"),
+        "table set red/t --protect",
+        "snapshot create --all --to shared --name a",
+        "table drop t",
+        "snapshot create --all --to shared --name b",
+        "snapshot create --all --to shared --name c",
+        "table set red/t --no-protect",
+    ] {
+        fleet.ok(line);
+    }
+    fleet.refused(
+        "snapshot restore shared --table t --replace",
+        &["shared@a has 't' in several"],
+    );
+    fleet.refused(
+        "snapshot restore shared@c --table t --replace",
+        &["write red/t"],
+    );
+    // A restore was killed, and is repeated.
+    fleet.ok("table set red/t --opt restoring=true");
+    fleet.ok("snapshot restore shared --table red/t --replace");
+    fleet.refused("table drop red/t", &["protected"]);
+
+    let change = |name: &str, change: fn(&mut Coverage)| {
+        let file = fleet.path(&format!("shared/{name}.snapshot"));
+        let mut manifest = Manifest::decode(name, &std::fs::read(&file).unwrap()).unwrap();
+        change(manifest.all.as_mut().unwrap());
+        std::fs::write(file, manifest.encode().unwrap()).unwrap();
+    };
+    change("b", |all| all.cluster.clear());
+    fleet.refused(
+        "snapshot restore shared --all",
+        &["'b' is of another cluster"],
+    );
+    fleet.ok("snapshot delete shared@b");
+    change("c", |all| all.catalogue = None);
+    assert_eq!(
+        fleet.ok("snapshot prune shared --keep 1")["removed"],
+        json!([])
+    );
+    fleet.refused("snapshot restore shared --all", &["'a' has the catalogue"]);
 }
 
 #[test]
@@ -241,7 +290,9 @@ fn a_client_takes_what_it_may_read_and_never_the_catalogue() {
         offset: 0,
         bytes: 100,
     };
-    for request in [read, PlaceRequest::WriteCatalogue { id, backup: vec![] }] {
+    let manifest = std::fs::read(folder.join("whole.snapshot")).unwrap();
+    let write = PlaceRequest::WriteCatalogue { id, backup: vec![] };
+    for request in [read, write, PlaceRequest::Commit { manifest }] {
         let (node, name) = (&client.live_nodes().unwrap()[0], "shared".into());
         let asked = [(node, NodeRequest::Repository { name, request })];
         let answer = client.ask_nodes(&asked, Duration::from_secs(30)).unwrap();

@@ -62,11 +62,19 @@ impl Restore {
             let mut backup = backup.map_err(|cause| mneme_snapshot::Error::Io { file, cause })?;
             // This is refused while nodes await a rebuild, which only an operator may begin.
             let kept = keep_quotas(&client.catalogue_backup()?, &mut backup);
+            let mut lost = backup.repositories.clone();
             if client.fill_catalogue(backup)? {
-                warnings.extend(kept);
+                let present = client.repositories()?;
+                lost.retain(|old| present.iter().all(|own| own.url != old.url));
+                warnings.extend(kept.into_iter().chain(lost.iter().map(|old| {
+                    format!(
+                        "'{}' was the name of {}, which is no repository now",
+                        old.name, old.url
+                    )
+                })));
                 return Ok((true, warnings));
             }
-            "this cluster has had tables, and keeps its own"
+            "this cluster has had tables, and keeps what it has, also from an earlier attempt"
         } else {
             "the snapshot has no backup of the catalogue"
         };

@@ -126,7 +126,7 @@ impl Restore {
     /// Restores the tables.
     ///
     /// # Errors
-    /// [`SnapshotError::Refused`] if a table exists, is protected or does not fit; nothing has
+    /// [`SnapshotError::Refused`] if a table exists, is protected or does not fit; no table has
     /// changed then. After a later failure the message says what has become of the tables.
     pub fn run(&self, client: &Client) -> Result<Restored, SnapshotError> {
         self.run_with(client, &mut |_| ControlFlow::Continue(()))
@@ -144,7 +144,7 @@ impl Restore {
         let snapshots = Snapshots::open(client, &self.from.place)?.deadline(self.deadline);
         let manifest = self.manifest(client, &snapshots)?;
         let snapshot = snapshots.reference(&manifest.name);
-        let (has_filled, mut warnings) =
+        let (has_catalogue, mut warnings) =
             self.begin_with_catalogue(client, &snapshots, &manifest)?;
         let mut targets = self.targets(client, &manifest)?;
         target::check_quotas(client, &targets)?;
@@ -193,7 +193,7 @@ impl Restore {
             snapshot,
             name: manifest.name.clone(),
             tables,
-            catalogue: has_filled,
+            catalogue: has_catalogue,
             warnings,
         })
     }

@@ -41,6 +41,8 @@ pub(super) struct Target<'a> {
     replace_previous: bool,
     /// Whether the restore may have created or emptied the table, or has begun its new version.
     is_touched: bool,
+    /// Whether the table is new, or is left from a restore that has not ended.
+    is_first_fill: bool,
     /// The name that the user knows it by, which may be `TENANT/TABLE`.
     pub(super) name: String,
     /// What the restore adds to the use of its tenant's quota.
@@ -105,6 +107,7 @@ impl<'a> Target<'a> {
             copies,
             replace_previous: restore.replace_previous,
             is_touched: false,
+            is_first_fill: true,
         };
         match found {
             Some(found) => target.replace(restore, client, found)?,
@@ -159,6 +162,7 @@ impl<'a> Target<'a> {
             (true, true) => 0,
         };
         (self.growth, _) = self.check_nodes(client, &table)?;
+        self.is_first_fill = table.map().options.restoring;
         self.existing = Some(table);
         Ok(())
     }
@@ -360,7 +364,7 @@ impl<'a> Target<'a> {
     /// Marks the table as complete, and protects a new one if the snapshot's was protected.
     pub(super) fn complete(&self, client: &Client) -> Result<(), SnapshotError> {
         let mut options = vec![flag(TableOptions::RESTORING, false)];
-        if self.stored.protected && self.existing.is_none() {
+        if self.stored.protected && self.is_first_fill {
             options.push(flag(TableOptions::PROTECT, true));
         }
         // An older snapshot of a padded table does not say so, so the option is never taken away.

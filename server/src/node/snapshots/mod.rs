@@ -16,7 +16,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{
     PlaceRequest, PlaceResponse, Probe, SnapshotRequest, SnapshotResponse,
 };
-use mneme_snapshot::Store;
+use mneme_snapshot::{Manifest, Store};
 use rustc_hash::FxHashMap;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -168,6 +168,9 @@ impl Snapshots {
             _ if request.is_read() => {}
             _ => self.check_writable(repository).await?,
         }
+        if let PlaceRequest::Commit { manifest } = &request {
+            check_series(peer, manifest)?;
+        }
         let is_long = matches!(
             request,
             PlaceRequest::Verify { .. } | PlaceRequest::Read { .. } | PlaceRequest::Prune { .. }
@@ -259,4 +262,18 @@ impl Snapshots {
             turns: Semaphore::new(LANES_WORKING_MAX),
         }))
     }
+}
+
+/// Checks that a client's snapshot joins no series but its own. It would push the snapshots of
+/// another series out when that is pruned (I-13).
+fn check_series(peer: &Certificate, manifest: &[u8]) -> Result<(), Refusal> {
+    let all = Manifest::decode("the manifest that was sent", manifest)?.all;
+    let own = Some(peer.grantee().to_string());
+    if peer.principal.role == Role::Admin || all.is_none_or(|all| all.client == own) {
+        return Ok(());
+    }
+    Err(Refusal::PermissionDenied {
+        principal: peer.qualified().to_string(),
+        action: "add a snapshot to the series of another principal".into(),
+    })
 }

@@ -90,7 +90,8 @@ impl SnapshotAll {
     ///
     /// # Errors
     /// [`SnapshotError::Incomplete`] with the report, if the snapshot exists but lacks a table or
-    /// the catalogue, or if it was not pruned. After any other error there is no intact snapshot.
+    /// the catalogue, or if it was not pruned. After any other error no snapshot is known to be
+    /// intact.
     pub fn run(&self, client: &Client) -> Result<CreatedAll, SnapshotError> {
         self.run_with(client, &mut |_| ControlFlow::Continue(()))
     }
@@ -111,12 +112,6 @@ impl SnapshotAll {
             taken = self.verified(client, taken, progress)?;
         }
         let mut report = taken.report;
-        let stage = BackupStage::Complete(taken.left_out);
-        client.note_snapshot(
-            began,
-            taken.tables,
-            report.faults.is_empty().then_some(stage),
-        );
         if let Some(keep) = self.keep {
             let newest = (&*report.created.name, &taken.coverage);
             let prune = |place: Snapshots| place.prune_series(newest, keep, progress);
@@ -125,13 +120,19 @@ impl SnapshotAll {
                 Err(error) => report.faults.push(format!("the pruning failed: {error}")),
             }
         }
+        let stage = BackupStage::Complete(taken.left_out);
+        client.note_snapshot(
+            began,
+            taken.tables,
+            report.faults.is_empty().then_some(stage),
+        );
         match report.left_out.is_empty() && report.faults.is_empty() {
             true => Ok(report),
             false => Err(SnapshotError::Incomplete(Box::new(report))),
         }
     }
 
-    /// Verifies a snapshot. An incremental one that fails is replaced by a full one, because all
+    /// Verifies a snapshot. An incremental one that is damaged is replaced by a full one, because all
     /// later ones would share a damaged file of its base too.
     fn verified(
         &self,
@@ -143,7 +144,7 @@ impl SnapshotAll {
         let Err(error) = snapshots.verify_with(Some(&created.name), progress) else {
             return Ok(taken);
         };
-        if created.since.is_none() || matches!(error, SnapshotError::Interrupted) {
+        if created.since.is_none() || !error.is_damage() {
             return Err(error.during(format!("snapshot {} was not verified", created.snapshot)));
         }
         let full = self.clone().since(None);
@@ -256,5 +257,9 @@ fn write_catalogue(client: &Client, job: &mut Job) -> Result<Option<u32>, Snapsh
     let backup = crate::backup::to_bytes(&client.catalogue_backup()?);
     let (id, checksum) = (job.manifest.id, crc32c::crc32c(&backup));
     let request = PlaceRequest::WriteCatalogue { id, backup };
-    job.snapshots.execute(request).map(|_| Some(checksum))
+    match job.snapshots.execute(request.clone()) {
+        Err(error) if error.is_node_gone() => job.snapshots.execute(request),
+        written => written,
+    }
+    .map(|_| Some(checksum))
 }

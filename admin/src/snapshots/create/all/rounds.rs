@@ -125,9 +125,12 @@ impl<'a> Rounds<'a> {
             }
         }
         if !self.left_out.is_empty() {
-            // A table that was dropped meanwhile is not missed.
+            // A table that was dropped meanwhile is not missed, unless it is being restored.
             let listed = self.client.list_tables()?;
-            (self.left_out).retain(|(id, _)| listed.iter().any(|table| table.table == *id));
+            self.left_out.retain_mut(|(id, left_out)| {
+                let found = listed.iter().find(|t| t.spec.full_name() == left_out.table);
+                found.inspect(|table| *id = table.table).is_some()
+            });
         }
         (manifest.tables).sort_by_cached_key(|table| table.spec.full_name());
         Ok(())
@@ -159,14 +162,14 @@ impl<'a> Rounds<'a> {
                 return Ok(rest);
             };
             let Some(pause) = pauses.next().filter(|_| attempts::passes(&error, true)) else {
-                self.blame_tables(error, manifest)?;
+                self.fault_of_tables(error, manifest)?;
                 rest.append(&mut round);
                 return Ok(rest);
             };
             self.warnings.push(attempts::warning(&error));
             attempts::wait(pause, progress)?;
             // The place may be away, and the next attempt must not hold pushes back meanwhile.
-            self.blame_tables(error, manifest)?;
+            self.fault_of_tables(error, manifest)?;
         }
     }
 
@@ -193,7 +196,7 @@ impl<'a> Rounds<'a> {
                     }
                     return Ok(Ok(()));
                 }
-                Err(error) => outcome = Err(self.blame_tables(error, manifest)?),
+                Err(error) => outcome = Err(self.fault_of_tables(error, manifest)?),
             }
         }
         Ok(outcome)
@@ -225,7 +228,7 @@ impl<'a> Rounds<'a> {
 
     /// Returns the text of an error that may concern only some tables. It returns the error itself
     /// if it would meet every table, each after a long wait.
-    fn blame_tables(
+    fn fault_of_tables(
         &self,
         error: SnapshotError,
         manifest: &Manifest,
