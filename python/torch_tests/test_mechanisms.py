@@ -62,6 +62,17 @@ def test_a_table_that_trains_among_frozen_parameters_warns(model):
     assert len(caught) == 1
 
 
+def test_freezing_the_optimizers_own_parameters_freezes_its_tables(model):
+    """Lightning's `toggle_optimizer` does that."""
+    sparse = mneme.torch.Optimizer(model)
+    for is_trained in (False, True):
+        for own in sparse.param_groups[0]["params"]:
+            own.requires_grad = is_trained
+        model(IDS).sum().backward()
+        sparse.step()
+        assert (model[0][0].table.pull([0]) != 1).all() == is_trained
+
+
 def test_the_second_step_of_another_optimizer_warns_of_waiting_gradients(model):
     dense = [torch.optim.SGD(part.parameters(), 0.1) for part in model]
     sparse = mneme.torch.Optimizer(model)
@@ -86,14 +97,44 @@ def test_what_goes_through_the_parameters_alone_warns(model, slip):
     inputs = list(model.parameters()) if slip == "inputs" else None
     model(IDS).sum().backward(inputs=inputs)
     loss = model(IDS).sum()
-    if slip == "zero_grad":
-        model.zero_grad()
-    loss.backward(inputs=inputs)
-    if slip.startswith("clip"):
-        getattr(nn.utils, slip)(model.parameters(), 0.1)
-    dense.step()
-    with pytest.warns(UserWarning, match=slip):
+    with pytest.warns(UserWarning, match=slip) as caught:
+        if slip == "zero_grad":
+            model.zero_grad()
+        loss.backward(inputs=inputs)
+        if slip.startswith("clip"):
+            getattr(nn.utils, slip)(model.parameters(), 0.1)
+        dense.step()
         sparse.step()
+    assert len(caught) == 1
+
+
+def test_gradients_that_outlive_a_skipped_step_warn(model):
+    dense = torch.optim.SGD(model.parameters(), 0.1)
+    optimizer = mneme.torch.CombinedOptimizer(dense, mneme.torch.Optimizer(model))
+    scaler = torch.amp.GradScaler("cpu")
+    scaler.scale(model(IDS).sum() * torch.inf).backward()
+    scaler.step(optimizer)
+    model.zero_grad()
+    with pytest.warns(UserWarning, match="zero_grad"):
+        model(IDS).sum().backward()
+
+
+def test_a_step_by_hand_is_no_slip(model):
+    sparse = mneme.torch.Optimizer(model)
+    model(IDS).sum().backward()
+    with torch.no_grad():
+        for parameter in model.parameters():
+            parameter -= 0.1 * parameter.grad
+    model.zero_grad()
+    sparse.step()
+    assert (model[0][0].table.pull([0]) != 1).all()
+
+
+def test_a_table_counts_once_in_a_norm_over_the_optimizers_own_groups(model):
+    sparse = mneme.torch.Optimizer(model)
+    model(IDS).sum().backward()
+    own = sparse.param_groups[0]["params"]
+    assert sparse.clip_grad_norm_(torch.inf, own) == sparse.clip_grad_norm_(torch.inf)
 
 
 def test_a_second_backward_pass_of_the_parameters_alone_is_no_slip(model):

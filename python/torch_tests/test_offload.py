@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
@@ -99,10 +100,12 @@ def test_what_a_table_cannot_replace_is_skipped_and_named(offload):
     model["normed"] = nn.Embedding(5, 4, max_norm=1)
     model["head"].weight = model["tied"].weight
     model["hooked"].register_forward_hook(print)
-    said = r"hooked \(it has hooks.*own \(it has its own forward.*max_norm.*tied \(.* to head\)$"
+    model["masked"] = nn.Embedding(5, 4)
+    model["masked"].weight.register_hook(torch.zeros_like)
+    said = r"hooked \(it has hooks.*own \(it has its own.*max_norm.*masked.*tied \(.* to head\)$"
     with pytest.warns(UserWarning, match=said):
         assert list(offload(model, filter=lambda name, _: name != "small")) == ["ok"]
-    assert sum(isinstance(module, nn.Embedding) for module in model.values()) == 5
+    assert sum(isinstance(module, nn.Embedding) for module in model.values()) == 6
 
 
 def test_a_module_on_the_meta_device_keeps_its_distribution(offload):
@@ -110,6 +113,13 @@ def test_a_module_on_the_meta_device_keeps_its_distribution(offload):
         def reset_parameters(self):
             nn.init.uniform_(self.weight, 2, 3)
 
+    class Truncated(nn.Embedding):
+        def reset_parameters(self):
+            super().reset_parameters()
+            nn.init.trunc_normal_(self.weight, a=0, b=1)  # it does nothing on the meta device
+
+    with pytest.raises(mneme.InvalidError, match="give offload an init"):
+        offload(nn.ModuleDict({"truncated": Truncated(5, 4, device="meta")}))
     with torch.device("meta"):
         model = nn.Sequential(nn.Embedding(10**12, 4, padding_idx=0), Uniform(10**12, 4))
         changed = nn.ModuleDict({"changed": nn.Embedding(5, 4)})
@@ -127,6 +137,8 @@ def test_nobody_takes_a_table_for_whole_while_it_is_being_filled(cluster, offloa
         return nn.Sequential(nn.Embedding.from_pretrained(torch.full((5, 4), value)))
 
     def stalled(module, table):
+        with pytest.raises(mneme.TableStateError):
+            cluster.table(table.name).pull([0])
         with pytest.raises(mneme.TableStateError, match="half filled"):
             offload(model(2.0))
         monkeypatch.undo()
@@ -143,3 +155,46 @@ def test_nobody_takes_a_table_for_whole_while_it_is_being_filled(cluster, offloa
         table = offload(model(1.0))["0"]
         assert (late[0].result() == 1).all()
     assert table.describe()["max_bytes"] is None
+
+
+def test_a_table_gets_its_limits_and_protection_or_is_not_left_behind(offload):
+    options = {"kind": "hashed", "evict": "lru", "protect": True}
+    with pytest.raises(mneme.InvalidError, match="would remove"):
+        offload(nn.Sequential(nn.Embedding(50, 4)), max_bytes=1000, **options)
+    for _ in range(2):
+        table = offload(nn.Sequential(nn.Embedding(50, 4)), max_bytes=sys.maxsize, **options)["0"]
+    assert table.describe()["max_bytes"] == sys.maxsize and table.describe()["protected"]
+
+
+def test_a_filler_that_was_taken_for_dead_leaves_the_next_table_alone(
+    cluster, offload, monkeypatch
+):
+    def overtaken(module, table):
+        monkeypatch.undo()
+        cluster.drop(table.name)
+        offload(second)
+        yield from offloading.assign(table, module.weight)
+
+    second = nn.Sequential(nn.Embedding.from_pretrained(torch.ones(5, 4)))
+    monkeypatch.setattr(offloading, "_fill", overtaken)
+    with pytest.raises(mneme.NoTableError):
+        offload(nn.Sequential(nn.Embedding(5, 4)))
+    assert (second(IDS) == 1).all()
+
+
+def test_a_padding_row_follows_the_module_that_shares_and_trains_it(offload):
+    local = nn.ModuleList([nn.Embedding(5, 4, padding_idx=0), nn.Embedding(5, 4)])
+    local[1].weight = local[0].weight
+    remote = copy.deepcopy(local)
+    offload(remote)
+    optimizers = torch.optim.SGD(local.parameters(), 1), mneme.torch.Optimizer(remote, 1)
+    for model, optimizer in zip((local, remote), optimizers):
+        sum(module(IDS).sum() for module in model).backward()
+        optimizer.step()
+    exported = torch.export.export(nn.Sequential(remote[0]).eval(), (IDS,)).module()
+    assert_close([remote[0](IDS), exported(IDS)], [local[0](IDS)] * 2)
+
+
+def test_a_weight_of_f64_warns(offload):
+    with pytest.warns(UserWarning, match="f32 is the widest"):
+        offload(nn.Sequential(nn.Embedding(5, 4)).double())

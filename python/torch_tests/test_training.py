@@ -20,6 +20,7 @@ import mneme.torch
 import numpy as np
 import pytest
 import torch
+from mneme.torch import places
 from torch.testing import assert_close
 from trainer import Trainer
 
@@ -164,6 +165,20 @@ def test_a_serving_model_takes_the_parameters_and_changes_no_table(cluster, crea
     assert (table.pull([1]) == 1).all()
 
 
+def test_ranks_outside_the_optimizers_group_load_by_place(create, tmp_path):
+    """Two of four ranks train together, and the third loads into a table of another name."""
+    saved, loaded = (mneme.torch.Embedding(create(init="normal:0:1")) for _ in range(2))
+    mneme.torch.Optimizer(saved)._tables.pusher.entries = [places.entries(saved)] * 2
+    ranks = mock.Mock(size=4, rank=0, gather=lambda own: [own] * 4)
+    with mock.patch.object(mneme.torch.ranks.Ranks, "of", return_value=ranks):
+        saved.sources[0].gradient.pusher.learn([places.entries(saved)])
+        with pytest.warns(UserWarning, match="the same process_group"):
+            mneme.torch.save(saved, tmp_path)
+        for ranks.rank in (2, 0):
+            mneme.torch.load(loaded, tmp_path)
+    assert torch.equal(loaded([1]), saved([1]))
+
+
 def test_a_table_that_was_lost_is_loaded(server):
     with mneme.connect(server.config, deadline=60) as client:
         table = client.create_table("t", dim=1, optimizer="sgd", durability="memory")
@@ -180,6 +195,23 @@ def test_a_table_that_was_lost_is_loaded(server):
         module([1]).sum().backward()
         sparse.step()
         assert table.pull([1]).item() == -2
+
+
+def test_a_restart_offloads_onto_a_lost_table_and_loads_it(server):
+    def offloaded():
+        rows = torch.nn.Embedding.from_pretrained(torch.randn(3, 2), padding_idx=0)
+        model = torch.nn.Sequential(rows)
+        mneme.torch.offload(model, client, durability="memory")
+        return model
+
+    with mneme.connect(server.config, deadline=60) as client:
+        model, ids = offloaded(), torch.arange(3)
+        wanted = model(ids)
+        mneme.torch.save(model, server.folder / "saved")
+        server.restart()
+        model = offloaded()
+        mneme.torch.load(model, server.folder / "saved")
+        assert torch.equal(model(ids), wanted)
 
 
 def test_a_failed_save_leaves_the_earlier_checkpoint(cluster, create, tmp_path, monkeypatch):

@@ -145,6 +145,17 @@ def without_tables(client, prefix, rank, folder):
         nn.utils.clip_grad_norm_(sparse.param_groups[0]["params"], 1)
 
 
+def own_groups(client, prefix, rank):
+    """Rank r has r + 1 tables, and a parameter group for each."""
+    names = [f"{prefix}-group-{rank}-{at}" for at in range(rank + 1)]
+    tables = [client.create_table(name, dim=1, optimizer="sgd") for name in names]
+    modules = [mneme.torch.Embedding(table) for table in tables]
+    sparse = mneme.torch.Optimizer([{"params": own, "lr": rank + 1} for own in modules])
+    sum(module([1]).sum() for module in modules).backward()
+    sparse.step()
+    assert [table.pull([1]).item() for table in tables] == [-rank - 1] * (rank + 1)
+
+
 def offloaded(client, prefix, rank):
     """The ranks have different weights. As with DistributedDataParallel, those of rank 0 count."""
     model = nn.Sequential(nn.Embedding.from_pretrained(torch.full((2, 1), rank + 1.0)))
@@ -152,14 +163,18 @@ def offloaded(client, prefix, rank):
     assert model(torch.tensor(1)) == 1
 
 
-def sharded(folder):
+def sharded(rank, folder):
     """Each rank has half of a parameter, as with FSDP."""
     from torch.distributed import tensor
 
     model, mesh = nn.Linear(1, 2), tensor.init_device_mesh("cpu", (2,))
     model.weight = nn.Parameter(tensor.distribute_tensor(model.weight, mesh, [tensor.Shard(0)]))
-    with pytest.raises(mneme.MnemeError, match="each rank has a part of weight"):
-        mneme.torch.save(model, f"{folder}/sharded")
+    for call in (mneme.torch.save, mneme.torch.load):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            call(model, f"{folder}/sharded")
+        is_told = any("each rank has a part of weight" in str(own) for own in caught)
+        assert is_told == (rank == 0 or call is mneme.torch.load)
 
 
 def uneven(client, prefix, rank, synchronous):
@@ -212,7 +227,8 @@ if __name__ == "__main__":
             own_tables(client, prefix, int(rank), folder, synchronous)
         without_tables(client, prefix, int(rank), folder)
         offloaded(client, prefix, int(rank))
-        sharded(folder)
+        sharded(int(rank), folder)
+        own_groups(client, prefix, int(rank))
         assert all(uneven(client, prefix, int(rank), synchronous=False))
         # This comes last: rank 0 waits in `join()` until the refused rank has ended.
         refusal = uneven(client, prefix, int(rank), synchronous=True)

@@ -187,6 +187,16 @@ def compare(run, client, folder):
     return found
 
 
+def main_process_saves_alone(folder):
+    """Also a model that no optimizer of tables trains, such as a teacher."""
+    accelerator = mneme.accelerate.Accelerator(cpu=True)
+    accelerator.prepare(nn.Linear(1, 1))
+    if accelerator.is_main_process:
+        accelerator.save_state(folder)
+    accelerator.wait_for_everyone()
+    accelerator.load_state(folder)
+
+
 if __name__ == "__main__":
     config, rank, folder = sys.argv[1:]
     torch.set_num_threads(1)
@@ -196,6 +206,7 @@ if __name__ == "__main__":
     warnings.filterwarnings("error", r".*(table '|offload|mneme\.torch)")
     store = distributed.FileStore(f"{folder}/store", 2)
     distributed.init_process_group("gloo", store=store, rank=int(rank), world_size=2)
+    main_process_saves_alone(f"{folder}/alone")
     with mneme.connect(config, deadline=60) as client:
         for run in (in_accelerate, in_trainer, in_lightning):
             compare(run, client, pathlib.Path(folder, f"ranks-{run.__name__}"))

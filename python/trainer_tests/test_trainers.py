@@ -97,6 +97,8 @@ def test_trainer(cluster, tmp_path):
     arguments = transformers.TrainingArguments(str(tmp_path), use_cpu=True, report_to=[])
     with pytest.raises(ValueError, match="would not set the tables' rate"):
         mneme.transformers.Trainer(model, arguments, optimizers=given).create_optimizer()
+    with pytest.warns(UserWarning, match="trains with adagrad .* with AdamW"):
+        mneme.transformers.Trainer(model, arguments).create_optimizer()
 
 
 def test_two_ranks_in_each_framework(cluster, tmp_path):

@@ -18,7 +18,7 @@ import torch
 from lightning import pytorch as pl
 
 from mneme.errors import FileError
-from mneme.torch import checkpoint, combined, modules, trained
+from mneme.torch import checkpoint, combined, modules
 
 __all__ = ["Tables", "load"]
 
@@ -126,6 +126,4 @@ def _clip(precision: Any, clip: Callable[..., None], optimizer: Any, clip_val: f
     if (sparse := combined.sparse_of(optimizer)) is None:
         clip(optimizer, clip_val)
     else:
-        parameters = precision.main_params(optimizer)
-        dense = [own for own in parameters if not isinstance(own, trained.Placeholder)]
-        sparse.clip_grad_norm_(clip_val, dense)
+        sparse.clip_grad_norm_(clip_val, precision.main_params(optimizer))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pathlib
+import warnings
 from typing import Any, Optional
 
 import transformers
@@ -38,8 +39,8 @@ class Trainer(transformers.Trainer):
         """
         dense = super().create_optimizer(*arguments, **options)
         found = modules.table_modules(self.model)
-        is_trained = any(not (module.freeze or module._is_sealed()) for _, module in found)
-        if is_trained and combined.sparse_of(dense) is None:
+        trained = [module for _, module in found if not (module.freeze or module._is_sealed())]
+        if trained and combined.sparse_of(dense) is None:
             if self.lr_scheduler is not None:
                 raise ValueError(
                     "this scheduler would not set the tables' rate: make it of a "
@@ -47,6 +48,7 @@ class Trainer(transformers.Trainer):
                 )
             sparse = optimizer.Optimizer(self.model, dense.defaults.get("lr"))
             self.optimizer = combined.CombinedOptimizer(dense, sparse)
+            _warn_of_other_rule(trained, type(dense).__name__)
         return self.optimizer
 
     def save_model(self, output_dir: Optional[str] = None, *arguments: Any, **options: Any) -> None:
@@ -86,6 +88,19 @@ class _ZeroGrad(transformers.TrainerCallback):
             sparse.zero_grad()
 
     on_train_begin = on_optimizer_step
+
+
+def _warn_of_other_rule(trained: list[modules.TableModule], dense: str) -> None:
+    """The rate of one rule does not suit another: Adagrad learns little with that of AdamW."""
+    for source in (own for module in trained for own in module.sources if not own.is_sealed):
+        rule = source.table.describe()["optimizer"]["name"]
+        if rule.removeprefix("rowwise_").removesuffix("w") not in dense.lower():
+            warnings.warn(
+                f"table '{source.name}' trains with {rule} at the rate of a trainer with {dense}: "
+                "give offload the same optimizer, or the trainer a mneme.torch.CombinedOptimizer",
+                stacklevel=3,
+            )
+            return
 
 
 def _subfolder(folder: str) -> pathlib.Path:

@@ -60,12 +60,22 @@ def save(
     they train synchronously: those are at one step already, so the call returns at once on the
     other ranks.
     """
-    _save(unwrapped(model), pathlib.Path(folder), state or {}, _dense, repository, process_group)
+    model = unwrapped(model)
+    ranks = Ranks.of(process_group, places.devices(model))
+    _save(model, pathlib.Path(folder), state or {}, _dense, repository, ranks)
 
 
 def save_tables(model: torch.nn.Module, folder: pathlib.Path) -> None:
-    """`save` for a trainer that writes all other state itself."""
-    _save(unwrapped(model), folder, {}, lambda _: None, None, None)
+    """`save` for a trainer that writes all other state itself.
+
+    A program may let only rank 0 save, so the ranks do not meet for a model that nothing trains.
+    """
+    model = unwrapped(model)
+    ranks = Ranks.of(None, places.devices(model))
+    if places.pushers(model):
+        _save(model, folder, {}, lambda _: None, None, ranks)
+    elif ranks is None or ranks.rank == 0:
+        _save(model, folder, {}, lambda _: None, None, None)
 
 
 def load_tables(model: torch.nn.Module, folder: pathlib.Path) -> None:
@@ -82,9 +92,9 @@ def _save(
     state: Mapping[str, Any],
     dense: Callable[[torch.nn.Module], Optional[dict[str, Any]]],
     repository: Optional[str],
-    group: Any,
+    ranks: Optional[Ranks],
 ) -> None:
-    ranks, pushers = Ranks.of(group, places.devices(model)), places.pushers(model)
+    pushers = places.pushers(model)
     writes, by_rank = ranks is None or ranks.rank == 0, {}
     if ranks is not None and pushers and all(pusher.is_synchronous for pusher in pushers):
         by_rank, ranks = _known_tables(pushers, ranks), None
@@ -109,7 +119,8 @@ def _differ(by_rank: Sequence[Sequence[places.Entry]]) -> bool:
 
 def _known_tables(pushers: set[Pusher], ranks: Ranks) -> dict[str, Any]:
     """The tables of synchronous ranks, if they differ, as their optimizers have learnt them."""
-    by_rank: list[list[places.Entry]] = [[] for _ in range(ranks.size)]
+    size = max(len(pusher.entries) for pusher in pushers)
+    by_rank: list[list[places.Entry]] = [[] for _ in range(size)]
     for pusher in pushers:
         if len(pusher.entries) != ranks.size:
             warnings.warn(
@@ -169,15 +180,22 @@ def _write(
 
 def _dense(model: torch.nn.Module) -> dict[str, Any]:
     """The model's state without its tables."""
+    return {plain_name(model, name): value for name, value in _own_state(model).items()}
+
+
+def _own_state(model: torch.nn.Module) -> dict[str, Any]:
+    """`dense_state_dict`, with a warning if it is not the same on all ranks."""
     state = dense_state_dict(model)
     for name, value in state.items():
         if hasattr(value, "to_local") and value.to_local().shape != value.shape:
-            raise InvalidError(
-                f"each rank has a part of {name}, and only rank 0 would write: give "
-                "mneme.torch.dense_state_dict(model) to torch.distributed.checkpoint, and save "
-                "only the modules of tables here"
+            warnings.warn(
+                f"each rank has a part of {name}, and the checkpoint only that of rank 0: give "
+                "mneme.torch.dense_state_dict(model) to torch.distributed.checkpoint, and only "
+                "the modules of tables to mneme.torch.save and load",
+                stacklevel=1,
             )
-    return {plain_name(model, name): value for name, value in state.items()}
+            break
+    return state
 
 
 def _check_loadable(name: str, value: Any) -> None:
@@ -254,7 +272,7 @@ def load(
 def _rename(model: torch.nn.Module, saved: Any) -> None:
     """Gives the entries of a checkpoint the names that they have in `model`, with its wrappers."""
     if saved["model"] is not None:
-        own = {plain_name(model, name): name for name in dense_state_dict(model)}
+        own = {plain_name(model, name): name for name in _own_state(model)}
         saved["model"] = {
             own.get(name) or own.get(plain_name(model, name), name): value
             for name, value in saved["model"].items()

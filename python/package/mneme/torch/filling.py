@@ -1,8 +1,9 @@
 """Creates a table with a module's weights exactly once, whichever processes try it and when.
 
 Only the process whose `create_table` succeeds fills the table. Until it is done the table has a
-`max_bytes` that no cluster reaches. That mark is set together with the table, so nobody can take a
-table for whole that is still being filled, or whose filler has died.
+`max_bytes` that no cluster reaches. That mark is set together with the table, so no other `offload`
+can take a table for whole that is still being filled, or whose filler has died. For all other
+clients the table is `restoring`, so the nodes refuse to read it.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from mneme.errors import MnemeError, NoTableError, TableExistsError, TableStateE
 from mneme.table import Table
 
 #: The `max_bytes` of a table that is being filled. The filler counts it up to show its progress.
-UNFILLED = 1 << 62
+#: The range has none of the round numbers that a user might give for "no limit".
+UNFILLED = range(0x4D4E_454D << 32, 0x4D4E_454E << 32)
 
 #: The seconds between two such signs, and those without one after which the filler counts as dead.
 PROGRESS_INTERVAL_S = 5.0
@@ -29,30 +31,36 @@ _POLL_INTERVAL_S = 0.1
 def open_or_fill(
     client: Client, name: str, options: dict[str, Any], fill: Callable[[Table], Iterable[int]]
 ) -> tuple[Table, bool]:
-    """The table, and whether this call has created it. `fill` yields the rows that are done."""
+    """The table, and whether this call has created it. `fill` yields after each piece."""
     with contextlib.suppress(NoTableError):  # also if its filler has just given up
         return _when_filled(client, name), False
+    unfilled = {"max_bytes": UNFILLED.start, "protect": False, "exist_ok": False}
     try:
-        table = client.create_table(name, **{**options, "max_bytes": UNFILLED})
+        table = client.create_table(name, **{**options, **unfilled})
     except TableExistsError:
         return _when_filled(client, name), False
+    own, marks = table.describe()["id"], iter(UNFILLED[1:])
     try:
+        table.set(restoring=True)
         shown = time.monotonic()
-        for rows in fill(table):
+        for _ in fill(table):
             if time.monotonic() - shown > PROGRESS_INTERVAL_S:
-                table.set(max_bytes=UNFILLED + rows)
+                table.set(max_bytes=next(marks))
                 shown = time.monotonic()
+        protect = bool(options.get("protect"))
+        table.set(max_bytes=options.get("max_bytes"), restoring=False, protect=protect)
     except BaseException:
         with contextlib.suppress(MnemeError):  # if it stays, it keeps its mark
-            client.drop(name)
+            found = client.describe(name)
+            if found["id"] == own and (found["max_bytes"] or 0) in UNFILLED:
+                client.drop(name)
         raise
-    table.set(max_bytes=options.get("max_bytes"))
     return table, True
 
 
 def _when_filled(client: Client, name: str) -> Table:
     progress, since = None, time.monotonic()
-    while (mark := client.describe(name)["max_bytes"] or 0) >= UNFILLED:
+    while (mark := client.describe(name)["max_bytes"] or 0) in UNFILLED:
         if mark != progress:
             progress, since = mark, time.monotonic()
         elif time.monotonic() - since > SILENCE_MAX_S:

@@ -41,10 +41,12 @@ def summed(parts: Sequence[SparseRows]) -> Optional[SparseRows]:
 class Gradient:
     """What backward passes have computed for a table, whichever modules use it."""
 
-    def __init__(self, pusher: Pusher, watch: Watch) -> None:
+    def __init__(self, pusher: Pusher, watch: Watch, parameter: torch.Tensor) -> None:
         #: Sends the steps of the table's optimizer.
         self.pusher = pusher
         self.watch = watch
+        #: What stands for the table in the optimizer's groups. Freezing it freezes the table.
+        self.parameter = parameter
         #: The results of backward passes that are not part of `total` yet.
         self.parts: list[SparseRows] = []
         #: The sum. Among synchronous ranks it is the average, of the keys that this rank pushes.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Callable, Optional
 
 import torch
+from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
 
@@ -30,9 +31,23 @@ class _Recorder(TorchDispatchMode):
         return op(*args, **(kwargs or {}))
 
 
-def recorded(initialize: Callable[[], object], shape: torch.Size) -> Optional[str]:
-    """What `initialize` does to a weight on the meta device. `None` if a table cannot do that."""
-    recorder = _Recorder(shape)
-    with recorder:
-        initialize()
-    return recorder.init
+def recorded(
+    module: torch.nn.Module, initialize: Optional[Callable[[Any], Any]]
+) -> tuple[Optional[str], int]:
+    """What `initialize`, or else `reset_parameters`, does to the module's weight.
+
+    Returns the `init`, or `None` if a table cannot do that, and the number of changes in place.
+    """
+    weight, recorder = module.weight, _Recorder(module.weight.shape)
+    # Some functions of `nn.init` skip a tensor on the meta device, but not a fake one.
+    with torch.inference_mode(False), FakeTensorMode():
+        fake = torch.empty(weight.shape, dtype=weight.dtype, device="cpu")
+        module._parameters["weight"] = fake
+        try:
+            with recorder:
+                module.reset_parameters() if initialize is None else initialize(fake)
+        except Exception:  # the model's own code, which may need the values
+            recorder.init = None
+        finally:
+            module._parameters["weight"] = weight
+    return recorder.init, fake._version

@@ -47,6 +47,8 @@ class Source:
     #: A negative `padding_idx` that `from_pretrained` has counted from the end of a hashed table's
     #: rows. It is an id of such a table too, and that id is padding as well.
     negative_padding: Optional[int] = None
+    #: Whether padding reads as its row in the table, because another module trains that row.
+    pulls_padding = False
 
     def __init__(self, table: Table, padding_idx: Union[int, str, None]) -> None:
         if not isinstance(table, Table):
@@ -63,7 +65,7 @@ class Source:
         #: The options of the table's optimizer. It is empty if there is none.
         self.options: dict[str, Any] = described["optimizer"]["options"]
         self.padding = self._padding(padding_idx, described["padding_key"])
-        self.padding_row = torch.zeros(self.dim, device="cpu")
+        self.padding_row = torch.zeros(self.dim, dtype=torch.float32, device="cpu")
         #: Where gradients go. An optimizer sets it.
         self.gradient: Optional[Gradient] = None
         #: The steps that the table has taken, for optimizers with `step=caller`.
@@ -190,6 +192,8 @@ class _Pull:
         keys, out, missing = {}, {}, {}
         for source in sources:
             table, own = source.table, self.distinct[source][0]
+            if source.pulls_padding:
+                own = np.append(own, [source.padding])
             inserts = self.is_training and source.rows is None and not source.is_sealed
             keys[table], out[table] = own, self.buffers[source].numpy()[: len(own)]
             missing[table] = "init" if inserts else "default"
@@ -234,7 +238,8 @@ class Puller:
         pulled = {}
         for source, (keys, index) in wanted.distinct.items():
             rows = pull.buffers[source].to(device, non_blocking=True)
-            if is_training and not source.is_sealed and torch.is_grad_enabled():
+            is_frozen = source.gradient is not None and not source.gradient.parameter.requires_grad
+            if is_training and not (source.is_sealed or is_frozen) and torch.is_grad_enabled():
                 rows.requires_grad_()
                 rows.register_post_accumulate_grad_hook(functools.partial(source.collect, keys))
                 if source.gradient is not None:

@@ -95,6 +95,10 @@ def _pick(model: nn.Module, filter: Any) -> list[dict[str, nn.Module]]:
             skipped[name] = f"its weight is tied to {tied[0] or 'the model'}"
         else:
             groups.setdefault(memory, {})[name] = module
+    taken = [name for group in groups.values() for name in group]
+    if wide := [name for name in taken if free[name].weight.dtype == torch.float64]:
+        line = f"offload rounds the weights of {', '.join(wide)}"
+        warnings.warn(f"{line}: f32 is the widest dtype of a table", stacklevel=3)
     if skipped:
         listed = ", ".join(f"{name} ({why})" for name, why in skipped.items())
         warnings.warn(f"offload leaves these modules in torch: {listed}", stacklevel=3)
@@ -123,7 +127,8 @@ def _obstacle(module: nn.Module) -> Optional[str]:
         return "it has scale_grad_by_freq"
     if list(module.state_dict()) != ["weight"] or type(module.weight) is not nn.Parameter:
         return "it has other state than a plain weight"
-    return "it has hooks" if has_hooks(module) else None
+    weight_hooks = module.weight._backward_hooks or module.weight._post_accumulate_grad_hooks
+    return "it has hooks" if weight_hooks or has_hooks(module) else None
 
 
 def _table_name(prefix: str, module: str) -> str:
@@ -151,21 +156,14 @@ def _create(
 
 def _init(name: str, module: nn.Module, initialize: Optional[Callable[[Any], Any]]) -> str:
     """The distribution of the module's weight. With weights it counts only for new ids."""
-    blank = nn.Parameter(torch.empty_like(module.weight, device="meta"))
-    old, module._parameters["weight"] = module.weight, blank
-    try:
-        reset = module.reset_parameters if initialize is None else lambda: initialize(blank.data)
-        init = initializers.recorded(reset, blank.shape)
-    except (RuntimeError, NotImplementedError):  # it needs the values
-        init = None
-    finally:
-        module._parameters["weight"] = old
+    old = module.weight
+    init, version = initializers.recorded(module, initialize)
     if old.is_meta and init is None:
         raise InvalidError(
             f"table '{name}' cannot draw its rows as its module on the meta device does: give "
             'offload an init, such as "normal:0:0.02" or "uniform:-0.1:0.1"'
         )
-    if old.is_meta and initialize is None and old._version > blank._version:
+    if old.is_meta and initialize is None and old._version > version:
         warnings.warn(
             f"table '{name}' gets the init {init} of its module's reset_parameters, and not what "
             "was done to the weight on the meta device since: give offload an init",
@@ -214,7 +212,8 @@ def _replace(model: nn.Module, tables: Mapping[nn.Module, Table]) -> None:
     for parent in list(model.modules()):
         for name, old in list(parent._modules.items()) if parent not in new else ():
             if old in tables and old not in new:
-                new[old] = replacement(old, tables[old])
+                users = [other for other, table in tables.items() if table is tables[old]]
+                new[old] = replacement(old, tables[old], users)
             if old in new:
                 setattr(parent, name, new[old])
     for old, table in tables.items():

@@ -95,8 +95,9 @@ def pull(
     pulled = []
     for source, own, rows in zip(sources, ids, found):
         rows, index = rows.to(device), torch.arange(own.shape[0], device=device)
-        if source.padding is not None:
+        pads = source.padding is not None and not source.pulls_padding
+        if pads:
             rows = torch.cat([source.padding_row.to(rows)[None], rows])
             index = torch.where(source.is_padding(own.to(device, torch.int64)), 0, index + 1)
-        pulled.append(Pulled(rows, index, None if source.padding is None else 0))
+        pulled.append(Pulled(rows, index, 0 if pads else None))
     return pulled

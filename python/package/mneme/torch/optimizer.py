@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Callable, Optional, Union
 
 import torch
@@ -49,7 +49,8 @@ class Optimizer(torch.optim.Optimizer):
         self._was_alone = synchronous and not is_distributed()
         # There is a parameter group for each given group and rate.
         self._groups = list(dict.fromkeys(table.group for table in self._tables))
-        groups = [{**given[at], "params": [], "lr": rate} for at, rate in self._groups]
+        options = dict(enumerate(given))  # other ranks may have more groups
+        groups = [{**options.get(at, {}), "params": [], "lr": rate} for at, rate in self._groups]
         for table in self._tables:
             groups[self._groups.index(table.group)]["params"].append(table.placeholder)
         # GradScaler finds here whether the gradients of any rank have overflowed.
@@ -190,13 +191,14 @@ class Optimizer(torch.optim.Optimizer):
 
 @torch.no_grad()
 def clip_norm(
-    optimizers: Iterable[Optimizer],
+    optimizers: Sequence[Optimizer],
     max_norm: float,
     parameters: Iterable[torch.Tensor],
     norm_type: float,
 ) -> torch.Tensor:
     """Clips the tables of several optimizers and `parameters` by one norm, and returns it."""
-    gradients = [own.grad for own in parameters if own.grad is not None]
+    tables = {p for own in optimizers for group in own.param_groups for p in group["params"]}
+    gradients = [own.grad for own in parameters if own not in tables and own.grad is not None]
     norm_type = float(norm_type)
     dense, norms = _norm(gradients, norm_type), []
     for optimizer in optimizers:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Sequence
 from typing import Any
 
 import torch
 
+from mneme.errors import TableStateError
 from mneme.table import Table
 from mneme.torch.modules import Embedding, EmbeddingBag, TableModule
 
@@ -100,8 +103,8 @@ def like(weight: torch.Tensor) -> dict[str, Any]:
     return {"freeze": not weight.requires_grad, "device": device, "dtype": weight.dtype}
 
 
-def replacement(old: torch.nn.Module, table: Table) -> TableModule:
-    """A module of `table` that computes what `old` does."""
+def replacement(old: torch.nn.Module, table: Table, users: Sequence[Any]) -> TableModule:
+    """A module of `table` that computes what `old` does. `users` are the modules of its weight."""
     options = {**like(old.weight), "padding_idx": old.padding_idx}
     new: _Offloaded
     if isinstance(old, torch.nn.Embedding):
@@ -111,9 +114,11 @@ def replacement(old: torch.nn.Module, table: Table) -> TableModule:
         new = OffloadedEmbeddingBag(table, mode=old.mode, include_last_offset=last, **options)
     new._shape = old.weight.shape
     if old.padding_idx is not None:
-        # It is never trained, so the table has the first weights' row also after a restart.
-        row = torch.empty(1, table.dim, dtype=torch.float32, device="cpu")
-        table.pull([old.padding_idx], out=row)
-        new.sources[0].padding_row = row[0]
+        source = new.sources[0]
+        # After a restart only the table has the row of the first weights.
+        with contextlib.suppress(TableStateError):  # a lost table gets it from its checkpoint
+            table.pull([old.padding_idx], out=source.padding_row[None])
+        is_trained = any(user.padding_idx != old.padding_idx for user in users)
+        source.pulls_padding = is_trained and isinstance(new, Embedding)
     new.train(old.training)
     return new

@@ -65,8 +65,8 @@ class TrainedTable:
         self.group = group
         self.modules: list[TableModule] = []
         self.sources: list[Source] = []
-        self.gradient = Gradient(tables.pusher, tables.watch)
         self.placeholder = Placeholder.of(lambda: tables.read(self))
+        self.gradient = Gradient(tables.pusher, tables.watch, self.placeholder)
 
     @property
     def values(self) -> Optional[torch.Tensor]:

@@ -85,8 +85,8 @@ class Watch:
         if self._hook is not None:
             self._hook.remove()
         self._waiting = self._hook = None
-        #: One parameter with its gradient, and that gradient's version after the last pass.
-        self._seen: Optional[tuple[torch.Tensor, torch.Tensor, int]] = None
+        #: One parameter with its gradient, and the versions of both after the last pass.
+        self._seen: Optional[tuple[torch.Tensor, torch.Tensor, int, int]] = None
         self._is_queued = self._has_changed = self._is_handled = self._is_over = False
 
     def before_other_step(self) -> None:
@@ -105,12 +105,17 @@ class Watch:
 
     def _compare(self) -> None:
         if self._seen is not None:
-            parameter, gradient, version = self._seen
-            self._has_changed |= parameter.grad is not gradient or gradient._version != version
+            parameter, gradient, own_version, version = self._seen
+            if parameter._version == own_version:  # or it has taken a step without an optimizer
+                self._has_changed |= parameter.grad is not gradient or gradient._version != version
             self._seen = None
 
     def _before_accumulation(self, _: torch.Tensor) -> None:
+        # This cannot wait for a step: GradScaler makes none while the tables keep an overflow.
+        is_cleared = self._seen is not None and self._seen[0].grad is None
         self._compare()
+        if is_cleared and self._has_changed:
+            self.warn("changed", self._waiting)
         self._remember_after_pass()
 
     def _remember_after_pass(self) -> None:
@@ -126,7 +131,7 @@ class Watch:
             (p for p in self.parameters if p.requires_grad and p.grad is not None), None
         )
         if parameter is not None:
-            self._seen = parameter, parameter.grad, parameter.grad._version
+            self._seen = parameter, parameter.grad, parameter._version, parameter.grad._version
             if self._hook is not None:
                 self._hook.remove()
             self._hook = parameter.register_hook(self._before_accumulation)
