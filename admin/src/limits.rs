@@ -54,6 +54,9 @@ pub(crate) const SNAPSHOT_PAUSES: [Duration; 4] = [
 /// announcement.
 pub(crate) const BEGIN_WAIT: Duration = Duration::from_secs(2);
 
+/// A temporary folder that is older than this and not locked has lost its command.
+pub(crate) const COPY_LOCKED_WITHIN: Duration = Duration::from_secs(60);
+
 /// How long a failed snapshot waits for a node to remove its files. The node goes on afterwards.
 pub(crate) const ABANDON_WAIT: Duration = Duration::from_secs(10);
 

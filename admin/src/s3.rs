@@ -2,7 +2,9 @@
 //! temporary folder, because the formats are read and written at many offsets. They lie there under
 //! their keys, so the formats judge them as they judge the same files in any folder.
 
+use std::fs::{File, Metadata, Permissions};
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use mneme_files::FileError;
@@ -11,6 +13,7 @@ use mneme_snapshot::Mirror;
 use tempfile::TempDir;
 
 use crate::ImportError;
+use crate::limits::COPY_LOCKED_WITHIN;
 
 fn failed(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> FileError {
     move |source| FileError::Io {
@@ -32,20 +35,52 @@ fn url_of(path: &Path) -> Result<Option<&str>, FileError> {
     Err(failed(path)(io::Error::new(ErrorKind::InvalidInput, why)))
 }
 
-fn temporary_folder() -> Result<TempDir, FileError> {
-    // Some errors name a file by its real path.
-    let made = std::env::temp_dir().canonicalize().and_then(|real| {
-        tempfile::Builder::new()
-            .prefix("mneme-copy-")
-            .tempdir_in(real)
-    });
-    made.map_err(failed(std::env::temp_dir()))
+const FOLDER_PREFIX: &str = "mneme-files-";
+
+/// Makes a private folder in `TMPDIR`, and locks it for as long as it is used.
+fn temporary_folder() -> Result<(TempDir, File), FileError> {
+    let parent = Some(std::env::temp_dir()).filter(|path| path != Path::new(""));
+    let parent = parent.unwrap_or_else(|| "/tmp".into());
+    let make = || {
+        // Some errors name a file by its real path.
+        let real = parent.canonicalize()?;
+        let mut builder = tempfile::Builder::new();
+        builder
+            .prefix(FOLDER_PREFIX)
+            .permissions(Permissions::from_mode(0o700));
+        let folder = builder.tempdir_in(&real)?;
+        let lock = File::open(folder.path())?;
+        if lock.try_lock().is_ok() {
+            remove_abandoned(&real, lock.metadata()?.uid());
+        }
+        Ok((folder, lock))
+    };
+    make().map_err(failed(format!("{} (TMPDIR)", parent.display())))
+}
+
+/// Removes the folders that killed commands of this user have left.
+fn remove_abandoned(parent: &Path, user: u32) {
+    for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
+        let is_old = |about: Metadata| {
+            let age = about.modified().ok().and_then(|time| time.elapsed().ok());
+            about.is_dir() && about.uid() == user && age > Some(COPY_LOCKED_WITHIN)
+        };
+        if entry
+            .file_name()
+            .to_string_lossy()
+            .starts_with(FOLDER_PREFIX)
+            && entry.metadata().is_ok_and(is_old)
+            && File::open(entry.path()).is_ok_and(|folder| folder.try_lock().is_ok())
+        {
+            let _ = std::fs::remove_dir_all(entry.path());
+        }
+    }
 }
 
 /// The local copy of an object or a prefix. It is removed when this is dropped.
 #[derive(Debug)]
 pub(crate) struct LocalCopy {
-    _folder: TempDir,
+    _folder: (TempDir, File),
     /// A path in the folder, and the URL that it stands for.
     stands_for: (PathBuf, String),
     pub(crate) path: PathBuf,
@@ -62,7 +97,7 @@ impl LocalCopy {
     /// Makes room for a file of this name that holds what is at `url`.
     pub(crate) fn named(name: &str, url: String) -> Result<Self, FileError> {
         let folder = temporary_folder()?;
-        let path = folder.path().join(name);
+        let path = folder.0.path().join(name);
         Ok(Self {
             stands_for: (path.clone(), url),
             path,
@@ -161,11 +196,11 @@ impl Outgoing {
     /// Uploads files that were written into the folder, and replaces their paths by their URLs. The
     /// first goes last, so that whoever finds the rows also finds the file of their keys.
     pub(crate) fn upload(&self, files: &mut [PathBuf]) -> Result<(), FileError> {
-        for file in files.iter_mut().rev() {
-            let url = self.copy.in_words(&file.to_string_lossy());
-            self.mirror.store(file).map_err(failed(&url))?;
-            *file = url.into();
-        }
+        let url = |file: &Path| PathBuf::from(self.copy.in_words(&file.to_string_lossy()));
+        self.mirror
+            .store(files)
+            .map_err(failed(url(&self.copy.path)))?;
+        files.iter_mut().for_each(|file| *file = url(file));
         Ok(())
     }
 }

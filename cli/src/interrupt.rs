@@ -1,11 +1,16 @@
 //! Catches SIGINT and SIGTERM while a command stores rows, so that it can clean up before it exits.
 
+use std::io::IsTerminal;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 
 use anyhow::Context;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag;
+use signal_hook::iterator::Signals;
+
+use crate::limits::CLEAN_UP_NOTED_AFTER;
 
 /// A flag that a termination signal sets. It is initially clear.
 #[derive(Debug, Clone, Default)]
@@ -24,6 +29,14 @@ impl Interrupt {
             flag::register_conditional_shutdown(signal, 128 + signal, Arc::clone(&seen))
                 .context(name)?;
             flag::register(signal, Arc::clone(&seen)).context(name)?;
+        }
+        if std::io::stderr().is_terminal() {
+            let mut signals = Signals::new([SIGINT]).context("SIGINT")?;
+            thread::spawn(move || {
+                signals.forever().next();
+                thread::sleep(CLEAN_UP_NOTED_AFTER);
+                eprintln!("still cleaning up; another Ctrl-C ends the command at once");
+            });
         }
         Ok(Self(seen))
     }

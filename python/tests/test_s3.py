@@ -187,6 +187,45 @@ def test_a_commit_without_an_answer_counts(s3: tuple[Server, mneme.Embedded], na
     cluster.snapshots("cloud").delete("late")
 
 
+def test_a_late_lane_leaves_no_file(s3: tuple[Server, mneme.Embedded], name: str):
+    (server, cluster), has_begun, has_ended, is_removed = s3, *(threading.Event() for _ in range(3))
+
+    def fault(request: Request) -> Optional[Response]:
+        if request.method == "PUT" and request.path.endswith(".index"):
+            has_begun.set()
+            has_ended.wait(SOON_S)
+        if request.method != "DELETE" or not request.path.endswith(".index"):
+            return None
+        answer = server.serve(request)
+        is_removed.set()
+        return answer
+
+    server.fault = fault
+    pending = cluster.snapshots("cloud").begin(filled(cluster, name, 1))
+    assert has_begun.wait(SOON_S)
+    pending.cancel()
+    with pytest.raises(mneme.SnapshotError, match="interrupted"):
+        pending.wait()
+    has_ended.set()
+    assert is_removed.wait(SOON_S) and not server.has_keys("snapshots/")
+
+
+def test_a_failed_export_replaces_no_file(s3, name: str, tmp_path, monkeypatch):
+    (server, cluster), left, modes = s3, tmp_path / "mneme-files-left", []
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    left.mkdir()
+    os.utime(left, (0, 0))
+
+    def fault(request: Request) -> Optional[Response]:
+        modes.extend(folder.stat().st_mode & 0o777 for folder in tmp_path.iterdir())
+        return refusal(403) if request.args.get("partNumber") == "2" else None
+
+    server.fault = fault
+    with pytest.raises(mneme.FileError, match="403"):
+        filled(cluster, name, 9).export_file("s3://bucket/failed.npy")
+    assert not server.has_keys("failed") and set(modes) == {0o700} and not left.exists()
+
+
 def test_many_tables_share_the_memory_for_parts(s3: tuple[Server, mneme.Embedded], name: str):
     (server, cluster), sizes = s3, []
     # A node has memory for four of these parts, and fills any others in files.

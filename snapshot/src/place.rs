@@ -17,7 +17,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use mneme_proto::schema::validate_name;
 use mneme_proto::snapshot::{
-    PlaceRequest, PlaceResponse, Removed, SnapshotId, SnapshotInfo, SnapshotState, StoredFile,
+    FileId, PlaceRequest, PlaceResponse, Removed, SnapshotId, SnapshotInfo, SnapshotState,
+    StoredFile,
 };
 use serde::{Deserialize, Serialize};
 
@@ -221,6 +222,14 @@ impl Store {
         self.check_caller(caller, &announced)?;
         self.remove(&announcement_of(id))?;
         self.free(Some(id), &mut Removed::default())
+    }
+
+    /// Removes the files that the caller has just written for a lane which has failed meanwhile.
+    /// If that fails, the next deletion frees them.
+    pub fn discard(&self, lane: FileId) {
+        for file in [StoredFile::Rows(lane), StoredFile::Index(lane)] {
+            let _ = name_of(&file).and_then(|name| self.remove(&name));
+        }
     }
 
     /// Checks that a file which was listed and then not found has been deleted. A server that is

@@ -226,13 +226,15 @@ pub(super) fn listed_names(manifest: &Manifest, own: &str) -> Vec<String> {
         return names;
     };
     let listed = |names: &[String]| mneme_files::listed(names.iter().map(String::as_str));
-    let mut text = match names.is_empty() {
-        true => "all tables (none)".into(),
-        false => format!("all tables ({})", listed(&names)),
+    let has = if names.is_empty() {
+        "none".into()
+    } else {
+        listed(&names)
     };
-    if !all.left_out.is_empty() {
-        text += &format!(" but {}", listed(&all.left_out));
-    }
+    let text = match all.left_out.is_empty() {
+        true => format!("all tables ({has})"),
+        false => format!("all tables ({has}; without {})", listed(&all.left_out)),
+    };
     let catalogue = all.catalogue.map(|_| "the catalogue".into());
     [text].into_iter().chain(catalogue).collect()
 }

@@ -14,6 +14,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bytes::Bytes;
+use memmap2::{Advice, MmapMut};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::limits::DISK_SPARED_BYTES;
@@ -27,13 +29,32 @@ pub struct Buffers {
     folder: PathBuf,
 }
 
-/// A part that is being filled: some pieces in memory, and then the rest in a file without a name.
-#[derive(Debug, Default)]
+/// A part that is being filled: its start in memory, and then the rest in a file without a name.
+#[derive(Debug)]
 pub(crate) struct Part {
-    pieces: Vec<Vec<u8>>,
+    /// Only the pages that were written take memory. The heap would keep the freed parts of each
+    /// thread for that thread.
+    memory: MmapMut,
+    memory_bytes: usize,
     permits: Vec<OwnedSemaphorePermit>,
     rest: Option<File>,
     rest_bytes: usize,
+}
+
+impl Part {
+    /// An empty part with room for `bytes`.
+    pub(crate) fn new(bytes: u64) -> io::Result<Self> {
+        let memory = MmapMut::map_anon(bytes as usize)?;
+        // A kernel without huge pages refuses the advice.
+        let _ = memory.advise(Advice::NoHugePage);
+        Ok(Self {
+            memory,
+            memory_bytes: 0,
+            permits: Vec::new(),
+            rest: None,
+            rest_bytes: 0,
+        })
+    }
 }
 
 impl Buffers {
@@ -66,7 +87,8 @@ impl Buffers {
         if part.rest.is_none()
             && let Ok(permit) = Arc::clone(&self.filling).try_acquire_many_owned(permits)
         {
-            part.pieces.push(piece.to_vec());
+            part.memory[part.memory_bytes..][..piece.len()].copy_from_slice(piece);
+            part.memory_bytes += piece.len();
             part.permits.push(permit);
             return Ok(());
         }
@@ -87,22 +109,18 @@ impl Buffers {
         file.write_all(piece)
     }
 
-    /// Waits for room to send a part, and returns its pieces. The permit must be kept for as long
+    /// Waits for room to send a part, and returns its bytes. The permit must be kept for as long
     /// as they are.
-    pub(crate) async fn finish(
-        &self,
-        mut part: Part,
-    ) -> io::Result<(Vec<Vec<u8>>, OwnedSemaphorePermit)> {
-        let bytes = part.pieces.iter().map(Vec::len).sum::<usize>() + part.rest_bytes;
+    pub(crate) async fn finish(&self, mut part: Part) -> io::Result<(Bytes, OwnedSemaphorePermit)> {
+        let bytes = part.memory_bytes + part.rest_bytes;
         let permits = bytes.min(self.share_bytes as usize) as u32;
         let permit = Arc::clone(&self.sending).acquire_many_owned(permits).await;
         if let Some(file) = part.rest {
-            let mut rest = vec![0; part.rest_bytes];
-            let read = file.read_exact_at(&mut rest, 0);
+            let read = file.read_exact_at(&mut part.memory[part.memory_bytes..bytes], 0);
             read.map_err(|error| self.explain(&error))?;
-            part.pieces.push(rest);
         }
-        Ok((part.pieces, permit.expect("the semaphore is never closed")))
+        let all = Bytes::from_owner(part.memory).slice(..bytes);
+        Ok((all, permit.expect("the semaphore is never closed")))
     }
 }
 
@@ -117,14 +135,14 @@ mod tests {
     async fn any_number_of_parts_is_filled_within_the_shares() {
         let folder = tempfile::TempDir::new().unwrap();
         let buffers = Buffers::new(8, folder.path());
-        let mut parts = Vec::from_iter((0..5).map(|_| Part::default()));
+        let mut parts = Vec::from_iter((0..5).map(|_| Part::new(4).unwrap()));
         for piece in [[1, 2], [3, 4]] {
             (parts.iter_mut()).for_each(|part| buffers.append(part, &piece).unwrap());
         }
         assert_eq!(buffers.used_bytes(), 8);
         let mut finish = || buffers.finish(parts.pop().unwrap());
         let sent = [finish().await.unwrap(), finish().await.unwrap()];
-        assert!(sent.iter().all(|part| part.0.concat() == [1, 2, 3, 4]));
+        assert!(sent.iter().all(|part| part.0[..] == [1, 2, 3, 4]));
         assert_eq!(buffers.used_bytes(), 6 + 8);
         let third = tokio::time::timeout(Duration::ZERO, finish()).await;
         assert!(third.is_err(), "it waits");

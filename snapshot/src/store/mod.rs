@@ -234,7 +234,7 @@ mod s3 {
             match *self {}
         }
 
-        pub fn store(&self, _: &Path) -> io::Result<()> {
+        pub fn store(&self, _: &[PathBuf]) -> io::Result<()> {
             match *self {}
         }
     }

@@ -140,6 +140,22 @@ fn a_restore_takes_nothing_that_was_not_meant() {
     fleet.ok("snapshot restore shared --table red/t --replace");
     fleet.refused("table drop red/t", &["protected"]);
 
+    let other = Fleet::start(&[256]);
+    other.ok(&format!(
+        "snapshot restore {} --all --replicas 2",
+        fleet.path("shared").display()
+    ));
+    assert_eq!(
+        other
+            .client()
+            .table("red/t")
+            .unwrap()
+            .map()
+            .options
+            .copies(),
+        1
+    );
+
     let change = |name: &str, change: fn(&mut Coverage)| {
         let file = fleet.path(&format!("shared/{name}.snapshot"));
         let mut manifest = Manifest::decode(name, &std::fs::read(&file).unwrap()).unwrap();

@@ -74,12 +74,12 @@ impl Restore {
                 })));
                 return Ok((true, warnings));
             }
-            "this cluster has had tables, and keeps what it has, also from an earlier attempt"
+            "this cluster has had tables; if an earlier attempt has restored them, they are there"
         } else {
             "the snapshot has no backup of the catalogue"
         };
         warnings.push(format!(
-            "tenants, quotas and grants were not restored: {why}"
+            "tenants, quotas and grants were left as they are: {why}"
         ));
         Ok((false, warnings))
     }

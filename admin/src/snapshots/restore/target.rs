@@ -72,7 +72,10 @@ impl<'a> Target<'a> {
         spec.validate().map_err(Refusal::from)?;
         let (is_sealed, copies) = (
             restore.seal || stored.sealed,
-            restore.replicas.unwrap_or(stored.replicas),
+            match restore.replicas {
+                Some(most) if restore.all => most.min(stored.replicas),
+                copies => copies.unwrap_or(stored.replicas),
+            },
         );
         let options = CreateOptions::default()
             .expected_rows(Some(stored.rows()))

@@ -47,6 +47,8 @@ struct Opened {
     store: Store,
     /// Permits to write a piece of a lane.
     turns: Semaphore,
+    /// The buffers of these pieces. The heap would keep one for the thread of each lane.
+    spare_buffers: Mutex<Vec<Vec<u8>>>,
 }
 
 impl Snapshots {
@@ -260,6 +262,7 @@ impl Snapshots {
             url: url.to_owned(),
             store: block_in_place(|| Store::repository(name, url, buffers, is_server_known))?,
             turns: Semaphore::new(LANES_WORKING_MAX),
+            spare_buffers: Mutex::default(),
         }))
     }
 }

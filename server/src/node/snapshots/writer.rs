@@ -5,13 +5,14 @@ use std::thread;
 
 use mneme_proto::ids::ShardIndex;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::snapshot::{FileId, StoredShard, Written};
+use mneme_proto::snapshot::{FileId, PieceKind, StoredShard, Written};
 use mneme_snapshot::LaneWriter;
 use tokio::runtime::Handle;
 use tokio::sync::SemaphorePermit;
 
 use super::Opened;
 use super::memory::{Granted, Lack, Memory};
+use crate::contention::lock;
 use crate::engine::Engine;
 use crate::limits::{LANE_MEMORY_PAUSE, LANE_NICENESS};
 use crate::node::error::internal;
@@ -35,7 +36,12 @@ impl Writer {
         let write = move || {
             // On Linux this lowers the priority of the calling thread only.
             let _ = rustix::process::nice(LANE_NICENESS);
-            self.lane.finish(self.write(file, bases));
+            let outcome = self.write(file, bases);
+            if outcome.is_ok() && !self.lane.is_being_written() {
+                // The client may have removed the snapshot's files before these were complete.
+                self.repository.store.discard(file);
+            }
+            self.lane.finish(outcome);
         };
         let thread = thread::Builder::new().name("mneme-snapshot".into());
         if let Err(error) = thread.spawn(write) {
@@ -97,7 +103,15 @@ impl Writer {
     /// Writes the next piece when it is this lane's turn. Returns whether there was one.
     fn step(&self, to: &mut LaneWriter<'_>, may_walk: bool) -> Result<bool, Refusal> {
         let _turn = self.turn();
-        let piece = self.lane.next_if(&self.engine.tables, may_walk)?;
-        Ok(piece.map(|piece| to.add(&piece)).transpose()?.is_some())
+        let spare = &self.repository.spare_buffers;
+        let buffer = may_walk.then(|| lock(spare).pop().unwrap_or_default());
+        let Some(piece) = self.lane.next_if(&self.engine.tables, buffer)? else {
+            return Ok(false);
+        };
+        to.add(&piece)?;
+        if piece.kind == PieceKind::Walked {
+            lock(spare).push(piece.rows.records);
+        }
+        Ok(true)
     }
 }

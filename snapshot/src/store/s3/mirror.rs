@@ -164,30 +164,39 @@ impl Mirror {
         path.parent().map_or(Ok(()), fs::create_dir_all)
     }
 
-    /// Uploads a file. An existing object is replaced once the new one is complete.
+    /// Uploads files that belong together. Existing objects are replaced only when all files have
+    /// been sent, the first one last.
     ///
     /// # Errors
-    /// S3 or the file fails.
-    pub fn store(&self, path: &Path) -> io::Result<()> {
+    /// S3 or a file fails.
+    pub fn store(&self, paths: &[PathBuf]) -> io::Result<()> {
+        let share_bytes = S3_PARTS_AT_ONCE as u64 * S3_PART_BYTES;
+        let buffers = Buffers::new(share_bytes as u32, &self.root);
+        let attempt = || {
+            let sent = paths.iter().map(|path| self.send(path, &buffers));
+            let sent: Vec<_> = sent.collect::<Result<_, _>>()?;
+            sent.into_iter()
+                .rev()
+                .try_for_each(|object| Box::new(object).finish())
+        };
         for _ in 0..S3_UPLOAD_ATTEMPTS {
-            match self.upload(path) {
+            match attempt() {
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 ended => return ended,
             }
         }
-        Err(io::Error::other("the server keeps forgetting the upload"))
+        let why = "the server answers each upload with 404 Not Found: check AWS_ENDPOINT_URL";
+        Err(io::Error::other(why))
     }
 
-    fn upload(&self, path: &Path) -> io::Result<()> {
-        let share_bytes = S3_PARTS_AT_ONCE as u64 * S3_PART_BYTES;
-        let buffers = Buffers::new(share_bytes as u32, &self.root);
+    fn send(&self, path: &Path, buffers: &Arc<Buffers>) -> io::Result<NewObject> {
         let (mut file, mut piece) = (File::open(path)?, vec![0; 1 << 20]);
         let bytes = file.metadata()?.len();
-        let mut object = NewObject::new(&self.bucket, &buffers, self.key_of(path)?, bytes);
+        let mut object = NewObject::new(&self.bucket, buffers, self.key_of(path)?, bytes);
         object.replaced = self.version(path)?;
         loop {
             match file.read(&mut piece)? {
-                0 => return Box::new(object).finish(),
+                0 => return object.send_all().map(|()| object),
                 bytes => object.write(&piece[..bytes])?,
             }
         }

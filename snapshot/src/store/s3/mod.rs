@@ -52,7 +52,7 @@ fn io_error(error: object_store::Error) -> io::Error {
     // The HTTP client's own words do not say that a name or a certificate is wrong.
     let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |e| e.source());
     if let Some(root) = causes.last().filter(|_| text.contains("HTTP error")) {
-        text = format!("{text}: {root}");
+        text = format!("{text}: {root}; check the server and AWS_ENDPOINT_URL");
     }
     let kind = match error {
         // Without its bucket a file must not count as deleted.
@@ -93,7 +93,8 @@ impl Bucket {
             .enable_all()
             .build();
         let bucket = Self {
-            client: client.map_err(io_error)?,
+            client: client
+                .map_err(|why| io::Error::other(format!("an AWS_ variable is wrong: {why}")))?,
             runtime: Some(runtime?),
         };
         Ok((Arc::new(bucket), key))

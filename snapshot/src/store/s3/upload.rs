@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use mneme_proto::snapshot::TAKE_AGAIN;
 use object_store::path::Path as Key;
 use object_store::{MultipartUpload, ObjectStoreExt, PutPayload};
@@ -83,9 +82,9 @@ impl NewObject {
 
     /// Takes the part that is being filled, once there is room to send it.
     fn take_part(&mut self) -> io::Result<(PutPayload, OwnedSemaphorePermit)> {
-        let finished = self.buffers.finish(self.part.take().unwrap_or_default());
-        let (pieces, permit) = self.bucket.runtime().block_on(finished)?;
-        Ok((pieces.into_iter().map(Bytes::from).collect(), permit))
+        let part = self.part.take().map_or_else(|| Part::new(0), Ok)?;
+        let (bytes, permit) = self.bucket.runtime().block_on(self.buffers.finish(part))?;
+        Ok((bytes.into(), permit))
     }
 
     fn send_part(&mut self) -> io::Result<()> {
@@ -107,6 +106,15 @@ impl NewObject {
         self.sending.push_back(sending);
         Ok(())
     }
+
+    /// Sends all that was written, so that `finish` takes one short request. Nothing more may be
+    /// written.
+    pub(super) fn send_all(&mut self) -> io::Result<()> {
+        if self.upload.is_some() && self.part.is_some() {
+            self.send_part()?;
+        }
+        self.collect(true)
+    }
 }
 
 impl Upload for NewObject {
@@ -114,8 +122,11 @@ impl Upload for NewObject {
         while !bytes.is_empty() {
             let room = self.part_bytes - self.bytes % self.part_bytes;
             let (now, later) = bytes.split_at(bytes.len().min(room as usize));
-            self.buffers
-                .append(self.part.get_or_insert_default(), now)?;
+            let part = match &mut self.part {
+                Some(part) => part,
+                none => none.insert(Part::new(self.part_bytes)?),
+            };
+            self.buffers.append(part, now)?;
             self.bytes += now.len() as u64;
             if now.len() as u64 == room {
                 self.send_part()?;
@@ -131,10 +142,7 @@ impl Upload for NewObject {
             let put = self.bucket.client.put(&self.key, payload);
             return self.bucket.run(put).map(drop);
         }
-        if self.part.is_some() {
-            self.send_part()?;
-        }
-        self.collect(true)?;
+        self.send_all()?;
         let this = &mut *self;
         let upload = this.upload.as_mut().expect("it has begun");
         if let Err(error) = this.bucket.run(upload.complete()) {
