@@ -95,10 +95,11 @@ def filled(cluster: mneme.Embedded, name: str, mib: int) -> mneme.Table:
 
 
 def test_snapshots_outlast_failing_requests(s3: tuple[Server, mneme.Embedded], name: str):
-    (server, cluster), attempts, completed = s3, {}, set()
+    (server, cluster), attempts, completed, ranges = s3, {}, set(), []
 
     def fault(request: Request) -> Optional[Response]:
         """Refuses each change at first, and then carries it out and loses the answer."""
+        ranges.extend(request.headers.getlist("Range"))
         attempt = next(attempts.setdefault((request.method, request.url), itertools.count()))
         if request.method in ("GET", "HEAD") or "uploads" in request.args:
             return refusal(503) if attempt == 0 else None
@@ -122,6 +123,7 @@ def test_snapshots_outlast_failing_requests(s3: tuple[Server, mneme.Embedded], n
     assert snapshots.create(table, name="b", since="a").written_rows == 1
     snapshots.delete("a")
     assert snapshots.verify()["rows"] == 3071
+    assert any(text.startswith(f"bytes={8 << 20}-") for text in ranges), "reads follow the parts"
     snapshots.restore(rename=f"{name}-copy", shards=4)
     assert np.array_equal(cluster.table(f"{name}-copy").pull(range(3072)), table.pull(range(3072)))
 

@@ -12,7 +12,7 @@ use zerocopy::little_endian::U64;
 use crate::Error;
 use crate::chunk::{Kind, payload_of};
 use crate::index::{Index, RowHashes, RowsChunk};
-use crate::limits::GAP_BYTES_MAX;
+use crate::limits::{GAP_BYTES_MAX, S3_PART_BYTES};
 use crate::store::{Store, name_of};
 
 /// The files of a place, read directly or through a node.
@@ -101,29 +101,56 @@ pub(crate) fn read_chunks<F: Files + ?Sized>(
     kind: Kind,
     mut each: impl FnMut(usize, &[u8]) -> Result<(), F::Error>,
 ) -> Result<(), F::Error> {
-    let end_of = |chunk: &ChunkRef| chunk.offset.saturating_add(chunk.bytes.into());
-    let mut first = 0;
-    while let Some(start) = chunks.get(first).map(|chunk| chunk.offset) {
-        let is_joined = |pair: &&[ChunkRef]| {
-            let gap = pair[1].offset.checked_sub(end_of(&pair[0]));
-            gap.is_some_and(|gap| gap <= GAP_BYTES_MAX)
-                && end_of(&pair[1]) - start <= files.batch_bytes()
-        };
-        let last = first + chunks[first..].windows(2).take_while(is_joined).count();
-        let Some(bytes) = files.read(file, start, end_of(&chunks[last]) - start)? else {
-            return Err(Error::damaged(files.path(file), "it is missing").into());
-        };
-        for (at, chunk) in chunks.iter().enumerate().take(last + 1).skip(first) {
-            let rest = bytes.get((chunk.offset - start) as usize..);
-            let payload = payload_of(rest.unwrap_or_default(), *chunk, kind);
-            each(
-                at,
-                payload.map_err(|why| Error::damaged(files.path(file), why))?,
-            )?;
+    // The bytes that were read last, and their offset.
+    let (mut held, mut start) = (Vec::new(), 0);
+    for (at, chunk) in chunks.iter().enumerate() {
+        let inside = chunk
+            .offset
+            .checked_sub(start)
+            .filter(|at| *at < held.len() as u64);
+        if inside.is_none() || end_of(chunk) - start > held.len() as u64 {
+            let kept = inside.map_or(Vec::new(), |at| held[at as usize..].to_vec());
+            drop(held);
+            let from = chunk.offset.saturating_add(kept.len() as u64);
+            let until = end_of_read(&chunks[at..], files.batch_bytes());
+            let Some(more) = files.read(file, from, until - from)? else {
+                return Err(Error::damaged(files.path(file), "it is missing").into());
+            };
+            held = if kept.is_empty() {
+                more
+            } else {
+                [kept, more].concat()
+            };
+            start = chunk.offset;
         }
-        first = last + 1;
+        let payload = payload_of(&held[(chunk.offset - start) as usize..], *chunk, kind);
+        each(
+            at,
+            payload.map_err(|why| Error::damaged(files.path(file), why))?,
+        )?;
     }
     Ok(())
+}
+
+const fn end_of(chunk: &ChunkRef) -> u64 {
+    chunk.offset.saturating_add(chunk.bytes as u64)
+}
+
+/// Where the read ends that brings the first of `chunks`, and those nearby. A read from S3 ends
+/// where a part of the upload does, also within a chunk, because servers load whole parts.
+fn end_of_read(chunks: &[ChunkRef], batch_bytes: u64) -> u64 {
+    let (first, is_aligned) = (&chunks[0], batch_bytes == S3_PART_BYTES);
+    let limit = match is_aligned {
+        true => end_of(first).checked_next_multiple_of(batch_bytes),
+        false => first.offset.checked_add(batch_bytes),
+    };
+    let limit = limit.unwrap_or(0).max(end_of(first));
+    let is_joined = |pair: &&[ChunkRef]| {
+        let gap = pair[1].offset.checked_sub(end_of(&pair[0]));
+        let fits = end_of(&pair[1]) <= limit || is_aligned && pair[1].offset < limit;
+        gap.is_some_and(|gap| gap <= GAP_BYTES_MAX) && fits
+    };
+    end_of(&chunks[chunks.windows(2).take_while(is_joined).count()]).min(limit)
 }
 
 /// Calls `each` with the rows of each of the index's chunks whose number is in `chunks`.

@@ -79,7 +79,8 @@ impl Snapshots {
             (None, _) => {
                 let who = client.map_or("an admin".into(), |name| format!("client '{name}'"));
                 format!(
-                    "{place} has no snapshot of all tables by {who}: see `mneme snapshot list {place}`"
+                    "{place} has no snapshot of all tables by {who}: see `mneme snapshot list \
+                     {place}`"
                 )
             }
         };

@@ -114,7 +114,7 @@ struct RestoreArgs {
     /// Shards of new tables, a power of two [default: as in the snapshot].
     #[arg(long, value_name = "S")]
     shards: Option<NonZeroU32>,
-    /// Copies of each shard of new tables; with --all, at most so many [default: as in the snapshot].
+    /// Copies of each shard of new tables; with --all, at most R [default: as in the snapshot].
     #[arg(long, value_name = "R")]
     replicas: Option<u32>,
     /// The memory that the rows of new tables lie in [default: as in the snapshot].

@@ -18,7 +18,8 @@ pub(crate) const LANE_SAVED_BYTES_MIN: usize = 256 << 10;
 pub(crate) const SNAPSHOT_SHARE_PART: u64 = 32;
 pub(crate) const SNAPSHOT_SHARE_BYTES: [u64; 2] = [16 << 20, 64 << 20];
 
-/// The lanes of one repository that work on a piece at the same time. Each then holds about 3 MiB.
+/// The lanes of one repository that work on a piece at the same time. Each then holds a thread
+/// and some megabytes.
 pub(crate) const LANES_WORKING_MAX: usize = 8;
 
 /// How often a lane or a push looks whether other lanes have freed the memory that it waits for.
@@ -35,7 +36,7 @@ pub const LANE_IDLE_MS: u64 = 60_000;
 /// How long a `Poll` waits for a lane that the node writes.
 pub const LANE_POLL_WAIT: Duration = Duration::from_millis(250);
 
-/// The lanes of all snapshots on a node. Each has a thread and its saved rows.
+/// The lanes of all snapshots on a node. Each has its saved rows and two open files.
 pub const LANES_MAX: usize = 256;
 
 /// The lanes of one table on a node, enough for four snapshots at a time.

@@ -121,7 +121,7 @@ impl Lane {
     /// # Errors
     /// [`Refusal::Snapshot`] if the lane has failed, or a shard has left this node.
     pub(crate) fn next(&self, tables: &Tables) -> Result<Option<Piece>, Refusal> {
-        self.next_if(tables, Some(Vec::new()))
+        self.next_if(tables, true)
     }
 
     /// The shard that is walked next, until its end has been taken.
@@ -129,14 +129,13 @@ impl Lane {
         lock(&self.points).front().map(|point| point.shard)
     }
 
-    /// As [`Lane::next`]. Without a `buffer` for walked rows, it takes only saved ones, if there
-    /// are many.
+    /// As [`Lane::next`]. Unless it `may_walk`, it takes only saved rows, if there are many.
     pub(crate) fn next_if(
         &self,
         tables: &Tables,
-        buffer: Option<Vec<u8>>,
+        may_walk: bool,
     ) -> Result<Option<Piece>, Refusal> {
-        let piece = self.take(tables, buffer);
+        let piece = self.take(tables, may_walk);
         if let Err(why) = &piece {
             self.fail(why);
         }
@@ -154,7 +153,7 @@ impl Lane {
         Ok(piece)
     }
 
-    fn take(&self, tables: &Tables, buffer: Option<Vec<u8>>) -> Result<Option<Piece>, String> {
+    fn take(&self, tables: &Tables, may_walk: bool) -> Result<Option<Piece>, String> {
         let mut points = lock(&self.points);
         let Some(point) = points.front_mut() else {
             return Ok(None);
@@ -171,13 +170,11 @@ impl Lane {
             return piece(ShardIndex(shard), rows, PieceKind::Saved);
         }
         let shard = point.shard;
-        let Some(buffer) = buffer else {
+        if !may_walk {
             return Ok(None);
-        };
+        }
         if !point.is_walked {
-            let rows = tables
-                .get(self.table)
-                .and_then(|t| self.walk(&t, point, buffer));
+            let rows = tables.get(self.table).and_then(|t| self.walk(&t, point));
             let rows = rows.ok_or_else(|| {
                 format!(
                     "shard {shard} has changed its primary or moved to another node, or the table \
@@ -200,12 +197,8 @@ impl Lane {
     }
 
     /// Reads a batch from the shard's slots. Returns `None` if its rows are no longer served here.
-    fn walk(&self, table: &Table, point: &mut Point, mut records: Vec<u8>) -> Option<RowBatch> {
-        records.clear();
-        let mut batch = RowBatch {
-            records,
-            ..RowBatch::default()
-        };
+    fn walk(&self, table: &Table, point: &mut Point) -> Option<RowBatch> {
+        let mut batch = RowBatch::default();
         let most = SNAPSHOT_CHUNK_BYTES + self.shape.record_bytes();
         let all = (point.rows as usize).saturating_mul(self.shape.record_bytes());
         batch.records.reserve(most.min(all));

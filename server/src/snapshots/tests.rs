@@ -189,7 +189,7 @@ fn the_saved_rows_of_all_lanes_are_bounded() {
         assert!(timeout(Duration::ZERO, &mut room).await.is_err());
         assert!(
             lanes[0]
-                .next_if(&rig.engine.tables, None)
+                .next_if(&rig.engine.tables, false)
                 .unwrap()
                 .is_some()
         );

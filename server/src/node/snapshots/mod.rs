@@ -18,7 +18,6 @@ use mneme_proto::snapshot::{
 };
 use mneme_snapshot::{Manifest, Store};
 use rustc_hash::FxHashMap;
-use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::task::{block_in_place, spawn_blocking};
 
@@ -29,7 +28,7 @@ use crate::contention::lock;
 use crate::limits::{LANES_WORKING_MAX, REPOSITORY_READERS_MAX};
 use memory::Memory;
 use restore::Restore;
-use writer::Writer;
+use writer::{Threads, Writer};
 
 /// Answers the requests about snapshots and repositories.
 pub(crate) struct Snapshots {
@@ -47,8 +46,7 @@ struct Opened {
     store: Store,
     /// Permits to write a piece of a lane.
     turns: Semaphore,
-    /// The buffers of these pieces. The heap would keep one for the thread of each lane.
-    spare_buffers: Mutex<Vec<Vec<u8>>>,
+    threads: Threads,
 }
 
 impl Snapshots {
@@ -109,7 +107,6 @@ impl Snapshots {
                     lane: engine.lanes.get(own(lane))?,
                     engine: Arc::clone(engine),
                     memory: Arc::clone(&self.memory),
-                    runtime: Handle::current(),
                 };
                 writer.start(file, bases);
                 Ok(SnapshotResponse::Done)
@@ -262,7 +259,7 @@ impl Snapshots {
             url: url.to_owned(),
             store: block_in_place(|| Store::repository(name, url, buffers, is_server_known))?,
             turns: Semaphore::new(LANES_WORKING_MAX),
-            spare_buffers: Mutex::default(),
+            threads: Threads::start().map_err(internal)?,
         }))
     }
 }

@@ -1,87 +1,120 @@
-//! The thread that writes one lane into a repository.
+//! The task that writes one lane into a repository.
+//!
+//! It blocks a thread only during its turns. The allocator keeps megabytes for each thread, so a
+//! thread for each lane would break the bounds of memory.
 
+use std::io;
 use std::sync::Arc;
-use std::thread;
 
 use mneme_proto::ids::ShardIndex;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::snapshot::{FileId, PieceKind, StoredShard, Written};
+use mneme_proto::snapshot::{FileId, StoredShard, Written};
 use mneme_snapshot::LaneWriter;
-use tokio::runtime::Handle;
-use tokio::sync::SemaphorePermit;
+use rustix::process::{getpriority_process, setpriority_process};
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::task::block_in_place;
 
 use super::Opened;
 use super::memory::{Granted, Lack, Memory};
-use crate::contention::lock;
 use crate::engine::Engine;
 use crate::limits::{LANE_MEMORY_PAUSE, LANE_NICENESS};
-use crate::node::error::internal;
 use crate::snapshots::Lane;
+
+/// The threads of a repository's writers. They have a low priority, so that pulls come first.
+pub(super) struct Threads(Option<Runtime>);
 
 pub(super) struct Writer {
     pub(super) engine: Arc<Engine>,
     pub(super) memory: Arc<Memory>,
     pub(super) repository: Arc<Opened>,
     pub(super) lane: Arc<Lane>,
-    pub(super) runtime: Handle,
+}
+
+impl Threads {
+    pub(super) fn start() -> io::Result<Self> {
+        let niceness = getpriority_process(None).unwrap_or(0) + LANE_NICENESS;
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(1)
+            .thread_name("mneme-snapshot")
+            // On Linux this changes the calling thread only.
+            .on_thread_start(move || _ = setpriority_process(None, niceness))
+            .enable_time()
+            .build()?;
+        Ok(Self(Some(runtime)))
+    }
+}
+
+impl Drop for Threads {
+    fn drop(&mut self) {
+        // It is dropped within a runtime, where waiting for another one is not allowed.
+        self.0
+            .take()
+            .into_iter()
+            .for_each(Runtime::shutdown_background);
+    }
 }
 
 impl Writer {
-    /// Starts the thread, unless a repeated request has started it.
+    /// Starts the task, unless a repeated request has started it.
     pub(super) fn start(self, file: FileId, bases: Vec<StoredShard>) {
-        let lane = Arc::clone(&self.lane);
-        if !lane.start_writing() {
-            return;
-        }
-        let write = move || {
-            // On Linux this lowers the priority of the calling thread only.
-            let _ = rustix::process::nice(LANE_NICENESS);
-            let outcome = self.write(file, bases);
-            if outcome.is_ok() && !self.lane.is_being_written() {
-                // The client may have removed the snapshot's files before these were complete.
-                self.repository.store.discard(file);
-            }
-            self.lane.finish(outcome);
-        };
-        let thread = thread::Builder::new().name("mneme-snapshot".into());
-        if let Err(error) = thread.spawn(write) {
-            lane.finish(Err(internal(error)));
+        let repository = Arc::clone(&self.repository);
+        if let (true, Some(runtime)) = (self.lane.start_writing(), &repository.threads.0) {
+            runtime.spawn(async move { self.lane.finish(self.write(file, bases).await) });
         }
     }
 
-    fn write(&self, file: FileId, bases: Vec<StoredShard>) -> Result<Written, Refusal> {
+    /// Waits until this lane may hold a thread and a piece, and then calls `work`.
+    async fn in_turn<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _turn = self.repository.turns.acquire().await;
+        block_in_place(work)
+    }
+
+    async fn write(&self, file: FileId, bases: Vec<StoredShard>) -> Result<Written, Refusal> {
         let (lane, store) = (&self.lane, &self.repository.store);
-        let mut to = LaneWriter::new(store, file, (lane.shape, lane.rows), bases)?;
-        while let Some(shard) = lane.walked_shard() {
-            let _hashes = self.memory_for(shard, &mut to)?;
-            let mut turn = Some(self.turn());
-            to.read_base(shard, |to| {
-                turn = None;
-                while self.step(to, false)? {}
-                turn = Some(self.turn());
-                Ok::<_, Refusal>(())
-            })?;
-            drop(turn);
-            while lane.walked_shard() == Some(shard) {
-                self.step(&mut to, true)?;
+        let begin = || LaneWriter::new(store, file, (lane.shape, lane.rows), bases);
+        let mut to = self.in_turn(begin).await?;
+        let walked = self.walk(&mut to).await;
+        // The client hears of a failure without waiting for a turn.
+        let walked = walked.inspect_err(|refusal| lane.finish(Err(refusal.clone())));
+        let finish = move || {
+            let written = walked.and_then(|()| Ok(to.finish()?))?;
+            if !lane.is_being_written() {
+                // The client may have removed the snapshot's files before these were complete.
+                store.discard(file);
+            }
+            Ok(written)
+        };
+        self.in_turn(finish).await
+    }
+
+    async fn walk(&self, to: &mut LaneWriter<'_>) -> Result<(), Refusal> {
+        while let Some(shard) = self.lane.walked_shard() {
+            let hashes = self.memory_for(shard, to).await?;
+            if hashes.is_some() {
+                self.read_base(shard, to).await?;
+            }
+            while self.lane.walked_shard() == Some(shard) {
+                self.in_turn(|| self.step(to, true)).await?;
             }
         }
-        Ok(to.finish()?)
+        Ok(())
     }
 
     /// Waits for the memory to compare a shard with its base, and writes saved rows meanwhile so
-    /// that pushes go on. Without that memory the shard is written in full.
-    fn memory_for(
+    /// that pushes go on. Without that memory, or without a base, the shard is written in full.
+    async fn memory_for(
         &self,
         shard: ShardIndex,
         to: &mut LaneWriter<'_>,
     ) -> Result<Option<Granted<'_>>, Refusal> {
-        let bytes = to.base_bytes(shard);
+        let bytes @ 1.. = to.base_bytes(shard) else {
+            return Ok(None);
+        };
         loop {
             match self.memory.for_hashes(bytes) {
                 Ok(granted) => return Ok(Some(granted)),
-                Err(Lack::ForNow) if self.step(to, false)? => {}
-                Err(Lack::ForNow) => thread::sleep(LANE_MEMORY_PAUSE),
+                Err(Lack::ForNow) if self.in_turn(|| self.step(to, false)).await? => {}
+                Err(Lack::ForNow) => tokio::time::sleep(LANE_MEMORY_PAUSE).await,
                 Err(Lack::ForGood) => break,
             }
         }
@@ -94,24 +127,22 @@ impl Writer {
         Ok(None)
     }
 
-    /// Waits until this lane may hold a piece, or some hashes that it has read.
-    fn turn(&self) -> SemaphorePermit<'_> {
-        let turn = self.runtime.block_on(self.repository.turns.acquire());
-        turn.expect("the semaphore is never closed")
+    /// After each read of the base it writes saved rows, and lets other lanes have their turns.
+    async fn read_base(&self, shard: ShardIndex, to: &mut LaneWriter<'_>) -> Result<(), Refusal> {
+        let turns = &self.repository.turns;
+        let mut turn = turns.acquire().await.ok();
+        let between = |to: &mut LaneWriter<'_>| {
+            while self.step(to, false)? {}
+            drop(turn.take());
+            turn = Handle::current().block_on(turns.acquire()).ok();
+            Ok(())
+        };
+        block_in_place(|| to.read_base(shard, between))
     }
 
-    /// Writes the next piece when it is this lane's turn. Returns whether there was one.
+    /// Writes the next piece, and returns whether there was one.
     fn step(&self, to: &mut LaneWriter<'_>, may_walk: bool) -> Result<bool, Refusal> {
-        let _turn = self.turn();
-        let spare = &self.repository.spare_buffers;
-        let buffer = may_walk.then(|| lock(spare).pop().unwrap_or_default());
-        let Some(piece) = self.lane.next_if(&self.engine.tables, buffer)? else {
-            return Ok(false);
-        };
-        to.add(&piece)?;
-        if piece.kind == PieceKind::Walked {
-            lock(spare).push(piece.rows.records);
-        }
-        Ok(true)
+        let piece = self.lane.next_if(&self.engine.tables, may_walk)?;
+        Ok(piece.map(|piece| to.add(&piece)).transpose()?.is_some())
     }
 }

@@ -168,9 +168,9 @@ impl Drop for NewObject {
         self.sending.iter().for_each(JoinHandle::abort);
         if let Some(mut upload) = self.upload.take() {
             // A node goes on trying. If that fails, only a lifecycle rule removes the parts.
-            let runtime = self.bucket.runtime();
-            let aborted = runtime.spawn(async move { upload.abort().await });
-            let _ = runtime.block_on(async { tokio::time::timeout(S3_ABORT_WAIT, aborted).await });
+            let (sender, aborted) = std::sync::mpsc::channel();
+            (self.bucket.runtime()).spawn(async move { sender.send(upload.abort().await) });
+            let _ = aborted.recv_timeout(S3_ABORT_WAIT);
         }
     }
 }

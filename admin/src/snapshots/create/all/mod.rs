@@ -132,8 +132,8 @@ impl SnapshotAll {
         }
     }
 
-    /// Verifies a snapshot. An incremental one that is damaged is replaced by a full one, because all
-    /// later ones would share a damaged file of its base too.
+    /// Verifies a snapshot. An incremental one that is damaged is replaced by a full one, because
+    /// all later ones would share a damaged file of its base too.
     fn verified(
         &self,
         client: &Client,
