@@ -31,8 +31,14 @@ fn url_of(path: &Path) -> Result<Option<&str>, FileError> {
     if url.is_some() || check_local(path).is_ok() || path.exists() {
         return Ok(url);
     }
-    let why = "the only URLs that are understood have the form s3://BUCKET/KEY, as text";
-    Err(failed(path)(io::Error::new(ErrorKind::InvalidInput, why)))
+    let why = "the only URLs of files that are understood have the form s3://BUCKET/KEY, as text";
+    // A URL of Redis with a mistyped scheme may hold a password.
+    let text = path.to_string_lossy();
+    let shown = match (text.split_once(':'), text.rsplit_once('@')) {
+        (Some((scheme, _)), Some((_, rest))) => format!("{scheme}://{rest}"),
+        _ => text.into_owned(),
+    };
+    Err(failed(shown)(io::Error::new(ErrorKind::InvalidInput, why)))
 }
 
 const FOLDER_PREFIX: &str = "mneme-files-";

@@ -98,7 +98,8 @@ impl Import {
             records_padding = self.redis.is_padded && !is_padded && !self.dry_run;
             import.redis.is_padded |= is_padded && self.redis_url().is_some();
         }
-        for path in [&mut import.file].into_iter().chain(&mut import.keys) {
+        let file = self.redis_url().is_none().then_some(&mut import.file);
+        for path in file.into_iter().chain(&mut import.keys) {
             if let Some(copy) = LocalCopy::of(path)? {
                 path.clone_from(&copy.path);
                 copies.push(copy);
