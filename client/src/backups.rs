@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use mneme_host::clock;
 use mneme_proto::backup::{BackupStage, CatalogueBackup, LastSnapshot, SnapshotNote};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::ids::TableId;
@@ -22,7 +23,7 @@ impl Client {
         backup: Option<BackupStage>,
     ) {
         let request = CatalogueRequest::NoteSnapshot(SnapshotNote {
-            age_ms: began.elapsed().as_millis() as u64,
+            age_ms: clock::since(began).as_millis() as u64,
             tables,
             backup,
         });

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mneme_host::clock;
 use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, ClusterStatus, TableCopies, TableRef, TableSummary,
 };
@@ -169,7 +170,7 @@ impl Client {
         let cluster = ClusterLinks::new(settings)?;
         // Not the deadline of calls, which may be too short to connect: no later call could finish
         // the attempt.
-        let deadline = Instant::now() + cluster.config.connect_timeout;
+        let deadline = clock::now() + cluster.config.connect_timeout;
         let hello = cluster.ask(CatalogueRequest::Hello, deadline).await?;
         let CatalogueResponse::Hello { revision, .. } = hello else {
             return Err(unexpected(&hello));
@@ -283,7 +284,7 @@ impl Client {
         let deadline = self.0.cluster.deadline(None) + making(&spec);
         // Every retry carries the same request id, so only one table is created.
         let request = CatalogueRequest::CreateTable {
-            request: rand::random(),
+            request: mneme_host::random(),
             spec: spec.clone(),
             loading: options.to_load,
             expected_rows: options.expected_rows,
@@ -559,8 +560,8 @@ impl Client {
     /// Closes all links and notifies the peers. Calls in flight fail.
     pub async fn close(self) {
         self.0.stop_watching();
-        (self.0.report_reads(Instant::now() + LAST_REPORT_WITHIN)).await;
-        let deadline = Instant::now() + Duration::from_secs(1);
+        (self.0.report_reads(clock::now() + LAST_REPORT_WITHIN)).await;
+        let deadline = clock::now() + Duration::from_secs(1);
         self.0.cluster.close(deadline).await;
     }
 

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use futures::future::join_all;
+use mneme_host::clock;
 use mneme_net::{CatalogueError, CatalogueLink, Endpoint, Identity, LinkOptions};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::refusal::Refusal;
@@ -65,7 +66,7 @@ impl ClusterLinks {
             catalogue: CatalogueLink::new(endpoint.clone(), config.catalogue.clone()),
             nodes: NodeLinks::new(ports, endpoint.background().clone(), &settings),
             caches: Caches::new(settings.cache_bytes),
-            budget: Budget::new(Instant::now()),
+            budget: Budget::new(clock::now()),
             runtime: Handle::current(),
             full_names: settings.full_names,
             used_tenants: Mutex::default(),
@@ -93,7 +94,7 @@ impl ClusterLinks {
 
     /// The deadline of a call that starts now and may take `option`, or else the configured time.
     pub(crate) fn deadline(&self, option: Option<Duration>) -> Instant {
-        Instant::now() + option.unwrap_or(self.config.deadline)
+        clock::now() + option.unwrap_or(self.config.deadline)
     }
 
     /// Asks the catalogue.

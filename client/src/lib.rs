@@ -55,12 +55,16 @@
 //! `paths::lease`.
 
 #![forbid(unsafe_code)]
+// The simulation runs this crate, which therefore takes what varies from `mneme_host`.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
 #[cfg(target_endian = "big")]
 compile_error!("rows and frames are little-endian and are lent to callers in place");
 
 mod audit;
 mod backups;
+// It owns a runtime and a thread; the simulation runs the async client.
+#[allow(clippy::disallowed_methods)]
 pub mod blocking;
 mod cache;
 mod caches;

@@ -1,9 +1,10 @@
 //! Questions for monitoring: the members of the catalogue, and the traffic at the nodes.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::join_all;
+use mneme_host::clock;
 use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, MemberStatus, NodeRequest, NodeResponse, NodeStatus,
 };
@@ -39,7 +40,7 @@ impl Client {
         within: Duration,
     ) -> Vec<Option<Vec<TableTraffic>>> {
         let request = &NodeRequest::Traffic(TrafficRequest::Rates);
-        let (deadline, mut asking) = (Instant::now() + within, Vec::new());
+        let (deadline, mut asking) = (clock::now() + within, Vec::new());
         for NodeStatus { entry, .. } in nodes {
             let route = Arc::new(NodeRoute::of(entry, entry.media.first(), Vec::new()));
             let link = (!entry.dead).then(|| self.cluster().nodes.to(&route));

@@ -2,8 +2,9 @@
 //! snapshots.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use mneme_host::clock;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse};
 use mneme_proto::ids::ShardIndex;
 use mneme_proto::map::TableMap;
@@ -179,7 +180,7 @@ impl NodeShards {
         let (link, mut tries) = (cluster.nodes.to(&self.route), None);
         cluster.budget.earn();
         loop {
-            let until = Instant::now() + timeout;
+            let until = clock::now() + timeout;
             let refusal = match control(&link, cluster.config.path, request, until).await {
                 Ok(answer) => return Ok(answer),
                 Err(ControlFault::Node(fault)) => return Err(fault),
@@ -187,8 +188,8 @@ impl NodeShards {
             };
             let passes = refusal.is_transient() || matches!(refusal, Refusal::WrongEpoch { .. });
             let tries = tries.get_or_insert_with(|| Tries::new(cluster.deadline(None)));
-            tries.begin(Instant::now());
-            match tries.pause(Instant::now(), &cluster.budget, rand::random()) {
+            tries.begin(clock::now());
+            match tries.pause(clock::now(), &cluster.budget, mneme_host::random()) {
                 Some(pause) if passes => tokio::time::sleep(pause).await,
                 _ => return Err(NodeFault::Refused(refusal)),
             }

@@ -7,6 +7,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use mneme_host::clock;
 use mneme_net::local::HeldLink;
 use mneme_net::{Certificate, Identity};
 
@@ -63,7 +64,7 @@ impl ViewAccess {
 
     /// Whether the certificate has not expired, or was renewed in its directory.
     fn has_certificate(&self) -> bool {
-        if seconds(SystemTime::now()) < self.ends_s.load(Ordering::Relaxed) {
+        if seconds(clock::wall()) < self.ends_s.load(Ordering::Relaxed) {
             return true;
         }
         let is_own =

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use mneme_host::clock;
 use mneme_memory::attached::{AttachSpec, Attached, gather};
 use mneme_proto::cache::not_for_caches;
 use mneme_proto::control::{AttachedShard, NodeRequest, NodeResponse};
@@ -300,7 +301,7 @@ impl Client {
             self.cluster().nodes.to(route),
             NodeRequest::Holders { table, revoke },
         );
-        let deadline = Instant::now() + within;
+        let deadline = clock::now() + within;
         let mut holders = match control(&link, PathChoice::Quic, &request, deadline).await {
             Ok(NodeResponse::Holders(holders)) => holders,
             Err(ControlFault::Node(why)) => return Err(why),

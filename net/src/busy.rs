@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use mneme_host::clock;
 use tokio::sync::Notify;
 
 /// Busy polling for one single-threaded runtime.
@@ -38,7 +39,7 @@ impl BusyPoll {
         Arc::new(Self {
             waits: Waits::new(bound.as_nanos() as u64),
             begun: Notify::new(),
-            origin: Instant::now(),
+            origin: clock::now(),
         })
     }
 
@@ -68,7 +69,7 @@ impl BusyPoll {
     }
 
     fn now_ns(&self) -> u64 {
-        self.origin.elapsed().as_nanos() as u64
+        clock::since(self.origin).as_nanos() as u64
     }
 }
 

@@ -13,6 +13,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use mneme_host::{clock, disk};
 use mneme_proto::grantee::Grantee;
 use mneme_proto::schema::validate_name;
 use rcgen::{
@@ -26,6 +27,13 @@ use crate::limits::{AUTHORITY_VALIDITY, CERT_BACKDATE, CERT_FILE_BYTES_MAX, CERT
 
 pub use read::Certificate;
 pub(crate) use read::principal_of;
+
+/// The kind of new keys. A signature of ECDSA varies in length, and with it the packets of a
+/// handshake, so the simulation takes another kind.
+const KEY_ALGORITHM: &rcgen::SignatureAlgorithm = match cfg!(mneme_simulation) {
+    false => &rcgen::PKCS_ECDSA_P256_SHA256,
+    true => &rcgen::PKCS_ED25519,
+};
 
 /// The authority's certificates (several while it is being replaced).
 pub const CA_FILE: &str = "ca.pem";
@@ -219,9 +227,9 @@ pub fn init_authority(dir: &Path) -> Result<(), CertError> {
     if ca_path.exists() || key_path.exists() {
         return Err(CertError::AuthorityExists(dir.to_owned()));
     }
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(KEY_ALGORITHM)?;
     let mut params = authority_params(&key);
-    let now = SystemTime::now();
+    let now = clock::wall();
     params.not_before = (now - CERT_BACKDATE).into();
     params.not_after = (now + AUTHORITY_VALIDITY).into();
     let cert = params.self_signed(&key)?;
@@ -239,7 +247,7 @@ pub fn init_authority(dir: &Path) -> Result<(), CertError> {
 /// [`CertError`] if `name` is invalid or the authority cannot be read, in which case `out` is
 /// unchanged, or if a file cannot be written.
 pub fn issue(authority: &Path, role: Role, name: &str, out: &Path) -> Result<(), CertError> {
-    let now = SystemTime::now();
+    let now = clock::wall();
     let until = now + CERT_VALIDITY;
     issue_between(authority, role, name, out, now - CERT_BACKDATE, until)
 }
@@ -292,7 +300,7 @@ pub fn issue_in_tenant(
     params.distinguished_name = common_name(&principal.to_string());
     params.not_before = not_before.into();
     params.not_after = not_after.into();
-    params.serial_number = Some(read::serial(SystemTime::now())?);
+    params.serial_number = Some(read::serial(clock::wall())?);
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -301,7 +309,7 @@ pub fn issue_in_tenant(
             .extended_key_usages
             .push(ExtendedKeyUsagePurpose::ServerAuth);
     }
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(KEY_ALGORITHM)?;
     let cert = params.signed_by(&key, &issuer)?;
 
     fs::create_dir_all(out).map_err(|e| CertError::file(out, e))?;
@@ -383,9 +391,9 @@ fn write_file(path: &Path, text: &str, mode: u32) -> Result<(), CertError> {
             .mode(mode)
             .open(&temporary)?;
         file.write_all(text.as_bytes())?;
-        file.sync_all()?;
+        disk::sync_all(&file)?;
         fs::rename(&temporary, path)?;
-        fs::File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
+        disk::sync_folder(path.parent().unwrap_or(Path::new(".")))
     };
     write().map_err(|e| {
         // Remove the temporary file. A failure here is ignored in favour of the first error.

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use mneme_host::clock;
 use tokio::time::timeout_at;
 
 use crate::addr::HostPort;
@@ -33,10 +34,10 @@ impl Endpoint {
             .map_err(|error| resolve(error.to_string()))?;
         let mut last = resolve("the name has no address".into());
         for (tried, &addr) in addresses.iter().enumerate() {
-            let left = deadline.saturating_duration_since(Instant::now());
+            let left = deadline.saturating_duration_since(clock::now());
             let share = left / (addresses.len() - tried) as u32;
             match self
-                .connect(addr, expect.clone(), Instant::now() + share)
+                .connect(addr, expect.clone(), clock::now() + share)
                 .await
             {
                 Ok(link) => return Ok(link),

@@ -3,12 +3,14 @@
 mod accept;
 mod maintenance;
 
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, Weak};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
-use quinn::{ConnectionError, EndpointConfig, Runtime};
+use mneme_host::blocking::spawn_blocking;
+use mneme_host::clock;
+use quinn::{AsyncUdpSocket, ConnectionError, EndpointConfig};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
@@ -27,8 +29,8 @@ use crate::link::{CODE_CLOSED, CODE_STALE_SESSION, Link};
 use crate::options::{End, LinkOptions, Transports};
 use crate::resumption::{KnownPeers, Target};
 use crate::semaphore::FairSemaphore;
-use crate::socket::SocketRuntime;
-use crate::steering::{self, Steering};
+use crate::socket::{self, SocketRuntime};
+use crate::steering::Steering;
 use crate::tls::Expected;
 use crate::versions::Wire;
 use accept::{HandshakeCounts, Serving};
@@ -123,8 +125,6 @@ impl Endpoint {
         threads: &[Handle],
         links: Option<FairSemaphore>,
     ) -> Result<Self, NetError> {
-        let count = u16::try_from(threads.len()).ok().filter(|count| *count > 0);
-        let count = count.expect("an endpoint has 1 to 65,535 threads");
         let mut served = Served::default();
         let serving = Arc::new(Serving::new(
             &identity,
@@ -136,7 +136,7 @@ impl Endpoint {
             addr: listen,
             source,
         };
-        let bound = steering::bind(listen, count, &options).map_err(unusable)?;
+        let bound = socket::bind(listen, threads, &options).map_err(unusable)?;
         let (mut sockets, mut accepting) = (Vec::new(), Vec::new());
         for ((socket, steering), thread) in bound.into_iter().zip(threads) {
             let config = Some(serving.config());
@@ -189,7 +189,7 @@ impl Endpoint {
             identity: RwLock::new(identity),
             serving: served.serving,
             guard: served.guard,
-            reloader: Mutex::new(Reloader::new(interval, Instant::now())),
+            reloader: Mutex::new(Reloader::new(interval, clock::now())),
             reloads: AtomicU64::new(0),
             reloads_refused: AtomicU64::new(0),
             accepted: served.accepted,
@@ -353,7 +353,7 @@ impl Endpoint {
     /// [`CertError`] if the new files are invalid; the old identity stays in use.
     pub fn reload(&self) -> Result<bool, CertError> {
         self.0
-            .reload(|reloader, current| reloader.look(current, SystemTime::now()))
+            .reload(|reloader, current| reloader.look(current, clock::wall()))
     }
 
     /// Returns the endpoint's statistics.
@@ -447,7 +447,7 @@ impl Inner {
             .identity
             .write()
             .unwrap_or_else(PoisonError::into_inner) = new;
-        self.guard.renew_now(SystemTime::now());
+        self.guard.renew_now(clock::wall());
         Ok(())
     }
 }
@@ -488,11 +488,9 @@ async fn watch_files(endpoint: Weak<Inner>, interval: Duration) {
             return;
         };
         let look = move || {
-            inner.reload(|reloader, current| {
-                reloader.poll(current, Instant::now(), SystemTime::now())
-            })
+            inner.reload(|reloader, current| reloader.poll(current, clock::now(), clock::wall()))
         };
-        match tokio::task::spawn_blocking(look).await {
+        match spawn_blocking(look).await {
             Ok(Ok(true)) => tracing::info!("new certificates are in use"),
             Ok(Err(error)) => tracing::warn!(%error, "new certificates refused, old ones kept"),
             Ok(Ok(false)) | Err(_) => {}
@@ -502,17 +500,17 @@ async fn watch_files(endpoint: Weak<Inner>, interval: Duration) {
 
 /// Creates a quinn endpoint on `socket`, driven by `runtime`.
 fn quic_endpoint(
-    socket: UdpSocket,
+    socket: Arc<dyn AsyncUdpSocket>,
     steering: Steering,
     identity: &Identity,
     serving: Option<quinn::ServerConfig>,
     runtime: &Handle,
 ) -> std::io::Result<quinn::Endpoint> {
     let home = SocketRuntime(runtime.clone());
-    let socket = home.wrap_udp_socket(socket)?;
     let mut config = EndpointConfig::new(identity.reset_key.clone());
     config
         .cid_generator(move || Box::new(steering))
+        .rng_seed(Some(mneme_host::random()))
         .min_reset_interval(RESETS_APART)
         .max_udp_payload_size(MTU_BYTES_MAX)
         .expect("the limit is within QUIC's own");
@@ -525,7 +523,7 @@ fn dialing_endpoint(
     options: &LinkOptions,
 ) -> Result<quinn::Endpoint, NetError> {
     let at = |addr: SocketAddr| {
-        let made = steering::bind(addr, 1, options).and_then(|mut bound| {
+        let made = socket::bind(addr, &[Handle::current()], options).and_then(|mut bound| {
             let (socket, steering) = bound.remove(0);
             quic_endpoint(socket, steering, identity, None, &Handle::current())
         });

@@ -2,11 +2,12 @@
 //! reconnect before expiry. This is a thin shell: all decisions belong in [`crate::expiry`] and
 //! [`crate::revoked`].
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::SystemTime;
 
+use mneme_host::clock;
+use mneme_host::random::HashMap;
 use mneme_proto::revocation::Revocation;
 
 use crate::cert::{Certificate, Principal};
@@ -66,12 +67,12 @@ impl Guard {
     /// Whether a certificate that was verified earlier is still neither expired nor revoked. TLS
     /// does not check this when it resumes a session.
     pub(crate) fn still_accepts(&self, certificate: &Certificate) -> bool {
-        SystemTime::now() < certificate.ends() && !self.has_revoked(certificate)
+        clock::wall() < certificate.ends() && !self.has_revoked(certificate)
     }
 
     /// Starts tracking a link.
     pub(crate) fn watch(&self, link: &Link) {
-        let dates = link.dates(SystemTime::now());
+        let dates = link.dates(clock::wall());
         {
             let watched = &mut *self.watched();
             if watched.links.len() == watched.links.capacity() {
@@ -126,7 +127,7 @@ impl Guard {
 
     /// Reschedules a link after an attempt to reconnect it, whether or not that succeeded.
     pub(crate) fn reschedule(&self, link: &Link) {
-        let settled = link.dates(SystemTime::now());
+        let settled = link.dates(clock::wall());
         let watched = &mut *self.watched();
         let mut links = watched.links.iter_mut();
         if let Some((_, dates)) = links.find(|(watched, _)| watched.is(link)) {

@@ -8,6 +8,7 @@
 use std::net::SocketAddr;
 use std::time::SystemTime;
 
+use mneme_host::clock;
 use mneme_proto::frame::FRAME_MAGIC;
 use mneme_proto::version::WIRE_VERSION;
 use quinn::{Connecting, Connection, ConnectionError, ReadExactError};
@@ -139,7 +140,7 @@ pub(crate) fn of_alert(alert: u64, not_after: SystemTime) -> Option<HandshakeFau
         // TLS has one alert for a certificate that has expired and for one that is not yet valid.
         45 => HandshakeFault::Expired {
             whose: "this end's",
-            not_after: (not_after < SystemTime::now()).then_some(not_after),
+            not_after: (not_after < clock::wall()).then_some(not_after),
         },
         44 => HandshakeFault::Revoked {
             whose: "this end's",

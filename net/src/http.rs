@@ -26,6 +26,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use mneme_host::clock;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinHandle, JoinSet};
@@ -151,7 +152,7 @@ pub async fn serve(
         }
         match accepted {
             Ok((stream, _)) => {
-                let activity = Arc::new(Mutex::new((false, Instant::now())));
+                let activity = Arc::new(Mutex::new((false, clock::now())));
                 let served = serve_one(
                     handshake(stream),
                     router.clone(),
@@ -184,10 +185,10 @@ async fn serve_one(
     let stream = tokio::time::timeout(header_timeout, handshake).await??;
     let router = TowerToHyperService::new(router);
     let service = service_fn(move |request: Request<Incoming>| {
-        *lock(&activity) = (true, Instant::now());
+        *lock(&activity) = (true, clock::now());
         let activity = activity.clone();
         let answer = router.call(request);
-        answer.inspect(move |_| *lock(&activity) = (false, Instant::now()))
+        answer.inspect(move |_| *lock(&activity) = (false, clock::now()))
     });
     let served = http1::Builder::new()
         .timer(TokioTimer::new())

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use mneme_host::clock;
 use ring::hmac;
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
@@ -40,7 +41,7 @@ impl Identity {
     /// # Errors
     /// [`CertError`] naming the file and what is wrong with it.
     pub fn load(dir: &Path) -> Result<Self, CertError> {
-        Self::load_at(dir, SystemTime::now())
+        Self::load_at(dir, clock::wall())
     }
 
     /// [`Identity::load`], with the validity checked at `now`.

@@ -29,6 +29,8 @@
 //! * Every refusal is a typed error with a one-line message.
 
 #![deny(unsafe_code)]
+// The simulation runs this crate, which therefore takes what varies from `mneme_host`.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod addr;
 pub mod advertise;
@@ -55,6 +57,8 @@ pub mod link;
 pub mod local;
 pub mod options;
 pub mod private;
+// Cards are not simulated.
+#[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod rdma;
 pub mod request;
 mod resumption;
@@ -83,6 +87,8 @@ pub use local::{LocalLink, LocalListener, LocalRequests};
 pub use options::LinkOptions;
 pub use request::Request;
 pub use semaphore::{FairPermit, FairSemaphore, Party};
+#[cfg(mneme_simulation)]
+pub use socket::SIMULATED_BIND;
 pub use tls::Expected;
 
 #[doc(hidden)]

@@ -5,11 +5,11 @@
 //! that the peer's certificate is neither expired nor revoked. Early data (0-RTT) is not used,
 //! because it could be replayed.
 
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use mneme_host::random::HashMap;
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls::client::Resumption;
 use rustls::crypto::ring::Ticketer;

@@ -1,7 +1,6 @@
 //! The set of revoked certificates. No clock and no I/O.
 
-use std::collections::HashMap;
-
+use mneme_host::random::HashMap;
 use mneme_proto::grantee::Grantee;
 use mneme_proto::revocation::Revocation;
 

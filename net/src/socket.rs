@@ -14,7 +14,39 @@ use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 use tokio::runtime::Handle;
 
 use crate::limits::RECEIVE_SEGMENTS_MAX;
+use crate::options::LinkOptions;
 use crate::send_batch::BatchSender;
+use crate::steering::{self, Steering};
+
+/// A bound socket, and the connection ids that lead to it.
+pub(crate) type Bound = (Arc<dyn AsyncUdpSocket>, Steering);
+
+/// Binds the sockets of a simulation, which carry packets in memory.
+#[cfg(mneme_simulation)]
+pub static SIMULATED_BIND: std::sync::OnceLock<fn(SocketAddr) -> Arc<dyn AsyncUdpSocket>> =
+    std::sync::OnceLock::new();
+
+/// Binds one socket for each of at most 65,535 threads, all at `addr`.
+pub(crate) fn bind(
+    addr: SocketAddr,
+    threads: &[Handle],
+    options: &LinkOptions,
+) -> io::Result<Vec<Bound>> {
+    #[cfg(mneme_simulation)]
+    if let Some(bind) = SIMULATED_BIND.get() {
+        return Ok(vec![(bind(addr), Steering::NONE)]);
+    }
+    let count = u16::try_from(threads.len()).ok().filter(|count| *count > 0);
+    let count = count.expect("an endpoint has 1 to 65,535 threads");
+    let sockets = steering::bind(addr, count, options)?.into_iter();
+    let drive = |((socket, steering), thread): (_, &Handle)| {
+        Ok((
+            SocketRuntime(thread.clone()).wrap_udp_socket(socket)?,
+            steering,
+        ))
+    };
+    sockets.zip(threads).map(drive).collect()
+}
 
 /// Delegates to tokio's socket, but sizes receive buffers for [`RECEIVE_SEGMENTS_MAX`] of the
 /// largest packets. quinn would size them for 64, six times what one receive can return.

@@ -5,8 +5,9 @@
 //! ticket that has ended never returns. So if a ticket exists after its pieces were read, they
 //! held its value all the time (I-14).
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
+use mneme_host::random::HashMap;
 use mneme_proto::cache::{
     CacheGeometry, CacheUsage, Digest, Filled, Located, Reservation, Reserved, Ticket,
 };
@@ -66,7 +67,7 @@ impl Directory {
         Self {
             geometry,
             generation,
-            names: HashMap::new(),
+            names: HashMap::default(),
             entries: FxHashMap::default(),
             by_use: BTreeMap::new(),
             expiries: BTreeSet::new(),

@@ -1,20 +1,16 @@
-//! The node's clock and its lease. `CLOCK_BOOTTIME` keeps running while the machine is suspended,
-//! so a lease that expired during a suspend is seen as expired when the node wakes.
+//! The node's clock and its lease.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use mneme_proto::refusal::Refusal;
-use rustix::time::{ClockId, clock_gettime};
 
 use crate::limits::{CLIENT_LEASE, NODE_LEASE_HELD};
 
 /// Milliseconds since the machine started.
 #[must_use]
 pub fn now_ms() -> u64 {
-    let time = clock_gettime(ClockId::Boottime);
-    // Neither is negative: the machine started before this process.
-    time.tv_sec as u64 * 1000 + time.tv_nsec as u64 / 1_000_000
+    mneme_host::clock::boot_ns() / 1_000_000
 }
 
 /// The node's lease with the catalogue. The node counts it from the time when it sent the renewal,

@@ -4,8 +4,9 @@
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use mneme_host::clock;
 use prometheus_client::metrics::counter::Atomic;
 
 use crate::limits::COUNTER_STRIPES;
@@ -77,10 +78,10 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     if let Ok(free) = mutex.try_lock() {
         return free;
     }
-    let begun = Instant::now();
+    let begun = clock::now();
     let held = mutex.lock().unwrap_or_else(PoisonError::into_inner);
     let (waits, waited) = WAITS.get();
-    WAITS.set((waits + 1, waited + begun.elapsed()));
+    WAITS.set((waits + 1, waited + clock::since(begun)));
     held
 }
 

@@ -38,6 +38,8 @@
 //!   their own memory budget (I-12).
 
 #![forbid(unsafe_code)]
+// The simulation runs this crate, which therefore takes what varies from `mneme_host`.
+#![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod caches;
 pub mod clock;
@@ -67,4 +69,6 @@ mod traffic;
 pub use clock::Moment;
 pub use engine::{Engine, Scratch};
 pub use node::{Node, NodeError, check_directory};
+#[cfg(mneme_simulation)]
+pub use start::run_simulated;
 pub use start::{NodeHandle, NodeOptions, NodeSettings};

@@ -13,8 +13,7 @@ use crate::limits::{DISK_FREE_MIN_BYTES, FILES_SPARE, TCP_CONNECTIONS_MAX};
 /// # Errors
 /// A message with the free and the required space.
 pub(crate) fn check_disk(folder: &Path) -> Result<(), String> {
-    let disk = rustix::fs::statvfs(folder);
-    let free = disk.map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
+    let free = mneme_host::disk::free_bytes(folder).unwrap_or(u64::MAX);
     if free >= DISK_FREE_MIN_BYTES {
         return Ok(());
     }

@@ -4,10 +4,10 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Once, mpsc};
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
+use mneme_host::blocking::{Thread, cores};
 use mneme_memory::{Pool, PoolSpec};
 use mneme_net::advertise::advertised;
 use mneme_net::catalogue::CatalogueLink;
@@ -20,7 +20,7 @@ use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::validate_name;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -105,6 +105,28 @@ impl From<NodeOptions> for NodeSettings {
 }
 
 impl NodeSettings {
+    /// Opens the pools and the data directory, and says where to listen.
+    fn open(&self) -> Result<(Vec<Arc<Pool>>, DataDir, Listen), NodeError> {
+        let (tcp, options) = (self.usable_tcp(), &self.options);
+        options.validate()?;
+        let pools = options.pools.iter().cloned().map(Pool::open);
+        let pools = pools.collect::<Result<Vec<_>, _>>()?;
+        let directory = DataDir::open(&options.data)?;
+        let listen = Listen {
+            addr: options.listen,
+            identity: options.identity.clone(),
+            links: options.links.clone(),
+            tcp,
+            local: options.local,
+            socket_dir: self.socket_dir.clone(),
+            threads: options.threads,
+            busy_poll: options.busy_poll,
+            fair_service: self.fair_service,
+            revoked: directory.revocations()?,
+        };
+        Ok((pools, directory, listen))
+    }
+
     /// The TCP mode, or `Off` if the HTTP service has been given the node's own port number.
     fn usable_tcp(&self) -> TcpMode {
         let port = self.options.listen.port();
@@ -125,8 +147,7 @@ impl NodeOptions {
     /// by its affinity and its cgroup's quota.
     #[must_use]
     pub fn threads_among(nodes: usize) -> usize {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        (cores / nodes.max(1)).clamp(1, SERVING_THREADS_MAX)
+        (cores() / nodes.max(1)).clamp(1, SERVING_THREADS_MAX)
     }
 
     fn validate(&self) -> Result<(), NodeError> {
@@ -152,7 +173,7 @@ pub struct NodeHandle {
     http: Option<HttpServer>,
     /// Ends the serving threads when it is dropped or sent to.
     stop: Option<oneshot::Sender<()>>,
-    serving: Option<JoinHandle<()>>,
+    serving: Option<Thread>,
     background: Option<(Runtime, JoinSet<()>)>,
     log_finished: Once,
 }
@@ -172,11 +193,8 @@ impl Node {
     /// # Errors
     /// As [`Node::start`].
     pub fn start_with_settings(settings: NodeSettings) -> Result<NodeHandle, NodeError> {
-        let (tcp, options) = (settings.usable_tcp(), settings.options);
-        options.validate()?;
-        let pools = options.pools.iter().cloned().map(Pool::open);
-        let pools = pools.collect::<Result<Vec<_>, _>>()?;
-        let directory = DataDir::open(&options.data)?;
+        let (pools, directory, listen) = settings.open()?;
+        let options = settings.options;
         let background = Builder::new_multi_thread()
             .worker_threads(
                 BACKGROUND_THREADS + options.threads / SERVING_THREADS_PER_SENDING_THREAD,
@@ -184,18 +202,7 @@ impl Node {
             .thread_name("mneme-background")
             .enable_all()
             .build()?;
-        let serving = Threads::spawn(Listen {
-            addr: options.listen,
-            identity: options.identity.clone(),
-            links: options.links.clone(),
-            tcp,
-            local: options.local,
-            socket_dir: settings.socket_dir,
-            threads: options.threads,
-            busy_poll: options.busy_poll,
-            fair_service: settings.fair_service,
-            revoked: directory.revocations()?,
-        })?;
+        let serving = Threads::spawn(listen)?;
         let bound = serving.bound()?;
         let (done, started) = mpsc::channel();
         background.spawn({
@@ -214,12 +221,7 @@ impl Node {
         match started {
             Ok((node, http)) => {
                 let tasks = node.spawn_tasks(background.handle(), settings.scrub_interval);
-                let (stop, thread) = serving.serve(Resources {
-                    engine: Arc::clone(node.engine()),
-                    sharing: Arc::clone(node.sharing()),
-                    background: Arc::clone(&node),
-                    runtime: background.handle().clone(),
-                });
+                let (stop, thread) = serving.serve(resources(&node, background.handle()));
                 Ok(NodeHandle {
                     node,
                     local_addr: bound.endpoint.local_addr(),
@@ -237,6 +239,47 @@ impl Node {
                 Err(error)
             }
         }
+    }
+}
+
+/// Runs a node on the current runtime, which is that of a simulated process, and gives it to
+/// `started`. When that future ends, the node stops in the same order as [`NodeHandle`] stops it.
+///
+/// # Errors
+/// Why the node does not start, or has stopped by itself.
+#[cfg(mneme_simulation)]
+pub fn run_simulated(
+    settings: NodeSettings,
+    started: Box<dyn FnOnce(Arc<Node>) -> futures::future::LocalBoxFuture<'static, ()>>,
+) -> futures::future::LocalBoxFuture<'static, Result<(), Arc<NodeError>>> {
+    Box::pin(async move {
+        let (pools, directory, listen) = settings.open()?;
+        let (bound, serve) = crate::service::on_this_thread(&listen).map_err(NodeError::from)?;
+        let (node, _) = enter(settings.options, pools, directory, &bound).await?;
+        let _tasks = node.spawn_tasks(&Handle::current(), settings.scrub_interval);
+        let stop = async {
+            started(Arc::clone(&node)).await;
+            node.hand_over().await;
+        };
+        let ended = tokio::select! {
+            () = stop => Ok(()),
+            () = serve(resources(&node, &Handle::current())) => Ok(()),
+            error = node.failed() => Err(error),
+        };
+        let deadline = mneme_host::clock::now() + CLOSE_WAIT;
+        bound.endpoint.close("the node stops", deadline).await;
+        node.close_log();
+        let _ = timeout(2 * CLOSE_WAIT, node.record_final_positions()).await;
+        ended
+    })
+}
+
+fn resources(node: &Arc<Node>, background: &Handle) -> Resources<Node> {
+    Resources {
+        engine: Arc::clone(node.engine()),
+        sharing: Arc::clone(node.sharing()),
+        background: Arc::clone(node),
+        runtime: background.clone(),
     }
 }
 
@@ -415,16 +458,15 @@ impl NodeHandle {
         // Regions that are dropped from here on are dropped only because the process ends.
         self.node.pools().iter().for_each(|pool| pool.leave());
         drop(self.stop.take());
-        if let Some(thread) = self.serving.take() {
-            // A panic there has been printed already.
-            let _ = thread.join();
-        }
+        self.serving.take().into_iter().for_each(Thread::join);
         self.finish_log();
         if let Some((background, tasks)) = self.background.take() {
             // Waited for, so that the data directory is free when this returns; on a thread of
             // its own, since the caller's may be a runtime's, which must not wait for another.
-            let ended = std::thread::spawn(move || end_background(background, tasks));
-            let _ = ended.join();
+            let end = move || end_background(background, tasks);
+            Thread::spawn("mneme-end", end)
+                .expect("the system starts one more thread")
+                .join();
         }
     }
 }

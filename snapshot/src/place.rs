@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::thread;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use mneme_proto::schema::validate_name;
 use mneme_proto::snapshot::{
@@ -53,7 +53,7 @@ pub(crate) struct Contents {
 }
 
 fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    let since = mneme_host::clock::wall().duration_since(UNIX_EPOCH);
     since.unwrap_or_default().as_millis() as u64
 }
 

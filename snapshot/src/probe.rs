@@ -27,7 +27,7 @@ impl Store {
                 written.map_or_else(read_only, |()| Probed::Works)
             }
             Probe::Write(mark) => {
-                let mut file = file_of(SnapshotId(rand::random()));
+                let mut file = file_of(SnapshotId(mneme_host::random()));
                 if !self.list(DATA)?.is_empty() {
                     // The folder of a place that was copied may have other permissions.
                     file = format!("{DATA}/{file}");

@@ -142,7 +142,11 @@ impl Cache {
         values: &[&[&[u8]]],
         deadline: Option<Duration>,
     ) -> Result<Vec<bool>, ClientError> {
-        let puts = Vec::from_iter(values.iter().map(|value| Put::new(rand::random(), value)));
+        let puts = Vec::from_iter(
+            values
+                .iter()
+                .map(|value| Put::new(mneme_host::random(), value)),
+        );
         let (longest, limit) = (
             puts.iter().map(Put::length).max(),
             self.geometry.value_bytes_max(),

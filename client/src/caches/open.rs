@@ -132,7 +132,7 @@ impl Client {
         let deadline =
             self.cluster().deadline(None) + CACHE_MADE_FACTOR * made_within(options.bytes);
         let request = CatalogueRequest::CreateTable {
-            request: rand::random(),
+            request: mneme_host::random(),
             spec: spec.clone(),
             loading: false,
             expected_rows: None,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use mneme_host::clock;
 use mneme_proto::cache::{CacheGeometry, CacheRequest, CacheResponse, FillHeader, FillPart};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::FrameKind;
@@ -128,7 +129,7 @@ impl Peer for NodePeer<'_> {
     }
 
     async fn read(&self, rows: &[u64], out: &mut [u8]) -> Result<(), Fault> {
-        let left = self.deadline.checked_duration_since(Instant::now());
+        let left = self.deadline.checked_duration_since(clock::now());
         let options = PullOptions {
             deadline: Some(left.ok_or(Fault::Silent)?),
             ..PullOptions::default()

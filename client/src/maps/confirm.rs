@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures::future::{Either, join_all, select};
+use mneme_host::clock;
 use mneme_proto::control::NodeRequest;
 use mneme_proto::ids::NodeId;
 use mneme_proto::refusal::Refusal;
@@ -68,7 +69,7 @@ impl CachedMap {
             let route = self.live_route(node).ok_or(NodeFault::Dead)?;
             let (link, by) = (
                 cluster.nodes.to(&route),
-                backoff.timeout(Instant::now(), deadline),
+                backoff.timeout(clock::now(), deadline),
             );
             // The client's own choice of path may not lead to every node.
             let fault = match control(&link, PathChoice::Quic, &request, by).await {
@@ -82,8 +83,8 @@ impl CachedMap {
             };
             let retries = backoff.failed(Retry::of(&fault)) && !cluster.is_closed();
             let fault = more_telling(cause, fault);
-            let now = Instant::now();
-            let pause = backoff.pause(cluster.budget.spend(now), rand::random());
+            let now = clock::now();
+            let pause = backoff.pause(cluster.budget.spend(now), mneme_host::random());
             let at = retry_at(now, pause, deadline);
             if retries {
                 tokio::time::sleep_until(at.into()).await;

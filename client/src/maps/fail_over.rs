@@ -8,8 +8,8 @@ use std::future::pending;
 use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
-use std::time::Instant;
 
+use mneme_host::clock;
 use mneme_net::background::boxed;
 use mneme_proto::control::NodeRequest;
 use mneme_proto::refusal::Refusal;
@@ -108,7 +108,7 @@ impl CachedMap {
                 Err(error) => error,
             },
         };
-        let until = Instant::now() + DEATH_ANNOUNCED_WITHIN;
+        let until = clock::now() + DEATH_ANNOUNCED_WITHIN;
         let has_ended = match &error {
             ClientError::Unavailable(_) => timeout_at(until.into(), ended).await.is_ok(),
             // The refusal may be that of the node's next process.
@@ -142,7 +142,7 @@ impl CachedMap {
 async fn probe(map: Weak<CachedMap>, route: Arc<NodeRoute>) {
     let (mut pause, process) = (PATH_REST_FIRST, (route.id, route.incarnation));
     loop {
-        sleep(jittered(pause, rand::random())).await;
+        sleep(jittered(pause, mneme_host::random())).await;
         pause = (2 * pause).min(PATH_REST_MAX);
         let Some(map) = map.upgrade().filter(|map| !map.cluster.is_closed()) else {
             return;
@@ -151,7 +151,7 @@ async fn probe(map: Weak<CachedMap>, route: Arc<NodeRoute>) {
         let request = NodeRequest::Describe {
             table: router.table,
         };
-        let by = Instant::now() + COPY_SILENT_AFTER;
+        let by = clock::now() + COPY_SILENT_AFTER;
         let is_listed = (router.nodes.iter()).any(|node| (node.id, node.incarnation) == process);
         if is_listed && map.ask_node(&route, &request, by).await.is_err() {
             continue;

@@ -22,6 +22,7 @@ use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
+use mneme_host::clock;
 use mneme_net::background::boxed;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::ids::Revision;
@@ -58,7 +59,7 @@ impl CachedMap {
     pub(crate) fn new(cluster: Arc<ClusterLinks>, router: Router) -> Self {
         let preference = Preference {
             host: cluster.nodes.host().map(str::to_owned),
-            salt: rand::random(),
+            salt: mneme_host::random(),
             avoided: Vec::new(),
         };
         let mut router = with_preference(router, &preference);
@@ -167,7 +168,7 @@ impl CachedMap {
         }
         let (map, seen) = (self.clone(), seen.clone());
         self.cluster.runtime.spawn(boxed(async move {
-            let deadline = Instant::now() + CONNECT_TIMEOUT;
+            let deadline = clock::now() + CONNECT_TIMEOUT;
             if let Err(error) = map.refresh(&seen, deadline).await {
                 tracing::debug!(table = %seen.spec.name, %error, "no newer map");
             }
@@ -192,8 +193,8 @@ impl CachedMap {
         deadline: Instant,
     ) -> Result<Arc<Router>, ClientError> {
         let mut answered = false;
-        while router.state == TableState::Creating && Instant::now() < deadline {
-            let left = deadline.saturating_duration_since(Instant::now());
+        while router.state == TableState::Creating && clock::now() < deadline {
+            let left = deadline.saturating_duration_since(clock::now());
             let wait_ms = WATCH_WAIT_MS.min(left.as_millis() as u32 / 2);
             let watch = CatalogueRequest::Watch {
                 from: router.revision,
@@ -245,7 +246,7 @@ impl CachedMap {
     ) -> Result<(), Refusal> {
         let fresh = if faults.any(wants_new_map) {
             match self
-                .refresh(router, by.min(Instant::now() + CONNECT_TIMEOUT))
+                .refresh(router, by.min(clock::now() + CONNECT_TIMEOUT))
                 .await
             {
                 Ok(fresh) => fresh,
@@ -279,7 +280,7 @@ fn with_preference(router: Router, preference: &Preference) -> Router {
 async fn follow(map: Weak<CachedMap>) {
     while let Some(map) = map.upgrade() {
         let seen = map.router();
-        let next = map.following().next(seen.revision, rand::random());
+        let next = map.following().next(seen.revision, mneme_host::random());
         match next {
             Next::Done => return,
             Next::Pause(pause) => {
@@ -287,7 +288,7 @@ async fn follow(map: Weak<CachedMap>) {
                 tokio::time::sleep(pause).await;
             }
             Next::Ask => {
-                let deadline = Instant::now() + CONNECT_TIMEOUT;
+                let deadline = clock::now() + CONNECT_TIMEOUT;
                 let asked = map.refresh(&seen, deadline).await;
                 let mut following = map.following();
                 match asked {

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use mneme_host::clock;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 
 use super::CachedMap;
@@ -79,7 +80,7 @@ impl CachedMap {
         let mut tries = Tries::new(until);
         loop {
             // The node's work may be slow, so each attempt may use all the remaining time.
-            tries.begin(Instant::now());
+            tries.begin(clock::now());
             let error = match self.ask_node(route, request, until).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,
@@ -89,7 +90,7 @@ impl CachedMap {
                 ClientError::Unavailable(_) => true,
                 _ => false,
             };
-            match tries.pause(Instant::now(), budget, rand::random()) {
+            match tries.pause(clock::now(), budget, mneme_host::random()) {
                 Some(pause) if again => tokio::time::sleep(pause).await,
                 _ => return Err(error),
             }

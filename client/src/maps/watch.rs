@@ -1,7 +1,8 @@
 //! The catalogue's announcements. Pulls never wait for them.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use mneme_host::clock;
 use mneme_net::{CatalogueError, CatalogueLink};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, Change};
 use mneme_proto::ids::Revision;
@@ -38,7 +39,7 @@ pub(crate) async fn watch(
 ) {
     loop {
         let wait = Duration::from_millis(WATCH_WAIT_MS.into());
-        let deadline = Instant::now() + wait + CONNECT_TIMEOUT;
+        let deadline = clock::now() + wait + CONNECT_TIMEOUT;
         let request = CatalogueRequest::Watch {
             from,
             wait_ms: WATCH_WAIT_MS,
@@ -52,7 +53,7 @@ pub(crate) async fn watch(
             }
             Err(error) => {
                 tracing::debug!(%error, "the watch waits for the catalogue");
-                sleep(WATCH_PAUSE.mul_f64(0.5 + rand::random::<f64>())).await;
+                sleep(WATCH_PAUSE.mul_f64(0.5 + mneme_host::random::<f64>())).await;
                 continue;
             }
         };

@@ -7,13 +7,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use mneme_host::blocking::spawn_blocking;
 use mneme_net::background::boxed;
 use mneme_net::rdma::{
     Device, Devices, Domain, FramePair, FramePort, Landing, Memory, Rdma, RdmaError, ReadPair,
     Reader, Unconnected,
 };
 use tokio::runtime::Handle;
-use tokio::task::spawn_blocking;
 
 use crate::config::ClientConfig;
 use crate::limits::RDMA_RENEWED_EVERY;
@@ -100,7 +100,7 @@ impl Adapter {
             runtimes,
             devices: Mutex::default(),
             parts: Mutex::default(),
-            salt: rand::random(),
+            salt: mneme_host::random(),
             landings: ArcSwap::default(),
             is_absent: AtomicBool::new(config.rdma == Rdma::Off),
             has_warned: AtomicBool::new(false),

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use mneme_host::clock;
 use mneme_proto::frame::{FrameKind, Status};
 use mneme_proto::refusal::Refusal;
 
@@ -214,7 +215,7 @@ async fn fetch_joint(
         router: &router,
         ask,
         hints: hints.as_ref(),
-        now: Instant::now(),
+        now: clock::now(),
         by: wanted.until,
     };
     let mut failed = all.send(&plan, &mut out).await;

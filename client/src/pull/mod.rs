@@ -27,6 +27,7 @@ pub(crate) mod widen;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mneme_host::clock;
 use mneme_proto::frame::{Missing, Status};
 use mneme_proto::limits::ERROR_KEYS_NAMED_MAX;
 use mneme_proto::refusal::Refusal;
@@ -142,7 +143,7 @@ impl Puller {
         limit: RetryLimit,
     ) -> Result<Vec<UnavailableKeys>, ClientError> {
         self.cluster.budget.earn();
-        let mut now = Instant::now();
+        let mut now = clock::now();
         let (deadline, mut backoff) = (now + limit.within, Backoff::default());
         let (mut causes, mut cached, mut whole) = (Vec::new(), None, true);
         if pending.is_none() && router.check_served().is_err() {
@@ -207,7 +208,7 @@ impl Puller {
                 backoff = Backoff::after_fail_over();
             }
             pending = (!whole).then(|| positions_of(failed));
-            (router, now) = (fresh, Instant::now());
+            (router, now) = (fresh, clock::now());
         }
     }
 
@@ -241,9 +242,9 @@ impl Puller {
         backoff: Backoff,
         deadline: Instant,
     ) -> Result<Option<Arc<Router>>, Refusal> {
-        let now = Instant::now();
+        let now = clock::now();
         // The nodes are well, so there is no reason to avoid them or to ask for a map.
-        let pause = |failed: &Failed| rate_pause(failed.why.throttled()?, rand::random());
+        let pause = |failed: &Failed| rate_pause(failed.why.throttled()?, mneme_host::random());
         let pauses: Option<Vec<_>> = failed.iter().map(pause).collect();
         if let Some(pause) = pauses.into_iter().flatten().min() {
             let at = retry_at(now, pause, deadline);
@@ -255,7 +256,7 @@ impl Puller {
         if let Some(fresh) = self.other_copies(router, failed) {
             return Ok((now < deadline).then_some(fresh));
         }
-        let pause = backoff.pause(self.cluster.budget.spend(now), rand::random());
+        let pause = backoff.pause(self.cluster.budget.spend(now), mneme_host::random());
         let at = retry_at(now, pause, deadline);
         if at < deadline {
             let (faults, by) = (
@@ -266,7 +267,7 @@ impl Puller {
         }
         let has_failed_over = |now: &Router| now.is_replicated && now.epochs != router.epochs;
         let _ = timeout_at(at.into(), self.map.until(has_failed_over)).await;
-        Ok((Instant::now() < deadline).then(|| self.map.router()))
+        Ok((clock::now() < deadline).then(|| self.map.router()))
     }
 
     /// Avoids the nodes at which sealed rows have failed. Returns the router for an immediate
@@ -335,7 +336,7 @@ async fn confirm_hits(
     if hits.is_empty() {
         return Ok(());
     }
-    let now = Instant::now();
+    let now = clock::now();
     let by = Backoff::default().timeout(now, deadline);
     let again = Attempt { now, by, ..call };
     let also_failed = again.make(keys, Some(&hits), out).await?;

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Instant;
 
 use futures::future::{AbortHandle, AbortRegistration, Abortable};
+use mneme_host::clock;
 use mneme_net::background::boxed;
 use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, oneshot};
@@ -126,9 +127,9 @@ impl Pusher {
     }
 
     fn step<T>(self: &Arc<Self>, input: impl FnOnce(&mut State, &Context<'_>) -> T) -> T {
-        let (cluster, chance) = (&self.map.cluster, rand::random());
+        let (cluster, chance) = (&self.map.cluster, mneme_host::random());
         let mut state = self.lock();
-        let cx = Context::new(Instant::now(), chance, &cluster.budget);
+        let cx = Context::new(clock::now(), chance, &cluster.budget);
         state.dispatcher.set_router(self.map.router());
         if cluster.is_closed() {
             state.dispatcher.close();

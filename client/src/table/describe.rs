@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use mneme_host::clock;
 use mneme_proto::ids::{NodeId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::{Descriptor, TableMap, TableState, Tier};
 use mneme_proto::refusal::Refusal;
@@ -151,7 +152,7 @@ impl Table {
         let (deadline, mut until) = (self.cluster().deadline(None), None);
         loop {
             let (mut report, map) = self.describe_now(deadline).await?;
-            let now = Instant::now();
+            let now = clock::now();
             // Half of the time that is left stays for the last try.
             let wait = TAKE_OVER_WAIT.min(deadline.saturating_duration_since(now) / 2);
             let until = *until.get_or_insert(now + wait);

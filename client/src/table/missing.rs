@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures::future::try_join_all;
+use mneme_host::clock;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::ShardIndex;
 use mneme_proto::recovery::{Inspection, ShardOutage};
@@ -108,7 +109,7 @@ impl Table {
                     .is_some_and(|n| !fresh.routes_to(shard, n))
             };
             let is_rerouted = !Arc::ptr_eq(&router, &fresh) && (0..router.shards()).any(has_moved);
-            if !router.is_replicated || !is_rerouted || Instant::now() >= deadline {
+            if !router.is_replicated || !is_rerouted || clock::now() >= deadline {
                 return Err(error);
             }
         }

@@ -18,9 +18,10 @@ pub(crate) mod verify;
 mod whereabouts;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
+use mneme_host::clock;
 use mneme_proto::frame::{Assigned, PushMode, Status};
 use mneme_proto::ids::{Revision, TableGeneration, TableId};
 use mneme_proto::map::{TableMap, TableState};
@@ -329,14 +330,14 @@ impl Table {
                 return pulled;
             }
             // The caller may know of a larger version before this client does.
-            let asked = Instant::now();
+            let asked = clock::now();
             let fresh = self
                 .0
                 .map
                 .refresh(&seen, asked + within.min(NEWER_VERSION_WAIT));
             match Box::pin(fresh).await {
                 Ok(fresh) if fresh.generation != seen.generation => {
-                    let left = limit(within.saturating_sub(asked.elapsed()));
+                    let left = limit(within.saturating_sub(clock::since(asked)));
                     Box::pin(puller.pull(keys, ask, &mut out, (fresh, None), left)).await
                 }
                 _ => pulled,

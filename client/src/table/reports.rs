@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use futures::future::join_all;
+use mneme_host::clock;
 use mneme_proto::control::NodeRequest;
 use mneme_proto::ids::NodeId;
 use mneme_proto::limits::READS_REPORTED_EVERY_MS;
@@ -26,7 +27,7 @@ type Due = BTreeMap<NodeId, (Arc<NodeRoute>, Vec<DirectReads>)>;
 /// Reports at every interval until the client is closed or dropped.
 pub(super) async fn keep_reporting(tables: Weak<Tables>) {
     let period = Duration::from_millis(READS_REPORTED_EVERY_MS);
-    let mut tick = interval_at((Instant::now() + period).into(), period);
+    let mut tick = interval_at((clock::now() + period).into(), period);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
@@ -34,7 +35,7 @@ pub(super) async fn keep_reporting(tables: Weak<Tables>) {
         let Some((cluster, due)) = open.map(|own| (own.cluster.clone(), take_due(&own))) else {
             return;
         };
-        send(&cluster, due, Instant::now() + READS_REPORTED_WITHIN).await;
+        send(&cluster, due, clock::now() + READS_REPORTED_WITHIN).await;
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::stream::{self, BoxStream, StreamExt};
+use mneme_host::clock;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::{Incarnation, ShardIndex};
 use mneme_proto::limits::{CURSOR_SLOT_BITS, FRAME_KEYS_MAX};
@@ -251,7 +252,7 @@ impl Scan {
         }
         let mut tries = Tries::new(deadline);
         loop {
-            let by = tries.begin(Instant::now());
+            let by = tries.begin(clock::now());
             let route = self.router.primary(shard.0)?.clone();
             let error = match cached.ask_node(&route, &request, by).await {
                 Ok(answer) => return Step::of(&route, answer),
@@ -259,8 +260,8 @@ impl Scan {
             };
             let stale = error.refusal().is_some_and(Refusal::wants_new_map);
             let passing = error.refusal().is_none_or(Refusal::is_transient);
-            let now = Instant::now();
-            let mut pause = tries.pause(now, &cluster.budget, rand::random());
+            let now = clock::now();
+            let mut pause = tries.pause(now, &cluster.budget, mneme_host::random());
             // A hand-over may outlast the tries.
             let is_moving = matches!(error.refusal(), Some(Refusal::NotServed { .. }));
             if pause.is_none() && is_moving && now + SCAN_MOVE_PAUSE < deadline {
@@ -298,7 +299,7 @@ impl Scan {
             }
             self.follow(shard, fresh)?;
             let router = self.router.clone();
-            let by = backoff.timeout(Instant::now(), deadline);
+            let by = backoff.timeout(clock::now(), deadline);
             let (fault, error) = match router.primary(shard) {
                 Err(refusal) => (NodeFault::Refused(refusal.clone()), refusal.into()),
                 Ok(route) => {
@@ -321,8 +322,8 @@ impl Scan {
                 NodeFault::Dead | NodeFault::Refused(Refusal::GenerationGone { .. })
             );
             let retries = backoff.failed(Retry::of_copy(&fault, router.has_spare(shard)));
-            let now = Instant::now();
-            let pause = backoff.pause(cluster.budget.spend(now), rand::random());
+            let now = clock::now();
+            let pause = backoff.pause(cluster.budget.spend(now), mneme_host::random());
             let at = retry_at(now, pause, deadline);
             if is_final || !retries || at >= deadline {
                 return Err(error);

@@ -1,9 +1,10 @@
 //! Has the nodes of a table check its files, and write the damaged ones again.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::future::try_join_all;
+use mneme_host::clock;
 use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse, TableRef,
 };
@@ -101,7 +102,7 @@ impl Table {
         let request = NodeRequest::Scrub { table: self.id() };
         let scrubbing = async {
             self.probe(route, deadline).await?;
-            let until = Instant::now() + SCRUB_WAIT;
+            let until = clock::now() + SCRUB_WAIT;
             self.cached().ask_node(route, &request, until).await
         };
         let probing = async {

@@ -1,8 +1,7 @@
 //! Pulls and pushes by string ids. A pull sends only their hashes; a push sends the strings too,
 //! for the node to keep.
 
-use std::time::Instant;
-
+use mneme_host::clock;
 use mneme_proto::frame::{Assigned, Missing, PushMode, Status};
 use mneme_proto::limits::ID_BYTES_MAX;
 use mneme_proto::refusal::Refusal;
@@ -70,7 +69,7 @@ impl Table {
             return pulled.map_err(|error| by_ids(error, ids));
         }
         let until = self.cluster().deadline(options.deadline);
-        let left = || Some(until.saturating_duration_since(Instant::now()));
+        let left = || Some(until.saturating_duration_since(clock::now()));
         let plain = || PullOptions {
             missing: Missing::Default,
             deadline: left(),

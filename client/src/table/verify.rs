@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
+use mneme_host::clock;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::ShardIndex;
 use mneme_proto::recovery::{CopyDigest, LogPosition};
@@ -121,7 +122,7 @@ impl Table {
         let mut shards: Vec<_> = (0..router.shards()).map(undecided).collect();
         loop {
             router.check_served()?;
-            let began = Instant::now();
+            let began = clock::now();
             let mut found = self.read_copies(&router, until).await?;
             for shard in shards
                 .iter_mut()
@@ -133,7 +134,7 @@ impl Table {
             let is_open =
                 |s: &VerifiedShard| s.verdict == Verdict::Undecided && !s.copies.is_empty();
             // Another round needs about as long as this one took.
-            let is_late = Instant::now() + VERIFY_PAUSE + 2 * began.elapsed() >= until;
+            let is_late = clock::now() + VERIFY_PAUSE + 2 * clock::since(began) >= until;
             if is_late || !shards.iter().any(is_open) {
                 return Ok(VerifyReport { shards });
             }

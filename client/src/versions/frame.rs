@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures::future::try_join_all;
+use mneme_host::clock;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::frame::{FrameKind, LoadHeader};
 use mneme_proto::ids::TableGeneration;
@@ -82,14 +83,14 @@ async fn send_to(
     let mut tries = Tries::new(until);
     cluster.budget.earn();
     loop {
-        let by = tries.begin(Instant::now());
+        let by = tries.begin(clock::now());
         let exchanged = exchange_within_rate(&to, cluster.config.path, frame.clone(), by).await;
         let fault = match response(exchanged) {
             Ok(NodeResponse::Done) => return Ok(()),
             Ok(other) => return Err(unexpected(route, &other)),
             Err(fault) => fault,
         };
-        match tries.pause(Instant::now(), &cluster.budget, rand::random()) {
+        match tries.pause(clock::now(), &cluster.budget, mneme_host::random()) {
             Some(pause) if fault.may_pass() => tokio::time::sleep(pause).await,
             _ => return Err(table.cached().node_error(route, fault)),
         }

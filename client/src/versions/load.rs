@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use mneme_host::clock;
 use mneme_net::background::boxed;
 use mneme_proto::control::{NodeRequest, SealedReplica};
 use mneme_proto::dense::DenseLayout;
@@ -127,7 +128,7 @@ impl Table {
     ) -> Result<Loader, ClientError> {
         let counts = self.load_counts(rows, dense)?;
         let step = deadline.unwrap_or(self.cluster().config.deadline);
-        let (generation, router) = self.begin_generation(true, Instant::now() + step).await?;
+        let (generation, router) = self.begin_generation(true, clock::now() + step).await?;
         // A shard whose nodes are all dead has a stand-in. A copy that was lost is made again.
         let nodes = router.copies_by_node(|node, _| !node.dead);
         let put = vec![0; router.shards() as usize];
@@ -151,7 +152,7 @@ impl Table {
             generation,
             shards: node.shards.iter().map(rows).collect(),
         };
-        let until = Instant::now() + loader.whole;
+        let until = clock::now() + loader.whole;
         let begun = loader.nodes.ask_all(begin, until).await;
         match begun {
             Ok(_) => Ok(loader),
@@ -308,7 +309,7 @@ impl Loader {
         }
         let (table, generation) = (self.router.table, self.generation);
         let finish = |_: &Participant| NodeRequest::FinishLoad { table, generation };
-        let until = Instant::now() + self.whole;
+        let until = clock::now() + self.whole;
         let answers = self.nodes.ask_all(finish, until).await?;
         self.replicas = sealed_of(answers)?;
         Ok(&self.replicas)
@@ -360,7 +361,7 @@ impl Loader {
     }
 
     fn until(&self) -> Instant {
-        Instant::now() + self.deadline
+        clock::now() + self.deadline
     }
 
     /// Cuts consecutive dense rows into frames: blocks stay together on their shard.

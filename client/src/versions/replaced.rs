@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use mneme_host::clock;
 use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse, TableRef,
 };
@@ -101,7 +102,7 @@ impl Table {
             if is_written {
                 return Ok(Some(kept.values().sum()));
             }
-            if Instant::now() + 2 * REPLACED_POLL_INTERVAL >= until {
+            if clock::now() + 2 * REPLACED_POLL_INTERVAL >= until {
                 return Err(self.refused(
                     "its nodes are still writing its mutable rows to disk: try again later",
                 ));
@@ -138,7 +139,7 @@ impl Table {
                     missing.shard, missing.why
                 )));
             }
-            if Instant::now() + 2 * REPLACED_POLL_INTERVAL >= until {
+            if clock::now() + 2 * REPLACED_POLL_INTERVAL >= until {
                 return Err(
                     self.refused("its nodes are still reading its rows: see `mneme status`")
                 );

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use mneme_host::clock;
 use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse, SealedReplica, TableRef,
 };
@@ -151,7 +152,7 @@ impl Table {
         table: TableId,
         generation: TableGeneration,
     ) {
-        let until = Instant::now() + self.cluster().config.deadline;
+        let until = clock::now() + self.cluster().config.deadline;
         let forget =
             |node: &Arc<NodeRoute>| (node.clone(), NodeRequest::AbandonLoad { table, generation });
         // A node that cannot be reached discards the load by itself after a while.

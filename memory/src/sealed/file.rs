@@ -24,6 +24,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use mneme_host::disk;
 use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId};
 use mneme_proto::limits::{DIGEST_CHUNK_BYTES, ROW_BYTES_MAX};
 use mneme_proto::string_ids::IdList;
@@ -295,15 +296,13 @@ impl SealedShard {
         let mut file = options.open(partial).map_err(io_at("creating", partial))?;
         self.write_to(&mut file)
             .map_err(io_at("writing", partial))?;
-        file.sync_all().map_err(io_at("fsync of", partial))?;
+        disk::sync_all(&file).map_err(io_at("fsync of", partial))?;
         fs::rename(partial, path).map_err(io_at("renaming to", path))?;
         let directory = match path.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => parent,
             _ => Path::new("."),
         };
-        File::open(directory)
-            .and_then(|directory| directory.sync_all())
-            .map_err(io_at("fsync of", directory))
+        disk::sync_folder(directory).map_err(io_at("fsync of", directory))
     }
 
     /// The number of rows in a file that [`SealedShard::save`] wrote.

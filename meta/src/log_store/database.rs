@@ -20,6 +20,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use mneme_host::blocking::spawn_blocking;
+use mneme_host::disk;
 use mneme_net::private;
 use mneme_proto::version::{CATALOGUE_VERSION, CATALOGUE_VERSION_FIRST};
 use redb::{
@@ -188,11 +190,15 @@ impl CatalogueStore {
                 },
             })?;
         // Sync the directory, so that the file's name survives a power cut like its contents.
-        std::fs::File::open(dir)
-            .and_then(|dir| dir.sync_all())
-            .map_err(directory_error)?;
+        disk::sync_folder(dir).map_err(directory_error)?;
         let folder = Some(dir.to_path_buf());
-        Self::claimed(database, &path, member, DiskId(rand::random()), folder)
+        Self::claimed(
+            database,
+            &path,
+            member,
+            DiskId(mneme_host::random()),
+            folder,
+        )
     }
 
     /// Opens the store of `member` on a backend that never blocks, such as a simulated disk. No
@@ -271,8 +277,7 @@ impl CatalogueStore {
             return Ok(());
         };
         // If the free space cannot be queried, assume that there is enough.
-        let free = rustix::fs::statvfs(folder)
-            .map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
+        let free = disk::free_bytes(folder).unwrap_or(u64::MAX);
         if free >= DISK_FREE_MIN_BYTES {
             return Ok(());
         }
@@ -348,7 +353,7 @@ impl CatalogueStore {
             return work(self);
         }
         let store = self.clone();
-        tokio::task::spawn_blocking(move || work(&store)).await?
+        spawn_blocking(move || work(&store)).await?
     }
 }
 

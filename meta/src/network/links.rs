@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
+use mneme_host::clock;
 use mneme_net::cert::{Certificate, left};
 use mneme_net::{Endpoint, HostPort, Link, Role};
 use mneme_proto::frame::FrameKind;
@@ -47,7 +48,7 @@ impl Links {
 
 impl Wire for Links {
     fn send(&self, address: &str, message: Vec<u8>, within: Duration) -> Sent {
-        let deadline = Instant::now() + within;
+        let deadline = clock::now() + within;
         let number = self.messages.fetch_add(1, Ordering::Relaxed);
         let (endpoint, address) = (self.endpoint.clone(), address.to_owned());
         let way = {
@@ -133,7 +134,7 @@ async fn dial(endpoint: &Endpoint, address: &str) -> Result<Link, String> {
     let target: HostPort = address
         .parse()
         .map_err(|e: mneme_net::addr::AddrError| e.to_string())?;
-    let deadline = Instant::now() + MEMBER_DIAL;
+    let deadline = clock::now() + MEMBER_DIAL;
     let dialled = endpoint.connect_host(&target, Role::Catalogue, deadline);
     dialled.await.map_err(|error| error.to_string())
 }

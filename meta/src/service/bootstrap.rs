@@ -1,8 +1,8 @@
 //! Bootstrapping a member: it founds a Raft group, joins one, or rejoins its own after a restart.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
 
+use mneme_host::clock;
 use mneme_net::catalogue::{CatalogueError, CatalogueLink};
 use mneme_net::{Endpoint, HostPort, cluster_versions};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
@@ -127,7 +127,7 @@ impl Member {
             return Ok(());
         }
         let catalogue = CatalogueLink::new(endpoint.clone(), seeds.to_vec());
-        let hello = catalogue.ask(CatalogueRequest::Hello, Instant::now() + SEEDS_WAIT);
+        let hello = catalogue.ask(CatalogueRequest::Hello, clock::now() + SEEDS_WAIT);
         let own = self.view.read(|state| state.cluster());
         match hello.await {
             Ok(CatalogueResponse::Hello { cluster, .. }) if own != Some(cluster) => {
@@ -154,7 +154,7 @@ impl Member {
                 disk: node.disk.0,
                 address: node.address.clone(),
             };
-            match catalogue.ask(join, Instant::now() + CATCH_UP_WAIT).await {
+            match catalogue.ask(join, clock::now() + CATCH_UP_WAIT).await {
                 Ok(_) => return std::future::pending().await,
                 Err(error @ (CatalogueError::Rejected(_) | CatalogueError::Codec(_))) => {
                     return error.to_string();

@@ -11,12 +11,7 @@ impl Clock {
     /// `CLOCK_BOOTTIME`, so that the time for which the host was suspended counts against leases.
     #[must_use]
     pub fn boot() -> Self {
-        Self::from_fn(|| {
-            let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-            let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
-            let nanos = u32::try_from(now.tv_nsec).unwrap_or(0);
-            Duration::new(seconds, nanos)
-        })
+        Self::from_fn(|| Duration::from_nanos(mneme_host::clock::boot_ns()))
     }
 
     /// A clock that reads `now`.

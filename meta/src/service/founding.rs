@@ -2,8 +2,7 @@
 //! command. The first member founds one only when every other member says that it belongs to none.
 //! A first member that has lost its disk therefore never founds a second cluster.
 
-use std::time::Instant;
-
+use mneme_host::clock;
 use mneme_net::{Endpoint, HostPort, Role};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::frame::FrameKind;
@@ -57,7 +56,7 @@ impl Catalogue {
 
 /// Whether a member has never been in a group; `None` if it does not answer.
 async fn is_new(endpoint: &Endpoint, member: &HostPort) -> Option<bool> {
-    let deadline = Instant::now() + 2 * SEEDS_WAIT;
+    let deadline = clock::now() + 2 * SEEDS_WAIT;
     let link = endpoint.connect_host(member, Role::Catalogue, deadline);
     let link = link.await.ok()?;
     let hello = vec![CatalogueRequest::Hello.to_bytes()];

@@ -33,7 +33,7 @@ impl Member {
         let _alone = self.recording.lock().await;
         if let Some(term) = due_in() {
             // With the top bit set, every id is encoded in as many bytes, which a simulation needs.
-            let leads = HistoryChange::Leads(rand::random::<u64>() | 1 << 63);
+            let leads = HistoryChange::Leads(mneme_host::random::<u64>() | 1 << 63);
             self.propose(Command::History(leads)).await?;
             let (mut leases, _) = self.leases();
             leases.is_recorded |= leases.term() == term;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
 
+use mneme_host::clock;
 use mneme_net::catalogue::CatalogueLink;
 use mneme_net::{Endpoint, Role, cluster_versions};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
@@ -204,7 +204,7 @@ impl Member {
                 } else if let Some(leader) = self.leader().and_then(|(_, at)| at.parse().ok()) {
                     let catalogue = CatalogueLink::new(endpoint.clone(), vec![leader]);
                     let request = CatalogueRequest::AnnounceMember { member, versions };
-                    let _ = catalogue.ask(request, Instant::now() + WRITE_WAIT).await;
+                    let _ = catalogue.ask(request, clock::now() + WRITE_WAIT).await;
                 }
             }
             sleep(MOVES_INTERVAL).await;

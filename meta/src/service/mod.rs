@@ -39,8 +39,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Instant;
 
+use mneme_host::clock::now;
 use mneme_net::advertise::advertised;
 use mneme_net::http::{HttpServer, Probe};
 use mneme_net::{Endpoint, HostPort, Identity, LinkOptions, NetError};
@@ -372,7 +372,7 @@ impl Catalogue {
 
     /// Closes the links, stops Raft and unlocks the data directory, within two seconds.
     pub async fn shutdown(self) {
-        let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
+        let deadline = now() + SHUTDOWN_TIMEOUT;
         let Self {
             member,
             endpoint,

@@ -332,7 +332,7 @@ impl Member {
             }
         }
         let leader = Leader {
-            id: rand::random(),
+            id: mneme_host::random(),
             from: lineage.revision,
             term: rebuilt.term,
         };

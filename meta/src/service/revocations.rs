@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use mneme_host::clock;
 use mneme_net::date::utc;
 use mneme_net::{Guard, Role};
 use mneme_proto::control::CatalogueResponse;
@@ -55,7 +56,7 @@ fn check(revocation: &Revocation, now: SystemTime) -> Result<(), Refusal> {
 
 impl Member {
     pub(super) async fn revoke(&self, asked: &Asked<'_>, revocation: Revocation) -> Answer {
-        let now = SystemTime::now();
+        let now = clock::wall();
         check(&revocation, now)?;
         let grantee = Grantee::of(&revocation.name);
         self.view.read(|state| state.check_form(grantee))?;

@@ -1,7 +1,8 @@
 //! Records the snapshots that clients report, and tells their ages.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
+use mneme_host::clock;
 use mneme_net::Role;
 use mneme_proto::backup::{BackupStage, LastSnapshot, SnapshotNote};
 use mneme_proto::control::{CatalogueResponse, TableRef};
@@ -18,7 +19,7 @@ use crate::state::command::{Command, Outcome};
 use crate::state::snapshots::NotedSnapshot;
 
 fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    let since = clock::wall().duration_since(UNIX_EPOCH);
     since.unwrap_or_default().as_millis() as u64
 }
 

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use mneme_host::{clock, random};
 use mneme_proto::codec::CodecError;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::frame::{FrameError, FrameKind};
@@ -170,7 +171,7 @@ impl CatalogueLink {
             let number = random();
             let mut backoff = CATALOGUE_BACKOFF;
             let mut last = String::from("the deadline passed");
-            while Instant::now() < deadline {
+            while clock::now() < deadline {
                 let tried = self.try_once(number, body.clone(), deadline).await;
                 let lost = matches!(tried, Err(AttemptError::Net(_) | AttemptError::Member(_)));
                 match tried {
@@ -194,14 +195,14 @@ impl CatalogueLink {
                     }
                     // Keep the previous error, which says more than "deadline exceeded".
                     Err(AttemptError::Net(NetError::Deadline { .. }))
-                        if Instant::now() >= deadline => {}
+                        if clock::now() >= deadline => {}
                     Err(AttemptError::Net(error)) => last = error.to_string(),
                     Err(AttemptError::Member(why)) => last = why,
                     Err(AttemptError::Codec(error)) => return Err(error.into()),
                 }
-                let now = Instant::now();
+                let now = clock::now();
                 let turn = match pace {
-                    Pace::Spread if lost => now + CATALOGUE_SPREAD.mul_f64(chance()),
+                    Pace::Spread if lost => now + CATALOGUE_SPREAD.mul_f64(random::<f64>()),
                     Pace::Spread | Pace::Soon => self.route().turn(now, jittered(backoff)),
                 };
                 tokio::time::sleep_until(turn.min(deadline).into()).await;
@@ -249,7 +250,7 @@ impl CatalogueLink {
         }
         if let CatalogueResponse::NotLeader { leader } = &answer {
             let leader = leader.as_ref().and_then(|(_, at)| at.parse().ok());
-            let leave = self.route().told(leader, Instant::now());
+            let leave = self.route().told(leader, clock::now());
             if leave {
                 self.forget(&link);
             }
@@ -267,13 +268,13 @@ impl CatalogueLink {
             let this = self.clone();
             async move { this.dial().await.map_err(DialError::from) }
         };
-        let (background, asked) = (self.inner.endpoint.background(), Instant::now());
+        let (background, asked) = (self.inner.endpoint.background(), clock::now());
         match self.inner.dialling.join(background, deadline, dial).await {
             Some(Ok(())) => self
                 .live()
                 .ok_or_else(|| AttemptError::Member("it closed the link".into())),
             Some(Err(unreached)) => Err(unreached.into()),
-            None if asked.elapsed() >= CONNECT_SILENCE => {
+            None if clock::since(asked) >= CONNECT_SILENCE => {
                 Err(AttemptError::Member(unanswered(self.seeds_text())))
             }
             None => Err(AttemptError::Net(NetError::Deadline {
@@ -284,7 +285,7 @@ impl CatalogueLink {
 
     fn live(&self) -> Option<Link> {
         let current = self.current();
-        let doubted = |until: Instant| self.inner.cluster.get().is_none() && until < Instant::now();
+        let doubted = |until: Instant| self.inner.cluster.get().is_none() && until < clock::now();
         let live = |reached: &&MemberLink| {
             !reached.link.is_closed() && !reached.until.is_some_and(doubted)
         };
@@ -295,12 +296,12 @@ impl CatalogueLink {
     /// Connects to the leader if it is known and answers, otherwise to any member.
     async fn dial(&self) -> Result<(), AttemptError> {
         let candidates = self.route().candidates();
-        let dial_by = Instant::now() + CATALOGUE_DIAL;
+        let dial_by = clock::now() + CATALOGUE_DIAL;
         let mut dialling = JoinSet::new();
         for (target, delay) in candidates {
             let endpoint = self.inner.endpoint.clone();
             // Dials are staggered, so a healthy member answers before the next is dialled.
-            let start = Instant::now() + delay;
+            let start = clock::now() + delay;
             dialling.spawn(async move {
                 tokio::time::sleep_until(start.into()).await;
                 greet(&endpoint, &target, dial_by).await
@@ -314,7 +315,7 @@ impl CatalogueLink {
                 // A second new catalogue is no more credible than the first.
                 Ok((_, hello)) if hello.young && doubted.is_some() => {}
                 Ok(known) if self.is_doubtful(&known.1) => {
-                    until = Some(Instant::now() + CATALOGUE_DOUBT);
+                    until = Some(clock::now() + CATALOGUE_DOUBT);
                     doubted = Some(known);
                 }
                 Ok(known) => {
@@ -329,7 +330,7 @@ impl CatalogueLink {
         // No other member answered for an established cluster, so use the new catalogue.
         match doubted {
             Some(known) => {
-                self.reached(known, Some(Instant::now() + CATALOGUE_SPREAD));
+                self.reached(known, Some(clock::now() + CATALOGUE_SPREAD));
                 Ok(())
             }
             None => Err(fault),
@@ -401,7 +402,7 @@ impl CatalogueLink {
             tokio::time::sleep(window).await;
             if link.stats().received_bytes == heard {
                 let hello = vec![CatalogueRequest::Hello.to_bytes()];
-                let deadline = Instant::now() + CATALOGUE_SILENCE;
+                let deadline = clock::now() + CATALOGUE_SILENCE;
                 let greeted = link.call(FrameKind::Control, 0, hello, deadline).await;
                 if greeted.is_err() {
                     return;
@@ -571,17 +572,5 @@ fn read_answer(answer: Answer) -> Result<CatalogueResponse, AttemptError> {
 
 /// A random pause between half and all of `backoff`, so that clients do not retry in step.
 fn jittered(backoff: Duration) -> Duration {
-    backoff / 2 + backoff.mul_f64(0.5 * chance())
-}
-
-/// A random number, uniform between 0 and 1.
-fn chance() -> f64 {
-    random() as f64 / u64::MAX as f64
-}
-
-fn random() -> u64 {
-    use std::hash::{BuildHasher, Hasher};
-    // `RandomState` has different keys in each process and call, so no generator is needed.
-    let state = std::collections::hash_map::RandomState::new();
-    state.build_hasher().finish()
+    backoff / 2 + backoff.mul_f64(0.5 * random::<f64>())
 }

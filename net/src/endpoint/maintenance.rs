@@ -3,8 +3,8 @@
 //! [`crate::silence`] decide which links are affected.
 
 use std::sync::{Arc, Weak};
-use std::time::{Instant, SystemTime};
 
+use mneme_host::clock;
 use tokio::time::sleep;
 
 use super::{Endpoint, Inner, read};
@@ -25,7 +25,7 @@ impl Endpoint {
     /// Dials a link's peer again. If either end presents a different certificate, new calls use the
     /// new connection, and calls in flight finish on the old one.
     async fn renew(self, link: Link) {
-        let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
+        let deadline = clock::now() + HANDSHAKE_TIMEOUT;
         match self
             .dial(link.peer_addr(), link.peer().into(), deadline)
             .await
@@ -43,7 +43,7 @@ impl Endpoint {
 pub(super) async fn maintain(endpoint: Weak<Inner>) {
     let mut warnings = Warnings::default();
     while let Some(inner) = endpoint.upgrade() {
-        let now = SystemTime::now();
+        let now = clock::wall();
         if inner.serving.is_some() {
             let identity = read(&inner.identity);
             if warnings.is_due(identity.not_after(), now) {

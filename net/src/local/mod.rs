@@ -17,11 +17,4 @@ mod stream;
 
 pub use link::{HeldLink, LocalLink};
 pub use listener::{LocalArrival, LocalBuffers, LocalListener, LocalRequest, LocalRequests};
-
-/// The kernel's boot id, which identifies this host until it reboots and is the same in all of its
-/// containers. `None` if it cannot be read.
-#[must_use]
-pub fn boot_id() -> Option<String> {
-    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-    Some(id.trim_end().to_owned())
-}
+pub use mneme_host::boot_id;

@@ -1,8 +1,9 @@
 //! The accounting of [`super::FairSemaphore`], without I/O: decides whether a party may take a
 //! permit.
 
-use std::collections::HashMap;
 use std::hash::Hash;
+
+use mneme_host::random::HashMap;
 
 /// A party may hold up to this many times the number of free permits. A single party thus gets 8/9
 /// of all permits, two get 8/17 each, and a party that holds none gets one whenever any is free.
@@ -19,7 +20,7 @@ impl<P: Hash + Eq + Clone> Shares<P> {
     pub(super) fn new(permits: usize) -> Self {
         Self {
             free: permits,
-            held: HashMap::new(),
+            held: HashMap::default(),
         }
     }
 

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use bytes::Bytes;
+use mneme_host::clock;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::{FrameError, FrameKind};
 use mneme_proto::refusal::Refusal;
@@ -145,7 +146,7 @@ impl TcpLink {
             self.0.idle().clear();
             return None;
         }
-        let (now, certificate) = (Instant::now(), self.0.quic.certificate());
+        let (now, certificate) = (clock::now(), self.0.quic.certificate());
         let is_old = |open: &Open| now - open.used > TCP_IDLE_KEPT;
         let is_accepted = |shown: &Certificate| self.0.endpoint.guard().still_accepts(shown);
         loop {
@@ -199,7 +200,7 @@ impl TcpLink {
             stream,
             beside,
             shown,
-            used: Instant::now(),
+            used: clock::now(),
             is_in_call: false,
             _permit: permit,
             _opened: Arc::clone(&self.0.opened),
@@ -212,12 +213,12 @@ impl TcpLink {
     pub fn limit_reached(&self) -> Option<String> {
         let limited = self.0.limited();
         let (at, why) = limited.as_ref()?;
-        (at.elapsed() < TCP_LIMIT_PAUSE).then(|| why.clone())
+        (clock::since(*at) < TCP_LIMIT_PAUSE).then(|| why.clone())
     }
 
     fn pause(&self, why: String) -> Option<TcpConnection> {
         tracing::debug!(peer = %self.0.quic.peer(), why, "no further TCP connection");
-        *self.0.limited() = Some((Instant::now(), why));
+        *self.0.limited() = Some((clock::now(), why));
         None
     }
 
@@ -360,7 +361,7 @@ impl TcpConnection {
             let what = "answer";
             return Err(FrameError::Malformed { what, why }.into());
         }
-        (open.used, open.is_in_call) = (Instant::now(), false);
+        (open.used, open.is_in_call) = (clock::now(), false);
         self.open = Some(open);
         let body = wire.answer_today(kind, body)?.into();
         Ok(Answer { header, kind, body })

@@ -4,8 +4,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Instant;
 
+use mneme_host::clock;
 use mneme_proto::frame::{FRAME_MAGIC, FrameKind};
 use mneme_proto::refusal::Refusal;
 use socket2::{Domain, Protocol, Socket, Type};
@@ -139,7 +139,7 @@ impl Handshakes {
         let hello = stream.receive(LOCAL_HELLO_BYTES_MAX).await;
         let (_, kind, token) = hello.map_err(io::Error::other)?;
         let tickets = self.tickets.as_ref().filter(|_| kind == FrameKind::Control);
-        if let Some(certificate) = tickets.and_then(|all| all.redeem(&token, Instant::now())) {
+        if let Some(certificate) = tickets.and_then(|all| all.redeem(&token, clock::now())) {
             return Ok((stream, certificate));
         }
         let refusal = Refusal::PermissionDenied {

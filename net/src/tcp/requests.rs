@@ -3,9 +3,9 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use bytes::Bytes;
+use mneme_host::clock;
 use mneme_proto::frame::FrameKind;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::wire3;
@@ -64,7 +64,7 @@ impl Peer {
         if self.checked != lists && !self.guard.has_revoked(&self.certificate) {
             self.checked = lists;
         }
-        self.checked == lists && SystemTime::now() < self.certificate.ends()
+        self.checked == lists && clock::wall() < self.certificate.ends()
     }
 }
 

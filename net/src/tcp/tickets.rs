@@ -1,10 +1,10 @@
 //! Tickets that admit TCP connections in the clear. Such a connection shows no certificate, so a
 //! ticket that was issued over an encrypted link carries the principal to it.
 
-use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use mneme_host::random::HashMap;
 use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::cert::Certificate;

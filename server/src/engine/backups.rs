@@ -7,6 +7,7 @@
 use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
+use mneme_host::clock;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
@@ -123,7 +124,7 @@ impl Engine {
         appends: &[Append<'_>],
         scratch: &std::cell::RefCell<Scratch>,
     ) -> Vec<Reply> {
-        let arrived = std::time::Instant::now();
+        let arrived = clock::now();
         // A node without a lease may never get the map.
         let is_fetching = is_fetching && self.moment().lease_live;
         let admitted = match table {

@@ -473,7 +473,7 @@ impl Engine {
         let mut commit = Commit::default();
         let open = |(shard, epoch): &(ShardIndex, Epoch)| {
             commit.order(table.mutable(shard.0, *epoch)?, |core| {
-                core.open_session(*epoch, moment.now_ms, rand::random)
+                core.open_session(*epoch, moment.now_ms, mneme_host::random)
             })
         };
         let sessions = shards.iter().map(open).collect();

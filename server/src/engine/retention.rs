@@ -3,9 +3,10 @@
 
 use std::cell::RefCell;
 
+use mneme_host::blocking::block_in_place;
 use mneme_proto::frame::PushView;
 use mneme_proto::refusal::Refusal;
-use tokio::task::{block_in_place, yield_now};
+use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
 
 use super::pieces::split_off_parts;

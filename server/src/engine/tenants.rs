@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use mneme_host::clock;
 use mneme_proto::holders::Viewed;
 use mneme_proto::ids::Revision;
 use mneme_proto::refusal::Refusal;
@@ -85,7 +86,7 @@ impl Tenant {
     /// [`Refusal::OverQuota`] if it would have to wait longer than [`RATE_HOLD_MAX`].
     pub(crate) fn admit(&self, asked: [u64; 2]) -> Result<Duration, Refusal> {
         let hold = match self.is_limited.load(Ordering::Relaxed) {
-            true => self.take_tokens(asked, Instant::now())?,
+            true => self.take_tokens(asked, clock::now())?,
             false => Duration::ZERO,
         };
         self.count(asked);
@@ -226,7 +227,7 @@ impl Known {
 impl Engine {
     /// The tenant of this name. Serving threads keep the result.
     pub(crate) fn tenant(&self, name: &str) -> Arc<Tenant> {
-        let (mut known, now) = (lock(&self.tenants.known), Instant::now());
+        let (mut known, now) = (lock(&self.tenants.known), clock::now());
         let tenant = known.tenant(name, &self.replies, now);
         known.share_budgets(now);
         tenant
@@ -242,7 +243,7 @@ impl Engine {
 
     /// The tenants' part of a heartbeat.
     pub(crate) fn tenant_report(&self, viewed: Vec<Viewed>) -> TenantReport {
-        let (mut known, now) = (lock(&self.tenants.known), Instant::now());
+        let (mut known, now) = (lock(&self.tenants.known), clock::now());
         let interval = now - *known.reported_at.get_or_insert(now);
         // Heartbeats that were held up may follow each other too closely to measure a rate.
         if interval >= TENANT_REPORTS_APART {
@@ -267,7 +268,7 @@ impl Engine {
 
     /// Takes over the limits in a heartbeat's answer, unless a later answer has come before it.
     pub(crate) fn follow_tenants(&self, shares: TenantShares) {
-        let (mut known, now) = (lock(&self.tenants.known), Instant::now());
+        let (mut known, now) = (lock(&self.tenants.known), clock::now());
         if shares.revision < known.applied {
             return;
         }

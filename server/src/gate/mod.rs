@@ -18,6 +18,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Instant;
 
 use bytes::Bytes;
+use mneme_host::clock;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 
@@ -90,9 +91,9 @@ impl Gate {
 
     /// Gives out the turns. Spawn it on the gate's thread; it never returns.
     pub(crate) async fn run(self: Rc<Self>) {
-        let mut looked = Instant::now();
+        let mut looked = clock::now();
         loop {
-            let now = Instant::now();
+            let now = clock::now();
             if now >= looked + TENANT_ACTIVE {
                 self.is_contended.set(self.was_contended.take());
                 looked = now;
@@ -149,7 +150,7 @@ impl Turns {
         let bytes = piece.iter().map(Bytes::len).sum();
         self.wait(bytes, true, true).await;
         let mut unsent = self.gate.unsent.borrow_mut();
-        unsent.track(self.queue.index, piece, Instant::now(), &self.gate.wake);
+        unsent.track(self.queue.index, piece, clock::now(), &self.gate.wake);
     }
 
     /// Charges work that does not wait. The tenant's next turn is later by as much.
@@ -159,7 +160,7 @@ impl Turns {
     }
 
     async fn wait(&self, cost_bytes: usize, is_send: bool, has_begun: bool) {
-        let ((item, turn), since) = (oneshot::channel(), Instant::now());
+        let ((item, turn), since) = (oneshot::channel(), clock::now());
         let waiting = Waiting {
             cost_bytes,
             is_send,
@@ -169,7 +170,7 @@ impl Turns {
         self.gate.wake.notify_one();
         // The sender is dropped unused only with the thread.
         let _ = turn.await;
-        let waited_ns = since.elapsed().as_nanos() as u64;
+        let waited_ns = clock::since(since).as_nanos() as u64;
         (self.queue.share.queued_ns).fetch_add(waited_ns, Ordering::Relaxed);
     }
 }

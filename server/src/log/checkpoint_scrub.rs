@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
-use tokio::task::block_in_place;
+use mneme_host::blocking::block_in_place;
 
 use super::checkpoint::{self, Between};
 use super::disk::{Disk, Folder, Result};

@@ -4,7 +4,8 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+
+use mneme_host::{blocking, clock};
 
 use super::checkpoint::{self, Between};
 use super::disk::Result;
@@ -102,14 +103,14 @@ impl Checkpointer {
     /// Makes checkpoints until it is time for the next plan.
     fn make_paced(&self, plan: &Plan, due: &[Arc<Journal>]) -> Result<()> {
         let queue = &self.log.queue;
-        let (began, start, mut written) = (Instant::now(), queue.state().end, 0);
+        let (began, start, mut written) = (clock::now(), queue.state().end, 0);
         let mut pace = |bytes| {
             written += bytes;
             let end = queue.state().end;
-            std::thread::sleep(plan.pause(written, began.elapsed(), (start, end)));
+            blocking::sleep(plan.pause(written, clock::since(began), (start, end)));
             Ok(())
         };
-        let mut in_time = due.iter().take_while(|_| began.elapsed() < LOG_TICK);
+        let mut in_time = due.iter().take_while(|_| clock::since(began) < LOG_TICK);
         // Somebody waits for a first checkpoint, so it is not paced.
         in_time.try_for_each(|journal| match self.log.is_based(journal.id) {
             true => self.make(journal, &mut pace),

@@ -3,12 +3,13 @@
 
 use std::fmt::Debug;
 use std::fs::{self, File};
-use std::io::{self, IoSlice};
+use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate, statvfs};
-use rustix::io::{Errno, pwritev};
+use mneme_host::disk;
+use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate};
+use rustix::io::Errno;
 
 use super::LogError;
 use crate::limits::DISK_RESERVE_BYTES;
@@ -147,12 +148,11 @@ impl Disk for Folder {
     }
 
     fn sync(&self) -> Result<()> {
-        at(&self.path, self.handle.sync_all())
+        at(&self.path, disk::sync_all(&self.handle))
     }
 
     fn free_bytes(&self) -> Result<u64> {
-        let figures = at(&self.path, statvfs(&self.path))?;
-        Ok(figures.f_bavail.saturating_mul(figures.f_frsize))
+        at(&self.path, disk::free_bytes(&self.path))
     }
 }
 
@@ -169,20 +169,8 @@ impl DiskFile for OpenFile {
         at(&self.path, self.file.read_exact_at(into, offset))
     }
 
-    fn write(&self, mut offset: u64, parts: &[&[u8]]) -> Result<()> {
-        let parts = parts.iter().filter(|part| !part.is_empty());
-        let mut slices: Vec<_> = parts.map(|part| IoSlice::new(part)).collect();
-        let mut left = &mut slices[..];
-        while !left.is_empty() {
-            let written = match pwritev(&self.file, left, offset) {
-                Err(Errno::INTR) => continue,
-                Ok(0) => return at(&self.path, Err(io::ErrorKind::WriteZero)),
-                written => at(&self.path, written)?,
-            };
-            IoSlice::advance_slices(&mut left, written);
-            offset += written as u64;
-        }
-        Ok(())
+    fn write(&self, offset: u64, parts: &[&[u8]]) -> Result<()> {
+        at(&self.path, disk::write_at(&self.file, offset, parts))
     }
 
     fn allocate(&self, bytes: u64) -> Result<()> {
@@ -193,7 +181,7 @@ impl DiskFile for OpenFile {
     }
 
     fn sync(&self) -> Result<()> {
-        at(&self.path, self.file.sync_data())
+        at(&self.path, disk::sync_data(&self.file))
     }
 
     fn evict(&self) {

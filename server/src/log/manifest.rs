@@ -97,7 +97,7 @@ impl Manifest {
     /// The manifest of a new log without files.
     pub(super) fn new() -> Self {
         Self {
-            log: rand::random(),
+            log: mneme_host::random(),
             first_group: 1,
             segments: Vec::new(),
             checkpoints: Vec::new(),

@@ -38,8 +38,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::thread::{self, JoinHandle};
 
+use mneme_host::blocking::Thread;
 use mneme_proto::ids::LogIndex;
 use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
@@ -118,7 +118,7 @@ pub struct LogFigures {
 #[derive(Debug)]
 pub struct LogThreads {
     queue: Arc<Queue>,
-    threads: Mutex<Vec<JoinHandle<()>>>,
+    threads: Mutex<Vec<Thread>>,
 }
 
 impl Log {
@@ -262,7 +262,7 @@ impl Log {
     /// process ends.
     pub fn begin(&self, shard: &Arc<Mutex<Primary>>) -> JournalRecord {
         let mut primary = lock(shard);
-        let (id, base) = (JournalId(rand::random()), primary.last());
+        let (id, base) = (JournalId(mneme_host::random()), primary.last());
         let record = JournalRecord { id, base };
         let journal = Journal::new(record, &self.queue);
         journal.state().shard = Arc::downgrade(shard);
@@ -381,7 +381,7 @@ impl Log {
 
 impl LogThreads {
     fn spawn(&self, name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
-        let thread = thread::Builder::new().name(name.into()).spawn(work)?;
+        let thread = Thread::spawn(name, work)?;
         lock(&self.threads).push(thread);
         Ok(())
     }
@@ -391,10 +391,7 @@ impl LogThreads {
         self.queue.state().closed = true;
         self.queue.writer.ring();
         self.queue.checkpointer.ring();
-        for thread in lock(&self.threads).drain(..) {
-            // A panic there has been printed already.
-            let _ = thread.join();
-        }
+        lock(&self.threads).drain(..).for_each(Thread::join);
     }
 }
 

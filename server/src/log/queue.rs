@@ -3,9 +3,9 @@
 //! lock.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::sync::{Mutex, MutexGuard};
 
+use mneme_host::blocking::Wakeup;
 use mneme_proto::refusal::Refusal;
 use tokio::sync::Notify;
 
@@ -50,25 +50,6 @@ pub(super) struct Queue {
     changed: Notify,
     pub(super) writer: Wakeup,
     pub(super) checkpointer: Wakeup,
-}
-
-/// Wakes one thread; a ring before it sleeps is not lost.
-#[derive(Debug, Default)]
-pub(super) struct Wakeup(Mutex<bool>, Condvar);
-
-impl Wakeup {
-    pub(super) fn ring(&self) {
-        if !std::mem::replace(&mut *lock(&self.0), true) {
-            self.1.notify_one();
-        }
-    }
-
-    pub(super) fn wait(&self, most: Duration) {
-        let woken = self
-            .1
-            .wait_timeout_while(lock(&self.0), most, |rung| !*rung);
-        *woken.unwrap_or_else(PoisonError::into_inner).0 = false;
-    }
 }
 
 impl State {

@@ -253,7 +253,7 @@ fn verify_sealed(file: &SealedFile, cluster: ClusterId, shard: ShardId) -> Resul
         shard,
         region: RegionId(1),
         generation: Generation(1),
-        seed: rand::random(),
+        seed: mneme_host::random(),
     };
     // Only the memory of the shard's rows is taken, whatever the pool's limit is.
     let limit = machine_bytes().unwrap_or(CHECK_POOL_BYTES) / 2;

@@ -1,12 +1,12 @@
 //! Digests of mutable copies, by which a client compares the copies of each shard.
 
 use crc32c::{crc32c, crc32c_append};
+use mneme_host::blocking::block_in_place;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::mix64::mix64;
 use mneme_proto::recovery::CopyDigest;
 use mneme_proto::refusal::Refusal;
-use tokio::task::block_in_place;
 
 use super::Node;
 use super::parallel::parallel_map;

@@ -3,10 +3,11 @@
 
 use std::io::ErrorKind;
 use std::sync::Arc;
-use std::time::Instant;
 
+use mneme_host::blocking::spawn_blocking;
+use mneme_host::clock;
 use mneme_proto::health::{NodeProblem, Sickness};
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use super::Node;
@@ -22,11 +23,11 @@ impl Node {
     /// Keeps the engine's view of the disk current, until the node stops.
     pub(super) async fn watch_disk(self: Arc<Self>) {
         let (mut stalls, mut probed, mut syncs) = (Stalls::default(), None, 0);
-        let (mut probe, mut due): (Option<JoinHandle<Fault>>, _) = (None, Instant::now());
+        let (mut probe, mut due): (Option<JoinHandle<Fault>>, _) = (None, clock::now());
         let mut has_synced = false;
         loop {
-            if probe.is_none() && Instant::now() >= due {
-                due = Instant::now() + DISK_PROBE_INTERVAL;
+            if probe.is_none() && clock::now() >= due {
+                due = clock::now() + DISK_PROBE_INTERVAL;
                 let is_proven = has_synced && probed.is_none();
                 let directory = Arc::clone(&self.storage.directory);
                 probe = Some(spawn_blocking(move || check(&directory, !is_proven)));

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use mneme_host::blocking::block_in_place;
 use mneme_memory::PoolError;
 use mneme_proto::heartbeat::TableCount;
 use rustc_hash::FxHashSet;
-use tokio::task::block_in_place;
 use tokio::time::MissedTickBehavior;
 
 use super::Node;

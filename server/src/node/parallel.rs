@@ -1,10 +1,11 @@
 //! Parallel work on many shards, for the steps that visit all rows of a table: sealing, computing
 //! digests and writing files. It runs on background threads only, so no pull waits for it.
 
-use std::num::NonZero;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::thread;
+
+use mneme_host::blocking::cores;
 
 /// Applies `work` to every item, on as many threads as the machine has cores. The results are in
 /// the order of the items.
@@ -38,9 +39,7 @@ where
     };
     let threads = match most {
         0 | 1 => 1,
-        _ => thread::available_parallelism()
-            .map_or(1, NonZero::get)
-            .min(most),
+        _ => cores().min(most),
     };
     let mut done = thread::scope(|scope| {
         let others: Vec<_> = (1..threads).map(|_| scope.spawn(run)).collect();

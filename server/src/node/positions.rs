@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
+use mneme_host::blocking::block_in_place;
 use mneme_proto::ids::{ShardId, ShardIndex, TableId};
 use mneme_proto::recovery::{CopyPosition, LogPosition};
 use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
 use tokio::sync::Mutex;
-use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
 
 use super::holdings::Holdings;

@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
 
+use mneme_host::clock;
 use mneme_net::catalogue::CatalogueLink;
 use tokio::time::sleep;
 
@@ -40,7 +40,7 @@ impl Node {
             let catalogue = other
                 .take()
                 .unwrap_or_else(|| self.catalogue.follower.link.afresh());
-            let found = find_catalogue(&catalogue, Instant::now() + REMEMBER_INTERVAL).await;
+            let found = find_catalogue(&catalogue, clock::now() + REMEMBER_INTERVAL).await;
             let Ok(found) = found else {
                 continue;
             };

@@ -1,12 +1,12 @@
 //! Scans: the rows of one shard, a page at a time, and the number of rows above an age.
 
+use mneme_host::blocking::block_in_place;
 use mneme_memory::{SealedShard, Slot};
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::limits::CURSOR_SLOT_BITS;
 use mneme_proto::mix64::mix64;
 use mneme_proto::refusal::Refusal;
-use tokio::task::block_in_place;
 
 use super::Node;
 use crate::clock::now_ms;

@@ -4,8 +4,7 @@
 //! Its copies stay in their sets. A primary removes one only when a push waits for it, so a table
 //! that takes no pushes during a restart is not copied again.
 
-use std::time::Instant;
-
+use mneme_host::clock;
 use mneme_proto::control::CatalogueRequest;
 use tokio::time::{sleep, timeout};
 
@@ -47,7 +46,7 @@ impl Node {
             node: registration.node,
             incarnation: registration.incarnation(),
         };
-        let deadline = Instant::now() + STOP_ANNOUNCE_WAIT;
+        let deadline = clock::now() + STOP_ANNOUNCE_WAIT;
         match timeout(
             STOP_ANNOUNCE_WAIT,
             self.catalogue.ask_until(deadline, stops),

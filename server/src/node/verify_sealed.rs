@@ -6,9 +6,9 @@
 
 use std::sync::Arc;
 
+use mneme_host::blocking::block_in_place;
 use mneme_memory::SealedShard;
 use mneme_proto::refusal::Refusal;
-use tokio::task::block_in_place;
 
 use super::holdings::Holdings;
 use super::storage::UnverifiedShard;

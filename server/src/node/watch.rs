@@ -6,8 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Instant;
 
+use mneme_host::clock;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, Change};
 use mneme_proto::ids::{Revision, TableId};
 use mneme_proto::map::TableMap;
@@ -98,7 +98,7 @@ impl Node {
     /// Returns the next changes after `from`, or `None` if all tables must be followed again.
     async fn changes(&self, from: Revision) -> Result<Option<(Revision, Vec<Change>)>, Refusal> {
         let wait_ms = WATCH_WAIT.as_millis() as u32;
-        let deadline = Instant::now() + WATCH_WAIT + CATALOGUE_DEADLINE;
+        let deadline = clock::now() + WATCH_WAIT + CATALOGUE_DEADLINE;
         let watch = CatalogueRequest::Watch { from, wait_ms };
         match self.catalogue.ask_until(deadline, watch).await? {
             CatalogueResponse::Changes { revision, changes } => Ok(Some((revision, changes))),

@@ -2,8 +2,8 @@
 //! same readers that serve it, on memory that is released immediately afterwards.
 
 use std::sync::Arc;
-use std::time::Instant;
 
+use mneme_host::clock;
 use mneme_memory::{Pool, PoolError, SealedBuilder, SealedShard, SealedSpec};
 use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId, ShardIndex, TableId};
 use mneme_proto::map::{CostOrigin, PathCost};
@@ -140,9 +140,9 @@ const fn next(row: u64, rows: u64) -> u64 {
 fn per_turn_ns(shard: &SealedShard, turns: usize, mut run: impl FnMut()) -> u32 {
     let once = |_| {
         shard.evict();
-        let start = Instant::now();
+        let start = clock::now();
         run();
-        start.elapsed().as_nanos() as u64 / turns as u64
+        clock::since(start).as_nanos() as u64 / turns as u64
     };
     let best = (0..2).map(once).min();
     best.and_then(|ns| u32::try_from(ns).ok())

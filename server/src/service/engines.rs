@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use mneme_host::blocking::block_in_place;
 use mneme_proto::cache::{self, FillView};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::grant::{AUDIT_TARGET, Level};
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
-use tokio::task::block_in_place;
 use tokio::time::timeout;
 
 use super::{Answer, Answered, Asker, Background, Caller, Service, control_answer, malformed};

@@ -3,6 +3,7 @@
 
 use std::rc::Rc;
 
+use mneme_host::blocking::spawn_blocking;
 use mneme_net::local::{LocalArrival, LocalBuffers};
 use mneme_net::{FairPermit, LocalListener, LocalRequests, NetError, Party};
 use mneme_proto::control::{NodeRequest, NodeResponse};
@@ -67,7 +68,8 @@ pub(super) async fn serve<B: Background>(
                     let served = serve_connection(&service, &peer, &mut requests).await;
                     service.engine.metrics.local_connections.dec();
                     if let Some(view) = service.sharing.close_view(&peer) {
-                        service.runtime.spawn_blocking(move || drop(view));
+                        let _within = service.runtime.enter();
+                        spawn_blocking(move || drop(view));
                     }
                     service.sharing.leave(&peer);
                     served

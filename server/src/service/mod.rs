@@ -53,6 +53,8 @@ use crate::tables::access;
 use admission::{Admissions, Asker};
 pub(crate) use background::Background;
 use named::{knows_map, shards_of};
+#[cfg(mneme_simulation)]
+pub(crate) use threads::on_this_thread;
 pub(crate) use threads::{Bound, Listen, Threads};
 use traffic::Arrival;
 

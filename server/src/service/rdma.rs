@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mneme_host::blocking::block_in_place;
 use mneme_net::Certificate;
 use mneme_net::rdma::IncomingFrame;
 use mneme_proto::frame::FrameKind;
@@ -13,7 +14,6 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::traffic::TrafficPath;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::unbounded_channel;
-use tokio::task::block_in_place;
 
 use super::{Arrival, Background, Caller, Service};
 use crate::sharing::rdma::{DeviceWork, FrameThread, RdmaSharing, Wanted};

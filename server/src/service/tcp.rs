@@ -2,8 +2,8 @@
 //! answers it. The certificate of its handshake, or of its ticket, identifies the caller.
 
 use std::rc::Rc;
-use std::time::Instant;
 
+use mneme_host::clock;
 use mneme_net::tcp::{TcpArrival, TcpBuffers, TcpRequests};
 use mneme_net::{Certificate, NetError, Party};
 use mneme_proto::control::NodeResponse;
@@ -104,7 +104,7 @@ impl<B: Background> Service<B> {
             mode: "TCP without encryption".into(),
             why: "this node was not started with --tcp clear".into(),
         })?;
-        match tickets.issue(caller.certificate, Instant::now()) {
+        match tickets.issue(caller.certificate, clock::now()) {
             Some(ticket) => Ok(NodeResponse::TcpTicket { ticket }),
             None => Err(Refusal::Unavailable {
                 why: "this client has too many unused tickets".into(),

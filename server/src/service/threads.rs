@@ -9,9 +9,10 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
-use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use mneme_host::blocking::Thread;
+use mneme_host::clock;
 use mneme_net::tcp::{TcpListener, TcpMode};
 use mneme_net::{Endpoint, FairSemaphore, Identity, LinkOptions, LocalListener, NetError};
 use mneme_proto::revocation::Revocations;
@@ -60,7 +61,7 @@ pub(crate) struct Threads<B> {
     addr: SocketAddr,
     bound: mpsc::Receiver<Result<Bound, NetError>>,
     resources: oneshot::Sender<(Resources<B>, oneshot::Receiver<()>)>,
-    thread: JoinHandle<()>,
+    thread: Thread,
 }
 
 impl<B: Background> Threads<B> {
@@ -83,14 +84,12 @@ impl<B: Background> Threads<B> {
             .thread_name("mneme-handshake")
             .enable_all()
             .build()?;
-        let thread = std::thread::Builder::new()
-            .name("mneme-listen".into())
-            .spawn(move || {
-                handshakes.block_on(run(listen, &serving, &sender, wanted));
-                // Stop handshakes first: they use sockets and timers of the serving threads.
-                handshakes.shutdown_timeout(CLOSE_WAIT);
-                serving.into_iter().for_each(ServingThread::end);
-            })?;
+        let thread = Thread::spawn("mneme-listen", move || {
+            handshakes.block_on(run(listen, &serving, &sender, wanted));
+            // Stop handshakes first: they use sockets and timers of the serving threads.
+            handshakes.shutdown_timeout(CLOSE_WAIT);
+            serving.into_iter().for_each(ServingThread::end);
+        })?;
         Ok(Self {
             addr,
             bound,
@@ -114,7 +113,7 @@ impl<B: Background> Threads<B> {
     }
 
     /// Starts serving. The threads stop when the returned sender is used or dropped.
-    pub(crate) fn serve(self, resources: Resources<B>) -> (oneshot::Sender<()>, JoinHandle<()>) {
+    pub(crate) fn serve(self, resources: Resources<B>) -> (oneshot::Sender<()>, Thread) {
         let (stop, stopped) = oneshot::channel();
         // This fails only if the thread has ended, and the node's handle then joins it.
         let _ = self.resources.send((resources, stopped));
@@ -128,7 +127,7 @@ struct ServingThread<B> {
     runtime: Handle,
     /// Sends the thread its work. Dropping this sender ends the thread.
     work: tokio::sync::mpsc::Sender<(Listeners, Resources<B>)>,
-    thread: JoinHandle<()>,
+    thread: Thread,
 }
 
 impl<B: Background> ServingThread<B> {
@@ -143,16 +142,15 @@ impl<B: Background> ServingThread<B> {
         Ok(Self {
             runtime: runtime.handle().clone(),
             work,
-            thread: std::thread::Builder::new()
-                .name(format!("mneme-serve-{number}"))
-                .spawn(move || LocalSet::new().block_on(&runtime, serve))?,
+            thread: Thread::spawn(&format!("mneme-serve-{number}"), move || {
+                LocalSet::new().block_on(&runtime, serve)
+            })?,
         })
     }
 
     fn end(self) {
         drop(self.work);
-        // A panic there has been printed already.
-        let _ = self.thread.join();
+        self.thread.join();
     }
 }
 
@@ -215,7 +213,7 @@ async fn run<B: Background>(
         () = local::distribute(socket, &queues) => {}
     }
     endpoint
-        .close("the node stops", Instant::now() + CLOSE_WAIT)
+        .close("the node stops", clock::now() + CLOSE_WAIT)
         .await;
 }
 
@@ -261,4 +259,40 @@ fn local_listener(wanted: bool, directory: Option<&Path>) -> Option<LocalListene
         tracing::warn!(%error, directory, "no local socket: clients here use quic");
     };
     wanted.then(bind)?.inspect_err(warn).ok()
+}
+
+/// Binds a node's endpoint on the current runtime, and returns it with the function that serves it
+/// there. A simulated process has one thread, and no sockets but those of QUIC.
+#[cfg(mneme_simulation)]
+pub(crate) fn on_this_thread<B: Background>(
+    listen: &Listen,
+) -> Result<(Bound, impl AsyncFnOnce(Resources<B>) + use<B>), NetError> {
+    let limits = ConnectionLimits::new(1);
+    let (endpoint, _) = bind(listen, &[Handle::current()], &limits.links)?;
+    endpoint.guard().revoke(&listen.revoked.list);
+    let (local, arrivals) = tokio::sync::mpsc::channel(1);
+    let (tcp, tcp_arrivals) = tokio::sync::mpsc::channel(1);
+    let listeners = Listeners {
+        thread: 0,
+        endpoint: endpoint.clone(),
+        arrivals,
+        tcp_arrivals,
+        tcp_tickets: None,
+        limits,
+        busy_poll: listen.busy_poll,
+        fair_service: listen.fair_service,
+    };
+    let serve = async move |resources| {
+        let _open = (local, tcp);
+        super::serve(listeners, resources).await;
+    };
+    let (socket, tcp) = (None, TcpMode::Off);
+    Ok((
+        Bound {
+            endpoint,
+            socket,
+            tcp,
+        },
+        serve,
+    ))
 }

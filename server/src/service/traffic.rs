@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use mneme_host::clock;
 use mneme_net::Certificate;
 use mneme_proto::cache::{FillPart, FillView};
 use mneme_proto::control::NodeResponse;
@@ -24,7 +25,7 @@ pub(super) struct Arrival {
 
 impl Arrival {
     pub(super) fn by(path: TrafficPath) -> Self {
-        let at = Instant::now();
+        let at = clock::now();
         Self { path, at }
     }
 
@@ -33,7 +34,7 @@ impl Arrival {
             operation,
             path: self.path,
             bytes,
-            took_ns: self.at.elapsed().as_nanos() as u64,
+            took_ns: clock::since(self.at).as_nanos() as u64,
         }
     }
 }

@@ -12,6 +12,7 @@ mod views;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use mneme_host::blocking::block_in_place;
 use mneme_memory::{RegionHeader, RegionState, SealedShard};
 use mneme_net::{Certificate, Principal};
 use mneme_proto::control::NodeResponse;
@@ -84,7 +85,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 fn token() -> Token {
-    rand::random()
+    mneme_host::random()
 }
 
 impl Sharing {
@@ -161,7 +162,7 @@ impl Sharing {
             });
         }
         let session = lock(&self.pool_sessions)
-            .open(peer, rand::random(), now_ms())?
+            .open(peer, mneme_host::random(), now_ms())?
             .0;
         Ok(NodeResponse::PoolSession { session })
     }
@@ -286,7 +287,7 @@ impl Sharing {
         drop(regions);
         if !due.is_empty() {
             // Freeing gigabytes is slow, so tell the runtime that this blocks.
-            tokio::task::block_in_place(|| drop(due));
+            block_in_place(|| drop(due));
             let regions = lock(&self.regions);
             self.draining.send_replace(regions.dropped.len());
         }

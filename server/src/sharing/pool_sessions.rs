@@ -2,8 +2,7 @@
 //! connections may be replaced at any time. A session therefore belongs to a principal, not to a
 //! link, and lasts while it is used. The caller supplies time and randomness; there is no I/O.
 
-use std::collections::HashMap;
-
+use mneme_host::random::HashMap;
 use mneme_net::Principal;
 use mneme_proto::refusal::Refusal;
 

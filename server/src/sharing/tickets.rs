@@ -1,9 +1,9 @@
 //! Tickets and sessions of the local socket. A Unix socket has no certificates, so a ticket issued
 //! over QUIC carries the principal to it. The caller supplies time and randomness; there is no I/O.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 
+use mneme_host::random::HashMap;
 use mneme_net::Certificate;
 use tokio::sync::watch;
 

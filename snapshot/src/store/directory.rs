@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 
+use mneme_host::{disk, random};
 use mneme_proto::limits::SNAPSHOT_CHUNK_BYTES;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
@@ -74,7 +75,7 @@ impl Directory {
                 Ok(()) => sync_folder(&self.root, self.before)?,
             }
         }
-        let temporary = format!("{name}.{:016x}.tmp", rand::random::<u64>());
+        let temporary = format!("{name}.{:016x}.tmp", random::<u64>());
         let temporary = self.root.join(temporary);
         (self.before)(Step::Create, &path)?;
         Ok(NewFile {
@@ -91,7 +92,7 @@ impl Directory {
 
 fn sync_folder(folder: &Path, before: BeforeStep) -> io::Result<()> {
     before(Step::SyncFolder, folder)?;
-    File::open(folder)?.sync_all()
+    disk::sync_folder(folder)
 }
 
 /// Renames a file unless the new name is taken.
@@ -178,7 +179,7 @@ impl Upload for NewFile {
     fn finish(mut self: Box<Self>) -> io::Result<()> {
         if self.is_durable {
             (self.before)(Step::Sync, &self.path)?;
-            self.file.sync_all()?;
+            disk::sync_all(&self.file)?;
         }
         if let Some(temporary) = &self.temporary {
             (self.before)(Step::Rename, &self.path)?;

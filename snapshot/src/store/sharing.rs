@@ -102,7 +102,7 @@ pub fn make_directory(path: &Path) -> io::Result<()> {
         }
     }
     let mut parents = path.ancestors().skip(1).take(missing);
-    parents.try_for_each(|parent| File::open(parent)?.sync_all())
+    parents.try_for_each(mneme_host::disk::sync_folder)
 }
 
 /// Shares a directory, with the snapshots that it has, with a group of users. What belongs to

@@ -27,8 +27,9 @@ const FILE_BYTES_MAX: u64 = 256 << 10;
 const EMPTY_NAMES: [&str; 6] = ["util", "utils", "common", "manager", "helper", "helpers"];
 
 /// Crates by layer: a crate may depend on lower layers only (`server` never on `meta`).
-const LAYERS: [(&str, u8); 15] = [
+const LAYERS: [(&str, u8); 16] = [
     ("proto", 0),
+    ("host", 0),
     ("memory", 1),
     ("net", 1),
     ("snapshot", 1),
@@ -170,7 +171,12 @@ fn names_say_something() {
 
 #[test]
 fn unsafe_code_stays_where_it_may_be() {
-    let allowed = ["memory/", "net/src/rdma", "python/"];
+    let allowed = [
+        "memory/",
+        "net/src/rdma",
+        "python/",
+        "tests/simulation/src/cluster/stacks.rs",
+    ];
     let elsewhere = |s: &Source| !allowed.iter().any(|a| s.path.starts_with(a));
     let found = lines_where(&rust_sources(), elsewhere, |_, _, line| {
         let bare = line.trim_start();
@@ -179,7 +185,7 @@ fn unsafe_code_stays_where_it_may_be() {
         (code && words.iter().any(|w| bare.contains(w))).then(|| bare.to_owned())
     });
     report(
-        "unsafe code is in memory/, net/src/rdma/ and python/ only",
+        "unsafe code is in memory/, net/src/rdma/, python/ and the simulation's stacks only",
         &found,
     );
 }

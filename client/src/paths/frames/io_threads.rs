@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use mneme_host::blocking::Thread;
 use mneme_net::{BusyPoll, Endpoint, LinkOptions};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
@@ -84,8 +85,7 @@ impl IoThread {
             }
             Err(error) => drop(made.send(Err(error))),
         };
-        let name = format!("mneme-io-{number}");
-        std::thread::Builder::new().name(name).spawn(run)?;
+        Thread::spawn(&format!("mneme-io-{number}"), run)?;
         let runtime = started.recv().map_err(std::io::Error::other)??;
         let busy = BusyPoll::new(busy_poll);
         runtime.spawn(Arc::clone(&busy).run());

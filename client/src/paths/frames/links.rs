@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwapOption;
 use dashmap::DashMap;
 use futures::future::{join, join_all};
+use mneme_host::clock;
 use mneme_net::error::unanswered;
 use mneme_net::limits::CONNECT_SILENCE;
 use mneme_net::local::boot_id;
@@ -237,14 +238,14 @@ impl NodeLink {
         if let Some(link) = own.live() {
             return Ok(link);
         }
-        let (background, asked) = (self.port(port).endpoint.background(), Instant::now());
+        let (background, asked) = (self.port(port).endpoint.background(), clock::now());
         let dial = || self.clone().dial(port);
         match own.dialing.join(background, deadline, dial).await {
             Some(Ok(())) => own
                 .live()
                 .ok_or_else(|| NodeFault::Lost("it closed the link at once".into())),
             Some(Err(fault)) => Err(fault),
-            None if asked.elapsed() >= CONNECT_SILENCE => {
+            None if clock::since(asked) >= CONNECT_SILENCE => {
                 Err(NodeFault::Unreachable(unanswered(&self.route.address)))
             }
             None => Err(NodeFault::Deadline("a connection to the node")),
@@ -258,7 +259,7 @@ impl NodeLink {
 
     /// The deadline of a connection attempt that starts now.
     pub(super) fn connect_deadline(&self) -> Instant {
-        Instant::now() + self.dialer.connect_timeout
+        clock::now() + self.dialer.connect_timeout
     }
 
     async fn dial(self: Arc<Self>, port: usize) -> Result<(), NodeFault> {
@@ -285,8 +286,8 @@ impl NodeLink {
                 Err(error) => error,
             };
             // A node that is stopping may be back soon, so retry until the connect timeout.
-            let pause = jittered(PAUSE_MAX, rand::random());
-            if !error.is_busy() || Instant::now() + pause >= until {
+            let pause = jittered(PAUSE_MAX, mneme_host::random());
+            if !error.is_busy() || clock::now() + pause >= until {
                 return Err(match error {
                     NetError::Deadline { waiting_for } => NodeFault::Deadline(waiting_for),
                     other if other.is_rejection() => NodeFault::Rejected(other.to_string()),

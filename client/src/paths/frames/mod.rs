@@ -35,6 +35,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use mneme_host::clock;
 use mneme_net::{Answer, Body, NetError};
 use mneme_proto::control::NodeRequest;
 use mneme_proto::frame::FrameKind;
@@ -130,7 +131,7 @@ impl NodeLink {
             PathChoice::Auto if self.local.offer().is_none() => return Transport::Quic,
             PathChoice::Auto => {}
         }
-        let left = deadline.saturating_duration_since(Instant::now());
+        let left = deadline.saturating_duration_since(clock::now());
         let ways = self.estimate_frames(send.rows, send.bytes);
         let mut chooser = self.local.chooser();
         let best = chooser.best(&ways, u64::MAX, now_ns());
@@ -182,10 +183,10 @@ pub(crate) fn exchange_within_rate<'a>(
         loop {
             let exchanged = exchange(to, path, send.clone(), deadline).await;
             let pause = match &exchanged {
-                Exchanged::Refused(refusal) => rate_pause(refusal, rand::random()),
+                Exchanged::Refused(refusal) => rate_pause(refusal, mneme_host::random()),
                 _ => None,
             };
-            match pause.map(|pause| retry_at(Instant::now(), pause, deadline)) {
+            match pause.map(|pause| retry_at(clock::now(), pause, deadline)) {
                 Some(at) if at < deadline => tokio::time::sleep_until(at.into()).await,
                 _ => return exchanged,
             }
@@ -248,13 +249,13 @@ impl CostTimer {
         Self {
             kind: send.kind,
             rows: send.rows,
-            begun: (connected && pulls).then(Instant::now),
+            begun: (connected && pulls).then(clock::now),
         }
     }
 
     fn end(self, exchanged: &Exchanged, cost: &PathCost, observed: &Observed) {
         if let (Exchanged::Answered(body), Some(begun)) = (exchanged, self.begun) {
-            let took_ns = begun.elapsed().as_nanos() as u64;
+            let took_ns = clock::since(begun).as_nanos() as u64;
             observed.record(cost, self.rows, body.len() as u64, took_ns);
         }
     }

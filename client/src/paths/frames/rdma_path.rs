@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
+use mneme_host::clock;
 use mneme_net::SingleFlight;
 use mneme_net::background::boxed;
 use mneme_net::rdma::{FramePair, Pair, ReadPair};
@@ -130,7 +131,7 @@ impl<P: Pair> RdmaPath<P> {
     pub(crate) fn fell_short(&self, session: &RdmaSession<P>, begun_ns: u64, by: Instant) {
         let is_to_blame = session.broken().is_some() || session.is_stalled();
         let was_slow =
-            now_ns() - begun_ns > RDMA_SLOW_FAILURE.as_nanos() as u64 || Instant::now() >= by;
+            now_ns() - begun_ns > RDMA_SLOW_FAILURE.as_nanos() as u64 || clock::now() >= by;
         if is_to_blame && was_slow && !session.has_cost_time.swap(true, Ordering::Relaxed) {
             self.flapping().failed(Transport::Rdma, now_ns());
         }
@@ -276,7 +277,7 @@ impl<P: Pair> RdmaPath<P> {
         session: Arc<RdmaSession<P>>,
         purpose: Purpose,
     ) {
-        let opened = Instant::now();
+        let opened = clock::now();
         let mut worked = opened;
         let review = tokio::spawn(boxed(outdated(
             node.clone(),
@@ -288,15 +289,16 @@ impl<P: Pair> RdmaPath<P> {
                 && session.renew(&to, soon()).await
                 && !session.is_stalled()
             {
-                worked = Instant::now();
-                if opened.elapsed() > PATH_REST_MAX {
+                worked = clock::now();
+                if clock::since(opened) > PATH_REST_MAX {
                     self.flapping().worked(Transport::Rdma);
                 }
             }
             let unused = Duration::from_nanos(
                 now_ns().saturating_sub(session.used_ns.load(Ordering::Relaxed)),
             );
-            let silent = (worked.elapsed() > RDMA_GIVEN_UP_AFTER).then_some("it does not answer");
+            let silent =
+                (clock::since(worked) > RDMA_GIVEN_UP_AFTER).then_some("it does not answer");
             let idle = (unused > RDMA_UNUSED_MAX).then_some("it is not used");
             let changed = review
                 .is_finished()

@@ -6,11 +6,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
 use futures::future::try_join_all;
+use mneme_host::blocking::spawn_blocking;
+use mneme_host::clock;
 use mneme_net::rdma::{Device, Pair, RdmaError, Read, Route, Unconnected};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::limits::RDMA_SESSION_PAIRS_MAX;
 use mneme_proto::rdma::{PairAddress, Purpose, RdmaRequest, RdmaResponse, Window};
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::control::{ControlFault, response};
@@ -77,7 +78,7 @@ pub(super) async fn in_device<T: Send + 'static>(
 
 /// The deadline of one step of a set-up.
 pub(super) fn soon() -> Instant {
-    Instant::now() + CONNECT_TIMEOUT
+    clock::now() + CONNECT_TIMEOUT
 }
 
 /// Connects queue pairs, and probes that they reach their peers. Pairs without a peer are dropped.

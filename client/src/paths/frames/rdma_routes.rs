@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Instant;
 
 use futures::future::join_all;
+use mneme_host::clock;
 use mneme_net::rdma::{Device, Pair, Route, current_cpu, next_routes, routes};
 use mneme_proto::rdma::{PortOffer, Purpose, RdmaRequest, RdmaResponse};
 use rustc_hash::FxHashMap;
@@ -44,7 +45,7 @@ impl DeadEnds {
     /// When the route has failed, unless that is long ago.
     fn since(&self, route: &Route) -> Option<Instant> {
         let since = self.lock().get(&names(route)).copied();
-        since.filter(|since| since.elapsed() < RDMA_DEAD_END_KEPT)
+        since.filter(|since| clock::since(*since) < RDMA_DEAD_END_KEPT)
     }
 }
 
@@ -118,7 +119,7 @@ impl Ports {
                     Err(why @ NodeFault::NoPath { .. }) => {
                         let (node, ports) = (&to.route.name, route.names());
                         tracing::debug!(%node, ?ports, %why, "a route fails");
-                        dead_ends.lock().insert(names(route), Instant::now());
+                        dead_ends.lock().insert(names(route), clock::now());
                         fault = fault.or(Some(why));
                     }
                     // The node does not answer or refuses, so other routes would not help.
@@ -143,7 +144,7 @@ pub(super) async fn outdated<P: Pair>(
     session: Weak<RdmaSession<P>>,
     usage: (MakePairs<P>, Purpose),
 ) {
-    let (mut pause, mut probed) = (RDMA_PORTS_COMPARED_EVERY, Instant::now());
+    let (mut pause, mut probed) = (RDMA_PORTS_COMPARED_EVERY, clock::now());
     loop {
         tokio::time::sleep(RDMA_PORTS_COMPARED_EVERY).await;
         let Some((to, session)) = node.upgrade().zip(session.upgrade()) else {
@@ -156,7 +157,7 @@ pub(super) async fn outdated<P: Pair>(
         {
             return dead_ends.lock().clear();
         }
-        if dead_ends.lock().is_empty() || probed.elapsed() < pause {
+        if dead_ends.lock().is_empty() || clock::since(probed) < pause {
             continue;
         }
         let mut missed = session.ports.routes(&to).await.unwrap_or_default();
@@ -170,6 +171,6 @@ pub(super) async fn outdated<P: Pair>(
                 return rail.close(&to).await;
             }
         }
-        (pause, probed) = (RDMA_DEAD_END_KEPT.min(2 * pause), Instant::now());
+        (pause, probed) = (RDMA_DEAD_END_KEPT.min(2 * pause), clock::now());
     }
 }

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use mneme_host::blocking::spawn_blocking;
 use mneme_net::rdma::{Pair, current_cpu};
 use mneme_proto::rdma::{Purpose, RdmaRequest, RdmaResponse};
-use tokio::task::spawn_blocking;
 
 use super::links::NodeLink;
 use super::rdma_rail::{MakePairs, Rail, ask};

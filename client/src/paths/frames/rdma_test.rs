@@ -1,9 +1,10 @@
 //! Finds out which ports of this host reach a node over RDMA, and measures each.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::StreamExt;
+use mneme_host::clock;
 use mneme_net::rdma::{Destination, Device, Read, ReadPair, Reader, Route};
 use mneme_proto::limits::RDMA_TEST_BYTES;
 use mneme_proto::rdma::Purpose;
@@ -152,17 +153,17 @@ async fn median_time(
         Vec::from_iter((0..count as u32).map(read)),
         vec![0; count * row_bytes],
     );
-    let (mut times, began) = (Vec::new(), Instant::now());
-    while times.is_empty() || began.elapsed() < RDMA_TEST_TIME {
+    let (mut times, began) = (Vec::new(), clock::now());
+    while times.is_empty() || clock::since(began) < RDMA_TEST_TIME {
         let to = Destination {
             rows: &mut rows,
             head_bytes: 0,
             row_bytes,
             landing: None,
         };
-        let (chains, mut landed, posted) = (Vec::from_iter(rail.spread(&reads)), 0, Instant::now());
+        let (chains, mut landed, posted) = (Vec::from_iter(rail.spread(&reads)), 0, clock::now());
         Reader::read(&chains, to, soon(), |_, _, _| landed += 1).await;
-        times.push((landed == count).then(|| posted.elapsed())?);
+        times.push((landed == count).then(|| clock::since(posted))?);
     }
     times.sort_unstable();
     Some(times[times.len() / 2])

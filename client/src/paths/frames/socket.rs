@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use arc_swap::ArcSwapOption;
 use bytes::Bytes;
+use mneme_host::clock;
 use mneme_net::link::Answer;
 use mneme_net::local::{HeldLink, LocalLink};
 use mneme_net::{NetError, SingleFlight};
@@ -129,7 +130,7 @@ pub(crate) fn begin_session(to: &Arc<NodeLink>) {
 }
 
 async fn start(to: Arc<NodeLink>) -> Result<(), NodeFault> {
-    match SocketSession::open(&to, Instant::now() + CONNECT_TIMEOUT).await {
+    match SocketSession::open(&to, clock::now() + CONNECT_TIMEOUT).await {
         Ok(session) => {
             to.local.session.store(Some(Arc::new(session)));
             Ok(())

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 use futures::FutureExt;
+use mneme_host::clock;
 use mneme_net::tcp::{TcpConnection, TcpLink, TcpMode};
 use mneme_net::{Answer, NetError, SingleFlight};
 use mneme_proto::frame::FrameKind;
@@ -205,13 +206,13 @@ pub(super) async fn exchange(
             Err(why) => return Exchanged::NotSent(why),
         },
     };
-    let begun = Instant::now();
+    let begun = clock::now();
     let patience = TCP_HEDGED_AFTER.max(Duration::from_nanos(usual_ns) * TCP_HEDGED_TIMES_USUAL);
     let hedged_at = (begun + patience).min(halfway(by));
     let mut first = pin!(call(to, port, connection, &send, by).fuse());
     let lost = match timeout_at(hedged_at.into(), &mut first).await {
         Ok(Ok(answer)) => {
-            let took_ns = begun.elapsed().as_nanos() as u64;
+            let took_ns = clock::since(begun).as_nanos() as u64;
             to.tcp.answered(&send, took_ns, usual_ns);
             return sort(answer, send.want);
         }
@@ -288,7 +289,7 @@ async fn connect(
         return Ok(None);
     }
     let opening = background.spawn(open(to.clone(), port));
-    let until = halfway(by).min(Instant::now() + TCP_HEDGED_AFTER);
+    let until = halfway(by).min(clock::now() + TCP_HEDGED_AFTER);
     match timeout_at(until.into(), opening).await {
         Ok(Ok(Ok(opened))) => Ok(opened),
         _ => Ok(None),

@@ -4,9 +4,9 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Instant;
 
 use arc_swap::ArcSwapOption;
+use mneme_host::clock;
 use mneme_net::SingleFlight;
 use mneme_net::rdma::ReadPair;
 use mneme_proto::ids::{Epoch, ShardIndex};
@@ -157,7 +157,7 @@ impl NodeWindows {
                 generation: router.generation,
                 shards: shards.to_vec(),
             };
-            let answer = ask(&self.link, request, Instant::now() + RDMA_ATTACH_WITHIN).await;
+            let answer = ask(&self.link, request, clock::now() + RDMA_ATTACH_WITHIN).await;
             let Ok(RdmaResponse::Attached { shards, fault }) = answer else {
                 // The pull falls back to frames, and gets the error there.
                 tracing::debug!(node = %self.link.route.name, ?answer, "it gave no windows");

@@ -3,8 +3,9 @@
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
 
+use mneme_host::blocking::spawn_blocking;
+use mneme_host::clock;
 use mneme_memory::attached::{AttachError, AttachSpec, Attached};
 use mneme_proto::control::{AttachedShard, NodeResponse, PoolEntry};
 use mneme_proto::ids::{RegionId, ShardId, ShardIndex};
@@ -50,7 +51,7 @@ impl MappedTable {
                 is_partial = true;
                 continue;
             }
-            let session = match ReadSession::open(&node, Instant::now() + CONNECT_TIMEOUT).await {
+            let session = match ReadSession::open(&node, clock::now() + CONNECT_TIMEOUT).await {
                 Ok(session) => session,
                 Err(why) => {
                     tracing::debug!(node = %route.name, ?why, "its memory cannot be mapped");
@@ -133,7 +134,7 @@ impl MappedTable {
         (node, session, at): (&Arc<NodeLink>, &ReadSession, u32),
         shards: &[ShardIndex],
     ) -> Result<Vec<Fresh>, ControlFault> {
-        let by = Instant::now() + CONNECT_TIMEOUT;
+        let by = clock::now() + CONNECT_TIMEOUT;
         let (response, files) = session.attach(node, router, shards.to_vec(), by).await?;
         let NodeResponse::Attached { drained, shards } = response else {
             return Ok(Vec::new());
@@ -197,6 +198,6 @@ impl MappedTable {
         let (offer, device) = pools.find(|(offer, _)| offer.pool == pool)?;
         // Flushing gigabytes must not hold up the runtime's other calls.
         let map = move || Attached::on_device(&device, entry, &spec, offer.coherent);
-        tokio::task::spawn_blocking(map).await.ok()
+        spawn_blocking(map).await.ok()
     }
 }

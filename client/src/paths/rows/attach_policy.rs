@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use mneme_host::clock;
+
 use super::MappedTable;
 use crate::clock::{halfway, now_ns};
 use crate::limits::FLUSH_WAITED_BYTES;
@@ -140,7 +142,7 @@ impl MappedTable {
                 setup_ns: quic.setup_ns.min(socket.setup_ns),
             },
         ];
-        let left = by.saturating_duration_since(Instant::now());
+        let left = by.saturating_duration_since(clock::now());
         let mut chooser = self.chooser();
         let best = chooser.best(&ways, u64::MAX, now_ns());
         let chosen = chooser.choose(&ways, left.as_nanos() as u64, now_ns());

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use mneme_host::clock;
 use mneme_memory::device::SharedDevice;
 use mneme_memory::sysfs::{DaxDevice, Sysfs};
 use mneme_proto::ids::PoolId;
@@ -33,11 +34,11 @@ impl Devices {
             found
                 .as_ref()
                 .err()
-                .is_none_or(|at| at.elapsed() < DEVICE_SEARCHES_APART)
+                .is_none_or(|at| clock::since(*at) < DEVICE_SEARCHES_APART)
         });
         let found = known
             .entry(pool)
-            .or_insert_with(|| search(pool, paths).ok_or_else(Instant::now));
+            .or_insert_with(|| search(pool, paths).ok_or_else(clock::now));
         found.clone().ok()
     }
 

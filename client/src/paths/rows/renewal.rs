@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use mneme_host::clock;
 use mneme_proto::control::NodeResponse;
 use tokio::time::timeout_at;
 
@@ -23,20 +24,15 @@ impl MappedTable {
         drop(read); // holding it would keep drained regions in use
         for (node, session) in nodes {
             let ReadSession::Pool(pool) = &session else {
-                self.renew(
-                    &session,
-                    &node,
-                    rows,
-                    by.min(Instant::now() + RENEWAL_WITHIN),
-                )
-                .await;
+                self.renew(&session, &node, rows, by.min(clock::now() + RENEWAL_WITHIN))
+                    .await;
                 continue;
             };
             // A network round trip is too slow for a prefetch, so renew in the background. A pull
             // waits only if the lease has expired, and its deadline does not cancel the renewal.
             let renew = || {
                 let (table, session, node) = (self.clone(), session.clone(), node.clone());
-                let by = Instant::now() + POOL_RENEWAL_WITHIN;
+                let by = clock::now() + POOL_RENEWAL_WITHIN;
                 async move { table.renew(&session, &node, rows, by).await }
             };
             let lease = &pool.holder.lease;

@@ -8,6 +8,7 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
+use mneme_host::clock;
 use tokio::time::timeout;
 
 use super::joint::{JoinedPull, JointFrame, JointKeys, JointRows};
@@ -252,11 +253,11 @@ impl Drop for FrameSender {
 /// yielding, which lets other tasks read answers meanwhile.
 async fn sleep_precisely(at: Instant) {
     const TIMER_STEP: Duration = Duration::from_millis(2);
-    let left = at.saturating_duration_since(Instant::now());
+    let left = at.saturating_duration_since(clock::now());
     if left > TIMER_STEP {
         tokio::time::sleep(left - TIMER_STEP).await;
     }
-    while Instant::now() < at {
+    while clock::now() < at {
         tokio::task::yield_now().await;
     }
 }

@@ -3,15 +3,15 @@
 //! it.
 
 use std::sync::Arc;
-use std::time::SystemTime;
 
+use mneme_host::blocking::block_in_place;
+use mneme_host::clock;
 use mneme_net::limits::LINKS_TENDED_EVERY;
 use mneme_net::{Certificate, Guard};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::ids::Revision;
 use mneme_proto::revocation::{Revocation, Revocations};
 use tokio::sync::Mutex;
-use tokio::task::block_in_place;
 use tokio::time::sleep;
 
 use super::{CatalogueConnection, unexpected};
@@ -45,7 +45,7 @@ impl CatalogueConnection {
     /// Ends the sessions on the local socket whose certificates have expired or were revoked. The
     /// endpoint does the same for network links.
     fn end_sessions(&self) {
-        let now = SystemTime::now();
+        let now = clock::wall();
         self.sharing
             .end(|shown| shown.ends() <= now || self.revoked.holds(shown));
     }

@@ -1,8 +1,8 @@
 //! Sends the claims on tenants' byte quotas to the catalogue.
 
 use std::sync::Arc;
-use std::time::Instant;
 
+use mneme_host::clock;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::tenant::{Claim, TenantRequest};
@@ -29,10 +29,7 @@ impl CatalogueConnection {
             incarnation: self.registration.incarnation(),
             claim,
         });
-        match self
-            .ask_until(Instant::now() + CLAIM_DEADLINE, request)
-            .await
-        {
+        match self.ask_until(clock::now() + CLAIM_DEADLINE, request).await {
             Ok(CatalogueResponse::Claimed { spare_rows }) => Ok(spare_rows),
             Ok(other) => Err(unexpected(&other)),
             Err(refusal) => Err(refusal),

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
+use mneme_host::clock;
 use mneme_proto::health::{NodeHealth, Sickness};
 use mneme_proto::ids::NodeId;
 use mneme_proto::map::NodeEntry;
@@ -38,7 +39,7 @@ impl HealthBoard {
     /// Notes that a node has answered a probe.
     pub(crate) fn note_reached(&self, node: NodeId) {
         let mut board = self.lock();
-        board.reached.insert(node, Instant::now());
+        board.reached.insert(node, clock::now());
         if board.unreached.contains(&node) {
             // Primaries that are still cut off say so again.
             board.unreached.clear();
@@ -72,7 +73,7 @@ impl HealthBoard {
         let mut board = self.lock();
         board
             .reached
-            .retain(|_, at| at.elapsed() < PROBE_COUNTS_FOR);
+            .retain(|_, at| clock::since(*at) < PROBE_COUNTS_FOR);
         let problem = |(cause, what): (&&str, &String)| ((*cause).into(), what.clone());
         NodeHealth {
             disk,

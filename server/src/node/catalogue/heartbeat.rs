@@ -3,14 +3,15 @@
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard, PoisonError};
-use std::time::Instant;
 
+use mneme_host::blocking::block_in_place;
+use mneme_host::clock;
 use mneme_net::cluster_versions;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::heartbeat::{Roster, TableCount, Vitals};
 use mneme_proto::ids::Revision;
 use mneme_proto::refusal::Refusal;
-use tokio::task::{JoinSet, block_in_place};
+use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, timeout};
 
 use super::ownership::older_catalogue;
@@ -64,7 +65,7 @@ impl CatalogueConnection {
                 versions: cluster_versions(),
             },
         };
-        let deadline = Instant::now() + NODE_LEASE_HELD;
+        let deadline = clock::now() + NODE_LEASE_HELD;
         let health = self.health.report(self.engine.disk_fault().map(|f| f.0));
         let unreached = health.unreached.clone();
         let answer = self.follower.ask_with(beat, Some(health), deadline).await;

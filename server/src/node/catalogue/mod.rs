@@ -20,6 +20,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use mneme_host::clock;
 use mneme_net::Certificate;
 use mneme_net::catalogue::CatalogueError;
 use mneme_proto::codec::kind_of;
@@ -143,7 +144,7 @@ impl CatalogueConnection {
         &self,
         request: CatalogueRequest,
     ) -> Result<CatalogueResponse, Refusal> {
-        let deadline = Instant::now() + CATALOGUE_DEADLINE;
+        let deadline = clock::now() + CATALOGUE_DEADLINE;
         self.ask_until(deadline, request).await
     }
 

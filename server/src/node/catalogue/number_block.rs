@@ -29,7 +29,7 @@ impl NumberBlock {
     /// A random range that no catalogue gives out (I-6), for a process that serves without a
     /// catalogue.
     pub(crate) fn of_nobody() -> Self {
-        let next = Generation::SELF_DRAWN.0 | rand::random::<u64>() >> 2;
+        let next = Generation::SELF_DRAWN.0 | mneme_host::random::<u64>() >> 2;
         Self {
             next,
             end: u64::MAX,

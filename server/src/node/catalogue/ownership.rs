@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::time::Instant;
 
+use mneme_host::clock;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::ids::{ClusterId, Incarnation, NodeId, Revision, TableGeneration, TableId};
 use mneme_proto::recovery::NodeState;
@@ -162,7 +162,7 @@ impl Ownership {
             CatalogueRequest::NodeState { node },
             catalogue.position().is_some(),
         );
-        let deadline = Instant::now() + REGISTER_DEADLINE;
+        let deadline = clock::now() + REGISTER_DEADLINE;
         match catalogue.ask(request, deadline).await? {
             CatalogueResponse::NodeState(state) if !has_history && self.is_newer_than(&state) => {
                 catalogue.forget_history();

@@ -3,8 +3,9 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use mneme_host::clock;
 use mneme_memory::Pool;
 use mneme_memory::device::Owner;
 use mneme_net::catalogue::{CatalogueError, CatalogueLink};
@@ -265,7 +266,7 @@ pub(crate) async fn find_majority(
     catalogue: &CatalogueLink,
     within: Duration,
 ) -> Result<Option<FoundCatalogue>, NodeError> {
-    let by = Instant::now() + within;
+    let by = clock::now() + within;
     let found = async {
         let found = find_catalogue(catalogue, by).await?;
         // Any member answers `Hello`, but only a leader answers a watch.
@@ -285,7 +286,7 @@ pub(crate) async fn find_majority(
 pub(super) async fn wait_for_catalogue(
     catalogue: &CatalogueLink,
 ) -> Result<FoundCatalogue, NodeError> {
-    let finding = find_catalogue(catalogue, Instant::now() + REGISTER_DEADLINE);
+    let finding = find_catalogue(catalogue, clock::now() + REGISTER_DEADLINE);
     tokio::pin!(finding);
     if let Ok(found) = timeout(SILENCE_TOLD, &mut finding).await {
         return found;
@@ -304,7 +305,7 @@ async fn ask_to_register(
     let mut waits_until = None;
     let registered = loop {
         let register = CatalogueRequest::Register(registration.clone());
-        let deadline = Instant::now() + REGISTER_DEADLINE;
+        let deadline = clock::now() + REGISTER_DEADLINE;
         match catalogue.ask(register, deadline).await {
             Err(AskError::Catalogue(CatalogueError::Refused(
                 refusal @ Refusal::AwaitsRebuild { .. },
@@ -314,7 +315,7 @@ async fn ask_to_register(
             }
             Err(AskError::Catalogue(CatalogueError::Refused(
                 refusal @ Refusal::NodeRuns { .. },
-            ))) if Instant::now() < *waits_until.get_or_insert(Instant::now() + REPLACE_WAIT) => {
+            ))) if clock::now() < *waits_until.get_or_insert(clock::now() + REPLACE_WAIT) => {
                 tracing::debug!(%refusal, "not registered yet");
                 sleep(HEARTBEAT_INTERVAL).await;
             }

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use mneme_host::clock;
 use mneme_net::catalogue::{CatalogueError, CatalogueLink};
 use mneme_proto::codec;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
@@ -105,7 +106,7 @@ impl RememberedTables {
                 tables: tables.cloned().unwrap_or_default(),
                 ..self.head.clone()
             };
-            let by = Instant::now() + CATALOGUE_DEADLINE;
+            let by = clock::now() + CATALOGUE_DEADLINE;
             let request = match self.lineage.clone() {
                 none if none.leaders.is_empty() => CatalogueRequest::Remember(records),
                 lineage => CatalogueRequest::RememberWithLineage(Box::new((records, lineage))),

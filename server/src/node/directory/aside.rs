@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use mneme_host::disk;
 use mneme_proto::ids::TableId;
 
 use super::files::{entries, make_dir, remove_dir, sync_dir};
@@ -68,7 +69,7 @@ impl DataDir {
                 _ if ["aside", "lock", "lost+found"].contains(&name.as_str()) => continue,
                 true => Ok(self.copy_folder(&from, &file)?),
                 false if is_log && !name.ends_with(".checkpoint") => {
-                    fs::copy(&from, &file).and_then(|_| File::open(&file)?.sync_all())
+                    fs::copy(&from, &file).and_then(|_| disk::sync_all(&File::open(&file)?))
                 }
                 false => fs::hard_link(&from, &file),
             };

@@ -5,6 +5,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use mneme_host::disk;
 use mneme_net::private;
 
 use super::DataError;
@@ -37,7 +38,7 @@ pub(super) fn replace(
     let temporary = path.with_extension(TEMPORARY);
     let written = private::create(&temporary).and_then(|mut file| {
         write(&mut file)?;
-        file.sync_all()
+        disk::sync_all(&file)
     });
     if let Err(e) = written {
         // Report the write's error. The next write overwrites a leftover file.
@@ -72,7 +73,5 @@ pub(super) fn remove_dir(dir: &Path) -> Result<(), DataError> {
 
 /// Makes the names in a directory durable.
 pub(super) fn sync_dir(dir: &Path) -> Result<(), DataError> {
-    File::open(dir)
-        .and_then(|d| d.sync_all())
-        .map_err(|e| DataError::file(dir, e))
+    disk::sync_folder(dir).map_err(|e| DataError::file(dir, e))
 }

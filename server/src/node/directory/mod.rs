@@ -34,9 +34,10 @@ mod tables;
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::io;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use mneme_host::disk;
 use mneme_net::private;
 use mneme_proto::heartbeat::Roster;
 use mneme_proto::ids::{ClusterId, LogIndex, ShardIndex, TableGeneration, TableId};
@@ -206,7 +207,7 @@ impl DataDir {
         if let Some(id) = read_record(&path)? {
             return Ok(id);
         }
-        let id = rand::random();
+        let id = mneme_host::random();
         write_record(&path, &id).map(|()| id)
     }
 
@@ -258,7 +259,8 @@ impl DataDir {
 
     /// Writes a byte durably, to see whether the disk works. Nothing reads the file's contents.
     pub(crate) fn probe(&self) -> io::Result<()> {
-        let write = |file: &File| file.write_all_at(b"\n", 0).and_then(|()| file.sync_data());
+        let write =
+            |file: &File| disk::write_at(file, 0, &[b"\n"]).and_then(|()| disk::sync_data(file));
         self.lock.as_ref().map_or(Ok(()), write)
     }
 

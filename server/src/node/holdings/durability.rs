@@ -1,10 +1,10 @@
 //! What must be on disk before a request is answered: the mark of a shard's first push, and the
 //! first checkpoints of a table that was set to durability `disk`.
 
+use mneme_host::blocking::block_in_place;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
-use tokio::task::block_in_place;
 use tokio::time::timeout;
 
 use super::Holdings;

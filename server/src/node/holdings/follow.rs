@@ -7,12 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
 
+use mneme_host::blocking::block_in_place;
 use mneme_proto::ids::{NodeId, Revision, ShardIndex, TableGeneration};
 use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::records::TableRecord;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, TierChoice};
-use tokio::task::{block_in_place, yield_now};
+use tokio::task::yield_now;
 use tokio::time::sleep;
 
 use super::Holdings;

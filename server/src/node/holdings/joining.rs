@@ -7,11 +7,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mneme_host::blocking::block_in_place;
 use mneme_proto::ids::{Epoch, ShardIndex};
 use mneme_proto::moves::{FinishedMove, MoveEnd};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
-use tokio::task::block_in_place;
 
 use super::Holdings;
 use crate::log::Primary;

@@ -21,13 +21,13 @@ mod unexplained;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
+use mneme_host::blocking::block_in_place;
 use mneme_net::Endpoint;
 use mneme_proto::ids::{Revision, TableId};
 use mneme_proto::map::NodeEntry;
 use mneme_proto::schema::Durability;
 use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, watch};
-use tokio::task::block_in_place;
 
 use super::catalogue::CatalogueConnection;
 use super::replication::Replication;

@@ -13,6 +13,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Instant;
 
 use bytes::Bytes;
+use mneme_host::blocking::block_in_place;
+use mneme_host::clock;
 use mneme_memory::{FileImage, SealedShard};
 use mneme_proto::codec;
 use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration, TableId};
@@ -21,7 +23,6 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::table_options::ReplacedShard;
 use rustc_hash::FxHashMap;
 use rustix::io::Errno;
-use tokio::task::block_in_place;
 use tokio::time::timeout;
 
 use super::Holdings;
@@ -103,14 +104,14 @@ impl Offers {
     fn get(&self, key: &OfferKey) -> Option<Offer> {
         let mut offers = self.lock();
         let (used, offer) = offers.get_mut(key)?;
-        *used = Instant::now();
+        *used = clock::now();
         let is_whole = offer.iter().all(|(_, origin)| origin.is_there());
         is_whole.then(|| Arc::clone(offer))
     }
 
     pub(crate) fn forget_idle(&self) {
         self.lock()
-            .retain(|_, (used, _)| used.elapsed() < OFFER_IDLE);
+            .retain(|_, (used, _)| clock::since(*used) < OFFER_IDLE);
     }
 }
 
@@ -138,7 +139,7 @@ impl Holdings {
                 block_in_place(|| origin.read(offset, pacer.piece_bytes()))
             })?
             .ok_or(Refusal::NotServed { shard })?;
-        let pause_us = pacer.send(bytes.len(), Instant::now()).as_micros() as u64;
+        let pause_us = pacer.send(bytes.len(), clock::now()).as_micros() as u64;
         Ok(vec![
             Bytes::copy_from_slice(&pause_us.to_le_bytes()),
             bytes.into(),
@@ -197,7 +198,7 @@ impl Holdings {
                 .map(|(file, origin)| Ok((*file, origin.bytes()?)));
             list.files = lengths.collect::<Result<_, Refusal>>()?;
             let mut offers = self.offers.lock();
-            offers.insert(key.clone(), (Instant::now(), offer));
+            offers.insert(key.clone(), (clock::now(), offer));
             Ok(list)
         })
     }

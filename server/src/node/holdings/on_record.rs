@@ -3,8 +3,9 @@
 
 use std::sync::Arc;
 
+use mneme_host::blocking::block_in_place;
 use mneme_proto::ids::TableId;
-use tokio::task::{block_in_place, yield_now};
+use tokio::task::yield_now;
 
 use super::Holdings;
 use crate::node::catalogue::NumberBlock;

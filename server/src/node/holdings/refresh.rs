@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Instant;
 
+use mneme_host::clock;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
@@ -28,7 +29,7 @@ pub(super) struct Lookups(Mutex<FxHashMap<TableId, LookupCell>>);
 
 impl Lookup {
     fn is_recent(&self) -> bool {
-        self.begun.elapsed() < REFRESH_INTERVAL
+        clock::since(self.begun) < REFRESH_INTERVAL
     }
 }
 
@@ -102,7 +103,7 @@ impl Holdings {
     /// [`Refusal::UnknownTable`], or the catalogue does not answer.
     pub(crate) async fn refresh(&self, table: TableId) -> Result<Arc<Table>, Refusal> {
         self.recovering.wait_for(table).await;
-        let asked = Instant::now();
+        let asked = clock::now();
         let cell = self.lookups.at(table);
         let mut look = cell.lock().await;
         if let Some(look) = &*look {
@@ -114,7 +115,7 @@ impl Holdings {
             let due = look.begun + REFRESH_INTERVAL;
             tokio::time::sleep_until(due.into()).await;
         }
-        let begun = Instant::now();
+        let begun = clock::now();
         let found = self.fetch(table).await;
         *look = Some(Lookup {
             begun,

@@ -6,8 +6,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
 
+use mneme_host::blocking::block_in_place;
+use mneme_host::clock;
 use mneme_memory::plan::mutable_stride;
 use mneme_memory::{MutableWriter, Pool};
 use mneme_proto::ids::{Generation, ShardIndex, TableGeneration, TableId};
@@ -15,7 +16,6 @@ use mneme_proto::map::TierChoice;
 use mneme_proto::moves::is_outdated;
 use mneme_proto::readable::bytes;
 use mneme_proto::refusal::Refusal;
-use tokio::task::block_in_place;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use super::Holdings;
@@ -157,7 +157,7 @@ impl Holdings {
             if !self.is_still_wanted(table, index, shard) {
                 return Ok(());
             }
-            let (began, piece_bytes) = (Instant::now(), pacer.piece_bytes());
+            let (began, piece_bytes) = (clock::now(), pacer.piece_bytes());
             cursor = block_in_place(|| {
                 shard
                     .core()
@@ -247,7 +247,7 @@ impl Holdings {
         table: &Table,
         (generation, index, digest): (TableGeneration, ShardIndex, u64),
     ) -> Result<(), Refusal> {
-        let (cell, began) = (self.table_cell(table.id), Instant::now());
+        let (cell, began) = (self.table_cell(table.id), clock::now());
         let (mut numbers, pools) = (
             self.catalogue.numbers(1).await?,
             cell.lock().await.pools.clone(),

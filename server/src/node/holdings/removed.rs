@@ -4,11 +4,11 @@
 
 use std::sync::Arc;
 
+use mneme_host::blocking::block_in_place;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::moves::RemovedRows;
 use mneme_proto::refusal::Refusal;
-use tokio::task::block_in_place;
 
 use super::Holdings;
 use crate::log::Log;

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use mneme_host::blocking::block_in_place;
 use mneme_memory::StringIds;
 use mneme_memory::plan::mutable_stride;
 use mneme_proto::control::NodeResponse;
@@ -12,7 +13,6 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
 use mneme_proto::string_ids::KeyType;
 use mneme_proto::table_options::ReplacedShard;
-use tokio::task::block_in_place;
 
 use super::Holdings;
 use crate::limits::DISK_RESERVE_BYTES;

@@ -10,9 +10,12 @@ use std::fmt;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
+use mneme_host::blocking::block_in_place;
+use mneme_host::clock;
+use mneme_host::disk;
 use mneme_memory::SealedShard;
 use mneme_net::private;
 use mneme_proto::codec;
@@ -20,7 +23,6 @@ use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration, TableId};
 use mneme_proto::moves::MoveEnd;
 use mneme_proto::refusal::Refusal;
 use rkyv::{Archive, Deserialize, Serialize};
-use tokio::task::block_in_place;
 use tokio::time::{sleep, sleep_until};
 
 use super::Holdings;
@@ -98,7 +100,7 @@ pub(crate) struct Temporary(pub(crate) PathBuf);
 
 impl Temporary {
     pub(crate) fn in_folder(folder: &Path) -> Self {
-        Self(folder.join(format!("{:016x}", rand::random::<u64>())))
+        Self(folder.join(format!("{:016x}", mneme_host::random::<u64>())))
     }
 }
 
@@ -335,7 +337,7 @@ impl Holdings {
         let mut written = block_in_place(|| private::create(path)).map_err(failed)?;
         let mut offset = 0;
         while offset < bytes && bytes != MISSING_BYTES {
-            let (read, asked) = (Some((file, offset)), Instant::now());
+            let (read, asked) = (Some((file, offset)), clock::now());
             let request = FileRequest { shard, epoch, read };
             let answer = self.ask_source(table, source, &request).await?;
             let piece = answer.split_first_chunk();
@@ -349,7 +351,7 @@ impl Holdings {
             let pause = own.max(Duration::from_micros(u64::from_le_bytes(*pause_us)));
             sleep_until((asked + pause.min(RETRY_PAUSE[1])).into()).await;
         }
-        block_in_place(|| written.sync_all()).map_err(failed)
+        block_in_place(|| disk::sync_all(&written)).map_err(failed)
     }
 
     /// Checks that the disk has room for a file of `bytes`.

@@ -4,6 +4,7 @@
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use mneme_host::blocking::block_in_place;
 use mneme_memory::SealedBuilder;
 use mneme_memory::StringIds;
 use mneme_net::Principal;
@@ -11,7 +12,6 @@ use mneme_proto::control::NodeResponse;
 use mneme_proto::frame::{FrameError, LoadView};
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
-use tokio::task::block_in_place;
 
 use super::{Loads, seal_refused};
 use crate::engine::load_of;

@@ -6,12 +6,12 @@
 
 use std::sync::Arc;
 
+use mneme_host::blocking::block_in_place;
 use mneme_memory::SealedBuilder;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::{TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::string_ids::IdList;
-use tokio::task::block_in_place;
 use tokio::time::timeout;
 
 use super::{Loads, seal_refused};

@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use mneme_host::blocking::block_in_place;
 use mneme_memory::SealedShard;
 use mneme_proto::control::{NodeResponse, SealedReplica, ShardReport, ShardStatus};
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
-use tokio::task::block_in_place;
 
 use super::Loads;
 use super::seal::set_sealed;

@@ -7,12 +7,13 @@ mod salvage;
 
 use std::sync::Arc;
 
+use mneme_host::blocking::block_in_place;
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
 use tokio::sync::Mutex;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
-use tokio::task::{JoinSet, block_in_place};
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::holdings::Holdings;

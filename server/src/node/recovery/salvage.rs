@@ -6,11 +6,11 @@
 
 use std::sync::Arc;
 
+use mneme_host::blocking::block_in_place;
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::recovery::{CopyPosition, LogPosition, Salvaged};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
-use tokio::task::block_in_place;
 use tokio::time::sleep;
 
 use super::Recovery;

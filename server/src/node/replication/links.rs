@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use bytes::Bytes;
+use mneme_host::clock;
 use mneme_net::background::boxed;
 use mneme_net::tcp::{TcpConnection, TcpLink};
 use mneme_net::{Answer, Endpoint, HostPort, Link, NetError, Principal, Role};
@@ -47,12 +48,12 @@ impl PeerLink {
 
     fn pause(&self, error: &NetError) {
         tracing::debug!(peer = %self.tcp.quic().peer(), %error, "replication goes on by quic");
-        *self.paused_until() = Instant::now() + BACKUP_TCP_PAUSE;
+        *self.paused_until() = clock::now() + BACKUP_TCP_PAUSE;
     }
 
     /// Reserves an idle TCP connection. If there is none, one is opened for later calls.
     fn connection(self: &Arc<Self>) -> Option<TcpConnection> {
-        if Instant::now() < *self.paused_until() {
+        if clock::now() < *self.paused_until() {
             return None;
         }
         let idle = self.tcp.idle();
@@ -61,7 +62,7 @@ impl PeerLink {
         {
             let link = Arc::clone(self);
             tokio::spawn(boxed(async move {
-                if let Err(error) = link.tcp.connect(Instant::now() + BACKUP_DIAL).await {
+                if let Err(error) = link.tcp.connect(clock::now() + BACKUP_DIAL).await {
                     link.pause(&error);
                 }
                 drop(opening);
@@ -83,7 +84,7 @@ impl Links {
     /// Why there is none, or the node's refusal.
     pub(super) async fn call(&self, peer: &Peer, body: Vec<Bytes>) -> Result<Bytes, String> {
         let link = self.link(peer).await?;
-        let deadline = Instant::now() + COMMIT_WAIT;
+        let deadline = clock::now() + COMMIT_WAIT;
         let call = link.tcp.quic().call(FrameKind::Member, 0, body, deadline);
         body_of(call.await.map_err(|error| error.to_string())?)
     }
@@ -93,7 +94,7 @@ impl Links {
     pub(super) async fn call_by_tcp(&self, peer: &Peer, body: Vec<Bytes>) -> Result<Bytes, String> {
         let link = self.link(peer).await?;
         if let Some(connection) = link.connection() {
-            let deadline = Instant::now() + BACKUP_TCP_WAIT;
+            let deadline = clock::now() + BACKUP_TCP_WAIT;
             let call = connection.call(FrameKind::Member, 0, body.clone(), deadline);
             match call.await {
                 Ok(answer) => return body_of(answer),
@@ -112,7 +113,7 @@ impl Links {
         let is_usable = |last: &&Dialled| {
             let is_fresh = match &last.link {
                 Ok(link) => !link.tcp.quic().is_closed(),
-                Err(_) => last.ended.elapsed() < RETRY_PAUSE[0],
+                Err(_) => clock::since(last.ended) < RETRY_PAUSE[0],
             };
             is_fresh && last.incarnation >= peer.incarnation
         };
@@ -122,13 +123,13 @@ impl Links {
         let link = self.dial(peer).await.map(|quic| {
             Arc::new(PeerLink {
                 tcp: TcpLink::beside(&self.dialer, &quic),
-                paused_until: Mutex::new(Instant::now()),
+                paused_until: Mutex::new(clock::now()),
                 opening: Arc::default(),
             })
         });
         *last = Some(Dialled {
             incarnation: peer.incarnation,
-            ended: Instant::now(),
+            ended: clock::now(),
             link: link.clone(),
         });
         link
@@ -141,7 +142,7 @@ impl Links {
             role: Role::Node,
             name: peer.name.clone(),
         };
-        let deadline = Instant::now() + BACKUP_DIAL;
+        let deadline = clock::now() + BACKUP_DIAL;
         let dialled = self.dialer.connect_host(&target, &expected, deadline);
         dialled.await.map_err(|error| error.to_string())
     }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use mneme_host::clock;
 use mneme_proto::ids::{Epoch, ShardIndex, TableId};
 use mneme_proto::moves::FinishedMove;
 use tokio::time::sleep;
@@ -29,7 +30,7 @@ pub(super) async fn run(shared: Arc<Shared>, table: TableId) {
             let last = told
                 .get(&end.shard)
                 .filter(|(epoch, _)| *epoch == end.epoch);
-            last.is_none_or(|(_, at)| at.elapsed() >= RETRY_PAUSE[1])
+            last.is_none_or(|(_, at)| clock::since(*at) >= RETRY_PAUSE[1])
         });
         if ended.is_empty() {
             continue;
@@ -37,7 +38,7 @@ pub(super) async fn run(shared: Arc<Shared>, table: TableId) {
         let sent = Vec::from_iter(
             ended
                 .iter()
-                .map(|end| (end.shard, (end.epoch, Instant::now()))),
+                .map(|end| (end.shard, (end.epoch, clock::now()))),
         );
         match shared.catalogue.finish_moves(table, ended).await {
             Ok(()) => told.extend(sent),

@@ -3,9 +3,10 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
+use mneme_host::clock;
 use mneme_proto::codec;
 use mneme_proto::control::CopyRemoval;
 use mneme_proto::ids::{NodeId, ShardIndex, TableId};
@@ -110,9 +111,9 @@ impl Sender {
     async fn send(&self) {
         let (mut first, mut with_news, mut pause) = (0, false, RETRY_PAUSE[0]);
         // Joiners get their next rows, or are asked how far they are, from this time on.
-        let mut copy_at = Instant::now();
+        let mut copy_at = clock::now();
         loop {
-            let (began, pacer) = (Instant::now(), &self.shared.engine.pacer);
+            let (began, pacer) = (clock::now(), &self.shared.engine.pacer);
             let piece_bytes = (began >= copy_at).then(|| pacer.piece_bytes());
             let message = self.next_message(first, std::mem::take(&mut with_news), piece_bytes);
             // The next message begins where this one was full, so that no shard starves.
@@ -138,8 +139,8 @@ impl Sender {
             self.is_sending.store(false, Ordering::Relaxed);
             if piece_bytes.is_some() {
                 copy_at = match (confirmed, message.copied_bytes) {
-                    (None, _) => Instant::now() + RETRY_PAUSE[0],
-                    (Some(_), 0) => Instant::now() + MOVE_LOOK_INTERVAL,
+                    (None, _) => clock::now() + RETRY_PAUSE[0],
+                    (Some(_), 0) => clock::now() + MOVE_LOOK_INTERVAL,
                     (Some(asked), _) => began + own_pause.max(asked),
                 };
             }

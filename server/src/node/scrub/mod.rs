@@ -12,13 +12,15 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::Duration;
 
+use mneme_host::blocking::{self, block_in_place};
+use mneme_host::clock;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::scrub::ScrubReport;
-use tokio::task::{JoinSet, block_in_place};
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::Node;
@@ -131,9 +133,9 @@ impl Scrubber {
         if let Err(refusal) = self.holdings.refresh(id).await {
             table().ok_or(refusal)?;
         }
-        let began = Instant::now();
+        let began = clock::now();
         while table().is_some_and(|table| table.awaited_copies() > 0)
-            && began.elapsed() < SCRUB_REPAIR_WAIT
+            && clock::since(began) < SCRUB_REPAIR_WAIT
         {
             sleep(RETRY_PAUSE[0]).await;
         }
@@ -165,7 +167,7 @@ impl Scrubber {
             let found = found.filter(std::fs::Metadata::is_file);
             let age = found
                 .as_ref()
-                .and_then(|f| f.modified().ok()?.elapsed().ok());
+                .and_then(|f| clock::wall().duration_since(f.modified().ok()?).ok());
             if age.is_some_and(|age| age < pass.interval) && !known.contains(&file.path) {
                 continue;
             }
@@ -178,8 +180,7 @@ impl Scrubber {
                 Ok(()) => {
                     self.note(table, &file.path, false);
                     // If this fails, the file is only checked again too early.
-                    let _ =
-                        block_in_place(|| File::open(&file.path)?.set_modified(SystemTime::now()));
+                    let _ = block_in_place(|| File::open(&file.path)?.set_modified(clock::wall()));
                 }
                 // The node itself may have removed the file meanwhile.
                 Err(_) if !self.files_of(table).await.contains(file) => {}
@@ -238,7 +239,7 @@ impl Scrubber {
     fn pace(&self, bytes: u64, pass: Pass) -> Result<(), LogError> {
         self.steps.fetch_add(1, Ordering::Relaxed);
         let seconds = bytes as f64 / pass.bytes_per_s as f64;
-        std::thread::sleep(Duration::from_secs_f64(seconds));
+        blocking::sleep(Duration::from_secs_f64(seconds));
         self.holdings.storage.log.check_open()
     }
 

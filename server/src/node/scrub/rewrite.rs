@@ -7,10 +7,11 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::sync::Arc;
 
+use mneme_host::blocking::block_in_place;
+use mneme_host::disk;
 use mneme_memory::{FileImage, SealedShard};
 use mneme_net::private;
 use mneme_proto::ids::TableId;
-use tokio::task::block_in_place;
 
 use super::files::{Kind, OwnFile};
 use super::{Pass, Scrubber};
@@ -91,13 +92,13 @@ impl Scrubber {
             file.write_all(piece)?;
             offset += piece.len() as u64;
             if offset - synced >= SCRUB_SYNC_BYTES {
-                file.sync_data()?;
+                disk::sync_data(&file)?;
                 synced = offset;
             }
             self.pace(piece.len() as u64, pass)
                 .map_err(io::Error::other)?;
         }
-        file.sync_all()
+        disk::sync_all(&file)
     }
 
     /// Replaces a file by that of another copy, and loads it if it is a version that is not in

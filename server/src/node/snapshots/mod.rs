@@ -8,6 +8,7 @@ mod writer;
 
 use std::sync::{Arc, Mutex};
 
+use mneme_host::blocking::{NiceThreads, block_in_place, spawn_blocking};
 use mneme_net::{Certificate, Role};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::grant::Level;
@@ -19,16 +20,15 @@ use mneme_proto::snapshot::{
 use mneme_snapshot::{Manifest, Store};
 use rustc_hash::FxHashMap;
 use tokio::sync::Semaphore;
-use tokio::task::{block_in_place, spawn_blocking};
 
 use super::catalogue::unexpected;
 use super::error::internal;
 use super::holdings::Holdings;
 use crate::contention::lock;
-use crate::limits::{LANES_WORKING_MAX, REPOSITORY_READERS_MAX};
+use crate::limits::{LANE_NICENESS, LANES_WORKING_MAX, REPOSITORY_READERS_MAX};
 use memory::Memory;
 use restore::Restore;
-use writer::{Threads, Writer};
+use writer::Writer;
 
 /// Answers the requests about snapshots and repositories.
 pub(crate) struct Snapshots {
@@ -46,7 +46,8 @@ struct Opened {
     store: Store,
     /// Permits to write a piece of a lane.
     turns: Semaphore,
-    threads: Threads,
+    /// The threads of its writers. They have a low priority, so that pulls come first.
+    threads: NiceThreads,
 }
 
 impl Snapshots {
@@ -259,7 +260,7 @@ impl Snapshots {
             url: url.to_owned(),
             store: block_in_place(|| Store::repository(name, url, buffers, is_server_known))?,
             turns: Semaphore::new(LANES_WORKING_MAX),
-            threads: Threads::start().map_err(internal)?,
+            threads: NiceThreads::start("mneme-snapshot", LANE_NICENESS).map_err(internal)?,
         }))
     }
 }

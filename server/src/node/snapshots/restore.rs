@@ -4,6 +4,7 @@
 use std::cell::RefCell;
 use std::sync::Arc;
 
+use mneme_host::blocking::block_on;
 use mneme_proto::frame::{Assigned, LoadHeader, PushHeader, PushMode, PushPart, PushView};
 use mneme_proto::ids::{Epoch, SessionId, ShardIndex, TableGeneration};
 use mneme_proto::mix64::shard_of_key;
@@ -12,7 +13,6 @@ use mneme_proto::retention::AgeClock;
 use mneme_proto::snapshot::{RowShape, SnapshotResponse, StoredFile, StoredShard};
 use mneme_proto::string_ids;
 use mneme_snapshot::{Files, Index, Row, Store, read_rows, runs};
-use tokio::runtime::Handle;
 use zerocopy::IntoBytes;
 
 use crate::engine::{Engine, Scratch};
@@ -32,7 +32,6 @@ pub(super) struct Restore {
     targets: Vec<Target>,
     /// The clock of the snapshot's shard, if its rows have their usage.
     clock: Option<AgeClock>,
-    runtime: Handle,
 }
 
 struct Target {
@@ -108,7 +107,6 @@ impl Restore {
             generation,
             targets,
             clock: None,
-            runtime: Handle::current(),
         })
     }
 
@@ -210,7 +208,7 @@ impl Restore {
         });
         let view = PushView::parse(&body).map_err(internal)?;
         let assigning = self.engine.assign(&self.table, &view, scratch);
-        self.runtime.block_on(assigning)
+        block_on(assigning)
     }
 
     /// Puts rows into the load. `local` is the number of the first in its shard, if that is dense.
@@ -233,7 +231,7 @@ impl Restore {
                 body.extend_from_slice(&row.record[..row_bytes]);
             },
         );
-        self.runtime.block_on(self.loads.load_rows(body.into()))
+        block_on(self.loads.load_rows(body.into()))
     }
 }
 

@@ -3,25 +3,19 @@
 //! It blocks a thread only during its turns. The allocator keeps megabytes for each thread, so a
 //! thread for each lane would break the bounds of memory.
 
-use std::io;
 use std::sync::Arc;
 
+use mneme_host::blocking::{block_in_place, block_on};
 use mneme_proto::ids::ShardIndex;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{FileId, StoredShard, Written};
 use mneme_snapshot::LaneWriter;
-use rustix::process::{getpriority_process, setpriority_process};
-use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::task::block_in_place;
 
 use super::Opened;
 use super::memory::{Granted, Lack, Memory};
 use crate::engine::Engine;
-use crate::limits::{LANE_MEMORY_PAUSE, LANE_NICENESS};
+use crate::limits::LANE_MEMORY_PAUSE;
 use crate::snapshots::Lane;
-
-/// The threads of a repository's writers. They have a low priority, so that pulls come first.
-pub(super) struct Threads(Option<Runtime>);
 
 pub(super) struct Writer {
     pub(super) engine: Arc<Engine>,
@@ -30,36 +24,13 @@ pub(super) struct Writer {
     pub(super) lane: Arc<Lane>,
 }
 
-impl Threads {
-    pub(super) fn start() -> io::Result<Self> {
-        let niceness = getpriority_process(None).unwrap_or(0) + LANE_NICENESS;
-        let runtime = Builder::new_multi_thread()
-            .worker_threads(1)
-            .thread_name("mneme-snapshot")
-            // On Linux this changes the calling thread only.
-            .on_thread_start(move || _ = setpriority_process(None, niceness))
-            .enable_time()
-            .build()?;
-        Ok(Self(Some(runtime)))
-    }
-}
-
-impl Drop for Threads {
-    fn drop(&mut self) {
-        // It is dropped within a runtime, where waiting for another one is not allowed.
-        self.0
-            .take()
-            .into_iter()
-            .for_each(Runtime::shutdown_background);
-    }
-}
-
 impl Writer {
     /// Starts the task, unless a repeated request has started it.
     pub(super) fn start(self, file: FileId, bases: Vec<StoredShard>) {
         let repository = Arc::clone(&self.repository);
-        if let (true, Some(runtime)) = (self.lane.start_writing(), &repository.threads.0) {
-            runtime.spawn(async move { self.lane.finish(self.write(file, bases).await) });
+        if self.lane.start_writing() {
+            let write = async move { self.lane.finish(self.write(file, bases).await) };
+            repository.threads.spawn(write);
         }
     }
 
@@ -134,7 +105,7 @@ impl Writer {
         let between = |to: &mut LaneWriter<'_>| {
             while self.step(to, false)? {}
             drop(turn.take());
-            turn = Handle::current().block_on(turns.acquire()).ok();
+            turn = block_on(turns.acquire()).ok();
             Ok(())
         };
         block_in_place(|| to.read_base(shard, between))

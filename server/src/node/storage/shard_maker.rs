@@ -95,7 +95,7 @@ impl ShardMaker<'_> {
             },
             row_bytes: rules.row_bytes as u32,
             state_bytes: rules.state_bytes as u32,
-            seed: rand::random(),
+            seed: mneme_host::random(),
             planes: PlaneLayout::of_schema(&self.spec.schema),
         };
         let mut words = Vec::new();
@@ -125,7 +125,7 @@ impl ShardMaker<'_> {
             row_bytes: self.rules.row_bytes as u32,
             rows,
             keyed: self.rules.dense.is_none(),
-            seed: rand::random(),
+            seed: mneme_host::random(),
             planes: PlaneLayout::of_schema(&self.spec.schema),
         }
     }
@@ -221,7 +221,7 @@ impl ShardMaker<'_> {
             shard: self.rules.shard_id(shard.0),
             region,
             generation,
-            seed: rand::random(),
+            seed: mneme_host::random(),
         }
     }
 

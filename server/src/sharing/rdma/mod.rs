@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use mneme_host::blocking::{block_in_place, spawn_blocking};
 use mneme_memory::exposed::ExposedSlab;
 use mneme_net::rdma::{Device, Devices, FramePort, Rdma, RdmaError, ReadTargets};
 use mneme_net::{Certificate, FairSemaphore, Principal};
@@ -26,7 +27,6 @@ use mneme_proto::rdma::{RdmaResponse, ShardWindows};
 use mneme_proto::refusal::Refusal;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::task::{block_in_place, spawn_blocking};
 
 use crate::clock::{Lease, now_ms};
 use crate::limits::{

@@ -79,7 +79,7 @@ impl RdmaSharing {
             Ok(made) => made,
             Err(why) => return unavailable(self.failed(&why)),
         };
-        let (session, pairs) = (rand::random(), wanted.pairs);
+        let (session, pairs) = (mneme_host::random(), wanted.pairs);
         let response = match &made.pairs {
             Pairs::Test { window, .. } => RdmaResponse::Testing {
                 session,

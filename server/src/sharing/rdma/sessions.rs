@@ -1,9 +1,10 @@
 //! RDMA sessions: who owns which queue pairs, and when they expire. There is no clock and no I/O;
 //! ended sessions are returned to the caller, which destroys them.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use mneme_host::random::HashMap;
 use mneme_net::rdma::{Device, FramePair, Pair, ReadTarget};
 use mneme_net::{Certificate, FairPermit, Principal};
 use mneme_proto::ids::TableId;

@@ -1,0 +1,121 @@
+//! Threads, and work that may block one. `simulated::blocking` has the same items.
+
+use std::io;
+use std::num::NonZero;
+use std::sync::{Condvar, Mutex, PoisonError};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use rustix::process::{getpriority_process, setpriority_process};
+use tokio::runtime::{Builder, Handle, Runtime};
+
+/// Does blocking work in a task of a multi-threaded runtime, whose other tasks go on meanwhile.
+#[inline]
+pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
+    tokio::task::block_in_place(work)
+}
+
+/// Does blocking work on a thread of the current runtime's pool.
+#[inline]
+pub fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> tokio::task::JoinHandle<T> {
+    tokio::task::spawn_blocking(work)
+}
+
+/// Waits for a future from within blocking work.
+#[inline]
+pub fn block_on<F: Future>(future: F) -> F::Output {
+    Handle::current().block_on(future)
+}
+
+/// Pauses blocking work.
+pub fn sleep(time: Duration) {
+    thread::sleep(time);
+}
+
+/// The number of threads that this process can run at once, by its affinity and its cgroup's quota.
+#[must_use]
+pub fn cores() -> usize {
+    thread::available_parallelism().map_or(1, NonZero::get)
+}
+
+/// A named thread.
+#[derive(Debug)]
+pub struct Thread(JoinHandle<()>);
+
+impl Thread {
+    /// Starts a thread.
+    ///
+    /// # Errors
+    /// The system refuses another.
+    pub fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<Self> {
+        let builder = thread::Builder::new().name(name.into());
+        builder.spawn(work).map(Self)
+    }
+
+    /// Waits until the thread has ended.
+    pub fn join(self) {
+        // A panic there has been printed already.
+        let _ = self.0.join();
+    }
+}
+
+/// Wakes one thread; a ring before it sleeps is not lost.
+#[derive(Debug, Default)]
+pub struct Wakeup(Mutex<bool>, Condvar);
+
+impl Wakeup {
+    /// Ends the thread's wait, or its next one.
+    pub fn ring(&self) {
+        let rung = self.0.lock();
+        if !std::mem::replace(&mut *rung.unwrap_or_else(PoisonError::into_inner), true) {
+            self.1.notify_one();
+        }
+    }
+
+    /// Waits for a ring, for `most` at most.
+    pub fn wait(&self, most: Duration) {
+        let rung = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let woken = self.1.wait_timeout_while(rung, most, |rung| !*rung);
+        *woken.unwrap_or_else(PoisonError::into_inner).0 = false;
+    }
+}
+
+/// Threads of a low priority, for tasks that call [`block_in_place`]. Dropping it ends the tasks.
+#[derive(Debug)]
+pub struct NiceThreads(Option<Runtime>);
+
+impl NiceThreads {
+    /// Starts one thread that is nicer than this one by `niceness`. More start as tasks block.
+    ///
+    /// # Errors
+    /// The system refuses another thread.
+    pub fn start(name: &str, niceness: i32) -> io::Result<Self> {
+        let niceness = getpriority_process(None).unwrap_or(0) + niceness;
+        let runtime = Builder::new_multi_thread()
+            .worker_threads(1)
+            .thread_name(name)
+            // On Linux this changes the calling thread only.
+            .on_thread_start(move || _ = setpriority_process(None, niceness))
+            .enable_time()
+            .build()?;
+        Ok(Self(Some(runtime)))
+    }
+
+    /// Starts a task.
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        if let Some(runtime) = &self.0 {
+            runtime.spawn(task);
+        }
+    }
+}
+
+impl Drop for NiceThreads {
+    fn drop(&mut self) {
+        // It is dropped within a runtime, where waiting for another one is not allowed.
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! The calls that decide what a power cut leaves of a file, and whether there is room for one.
+//!
+//! Files are opened, read, appended to, renamed and removed with `std::fs`. None of that is durable
+//! before a sync, so a simulated disk needs to see only the syncs and the writes in place.
+
+use std::fs::File;
+use std::io::{self, IoSlice};
+use std::path::Path;
+
+/// Makes a file's contents and metadata durable, or the names in a folder.
+///
+/// # Errors
+/// The system's. What the disk then holds of the file is unknown.
+#[inline]
+pub fn sync_all(file: &File) -> io::Result<()> {
+    real_or_simulated!(file.sync_all(), |host| host.sync(file))
+}
+
+/// Makes a file's contents and length durable.
+///
+/// # Errors
+/// As [`sync_all`].
+#[inline]
+pub fn sync_data(file: &File) -> io::Result<()> {
+    real_or_simulated!(file.sync_data(), |host| host.sync(file))
+}
+
+/// Makes the names in a folder durable.
+///
+/// # Errors
+/// The folder cannot be opened or synced.
+pub fn sync_folder(folder: &Path) -> io::Result<()> {
+    sync_all(&File::open(folder)?)
+}
+
+/// Writes all `parts` at `offset`, one behind the other, also over what is there.
+///
+/// # Errors
+/// The system's; a part of the bytes may be written.
+pub fn write_at(file: &File, mut offset: u64, parts: &[&[u8]]) -> io::Result<()> {
+    #[cfg(mneme_simulation)]
+    crate::simulated::host().will_write(file, offset, parts.iter().map(|part| part.len()).sum());
+    let parts = parts.iter().filter(|part| !part.is_empty());
+    let mut slices: Vec<_> = parts.map(|part| IoSlice::new(part)).collect();
+    let mut left = &mut slices[..];
+    while !left.is_empty() {
+        let written = match rustix::io::pwritev(file, left, offset) {
+            Err(rustix::io::Errno::INTR) => continue,
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            written => written?,
+        };
+        IoSlice::advance_slices(&mut left, written);
+        offset += written as u64;
+    }
+    Ok(())
+}
+
+/// The room that this process may still take on the disk under `path`.
+///
+/// # Errors
+/// The system does not tell.
+pub fn free_bytes(path: &Path) -> io::Result<u64> {
+    Ok(real_or_simulated!(
+        rustix::fs::statvfs(path).map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize))?,
+        |host| host.free_bytes(path)
+    ))
+}
