@@ -38,6 +38,17 @@ impl Keys {
         Shape::of_keys(given.py(), &sizes)
     }
 
+    /// Adds keys of the same type at the end.
+    pub fn append(&mut self, mut more: Self) {
+        if self.len() == 0 {
+            *self = more;
+        } else if let (Some(own), Some(more)) = (&mut self.strings, &mut more.strings) {
+            own.append(more);
+        } else {
+            self.numbers.append(&mut more.numbers);
+        }
+    }
+
     pub fn len(&self) -> usize {
         self.strings.as_ref().map_or(self.numbers.len(), Vec::len)
     }

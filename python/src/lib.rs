@@ -3,6 +3,7 @@
 //! * `link`: one client of a cluster, recreated after a fork. `fork`: values bound to one process.
 //! * `table`, `many`: pulls and pushes of one table, and of several. `rows`: the arrays that they
 //!   take. `arrays`, `dlpack`: the memory of arrays and of tensors, the only unsafe code.
+//! * `batch`: the forward and backward passes of `mneme.torch`. `bags`: their arithmetic.
 //! * `jobs`, `notifier`: background calls, and notifying an event loop of their end.
 //! * `engram`: row lookup by tokens. `files`: import and export. `snapshots`: also repositories.
 //! * `errors`: the client's errors as the package's exceptions. `resume`: failed pushes.
@@ -19,6 +20,8 @@
 
 mod access;
 mod arrays;
+mod bags;
+mod batch;
 mod caches;
 mod cluster;
 mod dlpack;
@@ -53,6 +56,8 @@ use pyo3::prelude::*;
 mod _mneme {
     #[pymodule_export]
     use crate::access::{remaining_access, table_access, take_warnings};
+    #[pymodule_export]
+    use crate::batch::{Batch, is_finite, keys_to_pull, look_up};
     #[pymodule_export]
     use crate::caches::{CacheLink, create_cache, list_caches};
     #[pymodule_export]

@@ -116,6 +116,38 @@ def test_a_collection_takes_weights_and_names_what_is_wrong(create):
             bags(features)
 
 
+def test_bad_bags_are_refused_before_a_row_is_created(create):
+    table = create()
+    bag = mneme.torch.EmbeddingBag(table, include_last_offset=True)
+    for arguments, said in [
+        *[((IDS, own), "from 0") for own in ([1, 7], [0, 8], [0, -1, 7], [0, 5, 2, 7])],
+        *[((IDS, own), "offsets of shape") for own in ([], [[0, 7]])],
+        ((IDS[None], [0, 7]), "ids of shape"),
+        ((IDS, [0, 7], torch.ones(6)), "weights of shape"),
+        ((IDS, [0, 7], torch.ones(7)), "mode 'sum'"),
+    ]:
+        with pytest.raises(ValueError, match=said):
+            bag(*arguments)
+    assert len(table) == 0
+
+
+def test_a_table_takes_no_step_unless_backward_reaches_its_rows(create):
+    tables = {name: create(init="constant:1") for name in "ab"}
+    bags = mneme.torch.EmbeddingBagCollection(tables)
+    sparse, weights = mneme.torch.Optimizer(bags, lr=1), torch.ones(1, requires_grad=True)
+    loss = bags({"a": ([1], [0], weights), "b": [[1]]})["a"].sum()
+    (gradient,) = torch.autograd.grad(loss, weights, create_graph=True)
+    assert gradient == 4
+    with pytest.raises(NotImplementedError, match="derivative"):
+        gradient.backward(retain_graph=True)
+    loss.backward()
+    with pytest.raises(RuntimeError, match="a second time"):
+        loss.backward()
+    sparse.step()
+    assert [table.pull([1])[0, 0] for table in tables.values()] == [0, 1]
+    assert [own["step"] for own in sparse.state_dict()["state"].values()] == [1, 0]
+
+
 def test_only_training_creates_and_changes_rows(create):
     table = create(key_type="string", init="constant:1", default=7)
     words = mneme.torch.Embedding(table, padding_idx="")

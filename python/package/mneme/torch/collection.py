@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple, Optional, Union
 
 import numpy as np
@@ -10,8 +10,7 @@ import torch
 
 from mneme.table import Table
 from mneme.torch import operators
-from mneme.torch.gradients import Keys
-from mneme.torch.lookup import Source
+from mneme.torch.lookup import Feature, Source, bags_of, integers
 from mneme.torch.modules import TableModule, eager, set_retention
 from mneme.torch.pooling import Pulled, checked_mode, pool
 from mneme.torch.tensors import to_host
@@ -27,14 +26,6 @@ class Jagged(NamedTuple):
     weights: Optional[torch.Tensor]
     #: The number of bags of each key, if they differ.
     bags: Optional[list[int]]
-
-
-class _Bags(NamedTuple):
-    """The input of one feature: all its ids in a row, and the number of ids in each bag."""
-
-    ids: Keys
-    lengths: Keys
-    weights: Optional[torch.Tensor]
 
 
 class EmbeddingBagCollection(TableModule):
@@ -69,10 +60,11 @@ class EmbeddingBagCollection(TableModule):
         sources = [set_retention(source, retention) for source in shared.values()]
         super().__init__(sources, freeze, device, dtype)
         self._source_of = features
-        #: The features of each table by mode. Those of one list are pooled in one operation.
-        self._groups: dict[Source, dict[str, list[str]]] = {source: {} for source in self.sources}
-        for feature, source in features.items():
-            self._groups[source].setdefault(checked_mode(modes[feature]), []).append(feature)
+        positions = {source: at for at, source in enumerate(self.sources)}
+        #: The position of each feature's table, and its mode.
+        self._pooling = {
+            name: (positions[own], checked_mode(modes[name])) for name, own in features.items()
+        }
 
     def forward(self, features: Any) -> dict[str, torch.Tensor]:
         """The pooled rows of each feature, in the order of `tables`.
@@ -99,10 +91,9 @@ class EmbeddingBagCollection(TableModule):
         return arguments if self._takes_operator(*[own[0] for own in arguments.values()]) else None
 
     def _by_operator(self, arguments: Mapping[str, tuple[Any, ...]]) -> dict[str, torch.Tensor]:
-        modes = [
-            [(name, mode) for mode, names in groups.items() for name in names]
-            for groups in self._groups.values()
-        ]
+        modes: list[list[tuple[str, str]]] = [[] for _ in self.sources]
+        for name, (at, mode) in self._pooling.items():
+            modes[at].append((name, mode))
         ids = [torch.cat([arguments[name][0].reshape(-1) for name, _ in own]) for own in modes]
         pooled = {}
         for own, found in zip(modes, operators.pull(self.sources, ids, self._like.device)):
@@ -116,29 +107,14 @@ class EmbeddingBagCollection(TableModule):
     @eager
     def _forward(self, features: Any) -> dict[str, torch.Tensor]:
         self._refuse_tracing(features)
-        bags = self._bags(features)
-        pulled = self._pull(self._ids(bags))
-        pooled: dict[str, torch.Tensor] = {}
-        for source, groups in self._groups.items():
-            first = 0
-            for mode, names in groups.items():
-                own = [bags[name] for name in names]
-                offsets = np.concatenate([[0], *(part.lengths for part in own)]).cumsum()
-                index = pulled[source].index[first : first + offsets[-1]]
-                first += len(index)
-                group = pulled[source]._replace(index=index)
-                rows = pool(group, torch.from_numpy(offsets), _weights(own), mode, True)
-                rows = rows.to(self._like.dtype)
-                sizes = [len(part.lengths) for part in own]
-                pooled.update(zip(names, rows.split(sizes) if len(own) > 1 else [rows]))
-        return {feature: pooled[feature] for feature in self._source_of}
+        return dict(zip(self._pooling, self._look_up(self._features(features))))
 
     def prefetch(self, features: Any) -> None:
         """Begins to pull the rows of a later `forward` in the background.
 
         The rows are stale: they may lack every step that ends after this call.
         """
-        self._prefetch(self._ids(self._bags(features)))
+        self._prefetch(self._features(features))
 
     def extra_repr(self) -> str:
         return ", ".join(f"{name}='{own.table.name}'" for name, own in self._source_of.items())
@@ -153,19 +129,17 @@ class EmbeddingBagCollection(TableModule):
             raise ValueError(f"the input lacks the features {absent}: it has {names}")
         return keys
 
-    def _bags(self, features: Any) -> dict[str, _Bags]:
-        keys = self._keys(features)
-        if isinstance(features, Mapping):
-            return {
-                name: _of_arguments(name, own, features[keys[name]])
-                for name, own in self._source_of.items()
-            }
-        names = list(features.keys())
-        parts = dict(zip(names, _split(self._jagged(features), len(names))))
-        return {
-            name: parts[keys[name]]._replace(ids=own.ids(parts[keys[name]].ids))
-            for name, own in self._source_of.items()
-        }
+    def _features(self, features: Any) -> list[Feature]:
+        keys, is_jagged = self._keys(features), not isinstance(features, Mapping)
+        if is_jagged:
+            names = list(features.keys())
+            features = dict(zip(names, _split(self._jagged(features), len(names))))
+        found = []
+        for name, (at, mode) in self._pooling.items():
+            ids, offsets, weights = _arguments(features[keys[name]])
+            ids = self.sources[at].ids(ids)
+            found.append(bags_of(f"feature '{name}'", at, mode, ids, offsets, weights, is_jagged))
+        return found
 
     def _jagged(self, features: Any) -> Jagged:
         if getattr(features, "variable_stride_per_key", bool)():
@@ -173,51 +147,26 @@ class EmbeddingBagCollection(TableModule):
         weights = getattr(features, "weights_or_none", lambda: None)()
         return Jagged(features.values(), features.lengths(), weights, None)
 
-    def _ids(self, bags: Mapping[str, _Bags]) -> dict[Source, Keys]:
-        """The ids of each table, in the order in which its features are pooled."""
-        return {
-            source: np.concatenate([bags[name].ids for names in groups.values() for name in names])
-            for source, groups in self._groups.items()
-        }
-
-
-def _integers(given: Any) -> Keys:
-    return np.asarray(to_host(given) if isinstance(given, torch.Tensor) else given, np.int64)
-
 
 def _arguments(given: Any) -> tuple[Any, ...]:
     """The ids, offsets and weights in a dict's entry."""
     return (*given, None, None)[:3] if isinstance(given, tuple) else (given, None, None)
 
 
-def _of_arguments(feature: str, source: Source, given: Any) -> _Bags:
-    ids, offsets, weights = _arguments(given)
-    ids = source.ids(ids)
-    if ids.ndim != (2 if offsets is None else 1):
-        raise ValueError(
-            f"feature '{feature}' has ids of shape {ids.shape}: give two dimensions, or one and "
-            "offsets"
-        )
-    if offsets is None:
-        return _Bags(ids.ravel(), np.full(len(ids), ids.shape[1]), weights)
-    lengths = np.diff(_integers(offsets), append=len(ids))
-    if lengths.sum() != len(ids) or (lengths < 0).any():
-        raise ValueError(f"feature '{feature}': offsets must ascend from 0 to at most {len(ids)}")
-    return _Bags(ids, lengths, weights)
-
-
-def _split(jagged: Jagged, keys: int) -> Iterator[_Bags]:
-    """The bags of each key, with their ids as they were given."""
-    values, lengths, weights = jagged.values, _integers(jagged.lengths), jagged.weights
+def _split(jagged: Jagged, keys: int) -> Iterator[tuple[Any, ...]]:
+    """The ids, offsets and weights of each key. The offsets include the end of the last bag."""
+    values, lengths, weights = jagged.values, integers(jagged.lengths), jagged.weights
     bags = jagged.bags or [len(lengths) // keys] * keys
-    if sum(bags) != len(lengths) or lengths.sum() != len(values):
+    offsets = np.concatenate([[0], lengths.cumsum()])
+    if sum(bags) != len(lengths) or offsets[-1] != len(values) or lengths.min(initial=0) < 0:
         raise ValueError(_UNEVEN)
-    values = to_host(values) if isinstance(values, torch.Tensor) else values
+    values = to_host(values).numpy() if isinstance(values, torch.Tensor) else values
     first = 0
-    for own in np.split(lengths, np.cumsum(bags[:-1], dtype=np.int64)):
-        end = first + int(own.sum())
-        yield _Bags(values[first:end], own, None if weights is None else weights[first:end])
-        first = end
+    for count in bags:
+        own = offsets[first : first + count + 1]
+        ids = slice(int(own[0]), int(own[-1]))
+        yield values[ids], own - ids.start, None if weights is None else weights[ids]
+        first += count
 
 
 def _split_tensors(jagged: Jagged, keys: int) -> list[tuple[Any, ...]]:
@@ -228,15 +177,3 @@ def _split_tensors(jagged: Jagged, keys: int) -> list[tuple[Any, ...]]:
     weights = [None] * keys if jagged.weights is None else jagged.weights.split(counts)
     offsets = [own.cumsum(0) - own for own in lengths]
     return list(zip(jagged.values.split(counts), offsets, weights))
-
-
-def _weights(features: Sequence[_Bags]) -> Optional[torch.Tensor]:
-    """The weights of features that are pooled together. One without weights gets ones."""
-    given = next((bags.weights for bags in features if bags.weights is not None), None)
-    if given is None:
-        return None
-    ones = torch.as_tensor(given).new_ones
-    each = [ones(len(b.ids)) if b.weights is None else torch.as_tensor(b.weights) for b in features]
-    if any(own.numel() != len(bags.ids) for own, bags in zip(each, features)):
-        raise ValueError("a feature must have one weight for each of its ids")
-    return torch.cat([own.flatten() for own in each])

@@ -9,6 +9,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from mneme import _mneme
 from mneme.torch.pushes import Pusher
 from mneme.torch.watch import Watch
 
@@ -24,6 +25,8 @@ class SparseRows(NamedTuple):
 
     def is_finite(self) -> bool:
         """Whether all values are finite."""
+        if self.values.is_cpu:
+            return _mneme.is_finite(self.values.numpy())
         # The sum is the faster test, but it may overflow although each value is finite.
         return bool(self.values.sum().isfinite() or self.values.isfinite().all())
 

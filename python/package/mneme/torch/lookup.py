@@ -1,34 +1,29 @@
-"""Turns ids into rows: each distinct key is pulled once, into a leaf tensor.
+"""Turns ids into a module's outputs, with one call into Rust for each of the two passes.
 
-Nothing is pushed here. The leaf hands its gradient to the optimizer that has claimed the table.
+Nothing is pushed here. The backward pass hands each table's sums to the optimizer that has it.
 """
 
 from __future__ import annotations
 
 import collections
-import functools
 import itertools
 import warnings
 import weakref
-from collections.abc import Mapping
-from typing import Any, Optional, Union
+from collections.abc import Sequence
+from typing import Any, NamedTuple, Optional, Union
 
 import numpy as np
 import torch
 
-from mneme import arrays
+from mneme import _mneme, arrays
 from mneme.calls import Call
 from mneme.client import Client
 from mneme.table import Table
 from mneme.torch.gradients import Gradient, Keys, SparseRows
-from mneme.torch.pooling import Pulled
 from mneme.torch.tensors import staging, to_host
 
 #: The batches that a module keeps from `prefetch`. A batch that is never asked for is dropped.
 PREFETCHED_MAX = 8
-
-#: Marking ids in an array is faster than sorting them up to this many entries for each id.
-SPAN_PER_ID_MAX = 16
 
 #: This many backward passes without a step are taken for a forgotten `step`, not for accumulation.
 PASSES_PER_STEP_MAX = 300
@@ -39,6 +34,57 @@ Ids = Any
 #: The sources of this process. A graph holds a source's handle in place of its client.
 by_handle: weakref.WeakValueDictionary[str, Source] = weakref.WeakValueDictionary()
 _handles = itertools.count()
+
+
+class Use(NamedTuple):
+    """A table as one lookup uses it. Rust reads the fields by name."""
+
+    table: Table
+    dim: int
+    #: The ids that are padding, and their row. Without a row, that of the first is pulled.
+    padding: Optional[list[Union[int, str]]]
+    padding_row: Optional[Keys]
+    inserts: bool
+    is_trained: bool
+
+
+class Feature(NamedTuple):
+    """The input of one output. Rust reads the fields by name, and checks offsets and weights."""
+
+    #: What errors call it.
+    name: str
+    #: The position of its table among the module's.
+    source: int
+    #: A mode of pooling, or "select" for the row of each id.
+    mode: str
+    #: One-dimensional.
+    ids: Keys
+    bags: int
+    #: The start of each bag, and perhaps the end of the last. Without it they are equally long.
+    offsets: Optional[Keys] = None
+    weights: Any = None
+
+
+def integers(given: Any) -> Keys:
+    """Offsets or lengths as an array in host memory."""
+    given = to_host(given).numpy() if isinstance(given, torch.Tensor) else given
+    return np.asarray(given, np.int64)
+
+
+def bags_of(
+    name: str, source: int, mode: str, ids: Keys, offsets: Any, weights: Any, has_end: bool = False
+) -> Feature:
+    """The feature of an `EmbeddingBag`'s arguments. `has_end` is its `include_last_offset`."""
+    if ids.ndim != (2 if offsets is None else 1):
+        raise ValueError(
+            f"{name} has ids of shape {ids.shape}: give two dimensions, or one and offsets"
+        )
+    if offsets is None:
+        return Feature(name, source, mode, ids.ravel(), len(ids), None, weights)
+    offsets = integers(offsets)
+    if offsets.ndim != 1 or len(offsets) < has_end:
+        raise ValueError(f"{name} has offsets of shape {offsets.shape}: give one for each bag")
+    return Feature(name, source, mode, ids, len(offsets) - has_end, offsets, weights)
 
 
 class Source:
@@ -109,29 +155,28 @@ class Source:
         found = ids == self.padding
         return found if self.negative_padding is None else found | (ids == self.negative_padding)
 
-    def distinct(self, ids: Keys) -> tuple[Keys, Keys]:
-        """The keys to pull, and each id's position among them. Padding comes after the last."""
-        ids = ids.ravel()
-        if self.padding is None:
-            return _unique(ids)
-        is_key = ~self.is_padding(ids)
-        keys, positions = _unique(ids[is_key])
-        index = np.full(len(ids), len(keys))
-        index[is_key] = positions
-        return keys, index
+    def use(self, is_training: bool) -> Use:
+        """How a lookup uses the table now. In training, missing rows are created."""
+        changes = is_training and not self.is_sealed
+        is_frozen = self.gradient is not None and not self.gradient.parameter.requires_grad
+        is_trained = changes and not is_frozen and torch.is_grad_enabled()
+        padding = row = None
+        if self.padding is not None:
+            padding = [own for own in (self.padding, self.negative_padding) if own is not None]
+            row = None if self.pulls_padding else self.padding_row.numpy()
+        return Use(self.table, self.dim, padding, row, changes and self.rows is None, is_trained)
 
-    def collect(self, keys: Keys, rows: torch.Tensor) -> None:
-        """Takes the gradient of a leaf after a backward pass."""
-        values, rows.grad = rows.grad, None
+    def collect(self, sums: SparseRows) -> None:
+        """Takes the gradient of a lookup after a backward pass."""
         if self.gradient is None:
             warnings.warn(
                 f"table '{self.table.name}' is not trained: make a mneme.torch.Optimizer of the "
                 "model, or give its module freeze=True",
                 stacklevel=1,
             )
-        elif values is not None:
-            self.gradient.parts.append(SparseRows(keys, values.detach()[: len(keys)]))
-            self.gradient.watch.on_gradient(self.table.name)
+        else:
+            self.gradient.parts.append(sums)
+            self.gradient.watch.on_gradient(self.name)
             self._count_pass(self.gradient)
 
     def _count_pass(self, gradient: Gradient) -> None:
@@ -146,105 +191,141 @@ class Source:
             )
 
 
-def _unique(ids: Keys) -> tuple[Keys, Keys]:
-    """`np.unique` with the inverse. It needs no sort if the ids lie close together."""
-    if ids.dtype != object and len(ids):
-        first = int(ids.min())
-        span = int(ids.max()) - first + 1
-        if span <= SPAN_PER_ID_MAX * len(ids):
-            ids = ids - first
-            is_used, position = np.zeros(span, bool), np.empty(span, np.int64)
-            is_used[ids] = True
-            keys = np.flatnonzero(is_used)
-            position[keys] = np.arange(len(keys))
-            return keys + first, position[ids]
-    return np.unique(ids, return_inverse=True)
+class _Prefetched:
+    """The pull of a later batch from the tables of a module."""
 
-
-class _Pull:
-    """The pull of one batch from the tables of a module."""
-
-    def __init__(self, ids: Mapping[Source, Keys], is_training: bool) -> None:
-        self.distinct = {source: source.distinct(own) for source, own in ids.items()}
-        self.is_training = is_training
-        self.buffers: dict[Source, torch.Tensor] = {}
-        self.calls: list[Call[Any]] = []
-
-    def has_rows_of(self, other: _Pull) -> bool:
-        """Whether both pull the same keys in the same way."""
-        if (self.is_training, list(self.distinct)) != (other.is_training, list(other.distinct)):
-            return False
-        pairs = zip(self.distinct.values(), other.distinct.values())
-        return all(np.array_equal(own[0], theirs[0]) for own, theirs in pairs)
-
-    def begin(self, device: torch.device, in_background: bool) -> None:
-        by_client: dict[Client, list[Source]] = {}
-        for source, (keys, _) in self.distinct.items():
-            buffer = staging(len(keys) + (source.padding is not None), source.dim, device)
-            if source.padding is not None:
-                buffer[-1] = source.padding_row
-            self.buffers[source] = buffer
-            by_client.setdefault(source.table._client, []).append(source)
-        for client, sources in by_client.items():
-            self._call(client, sources, in_background)
-
-    def _call(self, client: Client, sources: list[Source], in_background: bool) -> None:
-        keys, out, missing = {}, {}, {}
-        for source in sources:
-            table, own = source.table, self.distinct[source][0]
-            if source.pulls_padding:
-                own = np.append(own, [source.padding])
-            inserts = self.is_training and source.rows is None and not source.is_sealed
-            keys[table], out[table] = own, self.buffers[source].numpy()[: len(own)]
-            missing[table] = "init" if inserts else "default"
-        if in_background:
-            self.calls.append(client.pull_many_async(keys, out=out, missing=missing))
-        else:
-            client.pull_many(keys, out=out, missing=missing)
+    def __init__(self, uses: Sequence[Use], keys: list[Keys], is_training: bool) -> None:
+        self.keys, self.is_training = keys, is_training
+        self.rows = [np.empty((len(own), use.dim), np.float32) for use, own in zip(uses, keys)]
+        by_client: dict[Client, dict[Table, int]] = {}
+        for at, use in enumerate(uses):
+            by_client.setdefault(use.table._client, {})[use.table] = at
+        self.calls: list[Call[Any]] = [
+            client.pull_many_async(
+                {table: keys[at] for table, at in own.items()},
+                out={table: self.rows[at] for table, at in own.items()},
+                missing={table: "init" for table, at in own.items() if uses[at].inserts},
+            )
+            for client, own in by_client.items()
+        ]
 
 
 class Puller:
-    """Pulls the batches of one module, at once or ahead of time."""
+    """Looks up the batches of one module, whose rows it pulls at once or ahead of time."""
 
     def __init__(self) -> None:
-        self._prefetched: collections.deque[_Pull] = collections.deque(maxlen=PREFETCHED_MAX)
+        self._prefetched: collections.deque[_Prefetched] = collections.deque(maxlen=PREFETCHED_MAX)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Puller, ()
 
-    def prefetch(self, ids: Mapping[Source, Keys], device: torch.device, is_training: bool) -> None:
+    def prefetch(self, sources: list[Source], features: list[Feature], is_training: bool) -> None:
         """Begins to pull a batch in the background."""
-        pull = _Pull(ids, is_training)
-        pull.begin(device, in_background=True)
-        self._prefetched.append(pull)
+        uses = [source.use(is_training) for source in sources]
+        self._prefetched.append(_Prefetched(uses, _mneme.keys_to_pull(uses, features), is_training))
 
     def forget(self) -> None:
         """Drops the batches that were pulled ahead of time."""
         self._prefetched.clear()
 
-    def pull(
-        self, ids: Mapping[Source, Keys], device: torch.device, is_training: bool
-    ) -> dict[Source, Pulled]:
-        """The rows of each table on `device`. In training, missing rows are created."""
-        wanted = _Pull(ids, is_training)
-        pull = next((early for early in self._prefetched if early.has_rows_of(wanted)), wanted)
-        if pull is wanted:
-            pull.begin(device, in_background=False)
-        else:
-            while self._prefetched.popleft() is not pull:
-                continue
-        for call in pull.calls:
-            call.result()
-        pulled = {}
-        for source, (keys, index) in wanted.distinct.items():
-            rows = pull.buffers[source].to(device, non_blocking=True)
-            is_frozen = source.gradient is not None and not source.gradient.parameter.requires_grad
-            if is_training and not (source.is_sealed or is_frozen) and torch.is_grad_enabled():
-                rows.requires_grad_()
-                rows.register_post_accumulate_grad_hook(functools.partial(source.collect, keys))
-                if source.gradient is not None:
-                    source.gradient.begins_pass = True
-                    source.gradient.watch.on_lookup(source.table.name)
-            padding_idx = None if source.padding is None else len(keys)
-            pulled[source] = Pulled(rows, torch.from_numpy(index).to(device), padding_idx)
-        return pulled
+    def _take(self, keys: list[Keys], is_training: bool) -> Optional[list[Keys]]:
+        """The prefetched rows of these keys, if any. Batches before them are dropped."""
+        for early in self._prefetched:
+            if early.is_training == is_training and all(map(np.array_equal, early.keys, keys)):
+                while self._prefetched.popleft() is not early:
+                    continue
+                for call in early.calls:
+                    call.result()
+                return early.rows
+        return None
+
+    def look_up(
+        self, sources: list[Source], features: list[Feature], is_training: bool, like: torch.Tensor
+    ) -> Sequence[torch.Tensor]:
+        """The output of each feature, with the device and dtype of `like`."""
+        uses, pulled, anchor = [source.use(is_training) for source in sources], None, None
+        if self._prefetched:
+            pulled = self._take(_mneme.keys_to_pull(uses, features), is_training)
+        lookup = _Lookup(sources)
+        trained = [source for source, use in zip(sources, uses) if use.is_trained]
+        if trained:
+            anchor = torch.empty(0, dtype=torch.float32, device="cpu", requires_grad=True)
+            anchor.register_post_accumulate_grad_hook(lookup.deliver)
+        weights = [None if own.weights is None else _host_floats(own.weights) for own in features]
+        arguments = uses, features, pulled, like.device, torch.is_grad_enabled()
+        outputs: Sequence[torch.Tensor] = _Pool.apply(lookup, arguments, anchor, *weights)
+        for source in trained:
+            if source.gradient is not None:
+                source.gradient.begins_pass = True
+                source.gradient.watch.on_lookup(source.name)
+        if like.is_cpu and like.dtype == torch.float32:
+            return outputs
+        return [own.to(like.device, non_blocking=like.is_cuda).to(like.dtype) for own in outputs]
+
+
+def _host_floats(given: Any) -> torch.Tensor:
+    weights = given if isinstance(given, torch.Tensor) else torch.as_tensor(given, device="cpu")
+    return weights.to("cpu", torch.float32).contiguous().view(-1)
+
+
+class _Lookup:
+    """Hands the sums of a backward pass to the tables, once that reaches the lookup's anchor.
+
+    The anchor is an empty leaf that stands for the rows. `autograd.grad` and `backward(inputs=)`
+    may run `_Pool.backward` too, but they do not reach the anchor, and so train no table.
+    """
+
+    def __init__(self, sources: list[Source]) -> None:
+        self.sources = sources
+        self.sums: list[Optional[tuple[Keys, Keys]]] = []
+
+    def deliver(self, anchor: torch.Tensor) -> None:
+        sums, self.sums, anchor.grad = self.sums, [], None
+        for source, own in zip(self.sources, sums):
+            if own is not None:
+                source.collect(SparseRows(own[0], torch.from_numpy(own[1])))
+
+
+class _Pool(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, lookup: _Lookup, arguments: Any, anchor: Any, *weights: Any) -> Any:
+        uses, features, pulled, device, has_gradients = arguments
+        learns = [has_gradients and own is not None and own.requires_grad for own in weights]
+        given = [
+            None if w is None else (w.numpy(force=True), own) for w, own in zip(weights, learns)
+        ]
+        outputs = [staging(own.bags, uses[own.source].dim, device) for own in features]
+        ctx.batch = _mneme.look_up(uses, features, given, [own.numpy() for own in outputs], pulled)
+        ctx.lookup = lookup
+        ctx.save_for_backward(anchor)
+        ctx.set_materialize_grads(False)
+        each = zip(outputs, features, learns)
+        ctx.mark_non_differentiable(
+            *[output for output, own, learn in each if not (learn or uses[own.source].is_trained)]
+        )
+        return tuple(outputs)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Optional[torch.Tensor]) -> Any:
+        (anchor,) = ctx.saved_tensors  # this refuses a second pass without retain_graph
+        given = [None if own is None else own.numpy(force=True) for own in gradients]
+        ctx.lookup.sums, found = ctx.batch.backward(given)
+        of_weights = [None if own is None else torch.from_numpy(own) for own in found]
+        if torch.is_grad_enabled():  # create_graph=True
+            of_weights = [
+                None if own is None else _Final.apply(own.requires_grad_(), gradient)
+                for own, gradient in zip(of_weights, gradients)
+            ]
+        return None, None, None if anchor is None else torch.empty_like(anchor), *of_weights
+
+
+class _Final(torch.autograd.Function):
+    """The gradient of weights, which has no derivative in torch either."""
+
+    @staticmethod
+    def forward(ctx: Any, gradient: torch.Tensor, of_output: torch.Tensor) -> torch.Tensor:
+        return gradient.clone()
+
+    @staticmethod
+    def backward(ctx: Any, _: torch.Tensor) -> Any:
+        raise NotImplementedError("the gradient of per_sample_weights has no derivative")

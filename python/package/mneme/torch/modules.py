@@ -14,9 +14,8 @@ import torch
 
 from mneme.table import Table
 from mneme.torch import operators
-from mneme.torch.gradients import Keys
-from mneme.torch.lookup import Ids, Puller, Source
-from mneme.torch.pooling import Pulled, checked_mode, pool, select
+from mneme.torch.lookup import Feature, Ids, Puller, Source, bags_of
+from mneme.torch.pooling import Pulled, checked_mode, pool
 
 M = TypeVar("M", bound="_OneTable")
 F = TypeVar("F", bound=Callable[..., None])
@@ -142,11 +141,11 @@ class TableModule(torch.nn.Module):
         name = self.sources[0].name
         raise RuntimeError(f"torch.jit.script cannot look up table '{name}': {_WHAT_IS_TRACED}")
 
-    def _pull(self, ids: Mapping[Source, Keys]) -> dict[Source, Pulled]:
-        return self._puller.pull(ids, self._like.device, self._is_training())
+    def _look_up(self, features: list[Feature]) -> Sequence[torch.Tensor]:
+        return self._puller.look_up(self.sources, features, self._is_training(), self._like)
 
-    def _prefetch(self, ids: Mapping[Source, Keys]) -> None:
-        self._puller.prefetch(ids, self._like.device, self._is_training())
+    def _prefetch(self, features: list[Feature]) -> None:
+        self._puller.prefetch(self.sources, features, self._is_training())
 
     def _refuse_copy(self, what: str, remedy: str) -> None:
         """A sealed table is not trained, so its name is all that a copy needs."""
@@ -284,7 +283,10 @@ class _OneTable(TableModule):
 
         The rows are stale: they may lack every step that ends after this call.
         """
-        self._prefetch({self.sources[0]: self.sources[0].ids(input)})
+        self._prefetch(self._each_id(self.sources[0].ids(input)))
+
+    def _each_id(self, ids: Any) -> list[Feature]:
+        return [Feature("the input", 0, "select", ids.ravel(), ids.size)]
 
     def _pull_by_operator(self, ids: torch.Tensor) -> Pulled:
         rows, index, padding = operators.pull(self.sources, [ids.reshape(-1)], self._like.device)[0]
@@ -366,8 +368,8 @@ class Embedding(_OneTable):
         self._refuse_tracing(input)
         source = self.sources[0]
         ids = source.ids(input)
-        rows = select(self._pull({source: ids})[source])
-        return rows.view(*ids.shape, source.dim).to(self._like.dtype)
+        (rows,) = self._look_up(self._each_id(ids))
+        return rows.view(*ids.shape, source.dim)
 
 
 class EmbeddingBag(_OneTable):
@@ -403,19 +405,20 @@ class EmbeddingBag(_OneTable):
         """One row for each bag: a row of two-dimensional ids, or the ids from an offset on."""
         if not self._takes_operator(input):
             return self._forward(input, offsets, per_sample_weights)
-        return self._pool(self._pull_by_operator(input), offsets, per_sample_weights)
+        pulled = self._pull_by_operator(input)
+        bags = pool(pulled, offsets, per_sample_weights, self.mode, self.include_last_offset)
+        return bags.to(self._like.dtype)
 
     @eager
     def _forward(self, input: Ids, offsets: Any, weights: Any) -> torch.Tensor:
         self._refuse_tracing(input)
         source = self.sources[0]
         ids = source.ids(input)
-        pulled = self._pull({source: ids})[source]
-        return self._pool(pulled._replace(index=pulled.index.view(ids.shape)), offsets, weights)
-
-    def _pool(self, pulled: Pulled, offsets: Any, weights: Any) -> torch.Tensor:
-        bags = pool(pulled, offsets, weights, self.mode, self.include_last_offset)
-        return bags.to(self._like.dtype)
+        name = f"the input of table '{source.name}'"
+        if weights is not None and (shape := tuple(np.shape(weights))) != ids.shape:
+            raise ValueError(f"{name} has ids of shape {ids.shape} and weights of shape {shape}")
+        bags = bags_of(name, 0, self.mode, ids, offsets, weights, self.include_last_offset)
+        return self._look_up([bags])[0]
 
     def extra_repr(self) -> str:
         return f"{super().extra_repr()}, mode='{self.mode}'"
