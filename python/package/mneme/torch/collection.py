@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple, Optional, Union
 
@@ -161,12 +162,11 @@ def _split(jagged: Jagged, keys: int) -> Iterator[tuple[Any, ...]]:
     if sum(bags) != len(lengths) or offsets[-1] != len(values) or lengths.min(initial=0) < 0:
         raise ValueError(_UNEVEN)
     values = to_host(values).numpy() if isinstance(values, torch.Tensor) else values
-    first = 0
-    for count in bags:
-        own = offsets[first : first + count + 1]
-        ids = slice(int(own[0]), int(own[-1]))
-        yield values[ids], own - ids.start, None if weights is None else weights[ids]
-        first += count
+    edges = [0, *itertools.accumulate(bags)]
+    starts = offsets[edges].tolist()
+    for first, end, ids in zip(edges, edges[1:], map(slice, starts, starts[1:])):
+        own = offsets[first : end + 1] - ids.start
+        yield values[ids], own, None if weights is None else weights[ids]
 
 
 def _split_tensors(jagged: Jagged, keys: int) -> list[tuple[Any, ...]]:

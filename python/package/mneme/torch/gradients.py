@@ -67,7 +67,8 @@ class Gradient:
 
     def add(self, rows: Optional[SparseRows]) -> None:
         """Adds to `total`."""
-        self.total = summed([part for part in (self.total, rows) if part is not None])
+        if rows is not None:
+            self.total = rows if self.total is None else summed([self.total, rows])
 
     def clear(self) -> None:
         """Forgets all parts and their sum."""

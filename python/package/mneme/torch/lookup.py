@@ -148,6 +148,8 @@ class Source:
             if given.dtype in (torch.int64, torch.int32):
                 return np.asarray(to_host(given).numpy(), np.int64)
             given = to_host(given)
+        elif type(given) is np.ndarray and given.dtype == np.int64 and given.ndim:
+            return given
         return arrays.keys(given).view(np.int64)
 
     def is_padding(self, ids: Any) -> Any:

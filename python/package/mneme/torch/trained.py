@@ -156,7 +156,9 @@ class TrainedTables:
             self.ranks_are_finite &= are_finite
         for table, rows in zip(self, new):
             device = table.modules[0]._like.device if table.modules else self.device
-            table.gradient.add(rows and rows._replace(values=rows.values.to(device)))
+            if rows is not None and rows.values.device != device:
+                rows = rows._replace(values=rows.values.to(device))
+            table.gradient.add(rows)
 
     def read(self, table: TrainedTable) -> Optional[torch.Tensor]:
         """The gradient of a table, for whoever may change it in place."""
