@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.autograd import forward_ad
 from torch.testing import assert_close
 
 IDS, OFFSETS = torch.tensor([3, 0, 3, 9, 2, 2, 7]), torch.tensor([0, 3, 3, 4])
@@ -146,6 +147,48 @@ def test_a_table_takes_no_step_unless_backward_reaches_its_rows(create):
     sparse.step()
     assert [table.pull([1])[0, 0] for table in tables.values()] == [0, 1]
     assert [own["step"] for own in sparse.state_dict()["state"].values()] == [1, 0]
+
+
+@pytest.mark.parametrize("is_weighted", [False, True])
+def test_each_table_of_a_collection_may_have_its_own_backward_pass(create, is_weighted):
+    tables = {name: create(init="constant:1") for name in "ab"}
+    bags = mneme.torch.EmbeddingBagCollection(tables)
+    sparse, scale = mneme.torch.Optimizer(bags, lr=1), torch.ones(1, requires_grad=True)
+    pooled = bags({name: ([1], [0], scale * scale if is_weighted else None) for name in tables})
+    for output in pooled.values():
+        output.sum().backward()
+    sparse.step()
+    assert [table.pull([1])[0, 0] for table in tables.values()] == [0, 0]
+    assert scale.grad == (16 if is_weighted else None)
+
+
+def test_the_tensors_of_a_lookup_stay_resizable(create):
+    bag = mneme.torch.EmbeddingBag(create(), mode="sum", freeze=True)
+    weights, gradient = torch.ones(7, requires_grad=True), torch.ones(4, 4)
+    pooled = bag(IDS, OFFSETS, weights)
+    pooled.backward(gradient)
+    tensors = pooled, gradient, weights, weights.grad
+    assert [own.untyped_storage().resizable() for own in tensors] == [True] * 4
+
+
+@pytest.mark.filterwarnings("ignore:There is a performance drop")
+def test_string_ids_take_vmap_and_lose_no_tangent(create):
+    table, ids = create(key_type="string", default=7), [["a", ""], ["a", "b"]]
+    bag = mneme.torch.EmbeddingBag(table, mode="sum", padding_idx="").eval()
+    for scaled in (lambda scale: bag(ids) * scale, lambda s: bag(ids, None, s.expand(2, 2))):
+        assert torch.vmap(scaled)(torch.arange(2.0))[:, :, 0].tolist() == [[0, 0], [7, 14]]
+    with forward_ad.dual_level(), pytest.raises(NotImplementedError, match="forward mode"):
+        bag(ids, None, forward_ad.make_dual(torch.ones(2, 2), torch.ones(2, 2)))
+
+
+def test_a_sealed_collection_opens_from_the_state_that_0_3_0_pickled(create):
+    table = create(default=1)
+    table.seal()
+    bags = mneme.torch.EmbeddingBagCollection(dict.fromkeys("abc", table))
+    del bags._pooling
+    bags._groups = {bags.sources[0]: {"sum": ["a", "c"], "mean": ["b"]}}
+    pooled = copy.deepcopy(bags)(dict.fromkeys("abc", [[1, 2]]))
+    assert [(name, own[0, 0]) for name, own in pooled.items()] == [("a", 2), ("b", 1), ("c", 2)]
 
 
 def test_only_training_creates_and_changes_rows(create):

@@ -78,6 +78,18 @@ def test_jagged_features_compile_into_one_graph(served):
         assert_close(compiled(values, lengths), pool(values, lengths), atol=0, rtol=0)
 
 
+@pytest.mark.parametrize("padding_idx", [None, 0])
+@pytest.mark.parametrize("mode", ["sum", "mean", "max"])
+def test_ids_after_the_last_offset_are_in_no_bag(create, mode, padding_idx):
+    options = {"mode": mode, "padding_idx": padding_idx, "include_last_offset": True}
+    bag = mneme.torch.EmbeddingBag(create(default=1), freeze=True, **options)
+    ids, offsets = torch.arange(1, 6), torch.tensor([0, 1, 2, 2])
+    sizes = [{0: torch.export.Dim.DYNAMIC}] * 2
+    for module in (bag, torch.export.export(bag, (ids, offsets), dynamic_shapes=sizes).module()):
+        assert module(ids, offsets)[:, 0].tolist() == [1, 1, 0]
+        assert module(ids[:3], offsets[:3])[:, 0].tolist() == [1, 1]
+
+
 def test_an_exported_program_finds_its_tables_by_name(cluster, served, tmp_path, monkeypatch):
     ids, dynamic = batch(5), {"ids": {0: torch.export.Dim.DYNAMIC}}
     wanted, name = served(ids), served.rows.table.name

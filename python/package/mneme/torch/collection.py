@@ -67,6 +67,13 @@ class EmbeddingBagCollection(TableModule):
             name: (positions[own], checked_mode(modes[name])) for name, own in features.items()
         }
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        if "_groups" in state:  # a pickle of 0.3.0 has the features of each table by mode
+            groups = enumerate(state.pop("_groups").values())
+            found = {name: (at, mode) for at, own in groups for mode in own for name in own[mode]}
+            state["_pooling"] = {name: found[name] for name in state["_source_of"]}
+        super().__setstate__(state)
+
     def forward(self, features: Any) -> dict[str, torch.Tensor]:
         """The pooled rows of each feature, in the order of `tables`.
 

@@ -9,18 +9,19 @@ import collections
 import itertools
 import warnings
 import weakref
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple, Optional, Union
 
 import numpy as np
 import torch
+from torch.autograd import forward_ad
 
 from mneme import _mneme, arrays
 from mneme.calls import Call
 from mneme.client import Client
 from mneme.table import Table
 from mneme.torch.gradients import Gradient, Keys, SparseRows
-from mneme.torch.tensors import staging, to_host
+from mneme.torch.tensors import as_array, staging, to_host
 
 #: The batches that a module keeps from `prefetch`. A batch that is never asked for is dropped.
 PREFETCHED_MAX = 8
@@ -245,24 +246,27 @@ class Puller:
         self, sources: list[Source], features: list[Feature], is_training: bool, like: torch.Tensor
     ) -> Sequence[torch.Tensor]:
         """The output of each feature, with the device and dtype of `like`."""
-        uses, pulled, anchor = [source.use(is_training) for source in sources], None, None
+        uses, pulled = [source.use(is_training) for source in sources], None
         if self._prefetched:
             pulled = self._take(_mneme.keys_to_pull(uses, features), is_training)
-        lookup = _Lookup(sources)
-        trained = [source for source, use in zip(sources, uses) if use.is_trained]
-        if trained:
-            anchor = torch.empty(0, dtype=torch.float32, device="cpu", requires_grad=True)
-            anchor.register_post_accumulate_grad_hook(lookup.deliver)
         weights = [None if own.weights is None else _host_floats(own.weights) for own in features]
-        arguments = uses, features, pulled, like.device, torch.is_grad_enabled()
-        outputs: Sequence[torch.Tensor] = _Pool.apply(lookup, arguments, anchor, *weights)
-        for source in trained:
-            if source.gradient is not None:
+        learns = [own is not None and _is_learned(own) for own in weights]
+        given = [None if w is None else (as_array(w), own) for w, own in zip(weights, learns)]
+        device = like.device
+        outputs = [staging(own.bags, uses[own.source].dim, device) for own in features]
+        batch = _mneme.look_up(uses, features, given, [as_array(own) for own in outputs], pulled)
+        for group in _groups(uses, features, learns):
+            lookup = _Lookup(batch, sources, len(features), group)
+            is_trained = any(uses[features[at].source].is_trained for at in group)
+            learned = [weights[at] for at in group if learns[at]]
+            lookup.record(outputs, is_trained, learned)
+        for source, use in zip(sources, uses):
+            if use.is_trained and source.gradient is not None:
                 source.gradient.begins_pass = True
                 source.gradient.watch.on_lookup(source.name)
         if like.is_cpu and like.dtype == torch.float32:
             return outputs
-        return [own.to(like.device, non_blocking=like.is_cuda).to(like.dtype) for own in outputs]
+        return [own.to(device, non_blocking=like.is_cuda).to(like.dtype) for own in outputs]
 
 
 def _host_floats(given: Any) -> torch.Tensor:
@@ -270,16 +274,63 @@ def _host_floats(given: Any) -> torch.Tensor:
     return weights.to("cpu", torch.float32).contiguous().view(-1)
 
 
+def _is_learned(weights: torch.Tensor) -> bool:
+    """Whether weights need a derivative. `_Pool` refuses the forward mode, as torch's bags do."""
+    is_dual = forward_ad.unpack_dual(weights).tangent is not None
+    return is_dual or (weights.requires_grad and torch.is_grad_enabled())
+
+
+def _groups(uses: list[Use], features: list[Feature], learns: list[bool]) -> Iterable[list[int]]:
+    """The outputs that need a gradient, for each node of the graph.
+
+    A node costs time, so they share one. But those with learned weights have one for each table:
+    a backward pass runs and frees all that precedes a node, whichever output it came from.
+    """
+    groups: dict[Optional[int], list[int]] = {}
+    for at, (feature, has_weights) in enumerate(zip(features, learns)):
+        if has_weights or uses[feature.source].is_trained:
+            groups.setdefault(feature.source if has_weights else None, []).append(at)
+    return groups.values()
+
+
 class _Lookup:
-    """Hands the sums of a backward pass to the tables, once that reaches the lookup's anchor.
+    """The backward pass of some outputs. Their sums go to the tables once it reaches the anchor.
 
     The anchor is an empty leaf that stands for the rows. `autograd.grad` and `backward(inputs=)`
     may run `_Pool.backward` too, but they do not reach the anchor, and so train no table.
     """
 
-    def __init__(self, sources: list[Source]) -> None:
-        self.sources = sources
+    def __init__(
+        self, batch: _mneme.Batch, sources: list[Source], count: int, group: list[int]
+    ) -> None:
+        self.batch, self.sources = batch, sources
+        #: The number of the batch's outputs, and the positions of those that are meant.
+        self.count, self.group = count, group
+        #: The outputs that have had a pass without `retain_graph`. Each may have its own.
+        self.spent: set[int] = set()
         self.sums: list[Optional[tuple[Keys, Keys]]] = []
+
+    def record(self, outputs: list[torch.Tensor], is_trained: bool, weights: list[Any]) -> None:
+        """Makes its outputs a node of the graph. Either all have `weights` or none."""
+        anchor = None
+        if is_trained:
+            anchor = torch.empty(0, dtype=torch.float32, device="cpu", requires_grad=True)
+            anchor.register_post_accumulate_grad_hook(self.deliver)
+        for at, output in zip(self.group, _Pool.apply(self, outputs, anchor, *weights)):
+            outputs[at] = output
+
+    def backward(self, gradients: Sequence[Optional[torch.Tensor]]) -> list[Optional[Keys]]:
+        """Sums the gradients of its outputs, and returns those of their weights."""
+        given = {at: as_array(own) for at, own in zip(self.group, gradients) if own is not None}
+        if not self.spent.isdisjoint(given):
+            raise RuntimeError(
+                "Trying to backward through a lookup a second time: give the first pass "
+                "retain_graph=True"
+            )
+        if not torch._C._autograd._get_current_graph_task_keep_graph():
+            self.spent.update(given)
+        self.sums, found = self.batch.backward([given.get(at) for at in range(self.count)])
+        return [found[at] for at in self.group]
 
     def deliver(self, anchor: torch.Tensor) -> None:
         sums, self.sums, anchor.grad = self.sums, [], None
@@ -290,35 +341,22 @@ class _Lookup:
 
 class _Pool(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, lookup: _Lookup, arguments: Any, anchor: Any, *weights: Any) -> Any:
-        uses, features, pulled, device, has_gradients = arguments
-        learns = [has_gradients and own is not None and own.requires_grad for own in weights]
-        given = [
-            None if w is None else (w.numpy(force=True), own) for w, own in zip(weights, learns)
-        ]
-        outputs = [staging(own.bags, uses[own.source].dim, device) for own in features]
-        ctx.batch = _mneme.look_up(uses, features, given, [own.numpy() for own in outputs], pulled)
-        ctx.lookup = lookup
-        ctx.save_for_backward(anchor)
+    def forward(ctx: Any, lookup: _Lookup, outputs: Any, anchor: Any, *weights: Any) -> Any:
+        ctx.lookup, ctx.has_anchor, ctx.weights = lookup, anchor is not None, len(weights)
         ctx.set_materialize_grads(False)
-        each = zip(outputs, features, learns)
-        ctx.mark_non_differentiable(
-            *[output for output, own, learn in each if not (learn or uses[own.source].is_trained)]
-        )
-        return tuple(outputs)
+        return tuple([outputs[at] for at in lookup.group])
 
     @staticmethod
     def backward(ctx: Any, *gradients: Optional[torch.Tensor]) -> Any:
-        (anchor,) = ctx.saved_tensors  # this refuses a second pass without retain_graph
-        given = [None if own is None else own.numpy(force=True) for own in gradients]
-        ctx.lookup.sums, found = ctx.batch.backward(given)
-        of_weights = [None if own is None else torch.from_numpy(own) for own in found]
+        found = ctx.lookup.backward(gradients)[: ctx.weights]
+        of_weights = [None if own is None else torch.tensor(own, device="cpu") for own in found]
         if torch.is_grad_enabled():  # create_graph=True
             of_weights = [
                 None if own is None else _Final.apply(own.requires_grad_(), gradient)
                 for own, gradient in zip(of_weights, gradients)
             ]
-        return None, None, None if anchor is None else torch.empty_like(anchor), *of_weights
+        of_anchor = torch.empty(0, dtype=torch.float32, device="cpu") if ctx.has_anchor else None
+        return None, None, of_anchor, *of_weights
 
 
 class _Final(torch.autograd.Function):

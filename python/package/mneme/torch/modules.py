@@ -142,7 +142,28 @@ class TableModule(torch.nn.Module):
         raise RuntimeError(f"torch.jit.script cannot look up table '{name}': {_WHAT_IS_TRACED}")
 
     def _look_up(self, features: list[Feature]) -> Sequence[torch.Tensor]:
+        is_transformed = torch._C._are_functorch_transforms_active()
+        if is_transformed and any(own.weights is not None for own in features):
+            return self._weigh_by_torch(features)
         return self._puller.look_up(self.sources, features, self._is_training(), self._like)
+
+    def _weigh_by_torch(self, features: list[Feature]) -> list[torch.Tensor]:
+        """Under `vmap` Rust cannot read weights. It then gives the row of each weighted id."""
+        plain = [
+            own if own.weights is None else Feature(*own[:2], "select", own.ids, len(own.ids))
+            for own in features
+        ]
+        like = self._like.float()
+        outputs = list(self._puller.look_up(self.sources, plain, self._is_training(), like))
+        for at, (_, source, mode, ids, bags, offsets, weights) in enumerate(features):
+            if weights is not None:
+                rows, index = outputs[at], torch.arange(len(ids), device=like.device)
+                is_padding = torch.as_tensor(self.sources[source].is_padding(ids))
+                rows = rows.masked_fill(is_padding.to(like.device)[:, None], 0)
+                offsets = np.arange(bags) * len(ids) // bags if offsets is None else offsets
+                weights = torch.as_tensor(weights).flatten()
+                outputs[at] = pool(Pulled(rows, index, None), offsets, weights, mode, False)[:bags]
+        return [own.to(self._like.dtype) for own in outputs]
 
     def _prefetch(self, features: list[Feature]) -> None:
         self._puller.prefetch(self.sources, features, self._is_training())

@@ -31,17 +31,20 @@ def pool(
     pulled: Pulled, offsets: Any, weights: Any, mode: str, include_last_offset: bool
 ) -> torch.Tensor:
     """Reduces each bag of pulled rows to one row, as `torch.nn.functional.embedding_bag` does."""
+    if include_last_offset and offsets is not None:
+        # Some of torch's kernels give the last bag the ids after its end. Here they get their own.
+        return pool(pulled, offsets, weights, mode, False)[:-1]
     rows, index, padding_idx = pulled
     offsets, weights = _like(offsets, index), _like(weights, rows)
     if padding_idx is not None and torch.compiler.is_compiling():
         # With a padding_idx, `embedding_bag` would fix the number of rows, and so the batch size.
         if offsets is None:
             offsets = torch.arange(index.shape[0], device=index.device) * index.shape[1]
-            index, include_last_offset = index.flatten(), False
+            index = index.flatten()
         weights = None if weights is None else weights.flatten()
-        more = False, _MODES.index(mode), False, weights, include_last_offset, padding_idx
+        more = False, _MODES.index(mode), False, weights, False, padding_idx
         return torch.ops.aten._embedding_bag(rows, index, offsets, *more)[0]
-    options = {"mode": mode, "include_last_offset": include_last_offset, "padding_idx": padding_idx}
+    options = {"mode": mode, "padding_idx": padding_idx}
     return functional.embedding_bag(index, rows, offsets, per_sample_weights=weights, **options)
 
 

@@ -7,6 +7,7 @@ from typing import Any, Union
 import numpy as np
 import numpy.typing as npt
 import torch
+from torch.utils import dlpack
 
 #: The dtypes of `ml_dtypes`, which `torch.from_numpy` refuses. torch has them by the same names.
 _NARROW_FLOATS = ("bfloat16", "float8_e4m3fn", "float8_e5m2")
@@ -30,6 +31,13 @@ def _shared(array: npt.NDArray[Any]) -> torch.Tensor:
         return torch.from_numpy(array)
     bits = torch.from_numpy(array.view(np.dtype(f"i{array.itemsize}")))
     return bits.view(getattr(torch, array.dtype.name))
+
+
+def as_array(tensor: torch.Tensor) -> Any:
+    """The memory of a tensor on the host. `Tensor.numpy` would forbid to resize it ever after."""
+    if not (tensor.is_neg() or tensor._is_zerotensor()):  # these have other values than memory
+        tensor = dlpack.from_dlpack(dlpack.to_dlpack(tensor))
+    return tensor.numpy(force=True)
 
 
 def to_host(tensor: torch.Tensor) -> torch.Tensor:
