@@ -162,6 +162,18 @@ def test_each_table_of_a_collection_may_have_its_own_backward_pass(create, is_we
     assert scale.grad == (16 if is_weighted else None)
 
 
+@pytest.mark.parametrize("inputs", [(IDS, OFFSETS), (IDS[:6].view(2, 3), None)])
+def test_batched_gradients_of_weights_equal_those_of_torch(create, inputs):
+    rows, weights = torch.randn(10, 4), torch.randn(inputs[0].shape)
+    rows[3] = 0
+    options = {"freeze": False, "mode": "sum", "padding_idx": 3}
+    local = nn.EmbeddingBag.from_pretrained(rows, **options)
+    remote = mneme.torch.EmbeddingBag.from_pretrained(rows, create(), **options)
+    jacobian = torch.autograd.functional.jacobian
+    found = jacobian(lambda own: remote(*inputs, own), weights, vectorize=True)
+    assert_close(found, jacobian(lambda own: local(*inputs, own), weights))
+
+
 def test_the_tensors_of_a_lookup_stay_resizable(create):
     bag = mneme.torch.EmbeddingBag(create(), mode="sum", freeze=True)
     weights, gradient = torch.ones(7, requires_grad=True), torch.ones(4, 4)
@@ -243,6 +255,11 @@ def test_an_empty_batch_takes_no_step(create):
     pooled.sum().backward()
     sparse.step()
     assert len(bag.table) == 0
+
+
+def test_ids_without_any_offset_give_no_rows(create):
+    pooled = mneme.torch.EmbeddingBag(create(), mode="sum")(IDS, OFFSETS[:0])
+    assert pooled.shape == (0, 4)
 
 
 def test_prefetched_rows_are_used_once_and_are_stale(create):

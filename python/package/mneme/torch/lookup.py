@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, Optional, Union
 
 import numpy as np
 import torch
+from torch._C import _functorch
 from torch.autograd import forward_ad
 
 from mneme import _mneme, arrays
@@ -85,6 +86,8 @@ def bags_of(
     offsets = integers(offsets)
     if offsets.ndim != 1 or len(offsets) < has_end:
         raise ValueError(f"{name} has offsets of shape {offsets.shape}: give one for each bag")
+    if not len(offsets):  # no bags, so they end before the first id
+        offsets, has_end = np.zeros(1, np.int64), True
     return Feature(name, source, mode, ids, len(offsets) - has_end, offsets, weights)
 
 
@@ -256,7 +259,8 @@ class Puller:
         outputs = [staging(own.bags, uses[own.source].dim, device) for own in features]
         batch = _mneme.look_up(uses, features, given, [as_array(own) for own in outputs], pulled)
         for group in _groups(uses, features, learns):
-            lookup = _Lookup(batch, sources, len(features), group)
+            starts = {at: _starts(features[at]) for at in group if learns[at]}
+            lookup = _Lookup(batch, sources, len(features), group, starts)
             is_trained = any(uses[features[at].source].is_trained for at in group)
             learned = [weights[at] for at in group if learns[at]]
             lookup.record(outputs, is_trained, learned)
@@ -280,6 +284,19 @@ def _is_learned(weights: torch.Tensor) -> bool:
     return is_dual or (weights.requires_grad and torch.is_grad_enabled())
 
 
+def _starts(feature: Feature) -> Keys:
+    """The start of each bag. It is a copy, because the caller may change its offsets."""
+    if feature.offsets is None:
+        return np.arange(feature.bags) * (len(feature.ids) // max(feature.bags, 1))
+    return feature.offsets[: feature.bags].copy()
+
+
+def _is_batched(gradient: Optional[torch.Tensor]) -> bool:
+    """Whether a gradient comes from `is_grads_batched` or `vmap`, and so has no memory to read."""
+    kinds = _functorch.is_legacy_batchedtensor, _functorch.is_batchedtensor
+    return gradient is not None and any(is_kind(gradient) for is_kind in kinds)
+
+
 def _groups(uses: list[Use], features: list[Feature], learns: list[bool]) -> Iterable[list[int]]:
     """The outputs that need a gradient, for each node of the graph.
 
@@ -301,11 +318,18 @@ class _Lookup:
     """
 
     def __init__(
-        self, batch: _mneme.Batch, sources: list[Source], count: int, group: list[int]
+        self,
+        batch: _mneme.Batch,
+        sources: list[Source],
+        count: int,
+        group: list[int],
+        starts: dict[int, Keys],
     ) -> None:
         self.batch, self.sources = batch, sources
         #: The number of the batch's outputs, and the positions of those that are meant.
         self.count, self.group = count, group
+        #: Where the bags begin, for each output with learned weights.
+        self.starts = starts
         #: The outputs that have had a pass without `retain_graph`. Each may have its own.
         self.spent: set[int] = set()
         self.sums: list[Optional[tuple[Keys, Keys]]] = []
@@ -319,9 +343,9 @@ class _Lookup:
         for at, output in zip(self.group, _Pool.apply(self, outputs, anchor, *weights)):
             outputs[at] = output
 
-    def backward(self, gradients: Sequence[Optional[torch.Tensor]]) -> list[Optional[Keys]]:
-        """Sums the gradients of its outputs, and returns those of their weights."""
-        given = {at: as_array(own) for at, own in zip(self.group, gradients) if own is not None}
+    def spend(self, gradients: Sequence[Optional[torch.Tensor]]) -> None:
+        """Refuses a second pass through an output, unless the first has retained the graph."""
+        given = [at for at, own in zip(self.group, gradients) if own is not None]
         if not self.spent.isdisjoint(given):
             raise RuntimeError(
                 "Trying to backward through a lookup a second time: give the first pass "
@@ -329,8 +353,28 @@ class _Lookup:
             )
         if not torch._C._autograd._get_current_graph_task_keep_graph():
             self.spent.update(given)
+
+    def backward(self, gradients: Sequence[Optional[torch.Tensor]]) -> list[Optional[Keys]]:
+        """Sums the gradients of its outputs, and returns those of their weights."""
+        given = {at: as_array(own) for at, own in zip(self.group, gradients) if own is not None}
         self.sums, found = self.batch.backward([given.get(at) for at in range(self.count)])
         return [found[at] for at in self.group]
+
+    def of_batched(self, at: int, gradient: Optional[torch.Tensor]) -> Optional[torch.Tensor]:
+        """The gradient of an output's weights, by torch's operators, which can be batched."""
+        if gradient is None:
+            return None
+        given: list[Any] = [None] * self.count
+        columns: list[Any] = []
+        # For a unit vector, the gradient of the weights is a column of their ids' rows.
+        for unit in np.eye(gradient.shape[1], dtype=np.float32):
+            given[at] = np.tile(unit, (gradient.shape[0], 1))
+            columns.append(self.batch.backward(given)[1][at])
+        rows = torch.from_numpy(np.stack(columns, 1))
+        if not gradient.shape[0]:
+            return rows.new_zeros(len(rows))
+        bag_of = np.searchsorted(self.starts[at], np.arange(len(rows)), "right") - 1
+        return (gradient.index_select(0, torch.from_numpy(bag_of)) * rows).sum(1)
 
     def deliver(self, anchor: torch.Tensor) -> None:
         sums, self.sums, anchor.grad = self.sums, [], None
@@ -348,6 +392,9 @@ class _Pool(torch.autograd.Function):
 
     @staticmethod
     def backward(ctx: Any, *gradients: Optional[torch.Tensor]) -> Any:
+        ctx.lookup.spend(gradients)
+        if ctx.weights and any(map(_is_batched, gradients)):
+            return None, None, None, *map(ctx.lookup.of_batched, ctx.lookup.group, gradients)
         found = ctx.lookup.backward(gradients)[: ctx.weights]
         of_weights = [None if own is None else torch.tensor(own, device="cpu") for own in found]
         if torch.is_grad_enabled():  # create_graph=True
