@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.autograd import forward_ad
 from torch.testing import assert_close
 
 IDS, OFFSETS = torch.tensor([3, 0, 3, 9, 2, 2, 7]), torch.tensor([0, 3, 3, 4])
@@ -116,6 +117,92 @@ def test_a_collection_takes_weights_and_names_what_is_wrong(create):
             bags(features)
 
 
+def test_bad_bags_are_refused_before_a_row_is_created(create):
+    table = create()
+    bag = mneme.torch.EmbeddingBag(table, include_last_offset=True)
+    for arguments, said in [
+        *[((IDS, own), "from 0") for own in ([1, 7], [0, 8], [0, -1, 7], [0, 5, 2, 7])],
+        *[((IDS, own), "offsets of shape") for own in ([], [[0, 7]])],
+        ((IDS[None], [0, 7]), "ids of shape"),
+        ((IDS, [0, 7], torch.ones(6)), "weights of shape"),
+        ((IDS, [0, 7], torch.ones(7)), "mode 'sum'"),
+    ]:
+        with pytest.raises(ValueError, match=said):
+            bag(*arguments)
+    assert len(table) == 0
+
+
+def test_a_table_takes_no_step_unless_backward_reaches_its_rows(create):
+    tables = {name: create(init="constant:1") for name in "ab"}
+    bags = mneme.torch.EmbeddingBagCollection(tables)
+    sparse, weights = mneme.torch.Optimizer(bags, lr=1), torch.ones(1, requires_grad=True)
+    loss = bags({"a": ([1], [0], weights), "b": [[1]]})["a"].sum()
+    (gradient,) = torch.autograd.grad(loss, weights, create_graph=True)
+    assert gradient == 4
+    with pytest.raises(NotImplementedError, match="derivative"):
+        gradient.backward(retain_graph=True)
+    loss.backward()
+    with pytest.raises(RuntimeError, match="a second time"):
+        loss.backward()
+    sparse.step()
+    assert [table.pull([1])[0, 0] for table in tables.values()] == [0, 1]
+    assert [own["step"] for own in sparse.state_dict()["state"].values()] == [1, 0]
+
+
+@pytest.mark.parametrize("is_weighted", [False, True])
+def test_each_table_of_a_collection_may_have_its_own_backward_pass(create, is_weighted):
+    tables = {name: create(init="constant:1") for name in "ab"}
+    bags = mneme.torch.EmbeddingBagCollection(tables)
+    sparse, scale = mneme.torch.Optimizer(bags, lr=1), torch.ones(1, requires_grad=True)
+    pooled = bags({name: ([1], [0], scale * scale if is_weighted else None) for name in tables})
+    for output in pooled.values():
+        output.sum().backward()
+    sparse.step()
+    assert [table.pull([1])[0, 0] for table in tables.values()] == [0, 0]
+    assert scale.grad == (16 if is_weighted else None)
+
+
+@pytest.mark.parametrize("inputs", [(IDS, OFFSETS), (IDS[:6].view(2, 3), None)])
+def test_batched_gradients_of_weights_equal_those_of_torch(create, inputs):
+    rows, weights = torch.randn(10, 4), torch.randn(inputs[0].shape)
+    rows[3] = 0
+    options = {"freeze": False, "mode": "sum", "padding_idx": 3}
+    local = nn.EmbeddingBag.from_pretrained(rows, **options)
+    remote = mneme.torch.EmbeddingBag.from_pretrained(rows, create(), **options)
+    jacobian = torch.autograd.functional.jacobian
+    found = jacobian(lambda own: remote(*inputs, own), weights, vectorize=True)
+    assert_close(found, jacobian(lambda own: local(*inputs, own), weights))
+
+
+def test_the_tensors_of_a_lookup_stay_resizable(create):
+    bag = mneme.torch.EmbeddingBag(create(), mode="sum", freeze=True)
+    weights, gradient = torch.ones(7, requires_grad=True), torch.ones(4, 4)
+    pooled = bag(IDS, OFFSETS, weights)
+    pooled.backward(gradient)
+    tensors = pooled, gradient, weights, weights.grad
+    assert [own.untyped_storage().resizable() for own in tensors] == [True] * 4
+
+
+@pytest.mark.filterwarnings("ignore:There is a performance drop")
+def test_string_ids_take_vmap_and_lose_no_tangent(create):
+    table, ids = create(key_type="string", default=7), [["a", ""], ["a", "b"]]
+    bag = mneme.torch.EmbeddingBag(table, mode="sum", padding_idx="").eval()
+    for scaled in (lambda scale: bag(ids) * scale, lambda s: bag(ids, None, s.expand(2, 2))):
+        assert torch.vmap(scaled)(torch.arange(2.0))[:, :, 0].tolist() == [[0, 0], [7, 14]]
+    with forward_ad.dual_level(), pytest.raises(NotImplementedError, match="forward mode"):
+        bag(ids, None, forward_ad.make_dual(torch.ones(2, 2), torch.ones(2, 2)))
+
+
+def test_a_sealed_collection_opens_from_the_state_that_0_3_0_pickled(create):
+    table = create(default=1)
+    table.seal()
+    bags = mneme.torch.EmbeddingBagCollection(dict.fromkeys("abc", table))
+    del bags._pooling
+    bags._groups = {bags.sources[0]: {"sum": ["a", "c"], "mean": ["b"]}}
+    pooled = copy.deepcopy(bags)(dict.fromkeys("abc", [[1, 2]]))
+    assert [(name, own[0, 0]) for name, own in pooled.items()] == [("a", 2), ("b", 1), ("c", 2)]
+
+
 def test_only_training_creates_and_changes_rows(create):
     table = create(key_type="string", init="constant:1", default=7)
     words = mneme.torch.Embedding(table, padding_idx="")
@@ -168,6 +255,11 @@ def test_an_empty_batch_takes_no_step(create):
     pooled.sum().backward()
     sparse.step()
     assert len(bag.table) == 0
+
+
+def test_ids_without_any_offset_give_no_rows(create):
+    pooled = mneme.torch.EmbeddingBag(create(), mode="sum")(IDS, OFFSETS[:0])
+    assert pooled.shape == (0, 4)
 
 
 def test_prefetched_rows_are_used_once_and_are_stale(create):

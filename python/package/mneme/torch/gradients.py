@@ -9,6 +9,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from mneme import _mneme
 from mneme.torch.pushes import Pusher
 from mneme.torch.watch import Watch
 
@@ -24,6 +25,8 @@ class SparseRows(NamedTuple):
 
     def is_finite(self) -> bool:
         """Whether all values are finite."""
+        if self.values.is_cpu:
+            return _mneme.is_finite(self.values.numpy())
         # The sum is the faster test, but it may overflow although each value is finite.
         return bool(self.values.sum().isfinite() or self.values.isfinite().all())
 
@@ -64,7 +67,8 @@ class Gradient:
 
     def add(self, rows: Optional[SparseRows]) -> None:
         """Adds to `total`."""
-        self.total = summed([part for part in (self.total, rows) if part is not None])
+        if rows is not None:
+            self.total = rows if self.total is None else summed([self.total, rows])
 
     def clear(self) -> None:
         """Forgets all parts and their sum."""

@@ -1,34 +1,31 @@
-"""Turns ids into rows: each distinct key is pulled once, into a leaf tensor.
+"""Turns ids into a module's outputs, with one call into Rust for each of the two passes.
 
-Nothing is pushed here. The leaf hands its gradient to the optimizer that has claimed the table.
+Nothing is pushed here. The backward pass hands each table's sums to the optimizer that has it.
 """
 
 from __future__ import annotations
 
 import collections
-import functools
 import itertools
 import warnings
 import weakref
-from collections.abc import Mapping
-from typing import Any, Optional, Union
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple, Optional, Union
 
 import numpy as np
 import torch
+from torch._C import _functorch
+from torch.autograd import forward_ad
 
-from mneme import arrays
+from mneme import _mneme, arrays
 from mneme.calls import Call
 from mneme.client import Client
 from mneme.table import Table
 from mneme.torch.gradients import Gradient, Keys, SparseRows
-from mneme.torch.pooling import Pulled
-from mneme.torch.tensors import staging, to_host
+from mneme.torch.tensors import as_array, staging, to_host
 
 #: The batches that a module keeps from `prefetch`. A batch that is never asked for is dropped.
 PREFETCHED_MAX = 8
-
-#: Marking ids in an array is faster than sorting them up to this many entries for each id.
-SPAN_PER_ID_MAX = 16
 
 #: This many backward passes without a step are taken for a forgotten `step`, not for accumulation.
 PASSES_PER_STEP_MAX = 300
@@ -39,6 +36,59 @@ Ids = Any
 #: The sources of this process. A graph holds a source's handle in place of its client.
 by_handle: weakref.WeakValueDictionary[str, Source] = weakref.WeakValueDictionary()
 _handles = itertools.count()
+
+
+class Use(NamedTuple):
+    """A table as one lookup uses it. Rust reads the fields by name."""
+
+    table: Table
+    dim: int
+    #: The ids that are padding, and their row. Without a row, that of the first is pulled.
+    padding: Optional[list[Union[int, str]]]
+    padding_row: Optional[Keys]
+    inserts: bool
+    is_trained: bool
+
+
+class Feature(NamedTuple):
+    """The input of one output. Rust reads the fields by name, and checks offsets and weights."""
+
+    #: What errors call it.
+    name: str
+    #: The position of its table among the module's.
+    source: int
+    #: A mode of pooling, or "select" for the row of each id.
+    mode: str
+    #: One-dimensional.
+    ids: Keys
+    bags: int
+    #: The start of each bag, and perhaps the end of the last. Without it they are equally long.
+    offsets: Optional[Keys] = None
+    weights: Any = None
+
+
+def integers(given: Any) -> Keys:
+    """Offsets or lengths as an array in host memory."""
+    given = to_host(given).numpy() if isinstance(given, torch.Tensor) else given
+    return np.asarray(given, np.int64)
+
+
+def bags_of(
+    name: str, source: int, mode: str, ids: Keys, offsets: Any, weights: Any, has_end: bool = False
+) -> Feature:
+    """The feature of an `EmbeddingBag`'s arguments. `has_end` is its `include_last_offset`."""
+    if ids.ndim != (2 if offsets is None else 1):
+        raise ValueError(
+            f"{name} has ids of shape {ids.shape}: give two dimensions, or one and offsets"
+        )
+    if offsets is None:
+        return Feature(name, source, mode, ids.ravel(), len(ids), None, weights)
+    offsets = integers(offsets)
+    if offsets.ndim != 1 or len(offsets) < has_end:
+        raise ValueError(f"{name} has offsets of shape {offsets.shape}: give one for each bag")
+    if not len(offsets):  # no bags, so they end before the first id
+        offsets, has_end = np.zeros(1, np.int64), True
+    return Feature(name, source, mode, ids, len(offsets) - has_end, offsets, weights)
 
 
 class Source:
@@ -102,6 +152,8 @@ class Source:
             if given.dtype in (torch.int64, torch.int32):
                 return np.asarray(to_host(given).numpy(), np.int64)
             given = to_host(given)
+        elif type(given) is np.ndarray and given.dtype == np.int64 and given.ndim:
+            return given
         return arrays.keys(given).view(np.int64)
 
     def is_padding(self, ids: Any) -> Any:
@@ -109,29 +161,28 @@ class Source:
         found = ids == self.padding
         return found if self.negative_padding is None else found | (ids == self.negative_padding)
 
-    def distinct(self, ids: Keys) -> tuple[Keys, Keys]:
-        """The keys to pull, and each id's position among them. Padding comes after the last."""
-        ids = ids.ravel()
-        if self.padding is None:
-            return _unique(ids)
-        is_key = ~self.is_padding(ids)
-        keys, positions = _unique(ids[is_key])
-        index = np.full(len(ids), len(keys))
-        index[is_key] = positions
-        return keys, index
+    def use(self, is_training: bool) -> Use:
+        """How a lookup uses the table now. In training, missing rows are created."""
+        changes = is_training and not self.is_sealed
+        is_frozen = self.gradient is not None and not self.gradient.parameter.requires_grad
+        is_trained = changes and not is_frozen and torch.is_grad_enabled()
+        padding = row = None
+        if self.padding is not None:
+            padding = [own for own in (self.padding, self.negative_padding) if own is not None]
+            row = None if self.pulls_padding else self.padding_row.numpy()
+        return Use(self.table, self.dim, padding, row, changes and self.rows is None, is_trained)
 
-    def collect(self, keys: Keys, rows: torch.Tensor) -> None:
-        """Takes the gradient of a leaf after a backward pass."""
-        values, rows.grad = rows.grad, None
+    def collect(self, sums: SparseRows) -> None:
+        """Takes the gradient of a lookup after a backward pass."""
         if self.gradient is None:
             warnings.warn(
                 f"table '{self.table.name}' is not trained: make a mneme.torch.Optimizer of the "
                 "model, or give its module freeze=True",
                 stacklevel=1,
             )
-        elif values is not None:
-            self.gradient.parts.append(SparseRows(keys, values.detach()[: len(keys)]))
-            self.gradient.watch.on_gradient(self.table.name)
+        else:
+            self.gradient.parts.append(sums)
+            self.gradient.watch.on_gradient(self.name)
             self._count_pass(self.gradient)
 
     def _count_pass(self, gradient: Gradient) -> None:
@@ -146,105 +197,222 @@ class Source:
             )
 
 
-def _unique(ids: Keys) -> tuple[Keys, Keys]:
-    """`np.unique` with the inverse. It needs no sort if the ids lie close together."""
-    if ids.dtype != object and len(ids):
-        first = int(ids.min())
-        span = int(ids.max()) - first + 1
-        if span <= SPAN_PER_ID_MAX * len(ids):
-            ids = ids - first
-            is_used, position = np.zeros(span, bool), np.empty(span, np.int64)
-            is_used[ids] = True
-            keys = np.flatnonzero(is_used)
-            position[keys] = np.arange(len(keys))
-            return keys + first, position[ids]
-    return np.unique(ids, return_inverse=True)
+class _Prefetched:
+    """The pull of a later batch from the tables of a module."""
 
-
-class _Pull:
-    """The pull of one batch from the tables of a module."""
-
-    def __init__(self, ids: Mapping[Source, Keys], is_training: bool) -> None:
-        self.distinct = {source: source.distinct(own) for source, own in ids.items()}
-        self.is_training = is_training
-        self.buffers: dict[Source, torch.Tensor] = {}
-        self.calls: list[Call[Any]] = []
-
-    def has_rows_of(self, other: _Pull) -> bool:
-        """Whether both pull the same keys in the same way."""
-        if (self.is_training, list(self.distinct)) != (other.is_training, list(other.distinct)):
-            return False
-        pairs = zip(self.distinct.values(), other.distinct.values())
-        return all(np.array_equal(own[0], theirs[0]) for own, theirs in pairs)
-
-    def begin(self, device: torch.device, in_background: bool) -> None:
-        by_client: dict[Client, list[Source]] = {}
-        for source, (keys, _) in self.distinct.items():
-            buffer = staging(len(keys) + (source.padding is not None), source.dim, device)
-            if source.padding is not None:
-                buffer[-1] = source.padding_row
-            self.buffers[source] = buffer
-            by_client.setdefault(source.table._client, []).append(source)
-        for client, sources in by_client.items():
-            self._call(client, sources, in_background)
-
-    def _call(self, client: Client, sources: list[Source], in_background: bool) -> None:
-        keys, out, missing = {}, {}, {}
-        for source in sources:
-            table, own = source.table, self.distinct[source][0]
-            if source.pulls_padding:
-                own = np.append(own, [source.padding])
-            inserts = self.is_training and source.rows is None and not source.is_sealed
-            keys[table], out[table] = own, self.buffers[source].numpy()[: len(own)]
-            missing[table] = "init" if inserts else "default"
-        if in_background:
-            self.calls.append(client.pull_many_async(keys, out=out, missing=missing))
-        else:
-            client.pull_many(keys, out=out, missing=missing)
+    def __init__(self, uses: Sequence[Use], keys: list[Keys], is_training: bool) -> None:
+        self.keys, self.is_training = keys, is_training
+        self.rows = [np.empty((len(own), use.dim), np.float32) for use, own in zip(uses, keys)]
+        by_client: dict[Client, dict[Table, int]] = {}
+        for at, use in enumerate(uses):
+            by_client.setdefault(use.table._client, {})[use.table] = at
+        self.calls: list[Call[Any]] = [
+            client.pull_many_async(
+                {table: keys[at] for table, at in own.items()},
+                out={table: self.rows[at] for table, at in own.items()},
+                missing={table: "init" for table, at in own.items() if uses[at].inserts},
+            )
+            for client, own in by_client.items()
+        ]
 
 
 class Puller:
-    """Pulls the batches of one module, at once or ahead of time."""
+    """Looks up the batches of one module, whose rows it pulls at once or ahead of time."""
 
     def __init__(self) -> None:
-        self._prefetched: collections.deque[_Pull] = collections.deque(maxlen=PREFETCHED_MAX)
+        self._prefetched: collections.deque[_Prefetched] = collections.deque(maxlen=PREFETCHED_MAX)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Puller, ()
 
-    def prefetch(self, ids: Mapping[Source, Keys], device: torch.device, is_training: bool) -> None:
+    def prefetch(self, sources: list[Source], features: list[Feature], is_training: bool) -> None:
         """Begins to pull a batch in the background."""
-        pull = _Pull(ids, is_training)
-        pull.begin(device, in_background=True)
-        self._prefetched.append(pull)
+        uses = [source.use(is_training) for source in sources]
+        self._prefetched.append(_Prefetched(uses, _mneme.keys_to_pull(uses, features), is_training))
 
     def forget(self) -> None:
         """Drops the batches that were pulled ahead of time."""
         self._prefetched.clear()
 
-    def pull(
-        self, ids: Mapping[Source, Keys], device: torch.device, is_training: bool
-    ) -> dict[Source, Pulled]:
-        """The rows of each table on `device`. In training, missing rows are created."""
-        wanted = _Pull(ids, is_training)
-        pull = next((early for early in self._prefetched if early.has_rows_of(wanted)), wanted)
-        if pull is wanted:
-            pull.begin(device, in_background=False)
-        else:
-            while self._prefetched.popleft() is not pull:
-                continue
-        for call in pull.calls:
-            call.result()
-        pulled = {}
-        for source, (keys, index) in wanted.distinct.items():
-            rows = pull.buffers[source].to(device, non_blocking=True)
-            is_frozen = source.gradient is not None and not source.gradient.parameter.requires_grad
-            if is_training and not (source.is_sealed or is_frozen) and torch.is_grad_enabled():
-                rows.requires_grad_()
-                rows.register_post_accumulate_grad_hook(functools.partial(source.collect, keys))
-                if source.gradient is not None:
-                    source.gradient.begins_pass = True
-                    source.gradient.watch.on_lookup(source.table.name)
-            padding_idx = None if source.padding is None else len(keys)
-            pulled[source] = Pulled(rows, torch.from_numpy(index).to(device), padding_idx)
-        return pulled
+    def _take(self, keys: list[Keys], is_training: bool) -> Optional[list[Keys]]:
+        """The prefetched rows of these keys, if any. Batches before them are dropped."""
+        for early in self._prefetched:
+            if early.is_training == is_training and all(map(np.array_equal, early.keys, keys)):
+                while self._prefetched.popleft() is not early:
+                    continue
+                for call in early.calls:
+                    call.result()
+                return early.rows
+        return None
+
+    def look_up(
+        self, sources: list[Source], features: list[Feature], is_training: bool, like: torch.Tensor
+    ) -> Sequence[torch.Tensor]:
+        """The output of each feature, with the device and dtype of `like`."""
+        uses, pulled = [source.use(is_training) for source in sources], None
+        if self._prefetched:
+            pulled = self._take(_mneme.keys_to_pull(uses, features), is_training)
+        weights = [None if own.weights is None else _host_floats(own.weights) for own in features]
+        learns = [own is not None and _is_learned(own) for own in weights]
+        given = [None if w is None else (as_array(w), own) for w, own in zip(weights, learns)]
+        device = like.device
+        outputs = [staging(own.bags, uses[own.source].dim, device) for own in features]
+        batch = _mneme.look_up(uses, features, given, [as_array(own) for own in outputs], pulled)
+        for group in _groups(uses, features, learns):
+            starts = {at: _starts(features[at]) for at in group if learns[at]}
+            lookup = _Lookup(batch, sources, len(features), group, starts)
+            is_trained = any(uses[features[at].source].is_trained for at in group)
+            learned = [weights[at] for at in group if learns[at]]
+            lookup.record(outputs, is_trained, learned)
+        for source, use in zip(sources, uses):
+            if use.is_trained and source.gradient is not None:
+                source.gradient.begins_pass = True
+                source.gradient.watch.on_lookup(source.name)
+        if like.is_cpu and like.dtype == torch.float32:
+            return outputs
+        return [own.to(device, non_blocking=like.is_cuda).to(like.dtype) for own in outputs]
+
+
+def _host_floats(given: Any) -> torch.Tensor:
+    weights = given if isinstance(given, torch.Tensor) else torch.as_tensor(given, device="cpu")
+    return weights.to("cpu", torch.float32).contiguous().view(-1)
+
+
+def _is_learned(weights: torch.Tensor) -> bool:
+    """Whether weights need a derivative. `_Pool` refuses the forward mode, as torch's bags do."""
+    is_dual = forward_ad.unpack_dual(weights).tangent is not None
+    return is_dual or (weights.requires_grad and torch.is_grad_enabled())
+
+
+def _starts(feature: Feature) -> Keys:
+    """The start of each bag. It is a copy, because the caller may change its offsets."""
+    if feature.offsets is None:
+        return np.arange(feature.bags) * (len(feature.ids) // max(feature.bags, 1))
+    return feature.offsets[: feature.bags].copy()
+
+
+def _is_batched(gradient: Optional[torch.Tensor]) -> bool:
+    """Whether a gradient comes from `is_grads_batched` or `vmap`, and so has no memory to read."""
+    kinds = _functorch.is_legacy_batchedtensor, _functorch.is_batchedtensor
+    return gradient is not None and any(is_kind(gradient) for is_kind in kinds)
+
+
+def _groups(uses: list[Use], features: list[Feature], learns: list[bool]) -> Iterable[list[int]]:
+    """The outputs that need a gradient, for each node of the graph.
+
+    A node costs time, so they share one. But those with learned weights have one for each table:
+    a backward pass runs and frees all that precedes a node, whichever output it came from.
+    """
+    groups: dict[Optional[int], list[int]] = {}
+    for at, (feature, has_weights) in enumerate(zip(features, learns)):
+        if has_weights or uses[feature.source].is_trained:
+            groups.setdefault(feature.source if has_weights else None, []).append(at)
+    return groups.values()
+
+
+class _Lookup:
+    """The backward pass of some outputs. Their sums go to the tables once it reaches the anchor.
+
+    The anchor is an empty leaf that stands for the rows. `autograd.grad` and `backward(inputs=)`
+    may run `_Pool.backward` too, but they do not reach the anchor, and so train no table.
+    """
+
+    def __init__(
+        self,
+        batch: _mneme.Batch,
+        sources: list[Source],
+        count: int,
+        group: list[int],
+        starts: dict[int, Keys],
+    ) -> None:
+        self.batch, self.sources = batch, sources
+        #: The number of the batch's outputs, and the positions of those that are meant.
+        self.count, self.group = count, group
+        #: Where the bags begin, for each output with learned weights.
+        self.starts = starts
+        #: The outputs that have had a pass without `retain_graph`. Each may have its own.
+        self.spent: set[int] = set()
+        self.sums: list[Optional[tuple[Keys, Keys]]] = []
+
+    def record(self, outputs: list[torch.Tensor], is_trained: bool, weights: list[Any]) -> None:
+        """Makes its outputs a node of the graph. Either all have `weights` or none."""
+        anchor = None
+        if is_trained:
+            anchor = torch.empty(0, dtype=torch.float32, device="cpu", requires_grad=True)
+            anchor.register_post_accumulate_grad_hook(self.deliver)
+        for at, output in zip(self.group, _Pool.apply(self, outputs, anchor, *weights)):
+            outputs[at] = output
+
+    def spend(self, gradients: Sequence[Optional[torch.Tensor]]) -> None:
+        """Refuses a second pass through an output, unless the first has retained the graph."""
+        given = [at for at, own in zip(self.group, gradients) if own is not None]
+        if not self.spent.isdisjoint(given):
+            raise RuntimeError(
+                "Trying to backward through a lookup a second time: give the first pass "
+                "retain_graph=True"
+            )
+        if not torch._C._autograd._get_current_graph_task_keep_graph():
+            self.spent.update(given)
+
+    def backward(self, gradients: Sequence[Optional[torch.Tensor]]) -> list[Optional[Keys]]:
+        """Sums the gradients of its outputs, and returns those of their weights."""
+        given = {at: as_array(own) for at, own in zip(self.group, gradients) if own is not None}
+        self.sums, found = self.batch.backward([given.get(at) for at in range(self.count)])
+        return [found[at] for at in self.group]
+
+    def of_batched(self, at: int, gradient: Optional[torch.Tensor]) -> Optional[torch.Tensor]:
+        """The gradient of an output's weights, by torch's operators, which can be batched."""
+        if gradient is None:
+            return None
+        given: list[Any] = [None] * self.count
+        columns: list[Any] = []
+        # For a unit vector, the gradient of the weights is a column of their ids' rows.
+        for unit in np.eye(gradient.shape[1], dtype=np.float32):
+            given[at] = np.tile(unit, (gradient.shape[0], 1))
+            columns.append(self.batch.backward(given)[1][at])
+        rows = torch.from_numpy(np.stack(columns, 1))
+        if not gradient.shape[0]:
+            return rows.new_zeros(len(rows))
+        bag_of = np.searchsorted(self.starts[at], np.arange(len(rows)), "right") - 1
+        return (gradient.index_select(0, torch.from_numpy(bag_of)) * rows).sum(1)
+
+    def deliver(self, anchor: torch.Tensor) -> None:
+        sums, self.sums, anchor.grad = self.sums, [], None
+        for source, own in zip(self.sources, sums):
+            if own is not None:
+                source.collect(SparseRows(own[0], torch.from_numpy(own[1])))
+
+
+class _Pool(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, lookup: _Lookup, outputs: Any, anchor: Any, *weights: Any) -> Any:
+        ctx.lookup, ctx.has_anchor, ctx.weights = lookup, anchor is not None, len(weights)
+        ctx.set_materialize_grads(False)
+        return tuple([outputs[at] for at in lookup.group])
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Optional[torch.Tensor]) -> Any:
+        ctx.lookup.spend(gradients)
+        if ctx.weights and any(map(_is_batched, gradients)):
+            return None, None, None, *map(ctx.lookup.of_batched, ctx.lookup.group, gradients)
+        found = ctx.lookup.backward(gradients)[: ctx.weights]
+        of_weights = [None if own is None else torch.tensor(own, device="cpu") for own in found]
+        if torch.is_grad_enabled():  # create_graph=True
+            of_weights = [
+                None if own is None else _Final.apply(own.requires_grad_(), gradient)
+                for own, gradient in zip(of_weights, gradients)
+            ]
+        of_anchor = torch.empty(0, dtype=torch.float32, device="cpu") if ctx.has_anchor else None
+        return None, None, of_anchor, *of_weights
+
+
+class _Final(torch.autograd.Function):
+    """The gradient of weights, which has no derivative in torch either."""
+
+    @staticmethod
+    def forward(ctx: Any, gradient: torch.Tensor, of_output: torch.Tensor) -> torch.Tensor:
+        return gradient.clone()
+
+    @staticmethod
+    def backward(ctx: Any, _: torch.Tensor) -> Any:
+        raise NotImplementedError("the gradient of per_sample_weights has no derivative")
