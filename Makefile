@@ -16,7 +16,7 @@ BINARY := $(if $(filter dev,$(PROFILE)),$(ALL) --lib --bins --examples,--locked 
 DEMO_TABLE := .demo/model.safetensors
 DEMO_TENSOR := embeddings.word_embeddings.weight
 
-.PHONY: help demo build wheel dist release docs debug test test-build test-deploy test-workspace test-python test-torch test-redis test-engines test-trainers test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim soak soak-upgrade soak-faults soak-s3
+.PHONY: help demo build wheel dist release docs debug test test-build test-deploy test-workspace test-python test-torch test-redis test-engines test-trainers test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim sim-cluster soak soak-upgrade soak-faults soak-s3
 
 help: ## List the targets.
 	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-12s %s\n' "$$name" "$$what"; done
@@ -103,9 +103,9 @@ vm: ## Test RDMA and CXL in emulated guests (downloads Debian packages into the 
 test-guests:
 	$(MAKE) vm ONLY="rows_are_served_and_trained_over_rdma bulk_rows_come_back another_host_reads"
 
-# Hundreds of histories of catalogue, nodes and clients, and mistakes that must be found.
+# Histories of whole clusters and of models, and mistakes that must be found.
 test-simulation:
-	$(SIMULATION)
+	$(SIMULATION) --test histories --test seeds
 
 # What documentation shows must compile and run.
 test-doc:
@@ -164,9 +164,12 @@ fuzz: ## Fuzz every decoder with libFuzzer, FUZZ_SECONDS=60 each (needs: cargo i
 
 # A failure names its seed: MNEME_SIM_SEED=N runs that one again. Run where its configuration is.
 SEEDS ?= 10000
-SIMULATION := cd tests/simulation && CARGO_TARGET_DIR=$(abspath $(TARGET))/simulation $(CARGO) test --locked --test seeds
-sim: ## Simulate catalogue, nodes and clients: SEEDS=10000 histories of lost messages, disks and processes.
-	export MNEME_SIM_SEEDS=$(SEEDS) && $(SIMULATION) --release no_seed_breaks_a_rule -- --nocapture
+SIMULATION := cd tests/simulation && CARGO_TARGET_DIR=$(abspath $(TARGET))/simulation $(CARGO) test --locked
+sim: ## Simulate the catalogue with models of nodes and clients: SEEDS=10000 histories of faults.
+	export MNEME_SIM_SEEDS=$(SEEDS) && $(SIMULATION) --test seeds --release no_seed_breaks_a_rule -- --nocapture
+
+sim-cluster: ## Simulate whole clusters of real members, nodes and clients: SEEDS=10000 histories, which take hours.
+	export MNEME_SIM_SEEDS=$(SEEDS) && $(SIMULATION) --test histories --release no_seed_breaks_a_rule -- --nocapture
 
 soak: vm debug soak-upgrade soak-faults soak-s3 ## Long runs, not in CI: property tests with many cases, deeper loom, process tests repeated, random faults, an upgrade.
 	PROPTEST_CASES=20000 $(CARGO) test --locked --release -p mneme-proto -p mneme-memory -p mneme-net -p mneme-meta -p mneme-server -p mneme-client

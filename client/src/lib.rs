@@ -94,6 +94,7 @@ mod retention;
 mod retry;
 mod router;
 mod settings;
+mod shared_map;
 mod snapshots;
 mod table;
 mod task;

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant, SystemTime};
 #[inline]
 #[must_use]
 pub fn now() -> Instant {
-    real_or_simulated!(Instant::now(), |host| host.now())
+    if_simulated!(|host| host.now());
+    Instant::now()
 }
 
 /// The time that has passed since `earlier`; zero if that is still to come.
@@ -22,19 +23,16 @@ pub fn since(earlier: Instant) -> Duration {
 #[inline]
 #[must_use]
 pub fn boot_ns() -> u64 {
-    real_or_simulated!(
-        {
-            let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-            // Neither field is negative, because the time counts from boot.
-            time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
-        },
-        |host| host.boot_ns()
-    )
+    if_simulated!(|host| host.boot_ns());
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    // Neither field is negative, because the time counts from boot.
+    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
 /// The date and the time of day, which may jump.
 #[inline]
 #[must_use]
 pub fn wall() -> SystemTime {
-    real_or_simulated!(SystemTime::now(), |host| host.wall())
+    if_simulated!(|host| host.wall());
+    SystemTime::now()
 }

@@ -13,7 +13,8 @@ use std::path::Path;
 /// The system's. What the disk then holds of the file is unknown.
 #[inline]
 pub fn sync_all(file: &File) -> io::Result<()> {
-    real_or_simulated!(file.sync_all(), |host| host.sync(file))
+    if_simulated!(|host| host.sync(file));
+    file.sync_all()
 }
 
 /// Makes a file's contents and length durable.
@@ -22,7 +23,8 @@ pub fn sync_all(file: &File) -> io::Result<()> {
 /// As [`sync_all`].
 #[inline]
 pub fn sync_data(file: &File) -> io::Result<()> {
-    real_or_simulated!(file.sync_data(), |host| host.sync(file))
+    if_simulated!(|host| host.sync(file));
+    file.sync_data()
 }
 
 /// Makes the names in a folder durable.
@@ -39,7 +41,9 @@ pub fn sync_folder(folder: &Path) -> io::Result<()> {
 /// The system's; a part of the bytes may be written.
 pub fn write_at(file: &File, mut offset: u64, parts: &[&[u8]]) -> io::Result<()> {
     #[cfg(mneme_simulation)]
-    crate::simulated::host().will_write(file, offset, parts.iter().map(|part| part.len()).sum());
+    if let Some(host) = crate::simulated::installed() {
+        host.will_write(file, offset, parts.iter().map(|part| part.len()).sum());
+    }
     let parts = parts.iter().filter(|part| !part.is_empty());
     let mut slices: Vec<_> = parts.map(|part| IoSlice::new(part)).collect();
     let mut left = &mut slices[..];
@@ -60,8 +64,7 @@ pub fn write_at(file: &File, mut offset: u64, parts: &[&[u8]]) -> io::Result<()>
 /// # Errors
 /// The system does not tell.
 pub fn free_bytes(path: &Path) -> io::Result<u64> {
-    Ok(real_or_simulated!(
-        rustix::fs::statvfs(path).map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize))?,
-        |host| host.free_bytes(path)
-    ))
+    if_simulated!(|host| Ok(host.free_bytes(path)));
+    let disk = rustix::fs::statvfs(path)?;
+    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
 }

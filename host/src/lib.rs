@@ -13,18 +13,14 @@
 
 #![forbid(unsafe_code)]
 
-/// Evaluates `$simulated` with the simulated host in a build for the simulation, else `$real`.
-macro_rules! real_or_simulated {
-    ($real:expr, |$host:pat_param| $simulated:expr) => {{
-        #[cfg(not(mneme_simulation))]
-        let result = $real;
+/// Returns `$answer` from the calling function if a simulation has installed a host on this thread.
+macro_rules! if_simulated {
+    (|$host:ident| $answer:expr) => {
         #[cfg(mneme_simulation)]
-        let result = {
-            let $host = $crate::simulated::host();
-            $simulated
-        };
-        result
-    }};
+        if let Some($host) = $crate::simulated::installed() {
+            return $answer;
+        }
+    };
 }
 
 #[cfg(all(feature = "blocking", not(mneme_simulation)))]
@@ -43,9 +39,7 @@ pub use simulated::blocking;
 /// `None` if it cannot be read.
 #[must_use]
 pub fn boot_id() -> Option<String> {
-    let id = real_or_simulated!(
-        std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?,
-        |host| host.boot_id()
-    );
-    Some(id.trim().to_owned())
+    if_simulated!(|host| Some(host.boot_id()));
+    let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    Some(id.trim_end().to_owned())
 }

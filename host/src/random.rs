@@ -10,9 +10,8 @@ pub fn random<T>() -> T
 where
     StandardUniform: Distribution<T>,
 {
-    real_or_simulated!(rand::random(), |host| rand::Rng::random(
-        &mut *host.generator()
-    ))
+    if_simulated!(|host| rand::Rng::random(&mut *host.generator()));
+    rand::random()
 }
 
 /// The hasher for keys that a peer may choose. Use `FxHashMap` for all others.

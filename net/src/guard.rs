@@ -152,7 +152,7 @@ impl Guard {
     /// The newest certificate that each node and catalogue member has presented on a tracked link.
     #[must_use]
     pub fn certificates_of_servers(&self) -> HashMap<Principal, Arc<Certificate>> {
-        let mut newest = HashMap::<Principal, Arc<Certificate>>::new();
+        let mut newest = HashMap::<Principal, Arc<Certificate>>::default();
         let links = self.links();
         for link in links.iter().filter(|link| link.peer().role.may_serve()) {
             let shown = link.certificate();

@@ -12,7 +12,7 @@ pub(crate) struct Revoked(HashMap<String, Vec<Revocation>>);
 
 impl Revoked {
     pub(crate) fn new(revocations: &[Revocation]) -> Self {
-        let mut by_name = HashMap::<String, Vec<Revocation>>::new();
+        let mut by_name = HashMap::<String, Vec<Revocation>>::default();
         for revocation in revocations {
             let name = Grantee::of(&revocation.name).name().unwrap_or_default();
             let of_name = by_name.entry(name.into()).or_default();

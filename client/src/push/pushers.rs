@@ -3,18 +3,18 @@
 
 use std::sync::{Arc, OnceLock, Weak};
 
-use dashmap::DashMap;
 use mneme_proto::ids::TableId;
 
 use super::driver::Pusher;
 use crate::cluster::ClusterLinks;
 use crate::maps::CachedMap;
 use crate::router::Router;
+use crate::shared_map::SharedMap;
 
 /// One pusher for each table that is open, or has unfinished parts.
 #[derive(Debug, Default)]
 pub(crate) struct Pushers {
-    by_table: DashMap<TableId, Arc<Pusher>>,
+    by_table: SharedMap<TableId, Arc<Pusher>>,
     /// The pushers of a second client, where a binding presents both clients as one.
     peer: OnceLock<Weak<Self>>,
 }

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Instant;
 
-use dashmap::DashMap;
 use mneme_net::background::boxed;
 use mneme_proto::ids::{Revision, TableId};
 use tokio::task::AbortHandle;
@@ -21,6 +20,7 @@ use crate::pull::Puller;
 use crate::pull::plan::PlanPool;
 use crate::push::{Pusher, Pushers};
 use crate::router::Router;
+use crate::shared_map::SharedMap;
 
 /// What all handles to a table share.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ impl Drop for TableShared {
 pub(crate) struct Tables {
     pub(crate) cluster: Arc<ClusterLinks>,
     pub(crate) pushers: Arc<Pushers>,
-    by_id: DashMap<TableId, Weak<TableShared>>,
+    by_id: SharedMap<TableId, Weak<TableShared>>,
     mapped: Arc<MappedTables>,
     plans: Arc<PlanPool>,
     /// The latest revision that the catalogue has announced.
@@ -57,7 +57,7 @@ impl Tables {
         let tables = Arc::new(Self {
             cluster: Arc::new(cluster),
             pushers: Arc::default(),
-            by_id: DashMap::new(),
+            by_id: SharedMap::default(),
             mapped: Arc::default(),
             plans: Arc::default(),
             announced: AtomicU64::new(0),

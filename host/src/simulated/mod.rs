@@ -42,6 +42,10 @@ pub fn install(host: &'static dyn Host) {
     HOST.set(Some(host));
 }
 
-pub(crate) fn host() -> &'static dyn Host {
-    HOST.get().expect("only the simulation's thread may ask")
+pub(crate) fn installed() -> Option<&'static dyn Host> {
+    HOST.get()
+}
+
+fn host() -> &'static dyn Host {
+    installed().expect("blocking work needs a simulated host")
 }

@@ -249,7 +249,11 @@ impl Inner {
         &self,
         deadline: Instant,
     ) -> Result<(FrameStream, Option<Certificate>), NotOpened> {
-        let socket = TcpStream::connect(self.quic.peer_addr()).await;
+        let socket = match cfg!(mneme_simulation) {
+            false => TcpStream::connect(self.quic.peer_addr()).await,
+            // A simulated address must not reach the kernel.
+            true => Err(std::io::ErrorKind::ConnectionRefused.into()),
+        };
         let mut socket = socket.map_err(|error| other(Fault::Io(error)))?;
         check_spare_files(&socket)?;
         socket.set_nodelay(true).map_err(other)?;

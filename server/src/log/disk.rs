@@ -19,7 +19,7 @@ pub(super) type Result<T> = std::result::Result<T, LogError>;
 /// One folder without subfolders. Changes of names are durable after [`Disk::sync`].
 pub(super) trait Disk: Debug + Send + Sync {
     fn path(&self) -> &Path;
-    /// Names and lengths of all files.
+    /// Names and lengths of all files, in the order of their names.
     fn list(&self) -> Result<Vec<(String, u64)>>;
     /// Creates an empty file, replacing any file of that name.
     fn create(&self, name: &str) -> Result<Box<dyn DiskFile>>;
@@ -120,7 +120,9 @@ impl Disk for Folder {
             Ok((name, entry.metadata()?.len()))
         };
         let files = fs::read_dir(&self.path).and_then(|entries| entries.map(file).collect());
-        at(&self.path, files)
+        let mut files: Vec<_> = at(&self.path, files)?;
+        files.sort_unstable();
+        Ok(files)
     }
 
     fn create(&self, name: &str) -> Result<Box<dyn DiskFile>> {

@@ -175,7 +175,7 @@ fn unsafe_code_stays_where_it_may_be() {
         "memory/",
         "net/src/rdma",
         "python/",
-        "tests/simulation/src/cluster/stacks.rs",
+        "tests/simulation/cluster/src/stacks.rs",
     ];
     let elsewhere = |s: &Source| !allowed.iter().any(|a| s.path.starts_with(a));
     let found = lines_where(&rust_sources(), elsewhere, |_, _, line| {
@@ -299,7 +299,8 @@ fn no_page_installs_the_other_project_of_this_name() {
 
 #[test]
 fn every_crate_states_its_bounds() {
-    let none = |name: &String| !root().join(name).join("src/limits.rs").is_file();
+    // `host` only passes calls on.
+    let none = |name: &String| name != "host" && !root().join(name).join("src/limits.rs").is_file();
     report(
         "every crate has a limits.rs",
         &crates().into_iter().filter(none).collect::<Vec<_>>(),

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
-use dashmap::DashMap;
 use futures::future::{join, join_all};
 use mneme_host::clock;
 use mneme_net::error::unanswered;
@@ -28,6 +27,7 @@ use crate::paths::frames::tcp::TcpNode;
 use crate::retry::jittered;
 use crate::router::NodeRoute;
 use crate::settings::ClientSettings;
+use crate::shared_map::SharedMap;
 
 /// The links to all nodes. Each incarnation of a node has its own entry.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ pub(crate) struct NodeLinks {
     dialer: Arc<Dialer>,
     /// This host's boot id. Only nodes with the same one can be reached by `local`.
     host: Option<String>,
-    by_node: DashMap<(NodeId, Incarnation), Arc<NodeLink>>,
+    by_node: SharedMap<(NodeId, Incarnation), Arc<NodeLink>>,
 }
 
 /// How nodes are dialed.
@@ -109,7 +109,7 @@ impl NodeLinks {
         Self {
             dialer: Arc::new(dialer),
             host: boot_id(),
-            by_node: DashMap::new(),
+            by_node: SharedMap::default(),
         }
     }
 

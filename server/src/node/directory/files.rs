@@ -12,7 +12,7 @@ use super::DataError;
 
 const TEMPORARY: &str = "tmp";
 
-/// The names and paths in a directory. A missing directory counts as empty.
+/// The names and paths in a directory, in order. A missing directory counts as empty.
 pub(super) fn entries(dir: &Path) -> Result<Vec<(String, PathBuf)>, DataError> {
     let read = match fs::read_dir(dir) {
         Ok(read) => read,
@@ -26,7 +26,9 @@ pub(super) fn entries(dir: &Path) -> Result<Vec<(String, PathBuf)>, DataError> {
             entry.path(),
         ))
     };
-    read.map(entry).collect()
+    let mut entries = read.map(entry).collect::<Result<Vec<_>, _>>()?;
+    entries.sort_unstable();
+    Ok(entries)
 }
 
 /// Replaces a file atomically. It writes the file under a temporary name, fsyncs it, renames it and

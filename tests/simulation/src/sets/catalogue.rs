@@ -56,7 +56,10 @@ impl Catalogue {
     /// The catalogue of a cluster of this version.
     pub(super) fn new(version: u32) -> Self {
         let mut state = State::default();
-        state.apply(Command::History(HistoryChange::Found(ClusterId(1), version)));
+        state.apply(Command::History(HistoryChange::Found(
+            ClusterId(1),
+            version,
+        )));
         let change = Maintenance::Set {
             repair_after_ms: Some(3000),
             copy_bytes_per_s: None,

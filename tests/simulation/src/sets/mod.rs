@@ -190,7 +190,9 @@ impl History {
         let mut options = TableOptions::default();
         if loose.is_none() && seed % 3 == 2 {
             let policy = if heals { Eviction::Lfu } else { Eviction::Lru };
-            let admission = Retention::default().with_admit_after(2).with_sketch_bytes(4096);
+            let admission = Retention::default()
+                .with_admit_after(2)
+                .with_sketch_bytes(4096);
             options.retention = admission.with_ttl(TTL).with_eviction(policy);
         }
         let world = World {

@@ -270,16 +270,29 @@ impl Node {
     /// Lets rows expire and evicts some, until the faults are over.
     fn remove_rows(&mut self, world: &World) {
         let serves = |p: &&mut Process| p.is_readable(world) && p.view.is_some();
-        let copy = self.process.as_mut().filter(serves).and_then(|p| p.copy.as_mut());
+        let copy = self
+            .process
+            .as_mut()
+            .filter(serves)
+            .and_then(|p| p.copy.as_mut());
         let (Some(copy), Some(policy)) = (copy, world.table.retention.evict) else {
             return;
         };
         if !world.is_calm() {
             let (now_ms, work) = (world.now_ms(), &mut Work::default());
             copy.expire_rows(now_ms, work);
-            let (excess, copy) = (copy.pending_rows().saturating_sub(ROWS_MAX), RefCell::new(copy));
+            let (excess, copy) = (
+                copy.pending_rows().saturating_sub(ROWS_MAX),
+                RefCell::new(copy),
+            );
             let lock = |_| RefMut::map(copy.borrow_mut(), |copy| &mut **copy);
-            evict((1, lock), (policy, excess, excess), &|_| false, now_ms, work);
+            evict(
+                (1, lock),
+                (policy, excess, excess),
+                &|_| false,
+                now_ms,
+                work,
+            );
         }
     }
 
@@ -495,7 +508,11 @@ impl Process {
 
 fn order(copy: &mut SimulatedCopy, epoch: Epoch, push: Push, now_ms: u64) -> Result<(), Refusal> {
     // Where keys are admitted at their second push, each has two.
-    let key = if copy.rules().retention.filters_keys() { push.key | 1 << 8 } else { push.key };
+    let key = if copy.rules().retention.filters_keys() {
+        push.key | 1 << 8
+    } else {
+        push.key
+    };
     let part = PushPart {
         shard: 0.into(),
         keys: 2.into(),

@@ -140,7 +140,10 @@ impl History {
             return Err("I-10: the usages or the counts of the copies differ".into());
         }
         if counts.admitted != rows.all().len() as u64 + counts.expired + counts.evicted {
-            return Err(format!("I-10: {} rows are left after {counts:?}", rows.all().len()));
+            return Err(format!(
+                "I-10: {} rows are left after {counts:?}",
+                rows.all().len()
+            ));
         }
         // A row's first push was dropped, and each later one has added 1.
         let is_off = |(key, usage): &(&u64, &Usage)| {
@@ -154,7 +157,10 @@ impl History {
 
     /// Adds the rows that the shard has removed to the summary.
     pub(super) fn count_removals(&mut self) {
-        let counts = self.listed().next().map(|(_, copy)| copy.retention_report().counts);
+        let counts = self
+            .listed()
+            .next()
+            .map(|(_, copy)| copy.retention_report().counts);
         let (counts, summary) = (counts.unwrap_or_default(), &mut self.world.summary);
         (summary.expired, summary.evicted) = (counts.expired, counts.evicted);
     }

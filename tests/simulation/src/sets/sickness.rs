@@ -65,7 +65,9 @@ impl Node {
         let noticed = fault.filter(|fault| world.now_ms() >= fault.noticed_ms);
         NodeHealth {
             disk: noticed.map(|fault| fault.sickness),
-            unreached: self.copy().map_or(Vec::new(), SimulatedCopy::unreached_backups),
+            unreached: self
+                .copy()
+                .map_or(Vec::new(), SimulatedCopy::unreached_backups),
             reached: self.probes.iter().filter(answers).copied().collect(),
             problems: Vec::new(),
         }
@@ -81,8 +83,16 @@ impl History {
                 let sickness = Sickness::ALL[rng.random_range(0..4)];
                 let any = rng.random_range(0..self.nodes.len());
                 let for_ms = rng.random_range(0..9000);
-                let primary = self.catalogue.set().primary().filter(|_| rng.random_bool(0.7));
-                self.sicken(primary.map_or(any, |p| p.node.0 as usize - 1), sickness, for_ms);
+                let primary = self
+                    .catalogue
+                    .set()
+                    .primary()
+                    .filter(|_| rng.random_bool(0.7));
+                self.sicken(
+                    primary.map_or(any, |p| p.node.0 as usize - 1),
+                    sickness,
+                    for_ms,
+                );
             }
             Plague::Primary(sickness) if now_ms == BEGINS_MS => self.sicken(0, sickness, STORM_MS),
             Plague::Shared if now_ms == BEGINS_MS => {
@@ -116,9 +126,15 @@ impl History {
     pub(super) fn check_plague(&self) -> Result<(), String> {
         let primary = self.catalogue.set().primary().map(|copy| copy.node);
         let (is_first, summary) = (primary == Some(NodeId(1)), &self.world.summary);
-        match self.world.plague.filter(|_| self.world.now_ms() == STORM_MS) {
+        match self
+            .world
+            .plague
+            .filter(|_| self.world.now_ms() == STORM_MS)
+        {
             Some(Plague::Primary(sickness)) if is_first || summary.pushes == self.pushes_before => {
-                Err(format!("no copy has taken over from a primary with {sickness:?}"))
+                Err(format!(
+                    "no copy has taken over from a primary with {sickness:?}"
+                ))
             }
             Some(Plague::Shared) if summary.depositions > 0 => {
                 Err("a fault that all copies share has moved the primary".into())

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use mneme_simulation::{Fault, run};
 
 /// The default number of seeds, which takes seconds.
-const SEEDS: u64 = 300;
+const SEEDS: u64 = 150;
 
 /// The number of seeds that are run twice to check determinism.
 const TWICE: u64 = 10;

@@ -1,0 +1,29 @@
+//! A map that all threads of a client share.
+
+use std::hash::Hash;
+use std::ops::Deref;
+
+use dashmap::DashMap;
+use mneme_host::blocking::cores;
+use rustc_hash::FxBuildHasher;
+
+/// A `DashMap` for ids that the catalogue gives out. Its order is the same in every simulation,
+/// which that of a default one is not.
+#[derive(Debug)]
+pub(crate) struct SharedMap<K: Eq + Hash, V>(DashMap<K, V, FxBuildHasher>);
+
+impl<K: Eq + Hash, V> Default for SharedMap<K, V> {
+    fn default() -> Self {
+        // The number that `DashMap` would choose itself.
+        let shards = (4 * cores()).next_power_of_two();
+        Self(DashMap::with_hasher_and_shard_amount(FxBuildHasher, shards))
+    }
+}
+
+impl<K: Eq + Hash, V> Deref for SharedMap<K, V> {
+    type Target = DashMap<K, V, FxBuildHasher>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}

@@ -1,0 +1,131 @@
+//! What all processes of a history share with its driver: the stage, what users were promised, and
+//! the first rule that was broken.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::fmt::Display;
+use std::time::Duration;
+
+use crate::plan::{Feature, Plan};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Stage {
+    SettingUp,
+    Working,
+    Recovering,
+    Whole,
+}
+
+/// What is known of a counter, to which each push adds one.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Count {
+    pub begun: u32,
+    pub acknowledged: u32,
+    /// The highest value that anybody has read.
+    pub seen: u32,
+}
+
+#[derive(Debug)]
+pub struct Ledger {
+    pub plan: Plan,
+    /// By table and key.
+    pub counters: RefCell<BTreeMap<(usize, u64), Count>>,
+    /// The newest version of the sealed table that a load was begun for.
+    pub version: Cell<u32>,
+    /// The users that have not finished their last call.
+    pub users: Cell<u32>,
+    /// Why the history does not reach its next stage.
+    pub awaited: RefCell<String>,
+    pub counts: RefCell<BTreeMap<String, u64>>,
+    at_work: RefCell<Vec<Feature>>,
+    stage: Cell<Stage>,
+    broken: RefCell<Option<String>>,
+}
+
+impl Ledger {
+    pub fn new(plan: Plan) -> Self {
+        Self {
+            plan,
+            counters: RefCell::default(),
+            version: 0.into(),
+            users: 0.into(),
+            awaited: RefCell::new("the catalogue".into()),
+            counts: RefCell::default(),
+            at_work: RefCell::default(),
+            stage: Stage::SettingUp.into(),
+            broken: RefCell::default(),
+        }
+    }
+
+    pub fn stage(&self) -> Stage {
+        self.stage.get()
+    }
+
+    pub fn enter(&self, stage: Stage) {
+        tracing::warn!("the history enters {stage:?}");
+        self.stage.set(stage);
+    }
+
+    /// Waits, in a process, until the history has reached `stage`.
+    pub async fn reached(&self, stage: Stage) {
+        while self.stage() < stage {
+            pause(100).await;
+        }
+    }
+
+    pub fn require(&self, holds: bool, rule: impl FnOnce() -> String) {
+        if !holds {
+            self.broken.borrow_mut().get_or_insert_with(rule);
+        }
+    }
+
+    pub fn broken(&self) -> Option<String> {
+        self.broken.borrow().clone()
+    }
+
+    pub fn count(&self, event: impl Display) {
+        *self
+            .counts
+            .borrow_mut()
+            .entry(event.to_string())
+            .or_default() += 1;
+    }
+
+    /// Counts a call by its outcome.
+    pub fn called<T>(&self, call: &str, result: Result<T, impl Display>) -> Option<T> {
+        self.count(format_args!(
+            "{call}: {}",
+            ["failed", "done"][usize::from(result.is_ok())]
+        ));
+        result
+            .inspect_err(|error| tracing::info!("{call}: {error}"))
+            .ok()
+    }
+
+    /// Does `work`, and counts the faults that begin meanwhile.
+    pub async fn during<T>(&self, feature: Feature, work: impl Future<Output = T>) -> T {
+        self.at_work.borrow_mut().push(feature);
+        let result = work.await;
+        let mut at_work = self.at_work.borrow_mut();
+        let at = at_work.iter().position(|other| *other == feature);
+        at_work.remove(at.expect("it was added"));
+        result
+    }
+
+    pub fn count_fault(&self, fault: impl Display) {
+        self.count(format_args!("fault {fault}"));
+        for feature in self.at_work.borrow().iter() {
+            self.count(format_args!("fault {fault} in {feature:?}"));
+        }
+    }
+}
+
+/// A random number below `end`.
+pub fn below(end: u64) -> u64 {
+    mneme_host::random::<u64>() % end
+}
+
+/// Lets `most_ms` of virtual time pass at most.
+pub async fn pause(most_ms: u64) {
+    tokio::time::sleep(Duration::from_millis(1 + below(most_ms))).await;
+}

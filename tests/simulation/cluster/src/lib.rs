@@ -1,0 +1,101 @@
+//! A deterministic simulation of a whole cluster: the real catalogue members, nodes and clients,
+//! with their real QUIC links and files, all on one thread and a virtual clock.
+//!
+//! * `machine`, `stacks`, `network`, `disk`: what a process takes from its host.
+//! * `world`: all machines, and the time that drives them in turn.
+//! * `plan`: the features and faults that a seed switches on.
+//! * `programs`: what members, nodes and clients run. `work` has the users and their checks.
+//! * `faults`: what goes wrong, and when it ends.
+//! * `ledger`: what users were promised, and the first rule that was broken.
+//!
+//! A history founds a cluster and makes its tables, lets users work through a storm of faults, ends
+//! the faults, and then requires the cluster to become whole in a bounded time.
+
+#[cfg(not(mneme_simulation))]
+compile_error!("run cargo in tests/simulation, or `make sim`: its configuration has the flags");
+
+mod disk;
+mod faults;
+mod ledger;
+mod machine;
+mod network;
+mod plan;
+mod programs;
+mod stacks;
+mod work;
+mod world;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use ledger::Stage;
+use plan::{Fault, Plan};
+use world::World;
+
+/// The virtual time within which a cluster without faults has its tables.
+const SET_UP: Duration = Duration::from_secs(30);
+
+/// How long faults are injected.
+const STORM: Duration = Duration::from_secs(25);
+
+/// The virtual time after the last fault within which the cluster must be whole.
+const RECOVERY: Duration = Duration::from_secs(90);
+
+/// Unoptimized async code needs more stack than a test's thread has.
+const STACK_BYTES: usize = 32 << 20;
+
+/// What happened in a history that broke no rule.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct History {
+    /// A hash of the time, the addresses and the length of every packet.
+    pub trace: u64,
+    /// Its virtual length.
+    pub length: Duration,
+    /// How often calls succeeded, and how often a fault met a feature at work.
+    pub counts: BTreeMap<String, u64>,
+}
+
+/// Runs the history of `seed`, and prints the logs of all its processes down to `log`.
+///
+/// # Errors
+/// The broken rule or the panic, with the plan of the seed.
+pub fn run(seed: u64, log: Option<tracing::Level>) -> Result<History, String> {
+    run_plan(&Plan::of(seed), log)
+}
+
+/// Runs a history with power cuts, on disks that only pretend to sync what a log writes in place.
+/// No cluster can keep its promises on those.
+///
+/// # Errors
+/// As [`run`].
+pub fn run_on_lying_disks(seed: u64) -> Result<History, String> {
+    let mut plan = Plan::of(seed);
+    (plan.faults, plan.do_disks_lie) = (vec![Fault::PowerCutOfAllNodes], true);
+    plan.counters
+        .iter_mut()
+        .for_each(|table| table.is_on_disk = true);
+    run_plan(&plan, None)
+}
+
+fn run_plan(plan: &Plan, log: Option<tracing::Level>) -> Result<History, String> {
+    let own = plan.clone();
+    let history = move || {
+        machine::install(own.seed);
+        let _log = log.map(world::print_logs);
+        live(own)
+    };
+    // A new thread has no state of an earlier history.
+    let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
+    let ended = thread.spawn(history).expect("a thread").join();
+    let ended = ended.unwrap_or_else(|_| Err("a process panicked".into()));
+    ended.map_err(|rule| format!("{rule}\n{plan:?}"))
+}
+
+fn live(plan: Plan) -> Result<History, String> {
+    let mut world = World::new(plan);
+    world.run_until(Stage::Working, SET_UP)?;
+    faults::storm(&mut world, STORM)?;
+    world.ledger.enter(Stage::Recovering);
+    world.run_until(Stage::Whole, RECOVERY)?;
+    Ok(world.history())
+}

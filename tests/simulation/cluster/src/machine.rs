@@ -1,0 +1,287 @@
+//! A machine: its clock, its disk, and its one process, which has a runtime of its own. To pause
+//! the process is not to drive that runtime, and to kill it is to drop it.
+
+use std::cell::{Cell, RefCell, RefMut};
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use mneme_host::simulated::Host;
+use mneme_host::{blocking, random};
+use rand::SeedableRng;
+use rand::rngs::StdRng;
+use rustix::process::{Resource, getrlimit, setrlimit};
+use tokio::runtime::{Builder, LocalOptions, LocalRuntime, RngSeed, UnhandledPanic};
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+use tokio::time::{advance, sleep_until};
+
+use crate::disk::Disk;
+use crate::network::Network;
+use crate::stacks;
+
+/// What a process does from its start to its end.
+pub type Program = Box<dyn Fn(Rc<Machine>) -> Pin<Box<dyn Future<Output = ()>>>>;
+
+/// What is wrong with a disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DiskFault {
+    Hangs,
+    Full,
+    Fails,
+}
+
+pub struct Machine {
+    pub name: String,
+    pub ip: IpAddr,
+    /// How many milliseconds its clock counts in a second.
+    pub rate: u32,
+    pub is_paused: Cell<bool>,
+    pub disk_fault: Cell<Option<DiskFault>>,
+    /// The power fails within the sync that counts this down to zero.
+    pub syncs_until_power_cut: Cell<Option<u32>>,
+    /// Asks the process to stop in order.
+    pub stop: RefCell<Rc<Notify>>,
+    pub disk: RefCell<Disk>,
+    network: Network,
+    program: Program,
+    process: RefCell<Option<Process>>,
+    /// The runtime's clock and the machine's when the process started.
+    began: Cell<(Instant, Duration)>,
+    has_lost_power: Cell<bool>,
+}
+
+struct Process {
+    runtime: LocalRuntime,
+    main: JoinHandle<()>,
+}
+
+/// What `mneme_host` asks. It answers for the machine whose process is running.
+struct Answers {
+    generator: RefCell<StdRng>,
+    /// Certificates are checked against the real date, so a history begins at its midnight.
+    midnight: SystemTime,
+}
+
+thread_local! {
+    static CURRENT: RefCell<Option<Rc<Machine>>> = const { RefCell::new(None) };
+}
+
+/// Makes this thread the one of a simulation, with the random numbers of `seed`.
+pub fn install(seed: u64) {
+    // All machines of all histories share this process's limit of open files.
+    let mut files = getrlimit(Resource::Nofile);
+    files.current = files.maximum;
+    setrlimit(Resource::Nofile, files).expect("a process may raise its limit so far");
+    let today = SystemTime::now().duration_since(UNIX_EPOCH);
+    let days = today.expect("a date after 1970").as_secs() / 86_400;
+    mneme_host::simulated::install(Box::leak(Box::new(Answers {
+        generator: RefCell::new(StdRng::seed_from_u64(seed)),
+        midnight: UNIX_EPOCH + Duration::from_secs(days * 86_400),
+    })));
+    mneme_net::SIMULATED_BIND.get_or_init(|| {
+        |address| {
+            let machine = current().expect("only a process binds");
+            machine.network.bind(machine.ip, address.port())
+        }
+    });
+}
+
+/// The machine whose process is running.
+pub fn current() -> Option<Rc<Machine>> {
+    CURRENT.with_borrow(Clone::clone)
+}
+
+impl Machine {
+    pub fn new(
+        folder: &Path,
+        name: String,
+        ip: IpAddr,
+        network: Network,
+        program: Program,
+    ) -> Self {
+        Self {
+            disk: RefCell::new(Disk::new(folder.join(&name)).expect("a folder")),
+            name,
+            ip,
+            rate: 1000,
+            is_paused: false.into(),
+            disk_fault: None.into(),
+            syncs_until_power_cut: None.into(),
+            stop: RefCell::default(),
+            network,
+            program,
+            process: RefCell::default(),
+            began: (Instant::now(), Duration::ZERO).into(),
+            has_lost_power: false.into(),
+        }
+    }
+
+    pub fn data(&self) -> PathBuf {
+        self.disk.borrow().root().to_owned()
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.process.borrow().is_some()
+    }
+
+    fn as_current<T>(self: &Rc<Self>, work: impl FnOnce() -> T) -> T {
+        CURRENT.set(Some(Rc::clone(self)));
+        let result = work();
+        CURRENT.set(None);
+        result
+    }
+
+    /// The machine's time at the true time `now`.
+    fn time_at(&self, now: Duration) -> Duration {
+        now * self.rate / 1000
+    }
+
+    /// The machine's time, as its running process sees it.
+    pub fn time(&self) -> Duration {
+        let (began, time) = self.began.get();
+        time + (tokio::time::Instant::now().into_std() - began)
+    }
+
+    pub fn start(self: &Rc<Self>, now: Duration) {
+        let runtime = Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .rng_seed(RngSeed::from_bytes(&random::<[u8; 8]>()))
+            .unhandled_panic(UnhandledPanic::ShutdownRuntime)
+            .build_local(LocalOptions::default())
+            .expect("a runtime without I/O");
+        let began = runtime.block_on(async { tokio::time::Instant::now() });
+        self.began.set((began.into_std(), self.time_at(now)));
+        self.stop.take();
+        let main = runtime.spawn_local((self.program)(Rc::clone(self)));
+        self.process.replace(Some(Process { runtime, main }));
+    }
+
+    /// Runs the process from the true time `from` to `to`.
+    pub fn run(self: &Rc<Self>, from: Duration, to: Duration) {
+        let process = self.process.borrow();
+        let Some(running) = process.as_ref().filter(|_| !self.is_paused.get()) else {
+            return;
+        };
+        let (began, time) = self.began.get();
+        let at = |now| tokio::time::Instant::from(began + (self.time_at(now) - time));
+        self.as_current(|| {
+            running.runtime.block_on(async {
+                let missed = at(from).saturating_duration_since(tokio::time::Instant::now());
+                if !missed.is_zero() {
+                    advance(missed).await;
+                }
+                sleep_until(at(to)).await;
+            });
+        });
+        let has_ended = running.main.is_finished() || self.has_lost_power.get();
+        drop(process);
+        if has_ended {
+            self.kill();
+        }
+    }
+
+    /// Ends the process. What it has written stays, synced or not.
+    pub fn kill(self: &Rc<Self>) {
+        self.network.close(self.ip);
+        self.syncs_until_power_cut.set(None);
+        self.as_current(|| drop(self.process.take()));
+        if self.has_lost_power.take() {
+            let survivors = self.data().with_extension("survivors");
+            self.disk.borrow_mut().replace(&survivors).expect("files");
+        }
+    }
+
+    /// Cuts the power. The process runs on until [`Machine::kill`], but that leaves no trace.
+    pub fn lose_power(&self) {
+        if !self.has_lost_power.replace(true) {
+            tracing::warn!("{} loses power", self.name);
+            self.network.close(self.ip);
+            let survivors = self.data().with_extension("survivors");
+            let (disk, dice) = (
+                &mut self.disk.borrow_mut(),
+                &mut StdRng::from_seed(random()),
+            );
+            disk.write_survivors(&survivors, dice).expect("files");
+        }
+    }
+
+    fn sync(&self, file: &File) -> io::Result<()> {
+        if stacks::is_in_thread() && self.disk.borrow().may_take_time(file)? {
+            blocking::sleep(Duration::from_millis(random::<u64>() % 4));
+            while self.disk_fault.get() == Some(DiskFault::Hangs) {
+                blocking::sleep(Duration::from_millis(50));
+            }
+        }
+        let syncs = self.syncs_until_power_cut.get();
+        self.syncs_until_power_cut
+            .set(syncs.and_then(|syncs| syncs.checked_sub(1)));
+        if syncs == Some(0) {
+            self.lose_power();
+        }
+        let mut disk = self.disk.borrow_mut();
+        match self.disk_fault.get() {
+            Some(DiskFault::Fails) => Err(io::Error::other("the disk fails")),
+            Some(DiskFault::Full) if disk.has_grown(file)? => Err(ErrorKind::StorageFull.into()),
+            _ => disk.sync(file),
+        }
+    }
+}
+
+impl Host for Answers {
+    fn now(&self) -> Instant {
+        tokio::time::Instant::now().into_std()
+    }
+
+    fn boot_ns(&self) -> u64 {
+        let machine = current().expect("only a process asks");
+        (Duration::from_secs(1000) + machine.time()).as_nanos() as u64
+    }
+
+    fn wall(&self) -> SystemTime {
+        self.midnight + current().map_or(Duration::ZERO, |machine| machine.time())
+    }
+
+    fn boot_id(&self) -> String {
+        current().expect("only a process asks").name.clone()
+    }
+
+    fn generator(&self) -> RefMut<'_, StdRng> {
+        self.generator.borrow_mut()
+    }
+
+    fn sync(&self, file: &File) -> io::Result<()> {
+        current().map_or(Ok(()), |machine| machine.sync(file))
+    }
+
+    fn will_write(&self, file: &File, offset: u64, bytes: usize) {
+        let machine = current().expect("only a process writes");
+        let mut disk = machine.disk.borrow_mut();
+        disk.will_write(file, offset, bytes).expect("files");
+    }
+
+    fn free_bytes(&self, _: &Path) -> u64 {
+        match current().and_then(|machine| machine.disk_fault.get()) {
+            Some(DiskFault::Full) => 0,
+            _ => 1 << 30,
+        }
+    }
+
+    fn thread(&self, work: Box<dyn FnOnce()>) -> Pin<Box<dyn Future<Output = ()>>> {
+        Box::pin(stacks::Thread::new(work))
+    }
+
+    fn is_in_thread(&self) -> bool {
+        stacks::is_in_thread()
+    }
+
+    fn block(&self, poll: &mut dyn FnMut(&mut Context<'_>) -> Poll<()>) {
+        stacks::block(poll);
+    }
+}

@@ -1,0 +1,153 @@
+//! What the machines run: catalogue members, nodes and clients, started as their commands start
+//! them.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::Duration;
+
+use mneme_client::{Client, ClientConfig, HostPort, Rdma, TcpMode};
+use mneme_meta::{Catalogue, CatalogueOptions, Clock};
+use mneme_net::{Identity, LinkOptions, Role};
+use mneme_server::{NodeOptions, NodeSettings};
+
+use crate::ledger::{Ledger, pause};
+use crate::machine::{Machine, Program};
+
+const PORT: u16 = 7400;
+
+/// The deadline of a user's call: shorter than many faults, so that calls end in doubt.
+const DEADLINE: Duration = Duration::from_secs(4);
+
+/// What the programs of one history have in common.
+pub struct Site {
+    pub folder: PathBuf,
+    pub ledger: Rc<Ledger>,
+}
+
+/// The address of the `number`th machine of a role, counted from 1.
+pub fn ip_of(role: Role, number: u8) -> IpAddr {
+    let tens = match role {
+        Role::Catalogue => 10,
+        Role::Node => 20,
+        _ => 30,
+    };
+    // This block is reserved for documentation, so no real host has such an address.
+    [192, 0, 2, tens + number].into()
+}
+
+impl Site {
+    /// Creates the cluster's certificate authority.
+    pub fn new(folder: &Path, ledger: &Rc<Ledger>) -> Rc<Self> {
+        mneme_net::init_authority(&folder.join("authority")).expect("an authority");
+        let (folder, ledger) = (folder.to_owned(), Rc::clone(ledger));
+        Rc::new(Self { folder, ledger })
+    }
+
+    pub fn issue(&self, role: Role, name: &str) {
+        let authority = self.folder.join("authority");
+        mneme_net::issue(&authority, role, name, &self.identity_of(name)).expect("a certificate");
+    }
+
+    fn identity_of(&self, name: &str) -> PathBuf {
+        self.folder.join(format!("{name}.identity"))
+    }
+
+    fn identity(&self, machine: &Machine) -> Identity {
+        Identity::load(&self.identity_of(&machine.name)).expect("its certificate")
+    }
+
+    fn seeds(&self) -> Vec<HostPort> {
+        let seed = |number| format!("{}:{PORT}", ip_of(Role::Catalogue, number)).parse();
+        let seeds = (1..=self.ledger.plan.members).map(seed);
+        seeds.collect::<Result<_, _>>().expect("addresses")
+    }
+
+    pub fn member(self: &Rc<Self>, number: u8) -> Program {
+        self.program(async move |site, machine| {
+            let stop = machine.stop.borrow().clone();
+            let options = CatalogueOptions {
+                id: number.into(),
+                listen: SocketAddr::new(machine.ip, PORT),
+                advertise: None,
+                data: machine.data(),
+                identity: site.identity(machine),
+                init: number == 1,
+                join: Vec::from_iter(site.seeds().into_iter().take(usize::from(number > 1))),
+                links: LinkOptions::default(),
+                http: None,
+                clock: Clock::boot(),
+            };
+            let catalogue = match Catalogue::open(options).await {
+                Ok(catalogue) => catalogue,
+                Err(error) => return site.ended(machine, error),
+            };
+            tokio::select! {
+                why = catalogue.failed() => site.ended(machine, why),
+                () = stop.notified() => {}
+            }
+            catalogue.shutdown().await;
+        })
+    }
+
+    pub fn node(self: &Rc<Self>) -> Program {
+        self.program(async |site, machine| {
+            let mut settings = NodeSettings::from(NodeOptions {
+                listen: SocketAddr::new(machine.ip, PORT),
+                advertise: None,
+                catalogue: site.seeds(),
+                pools: vec!["dram:256MiB".parse().expect("a pool")],
+                data: machine.data(),
+                checkpoint_after: site.ledger.plan.checkpoint_after,
+                identity: site.identity(machine),
+                domain: machine.name.clone(),
+                http: None,
+                metrics_names: false,
+                threads: 1,
+                busy_poll: Duration::ZERO,
+                local: false,
+                rdma: Rdma::Off,
+                links: LinkOptions::default(),
+            });
+            settings.tcp = TcpMode::Off;
+            let stop = machine.stop.borrow().clone();
+            let until_stopped = Box::new(|_| Box::pin(async move { stop.notified().await }) as _);
+            if let Err(error) = mneme_server::run_simulated(settings, until_stopped).await {
+                site.ended(machine, error);
+            }
+        })
+    }
+
+    /// A program that connects, does `work`, and then stays.
+    pub fn client(
+        self: &Rc<Self>,
+        work: impl AsyncFn(&Client, &Rc<Ledger>) + Copy + 'static,
+    ) -> Program {
+        self.program(async move |site, machine| {
+            let mut config = ClientConfig::new(site.seeds(), site.identity_of(&machine.name));
+            (config.deadline, config.busy_poll_us, config.rdma) = (DEADLINE, 0, Rdma::Off);
+            let client = loop {
+                match Client::connect(config.clone()).await {
+                    Ok(client) => break client,
+                    Err(_) => pause(500).await,
+                }
+            };
+            work(&client, &site.ledger).await;
+            std::future::pending().await
+        })
+    }
+
+    fn program(self: &Rc<Self>, main: impl AsyncFn(&Self, &Machine) + Copy + 'static) -> Program {
+        let site = Rc::clone(self);
+        Box::new(move |machine| {
+            let site = Rc::clone(&site);
+            Box::pin(async move { main(&site, &machine).await })
+        })
+    }
+
+    /// Notes that a server ended by itself. Its supervisor starts it again.
+    fn ended(&self, machine: &Machine, why: impl std::fmt::Display) {
+        tracing::error!("{} ends: {why}", machine.name);
+        self.ledger.count("a server ended by itself");
+    }
+}

@@ -1,0 +1,97 @@
+//! Mutable tables in which each push adds one to its keys, so that a row counts its pushes.
+
+use mneme_client::{
+    Client, ClientError, CreateOptions, Eviction, PushMode, PushOptions, Retention, Table,
+};
+use mneme_proto::schema::Durability;
+
+use super::{KEYS, numbers, row, some_keys, spec};
+use crate::ledger::{Count, Ledger, Stage, below};
+use crate::plan::Feature;
+
+/// A table with room for a quarter of its keys.
+pub const EVICTING: &str = "evicting";
+
+pub fn name(number: usize) -> String {
+    format!("counters{number}")
+}
+
+pub async fn create(client: &Client, ledger: &Ledger) -> Result<(), ClientError> {
+    let options = |replicas| CreateOptions::default().replicas(replicas).exist_ok(true);
+    for (number, table) in ledger.plan.counters.iter().enumerate() {
+        let mut spec = spec(&name(number), table.is_dense, table.shards);
+        spec.durability = [Durability::Memory, Durability::Disk][usize::from(table.is_on_disk)];
+        (client.create_table_with(spec, options(table.replicas))).await?;
+    }
+    if ledger.plan.has(Feature::Eviction) {
+        let (mut spec, mut retention) = (spec(EVICTING, false, 2), Retention::default());
+        (spec.limits.max_rows, retention.evict) = (Some(KEYS), Some(Eviction::Lru));
+        let options = options(ledger.plan.replicas).retention(retention);
+        client.create_table_with(spec, options).await?;
+    }
+    Ok(())
+}
+
+fn change(ledger: &Ledger, number: usize, keys: &[u64], change: impl Fn(&mut Count)) {
+    let mut counters = ledger.counters.borrow_mut();
+    keys.iter()
+        .for_each(|key| change(counters.entry((number, *key)).or_default()));
+}
+
+async fn push(table: &Table, keys: &[u64]) -> Result<(), ClientError> {
+    let ones = Vec::from_iter(keys.iter().flat_map(|key| row(1, *key)));
+    let options = PushOptions::default();
+    table
+        .push(PushMode::Add, keys, &ones, &options)
+        .await
+        .map(drop)
+}
+
+/// Adds one to each key. Most pushes that fail are resumed, and the rest stay in doubt.
+pub async fn add(
+    table: &Table,
+    number: usize,
+    keys: &[u64],
+    ledger: &Ledger,
+) -> Result<(), ClientError> {
+    change(ledger, number, keys, |count| count.begun += 1);
+    let mut pushed = push(table, keys).await;
+    while let Some(failure) = pushed.as_ref().err().and_then(ClientError::push_failure)
+        && ledger.stage() == Stage::Working
+        && below(8) > 0
+    {
+        ledger.count("resume");
+        crate::ledger::pause(500).await;
+        pushed = table.resume(failure, None).await.map(drop);
+    }
+    pushed.inspect(|()| change(ledger, number, keys, |count| count.acknowledged += 1))
+}
+
+/// Pulls counters. Each holds the pushes that were acknowledged or seen before the pull began (I-1,
+/// I-3, I-4), and none that was not begun by its end (I-2).
+pub async fn check(
+    table: &Table,
+    number: usize,
+    keys: &[u64],
+    ledger: &Ledger,
+) -> Result<(), ClientError> {
+    let before = ledger.counters.borrow().clone();
+    for (key, found) in keys.iter().zip(numbers(table, keys, ledger).await?) {
+        let before = before.get(&(number, *key)).copied().unwrap_or_default();
+        change(ledger, number, &[*key], |now| {
+            let allowed = before.acknowledged.max(before.seen)..=now.begun;
+            let rule = || format!("key {key} of table {number} counts {found}, not {allowed:?}");
+            ledger.require(allowed.contains(&found), rule);
+            now.seen = now.seen.max(found);
+        });
+    }
+    Ok(())
+}
+
+/// Pushes to more keys than the evicting table holds, and checks that its rows stay whole.
+pub async fn crowd(table: &Table, ledger: &Ledger) {
+    let keys = some_keys(4 * KEYS);
+    let pushed = ledger.during(Feature::Eviction, push(table, &keys)).await;
+    ledger.called("evicting push", pushed);
+    ledger.called("evicting pull", numbers(table, &keys, ledger).await);
+}

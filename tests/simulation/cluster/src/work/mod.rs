@@ -1,0 +1,142 @@
+//! What users and the operator do, and the rules that they check on every answer.
+
+mod cache;
+mod counters;
+mod operator;
+mod versions;
+
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use mneme_client::{
+    Client, ClientError, Dtype, PullOptions, RowSchema, Table, TableKind, TableSpec,
+};
+use tokio::task::spawn_local;
+
+use crate::ledger::{Ledger, Stage, below, pause};
+use crate::plan::Feature;
+
+pub use operator::operator;
+
+/// The keys of a table: few, so that calls meet on them.
+const KEYS: u64 = 64;
+
+/// A row is a number and its key, twice. So a torn row shows, and so does that of another key.
+type Row = [f32; 4];
+
+fn row(number: u32, key: u64) -> Row {
+    let (number, marked) = (number as f32, number as f32 * key as f32);
+    [number, marked, number, marked]
+}
+
+fn spec(name: &str, is_dense: bool, shards: u32) -> TableSpec {
+    let kind = match is_dense {
+        true => TableKind::Dense { rows: KEYS },
+        false => TableKind::Hashed,
+    };
+    let mut spec = TableSpec::new(name, kind, RowSchema::single(Dtype::F32, 4));
+    (spec.shards, spec.init) = (shards, mneme_client::Initializer::Zeros);
+    spec
+}
+
+/// One to four distinct keys below `end`.
+fn some_keys(end: u64) -> Vec<u64> {
+    Vec::from_iter(BTreeSet::from_iter((0..=below(4)).map(|_| below(end))))
+}
+
+/// Pulls rows, checks that each is whole and its key's (I-5), and returns their numbers.
+async fn numbers(table: &Table, keys: &[u64], ledger: &Ledger) -> Result<Vec<u32>, ClientError> {
+    let mut rows = vec![Row::default(); keys.len()];
+    let options = PullOptions::default();
+    (table.pull_f32(keys, rows.as_flattened_mut(), &options)).await?;
+    let number = |(found, key): (Row, &u64)| {
+        let rule = || {
+            format!(
+                "I-5: key {key} of '{}' has the row {found:?}",
+                table.spec().name
+            )
+        };
+        ledger.require(found == row(found[0] as u32, *key), rule);
+        found[0] as u32
+    };
+    Ok(rows.into_iter().zip(keys).map(number).collect())
+}
+
+/// Repeats `call` until the storm is over, with pauses of up to `pause_ms`.
+fn repeat(
+    (client, ledger): (&Client, &Rc<Ledger>),
+    pause_ms: u64,
+    mut call: impl AsyncFnMut(&Client, &Ledger) + 'static,
+) {
+    let (client, ledger) = (client.clone(), Rc::clone(ledger));
+    ledger.users.set(ledger.users.get() + 1);
+    spawn_local(async move {
+        while ledger.stage() == Stage::Working {
+            call(&client, &ledger).await;
+            pause(pause_ms).await;
+        }
+        ledger.users.set(ledger.users.get() - 1);
+    });
+}
+
+/// Like [`repeat`], with a table that is opened once, so that its map grows old.
+fn repeat_on(
+    user: (&Client, &Rc<Ledger>),
+    name: String,
+    pause_ms: u64,
+    call: impl AsyncFn(&Table, &Ledger) + 'static,
+) {
+    let mut table = None;
+    repeat(user, pause_ms, async move |client, ledger| match &table {
+        Some(table) => call(table, ledger).await,
+        None => table = ledger.called("open", client.table(&name).await),
+    });
+}
+
+/// The program of a user: pushes and pulls on all tables, side by side.
+pub async fn user(client: &Client, ledger: &Rc<Ledger>) {
+    ledger.reached(Stage::Working).await;
+    let user = (client, ledger);
+    for number in 0..ledger.plan.counters.len() {
+        repeat_on(
+            user,
+            counters::name(number),
+            500,
+            async move |table, ledger| {
+                ledger.called(
+                    "push",
+                    counters::add(table, number, &some_keys(KEYS), ledger).await,
+                );
+            },
+        );
+        repeat_on(
+            user,
+            counters::name(number),
+            500,
+            async move |table, ledger| {
+                ledger.called(
+                    "pull",
+                    counters::check(table, number, &some_keys(KEYS), ledger).await,
+                );
+            },
+        );
+    }
+    if ledger.plan.has(Feature::Eviction) {
+        repeat_on(user, counters::EVICTING.into(), 500, counters::crowd);
+    }
+    if ledger.plan.has(Feature::Publishing) {
+        repeat_on(user, versions::NAME.into(), 500, async |table, ledger| {
+            ledger.called(
+                "sealed pull",
+                versions::check(table, &some_keys(KEYS), ledger).await,
+            );
+        });
+    }
+    if ledger.plan.has(Feature::Cache) {
+        let mut opened = None;
+        repeat(user, 500, async move |client, ledger| match &opened {
+            Some(opened) => cache::put_or_get(opened, ledger).await,
+            None => opened = ledger.called("open", client.cache(cache::NAME, None).await),
+        });
+    }
+}

@@ -1,0 +1,36 @@
+//! A sealed table whose versions are published and rolled back. A row holds its version's number.
+
+use mneme_client::{Client, ClientError, CreateOptions, LoadAt, LoadRows, Table};
+
+use super::{KEYS, numbers, row, spec};
+use crate::ledger::Ledger;
+
+pub const NAME: &str = "versions";
+
+pub async fn create(client: &Client, ledger: &Ledger) -> Result<(), ClientError> {
+    let options = CreateOptions::default().to_load(true).exist_ok(true);
+    let options = options.replicas(ledger.plan.replicas);
+    let table = client.create_table_with(spec(NAME, true, 4), options);
+    publish(&table.await?, ledger).await.map(drop)
+}
+
+/// Loads and publishes the next version, and returns its number.
+pub async fn publish(table: &Table, ledger: &Ledger) -> Result<u32, ClientError> {
+    let version = ledger.version.get() + 1;
+    ledger.version.set(version);
+    let values = (0..KEYS).flat_map(|key| row(version, key));
+    let rows = Vec::from_iter(values.flat_map(f32::to_le_bytes));
+    let mut loader = table.load(LoadRows::Dense, None).await?;
+    loader.put(LoadAt::Row(0), &rows).await?;
+    loader.publish().await.map(|_| version)
+}
+
+/// Pulls rows, checks that all are of one version that was loaded (I-8), and returns its number.
+pub async fn check(table: &Table, keys: &[u64], ledger: &Ledger) -> Result<u32, ClientError> {
+    let found = numbers(table, keys, ledger).await?;
+    let is_one = found.iter().all(|version| *version == found[0]);
+    let is_known = (1..=ledger.version.get()).contains(&found[0]);
+    let rule = || format!("I-8: keys {keys:?} are of the versions {found:?}");
+    ledger.require(is_one && is_known, rule);
+    Ok(found[0])
+}

@@ -1,0 +1,166 @@
+//! All machines of a history, and the true time. Each tick delivers the packets that have arrived,
+//! and lets each process in turn run until the tick's end.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use mneme_net::Role;
+use tempfile::TempDir;
+use tracing::subscriber::DefaultGuard;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::layer::SubscriberExt;
+
+use crate::History;
+use crate::ledger::{Ledger, Stage, below};
+use crate::machine::{self, Machine, Program};
+use crate::network::Network;
+use crate::plan::Plan;
+use crate::programs::{Site, ip_of};
+use crate::work;
+
+/// The length of a tick, which is also about the time that a packet takes.
+const TICK: Duration = Duration::from_millis(4);
+
+/// How long a supervisor waits before it starts a process that has ended.
+const RESTART_AFTER: Duration = Duration::from_millis(500);
+
+/// More than the files of a history take.
+const FILE_BYTES: u64 = 128 << 20;
+
+thread_local! {
+    /// The true time, for the log.
+    static NOW: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+}
+
+pub struct World {
+    pub now: Duration,
+    pub ledger: Rc<Ledger>,
+    pub network: Network,
+    pub machines: Vec<(Role, Rc<Machine>)>,
+    /// When each machine that has no process starts one, by its name.
+    pub starts: BTreeMap<String, Duration>,
+    folder: TempDir,
+}
+
+impl World {
+    pub fn new(plan: Plan) -> Self {
+        let folder = temporary_folder();
+        let mut world = Self {
+            now: Duration::ZERO,
+            network: Network::new(plan.seed),
+            ledger: Rc::new(Ledger::new(plan.clone())),
+            machines: Vec::new(),
+            starts: BTreeMap::new(),
+            folder: folder.expect("a temporary folder"),
+        };
+        let site = Site::new(world.folder.path(), &world.ledger);
+        for number in 1..=plan.members {
+            world.add(
+                &site,
+                Role::Catalogue,
+                "member",
+                number,
+                site.member(number),
+            );
+        }
+        for number in 1..=plan.nodes {
+            world.add(&site, Role::Node, "node", number, site.node());
+        }
+        for number in 1..=plan.clients {
+            world.add(&site, Role::Admin, "user", number, site.client(work::user));
+        }
+        let operator = site.client(work::operator);
+        world.add(&site, Role::Admin, "operator", plan.clients + 1, operator);
+        world
+    }
+
+    fn add(&mut self, site: &Site, role: Role, name: &str, number: u8, program: Program) {
+        let (name, ip) = (format!("{name}{number}"), ip_of(role, number));
+        site.issue(role, &name);
+        let mut machine = Machine::new(&site.folder, name, ip, self.network.clone(), program);
+        machine.disk.get_mut().lies = self.ledger.plan.do_disks_lie;
+        let drift = self.ledger.plan.drift;
+        machine.rate = 1000 - drift + below(2 * u64::from(drift) + 1) as u32;
+        self.machines.push((role, Rc::new(machine)));
+    }
+
+    /// Lets one tick pass.
+    ///
+    /// # Errors
+    /// The first rule that was broken.
+    pub fn tick(&mut self) -> Result<(), String> {
+        let now = self.now;
+        NOW.set(now);
+        self.network.deliver(now);
+        for (_, machine) in &self.machines {
+            if !machine.is_running() {
+                let start = self.starts.entry(machine.name.clone());
+                if now >= *start.or_insert(now + RESTART_AFTER) {
+                    self.starts.remove(&machine.name);
+                    tracing::warn!("{} starts", machine.name);
+                    machine.start(now);
+                }
+            }
+            machine.run(now, now + TICK);
+        }
+        self.now += TICK;
+        let broken = self.ledger.broken();
+        broken.map_or(Ok(()), |rule| Err(format!("at {now:?}: {rule}")))
+    }
+
+    /// Runs until the history reaches `stage`.
+    ///
+    /// # Errors
+    /// A rule was broken, or that took longer than `within`.
+    pub fn run_until(&mut self, stage: Stage, within: Duration) -> Result<(), String> {
+        let end = self.now + within;
+        while self.ledger.stage() < stage {
+            if self.now > end {
+                let awaited = self.ledger.awaited.borrow();
+                return Err(format!("not {stage:?} within {within:?}: {awaited}"));
+            }
+            self.tick()?;
+        }
+        Ok(())
+    }
+
+    pub fn history(&self) -> History {
+        let mut counts = self.ledger.counts.take();
+        counts.insert("packets".into(), self.network.state().sent);
+        History {
+            trace: self.network.trace(),
+            length: self.now,
+            counts,
+        }
+    }
+}
+
+/// A folder in memory where that has room for a history on each core, since members really sync.
+fn temporary_folder() -> std::io::Result<TempDir> {
+    let cores = std::thread::available_parallelism()?.get() as u64;
+    let memory = rustix::fs::statvfs("/dev/shm").map_or(0, |disk| disk.f_bavail * disk.f_frsize);
+    match memory > cores * FILE_BYTES {
+        true => tempfile::tempdir_in("/dev/shm"),
+        false => tempfile::tempdir(),
+    }
+}
+
+impl Drop for World {
+    fn drop(&mut self) {
+        self.machines.iter().for_each(|(_, machine)| machine.kill());
+    }
+}
+
+/// Prints this thread's log, with the true time and the machine of each line.
+pub fn print_logs(level: tracing::Level) -> DefaultGuard {
+    let stamp: fn(&mut Writer<'_>) -> std::fmt::Result = |line| {
+        let name = machine::current().map_or_else(String::new, |machine| machine.name.clone());
+        write!(line, "{:8.3} {name:9}", NOW.get().as_secs_f64())
+    };
+    let log = tracing_subscriber::fmt().with_max_level(level);
+    let ours = Targets::new().with_target("mneme", level);
+    tracing::subscriber::set_default(log.with_timer(stamp).finish().with(ours))
+}

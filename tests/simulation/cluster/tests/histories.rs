@@ -1,0 +1,90 @@
+//! Checks that no history of a whole cluster breaks a rule, and that a seed is one history.
+//!
+//! `MNEME_SIM_SEEDS=N` tries N seeds, from `MNEME_SIM_FIRST` on. `MNEME_SIM_SEED=S` replays one,
+//! and prints the logs of its processes down to the level `MNEME_SIM_LOG`.
+
+use std::collections::BTreeMap;
+use std::process::Command;
+use std::str::FromStr;
+use std::sync::Mutex;
+
+use mneme_cluster_simulation::{run, run_on_lying_disks};
+use rustix::process::{Resource, getrlimit};
+
+/// The default number of seeds.
+const SEEDS: u64 = 24;
+
+/// The open files of a history, with room for the other tests.
+const FILES_PER_THREAD: u64 = 2048;
+
+fn variable<T: FromStr>(name: &str) -> Option<T> {
+    let text = std::env::var(name).ok()?;
+    let value = text.parse().ok();
+    Some(value.unwrap_or_else(|| panic!("{name}={text} is not understood")))
+}
+
+/// I-1, I-2, I-3, I-4, I-5, I-8, I-14: whatever goes wrong, users read what they were promised, and
+/// the cluster becomes whole again.
+#[test]
+fn no_seed_breaks_a_rule() {
+    if let Some(seed) = variable("MNEME_SIM_SEED") {
+        let history = run(seed, variable("MNEME_SIM_LOG"));
+        println!("{:?}", history.unwrap_or_else(|rule| panic!("{rule}")));
+        return;
+    }
+    let first = variable("MNEME_SIM_FIRST").unwrap_or(0);
+    let seeds = Mutex::new(first..first + variable("MNEME_SIM_SEEDS").unwrap_or(SEEDS));
+    let (counts, failed) = (Mutex::new(BTreeMap::new()), Mutex::new(Vec::new()));
+    let next = || seeds.lock().expect("no panic").next();
+    let search = || {
+        while let Some(seed) = next() {
+            match run(seed, None) {
+                Ok(history) => {
+                    println!("seed {seed} keeps every rule");
+                    let mut counts = counts.lock().expect("no panic");
+                    let seconds = ("virtual seconds".into(), history.length.as_secs());
+                    for (event, count) in history.counts.into_iter().chain([seconds]) {
+                        *counts.entry(event).or_insert(0) += count;
+                    }
+                }
+                Err(rule) => {
+                    println!("MNEME_SIM_SEED={seed}: {rule}");
+                    failed.lock().expect("no panic").push(seed);
+                }
+            }
+        }
+    };
+    let cores = std::thread::available_parallelism().map_or(1, usize::from) as u64;
+    let files = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
+    let threads = (files / FILES_PER_THREAD).clamp(1, cores);
+    std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(search))));
+    for (event, count) in counts.into_inner().expect("no panic") {
+        println!("{count:10} {event}");
+    }
+    assert_eq!(failed.into_inner().expect("no panic"), [0; 0], "seeds");
+}
+
+/// Another process has other addresses, hash keys and random numbers.
+#[test]
+fn a_seed_is_one_history_in_every_process() {
+    for seed in [1, 2] {
+        let history = run(seed, None).expect("every rule holds");
+        let again = Command::new(std::env::current_exe().expect("this program"))
+            .args(["no_seed_breaks_a_rule", "--nocapture"])
+            .env("MNEME_SIM_SEED", seed.to_string())
+            .output();
+        let again = String::from_utf8(again.expect("it runs").stdout).expect("text");
+        assert!(
+            again.contains(&format!("{history:?}")),
+            "{history:?}\n{again}"
+        );
+    }
+}
+
+/// The power cuts take what was not synced, and the checks notice.
+#[test]
+fn disks_that_lie_are_found() {
+    let rule = run_on_lying_disks(1).expect_err("acknowledged pushes are lost");
+    let is_about_rows = rule.contains(" counts ") || rule.starts_with("not Whole");
+    assert!(is_about_rows, "{rule}");
+}
