@@ -16,7 +16,7 @@ def test_values_become_rows(cluster, name, valkey):
         r.config_set("requirepass", "secret")
     url = f"redis://:secret@127.0.0.1:{valkey}"
     with pytest.raises(mneme.FileError, match=f"^reds://127.0.0.1:{valkey}: the only URLs"):
-        cluster.import_file(name, url.replace("redis", "reds"))
+        cluster.import_file(name, url.replace("redis", "reds"), create=True)
     options = ["--match", "item:*", "--create", "--dtype", "f32", "--config", cluster.config]
     ended = subprocess.run(["mneme", "import", name, url, *options], capture_output=True, text=True)
     printed = ended.stdout + ended.stderr

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use mneme_client::PullOptions;
+use mneme_client::{Initializer, PullOptions};
 use mneme_proto::frame::Status;
 use mneme_tests::rows::{Rows, dense, sgd};
 use mneme_tests::{Trio, limits, wait_until};
@@ -53,7 +53,10 @@ fn three_processes_serve_one_table() {
 fn a_dead_node_is_not_an_absent_key() {
     let mut trio = Trio::start();
     let client = trio.client();
-    let rows = Rows::create(&client, dense("t", 1 << 20, 64, sgd(1.0)));
+    let mut spec = dense("t", 1 << 20, 64, sgd(1.0));
+    // A busy machine does not draw so many random numbers within the deadline.
+    spec.init = Initializer::Zeros;
+    let rows = Rows::create(&client, spec);
     // A dense row id per node.
     let node_of = |key: u64| rows.table.where_key(key).expect("a place").node;
     let keys: Vec<u64> = (0..64).map(|i| i << 13).collect();
