@@ -6,7 +6,7 @@ use mneme_proto::control::{Change, Held, HeldShard, NodeRegistration, PoolReport
 use mneme_proto::ids::{
     CopyId, Epoch, Generation, Incarnation, NodeId, Revision, ShardId, ShardIndex, TableGeneration,
 };
-use mneme_proto::map::{Medium, NodeEntry};
+use mneme_proto::map::{Medium, NodeEntry, TableState};
 use mneme_proto::recovery::LogPosition;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, validate_name};
@@ -17,7 +17,7 @@ use crate::limits::{
 };
 use crate::state::State;
 use crate::state::command::{GenerationBlock, Outcome};
-use crate::state::record::{MUTABLE, NodeRecord, ReplicaRecord, TableRecord, Vacancy};
+use crate::state::record::{MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord, Vacancy};
 
 /// What a node reports holding, by shard. A sealed shard may be held in several generations.
 type HeldByShard = BTreeMap<ShardId, Vec<Held>>;
@@ -102,10 +102,15 @@ impl State {
         keeps_previous: bool,
     ) {
         let mut without_previous = Vec::new();
+        let has_second_version = self.has_second_version();
         for table in self.tables.values_mut().filter(|t| t.is_on(id)) {
-            let previous = table.previous;
+            let (previous, state) = (table.previous, table.state());
             if !table.rejoin(id, incarnation, held) && !keeps_previous {
                 table.forget_previous();
+            }
+            // Release 0.3.0 leaves such copies gone, and all members must decide alike.
+            if state == TableState::Creating && has_second_version {
+                table.begin_short_sets();
             }
             without_previous.extend((table.previous != previous).then_some(table.id));
         }
@@ -321,6 +326,15 @@ impl TableRecord {
         }
         self.count();
         previous_held
+    }
+
+    /// Begins the sets anew of which a copy is gone. No client pushes to a table that is being
+    /// created, so it has no rows to lose.
+    fn begin_short_sets(&mut self) {
+        let is_short = |set: &&mut ShardRecord| set.members().any(|copy| copy.gone);
+        let short = self.shards.iter_mut().filter(is_short);
+        short.for_each(ShardRecord::begin);
+        self.count();
     }
 }
 

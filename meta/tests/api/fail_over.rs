@@ -39,7 +39,14 @@ impl Set {
         Self::of(Cluster::new(), durability)
     }
 
-    fn of(mut cluster: Cluster, durability: Durability) -> Self {
+    fn of(cluster: Cluster, durability: Durability) -> Self {
+        let mut set = Self::unmade(cluster, durability);
+        (0..3).for_each(|node| set.serve(node));
+        assert_eq!(set.record().state(), TableState::Mutable);
+        set
+    }
+
+    fn unmade(mut cluster: Cluster, durability: Durability) -> Self {
         let nodes = Vec::from_iter((0..4).map(|n| cluster.register(&format!("n{n}"), vec![])));
         let (mut spec, mut options) = (spec("t"), TableOptions::default());
         (spec.shards, spec.durability, options.replicas) = (1, durability, 3);
@@ -52,14 +59,11 @@ impl Set {
             placed: nodes[..3].iter().map(|process| process.node).collect(),
             options,
         }));
-        let mut set = Self {
+        Self {
             cluster,
             nodes,
             table,
-        };
-        (0..3).for_each(|node| set.serve(node));
-        assert_eq!(set.record().state(), TableState::Mutable);
-        set
+        }
     }
 
     fn id(&self) -> ShardId {
@@ -259,6 +263,32 @@ fn an_empty_copy_is_never_promoted() {
     set.die(0);
     set.promote(1);
     assert_eq!((set.primary(), set.gone()), (None, vec![1]));
+}
+
+#[test]
+fn restarts_lose_nothing_of_a_table_that_is_being_created() {
+    let restarted = |version, durability, made| {
+        let mut cluster = Cluster::default();
+        let found = HistoryChange::Found(ClusterId(77), version);
+        cluster.state.apply(Command::History(found));
+        let mut set = Set::unmade(cluster, durability);
+        (0..made).for_each(|node| set.serve(node));
+        (0..3).for_each(|node| set.restart(node, &[]));
+        set
+    };
+    for durability in [Durability::Memory, Durability::Disk] {
+        for made in 0..3 {
+            let mut set = restarted(2, durability, made);
+            assert_eq!((set.gone(), set.primary()), (vec![], None));
+            assert!(set.shard().vacancy.unwrap().leased_to.is_some(), "I-3");
+            (0..3).for_each(|node| set.serve(node));
+            set.promote(0);
+            assert_eq!(set.record().state(), TableState::Mutable);
+            assert_eq!((set.primary(), set.members()), (Some(0), vec![0, 1, 2]));
+            // In version 1 a member decides as those of release 0.3.0 do.
+            assert_eq!(restarted(1, durability, made).gone(), [0, 1, 2]);
+        }
+    }
 }
 
 #[test]

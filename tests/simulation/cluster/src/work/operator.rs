@@ -4,7 +4,7 @@
 use std::error::Error;
 use std::rc::Rc;
 
-use mneme_client::{Client, ClientError, CreateOptions, Maintenance};
+use mneme_client::{Client, ClientError, CreateOptions, Durability, Maintenance};
 
 use super::{KEYS, cache, counters, repeat, repeat_on, spec, versions};
 use crate::ledger::{Ledger, Stage, below, pause};
@@ -130,7 +130,9 @@ async fn change(client: &Client, feature: Feature, ledger: &Ledger) -> Result<()
         _ => {
             let options = CreateOptions::default().exist_ok(true);
             let options = options.replicas(ledger.plan.replicas);
-            (client.create_table_with(spec(PASSING, false, 2), options)).await?;
+            let mut passing = spec(PASSING, false, 2);
+            passing.durability = Durability::Disk;
+            client.create_table_with(passing, options).await?;
             client.drop_table(PASSING).await
         }
     }
@@ -145,11 +147,6 @@ async fn check_whole(client: &Client, ledger: &Ledger) -> Outcome {
     for node in client.maintenance_status().await?.draining {
         let drains = false;
         client.maintain(Maintenance::Drain { node, drains }).await?;
-    }
-    // A table whose creation failed may be lost, and is then the operator's to drop.
-    let tables = client.list_tables().await?;
-    if tables.iter().any(|table| table.spec.name == PASSING) {
-        client.drop_table(PASSING).await?;
     }
     let moves = client.maintenance_status().await?.moves;
     need(moves.is_empty(), || format!("{moves:?}"))?;
