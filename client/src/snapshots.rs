@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join_all;
 use mneme_host::clock;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse};
 use mneme_proto::ids::ShardIndex;
@@ -76,9 +77,9 @@ impl Client {
         }
     }
 
-    pub(crate) async fn live_nodes(&self) -> Result<Vec<NodeShards>, ClientError> {
+    pub(crate) async fn live_nodes(&self) -> Result<Vec<Node>, ClientError> {
         let nodes = self.status().await?.nodes.into_iter();
-        let alive = nodes.filter(|node| node.alive).map(|node| NodeShards {
+        let alive = nodes.filter(|node| node.alive).map(|node| Node {
             route: Arc::new(NodeRoute::of(
                 &node.entry,
                 node.entry.media.first(),
@@ -89,11 +90,26 @@ impl Client {
         });
         Ok(alive.collect())
     }
+
+    /// Sends requests at once, and returns the answer to each.
+    #[doc(hidden)]
+    pub async fn ask_nodes(
+        &self,
+        requests: &[(&Node, NodeRequest)],
+        timeout: Duration,
+    ) -> Vec<Result<NodeResponse, NodeFault>> {
+        let mut asking = Vec::new();
+        for (node, request) in requests {
+            asking.push(node.ask(self.cluster(), request, timeout));
+        }
+        join_all(asking).await
+    }
 }
 
 /// A node, and the shards of a table that it is asked about.
+#[doc(hidden)]
 #[derive(Debug, Clone)]
-pub(crate) struct NodeShards {
+pub struct Node {
     pub(crate) route: Arc<NodeRoute>,
     pub(crate) table: Option<Table>,
     pub(crate) shards: Vec<ShardIndex>,
@@ -101,7 +117,8 @@ pub(crate) struct NodeShards {
 
 impl Table {
     /// The table's current map, and the nodes that serve its shards under that map.
-    pub(crate) async fn serving_nodes(&self) -> Result<(TableMap, Vec<NodeShards>), ClientError> {
+    #[doc(hidden)]
+    pub async fn serving_nodes(&self) -> Result<(TableMap, Vec<Node>), ClientError> {
         let (cached, until) = (self.cached(), self.cluster().deadline(None));
         let mut router = cached.served(cached.fetch(until).await?, until).await?;
         let is_led = |router: &Router| (0..router.shards()).all(|s| router.node(s).is_some());
@@ -117,7 +134,7 @@ impl Table {
             }
         }
         let nodes = router.shards_by_node().into_iter();
-        let nodes = nodes.map(|(route, shards)| NodeShards {
+        let nodes = nodes.map(|(route, shards)| Node {
             route,
             table: Some(self.clone()),
             shards,
@@ -126,10 +143,22 @@ impl Table {
     }
 }
 
-impl NodeShards {
+impl Node {
+    /// The node's name.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.route.name
+    }
+
+    /// The shards, in ascending order.
+    #[must_use]
+    pub fn shards(&self) -> &[ShardIndex] {
+        &self.shards
+    }
+
     /// Sends a request, and waits until `timeout` or until the catalogue knows that the node's
     /// process has ended. The request is repeated only if the node has refused it for the moment.
-    pub(crate) async fn ask(
+    async fn ask(
         &self,
         cluster: &ClusterLinks,
         request: &NodeRequest,

@@ -43,3 +43,10 @@ pub fn boot_id() -> Option<String> {
     let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     Some(id.trim_end().to_owned())
 }
+
+/// The value of a variable of the environment, if it is set to text.
+#[must_use]
+pub fn variable(name: &str) -> Option<String> {
+    if_simulated!(|host| host.variable(name));
+    std::env::var(name).ok()
+}

@@ -29,7 +29,7 @@ fn spoken() -> impl Iterator<Item = (&'static [u8], u16)> {
 /// from `MNEME_TEST_CLUSTER_VERSION`, so that tests can stage an upgrade.
 #[must_use]
 pub fn cluster_versions() -> Versions {
-    let staged = std::env::var("MNEME_TEST_CLUSTER_VERSION").ok();
+    let staged = mneme_host::variable("MNEME_TEST_CLUSTER_VERSION");
     let staged = staged.filter(|_| cfg!(debug_assertions));
     let max = staged.and_then(|max| max.parse().ok());
     let max = max.unwrap_or(*CLUSTER_VERSIONS.end());

@@ -48,12 +48,12 @@ use crate::settings::{ClientSettings, PushSettings};
 use crate::table::describe::TableReport;
 use crate::versions::load::{LoadAt, LoadRows};
 
+#[doc(hidden)] // for `mneme_admin`
+pub use crate::snapshots::Node;
 pub use caches::Cache;
 use drive::Driver;
 pub use engram::{Engram, Ticket};
 pub use scan::Scan;
-#[doc(hidden)] // for `mneme_admin`
-pub use snapshots::Node;
 
 /// [`crate::Client`] for blocking callers.
 #[derive(Debug, Clone)]

@@ -2,34 +2,13 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
 use mneme_proto::control::{NodeRequest, NodeResponse};
-use mneme_proto::ids::ShardIndex;
 use mneme_proto::map::TableMap;
 use mneme_proto::repository::{Repository, RepositoryChange};
 
 use super::{Client, Loader, Table};
 use crate::error::{ClientError, NodeFault};
-use crate::snapshots::NodeShards;
-
-/// A node, and the shards of a table that it is asked about.
-#[doc(hidden)]
-#[derive(Debug, Clone)]
-pub struct Node(NodeShards);
-
-impl Node {
-    /// The node's name.
-    #[must_use]
-    pub fn name(&self) -> &str {
-        &self.0.route.name
-    }
-
-    /// The shards, in ascending order.
-    #[must_use]
-    pub fn shards(&self) -> &[ShardIndex] {
-        &self.0.shards
-    }
-}
+use crate::snapshots::Node;
 
 impl Client {
     /// See [`crate::Client::repositories`].
@@ -65,8 +44,7 @@ impl Client {
     /// The nodes that are alive.
     #[doc(hidden)]
     pub fn live_nodes(&self) -> Result<Vec<Node>, ClientError> {
-        let nodes = self.drive(self.inner.live_nodes())?;
-        Ok(nodes.into_iter().map(Node).collect())
+        self.drive(self.inner.live_nodes())
     }
 
     /// Sends requests at once, and returns the answer to each. It fails only if it is interrupted.
@@ -76,11 +54,7 @@ impl Client {
         requests: &[(&Node, NodeRequest)],
         timeout: Duration,
     ) -> Result<Vec<Result<NodeResponse, NodeFault>>, ClientError> {
-        let mut asking = Vec::new();
-        for (node, request) in requests {
-            asking.push(node.0.ask(self.inner.cluster(), request, timeout));
-        }
-        self.drive(async { Ok(join_all(asking).await) })
+        self.drive(async { Ok(self.inner.ask_nodes(requests, timeout).await) })
     }
 }
 
@@ -88,8 +62,7 @@ impl Table {
     /// The table's current map, and the nodes that serve its shards under that map.
     #[doc(hidden)]
     pub fn serving_nodes(&self) -> Result<(TableMap, Vec<Node>), ClientError> {
-        let (map, nodes) = self.drive(self.inner.serving_nodes())?;
-        Ok((map, nodes.into_iter().map(Node).collect()))
+        self.drive(self.inner.serving_nodes())
     }
 }
 
@@ -98,6 +71,6 @@ impl Loader {
     #[doc(hidden)]
     #[must_use]
     pub fn nodes(&self) -> Vec<Node> {
-        self.inner.nodes().into_iter().map(Node).collect()
+        self.inner.nodes()
     }
 }

@@ -22,7 +22,7 @@ use super::seal::sealed_of;
 use crate::error::ClientError;
 use crate::limits::{FRAMES_IN_FLIGHT, PUSH_FRAME_BYTES, made_within};
 use crate::router::Router;
-use crate::snapshots::NodeShards;
+use crate::snapshots::Node;
 use crate::table::Table;
 use crate::table::strings::to_store;
 
@@ -202,8 +202,8 @@ impl Loader {
     }
 
     /// The nodes that make copies of the version.
-    pub(crate) fn nodes(&self) -> Vec<NodeShards> {
-        let node = |node: &Participant| NodeShards {
+    pub(crate) fn nodes(&self) -> Vec<Node> {
+        let node = |node: &Participant| Node {
             route: node.route.clone(),
             table: Some(self.table.clone()),
             shards: node.shards.clone(),

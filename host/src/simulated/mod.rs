@@ -21,6 +21,7 @@ pub trait Host {
     fn boot_ns(&self) -> u64;
     fn wall(&self) -> SystemTime;
     fn boot_id(&self) -> String;
+    fn variable(&self, name: &str) -> Option<String>;
     fn generator(&self) -> RefMut<'_, StdRng>;
     fn sync(&self, file: &File) -> io::Result<()>;
     /// Announces a write that may replace bytes.
