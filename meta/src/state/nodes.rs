@@ -104,14 +104,13 @@ impl State {
         let mut without_previous = Vec::new();
         let has_second_version = self.has_second_version();
         for table in self.tables.values_mut().filter(|t| t.is_on(id)) {
-            let (previous, state) = (table.previous, table.state());
+            let (previous, mut unused) = (table.previous, table.unused_sets(id));
+            // Release 0.3.0 begins no set anew, and all members must decide alike.
+            unused.retain(|_| has_second_version);
             if !table.rejoin(id, incarnation, held) && !keeps_previous {
                 table.forget_previous();
             }
-            // Release 0.3.0 leaves such copies gone, and all members must decide alike.
-            if state == TableState::Creating && has_second_version {
-                table.begin_short_sets();
-            }
+            table.begin_short_sets(&unused);
             without_previous.extend((table.previous != previous).then_some(table.id));
         }
         // Tell the other nodes, so that they release their parts of the previous version.
@@ -328,12 +327,26 @@ impl TableRecord {
         previous_held
     }
 
-    /// Begins the sets anew of which a copy is gone. No client pushes to a table that is being
-    /// created, so it has no rows to lose.
-    fn begin_short_sets(&mut self) {
-        let is_short = |set: &&mut ShardRecord| set.members().any(|copy| copy.gone);
-        let short = self.shards.iter_mut().filter(is_short);
-        short.for_each(ShardRecord::begin);
+    /// The sets of a table that is being created which list `node`, and have a copy that was never
+    /// reported. They have committed nothing, because no copy can be removed before the table is
+    /// made. Other sets may have: a client with a map from before a reset does not wait.
+    fn unused_sets(&self, node: NodeId) -> Vec<usize> {
+        let is_unmade = |copy: &ReplicaRecord| !copy.gone && !copy.contents.contains_key(&MUTABLE);
+        let is_unused =
+            |set: &ShardRecord| set.replica(node).is_some() && set.members().any(is_unmade);
+        let all = (0..self.shards.len()).filter(|_| self.state() == TableState::Creating);
+        all.filter(|index| is_unused(&self.shards[*index]))
+            .collect()
+    }
+
+    /// Begins those of the `unused` sets anew of which a copy is gone.
+    fn begin_short_sets(&mut self, unused: &[usize]) {
+        for index in unused {
+            let set = &mut self.shards[*index];
+            if set.members().any(|copy| copy.gone) {
+                set.begin();
+            }
+        }
         self.count();
     }
 }

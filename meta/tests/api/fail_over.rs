@@ -40,23 +40,24 @@ impl Set {
     }
 
     fn of(cluster: Cluster, durability: Durability) -> Self {
-        let mut set = Self::unmade(cluster, durability);
+        let mut set = Self::unmade(cluster, durability, &[0, 1, 2]);
         (0..3).for_each(|node| set.serve(node));
         assert_eq!(set.record().state(), TableState::Mutable);
         set
     }
 
-    fn unmade(mut cluster: Cluster, durability: Durability) -> Self {
+    /// Each three of `placed` are the nodes of one shard.
+    fn unmade(mut cluster: Cluster, durability: Durability, placed: &[usize]) -> Self {
         let nodes = Vec::from_iter((0..4).map(|n| cluster.register(&format!("n{n}"), vec![])));
         let (mut spec, mut options) = (spec("t"), TableOptions::default());
-        (spec.shards, spec.durability, options.replicas) = (1, durability, 3);
+        (spec.shards, spec.durability, options.replicas) = (placed.len() as u32 / 3, durability, 3);
         let table = table_of(&cluster.state.apply(Command::CreateTable {
             creator: None,
             request: 1,
             spec,
             loading: false,
             candidates: vec![],
-            placed: nodes[..3].iter().map(|process| process.node).collect(),
+            placed: placed.iter().map(|node| nodes[*node].node).collect(),
             options,
         }));
         Self {
@@ -265,13 +266,29 @@ fn an_empty_copy_is_never_promoted() {
     assert_eq!((set.primary(), set.gone()), (None, vec![1]));
 }
 
+fn of_version(version: u32) -> Cluster {
+    let mut cluster = Cluster::default();
+    let found = HistoryChange::Found(ClusterId(77), version);
+    cluster.state.apply(Command::History(found));
+    cluster
+}
+
+/// I-1: after a reset, a set takes pushes while the table still waits for another.
+#[test]
+fn a_set_that_has_served_keeps_its_rows_while_its_table_is_being_created() {
+    let mut set = Set::unmade(of_version(2), Durability::Memory, &[0, 1, 2, 3, 1, 2]);
+    (0..3).for_each(|node| set.serve(node));
+    let epoch = set.shard().epoch;
+    set.restart(1, &[]);
+    assert_eq!(set.record().state(), TableState::Creating);
+    assert_eq!((set.gone(), set.shard().epoch), (vec![1], epoch));
+    assert!(set.record().shards[1].members().all(|copy| !copy.gone));
+}
+
 #[test]
 fn restarts_lose_nothing_of_a_table_that_is_being_created() {
     let restarted = |version, durability, made| {
-        let mut cluster = Cluster::default();
-        let found = HistoryChange::Found(ClusterId(77), version);
-        cluster.state.apply(Command::History(found));
-        let mut set = Set::unmade(cluster, durability);
+        let mut set = Set::unmade(of_version(version), durability, &[0, 1, 2]);
         (0..made).for_each(|node| set.serve(node));
         (0..3).for_each(|node| set.restart(node, &[]));
         set
@@ -463,9 +480,7 @@ fn a_rollback_does_not_bring_a_lost_copy_back() {
 #[test]
 fn a_primary_on_a_sick_disk_drops_only_a_copy_that_cannot_take_over() {
     use Sickness::{DiskFull, DiskHung};
-    let (mut cluster, now) = (Cluster::default(), Duration::ZERO);
-    (cluster.state).apply(Command::History(HistoryChange::Found(ClusterId(77), 2)));
-    let mut set = Set::of(cluster, Durability::Disk);
+    let (mut set, now) = (Set::of(of_version(2), Durability::Disk), Duration::ZERO);
     let [primary, backup] = [0, 1].map(|at| (set.nodes[at].node, set.nodes[at].incarnation));
     let copy = CopyRemoval {
         shard: SHARD,
