@@ -7,6 +7,7 @@
 //!   certificates of the same authority, over TLS 1.3, and the dialer checks the server's role.
 //!   Several threads may share the port, each with its own socket.
 //! * [`link`]: one request and one answer per stream, with a deadline.
+//! * [`peer`]: a link that is dialled when it is needed, with its pool of TCP connections.
 //! * [`local`]: the same frames over a Unix socket, with file descriptor passing.
 //! * [`tcp`]: the same frames over TCP connections beside a link, with TLS 1.3 or in the clear.
 //! * [`rdma`]: the same frames over queue pairs, and one-sided READs.
@@ -56,6 +57,7 @@ pub mod limits;
 pub mod link;
 pub mod local;
 pub mod options;
+pub mod peer;
 pub mod private;
 // Cards are not simulated.
 #[allow(clippy::disallowed_methods, clippy::disallowed_types)]
@@ -85,6 +87,7 @@ pub use identity::Identity;
 pub use link::{Answer, Link, LinkStats};
 pub use local::{LocalLink, LocalListener, LocalRequests};
 pub use options::LinkOptions;
+pub use peer::{NoLink, PeerLink};
 pub use request::Request;
 pub use semaphore::{FairPermit, FairSemaphore, Party};
 #[cfg(mneme_simulation)]

@@ -290,6 +290,13 @@ pub const CATALOGUE_RETRY_GAP: Duration = Duration::from_millis(10);
 /// unreachable. A handshake takes only a few round trips.
 pub const CONNECT_SILENCE: Duration = Duration::from_millis(500);
 
+/// For so long the failure of a dial also answers later callers, so that a peer that refuses at
+/// once is not dialled by each of them.
+pub(crate) const FAILED_DIAL_KEPT: Duration = Duration::from_millis(50);
+
+/// The longest pause before a peer is dialled again that has refused for the moment.
+pub(crate) const BUSY_PEER_PAUSE: Duration = Duration::from_millis(250);
+
 /// Timeout for one round of dials to the catalogue's members. Then all are dialled again.
 pub const CATALOGUE_DIAL: Duration = Duration::from_secs(2);
 

@@ -7,7 +7,7 @@ mod route;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -30,6 +30,7 @@ use crate::limits::{
     CATALOGUE_KEEP_ALIVE, CATALOGUE_QUIET, CATALOGUE_SILENCE, CATALOGUE_SPREAD, CONNECT_SILENCE,
 };
 use crate::link::{Answer, Link};
+use crate::peer::jittered;
 use route::Route;
 
 /// Why a request to the catalogue failed.
@@ -568,9 +569,4 @@ fn read_answer(answer: Answer) -> Result<CatalogueResponse, AttemptError> {
             .map_err(AttemptError::Codec);
     }
     CatalogueResponse::from_bytes(&body).map_err(AttemptError::Codec)
-}
-
-/// A random pause between half and all of `backoff`, so that clients do not retry in step.
-fn jittered(backoff: Duration) -> Duration {
-    backoff / 2 + backoff.mul_f64(0.5 * random::<f64>())
 }

@@ -9,6 +9,7 @@ mod handshake;
 mod hostile;
 mod links;
 mod local;
+mod peers;
 mod reload;
 mod support;
 mod tcp;

@@ -1,30 +1,24 @@
-//! One link per node and port. A link is dialed on first use and again after it is lost, by one
-//! task that all callers share.
+//! The client's links: one for each node and port.
 
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use arc_swap::ArcSwapOption;
 use futures::future::{join, join_all};
 use mneme_host::clock;
-use mneme_net::error::unanswered;
-use mneme_net::limits::CONNECT_SILENCE;
 use mneme_net::local::boot_id;
 use mneme_net::tcp::TcpMode;
-use mneme_net::{Background, Endpoint, HostPort, Link, NetError, Principal, Role, SingleFlight};
+use mneme_net::{Background, Endpoint, Expected, Link, NoLink, PeerLink, Role};
 use mneme_proto::ids::{Incarnation, NodeId};
 
 use crate::error::NodeFault;
-use crate::limits::PAUSE_MAX;
 use crate::paths::adapter::Adapter;
 use crate::paths::cost::Observed;
 use crate::paths::frames::io_threads::Port;
 use crate::paths::frames::rdma_path::RdmaNode;
 use crate::paths::frames::socket::LocalNode;
 use crate::paths::frames::tcp::TcpNode;
-use crate::retry::jittered;
 use crate::router::NodeRoute;
 use crate::settings::ClientSettings;
 use crate::shared_map::SharedMap;
@@ -53,8 +47,8 @@ struct Dialer {
 pub(crate) struct NodeLink {
     pub(crate) route: Arc<NodeRoute>,
     dialer: Arc<Dialer>,
-    /// The QUIC link of each port.
-    links: Box<[PortLink]>,
+    /// The QUIC link and the TCP connections of each port.
+    pub(super) links: Box<[PeerLink]>,
     /// Answers received on all links. It distinguishes a slow node from a silent one.
     answers: AtomicU64,
     /// Reads of replicated sealed rows that have ended, on any path. It serves the same purpose.
@@ -66,25 +60,6 @@ pub(crate) struct NodeLink {
     pub(crate) local: LocalNode,
     pub(crate) rdma: RdmaNode,
     pub(crate) tcp: TcpNode,
-}
-
-#[derive(Default)]
-struct PortLink {
-    current: ArcSwapOption<Link>,
-    dialing: SingleFlight<Result<(), NodeFault>>,
-}
-
-impl PortLink {
-    fn live(&self) -> Option<Link> {
-        let link = self.current.load();
-        link.as_deref().filter(|link| !link.is_closed()).cloned()
-    }
-
-    /// Whether a link was dialed, even if it has closed since. Unlike [`PortLink::live`], this does
-    /// not take the connection's lock, which its I/O thread may be holding.
-    fn is_made(&self) -> bool {
-        self.current.load().is_some()
-    }
 }
 
 impl fmt::Debug for NodeLink {
@@ -137,7 +112,7 @@ impl NodeLinks {
 
     /// Closes the idle TCP connections to all nodes.
     pub(crate) fn close_tcp(&self) {
-        self.by_node.iter().for_each(|node| node.tcp.close());
+        self.by_node.iter().for_each(|node| node.close_tcp());
     }
 
     /// The sockets of the client's own threads.
@@ -168,15 +143,15 @@ impl NodeLinks {
         // Drop the node's earlier incarnations. Their links close when their last call ends.
         self.by_node
             .retain(|(node, incarnation), _| *node != route.id || *incarnation > route.incarnation);
+        let link = |port: &Port| {
+            let (role, name) = (Role::Node, Some(route.name.to_string()));
+            let (expected, timeout) = (Expected { role, name }, self.dialer.connect_timeout);
+            PeerLink::new(&port.endpoint, &route.address, expected, timeout)
+        };
         let made = Arc::new(NodeLink {
             route: route.clone(),
             dialer: self.dialer.clone(),
-            links: self
-                .dialer
-                .ports
-                .iter()
-                .map(|_| PortLink::default())
-                .collect(),
+            links: self.dialer.ports.iter().map(link).collect(),
             answers: AtomicU64::new(0),
             reads_ended: AtomicU64::new(0),
             requests: AtomicU64::new(1),
@@ -186,7 +161,6 @@ impl NodeLinks {
             tcp: TcpNode::new(
                 route,
                 self.dialer.tcp,
-                self.dialer.ports.len(),
                 earlier.as_ref().map(|link| &link.tcp),
             ),
         });
@@ -208,7 +182,7 @@ impl NodeLink {
     /// Chooses the port for the next frame: the first of the least loaded, so that a lightly loaded
     /// client stays on one link. If that port has no link but another has, it is dialed in the
     /// background and the frame uses the other.
-    pub(super) fn choose_port(self: &Arc<Self>) -> usize {
+    pub(super) fn choose_port(&self) -> usize {
         let (ports, load) = (0..self.links.len(), |port: &usize| self.port(*port).load());
         let best = ports.clone().min_by_key(load).unwrap_or(0);
         if self.links[best].is_made() {
@@ -218,38 +192,24 @@ impl NodeLink {
         let Some(standing) = made.min_by_key(load) else {
             return best;
         };
-        let background = self.port(best).endpoint.background();
-        drop(
-            self.links[best]
-                .dialing
-                .begin(background, || self.clone().dial(best)),
-        );
+        self.links[best].begin_dial();
         standing
     }
 
-    /// Returns the port's open link, or dials a new one. Concurrent callers share one dial, which
-    /// continues for later callers if they all time out.
-    pub(super) async fn link(
-        self: &Arc<Self>,
-        port: usize,
-        deadline: Instant,
-    ) -> Result<Link, NodeFault> {
-        let own = &self.links[port];
-        if let Some(link) = own.live() {
-            return Ok(link);
-        }
-        let (background, asked) = (self.port(port).endpoint.background(), clock::now());
-        let dial = || self.clone().dial(port);
-        match own.dialing.join(background, deadline, dial).await {
-            Some(Ok(())) => own
-                .live()
-                .ok_or_else(|| NodeFault::Lost("it closed the link at once".into())),
-            Some(Err(fault)) => Err(fault),
-            None if clock::since(asked) >= CONNECT_SILENCE => {
-                Err(NodeFault::Unreachable(unanswered(&self.route.address)))
-            }
-            None => Err(NodeFault::Deadline("a connection to the node")),
-        }
+    /// Returns the port's open link, or dials a new one.
+    pub(super) async fn link(&self, port: usize, deadline: Instant) -> Result<Link, NodeFault> {
+        let link = self.links[port].get(deadline).await;
+        link.map_err(|why| match why {
+            NoLink::Deadline(waiting_for) => NodeFault::Deadline(waiting_for),
+            NoLink::Unreachable(why) => NodeFault::Unreachable(why),
+            NoLink::Rejected(why) => NodeFault::Rejected(why),
+            NoLink::Closed => NodeFault::Lost(why.to_string()),
+        })
+    }
+
+    /// Closes the idle TCP connections. The others close when their calls end.
+    pub(super) fn close_tcp(&self) {
+        self.links.iter().for_each(PeerLink::close_tcp);
     }
 
     /// The background tasks of the callers' runtime.
@@ -262,46 +222,10 @@ impl NodeLink {
         clock::now() + self.dialer.connect_timeout
     }
 
-    async fn dial(self: Arc<Self>, port: usize) -> Result<(), NodeFault> {
-        let link = self.connect(port, self.connect_deadline()).await?;
-        self.links[port].current.store(Some(Arc::new(link)));
-        Ok(())
-    }
-
-    async fn connect(&self, port: usize, until: Instant) -> Result<Link, NodeFault> {
-        let unreachable = |why: String| NodeFault::Unreachable(why);
-        let target: HostPort = self
-            .route
-            .address
-            .parse()
-            .map_err(|e| unreachable(format!("{e}")))?;
-        let expected = Principal {
-            role: Role::Node,
-            name: self.route.name.to_string(),
-        };
-        let endpoint = &self.port(port).endpoint;
-        loop {
-            let error = match endpoint.connect_host(&target, &expected, until).await {
-                Ok(link) => return Ok(link),
-                Err(error) => error,
-            };
-            // A node that is stopping may be back soon, so retry until the connect timeout.
-            let pause = jittered(PAUSE_MAX, mneme_host::random());
-            if !error.is_busy() || clock::now() + pause >= until {
-                return Err(match error {
-                    NetError::Deadline { waiting_for } => NodeFault::Deadline(waiting_for),
-                    other if other.is_rejection() => NodeFault::Rejected(other.to_string()),
-                    other => unreachable(other.to_string()),
-                });
-            }
-            tokio::time::sleep(pause).await;
-        }
-    }
-
     /// Whether a call could be sent without dialing first.
     pub(crate) fn is_connected(&self) -> bool {
         match self.port(0).thread {
-            Some(_) => self.links.iter().any(PortLink::is_made),
+            Some(_) => self.links.iter().any(PeerLink::is_made),
             None => self.links[0].live().is_some(),
         }
     }
@@ -332,12 +256,10 @@ impl NodeLink {
     /// Drops `link`, unless it was replaced already, and those of the other ports with it: a node
     /// that was cut off would otherwise cost a call one timeout for each link.
     pub(crate) fn forget(&self, link: &Link) {
-        let found: Vec<_> = self.links.iter().map(|l| l.current.load_full()).collect();
+        let found = Vec::from_iter(self.links.iter().map(PeerLink::last));
         if found.iter().flatten().any(|found| found.is_same(link)) {
-            for (own, found) in self.links.iter().zip(&found) {
-                own.current.compare_and_swap(found, None);
-            }
-            self.tcp.close();
+            let links = self.links.iter().zip(&found);
+            links.for_each(|(own, found)| own.forget(found));
         }
     }
 }

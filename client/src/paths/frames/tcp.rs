@@ -10,11 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use arc_swap::ArcSwapOption;
 use futures::FutureExt;
 use mneme_host::clock;
-use mneme_net::tcp::{TcpConnection, TcpLink, TcpMode};
-use mneme_net::{Answer, NetError, SingleFlight};
+use mneme_net::tcp::{TcpConnection, TcpMode};
+use mneme_net::{Answer, NetError, PeerLink, SingleFlight};
 use mneme_proto::frame::FrameKind;
 use mneme_proto::map::PathCost;
 use tokio::time::timeout_at;
@@ -38,8 +37,6 @@ pub(crate) struct TcpNode {
     pub(crate) mode: TcpMode,
     pub(crate) cost: PathCost,
     pub(crate) observed: Observed,
-    /// The link beside the QUIC link of each port.
-    links: Box<[ArcSwapOption<TcpLink>]>,
     opening: SingleFlight<Result<(), NodeFault>>,
     choice: Mutex<TcpChoice>,
     has_worked: AtomicBool,
@@ -47,18 +44,12 @@ pub(crate) struct TcpNode {
 
 impl TcpNode {
     /// `allowed` is the client's mode. `earlier` is the state for the node's previous incarnation.
-    pub(super) fn new(
-        route: &NodeRoute,
-        allowed: TcpMode,
-        ports: usize,
-        earlier: Option<&Self>,
-    ) -> Self {
+    pub(super) fn new(route: &NodeRoute, allowed: TcpMode, earlier: Option<&Self>) -> Self {
         let (offered, cost) = route.tcp.unwrap_or((TcpMode::Off, route.cost));
         Self {
             mode: offered.min(allowed),
             cost,
             observed: Observed::default(),
-            links: (0..ports).map(|_| ArcSwapOption::empty()).collect(),
             opening: SingleFlight::default(),
             choice: Mutex::default(),
             has_worked: earlier.is_some_and(Self::has_worked).into(),
@@ -84,28 +75,8 @@ impl TcpNode {
         self.choice().is_open()
     }
 
-    /// Closes the idle connections. The others close when their calls end.
-    pub(super) fn close(&self) {
-        self.links.iter().for_each(|link| link.store(None));
-    }
-
     fn choice(&self) -> MutexGuard<'_, TcpChoice> {
         self.choice.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn idle(&self, port: usize) -> Option<TcpConnection> {
-        self.links[port].load().as_ref()?.idle()
-    }
-
-    /// The limit, of the node or of this process, that keeps connections from being opened.
-    fn limit_reached(&self) -> Option<String> {
-        let of_link = |link: &ArcSwapOption<TcpLink>| link.load().as_ref()?.limit_reached();
-        self.links.iter().find_map(of_link)
-    }
-
-    fn failed(&self) {
-        self.choice().failed(now_ns());
-        self.close();
     }
 
     /// Records an answer to `send` that took `took_ns`, where `usual_ns` was expected.
@@ -122,6 +93,11 @@ impl TcpNode {
 }
 
 impl NodeLink {
+    fn tcp_failed(&self) {
+        self.tcp.choice().failed(now_ns());
+        self.close_tcp();
+    }
+
     /// Whether a frame with this path choice should consider TCP at all.
     pub(crate) fn may_take_tcp(&self, path: PathChoice) -> bool {
         match path {
@@ -166,7 +142,8 @@ impl NodeLink {
             _ if self.tcp.mode == TcpMode::Off => Err("the configuration forbids it"),
             PathChoice::Auto if self.is_local() => Err("dearer"),
             PathChoice::Auto | PathChoice::Tcp => {
-                if !self.tcp.is_open() && self.tcp.limit_reached().is_some() {
+                let limit = self.links.iter().find_map(PeerLink::tcp_limit_reached);
+                if !self.tcp.is_open() && limit.is_some() {
                     return Err("a limit on connections or open files was reached");
                 }
                 let ways = self.estimate_tcp(1, bytes);
@@ -198,7 +175,7 @@ pub(super) async fn exchange(
         return Box::pin(by_quic(to, send, by)).await;
     }
     let (port, usual_ns) = (to.choose_port(), ways[0].call_ns);
-    let connection = match to.tcp.idle(port) {
+    let connection = match to.links[port].idle_tcp() {
         Some(idle) => idle,
         None => match Box::pin(connect(to, port, insists, by)).await {
             Ok(Some(opened)) => opened,
@@ -218,12 +195,12 @@ pub(super) async fn exchange(
         }
         Ok(Err(error @ NetError::TooLarge { .. })) => return Exchanged::failed(error),
         Ok(Err(error)) => {
-            to.tcp.failed();
+            to.tcp_failed();
             NodeFault::Lost(error.to_string())
         }
         Err(_) => {
             if hedged_at.saturating_duration_since(begun) >= TCP_SLOW_FAILURE {
-                to.tcp.failed();
+                to.tcp_failed();
             }
             NodeFault::Lost("no answer came over TCP".into())
         }
@@ -281,7 +258,7 @@ async fn connect(
     if !to.tcp.has_worked() {
         let opened = to.tcp.opening.join(&background, by, open_idle).await;
         opened.unwrap_or(Err(NodeFault::Deadline("a TCP connection")))?;
-        if let Some(idle) = to.tcp.idle(port) {
+        if let Some(idle) = to.links[port].idle_tcp() {
             return Ok(Some(idle));
         }
     }
@@ -299,17 +276,7 @@ async fn connect(
 /// Opens another connection beside the port's QUIC link. Returns `None` if there are enough.
 async fn open(to: Arc<NodeLink>, port: usize) -> Result<Option<TcpConnection>, NodeFault> {
     let quic = to.link(port, to.connect_deadline()).await?;
-    let (tcp, endpoint) = (&to.tcp, &to.port(port).endpoint);
-    let current = tcp.links[port].load_full();
-    let current = current.filter(|link| link.quic().is_same(&quic));
-    let link = current.unwrap_or_else(|| {
-        let link = Arc::new(match tcp.mode {
-            TcpMode::Clear => TcpLink::in_the_clear(endpoint, &quic),
-            _ => TcpLink::beside(endpoint, &quic),
-        });
-        tcp.links[port].store(Some(link.clone()));
-        link
-    });
+    let (tcp, link) = (&to.tcp, to.links[port].tcp(&quic, to.tcp.mode));
     let why = match link.connect(to.connect_deadline()).await {
         // A limit is no failure of the path, so the open connections stay in use.
         Ok(None) => {
@@ -329,7 +296,7 @@ async fn open(to: Arc<NodeLink>, port: usize) -> Result<Option<TcpConnection>, N
         Err(error) => error.to_string(),
     };
     tracing::debug!(node = %to.route.name, why, "no TCP connection");
-    tcp.failed();
+    to.tcp_failed();
     Err(no_path(why))
 }
 

@@ -1,74 +1,40 @@
-//! The links to the nodes that hold backups: one to each node, dialled on first use and after a
-//! loss. TCP connections beside them are opened in the background, and used while they work.
+//! The links to the nodes that hold backups: one to each node. TCP connections beside them are
+//! opened in the background, and used while they work.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use bytes::Bytes;
 use mneme_host::clock;
-use mneme_net::background::boxed;
-use mneme_net::tcp::{TcpConnection, TcpLink};
-use mneme_net::{Answer, Endpoint, HostPort, Link, NetError, Principal, Role};
+use mneme_net::tcp::{TcpConnection, TcpMode};
+use mneme_net::{Answer, Endpoint, Expected, NetError, PeerLink, Role, SingleFlight};
 use mneme_proto::frame::FrameKind;
 use mneme_proto::ids::{Incarnation, NodeId};
 use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
 
-use crate::limits::{BACKUP_DIAL, BACKUP_TCP_PAUSE, BACKUP_TCP_WAIT, COMMIT_WAIT, RETRY_PAUSE};
+use crate::contention::lock;
+use crate::limits::{BACKUP_DIAL, BACKUP_TCP_PAUSE, BACKUP_TCP_WAIT, COMMIT_WAIT};
 use crate::tables::Peer;
 
 pub(super) struct Links {
     dialer: Endpoint,
-    /// Each is locked while its node is dialled, so that all senders share one attempt.
-    nodes: Mutex<FxHashMap<NodeId, Arc<tokio::sync::Mutex<Option<Dialled>>>>>,
+    nodes: Mutex<FxHashMap<NodeId, Arc<NodeLink>>>,
 }
 
-/// The result of the last attempt to connect to a node.
-struct Dialled {
+/// The link to one process of a node.
+struct NodeLink {
     incarnation: Incarnation,
-    ended: Instant,
-    link: Result<Arc<PeerLink>, String>,
-}
-
-/// The link to one node, with its TCP connections.
-struct PeerLink {
-    tcp: TcpLink,
+    link: PeerLink,
     /// After a failure of TCP: the time until which it is not used.
-    paused_until: Mutex<Instant>,
-    /// Held while a connection is being opened.
-    opening: Arc<tokio::sync::Mutex<()>>,
+    tcp_paused_until: Mutex<Instant>,
+    opening_tcp: SingleFlight<()>,
 }
 
-impl PeerLink {
-    fn paused_until(&self) -> MutexGuard<'_, Instant> {
-        self.paused_until
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn pause(&self, error: &NetError) {
-        tracing::debug!(peer = %self.tcp.quic().peer(), %error, "replication goes on by quic");
-        *self.paused_until() = clock::now() + BACKUP_TCP_PAUSE;
-    }
-
-    /// Reserves an idle TCP connection. If there is none, one is opened for later calls.
-    fn connection(self: &Arc<Self>) -> Option<TcpConnection> {
-        if clock::now() < *self.paused_until() {
-            return None;
-        }
-        let idle = self.tcp.idle();
-        if idle.is_none()
-            && let Ok(opening) = Arc::clone(&self.opening).try_lock_owned()
-        {
-            let link = Arc::clone(self);
-            tokio::spawn(boxed(async move {
-                if let Err(error) = link.tcp.connect(clock::now() + BACKUP_DIAL).await {
-                    link.pause(&error);
-                }
-                drop(opening);
-            }));
-        }
-        idle
+impl NodeLink {
+    fn pause_tcp(&self, error: &NetError) {
+        tracing::debug!(peer = %self.link.address(), %error, "replication goes on by quic");
+        *lock(&self.tcp_paused_until) = clock::now() + BACKUP_TCP_PAUSE;
     }
 }
 
@@ -83,68 +49,66 @@ impl Links {
     /// # Errors
     /// Why there is none, or the node's refusal.
     pub(super) async fn call(&self, peer: &Peer, body: Vec<Bytes>) -> Result<Bytes, String> {
-        let link = self.link(peer).await?;
-        let deadline = clock::now() + COMMIT_WAIT;
-        let call = link.tcp.quic().call(FrameKind::Member, 0, body, deadline);
+        let link = self.to(peer).link.get(clock::now() + BACKUP_DIAL).await;
+        let link = link.map_err(|why| why.to_string())?;
+        let call = link.call(FrameKind::Member, 0, body, clock::now() + COMMIT_WAIT);
         body_of(call.await.map_err(|error| error.to_string())?)
     }
 
     /// Like [`Links::call`], but over TCP if a connection is ready. If that fails or is slow, the
     /// frame is sent again over QUIC, so the backup may receive it twice.
     pub(super) async fn call_by_tcp(&self, peer: &Peer, body: Vec<Bytes>) -> Result<Bytes, String> {
-        let link = self.link(peer).await?;
-        if let Some(connection) = link.connection() {
+        let to = self.to(peer);
+        if let Some(connection) = self.connection(&to) {
             let deadline = clock::now() + BACKUP_TCP_WAIT;
             let call = connection.call(FrameKind::Member, 0, body.clone(), deadline);
             match call.await {
                 Ok(answer) => return body_of(answer),
-                Err(error) => link.pause(&error),
+                Err(error) => to.pause_tcp(&error),
             }
         }
         self.call(peer, body).await
     }
 
-    async fn link(&self, peer: &Peer) -> Result<Arc<PeerLink>, String> {
-        let cell = {
-            let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
-            Arc::clone(nodes.entry(peer.member.node).or_default())
-        };
-        let mut last = cell.lock().await;
-        let is_usable = |last: &&Dialled| {
-            let is_fresh = match &last.link {
-                Ok(link) => !link.tcp.quic().is_closed(),
-                Err(_) => clock::since(last.ended) < RETRY_PAUSE[0],
-            };
-            is_fresh && last.incarnation >= peer.incarnation
-        };
-        if let Some(last) = last.as_ref().filter(is_usable) {
-            return last.link.clone();
+    /// Reserves an idle TCP connection. If there is none, one is opened for later calls.
+    fn connection(&self, to: &Arc<NodeLink>) -> Option<TcpConnection> {
+        if clock::now() < *lock(&to.tcp_paused_until) {
+            return None;
         }
-        let link = self.dial(peer).await.map(|quic| {
-            Arc::new(PeerLink {
-                tcp: TcpLink::beside(&self.dialer, &quic),
-                paused_until: Mutex::new(clock::now()),
-                opening: Arc::default(),
-            })
-        });
-        *last = Some(Dialled {
-            incarnation: peer.incarnation,
-            ended: clock::now(),
-            link: link.clone(),
-        });
-        link
+        let idle = to.link.idle_tcp();
+        if idle.is_none() {
+            let (pool, own) = (to.link.tcp(&to.link.live()?, TcpMode::Tls), Arc::clone(to));
+            let open = || async move {
+                if let Err(error) = pool.connect(clock::now() + BACKUP_DIAL).await {
+                    own.pause_tcp(&error);
+                }
+            };
+            drop(to.opening_tcp.begin(self.dialer.background(), open));
+        }
+        idle
     }
 
-    async fn dial(&self, peer: &Peer) -> Result<Link, String> {
-        let target = peer.address.parse::<HostPort>();
-        let target = target.map_err(|error| error.to_string())?;
-        let expected = Principal {
-            role: Role::Node,
-            name: peer.name.clone(),
+    /// The link to a node. A map may name a process that has ended, and then gets the link to its
+    /// successor.
+    fn to(&self, peer: &Peer) -> Arc<NodeLink> {
+        let is_usable = |to: &&Arc<NodeLink>| {
+            to.incarnation >= peer.incarnation
+                && (to.link.address() == peer.address || to.link.live().is_some())
         };
-        let deadline = clock::now() + BACKUP_DIAL;
-        let dialled = self.dialer.connect_host(&target, &expected, deadline);
-        dialled.await.map_err(|error| error.to_string())
+        let mut nodes = lock(&self.nodes);
+        if let Some(known) = nodes.get(&peer.member.node).filter(is_usable) {
+            return Arc::clone(known);
+        }
+        let (role, name) = (Role::Node, Some(peer.name.clone()));
+        let expected = Expected { role, name };
+        let new = Arc::new(NodeLink {
+            incarnation: peer.incarnation,
+            link: PeerLink::new(&self.dialer, &peer.address, expected, BACKUP_DIAL),
+            tcp_paused_until: Mutex::new(clock::now()),
+            opening_tcp: SingleFlight::default(),
+        });
+        nodes.insert(peer.member.node, Arc::clone(&new));
+        new
     }
 }
 
