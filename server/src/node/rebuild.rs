@@ -70,10 +70,8 @@ impl Node {
             let held = cell.lock().await;
             tables.extend(held.remembered().map(|mut table| {
                 let id = table.record.table;
-                let copies = held.mutable.iter();
-                table.positions = copies
-                    .map(|(at, rows)| position_of(id, *at, rows))
-                    .collect();
+                let copies = held.copies.loaded();
+                table.positions = copies.map(|(at, rows)| position_of(id, at, rows)).collect();
                 table
             }));
         }

@@ -40,7 +40,7 @@ impl Holdings {
         }
         for shard in shards {
             let recorded = held.records.get(&shard).filter(|record| record.touched);
-            let mutable = held.mutable.get(&shard);
+            let mutable = held.copies.rows(shard);
             if let (Some(record), Some(mutable)) = (recorded, mutable)
                 && record.began == mutable.began
             {

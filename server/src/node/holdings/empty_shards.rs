@@ -11,7 +11,7 @@ use mneme_proto::ids::ShardIndex;
 use mneme_proto::refusal::Refusal;
 
 use super::Holdings;
-use crate::node::storage::Failures;
+use crate::node::storage::{CopyState, Failures};
 use crate::shard::refusal_of;
 use crate::sharing::Dropped;
 use crate::tables::Table;
@@ -51,14 +51,11 @@ impl Holdings {
                 continue;
             };
             // If applying a map failed halfway, the served shard may have been replaced.
-            let is_held = held
-                .mutable
-                .get(&index)
-                .is_some_and(|held| Arc::ptr_eq(held, shard));
+            let is_held = held.copies.has(index, shard);
             if is_held && let Some((moved, old)) = shard.move_if_empty(store, &served.rules, index)
             {
                 *shard = Arc::new(moved);
-                held.mutable.insert(index, Arc::clone(shard));
+                held.copies.set(index, CopyState::Loaded(Arc::clone(shard)));
                 drained.push(Dropped::Mutable(Arc::new(old)));
             }
         }

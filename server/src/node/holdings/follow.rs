@@ -156,7 +156,7 @@ impl Holdings {
     fn can_make(&self, table: &Table, held: &HeldTable) -> Result<(), String> {
         let shards = table.places.iter().filter(|place| place.mine).count();
         let regions = 1 + u64::from(table.rules.state_bytes > 0);
-        let new_shards = shards.saturating_sub(held.mutable.len()) as u64;
+        let new_shards = shards.saturating_sub(held.copies.loaded().count()) as u64;
         self.storage.check_resources(new_shards * regions)
     }
 
@@ -304,7 +304,7 @@ fn bytes_needed(table: &Table, held: &HeldTable) -> u64 {
         return 0;
     };
     let made = |shard: &u32, place: &LocalShard| {
-        let held = held.mutable.get(&ShardIndex(*shard));
+        let held = held.copies.rows(ShardIndex(*shard));
         held.is_some_and(|mutable| mutable.began == place.began)
     };
     let places = (0..).zip(&table.places);
@@ -320,11 +320,11 @@ fn bytes_needed(table: &Table, held: &HeldTable) -> u64 {
 fn numbers_needed(table: &Table, held: &HeldTable) -> u64 {
     let shards = table.places.iter().filter(|place| place.mine).count();
     let mutable = if table.is_mutable() {
-        shards - held.mutable.len().min(shards)
+        shards.saturating_sub(held.copies.loaded().count())
     } else {
         0
     };
-    let replaced = held.mutable.iter().filter(|(shard, mutable)| {
+    let replaced = held.copies.loaded().filter(|(shard, mutable)| {
         table
             .places
             .get(shard.0 as usize)

@@ -18,7 +18,9 @@ pub(crate) struct RecoveringTables {
 
 impl RecoveringTables {
     pub(super) fn of(tables: &[(TableId, HeldTable)]) -> Self {
-        let on_disk = tables.iter().filter(|(_, held)| !held.outages.is_empty());
+        let on_disk = tables
+            .iter()
+            .filter(|(_, held)| held.copies.out().next().is_some());
         Self {
             began: Instant::now(),
             left: watch::Sender::new(on_disk.map(|(id, _)| *id).collect()),

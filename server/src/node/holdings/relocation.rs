@@ -22,7 +22,7 @@ use super::Holdings;
 use super::joining::without_rows;
 use crate::limits::{RETRY_PAUSE, TICK_INTERVAL};
 use crate::node::directory::SealedFile;
-use crate::node::storage::{Failures, HeldTable, load_error};
+use crate::node::storage::{CopyState, Failures, HeldTable, load_error};
 use crate::shard::refusal_of;
 use crate::shard::work::Work;
 use crate::sharing::Dropped;
@@ -206,10 +206,7 @@ impl Holdings {
         index: ShardIndex,
         shard: &Arc<MutableShard>,
     ) -> Result<Option<Arc<Table>>, Refusal> {
-        let is_held = held
-            .mutable
-            .get(&index)
-            .is_some_and(|held| Arc::ptr_eq(held, shard));
+        let is_held = held.copies.has(index, shard);
         let (served, mut core) = (self.engine.tables.get(id), shard.core());
         let is_walked = core.is_moving() || core.is_captured() || !core.pending_seals().is_empty();
         let Some(served) = served.filter(|_| is_held && !is_walked && !core.is_replaced()) else {
@@ -222,7 +219,8 @@ impl Holdings {
         block_in_place(|| self.storage.sharing.rdma().deregister(id, region));
         drop(core);
         let (moved, mut table) = (Arc::new(moved), Table::clone(&served));
-        held.mutable.insert(index, Arc::clone(&moved));
+        held.copies
+            .set(index, CopyState::Loaded(Arc::clone(&moved)));
         table.places[index.0 as usize].mutable = Some(moved);
         Ok(Some(self.serve_relocated(
             table,

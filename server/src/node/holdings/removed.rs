@@ -21,10 +21,10 @@ impl Holdings {
         let Some(cell) = self.known_cell(table) else {
             return;
         };
-        while !cell.lock().await.removed.is_empty() {
+        while cell.lock().await.copies.removed().next().is_some() {
             let _alone = self.putting_away.lock().await;
             let held = cell.lock().await;
-            let Some((&index, shard)) = held.removed.first_key_value() else {
+            let Some((index, shard)) = held.copies.removed().next() else {
                 return;
             };
             let (shard, writing) = (Arc::clone(shard), self.writing_replaced.lock().await);
@@ -36,10 +36,7 @@ impl Holdings {
                 None
             });
             let mut held = cell.lock().await;
-            let is_held = held
-                .removed
-                .get(&index)
-                .is_some_and(|s| Arc::ptr_eq(s, &shard));
+            let is_held = held.copies.removed().any(|(_, s)| Arc::ptr_eq(s, &shard));
             let finished = block_in_place(|| match file {
                 _ if is_held => self.storage.finish_removed(table, &mut held, index, file),
                 // Its set has become full meanwhile.

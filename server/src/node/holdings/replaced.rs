@@ -24,10 +24,10 @@ use crate::tables::{MutableShard, Outage, Table};
 /// Returns a shard that was closed by a publish and is still in memory.
 fn next_closed(held: &HeldTable) -> Option<(ShardIndex, Arc<MutableShard>)> {
     let closed = held
-        .mutable
-        .iter()
+        .copies
+        .loaded()
         .find(|(_, shard)| shard.core().is_replaced());
-    closed.map(|(index, shard)| (*index, Arc::clone(shard)))
+    closed.map(|(index, shard)| (index, Arc::clone(shard)))
 }
 
 impl Holdings {
@@ -53,11 +53,7 @@ impl Holdings {
             drop(failures);
             let file = written?;
             let mut held = cell.lock().await;
-            if held
-                .mutable
-                .get(&index)
-                .is_some_and(|held| Arc::ptr_eq(held, &shard))
-            {
+            if held.copies.has(index, &shard) {
                 block_in_place(|| self.storage.finish_replaced(table, &mut held, index, file))?;
             }
         }
@@ -115,7 +111,7 @@ impl Holdings {
             return Ok(());
         }
         for (index, journal) in held.journals() {
-            if held.mutable.contains_key(&index) {
+            if held.copies.rows(index).is_some() {
                 self.storage.log.based(journal.id).await?;
             }
         }
@@ -248,11 +244,11 @@ pub(super) fn state_of(held: &HeldTable, index: ShardIndex, began: Epoch) -> Rep
         .get(&index)
         .filter(|record| record.began == began);
     match (
-        held.outages.get(&index),
+        held.copies.outage(index),
         held.replaced_file(index, began),
         record,
     ) {
-        _ if held.mutable.contains_key(&index) => ReplacedShard::Writing,
+        _ if held.copies.rows(index).is_some() => ReplacedShard::Writing,
         (Some(Outage::Recovering), ..) => ReplacedShard::Writing,
         (Some(outage), ..) => ReplacedShard::Missing(format!("it is {outage}")),
         (None, Some(file), _) => ReplacedShard::Kept(file.rows),

@@ -19,7 +19,7 @@ use tokio::time::sleep;
 use super::holdings::Holdings;
 use super::parallel::parallel_map;
 use super::retry::until_done;
-use super::storage::Storage;
+use super::storage::{CopyState, Storage};
 use crate::clock::now_ms;
 use crate::limits::TABLES_AT_ONCE;
 use crate::log::{JournalId, LogError};
@@ -140,9 +140,9 @@ impl Recovery {
         let (mut spec, options) = (record.spec.clone(), record.options.clone());
         // The journals of a sealed table are those of the mutable table that it replaced.
         spec.kind = options.replaced.map_or(spec.kind, |replaced| replaced.kind);
-        let wanted = held.outages.keys().filter_map(|index| {
-            let record = held.records.get(index)?;
-            Some((*index, record.began, record.journal?.id))
+        let wanted = held.copies.out().filter_map(|index| {
+            let record = held.records.get(&index)?;
+            Some((index, record.began, record.journal?.id))
         });
         let (wanted, pools) = (Vec::from_iter(wanted), held.pools.clone());
         drop(held);
@@ -184,8 +184,7 @@ impl Recovery {
                     for seal in shard.core().seals() {
                         drop(self.holdings.open_loads.copying((table, *seal)));
                     }
-                    held.outages.remove(&index);
-                    held.mutable.insert(index, shard);
+                    held.copies.set(index, CopyState::Loaded(shard));
                 }
                 Err(error) => {
                     let outage = Outage::Failed(error.into());
@@ -195,7 +194,7 @@ impl Recovery {
                         "shard {index} of '{name}' is {}",
                         outage.explain(name, false)
                     );
-                    held.outages.insert(index, outage);
+                    held.copies.set(index, CopyState::Out(outage));
                 }
             }
         }

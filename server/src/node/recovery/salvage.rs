@@ -21,7 +21,7 @@ use crate::node::directory::MutableRecord;
 use crate::node::error::internal;
 use crate::node::parallel::parallel_map;
 use crate::node::positions::position_of;
-use crate::node::storage::ShardMaker;
+use crate::node::storage::{CopyState, ShardMaker};
 use crate::shard::refusal_of;
 use crate::tables::{MutableShard, Outage, Table};
 
@@ -241,8 +241,7 @@ impl Recovery {
         replaced.iter().for_each(|old| log.discard(old.id));
         for (shard, rows) in shards {
             tracing::warn!(table = %table.spec.full_name(), %shard, "a shard was salvaged");
-            held.outages.remove(shard);
-            held.mutable.insert(*shard, Arc::clone(rows));
+            held.copies.set(*shard, CopyState::Loaded(Arc::clone(rows)));
         }
         Ok(())
     }

@@ -66,7 +66,7 @@ impl Scrubber {
             let (mutable, replaced) = (held.records.get(&shard), held.replaced.get(&shard));
             let needs_file = mutable.is_some_and(|r| r.touched && r.journal.is_none())
                 && held.keeps_replaced()
-                && !held.mutable.contains_key(&shard);
+                && held.copies.rows(shard).is_none();
             if needs_file && replaced.is_none() {
                 add_missing(Part::Replaced, storage.directory.replaced_path(id));
             }
@@ -83,7 +83,7 @@ impl Scrubber {
                 add(kind, holdings.path_of(id, shard, file));
             }
             if let Some(journal) = mutable.and_then(|record| record.journal)
-                && !held.outages.contains_key(&shard)
+                && held.copies.outage(shard).is_none()
                 && let Some(path) = storage.log.checkpoint_path(journal.id)
             {
                 add(Kind::Checkpoint(journal.id), path);

@@ -11,6 +11,7 @@ use mneme_proto::records::{RememberedTable, TableRecord};
 use mneme_proto::refusal::Refusal;
 use tokio::task::AbortHandle;
 
+use super::copies::{Copies, CopyState};
 use crate::log::{JournalRecord, Log, LogError};
 use crate::node::directory::{MutableRecords, ReplacedFile, SealedFile, StoredTable};
 use crate::pools::PoolRecord;
@@ -29,12 +30,8 @@ pub(crate) struct HeldTable {
     pub(crate) recorded: MutableRecords,
     /// The pools of its shards, as the data directory has them.
     pub(crate) pools: PoolRecord,
-    /// The table's shards that are on disk and not in memory.
-    pub(crate) outages: BTreeMap<ShardIndex, Outage>,
-    /// The table's mutable shards.
-    pub(crate) mutable: BTreeMap<ShardIndex, Arc<MutableShard>>,
-    /// Removed copies that are closed, and not yet written to their files.
-    pub(crate) removed: BTreeMap<ShardIndex, Arc<MutableShard>>,
+    /// The table's mutable copies.
+    pub(crate) copies: Copies,
     /// The shards whose joiner this node is.
     pub(crate) joins: BTreeMap<ShardIndex, Join>,
     /// The files of its removed copies, and of its mutable shards that a sealed version replaced.
@@ -70,19 +67,31 @@ pub(crate) struct Join {
 
 impl HeldTable {
     /// Ends the joins that do not go on, and puts their copies among the table's shards. The map
-    /// then decides whether they stay.
-    pub(crate) fn end_joins(&mut self, goes_on: impl Fn(ShardIndex, &Join) -> bool) {
+    /// then decides whether they stay. Returns the mutable joiners that have no record yet: no map
+    /// lists those, and the shard's record may be that of a removed copy.
+    #[must_use]
+    pub(crate) fn end_joins(
+        &mut self,
+        goes_on: impl Fn(ShardIndex, &Join) -> bool,
+    ) -> Vec<Arc<MutableShard>> {
+        let mut unfinished = Vec::new();
         let joins = std::mem::take(&mut self.joins).into_iter();
         let (running, ended) = joins.partition(|(index, join)| goes_on(*index, join));
         self.joins = running;
         for (index, join) in ended {
             join.task.abort();
-            self.mutable
-                .extend(join.mutable.get().map(|shard| (index, Arc::clone(shard))));
+            let recorded = self.records.get(&index).map(|record| record.began);
+            match join.mutable.get().cloned() {
+                Some(rows) if recorded == Some(rows.began) => {
+                    self.copies.set(index, CopyState::Loaded(rows));
+                }
+                rows => unfinished.extend(rows),
+            }
             for (generation, shard) in join.sealed {
                 self.add_sealed(generation, index, shard);
             }
         }
+        unfinished
     }
 
     /// The join of a shard, unless the move of `epoch` has ended.
@@ -96,10 +105,12 @@ impl HeldTable {
 
     /// A table as an earlier process left it.
     pub(crate) fn found(found: StoredTable, log: &Log) -> Self {
-        let (mut records, mut outages) = (found.mutable, BTreeMap::new());
+        let (mut records, mut copies) = (found.mutable, Copies::default());
         for (shard, record) in &mut records {
             record.journal = record.journal.filter(|journal| log.holds(journal.id));
-            outages.extend(record.journal.map(|_| (*shard, Outage::Recovering)));
+            if record.journal.is_some() {
+                copies.set(*shard, CopyState::Out(Outage::Recovering));
+            }
         }
         Self {
             record: found.record,
@@ -108,7 +119,7 @@ impl HeldTable {
             recorded: records.clone(),
             records,
             pools: found.pools,
-            outages,
+            copies,
             files: found.sealed,
             replaced: found.replaced,
             ..Self::default()
@@ -138,7 +149,7 @@ impl HeldTable {
         let mutable = self.records.iter().filter_map(|(shard, record)| {
             let began = record.began;
             let on_disk = record.journal.is_some() || self.replaced_file(*shard, began).is_some();
-            match self.mutable.contains_key(shard) || on_disk {
+            match self.copies.rows(*shard).is_some() || on_disk {
                 true => Some((*shard, HeldContents::Rows { began })),
                 false => (!record.touched).then_some((*shard, HeldContents::Untouched)),
             }

@@ -4,28 +4,36 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use mneme_proto::ids::{Epoch, ShardIndex, TableId};
+use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
 
-use super::{HeldTable, Storage};
-use crate::log::LogError;
+use super::copies::{CopyState, Wanted, steps};
+use super::{HeldTable, Join, Storage};
 use crate::node::directory::ReplacedFile;
 use crate::node::error::internal;
 use crate::sharing::Dropped;
-use crate::tables::{Outage, Table};
+use crate::tables::Table;
 
 impl Storage {
     /// Takes the copies of ended joins among the table's shards, and drops whatever the map does
-    /// not want here. A removed copy that the map wants kept is closed, and waits in
-    /// `held.removed` to be written to a file.
+    /// not want here. A removed copy that the map wants kept is closed, and waits to be
+    /// written to a file.
     pub(crate) fn follow_membership(&self, table: &Table, held: &mut HeldTable) {
         let place = |index: &ShardIndex| &table.places[index.0 as usize];
-        held.end_joins(|index, join| place(&index).joins() && place(&index).epoch == join.epoch);
-        held.mutable.append(&mut held.removed);
+        let goes_on = |at, join: &Join| place(&at).joins() && place(&at).epoch == join.epoch;
+        for unfinished in held.end_joins(goes_on) {
+            self.drop_shard(table.id, unfinished, None);
+        }
+
+        // A recovery may list a removed copy again before it was written to its file.
+        let listed = held.copies.removed().filter(|(at, _)| place(at).mine);
+        for (index, rows) in Vec::from_iter(listed.map(|(at, rows)| (at, Arc::clone(rows)))) {
+            held.copies.set(index, CopyState::Loaded(rows));
+        }
 
         let sealed = held.sealed.values().flat_map(|set| set.keys());
         let files = held.files.values().flat_map(|files| files.keys());
-        let mutable = held.mutable.keys().chain(held.records.keys());
+        let mutable = held.copies.0.keys().chain(held.records.keys());
         let all = mutable
             .chain(held.replaced.keys())
             .chain(sealed)
@@ -33,48 +41,11 @@ impl Storage {
         let foreign: BTreeSet<_> = all.filter(|index| !place(index).mine).copied().collect();
         for index in foreign {
             let kept = place(&index).kept.filter(|_| table.is_mutable());
-            self.drop_foreign_mutable(table, held, index, kept);
+            let joiner = held.joins.get(&index).map(|join| join.epoch);
+            for step in steps(Wanted::Unlisted { kept, joiner }, self.found(held, index)) {
+                self.take_step(table, held, index, step);
+            }
             self.drop_foreign_sealed(table, held, index);
-        }
-    }
-
-    /// Drops a shard's mutable rows, apart from those of the copy `kept` and of a joiner.
-    fn drop_foreign_mutable(
-        &self,
-        table: &Table,
-        held: &mut HeldTable,
-        index: ShardIndex,
-        kept: Option<Epoch>,
-    ) {
-        let epoch = table.places[index.0 as usize].epoch;
-        let joiner = held.joins.get(&index).map(|join| join.epoch);
-        match held.mutable.remove(&index) {
-            Some(shard) if kept == Some(shard.began) => {
-                shard.replace(epoch);
-                let region = shard.reader.header().region;
-                self.sharing.rdma().deregister(table.id, region);
-                held.removed.insert(index, shard);
-            }
-            Some(shard) => self.drop_shard(table.id, shard, Some(epoch)),
-            None => {}
-        }
-        // A journal without a shard in memory gets no checkpoint, and would pin the whole log.
-        // It stays only if its rows can still be read.
-        let is_intact = held.outages.get(&index).is_some_and(|outage| match outage {
-            Outage::Recovering => true,
-            Outage::Failed(error) => matches!(**error, LogError::Memory(_)),
-        });
-        let kept_journal = kept.filter(|_| is_intact || held.removed.contains_key(&index));
-        let began = held.records.get(&index).map(|record| record.began);
-        if began.is_some() && ![kept_journal, joiner].contains(&began) {
-            self.drop_record(held, index);
-        }
-        let file = held.replaced.get(&index).copied();
-        if let Some(file) = file.filter(|file| ![kept, joiner].contains(&Some(file.began))) {
-            match self.directory.remove_replaced(table.id, &file.name(index)) {
-                Ok(()) => drop(held.replaced.remove(&index)),
-                Err(error) => tracing::warn!(%error, "the file of a removed copy stays"),
-            }
         }
     }
 
@@ -110,16 +81,16 @@ impl Storage {
         index: ShardIndex,
         file: Option<ReplacedFile>,
     ) -> Result<(), Refusal> {
-        let Some(shard) = held.removed.get(&index).map(Arc::clone) else {
+        let Some(CopyState::Removed(shard)) = held.copies.0.get(&index) else {
             return Ok(());
         };
+        let shard = Arc::clone(shard);
         held.replaced.extend(file.map(|file| (index, file)));
         let mut records = held.records.clone();
         records.remove(&index);
         let written = self.directory.put_mutable(table, &records);
         // The journal must go even from a full disk, where it is in the way of all other shards.
         self.drop_record(held, index);
-        held.removed.remove(&index);
         self.drop_shard(table, shard, None);
         written.map(|()| held.recorded = records).map_err(internal)
     }

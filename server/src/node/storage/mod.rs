@@ -2,6 +2,7 @@
 //! table's map requires. It is synchronous and never asks the catalogue: `holdings` brings the maps
 //! and reports the results.
 
+mod copies;
 mod held_table;
 mod membership;
 mod mutable;
@@ -27,6 +28,7 @@ use crate::resources::{check_disk, check_files};
 use crate::sharing::Sharing;
 use crate::tables::Table;
 
+pub(crate) use copies::CopyState;
 pub(crate) use held_table::{HeldTable, Join};
 pub(crate) use sealed::load_error;
 pub(crate) use shard_maker::ShardMaker;
@@ -84,13 +86,7 @@ impl Storage {
         let mut failures = Failures::new();
         // Old versions go first, because the new shards may need their memory.
         self.drop_superseded(table, held);
-        if table.is_mutable() {
-            self.make_mutable(table, held, &mut numbers, &mut failures);
-        } else if held.keeps_replaced() {
-            self.close_mutable(table, held);
-        } else {
-            self.drop_mutable(table, held);
-        }
+        self.reconcile_mutable(table, held, &mut numbers, &mut failures);
         self.reconcile_journals(table, held)?;
         self.assign_roles(table);
         self.load_sealed(table, held, &mut numbers, &mut failures);
@@ -116,9 +112,9 @@ impl Storage {
     /// Records each shard's pool for the next start. Without the record, shards choose their pools
     /// again, so a failed write is only logged.
     pub(crate) fn record_pools(&self, table: TableId, held: &mut HeldTable) {
-        let mutable = held.mutable.iter().map(|(index, shard)| {
+        let mutable = held.copies.loaded().map(|(index, shard)| {
             (
-                (TableGeneration(0), *index),
+                (TableGeneration(0), index),
                 Arc::clone(shard.core().rows().pool()),
             )
         });
@@ -126,7 +122,7 @@ impl Storage {
         let mut shards = self.pools.recorded(&held.pools);
         // Shards that are on disk but not in memory keep the pools that they had.
         shards.retain(|key @ (generation, shard), _| match generation.0 {
-            0 => held.outages.contains_key(shard),
+            0 => held.copies.outage(*shard).is_some(),
             _ => held.unloaded.contains_key(key),
         });
         shards.extend(mutable.iter().map(|(shard, pool)| (*shard, pool)));
@@ -153,11 +149,12 @@ impl Storage {
         mut held: HeldTable,
         kept_in: Option<Revision>,
     ) {
-        held.end_joins(|_, _| false);
-        let has_run = !held.mutable.is_empty();
-        held.mutable.append(&mut held.removed);
-        for mutable in std::mem::take(&mut held.mutable).into_values() {
-            self.drop_shard(table, mutable, None);
+        let unfinished = held.end_joins(|_, _| false);
+        let has_run = held.copies.loaded().next().is_some();
+        let copies = std::mem::take(&mut held.copies.0).into_values();
+        let in_memory = copies.filter_map(|state| state.in_memory().cloned());
+        for rows in in_memory.chain(unfinished) {
+            self.drop_shard(table, rows, None);
         }
         for set in std::mem::take(&mut held.sealed).into_values() {
             self.drop_set(table, set);
@@ -192,7 +189,7 @@ impl Storage {
         revision: Revision,
     ) -> Result<(), Refusal> {
         if held.aside_after != Some(held.revision) {
-            let has_run = !held.mutable.is_empty();
+            let has_run = held.copies.loaded().next().is_some();
             self.copy_log_aside(held, has_run, revision)
                 .map_err(internal)?;
             let path = self.directory.copy_table_aside(table).map_err(internal)?;

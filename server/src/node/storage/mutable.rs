@@ -7,7 +7,8 @@ use mneme_proto::ids::{Epoch, ShardId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
 
-use super::{Failures, HeldTable, Storage};
+use super::copies::{CopyState, Found, Rows, Step, Wanted, steps};
+use super::{Failures, HeldTable, ShardMaker, Storage};
 use crate::clock::now_ms;
 use crate::log::{LogError, Primary};
 use crate::node::catalogue::NumberBlock;
@@ -18,8 +19,8 @@ use crate::sharing::Dropped;
 use crate::tables::{MoveRole, MutableShard, Outage, ShardRole, Table};
 
 impl Storage {
-    /// Keeps the shards that the map still lists, drops the others and creates the missing ones.
-    pub(super) fn make_mutable(
+    /// Drops, closes and creates mutable copies as the map wants, and puts them into `table`.
+    pub(super) fn reconcile_mutable(
         &self,
         table: &mut Table,
         held: &mut HeldTable,
@@ -27,64 +28,131 @@ impl Storage {
         failures: &mut Failures,
     ) {
         let (spec, rules) = (Arc::clone(&table.spec), Arc::clone(&table.rules));
-        let is_replicated = table.is_replicated;
         let maker = self.shard_maker(&spec, &rules).by_record(&held.pools);
-        self.drop_unlogged(table.id, held);
-        self.drop_outdated(table.id, held);
-        let no_log = self
-            .log
-            .failure()
-            .filter(|_| spec.durability == Durability::Disk);
-        let places = table.places.iter_mut().enumerate();
-        for (index, place) in places.filter(|(_, place)| place.mine) {
-            let shard = ShardIndex(index as u32);
-            let kept = held.mutable.get(&shard).filter(|m| m.began == place.began);
-            if let Some(kept) = kept {
-                kept.core().unlogged().set_rules(Arc::clone(&rules));
-                place.mutable = Some(Arc::clone(kept));
-                continue;
-            }
-            // The shard was reset. Requests that hold the old one are refused.
-            if let Some(old) = held.mutable.remove(&shard) {
-                self.drop_shard(table.id, old, Some(place.epoch));
-            }
-            let recorded = held.records.get(&shard);
-            if recorded.is_some_and(|record| record.began != place.began) {
-                self.drop_record(held, shard);
-            }
-            place.outage = held.outages.get(&shard).cloned();
-            if place.lost || place.outage.is_some() {
-                continue;
-            }
-            let with_line = |error: LogError| (error.to_string(), error);
-            let made = match &no_log {
-                Some(error) => Err(with_line(error.clone())),
-                None => maker
-                    .mutable(shard, (place.epoch, place.began), numbers)
-                    .map_err(|error| (error.to_string(), LogError::Memory(refusal_of(&error)))),
+        for index in (0..table.places.len() as u32).map(ShardIndex) {
+            let place = &table.places[index.0 as usize];
+            let (copy, is_lost) = (place.began, place.lost);
+            let wanted = match table.is_mutable() {
+                true if place.mine => Wanted::Listed { copy, is_lost },
+                // `follow_membership` has seen to it.
+                true => continue,
+                false if held.keeps_replaced() => Wanted::Replaced,
+                false => Wanted::Nothing,
             };
-            let restore = |made| {
-                self.restore(table.id, held, shard, &made)
-                    .map(|any| (any, made))
-            };
-            match made.and_then(|made| restore(made).map_err(with_line)) {
-                Ok((touched, made)) => {
-                    let record = MutableRecord {
-                        began: place.began,
-                        // Such a copy gets entries that no push at this node announces.
-                        touched: touched || is_replicated,
-                        journal: None,
-                    };
-                    held.records.insert(shard, record);
-                    held.mutable.insert(shard, Arc::clone(&made));
-                    place.mutable = Some(made);
+            let mut outage = None;
+            for step in steps(wanted, self.found(held, index)) {
+                if step != Step::Make {
+                    self.take_step(table, held, index, step);
+                } else if let Err((why, error)) = self.make(table, held, index, &maker, numbers) {
+                    failures.insert((TableGeneration(0), index), why);
+                    outage = Some(Outage::Failed(error.into()));
                 }
-                Err((why, error)) => {
-                    failures.insert((TableGeneration(0), shard), why);
-                    place.outage = Some(Outage::Failed(error.into()));
-                }
+            }
+            if table.is_mutable() {
+                let (place, rows) = (&mut table.places[index.0 as usize], held.copies.rows(index));
+                place.outage = outage.or_else(|| held.copies.outage(index).cloned());
+                place.mutable = rows.cloned();
+                rows.inspect(|rows| rows.core().unlogged().set_rules(Arc::clone(&rules)));
             }
         }
+    }
+
+    pub(super) fn found(&self, held: &HeldTable, index: ShardIndex) -> Found {
+        let rows = match held.copies.0.get(&index) {
+            None => Rows::Absent,
+            Some(CopyState::Loaded(rows) | CopyState::Removed(rows)) => Rows::InMemory {
+                copy: rows.began,
+                is_fit: !rows.core().is_outdated() && self.log_failure(held, index).is_none(),
+            },
+            Some(CopyState::Out(Outage::Recovering)) => Rows::OnDisk { is_readable: true },
+            Some(CopyState::Out(Outage::Failed(error))) => Rows::OnDisk {
+                is_readable: matches!(**error, LogError::Memory(_)),
+            },
+        };
+        Found {
+            rows,
+            record: held.records.get(&index).map(|record| record.began),
+            file: held.replaced.get(&index).map(|file| file.began),
+        }
+    }
+
+    /// The log's failure, if the copy has a journal. Only a restart can then tell whether its last
+    /// entries are on disk.
+    fn log_failure(&self, held: &HeldTable, index: ShardIndex) -> Option<LogError> {
+        held.records.get(&index)?.journal?;
+        self.log.failure()
+    }
+
+    /// Takes one of the steps that give something up.
+    pub(super) fn take_step(
+        &self,
+        table: &Table,
+        held: &mut HeldTable,
+        index: ShardIndex,
+        step: Step,
+    ) {
+        let epoch = table.places[index.0 as usize].epoch;
+        let rows = held.copies.0.get(&index).and_then(CopyState::in_memory);
+        match (step, rows.cloned()) {
+            (Step::Close | Step::Remove, Some(rows)) => {
+                rows.replace(epoch);
+                let region = rows.reader.header().region;
+                self.sharing.rdma().deregister(table.id, region);
+                if step == Step::Remove {
+                    held.copies.set(index, CopyState::Removed(rows));
+                }
+            }
+            (Step::TakeOut, Some(rows)) => {
+                let why = "its rows are older than those of another copy";
+                let outdated = || LogError::invalid(&self.directory.table_dir(table.id), why);
+                let error = self.log_failure(held, index).unwrap_or_else(outdated);
+                (held.copies).set(index, CopyState::Out(Outage::Failed(error.into())));
+                self.drop_shard(table.id, rows, None);
+            }
+            (Step::DropRows, Some(rows)) => {
+                held.copies.0.remove(&index);
+                self.drop_shard(table.id, rows, Some(epoch));
+            }
+            (Step::DropRecord, _) => self.drop_record(held, index),
+            (Step::DeleteFile, _) => {
+                let name = held.replaced[&index].name(index);
+                match self.directory.remove_replaced(table.id, &name) {
+                    Ok(()) => drop(held.replaced.remove(&index)),
+                    Err(error) => tracing::warn!(%error, "the file of a removed copy stays"),
+                }
+            }
+            (step, _) => unreachable!("{step:?} is not planned for this state"),
+        }
+    }
+
+    /// Makes a listed copy. The error comes with its line for the catalogue.
+    fn make(
+        &self,
+        table: &Table,
+        held: &mut HeldTable,
+        index: ShardIndex,
+        maker: &ShardMaker<'_>,
+        numbers: &mut NumberBlock,
+    ) -> Result<(), (String, LogError)> {
+        let with_line = |error: LogError| (error.to_string(), error);
+        let is_on_disk = table.spec.durability == Durability::Disk;
+        if let Some(error) = self.log.failure().filter(|_| is_on_disk) {
+            return Err(with_line(error));
+        }
+        let place = &table.places[index.0 as usize];
+        let made = maker
+            .mutable(index, (place.epoch, place.began), numbers)
+            .map_err(|error| (error.to_string(), LogError::Memory(refusal_of(&error))))?;
+        let had_rows = self.restore(table.id, held, index, &made);
+        let record = MutableRecord {
+            began: place.began,
+            // A replicated copy gets entries that no push at this node announces.
+            touched: had_rows.map_err(with_line)? || table.is_replicated,
+            journal: None,
+        };
+        held.records.insert(index, record);
+        held.copies.set(index, CopyState::Loaded(made));
+        Ok(())
     }
 
     /// Moves the table's copies to their epochs and roles (I-3).
@@ -137,17 +205,6 @@ impl Storage {
         }
     }
 
-    /// Drops all mutable shards of a table that is sealed or waits for its first version.
-    pub(super) fn drop_mutable(&self, table: &Table, held: &mut HeldTable) {
-        for (shard, old) in std::mem::take(&mut held.mutable) {
-            let current = table.places.get(shard.0 as usize).map(|place| place.epoch);
-            self.drop_shard(table.id, old, current);
-        }
-        while let Some((&shard, _)) = held.records.first_key_value() {
-            self.drop_record(held, shard);
-        }
-    }
-
     /// Begins or ends journals as the table's durability requires, and writes the shards' record.
     pub(super) fn reconcile_journals(
         &self,
@@ -156,8 +213,8 @@ impl Storage {
     ) -> Result<(), Refusal> {
         let on_disk = table.spec.durability == Durability::Disk;
         let mut ending = Vec::new();
-        for (index, shard) in &held.mutable {
-            let Some(record) = held.records.get_mut(index) else {
+        for (index, shard) in held.copies.loaded() {
+            let Some(record) = held.records.get_mut(&index) else {
                 continue;
             };
             match record.journal {
@@ -166,7 +223,7 @@ impl Storage {
                     record.touched = true;
                 }
                 Some(journal) if !on_disk && table.is_mutable() => {
-                    ending.push((*index, journal.id, shard))
+                    ending.push((index, journal.id, shard))
                 }
                 _ => {}
             }
@@ -198,47 +255,23 @@ impl Storage {
             shard.change(Primary::detach);
             self.log.discard(journal);
         }
-        for (index, shard) in &held.mutable {
-            if held.records.get(index).is_some_and(|record| record.touched) {
+        for (index, shard) in held.copies.loaded() {
+            if held
+                .records
+                .get(&index)
+                .is_some_and(|record| record.touched)
+            {
                 shard.set_touched();
             }
         }
         Ok(())
     }
 
-    /// Forgets the record and the journal of a shard whose copy the catalogue no longer lists.
+    /// Forgets a copy that the catalogue no longer lists, with its record and its journal.
     pub(super) fn drop_record(&self, held: &mut HeldTable, shard: ShardIndex) {
-        held.outages.remove(&shard);
+        held.copies.0.remove(&shard);
         if let Some(journal) = held.records.remove(&shard).and_then(|r| r.journal) {
             self.log.discard(journal.id);
-        }
-    }
-
-    /// If the log has failed, takes the shards that have a journal out of service. Only a restart
-    /// can tell whether their last entries are on disk.
-    fn drop_unlogged(&self, table: TableId, held: &mut HeldTable) {
-        let Some(error) = self.log.failure() else {
-            return;
-        };
-        for (index, _) in held.journals() {
-            if let Some(shard) = held.mutable.remove(&index) {
-                self.drop_shard(table, shard, None);
-                held.outages
-                    .insert(index, Outage::Failed(error.clone().into()));
-            }
-        }
-    }
-
-    /// Takes the copies out of service that have turned out to lack committed entries.
-    fn drop_outdated(&self, table: TableId, held: &mut HeldTable) {
-        let outdated = held.mutable.iter().filter(|(_, s)| s.core().is_outdated());
-        for index in Vec::from_iter(outdated.map(|(index, _)| *index)) {
-            let why = "its rows are older than those of another copy";
-            let error = LogError::invalid(&self.directory.table_dir(table), why);
-            held.outages.insert(index, Outage::Failed(error.into()));
-            if let Some(shard) = held.mutable.remove(&index) {
-                self.drop_shard(table, shard, None);
-            }
         }
     }
 

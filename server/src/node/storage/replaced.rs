@@ -10,23 +10,13 @@ use std::sync::Arc;
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
 
-use super::{HeldTable, Storage};
+use super::{CopyState, HeldTable, Storage};
 use crate::log::{Log, LogError};
 use crate::node::directory::ReplacedFile;
 use crate::node::error::internal;
 use crate::tables::{MutableShard, Table};
 
 impl Storage {
-    /// Stops the pushes to the mutable shards of a sealed table, and keeps their rows.
-    pub(super) fn close_mutable(&self, table: &Table, held: &HeldTable) {
-        for (index, shard) in &held.mutable {
-            shard.replace(table.places[index.0 as usize].epoch);
-            self.sharing
-                .rdma()
-                .deregister(table.id, shard.reader.header().region);
-        }
-    }
-
     /// Writes a closed shard to its file. A shard that never took a
     /// push needs none.
     pub(crate) fn write_replaced(
@@ -73,7 +63,7 @@ impl Storage {
             .map_err(internal)?;
         held.recorded.clone_from(&records);
         held.records = records;
-        if let Some(shard) = held.mutable.remove(&index) {
+        if let Some(CopyState::Loaded(shard)) = held.copies.0.remove(&index) {
             self.drop_shard(table, shard, None);
         }
         journal.inspect(|journal| self.log.discard(journal.id));
@@ -129,7 +119,7 @@ impl Storage {
                 held.replaced.remove(&index);
             }
         }
-        match held.replaced.is_empty() && held.removed.is_empty() {
+        match held.replaced.is_empty() && held.copies.removed().next().is_none() {
             true => self
                 .directory
                 .remove_all_replaced(table.id)
