@@ -12,7 +12,7 @@ import pytest
 @pytest.fixture(scope="session")
 def cluster() -> Iterator[mneme.Embedded]:
     """A cluster of two nodes. Tests make tables of their own."""
-    with mneme.dev(nodes=2, memory="dram:1GiB") as client:
+    with mneme.dev(nodes=2, memory="dram:1GiB", deadline=30) as client:
         yield client
 
 

@@ -143,14 +143,15 @@ impl Dev {
         self.client_by(PathChoice::Auto)
     }
 
-    /// A new client that uses this path.
+    /// A new client that uses this path. Its deadline is long, because a large call takes an
+    /// unoptimized build on a busy machine more than the default.
     ///
     /// # Panics
     /// If it cannot connect.
     #[must_use]
     pub fn client_by(&self, path: PathChoice) -> Client {
         let mut config = ClientConfig::load(&self.config).expect("dev wrote a valid client.toml");
-        config.path = path;
+        (config.path, config.deadline) = (path, limits::SOON);
         Client::connect(config).expect("dev is ready")
     }
 

@@ -1,9 +1,12 @@
 //! Helpers for test tables: small specs, and rows as plain vectors of f32.
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{ClientError, PullOptions, PushOptions, PushReport};
+use mneme_client::{ClientError, CreateOptions, PullOptions, PushOptions, PushReport};
 use mneme_proto::frame::{Missing, PushMode, Status};
 use mneme_proto::schema::{Dtype, Durability, Optimizer, RowSchema, TableKind, TableSpec};
+
+use crate::limits::SOON;
+use crate::wait::wait_for;
 
 /// A hashed f32 table of the default tenant, with default shards, zeros for new rows.
 #[must_use]
@@ -71,14 +74,20 @@ pub struct Rows {
 }
 
 impl Rows {
-    /// Makes the table.
+    /// Makes the table, and waits for it beyond the client's deadline: a busy machine takes seconds
+    /// to give a large one its memory.
     ///
     /// # Panics
     /// If that is refused.
     #[must_use]
     pub fn create(client: &Client, spec: TableSpec) -> Self {
         let name = spec.name.clone();
-        let made = client.create_table(spec);
+        let mut options = CreateOptions::default();
+        let made = wait_for(SOON, "a new table", || {
+            let made = client.create_table_with(spec.clone(), options);
+            options = options.exist_ok(true);
+            Some(made).filter(|made| !made.as_ref().is_err_and(ClientError::is_deadline))
+        });
         Self::of(made.unwrap_or_else(|e| panic!("table '{name}': {e}")))
     }
 

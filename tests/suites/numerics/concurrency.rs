@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use mneme_proto::frame::Missing;
 use mneme_proto::schema::{Initializer, Optimizer, TableSpec};
 use mneme_tests::Dev;
-use mneme_tests::rows::{Rows, adagrad, bits, hashed, sgd};
+use mneme_tests::rows::{Rows, adagrad, bits, hashed, in_memory, sgd};
 
 /// Pushes a gradient of -1 in all lanes, `times` times from each of `threads` threads.
 fn storm(rows: &Rows, dim: usize, threads: usize, times: usize) {
@@ -24,12 +24,12 @@ fn storm(rows: &Rows, dim: usize, threads: usize, times: usize) {
 #[test]
 fn eight_threads_make_exactly_eighty_thousand() {
     let dev = Dev::start();
-    let rows = Rows::create(&dev.client(), hashed("t", 1, sgd(1.0)));
+    let rows = Rows::create(&dev.client(), in_memory(hashed("t", 1, sgd(1.0))));
     storm(&rows, 1, 8, 10_000);
     assert_eq!(rows.lane(1).to_bits(), 80_000_f32.to_bits());
 }
 
-/// No update is lost, in any lane, nor in the optimizer's state.
+/// No update to a table on disk is lost, in any lane, nor in the optimizer's state.
 #[test]
 fn no_update_is_lost() {
     let dev = Dev::start();

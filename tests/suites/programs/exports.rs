@@ -49,6 +49,12 @@ fn exports(root: &Path) -> BTreeSet<String> {
         let parts = items.get(&name).into_iter().flatten();
         found.extend(parts.map(|part| format!("{name}::{part}")));
     }
+    // The blocking module also exports types that are defined outside it.
+    let module = fs::read_to_string(root.join("blocking/mod.rs")).expect("the module's root");
+    for name in names_used(&module) {
+        let parts = items.get(&name).cloned().unwrap_or_default();
+        blocking.entry(name).or_insert(parts);
+    }
     for (name, parts) in &blocking {
         found.insert(format!("blocking::{name}"));
         found.extend(parts.iter().map(|part| format!("blocking::{name}::{part}")));
