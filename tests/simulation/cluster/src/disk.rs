@@ -91,13 +91,15 @@ impl Disk {
         Ok(())
     }
 
+    /// Whether this is the file or folder `name` of the directory, or lies within it.
+    pub fn holds(&self, file: &File, name: &str) -> io::Result<bool> {
+        Ok(fs::read_link(path_of(file))?.starts_with(self.root.join(name)))
+    }
+
     /// Whether this is a file of the log, or the one that probes the disk. The others are written
     /// under locks, and a task that waited for such a lock would stop the whole simulation.
     pub fn may_take_time(&self, file: &File) -> io::Result<bool> {
-        let path = fs::read_link(path_of(file))?;
-        Ok(["wal", "lock"]
-            .iter()
-            .any(|name| path.starts_with(self.root.join(name))))
+        Ok(self.holds(file, "wal")? || self.holds(file, "lock")?)
     }
 
     /// Whether a sync of this file would need new room on the disk.

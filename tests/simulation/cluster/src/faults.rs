@@ -1,11 +1,13 @@
 //! The storm: faults begin at random times, overlap, and all end with it.
 
+use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
 use mneme_net::Role;
 
-use crate::ledger::below;
+use crate::files;
+use crate::ledger::{Stage, below};
 use crate::machine::{DiskFault, Machine};
 use crate::network::Odds;
 use crate::plan::Fault;
@@ -17,6 +19,12 @@ const APART_MS: u64 = 4000;
 /// The longest faults. Some are shorter than a lease, and some outlast every timeout.
 const LASTS_MS: [u64; 3] = [1000, 5000, 14_000];
 
+/// The time within which other copies take over from a node that is dead or sick.
+const TAKEN_OVER: Duration = Duration::from_secs(15);
+
+/// How long the calls may take that show this.
+const CALLS: Duration = Duration::from_secs(12);
+
 /// What ends a fault.
 type Mend = Box<dyn FnOnce(&mut World)>;
 
@@ -27,6 +35,7 @@ type Mend = Box<dyn FnOnce(&mut World)>;
 pub fn storm(world: &mut World, length: Duration) -> Result<(), String> {
     let (end, plan) = (world.now + length, world.ledger.plan.clone());
     let (mut next, mut mends) = (world.now, Vec::<(Duration, Mend)>::new());
+    let mut next_upgrade = world.now;
     world.network.state().odds = plan.odds;
     while world.now < end {
         let now = world.now;
@@ -36,23 +45,44 @@ pub fn storm(world: &mut World, length: Duration) -> Result<(), String> {
             let until = end.min(now + lasts);
             mends.push((until, begin(world, *pick(&plan.faults), until)));
         }
+        if now >= next_upgrade {
+            next_upgrade = now + Duration::from_millis(below(APART_MS));
+            let mut servers = world.machines_of(&[Role::Catalogue, Role::Node]);
+            servers.retain(|server| server.is_old.get());
+            if !servers.is_empty() {
+                pick(&servers).stop.borrow().notify_one();
+            }
+        }
         for (_, mend) in Vec::from_iter(mends.extract_if(.., |(until, _)| *until <= now)) {
             mend(world);
         }
         world.tick()?;
     }
     mends.into_iter().for_each(|(_, mend)| mend(world));
+    let servers = world.machines_of(&[Role::Catalogue, Role::Node]);
+    let old = servers.iter().filter(|server| server.is_old.get());
+    old.for_each(|server| server.kill());
     world.network.state().odds = Odds::default();
+    Ok(())
+}
+
+/// Injects one fault of a node, which ends only when the cluster has worked without it.
+///
+/// # Errors
+/// The first rule that was broken.
+pub fn endure(world: &mut World, fault: Fault) -> Result<(), String> {
+    world.run_for(Duration::from_millis(below(APART_MS)))?;
+    let node = Rc::clone(pick(&world.machines_of(&[Role::Node])));
+    let mend = strike(world, node, fault, world.now + TAKEN_OVER + CALLS);
+    world.run_for(TAKEN_OVER)?;
+    world.ledger.enter(Stage::Enduring);
+    world.run_until(Stage::Recovering, CALLS)?;
+    mend(world);
     Ok(())
 }
 
 fn pick<T>(among: &[T]) -> &T {
     &among[below(among.len() as u64) as usize]
-}
-
-fn machines_of(world: &World, roles: &[Role]) -> Vec<Rc<Machine>> {
-    let fitting = world.machines.iter().filter(|(of, _)| roles.contains(of));
-    fitting.map(|(_, machine)| Rc::clone(machine)).collect()
 }
 
 fn begin(world: &mut World, fault: Fault, until: Duration) -> Mend {
@@ -63,11 +93,22 @@ fn begin(world: &mut World, fault: Fault, until: Duration) -> Mend {
         // redb syncs the file of a member itself, which the disk does not see.
         _ => &[Node],
     };
-    let machine = Rc::clone(pick(&machines_of(world, roles)));
+    let machine = Rc::clone(pick(&world.machines_of(roles)));
+    strike(world, machine, fault, until)
+}
+
+fn strike(world: &mut World, machine: Rc<Machine>, fault: Fault, until: Duration) -> Mend {
     tracing::warn!("{fault:?} of {} until {until:?}", machine.name);
     world.ledger.count_fault(format_args!("{fault:?}"));
     match fault {
-        Fault::OneWayCut | Fault::Isolation => return cut(world, &machine, fault),
+        Fault::OneWayCut | Fault::Isolation | Fault::CutFromNodes => {
+            return cut(world, &machine, fault);
+        }
+        Fault::FlippedBit => return mistake(vec![machine], files::flip_a_bit),
+        Fault::OldDirectory => return mistake(vec![machine], files::use_old_copy),
+        Fault::OldCatalogue => {
+            return mistake(world.machines_of(&[Role::Catalogue]), files::use_old_copy);
+        }
         Fault::HungDisk => return spoil(machine, DiskFault::Hangs),
         Fault::FullDisk => return spoil(machine, DiskFault::Full),
         Fault::FailedDisk => return spoil(machine, DiskFault::Fails),
@@ -79,7 +120,7 @@ fn begin(world: &mut World, fault: Fault, until: Duration) -> Mend {
         Fault::Kill => stop_until(world, &machine, until),
         Fault::PowerCut => machine.syncs_until_power_cut.set(Some(below(8) as u32)),
         Fault::PowerCutOfAllNodes => {
-            for node in machines_of(world, &[Node]) {
+            for node in world.machines_of(&[Role::Node]) {
                 node.lose_power();
                 let start = world.now + (until - world.now) / (1 + below(4) as u32);
                 stop_until(world, &node, start);
@@ -96,8 +137,9 @@ fn stop_until(world: &mut World, machine: &Rc<Machine>, until: Duration) {
 
 fn cut(world: &World, machine: &Machine, fault: Fault) -> Mend {
     let (id, ip): (u64, _) = (mneme_host::random(), machine.ip);
-    let (is_whole, is_outward) = (fault == Fault::Isolation, below(2) == 0);
-    for (_, other) in &world.machines {
+    let (is_whole, is_outward) = (fault != Fault::OneWayCut, below(2) == 0);
+    let is_cut = |role: &Role| fault != Fault::CutFromNodes || *role == Role::Node;
+    for (_, other) in world.machines.iter().filter(|(role, _)| is_cut(role)) {
         let (out, back) = ((ip, other.ip, id), (other.ip, ip, id));
         let cuts = &mut world.network.state().cuts;
         if is_whole {
@@ -116,6 +158,23 @@ fn spoil(node: Rc<Machine>, fault: DiskFault) -> Mend {
         // After a failed sync a node uses its log no more, and tells its operator to restart it.
         if fault == DiskFault::Fails {
             node.kill();
+        }
+    })
+}
+
+/// Restarts machines over wrong files, and at the end over the right ones.
+fn mistake(mut machines: Vec<Rc<Machine>>, make: fn(&Machine) -> io::Result<files::Undo>) -> Mend {
+    machines.retain(|machine| !machine.has_wrong_files.replace(true));
+    let spoil = |machine: Rc<Machine>| {
+        machine.kill();
+        (make(&machine).expect("files"), machine)
+    };
+    let spoiled = Vec::from_iter(machines.into_iter().map(spoil));
+    Box::new(move |_| {
+        for (undo, machine) in spoiled {
+            machine.kill();
+            undo(&machine).expect("files");
+            machine.has_wrong_files.set(false);
         }
     })
 }

@@ -4,6 +4,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::plan::{Feature, Plan};
@@ -11,10 +12,17 @@ use crate::plan::{Feature, Plan};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
     SettingUp,
+    /// The tables have their first rows.
+    Filled,
     Working,
+    /// A lasting fault goes on, and other copies must have taken over.
+    Enduring,
     Recovering,
     Whole,
 }
+
+/// The counters by table and key.
+pub type Counts = BTreeMap<(usize, u64), Count>;
 
 /// What is known of a counter, to which each push adds one.
 #[derive(Debug, Clone, Copy, Default)]
@@ -28,10 +36,13 @@ pub struct Count {
 #[derive(Debug)]
 pub struct Ledger {
     pub plan: Plan,
-    /// By table and key.
-    pub counters: RefCell<BTreeMap<(usize, u64), Count>>,
+    /// The folder of snapshots, which all machines share and which has no faults.
+    pub repository: PathBuf,
+    pub counters: RefCell<Counts>,
     /// The newest version of the sealed table that a load was begun for.
     pub version: Cell<u32>,
+    /// Whether the tenant's grant on the first counters has been revoked at all nodes.
+    pub is_revoked: Cell<bool>,
     /// The users that have not finished their last call.
     pub users: Cell<u32>,
     /// Why the history does not reach its next stage.
@@ -43,11 +54,13 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    pub fn new(plan: Plan) -> Self {
+    pub fn new(plan: Plan, repository: PathBuf) -> Self {
         Self {
             plan,
+            repository,
             counters: RefCell::default(),
             version: 0.into(),
+            is_revoked: false.into(),
             users: 0.into(),
             awaited: RefCell::new("the catalogue".into()),
             counts: RefCell::default(),

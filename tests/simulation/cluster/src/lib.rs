@@ -5,7 +5,7 @@
 //! * `world`: all machines, and the time that drives them in turn.
 //! * `plan`: the features and faults that a seed switches on.
 //! * `programs`: what members, nodes and clients run. `work` has the users and their checks.
-//! * `faults`: what goes wrong, and when it ends.
+//! * `faults`: what goes wrong, and when it ends. `files` has the damaged and the old files.
 //! * `ledger`: what users were promised, and the first rule that was broken.
 //!
 //! A history founds a cluster and makes its tables, lets users work through a storm of faults, ends
@@ -16,6 +16,7 @@ compile_error!("run cargo in tests/simulation, or `make sim`: its configuration 
 
 mod disk;
 mod faults;
+mod files;
 mod ledger;
 mod machine;
 mod network;
@@ -41,6 +42,9 @@ const STORM: Duration = Duration::from_secs(25);
 /// The virtual time after the last fault within which the cluster must be whole.
 const RECOVERY: Duration = Duration::from_secs(90);
 
+/// Of so many seeds in a row, one has each of the lasting faults, and the others have storms.
+const LASTING_EVERY: u64 = 32;
+
 /// Unoptimized async code needs more stack than a test's thread has.
 const STACK_BYTES: usize = 32 << 20;
 
@@ -60,7 +64,11 @@ pub struct History {
 /// # Errors
 /// The broken rule or the panic, with the plan of the seed.
 pub fn run(seed: u64, log: Option<tracing::Level>) -> Result<History, String> {
-    run_plan(&Plan::of(seed), log)
+    let plan = match Fault::LASTING.get((seed % LASTING_EVERY) as usize) {
+        Some(fault) => Plan::with_lasting(seed, *fault),
+        None => Plan::of(seed),
+    };
+    run_plan(&plan, log)
 }
 
 /// Runs a history with power cuts, on disks that only pretend to sync what a log writes in place.
@@ -93,8 +101,16 @@ fn run_plan(plan: &Plan, log: Option<tracing::Level>) -> Result<History, String>
 
 fn live(plan: Plan) -> Result<History, String> {
     let mut world = World::new(plan);
+    world.run_until(Stage::Filled, SET_UP)?;
+    if let Some(role) = world.ledger.plan.has_old_copies() {
+        let mut machines = world.machines_of(&[role]).into_iter();
+        (machines.try_for_each(|machine| files::keep_copy(&machine))).expect("files");
+    }
     world.run_until(Stage::Working, SET_UP)?;
-    faults::storm(&mut world, STORM)?;
+    match world.ledger.plan.lasting {
+        Some(fault) => faults::endure(&mut world, fault)?,
+        None => faults::storm(&mut world, STORM)?,
+    }
     world.ledger.enter(Stage::Recovering);
     world.run_until(Stage::Whole, RECOVERY)?;
     Ok(world.history())

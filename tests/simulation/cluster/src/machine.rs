@@ -42,6 +42,10 @@ pub struct Machine {
     /// How many milliseconds its clock counts in a second.
     pub rate: u32,
     pub is_paused: Cell<bool>,
+    /// Whether its process speaks only cluster version 1.
+    pub is_old: Cell<bool>,
+    /// Whether its directory is a wrong one or has a damaged file.
+    pub has_wrong_files: Cell<bool>,
     pub disk_fault: Cell<Option<DiskFault>>,
     /// The power fails within the sync that counts this down to zero.
     pub syncs_until_power_cut: Cell<Option<u32>>,
@@ -111,6 +115,8 @@ impl Machine {
             ip,
             rate: 1000,
             is_paused: false.into(),
+            is_old: false.into(),
+            has_wrong_files: false.into(),
             disk_fault: None.into(),
             syncs_until_power_cut: None.into(),
             stop: RefCell::default(),
@@ -187,11 +193,12 @@ impl Machine {
         }
     }
 
-    /// Ends the process. What it has written stays, synced or not.
+    /// Ends the process. What it has written stays, synced or not. The next one is of this release.
     pub fn kill(self: &Rc<Self>) {
         self.network.close(self.ip);
         self.syncs_until_power_cut.set(None);
         self.as_current(|| drop(self.process.take()));
+        self.is_old.set(false);
         if self.has_lost_power.take() {
             let survivors = self.data().with_extension("survivors");
             self.disk.borrow_mut().replace(&survivors).expect("files");
@@ -213,6 +220,9 @@ impl Machine {
     }
 
     fn sync(&self, file: &File) -> io::Result<()> {
+        if !self.disk.borrow().holds(file, "")? {
+            return Ok(());
+        }
         if stacks::is_in_thread() && self.disk.borrow().may_take_time(file)? {
             blocking::sleep(Duration::from_millis(random::<u64>() % 4));
             while self.disk_fault.get() == Some(DiskFault::Hangs) {
@@ -250,6 +260,11 @@ impl Host for Answers {
 
     fn boot_id(&self) -> String {
         current().expect("only a process asks").name.clone()
+    }
+
+    fn variable(&self, name: &str) -> Option<String> {
+        let is_old = current().is_some_and(|machine| machine.is_old.get());
+        (is_old && name == "MNEME_TEST_CLUSTER_VERSION").then(|| "1".into())
     }
 
     fn generator(&self) -> RefMut<'_, StdRng> {

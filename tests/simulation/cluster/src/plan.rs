@@ -1,6 +1,7 @@
 //! What a seed switches on. Each takes a random subset of features and faults, because one that is
 //! always there hides what happens without it.
 
+use mneme_net::Role;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -17,6 +18,10 @@ pub enum Feature {
     Cache,
     Eviction,
     NewTables,
+    Snapshots,
+    Tenants,
+    /// The cluster begins at version 1. Its servers are replaced one by one, and it is finalized.
+    Upgrade,
 }
 
 /// Something that happens to a machine.
@@ -24,6 +29,8 @@ pub enum Feature {
 pub enum Fault {
     OneWayCut,
     Isolation,
+    /// A node reaches the catalogue and the clients, but no other node.
+    CutFromNodes,
     Pause,
     Restart,
     Kill,
@@ -32,17 +39,28 @@ pub enum Fault {
     HungDisk,
     FullDisk,
     FailedDisk,
+    /// A node runs over a damaged file, until the file is put back.
+    FlippedBit,
+    /// A node runs over an earlier copy of its directory, until it gets its own again.
+    OldDirectory,
+    /// The same for all members at once.
+    OldCatalogue,
 }
 
 impl Fault {
-    /// Whether it takes the rows in a node's memory.
-    pub const fn ends_a_process(self) -> bool {
-        use Fault::{FailedDisk, Kill, PowerCut, PowerCutOfAllNodes, Restart};
-        matches!(
-            self,
-            Restart | Kill | PowerCut | PowerCutOfAllNodes | FailedDisk
-        )
-    }
+    /// The faults of one node that other copies must make up for while they last.
+    pub const LASTING: [Self; 7] = {
+        use Fault::*;
+        [
+            Isolation,
+            CutFromNodes,
+            Pause,
+            Kill,
+            HungDisk,
+            FullDisk,
+            FailedDisk,
+        ]
+    };
 }
 
 /// A table of counters.
@@ -52,6 +70,7 @@ pub struct Counters {
     pub is_on_disk: bool,
     pub shards: u32,
     pub replicas: u32,
+    pub min_replicas: u32,
 }
 
 #[derive(Debug, Clone)]
@@ -66,6 +85,8 @@ pub struct Plan {
     pub checkpoint_after: Option<u64>,
     pub features: Vec<Feature>,
     pub faults: Vec<Fault>,
+    /// A fault that comes alone, instead of a storm, and lasts until other copies have taken over.
+    pub lasting: Option<Fault>,
     pub odds: Odds,
     /// The largest error of a clock's rate, in thousandths.
     pub drift: u32,
@@ -83,18 +104,36 @@ impl Plan {
         let dice = &mut StdRng::seed_from_u64(!seed);
         let features = [
             Drain, Rebalance, Relocation, Repair, Publishing, Cache, Eviction, NewTables,
+            Snapshots, Tenants,
         ];
-        let mut faults = subset([OneWayCut, Isolation, Pause, HungDisk, FullDisk], dice);
-        if dice.random_ratio(3, 4) {
+        let mut features = subset(features, dice);
+        let passing = [
+            OneWayCut,
+            Isolation,
+            CutFromNodes,
+            Pause,
+            HungDisk,
+            FullDisk,
+        ];
+        let mut faults = subset(passing, dice);
+        let may_be_in_memory = dice.random_ratio(1, 4);
+        if !may_be_in_memory {
             let endings = [Restart, Kill, PowerCut, PowerCutOfAllNodes, FailedDisk];
             faults.extend(subset(endings, dice));
+            features.extend(dice.random_ratio(1, 4).then_some(Upgrade));
+            faults.extend(dice.random_ratio(1, 3).then_some(FlippedBit));
+            faults.extend(dice.random_ratio(1, 3).then_some(OldDirectory));
         }
-        let may_be_in_memory = !faults.iter().any(|fault| fault.ends_a_process());
+        // Nodes cannot recognise an old catalogue in cluster version 1, or by wrong files.
+        let has_wrong_files = faults.contains(&FlippedBit) || faults.contains(&OldDirectory);
+        let is_recognised = !features.contains(&Upgrade) && !has_wrong_files;
+        faults.extend((is_recognised && dice.random()).then_some(OldCatalogue));
         let counters = (0..2).map(|_| Counters {
             is_dense: dice.random(),
             is_on_disk: !may_be_in_memory || dice.random(),
             shards: 1 << dice.random_range(0..3),
             replicas: dice.random_range(1..=3),
+            min_replicas: 1,
         });
         let counters = counters.collect();
         let mut odds = |most| u32::from(dice.random::<bool>()) * dice.random_range(0..most);
@@ -107,12 +146,43 @@ impl Plan {
             counters,
             replicas: dice.random_range(1..=2),
             checkpoint_after: dice.random::<bool>().then_some(64 << 10),
-            features: subset(features, dice),
+            features,
             faults,
+            lasting: None,
             odds: Odds { lost, late, twice },
             drift,
             do_disks_lie: false,
         }
+    }
+
+    /// The plan of `seed` with one lasting fault, and tables that have three copies on disk.
+    pub fn with_lasting(seed: u64, fault: Fault) -> Self {
+        let mut plan = Self::of(seed);
+        (plan.faults, plan.lasting, plan.replicas) = (Vec::new(), Some(fault), 2);
+        plan.features.retain(|feature| *feature != Feature::Upgrade);
+        if plan.has(Feature::Drain) {
+            plan.nodes = 4;
+        }
+        for (table, min_replicas) in plan.counters.iter_mut().zip(1..) {
+            table.min_replicas = min_replicas;
+            (table.is_on_disk, table.shards, table.replicas) = (true, 4, 3);
+        }
+        plan
+    }
+
+    /// The role whose directories are copied before the storm, for a fault that puts them back.
+    pub fn has_old_copies(&self) -> Option<Role> {
+        self.faults.iter().find_map(|fault| match fault {
+            Fault::OldDirectory => Some(Role::Node),
+            Fault::OldCatalogue => Some(Role::Catalogue),
+            _ => None,
+        })
+    }
+
+    /// Whether the cluster is known to lose tables in this history. A node loses what it got while
+    /// it ran over a wrong directory, and version 1 loses tables whose creation meets restarts.
+    pub fn may_lose_tables(&self) -> bool {
+        self.faults.contains(&Fault::OldDirectory) || self.has(Feature::Upgrade)
     }
 
     pub fn has(&self, feature: Feature) -> bool {

@@ -8,13 +8,18 @@ use std::time::Duration;
 
 use mneme_client::{Client, ClientConfig, HostPort, Rdma, TcpMode};
 use mneme_meta::{Catalogue, CatalogueOptions, Clock};
-use mneme_net::{Identity, LinkOptions, Role};
+use mneme_net::cert::issue_in_tenant;
+use mneme_net::{Identity, LinkOptions, Principal, Role};
 use mneme_server::{NodeOptions, NodeSettings};
 
 use crate::ledger::{Ledger, pause};
 use crate::machine::{Machine, Program};
+use crate::work::TENANT;
 
 const PORT: u16 = 7400;
+
+/// How long certificates are valid before and after a history.
+const YEAR: Duration = Duration::from_secs(365 * 86_400);
 
 /// The deadline of a user's call: shorter than many faults, so that calls end in doubt.
 const DEADLINE: Duration = Duration::from_secs(4);
@@ -46,7 +51,15 @@ impl Site {
 
     pub fn issue(&self, role: Role, name: &str) {
         let authority = self.folder.join("authority");
-        mneme_net::issue(&authority, role, name, &self.identity_of(name)).expect("a certificate");
+        let (out, name, now) = (
+            self.identity_of(name),
+            name.into(),
+            mneme_host::clock::wall(),
+        );
+        let tenant = (role == Role::Client).then_some(TENANT);
+        let principal = Principal { role, name };
+        issue_in_tenant(&authority, &principal, tenant, &out, now - YEAR, now + YEAR)
+            .expect("a certificate");
     }
 
     fn identity_of(&self, name: &str) -> PathBuf {

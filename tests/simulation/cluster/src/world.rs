@@ -17,7 +17,7 @@ use crate::History;
 use crate::ledger::{Ledger, Stage, below};
 use crate::machine::{self, Machine, Program};
 use crate::network::Network;
-use crate::plan::Plan;
+use crate::plan::{Feature, Plan};
 use crate::programs::{Site, ip_of};
 use crate::work;
 
@@ -47,14 +47,14 @@ pub struct World {
 
 impl World {
     pub fn new(plan: Plan) -> Self {
-        let folder = temporary_folder();
+        let folder = temporary_folder().expect("a temporary folder");
         let mut world = Self {
             now: Duration::ZERO,
             network: Network::new(plan.seed),
-            ledger: Rc::new(Ledger::new(plan.clone())),
+            ledger: Rc::new(Ledger::new(plan.clone(), folder.path().join("repository"))),
             machines: Vec::new(),
             starts: BTreeMap::new(),
-            folder: folder.expect("a temporary folder"),
+            folder,
         };
         let site = Site::new(world.folder.path(), &world.ledger);
         for number in 1..=plan.members {
@@ -74,6 +74,10 @@ impl World {
         }
         let operator = site.client(work::operator);
         world.add(&site, Role::Admin, "operator", plan.clients + 1, operator);
+        if plan.has(Feature::Tenants) {
+            let tenant = site.client(work::tenant);
+            world.add(&site, Role::Client, "tenant", plan.clients + 2, tenant);
+        }
         world
     }
 
@@ -82,9 +86,15 @@ impl World {
         site.issue(role, &name);
         let mut machine = Machine::new(&site.folder, name, ip, self.network.clone(), program);
         machine.disk.get_mut().lies = self.ledger.plan.do_disks_lie;
+        machine.is_old.set(self.ledger.plan.has(Feature::Upgrade));
         let drift = self.ledger.plan.drift;
         machine.rate = 1000 - drift + below(2 * u64::from(drift) + 1) as u32;
         self.machines.push((role, Rc::new(machine)));
+    }
+
+    pub fn machines_of(&self, roles: &[Role]) -> Vec<Rc<Machine>> {
+        let fitting = self.machines.iter().filter(|(of, _)| roles.contains(of));
+        fitting.map(|(_, machine)| Rc::clone(machine)).collect()
     }
 
     /// Lets one tick pass.
@@ -109,6 +119,14 @@ impl World {
         self.now += TICK;
         let broken = self.ledger.broken();
         broken.map_or(Ok(()), |rule| Err(format!("at {now:?}: {rule}")))
+    }
+
+    /// Lets `time` pass.
+    ///
+    /// # Errors
+    /// The first rule that was broken.
+    pub fn run_for(&mut self, time: Duration) -> Result<(), String> {
+        (0..time.as_millis() / TICK.as_millis()).try_for_each(|_| self.tick())
     }
 
     /// Runs until the history reaches `stage`.

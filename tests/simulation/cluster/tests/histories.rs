@@ -33,7 +33,8 @@ fn no_seed_breaks_a_rule() {
         return;
     }
     let first = variable("MNEME_SIM_FIRST").unwrap_or(0);
-    let seeds = Mutex::new(first..first + variable("MNEME_SIM_SEEDS").unwrap_or(SEEDS));
+    let tried = variable("MNEME_SIM_SEEDS").unwrap_or(SEEDS);
+    let seeds = Mutex::new(first..first + tried);
     let (counts, failed) = (Mutex::new(BTreeMap::new()), Mutex::new(Vec::new()));
     let next = || seeds.lock().expect("no panic").next();
     let search = || {
@@ -58,10 +59,19 @@ fn no_seed_breaks_a_rule() {
     let files = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
     let threads = (files / FILES_PER_THREAD).clamp(1, cores);
     std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(search))));
-    for (event, count) in counts.into_inner().expect("no panic") {
+    let counts = counts.into_inner().expect("no panic");
+    for (event, count) in &counts {
         println!("{count:10} {event}");
     }
     assert_eq!(failed.into_inner().expect("no panic"), [0; 0], "seeds");
+    // A call that always fails would break no rule.
+    let failing = counts
+        .keys()
+        .filter_map(|event| event.strip_suffix(": failed"));
+    for call in failing.filter(|_| tried >= SEEDS) {
+        let has_worked = counts.contains_key(&format!("{call}: done"));
+        assert!(has_worked, "'{call}' has never succeeded");
+    }
 }
 
 /// Another process has other addresses, hash keys and random numbers.

@@ -6,7 +6,7 @@ use mneme_client::{
 use mneme_proto::schema::Durability;
 
 use super::{KEYS, numbers, row, some_keys, spec};
-use crate::ledger::{Count, Ledger, Stage, below};
+use crate::ledger::{Count, Counts, Ledger, Stage, below};
 use crate::plan::Feature;
 
 /// A table with room for a quarter of its keys.
@@ -21,7 +21,8 @@ pub async fn create(client: &Client, ledger: &Ledger) -> Result<(), ClientError>
     for (number, table) in ledger.plan.counters.iter().enumerate() {
         let mut spec = spec(&name(number), table.is_dense, table.shards);
         spec.durability = [Durability::Memory, Durability::Disk][usize::from(table.is_on_disk)];
-        (client.create_table_with(spec, options(table.replicas))).await?;
+        let options = options(table.replicas).min_replicas(table.min_replicas);
+        client.create_table_with(spec, options).await?;
     }
     if ledger.plan.has(Feature::Eviction) {
         let (mut spec, mut retention) = (spec(EVICTING, false, 2), Retention::default());
@@ -38,7 +39,7 @@ fn change(ledger: &Ledger, number: usize, keys: &[u64], change: impl Fn(&mut Cou
         .for_each(|key| change(counters.entry((number, *key)).or_default()));
 }
 
-async fn push(table: &Table, keys: &[u64]) -> Result<(), ClientError> {
+pub async fn push(table: &Table, keys: &[u64]) -> Result<(), ClientError> {
     let ones = Vec::from_iter(keys.iter().flat_map(|key| row(1, *key)));
     let options = PushOptions::default();
     table
@@ -67,8 +68,7 @@ pub async fn add(
     pushed.inspect(|()| change(ledger, number, keys, |count| count.acknowledged += 1))
 }
 
-/// Pulls counters. Each holds the pushes that were acknowledged or seen before the pull began (I-1,
-/// I-3, I-4), and none that was not begun by its end (I-2).
+/// Pulls counters, and checks them.
 pub async fn check(
     table: &Table,
     number: usize,
@@ -76,16 +76,39 @@ pub async fn check(
     ledger: &Ledger,
 ) -> Result<(), ClientError> {
     let before = ledger.counters.borrow().clone();
-    for (key, found) in keys.iter().zip(numbers(table, keys, ledger).await?) {
-        let before = before.get(&(number, *key)).copied().unwrap_or_default();
-        change(ledger, number, &[*key], |now| {
-            let allowed = before.acknowledged.max(before.seen)..=now.begun;
-            let rule = || format!("key {key} of table {number} counts {found}, not {allowed:?}");
-            ledger.require(allowed.contains(&found), rule);
-            now.seen = now.seen.max(found);
-        });
-    }
+    let found = numbers(table, keys, ledger).await?;
+    let found = keys.iter().copied().zip(found);
+    let after = ledger.counters.borrow().clone();
+    check_between([&before, &after], number, found, ledger);
     Ok(())
+}
+
+/// Checks the counts that were read between two moments. Each holds the pushes that were
+/// acknowledged or seen before (I-1, I-3, I-4), and none that was begun only afterwards (I-2).
+pub fn check_between(
+    moments: [&Counts; 2],
+    number: usize,
+    found: impl Iterator<Item = (u64, u32)>,
+    ledger: &Ledger,
+) {
+    for (key, found) in found {
+        let [before, after] = moments.map(|at| at.get(&(number, key)).copied().unwrap_or_default());
+        let allowed = before.acknowledged.max(before.seen)..=after.begun;
+        let rule = || format!("key {key} of table {number} counts {found}, not {allowed:?}");
+        ledger.require(allowed.contains(&found), rule);
+        change(ledger, number, &[key], |now| now.seen = now.seen.max(found));
+    }
+}
+
+/// Adds one to every key of a table of counters, and checks them all.
+pub async fn add_to_all(
+    client: &Client,
+    number: usize,
+    ledger: &Ledger,
+) -> Result<(), ClientError> {
+    let (table, keys) = (client.table(&name(number)).await?, Vec::from_iter(0..KEYS));
+    add(&table, number, &keys, ledger).await?;
+    check(&table, number, &keys, ledger).await
 }
 
 /// Pushes to more keys than the evicting table holds, and checks that its rows stay whole.

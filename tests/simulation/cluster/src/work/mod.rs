@@ -3,9 +3,13 @@
 mod cache;
 mod counters;
 mod operator;
+mod snapshots;
+mod tenant;
 mod versions;
+mod whole;
 
 use std::collections::BTreeSet;
+use std::error::Error;
 use std::rc::Rc;
 
 use mneme_client::{
@@ -17,9 +21,12 @@ use crate::ledger::{Ledger, Stage, below, pause};
 use crate::plan::Feature;
 
 pub use operator::operator;
+pub use tenant::{TENANT, tenant};
 
 /// The keys of a table: few, so that calls meet on them.
 const KEYS: u64 = 64;
+
+type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
 /// A row is a number and its key, twice. So a torn row shows, and so does that of another key.
 type Row = [f32; 4];
@@ -44,22 +51,25 @@ fn some_keys(end: u64) -> Vec<u64> {
     Vec::from_iter(BTreeSet::from_iter((0..=below(4)).map(|_| below(end))))
 }
 
-/// Pulls rows, checks that each is whole and its key's (I-5), and returns their numbers.
+/// Checks that a row is whole and its key's (I-5), and returns its number.
+fn number_in(found: Row, table: &Table, key: u64, ledger: &Ledger) -> u32 {
+    let name = &table.spec().name;
+    let rule = || format!("I-5: key {key} of '{name}' has the row {found:?}");
+    ledger.require(found == row(found[0] as u32, key), rule);
+    found[0] as u32
+}
+
+/// Pulls rows, and returns their numbers.
 async fn numbers(table: &Table, keys: &[u64], ledger: &Ledger) -> Result<Vec<u32>, ClientError> {
     let mut rows = vec![Row::default(); keys.len()];
     let options = PullOptions::default();
     (table.pull_f32(keys, rows.as_flattened_mut(), &options)).await?;
-    let number = |(found, key): (Row, &u64)| {
-        let rule = || {
-            format!(
-                "I-5: key {key} of '{}' has the row {found:?}",
-                table.spec().name
-            )
-        };
-        ledger.require(found == row(found[0] as u32, *key), rule);
-        found[0] as u32
-    };
+    let number = |(found, key): (Row, &u64)| number_in(found, table, *key, ledger);
     Ok(rows.into_iter().zip(keys).map(number).collect())
+}
+
+fn need(holds: bool, what: impl FnOnce() -> String) -> Outcome {
+    holds.then_some(()).ok_or_else(|| what().into())
 }
 
 /// Repeats `call` until the storm is over, with pauses of up to `pause_ms`.

@@ -1,16 +1,15 @@
-//! The operator makes the tables, changes the cluster during the storm, and afterwards waits until
-//! it is whole.
+//! The operator makes the tables, and changes the cluster during the storm.
 
-use std::error::Error;
 use std::rc::Rc;
+use std::time::Duration;
 
-use mneme_client::{Client, ClientError, CreateOptions, Durability, Maintenance};
+use mneme_client::{Client, ClientError, CreateOptions, Level, Maintenance};
 
-use super::{KEYS, cache, counters, repeat, repeat_on, spec, versions};
+use super::{
+    KEYS, Outcome, cache, counters, repeat, repeat_on, snapshots, spec, tenant, versions, whole,
+};
 use crate::ledger::{Ledger, Stage, below, pause};
 use crate::plan::Feature;
-
-type Outcome = Result<(), Box<dyn Error>>;
 
 /// A table that is created and dropped again and again.
 const PASSING: &str = "passing";
@@ -18,8 +17,17 @@ const PASSING: &str = "passing";
 /// How often the operator looks at moves before it lets them be.
 const LOOKS: u32 = 20;
 
+/// The time within which nodes report their last entries, hear the revision of that, and store it.
+const REPORTED: Duration = Duration::from_secs(3);
+
 pub async fn operator(client: &Client, ledger: &Rc<Ledger>) {
     until_done(ledger, async || set_up(client, ledger).await).await;
+    ledger.enter(Stage::Filled);
+    if ledger.plan.has_old_copies().is_some() {
+        // An old directory is recognised only by changes that catalogue and nodes both know of.
+        until_done(ledger, async || outdate_copies(client, ledger).await).await;
+        tokio::time::sleep(REPORTED).await;
+    }
     ledger.enter(Stage::Working);
     let user = (client, ledger);
     if ledger.plan.has(Feature::Publishing) {
@@ -35,6 +43,9 @@ pub async fn operator(client: &Client, ledger: &Rc<Ledger>) {
         Feature::Rebalance,
         Feature::Relocation,
         Feature::NewTables,
+        Feature::Snapshots,
+        Feature::Tenants,
+        Feature::Upgrade,
     ] {
         if ledger.plan.has(feature) {
             repeat(user, 6000, async move |client, ledger| {
@@ -45,8 +56,13 @@ pub async fn operator(client: &Client, ledger: &Rc<Ledger>) {
             });
         }
     }
-    ledger.reached(Stage::Recovering).await;
-    until_done(ledger, async || check_whole(client, ledger).await).await;
+    ledger.reached(Stage::Enduring).await;
+    if ledger.stage() == Stage::Enduring {
+        let worked = work_beside_fault(client, ledger).await;
+        ledger.require(worked.is_ok(), || format!("during the fault: {worked:?}"));
+        ledger.enter(Stage::Recovering);
+    }
+    until_done(ledger, async || whole::check(client, ledger).await).await;
     ledger.enter(Stage::Whole);
 }
 
@@ -58,22 +74,44 @@ async fn until_done(ledger: &Ledger, attempt: impl AsyncFn() -> Outcome) {
     }
 }
 
-fn need(holds: bool, what: impl FnOnce() -> String) -> Outcome {
-    holds.then_some(()).ok_or_else(|| what().into())
+async fn add_everywhere(client: &Client, ledger: &Ledger) -> Outcome {
+    for number in 0..ledger.plan.counters.len() {
+        counters::add_to_all(client, number, ledger).await?;
+    }
+    Ok(())
 }
 
-async fn check_alive(client: &Client, ledger: &Ledger) -> Outcome {
-    let status = client.status().await?;
-    let alive = status.nodes.iter().filter(|node| node.alive).count();
-    let wanted = (ledger.plan.nodes.into(), ledger.plan.members.into());
-    let found = (alive, status.members.len());
-    need(found == wanted, || {
-        format!("live nodes and members: {found:?}")
-    })
+/// Changes the catalogue, and the rows of every mutable shard.
+async fn outdate_copies(client: &Client, ledger: &Ledger) -> Outcome {
+    (client.grant(&counters::name(0), "nobody", Some(Level::Read))).await?;
+    // Users do not count these keys.
+    let keys = Vec::from_iter((1 << 20..).take(16));
+    let others = [
+        (Feature::Eviction, counters::EVICTING.into()),
+        (Feature::Tenants, tenant::own_table()),
+    ];
+    for (_, name) in others
+        .iter()
+        .filter(|(feature, _)| ledger.plan.has(*feature))
+    {
+        counters::push(&client.table(name).await?, &keys).await?;
+    }
+    add_everywhere(client, ledger).await
+}
+
+/// Pushes, publishes and creates a table while a node is dead or sick. Each must work at once.
+async fn work_beside_fault(client: &Client, ledger: &Ledger) -> Outcome {
+    add_everywhere(client, ledger).await?;
+    if ledger.plan.has(Feature::Publishing) {
+        versions::publish(&client.table(versions::NAME).await?, ledger).await?;
+    }
+    let options = CreateOptions::default().replicas(2);
+    let table = client.create_table_with(spec("late", false, 4), options);
+    Ok(counters::push(&table.await?, &Vec::from_iter(0..KEYS)).await?)
 }
 
 async fn set_up(client: &Client, ledger: &Ledger) -> Outcome {
-    check_alive(client, ledger).await?;
+    whole::check_alive(client, ledger).await?;
     if ledger.plan.has(Feature::Repair) {
         let (repair_after_ms, copy_bytes_per_s) = (Some(1000), None);
         let soon = Maintenance::Set {
@@ -89,7 +127,13 @@ async fn set_up(client: &Client, ledger: &Ledger) -> Outcome {
     if ledger.plan.has(Feature::Cache) {
         cache::create(client).await?;
     }
-    Ok(())
+    if ledger.plan.has(Feature::Snapshots) {
+        snapshots::add_repository(client, ledger).await?;
+    }
+    if ledger.plan.has(Feature::Tenants) {
+        tenant::create(client, ledger).await?;
+    }
+    add_everywhere(client, ledger).await
 }
 
 async fn drain(client: &Client, node: u64, drains: bool) -> Result<(), ClientError> {
@@ -111,67 +155,31 @@ async fn watch_moves(client: &Client, ledger: &Ledger) -> Result<(), ClientError
     Ok(())
 }
 
-async fn change(client: &Client, feature: Feature, ledger: &Ledger) -> Result<(), ClientError> {
+async fn change(client: &Client, feature: Feature, ledger: &Ledger) -> Outcome {
     match feature {
         Feature::Drain => {
             let node = 1 + below(ledger.plan.nodes.into());
             drain(client, node, true).await?;
             let watched = watch_moves(client, ledger).await;
-            drain(client, node, false).await.and(watched)
+            drain(client, node, false).await.and(watched)?;
         }
         Feature::Rebalance => {
             (client.maintain(Maintenance::Rebalance { runs: true })).await?;
-            watch_moves(client, ledger).await
+            watch_moves(client, ledger).await?;
         }
         Feature::Relocation => {
             let table = counters::name(below(2) as usize);
-            client.relocate_table(&table).await.map(drop)
+            client.relocate_table(&table).await?;
         }
+        Feature::Snapshots => snapshots::take_and_restore(client, ledger).await?,
+        Feature::Tenants => tenant::revoke(client, ledger).await?,
+        Feature::Upgrade => drop(client.maintain(Maintenance::Finalize).await?),
         _ => {
             let options = CreateOptions::default().exist_ok(true);
             let options = options.replicas(ledger.plan.replicas);
-            let mut passing = spec(PASSING, false, 2);
-            passing.durability = Durability::Disk;
-            client.create_table_with(passing, options).await?;
-            client.drop_table(PASSING).await
+            (client.create_table_with(spec(PASSING, false, 2), options)).await?;
+            client.drop_table(PASSING).await?;
         }
-    }
-}
-
-/// Checks that every table has all its copies, that they are equal, and that it takes writes.
-async fn check_whole(client: &Client, ledger: &Ledger) -> Outcome {
-    need(ledger.users.get() == 0, || {
-        "a user's call has not ended".into()
-    })?;
-    check_alive(client, ledger).await?;
-    for node in client.maintenance_status().await?.draining {
-        let drains = false;
-        client.maintain(Maintenance::Drain { node, drains }).await?;
-    }
-    let moves = client.maintenance_status().await?.moves;
-    need(moves.is_empty(), || format!("{moves:?}"))?;
-    for table in client.list_copies().await? {
-        need(table.under_replicated_shards == 0, || format!("{table:?}"))?;
-    }
-    let keys = Vec::from_iter(0..KEYS);
-    for number in 0..ledger.plan.counters.len() {
-        let table = client.table(&counters::name(number)).await?;
-        counters::add(&table, number, &keys, ledger).await?;
-        counters::check(&table, number, &keys, ledger).await?;
-    }
-    if ledger.plan.has(Feature::Publishing) {
-        let table = client.table(versions::NAME).await?;
-        versions::check(&table, &keys, ledger).await?;
-        let published = versions::publish(&table, ledger).await?;
-        let found = versions::check(&table, &keys, ledger).await?;
-        let rule = || format!("version {found} is read after {published} was published");
-        ledger.require(found == published, rule);
-    }
-    let mut mutable = Vec::from_iter((0..ledger.plan.counters.len()).map(counters::name));
-    mutable.extend((ledger.plan.has(Feature::Eviction)).then(|| counters::EVICTING.into()));
-    for name in mutable {
-        let report = client.table(&name).await?.verify(None).await?;
-        need(report.is_equal(), || format!("'{name}': {report:?}"))?;
     }
     Ok(())
 }

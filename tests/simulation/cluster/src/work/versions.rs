@@ -25,12 +25,17 @@ pub async fn publish(table: &Table, ledger: &Ledger) -> Result<u32, ClientError>
     loader.publish().await.map(|_| version)
 }
 
-/// Pulls rows, checks that all are of one version that was loaded (I-8), and returns its number.
+/// Pulls rows, checks them, and returns the number of their version.
 pub async fn check(table: &Table, keys: &[u64], ledger: &Ledger) -> Result<u32, ClientError> {
     let found = numbers(table, keys, ledger).await?;
+    check_one(&found, ledger);
+    Ok(found[0])
+}
+
+/// Checks that all numbers are of one version that was loaded (I-8).
+pub fn check_one(found: &[u32], ledger: &Ledger) {
     let is_one = found.iter().all(|version| *version == found[0]);
     let is_known = (1..=ledger.version.get()).contains(&found[0]);
-    let rule = || format!("I-8: keys {keys:?} are of the versions {found:?}");
+    let rule = || format!("I-8: rows are of the versions {found:?}");
     ledger.require(is_one && is_known, rule);
-    Ok(found[0])
 }

@@ -1,0 +1,90 @@
+//! Wrong files in the directory of a stopped process: an earlier copy of all, or one damaged bit.
+
+use std::fs::{self, DirBuilder, File};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::path::{Path, PathBuf};
+
+use crate::ledger::below;
+use crate::machine::Machine;
+
+/// The end of a segment in which no bit is flipped. Damage to the log's last write looks like a
+/// torn write, and is noticed only if the node has reported those entries.
+const LAST_WRITE_BYTES: usize = 8 << 10;
+
+/// The bytes from a damaged one on that show whether a file still has the damage.
+const CONTEXT_BYTES: usize = 32;
+
+/// Puts the right files back.
+pub type Undo = Box<dyn FnOnce(&Machine) -> io::Result<()>>;
+
+/// The names in a folder, in an order that is the same in every run.
+fn paths_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    let paths = fs::read_dir(folder)?.map(|entry| Ok(entry?.path()));
+    let mut paths = paths.collect::<io::Result<Vec<_>>>()?;
+    paths.sort();
+    Ok(paths)
+}
+
+fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    if !from.is_dir() {
+        return fs::copy(from, to).map(drop);
+    }
+    DirBuilder::new().mode(0o700).create(to)?;
+    let copy = |path: &PathBuf| copy(path, &to.join(path.file_name().expect("a name")));
+    paths_in(from)?.iter().try_for_each(copy)
+}
+
+/// Copies the directory for [`use_old_copy`].
+pub fn keep_copy(machine: &Machine) -> io::Result<()> {
+    copy(&machine.data(), &machine.data().with_extension("old"))
+}
+
+pub fn use_old_copy(machine: &Machine) -> io::Result<Undo> {
+    let [old, wrong, right] = ["old", "wrong", "right"].map(|e| machine.data().with_extension(e));
+    copy(&machine.data(), &right)?;
+    copy(&old, &wrong)?;
+    machine.disk.borrow_mut().replace(&wrong)?;
+    Ok(Box::new(move |machine| {
+        machine.disk.borrow_mut().replace(&right)
+    }))
+}
+
+fn files_in(path: PathBuf, found: &mut Vec<PathBuf>) -> io::Result<()> {
+    if path.is_dir() {
+        return (paths_in(&path)?.into_iter()).try_for_each(|path| files_in(path, found));
+    }
+    found.push(path);
+    Ok(())
+}
+
+/// Flips a bit of a byte that is not zero, since most zeros are unused room.
+pub fn flip_a_bit(machine: &Machine) -> io::Result<Undo> {
+    let mut files = Vec::new();
+    files_in(machine.data(), &mut files)?;
+    let path = files.swap_remove(below(files.len() as u64) as usize);
+    let mut bytes = fs::read(&path)?;
+    let mut used = Vec::from_iter((0..bytes.len()).filter(|at| bytes[*at] != 0));
+    if path.extension().is_some_and(|end| end == "segment") {
+        let end = used.last().copied().unwrap_or(0);
+        used.retain(|at| at + LAST_WRITE_BYTES < end);
+    }
+    let Some(&at) = used.get(below(used.len().max(1) as u64) as usize) else {
+        return Ok(Box::new(|_| Ok(())));
+    };
+    let (right, context) = (bytes[at], at..bytes.len().min(at + CONTEXT_BYTES));
+    bytes[at] ^= 1 << below(8);
+    tracing::warn!("byte {at} of {} is damaged", path.display());
+    let write = move |path: &Path, byte| {
+        let file = File::options().write(true).open(path)?;
+        file.write_all_at(&[byte], at as u64)
+    };
+    write(&path, bytes[at])?;
+    Ok(Box::new(move |_| {
+        let now = fs::read(&path).unwrap_or_default();
+        match now.get(context.clone()) == Some(&bytes[context]) {
+            true => write(&path, right),
+            false => Ok(()),
+        }
+    }))
+}

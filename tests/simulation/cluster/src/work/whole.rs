@@ -1,0 +1,70 @@
+//! What must hold some time after the last fault.
+
+use mneme_client::{Client, Maintenance, TableState};
+
+use super::{KEYS, Outcome, counters, need, versions};
+use crate::ledger::Ledger;
+use crate::plan::Feature;
+
+pub async fn check_alive(client: &Client, ledger: &Ledger) -> Outcome {
+    let status = client.status().await?;
+    let alive = status.nodes.iter().filter(|node| node.alive).count();
+    let wanted = (ledger.plan.nodes.into(), ledger.plan.members.into());
+    let found = (alive, status.members.len());
+    need(found == wanted, || {
+        format!("live nodes and members: {found:?}")
+    })
+}
+
+/// Checks that every table has all its copies, that they are equal, and that it takes writes.
+pub async fn check(client: &Client, ledger: &Ledger) -> Outcome {
+    need(ledger.users.get() == 0, || {
+        "a user's call has not ended".into()
+    })?;
+    check_alive(client, ledger).await?;
+    if ledger.plan.has(Feature::Upgrade) {
+        client.maintain(Maintenance::Finalize).await?;
+    }
+    for node in client.maintenance_status().await?.draining {
+        let drains = false;
+        client.maintain(Maintenance::Drain { node, drains }).await?;
+    }
+    let mut tables = Vec::new();
+    for table in client.list_tables().await? {
+        let name = table.spec.full_name();
+        if table.state == TableState::Lost && ledger.plan.may_lose_tables() {
+            client.drop_table(&name).await?;
+            ledger.count(format_args!("table {} was lost", table.spec.name));
+            continue;
+        }
+        need(table.state != TableState::Creating, || format!("{table:?}"))?;
+        tables.push(table.spec.name);
+    }
+    let moves = client.maintenance_status().await?.moves;
+    need(moves.is_empty(), || format!("{moves:?}"))?;
+    for table in client.list_copies().await? {
+        need(table.under_replicated_shards == 0, || format!("{table:?}"))?;
+    }
+    let is_there = |name: &str| tables.iter().any(|table| table == name);
+    for number in (0..ledger.plan.counters.len()).filter(|at| is_there(&counters::name(*at))) {
+        counters::add_to_all(client, number, ledger).await?;
+        check_copies(client, &counters::name(number)).await?;
+    }
+    if is_there(counters::EVICTING) {
+        check_copies(client, counters::EVICTING).await?;
+    }
+    if is_there(versions::NAME) {
+        let (table, keys) = (client.table(versions::NAME).await?, Vec::from_iter(0..KEYS));
+        versions::check(&table, &keys, ledger).await?;
+        let published = versions::publish(&table, ledger).await?;
+        let found = versions::check(&table, &keys, ledger).await?;
+        let rule = || format!("version {found} is read after {published} was published");
+        ledger.require(found == published, rule);
+    }
+    Ok(())
+}
+
+async fn check_copies(client: &Client, name: &str) -> Outcome {
+    let report = client.table(name).await?.verify(None).await?;
+    need(report.is_equal(), || format!("'{name}': {report:?}"))
+}
