@@ -12,7 +12,7 @@ use mneme_cluster_simulation::{run, run_on_lying_disks};
 use rustix::process::{Resource, getrlimit};
 
 /// The default number of seeds.
-const SEEDS: u64 = 24;
+const SEEDS: u64 = 48;
 
 /// The open files of a history, with room for the other tests.
 const FILES_PER_THREAD: u64 = 2048;
@@ -23,7 +23,7 @@ fn variable<T: FromStr>(name: &str) -> Option<T> {
     Some(value.unwrap_or_else(|| panic!("{name}={text} is not understood")))
 }
 
-/// I-1, I-2, I-3, I-4, I-5, I-8, I-14: whatever goes wrong, users read what they were promised, and
+/// I-1, I-2, I-3, I-4, I-5, I-8, I-11, I-13, I-14: whatever goes wrong, users read what they were promised, and
 /// the cluster becomes whole again.
 #[test]
 fn no_seed_breaks_a_rule() {
