@@ -278,10 +278,13 @@ fn of_version(version: u32) -> Cluster {
 fn a_set_that_has_served_keeps_its_rows_while_its_table_is_being_created() {
     let mut set = Set::unmade(of_version(2), Durability::Memory, &[0, 1, 2, 3, 1, 2]);
     (0..3).for_each(|node| set.serve(node));
-    let epoch = set.shard().epoch;
+    let primary = set.shard().replicas[0].clone();
     set.restart(1, &[]);
     assert_eq!(set.record().state(), TableState::Creating);
-    assert_eq!((set.gone(), set.shard().epoch), (vec![1], epoch));
+    assert_eq!(
+        (set.gone(), set.shard().primary()),
+        (vec![1], Some(&primary))
+    );
     assert!(set.record().shards[1].members().all(|copy| !copy.gone));
 }
 
