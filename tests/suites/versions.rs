@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{LoadAt, LoadRows, PullOptions};
+use mneme_client::{LoadAt, LoadRows, NodeFault, PullOptions, Refusal};
+use mneme_proto::control::NodeRequest;
 use mneme_proto::frame::PushMode;
 use mneme_proto::ids::TableGeneration;
 use mneme_proto::schema::TableSpec;
@@ -225,4 +226,27 @@ fn a_table_made_to_be_loaded() {
     assert_eq!(state(&mneme), "mutable");
     let pulled = mneme.json(&["pull", "t", "--keys", "20479"]);
     assert_eq!(pulled["rows"][0]["values"][dim - 1], 0.0);
+}
+
+/// I-8: an old catalogue gives out generations that the right one has given out, or will. Rows that
+/// are staged under such a number would be published in place of the right load's.
+#[test]
+fn nodes_begin_only_new_generations_of_their_catalogue() {
+    let dev = Dev::start();
+    let client = dev.client();
+    let table = Rows::create(&client, dense("t", ROWS, DIM as u32, sgd(1.0))).table;
+    let (staged, (_, nodes)) = (stage(&table, 1.0), table.serving_nodes().unwrap());
+    let (table, ahead) = (table.id(), TableGeneration(staged.0 + 1));
+    let load = |generation| NodeRequest::BeginLoad {
+        table,
+        generation,
+        shards: vec![(nodes[0].shards()[0], 1)],
+    };
+    let generation = ahead;
+    let seal = NodeRequest::SealShards { table, generation };
+    let requests = [load(ahead), seal, load(staged)].map(|request| (&nodes[0], request));
+    for answer in client.ask_nodes(&requests, SOON).unwrap() {
+        let is_refused = matches!(answer, Err(NodeFault::Refused(Refusal::Conflict { .. })));
+        assert!(is_refused, "{answer:?}");
+    }
 }

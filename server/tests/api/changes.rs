@@ -20,10 +20,10 @@ fn used(node: &NodeHandle) -> u64 {
 }
 
 /// Sends all rows of a generation.
-fn load(client: &Client, generation: u64) {
+fn load(world: &World, client: &Client, generation: u64) {
     let begin = NodeRequest::BeginLoad {
         table: TABLE,
-        generation: TableGeneration(generation),
+        generation: world.begin_load(generation),
         shards: vec![(ShardIndex(0), ROWS.into())],
     };
     client.control(begin).unwrap();
@@ -54,7 +54,7 @@ fn a_load_given_up_while_it_is_sealed_leaves_nothing() {
     let mut generation = 0;
     until("one that is given up in the middle", || {
         generation += 1;
-        load(&client, generation);
+        load(&world, &client, generation);
         assert!(used(&node) > before);
         let other = world.client(&node);
         let sealing = thread::spawn(move || other.control(finish(generation)));
@@ -80,14 +80,11 @@ fn a_load_that_the_catalogue_gave_up_is_dropped() {
     until("the table", || client.open(1).is_ok());
     let before = used(&node);
     for generation in [1, 2] {
-        load(&client, generation);
+        load(&world, &client, generation);
     }
     client.control(finish(1)).unwrap();
     let (both, one) = (used(&node), (used(&node) - before) / 2);
-    world.change(|map| {
-        map.allocated = TableGeneration(2);
-        map.loads = vec![TableGeneration(2)];
-    });
+    world.change(|map| map.loads = vec![TableGeneration(2)]);
     until("one of them to go", || used(&node) <= both - one);
     // The other may still be finished.
     client.control(finish(2)).unwrap();

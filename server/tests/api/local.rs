@@ -8,7 +8,7 @@ use mneme_memory::attached::{AttachSpec, Attached, gather};
 use mneme_net::{LocalLink, Role};
 use mneme_proto::control::{AttachedShard, NodeRequest, NodeResponse};
 use mneme_proto::frame::{Missing, PushMode, Status};
-use mneme_proto::ids::{Epoch, ShardId, ShardIndex, TableGeneration};
+use mneme_proto::ids::{Epoch, ShardId, ShardIndex};
 use mneme_proto::map::{CostOrigin, PathKind, RegionState, TableState};
 use mneme_proto::refusal::Refusal;
 use mneme_server::limits::CLIENT_LEASE;
@@ -179,7 +179,7 @@ fn a_superseded_generation_drains() {
     let mutable = open(here.attach(0).unwrap());
     let mut sealed = Vec::new();
     for generation in 1..4 {
-        let (table, id) = (TABLE, TableGeneration(generation));
+        let (table, id) = (TABLE, world.begin_load(generation));
         here.control(NodeRequest::BeginLoad {
             table,
             generation: id,

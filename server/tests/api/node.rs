@@ -309,7 +309,7 @@ fn sealed_generations_are_published_kept_and_dropped() {
 
     let begin = |generation| NodeRequest::BeginLoad {
         table: TABLE,
-        generation: TableGeneration(generation),
+        generation: world.begin_load(generation),
         shards: vec![(SHARD, 3)],
     };
     let finish = |generation| NodeRequest::FinishLoad {
@@ -414,7 +414,7 @@ fn a_mutable_table_is_sealed() {
         .unwrap();
     let seal = NodeRequest::SealShards {
         table: TABLE,
-        generation: TableGeneration(1),
+        generation: world.begin_load(1),
     };
     let Ok(NodeResponse::Sealed(replicas)) = client.control(seal) else {
         panic!()
@@ -431,7 +431,7 @@ fn a_mutable_table_is_sealed() {
 
     let seal = NodeRequest::SealShards {
         table: TABLE,
-        generation: TableGeneration(2),
+        generation: world.begin_load(2),
     };
     client.control(seal).unwrap();
     world.change(|map| {

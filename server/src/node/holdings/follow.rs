@@ -239,7 +239,7 @@ impl Holdings {
     }
 
     /// Drops the loads that the catalogue has aborted or never knew. Loads newer than the map are
-    /// kept, because the node hears of them from their loaders first.
+    /// kept, because their loaders may reach the node before the next map does.
     pub(crate) fn drop_unwanted_loads(&self, map: &TableMap, held: &mut HeldTable) {
         held.staged.retain(|load| is_wanted(map, *load));
         self.open_loads.keep(map.table, |load| is_wanted(map, load));

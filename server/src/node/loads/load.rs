@@ -39,7 +39,7 @@ impl Loads {
             table = self.holdings.refresh(table.id).await?;
         }
         self.check_resources(shards.len())?;
-        self.check_load(&table, generation)?;
+        self.check_load(&table, generation).await?;
         let permit = (self.open).permit((table.id, generation), loader, &table.spec.tenant)?;
         let maker = self.storage.shard_maker(&table.spec, &table.rules);
         for (shard, rows) in &shards {
@@ -97,18 +97,27 @@ impl Loads {
         })
     }
 
-    pub(super) fn check_load(
+    /// Checks that a generation is new, and that the catalogue which this node obeys has given it
+    /// out. A client may have it from an old catalogue. The right one gives it out again later, and
+    /// would then publish these rows in place of that load's (I-8).
+    pub(super) async fn check_load(
         &self,
         table: &Table,
         generation: TableGeneration,
     ) -> Result<(), Refusal> {
-        if generation.0 == 0 || table.sealed.contains_key(&generation) {
-            return Err(Refusal::Conflict {
-                what: format!("the load of generation {generation}"),
-                why: "it is published: ask the catalogue for another".into(),
-            });
-        }
-        Ok(())
+        let why = if generation.0 == 0 || table.sealed.contains_key(&generation) {
+            "it is published: ask the catalogue for another"
+        } else if self.finished_replicas(table, generation).await.is_some() {
+            "it is finished: ask the catalogue for another"
+        } else if generation > self.catalogue.map_of(table.id).await?.allocated {
+            "the node's catalogue has not begun it: see `mneme status`, and load again"
+        } else {
+            return Ok(());
+        };
+        Err(Refusal::Conflict {
+            what: format!("the load of generation {generation}"),
+            why: why.into(),
+        })
     }
 
     /// Puts the rows of a load frame where they belong.

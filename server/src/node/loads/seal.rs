@@ -48,7 +48,7 @@ impl Loads {
             return Ok(NodeResponse::Sealed(again));
         }
         self.catalogue.check_allocates()?;
-        self.check_load(&table, generation)?;
+        self.check_load(&table, generation).await?;
         table.check_mutable()?;
         // A failed copy of a replicated shard is left out, and the publish removes it from its set.
         let is_recovering = |place: &LocalShard| matches!(place.outage, Some(Outage::Recovering));

@@ -147,7 +147,18 @@ impl World {
         let revision = Revision(script.revision);
         let map = script.maps.get_mut(&TABLE).unwrap();
         change(map);
+        map.loads.retain(|load| *load != map.generation);
         map.revision = revision;
+    }
+
+    /// Gives out a generation for a load or a seal.
+    pub fn begin_load(&self, generation: u64) -> TableGeneration {
+        let generation = TableGeneration(generation);
+        self.change(|map| {
+            map.allocated = generation;
+            map.loads.push(generation);
+        });
+        generation
     }
 
     /// What the node told of the pool in which a region stands.

@@ -14,6 +14,9 @@ use rustix::process::{Resource, getrlimit};
 /// The default number of seeds.
 const SEEDS: u64 = 48;
 
+/// Further seeds, which have found a fault. A change of the plans gives them other histories.
+const FOUND: [u64; 1] = [107];
+
 /// The open files of a history, with room for the other tests.
 const FILES_PER_THREAD: u64 = 2048;
 
@@ -23,8 +26,8 @@ fn variable<T: FromStr>(name: &str) -> Option<T> {
     Some(value.unwrap_or_else(|| panic!("{name}={text} is not understood")))
 }
 
-/// I-1, I-2, I-3, I-4, I-5, I-8, I-11, I-13, I-14: whatever goes wrong, users read what they were promised, and
-/// the cluster becomes whole again.
+/// I-1, I-2, I-3, I-4, I-5, I-8, I-11, I-13, I-14: whatever goes wrong, users read what they were
+/// promised, and the cluster becomes whole again.
 #[test]
 fn no_seed_breaks_a_rule() {
     if let Some(seed) = variable("MNEME_SIM_SEED") {
@@ -34,7 +37,7 @@ fn no_seed_breaks_a_rule() {
     }
     let first = variable("MNEME_SIM_FIRST").unwrap_or(0);
     let tried = variable("MNEME_SIM_SEEDS").unwrap_or(SEEDS);
-    let seeds = Mutex::new(first..first + tried);
+    let seeds = Mutex::new((first..first + tried).chain(FOUND));
     let (counts, failed) = (Mutex::new(BTreeMap::new()), Mutex::new(Vec::new()));
     let next = || seeds.lock().expect("no panic").next();
     let search = || {

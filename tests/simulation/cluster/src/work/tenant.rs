@@ -9,7 +9,7 @@ use mneme_client::{
 
 use super::{KEYS, counters, numbers, repeat, repeat_on, row, some_keys, spec};
 use crate::ledger::{Ledger, Stage, below};
-use crate::plan::Feature;
+use crate::plan::{Fault, Feature};
 
 pub const TENANT: &str = "red";
 const GRANTEE: &str = "tenant:red";
@@ -55,7 +55,8 @@ pub async fn create(client: &Client, ledger: &Ledger) -> Result<(), ClientError>
 pub async fn revoke(client: &Client, ledger: &Ledger) -> Result<(), ClientError> {
     if below(3) == 0 {
         client.grant(&shared(0), GRANTEE, None).await?;
-        ledger.is_revoked.set(true);
+        // What an old catalogue is told ends with it.
+        (ledger.is_revoked).set(!ledger.plan.faults.contains(&Fault::OldCatalogue));
     }
     Ok(())
 }
