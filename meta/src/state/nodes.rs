@@ -327,13 +327,12 @@ impl TableRecord {
         previous_held
     }
 
-    /// The sets of a table that is being created which list `node`, and have a copy that was never
-    /// reported. They have committed nothing, because no copy can be removed before the table is
-    /// made. Other sets may have: a client with a map from before a reset does not wait.
+    /// The sets of a table that is being created whose copy on `node` was never reported. They have
+    /// committed nothing: that copy has not served, and none is removed before the table is made.
+    /// Other sets may have, because a client with a map from before a reset does not wait.
     fn unused_sets(&self, node: NodeId) -> Vec<usize> {
         let is_unmade = |copy: &ReplicaRecord| !copy.gone && !copy.contents.contains_key(&MUTABLE);
-        let is_unused =
-            |set: &ShardRecord| set.replica(node).is_some() && set.members().any(is_unmade);
+        let is_unused = |set: &ShardRecord| set.replica(node).is_some_and(is_unmade);
         let all = (0..self.shards.len()).filter(|_| self.state() == TableState::Creating);
         all.filter(|index| is_unused(&self.shards[*index]))
             .collect()

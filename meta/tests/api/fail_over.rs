@@ -273,7 +273,8 @@ fn of_version(version: u32) -> Cluster {
     cluster
 }
 
-/// I-1: after a reset, a set takes pushes while the table still waits for another.
+/// I-1: after a reset, a set takes pushes while the table still waits for another. A copy that has
+/// served may also have confirmed a push that another confirms once its report has arrived.
 #[test]
 fn a_set_that_has_served_keeps_its_rows_while_its_table_is_being_created() {
     let mut set = Set::unmade(of_version(2), Durability::Memory, &[0, 1, 2, 3, 1, 2]);
@@ -285,7 +286,10 @@ fn a_set_that_has_served_keeps_its_rows_while_its_table_is_being_created() {
         (set.gone(), set.shard().primary()),
         (vec![1], Some(&primary))
     );
+    assert!(set.record().shards[1].replicas[1].gone);
+    set.restart(3, &[]);
     assert!(set.record().shards[1].members().all(|copy| !copy.gone));
+    assert_eq!(set.gone(), [1]);
 }
 
 #[test]
