@@ -236,15 +236,18 @@ fn nodes_begin_only_new_generations_of_their_catalogue() {
     let client = dev.client();
     let table = Rows::create(&client, dense("t", ROWS, DIM as u32, sgd(1.0))).table;
     let (staged, (_, nodes)) = (stage(&table, 1.0), table.serving_nodes().unwrap());
-    let (table, ahead) = (table.id(), TableGeneration(staged.0 + 1));
+    let loader = table.load(LoadRows::Dense, None).unwrap();
+    let (table, given_up) = (table.id(), loader.generation());
+    loader.abandon();
+    let ahead = TableGeneration(given_up.0 + 1);
     let load = |generation| NodeRequest::BeginLoad {
         table,
         generation,
         shards: vec![(nodes[0].shards()[0], 1)],
     };
-    let generation = ahead;
-    let seal = NodeRequest::SealShards { table, generation };
-    let requests = [load(ahead), seal, load(staged)].map(|request| (&nodes[0], request));
+    let seal = |generation| NodeRequest::SealShards { table, generation };
+    let both = |at| [(&nodes[0], load(at)), (&nodes[0], seal(at))];
+    let requests = [ahead, staged, given_up].map(both).concat();
     for answer in client.ask_nodes(&requests, SOON).unwrap() {
         let is_refused = matches!(answer, Err(NodeFault::Refused(Refusal::Conflict { .. })));
         assert!(is_refused, "{answer:?}");

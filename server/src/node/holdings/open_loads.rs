@@ -184,11 +184,14 @@ impl OpenLoads {
         lock(&self.seals).entry(key).or_insert(Some(now_ms));
     }
 
-    /// Resets the idle time of a copied seal whose client is still waiting for other nodes.
-    pub(crate) fn renew_seal(&self, key: LoadKey, now_ms: u64) {
-        if let Some(Some(since)) = lock(&self.seals).get_mut(&key) {
+    /// Resets the idle time of a copied seal whose client is still waiting for other nodes. Returns
+    /// whether there is such a seal.
+    pub(crate) fn renew_seal(&self, key: LoadKey, now_ms: u64) -> bool {
+        let mut seals = lock(&self.seals);
+        if let Some(Some(since)) = seals.get_mut(&key) {
             *since = now_ms;
         }
+        seals.contains_key(&key)
     }
 
     /// Forgets a seal. Returns whether it was blocking pushes.

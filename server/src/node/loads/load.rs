@@ -13,7 +13,7 @@ use mneme_proto::frame::{FrameError, LoadView};
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
 
-use super::{Loads, seal_refused};
+use super::{FINISHED, Loads, conflict, seal_refused};
 use crate::engine::load_of;
 use crate::node::holdings::{LoadKey, OpenLoad};
 use crate::node::parallel::parallel_map;
@@ -40,6 +40,9 @@ impl Loads {
         }
         self.check_resources(shards.len())?;
         self.check_load(&table, generation).await?;
+        if self.finished_replicas(&table, generation).await.is_some() {
+            return Err(conflict(generation, FINISHED));
+        }
         let permit = (self.open).permit((table.id, generation), loader, &table.spec.tenant)?;
         let maker = self.storage.shard_maker(&table.spec, &table.rules);
         for (shard, rows) in &shards {
@@ -97,27 +100,23 @@ impl Loads {
         })
     }
 
-    /// Checks that a generation is new, and that the catalogue which this node obeys has given it
-    /// out. A client may have it from an old catalogue. The right one gives it out again later, and
-    /// would then publish these rows in place of that load's (I-8).
+    /// Checks that the catalogue which this node obeys has a load of this generation open. A client
+    /// may have the number from an old catalogue. The right one gives it out again later, and would
+    /// then publish these rows in place of that load's (I-8).
     pub(super) async fn check_load(
         &self,
         table: &Table,
         generation: TableGeneration,
     ) -> Result<(), Refusal> {
-        let why = if generation.0 == 0 || table.sealed.contains_key(&generation) {
-            "it is published: ask the catalogue for another"
-        } else if self.finished_replicas(table, generation).await.is_some() {
-            "it is finished: ask the catalogue for another"
-        } else if generation > self.catalogue.map_of(table.id).await?.allocated {
-            "the node's catalogue has not begun it: see `mneme status`, and load again"
-        } else {
-            return Ok(());
-        };
-        Err(Refusal::Conflict {
-            what: format!("the load of generation {generation}"),
-            why: why.into(),
-        })
+        if generation.0 == 0 || table.sealed.contains_key(&generation) {
+            let why = "it is published: ask the catalogue for another";
+            return Err(conflict(generation, why));
+        }
+        if !(self.catalogue.map_of(table.id).await?.loads).contains(&generation) {
+            let why = "the node's catalogue has not begun it, or has given it up: load again";
+            return Err(conflict(generation, why));
+        }
+        Ok(())
     }
 
     /// Puts the rows of a load frame where they belong.
@@ -191,10 +190,8 @@ impl Loads {
         (_, generation): LoadKey,
         load: Arc<OpenLoad>,
     ) -> Result<NodeResponse, Refusal> {
-        let load = Arc::try_unwrap(load).map_err(|_| Refusal::Conflict {
-            what: format!("the load of generation {generation}"),
-            why: "rows were still arriving when it was finished: load again".into(),
-        })?;
+        let why = "rows were still arriving when it was finished: load again";
+        let load = Arc::try_unwrap(load).map_err(|_| conflict(generation, why))?;
         let finish = |(shard, builder): (ShardIndex, SealedBuilder)| {
             let sealed = builder.finish().map_err(|error| seal_refused(&error))?;
             Ok::<_, Refusal>((shard, Arc::new(sealed)))

@@ -8,6 +8,7 @@ mod stage;
 use std::sync::Arc;
 
 use mneme_memory::SealError;
+use mneme_proto::ids::TableGeneration;
 use mneme_proto::refusal::Refusal;
 
 use super::catalogue::CatalogueConnection;
@@ -31,6 +32,16 @@ impl Loads {
             storage: Arc::clone(&holdings.storage),
             open: Arc::clone(&holdings.open_loads),
         }
+    }
+}
+
+/// Why a generation that another load has staged is not begun again.
+const FINISHED: &str = "it is finished: ask the catalogue for another";
+
+fn conflict(generation: TableGeneration, why: &str) -> Refusal {
+    Refusal::Conflict {
+        what: format!("the load of generation {generation}"),
+        why: why.into(),
     }
 }
 

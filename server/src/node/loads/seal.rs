@@ -14,7 +14,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::string_ids::IdList;
 use tokio::time::timeout;
 
-use super::{Loads, seal_refused};
+use super::{FINISHED, Loads, conflict, seal_refused};
 use crate::clock::now_ms;
 use crate::limits::{ROWS_PER_COPY, SEAL_ENTRY_WAIT};
 use crate::log::Primary;
@@ -44,8 +44,10 @@ impl Loads {
     ) -> Result<NodeResponse, Refusal> {
         let table = self.holdings.table(table).await?;
         if let Some(again) = self.finished_replicas(&table, generation).await {
-            self.open.renew_seal((table.id, generation), now_ms());
-            return Ok(NodeResponse::Sealed(again));
+            return match self.open.renew_seal((table.id, generation), now_ms()) {
+                true => Ok(NodeResponse::Sealed(again)),
+                false => Err(conflict(generation, FINISHED)),
+            };
         }
         self.catalogue.check_allocates()?;
         self.check_load(&table, generation).await?;

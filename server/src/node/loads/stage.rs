@@ -10,8 +10,8 @@ use mneme_proto::control::{NodeResponse, SealedReplica, ShardReport, ShardStatus
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
 
-use super::Loads;
 use super::seal::set_sealed;
+use super::{Loads, conflict};
 use crate::clock::now_ms;
 use crate::node::error::internal;
 use crate::node::parallel::parallel_map;
@@ -31,10 +31,8 @@ impl Loads {
         // An abort after this check waits for the table's lock, and then finds the staged
         // generation.
         if self.open.was_given_up((table.id, generation)) {
-            return Err(Refusal::Conflict {
-                what: format!("the load of generation {generation}"),
-                why: "it was given up while it was being sealed".into(),
-            });
+            let why = "it was given up while it was being sealed";
+            return Err(conflict(generation, why));
         }
         let saved = block_in_place(|| {
             parallel_map(&sealed, |(shard, sealed)| {
