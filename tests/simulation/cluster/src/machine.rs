@@ -68,7 +68,8 @@ struct Process {
 /// What `mneme_host` asks. It answers for the machine whose process is running.
 struct Answers {
     generator: RefCell<StdRng>,
-    /// Certificates are checked against the real date, so a history begins at its midnight.
+    /// Certificates are checked against the real date, so a history begins at a midnight near it.
+    /// It is yesterday's, so that the real times of files are always in its future.
     midnight: SystemTime,
 }
 
@@ -83,7 +84,7 @@ pub fn install(seed: u64) {
     files.current = files.maximum;
     setrlimit(Resource::Nofile, files).expect("a process may raise its limit so far");
     let today = SystemTime::now().duration_since(UNIX_EPOCH);
-    let days = today.expect("a date after 1970").as_secs() / 86_400;
+    let days = today.expect("a date after 1970").as_secs() / 86_400 - 1;
     mneme_host::simulated::install(Box::leak(Box::new(Answers {
         generator: RefCell::new(StdRng::seed_from_u64(seed)),
         midnight: UNIX_EPOCH + Duration::from_secs(days * 86_400),

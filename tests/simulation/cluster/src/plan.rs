@@ -179,10 +179,11 @@ impl Plan {
         })
     }
 
-    /// Whether the cluster is known to lose tables in this history. A node loses what it got while
+    /// Whether the cluster is known to lose a table in this history. A node loses what it got while
     /// it ran over a wrong directory, and version 1 loses tables whose creation meets restarts.
-    pub fn may_lose_tables(&self) -> bool {
-        self.faults.contains(&Fault::OldDirectory) || self.has(Feature::Upgrade)
+    pub fn may_lose(&self, table: &str) -> bool {
+        let is_new = table == "passing" || table.starts_with("restored");
+        self.faults.contains(&Fault::OldDirectory) || self.has(Feature::Upgrade) && is_new
     }
 
     pub fn has(&self, feature: Feature) -> bool {

@@ -30,6 +30,9 @@ const RESTART_AFTER: Duration = Duration::from_millis(500);
 /// More than the files of a history take.
 const FILE_BYTES: u64 = 128 << 20;
 
+/// Paths travel in packets, so those of all machines are padded to one length.
+const PATH_BYTES: usize = 64;
+
 thread_local! {
     /// The true time, for the log.
     static NOW: Cell<Duration> = const { Cell::new(Duration::ZERO) };
@@ -160,10 +163,12 @@ impl World {
 fn temporary_folder() -> std::io::Result<TempDir> {
     let cores = std::thread::available_parallelism()?.get() as u64;
     let memory = rustix::fs::statvfs("/dev/shm").map_or(0, |disk| disk.f_bavail * disk.f_frsize);
-    match memory > cores * FILE_BYTES {
-        true => tempfile::tempdir_in("/dev/shm"),
-        false => tempfile::tempdir(),
-    }
+    let parent = match memory > cores * FILE_BYTES {
+        true => "/dev/shm".into(),
+        false => std::env::temp_dir(),
+    };
+    let padding = "-".repeat(PATH_BYTES.saturating_sub(parent.as_os_str().len()));
+    TempDir::with_prefix_in(format!("mneme{padding}"), parent)
 }
 
 impl Drop for World {

@@ -172,7 +172,7 @@ async fn change(client: &Client, feature: Feature, ledger: &Ledger) -> Outcome {
             client.relocate_table(&table).await?;
         }
         Feature::Snapshots => snapshots::take_and_restore(client, ledger).await?,
-        Feature::Tenants => tenant::revoke(client, ledger).await?,
+        Feature::Tenants => tenant::revoke(client, ledger).await,
         Feature::Upgrade => drop(client.maintain(Maintenance::Finalize).await?),
         _ => {
             let options = CreateOptions::default().exist_ok(true);

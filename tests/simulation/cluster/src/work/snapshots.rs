@@ -65,7 +65,8 @@ pub async fn take_and_restore(client: &Client, ledger: &Ledger) -> Outcome {
         versions::check_one(&Vec::from_iter(found.map(|(_, number)| number)), ledger);
     } else if name != counters::EVICTING {
         counters::check_between([&before, &after], number, found.clone(), ledger);
-        let restored = restore(client, (number, &shards, shape), ledger).await?;
+        let restored = restore(client, (number, &shards, shape), ledger).await;
+        let restored = ledger.called("restore", restored).ok_or("no restore")?;
         let rule = || format!("{restored:?} were restored from {rows:?}");
         ledger.require(found.eq((0..).zip(restored.iter().copied())), rule);
     }
@@ -198,7 +199,6 @@ async fn restore(
     }
     pause(2000).await;
     let restored = numbers(&table, &Vec::from_iter(0..KEYS), ledger).await?;
-    ledger.count("a restore");
     ledger.called("drop", client.drop_table(&name).await);
     Ok(restored)
 }

@@ -52,13 +52,15 @@ pub async fn create(client: &Client, ledger: &Ledger) -> Result<(), ClientError>
 }
 
 /// Revokes the grant on the first counters, though not at every call.
-pub async fn revoke(client: &Client, ledger: &Ledger) -> Result<(), ClientError> {
-    if below(3) == 0 {
-        client.grant(&shared(0), GRANTEE, None).await?;
-        // What an old catalogue is told ends with it.
-        (ledger.is_revoked).set(!ledger.plan.faults.contains(&Fault::OldCatalogue));
+pub async fn revoke(client: &Client, ledger: &Ledger) {
+    if below(3) > 0 {
+        return;
     }
-    Ok(())
+    let revoked = ledger.called("revoke", client.grant(&shared(0), GRANTEE, None).await);
+    // What an old catalogue is told ends with it.
+    if revoked.is_some() && !ledger.plan.faults.contains(&Fault::OldCatalogue) {
+        ledger.is_revoked.set(true);
+    }
 }
 
 pub async fn tenant(client: &Client, ledger: &Rc<Ledger>) {

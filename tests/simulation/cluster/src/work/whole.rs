@@ -16,7 +16,7 @@ pub async fn check_alive(client: &Client, ledger: &Ledger) -> Outcome {
     })
 }
 
-/// Checks that every table has all its copies, that they are equal, and that it takes writes.
+/// Checks that every table has all its copies, and that the users' tables take writes.
 pub async fn check(client: &Client, ledger: &Ledger) -> Outcome {
     need(ledger.users.get() == 0, || {
         "a user's call has not ended".into()
@@ -32,7 +32,7 @@ pub async fn check(client: &Client, ledger: &Ledger) -> Outcome {
     let mut tables = Vec::new();
     for table in client.list_tables().await? {
         let name = table.spec.full_name();
-        if table.state == TableState::Lost && ledger.plan.may_lose_tables() {
+        if table.state == TableState::Lost && ledger.plan.may_lose(&table.spec.name) {
             client.drop_table(&name).await?;
             ledger.count(format_args!("table {} was lost", table.spec.name));
             continue;
@@ -45,15 +45,17 @@ pub async fn check(client: &Client, ledger: &Ledger) -> Outcome {
     for table in client.list_copies().await? {
         need(table.under_replicated_shards == 0, || format!("{table:?}"))?;
     }
-    let is_there = |name: &str| tables.iter().any(|table| table == name);
-    for number in (0..ledger.plan.counters.len()).filter(|at| is_there(&counters::name(*at))) {
+    let is_due = |name: &str| !ledger.plan.may_lose(name) || tables.iter().any(|t| t == name);
+    for number in (0..ledger.plan.counters.len()).filter(|at| is_due(&counters::name(*at))) {
         counters::add_to_all(client, number, ledger).await?;
         check_copies(client, &counters::name(number)).await?;
     }
-    if is_there(counters::EVICTING) {
+    if ledger.plan.has(Feature::Eviction) && is_due(counters::EVICTING) {
+        let keys = Vec::from_iter(0..KEYS / 4);
+        counters::push(&client.table(counters::EVICTING).await?, &keys).await?;
         check_copies(client, counters::EVICTING).await?;
     }
-    if is_there(versions::NAME) {
+    if ledger.plan.has(Feature::Publishing) && is_due(versions::NAME) {
         let (table, keys) = (client.table(versions::NAME).await?, Vec::from_iter(0..KEYS));
         versions::check(&table, &keys, ledger).await?;
         let published = versions::publish(&table, ledger).await?;
