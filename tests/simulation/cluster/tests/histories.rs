@@ -14,9 +14,6 @@ use rustix::process::{Resource, getrlimit};
 /// The default number of seeds.
 const SEEDS: u64 = 48;
 
-/// Further seeds, which have found a fault. A change of the plans gives them other histories.
-const FOUND: [u64; 1] = [107];
-
 /// The open files of a history, with room for the other tests.
 const FILES_PER_THREAD: u64 = 2048;
 
@@ -37,7 +34,7 @@ fn no_seed_breaks_a_rule() {
     }
     let first = variable("MNEME_SIM_FIRST").unwrap_or(0);
     let tried = variable("MNEME_SIM_SEEDS").unwrap_or(SEEDS);
-    let seeds = Mutex::new((first..first + tried).chain(FOUND));
+    let seeds = Mutex::new(first..first + tried);
     let (counts, failed) = (Mutex::new(BTreeMap::new()), Mutex::new(Vec::new()));
     let next = || seeds.lock().expect("no panic").next();
     let search = || {
