@@ -82,13 +82,13 @@ impl State {
     /// healthy copy holds all that they hold.
     pub(super) fn leave_out_sick_copies(&mut self, id: TableId) {
         let table = &self.tables[&id];
-        let mut leaving = Vec::new();
+        let (keeps_mutable, mut leaving) = (table.options.replaced.is_some(), Vec::new());
         for (index, set) in table.shards.iter().enumerate() {
             let replaces = |other: &ReplicaRecord, copy: &ReplicaRecord| {
                 let holds = |generation| other.region(generation).is_some();
                 self.is_live(other)
                     && !self.has_sick_disk(other.node)
-                    && (copy.lacks_mutable || !other.lacks_mutable)
+                    && (!keeps_mutable || copy.lacks_mutable || !other.lacks_mutable)
                     && (table.loading || holds(table.generation))
                     && (holds(table.previous) || !copy.contents.contains_key(&table.previous))
             };

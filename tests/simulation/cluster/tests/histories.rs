@@ -98,3 +98,10 @@ fn disks_that_lie_are_found() {
     let is_about_rows = rule.contains(" counts ") || rule.starts_with("not Whole");
     assert!(is_about_rows, "{rule}");
 }
+
+/// A copy of a table that keeps no mutable rows has moved, and the other one's disk is full. The
+/// new version must leave that one out.
+#[test]
+fn a_copy_that_has_moved_replaces_one_on_a_full_disk() {
+    run(421, None).expect("every rule holds");
+}
