@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use mneme_net::limits::SUSPENSIONS;
 use mneme_proto::limits::{FRAME_BODY_BYTES_MAX, FRAME_KEYS_MAX, ROW_BYTES_MAX};
 
 /// How long a description waits for shards that are between two primaries. A promotion takes less.
@@ -93,12 +94,11 @@ pub(crate) const LINKS_LEFT_AFTER: Duration = Duration::from_millis(100);
 /// I/O threads of a client. Each moves a gigabyte a second or more.
 pub(crate) const IO_THREADS_MAX: usize = 64;
 
-/// How long a path is suspended after its first failure. The time doubles with each further one. It
-/// is long compared with a call, and short compared with a node's restart.
-pub const PATH_REST_FIRST: Duration = Duration::from_millis(250);
+/// How long a path is suspended after its first failure. The time doubles with each further one.
+pub const PATH_REST_FIRST: Duration = SUSPENSIONS[0];
 
 /// The longest suspension of a failing path. A path that has recovered is used again within it.
-pub const PATH_REST_MAX: Duration = Duration::from_secs(30);
+pub const PATH_REST_MAX: Duration = SUSPENSIONS[1];
 
 /// First pause before a retry; it doubles, and is jittered.
 pub const PAUSE_FIRST: Duration = Duration::from_millis(4);

@@ -8,6 +8,7 @@
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use mneme_net::retry::{exponential, jittered};
 use mneme_proto::refusal::Refusal;
 
 use crate::error::NodeFault;
@@ -145,7 +146,7 @@ impl Backoff {
     /// `chance` is uniform in `[0, 1)`.
     pub(crate) fn pause(self, is_paid: bool, chance: f64) -> Duration {
         match is_paid || self.failures <= self.free_failures {
-            true => jittered(exponential(self.failures), chance),
+            true => pause_after(self.failures, chance),
             false => jittered(PAUSE_OVER_BUDGET, chance),
         }
     }
@@ -166,10 +167,9 @@ pub(crate) fn rate_pause(refusal: &Refusal, chance: f64) -> Option<Duration> {
     Some(pause.mul_f64(1.0 + chance.clamp(0.0, 1.0) / 64.0))
 }
 
-fn exponential(failures: u32) -> Duration {
-    PAUSE_FIRST
-        .saturating_mul(1 << failures.min(16))
-        .min(PAUSE_MAX)
+/// The pause after so many failures.
+fn pause_after(failures: u32, chance: f64) -> Duration {
+    jittered(exponential([PAUSE_FIRST, PAUSE_MAX], failures), chance)
 }
 
 /// The fault to report after two tries. The last try before a deadline is often too short to learn
@@ -209,16 +209,10 @@ impl Tries {
     /// The pause before the next try, or `None` if there shall be none. `chance` is uniform in
     /// `[0, 1)`.
     pub(crate) fn pause(&self, now: Instant, budget: &Budget, chance: f64) -> Option<Duration> {
-        let pause = jittered(exponential(self.made), chance);
+        let pause = pause_after(self.made, chance);
         let inside = now + pause < self.deadline;
         (self.made < TRIES_MAX && inside && budget.spend(now)).then_some(pause)
     }
-}
-
-/// A pause between half of `full` and `full`, so that retries spread out and none is immediate.
-/// `chance` is uniform in `[0, 1)`.
-pub(crate) fn jittered(full: Duration, chance: f64) -> Duration {
-    full.mul_f64(0.5 + 0.5 * chance.clamp(0.0, 1.0))
 }
 
 /// Whether a newer map may resolve the fault, so that the next try should wait for one.

@@ -8,9 +8,11 @@
 //!   Several threads may share the port, each with its own socket.
 //! * [`link`]: one request and one answer per stream, with a deadline.
 //! * [`peer`]: a link that is dialled when it is needed, with its pool of TCP connections.
+//! * [`retry`]: back-off, circuit breaker and hedged request.
 //! * [`local`]: the same frames over a Unix socket, with file descriptor passing.
 //! * [`tcp`]: the same frames over TCP connections beside a link, with TLS 1.3 or in the clear.
 //! * [`rdma`]: the same frames over queue pairs, and one-sided READs.
+//! * [`connection`]: one type for a call over any of these four.
 //! * [`catalogue`]: the connection to the catalogue's leader, for nodes and clients.
 //! * `http` (cargo feature `http`): health probes and metrics of a server.
 //! * [`date`]: formats times for messages.
@@ -42,6 +44,7 @@ pub mod busy;
 pub mod catalogue;
 pub mod cert;
 mod congestion;
+pub mod connection;
 pub mod date;
 mod dial;
 pub mod endpoint;
@@ -64,6 +67,7 @@ pub mod private;
 pub mod rdma;
 pub mod request;
 mod resumption;
+pub mod retry;
 mod revoked;
 pub mod semaphore;
 mod send_batch;
@@ -80,6 +84,7 @@ pub use body::Body;
 pub use busy::BusyPoll;
 pub use catalogue::{CatalogueError, CatalogueLink};
 pub use cert::{CertError, Certificate, Principal, Role, init_authority, issue};
+pub use connection::{CallError, Connection};
 pub use endpoint::{Endpoint, EndpointStats};
 pub use error::{HandshakeFault, NetError};
 pub use guard::Guard;
@@ -87,8 +92,9 @@ pub use identity::Identity;
 pub use link::{Answer, Link, LinkStats};
 pub use local::{LocalLink, LocalListener, LocalRequests};
 pub use options::LinkOptions;
-pub use peer::{NoLink, PeerLink};
+pub use peer::{NoLink, PeerLink, TcpPath};
 pub use request::Request;
+pub use retry::Breaker;
 pub use semaphore::{FairPermit, FairSemaphore, Party};
 #[cfg(mneme_simulation)]
 pub use socket::SIMULATED_BIND;

@@ -294,6 +294,10 @@ pub const CONNECT_SILENCE: Duration = Duration::from_millis(500);
 /// once is not dialled by each of them.
 pub(crate) const FAILED_DIAL_KEPT: Duration = Duration::from_millis(50);
 
+/// The first and the longest suspension of a path that fails. The first is long compared with a
+/// call, and short compared with a node's restart.
+pub const SUSPENSIONS: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(30)];
+
 /// The longest pause before a peer is dialled again that has refused for the moment.
 pub(crate) const BUSY_PEER_PAUSE: Duration = Duration::from_millis(250);
 

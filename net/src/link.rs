@@ -79,6 +79,20 @@ pub struct Answer {
 }
 
 impl Answer {
+    /// Checks that a received frame answers `request`, and converts it from `wire`.
+    pub(crate) fn checked(mut self, request: u64, wire: Wire) -> Result<Self, FrameError> {
+        if self.header.request.get() != request {
+            let why = format!("answers request {}, not {request}", self.header.request);
+            let what = "answer";
+            return Err(FrameError::Malformed { what, why });
+        }
+        if !wire.is_today() {
+            let body = self.body.into_contiguous();
+            self.body = wire.answer_today(self.kind, body)?.into();
+        }
+        Ok(self)
+    }
+
     /// Builds a refusal locally, for a request that the peer's version cannot express.
     pub(crate) fn refused(request: u64, refusal: &Refusal) -> Self {
         let body = refusal.to_bytes();
@@ -292,20 +306,9 @@ impl Link {
             }
             waiting_for = "the answer";
             let read = read_frame(&mut call.recv).await;
-            let (header, kind, mut body) = read.map_err(|fault| self.read_error(fault))?;
+            let (header, kind, body) = read.map_err(|fault| self.read_error(fault))?;
             call.done = true;
-            if header.request.get() != request {
-                let why = format!("answers request {}, not {request}", header.request);
-                return Err(FrameError::Malformed {
-                    what: "answer",
-                    why,
-                }
-                .into());
-            }
-            if !wire.is_today() {
-                body = wire.answer_today(kind, body.into_contiguous())?.into();
-            }
-            Ok(Answer { header, kind, body })
+            Ok(Answer { header, kind, body }.checked(request, wire)?)
         };
         match timeout_at(deadline.into(), exchange).await {
             Ok(result) => result,

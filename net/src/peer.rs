@@ -1,19 +1,22 @@
-//! The link to one peer, and the pool of TCP connections beside it. Clients, primaries and members
-//! of the catalogue all reach their peers through it.
+//! The link to one peer, and the pool of TCP connections beside it with its circuit breaker.
+//! Clients, primaries and members of the catalogue all reach their peers through it.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 use mneme_host::{clock, random};
+use tokio::time::timeout_at;
 
 use crate::addr::HostPort;
-use crate::background::SingleFlight;
+use crate::background::{Background, SingleFlight};
 use crate::cert::Role;
 use crate::endpoint::Endpoint;
 use crate::error::{NetError, unanswered};
 use crate::limits::{BUSY_PEER_PAUSE, CONNECT_SILENCE, FAILED_DIAL_KEPT};
 use crate::link::Link;
+use crate::retry::{Breaker, jittered};
 use crate::tcp::{TcpConnection, TcpLink, TcpMode};
 use crate::tls::Expected;
 
@@ -32,6 +35,9 @@ pub enum NoLink {
     /// The link was made, but has closed since.
     #[error("it closed the link at once")]
     Closed,
+    /// The link works, but no TCP connection can be opened beside it.
+    #[error("{0}")]
+    NoTcp(String),
 }
 
 /// A link that is dialled on first use and again after it is lost. Clones share it.
@@ -48,23 +54,88 @@ struct Inner {
     expected: Expected,
     timeout: Duration,
     quic: ArcSwapOption<Link>,
-    tcp: ArcSwapOption<TcpLink>,
+    pool: ArcSwapOption<TcpLink>,
+    tcp: Arc<TcpPath>,
     dialling: SingleFlight<Result<(), NoLink>>,
     /// When and why the last dial has failed, if it has.
     failure: ArcSwapOption<(Instant, NoLink)>,
+}
+
+/// Whether TCP works to a peer. The links from all endpoints to that peer share it.
+#[derive(Debug)]
+pub struct TcpPath {
+    mode: TcpMode,
+    breaker: Breaker,
+    has_opened: AtomicBool,
+    opening: SingleFlight<Result<(), NoLink>>,
+}
+
+impl TcpPath {
+    /// A path that was never tried.
+    #[must_use]
+    pub fn new(mode: TcpMode, breaker: Breaker) -> Arc<Self> {
+        Arc::new(Self {
+            mode,
+            breaker,
+            has_opened: AtomicBool::new(false),
+            opening: SingleFlight::default(),
+        })
+    }
+
+    /// How its connections are made.
+    #[must_use]
+    pub const fn mode(&self) -> TcpMode {
+        self.mode
+    }
+
+    /// The breaker, which a connection that cannot be opened trips too.
+    #[must_use]
+    pub const fn breaker(&self) -> &Breaker {
+        &self.breaker
+    }
+
+    /// Whether a connection was ever opened.
+    #[must_use]
+    pub fn has_opened(&self) -> bool {
+        self.has_opened.load(Ordering::Relaxed)
+    }
+
+    /// Whether TCP has worked since its last failure.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        self.has_opened() && !self.breaker.has_failed()
+    }
+
+    fn may_open(&self) -> bool {
+        self.mode != TcpMode::Off && !self.breaker.is_suspended(clock::boot_ns())
+    }
 }
 
 impl PeerLink {
     /// A link from `endpoint` to the peer at `host:port`. Each dial takes `timeout` at most.
     #[must_use]
     pub fn new(endpoint: &Endpoint, address: &str, expected: Expected, timeout: Duration) -> Self {
+        let tcp = TcpPath::new(TcpMode::Off, Breaker::default());
+        Self::with_tcp(endpoint, address, expected, timeout, tcp)
+    }
+
+    /// Like [`PeerLink::new`], with TCP connections beside the link.
+    #[must_use]
+    pub fn with_tcp(
+        endpoint: &Endpoint,
+        address: &str,
+        expected: Expected,
+        timeout: Duration,
+        tcp: Arc<TcpPath>,
+    ) -> Self {
         Self(Arc::new(Inner {
             endpoint: endpoint.clone(),
             address: address.to_owned(),
             expected,
             timeout,
             quic: ArcSwapOption::empty(),
-            tcp: ArcSwapOption::empty(),
+            pool: ArcSwapOption::empty(),
+            tcp,
             dialling: SingleFlight::default(),
             failure: ArcSwapOption::empty(),
         }))
@@ -130,40 +201,114 @@ impl PeerLink {
         self.close_tcp();
     }
 
-    /// The pool of TCP connections beside `quic`, which [`PeerLink::get`] has returned.
+    /// Reserves an idle TCP connection. If there is none, one is opened for later calls, unless TCP
+    /// is suspended.
     #[must_use]
-    pub fn tcp(&self, quic: &Link, mode: TcpMode) -> Arc<TcpLink> {
-        let current = self.0.tcp.load_full();
-        let current = current.filter(|pool| pool.quic().is_same(quic));
-        current.unwrap_or_else(|| {
-            let pool = Arc::new(match mode {
-                TcpMode::Clear => TcpLink::in_the_clear(&self.0.endpoint, quic),
-                _ => TcpLink::beside(&self.0.endpoint, quic),
-            });
-            self.0.tcp.store(Some(Arc::clone(&pool)));
-            pool
-        })
+    pub fn ready_tcp(&self) -> Option<TcpConnection> {
+        let idle = self.idle_tcp();
+        if idle.is_none() && self.0.tcp.may_open() {
+            drop((self.0.tcp.opening).begin(&self.untracked(), || self.clone().fill_pool()));
+        }
+        idle
     }
 
     /// Reserves an idle TCP connection, if there is one.
     #[must_use]
     pub fn idle_tcp(&self) -> Option<TcpConnection> {
-        self.0.tcp.load().as_ref()?.idle()
+        self.0.pool.load().as_ref()?.idle()
+    }
+
+    /// Opens a TCP connection for later calls, also while TCP is suspended, and waits for that.
+    ///
+    /// # Errors
+    /// [`NoLink`].
+    pub async fn try_tcp(&self, deadline: Instant) -> Result<(), NoLink> {
+        let (background, open) = (self.untracked(), || self.clone().fill_pool());
+        let opened = self.0.tcp.opening.join(&background, deadline, open).await;
+        opened.unwrap_or(Err(NoLink::Deadline("a TCP connection")))
+    }
+
+    /// Opens a TCP connection for this call, unless TCP is suspended. One that opens only after
+    /// `deadline` serves later calls.
+    pub async fn new_tcp(&self, deadline: Instant) -> Option<TcpConnection> {
+        let open = || self.untracked().spawn(self.clone().open_tcp());
+        let opening = self.0.tcp.may_open().then(open)?;
+        timeout_at(deadline.into(), opening)
+            .await
+            .ok()?
+            .ok()?
+            .ok()?
     }
 
     /// See [`TcpLink::limit_reached`].
     #[must_use]
     pub fn tcp_limit_reached(&self) -> Option<String> {
-        self.0.tcp.load().as_ref()?.limit_reached()
+        self.0.pool.load().as_ref()?.limit_reached()
+    }
+
+    /// Suspends TCP, because a call on it has failed or was slow.
+    pub fn tcp_failed(&self) {
+        self.0.tcp.breaker.failed(clock::boot_ns());
+        self.close_tcp();
     }
 
     /// Closes the idle TCP connections. The others close when their calls end.
     pub fn close_tcp(&self) {
-        self.0.tcp.store(None);
+        self.0.pool.store(None);
+    }
+
+    /// A blocking client must not hand its runtime to another thread for the seconds in which a
+    /// firewall keeps a TCP connection waiting, so such tasks are not tracked with the endpoint's.
+    fn untracked(&self) -> Background {
+        self.0.endpoint.background().beside()
+    }
+
+    async fn fill_pool(self) -> Result<(), NoLink> {
+        self.open_tcp().await.map(drop)
+    }
+
+    /// Opens another connection beside the QUIC link. Returns `None` if there are enough.
+    async fn open_tcp(self) -> Result<Option<TcpConnection>, NoLink> {
+        let quic = self.get(clock::now() + self.0.timeout).await?;
+        let (tcp, pool) = (&self.0.tcp, self.0.pool_beside(&quic));
+        let why = match pool.connect(clock::now() + self.0.timeout).await {
+            // A limit is no failure of the path, so the open connections stay in use.
+            Ok(None) => {
+                let limit = pool.limit_reached().filter(|_| !tcp.has_opened());
+                return limit.map_or(Ok(None), |why| Err(NoLink::NoTcp(why)));
+            }
+            Ok(connection) => {
+                tcp.breaker.resume(clock::boot_ns());
+                tcp.has_opened.store(true, Ordering::Relaxed);
+                return Ok(connection);
+            }
+            Err(NetError::Closed { .. }) => return Err(NoLink::Closed),
+            Err(NetError::Deadline { .. }) => {
+                let addr = quic.peer_addr();
+                format!("TCP to {addr} unanswered: open that port for TCP, as it is for UDP")
+            }
+            Err(error) => error.to_string(),
+        };
+        tracing::debug!(peer = %quic.peer(), why, "no TCP connection");
+        self.tcp_failed();
+        Err(NoLink::NoTcp(why))
     }
 }
 
 impl Inner {
+    fn pool_beside(&self, quic: &Link) -> Arc<TcpLink> {
+        let current = self.pool.load_full();
+        let current = current.filter(|pool| pool.quic().is_same(quic));
+        current.unwrap_or_else(|| {
+            let pool = Arc::new(match self.tcp.mode {
+                TcpMode::Clear => TcpLink::in_the_clear(&self.endpoint, quic),
+                _ => TcpLink::beside(&self.endpoint, quic),
+            });
+            self.pool.store(Some(Arc::clone(&pool)));
+            pool
+        })
+    }
+
     async fn dial(self: Arc<Self>) -> Result<(), NoLink> {
         let last = self.failure.load_full();
         if let Some((at, why)) = last.as_deref()
@@ -199,7 +344,7 @@ impl Inner {
                 Err(error) => error,
             };
             // A peer that is stopping may be back soon.
-            let pause = jittered(BUSY_PEER_PAUSE);
+            let pause = jittered(BUSY_PEER_PAUSE, random());
             if !error.is_busy() || clock::now() + pause >= until {
                 return Err(match error {
                     NetError::Deadline { waiting_for } => NoLink::Deadline(waiting_for),
@@ -210,9 +355,4 @@ impl Inner {
             tokio::time::sleep(pause).await;
         }
     }
-}
-
-/// A random pause between half and all of `full`, so that callers do not retry in step.
-pub(crate) fn jittered(full: Duration) -> Duration {
-    full.mul_f64(0.5 + 0.5 * random::<f64>())
 }

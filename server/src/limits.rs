@@ -293,7 +293,8 @@ pub const BACKUP_SILENCE: Duration = Duration::from_secs(1);
 /// leaves room for a retransmission, which Linux sends after 200 ms.
 pub const BACKUP_TCP_WAIT: Duration = Duration::from_millis(500);
 
-/// How long replication to a node stays on QUIC after TCP has failed or was slow.
+/// How long replication to a node stays on QUIC after TCP has failed or was slow. The time doubles
+/// with each further failure, up to 30 s.
 pub const BACKUP_TCP_PAUSE: Duration = Duration::from_secs(10);
 
 /// A primary that has just read its copy from disk waits at least this long for a sign of life.

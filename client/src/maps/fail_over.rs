@@ -11,14 +11,15 @@ use std::sync::{Arc, Weak};
 
 use mneme_host::clock;
 use mneme_net::background::boxed;
+use mneme_net::limits::SUSPENSIONS;
+use mneme_net::retry::{exponential, jittered};
 use mneme_proto::control::NodeRequest;
 use mneme_proto::refusal::Refusal;
 use tokio::time::{sleep, timeout_at};
 
 use super::CachedMap;
 use crate::error::{ClientError, NodeFault};
-use crate::limits::{COPY_SILENT_AFTER, DEATH_ANNOUNCED_WITHIN, PATH_REST_FIRST, PATH_REST_MAX};
-use crate::retry::jittered;
+use crate::limits::{COPY_SILENT_AFTER, DEATH_ANNOUNCED_WITHIN};
 use crate::router::{NodeRoute, Router};
 
 impl CachedMap {
@@ -140,10 +141,10 @@ impl CachedMap {
 /// Asks an avoided node with growing pauses until it serves the table again or is replaced, so that
 /// no read has to find that out.
 async fn probe(map: Weak<CachedMap>, route: Arc<NodeRoute>) {
-    let (mut pause, process) = (PATH_REST_FIRST, (route.id, route.incarnation));
-    loop {
+    let process = (route.id, route.incarnation);
+    for failures in 0.. {
+        let pause = exponential(SUSPENSIONS, failures);
         sleep(jittered(pause, mneme_host::random())).await;
-        pause = (2 * pause).min(PATH_REST_MAX);
         let Some(map) = map.upgrade().filter(|map| !map.cluster.is_closed()) else {
             return;
         };

@@ -9,10 +9,10 @@
 
 use std::time::Duration;
 
+use mneme_net::retry::{exponential, jittered};
 use mneme_proto::ids::Revision;
 
 use crate::limits::{FOLLOW_PAUSE_FIRST, FOLLOW_PAUSE_MAX};
-use crate::retry::jittered;
 
 /// The latest announced revision of one table, and the state of the retries to fetch it.
 #[derive(Debug, Default)]
@@ -56,8 +56,8 @@ impl Following {
         if !std::mem::take(&mut self.rests) {
             return Next::Ask;
         }
-        let doublings = self.failures.saturating_sub(1).min(16);
-        let full = (FOLLOW_PAUSE_FIRST * (1 << doublings)).min(FOLLOW_PAUSE_MAX);
+        let doublings = self.failures.saturating_sub(1);
+        let full = exponential([FOLLOW_PAUSE_FIRST, FOLLOW_PAUSE_MAX], doublings);
         Next::Pause(jittered(full, chance))
     }
 

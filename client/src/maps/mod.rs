@@ -121,16 +121,24 @@ impl CachedMap {
             .ask_map(CatalogueRequest::GetMap { table }, deadline)
             .await
             .map_err(|error| error.of_table(&seen.name))?;
-        Ok(self.store(Router::new(&map)?))
+        Ok(self.store(Router::new(&map)?)?)
     }
 
     /// Stores `router` unless the cached one is newer. Returns the router to use.
-    pub(crate) fn store(&self, router: Router) -> Arc<Router> {
-        let preference = self.preference();
-        if router.revision >= self.router.load().revision {
+    ///
+    /// # Errors
+    /// The map is another table's. A catalogue that ran over an old directory has then given out
+    /// this id a second time.
+    pub(crate) fn store(&self, router: Router) -> Result<Arc<Router>, Refusal> {
+        let (preference, cached) = (self.preference(), self.router());
+        if router.spec.name != cached.spec.name || router.spec.tenant != cached.spec.tenant {
+            let table = cached.name.clone();
+            return Err(Refusal::UnknownTable { table });
+        }
+        if router.revision >= cached.revision {
             self.replace(with_preference(router, &preference));
         }
-        self.router()
+        Ok(self.router())
     }
 
     /// The caller holds the lock of the preference.

@@ -92,7 +92,7 @@ impl Attempt<'_> {
         };
         let route = self.router.nodes.get(large.node as usize);
         let to = route.map(|route| self.map.cluster.nodes.to(route));
-        if to.is_some_and(|to| to.may_take_tcp(self.ask.path) && to.tcp.is_open()) {
+        if to.is_some_and(|to| to.may_take_tcp(self.ask.path) && to.tcp.path.is_open()) {
             // Frames of equal size, so that none is left with a few keys.
             let keys = large.keys.len();
             plan.cut(keys.div_ceil(keys.div_ceil(keys_max)));

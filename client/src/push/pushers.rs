@@ -4,6 +4,7 @@
 use std::sync::{Arc, OnceLock, Weak};
 
 use mneme_proto::ids::TableId;
+use mneme_proto::refusal::Refusal;
 
 use super::driver::Pusher;
 use crate::cluster::ClusterLinks;
@@ -26,15 +27,19 @@ pub struct PushOrder(Weak<Pushers>);
 
 impl Pushers {
     /// The pusher of a table. Its cached map is at least as new as `router`.
-    pub(crate) fn open(&self, cluster: &Arc<ClusterLinks>, router: Router) -> Arc<Pusher> {
+    pub(crate) fn open(
+        &self,
+        cluster: &Arc<ClusterLinks>,
+        router: Router,
+    ) -> Result<Arc<Pusher>, Refusal> {
         match self.by_table.entry(router.table) {
             dashmap::Entry::Occupied(entry) => {
-                entry.get().map.store(router);
-                entry.get().clone()
+                entry.get().map.store(router)?;
+                Ok(entry.get().clone())
             }
             dashmap::Entry::Vacant(entry) => {
                 let map = Arc::new(CachedMap::new(cluster.clone(), router));
-                entry.insert(Arc::new(Pusher::new(map))).clone()
+                Ok(entry.insert(Arc::new(Pusher::new(map))).clone())
             }
         }
     }

@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use mneme_net::background::boxed;
 use mneme_proto::ids::{Revision, TableId};
+use mneme_proto::refusal::Refusal;
 use tokio::task::AbortHandle;
 
 use super::Table;
@@ -82,13 +83,22 @@ impl Tables {
         let router = Router::new(map)?;
         let id = router.table;
         self.cluster.catalogue.bind(router.cluster);
+        let name = self
+            .cluster
+            .table_name(&router.spec.tenant, &router.spec.name);
+        let is_taken = |_| Refusal::Schema {
+            field: format!("table '{name}'"),
+            why: "an old catalogue has told this client that its id is another table's: connect \
+                  again"
+                .into(),
+        };
         let mut entry = self.by_id.entry(id).or_default();
         if let Some(shared) = entry.upgrade() {
             drop(entry);
-            shared.map.store(router);
+            shared.map.store(router).map_err(is_taken)?;
             return Ok(Table::new(shared));
         }
-        let pusher = self.pushers.open(&self.cluster, router);
+        let pusher = (self.pushers.open(&self.cluster, router)).map_err(is_taken)?;
         let map = pusher.map.clone();
         let shared = Arc::new(TableShared {
             puller: Puller::new(&map, &self.mapped, &self.plans),

@@ -8,10 +8,8 @@ use mneme_proto::map::{Descriptor, Medium, PathKind, RegionState};
 use mneme_proto::refusal::Refusal;
 
 use super::Table;
-use crate::clock::now_ns;
 use crate::error::ClientError;
 use crate::options::{PathChoice, PathReport, Transport, WhereReport};
-use crate::paths::choice::PathEstimate;
 use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::rdma_path::RdmaNode;
 use crate::router::Router;
@@ -106,7 +104,7 @@ impl Table {
             (PathChoice::Auto, None) => (Transport::Quic, "the only one from here"),
             (PathChoice::Auto, Some(_)) if reads => (Transport::Local, "its memory is mapped here"),
             (PathChoice::Auto, Some(_)) if tcp.is_ok() => tcp_or("connected already"),
-            (PathChoice::Auto, Some(_)) => by_frames(node, &node.estimate_frames(1, bytes)),
+            (PathChoice::Auto, Some(_)) => by_frames(node, bytes),
         };
         let us = |ns: u64| ns as f64 / 1000.0;
         let route = router.node(shard);
@@ -184,7 +182,8 @@ fn by_rdma(
     bytes: u64,
 ) -> Result<&'static str, &'static str> {
     let (RdmaNode { reads, frames, .. }, insists) = (&node.rdma, path == PathChoice::Rdma);
-    let by_frame = frames.verdict(node, insists, bytes).map(|()| "by frame");
+    let is_best = node.best_for_frames(bytes) == Some(Transport::Rdma);
+    let by_frame = frames.verdict(insists || is_best).map(|()| "by frame");
     match path {
         PathChoice::Local | PathChoice::Quic | PathChoice::Tcp => {
             Err("the configuration forbids it")
@@ -193,20 +192,17 @@ fn by_rdma(
         _ if !node.may_take_rdma(path) => Err("dearer"),
         _ if !is_readable => by_frame,
         _ => reads
-            .verdict(node, insists, bytes)
+            .verdict(insists || node.prefers_reads(bytes))
             .map(|()| "by READ")
             .or_else(|why| by_frame.or(Err(why))),
     }
 }
 
 /// The path of a row that is not mapped here.
-fn by_frames(node: &NodeLink, ways: &[PathEstimate]) -> (Transport, &'static str) {
-    let chooser = node.local.chooser();
-    if chooser.is_suspended(Transport::Local, now_ns()) {
-        return (Transport::Quic, "local failed a moment ago");
-    }
-    match chooser.best(ways, u64::MAX, now_ns()) {
-        Some(way) if way.path == Transport::Local => (Transport::Local, "by the node's socket"),
+fn by_frames(node: &NodeLink, bytes: u64) -> (Transport, &'static str) {
+    match node.best_for_frames(bytes) {
+        Some(Transport::Local) => (Transport::Local, "by the node's socket"),
+        _ if node.local.breaker.has_failed() => (Transport::Quic, "local failed a moment ago"),
         _ => (Transport::Quic, "connected already"),
     }
 }

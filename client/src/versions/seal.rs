@@ -115,7 +115,7 @@ impl Table {
         };
         match cached.ask(request, until).await? {
             CatalogueResponse::Load { generation, map } => {
-                Ok((generation, cached.store(Router::new(&map)?)))
+                Ok((generation, cached.store(Router::new(&map)?)?))
             }
             other => Err(unexpected(&other)),
         }

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use mneme_client::{ClientError, NodeFault, PullOptions, PushMode, PushOptions, Status};
+use mneme_client::{ClientError, LoadRows, NodeFault, PullOptions, PushMode, PushOptions, Status};
 use mneme_proto::ids::Epoch;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableKind;
@@ -346,4 +346,31 @@ async fn connecting_to_nobody_fails_in_time() {
     );
     let why = "UDP to 127.0.0.1:9 unanswered";
     assert!(error.to_string().contains(why), "{error}");
+}
+
+/// A catalogue that runs over an old directory gives out ids that the right one has given to other
+/// tables.
+#[tokio::test]
+async fn a_handle_does_not_follow_its_id_to_another_table() {
+    let cluster = Cluster::start(1).await;
+    let id = cluster.table(TableKind::Dense { rows: 8 }, 4, 1);
+    let client = cluster.client().await;
+    let table = client.table("t").await.expect("there");
+    cluster
+        .world
+        .change(id, |map| map.spec.name = "other".into());
+    let error = table.load(LoadRows::Dense, None).await.err();
+    let Some(ClientError::Refused(Refusal::UnknownTable { table: name })) = &error else {
+        panic!("{error:?}");
+    };
+    assert_eq!((&**name, &*table.spec().name), ("t", "t"));
+    let error = client
+        .table("other")
+        .await
+        .expect_err("its id is in use")
+        .to_string();
+    assert!(
+        error.contains("'other'") && error.contains("connect again"),
+        "{error}"
+    );
 }

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use mneme_net::retry::exponential;
 use mneme_proto::control::{CopyRemoval, TableRef};
 use mneme_proto::health::{NodeHealth, Sickness};
 use mneme_proto::ids::{Epoch, Incarnation, NodeId, Revision, ShardId, ShardIndex, TableId};
@@ -62,8 +63,8 @@ impl Watched {
             self.wrong_since = None;
             let well_for = now.saturating_sub(self.well_since);
             self.relapses *= u32::from(well_for < RELAPSES_FORGOTTEN);
-            let doubled = RECOVERED_AFTER[0] * (1 << self.relapses.saturating_sub(1).min(16));
-            return recorded.filter(|_| well_for < doubled.min(RECOVERED_AFTER[1]));
+            let recovered_after = exponential(RECOVERED_AFTER, self.relapses.saturating_sub(1));
+            return recorded.filter(|_| well_for < recovered_after);
         };
         self.well_since = now;
         let has_lasted = now >= *self.wrong_since.get_or_insert(now) + SICK_AFTER;

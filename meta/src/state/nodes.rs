@@ -329,7 +329,7 @@ impl TableRecord {
 
     /// The sets of a table that is being created whose copy on `node` was never reported. They have
     /// committed nothing: that copy has not served, and none is removed before the table is made.
-    /// Other sets may have, because a client with a map from before a reset does not wait.
+    /// Other sets may have, because released clients do not wait for the end of a reset.
     fn unused_sets(&self, node: NodeId) -> Vec<usize> {
         let is_unmade = |copy: &ReplicaRecord| !copy.gone && !copy.contents.contains_key(&MUTABLE);
         let is_unused = |set: &ShardRecord| set.replica(node).is_some_and(is_unmade);

@@ -9,13 +9,16 @@ use mneme_meta::state::command::{Command, Outcome};
 use mneme_meta::state::events::Since;
 use mneme_meta::state::fail_over::Promotion;
 use mneme_meta::state::history::HistoryChange;
+use mneme_meta::state::moves::MovePlan;
 use mneme_meta::state::rebuild::plan;
 use mneme_meta::state::record::{ShardRecord, TableRecord};
 use mneme_meta::state::sickness::Diagnosis;
 use mneme_proto::control::{Change, CopyRemoval, Held, HeldShard, ShardStatus, TableRef};
 use mneme_proto::health::{NodeHealth, Sickness};
 use mneme_proto::ids::{ClusterId, Epoch, LogIndex, NodeId, ShardId, ShardIndex, TableId};
+use mneme_proto::maintenance::MoveCause;
 use mneme_proto::map::TableState;
+use mneme_proto::moves::{FinishedMove, MoveEnd};
 use mneme_proto::records::{self, Fate, NodeRecords, RememberedTable};
 use mneme_proto::recovery::{CopyPosition, LogPosition};
 use mneme_proto::refusal::Refusal;
@@ -518,4 +521,43 @@ fn a_primary_on_a_sick_disk_drops_only_a_copy_that_cannot_take_over() {
         Some(DiskHung),
     )));
     assert!(!may_remove(&set, &[]));
+}
+
+/// A copy that has moved lacks the mutable rows of a rollback, which this table does not keep.
+#[test]
+fn a_new_version_leaves_out_sick_copies_beside_one_that_has_moved() {
+    let mut set = Set::of(of_version(2), Durability::Disk);
+    let version = set.cluster.import(set.table, &mut set.nodes);
+    let digest = set.shard().replicas[0].contents[&version].digest;
+    let joiner = (set.nodes[3].node, set.nodes[3].incarnation);
+    let plan = MovePlan {
+        cause: MoveCause::Drain,
+        joiner: Some(joiner.0),
+        leaver: Some(set.nodes[2].node),
+        successor: None,
+    };
+    let begun = vec![(set.id(), set.shard().epoch, plan)];
+    set.apply(Command::StartMoves(begun));
+    let finished = FinishedMove {
+        shard: SHARD,
+        epoch: set.shard().epoch,
+        end: MoveEnd::Copied {
+            versions: vec![(version, digest)],
+            has_mutable: false,
+        },
+    };
+    set.apply(Command::FinishMoves {
+        by: joiner,
+        table: set.table,
+        moves: vec![finished],
+    });
+    set.serve(3);
+    for sick in 0..2 {
+        let (node, incarnation) = (set.nodes[sick].node, set.nodes[sick].incarnation);
+        let diagnosis = Diagnosis::Node(node, incarnation, Some(Sickness::DiskFull));
+        set.apply(Command::Diagnose(diagnosis));
+    }
+    assert_eq!(set.members(), [0, 1, 3]);
+    set.cluster.begin_load(set.table);
+    assert_eq!(set.members(), [3]);
 }

@@ -30,7 +30,7 @@ use crate::limits::{
     CATALOGUE_KEEP_ALIVE, CATALOGUE_QUIET, CATALOGUE_SILENCE, CATALOGUE_SPREAD, CONNECT_SILENCE,
 };
 use crate::link::{Answer, Link};
-use crate::peer::jittered;
+use crate::retry::{exponential, jittered};
 use route::Route;
 
 /// Why a request to the catalogue failed.
@@ -170,7 +170,7 @@ impl CatalogueLink {
         Box::pin(async move {
             let body = request.to_bytes();
             let number = random();
-            let mut backoff = CATALOGUE_BACKOFF;
+            let mut failures = 0;
             let mut last = String::from("the deadline passed");
             while clock::now() < deadline {
                 let tried = self.try_once(number, body.clone(), deadline).await;
@@ -178,7 +178,7 @@ impl CatalogueLink {
                 match tried {
                     Ok(CatalogueResponse::NotLeader { leader: Some(_) }) => {
                         // The leader is known, so reset the backoff.
-                        backoff = CATALOGUE_BACKOFF;
+                        failures = 0;
                         last = String::from("it changes its leader");
                     }
                     Ok(CatalogueResponse::NotLeader { leader: None }) => {
@@ -202,12 +202,15 @@ impl CatalogueLink {
                     Err(AttemptError::Codec(error)) => return Err(error.into()),
                 }
                 let now = clock::now();
+                let backoff = exponential([CATALOGUE_BACKOFF, CATALOGUE_BACKOFF_MAX], failures);
                 let turn = match pace {
                     Pace::Spread if lost => now + CATALOGUE_SPREAD.mul_f64(random::<f64>()),
-                    Pace::Spread | Pace::Soon => self.route().turn(now, jittered(backoff)),
+                    Pace::Spread | Pace::Soon => {
+                        self.route().turn(now, jittered(backoff, random()))
+                    }
                 };
                 tokio::time::sleep_until(turn.min(deadline).into()).await;
-                backoff = (backoff * 2).min(CATALOGUE_BACKOFF_MAX);
+                failures += 1;
             }
             Err(CatalogueError::Unreachable {
                 seeds: self.seeds_text(),

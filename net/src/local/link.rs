@@ -149,14 +149,10 @@ impl LocalLink {
             body,
             files,
         } = ask(&stream, parts).await?;
-        if header.request.get() != request {
-            let why = format!("answers request {}, not {request}", header.request);
-            let what = "answer";
-            return Err(FrameError::Malformed { what, why }.into());
-        }
+        let body = body.into();
+        let answer = Answer { header, kind, body }.checked(request, inner.wire)?;
         inner.idle().push(stream);
-        let body = inner.wire.answer_today(kind, body)?.into();
-        Ok((Answer { header, kind, body }, files))
+        Ok((answer, files))
     }
 
     /// Whether the node is gone, or has ended the session: a new link needs a new ticket.

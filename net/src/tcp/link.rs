@@ -6,7 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use mneme_host::clock;
 use mneme_proto::control::{NodeRequest, NodeResponse};
-use mneme_proto::frame::{FrameError, FrameKind};
+use mneme_proto::frame::FrameKind;
 use mneme_proto::refusal::Refusal;
 use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -360,15 +360,11 @@ impl TcpConnection {
             Ok(Err(fault)) => return Err(self.link.closed(fault.to_string())),
             Err(_) => return Err(NetError::Deadline { waiting_for }),
         };
-        if header.request.get() != request {
-            let why = format!("answers request {}, not {request}", header.request);
-            let what = "answer";
-            return Err(FrameError::Malformed { what, why }.into());
-        }
+        let body = body.into();
+        let answer = Answer { header, kind, body }.checked(request, wire)?;
         (open.used, open.is_in_call) = (clock::now(), false);
         self.open = Some(open);
-        let body = wire.answer_today(kind, body)?.into();
-        Ok(Answer { header, kind, body })
+        Ok(answer)
     }
 }
 

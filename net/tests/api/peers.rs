@@ -1,10 +1,8 @@
 //! The link to one peer: who dials it, and when it is replaced.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use mneme_net::tcp::TcpMode;
 use mneme_net::{Endpoint, NoLink, PeerLink, Role};
 
 use crate::support::{Authority, check, echo, in_ms, soon, until};
@@ -31,16 +29,14 @@ async fn one_dial_serves_all_callers_and_outlives_those_that_give_up() {
 }
 
 #[tokio::test]
-async fn a_closed_link_is_replaced_with_its_pool_and_its_successor_is_not_forgotten() {
+async fn a_closed_link_is_replaced_and_its_successor_is_not_forgotten() {
     let authority = Authority::new();
     let node = authority.node();
     let peer = peer(&authority, &node, Role::Node);
     let first = peer.get(soon()).await.unwrap();
-    let (last, pool) = (peer.last(), peer.tcp(&first, TcpMode::Tls));
-    assert!(Arc::ptr_eq(&pool, &peer.tcp(&first, TcpMode::Tls)));
+    let last = peer.last();
     first.close("the test ends it");
     let second = peer.get(soon()).await.unwrap();
-    assert!(peer.tcp(&second, TcpMode::Tls).quic().is_same(&second));
     peer.forget(&last);
     assert!(peer.live().unwrap().is_same(&second));
 }

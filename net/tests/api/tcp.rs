@@ -10,8 +10,10 @@ use bytes::Bytes;
 use futures::future::join_all;
 use mneme_net::cert::issue_between;
 use mneme_net::limits::TCP_CONNECTIONS_PER_LINK;
-use mneme_net::tcp::{TcpBuffers, TcpLink, TcpListener, TcpRequests, TcpTickets};
-use mneme_net::{Endpoint, HandshakeFault, Identity, LinkOptions, NetError, Role};
+use mneme_net::tcp::{TcpBuffers, TcpLink, TcpListener, TcpMode, TcpRequests, TcpTickets};
+use mneme_net::{
+    Breaker, Endpoint, HandshakeFault, Identity, LinkOptions, NetError, PeerLink, Role, TcpPath,
+};
 use mneme_proto::codec;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
@@ -403,4 +405,26 @@ async fn another_node_at_the_tcp_port_is_refused() {
         panic!("{refused:?}");
     };
     assert!(matches!(why, HandshakeFault::Name { .. }), "{why}");
+}
+
+#[tokio::test]
+async fn a_peer_link_opens_tcp_beside_each_new_link_and_suspends_it_after_a_failure() {
+    let node = Node::start();
+    let (dialer, address) = (node.authority.dialer(), node.endpoint.local_addr());
+    let (path, timeout) = (
+        TcpPath::new(TcpMode::Tls, Breaker::default()),
+        Duration::from_secs(20),
+    );
+    let (role, shared) = (Role::Node.into(), Arc::clone(&path));
+    let peer = PeerLink::with_tcp(&dialer, &address.to_string(), role, timeout, shared);
+    for _ in 0..2 {
+        assert!(peer.ready_tcp().is_none());
+        until("a connection", || peer.ready_tcp().is_some()).await;
+        peer.live().unwrap().close("the test ends it");
+    }
+    assert!(path.is_open());
+    peer.tcp_failed();
+    assert!(!path.is_open() && peer.idle_tcp().is_none());
+    until("the next try", || peer.ready_tcp().is_some()).await;
+    assert!(path.is_open());
 }

@@ -1,5 +1,6 @@
 //! Repeating background work until it succeeds.
 
+use mneme_net::retry::exponential;
 use mneme_proto::refusal::Refusal;
 use tokio::task::yield_now;
 use tokio::time::sleep;
@@ -11,7 +12,7 @@ pub(super) async fn until_done<T, F: Future<Output = Result<T, Refusal>>>(
     what: &str,
     step: impl Fn() -> F,
 ) -> T {
-    let mut pause = RETRY_PAUSE[0];
+    let mut failures = 0;
     loop {
         match step().await {
             Ok(done) => return done,
@@ -19,7 +20,7 @@ pub(super) async fn until_done<T, F: Future<Output = Result<T, Refusal>>>(
         }
         // Yield first: a stopped node has no timers, so its tasks must end here before they sleep.
         yield_now().await;
-        sleep(pause).await;
-        pause = (pause * 2).min(RETRY_PAUSE[1]);
+        sleep(exponential(RETRY_PAUSE, failures)).await;
+        failures += 1;
     }
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use mneme_host::blocking::Thread;
+use mneme_net::background::boxed;
 use mneme_net::{BusyPoll, Endpoint, LinkOptions};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
@@ -65,6 +66,18 @@ impl Port {
         (0..config.io_threads).map(start).collect()
     }
 
+    /// Runs a call on this port's thread, or on the caller's if it has none. Returns `None` if the
+    /// thread has ended.
+    pub(super) async fn carry<F>(&self, call: impl FnOnce() -> F) -> Option<F::Output>
+    where
+        F: Future<Output: Send + 'static> + Send + 'static,
+    {
+        match &self.thread {
+            Some(thread) => thread.carry(boxed(call())).await,
+            None => Some(call().await),
+        }
+    }
+
     /// The number of frames in flight on this port's thread.
     pub(super) fn load(&self) -> usize {
         let thread = self.thread.as_ref();
@@ -99,7 +112,7 @@ impl IoThread {
 
     /// Runs `exchange` on the I/O thread. Dropping this future cancels it. Returns `None` if the
     /// thread has ended.
-    pub(super) async fn carry<T: Send + 'static>(
+    async fn carry<T: Send + 'static>(
         &self,
         exchange: impl Future<Output = T> + Send + 'static,
     ) -> Option<T> {

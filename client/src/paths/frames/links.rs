@@ -1,19 +1,20 @@
 //! The client's links: one for each node and port.
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::future::{join, join_all};
-use mneme_host::clock;
 use mneme_net::local::boot_id;
 use mneme_net::tcp::TcpMode;
 use mneme_net::{Background, Endpoint, Expected, Link, NoLink, PeerLink, Role};
 use mneme_proto::ids::{Incarnation, NodeId};
 
 use crate::error::NodeFault;
+use crate::options::Transport;
 use crate::paths::adapter::Adapter;
+use crate::paths::choice::Chooser;
 use crate::paths::cost::Observed;
 use crate::paths::frames::io_threads::Port;
 use crate::paths::frames::rdma_path::RdmaNode;
@@ -54,6 +55,8 @@ pub(crate) struct NodeLink {
     /// Reads of replicated sealed rows that have ended, on any path. It serves the same purpose.
     pub(crate) reads_ended: AtomicU64,
     requests: AtomicU64,
+    /// The choice among all paths for frames.
+    pub(super) chooser: Mutex<Chooser>,
     /// The observed cost of pulls over `quic`.
     pub(crate) observed: Observed,
     /// The state of the `local` path: the node's Unix socket and its mapped memory.
@@ -143,10 +146,13 @@ impl NodeLinks {
         // Drop the node's earlier incarnations. Their links close when their last call ends.
         self.by_node
             .retain(|(node, incarnation), _| *node != route.id || *incarnation > route.incarnation);
+        let earlier_tcp = earlier.as_ref().map(|link| &link.tcp);
+        let tcp = TcpNode::new(route, self.dialer.tcp, earlier_tcp);
         let link = |port: &Port| {
             let (role, name) = (Role::Node, Some(route.name.to_string()));
             let (expected, timeout) = (Expected { role, name }, self.dialer.connect_timeout);
-            PeerLink::new(&port.endpoint, &route.address, expected, timeout)
+            let tcp = Arc::clone(&tcp.path);
+            PeerLink::with_tcp(&port.endpoint, &route.address, expected, timeout, tcp)
         };
         let made = Arc::new(NodeLink {
             route: route.clone(),
@@ -155,14 +161,11 @@ impl NodeLinks {
             answers: AtomicU64::new(0),
             reads_ended: AtomicU64::new(0),
             requests: AtomicU64::new(1),
+            chooser: Mutex::default(),
             observed: Observed::default(),
             local: LocalNode::default(),
             rdma: RdmaNode::new(route, earlier.as_ref().map(|link| &link.rdma)),
-            tcp: TcpNode::new(
-                route,
-                self.dialer.tcp,
-                earlier.as_ref().map(|link| &link.tcp),
-            ),
+            tcp,
         });
         made.local.offered(route, self.host.as_deref());
         self.by_node.insert(key, made.clone());
@@ -198,13 +201,7 @@ impl NodeLink {
 
     /// Returns the port's open link, or dials a new one.
     pub(super) async fn link(&self, port: usize, deadline: Instant) -> Result<Link, NodeFault> {
-        let link = self.links[port].get(deadline).await;
-        link.map_err(|why| match why {
-            NoLink::Deadline(waiting_for) => NodeFault::Deadline(waiting_for),
-            NoLink::Unreachable(why) => NodeFault::Unreachable(why),
-            NoLink::Rejected(why) => NodeFault::Rejected(why),
-            NoLink::Closed => NodeFault::Lost(why.to_string()),
-        })
+        self.links[port].get(deadline).await.map_err(fault_of)
     }
 
     /// Closes the idle TCP connections. The others close when their calls end.
@@ -215,11 +212,6 @@ impl NodeLink {
     /// The background tasks of the callers' runtime.
     pub(crate) fn background(&self) -> &Background {
         &self.dialer.background
-    }
-
-    /// The deadline of a connection attempt that starts now.
-    pub(super) fn connect_deadline(&self) -> Instant {
-        clock::now() + self.dialer.connect_timeout
     }
 
     /// Whether a call could be sent without dialing first.
@@ -260,6 +252,19 @@ impl NodeLink {
         if found.iter().flatten().any(|found| found.is_same(link)) {
             let links = self.links.iter().zip(&found);
             links.for_each(|(own, found)| own.forget(found));
+        }
+    }
+}
+
+pub(super) fn fault_of(why: NoLink) -> NodeFault {
+    match why {
+        NoLink::Deadline(waiting_for) => NodeFault::Deadline(waiting_for),
+        NoLink::Unreachable(why) => NodeFault::Unreachable(why),
+        NoLink::Rejected(why) => NodeFault::Rejected(why),
+        NoLink::Closed => NodeFault::Lost(why.to_string()),
+        NoLink::NoTcp(why) => {
+            let path = Transport::Tcp.word();
+            NodeFault::NoPath { path, why }
         }
     }
 }

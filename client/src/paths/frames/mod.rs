@@ -3,13 +3,13 @@
 //!
 //! * [`links`]: one entry for each incarnation of a node, with its QUIC links.
 //! * [`io_threads`]: the threads that drive these links.
+//! * [`ranking`]: chooses among the following paths. [`taken`] records how a call on one ended.
 //! * [`quic`]: frames over QUIC, to any node.
-//! * [`tcp`]: frames over TCP connections beside these links, where [`tcp_choice`] prefers them.
+//! * [`tcp`]: frames over TCP connections beside these links.
 //! * [`socket`]: frames over the Unix socket of a node on this host, and the lease on its memory.
 //! * [`pool`]: the lease on a pool that a node on another host shares with this one.
-//! * [`rdma`]: frames over queue pairs. [`rdma_session`] owns the pairs, including those for READs,
-//!   and [`rdma_path`] decides when they are created and used.
-//! * [`repeat`]: the fallback from RDMA and TCP to QUIC.
+//! * [`rdma_session`]: queue pairs for frames and for READs. [`rdma_path`] opens and closes them.
+//! * [`repeat`]: the outcome of a frame that has fallen back to QUIC.
 //! * [`batch`]: frames of several tables in one.
 //! * [`control`]: control requests, which carry no rows.
 
@@ -19,7 +19,7 @@ pub(crate) mod io_threads;
 pub(crate) mod links;
 pub(crate) mod pool;
 mod quic;
-mod rdma;
+mod ranking;
 pub(crate) mod rdma_path;
 pub(crate) mod rdma_rail;
 mod rdma_routes;
@@ -27,8 +27,8 @@ pub(crate) mod rdma_session;
 pub(crate) mod rdma_test;
 mod repeat;
 pub(crate) mod socket;
+mod taken;
 pub(crate) mod tcp;
-mod tcp_choice;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -36,19 +36,17 @@ use std::time::Instant;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use mneme_host::clock;
-use mneme_net::{Answer, Body, NetError};
+use mneme_net::retry::hedge;
+use mneme_net::{Answer, Body, CallError, NetError};
 use mneme_proto::control::NodeRequest;
 use mneme_proto::frame::FrameKind;
-use mneme_proto::map::PathCost;
 use mneme_proto::refusal::Refusal;
 
-use crate::clock::now_ns;
 use crate::error::NodeFault;
-use crate::options::{PathChoice, Transport};
-use crate::paths::choice::PathEstimate;
-use crate::paths::cost::{Observed, SOCKET_COST};
+use crate::options::PathChoice;
 use crate::retry::{rate_pause, retry_at};
 use links::NodeLink;
+use repeat::of_repeated;
 
 /// A frame to be sent.
 #[derive(Debug, Clone)]
@@ -89,85 +87,22 @@ impl Outgoing {
 }
 
 impl Exchanged {
-    /// Returns the fault if the frame can safely be sent again: it was never sent, or it is a pull.
-    /// A missed deadline is never repeated.
-    fn may_be_repeated(&self, kind: FrameKind) -> Option<&NodeFault> {
-        match self {
-            Self::NotSent(why) => Some(why),
-            Self::InDoubt(why) if kind == FrameKind::Pull => Some(why),
-            _ => None,
-        }
-        .filter(|why| !why.is_deadline())
-    }
-
-    /// Classifies the error of a call that failed for a reason other than its deadline.
-    pub(super) fn failed(error: NetError) -> Self {
+    /// Classifies the error of a call.
+    fn failed(error: CallError) -> Self {
         match error {
-            NetError::TooLarge { .. } => Self::NotSent(NodeFault::Malformed(error.to_string())),
-            NetError::Frame(error) => Self::InDoubt(NodeFault::Malformed(error.to_string())),
+            CallError::Net(NetError::Deadline { waiting_for }) => match waiting_for {
+                // A call that was still waiting for a stream has sent nothing.
+                "a stream slot" => Self::NotSent(NodeFault::Deadline(waiting_for)),
+                _ => Self::InDoubt(NodeFault::Deadline(waiting_for)),
+            },
+            CallError::Net(NetError::TooLarge { .. }) => {
+                Self::NotSent(NodeFault::Malformed(error.to_string()))
+            }
+            CallError::Net(NetError::Frame(error)) => {
+                Self::InDoubt(NodeFault::Malformed(error.to_string()))
+            }
             error => Self::InDoubt(NodeFault::Lost(error.to_string())),
         }
-    }
-}
-
-impl NodeLink {
-    /// Whether the node is on this host, and its socket has not failed.
-    fn is_local(&self) -> bool {
-        self.local.offer().is_some() && !self.local.chooser().has_failed(Transport::Local)
-    }
-
-    /// Chooses between the local socket and the network, for a frame that does not go over RDMA.
-    fn path_of_frames(
-        self: &Arc<Self>,
-        path: PathChoice,
-        send: &Outgoing,
-        deadline: Instant,
-    ) -> Transport {
-        match path {
-            PathChoice::Quic | PathChoice::Rdma | PathChoice::Tcp => return Transport::Quic,
-            // A shared pool carries no frames.
-            PathChoice::Local if self.local.pool.offer.get().is_some() => return Transport::Quic,
-            PathChoice::Local => return Transport::Local,
-            PathChoice::Auto if self.local.offer().is_none() => return Transport::Quic,
-            PathChoice::Auto => {}
-        }
-        let left = deadline.saturating_duration_since(clock::now());
-        let ways = self.estimate_frames(send.rows, send.bytes);
-        let mut chooser = self.local.chooser();
-        let best = chooser.best(&ways, u64::MAX, now_ns());
-        let chosen = chooser.choose(&ways, left.as_nanos() as u64, now_ns());
-        drop(chooser);
-        let chosen = chosen.unwrap_or(Transport::Quic);
-        if best.is_some_and(|best| best.path != chosen && best.path == Transport::Local) {
-            socket::begin_session(self); // too slow for this call, but later ones can use it
-        }
-        chosen
-    }
-
-    /// Estimates the cost of a frame of this size over the local socket and over QUIC.
-    pub(crate) fn estimate_frames(&self, rows: u64, bytes: u64) -> [PathEstimate; 2] {
-        let us = |us: u32| u64::from(us) * 1000;
-        let dial_ns = match self.is_connected() {
-            true => 0,
-            false => us(self.route.cost.setup_us),
-        };
-        let socket_ns = match self.local.is_connected() {
-            true => 0,
-            // The socket's name and ticket must first be requested over QUIC.
-            false => us(SOCKET_COST.setup_us) + dial_ns,
-        };
-        [
-            PathEstimate {
-                path: Transport::Local,
-                call_ns: self.local.frames.expect_ns(&SOCKET_COST, rows, bytes),
-                setup_ns: socket_ns,
-            },
-            PathEstimate {
-                path: Transport::Quic,
-                call_ns: self.observed.expect_ns(&self.route.cost, rows, bytes),
-                setup_ns: dial_ns,
-            },
-        ]
     }
 }
 
@@ -194,71 +129,47 @@ pub(crate) fn exchange_within_rate<'a>(
     })
 }
 
-/// Sends one frame and waits for its answer, until `deadline`. Under `PathChoice::Auto`, a frame
-/// that fails on the local socket is sent again over QUIC at once, if that is safe.
+/// Sends one frame and waits for its answer, until `by`. A frame that fails or is late on another
+/// path is sent again over QUIC, if that is safe.
 pub(crate) async fn exchange(
     to: &Arc<NodeLink>,
     path: PathChoice,
     send: Outgoing,
-    deadline: Instant,
+    by: Instant,
 ) -> Exchanged {
-    // RDMA is not encrypted, so control requests never use it.
-    if send.kind != FrameKind::Control
-        && to.may_take_rdma(path)
-        && let Some(exchanged) = Box::pin(rdma::exchange(to, path, &send, deadline)).await
-    {
-        return exchanged;
+    let (connection, taken) = match to.reserve(path, &send, by).await {
+        Ok(Some(reserved)) => reserved,
+        Ok(None) => return quic::exchange(to, send, by).await,
+        Err(why) => return Exchanged::NotSent(why),
+    };
+    let (send, taken, begun) = (&send, &taken, clock::now());
+    let hedged_at = taken.hedged_at(to, send, begun, by);
+    let first = taken.call(to, connection, send, by);
+    let mut lost = None;
+    let first_fault = &mut lost;
+    let second = |error| async move {
+        match taken.failed(to, error, begun, hedged_at) {
+            Exchanged::InDoubt(why) if taken.repeats(path, send.kind, &why) => {
+                tracing::debug!(node = %to.route.name, %why, "a frame goes on by quic");
+                *first_fault = Some(why);
+                quic::exchange(to, send.clone(), by).await
+            }
+            failed => failed,
+        }
+    };
+    let exchanged = hedge(first, hedged_at, second).await;
+    if let Some(lost) = lost {
+        return of_repeated(send.kind, exchanged, lost);
     }
-    if to.path_of_frames(path, &send, deadline) == Transport::Local {
-        let spare = (path == PathChoice::Auto).then(|| send.clone());
-        let watch = CostTimer::of(&send, to.local.is_connected());
-        let exchanged = socket::exchange(to, send, deadline).await;
-        watch.end(&exchanged, &SOCKET_COST, &to.local.frames);
-        let Some((spare, why)) = spare.zip(exchanged.may_be_repeated(watch.kind)) else {
-            return exchanged;
-        };
-        tracing::debug!(node = %to.route.name, %why, "the local socket failed: on by quic");
-        return by_quic(to, spare, deadline).await;
+    let took_ns = || clock::since(begun).as_nanos() as u64;
+    match &exchanged {
+        Exchanged::Answered(_) => {
+            taken.worked(to, send, (send.kind == FrameKind::Pull).then(took_ns))
+        }
+        Exchanged::Refused(_) => taken.worked(to, send, None),
+        Exchanged::NotSent(_) | Exchanged::InDoubt(_) => {}
     }
-    if send.kind != FrameKind::Control && to.may_take_tcp(path) {
-        return tcp::exchange(to, path, send, deadline).await;
-    }
-    by_quic(to, send, deadline).await
-}
-
-async fn by_quic(to: &Arc<NodeLink>, send: Outgoing, deadline: Instant) -> Exchanged {
-    let watch = CostTimer::of(&send, to.is_connected());
-    let exchanged = quic::exchange(to, send, deadline).await;
-    watch.end(&exchanged, &to.route.cost, &to.observed);
     exchanged
-}
-
-/// Times an exchange, to update the observed cost of its path.
-#[derive(Clone, Copy)]
-struct CostTimer {
-    kind: FrameKind,
-    rows: u64,
-    /// `None` if the exchange would not reflect the path's cost: it is not a pull, or it has to
-    /// connect first.
-    begun: Option<Instant>,
-}
-
-impl CostTimer {
-    fn of(send: &Outgoing, connected: bool) -> Self {
-        let pulls = send.kind == FrameKind::Pull;
-        Self {
-            kind: send.kind,
-            rows: send.rows,
-            begun: (connected && pulls).then(clock::now),
-        }
-    }
-
-    fn end(self, exchanged: &Exchanged, cost: &PathCost, observed: &Observed) {
-        if let (Exchanged::Answered(body), Some(begun)) = (exchanged, self.begun) {
-            let took_ns = clock::since(begun).as_nanos() as u64;
-            observed.record(cost, self.rows, body.len() as u64, took_ns);
-        }
-    }
 }
 
 /// Classifies a peer's answer as the wanted frame, a refusal, or malformed.

@@ -3,51 +3,46 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use mneme_net::NetError;
+use mneme_host::clock;
+use mneme_net::{CallError, Connection, NetError};
+use mneme_proto::frame::FrameKind;
 
+use super::links::NodeLink;
 use super::{Exchanged, Outgoing, sort};
 use crate::error::NodeFault;
-use crate::paths::frames::links::NodeLink;
 
-/// Sends one frame and waits for its answer, until `deadline`.
-pub(super) async fn exchange(to: &Arc<NodeLink>, send: Outgoing, deadline: Instant) -> Exchanged {
-    let port = to.choose_port();
-    let Some(thread) = &to.port(port).thread else {
-        return call(to, port, send, deadline).await;
-    };
-    let to = Arc::clone(to);
-    let called = Box::pin(async move { call(&to, port, send, deadline).await });
+/// Sends one frame and waits for its answer, until `by`.
+pub(super) async fn exchange(to: &Arc<NodeLink>, send: Outgoing, by: Instant) -> Exchanged {
+    // A call that has to connect first says little about the path's cost.
+    let begun = (send.kind == FrameKind::Pull && to.is_connected()).then(clock::now);
+    let (port, own, rows, bytes) = (to.choose_port(), Arc::clone(to), send.rows, send.bytes);
+    let called = to.port(port).carry(|| call(own, port, send, by)).await;
     let ended = || Exchanged::InDoubt(NodeFault::Lost("the client is shutting down".into()));
-    thread.carry(called).await.unwrap_or_else(ended)
+    if let (Some(Exchanged::Answered(_)), Some(begun)) = (&called, begun) {
+        let took_ns = clock::since(begun).as_nanos() as u64;
+        to.observed.record(&to.route.cost, rows, bytes, took_ns);
+    }
+    called.unwrap_or_else(ended)
 }
 
-async fn call(to: &Arc<NodeLink>, port: usize, send: Outgoing, deadline: Instant) -> Exchanged {
-    let link = match to.link(port, deadline).await {
+async fn call(to: Arc<NodeLink>, port: usize, send: Outgoing, by: Instant) -> Exchanged {
+    let link = match to.link(port, by).await {
         Ok(link) => link,
         Err(fault) => return Exchanged::NotSent(fault),
     };
-    let heard = to.heard();
-    let (kind, request) = (send.kind, to.next_request());
-    match link.call(kind, request, send.body, deadline).await {
+    let (heard, connection) = (to.heard(), Connection::Quic(link.clone()));
+    let called = connection.call(send.kind, to.next_request(), send.body, by);
+    let error = match called.await {
         Ok(answer) => {
             to.answered();
-            sort(answer, send.want)
+            return sort(answer, send.want);
         }
-        Err(NetError::Deadline { waiting_for }) => {
-            to.timed_out(&link, heard);
-            let fault = NodeFault::Deadline(waiting_for);
-            // A call that was still waiting for a stream has sent nothing.
-            if waiting_for == "a stream slot" {
-                Exchanged::NotSent(fault)
-            } else {
-                Exchanged::InDoubt(fault)
-            }
-        }
-        Err(error) => {
-            if error.is_link_lost() {
-                to.forget(&link);
-            }
-            Exchanged::failed(error)
-        }
+        Err(error) => error,
+    };
+    match &error {
+        CallError::Net(NetError::Deadline { .. }) => to.timed_out(&link, heard),
+        CallError::Net(error) if error.is_link_lost() => to.forget(&link),
+        _ => {}
     }
+    Exchanged::failed(error)
 }

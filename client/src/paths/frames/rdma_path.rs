@@ -1,10 +1,9 @@
-//! Decides whether a call to a node uses RDMA, and manages the session that it uses.
+//! Opens, renews and closes the RDMA sessions with a node, and decides whether a pull uses READs.
 //!
 //! With the path `auto`, no call waits for a set-up. A session is opened in the background once it
-//! would have paid for itself, and is used while it is cheaper than QUIC and TCP; READs must
-//! also be cheaper than frames over RDMA. With the path
-//! `rdma`, calls wait for the session, and fail if RDMA has never worked to this node. In both
-//! cases, later failures fall back to QUIC.
+//! would have paid for itself. READs are used while they are cheaper than frames on any path. With
+//! the path `rdma`, calls wait for the session, and fail if RDMA has never worked to this node. In
+//! both cases, later failures fall back to QUIC.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -12,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 use mneme_host::clock;
-use mneme_net::SingleFlight;
 use mneme_net::background::boxed;
 use mneme_net::rdma::{FramePair, Pair, ReadPair};
+use mneme_net::{Breaker, SingleFlight};
 use mneme_proto::map::PathCost;
 use mneme_proto::rdma::Purpose;
 
@@ -40,6 +39,8 @@ use crate::router::NodeRoute;
 pub(crate) struct RdmaNode {
     pub(crate) reads: Arc<RdmaPath<ReadPair>>,
     pub(crate) frames: Arc<RdmaPath<FramePair>>,
+    /// The choice between READs and frames.
+    chooser: Mutex<Chooser>,
     has_worked: AtomicBool,
     pub(super) dead_ends: DeadEnds,
 }
@@ -50,9 +51,14 @@ impl RdmaNode {
         Self {
             reads: RdmaPath::new(Adapter::read_pairs, route.rdma.unwrap_or(RDMA_FRAME_COST)),
             frames: RdmaPath::new(Adapter::frame_pairs, RDMA_FRAME_COST),
+            chooser: Mutex::default(),
             has_worked: earlier.is_some_and(Self::has_worked).into(),
             dead_ends: DeadEnds::default(),
         }
+    }
+
+    fn chooser(&self) -> MutexGuard<'_, Chooser> {
+        self.chooser.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether RDMA has ever worked to this node. Until then, calls that require RDMA do not fall
@@ -73,6 +79,32 @@ impl NodeLink {
             PathChoice::Local | PathChoice::Quic | PathChoice::Tcp => false,
         }
     }
+
+    /// The costs of READs, and of the cheapest frames. One gathered answer may be cheaper than a
+    /// READ for each of many small rows.
+    fn estimate_reads(&self, rows: u64, bytes: u64) -> [Option<PathEstimate>; 2] {
+        let (frames, now_ns) = (&self.rdma.frames, now_ns());
+        let by_rdma = frames.estimate(rows, bytes, now_ns);
+        let by_rdma = by_rdma.filter(|_| !frames.set_up.has_failed());
+        let frames_ns = by_rdma.map_or(u64::MAX, |way| way.call_ns);
+        let frames_ns = frames_ns.min(self.network_ns(rows, bytes));
+        [
+            self.rdma.reads.estimate(rows, bytes, now_ns),
+            Some(PathEstimate::ready(Transport::Quic, frames_ns)),
+        ]
+    }
+
+    /// Chooses whether a pull takes READs, or has them set up.
+    pub(crate) fn chooses_reads(&self, rows: u64, bytes: u64) -> bool {
+        let ways = self.estimate_reads(rows, bytes);
+        self.rdma.chooser().choose(&ways) == Some(Transport::Rdma)
+    }
+
+    /// Like [`NodeLink::chooses_reads`] for one row, without changing any state.
+    pub(crate) fn prefers_reads(&self, bytes: u64) -> bool {
+        let ways = self.estimate_reads(1, bytes);
+        self.rdma.chooser().best(&ways) == Some(Transport::Rdma)
+    }
 }
 
 /// A call that could take RDMA.
@@ -92,10 +124,11 @@ pub(crate) struct RdmaPath<P> {
     make: MakePairs<P>,
     session: ArcSwapOption<RdmaSession<P>>,
     opening: SingleFlight<Result<(), NodeFault>>,
-    chooser: Mutex<Chooser>,
+    /// The circuit breaker for sessions that do not open.
+    set_up: Breaker,
     /// The circuit breaker for sessions that open but then stall calls, for example on a fabric
     /// that drops large packets.
-    flapping: Mutex<Chooser>,
+    flapping: Breaker,
     /// Until this time the ports that are up are taken to lack what this use needs. Calls take
     /// another path, without a fault.
     unsupported_until_ns: AtomicU64,
@@ -109,20 +142,12 @@ impl<P: Pair> RdmaPath<P> {
             make,
             session: ArcSwapOption::empty(),
             opening: SingleFlight::default(),
-            chooser: Mutex::default(),
-            flapping: Mutex::default(),
+            set_up: Breaker::default(),
+            flapping: Breaker::default(),
             unsupported_until_ns: AtomicU64::new(0),
             cost,
             observed: Observed::default(),
         })
-    }
-
-    fn chooser(&self) -> MutexGuard<'_, Chooser> {
-        self.chooser.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn flapping(&self) -> MutexGuard<'_, Chooser> {
-        self.flapping.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that a call from `begun_ns`, with the deadline `by`, got an incomplete result from
@@ -133,7 +158,7 @@ impl<P: Pair> RdmaPath<P> {
         let was_slow =
             now_ns() - begun_ns > RDMA_SLOW_FAILURE.as_nanos() as u64 || clock::now() >= by;
         if is_to_blame && was_slow && !session.has_cost_time.swap(true, Ordering::Relaxed) {
-            self.flapping().failed(Transport::Rdma, now_ns());
+            self.flapping.failed(now_ns());
         }
     }
 
@@ -148,52 +173,29 @@ impl<P: Pair> RdmaPath<P> {
         until_ns != 0 && now_ns() < until_ns
     }
 
-    /// The expected time of a call, unless this use of RDMA is known not to work.
-    fn expect_ns(&self, rows: u64, bytes: u64) -> Option<u64> {
-        let works = !self.is_unsupported() && !self.chooser().has_failed(Transport::Rdma);
-        works.then(|| self.observed.expect_ns(&self.cost, rows, bytes))
+    /// The cost of a call, unless this use of RDMA is known not to work now.
+    pub(super) fn estimate(&self, rows: u64, bytes: u64, now_ns: u64) -> Option<PathEstimate> {
+        let live = self.live();
+        let works = match &live {
+            Some(session) => !session.is_stalled(),
+            None => !self.set_up.is_suspended(now_ns) && !self.flapping.is_suspended(now_ns),
+        };
+        (works && !self.is_unsupported()).then(|| PathEstimate {
+            path: Transport::Rdma,
+            call_ns: self.observed.expect_ns(&self.cost, rows, bytes),
+            setup_ns: u64::from(self.cost.setup_us) * 1000 * u64::from(live.is_none()),
+        })
     }
 
-    /// `rival_ns` is the time of the call if it does not take this use of RDMA.
-    fn estimate(&self, rival_ns: u64, rows: u64, bytes: u64, is_open: bool) -> [PathEstimate; 2] {
-        [
-            PathEstimate {
-                path: Transport::Rdma,
-                call_ns: self.observed.expect_ns(&self.cost, rows, bytes),
-                setup_ns: if is_open {
-                    0
-                } else {
-                    u64::from(self.cost.setup_us) * 1000
-                },
-            },
-            // No set-up cost: the QUIC link is needed for RDMA too.
-            PathEstimate {
-                path: Transport::Quic,
-                call_ns: rival_ns,
-                setup_ns: 0,
-            },
-        ]
-    }
-
-    /// Checks whether a pull of one row would use RDMA at this moment. The error says why not.
-    pub(crate) fn verdict(
-        &self,
-        to: &NodeLink,
-        insists: bool,
-        bytes: u64,
-    ) -> Result<(), &'static str> {
-        let chooser = self.chooser();
-        let best = chooser.best(
-            &self.estimate(to.network_ns(1, bytes), 1, bytes, true),
-            u64::MAX,
-            now_ns(),
-        );
+    /// Checks whether a pull would use RDMA at this moment, where it `is_preferred` to other paths.
+    /// The error says why not.
+    pub(crate) fn verdict(&self, is_preferred: bool) -> Result<(), &'static str> {
         match self.live() {
             None if self.is_unsupported() => Err("a device cannot receive frames"),
-            None if chooser.has_failed(Transport::Rdma) => Err("its set-up failed"),
+            None if self.set_up.has_failed() => Err("its set-up failed"),
             None => Err("not worth its set-up yet"),
             Some(session) if session.is_stalled() => Err("it does not answer"),
-            Some(_) if insists || best.is_some_and(|way| way.path == Transport::Rdma) => Ok(()),
+            Some(_) if is_preferred => Ok(()),
             Some(_) => Err("dearer"),
         }
     }
@@ -211,23 +213,11 @@ impl<P: Pair> RdmaPath<P> {
         if self.is_unsupported() {
             return Ok(None);
         }
-        if !call.insists {
-            // One gathered answer may be cheaper than a READ for each of many small rows.
-            let by_frames = (call.purpose != Purpose::Frames)
-                .then(|| to.rdma.frames.expect_ns(call.rows, call.bytes));
-            let rival_ns = to
-                .network_ns(call.rows, call.bytes)
-                .min(by_frames.flatten().unwrap_or(u64::MAX));
-            let ways = self.estimate(rival_ns, call.rows, call.bytes, live.is_some());
-            if self.chooser().choose(&ways, u64::MAX, now_ns) != Some(Transport::Rdma) {
-                return Ok(None);
-            }
-        }
         if let Some(session) = live {
             session.used_ns.store(now_ns, Ordering::Relaxed);
             return Ok((!session.is_stalled()).then_some(session));
         }
-        if self.flapping().is_suspended(Transport::Rdma, now_ns) {
+        if self.flapping.is_suspended(now_ns) {
             return Ok(None);
         }
         let (background, open) = (to.background(), || {
@@ -236,9 +226,9 @@ impl<P: Pair> RdmaPath<P> {
         if call.insists && !to.rdma.has_worked() {
             let opened = self.opening.join(background, call.by, open).await;
             opened.unwrap_or(Err(NodeFault::Deadline("an RDMA session")))?;
-        } else if call.insists && !self.chooser().has_failed(Transport::Rdma) {
+        } else if call.insists && !self.set_up.has_failed() {
             self.opening.join(background, halfway(call.by), open).await;
-        } else if !call.insists || !self.chooser().is_suspended(Transport::Rdma, now_ns) {
+        } else if !self.set_up.is_suspended(now_ns) {
             drop(self.opening.begin(background, open));
         }
         Ok(self.live())
@@ -250,7 +240,7 @@ impl<P: Pair> RdmaPath<P> {
         }
         let opened = RdmaSession::open(&to, self.make, call.purpose).await;
         let opened = opened.inspect_err(|why| {
-            self.chooser().failed(Transport::Rdma, now_ns());
+            self.set_up.failed(now_ns());
             let is_told = call.insists && !to.rdma.has_worked();
             if why.is_final() && !is_told {
                 to.adapter().cannot(&to.route.name, why);
@@ -261,7 +251,7 @@ impl<P: Pair> RdmaPath<P> {
             self.unsupported_until_ns.store(until_ns, Ordering::Relaxed);
             return Ok(());
         };
-        self.chooser().worked(Transport::Rdma);
+        self.set_up.worked();
         self.observed.forget();
         self.session.store(Some(session.clone()));
         to.rdma.has_worked.store(true, Ordering::Relaxed);
@@ -291,7 +281,7 @@ impl<P: Pair> RdmaPath<P> {
             {
                 worked = clock::now();
                 if clock::since(opened) > PATH_REST_MAX {
-                    self.flapping().worked(Transport::Rdma);
+                    self.flapping.worked();
                 }
             }
             let unused = Duration::from_nanos(

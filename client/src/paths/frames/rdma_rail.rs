@@ -32,7 +32,7 @@ pub(crate) struct Rail<P> {
     pub(crate) id: u64,
     pub(super) route: Route,
     /// The first pair of each I/O thread, then the second of each, and so on.
-    pub(super) pairs: Vec<P>,
+    pub(super) pairs: Vec<Arc<P>>,
     threads: usize,
     turn: AtomicUsize,
     /// The node's zeros, if the rail is for a test.
@@ -175,7 +175,7 @@ impl<P: Pair> Rail<P> {
         Ok(Self {
             id,
             route,
-            pairs: pairs?,
+            pairs: pairs?.into_iter().map(Arc::new).collect(),
             threads,
             turn: AtomicUsize::new(0),
             window,
@@ -192,7 +192,7 @@ impl<P: Pair> Rail<P> {
     }
 
     /// The pair for the next call.
-    pub(super) fn pair(&self) -> &P {
+    pub(super) fn pair(&self) -> &Arc<P> {
         &self.pairs[self.turn.fetch_add(1, Ordering::Relaxed) % self.pairs.len()]
     }
 
@@ -208,7 +208,7 @@ impl<P: Pair> Rail<P> {
         let first = self.turn.fetch_add(1, Ordering::Relaxed) % self.pairs.len();
         let pairs = (first..)
             .step_by(self.threads)
-            .map(|at| &self.pairs[at % self.pairs.len()]);
+            .map(|at| &*self.pairs[at % self.pairs.len()]);
         pairs.zip(reads.chunks(reads.len().div_ceil(lanes).max(1)))
     }
 

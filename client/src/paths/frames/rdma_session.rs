@@ -67,7 +67,7 @@ impl<P: Pair> RdmaSession<P> {
     }
 
     /// The pair for the next frame. Large frames take the rails in turn.
-    pub(super) fn pair(&self, bytes: u64) -> &P {
+    pub(super) fn pair(&self, bytes: u64) -> &Arc<P> {
         let rails = &self.rails[self.rails_for(bytes)];
         rails[self.turn.fetch_add(1, Ordering::Relaxed) % rails.len()].pair()
     }
@@ -78,7 +78,10 @@ impl<P: Pair> RdmaSession<P> {
     }
 
     fn pairs(&self) -> impl Iterator<Item = &P> {
-        self.rails.iter().flat_map(|rail| &rail.pairs)
+        self.rails
+            .iter()
+            .flat_map(|rail| &rail.pairs)
+            .map(Arc::as_ref)
     }
 
     pub(super) fn is_stalled(&self) -> bool {

@@ -1,40 +1,15 @@
-//! Repeats over QUIC a frame that has failed or is late on RDMA or TCP, within the same call.
+//! The outcome of a frame that has failed or was late on one path, and was repeated over QUIC.
 
-use std::sync::Arc;
-use std::time::Instant;
-
-use futures::future::{Either, FusedFuture, select};
-use mneme_net::Answer;
 use mneme_proto::batch;
 use mneme_proto::frame::{FrameKind, PushedView};
 
-use super::links::NodeLink;
-use super::{Exchanged, Outgoing, by_quic, sort};
+use super::Exchanged;
 use crate::error::NodeFault;
 
-/// Sends `send` again over QUIC. `first` is the call on the other path, and `lost` is its fault.
-///
-/// This is a hedged request: if the node is slow rather than the path, `first` still wins.
-pub(super) async fn repeat_by_quic<E>(
-    to: &Arc<NodeLink>,
-    send: &Outgoing,
-    first: impl FusedFuture<Output = Result<Answer, E>> + Unpin,
-    lost: NodeFault,
-    by: Instant,
-) -> Exchanged {
-    let repeat = Box::pin(by_quic(to, send.clone(), by));
-    let either = match select(first, repeat).await {
-        Either::Left((Ok(answer), _)) => sort(answer, send.want),
-        Either::Left((Err(_), repeat)) => repeat.await,
-        Either::Right((repeated, _)) => repeated,
-    };
-    of_repeated(send.kind, either, lost)
-}
-
-/// The outcome of a frame that was sent over two paths. That is safe for a push, because each
-/// sequence takes effect once (I-2). But if one copy was refused or not sent, the other may still
-/// have been applied, so the outcome is in doubt. `lost` is the fault of the first copy.
-fn of_repeated(kind: FrameKind, repeated: Exchanged, lost: NodeFault) -> Exchanged {
+/// Sending a push twice is safe, because each sequence takes effect once (I-2). But if one copy was
+/// refused or not sent, the other may still have been applied, so the outcome is in doubt. `lost`
+/// is the fault of the first copy.
+pub(super) fn of_repeated(kind: FrameKind, repeated: Exchanged, lost: NodeFault) -> Exchanged {
     let is_accepted = match kind {
         FrameKind::Push => is_applied,
         FrameKind::Batch => refuses_no_item,

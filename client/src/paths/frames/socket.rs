@@ -1,28 +1,25 @@
 //! The Unix socket of a node on this host. Its session carries frames, and the lease under which
 //! the node's memory is read in place.
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use arc_swap::ArcSwapOption;
-use bytes::Bytes;
 use mneme_host::clock;
-use mneme_net::link::Answer;
 use mneme_net::local::{HeldLink, LocalLink};
-use mneme_net::{NetError, SingleFlight};
+use mneme_net::{Breaker, Connection, SingleFlight};
 use mneme_proto::control::{NodeRequest, NodeResponse};
-use mneme_proto::frame::FrameKind;
 use mneme_proto::map::PathCost;
 
 use super::control::{ControlFault, response};
 use super::links::NodeLink;
 use super::pool::PoolNode;
-use super::{Exchanged, Outgoing, quic, sort};
+use super::taken::{Reserved, Taken};
+use super::{Outgoing, quic, sort};
 use crate::clock::now_ns;
 use crate::error::NodeFault;
 use crate::limits::CONNECT_TIMEOUT;
 use crate::options::Transport;
-use crate::paths::choice::Chooser;
 use crate::paths::cost::Observed;
 use crate::paths::lease::LeaseState;
 use crate::router::NodeRoute;
@@ -34,7 +31,7 @@ pub(crate) struct LocalNode {
     offer: OnceLock<PathCost>,
     session: ArcSwapOption<SocketSession>,
     opening: SingleFlight<Result<(), NodeFault>>,
-    chooser: Mutex<Chooser>,
+    pub(crate) breaker: Breaker,
     /// The observed cost of pulls over the socket.
     pub(crate) frames: Observed,
     /// The observed cost of pulls from mapped memory.
@@ -63,11 +60,6 @@ impl LocalNode {
     /// Like `offer`, but also for a node on another host that shares a pool with this one.
     pub(crate) fn load_cost(&self) -> Option<&PathCost> {
         self.offer().or(self.pool.offer.get())
-    }
-
-    /// The chooser between the local socket and QUIC for frames.
-    pub(crate) fn chooser(&self) -> MutexGuard<'_, Chooser> {
-        self.chooser.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The open session.
@@ -118,17 +110,6 @@ pub(crate) async fn open_session(
     }
 }
 
-/// Starts opening a session in the background, unless one is open.
-pub(crate) fn begin_session(to: &Arc<NodeLink>) {
-    if !to.local.is_connected() {
-        drop(
-            to.local
-                .opening
-                .begin(to.background(), || start(to.clone())),
-        );
-    }
-}
-
 async fn start(to: Arc<NodeLink>) -> Result<(), NodeFault> {
     match SocketSession::open(&to, clock::now() + CONNECT_TIMEOUT).await {
         Ok(session) => {
@@ -136,7 +117,7 @@ async fn start(to: Arc<NodeLink>) -> Result<(), NodeFault> {
             Ok(())
         }
         Err(why) => {
-            to.local.chooser().failed(Transport::Local, now_ns());
+            to.local.breaker.failed(now_ns());
             Err(why)
         }
     }
@@ -181,16 +162,6 @@ impl SocketSession {
         held.map_err(|error| no_path(error.to_string()))
     }
 
-    pub(super) async fn call(
-        &self,
-        kind: FrameKind,
-        request: u64,
-        body: Vec<Bytes>,
-        deadline: Instant,
-    ) -> Result<Answer, NetError> {
-        self.link.call(kind, request, body, deadline).await
-    }
-
     /// Sends a control request whose answer may carry file descriptors.
     pub(crate) async fn control(
         &self,
@@ -210,26 +181,32 @@ impl SocketSession {
     }
 }
 
-/// Sends one frame over the node's socket and waits for its answer, until `deadline`.
-pub(super) async fn exchange(to: &Arc<NodeLink>, send: Outgoing, deadline: Instant) -> Exchanged {
-    let session = match open_session(to, deadline).await {
-        Ok(session) => session,
-        Err(why) => return Exchanged::NotSent(why),
+/// Reserves the node's socket for a frame, and opens a session if there is none.
+pub(super) async fn reserve(to: &Arc<NodeLink>, by: Instant) -> Reserved {
+    let (session, is_new) = match to.local.live() {
+        Some(session) => (session, false),
+        None => (Box::pin(open_session(to, by)).await?, true),
     };
-    let request = to.next_request();
-    match session.call(send.kind, request, send.body, deadline).await {
-        Ok(answer) => {
-            to.local.chooser().worked(Transport::Local);
-            sort(answer, send.want)
-        }
-        Err(NetError::Deadline { waiting_for }) => {
-            Exchanged::InDoubt(NodeFault::Deadline(waiting_for))
-        }
-        Err(error) => {
-            if error.is_link_lost() {
-                to.local.chooser().failed(Transport::Local, now_ns());
-            }
-            Exchanged::failed(error)
-        }
+    let connection = Connection::Local(session.link.clone());
+    Ok(Some((connection, Taken::Local { is_new })))
+}
+
+/// Like [`reserve`], for a frame that may take another path. Unless it `waits`, the session is only
+/// opened for later frames.
+pub(super) async fn reserve_if_usable(to: &Arc<NodeLink>, waits: bool, by: Instant) -> Reserved {
+    if !waits {
+        drop((to.local.opening).begin(to.background(), || start(to.clone())));
+        return Ok(None);
     }
+    if to.local.breaker.has_failed() {
+        to.local.breaker.probe(now_ns());
+    }
+    reserve(to, by).await.or_else(|why| {
+        tracing::debug!(node = %to.route.name, %why, "no session at the local socket");
+        if why.is_deadline() {
+            Err(why)
+        } else {
+            Ok(None)
+        }
+    })
 }

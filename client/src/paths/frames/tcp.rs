@@ -1,30 +1,23 @@
-//! The `tcp` path: one frame and its answer on a TCP connection, with a fallback to QUIC within the
-//! same call.
+//! The `tcp` path: its cost, and connections from the pools beside the QUIC links.
 //!
-//! With the path `auto`, no call waits for a connection. A call that finds none idle goes over
-//! QUIC, and another connection is opened in the background. With the path `tcp`, calls wait for a
-//! connection, and fail if TCP has never worked to this node.
+//! The first pulls on a connection are slow, so TCP gets a trial of some pulls before it is
+//! compared with QUIC. If it goes unused for a while, it gets another trial.
 
-use std::pin::pin;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use futures::FutureExt;
 use mneme_host::clock;
 use mneme_net::tcp::{TcpConnection, TcpMode};
-use mneme_net::{Answer, NetError, PeerLink, SingleFlight};
-use mneme_proto::frame::FrameKind;
+use mneme_net::{Breaker, Connection, NoLink, PeerLink, TcpPath};
 use mneme_proto::map::PathCost;
-use tokio::time::timeout_at;
 
-use super::links::NodeLink;
-use super::repeat::repeat_by_quic;
-use super::tcp_choice::TcpChoice;
-use super::{Exchanged, Outgoing, by_quic, sort};
+use super::Outgoing;
+use super::links::{NodeLink, fault_of};
+use super::taken::{Reserved, Taken};
 use crate::clock::{halfway, now_ns};
 use crate::error::NodeFault;
-use crate::limits::{TCP_HEDGED_AFTER, TCP_HEDGED_TIMES_USUAL, TCP_SLOW_FAILURE};
+use crate::limits::{TCP_HEDGED_AFTER, TCP_HEDGED_TIMES_USUAL, TCP_RETRIED_AFTER, TCP_TRIAL_PULLS};
 use crate::options::{PathChoice, Transport};
 use crate::paths::choice::PathEstimate;
 use crate::paths::cost::Observed;
@@ -33,13 +26,45 @@ use crate::router::NodeRoute;
 /// The state of the `tcp` path to one incarnation of a node.
 #[derive(Debug)]
 pub(crate) struct TcpNode {
-    /// What both the node and this client allow.
-    pub(crate) mode: TcpMode,
+    /// Its mode is what both the node and this client allow.
+    pub(crate) path: Arc<TcpPath>,
     pub(crate) cost: PathCost,
     pub(crate) observed: Observed,
-    opening: SingleFlight<Result<(), NodeFault>>,
-    choice: Mutex<TcpChoice>,
-    has_worked: AtomicBool,
+    trial: Trial,
+    /// Whether TCP has worked to an earlier incarnation.
+    had_worked: bool,
+}
+
+#[derive(Debug, Default)]
+struct Trial {
+    /// Pulls that were measured since the last trial began.
+    measured: AtomicU32,
+    /// When TCP last carried a call.
+    used_ns: AtomicU64,
+}
+
+impl Trial {
+    fn measured(&self, now_ns: u64) -> u32 {
+        let unused_ns = now_ns.saturating_sub(self.used_ns.load(Ordering::Relaxed));
+        let is_recent = Duration::from_nanos(unused_ns) <= TCP_RETRIED_AFTER;
+        self.measured.load(Ordering::Relaxed) * u32::from(is_recent)
+    }
+
+    /// The time of a call as the ranking sees it. During a trial it is below the four fifths of
+    /// QUIC's that a change of path needs.
+    fn weigh(&self, call_ns: u64, quic_ns: u64, now_ns: u64) -> u64 {
+        match self.measured(now_ns) < TCP_TRIAL_PULLS {
+            true => call_ns.min(quic_ns / 4 * 3),
+            false => call_ns,
+        }
+    }
+
+    /// A concurrent answer may go uncounted, which only makes the trial longer.
+    fn answered(&self, is_measured: bool, now_ns: u64) {
+        let measured = TCP_TRIAL_PULLS.min(self.measured(now_ns) + u32::from(is_measured));
+        self.measured.store(measured, Ordering::Relaxed);
+        self.used_ns.store(now_ns, Ordering::Relaxed);
+    }
 }
 
 impl TcpNode {
@@ -47,18 +72,17 @@ impl TcpNode {
     pub(super) fn new(route: &NodeRoute, allowed: TcpMode, earlier: Option<&Self>) -> Self {
         let (offered, cost) = route.tcp.unwrap_or((TcpMode::Off, route.cost));
         Self {
-            mode: offered.min(allowed),
+            path: TcpPath::new(offered.min(allowed), Breaker::default()),
             cost,
             observed: Observed::default(),
-            opening: SingleFlight::default(),
-            choice: Mutex::default(),
-            has_worked: earlier.is_some_and(Self::has_worked).into(),
+            trial: Trial::default(),
+            had_worked: earlier.is_some_and(Self::has_worked),
         }
     }
 
     /// How frames travel on this path.
     pub(crate) fn transport(&self) -> Transport {
-        match self.mode {
+        match self.path.mode() {
             TcpMode::Clear => Transport::TcpClear,
             _ => Transport::Tcp,
         }
@@ -67,25 +91,43 @@ impl TcpNode {
     /// Whether a connection to this node has ever been opened. Until then, calls that require TCP
     /// do not fall back.
     pub(crate) fn has_worked(&self) -> bool {
-        self.has_worked.load(Ordering::Relaxed)
+        self.had_worked || self.path.has_opened()
     }
 
-    /// Whether a connection has been opened since the last failure.
-    pub(crate) fn is_open(&self) -> bool {
-        self.choice().is_open()
+    pub(super) fn expect_ns(&self, rows: u64, bytes: u64) -> u64 {
+        self.observed.expect_ns(&self.cost, rows, bytes)
     }
 
-    fn choice(&self) -> MutexGuard<'_, TcpChoice> {
-        self.choice.lock().unwrap_or_else(PoisonError::into_inner)
+    /// The cost of a frame that takes `quic_ns` over QUIC, unless TCP is suspended.
+    pub(super) fn estimate(
+        &self,
+        rows: u64,
+        bytes: u64,
+        quic_ns: u64,
+        now_ns: u64,
+    ) -> Option<PathEstimate> {
+        let setup_us = u64::from(self.cost.setup_us) * u64::from(!self.path.is_open());
+        (!self.path.breaker().is_suspended(now_ns)).then(|| PathEstimate {
+            path: Transport::Tcp,
+            call_ns: (self.trial).weigh(self.expect_ns(rows, bytes), quic_ns, now_ns),
+            setup_ns: setup_us * 1000,
+        })
     }
 
-    /// Records an answer to `send` that took `took_ns`, where `usual_ns` was expected.
-    fn answered(&self, send: &Outgoing, took_ns: u64, usual_ns: u64) {
-        let is_measured = send.kind == FrameKind::Pull;
-        self.choice().answered(is_measured, now_ns());
-        if is_measured {
+    /// How long a frame may take before it is repeated over QUIC.
+    pub(super) fn patience(&self, send: &Outgoing) -> Duration {
+        let usual = Duration::from_nanos(self.expect_ns(send.rows, send.bytes));
+        TCP_HEDGED_AFTER.max(usual * TCP_HEDGED_TIMES_USUAL)
+    }
+
+    /// Records an answer to `send`, with its time if that shows the path's cost.
+    pub(super) fn answered(&self, send: &Outgoing, took_ns: Option<u64>) {
+        let now_ns = now_ns();
+        self.path.breaker().resume(now_ns);
+        self.trial.answered(took_ns.is_some(), now_ns);
+        if let Some(took_ns) = took_ns {
             // One call that was descheduled must not make the path look slow.
-            let took_ns = took_ns.min(2 * usual_ns);
+            let took_ns = took_ns.min(2 * self.expect_ns(send.rows, send.bytes));
             self.observed
                 .record(&self.cost, send.rows, send.bytes, took_ns);
         }
@@ -93,214 +135,108 @@ impl TcpNode {
 }
 
 impl NodeLink {
-    fn tcp_failed(&self) {
-        self.tcp.choice().failed(now_ns());
-        self.close_tcp();
-    }
-
     /// Whether a frame with this path choice should consider TCP at all.
     pub(crate) fn may_take_tcp(&self, path: PathChoice) -> bool {
         match path {
-            PathChoice::Auto => self.tcp.mode != TcpMode::Off && !self.is_local(),
+            PathChoice::Auto => self.tcp.path.mode() != TcpMode::Off && !self.is_local(),
             PathChoice::Tcp => true,
             PathChoice::Local | PathChoice::Quic | PathChoice::Rdma => false,
         }
     }
 
-    /// Estimates the cost of a frame over TCP and over QUIC, whose link is needed for both.
-    fn estimate_tcp(&self, rows: u64, bytes: u64) -> [PathEstimate; 2] {
-        [
-            PathEstimate {
-                path: Transport::Tcp,
-                call_ns: self.tcp.observed.expect_ns(&self.tcp.cost, rows, bytes),
-                setup_ns: u64::from(self.tcp.cost.setup_us) * 1000,
-            },
-            PathEstimate {
-                path: Transport::Quic,
-                call_ns: self.observed.expect_ns(&self.route.cost, rows, bytes),
-                setup_ns: 0,
-            },
-        ]
-    }
-
-    /// The expected time of a frame over QUIC, or over TCP if that is open and faster.
-    pub(crate) fn network_ns(&self, rows: u64, bytes: u64) -> u64 {
-        let [tcp, quic] = self.estimate_tcp(rows, bytes);
-        match self.tcp.is_open() {
-            true => quic.call_ns.min(tcp.call_ns),
-            false => quic.call_ns,
-        }
-    }
-
-    /// Checks whether a pull of one row would prefer TCP to QUIC now, and says why or why not.
+    /// Checks whether a pull of one row would take TCP now, and says why or why not.
     pub(crate) fn tcp_verdict(
         &self,
         path: PathChoice,
         bytes: u64,
     ) -> Result<(Transport, &'static str), &'static str> {
+        let (tcp, transport) = (&self.tcp.path, self.tcp.transport());
+        let is_limited = || self.links.iter().any(|l| l.tcp_limit_reached().is_some());
         match path {
-            _ if self.tcp.mode == TcpMode::Off => Err("the configuration forbids it"),
+            _ if tcp.mode() == TcpMode::Off => Err("the configuration forbids it"),
+            PathChoice::Local | PathChoice::Quic | PathChoice::Rdma => {
+                Err("the configuration asks for another path")
+            }
             PathChoice::Auto if self.is_local() => Err("dearer"),
-            PathChoice::Auto | PathChoice::Tcp => {
-                let limit = self.links.iter().find_map(PeerLink::tcp_limit_reached);
-                if !self.tcp.is_open() && limit.is_some() {
-                    return Err("a limit on connections or open files was reached");
-                }
-                let ways = self.estimate_tcp(1, bytes);
-                let insists = path == PathChoice::Tcp;
-                self.tcp.choice().verdict(ways, insists, now_ns())?;
-                let why = match insists {
-                    true => "the configuration says so",
-                    false => "cheaper than quic",
-                };
-                Ok((self.tcp.transport(), why))
+            _ if !tcp.is_open() && is_limited() => {
+                Err("a limit on connections or open files was reached")
             }
-            _ => Err("the configuration asks for another path"),
+            _ if tcp.breaker().has_failed() => Err("it failed: is the node's port open for TCP?"),
+            PathChoice::Tcp => Ok((transport, "the configuration says so")),
+            _ if !tcp.is_open() => Err("not worth its set-up yet"),
+            _ if self.best_for_frames(bytes) != Some(Transport::Tcp) => Err("dearer"),
+            _ => Ok((transport, "cheaper than quic")),
         }
     }
-}
 
-/// Sends one frame over TCP, or else over QUIC, and waits for its answer until `by`.
-pub(super) async fn exchange(
-    to: &Arc<NodeLink>,
-    path: PathChoice,
-    send: Outgoing,
-    by: Instant,
-) -> Exchanged {
-    let (insists, ways) = (
-        path == PathChoice::Tcp,
-        to.estimate_tcp(send.rows, send.bytes),
-    );
-    if !insists && !to.tcp.choice().choose(ways, now_ns()) {
-        return Box::pin(by_quic(to, send, by)).await;
+    pub(super) fn tcp_failed(&self) {
+        self.links.iter().for_each(PeerLink::tcp_failed);
     }
-    let (port, usual_ns) = (to.choose_port(), ways[0].call_ns);
-    let connection = match to.links[port].idle_tcp() {
-        Some(idle) => idle,
-        None => match Box::pin(connect(to, port, insists, by)).await {
-            Ok(Some(opened)) => opened,
-            Ok(None) => return Box::pin(by_quic(to, send, by)).await,
-            Err(why) => return Exchanged::NotSent(why),
-        },
-    };
-    let begun = clock::now();
-    let patience = TCP_HEDGED_AFTER.max(Duration::from_nanos(usual_ns) * TCP_HEDGED_TIMES_USUAL);
-    let hedged_at = (begun + patience).min(halfway(by));
-    let mut first = pin!(call(to, port, connection, &send, by).fuse());
-    let lost = match timeout_at(hedged_at.into(), &mut first).await {
-        Ok(Ok(answer)) => {
-            let took_ns = clock::since(begun).as_nanos() as u64;
-            to.tcp.answered(&send, took_ns, usual_ns);
-            return sort(answer, send.want);
-        }
-        Ok(Err(error @ NetError::TooLarge { .. })) => return Exchanged::failed(error),
-        Ok(Err(error)) => {
-            to.tcp_failed();
-            NodeFault::Lost(error.to_string())
-        }
-        Err(_) => {
-            if hedged_at.saturating_duration_since(begun) >= TCP_SLOW_FAILURE {
-                to.tcp_failed();
+
+    /// Reserves an idle connection. If there is none, one is opened for later calls.
+    pub(super) fn ready_tcp(&self) -> Option<(Connection, Taken)> {
+        let port = self.choose_port();
+        taken(self.links[port].ready_tcp(), port)
+    }
+
+    /// Reserves a connection for a call that requires TCP, and waits for a new one if none is idle.
+    ///
+    /// # Errors
+    /// If TCP has never worked to this node, and no connection can be opened.
+    pub(super) async fn require_tcp(&self, by: Instant) -> Reserved {
+        let port = self.choose_port();
+        let connection = match self.links[port].idle_tcp() {
+            None => Box::pin(self.open_tcp(&self.links[port], by)).await?,
+            idle => idle,
+        };
+        Ok(taken(connection, port))
+    }
+
+    async fn open_tcp(
+        &self,
+        link: &PeerLink,
+        by: Instant,
+    ) -> Result<Option<TcpConnection>, NodeFault> {
+        if !self.tcp.has_worked() {
+            if self.tcp.path.mode() == TcpMode::Off {
+                return Err(no_tcp(match self.route.tcp {
+                    Some(_) => "this client's configuration says `tcp = \"off\"`",
+                    None => "the node does not offer it: see `mneme status` and the node's log",
+                }));
             }
-            NodeFault::Lost("no answer came over TCP".into())
+            link.try_tcp(by).await.map_err(fault_of)?;
+            if let Some(idle) = link.idle_tcp() {
+                return Ok(Some(idle));
+            }
         }
-    };
-    tracing::debug!(node = %to.route.name, why = %lost, "a frame goes on by quic");
-    Box::pin(repeat_by_quic(to, &send, first, lost, by)).await
-}
-
-/// Makes the call on the port's I/O thread, or on the caller's thread if there is none.
-async fn call(
-    to: &NodeLink,
-    port: usize,
-    connection: TcpConnection,
-    send: &Outgoing,
-    by: Instant,
-) -> Result<Answer, NetError> {
-    let called = connection.call_while_linked(send.kind, to.next_request(), send.body.clone(), by);
-    match &to.port(port).thread {
-        None => called.await,
-        Some(thread) => {
-            let carried = thread.carry(Box::pin(called)).await;
-            carried.unwrap_or(Err(NetError::Abandoned))
-        }
+        let until = halfway(by).min(clock::now() + TCP_HEDGED_AFTER);
+        Ok(link.new_tcp(until).await)
     }
 }
 
-/// Opens a connection for a call that found none idle. Returns `None` if the call should use QUIC.
-///
-/// # Errors
-/// If the call requires TCP, TCP has never worked to this node, and no connection can be opened.
-async fn connect(
-    to: &Arc<NodeLink>,
-    port: usize,
-    insists: bool,
-    by: Instant,
-) -> Result<Option<TcpConnection>, NodeFault> {
-    // A blocking client must not hand its runtime to another thread for the seconds in which a
-    // firewall keeps this waiting, so the task is not tracked with the endpoint's own.
-    let background = to.port(port).endpoint.background().beside();
-    let open_idle = || open(to.clone(), port).map(|opened| opened.map(drop));
-    if !insists {
-        drop(to.tcp.opening.begin(&background, open_idle));
-        return Ok(None);
-    }
-    if to.tcp.mode == TcpMode::Off {
-        // The node has restarted without TCP.
-        if to.tcp.has_worked() {
-            return Ok(None);
-        }
-        return Err(no_path(match to.route.tcp {
-            Some(_) => "this client's configuration says `tcp = \"off\"`".into(),
-            None => "the node does not offer it: see `mneme status` and the node's log".into(),
-        }));
-    }
-    if !to.tcp.has_worked() {
-        let opened = to.tcp.opening.join(&background, by, open_idle).await;
-        opened.unwrap_or(Err(NodeFault::Deadline("a TCP connection")))?;
-        if let Some(idle) = to.links[port].idle_tcp() {
-            return Ok(Some(idle));
-        }
-    }
-    if to.tcp.choice().is_suspended(now_ns()) {
-        return Ok(None);
-    }
-    let opening = background.spawn(open(to.clone(), port));
-    let until = halfway(by).min(clock::now() + TCP_HEDGED_AFTER);
-    match timeout_at(until.into(), opening).await {
-        Ok(Ok(Ok(opened))) => Ok(opened),
-        _ => Ok(None),
-    }
+fn taken(connection: Option<TcpConnection>, port: usize) -> Option<(Connection, Taken)> {
+    Some((Connection::Tcp(connection?), Taken::Tcp { port }))
 }
 
-/// Opens another connection beside the port's QUIC link. Returns `None` if there are enough.
-async fn open(to: Arc<NodeLink>, port: usize) -> Result<Option<TcpConnection>, NodeFault> {
-    let quic = to.link(port, to.connect_deadline()).await?;
-    let (tcp, link) = (&to.tcp, to.links[port].tcp(&quic, to.tcp.mode));
-    let why = match link.connect(to.connect_deadline()).await {
-        // A limit is no failure of the path, so the open connections stay in use.
-        Ok(None) => {
-            let limit = link.limit_reached().filter(|_| !tcp.has_worked());
-            return limit.map_or(Ok(None), |why| Err(no_path(why)));
-        }
-        Ok(connection) => {
-            tcp.choice().opened();
-            tcp.has_worked.store(true, Ordering::Relaxed);
-            return Ok(connection);
-        }
-        Err(error @ NetError::Closed { .. }) => return Err(NodeFault::Lost(error.to_string())),
-        Err(NetError::Deadline { .. }) => {
-            let addr = quic.peer_addr();
-            format!("TCP to {addr} unanswered: open that port for TCP, as it is for UDP")
-        }
-        Err(error) => error.to_string(),
-    };
-    tracing::debug!(node = %to.route.name, why, "no TCP connection");
-    to.tcp_failed();
-    Err(no_path(why))
+fn no_tcp(why: &str) -> NodeFault {
+    fault_of(NoLink::NoTcp(why.into()))
 }
 
-fn no_path(why: String) -> NodeFault {
-    let path = Transport::Tcp.word();
-    NodeFault::NoPath { path, why }
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slower_tcp_is_left_after_its_trial_and_tried_again_later() {
+        let trial = Trial::default();
+        let replaces_quic = |tcp_ns, now_ns| trial.weigh(tcp_ns, 500, now_ns) < 400;
+        for begun_ns in [0, TCP_RETRIED_AFTER.as_nanos() as u64 + 1] {
+            for _ in 0..TCP_TRIAL_PULLS {
+                assert!(replaces_quic(2000, begun_ns));
+                trial.answered(false, begun_ns);
+                trial.answered(true, begun_ns);
+            }
+            assert!(replaces_quic(200, begun_ns) && !replaces_quic(2000, begun_ns));
+        }
+    }
 }

@@ -78,6 +78,9 @@ impl NodeWindows {
         call: Call,
     ) -> Option<(RdmaReadSession, Arc<Attached>)> {
         let to = &self.link;
+        if !call.insists && !to.chooses_reads(call.rows, call.bytes) {
+            return None;
+        }
         let session = to.rdma.reads.session(to, call).await.ok()??;
         let attached = || {
             self.attached

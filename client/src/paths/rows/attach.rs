@@ -17,7 +17,7 @@ use super::mapped::MappedShards;
 use super::session::ReadSession;
 use crate::clock::now_ns;
 use crate::limits::CONNECT_TIMEOUT;
-use crate::options::{PathChoice, Transport};
+use crate::options::PathChoice;
 use crate::paths::frames::control::ControlFault;
 use crate::paths::frames::links::{NodeLink, NodeLinks};
 use crate::router::Router;
@@ -40,10 +40,7 @@ impl MappedTable {
         let mut is_partial = false;
         for (route, shards) in router.shards_by_node() {
             let node = links.to(&route);
-            let rests = node
-                .local
-                .chooser()
-                .is_suspended(Transport::Local, now_ns());
+            let rests = node.local.breaker.is_suspended(now_ns());
             if node.local.offer().is_none() && self.pools_here(&route).is_empty() {
                 continue;
             }
@@ -86,8 +83,8 @@ impl MappedTable {
         self.install(router, nodes, fresh, is_partial);
         // Shards that have no memory yet are requested again, with growing pauses.
         match brought || !is_partial {
-            true => self.chooser().worked(Transport::Local),
-            false => self.chooser().failed(Transport::Local, now_ns()),
+            true => self.breaker.worked(),
+            false => self.breaker.failed(now_ns()),
         }
     }
 

@@ -68,13 +68,9 @@ impl MappedTable {
         let is_first = self
             .of(router)
             .is_none_or(|m| m.shards.iter().all(Option::is_none));
-        let chooser = self.chooser();
-        if chooser.is_suspended(Transport::Local, now_ns()) {
+        if self.breaker.is_suspended(now_ns()) {
             AttachDecision::Skip
-        } else if is_first
-            && !chooser.has_failed(Transport::Local)
-            && flush_bytes <= FLUSH_WAITED_BYTES
-        {
+        } else if is_first && !self.breaker.has_failed() && flush_bytes <= FLUSH_WAITED_BYTES {
             AttachDecision::Wait(halfway(by))
         } else {
             AttachDecision::InBackground
@@ -108,12 +104,12 @@ impl MappedTable {
         let Some((node, cost)) = node.and_then(|node| Some((node, node.local.offer()?))) else {
             return AttachDecision::Skip;
         };
-        if path == PathChoice::Local {
-            let rests = self.chooser().is_suspended(Transport::Local, now_ns());
-            return match !rests || self.of(router).is_none() {
-                true => AttachDecision::Wait(by),
-                false => AttachDecision::Skip,
-            };
+        let rests = self.breaker.is_suspended(now_ns());
+        if path == PathChoice::Local && (!rests || self.of(router).is_none()) {
+            return AttachDecision::Wait(by);
+        }
+        if rests {
+            return AttachDecision::Skip;
         }
         let (rows, bytes) = (
             keys as u64,
@@ -142,14 +138,13 @@ impl MappedTable {
                 setup_ns: quic.setup_ns.min(socket.setup_ns),
             },
         ];
-        let left = by.saturating_duration_since(clock::now());
-        let mut chooser = self.chooser();
-        let best = chooser.best(&ways, u64::MAX, now_ns());
-        let chosen = chooser.choose(&ways, left.as_nanos() as u64, now_ns());
-        match (chosen, best.map(|way| way.path)) {
-            (Some(Transport::Local), _) => AttachDecision::Wait(by),
-            (_, Some(Transport::Local)) => AttachDecision::InBackground,
-            _ => AttachDecision::Skip,
+        if self.chooser().choose(&ways.map(Some)) != Some(Transport::Local) {
+            return AttachDecision::Skip;
+        }
+        self.breaker.probe(now_ns());
+        match ways[0].is_worth_waiting(by.saturating_duration_since(clock::now()), &ways[1]) {
+            true => AttachDecision::Wait(by),
+            false => AttachDecision::InBackground,
         }
     }
 }

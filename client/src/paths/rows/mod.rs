@@ -24,7 +24,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use arc_swap::{ArcSwapOption, Guard};
 use mneme_memory::device::SharedDevice;
-use mneme_net::SingleFlight;
+use mneme_net::{Breaker, SingleFlight};
 use mneme_proto::ids::RegionId;
 
 use crate::paths::choice::Chooser;
@@ -69,6 +69,8 @@ pub(crate) struct MappedTable {
     pub(crate) attaching: SingleFlight<()>,
     /// Decides whether mapping more shards is worth its cost.
     chooser: Mutex<Chooser>,
+    /// Trips when a request for shards brings none.
+    breaker: Breaker,
     /// Which nodes and pools of the latest map are reachable from this host.
     here: ArcSwapOption<ReachableNodes>,
     /// The mappings of all of this client's tables.
@@ -84,6 +86,7 @@ impl MappedTable {
             replaced: Mutex::default(),
             attaching: SingleFlight::default(),
             chooser: Mutex::default(),
+            breaker: Breaker::default(),
             here: ArcSwapOption::empty(),
             all: all.clone(),
             device_paths,

@@ -13,7 +13,6 @@ use super::mapped::MappedShards;
 use super::session::ReadSession;
 use crate::clock::{halfway, now_ns};
 use crate::limits::{POOL_RENEWAL_WITHIN, RENEWAL_WITHIN};
-use crate::options::Transport;
 use crate::paths::frames::links::NodeLink;
 use crate::paths::lease::Rows;
 
@@ -78,7 +77,7 @@ impl MappedTable {
             else {
                 tracing::debug!(node = %to.route.name, ?answer, "the lease was not renewed");
                 holder.lease.tried(sent_ns);
-                to.local.chooser().failed(Transport::Local, now_ns());
+                to.local.breaker.failed(now_ns());
                 return;
             };
             // Store this before scanning the tables, so that a concurrent attach sees it
@@ -86,7 +85,7 @@ impl MappedTable {
             holder.drained.fetch_max(drained, Ordering::SeqCst);
             let free = self.all.detach(session, &detach);
             let time = |ms: u32| Duration::from_millis(ms.into());
-            to.local.chooser().worked(Transport::Local);
+            to.local.breaker.worked();
             holder
                 .lease
                 .renewed(sent_ns, time(sealed_ms), time(mutable_ms));

@@ -4,6 +4,8 @@ use std::time::Instant;
 
 use mneme_proto::ids::NodeId;
 use mneme_proto::limits::{FRAME_GROUPS_MAX, FRAME_KEYS_MAX};
+use mneme_proto::map::TableState;
+use mneme_proto::refusal::Refusal;
 
 use super::state::{InFlight, RequestId, Stage, Subject};
 use super::{Action, Context, Dispatcher};
@@ -96,8 +98,13 @@ impl Dispatcher {
         self.open_sessions(node, &batch.sessionless, cx);
     }
 
-    /// Fails if the map shows that no node serves the shard.
+    /// Fails if the map shows that no node serves the shard, or that a reset has not ended.
     fn check_node(&self, shard: u32) -> Result<(), NodeFault> {
+        // I-1: until then the catalogue makes the shards of dead nodes anew, without their rows.
+        if self.router.state == TableState::Creating {
+            let why = format!("table '{}' is still being emptied", self.router.name);
+            return Err(NodeFault::Refused(Refusal::Unavailable { why }));
+        }
         match self.router.primary(shard).map_err(NodeFault::Refused)? {
             route if self.router.is_dead(route) => Err(NodeFault::Dead),
             _ => Ok(()),

@@ -7,7 +7,7 @@ use mneme_proto::codec;
 use mneme_proto::frame::PushMode;
 use mneme_proto::ids::SessionId;
 use mneme_proto::limits::SESSION_WINDOW;
-use mneme_proto::map::{ReplicaRole, TableMap};
+use mneme_proto::map::{ReplicaRole, TableMap, TableState};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableKind;
 use rand::rngs::SmallRng;
@@ -418,4 +418,26 @@ fn a_part_waits_for_the_new_primary_and_keeps_its_sequence() {
     world.heal();
     assert!(world.succeeded(id));
     assert_eq!((world.sessions, &world.applied[&7]), (1, &vec![1]));
+}
+
+/// I-1: a push that began before a reset was known waits until all shards are made anew.
+#[test]
+fn no_part_goes_to_a_table_that_is_being_emptied() {
+    let mut map = replicated_map(spec(TableKind::Hashed, 1, 1), 1, 1);
+    let router = |map: &TableMap| Arc::new(Router::new(&codec::encode(map)).expect("a map"));
+    let mut world = World::new(1, 1, 1);
+    map.state = TableState::Creating;
+    world.dispatcher = Dispatcher::new(router(&map));
+    let id = world.push(1, &[7], 60 * SECOND);
+    for _ in 0..100 {
+        while let Some((_, request)) = world.requests.first() {
+            assert!(matches!(request.operation, Operation::RefreshMap));
+            world.answer(0);
+        }
+        world.silence(SECOND / 10);
+    }
+    map.state = TableState::Mutable;
+    world.step(|dispatcher, _| dispatcher.set_router(router(&map)));
+    world.heal();
+    assert!(world.succeeded(id));
 }

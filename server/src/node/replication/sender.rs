@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mneme_host::clock;
+use mneme_net::retry::exponential;
 use mneme_proto::codec;
 use mneme_proto::control::CopyRemoval;
 use mneme_proto::ids::{NodeId, ShardIndex, TableId};
@@ -109,7 +110,7 @@ impl Sender {
     }
 
     async fn send(&self) {
-        let (mut first, mut with_news, mut pause) = (0, false, RETRY_PAUSE[0]);
+        let (mut first, mut with_news, mut failures) = (0, false, 0);
         // Joiners get their next rows, or are asked how far they are, from this time on.
         let mut copy_at = clock::now();
         loop {
@@ -146,15 +147,15 @@ impl Sender {
             }
             // A joiner that is not ready must not delay the entries of backups.
             if confirmed.is_some() || !message.is_needed {
-                pause = RETRY_PAUSE[0];
+                failures = 0;
                 continue;
             }
             sleep(RETRY_PAUSE[0]).await;
             let mut is_awaited = false;
             self.each_shard(0, |_, shard| is_awaited |= shard.is_awaited());
             if !is_awaited {
-                with_news = self.sleep(pause).await;
-                pause = (2 * pause).min(RETRY_PAUSE[1]);
+                with_news = self.sleep(exponential(RETRY_PAUSE, failures)).await;
+                failures += 1;
             }
         }
     }

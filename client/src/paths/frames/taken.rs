@@ -1,0 +1,133 @@
+//! A call on a path other than QUIC: how long it may take, and what its outcome says of that path.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use mneme_host::clock;
+use mneme_net::rdma::FramePair;
+use mneme_net::{CallError, Connection, NetError};
+use mneme_proto::frame::FrameKind;
+
+use super::links::NodeLink;
+use super::rdma_session::RdmaSession;
+use super::{Exchanged, Outgoing, sort};
+use crate::clock::{halfway, now_ns};
+use crate::error::NodeFault;
+use crate::limits::TCP_SLOW_FAILURE;
+use crate::options::PathChoice;
+use crate::paths::cost::SOCKET_COST;
+
+/// The path of a reserved connection.
+pub(super) enum Taken {
+    /// The socket. The first call of a session says little about its cost.
+    Local {
+        is_new: bool,
+    },
+    Rdma(Arc<RdmaSession<FramePair>>, Arc<FramePair>),
+    Tcp {
+        port: usize,
+    },
+}
+
+/// A connection for one frame, or `None` if the frame should take another path.
+pub(super) type Reserved = Result<Option<(Connection, Taken)>, NodeFault>;
+
+impl Taken {
+    /// When a frame without an answer is repeated over QUIC.
+    pub(super) fn hedged_at(
+        &self,
+        to: &NodeLink,
+        send: &Outgoing,
+        begun: Instant,
+        by: Instant,
+    ) -> Instant {
+        match self {
+            // No network lies in between, so only the node can be slow.
+            Self::Local { .. } => by,
+            Self::Rdma(..) => halfway(by),
+            Self::Tcp { .. } => halfway(by).min(begun + to.tcp.patience(send)),
+        }
+    }
+
+    pub(super) async fn call(
+        &self,
+        to: &NodeLink,
+        connection: Connection,
+        send: &Outgoing,
+        by: Instant,
+    ) -> Result<Exchanged, CallError> {
+        let call = || connection.call(send.kind, to.next_request(), send.body.clone(), by);
+        let answer = match self {
+            Self::Tcp { port } => (to.port(*port).carry(call).await).ok_or(NetError::Abandoned)?,
+            _ => call().await,
+        };
+        Ok(sort(answer?, send.want))
+    }
+
+    /// Records that the path has carried `send` and its answer, with the time of a pull that was
+    /// served.
+    pub(super) fn worked(&self, to: &NodeLink, send: &Outgoing, took_ns: Option<u64>) {
+        let (cost, observed, is_typical) = match self {
+            Self::Tcp { .. } => return to.tcp.answered(send, took_ns),
+            Self::Local { is_new } => {
+                to.local.breaker.worked();
+                (&SOCKET_COST, &to.local.frames, !is_new)
+            }
+            Self::Rdma(..) => {
+                to.adapter().counts.frames.fetch_add(1, Ordering::Relaxed);
+                (&to.rdma.frames.cost, &to.rdma.frames.observed, true)
+            }
+        };
+        if let Some(took_ns) = took_ns.filter(|_| is_typical) {
+            observed.record(cost, send.rows, send.bytes, took_ns);
+        }
+    }
+
+    /// Records that a call has failed with `error`, or had no answer at `hedged_at`. Returns its
+    /// outcome so far.
+    pub(super) fn failed(
+        &self,
+        to: &NodeLink,
+        error: Option<CallError>,
+        begun: Instant,
+        hedged_at: Instant,
+    ) -> Exchanged {
+        let waiting_for = "the answer";
+        let error = error.unwrap_or(NetError::Deadline { waiting_for }.into());
+        let is_late = matches!(error, CallError::Net(NetError::Deadline { .. }));
+        match (self, &error) {
+            (_, CallError::Net(NetError::TooLarge { .. })) => {}
+            (Self::Local { .. }, CallError::Net(error)) if error.is_link_lost() => {
+                to.local.breaker.failed(now_ns());
+            }
+            (Self::Local { .. }, _) => {}
+            (Self::Rdma(session, pair), _) => {
+                if is_late {
+                    pair.timed_out();
+                }
+                to.adapter().fell_back();
+                let begun_ns = now_ns().saturating_sub(clock::since(begun).as_nanos() as u64);
+                to.rdma.frames.fell_short(session, begun_ns, hedged_at);
+            }
+            (Self::Tcp { .. }, _) => {
+                if !is_late || hedged_at.saturating_duration_since(begun) >= TCP_SLOW_FAILURE {
+                    to.tcp_failed();
+                }
+            }
+        }
+        match self {
+            Self::Rdma(..) | Self::Tcp { .. } if is_late => {
+                Exchanged::InDoubt(NodeFault::Lost("no answer came on its first path".into()))
+            }
+            _ => Exchanged::failed(error),
+        }
+    }
+
+    /// Whether a frame of this kind is sent again over QUIC after this fault. After a fault of the
+    /// socket, only a pull with the path `auto` is.
+    pub(super) fn repeats(&self, path: PathChoice, kind: FrameKind, why: &NodeFault) -> bool {
+        let is_local = matches!(self, Self::Local { .. });
+        !is_local || path == PathChoice::Auto && kind == FrameKind::Pull && !why.is_deadline()
+    }
+}
