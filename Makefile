@@ -103,9 +103,9 @@ vm: ## Test RDMA and CXL in emulated guests (downloads Debian packages into the 
 test-guests:
 	$(MAKE) vm ONLY="rows_are_served_and_trained_over_rdma bulk_rows_come_back another_host_reads"
 
-# Histories of whole clusters and of models, and mistakes that must be found.
+# Histories and scenarios of whole clusters, and histories of one replica set.
 test-simulation:
-	$(SIMULATION) --test histories --test seeds
+	$(SIMULATION) --test histories --test scenarios --test seeds
 
 # What documentation shows must compile and run.
 test-doc:
@@ -165,7 +165,7 @@ fuzz: ## Fuzz every decoder with libFuzzer, FUZZ_SECONDS=60 each (needs: cargo i
 # A failure names its seed: MNEME_SIM_SEED=N runs that one again. Run where its configuration is.
 SEEDS ?= 10000
 SIMULATION := cd tests/simulation && CARGO_TARGET_DIR=$(abspath $(TARGET))/simulation $(CARGO) test --locked
-sim: ## Simulate the catalogue with models of nodes and clients: SEEDS=10000 histories of faults.
+sim: ## Simulate the copies of one shard: SEEDS=10000 histories of faults.
 	export MNEME_SIM_SEEDS=$(SEEDS) && $(SIMULATION) --test seeds --release no_seed_breaks_a_rule -- --nocapture
 
 sim-cluster: ## Simulate whole clusters of real members, nodes and clients: SEEDS=10000 histories, which take hours.

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use mneme_client::{Level, PathChoice, PushMode, PushOptions, Refusal};
 use mneme_tests::rows::{Rows, hashed, sgd};
-use mneme_tests::trio::alive;
-use mneme_tests::{Trio, limits, wait_until};
+use mneme_tests::{Trio, limits};
 use serde_json::json;
 
 /// Enough keys to have rows on both nodes.
@@ -22,39 +21,6 @@ fn zeros(trio: &Trio) -> Rows {
     let rows = Rows::create(&trio.client_by(PathChoice::Quic), hashed("t", 1, sgd(1.0)));
     rows.assign(&KEYS, &[0.0; 16]);
     rows
-}
-
-/// I-2: one push waits for a node that is declared dead meanwhile. Another one fails, and is
-/// resumed after that node was killed and started again.
-#[test]
-fn pushes_outlast_their_node_and_apply_once() {
-    let mut trio = Trio::start();
-    let rows = zeros(&trio);
-    let add = |deadline| {
-        rows.table
-            .push(PushMode::Add, &KEYS, &[1.0; 16], &within(deadline))
-    };
-    trio.servers[0].pause();
-    std::thread::scope(|scope| {
-        let push = scope.spawn(|| add(Duration::from_secs(60)));
-        let is_dead = || alive(&trio.mneme().json(&["status"])) == 1;
-        wait_until(limits::SOON, "the node to be declared dead", is_dead);
-        trio.servers[0].resume();
-        push.join().expect("no panic").expect("applied");
-    });
-    assert_eq!(rows.pull(&KEYS), [1.0; 16]);
-
-    trio.servers[0].pause();
-    let error = add(Duration::from_millis(500)).expect_err("a node is paused");
-    let failure = error.push_failure().expect("it can be resumed");
-    assert!(!failure.keys_in_doubt().is_empty(), "{error}");
-    trio.servers[0].kill();
-    trio.servers[0] = trio.server(0);
-    for _ in 0..2 {
-        let report = rows.table.resume(failure, Some(Duration::from_secs(60)));
-        assert_eq!(report.expect("finished").rows, 16);
-        assert_eq!(rows.pull(&KEYS), [2.0; 16]);
-    }
 }
 
 #[test]

@@ -120,23 +120,6 @@ fn a_primary_goes_on_without_a_backup_that_is_cut_off() {
     });
 }
 
-#[test]
-fn a_restart_of_the_whole_cluster_keeps_all_copies() {
-    let mut fleet = three_nodes();
-    create(&fleet, "t", "--replicas 3");
-    let (rows, keys) = (Rows::open(&fleet.client(), "t"), Vec::from_iter(0..100));
-    rows.gradient(&keys, &[-1.0; 100]);
-    fleet.meta.kill();
-    fleet.nodes.iter_mut().for_each(|node| node.kill());
-    fleet.start_meta();
-    for node in 0..3 {
-        fleet.start_again(node);
-    }
-    push(&rows, &keys, DEADLINE).unwrap();
-    assert_eq!(workload::pull(&rows, &keys), [2.0; 100]);
-    assert_eq!(equal_copies(&fleet, "t"), (3, 3));
-}
-
 fn push(rows: &Rows, keys: &[u64], deadline: Duration) -> Result<(), ClientError> {
     let options = PushOptions {
         deadline: Some(deadline),

@@ -9,7 +9,7 @@
 //! * [`repairs`]: copies that are made again, and removed ones that an operator falls back on.
 //! * [`moves`]: drains, rebalancing, new regions and other numbers of copies.
 //! * [`restarts`]: planned stops and rolling upgrades.
-//! * [`sick`]: disks that hang, fill or fail, and primaries that are cut off.
+//! * [`sick`]: disks that hang, fill or fail.
 //! * [`released`]: the clients of earlier releases.
 
 mod commands;

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use mneme_client::{PathChoice, PushOptions};
+use mneme_client::PushOptions;
 use mneme_proto::frame::PushMode;
 use mneme_tests::fleet::{Fleet, NodeSetup};
-use mneme_tests::hosts::{Hosts, LoopDisk, SmallDisk};
+use mneme_tests::hosts::{LoopDisk, SmallDisk};
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
 use mneme_tests::{http, wait_until};
@@ -91,34 +91,6 @@ fn a_primary_on_a_hung_disk_is_replaced_and_comes_back() {
 }
 
 #[test]
-#[ignore = "needs loop devices"]
-fn a_hang_that_all_copies_share_changes_no_set() {
-    let (disk, mut fleet) = (LoopDisk::new(), Fleet::start(&[]));
-    for node in 0..3 {
-        let setup = NodeSetup {
-            mib: 256,
-            data: Some(disk.path().join(node.to_string())),
-            ..NodeSetup::default()
-        };
-        fleet.add(setup).line("ready");
-    }
-    create(&fleet, "t", "--replicas 3");
-    let rows = Rows::open(&fleet.client(), "t");
-    assert_eq!(count(&rows), 1.0);
-    let sets = || Vec::from_iter(rows.table.map().shards.iter().map(|set| set.epoch));
-    let before = sets();
-    let frozen = disk.freeze();
-    std::thread::scope(|scope| {
-        let push = scope.spawn(|| count(&rows));
-        let hung = ["n0 disk_hung", "n1 disk_hung", "n2 disk_hung"];
-        wait_until(SOON, "three hung disks", || causes(&fleet) == hung);
-        drop(frozen);
-        assert_eq!(push.join().unwrap(), 2.0);
-    });
-    assert_eq!((count(&rows), sets()), (3.0, before));
-}
-
-#[test]
 fn copies_in_one_failure_domain_are_reported_until_they_can_move_apart() {
     let mut fleet = Fleet::start(&[]);
     for options in ["--domain a", "--domain a", "--domain b"] {
@@ -176,36 +148,4 @@ fn all_copies_on_a_failed_disk_are_made_again_at_once() {
         workload::pull(&Rows::open(&fleet.client(), "t"), &keys),
         values
     );
-}
-
-/// I-3.
-#[test]
-#[ignore = "needs network namespaces"]
-fn a_primary_that_is_cut_off_drops_no_backups() {
-    let hosts = Hosts::new(4);
-    hosts.at(4, || {
-        let mut fleet = Fleet::start_at(&hosts.address(4), &[]);
-        for host in 1..=3 {
-            let setup = NodeSetup {
-                mib: 256,
-                host: Some((hosts.namespace(host), hosts.address(host))),
-                ..NodeSetup::default()
-            };
-            fleet.add(setup).line("ready");
-        }
-        create(&fleet, "t", "--replicas 3 --min-replicas 2");
-        create(&fleet, "u", "--replicas 3");
-        let tables = ["t", "u"].map(|name| Rows::open(&fleet.client_by(PathChoice::Quic), name));
-        assert_eq!(tables.each_ref().map(count), [1.0; 2]);
-        hosts.cut(&[1], &[2, 3], true);
-        assert_eq!(tables.each_ref().map(count), [2.0; 2]);
-        assert!(!leads(&fleet, "t") && !leads(&fleet, "u"));
-        assert_eq!(equal_copies(&fleet, "u"), (2, 2));
-        assert_eq!(causes(&fleet), ["n0 cut_off"]);
-
-        hosts.cut(&[1], &[2, 3], false);
-        wait_until(SOON, "a recovery", || causes(&fleet).is_empty());
-        heal(&fleet);
-        assert_eq!(equal_copies(&fleet, "t"), (3, 3));
-    });
 }

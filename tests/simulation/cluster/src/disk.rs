@@ -138,6 +138,10 @@ impl Disk {
             return names.try_for_each(|(name, of)| self.write_survivor(of, &to.join(name), dice));
         }
         fs::copy(path, to)?;
+        // redb syncs this file itself, unseen. What it has not committed is still in its memory.
+        if to.extension().is_some_and(|end| end == "redb") {
+            return Ok(());
+        }
         let copy = File::options().write(true).open(to)?;
         for (offset, old) in tracked.replaced.iter().rev() {
             // The start of a write may have reached the disk.

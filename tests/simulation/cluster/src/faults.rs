@@ -26,7 +26,7 @@ const TAKEN_OVER: Duration = Duration::from_secs(15);
 const CALLS: Duration = Duration::from_secs(12);
 
 /// What ends a fault.
-type Mend = Box<dyn FnOnce(&mut World)>;
+pub type Mend = Box<dyn FnOnce(&mut World)>;
 
 /// Injects the plan's faults for `length`, and then ends those that are left.
 ///
@@ -89,15 +89,16 @@ fn begin(world: &mut World, fault: Fault, until: Duration) -> Mend {
     use Role::{Admin, Catalogue, Node};
     let roles: &[Role] = match fault {
         Fault::OneWayCut | Fault::Isolation | Fault::Pause => &[Catalogue, Node, Admin],
-        Fault::Restart | Fault::Kill => &[Catalogue, Node],
-        // redb syncs the file of a member itself, which the disk does not see.
+        Fault::Restart | Fault::Kill | Fault::PowerCut => &[Catalogue, Node],
+        Fault::LostMember => &[Catalogue],
         _ => &[Node],
     };
     let machine = Rc::clone(pick(&world.machines_of(roles)));
     strike(world, machine, fault, until)
 }
 
-fn strike(world: &mut World, machine: Rc<Machine>, fault: Fault, until: Duration) -> Mend {
+/// Begins a fault. A machine that it stops starts again at `until` at the latest.
+pub fn strike(world: &mut World, machine: Rc<Machine>, fault: Fault, until: Duration) -> Mend {
     tracing::warn!("{fault:?} of {} until {until:?}", machine.name);
     world.ledger.count_fault(format_args!("{fault:?}"));
     match fault {
@@ -118,9 +119,19 @@ fn strike(world: &mut World, machine: Rc<Machine>, fault: Fault, until: Duration
         }
         Fault::Restart => machine.stop.borrow().notify_one(),
         Fault::Kill => stop_until(world, &machine, until),
+        Fault::LostMember => {
+            let members = world.machines_of(&[Role::Catalogue]);
+            if members.iter().all(|member| !member.has_lost_disk.get()) {
+                stop_until(world, &machine, until);
+                files::wipe(&machine).expect("files");
+            }
+        }
+        // The disk does not see the syncs of a member.
+        Fault::PowerCut if machine.name.starts_with("member") => machine.lose_power(),
         Fault::PowerCut => machine.syncs_until_power_cut.set(Some(below(8) as u32)),
         Fault::PowerCutOfAllNodes => {
-            for node in world.machines_of(&[Role::Node]) {
+            let roles = [Role::Node, Role::Catalogue];
+            for node in world.machines_of(&roles[..=below(2) as usize]) {
                 node.lose_power();
                 let start = world.now + (until - world.now) / (1 + below(4) as u32);
                 stop_until(world, &node, start);

@@ -1,4 +1,4 @@
-//! Wrong files in the directory of a stopped process: an earlier copy of all, or one damaged bit.
+//! Wrong files in the directory of a stopped process: an earlier copy, a damaged bit, or none.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -87,4 +87,12 @@ pub fn flip_a_bit(machine: &Machine) -> io::Result<Undo> {
             false => Ok(()),
         }
     }))
+}
+
+/// Gives the machine an empty disk.
+pub fn wipe(machine: &Machine) -> io::Result<()> {
+    let empty = machine.data().with_extension("empty");
+    DirBuilder::new().mode(0o700).create(&empty)?;
+    machine.has_lost_disk.set(true);
+    machine.disk.borrow_mut().replace(&empty)
 }

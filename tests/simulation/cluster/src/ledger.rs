@@ -7,7 +7,7 @@ use std::fmt::Display;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::plan::{Feature, Plan};
+use crate::plan::{Fault, Feature, Plan};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
@@ -33,7 +33,12 @@ pub struct Count {
     pub seen: u32,
 }
 
-#[derive(Debug)]
+/// A script's wish to end the fault of a machine, and to begin another one.
+pub struct Order {
+    pub machine: String,
+    pub fault: Option<Fault>,
+}
+
 pub struct Ledger {
     pub plan: Plan,
     /// The folder of snapshots, which all machines share and which has no faults.
@@ -43,6 +48,9 @@ pub struct Ledger {
     pub version: Cell<u32>,
     /// Whether the tenant's grant on the first counters has been revoked at all nodes.
     pub is_revoked: Cell<bool>,
+    /// Whether a reset has failed, and so may still take effect.
+    pub is_reset_in_doubt: Cell<bool>,
+    pub order: Cell<Option<Order>>,
     /// The users that have not finished their last call.
     pub users: Cell<u32>,
     /// Why the history does not reach its next stage.
@@ -61,6 +69,8 @@ impl Ledger {
             counters: RefCell::default(),
             version: 0.into(),
             is_revoked: false.into(),
+            is_reset_in_doubt: false.into(),
+            order: None.into(),
             users: 0.into(),
             awaited: RefCell::new("the catalogue".into()),
             counts: RefCell::default(),

@@ -5,8 +5,9 @@
 //! * `world`: all machines, and the time that drives them in turn.
 //! * `plan`: the features and faults that a seed switches on.
 //! * `programs`: what members, nodes and clients run. `work` has the users and their checks.
-//! * `faults`: what goes wrong, and when it ends. `files` has the damaged and the old files.
+//! * `faults`: what goes wrong, and when it ends. `files` has the wrong files.
 //! * `ledger`: what users were promised, and the first rule that was broken.
+//! * `scenario`: a script that brings its own tables, faults and checks, in place of a seed's.
 //!
 //! A history founds a cluster and makes its tables, lets users work through a storm of faults, ends
 //! the faults, and then requires the cluster to become whole in a bounded time.
@@ -22,6 +23,7 @@ mod machine;
 mod network;
 mod plan;
 mod programs;
+mod scenario;
 mod stacks;
 mod work;
 mod world;
@@ -30,8 +32,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ledger::Stage;
-use plan::{Fault, Plan};
+use plan::Plan;
 use world::World;
+
+pub use plan::Fault;
+pub use scenario::{Scene, play, play_with_shared_pools};
 
 /// The virtual time within which a cluster without faults has its tables.
 const SET_UP: Duration = Duration::from_secs(30);
@@ -86,6 +91,14 @@ pub fn run_on_lying_disks(seed: u64) -> Result<History, String> {
 }
 
 fn run_plan(plan: &Plan, log: Option<tracing::Level>) -> Result<History, String> {
+    run_in_thread(plan, log, live)
+}
+
+fn run_in_thread(
+    plan: &Plan,
+    log: Option<tracing::Level>,
+    live: impl FnOnce(Plan) -> Result<History, String> + Send + 'static,
+) -> Result<History, String> {
     let own = plan.clone();
     let history = move || {
         machine::install(own.seed);
@@ -100,7 +113,7 @@ fn run_plan(plan: &Plan, log: Option<tracing::Level>) -> Result<History, String>
 }
 
 fn live(plan: Plan) -> Result<History, String> {
-    let mut world = World::new(plan);
+    let mut world = World::new(plan, |site| site.client(work::operator));
     world.run_until(Stage::Filled, SET_UP)?;
     if let Some(role) = world.ledger.plan.has_old_copies() {
         let mut machines = world.machines_of(&[role]).into_iter();

@@ -46,6 +46,8 @@ pub struct Machine {
     pub is_old: Cell<bool>,
     /// Whether its directory is a wrong one or has a damaged file.
     pub has_wrong_files: Cell<bool>,
+    /// Whether it has got an empty disk in place of its first.
+    pub has_lost_disk: Cell<bool>,
     pub disk_fault: Cell<Option<DiskFault>>,
     /// The power fails within the sync that counts this down to zero.
     pub syncs_until_power_cut: Cell<Option<u32>>,
@@ -118,6 +120,7 @@ impl Machine {
             is_paused: false.into(),
             is_old: false.into(),
             has_wrong_files: false.into(),
+            has_lost_disk: false.into(),
             disk_fault: None.into(),
             syncs_until_power_cut: None.into(),
             stop: RefCell::default(),

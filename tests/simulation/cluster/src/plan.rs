@@ -20,11 +20,15 @@ pub enum Feature {
     NewTables,
     Snapshots,
     Tenants,
+    Resets,
+    /// Nodes have pools on devices that all hosts share, and clients read two tables there in place.
+    SharedPools,
     /// The cluster begins at version 1. Its servers are replaced one by one, and it is finalized.
     Upgrade,
 }
 
 /// Something that happens to a machine.
+#[allow(missing_docs, reason = "most names say all")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
     OneWayCut,
@@ -35,6 +39,7 @@ pub enum Fault {
     Restart,
     Kill,
     PowerCut,
+    /// Of all nodes, and half of the time of all members too.
     PowerCutOfAllNodes,
     HungDisk,
     FullDisk,
@@ -45,11 +50,13 @@ pub enum Fault {
     OldDirectory,
     /// The same for all members at once.
     OldCatalogue,
+    /// One member gets an empty disk, and an operator admits it again.
+    LostMember,
 }
 
 impl Fault {
     /// The faults of one node that other copies must make up for while they last.
-    pub const LASTING: [Self; 7] = {
+    pub(crate) const LASTING: [Self; 7] = {
         use Fault::*;
         [
             Isolation,
@@ -104,9 +111,10 @@ impl Plan {
         let dice = &mut StdRng::seed_from_u64(!seed);
         let features = [
             Drain, Rebalance, Relocation, Repair, Publishing, Cache, Eviction, NewTables,
-            Snapshots, Tenants,
+            Snapshots, Tenants, Resets,
         ];
         let mut features = subset(features, dice);
+        features.extend(dice.random_ratio(1, 4).then_some(SharedPools));
         let passing = [
             OneWayCut,
             Isolation,
@@ -128,6 +136,9 @@ impl Plan {
         let has_wrong_files = faults.contains(&FlippedBit) || faults.contains(&OldDirectory);
         let is_recognised = !features.contains(&Upgrade) && !has_wrong_files;
         faults.extend((is_recognised && dice.random()).then_some(OldCatalogue));
+        let members = [1, 3, 3][dice.random_range(0..3)];
+        let has_spare_member = members > 1 && !faults.contains(&OldCatalogue);
+        faults.extend((has_spare_member && dice.random()).then_some(LostMember));
         let counters = (0..2).map(|_| Counters {
             is_dense: dice.random(),
             is_on_disk: !may_be_in_memory || dice.random(),
@@ -140,7 +151,7 @@ impl Plan {
         let (lost, late, twice, drift) = (odds(60), odds(60), odds(30), odds(40));
         Self {
             seed,
-            members: [1, 3, 3][dice.random_range(0..3)],
+            members,
             nodes: dice.random_range(3..=4),
             clients: 2,
             counters,
@@ -170,6 +181,21 @@ impl Plan {
         plan
     }
 
+    /// A plan without features and faults, for a scenario that brings its own.
+    pub fn calm(members: u8, nodes: u8) -> Self {
+        Self {
+            members,
+            nodes,
+            clients: 0,
+            checkpoint_after: None,
+            features: Vec::new(),
+            faults: Vec::new(),
+            odds: Odds::default(),
+            drift: 0,
+            ..Self::of(0)
+        }
+    }
+
     /// The role whose directories are copied before the storm, for a fault that puts them back.
     pub fn has_old_copies(&self) -> Option<Role> {
         self.faults.iter().find_map(|fault| match fault {
@@ -182,7 +208,7 @@ impl Plan {
     /// Whether the cluster is known to lose a table in this history. A node loses what it got while
     /// it ran over a wrong directory, and version 1 loses tables whose creation meets restarts.
     pub fn may_lose(&self, table: &str) -> bool {
-        let is_new = table == "passing" || table.starts_with("restored");
+        let is_new = ["passing", "emptied"].contains(&table) || table.starts_with("restored");
         self.faults.contains(&Fault::OldDirectory) || self.has(Feature::Upgrade) && is_new
     }
 

@@ -1,19 +1,24 @@
 //! What the machines run: catalogue members, nodes and clients, started as their commands start
 //! them.
 
+use std::fs::File;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
 use mneme_client::{Client, ClientConfig, HostPort, Rdma, TcpMode};
+use mneme_memory::spec::PoolSpec;
 use mneme_meta::{Catalogue, CatalogueOptions, Clock};
 use mneme_net::cert::issue_in_tenant;
-use mneme_net::{Identity, LinkOptions, Principal, Role};
+use mneme_net::{CatalogueLink, Endpoint, Identity, LinkOptions, Principal, Role};
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
+use mneme_proto::member::MemberRole;
 use mneme_server::{NodeOptions, NodeSettings};
 
 use crate::ledger::{Ledger, pause};
 use crate::machine::{Machine, Program};
+use crate::plan::Feature;
 use crate::work::TENANT;
 
 const PORT: u16 = 7400;
@@ -23,6 +28,9 @@ const YEAR: Duration = Duration::from_secs(365 * 86_400);
 
 /// The deadline of a user's call: shorter than many faults, so that calls end in doubt.
 const DEADLINE: Duration = Duration::from_secs(4);
+
+/// Room for the extents of two tables, with their versions and moves.
+const DEVICE_BYTES: u64 = 128 << 20;
 
 /// What the programs of one history have in common.
 pub struct Site {
@@ -42,11 +50,16 @@ pub fn ip_of(role: Role, number: u8) -> IpAddr {
 }
 
 impl Site {
-    /// Creates the cluster's certificate authority.
+    /// Creates the cluster's certificate authority and its devices.
     pub fn new(folder: &Path, ledger: &Rc<Ledger>) -> Rc<Self> {
         mneme_net::init_authority(&folder.join("authority")).expect("an authority");
         let (folder, ledger) = (folder.to_owned(), Rc::clone(ledger));
-        Rc::new(Self { folder, ledger })
+        let site = Self { folder, ledger };
+        for device in site.devices() {
+            let made = File::create(device).and_then(|file| file.set_len(DEVICE_BYTES));
+            made.expect("a device");
+        }
+        Rc::new(site)
     }
 
     pub fn issue(&self, role: Role, name: &str) {
@@ -76,17 +89,35 @@ impl Site {
         seeds.collect::<Result<_, _>>().expect("addresses")
     }
 
+    /// The device of each node, if the plan has such. It is a sparse file outside the node's disk.
+    fn devices(&self) -> Vec<PathBuf> {
+        let plan = &self.ledger.plan;
+        let nodes = (1..=plan.nodes).filter(|_| plan.has(Feature::SharedPools));
+        let device = |number| self.folder.join(format!("node{number}.device"));
+        nodes.map(device).collect()
+    }
+
+    fn pools(&self, node: &Machine) -> Vec<PoolSpec> {
+        let own = self.folder.join(format!("{}.device", node.name));
+        let shared = format!("dax:{},trust=shared,coherence=multi-host", own.display());
+        let pools = ["dram:256MiB"].into_iter();
+        let pools = pools.chain(own.exists().then_some(&*shared));
+        pools.map(|pool| pool.parse().expect("a pool")).collect()
+    }
+
     pub fn member(self: &Rc<Self>, number: u8) -> Program {
         self.program(async move |site, machine| {
             let stop = machine.stop.borrow().clone();
+            let (init, mut others) = (number == 1 && !machine.has_lost_disk.get(), site.seeds());
+            others.remove(usize::from(number) - 1);
             let options = CatalogueOptions {
                 id: number.into(),
                 listen: SocketAddr::new(machine.ip, PORT),
                 advertise: None,
                 data: machine.data(),
                 identity: site.identity(machine),
-                init: number == 1,
-                join: Vec::from_iter(site.seeds().into_iter().take(usize::from(number > 1))),
+                init,
+                join: if init { Vec::new() } else { others },
                 links: LinkOptions::default(),
                 http: None,
                 clock: Clock::boot(),
@@ -109,7 +140,7 @@ impl Site {
                 listen: SocketAddr::new(machine.ip, PORT),
                 advertise: None,
                 catalogue: site.seeds(),
-                pools: vec!["dram:256MiB".parse().expect("a pool")],
+                pools: site.pools(machine),
                 data: machine.data(),
                 checkpoint_after: site.ledger.plan.checkpoint_after,
                 identity: site.identity(machine),
@@ -139,6 +170,7 @@ impl Site {
         self.program(async move |site, machine| {
             let mut config = ClientConfig::new(site.seeds(), site.identity_of(&machine.name));
             (config.deadline, config.busy_poll_us, config.rdma) = (DEADLINE, 0, Rdma::Off);
+            config.devices = Some(site.devices());
             let client = loop {
                 match Client::connect(config.clone()).await {
                     Ok(client) => break client,
@@ -147,6 +179,27 @@ impl Site {
             };
             work(&client, &site.ledger).await;
             std::future::pending().await
+        })
+    }
+
+    /// A program that admits each member that waits on a new disk, as an operator does.
+    pub fn admitter(self: &Rc<Self>) -> Program {
+        self.program(async |site, machine| {
+            let endpoint = Endpoint::dialer(site.identity(machine), LinkOptions::default());
+            let catalogue = CatalogueLink::new(endpoint.expect("a socket"), site.seeds());
+            let ask = |request| catalogue.ask(request, mneme_host::clock::now() + DEADLINE);
+            loop {
+                pause(4000).await;
+                let Ok(CatalogueResponse::Members(all)) = ask(CatalogueRequest::Members).await
+                else {
+                    continue;
+                };
+                for member in all.iter().filter(|one| one.role == MemberRole::Waiting) {
+                    let member = member.member;
+                    let added = ask(CatalogueRequest::AddMember { member }).await;
+                    site.ledger.called("member add", added);
+                }
+            }
         })
     }
 

@@ -17,7 +17,7 @@ use crate::History;
 use crate::ledger::{Ledger, Stage, below};
 use crate::machine::{self, Machine, Program};
 use crate::network::Network;
-use crate::plan::{Feature, Plan};
+use crate::plan::{Fault, Feature, Plan};
 use crate::programs::{Site, ip_of};
 use crate::work;
 
@@ -28,7 +28,7 @@ const TICK: Duration = Duration::from_millis(4);
 const RESTART_AFTER: Duration = Duration::from_millis(500);
 
 /// More than the files of a history take.
-const FILE_BYTES: u64 = 128 << 20;
+const FILE_BYTES: u64 = 512 << 20;
 
 /// Paths travel in packets, so those of all machines are padded to one length.
 const PATH_BYTES: usize = 64;
@@ -49,7 +49,8 @@ pub struct World {
 }
 
 impl World {
-    pub fn new(plan: Plan) -> Self {
+    /// The machines of `plan`. The operator's program is that of `operator`.
+    pub fn new(plan: Plan, operator: impl FnOnce(&Rc<Site>) -> Program) -> Self {
         let folder = temporary_folder().expect("a temporary folder");
         let mut world = Self {
             now: Duration::ZERO,
@@ -75,11 +76,15 @@ impl World {
         for number in 1..=plan.clients {
             world.add(&site, Role::Admin, "user", number, site.client(work::user));
         }
-        let operator = site.client(work::operator);
+        let operator = operator(&site);
         world.add(&site, Role::Admin, "operator", plan.clients + 1, operator);
         if plan.has(Feature::Tenants) {
             let tenant = site.client(work::tenant);
             world.add(&site, Role::Client, "tenant", plan.clients + 2, tenant);
+        }
+        if plan.faults.contains(&Fault::LostMember) {
+            let admitter = site.admitter();
+            world.add(&site, Role::Admin, "admitter", plan.clients + 3, admitter);
         }
         world
     }

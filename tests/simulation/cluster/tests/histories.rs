@@ -12,7 +12,7 @@ use mneme_cluster_simulation::{run, run_on_lying_disks};
 use rustix::process::{Resource, getrlimit};
 
 /// The default number of seeds.
-const SEEDS: u64 = 48;
+const SEEDS: u64 = 100;
 
 /// The open files of a history, with room for the other tests.
 const FILES_PER_THREAD: u64 = 2048;
@@ -97,11 +97,4 @@ fn disks_that_lie_are_found() {
     let rule = run_on_lying_disks(1).expect_err("acknowledged pushes are lost");
     let is_about_rows = rule.contains(" counts ") || rule.starts_with("not Whole");
     assert!(is_about_rows, "{rule}");
-}
-
-/// A copy of a table that keeps no mutable rows has moved, and the other one's disk is full. The
-/// new version must leave that one out.
-#[test]
-fn a_copy_that_has_moved_replaces_one_on_a_full_disk() {
-    run(421, None).expect("every rule holds");
 }

@@ -5,7 +5,7 @@ use mneme_client::{
 };
 use mneme_proto::schema::Durability;
 
-use super::{KEYS, numbers, row, some_keys, spec};
+use super::{KEYS, numbers, row, shared_tier, some_keys, spec};
 use crate::ledger::{Count, Counts, Ledger, Stage, below};
 use crate::plan::Feature;
 
@@ -21,6 +21,9 @@ pub async fn create(client: &Client, ledger: &Ledger) -> Result<(), ClientError>
     for (number, table) in ledger.plan.counters.iter().enumerate() {
         let mut spec = spec(&name(number), table.is_dense, table.shards);
         spec.durability = [Durability::Memory, Durability::Disk][usize::from(table.is_on_disk)];
+        if number == 0 {
+            spec.tier = shared_tier(ledger);
+        }
         let options = options(table.replicas).min_replicas(table.min_replicas);
         client.create_table_with(spec, options).await?;
     }

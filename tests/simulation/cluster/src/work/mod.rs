@@ -3,6 +3,7 @@
 mod cache;
 mod counters;
 mod operator;
+mod resets;
 mod snapshots;
 mod tenant;
 mod versions;
@@ -13,14 +14,15 @@ use std::error::Error;
 use std::rc::Rc;
 
 use mneme_client::{
-    Client, ClientError, Dtype, PullOptions, RowSchema, Table, TableKind, TableSpec,
+    Client, ClientError, Dtype, PullOptions, RowSchema, Table, TableKind, TableSpec, Transport,
 };
+use mneme_proto::medium::TierChoice;
 use tokio::task::spawn_local;
 
 use crate::ledger::{Ledger, Stage, below, pause};
 use crate::plan::Feature;
 
-pub use operator::operator;
+pub use operator::{operator, until_alive};
 pub use tenant::{TENANT, tenant};
 
 /// The keys of a table: few, so that calls meet on them.
@@ -46,6 +48,11 @@ fn spec(name: &str, is_dense: bool, shards: u32) -> TableSpec {
     spec
 }
 
+/// The tier of a table that clients are to read in place if they can.
+fn shared_tier(ledger: &Ledger) -> TierChoice {
+    [TierChoice::Auto, TierChoice::Cxl][usize::from(ledger.plan.has(Feature::SharedPools))]
+}
+
 /// One to four distinct keys below `end`.
 fn some_keys(end: u64) -> Vec<u64> {
     Vec::from_iter(BTreeSet::from_iter((0..=below(4)).map(|_| below(end))))
@@ -64,6 +71,12 @@ async fn numbers(table: &Table, keys: &[u64], ledger: &Ledger) -> Result<Vec<u32
     let mut rows = vec![Row::default(); keys.len()];
     let options = PullOptions::default();
     (table.pull_f32(keys, rows.as_flattened_mut(), &options)).await?;
+    if ledger.plan.has(Feature::SharedPools)
+        && let Ok(report) = table.where_key(keys[0]).await
+        && (report.paths.iter()).any(|path| path.chosen && path.transport == Transport::Local)
+    {
+        ledger.count(format_args!("a pull in place of {}", report.table));
+    }
     let number = |(found, key): (Row, &u64)| number_in(found, table, *key, ledger);
     Ok(rows.into_iter().zip(keys).map(number).collect())
 }
@@ -133,6 +146,9 @@ pub async fn user(client: &Client, ledger: &Rc<Ledger>) {
     }
     if ledger.plan.has(Feature::Eviction) {
         repeat_on(user, counters::EVICTING.into(), 500, counters::crowd);
+    }
+    if ledger.plan.has(Feature::Resets) {
+        repeat_on(user, resets::NAME.into(), 500, resets::push);
     }
     if ledger.plan.has(Feature::Publishing) {
         repeat_on(user, versions::NAME.into(), 500, async |table, ledger| {

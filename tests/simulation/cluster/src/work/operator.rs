@@ -6,7 +6,8 @@ use std::time::Duration;
 use mneme_client::{Client, ClientError, CreateOptions, Level, Maintenance};
 
 use super::{
-    KEYS, Outcome, cache, counters, repeat, repeat_on, snapshots, spec, tenant, versions, whole,
+    KEYS, Outcome, cache, counters, repeat, repeat_on, resets, snapshots, spec, tenant, versions,
+    whole,
 };
 use crate::ledger::{Ledger, Stage, below, pause};
 use crate::plan::Feature;
@@ -21,6 +22,7 @@ const LOOKS: u32 = 20;
 const REPORTED: Duration = Duration::from_secs(3);
 
 pub async fn operator(client: &Client, ledger: &Rc<Ledger>) {
+    until_alive(client, ledger).await;
     until_done(ledger, async || set_up(client, ledger).await).await;
     ledger.enter(Stage::Filled);
     if ledger.plan.has_old_copies().is_some() {
@@ -45,6 +47,7 @@ pub async fn operator(client: &Client, ledger: &Rc<Ledger>) {
         Feature::NewTables,
         Feature::Snapshots,
         Feature::Tenants,
+        Feature::Resets,
         Feature::Upgrade,
     ] {
         if ledger.plan.has(feature) {
@@ -64,6 +67,11 @@ pub async fn operator(client: &Client, ledger: &Rc<Ledger>) {
     }
     until_done(ledger, async || whole::check(client, ledger).await).await;
     ledger.enter(Stage::Whole);
+}
+
+/// Waits until all nodes are alive, and all members vote.
+pub async fn until_alive(client: &Client, ledger: &Ledger) {
+    until_done(ledger, async || whole::check_alive(client, ledger).await).await;
 }
 
 async fn until_done(ledger: &Ledger, attempt: impl AsyncFn() -> Outcome) {
@@ -89,6 +97,7 @@ async fn outdate_copies(client: &Client, ledger: &Ledger) -> Outcome {
     let others = [
         (Feature::Eviction, counters::EVICTING.into()),
         (Feature::Tenants, tenant::own_table()),
+        (Feature::Resets, resets::NAME.into()),
     ];
     for (_, name) in others
         .iter()
@@ -111,7 +120,6 @@ async fn work_beside_fault(client: &Client, ledger: &Ledger) -> Outcome {
 }
 
 async fn set_up(client: &Client, ledger: &Ledger) -> Outcome {
-    whole::check_alive(client, ledger).await?;
     if ledger.plan.has(Feature::Repair) {
         let (repair_after_ms, copy_bytes_per_s) = (Some(1000), None);
         let soon = Maintenance::Set {
@@ -123,6 +131,9 @@ async fn set_up(client: &Client, ledger: &Ledger) -> Outcome {
     counters::create(client, ledger).await?;
     if ledger.plan.has(Feature::Publishing) {
         versions::create(client, ledger).await?;
+    }
+    if ledger.plan.has(Feature::Resets) {
+        resets::create(client, ledger).await?;
     }
     if ledger.plan.has(Feature::Cache) {
         cache::create(client).await?;
@@ -173,6 +184,7 @@ async fn change(client: &Client, feature: Feature, ledger: &Ledger) -> Outcome {
         }
         Feature::Snapshots => snapshots::take_and_restore(client, ledger).await?,
         Feature::Tenants => tenant::revoke(client, ledger).await,
+        Feature::Resets => resets::empty(client, ledger).await?,
         Feature::Upgrade => drop(client.maintain(Maintenance::Finalize).await?),
         _ => {
             let options = CreateOptions::default().exist_ok(true);

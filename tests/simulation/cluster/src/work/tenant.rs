@@ -6,6 +6,8 @@ use std::rc::Rc;
 use mneme_client::{
     Client, ClientError, CreateOptions, Level, PushMode, PushOptions, Quota, Table, TenantChange,
 };
+use mneme_proto::medium::TierChoice;
+use mneme_server::limits::CLIENT_LEASE;
 
 use super::{KEYS, counters, numbers, repeat, repeat_on, row, some_keys, spec};
 use crate::ledger::{Ledger, Stage, below};
@@ -42,7 +44,8 @@ pub async fn create(client: &Client, ledger: &Ledger) -> Result<(), ClientError>
     let limits = TenantChange::default().limit(Quota::Bytes, bytes);
     let limits = limits.limit(Quota::RowsPerS, ROWS_PER_S);
     client.create_tenant(TENANT, limits).await?;
-    table.tenant = TENANT.into();
+    // On a device each shard would count with whole extents.
+    (table.tenant, table.tier) = (TENANT.into(), TierChoice::Dram);
     let options = CreateOptions::default().exist_ok(true);
     (client.create_table_with(table, options.replicas(replicas))).await?;
     client
@@ -59,6 +62,10 @@ pub async fn revoke(client: &Client, ledger: &Ledger) {
     let revoked = ledger.called("revoke", client.grant(&shared(0), GRANTEE, None).await);
     // What an old catalogue is told ends with it.
     if revoked.is_some() && !ledger.plan.faults.contains(&Fault::OldCatalogue) {
+        if ledger.plan.has(Feature::SharedPools) {
+            // Rows are read in place until the lease ends, by a clock that may be slower.
+            tokio::time::sleep(CLIENT_LEASE.mul_f64(1.1)).await;
+        }
         ledger.is_revoked.set(true);
     }
 }

@@ -2,7 +2,7 @@
 
 use mneme_client::{Client, ClientError, CreateOptions, LoadAt, LoadRows, Table};
 
-use super::{KEYS, numbers, row, spec};
+use super::{KEYS, numbers, row, shared_tier, spec};
 use crate::ledger::Ledger;
 
 pub const NAME: &str = "versions";
@@ -10,7 +10,9 @@ pub const NAME: &str = "versions";
 pub async fn create(client: &Client, ledger: &Ledger) -> Result<(), ClientError> {
     let options = CreateOptions::default().to_load(true).exist_ok(true);
     let options = options.replicas(ledger.plan.replicas);
-    let table = client.create_table_with(spec(NAME, true, 4), options);
+    let mut spec = spec(NAME, true, 4);
+    spec.tier = shared_tier(ledger);
+    let table = client.create_table_with(spec, options);
     publish(&table.await?, ledger).await.map(drop)
 }
 

@@ -1,6 +1,7 @@
 //! What must hold some time after the last fault.
 
 use mneme_client::{Client, Maintenance, TableState};
+use mneme_proto::member::MemberRole;
 
 use super::{KEYS, Outcome, counters, need, versions};
 use crate::ledger::Ledger;
@@ -10,9 +11,11 @@ pub async fn check_alive(client: &Client, ledger: &Ledger) -> Outcome {
     let status = client.status().await?;
     let alive = status.nodes.iter().filter(|node| node.alive).count();
     let wanted = (ledger.plan.nodes.into(), ledger.plan.members.into());
-    let found = (alive, status.members.len());
+    let votes = |role| matches!(role, MemberRole::Leader | MemberRole::Voter);
+    let members = client.members().await?;
+    let found = (alive, members.iter().filter(|one| votes(one.role)).count());
     need(found == wanted, || {
-        format!("live nodes and members: {found:?}")
+        format!("live nodes and voters: {found:?}")
     })
 }
 

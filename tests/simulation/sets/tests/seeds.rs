@@ -1,16 +1,53 @@
-//! The histories of one replica set.
+//! Checks that no history of one replica set breaks a rule, and that planted faults are found.
+//!
+//! `MNEME_SIM_SEEDS=N` tries N seeds. `MNEME_SIM_SEED=S` replays the seed that a failure printed.
 
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use mneme_simulation::sets::{Loose, Summary, run};
-
-use crate::{number, search};
+use mneme_set_simulation::{Loose, Summary, run};
 
 /// The default number of seeds, which takes seconds.
 const SEEDS: u64 = 2500;
 
 /// Each loose reading must be found within this many seeds.
 const FOUND_WITHIN: u64 = 2000;
+
+fn number(variable: &str) -> Option<u64> {
+    let text = std::env::var(variable).ok()?;
+    Some(
+        text.parse()
+            .unwrap_or_else(|_| panic!("{variable}={text} is no number")),
+    )
+}
+
+/// Searches on all processors for a seed that violates an invariant.
+fn search(seeds: u64, run: impl Fn(u64) -> Result<(), String> + Sync) -> Option<(u64, String)> {
+    let (next, over) = (AtomicU64::new(0), AtomicBool::new(false));
+    let found = Mutex::new(None);
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    std::thread::scope(|scope| {
+        for _ in 0..threads {
+            scope.spawn(|| {
+                while !over.load(Ordering::Relaxed) {
+                    let seed = next.fetch_add(1, Ordering::Relaxed);
+                    if seed >= seeds {
+                        return;
+                    }
+                    // Progress output for long runs.
+                    if seed > 0 && seed.is_multiple_of(1000) {
+                        println!("{seed} histories are begun");
+                    }
+                    if let Err(rule) = run(seed) {
+                        over.store(true, Ordering::Relaxed);
+                        *found.lock().expect("no panic") = Some((seed, rule));
+                    }
+                }
+            });
+        }
+    });
+    found.into_inner().expect("no panic")
+}
 
 /// I-1, I-2, I-3, I-4, I-10: whatever fails, one primary serves, every listed copy holds what was
 /// committed, and each acknowledged push takes effect once.

@@ -4,7 +4,7 @@
 //!
 //! The copies are the [`Replica`](mneme_server::replica::Replica) that a node runs, and the
 //! catalogue is the real state machine with the real leases and controller. Raft is left to the
-//! other simulation, so a history takes milliseconds. In half of the histories the real planner
+//! cluster's simulation, so a history takes milliseconds. In half of the histories the real planner
 //! repairs the set, and an operator drains and stops nodes. In a third, the table admits keys
 //! at their second push, and removes rows by age and at a limit.
 //!

@@ -23,13 +23,13 @@ use zerocopy::IntoBytes;
 use zerocopy::little_endian::{F32, U64};
 
 use super::catalogue::Catalogue;
+use super::client::Push;
 use super::client::SHARED_KEY;
 use super::files::Files;
 use super::moves;
 use super::network::{Host, Message};
 use super::sickness::DiskFault;
 use super::{Loose, ROWS_MAX, TABLE, World, loose};
-use crate::pushes::Push;
 
 /// A message to a backup is sent again after this time.
 const RESEND_MS: u64 = 200;

@@ -8,10 +8,18 @@ use rand::Rng;
 use super::World;
 use super::catalogue::Catalogue;
 use super::network::{Host, Message};
-use crate::pushes::Push;
 
 /// The key that all pushes share.
 pub(super) const SHARED_KEY: u64 = 0;
+
+/// One push, as its client numbers it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Push {
+    pub session: SessionId,
+    pub sequence: u64,
+    /// A key that no other push uses.
+    pub key: u64,
+}
 
 pub(super) struct Client {
     id: usize,

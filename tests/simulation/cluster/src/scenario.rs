@@ -1,0 +1,117 @@
+//! A scenario: one client follows a script, and says itself when each fault begins and ends.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use mneme_client::Client;
+use tokio::time::{Instant, sleep};
+
+use crate::faults::{self, Mend};
+use crate::ledger::{Ledger, Order, Stage};
+use crate::plan::{Fault, Feature, Plan};
+use crate::world::World;
+use crate::{History, work};
+
+/// The virtual time within which a script must end.
+const LENGTH_MAX: Duration = Duration::from_secs(900);
+
+/// How often a script looks at what it waits for.
+const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A cluster without tables, as a script sees it. Its machines are `member1`, `node1` and so on,
+/// and the script's own is `operator1`.
+pub struct Scene {
+    /// The script's client.
+    pub client: Client,
+    ledger: Rc<Ledger>,
+}
+
+impl Scene {
+    /// Begins a fault of a machine, which lasts until [`Scene::mend`].
+    pub async fn strike(&self, machine: &str, fault: Fault) {
+        self.order(machine, Some(fault)).await;
+    }
+
+    /// Ends the fault of a machine. One that was stopped starts again.
+    pub async fn mend(&self, machine: &str) {
+        self.order(machine, None).await;
+    }
+
+    async fn order(&self, machine: &str, fault: Option<Fault>) {
+        let machine = machine.into();
+        self.ledger.order.set(Some(Order { machine, fault }));
+        sleep(LOOK_INTERVAL).await;
+    }
+
+    /// Waits until `holds` is true.
+    ///
+    /// # Panics
+    /// If that takes more than `seconds` of virtual time.
+    pub async fn within(&self, seconds: u64, what: &str, holds: impl AsyncFn() -> bool) {
+        let end = Instant::now() + Duration::from_secs(seconds);
+        while !holds().await {
+            assert!(Instant::now() < end, "not within {seconds} s: {what}");
+            sleep(LOOK_INTERVAL).await;
+        }
+    }
+}
+
+/// Runs `script` on a cluster with so many members and nodes. `MNEME_SIM_LOG` names the level down
+/// to which its logs are printed.
+///
+/// # Panics
+/// If the script does, or does not end.
+pub fn play(members: u8, nodes: u8, script: impl AsyncFn(&Scene) + Copy + Send + 'static) {
+    play_plan(&Plan::calm(members, nodes), script);
+}
+
+/// Like [`play`]. Each node also has a pool of the tier `cxl`, which the client reads in place.
+pub fn play_with_shared_pools(
+    members: u8,
+    nodes: u8,
+    script: impl AsyncFn(&Scene) + Copy + Send + 'static,
+) {
+    let mut plan = Plan::calm(members, nodes);
+    plan.features.push(Feature::SharedPools);
+    play_plan(&plan, script);
+}
+
+fn play_plan(plan: &Plan, script: impl AsyncFn(&Scene) + Copy + Send + 'static) {
+    let operator = async move |client: &Client, ledger: &Rc<Ledger>| {
+        work::until_alive(client, ledger).await;
+        let (client, ledger) = (client.clone(), Rc::clone(ledger));
+        let scene = Scene { client, ledger };
+        script(&scene).await;
+        scene.ledger.enter(Stage::Whole);
+    };
+    let live = move |plan| follow_orders(World::new(plan, |site| site.client(operator)));
+    let log = std::env::var("MNEME_SIM_LOG").ok();
+    let log = log.map(|level| level.parse().expect("a level"));
+    let played = crate::run_in_thread(plan, log, live);
+    played.unwrap_or_else(|why| panic!("{why}"));
+}
+
+fn follow_orders(mut world: World) -> Result<History, String> {
+    let mut mends = BTreeMap::<String, Mend>::new();
+    while world.ledger.stage() < Stage::Whole {
+        if world.now > LENGTH_MAX {
+            return Err(format!("the script has not ended within {LENGTH_MAX:?}"));
+        }
+        world.tick()?;
+        let Some(Order { machine, fault }) = world.ledger.order.take() else {
+            continue;
+        };
+        if let Some(mend) = mends.remove(&machine) {
+            mend(&mut world);
+            world.starts.remove(&machine);
+        }
+        if let Some(fault) = fault {
+            let named = world.machines.iter().find(|(_, one)| one.name == machine);
+            let named = Rc::clone(&named.expect("a machine of this name").1);
+            let mend = faults::strike(&mut world, named, fault, LENGTH_MAX);
+            mends.insert(machine, mend);
+        }
+    }
+    Ok(world.history())
+}

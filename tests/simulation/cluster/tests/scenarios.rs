@@ -1,0 +1,250 @@
+//! Faults one at a time, with what must follow from each. Most of it is waiting for leases and
+//! timeouts, which takes no real time here. `MNEME_SIM_LOG=info` prints the logs.
+
+use std::time::Duration;
+
+use mneme_client::{
+    ClientError, CreateOptions, Dtype, Initializer, PullOptions, PushMode, PushOptions, RowSchema,
+    Table, TableKind, TableSpec,
+};
+use mneme_cluster_simulation::{Fault, Scene, play, play_with_shared_pools};
+use mneme_proto::map::ShardEntry;
+use mneme_proto::medium::TierChoice;
+use tokio::time::{sleep, timeout};
+
+/// Enough keys to have rows in every shard.
+const KEYS: usize = 64;
+
+/// The time within which a healthy copy takes over.
+const TAKEN_OVER: Duration = Duration::from_secs(15);
+
+const NODES: [&str; 3] = ["node1", "node2", "node3"];
+
+fn keys() -> Vec<u64> {
+    Vec::from_iter(0..KEYS as u64)
+}
+
+fn spec(name: &str) -> TableSpec {
+    let mut spec = TableSpec::new(name, TableKind::Hashed, RowSchema::single(Dtype::F32, 1));
+    (spec.shards, spec.init) = (8, Initializer::Zeros);
+    spec
+}
+
+/// Creates a table on disk in which every key counts 1.
+async fn create(scene: &Scene, name: &str, replicas: u32, min_replicas: u32) -> Table {
+    let options = CreateOptions::default().replicas(replicas);
+    let created = (scene.client).create_table_with(spec(name), options.min_replicas(min_replicas));
+    let table = created.await.unwrap();
+    assert_eq!(count(&table).await, 1.0);
+    table
+}
+
+/// Adds 1 to every key.
+async fn add(table: &Table, deadline: Duration) -> Result<(), ClientError> {
+    let options = PushOptions {
+        deadline: Some(deadline),
+        ..PushOptions::default()
+    };
+    let pushed = table
+        .push(PushMode::Add, &keys(), &[1.0; KEYS], &options)
+        .await;
+    pushed.map(drop)
+}
+
+/// The count that all keys have.
+async fn pull(table: &Table) -> Result<f32, ClientError> {
+    let mut counts = [f32::NAN; KEYS];
+    (table.pull_f32(&keys(), &mut counts, &PullOptions::default())).await?;
+    assert_eq!(counts, [counts[0]; KEYS]);
+    Ok(counts[0])
+}
+
+async fn count(table: &Table) -> f32 {
+    add(table, TAKEN_OVER).await.expect("a copy takes over");
+    pull(table).await.unwrap()
+}
+
+async fn causes(scene: &Scene) -> Vec<String> {
+    let problems = scene.client.health().await.unwrap().nodes.into_iter();
+    Vec::from_iter(problems.map(|problem| format!("{} {}", problem.node, problem.cause)))
+}
+
+/// The names of the nodes of each shard's copies, the primary first. The copies must be equal.
+async fn sets(table: &Table) -> Vec<Vec<String>> {
+    assert!(table.verify(None).await.unwrap().is_equal());
+    let map = table.map();
+    let name = |node: u32| map.nodes[node as usize].name.clone();
+    let names = |set: &ShardEntry| Vec::from_iter(set.replicas.iter().map(|copy| name(copy.node)));
+    map.shards.iter().map(names).collect()
+}
+
+async fn has_all_copies(scene: &Scene) -> bool {
+    let mut tables = scene.client.list_copies().await.unwrap().into_iter();
+    let moves = scene.client.maintenance_status().await.unwrap().moves;
+    moves.is_empty() && tables.all(|table| table.under_replicated_shards == 0)
+}
+
+#[test]
+fn a_hang_that_all_copies_share_changes_no_set() {
+    play(1, 3, async |scene| {
+        let table = create(scene, "t", 3, 1).await;
+        let epochs = || Vec::from_iter(table.map().shards.iter().map(|set| set.epoch));
+        let before = epochs();
+        for node in NODES {
+            scene.strike(node, Fault::HungDisk).await;
+        }
+        let hang = async {
+            let hung = NODES.map(|node| format!("{node} disk_hung"));
+            let are_hung = async || causes(scene).await == hung;
+            scene.within(10, "three hung disks", are_hung).await;
+            for node in NODES {
+                scene.mend(node).await;
+            }
+        };
+        assert_eq!(tokio::join!(count(&table), hang).0, 2.0);
+        assert_eq!((count(&table).await, epochs()), (3.0, before));
+    });
+}
+
+/// I-3.
+#[test]
+fn a_primary_that_is_cut_off_drops_no_backups() {
+    play(1, 3, async |scene| {
+        let tables = [
+            create(scene, "t", 3, 2).await,
+            create(scene, "u", 3, 1).await,
+        ];
+        scene.strike("node1", Fault::CutFromNodes).await;
+        for table in &tables {
+            assert_eq!(count(table).await, 2.0);
+            for mut set in sets(table).await {
+                set.sort();
+                assert_eq!(set, NODES[1..]);
+            }
+        }
+        assert_eq!(causes(scene).await, ["node1 cut_off"]);
+        scene.mend("node1").await;
+        let is_whole = async || causes(scene).await.is_empty() && has_all_copies(scene).await;
+        scene.within(60, "a recovery", is_whole).await;
+        assert!(sets(&tables[0]).await.iter().all(|set| set.len() == 3));
+    });
+}
+
+#[test]
+fn a_restart_of_the_whole_cluster_keeps_all_copies() {
+    play(1, 3, async |scene| {
+        let table = create(scene, "t", 3, 1).await;
+        let machines = ["member1", "node1", "node2", "node3"];
+        for machine in machines {
+            scene.strike(machine, Fault::Kill).await;
+        }
+        for machine in machines {
+            scene.mend(machine).await;
+        }
+        assert_eq!(count(&table).await, 2.0);
+        assert!(sets(&table).await.iter().all(|set| set.len() == 3));
+    });
+}
+
+/// I-2: one push waits for a node that is declared dead meanwhile. Another one fails, and is
+/// resumed after that node was killed and started again.
+#[test]
+fn pushes_outlast_their_node_and_apply_once() {
+    play(1, 2, async |scene| {
+        let (table, minute) = (create(scene, "t", 1, 1).await, Duration::from_secs(60));
+        scene.strike("node1", Fault::Pause).await;
+        let outage = async {
+            let is_dead = async || {
+                let nodes = scene.client.status().await.unwrap().nodes;
+                nodes.iter().any(|node| !node.alive)
+            };
+            scene.within(10, "a dead node", is_dead).await;
+            scene.mend("node1").await;
+        };
+        tokio::join!(add(&table, minute), outage).0.unwrap();
+        assert_eq!(pull(&table).await.unwrap(), 2.0);
+
+        scene.strike("node1", Fault::Pause).await;
+        let error = add(&table, minute / 120)
+            .await
+            .expect_err("a node is paused");
+        let failure = error.push_failure().expect("it can be resumed");
+        assert!(!failure.keys_in_doubt().is_empty(), "{error}");
+        scene.strike("node1", Fault::Kill).await;
+        scene.mend("node1").await;
+        for _ in 0..2 {
+            let report = table.resume(failure, Some(minute)).await.unwrap();
+            assert_eq!(
+                (report.rows, pull(&table).await.unwrap()),
+                (KEYS as u64, 3.0)
+            );
+        }
+    });
+}
+
+/// I-3, I-9: without a catalogue, sealed rows are read on, and mutable ones while the lease runs.
+#[test]
+fn no_warm_pull_waits_for_the_catalogue() {
+    play(1, 2, async |scene| {
+        let (sealed, mutable) = (
+            create(scene, "t", 1, 1).await,
+            create(scene, "u", 1, 1).await,
+        );
+        sealed.seal(None).await.unwrap();
+        pull(&sealed).await.unwrap();
+        scene.strike("member1", Fault::Isolation).await;
+        assert_eq!(pull(&mutable).await.unwrap(), 1.0);
+        for _ in 0..60 {
+            let pulled = timeout(Duration::from_millis(50), pull(&sealed)).await;
+            assert_eq!(pulled.expect("it does not wait").unwrap(), 1.0);
+            sleep(Duration::from_secs(1)).await;
+        }
+        assert!(pull(&mutable).await.is_err());
+        scene.mend("member1").await;
+        assert_eq!(count(&mutable).await, 2.0);
+    });
+}
+
+#[test]
+fn a_dead_node_is_replaced_after_five_minutes() {
+    play(1, 3, async |scene| {
+        let table = create(scene, "t", 2, 1).await;
+        scene.strike("node1", Fault::Kill).await;
+        assert_eq!(count(&table).await, 2.0);
+        sleep(Duration::from_secs(280)).await;
+        assert!(!has_all_copies(scene).await);
+        let is_whole = async || has_all_copies(scene).await;
+        scene.within(40, "new copies", is_whole).await;
+        scene.strike("node2", Fault::Kill).await;
+        assert_eq!(count(&table).await, 3.0);
+    });
+}
+
+/// I-7: a client that is cut off reads a shared pool only while its lease runs.
+#[test]
+fn reads_in_place_end_with_their_lease() {
+    play_with_shared_pools(1, 1, async |scene| {
+        let mut spec = spec("t");
+        spec.tier = TierChoice::Cxl;
+        let table = scene.client.create_table(spec).await.unwrap();
+        assert_eq!(count(&table).await, 1.0);
+        scene.strike("operator1", Fault::Isolation).await;
+        assert_eq!(pull(&table).await.expect("it needs no network"), 1.0);
+        sleep(Duration::from_secs(2)).await;
+        assert!(pull(&table).await.is_err());
+        scene.mend("operator1").await;
+        assert_eq!(count(&table).await, 2.0);
+    });
+}
+
+#[test]
+fn a_table_is_sealed_without_its_copies_on_a_full_disk() {
+    play(1, 3, async |scene| {
+        let table = create(scene, "t", 3, 1).await;
+        scene.strike("node1", Fault::FullDisk).await;
+        sleep(TAKEN_OVER).await;
+        assert_eq!(causes(scene).await, ["node1 disk_full"]);
+        table.seal(None).await.unwrap();
+        assert_eq!(pull(&table).await.unwrap(), 1.0);
+    });
+}
