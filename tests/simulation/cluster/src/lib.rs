@@ -108,7 +108,7 @@ fn run_in_thread(
     // A new thread has no state of an earlier history.
     let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
     let ended = thread.spawn(history).expect("a thread").join();
-    let ended = ended.unwrap_or_else(|_| Err("a process panicked".into()));
+    let ended = ended.unwrap_or_else(|_| Err("the simulation panicked".into()));
     ended.map_err(|rule| format!("{rule}\n{plan:?}"))
 }
 

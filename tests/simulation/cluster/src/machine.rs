@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Once;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -16,7 +17,7 @@ use mneme_host::{blocking, random};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rustix::process::{Resource, getrlimit, setrlimit};
-use tokio::runtime::{Builder, LocalOptions, LocalRuntime, RngSeed, UnhandledPanic};
+use tokio::runtime::{Builder, LocalOptions, LocalRuntime, RngSeed};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::{advance, sleep_until};
@@ -77,6 +78,7 @@ struct Answers {
 
 thread_local! {
     static CURRENT: RefCell<Option<Rc<Machine>>> = const { RefCell::new(None) };
+    static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
 /// Makes this thread the one of a simulation, with the random numbers of `seed`.
@@ -85,6 +87,14 @@ pub fn install(seed: u64) {
     let mut files = getrlimit(Resource::Nofile);
     files.current = files.maximum;
     setrlimit(Resource::Nofile, files).expect("a process may raise its limit so far");
+    static HOOKED: Once = Once::new();
+    HOOKED.call_once(|| {
+        let print = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            PANIC.with_borrow_mut(|first| *first = first.take().or(Some(panic.to_string())));
+            print(panic);
+        }));
+    });
     let today = SystemTime::now().duration_since(UNIX_EPOCH);
     let days = today.expect("a date after 1970").as_secs() / 86_400 - 1;
     mneme_host::simulated::install(Box::leak(Box::new(Answers {
@@ -97,6 +107,11 @@ pub fn install(seed: u64) {
             machine.network.bind(machine.ip, address.port())
         }
     });
+}
+
+/// The first panic of a task. Its runtime would go on without it.
+pub fn first_panic() -> Option<String> {
+    PANIC.take()
 }
 
 /// The machine whose process is running.
@@ -163,7 +178,6 @@ impl Machine {
             .enable_time()
             .start_paused(true)
             .rng_seed(RngSeed::from_bytes(&random::<[u8; 8]>()))
-            .unhandled_panic(UnhandledPanic::ShutdownRuntime)
             .build_local(LocalOptions::default())
             .expect("a runtime without I/O");
         let began = runtime.block_on(async { tokio::time::Instant::now() });

@@ -125,7 +125,7 @@ impl World {
             machine.run(now, now + TICK);
         }
         self.now += TICK;
-        let broken = self.ledger.broken();
+        let broken = machine::first_panic().or_else(|| self.ledger.broken());
         broken.map_or(Ok(()), |rule| Err(format!("at {now:?}: {rule}")))
     }
 
