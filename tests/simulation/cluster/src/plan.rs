@@ -21,7 +21,7 @@ pub enum Feature {
     Snapshots,
     Tenants,
     Resets,
-    /// Nodes have pools on devices that all hosts share, and clients read two tables there in place.
+    /// Nodes have pools on devices that all hosts share. Clients read two tables there in place.
     SharedPools,
     /// The cluster begins at version 1. Its servers are replaced one by one, and it is finalized.
     Upgrade,

@@ -3,11 +3,14 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
 use mneme_net::Role;
-use tempfile::TempDir;
 use tracing::subscriber::DefaultGuard;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::Writer;
@@ -45,22 +48,22 @@ pub struct World {
     pub machines: Vec<(Role, Rc<Machine>)>,
     /// When each machine that has no process starts one, by its name.
     pub starts: BTreeMap<String, Duration>,
-    folder: TempDir,
+    folder: Folder,
 }
 
 impl World {
     /// The machines of `plan`. The operator's program is that of `operator`.
     pub fn new(plan: Plan, operator: impl FnOnce(&Rc<Site>) -> Program) -> Self {
-        let folder = temporary_folder().expect("a temporary folder");
+        let folder = Folder::of(plan.seed).expect("a temporary folder");
         let mut world = Self {
             now: Duration::ZERO,
             network: Network::new(plan.seed),
-            ledger: Rc::new(Ledger::new(plan.clone(), folder.path().join("repository"))),
+            ledger: Rc::new(Ledger::new(plan.clone(), folder.path.join("repository"))),
             machines: Vec::new(),
             starts: BTreeMap::new(),
             folder,
         };
-        let site = Site::new(world.folder.path(), &world.ledger);
+        let site = Site::new(&world.folder.path, &world.ledger);
         for number in 1..=plan.members {
             world.add(
                 &site,
@@ -164,16 +167,48 @@ impl World {
     }
 }
 
-/// A folder in memory where that has room for a history on each core, since members really sync.
-fn temporary_folder() -> std::io::Result<TempDir> {
-    let cores = std::thread::available_parallelism()?.get() as u64;
-    let memory = rustix::fs::statvfs("/dev/shm").map_or(0, |disk| disk.f_bavail * disk.f_frsize);
-    let parent = match memory > cores * FILE_BYTES {
-        true => "/dev/shm".into(),
-        false => std::env::temp_dir(),
-    };
-    let padding = "-".repeat(PATH_BYTES.saturating_sub(parent.as_os_str().len()));
-    TempDir::with_prefix_in(format!("mneme{padding}"), parent)
+/// The files of a history. Their paths reach packets and the digests of requests, so a seed always
+/// has the same folder. Two histories of one seed take turns.
+struct Folder {
+    path: PathBuf,
+    _lock: File,
+}
+
+impl Folder {
+    /// An empty folder, in memory if that has room for a history on each core: members really sync.
+    fn of(seed: u64) -> io::Result<Self> {
+        let cores = std::thread::available_parallelism()?.get() as u64;
+        let free = rustix::fs::statvfs("/dev/shm").map_or(0, |disk| disk.f_bavail * disk.f_frsize);
+        let parent = match free > cores * FILE_BYTES {
+            true => "/dev/shm".into(),
+            false => std::env::temp_dir(),
+        };
+        let digits = PATH_BYTES.saturating_sub(parent.as_os_str().len());
+        let path = parent.join(format!("mneme-{seed:0digits$}"));
+        loop {
+            fs::create_dir_all(&path)?;
+            // The history that had the folder removes it before it lets go of the lock.
+            let lock = match File::open(&path) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                opened => opened?,
+            };
+            lock.lock()?;
+            if lock.metadata()?.nlink() == 0 {
+                continue;
+            }
+            if fs::read_dir(&path)?.next().is_none() {
+                return Ok(Self { path, _lock: lock });
+            }
+            // It is left from a run that was killed.
+            fs::remove_dir_all(&path)?;
+        }
+    }
+}
+
+impl Drop for Folder {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.path);
+    }
 }
 
 impl Drop for World {
