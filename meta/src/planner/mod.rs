@@ -230,7 +230,9 @@ impl<'a> Planner<'a> {
             false => shard.set.members().any(serves),
         };
         let has_stand_in = shard.set.replicas.iter().any(|copy| copy.stand_in);
-        (!has_source || has_stand_in).then(|| "no node serves the shard at present".into())
+        let is_loading = self.observed.loading.contains(&shard.table.id);
+        let keeps_stand_in = has_stand_in && (is_loading || !self.state.moves_drop_stand_ins());
+        (!has_source || keeps_stand_in).then(|| "no node serves the shard at present".into())
     }
 
     /// Why no copy of the shard can leave its node at present.

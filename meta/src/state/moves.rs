@@ -15,6 +15,7 @@ use mneme_proto::maintenance::MoveCause;
 use mneme_proto::map::{NodeEntry, TableState};
 use mneme_proto::moves::{FinishedMove, MapMoves, MoveEnd, MoveEntry};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::version::CLUSTER_VERSION_SECOND;
 use serde::{Deserialize, Serialize};
 
 use crate::state::State;
@@ -154,6 +155,13 @@ impl State {
         self.change_sets(changed)
     }
 
+    /// Whether a move may begin in a set with a stand-in, and removes it. A load that has failed
+    /// leaves its stand-ins behind. Release 0.3.0 begins no such move, and all members must decide
+    /// alike.
+    pub(crate) const fn moves_drop_stand_ins(&self) -> bool {
+        self.upkeep().version >= CLUSTER_VERSION_SECOND
+    }
+
     /// The set in which a move begins, and the move unless it needs nothing of any node.
     fn started(
         &self,
@@ -166,12 +174,13 @@ impl State {
         }
         let has_primary = shard.primary().is_some_and(|copy| self.is_live(copy));
         let is_settled = table.state() != TableState::Creating
-            && shard.replicas.iter().all(|copy| !copy.stand_in)
+            && (self.moves_drop_stand_ins() || shard.replicas.iter().all(|copy| !copy.stand_in))
             && (has_primary || !table.takes_pushes());
         if !is_settled || !table.is_replicated() && plan.leaver.is_none() {
             return None;
         }
         let mut next = shard.next_epoch();
+        next.replicas.retain(|copy| !copy.stand_in);
         let incarnation = match plan.joiner {
             Some(node) if self.is_dead(node) => return None,
             Some(node) => {

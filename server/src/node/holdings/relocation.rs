@@ -45,16 +45,20 @@ fn check_room(table: &Table, store: &MutableWriter, rows: u64) -> Result<(), Ref
 impl Holdings {
     /// Relocates the shards that need it, until the future is dropped.
     pub(crate) async fn relocate(self: Arc<Self>) {
+        let mut problems = BTreeMap::new();
         loop {
             let _ = timeout(TICK_INTERVAL, self.relocation_due.notified()).await;
-            let mut problems = BTreeMap::new();
+            let earlier = std::mem::take(&mut problems);
             for id in Vec::from_iter(self.engine.tables.all().iter().map(|table| table.id)) {
-                if let Err(refusal) = self.relocate_table(id).await {
-                    problems.insert(id, refusal.to_string());
+                let mut relocated = self.relocate_table(id).await;
+                // A shard may have got its new region while the catalogue did not answer.
+                if relocated.is_ok() && earlier.contains_key(&id) {
+                    relocated = self.report_again(id).await;
                 }
+                problems.extend(relocated.err().map(|refusal| (id, refusal.to_string())));
             }
             let has_failed = !problems.is_empty();
-            self.catalogue.activity.set_problems(problems);
+            self.catalogue.activity.set_problems(problems.clone());
             sleep(RETRY_PAUSE[usize::from(has_failed)]).await;
         }
     }

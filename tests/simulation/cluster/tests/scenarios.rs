@@ -4,10 +4,11 @@
 use std::time::Duration;
 
 use mneme_client::{
-    ClientError, CreateOptions, Dtype, Initializer, PullOptions, PushMode, PushOptions, RowSchema,
-    Table, TableKind, TableSpec,
+    ClientError, CreateOptions, Dtype, Initializer, LoadRows, PullOptions, PushMode, PushOptions,
+    RowSchema, Table, TableKind, TableSpec,
 };
 use mneme_cluster_simulation::{Fault, Scene, play, play_with_shared_pools};
+use mneme_proto::maintenance::Maintenance;
 use mneme_proto::map::ShardEntry;
 use mneme_proto::medium::TierChoice;
 use tokio::time::{sleep, timeout};
@@ -246,5 +247,48 @@ fn a_table_is_sealed_without_its_copies_on_a_full_disk() {
         assert_eq!(causes(scene).await, ["node1 disk_full"]);
         table.seal(None).await.unwrap();
         assert_eq!(pull(&table).await.unwrap(), 1.0);
+    });
+}
+
+#[test]
+fn a_load_that_failed_beside_a_dead_node_stops_no_drain() {
+    play(1, 2, async |scene| {
+        let table = create(scene, "t", 1, 1).await;
+        table.seal(None).await.unwrap();
+        scene.strike("node1", Fault::Kill).await;
+        sleep(TAKEN_OVER).await;
+        let loader = table
+            .load(LoadRows::Keys(&[1, 2, 3, 4, 5, 6, 7, 8]), None)
+            .await;
+        // Neither the loader nor the stand-in's node says that the load is given up.
+        std::mem::forget(loader.unwrap());
+        scene.strike("node2", Fault::Kill).await;
+        scene.mend("node2").await;
+        scene.mend("node1").await;
+        sleep(TAKEN_OVER).await;
+        let (node, drains) = ("node1".into(), true);
+        let drain = scene.client.maintain(Maintenance::Drain { node, drains });
+        drain.await.unwrap();
+        let is_drained = async || has_all_copies(scene).await;
+        scene.within(400, "the drain", is_drained).await;
+        scene.strike("node1", Fault::Kill).await;
+        assert_eq!(pull(&table).await.unwrap(), 1.0);
+    });
+}
+
+#[test]
+fn a_new_region_is_reported_when_the_catalogue_is_back() {
+    play(1, 1, async |scene| {
+        let table = create(scene, "t", 1, 1).await;
+        // The node then has the numbers of the next regions.
+        scene.client.relocate_table("t").await.unwrap();
+        let has_moved = async || has_all_copies(scene).await;
+        scene.within(10, "new regions", has_moved).await;
+        scene.client.relocate_table("t").await.unwrap();
+        scene.strike("member1", Fault::Kill).await;
+        sleep(Duration::from_secs(120)).await;
+        scene.mend("member1").await;
+        assert_eq!(count(&table).await, 2.0);
+        scene.within(10, "the report", has_moved).await;
     });
 }
