@@ -69,6 +69,30 @@ def test_an_offloaded_model_trains_as_before_and_a_restart_keeps_its_rows(offloa
         offload(Model(), optimizer="adam")
 
 
+def test_tables_that_exist_are_checked_before_others_are_made(cluster, offload, request):
+    offload(nn.ModuleDict({"b": nn.Embedding(5, 4)}))
+    with pytest.raises(mneme.InvalidError, match="exists with dim 4, not 8"):
+        offload(nn.ModuleDict({"a": nn.Embedding(5, 8), "b": nn.Embedding(5, 8)}))
+    with pytest.raises(mneme.NoTableError):
+        cluster.describe(f"{request.node.name}.a")
+
+
+@pytest.mark.parametrize("option, value", [("kind", "hashed"), ("durability", "disk")])
+def test_a_table_that_keeps_another_setting_warns(cluster, option, value):
+    models = [nn.Sequential(nn.Embedding(5, 4)) for _ in range(2)]
+    mneme.torch.offload(models[0], cluster, f"keeps-{option}", durability="memory")
+    with pytest.warns(UserWarning, match=f"exists, and keeps its {option}"):
+        mneme.torch.offload(models[1], cluster, f"keeps-{option}", **{option: value})
+
+
+def test_arguments_of_a_wrong_type_are_named(cluster):
+    model = nn.Sequential(nn.Embedding(5, 4))
+    with pytest.raises(TypeError, match="prefix is None"):
+        mneme.torch.offload(model, cluster, None)
+    with pytest.raises(TypeError, match='give a name, such as "sgd"'):
+        mneme.torch.offload(model, cluster, "typed", optimizer=torch.optim.SGD)
+
+
 def test_a_weight_answers_what_needs_no_rows(offload):
     model = nn.Sequential(nn.Embedding(5, 4, dtype=torch.bfloat16))
     old = model[0].weight

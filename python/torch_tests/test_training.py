@@ -247,6 +247,13 @@ def test_a_damaged_checkpoint_is_named_and_kept(create, tmp_path, junk):
     assert [path.read_bytes() for path in tmp_path.iterdir()] == [junk]
 
 
+def test_the_checkpoint_of_another_model_does_not_advise_a_drop(create, tmp_path):
+    other, own = (mneme.torch.Embedding(create(kind="dense", rows=rows)) for rows in (6, 5))
+    mneme.torch.save(other, tmp_path)
+    with pytest.raises(mneme.InvalidError, match="does not fit.*number of rows. The rows are unch"):
+        mneme.torch.load(own, tmp_path)
+
+
 def test_a_checkpoint_that_unpacks_to_much_more_is_not_loaded(tmp_path):
     module, file = torch.nn.Embedding(1 << 20, 1, _weight=torch.zeros(1 << 20, 1)), "checkpoint.pt"
     mneme.torch.save(module, tmp_path / "saved")

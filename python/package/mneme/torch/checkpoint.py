@@ -379,7 +379,17 @@ def _restore(
             raise InvalidError(f"rank 0 has no table through which to load {folder}: give it one")
         snapshots = client.snapshots(saved["repository"] or folder / TABLES)
         chosen = list(names) if unused else None
-        snapshots.restore(saved["snapshot"], tables=chosen, rename=names, replace=True)
+        try:
+            snapshots.restore(saved["snapshot"], tables=chosen, rename=names, replace=True)
+        except InvalidError as error:
+            # The remedy of a restore, to drop the table, is wrong for a wrong folder.
+            cause, is_misfit, _ = str(error).partition(": drop it, or restore with")
+            if not is_misfit:
+                raise
+            raise InvalidError(
+                f"{folder} does not fit the model: {cause}. The rows are unchanged, but the "
+                "parameters and state are now those of this checkpoint: load the right one"
+            ) from None
 
 
 def _read(folder: pathlib.Path) -> Any:

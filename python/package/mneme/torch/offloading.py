@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import functools
 import importlib
 import logging
@@ -17,7 +18,7 @@ import torch
 from torch import nn
 
 from mneme.client import Client
-from mneme.errors import InvalidError
+from mneme.errors import InvalidError, NoTableError
 from mneme.table import Table
 from mneme.torch import filling, initializers
 from mneme.torch.modules import assign, table_modules
@@ -56,6 +57,10 @@ def offload(
     """
     if not isinstance(client, Client):
         raise TypeError(f"{client!r:.60} is no mneme.Client: make one with mneme.connect()")
+    if not isinstance(prefix, str):
+        raise TypeError(f"prefix is {prefix!r:.60}: give a string, with which tables' names begin")
+    if not isinstance(optimizer, (str, type(None))):
+        raise TypeError(f'optimizer is {optimizer!r:.60}: give a name, such as "sgd" or "adagrad"')
     groups = _pick(model, filter)
     names = [_table_name(prefix, next(iter(group))) for group in groups]
     if twice := [name for name, count in collections.Counter(names).items() if count > 1]:
@@ -67,7 +72,16 @@ def offload(
     with together(ranks, "offload"):
         own = {name: module for name, module in firsts.items() if name not in earlier}
         _create(model, client, own, given)
-    tables = {name: _fitting(client.table(name), firsts[name], given) for name in names}
+    tables = {name: client.table(name) for name in names}
+    for name, table in tables.items():
+        _check_fit(name, found := table.describe(), firsts[name], given)
+        for option in ("kind", "durability"):
+            if (
+                table_options.get(option) not in (None, found[option])
+                and found["state"] != "sealed"
+            ):
+                line = f"table '{name}' exists, and keeps its {option} {found[option]}"
+                warnings.warn(f"{line}: for another, give offload another prefix", stacklevel=2)
     _replace(model, {old: tables[name] for name, own in zip(names, groups) for old in own.values()})
     return {module: tables[name] for name, group in zip(names, groups) for module in group}
 
@@ -141,7 +155,10 @@ def _table_name(prefix: str, module: str) -> str:
 def _create(
     model: nn.Module, client: Client, modules: Mapping[str, nn.Module], given: dict[str, Any]
 ) -> None:
-    """Creates and fills the tables that do not exist."""
+    """Creates and fills the tables that do not exist, if those that exist fit."""
+    for name, module in modules.items():
+        with contextlib.suppress(NoTableError):
+            _check_fit(name, client.describe(name), module, given)
     initialize, kept = _torchrec().initializers(model) if _torchrec() else {}, []
     for name, module in modules.items():
         rows, dim = module.weight.shape
@@ -179,25 +196,24 @@ def _fill(module: nn.Module, table: Table) -> Iterator[int]:
         table.push([module.padding_idx], [[0.0] * table.dim], mode="assign")
 
 
-def _fitting(table: Table, module: nn.Module, given: dict[str, Any]) -> Table:
+def _check_fit(name: str, found: Any, module: nn.Module, given: dict[str, Any]) -> None:
     """Raises if a table, which somebody else may have created, is not what `offload` would make."""
-    found, (rows, dim) = table.describe(), module.weight.shape
+    rows, dim = module.weight.shape
     pairs = {"dim": (found["dim"], dim), "key_type": (found["key_type"], "u64")}
     if found["kind"] == "dense":
         pairs["rows"] = found["rows"], rows
     if found["state"] != "sealed" and module.weight.requires_grad and given["optimizer"]:
         pairs["optimizer"] = found["optimizer"]["name"], given["optimizer"]
-        for name, value in (given["options"] or {}).items():
-            has = found["optimizer"]["options"].get(name)
-            if name != "lr" and not _is_same(has, value):
-                pairs[name] = has, value
+        for option, value in (given["options"] or {}).items():
+            has = found["optimizer"]["options"].get(option)
+            if option != "lr" and not _is_same(has, value):
+                pairs[option] = has, value
     for what, (has, wanted) in pairs.items():
         if has != wanted:
             raise InvalidError(
-                f"table '{table.name}' exists with {what} {has}, not {wanted}: drop it, or give "
+                f"table '{name}' exists with {what} {has}, not {wanted}: drop it, or give "
                 "offload another prefix"
             )
-    return table
 
 
 def _is_same(has: Any, wanted: Any) -> bool:
