@@ -10,6 +10,7 @@
 pub mod attached;
 pub mod bare_gather;
 pub mod beside_writer;
+pub mod cores;
 pub mod cpu_time;
 pub mod engine;
 pub mod growth;

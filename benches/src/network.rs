@@ -1,17 +1,18 @@
 //! Compares mneme's network paths with valkey, memcached and bare exchanges, at the MTU that
-//! loopback has. `scripts/at_mtu` runs it at that of a real network. The last table sets the ratios
-//! against the project's goals for an MTU of 1500.
+//! loopback has. `scripts/at_mtu` runs it at that of a real network. The last table has the ratios
+//! to the best of them.
 
 use anyhow::Result;
 use mneme_client::{PathChoice, TcpMode};
 use mneme_tests::Dev;
 
+use crate::cores;
 use crate::peers::bare_tcp::BareTcp;
 use crate::peers::memcached::Memcached;
 use crate::peers::mneme::{self, Mneme, PUSH_ROWS};
 use crate::peers::redis::Redis;
 use crate::peers::{Peer, Workload};
-use crate::report::Table;
+use crate::report::{Figure, Table};
 use crate::workload::Draw;
 
 /// Bytes of an Engram row, and of a large row.
@@ -21,22 +22,18 @@ const PUSH_DIM: u32 = 64;
 /// The cache holds one row in this many.
 const CACHED_ONE_IN: u64 = 20;
 
-const PULLS: [&str; 4] = ["264 B x 1", "264 B x 48", "264 B x 1024", "8192 B x 256"];
-const PUSH: &str = "push f32 x 64 x 1024";
+/// The bytes of a row and the rows of a call.
+const PULLS: [(usize, usize); 4] = [(264, 1), (264, 48), (264, 1024), (8192, 256)];
 const SKEWED: &str = "264 B x 1024, zipf 1.05";
 
 /// The peers that the tables show ratios against.
 const AGAINST: [&str; 4] = ["valkey", "valkey tls", "bare tcp", "bare tls"];
 
-/// Each goal: a path of mneme, its peer, the workloads, and the least ratio in each.
-const GOALS: [(&str, &str, &[&str], &[f64]); 6] = [
-    ("mneme tcp", "bare tls", &PULLS, &[0.8, 0.8, 0.7, 0.7]),
-    ("mneme tcp", "valkey tls", &PULLS, &[1.0; 4]),
-    ("mneme tcp", "valkey", &PULLS, &[0.7, 1.4, 3.5, 0.9]),
-    ("mneme tcp clear", "valkey", &PULLS, &[1.0, 2.5, 8.0, 2.5]),
-    ("mneme tcp", "valkey", &[PUSH], &[2.5]),
-    ("mneme tcp, cache", "mneme tcp", &[SKEWED], &[2.0]),
-];
+/// The peers that mneme is to be ahead of.
+const RIVALS: [&str; 3] = ["valkey", "valkey io-threads", "memcached"];
+
+/// The callers that keep a server busy while its processor time is measured.
+const CALLERS: usize = 8;
 
 /// A part of the benchmark that can be run alone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -47,7 +44,9 @@ pub enum Calls {
     Cached,
     /// Pulls of 256 rows of 8 KiB.
     Large,
-    /// Pushes of 1024 rows.
+    /// The server's processor time for all these pulls, from eight callers and without polling.
+    Cost,
+    /// Pushes of 1 and 1024 rows.
     Push,
 }
 
@@ -75,27 +74,27 @@ impl Network {
         let mut table = Table::default();
         for calls in &self.calls {
             match calls {
-                Calls::Small => self.pulls(ROW_BYTES[0], &[1, 48, 1024], &mut table, print)?,
-                Calls::Large => self.pulls(ROW_BYTES[1], &[256], &mut table, print)?,
+                Calls::Small => self.pulls(ROW_BYTES[0], 1, &mut table, print)?,
+                Calls::Large => self.pulls(ROW_BYTES[1], 1, &mut table, print)?,
+                Calls::Cost => (ROW_BYTES.into_iter())
+                    .try_for_each(|bytes| self.pulls(bytes, CALLERS, &mut table, print))?,
                 Calls::Cached => {
                     self.cached_pulls(&mut table)?;
                     print(&table.only(SKEWED).markdown(&["mneme tcp"]));
                 }
-                Calls::Push => {
-                    self.pushes(&mut table)?;
-                    print(&table.only(PUSH).markdown(&AGAINST[..2]));
-                }
+                Calls::Push => print(&self.pushes()?.markdown(&AGAINST[..2])),
             }
         }
-        print(&goals(&table));
+        print(&summary(&table));
         Ok(())
     }
 
     /// Starts a cluster with a sealed table. Returns it, and uniform pulls of 1024 of its rows.
-    fn start(&self, row_bytes: usize) -> Result<(Dev, Workload)> {
+    fn start(&self, row_bytes: usize, polls: bool) -> Result<(Dev, Workload)> {
         let bytes = self.rows * ROW_BYTES[0] as u64;
         let rows = (bytes / row_bytes as u64).max(1);
-        let dev = mneme::start(&format!("dram:{}", 2 * bytes + (1 << 30)));
+        let options: &[&str] = if polls { &[] } else { &["--busy-poll-us", "0"] };
+        let dev = mneme::start_with(&format!("dram:{}", 2 * bytes + (1 << 30)), options);
         mneme::sealed_table(&dev.client(), rows, row_bytes)?;
         let work = Workload {
             rows,
@@ -110,14 +109,18 @@ impl Network {
     fn pulls(
         &self,
         row_bytes: usize,
-        batches: &[usize],
+        threads: usize,
         table: &mut Table,
         print: &mut dyn FnMut(&str),
     ) -> Result<()> {
-        let (dev, work) = self.start(row_bytes)?;
-        let peers = peers(&dev, work.rows, row_bytes)?;
-        for &batch in batches {
-            let work = Workload { batch, ..work };
+        let (dev, work) = self.start(row_bytes, threads == 1)?;
+        let peers = peers(&dev, work.rows, row_bytes, threads == 1)?;
+        for (_, batch) in PULLS.into_iter().filter(|(bytes, _)| *bytes == row_bytes) {
+            let work = Workload {
+                batch,
+                threads,
+                ..work
+            };
             self.compare(work, &peers, table)?;
             print(&table.only(&work.name()).markdown(&AGAINST));
         }
@@ -125,7 +128,7 @@ impl Network {
     }
 
     fn cached_pulls(&self, table: &mut Table) -> Result<()> {
-        let (dev, work) = self.start(ROW_BYTES[0])?;
+        let (dev, work) = self.start(ROW_BYTES[0], true)?;
         let cache_bytes = work.rows * work.row_bytes as u64 / CACHED_ONE_IN;
         let by_tcp = |name| Mneme::by(&dev, name, PathChoice::Tcp);
         let cached = by_tcp("mneme tcp, cache").caching(cache_bytes);
@@ -146,20 +149,21 @@ impl Network {
         Ok(())
     }
 
-    fn pushes(&self, table: &mut Table) -> Result<()> {
+    fn pushes(&self) -> Result<Table> {
         let valkeys = Redis::valkey(0, PUSH_DIM as usize * 4)?;
-        let dev = mneme::start("dram:4GiB");
-        for _ in 0..self.rounds {
+        let (dev, mut table) = (mneme::start("dram:4GiB"), Table::default());
+        for batch in (0..self.rounds).flat_map(|_| [1, 1024]) {
+            let name = format!("push f32 x {PUSH_DIM} x {batch}");
             for valkey in &valkeys {
-                let figure = valkey.run_mset(PUSH_ROWS, 1024, self.seconds)?;
-                table.add(PUSH, valkey.name(), figure);
+                let figure = valkey.run_mset(PUSH_ROWS, batch, self.seconds)?;
+                table.add(&name, valkey.name(), figure);
             }
             for path in paths(&dev) {
-                let figure = path.run_push(PUSH_DIM, 1024, self.seconds)?;
-                table.add(PUSH, path.name(), figure);
+                let figure = path.run_push(PUSH_DIM, batch, self.seconds)?;
+                table.add(&name, path.name(), figure);
             }
         }
-        Ok(())
+        Ok(table)
     }
 }
 
@@ -171,34 +175,57 @@ fn paths(dev: &Dev) -> [Mneme<'_>; 3] {
     ]
 }
 
-fn peers(dev: &Dev, rows: u64, row_bytes: usize) -> Result<Vec<Box<dyn Peer + '_>>> {
-    let mut peers: Vec<Box<dyn Peer + '_>> = Vec::new();
-    for valkey in Redis::valkey(rows, row_bytes)? {
-        peers.push(Box::new(valkey));
+/// All peers of one caller, or those whose servers are compared under many callers.
+fn peers(
+    dev: &Dev,
+    rows: u64,
+    row_bytes: usize,
+    is_alone: bool,
+) -> Result<Vec<Box<dyn Peer + '_>>> {
+    let [valkey, encrypted] = Redis::valkey(rows, row_bytes)?;
+    let memcached = Memcached::start(rows, row_bytes)?;
+    let mut peers: Vec<Box<dyn Peer + '_>> = vec![Box::new(valkey), Box::new(memcached)];
+    if cores::of_servers().len() > 1 {
+        peers.push(Box::new(Redis::valkey_with_io_threads(rows, row_bytes)?));
     }
-    peers.push(Box::new(Redis::valkey_with_io_threads(rows, row_bytes)?));
-    peers.push(Box::new(Memcached::start(rows, row_bytes)?));
-    for encrypted in [false, true] {
-        peers.push(Box::new(BareTcp::new(row_bytes, encrypted)?));
-    }
-    for path in paths(dev) {
-        peers.push(Box::new(path));
+    let [quic, tcp, clear] = paths(dev).map(|path| Box::new(path.polling(is_alone)));
+    peers.extend([tcp, clear].map(|path| path as Box<dyn Peer>));
+    if is_alone {
+        peers.extend([quic as Box<dyn Peer>, Box::new(encrypted)]);
+        for encrypted in [false, true] {
+            peers.push(Box::new(BareTcp::new(row_bytes, encrypted)?));
+        }
     }
     Ok(peers)
 }
 
-/// The goals that were measured, as a Markdown table, each with the ratio of the median rounds.
-fn goals(table: &Table) -> String {
-    let mut text = "| path | against | workload | ratio | goal at MTU 1500 | met |\n".to_owned();
-    text += "|---|---|---|---:|---:|---|\n";
-    for (path, peer, workloads, least) in GOALS {
-        for (workload, goal) in workloads.iter().zip(least) {
-            let rate = |of| table.rows_per_s(workload, of);
-            let Some(ratio) = rate(path).zip(rate(peer)).map(|(own, other)| own / other) else {
-                continue;
+/// The ratios of mneme over TCP to the best of its rivals, as a Markdown table.
+fn summary(table: &Table) -> String {
+    type Measure = fn(&Figure) -> Option<f64>;
+    let measures: [(&str, usize, Measure); 2] = [
+        ("rows/s of one caller", 1, |figure| Some(figure.rows_per_s)),
+        ("rows/server s", CALLERS, Figure::rows_per_server_s),
+    ];
+    let mut text = "| ratio to the best rival | path |".to_owned();
+    text.extend(PULLS.map(|(bytes, batch)| format!(" {bytes} B x {batch} |")));
+    text += "\n|---|---|---:|---:|---:|---:|\n";
+    for (name, threads, measure) in measures {
+        for path in ["mneme tcp", "mneme tcp clear"] {
+            let cell = |(row_bytes, batch)| {
+                let (rows, draw) = (0, Draw::Uniform);
+                let work = Workload {
+                    rows,
+                    row_bytes,
+                    batch,
+                    draw,
+                    threads,
+                }
+                .name();
+                let ratios = RIVALS.map(|rival| table.ratio(&work, [path, rival], measure));
+                let least = ratios.into_iter().flatten().reduce(f64::min);
+                least.map_or(" |".into(), |ratio| format!(" {ratio:.2} |"))
             };
-            let met = if ratio >= *goal { "yes" } else { "no" };
-            text += &format!("| {path} | {peer} | {workload} | {ratio:.2} | {goal} | {met} |\n");
+            text += &format!("| {name} | {path} |{}\n", PULLS.map(cell).concat());
         }
     }
     text

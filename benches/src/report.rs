@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use crate::cpu_time::cpu_time;
 use crate::limits::{CALLS_KEPT_MAX, WARM_UP};
 
 /// The result of one peer in one workload.
@@ -15,6 +16,8 @@ pub struct Figure {
     pub p99_us: f64,
     /// Calls counted.
     pub calls: usize,
+    /// How many cores the server's process has kept busy, if that was measured.
+    pub server_cores: Option<f64>,
 }
 
 /// The calls of one thread.
@@ -23,20 +26,26 @@ pub struct Calls {
     took_ns: Vec<u64>,
     calls: usize,
     elapsed_s: f64,
+    server_cores: Option<f64>,
 }
 
-/// Calls `call` for `seconds` after a warm-up.
+/// Calls `call` for `seconds` after a warm-up. `server` is the process that answers it.
 ///
 /// # Errors
 /// The first error of a call ends the measurement.
-pub fn time_calls<E>(seconds: f64, mut call: impl FnMut() -> Result<(), E>) -> Result<Calls, E> {
+pub fn time_calls<E>(
+    server: Option<u32>,
+    seconds: f64,
+    mut call: impl FnMut() -> Result<(), E>,
+) -> Result<Calls, E> {
     let warm = Instant::now();
     while warm.elapsed() < WARM_UP {
         call()?;
     }
     let mut took_ns: Vec<u64> = Vec::with_capacity(65_536);
     let limit = Duration::from_secs_f64(seconds);
-    let start = Instant::now();
+    let server_time = || cpu_time(server?).ok();
+    let (server_start, start) = (server_time(), Instant::now());
     let mut calls = 0;
     let mut before = start;
     while before.duration_since(start) < limit {
@@ -48,10 +57,13 @@ pub fn time_calls<E>(seconds: f64, mut call: impl FnMut() -> Result<(), E>) -> R
         calls += 1;
         before = now;
     }
+    let elapsed = before.duration_since(start);
+    let server_took = || server_time()?.checked_sub(server_start?);
     Ok(Calls {
         took_ns,
         calls,
-        elapsed_s: before.duration_since(start).as_secs_f64(),
+        elapsed_s: elapsed.as_secs_f64(),
+        server_cores: server_took().map(|took| took.div_duration_f64(elapsed)),
     })
 }
 
@@ -64,7 +76,20 @@ pub fn measure<E>(
     seconds: f64,
     call: impl FnMut() -> Result<(), E>,
 ) -> Result<Figure, E> {
-    time_calls(seconds, call).map(|calls| Figure::of(rows, vec![calls]))
+    measure_at(None, rows, seconds, call)
+}
+
+/// Like [`measure`], with the processor time of the process `server`.
+///
+/// # Errors
+/// As [`measure`].
+pub fn measure_at<E>(
+    server: Option<u32>,
+    rows: usize,
+    seconds: f64,
+    call: impl FnMut() -> Result<(), E>,
+) -> Result<Figure, E> {
+    time_calls(server, seconds, call).map(|calls| Figure::of(rows, vec![calls]))
 }
 
 impl Figure {
@@ -74,6 +99,7 @@ impl Figure {
         let rate = |thread: &Calls| (thread.calls * rows) as f64 / thread.elapsed_s;
         let rows_per_s = threads.iter().map(rate).sum();
         let calls = threads.iter().map(|thread| thread.calls).sum();
+        let server_cores = threads[0].server_cores;
         let mut took_ns: Vec<u64> = threads
             .into_iter()
             .flat_map(|thread| thread.took_ns)
@@ -85,7 +111,14 @@ impl Figure {
             p50_us: at(0.5),
             p99_us: at(0.99),
             calls,
+            server_cores,
         }
+    }
+
+    /// Rows for each second of the server's processor time.
+    #[must_use]
+    pub fn rows_per_server_s(&self) -> Option<f64> {
+        Some(self.rows_per_s / self.server_cores?)
     }
 }
 
@@ -138,9 +171,26 @@ impl Table {
     /// The median of a peer in a workload, if it took part.
     #[must_use]
     pub fn rows_per_s(&self, workload: &str, peer: &str) -> Option<f64> {
+        Some(self.line(workload, peer)?.median().rows_per_s)
+    }
+
+    /// The median of the rounds' ratios of `peer` to `other`, in the measure `of`.
+    #[must_use]
+    pub fn ratio(
+        &self,
+        workload: &str,
+        [peer, other]: [&str; 2],
+        of: fn(&Figure) -> Option<f64>,
+    ) -> Option<f64> {
+        let (peer, other) = (self.line(workload, peer)?, self.line(workload, other)?);
+        let rounds = peer.rounds.iter().zip(&other.rounds);
+        let ratios = rounds.map(|(own, other)| Some(of(own)? / of(other)?));
+        median(&ratios.collect::<Option<Vec<_>>>()?, |ratio| *ratio).copied()
+    }
+
+    fn line(&self, workload: &str, peer: &str) -> Option<&Line> {
         let mut lines = self.lines.iter();
-        let line = lines.find(|line| line.workload == workload && line.peer == peer)?;
-        Some(line.median().rows_per_s)
+        lines.find(|line| line.workload == workload && line.peer == peer)
     }
 
     /// The part of the table that is about one workload.
@@ -161,22 +211,25 @@ impl Table {
         lines.map(|line| line.peer.clone())
     }
 
-    /// Markdown: the rounds' rows/s, the median one's latencies, and its ratio to every peer of
-    /// `against` in the workload.
+    /// Markdown: the rounds' rows/s, the median one's latencies and rows for a second of the
+    /// server's processor time, and the ratio to every peer of `against` in the workload.
     #[must_use]
     pub fn markdown(&self, against: &[&str]) -> String {
-        let mut text =
-            String::from("| workload | peer | M rows/s, rounds | median | p50 us | p99 us |");
+        let mut text = String::from(
+            "| workload | peer | M rows/s, rounds | median | p50 us | p99 us | M rows/server s |",
+        );
         text.extend(against.iter().map(|peer| format!(" x {peer} |")));
-        text.push_str("\n|---|---|---|---:|---:|---:|");
+        text.push_str("\n|---|---|---|---:|---:|---:|---:|");
         text.push_str(&"---:|".repeat(against.len()));
         text.push('\n');
         for line in &self.lines {
             let median = line.median();
             let million = |figure: &Figure| format!("{:.3}", figure.rows_per_s / 1e6);
             let rounds: Vec<String> = line.rounds.iter().map(million).collect();
-            let ratio = |other: &&str| match self.rows_per_s(&line.workload, other) {
-                Some(of) => format!(" {:.2} |", median.rows_per_s / of),
+            let rate = |figure: &Figure| Some(figure.rows_per_s);
+            let of_server = median.rows_per_server_s();
+            let ratio = |other: &&str| match self.ratio(&line.workload, [&line.peer, other], rate) {
+                Some(ratio) => format!(" {ratio:.2} |"),
                 None => " |".into(),
             };
             let cells = [
@@ -186,6 +239,7 @@ impl Table {
                 million(median),
                 format!("{:.1}", median.p50_us),
                 format!("{:.1}", median.p99_us),
+                of_server.map_or_else(String::new, |rows| format!("{:.3}", rows / 1e6)),
             ];
             text.push_str(&format!("| {} |", cells.join(" | ")));
             text.extend(against.iter().map(ratio));
@@ -206,6 +260,7 @@ mod tests {
             p50_us: 1.0,
             p99_us: 2.0,
             calls: 3,
+            server_cores: Some(0.5),
         };
         let mut table = Table::default();
         for (peer, rows_per_s) in [("a", 1e6), ("b", 4e6), ("a", 2e6), ("a", 9e6)] {
@@ -216,8 +271,8 @@ mod tests {
         assert_eq!(
             lines,
             [
-                "| w | a | 1.000, 2.000, 9.000 | 2.000 | 1.0 | 2.0 | 1.00 | |",
-                "| w | b | 4.000 | 4.000 | 1.0 | 2.0 | 2.00 | |"
+                "| w | a | 1.000, 2.000, 9.000 | 2.000 | 1.0 | 2.0 | 4.000 | 1.00 | |",
+                "| w | b | 4.000 | 4.000 | 1.0 | 2.0 | 8.000 | 4.00 | |"
             ]
         );
     }

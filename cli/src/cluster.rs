@@ -21,7 +21,6 @@ use mneme_net::cert::{CA_FILE, CERT_FILE};
 use mneme_net::limits::CERT_WARNINGS;
 use mneme_net::{CertError, HostPort, Identity, LinkOptions, Role, cert, private};
 use mneme_proto::map::TableState;
-use mneme_server::limits::BUSY_POLL_US_DEFAULT;
 use mneme_server::{Node, NodeHandle, NodeOptions, NodeSettings};
 use rustix::fs::{FlockOperation, flock};
 use tokio::task::JoinSet;
@@ -43,6 +42,8 @@ pub struct ClusterOptions {
     pub members: Option<u32>,
     /// Serving threads of each node; without a number the nodes share the cores.
     pub threads: Option<usize>,
+    /// How long each of them polls for the next request before it sleeps.
+    pub busy_poll: Duration,
     /// Where the catalogue answers; further members and nodes take free ports of the same address.
     pub listen: SocketAddr,
     /// The pools of each node.
@@ -80,7 +81,7 @@ impl ClusterOptions {
             metrics_names: self.metrics_names,
             threads: self.threads.unwrap_or(share),
             checkpoint_after: self.checkpoint_after,
-            busy_poll: Duration::from_micros(BUSY_POLL_US_DEFAULT),
+            busy_poll: self.busy_poll,
             local: self.local,
             rdma: self.rdma.clone(),
             links: LinkOptions::default(),

@@ -116,6 +116,12 @@ impl Dev {
         &mut self.process
     }
 
+    /// The id of the process.
+    #[must_use]
+    pub fn pid(&self) -> u32 {
+        self.process.pid()
+    }
+
     /// The cluster's data directory.
     #[must_use]
     pub fn data(&self) -> &Path {

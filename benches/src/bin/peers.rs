@@ -11,12 +11,13 @@ use anyhow::{Context, Result};
 use clap::{Parser, ValueEnum};
 use mneme_benches::growth::Readers;
 use mneme_benches::network::{Calls, Network};
-use mneme_benches::peers::mneme::PUSH_ROWS;
-use mneme_benches::peers::{mneme, redis};
+use mneme_benches::peers::mneme::{Mneme, PUSH_ROWS};
+use mneme_benches::peers::{Peer, mneme, redis};
 use mneme_benches::pulls::Pulls;
 use mneme_benches::report::Table;
-use mneme_benches::{attached, bare_gather, beside_writer, engine, growth, import, limits, plot};
-use mneme_client::PathChoice;
+use mneme_benches::{
+    attached, bare_gather, beside_writer, cores, engine, growth, import, limits, plot,
+};
 
 /// The allocator of the `mneme` binary, used for the clients of all peers.
 #[global_allocator]
@@ -45,7 +46,7 @@ struct Options {
     #[arg(long, value_delimiter = ',', default_values = ["engine", "pull", "push"])]
     only: Vec<Part>,
     /// Which calls `--only network` measures.
-    #[arg(long, value_delimiter = ',', default_values = ["small", "cached", "large", "push"])]
+    #[arg(long, value_delimiter = ',', default_values = ["small", "large", "cost", "cached", "push"])]
     calls: Vec<Calls>,
     /// Where peers.md and peers.svg go.
     #[arg(long, default_value = "target/peers")]
@@ -121,6 +122,7 @@ fn main() -> Result<()> {
         println!("{table}\n");
         text += &format!("{table}\n\n");
     };
+    print(&cores::placement());
     for part in &options.only {
         let mut table = Table::default();
         match part {
@@ -310,7 +312,6 @@ fn pull_figures(options: &Options, table: &mut Table) -> Result<()> {
 fn push_figures(options: &Options, table: &mut Table) -> Result<()> {
     let redis = redis::Redis::start(0, PUSH_DIM as usize * 4)?;
     let dev = mneme::start("dram:4GiB");
-    let client = dev.client();
     for &batch in options
         .batch
         .iter()
@@ -321,13 +322,8 @@ fn push_figures(options: &Options, table: &mut Table) -> Result<()> {
             let seconds = options.seconds;
             let figure = redis.run_mset(PUSH_ROWS, batch, seconds)?;
             table.add(&name, "redis", figure);
-            for (peer, path) in [
-                ("mneme quic", PathChoice::Quic),
-                ("mneme tcp", PathChoice::Tcp),
-                ("mneme local", PathChoice::Local),
-            ] {
-                let figure = mneme::run_push(&client, path, PUSH_DIM, batch, seconds)?;
-                table.add(&name, peer, figure);
+            for path in Mneme::paths(&dev) {
+                table.add(&name, path.name(), path.run_push(PUSH_DIM, batch, seconds)?);
             }
         }
     }

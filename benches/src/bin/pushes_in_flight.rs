@@ -157,5 +157,6 @@ async fn run(
         p50_us: at(0.5),
         p99_us: at(0.99),
         calls: took_ns.len(),
+        server_cores: None,
     })
 }

@@ -134,5 +134,6 @@ async fn run(config: ClientConfig, options: &Options, node: u32) -> Result<Figur
         p50_us: at(0.5),
         p99_us: at(0.99),
         calls: took_ns.len(),
+        server_cores: None,
     })
 }

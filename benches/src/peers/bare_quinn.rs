@@ -13,6 +13,7 @@ use tokio::runtime::Runtime;
 use zerocopy::IntoBytes;
 
 use super::{Peer, Reader};
+use crate::cores::start_server;
 use crate::limits::BATCH_MAX;
 
 const MTU: u16 = 6500;
@@ -110,7 +111,7 @@ impl BareQuinn {
     /// If the certificate or the socket cannot be created.
     pub fn start(row_bytes: usize) -> Result<Self> {
         let answer = Bytes::from(vec![7; BATCH_MAX * row_bytes]);
-        let (address, certificate) = serve(answer, row_bytes)?;
+        let (address, certificate) = start_server(|| serve(answer, row_bytes))?;
         Ok(Self {
             address,
             certificate,

@@ -10,6 +10,7 @@ use zerocopy::IntoBytes;
 
 use super::tls::{Duplex, Tls};
 use super::{Peer, Reader};
+use crate::cores::start_server;
 
 /// A peer that transfers the bytes of rows of one size over TCP.
 #[derive(Debug)]
@@ -49,7 +50,7 @@ impl Peer for BareTcp {
         };
         let row_bytes = self.row_bytes;
         // The thread ends when the client disconnects.
-        std::thread::spawn(move || serve(server, row_bytes));
+        start_server(|| std::thread::spawn(move || serve(server, row_bytes)));
         let request = Vec::new();
         Ok(Box::new(Connected { stream, request }))
     }

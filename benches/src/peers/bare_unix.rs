@@ -10,6 +10,7 @@ use anyhow::Result;
 use zerocopy::IntoBytes;
 
 use super::{Peer, Reader};
+use crate::cores::start_server;
 use crate::limits::BATCH_MAX;
 
 /// A peer that transfers the bytes of rows of one size over a Unix socket.
@@ -39,7 +40,7 @@ impl Peer for BareUnix {
         let (client, server) = UnixStream::pair()?;
         let (answer, row_bytes) = (Arc::clone(&self.answer), self.row_bytes);
         // The thread ends when the client disconnects.
-        std::thread::spawn(move || serve(server, &answer, row_bytes));
+        start_server(|| std::thread::spawn(move || serve(server, &answer, row_bytes)));
         Ok(Box::new(client))
     }
 

@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 
 use super::{Peer, Reader, Server, connect, free_port};
+use crate::cores;
 use crate::workload::fill_row;
 
 /// Rows that are sent before waiting for the server to catch up.
@@ -20,7 +21,7 @@ const ITEM_OVERHEAD_BYTES: u64 = 160;
 pub struct Memcached {
     port: u16,
     row_bytes: usize,
-    _server: Server,
+    server: Server,
 }
 
 impl Memcached {
@@ -31,17 +32,19 @@ impl Memcached {
     pub fn start(rows: u64, row_bytes: usize) -> Result<Self> {
         let port = free_port()?;
         let memory = rows * (row_bytes as u64 + ITEM_OVERHEAD_BYTES) / (1 << 20) + 256;
-        let server = Command::new("memcached")
+        let mut command = Command::new("memcached");
+        command
+            .args(["-t", &cores::of_servers().len().to_string()])
             .args(["-l", "127.0.0.1", "-p", &port.to_string(), "-U", "0"])
             // memcached refuses to run as root without `-u`, and ignores it otherwise.
             .args(["-u", "nobody", "-m", &memory.to_string()])
-            .stdout(Stdio::null())
-            .spawn()
-            .context("memcached: apt-get install memcached")?;
+            .stdout(Stdio::null());
+        let server = cores::start_server(|| command.spawn());
+        let server = server.context("memcached: apt-get install memcached")?;
         let peer = Self {
             port,
             row_bytes,
-            _server: Server(server),
+            server: Server(server),
         };
         peer.connection()?.store_all(rows)?;
         Ok(peer)
@@ -62,6 +65,10 @@ impl Memcached {
 impl Peer for Memcached {
     fn name(&self) -> &'static str {
         "memcached"
+    }
+
+    fn server(&self) -> Option<u32> {
+        Some(self.server.0.id())
     }
 
     fn reader(&self) -> Result<Box<dyn Reader + '_>> {

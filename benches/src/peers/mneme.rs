@@ -10,7 +10,8 @@ use mneme_proto::schema::{Dtype, Durability, Optimizer, RowSchema, TableKind, Ta
 use mneme_tests::dev::Dev;
 
 use super::{Peer, Reader};
-use crate::report::{Figure, measure};
+use crate::cores::start_server;
+use crate::report::{Figure, measure_at};
 use crate::workload::{Keys, fill_row};
 
 /// Rows in one `put` while a table is loaded.
@@ -22,10 +23,17 @@ pub const PUSH_ROWS: u64 = 262_144;
 /// The table that is read.
 const TABLE: &str = "sealed";
 
-/// A cluster of one node, so that server and client have a core each, as redis and its client.
+/// A cluster of one node, on the servers' cores.
 #[must_use]
 pub fn start(pool: &str) -> Dev {
-    Dev::start_with(&["--nodes", "1", "--memory", pool, "--tcp", "clear"])
+    start_with(pool, &[])
+}
+
+/// Like [`start`], with further options of `mneme dev`.
+#[must_use]
+pub fn start_with(pool: &str, options: &[&str]) -> Dev {
+    let own = ["--nodes", "1", "--memory", pool, "--tcp", "clear"];
+    start_server(|| Dev::start_with(&[&own, options].concat()))
 }
 
 /// A table of the default tenant, with durability `memory` to match the peers.
@@ -69,6 +77,7 @@ pub struct Mneme<'a> {
     path: PathChoice,
     tcp: TcpMode,
     cache_bytes: u64,
+    polls: bool,
 }
 
 impl<'a> Mneme<'a> {
@@ -91,6 +100,7 @@ impl<'a> Mneme<'a> {
             path,
             tcp: TcpMode::Tls,
             cache_bytes: 0,
+            polls: true,
         }
     }
 
@@ -109,17 +119,36 @@ impl<'a> Mneme<'a> {
         }
     }
 
-    /// Times pushes by this peer's path, as [`run_push`] does.
+    /// Whether a client polls for its answers.
+    #[must_use]
+    pub const fn polling(self, polls: bool) -> Self {
+        Self { polls, ..self }
+    }
+
+    /// Makes a hashed f32 table with adagrad and times gradient pushes of `batch` random keys.
     ///
     /// # Errors
     /// A failed push.
     pub fn run_push(&self, dim: u32, batch: usize, seconds: f64) -> Result<Figure> {
-        run_push(&self.client()?, self.path, dim, batch, seconds)
+        let (client, name) = (self.client()?, format!("push-{batch}"));
+        let schema = RowSchema::single(Dtype::F32, dim);
+        let optimizer = Optimizer::from_options("adagrad", &[])?;
+        let table = client.create_table(spec(&name, TableKind::Hashed, schema, optimizer))?;
+        let (mut keys, mut batch_keys) = (Keys::new(PUSH_ROWS, 7), vec![0; batch]);
+        let (gradients, options) = (vec![0.01f32; batch * dim as usize], PushOptions::default());
+        let figure = measure_at(self.server(), batch, seconds, || {
+            keys.fill(&mut batch_keys);
+            let pushed = table.push(PushMode::Gradient, &batch_keys, &gradients, &options);
+            pushed.map(drop)
+        });
+        client.drop_table(&name)?;
+        figure.context("a push failed")
     }
 
     fn client(&self) -> Result<Client> {
         let mut settings = ClientSettings::load(self.dev.config())?;
         settings.config.path = self.path;
+        settings.config.busy_poll_us *= u64::from(self.polls);
         (settings.tcp, settings.cache_bytes) = (self.tcp, self.cache_bytes);
         Ok(Client::connect_with_settings(settings)?)
     }
@@ -128,6 +157,10 @@ impl<'a> Mneme<'a> {
 impl Peer for Mneme<'_> {
     fn name(&self) -> &'static str {
         self.name
+    }
+
+    fn server(&self) -> Option<u32> {
+        Some(self.dev.pid())
     }
 
     fn reader(&self) -> Result<Box<dyn Reader + '_>> {
@@ -154,36 +187,4 @@ impl Reader for Pulls {
             .table
             .pull_into(keys, out, statuses, &PullOptions::default())?)
     }
-}
-
-/// Makes a hashed f32 table with adagrad and times gradient pushes of `batch` random keys.
-///
-/// # Errors
-/// A failed push.
-pub fn run_push(
-    client: &Client,
-    path: PathChoice,
-    dim: u32,
-    batch: usize,
-    seconds: f64,
-) -> Result<Figure> {
-    let name = format!("push-{batch}");
-    let schema = RowSchema::single(Dtype::F32, dim);
-    let optimizer = Optimizer::from_options("adagrad", &[])?;
-    let table = client.create_table(spec(&name, TableKind::Hashed, schema, optimizer))?;
-    let mut keys = Keys::new(PUSH_ROWS, 7);
-    let mut batch_keys = vec![0; batch];
-    let gradients = vec![0.01f32; batch * dim as usize];
-    let options = PushOptions {
-        path: Some(path),
-        ..PushOptions::default()
-    };
-    let figure = measure(batch, seconds, || {
-        keys.fill(&mut batch_keys);
-        table
-            .push(PushMode::Gradient, &batch_keys, &gradients, &options)
-            .map(drop)
-    });
-    client.drop_table(&name)?;
-    figure.context("a push failed")
 }

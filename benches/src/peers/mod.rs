@@ -12,6 +12,7 @@ mod tls;
 
 use std::net::TcpStream;
 use std::process::Child;
+use std::sync::Barrier;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
@@ -33,6 +34,11 @@ pub trait Reader {
 pub trait Peer: Sync {
     /// The peer's name in result tables.
     fn name(&self) -> &'static str;
+
+    /// The id of its server's process, if it has one of its own.
+    fn server(&self) -> Option<u32> {
+        None
+    }
 
     /// Creates a client. Called on the thread that will use it.
     ///
@@ -80,9 +86,10 @@ impl Workload {
     /// # Errors
     /// A call that failed, or a row that is not the one asked for.
     pub fn run(&self, peer: &dyn Peer, seconds: f64) -> Result<Figure> {
+        let ready = &Barrier::new(self.threads);
         let calls: Result<Vec<Calls>> = std::thread::scope(|scope| {
             let threads: Vec<_> = (0..self.threads)
-                .map(|thread| scope.spawn(move || self.run_thread(peer, thread as u64, seconds)))
+                .map(|thread| scope.spawn(move || self.run_thread(peer, thread, seconds, ready)))
                 .collect();
             let ended = |thread: std::thread::ScopedJoinHandle<'_, Result<Calls>>| {
                 thread
@@ -95,11 +102,23 @@ impl Workload {
         Ok(Figure::of(self.batch, calls))
     }
 
-    fn run_thread(&self, peer: &dyn Peer, seed: u64, seconds: f64) -> Result<Calls> {
-        let mut reader = peer.reader()?;
-        let mut draws = Draws::new(self.rows, self.draw, seed)?;
+    fn run_thread(
+        &self,
+        peer: &dyn Peer,
+        thread: usize,
+        seconds: f64,
+        ready: &Barrier,
+    ) -> Result<Calls> {
+        let (reader, draws) = (
+            peer.reader(),
+            Draws::new(self.rows, self.draw, thread as u64),
+        );
+        ready.wait();
+        let (mut reader, mut draws) = (reader?, draws?);
         let mut out = vec![0; self.batch * self.row_bytes];
-        let calls = time_calls(seconds, || reader.read(draws.next(self.batch), &mut out))?;
+        let calls = time_calls(peer.server(), seconds, || {
+            reader.read(draws.next(self.batch), &mut out)
+        })?;
         let keys = draws.next(self.batch);
         reader.read(keys, &mut out)?;
         let mut rows = keys.iter().zip(out.chunks_exact(self.row_bytes));

@@ -9,7 +9,8 @@ use anyhow::{Context, Result};
 
 use super::tls::{Duplex, Tls};
 use super::{Peer, Reader, Server, connect, free_port};
-use crate::report::{Figure, measure};
+use crate::cores;
+use crate::report::{Figure, measure, measure_at};
 use crate::workload::{Keys, fill_row};
 
 /// Rows of one MSET while rows are loaded.
@@ -96,13 +97,13 @@ impl Redis {
         Ok([plain, encrypted])
     }
 
-    /// Starts a valkey-server with `rows` rows and an I/O thread for each core.
+    /// Starts a valkey-server with `rows` rows and an I/O thread for each of the servers' cores.
     ///
     /// # Errors
     /// When `valkey-server` is not installed or does not answer.
     pub fn valkey_with_io_threads(rows: u64, row_bytes: usize) -> Result<Self> {
-        let cores = std::thread::available_parallelism()?.get();
-        let options = ["--io-threads", &cores.clamp(2, IO_THREADS_MAX).to_string()];
+        let threads = cores::of_servers().len().min(IO_THREADS_MAX);
+        let options = ["--io-threads", &threads.to_string()];
         Self::launch(
             "valkey-server",
             "valkey io-threads",
@@ -120,12 +121,13 @@ impl Redis {
         row_bytes: usize,
     ) -> Result<Self> {
         let port = free_port()?;
-        let server = Command::new(program)
+        let mut command = Command::new(program);
+        command
             .args(["--port", &port.to_string(), "--bind", "127.0.0.1"])
             .args(["--save", "", "--daemonize", "no"])
             .args(options)
-            .stdout(Stdio::null())
-            .spawn()
+            .stdout(Stdio::null());
+        let server = cores::start_server(|| command.spawn())
             .with_context(|| format!("{program} is not on the PATH: `make bench` installs it"))?;
         let peer = Self {
             name,
@@ -189,7 +191,7 @@ impl Redis {
         let mut connection = self.connection()?;
         let mut keys = Keys::new(rows, 7);
         let mut batch_keys = vec![0; batch];
-        measure(batch, seconds, || {
+        measure_at(self.server(), batch, seconds, || {
             keys.fill(&mut batch_keys);
             connection.mset(&batch_keys, |_, _| {})
         })
@@ -199,6 +201,10 @@ impl Redis {
 impl Peer for Redis {
     fn name(&self) -> &'static str {
         self.name
+    }
+
+    fn server(&self) -> Option<u32> {
+        Some(self.server.0.id())
     }
 
     fn reader(&self) -> Result<Box<dyn Reader + '_>> {

@@ -3,6 +3,7 @@
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use anyhow::Context;
 use clap::Args;
@@ -11,6 +12,7 @@ use mneme_gateway::Gateway;
 use mneme_memory::{PoolSpec, parse_size};
 use mneme_net::HostPort;
 use mneme_net::tcp::TcpMode;
+use mneme_server::limits::BUSY_POLL_US_DEFAULT;
 use serde::Serialize;
 
 use super::resp::DevGatewayArgs;
@@ -64,6 +66,9 @@ pub struct DevArgs {
     /// Hide the names of tables and tenants in /metrics: tables are labelled by id.
     #[arg(long)]
     no_metrics_names: bool,
+    /// Microseconds of polling for the next request before a thread sleeps; 0 turns polling off.
+    #[arg(long, value_name = "US", default_value_t = BUSY_POLL_US_DEFAULT)]
+    busy_poll_us: u64,
     /// Turn off local sockets and reads in place: all clients use the network.
     #[arg(long)]
     no_local: bool,
@@ -125,6 +130,7 @@ pub fn run(args: DevArgs, session: &Session) -> anyhow::Result<()> {
             nodes: args.nodes,
             members: args.members,
             threads: args.threads,
+            busy_poll: Duration::from_micros(args.busy_poll_us),
             listen: socket_addr(&args.listen).await?,
             memory: args.memory,
             local: !args.no_local,

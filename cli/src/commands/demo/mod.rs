@@ -16,6 +16,7 @@ use mneme_admin::reports::Whereabouts;
 use mneme_client::blocking::Client;
 use mneme_client::{ClientConfig, PathChoice, Rdma, TcpMode};
 use mneme_memory::PoolSpec;
+use mneme_server::limits::BUSY_POLL_US_DEFAULT;
 use serde::Serialize;
 
 use super::bench::{Figures, PathWord, record};
@@ -142,6 +143,7 @@ pub fn run(args: &DemoArgs, session: &Session) -> anyhow::Result<()> {
             rdma,
             tcp: TcpMode::default(),
             fair_service: true,
+            busy_poll: Duration::from_micros(BUSY_POLL_US_DEFAULT),
             http: None,
             metrics_names: true,
             checkpoint_after: None,
