@@ -317,6 +317,20 @@ pub(crate) const TCP_RETRIED_AFTER: Duration = Duration::from_secs(2);
 /// cache.
 pub(crate) const TCP_FRAME_ROWS_BYTES: usize = 256 << 10;
 
+/// The bytes of rows in the largest pull that a blocking caller makes without its runtime. Larger
+/// ones are cut into several frames for a node.
+pub(crate) const DIRECT_ROWS_BYTES_MAX: usize = 2 * TCP_FRAME_ROWS_BYTES;
+
+/// The longest wait of such a pull. Meanwhile it sees no new map, closed link or interrupt.
+pub(crate) const DIRECT_WAIT: Duration = Duration::from_millis(50);
+
+/// The shortest deadline of such a pull. A late answer is given up with its connection, and that
+/// must leave the retries nearly all of their time.
+pub(crate) const DIRECT_DEADLINE_MIN: Duration = Duration::from_millis(400);
+
+/// The most keys of such a pull. The kernel takes their 16 KiB at once.
+pub(crate) const DIRECT_KEYS_MAX: usize = 2048;
+
 /// How long cached rows count after a node has answered a pull of their version. It is as long as
 /// the lease on mapped rows, so a revoked grant ends both alike.
 pub(crate) const CACHE_LEASE: Duration = Duration::from_secs(2);

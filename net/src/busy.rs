@@ -60,12 +60,17 @@ impl BusyPoll {
     pub async fn run(self: Arc<Self>) {
         loop {
             self.begun.notified().await;
-            while self.waits.is_short() && self.waits.is_polling(self.now_ns()) {
+            while self.is_polling() {
                 std::thread::yield_now();
                 // If no other task is ready, the runtime polls for I/O events without sleeping.
                 tokio::task::yield_now().await;
             }
         }
+    }
+
+    /// Whether the thread should look again instead of sleeping.
+    pub(crate) fn is_polling(&self) -> bool {
+        self.waits.is_short() && self.waits.is_polling(self.now_ns())
     }
 
     fn now_ns(&self) -> u64 {

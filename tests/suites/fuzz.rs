@@ -143,6 +143,12 @@ fn frames_and_control_messages() {
     run("segments", mneme_net::rdma::fuzz_segments);
 }
 
+/// I-5, I-12: TLS records of any size and padding, which arrive in any pieces.
+#[test]
+fn tls_records() {
+    run("records", mneme_net::tcp::fuzz_records);
+}
+
 /// I-12: the directory of a device, too.
 #[test]
 fn directories_of_devices() {

@@ -28,7 +28,7 @@ type Ended = Pin<Box<dyn Future<Output = ()> + Send>>;
 /// A runtime on the callers' thread. All handles of a client share it.
 pub(super) struct Driver {
     pub(super) runtime: Arc<Runtime>,
-    busy: Arc<BusyPoll>,
+    pub(super) busy: Arc<BusyPoll>,
     tended: AtomicU64,
     thread: Sender<Ended>,
     pause: Arc<Pause>,
@@ -131,6 +131,13 @@ impl Driver {
         self.pause.end();
         // If there is no background thread, the work continues during the next call.
         let _ = self.thread.send(Box::pin(ended));
+    }
+
+    /// Notes a call that has used a TCP connection without the runtime. The background thread must
+    /// not take over, because each answer would wake it.
+    pub(super) fn called_directly(&self) {
+        self.pause.end();
+        self.tend(now_ns());
     }
 
     /// Runs the runtime briefly, at most once per `TENDED_EVERY`. Pulls that need no runtime would

@@ -43,6 +43,8 @@ use crate::config::{ClientConfig, ConfigError};
 use crate::error::ClientError;
 use crate::interrupt::{Interrupts, interruptible};
 use crate::options::{PartialPull, PullOptions, PushOptions, PushReport, Values, WhereReport};
+use crate::pull::check_missing;
+use crate::pull::direct::DirectPull;
 use crate::pull::in_place::FastPull;
 use crate::settings::{ClientSettings, PushSettings};
 use crate::table::describe::TableReport;
@@ -342,7 +344,20 @@ impl Table {
             FastPull::Begun(begun) => Some(begun),
             FastPull::Miss => None,
         };
-        self.wait(self.inner.pull_on(keys, out, statuses, options, begun))
+        let (table, mut options) = (&self.inner, *options);
+        if begun.is_none() {
+            match table.pull_direct(keys, out, statuses, &options, &self.drive.busy) {
+                DirectPull::Done => {
+                    self.drive.called_directly();
+                    return check_missing(keys, statuses, options.missing);
+                }
+                DirectPull::Failed(took) => {
+                    options.deadline = Some(table.deadline_of(&options).saturating_sub(took));
+                }
+                DirectPull::Skipped => {}
+            }
+        }
+        self.wait(table.pull_on(keys, out, statuses, &options, begun))
     }
 
     /// See [`crate::Table::pull_f32`].

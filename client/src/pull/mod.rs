@@ -4,6 +4,7 @@
 //!
 //! * [`in_place`]: reads rows of nodes on this host directly from memory.
 //! * [`one_sided`]: rows of other hosts, by RDMA READ.
+//! * [`direct`]: small pulls of a blocking caller over TCP, without the runtime.
 //! * [`plan`]: the other keys without duplicates, by shard and node, cut into frames.
 //! * [`attempt`]: sends the frames of one try.
 //! * [`coalesce`]: lets small pulls share a frame.
@@ -18,6 +19,7 @@
 mod attempt;
 mod coalesce;
 mod counts;
+pub(crate) mod direct;
 pub(crate) mod in_place;
 mod one_sided;
 pub(crate) mod plan;

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use mneme_host::clock;
+use mneme_net::BusyPoll;
 use mneme_proto::frame::{Assigned, PushMode, Status};
 use mneme_proto::ids::{Revision, TableGeneration, TableId};
 use mneme_proto::map::{TableMap, TableState};
@@ -35,6 +36,7 @@ use crate::error::{ClientError, NodeFault, PushFailure, Unavailable, Unavailable
 use crate::limits::{CALL_KEYS_MAX, NEWER_VERSION_WAIT};
 use crate::maps::CachedMap;
 use crate::options::{Out, PartialPull, PullOptions, PushOptions, PushReport, Values};
+use crate::pull::direct::DirectPull;
 use crate::pull::in_place::FastPull;
 use crate::pull::plan::FrameOptions;
 use crate::pull::widen::Widening;
@@ -186,6 +188,30 @@ impl Table {
         self.0.puller.pull_now(keys, out, statuses, ask)
     }
 
+    /// Tries to pull over TCP without the runtime: see [`crate::pull::Puller::pull_direct`].
+    pub(crate) fn pull_direct(
+        &self,
+        keys: &[u64],
+        rows: &mut [u8],
+        statuses: &mut [Status],
+        options: &PullOptions,
+        busy: &BusyPoll,
+    ) -> DirectPull {
+        let (ask, within) = (self.ask_of(options), self.deadline_of(options));
+        let row_bytes = rows.len().checked_div(keys.len()).unwrap_or(0);
+        let mut out = Out {
+            rows,
+            statuses,
+            row_bytes,
+        };
+        self.0.puller.pull_direct(keys, ask, &mut out, within, busy)
+    }
+
+    /// The time that a pull with these options has.
+    pub(crate) fn deadline_of(&self, options: &PullOptions) -> Duration {
+        options.deadline.unwrap_or(self.cluster().config.deadline)
+    }
+
     /// Goes on with a pull that [`Table::pull_now`] did not finish.
     pub(crate) async fn pull_on(
         &self,
@@ -314,7 +340,7 @@ impl Table {
                 statuses,
                 row_bytes,
             };
-            let within = options.deadline.unwrap_or(self.cluster().config.deadline);
+            let within = self.deadline_of(options);
             let puller = &self.0.puller;
             let seen = Arc::clone(&begun.0);
             let limit = |within| RetryLimit {

@@ -182,7 +182,7 @@ fn by_rdma(
     bytes: u64,
 ) -> Result<&'static str, &'static str> {
     let (RdmaNode { reads, frames, .. }, insists) = (&node.rdma, path == PathChoice::Rdma);
-    let is_best = node.best_for_frames(bytes) == Some(Transport::Rdma);
+    let is_best = node.best_for_frames(1, bytes) == Some(Transport::Rdma);
     let by_frame = frames.verdict(insists || is_best).map(|()| "by frame");
     match path {
         PathChoice::Local | PathChoice::Quic | PathChoice::Tcp => {
@@ -200,7 +200,7 @@ fn by_rdma(
 
 /// The path of a row that is not mapped here.
 fn by_frames(node: &NodeLink, bytes: u64) -> (Transport, &'static str) {
-    match node.best_for_frames(bytes) {
+    match node.best_for_frames(1, bytes) {
         Some(Transport::Local) => (Transport::Local, "by the node's socket"),
         _ if node.local.breaker.has_failed() => (Transport::Quic, "local failed a moment ago"),
         _ => (Transport::Quic, "connected already"),

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use bytes::Bytes;
+use futures::FutureExt;
 use mneme_host::clock;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::FrameKind;
@@ -12,9 +13,11 @@ use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout_at;
 
+use super::arriving::Received;
 use super::records::RecordError;
 use super::stream::{Fault, FrameStream};
 use super::{files_limit_reached, handshake};
+use crate::busy::BusyPoll;
 use crate::cert::Certificate;
 use crate::endpoint::Endpoint;
 use crate::error::{HandshakeFault, NetError};
@@ -80,6 +83,14 @@ pub struct TcpConnection {
     link: TcpLink,
     /// `None` during the call, so that a cancelled call closes the connection.
     open: Option<Open>,
+}
+
+/// A request that was sent without a runtime. Dropping it closes the connection.
+#[derive(Debug)]
+pub struct SentCall {
+    connection: TcpConnection,
+    open: Open,
+    request: u64,
 }
 
 impl TcpLink {
@@ -354,17 +365,56 @@ impl TcpConnection {
             open.stream.receive(u32::MAX).await
         };
         let waiting_for = "the answer";
-        let (header, kind, body) = match timeout_at(deadline.into(), exchange).await {
-            Ok(Ok(received)) => received,
-            Ok(Err(Fault::Frame(bad))) => return Err(bad.error.into()),
-            Ok(Err(fault)) => return Err(self.link.closed(fault.to_string())),
-            Err(_) => return Err(NetError::Deadline { waiting_for }),
-        };
-        let body = body.into();
+        let received = timeout_at(deadline.into(), exchange).await;
+        let received = received.map_err(|_| NetError::Deadline { waiting_for })?;
+        self.end(open, request, received)
+    }
+
+    /// Sends a small request without a runtime. Returns `None` if the kernel does not take it at
+    /// once, or for any error, which [`TcpConnection::call`] would name.
+    #[must_use]
+    pub fn send_now(mut self, kind: FrameKind, request: u64, body: Vec<Bytes>) -> Option<SentCall> {
+        let wire = self.link.0.quic.wire();
+        let parts =
+            frame_parts(wire.version, kind, request, wire.request(kind, body).ok()?).ok()?;
+        let mut open = self.open.take().expect("a connection makes one call");
+        open.is_in_call = true;
+        open.stream.send(&parts).now_or_never()?.ok()?;
+        Some(SentCall {
+            connection: self,
+            open,
+            request,
+        })
+    }
+
+    /// Checks what was received for a request. The connection is used again if that is its answer.
+    fn end(
+        mut self,
+        mut open: Open,
+        request: u64,
+        received: Result<Received, Fault>,
+    ) -> Result<Answer, NetError> {
+        let (header, kind, body) = received.map_err(|fault| match fault {
+            Fault::Frame(bad) => bad.error.into(),
+            fault => self.link.closed(fault.to_string()),
+        })?;
+        let (body, wire) = (body.into(), self.link.0.quic.wire());
         let answer = Answer { header, kind, body }.checked(request, wire)?;
         (open.used, open.is_in_call) = (clock::now(), false);
         self.open = Some(open);
         Ok(answer)
+    }
+}
+
+impl SentCall {
+    /// Blocks the thread until the answer is there. It polls for as long as `busy` says. Nothing
+    /// but `until` ends the wait, so that should be near.
+    ///
+    /// # Errors
+    /// [`NetError::Closed`] if the connection broke or the answer is late; [`NetError::Frame`].
+    pub fn answer(mut self, busy: &BusyPoll, until: Instant) -> Result<Answer, NetError> {
+        let received = self.open.stream.receive_blocking(busy, until);
+        self.connection.end(self.open, self.request, received)
     }
 }
 

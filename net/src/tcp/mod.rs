@@ -14,6 +14,8 @@
 //!
 //! The node then sends a greeting, or a refusal if it has too many connections.
 
+mod arriving;
+mod fuzz;
 mod handshake;
 mod link;
 mod listener;
@@ -30,7 +32,9 @@ use mneme_proto::map::{Medium, PathCost};
 use mneme_proto::schema::SchemaError;
 use rustix::process::{Resource, getrlimit};
 
-pub use link::{TcpConnection, TcpLink};
+#[doc(hidden)]
+pub use fuzz::fuzz_records;
+pub use link::{SentCall, TcpConnection, TcpLink};
 pub use listener::TcpListener;
 pub use requests::{TcpArrival, TcpBuffers, TcpRequests};
 pub use tickets::TcpTickets;

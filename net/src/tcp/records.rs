@@ -69,6 +69,19 @@ impl Records {
         })
     }
 
+    /// Keys that read what they write, from the record `sequence` on. They are for tests.
+    pub(super) fn looped(sequence: u64) -> Self {
+        let direction = || Direction {
+            key: LessSafeKey::new(UnboundKey::new(&aead::AES_128_GCM, &[7; 16]).expect("a key")),
+            iv: [9; NONCE_LEN],
+            sequence,
+        };
+        Self {
+            sending: direction(),
+            receiving: direction(),
+        }
+    }
+
     /// Whether either key has protected half of the records that it may.
     pub(super) fn is_half_used(&self) -> bool {
         self.sending.sequence.max(self.receiving.sequence) >= TLS_RECORDS_MAX / 2
@@ -77,11 +90,20 @@ impl Records {
     /// Encrypts `record` in place. Its content starts at [`HEADER_BYTES`], and it is
     /// [`OVERHEAD_BYTES`] longer than its content.
     pub(super) fn seal(&mut self, record: &mut [u8]) -> Result<(), RecordError> {
+        self.seal_padded(record, 0)
+    }
+
+    /// Like [`Records::seal`], for a record that is longer by `padding` zeros.
+    pub(super) fn seal_padded(
+        &mut self,
+        record: &mut [u8],
+        padding: usize,
+    ) -> Result<(), RecordError> {
         let (header, rest) = record.split_at_mut(HEADER_BYTES);
         header[..3].copy_from_slice(&HEADER_START);
         header[3..].copy_from_slice(&(rest.len() as u16).to_be_bytes());
         let (inner, tag) = rest.split_at_mut(rest.len() - TAG_BYTES);
-        inner[inner.len() - 1] = APPLICATION_DATA;
+        inner[inner.len() - 1 - padding] = APPLICATION_DATA;
         let nonce = self.sending.next_nonce()?;
         let key = &self.sending.key;
         let made = key.seal_in_place_separate_tag(nonce, Aad::from(&*header), inner);
@@ -165,19 +187,6 @@ impl std::fmt::Debug for Direction {
 mod tests {
     use super::*;
 
-    /// Keys that read what they write, from the record `sequence` on.
-    fn looped(sequence: u64) -> Records {
-        let direction = || Direction {
-            key: LessSafeKey::new(UnboundKey::new(&aead::AES_128_GCM, &[7; 16]).unwrap()),
-            iv: [9; NONCE_LEN],
-            sequence,
-        };
-        Records {
-            sending: direction(),
-            receiving: direction(),
-        }
-    }
-
     fn sealed(records: &mut Records, content: &[u8]) -> Vec<u8> {
         let mut record = vec![0; content.len() + OVERHEAD_BYTES];
         record[HEADER_BYTES..][..content.len()].copy_from_slice(content);
@@ -187,7 +196,7 @@ mod tests {
 
     #[test]
     fn content_moves_to_the_front_once_its_record_is_complete() {
-        let mut records = looped(0);
+        let mut records = Records::looped(0);
         let mut bytes = [&[1; 40][..], &sealed(&mut records, b"rows\0\0")].concat();
         for arrived in 40..bytes.len() {
             assert_eq!(records.open(&mut bytes[..arrived], 40), Ok(None));
@@ -199,27 +208,36 @@ mod tests {
 
     #[test]
     fn changed_repeated_and_empty_records_are_refused() {
-        let record = sealed(&mut looped(0), b"rows");
+        let record = sealed(&mut Records::looped(0), b"rows");
         for bit in 0..8 * record.len() {
             let mut changed = record.clone();
             changed[bit / 8] ^= 1 << (bit % 8);
             changed.resize(RECORD_BYTES_MAX, 0);
-            assert_eq!(looped(0).open(&mut changed, 0), Err(RecordError::Damaged));
+            assert_eq!(
+                Records::looped(0).open(&mut changed, 0),
+                Err(RecordError::Damaged)
+            );
         }
-        let mut records = looped(0);
+        let mut records = Records::looped(0);
         assert!(records.open(&mut record.clone(), 0).is_ok());
         assert_eq!(
             records.open(&mut record.clone(), 0),
             Err(RecordError::Damaged)
         );
-        let mut empty = sealed(&mut looped(0), b"");
-        assert_eq!(looped(0).open(&mut empty, 0), Err(RecordError::Unexpected));
+        let mut empty = sealed(&mut Records::looped(0), b"");
+        assert_eq!(
+            Records::looped(0).open(&mut empty, 0),
+            Err(RecordError::Unexpected)
+        );
     }
 
     #[test]
     fn a_key_is_not_used_beyond_its_limit() {
-        assert!(!looped(0).is_half_used() && looped(TLS_RECORDS_MAX / 2).is_half_used());
-        let mut records = looped(TLS_RECORDS_MAX - 1);
+        assert!(
+            !Records::looped(0).is_half_used()
+                && Records::looped(TLS_RECORDS_MAX / 2).is_half_used()
+        );
+        let mut records = Records::looped(TLS_RECORDS_MAX - 1);
         let mut last = sealed(&mut records, b"rows");
         assert_eq!(records.seal(&mut last), Err(RecordError::Exhausted));
     }

@@ -2,7 +2,9 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use mneme_host::clock;
@@ -10,7 +12,7 @@ use mneme_proto::frame::FrameKind;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::wire3;
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{Sleep, sleep};
 
 use super::records::Records;
 use super::stream::{Fault, FrameStream};
@@ -45,7 +47,12 @@ pub struct TcpRequests {
     id: u64,
     /// The wire version of that request, which its answer must use.
     wire: Wire,
+    timer: Timer,
 }
+
+/// The one timer of a connection. Setting it to a later time takes no lock of the runtime.
+#[derive(Debug)]
+struct Timer(Pin<Box<Sleep>>);
 
 #[derive(Debug)]
 struct Peer {
@@ -54,6 +61,22 @@ struct Peer {
     guard: Arc<Guard>,
     /// The guard's count of revocation lists when the certificate was last looked up in one.
     checked: Option<u64>,
+}
+
+impl Timer {
+    /// Returns `None` if `work` waits for longer than `limit`. Work that ends at once does not
+    /// touch the timer.
+    async fn within<T>(&mut self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
+        let late = async {
+            self.0.as_mut().reset((clock::now() + limit).into());
+            self.0.as_mut().await;
+        };
+        tokio::select! {
+            biased;
+            done = work => Some(done),
+            () = late => None,
+        }
+    }
 }
 
 impl Peer {
@@ -101,6 +124,7 @@ impl TcpArrival {
             id: 0,
             // The greeting has the oldest version that uses TCP, which every dialer reads.
             wire: Wire::of(wire3::VERSION, Role::Node),
+            timer: Timer(Box::pin(sleep(TCP_IDLE_TIMEOUT))),
         })
     }
 }
@@ -142,17 +166,17 @@ impl TcpRequests {
     /// [`NetError::Frame`] after such a frame, [`NetError::Deadline`] if a request's bytes do
     /// not arrive, [`NetError::Closed`]. The connection is then of no further use.
     pub async fn next(&mut self) -> Result<Option<(FrameKind, Bytes)>, NetError> {
-        let arriving = match timeout(TCP_IDLE_TIMEOUT, self.stream.begin()).await {
-            Ok(Ok(arriving)) => arriving,
-            Ok(Err(Fault::Ended)) | Err(_) => return Ok(None),
-            Ok(Err(fault)) => return Err(self.closed(&fault)),
+        let arriving = match (self.timer.within(TCP_IDLE_TIMEOUT, self.stream.begin())).await {
+            Some(Ok(arriving)) => arriving,
+            Some(Err(Fault::Ended)) | None => return Ok(None),
+            Some(Err(fault)) => return Err(self.closed(&fault)),
         };
         let waiting_for = "the bytes of a request";
-        let received = timeout(REQUEST_READ_TIMEOUT, self.stream.finish(arriving, u32::MAX));
-        let (refusal, error) = match received.await {
-            Err(_) => return Err(NetError::Deadline { waiting_for }),
-            Ok(_) if !self.peer.is_valid() => return Ok(None),
-            Ok(Ok((header, kind, body))) => {
+        let received = self.stream.finish(arriving, u32::MAX);
+        let received = self.timer.within(REQUEST_READ_TIMEOUT, received).await;
+        let (refusal, error) = match received.ok_or(NetError::Deadline { waiting_for })? {
+            _ if !self.peer.is_valid() => return Ok(None),
+            Ok((header, kind, body)) => {
                 (self.id, self.wire.version) = (header.request.get(), header.version.get());
                 match self.wire.request_today(kind, body) {
                     Ok(body) => return Ok(Some((kind, body))),
@@ -161,14 +185,14 @@ impl TcpRequests {
             }
             // The network may have damaged the request: in the clear, any field of its header too.
             // A refusal would be final, so none is sent, and the dialer repeats the request.
-            Ok(Err(Fault::Frame(bad))) if bad.is_damage() || !self.is_encrypted() => {
+            Err(Fault::Frame(bad)) if bad.is_damage() || !self.is_encrypted() => {
                 return Err(bad.error.into());
             }
-            Ok(Err(Fault::Frame(BadFrame { request, error }))) => {
+            Err(Fault::Frame(BadFrame { request, error })) => {
                 self.id = request;
                 (refusal_of(&error), error)
             }
-            Ok(Err(fault)) => return Err(self.closed(&fault)),
+            Err(fault) => return Err(self.closed(&fault)),
         };
         // Report the request's error, even if the refusal cannot be sent.
         let _ = self.refuse(&refusal).await;
@@ -184,9 +208,13 @@ impl TcpRequests {
         let (kind, body) = self.wire.answer(kind, body);
         let parts = frame_parts(self.wire.version, kind, self.id, body)?;
         let waiting_for = "the other end to read its answer";
-        match timeout(TCP_WRITE_TIMEOUT, self.stream.send(&parts)).await {
-            Ok(sent) => sent.map_err(|fault| self.closed(&fault)),
-            Err(_) => Err(NetError::Deadline { waiting_for }),
+        match (self
+            .timer
+            .within(TCP_WRITE_TIMEOUT, self.stream.send(&parts)))
+        .await
+        {
+            Some(sent) => sent.map_err(|fault| self.closed(&fault)),
+            None => Err(NetError::Deadline { waiting_for }),
         }
     }
 

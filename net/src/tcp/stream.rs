@@ -4,34 +4,35 @@
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
-use std::mem::offset_of;
 use std::net::Shutdown;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use crc32c::{crc32c, crc32c_append};
-use mneme_proto::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader, FrameKind};
-use rustix::net::{SendAncillaryBuffer, SendFlags, sendmsg};
+use mneme_host::clock;
+use mneme_proto::frame::FrameHeader;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, recv, sendmsg};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use zerocopy::{FromBytes, IntoBytes};
 
+use super::arriving::{Arriving, CHECKED_HEADER_BYTES, Received};
 use super::records::{
     CONTENT_BYTES_MAX, HEADER_BYTES, OVERHEAD_BYTES, RECORD_BYTES_MAX, RecordError, Records,
 };
-use crate::buffers::{Buffer, Buffers};
-use crate::frames::{BadFrame, check_body, check_claim, malformed, parse_header};
+use crate::buffers::Buffers;
+use crate::busy::BusyPoll;
+use crate::frames::BadFrame;
 use crate::limits::{
     LOCAL_BUFFER_BYTES_MIN, TCP_COPY_BYTES_MAX, TCP_PARTS_PER_SEND, TCP_RECORDS_PER_LARGE_SEND,
     TCP_RECORDS_PER_SEND,
 };
-
-/// The bytes of a header that the checksum covers in the clear: all but the checksum itself.
-const CHECKED_HEADER_BYTES: usize = offset_of!(FrameHeader, body_crc);
 
 /// One end of a connection. After any error it must be dropped.
 #[derive(Debug)]
@@ -40,23 +41,6 @@ pub(super) struct FrameStream {
     /// `None` on a connection in the clear.
     records: Option<Box<Records>>,
     buffers: Arc<Buffers>,
-}
-
-/// A frame that arrived: its header, its kind and its body.
-pub(super) type Received = (FrameHeader, FrameKind, Bytes);
-
-/// A frame of which some bytes have arrived.
-///
-/// `buffer[..plain]` is the frame so far. With TLS, `buffer[opened..received]` is an incomplete
-/// record, and the gap before it is what the overhead of earlier records took.
-#[derive(Debug)]
-pub(super) struct Arriving {
-    buffer: Buffer,
-    plain: usize,
-    opened: usize,
-    received: usize,
-    /// In the clear: the CRC32C of the frame so far.
-    crc: u32,
 }
 
 /// Why a frame could not be sent or received.
@@ -107,8 +91,8 @@ impl FrameStream {
     /// Whether the peer has neither closed this idle connection nor sent anything on it. This asks
     /// the kernel, because the runtime may not have run since the last call.
     pub(super) fn is_quiet(&self) -> bool {
-        let peeked = rustix::net::recv(&self.socket, &mut [0; 1], rustix::net::RecvFlags::PEEK);
-        matches!(peeked, Err(rustix::io::Errno::AGAIN))
+        let peeked = recv(&self.socket, &mut [0; 1], RecvFlags::PEEK);
+        matches!(peeked, Err(Errno::AGAIN))
     }
 
     /// Ends the connection, which closing alone does not while a forked child has its descriptor.
@@ -153,63 +137,26 @@ impl FrameStream {
     pub(super) async fn begin(&mut self) -> Result<Arriving, Fault> {
         poll_fn(|cx| {
             ready!(self.socket.poll_read_ready(cx))?;
-            let mut buffer = self.buffers.take();
-            let mut free = ReadBuf::new(buffer.bytes_mut());
+            let mut arriving = Arriving::new(self.buffers.take());
+            let mut free = ReadBuf::new(arriving.room());
             ready!(Pin::new(&mut self.socket).poll_read(cx, &mut free))?;
-            Poll::Ready(match free.filled().len() {
-                0 => Err(Fault::Ended),
-                received => Ok(Arriving {
-                    buffer,
-                    plain: 0,
-                    opened: 0,
-                    received,
-                    crc: 0,
-                }),
-            })
+            let received = free.filled().len();
+            Poll::Ready(arriving.add(received).map(|()| arriving))
         })
         .await
     }
 
-    /// Receives the rest of a frame whose body is at most `body_max` bytes. Bytes after the frame
-    /// are an error, because a connection carries one request at a time.
+    /// Receives the rest of a frame whose body is at most `body_max` bytes.
     pub(super) async fn finish(
         &mut self,
         mut arriving: Arriving,
         body_max: u32,
     ) -> Result<Received, Fault> {
-        let (mut head, mut end) = (None, FRAME_HEADER_BYTES);
-        let (header, kind) = loop {
-            arriving.take_in(self.records.as_deref_mut())?;
-            if head.is_none()
-                && let Some(bytes) = arriving.buffer.as_ref()[..arriving.plain].first_chunk()
-            {
-                let (header, kind) = parse_header(bytes)?;
-                check_claim(&header, kind, body_max)?;
-                end += header.body_bytes.get() as usize;
-                head = Some((header, kind));
-            }
-            if let Some(head) = head.filter(|_| arriving.plain >= end) {
-                break head;
-            }
-            match self.socket.read(arriving.room_for(end)).await? {
-                0 => return Err(Fault::Ended),
-                received => arriving.received += received,
-            }
-        };
-        let request = header.request.get();
-        if arriving.plain > end || arriving.received > arriving.opened {
-            let why = "more bytes follow it before it is answered".into();
-            return Err(malformed(request, why).into());
+        while !arriving.advance(self.records.as_deref_mut(), body_max)? {
+            let received = self.socket.read(arriving.room()).await?;
+            arriving.add(received)?;
         }
-        let (found, expected) = (arriving.crc, header.body_crc.get());
-        let body = Bytes::from_owner(arriving.buffer).slice(FRAME_HEADER_BYTES..end);
-        if self.is_encrypted() {
-            check_body(&header, kind, &body)?;
-        } else if found != expected {
-            let error = FrameError::Crc { found, expected };
-            return Err(BadFrame { request, error }.into());
-        }
-        Ok((header, kind, body))
+        Ok(arriving.into_frame(self.is_encrypted())?)
     }
 
     /// Receives a whole frame whose body is at most `body_max` bytes.
@@ -217,43 +164,44 @@ impl FrameStream {
         let arriving = self.begin().await?;
         self.finish(arriving, body_max).await
     }
+
+    /// Receives a whole frame without a runtime. The thread polls the socket for as long as `busy`
+    /// says, and then sleeps on it, `until` at the latest.
+    pub(super) fn receive_blocking(
+        &mut self,
+        busy: &BusyPoll,
+        until: Instant,
+    ) -> Result<Received, Fault> {
+        let (mut arriving, mut is_pending) = (Arriving::new(self.buffers.take()), true);
+        loop {
+            let left = until.saturating_duration_since(clock::now());
+            if is_pending && !left.is_zero() {
+                match busy.is_polling() {
+                    true => std::thread::yield_now(),
+                    false => sleep_until_readable(&self.socket, left),
+                }
+            }
+            match recv(&self.socket, arriving.room(), RecvFlags::empty()) {
+                Ok((received, _)) => arriving.add(received)?,
+                Err(Errno::AGAIN) if !left.is_zero() => {
+                    is_pending = true;
+                    continue;
+                }
+                Err(error) => return Err(Fault::Io(error.into())),
+            }
+            if arriving.advance(self.records.as_deref_mut(), u32::MAX)? {
+                return Ok(arriving.into_frame(self.is_encrypted())?);
+            }
+            is_pending = false;
+        }
+    }
 }
 
-impl Arriving {
-    /// Decrypts or checksums the bytes that were received last, while they are in the cache.
-    fn take_in(&mut self, records: Option<&mut Records>) -> Result<(), RecordError> {
-        let bytes = &mut self.buffer.bytes_mut()[..self.received];
-        let Some(records) = records else {
-            let header = bytes.get(self.plain..self.received.min(CHECKED_HEADER_BYTES));
-            let body = bytes.get(self.plain.max(FRAME_HEADER_BYTES)..);
-            self.crc = [header, body]
-                .into_iter()
-                .flatten()
-                .fold(self.crc, crc32c_append);
-            (self.plain, self.opened) = (self.received, self.received);
-            return Ok(());
-        };
-        while let Some(opened) = records.open(&mut bytes[self.plain..], self.opened - self.plain)? {
-            self.plain += opened.content_bytes;
-            self.opened += opened.record_bytes;
-        }
-        Ok(())
-    }
-
-    /// The free part of the buffer, for more of a frame of `frame_bytes`. It is never empty.
-    fn room_for(&mut self, frame_bytes: usize) -> &mut [u8] {
-        let overhead = frame_bytes / CONTENT_BYTES_MAX * OVERHEAD_BYTES + RECORD_BYTES_MAX;
-        let wanted = (frame_bytes + overhead).next_multiple_of(LOCAL_BUFFER_BYTES_MIN);
-        self.buffer.grow(self.received, wanted);
-        let bytes = self.buffer.bytes_mut();
-        if self.received == bytes.len() {
-            // The peer sends short or padded records, whose overhead has filled the buffer.
-            bytes.copy_within(self.opened..self.received, self.plain);
-            self.received -= self.opened - self.plain;
-            self.opened = self.plain;
-        }
-        &mut bytes[self.received..]
-    }
+/// Returns when the socket has bytes or has ended, after `timeout`, or when a signal arrives.
+fn sleep_until_readable(socket: &TcpStream, timeout: Duration) {
+    let timeout = Timespec::try_from(timeout).unwrap_or_default();
+    // The next read reports what is wrong with the socket.
+    let _ = poll(&mut [PollFd::new(socket, PollFlags::IN)], Some(&timeout));
 }
 
 /// Sends a frame without copying it, with the CRC32C of its header and body in the header.

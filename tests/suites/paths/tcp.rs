@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use mneme_client::blocking::Client;
-use mneme_client::{ClientSettings, PathChoice, PullOptions, TcpMode, Transport};
+use mneme_client::{ClientSettings, Missing, PathChoice, PullOptions, TcpMode, Transport};
+use mneme_proto::frame::Status;
 use mneme_tests::hosts::Hosts;
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd};
@@ -152,6 +153,57 @@ fn a_killed_node_is_reached_by_tcp_again() {
             .unwrap()
             .observed_us
             .is_some()
+    });
+}
+
+/// I-5: warm pulls of a blocking client, which need no runtime, have the rows and statuses of any
+/// other. The answer that a paused node sends too late is not taken for that of the next pull.
+#[test]
+fn warm_pulls_have_their_own_rows_also_after_a_late_answer() {
+    let mut dev = Dev::start_with(&["--nodes", "2", "--no-local", "--tcp", "clear"]);
+    let known = Vec::from_iter(0..40);
+    let values = Vec::from_iter(known.iter().map(|key| *key as f32));
+    Rows::create(&dev.client(), in_memory(hashed("t", 1, sgd(1.0)))).assign(&known, &values);
+    for (tcp, busy_poll_us) in [(TcpMode::Tls, 1000), (TcpMode::Clear, 0)] {
+        let mut settings = ClientSettings::load(dev.config()).unwrap();
+        (settings.config.path, settings.tcp) = (PathChoice::Tcp, tcp);
+        settings.config.busy_poll_us = busy_poll_us;
+        let rows = Rows::open(&Client::connect_with_settings(settings).unwrap(), "t");
+        let check = |first: u64| {
+            let keys = Vec::from_iter((first..first + 30).map(|key| key % 17 * 3));
+            let (pulled, statuses) = rows.pull_with(&keys, Missing::Default).unwrap();
+            for ((key, row), status) in keys.iter().zip(pulled).zip(statuses) {
+                let own = known.contains(key).then_some((*key as f32, Status::Found));
+                assert_eq!((row, status), own.unwrap_or((0.0, Status::Default)));
+            }
+            let missing = rows.pull_with(&keys, Missing::Error).unwrap_err();
+            assert!(missing.to_string().contains("42"), "{missing}");
+        };
+        (0..100).for_each(check);
+        dev.process().pause();
+        refusal(&rows, Duration::from_millis(500));
+        dev.process().resume();
+        (0..100).for_each(check);
+    }
+}
+
+/// I-9: a client whose pulls never need its runtime still hears of changes.
+#[test]
+fn a_client_with_only_warm_pulls_follows_the_map() {
+    let dev = far("tls");
+    let spec = in_memory(hashed("t", 1, sgd(1.0)));
+    Rows::create(&dev.client(), spec).assign(&[1], &[5.0]);
+    let rows = Rows::open(&client(&dev, PathChoice::Tcp, TcpMode::Tls), "t");
+    (0..100).for_each(|_| assert_eq!(rows.lane(1), 5.0));
+    let before = rows.table.map().revision;
+    std::thread::scope(|scope| {
+        let mneme = dev.mneme();
+        scope.spawn(move || mneme.ok(&["table", "set", "t", "--max-rows", "1000"]));
+        let until = Instant::now() + SOON;
+        while rows.table.map().revision == before {
+            assert_eq!(rows.lane(1), 5.0);
+            assert!(Instant::now() < until, "the map is still the old one");
+        }
     });
 }
 

@@ -173,7 +173,7 @@ pub(crate) async fn exchange(
 }
 
 /// Classifies a peer's answer as the wanted frame, a refusal, or malformed.
-pub(super) fn sort(answer: Answer, want: FrameKind) -> Exchanged {
+pub(crate) fn sort(answer: Answer, want: FrameKind) -> Exchanged {
     sort_body(answer.kind, answer.body, want)
 }
 

@@ -94,9 +94,9 @@ impl NodeLink {
         [local, rdma.flatten(), tcp.flatten(), Some(quic)]
     }
 
-    /// The path that `auto` would choose now for a pull of one row.
-    pub(crate) fn best_for_frames(&self, bytes: u64) -> Option<Transport> {
-        let ways = self.estimate(false, 1, bytes);
+    /// The path that `auto` would choose now for a pull of this size.
+    pub(crate) fn best_for_frames(&self, rows: u64, bytes: u64) -> Option<Transport> {
+        let ways = self.estimate(false, rows, bytes);
         self.chooser().best(&ways)
     }
 

@@ -69,7 +69,7 @@ impl Taken {
     /// served.
     pub(super) fn worked(&self, to: &NodeLink, send: &Outgoing, took_ns: Option<u64>) {
         let (cost, observed, is_typical) = match self {
-            Self::Tcp { .. } => return to.tcp.answered(send, took_ns),
+            Self::Tcp { .. } => return to.tcp.answered(send.rows, send.bytes, took_ns),
             Self::Local { is_new } => {
                 to.local.breaker.worked();
                 (&SOCKET_COST, &to.local.frames, !is_new)

@@ -17,7 +17,9 @@ use super::links::{NodeLink, fault_of};
 use super::taken::{Reserved, Taken};
 use crate::clock::{halfway, now_ns};
 use crate::error::NodeFault;
-use crate::limits::{TCP_HEDGED_AFTER, TCP_HEDGED_TIMES_USUAL, TCP_RETRIED_AFTER, TCP_TRIAL_PULLS};
+use crate::limits::{
+    DIRECT_WAIT, TCP_HEDGED_AFTER, TCP_HEDGED_TIMES_USUAL, TCP_RETRIED_AFTER, TCP_TRIAL_PULLS,
+};
 use crate::options::{PathChoice, Transport};
 use crate::paths::choice::PathEstimate;
 use crate::paths::cost::Observed;
@@ -30,6 +32,8 @@ pub(crate) struct TcpNode {
     pub(crate) path: Arc<TcpPath>,
     pub(crate) cost: PathCost,
     pub(crate) observed: Observed,
+    /// Keeps pulls on the runtime for a while after one without it has failed.
+    pub(crate) direct: Breaker,
     trial: Trial,
     /// Whether TCP has worked to an earlier incarnation.
     had_worked: bool,
@@ -75,6 +79,7 @@ impl TcpNode {
             path: TcpPath::new(offered.min(allowed), Breaker::default()),
             cost,
             observed: Observed::default(),
+            direct: Breaker::default(),
             trial: Trial::default(),
             had_worked: earlier.is_some_and(Self::has_worked),
         }
@@ -120,16 +125,15 @@ impl TcpNode {
         TCP_HEDGED_AFTER.max(usual * TCP_HEDGED_TIMES_USUAL)
     }
 
-    /// Records an answer to `send`, with its time if that shows the path's cost.
-    pub(super) fn answered(&self, send: &Outgoing, took_ns: Option<u64>) {
+    /// Records the answer to a frame of this size, with its time if that shows the path's cost.
+    pub(crate) fn answered(&self, rows: u64, bytes: u64, took_ns: Option<u64>) {
         let now_ns = now_ns();
         self.path.breaker().resume(now_ns);
         self.trial.answered(took_ns.is_some(), now_ns);
         if let Some(took_ns) = took_ns {
             // One call that was descheduled must not make the path look slow.
-            let took_ns = took_ns.min(2 * self.expect_ns(send.rows, send.bytes));
-            self.observed
-                .record(&self.cost, send.rows, send.bytes, took_ns);
+            let took_ns = took_ns.min(2 * self.expect_ns(rows, bytes));
+            self.observed.record(&self.cost, rows, bytes, took_ns);
         }
     }
 }
@@ -142,6 +146,32 @@ impl NodeLink {
             PathChoice::Tcp => true,
             PathChoice::Local | PathChoice::Quic | PathChoice::Rdma => false,
         }
+    }
+
+    /// Whether a pull may take TCP, and has no choice of the node's memory or of RDMA. Those are
+    /// weighed by the ordinary path alone. I/O threads keep their connections to themselves.
+    pub(crate) fn has_only_frames(&self, path: PathChoice) -> bool {
+        let has_others = self.local.load_cost().is_some() || self.may_take_rdma(path);
+        self.may_take_tcp(path)
+            && (path == PathChoice::Tcp || !has_others)
+            && self.port(0).thread.is_none()
+    }
+
+    /// Reserves an idle connection for a pull without the runtime, if TCP is the best path for a
+    /// frame of this size and usually takes far less than [`DIRECT_WAIT`] for it.
+    pub(crate) fn direct_tcp(
+        &self,
+        path: PathChoice,
+        rows: u64,
+        bytes: u64,
+    ) -> Option<TcpConnection> {
+        let usual = Duration::from_nanos(self.tcp.expect_ns(rows, bytes));
+        let is_quick = usual * TCP_HEDGED_TIMES_USUAL <= DIRECT_WAIT;
+        if !is_quick || self.tcp.direct.is_suspended(now_ns()) {
+            return None;
+        }
+        let is_best = || self.best_for_frames(rows, bytes) == Some(Transport::Tcp);
+        (path == PathChoice::Tcp || is_best()).then(|| self.links[0].idle_tcp())?
     }
 
     /// Checks whether a pull of one row would take TCP now, and says why or why not.
@@ -164,7 +194,7 @@ impl NodeLink {
             _ if tcp.breaker().has_failed() => Err("it failed: is the node's port open for TCP?"),
             PathChoice::Tcp => Ok((transport, "the configuration says so")),
             _ if !tcp.is_open() => Err("not worth its set-up yet"),
-            _ if self.best_for_frames(bytes) != Some(Transport::Tcp) => Err("dearer"),
+            _ if self.best_for_frames(1, bytes) != Some(Transport::Tcp) => Err("dearer"),
             _ => Ok((transport, "cheaper than quic")),
         }
     }

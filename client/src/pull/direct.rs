@@ -1,0 +1,129 @@
+//! Small pulls of a blocking caller over TCP, without the runtime: the caller's thread sends each
+//! node its frame on an idle connection, and reads the answers from these sockets itself.
+//!
+//! This handles only success. After a refusal, an error or a late answer the pull starts over on
+//! the ordinary path, which has the retries, the other paths and the errors.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use mneme_host::clock;
+use mneme_net::BusyPoll;
+use mneme_proto::frame::FrameKind;
+
+use super::Puller;
+use super::plan::{FrameOptions, FramePlan, Plan};
+use super::scatter::{fill_duplicates, scatter};
+use crate::clock::now_ns;
+use crate::limits::{DIRECT_DEADLINE_MIN, DIRECT_KEYS_MAX, DIRECT_ROWS_BYTES_MAX, DIRECT_WAIT};
+use crate::options::Out;
+use crate::paths::frames::links::NodeLink;
+use crate::paths::frames::{Exchanged, sort};
+use crate::router::Router;
+
+/// The outcome of trying a pull without the runtime.
+pub(crate) enum DirectPull {
+    /// The buffers have all rows and statuses.
+    Done,
+    /// Nothing was sent.
+    Skipped,
+    /// It has failed after this time.
+    Failed(Duration),
+}
+
+impl Puller {
+    /// Pulls `keys` if all their nodes have an idle TCP connection that a frame would take anyway.
+    /// The pull has the time `within`, and polls as `busy` says.
+    pub(crate) fn pull_direct(
+        &self,
+        keys: &[u64],
+        ask: FrameOptions,
+        out: &mut Out<'_>,
+        within: Duration,
+        busy: &BusyPoll,
+    ) -> DirectPull {
+        let router = self.map.router();
+        let is_plain = !self.cluster.caches.is_on() && !self.cluster.is_closed();
+        let fits = within >= DIRECT_DEADLINE_MIN
+            && keys.len() <= DIRECT_KEYS_MAX
+            && out.rows.len() <= DIRECT_ROWS_BYTES_MAX
+            && out.row_bytes == ask.row_bytes(&router)
+            && out.rows.len() == keys.len() * out.row_bytes
+            && out.statuses.len() == keys.len();
+        if !is_plain || !fits || router.is_restoring || router.check_served().is_err() {
+            return DirectPull::Skipped;
+        }
+        let link_to = |node: u32| {
+            let route = router.nodes.get(node as usize)?;
+            let to = (!router.is_dead(route)).then(|| self.cluster.nodes.to(route));
+            to.filter(|to| to.has_only_frames(ask.path))
+        };
+        // Callers of other paths should not pay for a plan.
+        let first = keys.get(..1).and_then(|key| router.node_of_all(key));
+        if first.and_then(link_to).is_none() {
+            return DirectPull::Skipped;
+        }
+        let mut plan = self.plans.take();
+        if plan.group(&router, keys, None, out.row_bytes).is_err() {
+            return DirectPull::Skipped;
+        }
+        let reserve = |cut: &FramePlan| {
+            let (to, rows) = (link_to(cut.node)?, cut.keys.len() as u64);
+            let connection = to.direct_tcp(ask.path, rows, rows * out.row_bytes as u64)?;
+            Some((to, connection))
+        };
+        let Some(reserved) = plan.cuts.iter().map(reserve).collect::<Option<Vec<_>>>() else {
+            return DirectPull::Skipped;
+        };
+        let begun = clock::now();
+        let calls = plan.cuts.iter().zip(reserved).map(|(cut, (to, tcp))| {
+            let body = vec![plan.body(&router, cut, ask, false)];
+            let call = tcp.send_now(FrameKind::Pull, to.next_request(), body);
+            (cut, to, call)
+        });
+        let (calls, mut is_whole) = (Vec::from_iter(calls), true);
+        busy.begin();
+        for (turn, (cut, to, call)) in calls.into_iter().enumerate() {
+            let answer = call.and_then(|call| call.answer(busy, begun + DIRECT_WAIT).ok());
+            let exchanged = answer.map(|answer| sort(answer, FrameKind::Pulled));
+            // The time of a later answer includes the waits for other nodes.
+            let took_ns = (turn == 0).then(|| clock::since(begun).as_nanos() as u64);
+            is_whole &= receive((&router, &plan, cut), &to, exchanged, took_ns, out);
+        }
+        busy.end();
+        if !is_whole {
+            return DirectPull::Failed(clock::since(begun));
+        }
+        self.cluster.budget.earn();
+        fill_duplicates(&plan.duplicates, out);
+        DirectPull::Done
+    }
+}
+
+/// Copies the rows of an answer into `out`, and records the outcome at the node's link. Returns
+/// whether the node has served all keys of its frame.
+fn receive(
+    (router, plan, cut): (&Router, &Plan, &FramePlan),
+    to: &NodeLink,
+    exchanged: Option<Exchanged>,
+    took_ns: Option<u64>,
+    out: &mut Out<'_>,
+) -> bool {
+    let rows = cut.keys.len() as u64;
+    let is_served = match exchanged {
+        Some(Exchanged::Answered(body)) => {
+            scatter(plan, cut, body, None, out).is_ok_and(|refused| refused.is_empty())
+        }
+        _ => false,
+    };
+    if !is_served {
+        to.tcp.direct.failed(now_ns());
+        return false;
+    }
+    to.tcp.direct.worked();
+    (to.tcp).answered(rows, rows * out.row_bytes as u64, took_ns);
+    if router.reads_any_copy() {
+        to.reads_ended.fetch_add(1, Ordering::Relaxed);
+    }
+    true
+}
