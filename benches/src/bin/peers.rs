@@ -46,7 +46,8 @@ struct Options {
     #[arg(long, value_delimiter = ',', default_values = ["engine", "pull", "push"])]
     only: Vec<Part>,
     /// Which calls `--only network` measures.
-    #[arg(long, value_delimiter = ',', default_values = ["small", "large", "cost", "cached", "push"])]
+    #[arg(long, value_delimiter = ',',
+          default_values = ["small", "large", "cost", "cached", "push"])]
     calls: Vec<Calls>,
     /// Where peers.md and peers.svg go.
     #[arg(long, default_value = "target/peers")]
