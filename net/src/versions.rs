@@ -30,7 +30,7 @@ fn spoken() -> impl Iterator<Item = (&'static [u8], u16)> {
 #[must_use]
 pub fn cluster_versions() -> Versions {
     let staged = mneme_host::variable("MNEME_TEST_CLUSTER_VERSION");
-    let staged = staged.filter(|_| cfg!(debug_assertions));
+    let staged = staged.filter(|_| cfg!(any(debug_assertions, mneme_simulation)));
     let max = staged.and_then(|max| max.parse().ok());
     let max = max.unwrap_or(*CLUSTER_VERSIONS.end());
     Versions::new(*CLUSTER_VERSIONS.start(), max, env!("CARGO_PKG_VERSION"))
