@@ -38,6 +38,9 @@ use world::World;
 pub use plan::Fault;
 pub use scenario::{Scene, play, play_with_shared_pools};
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The virtual time within which a cluster without faults has its tables.
 const SET_UP: Duration = Duration::from_secs(30);
 
