@@ -103,19 +103,20 @@ fn coherence_decides_what_is_mapped() {
     ] {
         let mut shared = Shared::start(coherence);
         let rows = Rows::create(&shared.client(|_| {}), dense("t", 100, 1, sgd(1.0)));
-        let by_load = shared.is_by_load(|| {
-            for step in 1..=3 {
-                rows.gradient(&[7], &[-1.0]);
-                assert_eq!(rows.lane(7), step as f32);
+        let mut check = |is_mapped: bool, value: f32| {
+            let mut is_by_load = || shared.is_by_load(|| assert_eq!(rows.lane(7), value));
+            match is_mapped {
+                // A pull during which a newer map arrives takes a frame.
+                true => wait_until(SOON, coherence, is_by_load),
+                false => assert!((0..3).all(|_| !is_by_load()), "{coherence}"),
             }
-        });
-        assert_eq!(by_load, mutable, "{coherence}");
+        };
+        for step in 1..=3 {
+            rows.gradient(&[7], &[-1.0]);
+            check(mutable, step as f32);
+        }
         rows.table.seal(None).unwrap();
-        assert_eq!(
-            shared.is_by_load(|| assert_eq!(rows.lane(7), 3.0)),
-            sealed,
-            "{coherence}"
-        );
+        check(sealed, 3.0);
     }
 }
 
