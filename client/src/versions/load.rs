@@ -286,6 +286,11 @@ impl Loader {
     /// Waits until one frame in flight has completed.
     async fn sent(&mut self) -> Result<(), ClientError> {
         match self.sending.join_next().await {
+            // The caller may load again at once, and needs the memory and the quota for that.
+            Some(Ok(Err(refused @ ClientError::Refused(_)))) => {
+                self.discard().await;
+                Err(refused)
+            }
             Some(Ok(sent)) => sent,
             Some(Err(ended)) => match ended.try_into_panic() {
                 Ok(panic) => std::panic::resume_unwind(panic),
@@ -315,14 +320,24 @@ impl Loader {
         Ok(&self.replicas)
     }
 
+    /// Finishes the load unless that was done. A load that is refused has freed its room on return.
+    async fn finish_or_discard(&mut self) -> Result<(), ClientError> {
+        if !self.replicas.is_empty() {
+            return Ok(());
+        }
+        let finished = self.finish().await.map(drop);
+        if matches!(finished, Err(ClientError::Refused(_))) {
+            self.discard().await;
+        }
+        finished
+    }
+
     /// Publishes the generation atomically to all readers (I-8). Calls `finish` first if needed.
     ///
     /// # Errors
     /// [`Refusal::Conflict`] if a replica changed since it was finished.
     pub async fn publish(mut self) -> Result<TableGeneration, ClientError> {
-        if self.replicas.is_empty() {
-            self.finish().await?;
-        }
+        self.finish_or_discard().await?;
         let replicas = std::mem::take(&mut self.replicas);
         let published = self
             .table
@@ -339,11 +354,17 @@ impl Loader {
 
     /// Cancels the load and tells the nodes to discard it.
     pub async fn abandon(mut self) {
-        self.over = true;
-        self.sending.shutdown().await;
-        self.table
-            .abandon(&self.nodes.routes(), self.router.table, self.generation)
-            .await;
+        self.discard().await;
+    }
+
+    async fn discard(&mut self) {
+        if !self.over {
+            self.sending.shutdown().await;
+            self.table
+                .abandon(&self.nodes.routes(), self.router.table, self.generation)
+                .await;
+            self.over = true;
+        }
     }
 
     /// Stages the generation for a later [`Table::publish`], and discards any generation that was
@@ -352,9 +373,7 @@ impl Loader {
     /// # Errors
     /// As [`Loader::finish`].
     pub async fn stage(mut self) -> Result<TableGeneration, ClientError> {
-        if self.replicas.is_empty() {
-            self.finish().await?;
-        }
+        self.finish_or_discard().await?;
         self.over = true;
         self.table.forget_staged_before(self.generation).await?;
         Ok(self.generation)

@@ -298,8 +298,28 @@ fn the_string_ids_of_a_version_count_as_they_arrive() {
     };
     let refused = load(10_000).unwrap_err();
     assert!(refused.over_quota().is_some(), "{refused}");
+    assert!(red.counted() < QUOTA / 8, "its room is free at once");
     load(2000).unwrap();
     assert!(red.counted() > 2000 * 1000);
     assert!(load(2000).unwrap_err().over_quota().is_some());
     wait_until(SOON, "only one version is left", || red.memory() < QUOTA);
+}
+
+/// Many small frames are in flight when the quota ends, and any of their answers may come first.
+#[test]
+fn a_load_that_outgrows_the_quota_says_so_and_frees_its_room() {
+    let red = Red::new();
+    let create = "table create t --kind hashed --dtype f32 --dim 1 --key-type string --shards 2";
+    red.ann.ok(&words(create));
+    let table = red.client.table("t").unwrap();
+    let ids = Vec::from_iter((0..5000).map(|key| format!("{key:01000}")));
+    let keys = Vec::from_iter(ids.iter().map(|id| string_key(id)));
+    for _ in 0..3 {
+        let mut loader = table.load(LoadRows::Keys(&keys), None).unwrap();
+        let put = |ids| loader.put_strings(ids, &[0; 4 * 50]);
+        let refused = ids.chunks(50).try_for_each(put).unwrap_err();
+        assert!(refused.over_quota().is_some(), "{refused}");
+        assert_eq!(red.client.table("t").unwrap().map().loads, []);
+        assert!(red.counted() < QUOTA / 8);
+    }
 }

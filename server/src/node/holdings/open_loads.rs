@@ -25,6 +25,8 @@ pub(crate) struct OpenLoad {
     place: Arc<FairPermit>,
     /// What it has claimed of its tenant's quota. String ids are claimed as they arrive.
     pub(crate) claimed: tokio::sync::Mutex<Room>,
+    /// Why it has ended, if the node has refused it. It then has no shards.
+    refusal: Option<Refusal>,
 }
 
 /// The table and the generation that is loaded or sealed.
@@ -60,6 +62,7 @@ impl OpenLoad {
             shards,
             place,
             claimed: Room::default().into(),
+            refusal: None,
         }
     }
 
@@ -141,12 +144,22 @@ impl OpenLoads {
     /// Looks up an open load and resets its idle time.
     ///
     /// # Errors
-    /// [`Refusal::Conflict`] if the load is unknown.
+    /// [`Refusal::Conflict`] if the load is unknown; the refusal that has ended it.
     pub(crate) fn get(&self, key: LoadKey) -> Result<Arc<OpenLoad>, Refusal> {
         let load = lock(&self.open).get(&key).cloned();
         let load = load.ok_or_else(|| unknown(key))?;
         load.used_ms.store(now_ms(), Ordering::Relaxed);
-        Ok(load)
+        load.refusal.clone().map_or(Ok(load), Err)
+    }
+
+    /// Frees the memory of a load. Its frames that are still in flight get the same refusal, since
+    /// the client reports the answer that arrives first.
+    pub(crate) fn refuse(&self, key: LoadKey, refusal: Refusal) {
+        if let Some(load) = lock(&self.open).get_mut(&key) {
+            let mut ended = OpenLoad::new(load.row_bytes, BTreeMap::new(), Arc::clone(&load.place));
+            ended.refusal = Some(refusal);
+            *load = Arc::new(ended);
+        }
     }
 
     /// Removes an open load. It counts as being finished until the returned guard is dropped.
@@ -155,6 +168,7 @@ impl OpenLoads {
     /// [`Refusal::Conflict`] if the load is unknown.
     pub(crate) fn finish(&self, key: LoadKey) -> Result<(Arc<OpenLoad>, Finishing<'_>), Refusal> {
         let load = lock(&self.open).remove(&key);
+        let load = load.filter(|load| load.refusal.is_none());
         let load = load.ok_or_else(|| unknown(key))?;
         lock(&self.finishing).insert(key, false);
         Ok((load, Finishing { loads: self, key }))

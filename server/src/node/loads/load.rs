@@ -145,9 +145,9 @@ impl Loads {
                 ..*claimed
             };
             let granted = table.allowance.claim_version(&table, key.1, room).await;
-            if matches!(granted, Err(Refusal::OverQuota { .. })) {
+            if let Err(refusal @ Refusal::OverQuota { .. }) = &granted {
                 // The catalogue no longer counts this load.
-                block_in_place(|| self.open.give_up(key));
+                block_in_place(|| self.open.refuse(key, refusal.clone()));
             }
             *claimed = granted.map(|()| room)?;
         }
