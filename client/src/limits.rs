@@ -125,6 +125,17 @@ pub(crate) const DEAD_CHECKED_EVERY: Duration = Duration::from_millis(50);
 /// is far above the time of a frame, and above a retransmission.
 pub(crate) const COPY_SILENT_AFTER: Duration = Duration::from_millis(300);
 
+/// The first and the longest interval between measurements of the distances to a table's copies. A
+/// command that pulls once has ended before the first.
+pub(crate) const DISTANCE_INTERVALS: [Duration; 2] =
+    [Duration::from_millis(500), Duration::from_secs(120)];
+
+/// The round trips of one such measurement, of which the shortest counts.
+pub(crate) const DISTANCE_PROBES: usize = 8;
+
+/// Copies share the reads unless one is more than this many times as far away as the nearest.
+pub(crate) const DISTANCE_EQUAL_FACTOR: u32 = 2;
+
 /// How long the catalogue may take to announce that a node is dead: its lease, and an election.
 pub(crate) const DEATH_ANNOUNCED_WITHIN: Duration = Duration::from_secs(6);
 

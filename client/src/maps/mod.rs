@@ -5,12 +5,14 @@
 //! * [`watch`]: receives the catalogue's announcements.
 //! * [`confirm`]: waits until the nodes have taken over a change.
 //! * [`fail_over`]: leaves a copy that has failed or is no longer the primary.
+//! * [`distances`]: finds the near copies of a sealed table.
 //! * [`nodes`]: control requests to the nodes of a table.
 //!
 //! A node's answer takes precedence over the map: calls use the cached map, and a node's refusal
 //! triggers a refresh (I-9).
 
 mod confirm;
+mod distances;
 mod fail_over;
 mod follow;
 pub(crate) mod nodes;
@@ -51,6 +53,7 @@ pub(crate) struct CachedMap {
     following: std::sync::Mutex<Following>,
     /// Which sealed copies are read. It is locked while `router` is replaced.
     preference: std::sync::Mutex<Preference>,
+    distances: distances::Schedule,
     /// Notified when `router` was replaced.
     replaced: Notify,
 }
@@ -60,7 +63,7 @@ impl CachedMap {
         let preference = Preference {
             host: cluster.nodes.host().map(str::to_owned),
             salt: mneme_host::random(),
-            avoided: Vec::new(),
+            ..Preference::default()
         };
         let mut router = with_preference(router, &preference);
         router.name = cluster.table_name(&router.spec.tenant, &router.spec.name);
@@ -68,6 +71,7 @@ impl CachedMap {
             cluster,
             router: ArcSwap::from_pointee(router),
             preference: preference.into(),
+            distances: distances::Schedule::new(),
             replaced: Notify::new(),
             refreshing: Mutex::new(()),
             soon: AtomicBool::new(false),

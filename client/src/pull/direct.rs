@@ -53,6 +53,10 @@ impl Puller {
         if !is_plain || !fits || router.is_restoring || router.check_served().is_err() {
             return DirectPull::Skipped;
         }
+        // Probes are timed by the runtime, which must therefore run.
+        if self.map.measure_distances(&router) {
+            return DirectPull::Skipped;
+        }
         let link_to = |node: u32| {
             let route = router.nodes.get(node as usize)?;
             let to = (!router.is_dead(route)).then(|| self.cluster.nodes.to(route));

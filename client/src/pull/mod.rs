@@ -145,6 +145,7 @@ impl Puller {
         limit: RetryLimit,
     ) -> Result<Vec<UnavailableKeys>, ClientError> {
         self.cluster.budget.earn();
+        self.map.measure_distances(&router);
         let mut now = clock::now();
         let (deadline, mut backoff) = (now + limit.within, Backoff::default());
         let (mut causes, mut cached, mut whole) = (Vec::new(), None, true);

@@ -1,14 +1,19 @@
 //! Chooses the copy that each shard is routed to.
 //!
 //! A mutable shard is routed to its primary. A sealed one is routed to a copy that works, on this
-//! host if there is one. Among equal copies a hash decides, which spreads the shards of one client
-//! and the clients of one shard, and moves no other shard when a node fails.
+//! host if there is one, and else to a near one. Until distances are measured, those in the failure
+//! domain of this host count as near. Among equal copies a hash decides, which spreads the shards
+//! of one client and the clients of one shard, and moves no other shard when a node fails.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 use mneme_proto::ids::{Incarnation, NodeId};
 use mneme_proto::map::{NodeEntry, PathKind, ReplicaEntry, ShardEntry, TableMap};
 use mneme_proto::mix64::mix64;
 
 use super::{NO_NODE, ShardRoute};
+use crate::limits::DISTANCE_EQUAL_FACTOR;
 
 /// What one client knows about the sealed copies that it could read.
 #[derive(Debug, Clone, Default)]
@@ -19,6 +24,8 @@ pub(crate) struct Preference {
     pub(crate) salt: u64,
     /// The processes that have failed a read and have not answered since.
     pub(crate) avoided: Vec<(NodeId, Incarnation)>,
+    /// The round-trip times of the nodes that were measured. Rows that are read in place have 0.
+    pub(crate) distances: BTreeMap<NodeId, Duration>,
 }
 
 impl Preference {
@@ -30,25 +37,50 @@ impl Preference {
         let mut offers = node.media.iter().filter_map(|m| m.path(PathKind::Local));
         offers.any(|offer| Some(&offer.locator) == self.host.as_ref())
     }
+
+    /// The copy from which the sealed shard `index` is read. `domain` is that of this host.
+    fn choose<'m>(
+        &self,
+        map: &'m TableMap,
+        index: u64,
+        domain: Option<&str>,
+    ) -> Option<&'m ReplicaEntry> {
+        let node_of = |copy: &ReplicaEntry| &map.nodes[copy.node as usize];
+        let faults = |copy: &ReplicaEntry| {
+            let node = node_of(copy);
+            (
+                copy.lost,
+                node.dead,
+                self.avoids(node),
+                copy.region.is_none(),
+            )
+        };
+        let copies = map.shards[index as usize].replicas.iter();
+        let fewest = copies.clone().map(faults).min()?;
+        let usable = copies.filter(|copy| faults(copy) == fewest);
+        let distance = |copy: &ReplicaEntry| self.distances.get(&node_of(copy).node).copied();
+        let nearest = usable.clone().filter_map(distance).min();
+        usable.min_by_key(|copy| {
+            let node = node_of(copy);
+            let is_far = match distance(copy).zip(nearest) {
+                Some((own, nearest)) => own > nearest * DISTANCE_EQUAL_FACTOR,
+                None => domain.is_some_and(|domain| domain != node.domain),
+            };
+            let draw = mix64(mix64(self.salt ^ index) ^ node.node.0);
+            (!self.is_on_host(node), is_far, draw)
+        })
+    }
 }
 
 /// The route of each shard.
 pub(super) fn routes(map: &TableMap, preference: &Preference) -> Vec<ShardRoute> {
     let reads_any = map.options.is_replicated() && map.generation.0 != 0;
+    let on_host = map.nodes.iter().find(|node| preference.is_on_host(node));
+    let domain = on_host.map(|node| node.domain.as_str());
     let route = |(shard, index): (&ShardEntry, u64)| {
         let node_of = |copy: &ReplicaEntry| &map.nodes[copy.node as usize];
         let chosen = match reads_any {
-            true => shard.replicas.iter().min_by_key(|copy| {
-                let node = node_of(copy);
-                let faults = (
-                    copy.lost,
-                    node.dead,
-                    preference.avoids(node),
-                    copy.region.is_none(),
-                );
-                let draw = mix64(mix64(preference.salt ^ index) ^ node.node.0);
-                (faults, !preference.is_on_host(node), draw)
-            }),
+            true => preference.choose(map, index, domain),
             // If no copy can be promoted, errors name a node that has to come back.
             false if map.live_copies(shard).next().is_none() => {
                 shard.replicas.iter().min_by_key(|copy| copy.lost)
@@ -108,8 +140,8 @@ mod tests {
         assert!(!routes[0].has_spare && routes[1].has_spare);
     }
 
-    #[test]
-    fn a_sealed_copy_on_this_host_comes_first_while_it_works() {
+    /// A map whose node 1 is on the client's host.
+    fn beside_node_1() -> (TableMap, Preference) {
         let mut map = sealed();
         map.nodes[1].media = vec![Medium {
             tier: Tier::Dram,
@@ -132,6 +164,43 @@ mod tests {
             host: Some("here".into()),
             ..Preference::default()
         };
+        (map, here)
+    }
+
+    fn measure(preference: &mut Preference, map: &TableMap, distances_us: [u64; 3]) {
+        let ids = map.nodes.iter().map(|node| node.node);
+        preference.distances = ids.zip(distances_us.map(Duration::from_micros)).collect();
+    }
+
+    #[test]
+    fn a_far_copy_is_read_only_when_the_near_ones_fail() {
+        let map = sealed();
+        let mut preference = Preference::default();
+        let spread = nodes(&map, &preference);
+        measure(&mut preference, &map, [100, 130, 190]);
+        assert_eq!(nodes(&map, &preference), spread);
+        measure(&mut preference, &map, [100, 130, 900]);
+        for (before, after) in spread.into_iter().zip(nodes(&map, &preference)) {
+            assert!(after != 2 && (before == 2 || after == before));
+        }
+        preference.avoided = vec![(map.nodes[1].node, map.nodes[1].incarnation)];
+        assert_eq!(nodes(&map, &preference)[..3], [0, 2, 0]);
+    }
+
+    #[test]
+    fn the_domain_of_this_host_counts_until_distances_are_known() {
+        let (mut map, mut here) = beside_node_1();
+        for (node, domain) in map.nodes.iter_mut().zip(["east", "west", "west"]) {
+            node.domain = domain.into();
+        }
+        assert!(!nodes(&map, &here).contains(&0));
+        measure(&mut here, &map, [100, 0, 900]);
+        assert!(!nodes(&map, &here).contains(&2));
+    }
+
+    #[test]
+    fn a_sealed_copy_on_this_host_comes_first_while_it_works() {
+        let (mut map, here) = beside_node_1();
         for (shard, node) in map.shards.iter().zip(nodes(&map, &here)) {
             assert_eq!(node == 1, shard.replicas.iter().any(|r| r.node == 1));
         }

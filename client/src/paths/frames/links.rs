@@ -16,6 +16,7 @@ use crate::options::Transport;
 use crate::paths::adapter::Adapter;
 use crate::paths::choice::Chooser;
 use crate::paths::cost::Observed;
+use crate::paths::frames::distance::Distance;
 use crate::paths::frames::io_threads::Port;
 use crate::paths::frames::rdma_path::RdmaNode;
 use crate::paths::frames::socket::LocalNode;
@@ -59,6 +60,8 @@ pub(crate) struct NodeLink {
     pub(super) chooser: Mutex<Chooser>,
     /// The observed cost of pulls over `quic`.
     pub(crate) observed: Observed,
+    /// Locked while it is measured.
+    pub(super) distance: tokio::sync::Mutex<Distance>,
     /// The state of the `local` path: the node's Unix socket and its mapped memory.
     pub(crate) local: LocalNode,
     pub(crate) rdma: RdmaNode,
@@ -163,6 +166,7 @@ impl NodeLinks {
             requests: AtomicU64::new(1),
             chooser: Mutex::default(),
             observed: Observed::default(),
+            distance: tokio::sync::Mutex::default(),
             local: LocalNode::default(),
             rdma: RdmaNode::new(route, earlier.as_ref().map(|link| &link.rdma)),
             tcp,

@@ -12,9 +12,11 @@
 //! * [`repeat`]: the outcome of a frame that has fallen back to QUIC.
 //! * [`batch`]: frames of several tables in one.
 //! * [`control`]: control requests, which carry no rows.
+//! * [`distance`]: the round-trip time of a node.
 
 pub(crate) mod batch;
 pub(crate) mod control;
+mod distance;
 pub(crate) mod io_threads;
 pub(crate) mod links;
 pub(crate) mod pool;

@@ -113,6 +113,10 @@ pub fn strike(world: &mut World, machine: Rc<Machine>, fault: Fault, until: Dura
         Fault::HungDisk => return spoil(machine, DiskFault::Hangs),
         Fault::FullDisk => return spoil(machine, DiskFault::Full),
         Fault::FailedDisk => return spoil(machine, DiskFault::Fails),
+        Fault::Distance => {
+            world.network.state().distant.insert(machine.ip);
+            return Box::new(move |world| _ = world.network.state().distant.remove(&machine.ip));
+        }
         Fault::Pause => {
             machine.is_paused.set(true);
             return Box::new(move |_| machine.is_paused.set(false));

@@ -20,6 +20,9 @@ const INBOX_PACKETS: usize = 256;
 /// The longest delay of a late packet.
 const LATE_MS: u64 = 200;
 
+/// The delay of the packets from a distant machine.
+const DISTANT_MS: u64 = 40;
+
 /// How many of a thousand packets meet each fate.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Odds {
@@ -52,6 +55,7 @@ pub struct State {
     pub odds: Odds,
     /// Packets from the first to the second are lost. A pair is there once for each fault.
     pub cuts: BTreeSet<(IpAddr, IpAddr, u64)>,
+    pub distant: BTreeSet<IpAddr>,
     pub sent: u64,
     now: Duration,
     dice: StdRng,
@@ -67,6 +71,7 @@ impl Network {
         Self(Arc::new(Mutex::new(State {
             odds: Odds::default(),
             cuts: BTreeSet::new(),
+            distant: BTreeSet::new(),
             sent: 0,
             now: Duration::ZERO,
             dice: StdRng::seed_from_u64(seed),
@@ -154,6 +159,7 @@ impl State {
             self.sent += 1;
             let delay_ms = match self.dice.random_ratio(self.odds.late, 1000) {
                 true => self.dice.random_range(0..LATE_MS),
+                false if self.distant.contains(&from.ip()) => DISTANT_MS,
                 false => 0,
             };
             if !self.dice.random_ratio(self.odds.lost, 1000) {

@@ -35,6 +35,8 @@ pub enum Fault {
     Isolation,
     /// A node reaches the catalogue and the clients, but no other node.
     CutFromNodes,
+    /// All its packets take longer, as if it were in another zone.
+    Distance,
     Pause,
     Restart,
     Kill,

@@ -1,6 +1,7 @@
 //! Faults one at a time, with what must follow from each. Most of it is waiting for leases and
 //! timeouts, which takes no real time here. `MNEME_SIM_LOG=info` prints the logs.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mneme_client::{
@@ -290,5 +291,40 @@ fn a_new_region_is_reported_when_the_catalogue_is_back() {
         scene.mend("member1").await;
         assert_eq!(count(&table).await, 2.0);
         scene.within(10, "the report", has_moved).await;
+    });
+}
+
+#[test]
+fn sealed_rows_come_from_all_near_copies_and_from_a_far_one_in_need() {
+    play(1, 3, async |scene| {
+        let mut spec = spec("t");
+        spec.shards = 32;
+        let options = CreateOptions::default().replicas(3);
+        let table = scene.client.create_table_with(spec, options).await.unwrap();
+        add(&table, TAKEN_OVER).await.unwrap();
+        table.seal(None).await.unwrap();
+        let reads_from = async |wanted: &[&str]| {
+            assert_eq!(pull(&table).await.unwrap(), 1.0);
+            let mut nodes = BTreeSet::new();
+            for key in keys() {
+                nodes.insert(table.where_key(key).await.unwrap().node);
+            }
+            Vec::from_iter(nodes) == wanted
+        };
+        scene.strike("node3", Fault::Distance).await;
+        let are_near = async || reads_from(&NODES[..2]).await;
+        scene.within(5, "near copies", are_near).await;
+        let near = timeout(Duration::from_millis(20), pull(&table)).await;
+        assert_eq!(near.expect("no far round trip").unwrap(), 1.0);
+
+        for node in &NODES[..2] {
+            scene.strike(node, Fault::Isolation).await;
+        }
+        assert!(reads_from(&NODES[2..]).await);
+        for node in NODES {
+            scene.mend(node).await;
+        }
+        let are_spread = async || reads_from(&NODES).await;
+        scene.within(30, "all copies", are_spread).await;
     });
 }
