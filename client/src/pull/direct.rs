@@ -79,6 +79,8 @@ impl Puller {
         let Some(reserved) = plan.cuts.iter().map(reserve).collect::<Option<Vec<_>>>() else {
             return DirectPull::Skipped;
         };
+        let table = &router.spec.name;
+        let _span = tracing::debug_span!("pull", table, keys = keys.len()).entered();
         let begun = clock::now();
         let calls = plan.cuts.iter().zip(reserved).map(|(cut, (to, tcp))| {
             let body = vec![plan.body(&router, cut, ask, false)];

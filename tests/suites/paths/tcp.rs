@@ -9,6 +9,7 @@ use mneme_tests::hosts::Hosts;
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd};
 use mneme_tests::{Dev, Trio, http, wait_until};
+use tracing_subscriber::fmt::format::FmtSpan;
 
 /// A node whose clients are like those of another host.
 fn far(tcp: &str) -> Dev {
@@ -184,6 +185,34 @@ fn warm_pulls_have_their_own_rows_also_after_a_late_answer() {
         refusal(&rows, Duration::from_millis(500));
         dev.process().resume();
         (0..100).for_each(check);
+    }
+}
+
+#[test]
+fn only_small_pulls_with_time_to_spare_skip_the_runtime_and_they_have_spans() {
+    let dev = far("tls");
+    let spec = in_memory(dense("t", 3000, 1, sgd(1.0)));
+    let rows = Rows::create(&client(&dev, PathChoice::Tcp, TcpMode::Tls), spec);
+    let is_direct = |keys: usize, deadline_ms: u64| {
+        let log = dev.data().join("spans");
+        let subscriber = tracing_subscriber::fmt()
+            .with_env_filter("mneme_client::pull::direct=debug")
+            .with_span_events(FmtSpan::NEW)
+            .with_ansi(false)
+            .with_writer(std::fs::File::create(&log).unwrap());
+        let options = PullOptions {
+            deadline: Some(Duration::from_millis(deadline_ms)),
+            ..PullOptions::default()
+        };
+        let _default = tracing::subscriber::set_default(subscriber.finish());
+        // A busy machine may miss the short deadline.
+        let _ = (rows.table).pull_f32(&vec![1; keys], &mut vec![0.0; keys], &options);
+        let span = format!(r#"pull{{table="t" keys={keys}}}"#);
+        std::fs::read_to_string(log).unwrap().contains(&span)
+    };
+    for (keys, deadline_ms) in [(48, 300), (3000, 5000)] {
+        wait_until(SOON, "a pull without the runtime", || is_direct(48, 5000));
+        assert!(!is_direct(keys, deadline_ms));
     }
 }
 
