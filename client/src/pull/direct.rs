@@ -12,6 +12,7 @@ use mneme_net::BusyPoll;
 use mneme_proto::frame::FrameKind;
 
 use super::Puller;
+use super::in_place::can_read;
 use super::plan::{FrameOptions, FramePlan, Plan};
 use super::scatter::{fill_duplicates, scatter};
 use crate::clock::now_ns;
@@ -59,7 +60,9 @@ impl Puller {
         }
         let link_to = |node: u32| {
             let route = router.nodes.get(node as usize)?;
-            let to = (!router.is_dead(route)).then(|| self.cluster.nodes.to(route));
+            // Only the ordinary path finds out whether this host shares a pool of the node.
+            let may_map = can_read(ask) && !route.shared.is_empty();
+            let to = (!router.is_dead(route) && !may_map).then(|| self.cluster.nodes.to(route));
             to.filter(|to| to.has_only_frames(ask.path))
         };
         // Callers of other paths should not pay for a plan.

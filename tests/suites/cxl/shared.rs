@@ -103,20 +103,21 @@ fn coherence_decides_what_is_mapped() {
     ] {
         let mut shared = Shared::start(coherence);
         let rows = Rows::create(&shared.client(|_| {}), dense("t", 100, 1, sgd(1.0)));
-        let mut check = |is_mapped: bool, value: f32| {
-            let mut is_by_load = || shared.is_by_load(|| assert_eq!(rows.lane(7), value));
-            match is_mapped {
-                // A pull during which a newer map arrives takes a frame.
-                true => wait_until(SOON, coherence, is_by_load),
-                false => assert!((0..3).all(|_| !is_by_load()), "{coherence}"),
+        let by_load = shared.is_by_load(|| {
+            for step in 1..=3 {
+                rows.gradient(&[7], &[-1.0]);
+                assert_eq!(rows.lane(7), step as f32);
             }
-        };
-        for step in 1..=3 {
-            rows.gradient(&[7], &[-1.0]);
-            check(mutable, step as f32);
-        }
+        });
+        assert_eq!(by_load, mutable, "{coherence}");
+        // A TCP connection is warm by now, which must not hide the pool.
+        (0..50).for_each(|_| assert_eq!(rows.lane(7), 3.0));
         rows.table.seal(None).unwrap();
-        check(sealed, 3.0);
+        assert_eq!(
+            shared.is_by_load(|| assert_eq!(rows.lane(7), 3.0)),
+            sealed,
+            "{coherence}"
+        );
     }
 }
 
