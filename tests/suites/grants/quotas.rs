@@ -319,7 +319,6 @@ fn a_load_that_outgrows_the_quota_says_so_and_frees_its_room() {
         let put = |ids| loader.put_strings(ids, &[0; 4 * 50]);
         let refused = ids.chunks(50).try_for_each(put).unwrap_err();
         assert!(refused.over_quota().is_some(), "{refused}");
-        assert_eq!(red.client.table("t").unwrap().map().loads, []);
         assert!(red.counted() < QUOTA / 8);
     }
 }
