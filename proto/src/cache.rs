@@ -5,9 +5,9 @@
 //!
 //! * A put sends [`CacheRequest::Reserve`], and then its bytes in `Fill` frames under the ticket.
 //!   The last piece publishes the value.
-//! * A get sends [`CacheRequest::Locate`], pulls the pieces by any path, and then sends
-//!   [`CacheRequest::Confirm`]. A ticket that still exists proves that nothing has overwritten
-//!   them (I-14).
+//! * A get sends [`CacheRequest::Fetch`], whose answer holds the small values. It pulls the pieces
+//!   of the others by any path, and then sends [`CacheRequest::Confirm`]. A ticket that still
+//!   exists proves that nothing has overwritten them (I-14).
 //!
 //! ```text
 //! fill = FillHeader, FillPart x parts, the bytes of each part
@@ -206,7 +206,8 @@ pub struct Reservation {
     pub put: u64,
 }
 
-/// A request about values on one node. Each item is answered in its order.
+/// A request about values on one node. Each item is answered in its order, so the last one is the
+/// most recently used.
 #[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum CacheRequest {
     /// Begin puts, and evict values to make room.
@@ -220,6 +221,10 @@ pub enum CacheRequest {
     Forget(Vec<(ShardAt, Digest)>),
     /// What these shards hold, and what they have done.
     Usage(Vec<ShardAt>),
+    /// Like `Locate`, but small values come with the answer. Since wire 4.
+    Fetch(Vec<(ShardAt, Digest, u64)>),
+    /// Count a use of these values, which is neither a hit nor a miss. Since wire 4.
+    Touch(Vec<(ShardAt, Digest)>),
 }
 
 impl CacheRequest {
@@ -227,7 +232,11 @@ impl CacheRequest {
     #[must_use]
     pub const fn needs(&self) -> Level {
         match self {
-            Self::Locate(_) | Self::Confirm(_) | Self::Usage(_) => Level::Read,
+            Self::Locate(_)
+            | Self::Confirm(_)
+            | Self::Usage(_)
+            | Self::Fetch(_)
+            | Self::Touch(_) => Level::Read,
             Self::Reserve(_) | Self::Forget(_) => Level::Write,
         }
     }
@@ -237,9 +246,9 @@ impl CacheRequest {
     pub fn shards(&self) -> Vec<ShardAt> {
         match self {
             Self::Reserve(items) => items.iter().map(|item| item.0).collect(),
-            Self::Locate(items) => items.iter().map(|item| item.0).collect(),
+            Self::Locate(items) | Self::Fetch(items) => items.iter().map(|item| item.0).collect(),
             Self::Confirm(items) => items.iter().map(|item| item.0).collect(),
-            Self::Forget(items) => items.iter().map(|item| item.0).collect(),
+            Self::Forget(items) | Self::Touch(items) => items.iter().map(|item| item.0).collect(),
             Self::Usage(shards) => shards.clone(),
         }
     }
@@ -278,6 +287,26 @@ pub struct Located {
     pub ticket: Ticket,
     /// Its pieces in order, if the client has room for it.
     pub pieces: Vec<u32>,
+}
+
+/// A value that `Fetch` has found.
+#[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
+pub enum Fetched {
+    /// The whole value.
+    Inline(Vec<u8>),
+    /// It is too long for the answer, or for the client.
+    Located(Located),
+}
+
+impl Fetched {
+    /// The value's bytes.
+    #[must_use]
+    pub const fn length(&self) -> u64 {
+        match self {
+            Self::Inline(bytes) => bytes.len() as u64,
+            Self::Located(value) => value.length,
+        }
+    }
 }
 
 /// What shards of a cache hold, and what they have done since they were made.
@@ -320,10 +349,12 @@ pub enum CacheResponse {
     Filled(Vec<Filled>),
     /// The answer to `Locate`.
     Located(Vec<Option<Located>>),
-    /// The answer to `Confirm` and `Forget`: whether each value existed.
+    /// The answer to `Confirm`, `Forget` and `Touch`: whether each value existed.
     Existed(Vec<bool>),
     /// The answer to `Usage`: the sum over the shards.
     Usage(CacheUsage),
+    /// The answer to `Fetch`.
+    Fetched(Vec<Option<Fetched>>),
 }
 
 /// Start of a `Fill` body.

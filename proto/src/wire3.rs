@@ -9,6 +9,7 @@ use std::mem::offset_of;
 use bytes::Bytes;
 
 use crate::batch;
+use crate::cache::CacheRequest;
 use crate::control::{CatalogueRequest, NodeRequest};
 use crate::frame::{FrameKind, PUSH_BY_KEY, PushHeader};
 use crate::refusal::Refusal;
@@ -71,6 +72,10 @@ pub fn check_request(server: Server, kind: FrameKind, body: &[Bytes]) -> Result<
         (FrameKind::Control, Server::Node) => matches!(
             NodeRequest::from_bytes(&body.concat()),
             Ok(NodeRequest::Scrub { .. }
+                | NodeRequest::Cache {
+                    request: CacheRequest::Fetch(_) | CacheRequest::Touch(_),
+                    ..
+                }
                 | NodeRequest::Repository {
                     request: PlaceRequest::Share { .. }
                         | PlaceRequest::Probe(_)

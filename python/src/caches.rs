@@ -1,5 +1,6 @@
 //! Caches: values by name, in and out of arrays of bytes.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mneme_admin::reports::{CacheDescription, ValuePlace};
@@ -155,6 +156,17 @@ impl CacheLink {
         self.call(py, |cache| cache.exists(&names, deadline))
     }
 
+    #[pyo3(signature = (names, deadline))]
+    fn touch(
+        &self,
+        py: Python<'_>,
+        names: Vec<PyBackedBytes>,
+        deadline: Option<f64>,
+    ) -> PyResult<Vec<bool>> {
+        let deadline = deadline_of(py, deadline)?;
+        self.call(py, |cache| cache.touch(&names, deadline))
+    }
+
     /// As the places of `mneme cache locate --json`.
     #[pyo3(signature = (names, deadline))]
     fn locate(
@@ -183,6 +195,10 @@ impl CacheLink {
 
     fn failures(&self, py: Python<'_>) -> PyResult<u64> {
         self.call(py, |cache| Ok(cache.failures()))
+    }
+
+    fn last_failures(&self, py: Python<'_>) -> PyResult<BTreeMap<&'static str, String>> {
+        self.call(py, |cache| Ok(cache.last_failures()))
     }
 
     /// As `mneme cache describe --json`.

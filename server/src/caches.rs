@@ -1,5 +1,5 @@
 //! The directory of one shard of a cache: which pieces hold which value. It does no I/O, reads no
-//! clock and never sees a value's bytes.
+//! clock and keeps no value's bytes.
 //!
 //! A piece belongs to at most one ticket, and is written only while that ticket is being filled. A
 //! ticket that has ended never returns. So if a ticket exists after its pieces were read, they
@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mneme_host::random::HashMap;
 use mneme_proto::cache::{
-    CacheGeometry, CacheUsage, Digest, Filled, Located, Reservation, Reserved, Ticket,
+    CacheGeometry, CacheUsage, Digest, Fetched, Filled, Located, Reservation, Reserved, Ticket,
 };
 use mneme_proto::ids::Generation;
 use mneme_proto::refusal::Refusal;
@@ -44,6 +44,9 @@ struct Entry {
     digest: Digest,
     length: u64,
     pieces: Box<[u32]>,
+    /// The counter at its last use. A put counts from its reservation, because its frames arrive in
+    /// any order.
+    used: u64,
     state: State,
 }
 
@@ -55,9 +58,7 @@ enum State {
         missing: usize,
         until_ms: u64,
     },
-    Published {
-        used: u64,
-    },
+    Published,
 }
 
 impl Directory {
@@ -83,6 +84,7 @@ impl Directory {
     pub fn reserve(&mut self, wanted: &Reservation, now_ms: u64) -> Reserved {
         self.expire(now_ms);
         if let Some(&number) = self.names.get(&wanted.digest) {
+            self.mark_used(number);
             let entry = &self.entries[&number];
             return match entry.state {
                 State::Reserved { put, .. }
@@ -91,10 +93,7 @@ impl Directory {
                     Reserved::Ticket(self.ticket(number))
                 }
                 State::Reserved { .. } => Reserved::Busy,
-                State::Published { .. } => {
-                    self.touch(number);
-                    Reserved::Present
-                }
+                State::Published => Reserved::Present,
             };
         }
         let count = self.geometry.pieces_of(wanted.length);
@@ -116,6 +115,7 @@ impl Directory {
         let entry = Entry {
             digest: wanted.digest,
             length: wanted.length,
+            used: number,
             state: State::Reserved {
                 put: wanted.put,
                 is_written: vec![false; pieces.len()].into(),
@@ -176,9 +176,8 @@ impl Directory {
             self.expiries.insert((*until_ms, ticket.number));
             return Ok(Filled::Partly);
         }
-        self.counter += 1;
-        entry.state = State::Published { used: self.counter };
-        self.by_use.insert(self.counter, ticket.number);
+        entry.state = State::Published;
+        self.by_use.insert(entry.used, ticket.number);
         self.reserved -= entry.pieces.len() as u64;
         self.usage.puts += 1;
         Ok(Filled::Published)
@@ -193,7 +192,7 @@ impl Directory {
             return None;
         };
         self.usage.hits += 1;
-        self.touch(number);
+        self.mark_used(number);
         let entry = &self.entries[&number];
         Some(Located {
             length: entry.length,
@@ -203,6 +202,38 @@ impl Directory {
                 false => Vec::new(),
             },
         })
+    }
+
+    /// Like [`Directory::locate`], but copies a value of at most `inline_bytes` out of its pieces,
+    /// which `piece` returns. No piece changes its owner meanwhile (I-14).
+    pub fn fetch<'a>(
+        &mut self,
+        digest: &Digest,
+        room: u64,
+        inline_bytes: u64,
+        piece: impl Fn(u32) -> &'a [u8],
+    ) -> Option<Fetched> {
+        let value = self.locate(digest, room)?;
+        if value.length > room.min(inline_bytes) {
+            return Some(Fetched::Located(value));
+        }
+        let mut bytes = vec![0; value.length as usize];
+        for (part, place) in bytes
+            .chunks_mut(self.geometry.piece_bytes())
+            .zip(value.pieces)
+        {
+            part.copy_from_slice(&piece(place)[..part.len()]);
+        }
+        Some(Fetched::Inline(bytes))
+    }
+
+    /// Counts a use of a name, but no hit or miss. Returns whether it has a complete value.
+    pub fn touch(&mut self, digest: &Digest) -> bool {
+        let Some(&number) = self.names.get(digest) else {
+            return false;
+        };
+        self.mark_used(number);
+        self.is_published(number)
     }
 
     /// Whether the value of a ticket is complete and has not been dropped.
@@ -238,18 +269,18 @@ impl Directory {
 
     fn is_published(&self, number: u64) -> bool {
         let entry = self.entries.get(&number);
-        entry.is_some_and(|entry| matches!(entry.state, State::Published { .. }))
+        entry.is_some_and(|entry| matches!(entry.state, State::Published))
     }
 
-    /// Makes a complete value the most recently used one.
-    fn touch(&mut self, number: u64) {
-        let state = self.entries.get_mut(&number).map(|entry| &mut entry.state);
-        if let Some(State::Published { used }) = state {
-            self.by_use.remove(used);
-            self.counter += 1;
-            *used = self.counter;
+    /// Makes a value, or a put under way, the most recently used one.
+    fn mark_used(&mut self, number: u64) {
+        let entry = self.entries.get_mut(&number);
+        let entry = entry.expect("every list names existing entries");
+        self.counter += 1;
+        if self.by_use.remove(&entry.used).is_some() {
             self.by_use.insert(self.counter, number);
         }
+        entry.used = self.counter;
     }
 
     /// Ends the reservations that have made no progress for too long.
@@ -267,7 +298,7 @@ impl Directory {
         let entry = entry.expect("every list names existing entries");
         self.names.remove(&entry.digest);
         match entry.state {
-            State::Published { used } => drop(self.by_use.remove(&used)),
+            State::Published => drop(self.by_use.remove(&entry.used)),
             State::Reserved { until_ms, .. } => {
                 self.expiries.remove(&(until_ms, number));
                 self.reserved -= entry.pieces.len() as u64;

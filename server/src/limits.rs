@@ -285,6 +285,13 @@ pub const VIEW_GRANTS_WITHIN: Duration = Duration::from_millis(750);
 /// counts as busy, and its pieces cannot be evicted.
 pub const RESERVATION_IDLE_MS: u64 = 10_000;
 
+/// The longest value of a cache that is sent with the answer to its lookup. Longer ones are pulled,
+/// which copies them less often and may take a faster path.
+pub(crate) const INLINE_VALUE_BYTES_MAX: u64 = 16 << 10;
+
+/// The most bytes of such values in one answer.
+pub(crate) const INLINE_ANSWER_BYTES_MAX: u64 = 256 << 10;
+
 /// How long a backup may give no sign of life while a request waits for it. Then its primary has it
 /// removed from the set.
 pub const BACKUP_SILENCE: Duration = Duration::from_secs(1);

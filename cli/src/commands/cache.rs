@@ -42,6 +42,8 @@ enum Command {
     Get(Transfer),
     /// Show where values are, and what a get of each costs from this host.
     Locate(Names),
+    /// Count a use of values, so that they are evicted last. The first name stays longest.
+    Touch(Names),
     /// Delete values. Their bytes stay in memory until other values overwrite them.
     Delete(Names),
     /// Delete all values, and clear their memory.
@@ -124,6 +126,14 @@ pub fn run(args: &CacheArgs, session: &Session) -> anyhow::Result<()> {
         Command::Put(args) => put(&open(&args.cache)?, args)?,
         Command::Get(args) => get(&open(&args.cache)?, args)?,
         Command::Locate(args) => locate(&open(&args.cache)?, &args.names)?,
+        Command::Touch(args) => {
+            let cache = open(&args.cache)?;
+            let touched = cache.touch(&args.names, None)?;
+            check_answered(&cache)?;
+            let count = touched.iter().filter(|exists| **exists).count() as u64;
+            let text = format!("{} touched", of(count, "value"));
+            (json!({ "cache": args.cache, "touched": touched }), text)
+        }
         Command::Delete(args) => {
             let cache = open(&args.cache)?;
             let deleted = cache.delete(&args.names, None)?;
@@ -170,7 +180,10 @@ fn named(path: &Path) -> String {
 fn check_answered(cache: &Cache) -> anyhow::Result<()> {
     if cache.failures() > 0 {
         let name = &cache.table().spec().full_name();
-        bail!("a node of cache '{name}' does not answer: see `mneme cache describe {name}`");
+        let why = Vec::from_iter(cache.last_failures().into_values()).join("; ");
+        bail!(
+            "a node of cache '{name}' does not answer ({why}): see `mneme cache describe {name}`"
+        );
     }
     Ok(())
 }

@@ -1,8 +1,10 @@
 //! Caches and views for blocking callers.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mneme_proto::cache::CacheGeometry;
+use mneme_proto::control::TableSummary;
 use mneme_proto::holders::ViewHolder;
 use mneme_proto::ids::TableId;
 
@@ -42,6 +44,20 @@ impl Client {
     pub fn list_caches(&self) -> Result<Vec<Cache>, ClientError> {
         let all = self.drive(self.inner.list_caches())?.into_iter();
         Ok(all.map(|cache| self.cache_handle(cache)).collect())
+    }
+
+    /// The caches among `tables`, with what their nodes say of them within `time`.
+    ///
+    /// # Errors
+    /// [`ClientError::Catalogue`].
+    pub fn cache_reports(
+        &self,
+        tables: &[TableSummary],
+        time: Duration,
+    ) -> Result<Vec<(Cache, CacheReport)>, ClientError> {
+        let all = self.drive(self.inner.cache_reports(tables, time))?;
+        let blocking = |(cache, report)| (self.cache_handle(cache), report);
+        Ok(all.into_iter().map(blocking).collect())
     }
 
     /// See [`crate::Client::view_holders`].
@@ -106,6 +122,12 @@ impl Cache {
         self.inner.failures()
     }
 
+    /// The last message of each kind of failure: see [`crate::Cache::last_failures`].
+    #[must_use]
+    pub fn last_failures(&self) -> BTreeMap<&'static str, String> {
+        self.inner.last_failures()
+    }
+
     /// See [`crate::Cache::put`].
     ///
     /// # Errors
@@ -142,6 +164,18 @@ impl Cache {
         deadline: Option<Duration>,
     ) -> Result<Vec<bool>, ClientError> {
         self.table.wait(self.inner.exists(names, deadline))
+    }
+
+    /// Counts a use of each value, but no hit or miss: see [`crate::Cache::touch`].
+    ///
+    /// # Errors
+    /// As [`crate::Cache::exists`].
+    pub fn touch(
+        &self,
+        names: &[impl AsRef<[u8]>],
+        deadline: Option<Duration>,
+    ) -> Result<Vec<bool>, ClientError> {
+        self.table.wait(self.inner.touch(names, deadline))
     }
 
     /// See [`crate::Cache::locate`].

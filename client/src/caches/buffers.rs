@@ -18,6 +18,15 @@ pub(super) fn append_range(buffers: &[&[u8]], mut offset: usize, bytes: usize, o
     }
 }
 
+/// Copies `bytes` to the start of the concatenated `buffers`, which must have room for them.
+pub(super) fn scatter(mut bytes: &[u8], buffers: &mut [&mut [u8]]) {
+    for buffer in buffers {
+        let (part, rest) = bytes.split_at(bytes.len().min(buffer.len()));
+        buffer[..part.len()].copy_from_slice(part);
+        bytes = rest;
+    }
+}
+
 /// One pull.
 #[derive(Debug, Default)]
 pub(super) struct Read<'a> {

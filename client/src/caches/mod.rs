@@ -2,34 +2,38 @@
 //!
 //! * [`protocol`]: what is sent for the values of one node. `buffers` cuts values into pieces.
 //! * `peer`: carries that to a node. `open`: creates caches and checks their layouts.
+//! * `failures`: why calls have missed.
 //!
 //! Each node's part of a call runs on its own, so a silent node costs only its own values.
 
 mod buffers;
+mod failures;
 mod open;
 mod peer;
 pub mod protocol;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use mneme_net::CatalogueError;
 use mneme_proto::cache::{CacheGeometry, CacheRequest, CacheResponse, CacheUsage, ShardAt};
 use mneme_proto::ids::{Epoch, ShardIndex};
 use mneme_proto::map::Tier;
 use mneme_proto::refusal::Refusal;
 use ring::digest::{SHA256, digest};
 
-use crate::error::ClientError;
-use crate::limits::CACHE_MAPS_MAX;
+use crate::error::{ClientError, NodeFault};
+use crate::limits::{CACHE_MAPS_MAX, CONNECT_TIMEOUT};
 use crate::options::{PathChoice, Transport};
 use crate::paths::frames::links::NodeLink;
 use crate::router::{NodeRoute, Router};
 use crate::table::Table;
+use failures::LastFailures;
 use peer::{NodePeer, Regions};
-use protocol::{Fault, Find, Forget, Get, Operation, Peer, Put, Task};
+use protocol::{Fault, Find, Forget, Get, Operation, Peer, Put, Task, Touch};
 
 pub use open::CacheOptions;
 
@@ -38,6 +42,12 @@ pub use open::CacheOptions;
 /// A get returns all bytes of one finished put of its name, or a miss (I-14). A node that does not
 /// answer within the deadline means misses for its names, which [`Cache::failures`] counts. The
 /// `deadline` of a call is the client's default if it is `None`.
+///
+/// A failure that will not pass is an error of every call. A revoked or expired certificate gives
+/// [`ClientError::Unavailable`] or [`ClientError::Catalogue`].
+///
+/// The names of one call count as used together, the first most recently. So a prompt whose blocks
+/// are named in order loses its last blocks first.
 ///
 /// ```no_run
 /// # async fn example(client: mneme_client::Client) -> Result<(), mneme_client::ClientError> {
@@ -61,6 +71,11 @@ struct CacheShared {
     layout: String,
     regions: Mutex<Arc<Regions>>,
     failures: AtomicU64,
+    last_failures: LastFailures,
+    /// Whether a map is being fetched in the background.
+    is_refreshing: AtomicBool,
+    /// Whether the catalogue has denied the last map for good.
+    is_denied: AtomicBool,
 }
 
 /// Where a value is, and what a get of it costs this client.
@@ -95,6 +110,9 @@ impl Cache {
             layout,
             regions: Arc::new(Regions::of(table.cached().router())).into(),
             failures: AtomicU64::new(0),
+            last_failures: LastFailures::default(),
+            is_refreshing: AtomicBool::new(false),
+            is_denied: AtomicBool::new(false),
         });
         Self {
             table,
@@ -125,6 +143,14 @@ impl Cache {
     #[must_use]
     pub fn failures(&self) -> u64 {
         self.shared.failures.load(Ordering::Relaxed)
+    }
+
+    /// The last message of each kind of failure that this handle and its clones have returned as a
+    /// miss, or as false from a put. The kinds are `deadline`, `unreachable`, `dead`, `throttled`,
+    /// `unavailable`, `stale_map`, `not_stored` and `too_long`; later releases may add some.
+    #[must_use]
+    pub fn last_failures(&self) -> BTreeMap<&'static str, String> {
+        self.shared.last_failures.all().clone()
     }
 
     /// Stores a value under each name. A value is the concatenation of its buffers.
@@ -160,8 +186,16 @@ impl Cache {
                 limit,
             }));
         }
-        let stored = self.run(self.tasks(names, puts)?, deadline).await?;
-        Ok(are_some(&stored))
+        let mut tasks = self.tasks(names, puts)?;
+        // A repeated name gets its first value, although the last one is sent first.
+        let mut firsts = BTreeMap::new();
+        for (index, task) in tasks.iter_mut().enumerate() {
+            let first = *firsts.entry(task.digest).or_insert(index);
+            if first != index {
+                task.work = Put::new(mneme_host::random(), values[first]);
+            }
+        }
+        Ok(are_some(&self.run(tasks, deadline).await?))
     }
 
     /// Reads the value of each name into the concatenation of its buffers, and returns its length.
@@ -190,6 +224,20 @@ impl Cache {
         deadline: Option<Duration>,
     ) -> Result<Vec<bool>, ClientError> {
         let tasks = self.tasks(names, Vec::from_iter(names.iter().map(|_| Find)))?;
+        Ok(are_some(&self.run(tasks, deadline).await?))
+    }
+
+    /// Like [`Cache::exists`], but counts no hits or misses. After a put of further blocks of a
+    /// prompt, touch all its blocks, so that the earlier ones outlast the new ones.
+    ///
+    /// # Errors
+    /// As [`Cache::exists`].
+    pub async fn touch(
+        &self,
+        names: &[impl AsRef<[u8]>],
+        deadline: Option<Duration>,
+    ) -> Result<Vec<bool>, ClientError> {
+        let tasks = self.tasks(names, Vec::from_iter(names.iter().map(|_| Touch)))?;
         Ok(are_some(&self.run(tasks, deadline).await?))
     }
 
@@ -250,6 +298,11 @@ impl Cache {
     pub async fn describe(&self) -> Result<CacheReport, ClientError> {
         let deadline = self.table.cluster().deadline(None);
         self.table.cached().fetch(deadline).await?;
+        self.report(deadline).await
+    }
+
+    /// Asks the nodes of the current map.
+    async fn report(&self, deadline: Instant) -> Result<CacheReport, ClientError> {
         let (regions, mut asking) = (self.regions(), Vec::new());
         let nodes = regions.router.shards_by_node();
         for (route, shards) in &nodes {
@@ -300,7 +353,13 @@ impl Cache {
         route: &Arc<NodeRoute>,
         deadline: Instant,
     ) -> Option<NodePeer<'a>> {
-        (!route.dead).then(|| NodePeer {
+        let failures = &self.shared.last_failures;
+        if route.dead {
+            failures.note_node(&route.name, &NodeFault::Dead);
+            return None;
+        }
+        Some(NodePeer {
+            failures,
             table: &self.table,
             geometry: self.geometry,
             regions,
@@ -344,38 +403,81 @@ impl Cache {
         mut tasks: Vec<Task<T>>,
         deadline: Option<Duration>,
     ) -> Result<Vec<Option<u64>>, ClientError> {
-        let (map, deadline) = (self.table.cached(), self.table.cluster().deadline(deadline));
+        let deadline = self.table.cluster().deadline(deadline);
+        if self.shared.is_denied.load(Ordering::Relaxed) {
+            self.refresh(&self.regions().router, deadline).await?;
+        }
         for maps in 1..=CACHE_MAPS_MAX {
             let regions = self.regions();
             self.run_stale(&regions, &mut tasks, deadline).await;
-            let has = |fault| {
-                tasks
-                    .iter()
-                    .any(|task| task.outcome.as_ref().err() == Some(&fault))
-            };
-            if has(Fault::Silent) {
-                map.refresh_soon(&regions.router);
+            if tasks.iter().any(|task| task.outcome == Err(Fault::Silent)) {
+                self.refresh_soon(&regions.router);
             }
-            if !has(Fault::Stale) || maps == CACHE_MAPS_MAX {
+            if !tasks.iter().any(wants_map) || maps == CACHE_MAPS_MAX {
                 break;
             }
-            match map.refresh(&regions.router, deadline).await {
-                Ok(_) => {}
-                Err(ClientError::Refused(refusal)) if !refusal.is_transient() => {
-                    return Err(refusal.into());
-                }
-                Err(_) => break,
+            if !self.refresh(&regions.router, deadline).await? {
+                break;
             }
         }
-        let outcome = |task: Task<T>| match task.outcome {
-            Ok(length) => Ok(length),
-            Err(Fault::Refused(refusal)) => Err(refusal.into()),
-            Err(Fault::Stale | Fault::Silent) => {
-                self.shared.failures.fetch_add(1, Ordering::Relaxed);
-                Ok(None)
-            }
+        let outcome = |task: Task<T>| {
+            task.outcome
+                .or_else(|fault| self.miss(fault).map(|()| None))
         };
         tasks.into_iter().map(outcome).collect()
+    }
+
+    /// Fetches a newer map than `seen`, and returns whether the catalogue has answered.
+    ///
+    /// # Errors
+    /// The cache, the grant or the certificate has ended.
+    async fn refresh(&self, seen: &Arc<Router>, deadline: Instant) -> Result<bool, ClientError> {
+        let answered = match self.table.cached().refresh(seen, deadline).await {
+            Err(ClientError::Refused(refusal)) if !refusal.is_transient() => Err(refusal.into()),
+            Err(error @ ClientError::Catalogue(CatalogueError::Rejected(_))) => Err(error),
+            fresh => Ok(fresh.is_ok()),
+        };
+        let is_denied = answered.is_err();
+        self.shared.is_denied.store(is_denied, Ordering::Relaxed);
+        answered
+    }
+
+    /// Refreshes the map in the background (I-9). After a denial the next call asks again and
+    /// fails, because a silent node would never tell it.
+    fn refresh_soon(&self, seen: &Arc<Router>) {
+        if self.shared.is_refreshing.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let (cache, seen) = (self.clone(), Arc::clone(seen));
+        self.table.cluster().runtime.spawn(async move {
+            let deadline = cache.table.cluster().deadline(Some(CONNECT_TIMEOUT));
+            drop(cache.refresh(&seen, deadline).await);
+            cache.shared.is_refreshing.store(false, Ordering::Relaxed);
+        });
+    }
+
+    /// Records a fault as a miss, or returns it as the call's error.
+    fn miss(&self, fault: Fault) -> Result<(), ClientError> {
+        if matches!(fault, Fault::Stale | Fault::Silent) {
+            self.shared.failures.fetch_add(1, Ordering::Relaxed);
+        }
+        let (kind, message) = match fault {
+            Fault::Refused(refusal) => return Err(refusal.into()),
+            Fault::Rejected(why) => return Err(ClientError::Unavailable(why)),
+            // The peer has noted why.
+            Fault::Silent => return Ok(()),
+            Fault::Stale => (
+                "stale_map",
+                "a shard has moved, and its new place is not known yet",
+            ),
+            Fault::NotStored => (
+                "not_stored",
+                "a shard had no room beside other puts, is not ready, or ended a put early",
+            ),
+            Fault::TooLong => ("too_long", "a value is longer than its buffers"),
+        };
+        self.shared.last_failures.note(kind, message);
+        Ok(())
     }
 
     /// Runs the tasks that have no outcome yet under one map.
@@ -387,7 +489,7 @@ impl Cache {
     ) {
         let (router, mut by_node) = (&regions.router, BTreeMap::<u32, Vec<_>>::new());
         for task in tasks {
-            if task.outcome == Err(Fault::Stale) {
+            if wants_map(task) {
                 (task.at, task.outcome) = (at(router, task.at.shard), Err(Fault::Silent));
                 let node = router.node_of(task.at.shard.0);
                 by_node.entry(node).or_default().push(task);
@@ -407,6 +509,12 @@ impl Cache {
 fn at(router: &Router, shard: ShardIndex) -> ShardAt {
     let epoch = Epoch(router.epoch(shard.0));
     ShardAt { shard, epoch }
+}
+
+/// Whether a task should run under a newer map. A rejection may come from another process that has
+/// taken over the node's address.
+const fn wants_map<T>(task: &Task<T>) -> bool {
+    matches!(task.outcome, Err(Fault::Stale | Fault::Rejected(_)))
 }
 
 fn are_some(outcomes: &[Option<u64>]) -> Vec<bool> {

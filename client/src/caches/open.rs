@@ -1,10 +1,12 @@
 //! Creates, opens and lists caches, and compares their layouts.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+use futures::future::join_all;
 use mneme_proto::cache::{self, CacheGeometry};
 use mneme_proto::capacity::free_bytes;
-use mneme_proto::control::CatalogueRequest;
+use mneme_proto::control::{CatalogueRequest, TableSummary};
 use mneme_proto::limits::{
     CACHE_PIECE_BYTES, DENSE_BLOCK_BYTES, DENSE_ROW_OVERHEAD_BYTES, SHARDS_MAX,
     SHARDS_PER_NODE_DEFAULT,
@@ -16,7 +18,7 @@ use mneme_proto::schema::{Dtype, Durability, Plane, RowSchema, SchemaError, Tabl
 use mneme_proto::table_options::TableOptions;
 use serde_json::{Map, Value};
 
-use super::Cache;
+use super::{Cache, CacheReport};
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::limits::{CACHE_MADE_FACTOR, CACHE_SHARD_BYTES, made_within};
@@ -179,8 +181,34 @@ impl Client {
     /// # Errors
     /// [`ClientError::Catalogue`].
     pub async fn list_caches(&self) -> Result<Vec<Cache>, ClientError> {
+        self.caches_among(&self.list_tables().await?).await
+    }
+
+    /// The caches among `tables`, with what their nodes say of them within `time`.
+    ///
+    /// # Errors
+    /// [`ClientError::Catalogue`].
+    pub async fn cache_reports(
+        &self,
+        tables: &[TableSummary],
+        time: Duration,
+    ) -> Result<Vec<(Cache, CacheReport)>, ClientError> {
+        let caches = self.caches_among(tables).await?;
+        let mut asking = Vec::new();
+        for cache in &caches {
+            asking.push(cache.report(cache.table.cluster().deadline(Some(time))));
+        }
+        let reports = join_all(asking).await;
+        // A node refuses if the grant has ended meanwhile.
+        let all = caches.into_iter().zip(reports);
+        Ok(all
+            .filter_map(|(cache, report)| Some((cache, report.ok()?)))
+            .collect())
+    }
+
+    async fn caches_among(&self, tables: &[TableSummary]) -> Result<Vec<Cache>, ClientError> {
         let mut caches = Vec::new();
-        for table in self.list_tables().await? {
+        for table in tables {
             if table.spec.schema.planes.iter().all(|p| p.name == PLANE) {
                 match self.table_by_id(table.table).await.and_then(Cache::of) {
                     Ok(cache) => caches.push(cache),

@@ -6,6 +6,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use mneme_host::clock;
 use mneme_proto::cache::{CacheGeometry, CacheRequest, CacheResponse, FillHeader, FillPart};
+use mneme_proto::codec::kind_of;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::FrameKind;
 use mneme_proto::ids::{Generation, ShardIndex};
@@ -13,8 +14,9 @@ use mneme_proto::map::Tier;
 use mneme_proto::refusal::Refusal;
 use zerocopy::IntoBytes;
 
+use super::failures::LastFailures;
 use super::protocol::{Fault, Peer};
-use crate::error::{ClientError, NodeFault};
+use crate::error::{ClientError, NodeFault, Unavailable, UnavailableKeys};
 use crate::limits::{CACHE_READ_BYTES, PUSH_FRAME_BYTES};
 use crate::options::PullOptions;
 use crate::paths::frames::control::{ControlFault, control, response};
@@ -61,31 +63,47 @@ pub(super) struct NodePeer<'a> {
     pub(super) regions: &'a Regions,
     pub(super) link: Arc<NodeLink>,
     pub(super) deadline: Instant,
+    pub(super) failures: &'a LastFailures,
 }
 
 impl NodePeer<'_> {
-    fn fault(&self, fault: ControlFault) -> Fault {
+    /// Tells a fault that may pass, which is a miss, from one that will not.
+    fn fault(&self, why: NodeFault) -> Fault {
         let (node, cache) = (&self.link.route.name, &self.regions.router.name);
-        tracing::debug!(%node, %cache, ?fault, "a request to a cache has failed");
-        match fault {
-            ControlFault::Refused(refusal) if refusal.wants_new_map() => Fault::Stale,
-            ControlFault::Refused(refusal) if !refusal.is_transient() => {
+        tracing::debug!(%node, %cache, %why, "a request to a cache has failed");
+        match why {
+            NodeFault::Refused(refusal) if refusal.wants_new_map() => Fault::Stale,
+            NodeFault::Refused(refusal) if !refusal.is_transient() => {
                 Fault::Refused(refusal.of_table(cache))
             }
             // The configuration asks for a path that does not exist, so every call would miss.
-            ControlFault::Node(why @ NodeFault::NoPath { .. }) => {
+            NodeFault::NoPath { .. } => {
                 let why = format!("node '{node}' of cache '{cache}': {why}");
                 Fault::Refused(Refusal::Unavailable { why })
             }
-            _ => Fault::Silent,
+            NodeFault::Rejected(_) | NodeFault::Malformed(_) => {
+                let fault = UnavailableKeys {
+                    node: node.to_string(),
+                    address: self.link.route.address.to_string(),
+                    positions: Vec::new(),
+                    why,
+                };
+                Fault::Rejected(Unavailable::new(cache.clone(), vec![fault]))
+            }
+            _ => {
+                self.failures.note_node(node, &why);
+                Fault::Silent
+            }
         }
     }
 
     fn answer(&self, answer: Result<NodeResponse, ControlFault>) -> Result<CacheResponse, Fault> {
-        match answer.map_err(|fault| self.fault(fault))? {
-            NodeResponse::Cache(answer) => Ok(answer),
-            _ => Err(Fault::Silent),
-        }
+        Err(self.fault(match answer {
+            Ok(NodeResponse::Cache(answer)) => return Ok(answer),
+            Ok(other) => NodeFault::Malformed(format!("it answered '{}'", kind_of(&other))),
+            Err(ControlFault::Refused(refusal)) => NodeFault::Refused(refusal),
+            Err(ControlFault::Node(why)) => why,
+        }))
     }
 }
 
@@ -131,17 +149,24 @@ impl Peer for NodePeer<'_> {
     async fn read(&self, rows: &[u64], out: &mut [u8]) -> Result<(), Fault> {
         let left = self.deadline.checked_duration_since(clock::now());
         let options = PullOptions {
-            deadline: Some(left.ok_or(Fault::Silent)?),
+            deadline: Some(left.ok_or_else(|| self.fault(NodeFault::Deadline("the values")))?),
             ..PullOptions::default()
         };
-        match self.table.pull_partial(rows, out, &options).await {
+        let mut faults = match self.table.pull_partial(rows, out, &options).await {
             // The pull may have followed a newer map to the same pieces of another node (I-14).
             Ok(_) if self.table.cached().router().epochs != self.regions.router.epochs => {
-                Err(Fault::Stale)
+                return Err(Fault::Stale);
             }
-            Ok(pulled) if pulled.unavailable.is_empty() => Ok(()),
-            Err(ClientError::Refused(refusal)) => Err(self.fault(ControlFault::Refused(refusal))),
-            _ => Err(Fault::Silent),
-        }
+            Ok(pulled) if pulled.unavailable.is_empty() => return Ok(()),
+            Ok(pulled) => pulled.unavailable,
+            Err(ClientError::Unavailable(all)) => all.faults,
+            Err(ClientError::Refused(refusal)) => {
+                return Err(self.fault(NodeFault::Refused(refusal)));
+            }
+            Err(error) => return Err(self.fault(NodeFault::Lost(error.to_string()))),
+        };
+        Err(faults
+            .pop()
+            .map_or(Fault::Silent, |keys| self.fault(keys.why)))
     }
 }

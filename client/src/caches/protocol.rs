@@ -3,17 +3,18 @@
 
 use futures::StreamExt;
 use mneme_proto::cache::{
-    CacheGeometry, CacheRequest, CacheResponse, Digest, FillPart, Filled, Located, Reservation,
-    Reserved, ShardAt, Ticket,
+    CacheGeometry, CacheRequest, CacheResponse, Digest, Fetched, FillPart, Filled, Located,
+    Reservation, Reserved, ShardAt, Ticket,
 };
 use mneme_proto::ids::{Generation, ShardIndex};
 use mneme_proto::limits::{CACHE_LOCATED_PIECES_MAX, CACHE_NAMES_MAX};
 use mneme_proto::refusal::Refusal;
 
-use super::buffers::{Read, Reads, append_range};
+use super::buffers::{Read, Reads, append_range, scatter};
+use crate::error::Unavailable;
 use crate::limits::{CACHE_RESERVED_BYTES, FRAMES_IN_FLIGHT};
 
-/// Why a node did not say what it has.
+/// Why a name was not served.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Fault {
     /// A newer map may help.
@@ -22,6 +23,13 @@ pub enum Fault {
     Silent,
     /// No retry helps, and the caller must be told.
     Refused(Refusal),
+    /// Waiting does not help, as with a revoked certificate. Unless a newer map does, the caller
+    /// must be told.
+    Rejected(Unavailable),
+    /// The node had no room for a put, or ended it early.
+    NotStored,
+    /// The value is longer than the buffers of a get.
+    TooLong,
 }
 
 /// One node, as one map describes it.
@@ -58,12 +66,15 @@ pub struct Task<T> {
     pub at: ShardAt,
     /// What is to be done.
     pub work: T,
-    /// The length of the value that was stored, found or deleted (then 0), if there is one.
+    /// The length of the value that was stored or found; 0 for one that was touched or deleted.
     pub outcome: Result<Option<u64>, Fault>,
 }
 
-/// One of the four things that a call can do.
+/// One of the things that a call can do.
 pub trait Operation: Sized {
+    /// Whether it counts as a use of the value.
+    const IS_USE: bool = true;
+
     /// How much of a batch this takes, and how much a batch holds.
     fn weight(&self, _geometry: &CacheGeometry) -> (u64, u64) {
         (0, 0)
@@ -77,7 +88,13 @@ pub trait Operation: Sized {
 }
 
 /// Carries out the tasks of one node, one batch after the other.
+///
+/// Uses go from the last name to the first, which leaves the first as the most recently used. An
+/// engine can use only the leading blocks of a prompt, so those must be evicted last.
 pub async fn run<T: Operation>(peer: &impl Peer, mut tasks: Vec<&mut Task<T>>) {
+    if T::IS_USE {
+        tasks.reverse();
+    }
     let (geometry, mut left) = (peer.geometry(), &mut tasks[..]);
     while !left.is_empty() {
         let (mut count, mut sum) = (0, 0);
@@ -236,6 +253,9 @@ impl Operation for Put<'_> {
                 }
             }
         }
+        for task in tasks.iter_mut().filter(|task| task.outcome == Ok(None)) {
+            task.outcome = Err(Fault::NotStored);
+        }
         Ok(())
     }
 }
@@ -247,6 +267,29 @@ pub struct Get<'a, 'b>(pub &'a mut [&'b mut [u8]]);
 impl Get<'_, '_> {
     fn room(&self) -> u64 {
         self.0.iter().map(|buffer| buffer.len() as u64).sum()
+    }
+
+    /// Returns a value whose pieces must be pulled, or else sets the task's outcome.
+    fn accept(peer: &impl Peer, task: &mut Task<Self>, value: Fetched) -> Option<Located> {
+        let length = value.length();
+        task.outcome = match value {
+            _ if length > task.work.room() => Err(Fault::TooLong),
+            Fetched::Inline(bytes) => {
+                scatter(&bytes, task.work.0);
+                Ok(Some(length))
+            }
+            Fetched::Located(value) => {
+                // A region that the shard has left may still be mapped, with other bytes (I-14).
+                if peer.region(task.at.shard) != Some(value.ticket.generation) {
+                    Err(Fault::Stale)
+                } else if value.pieces.len() as u64 != peer.geometry().pieces_of(length) {
+                    Err(Fault::Silent)
+                } else {
+                    return Some(value);
+                }
+            }
+        };
+        None
     }
 
     /// Pulls the pieces of the values that were found, and returns the tasks for which that failed.
@@ -286,19 +329,10 @@ impl Operation for Get<'_, '_> {
 
     async fn run(peer: &impl Peer, tasks: &mut [&mut Task<Self>]) -> Result<(), Fault> {
         let wanted = Vec::from_iter(tasks.iter().map(|t| (t.at, t.digest, t.work.room())));
-        let mut found = locate(peer, wanted).await?;
-        for (task, found) in tasks.iter_mut().zip(&mut found) {
-            let Some(value) = found.take().filter(|v| v.length <= task.work.room()) else {
-                continue;
-            };
-            // A region that the shard has left may still be mapped here, with other bytes (I-14).
-            if peer.region(task.at.shard) != Some(value.ticket.generation) {
-                task.outcome = Err(Fault::Stale);
-            } else if value.pieces.len() as u64 != peer.geometry().pieces_of(value.length) {
-                task.outcome = Err(Fault::Silent);
-            } else {
-                *found = Some(value);
-            }
+        let fetched = fetch(peer, wanted).await?;
+        let mut found = Vec::with_capacity(tasks.len());
+        for (task, value) in tasks.iter_mut().zip(fetched) {
+            found.push(value.and_then(|value| Self::accept(peer, task, value)));
         }
         for (owners, result) in Self::read(peer, tasks, &found).await {
             let Err(fault) = result else { continue };
@@ -339,11 +373,36 @@ impl Operation for Find {
     }
 }
 
+/// Counts a use of a value.
+#[derive(Debug)]
+pub struct Touch;
+
+impl Operation for Touch {
+    async fn run(peer: &impl Peer, tasks: &mut [&mut Task<Self>]) -> Result<(), Fault> {
+        let names = Vec::from_iter(tasks.iter().map(|task| (task.at, task.digest)));
+        let found = match existed(peer, CacheRequest::Touch(names), tasks.len()).await {
+            // A node of wire 3 has only lookups.
+            Err(Fault::Refused(Refusal::Version { .. })) => {
+                let wanted = Vec::from_iter(tasks.iter().map(|task| (task.at, task.digest, 0)));
+                let found = locate(peer, wanted).await?;
+                found.iter().map(Option::is_some).collect()
+            }
+            found => found?,
+        };
+        for (task, exists) in tasks.iter_mut().zip(found) {
+            task.outcome = Ok(exists.then_some(0));
+        }
+        Ok(())
+    }
+}
+
 /// Deletes a value.
 #[derive(Debug)]
 pub struct Forget;
 
 impl Operation for Forget {
+    const IS_USE: bool = false;
+
     async fn run(peer: &impl Peer, tasks: &mut [&mut Task<Self>]) -> Result<(), Fault> {
         let names = Vec::from_iter(tasks.iter().map(|task| (task.at, task.digest)));
         let deleted = existed(peer, CacheRequest::Forget(names), tasks.len()).await?;
@@ -351,6 +410,21 @@ impl Operation for Forget {
             task.outcome = Ok(existed.then_some(0));
         }
         Ok(())
+    }
+}
+
+async fn fetch(
+    peer: &impl Peer,
+    wanted: Vec<(ShardAt, Digest, u64)>,
+) -> Result<Vec<Option<Fetched>>, Fault> {
+    match peer.ask(CacheRequest::Fetch(wanted.clone())).await {
+        Ok(CacheResponse::Fetched(all)) if all.len() == wanted.len() => Ok(all),
+        // A link of wire 3 refuses the request without a round trip.
+        Err(Fault::Refused(Refusal::Version { .. })) => {
+            let all = locate(peer, wanted).await?.into_iter();
+            Ok(all.map(|value| value.map(Fetched::Located)).collect())
+        }
+        other => Err(fault_of(other)),
     }
 }
 

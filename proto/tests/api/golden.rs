@@ -6,6 +6,7 @@
 use std::fmt::Debug;
 use std::path::PathBuf;
 
+use mneme_proto::cache::CacheRequest;
 use mneme_proto::codec;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse};
 use mneme_proto::frame::{
@@ -126,6 +127,18 @@ fn version_3_is_not_asked_about_memory() {
     });
     let body = [request.to_bytes()];
     assert!(wire3::check_request(Server::Catalogue, FrameKind::Control, &body).is_err());
+}
+
+#[test]
+fn version_3_is_not_asked_to_fetch_or_touch_values() {
+    let is_sent = |request| {
+        let table = 1.into();
+        let body = [NodeRequest::Cache { table, request }.to_bytes()];
+        wire3::check_request(Server::Node, FrameKind::Control, &body).is_ok()
+    };
+    assert!(is_sent(CacheRequest::Locate(Vec::new())));
+    assert!(!is_sent(CacheRequest::Fetch(Vec::new())));
+    assert!(!is_sent(CacheRequest::Touch(Vec::new())));
 }
 
 /// Its node would take the flag for an error, and its catalogue would drop the option.

@@ -24,7 +24,11 @@ class Cache:
     bytes, a memoryview, a numpy array or a tensor.
 
     A get returns all bytes of one finished put of that name, or a miss. A node that does not answer
-    within `deadline` seconds causes misses for its own names, which `failures` counts.
+    within `deadline` seconds causes misses for its own names, which `failures` counts. A failure
+    that will not pass raises, such as `UnavailableError` for a revoked certificate.
+
+    The names of one call count as used together, the first most recently. So a prompt whose blocks
+    are named in order loses its last blocks first.
 
     Threads may share a cache. A forked child and an unpickled copy make connections of their own.
     """
@@ -59,6 +63,11 @@ class Cache:
         """The names for which no node gave an answer, in the calls of this object."""
         return self._link.failures()
 
+    @property
+    def last_failures(self) -> dict[str, str]:
+        """The last message of each kind of failure that was returned as a miss or as False."""
+        return self._link.last_failures()
+
     def put(
         self, names: Iterable[Name], values: Iterable[Any], deadline: Optional[float] = None
     ) -> list[bool]:
@@ -82,6 +91,14 @@ class Cache:
     def exists(self, names: Iterable[Name], deadline: Optional[float] = None) -> list[bool]:
         """Whether each name has a value. This counts as a use of the value."""
         return self._link.exists(_names(names), deadline)
+
+    def touch(self, names: Iterable[Name], deadline: Optional[float] = None) -> list[bool]:
+        """Like `exists`, but counts no hits or misses.
+
+        After a put of further blocks of a prompt, touch all its blocks, so that the earlier ones
+        outlast the new ones.
+        """
+        return self._link.touch(_names(names), deadline)
 
     def locate(
         self, names: Iterable[Name], deadline: Optional[float] = None

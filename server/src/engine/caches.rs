@@ -6,15 +6,17 @@
 
 use std::borrow::Cow;
 
+use mneme_memory::Slot;
 use mneme_proto::cache::{
-    self, CacheGeometry, CacheRequest, CacheResponse, CacheUsage, FillPart, FillView, Filled,
-    Reserved, ShardAt,
+    self, CacheGeometry, CacheRequest, CacheResponse, CacheUsage, Digest, Fetched, FillPart,
+    FillView, Filled, Reserved, ShardAt,
 };
 use mneme_proto::limits::{CACHE_LOCATED_PIECES_MAX, CACHE_NAMES_MAX};
 use mneme_proto::refusal::Refusal;
 
 use super::Engine;
 use crate::caches::Directory;
+use crate::limits::{INLINE_ANSWER_BYTES_MAX, INLINE_VALUE_BYTES_MAX};
 use crate::log::Primary;
 use crate::tables::{MutableShard, Table};
 
@@ -82,6 +84,13 @@ impl Engine {
                 let located = each(&shards, items, |d, (_, name, room)| d.locate(name, *room));
                 CacheResponse::Located(located.collect())
             }
+            CacheRequest::Fetch(items) => {
+                check_located(table, items.iter().map(|(_, _, room)| *room))?;
+                CacheResponse::Fetched(fetch(&shards, items))
+            }
+            CacheRequest::Touch(items) => {
+                CacheResponse::Existed(each(&shards, items, |d, (_, name)| d.touch(name)).collect())
+            }
             CacheRequest::Confirm(items) => CacheResponse::Existed(
                 each(&shards, items, |d, (_, ticket)| d.confirm(*ticket)).collect(),
             ),
@@ -147,6 +156,27 @@ fn each<I, T: Default>(
         let answered = shard.and_then(|s| s.locked(|directory, _| answer(directory, item)));
         answered.unwrap_or_default()
     })
+}
+
+/// Finds values, and copies the small ones for as long as the answer has room (I-12).
+fn fetch(
+    shards: &[Option<CacheShard<'_>>],
+    items: &[(ShardAt, Digest, u64)],
+) -> Vec<Option<Fetched>> {
+    let mut left_bytes = INLINE_ANSWER_BYTES_MAX;
+    let answers = shards.iter().zip(items).map(|(shard, (_, name, room))| {
+        let inline_bytes = left_bytes.min(INLINE_VALUE_BYTES_MAX);
+        let found = (*shard)?.locked(|directory, core| {
+            let rows = core.rows();
+            let piece = |place: u32| rows.row(Slot::hint(place.into()));
+            directory.fetch(name, *room, inline_bytes, piece)
+        })?;
+        if let Some(Fetched::Inline(bytes)) = &found {
+            left_bytes -= bytes.len() as u64;
+        }
+        found
+    });
+    answers.collect()
 }
 
 /// Checks that values of up to these lengths have no more pieces than an answer can list (I-12).

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mneme_host::blocking::block_in_place;
-use mneme_proto::cache::{self, FillView};
+use mneme_proto::cache::{self, CacheRequest, CacheResponse, FillView};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::grant::{AUDIT_TARGET, Level};
 use mneme_proto::ids::TableId;
@@ -48,6 +48,28 @@ impl<B: Background> Service<B> {
         Ok(control_answer(&NodeResponse::Cache(filled)))
     }
 
+    /// Values that come with the answer count towards the tenant's rates, as pulled ones do.
+    async fn about_cache(
+        &self,
+        asker: &Asker<'_>,
+        table: &Table,
+        request: &CacheRequest,
+    ) -> Result<CacheResponse, Refusal> {
+        if !matches!(request, CacheRequest::Fetch(_)) {
+            return self.engine.about_cache(table, request);
+        }
+        let own = self.tenant_of(asker);
+        self.admit(asker, &own, [0, 0], 0).await?;
+        let answer = self.engine.about_cache(table, request)?;
+        if let CacheResponse::Fetched(found) = &answer
+            && let Some(sent) =
+                self.count_fetch(asker.caller.arrival, table, &request.shards(), found)
+        {
+            own.tenant.charge(sent);
+        }
+        Ok(answer)
+    }
+
     /// Answers a permitted request about a cache or a view, and has the background answer others.
     pub(super) async fn other_control(
         &self,
@@ -57,7 +79,7 @@ impl<B: Background> Service<B> {
     ) -> Answered {
         let (answer, files) = match request {
             NodeRequest::Cache { request, .. } => {
-                let answer = self.engine.about_cache(&table, &request)?;
+                let answer = self.about_cache(asker, &table, &request).await?;
                 (NodeResponse::Cache(answer), Vec::new())
             }
             NodeRequest::View {

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use mneme_host::clock;
 use mneme_net::Certificate;
-use mneme_proto::cache::{FillPart, FillView};
+use mneme_proto::cache::{Fetched, FillPart, FillView, ShardAt};
 use mneme_proto::control::NodeResponse;
 use mneme_proto::frame::{PullView, PushView};
 use mneme_proto::grant::Level;
@@ -59,6 +59,34 @@ impl<B: Background> Service<B> {
         let pieces = |part| bytes(part).div_ceil(table.rules.row_bytes) as u32;
         let parts = view.parts.iter().map(|p| (p.shard.get(), pieces(p)));
         self.engine.traffic.count(table, served, parts);
+    }
+
+    /// The pieces of values that came with an answer count as pulled rows. Returns these rows and
+    /// their bytes, if there are any.
+    pub(super) fn count_fetch(
+        &self,
+        arrival: Arrival,
+        table: &Table,
+        shards: &[ShardAt],
+        found: &[Option<Fetched>],
+    ) -> Option<[u64; 2]> {
+        let (mut groups, mut rows, mut bytes) = (Vec::new(), 0, 0);
+        for (at, value) in shards.iter().zip(found) {
+            if let Some(Fetched::Inline(value)) = value {
+                let pieces = value.len().div_ceil(table.rules.row_bytes);
+                groups.push((at.shard.0, pieces as u32));
+                rows += pieces as u64;
+                bytes += value.len();
+            }
+        }
+        if rows == 0 {
+            return None;
+        }
+        let served = arrival.served(Operation::Pull, bytes);
+        self.engine.traffic.count(table, served, groups.into_iter());
+        self.engine.metrics.pulled_rows.inc_by(rows);
+        self.engine.metrics.pulled_bytes.inc_by(bytes as u64);
+        Some([rows, bytes as u64])
     }
 
     /// Tables that the peer may not read are passed over, whether or not they exist (I-13).

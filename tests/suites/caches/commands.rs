@@ -21,6 +21,9 @@ fn a_value_of_the_command_line_is_read_by_the_library() {
     assert!([first, second].concat()[..200_000] == value);
     let described = mneme.json(&["cache", "describe", "kv"]);
     assert_eq!(described["values"], 1, "{described}");
+    let touched = mneme.json(&["cache", "touch", "kv", "block", "none"]);
+    assert_eq!(touched["touched"], serde_json::json!([true, false]));
+    assert_eq!(mneme.json(&["cache", "describe", "kv"]), described);
 
     mneme.ok(&["cache", "clear", "kv"]);
     assert_eq!(cache.exists(&["block"], None).unwrap(), [false]);
@@ -33,6 +36,7 @@ fn the_calls_of_a_cache_can_be_spawned() {
     let _compiles = |cache: &mneme_client::Cache| {
         is_send(cache.put(&["a"], &[&[b"value"]], None));
         is_send(cache.get(&["a"], &mut [&mut [&mut [0; 5]]], None));
+        is_send(cache.touch(&["a"], None));
         is_send(cache.locate(&["a"], None));
     };
 }

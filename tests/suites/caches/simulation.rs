@@ -4,9 +4,9 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
-use mneme_client::cache_protocol::{Fault, Find, Forget, Get, Operation, Put, Task, run};
+use mneme_client::cache_protocol::{Fault, Find, Forget, Get, Operation, Put, Task, Touch, run};
 
-use super::world::{GEOMETRY, Map, Mistake, World};
+use super::world::{GEOMETRY, INLINE, Map, Mistake, World};
 
 const NAMES: usize = 48;
 const CLIENTS: usize = 5;
@@ -75,6 +75,13 @@ impl Client {
         self.call(names, puts).await
     }
 
+    async fn put_zeros(&mut self, names: &[u8], length: usize) {
+        let value = vec![0; length];
+        let buffers = [&value[..]];
+        let puts = names.iter().map(|name| Put::new((*name).into(), &buffers));
+        assert!(self.call(names, puts).await.iter().all(Result::is_ok));
+    }
+
     async fn get(&mut self, names: &[u8]) -> Vec<Outcome> {
         let room = GEOMETRY.value_bytes_max() as usize;
         let mut values = vec![vec![0; room]; names.len()];
@@ -98,10 +105,11 @@ impl Client {
         for _ in 0..CALLS {
             let names = (0..=self.world.below(3)).map(|_| self.world.below(NAMES) as u8);
             let names = Vec::from_iter(names);
-            let outcomes = match self.world.below(10) {
+            let outcomes = match self.world.below(11) {
                 0..4 => self.put(&names).await,
                 4..8 => self.get(&names).await,
                 8 => self.call(&names, names.iter().map(|_| Find)).await,
+                9 => self.call(&names, names.iter().map(|_| Touch)).await,
                 _ => self.call(&names, names.iter().map(|_| Forget)).await,
             };
             if let Some(Err(Fault::Refused(why))) = outcomes.into_iter().find(Result::is_err) {
@@ -160,5 +168,52 @@ fn each_planted_mistake_is_found() {
         let is_wrong = |why: String| why.contains("no put has stored");
         let found = (0..SEEDS).find(|seed| simulate(*seed, Some(mistake)).is_err_and(is_wrong));
         assert!(found.is_some(), "{mistake:?} is not found");
+    }
+}
+
+/// Runs one client without faults. The node of an odd seed speaks wire 3.
+fn alone<F: Future<Output = ()> + 'static>(seed: u64, work: impl FnOnce(Client) -> F) {
+    let world = World::new(seed, None);
+    world.has_faults.set(false);
+    world.spawn(work(Client::new(&world, &Rc::default())));
+    world.run();
+}
+
+#[test]
+fn a_small_value_takes_one_round_trip_unless_the_node_is_released() {
+    for (seed, length, round_trips) in [(0, INLINE, 1), (0, INLINE + 1, 3), (1, INLINE, 3)] {
+        alone(seed, move |mut client| async move {
+            client.put_zeros(&[0], length).await;
+            client.world.round_trips.set(0);
+            let mut value = [1; 2 * INLINE];
+            let mut buffers = [&mut value[..]];
+            let got = client.call(&[0], [Get(&mut buffers)].into_iter()).await;
+            assert_eq!(got, [Ok(Some(length as u64))]);
+            assert_eq!(value.iter().position(|byte| *byte == 1), Some(length));
+            assert_eq!(client.world.round_trips.get(), round_trips);
+        });
+    }
+}
+
+/// The put takes several batches, whose frames overtake each other. All names are of one shard.
+#[test]
+fn the_last_names_of_a_call_are_evicted_first() {
+    for seed in 0..16 {
+        alone(seed, move |mut client| async move {
+            let names = Vec::from_iter((0..80).step_by(2));
+            let (prompt, others) = names.split_at(32);
+            client.put_zeros(&prompt[..29], 1).await;
+            if seed < 8 {
+                client.put_zeros(prompt, 1).await;
+            } else {
+                client.put_zeros(&prompt[29..], 1).await;
+                client.call(prompt, prompt.iter().map(|_| Touch)).await;
+            }
+            let evicted = 1 + seed as usize % 8;
+            client.put_zeros(&others[..evicted], 1).await;
+            let found = client.call(prompt, prompt.iter().map(|_| Find)).await;
+            let usable = found.iter().position(|outcome| *outcome == Ok(None));
+            assert_eq!(usable, Some(32 - evicted), "seed {seed}");
+        });
     }
 }

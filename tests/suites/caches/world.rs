@@ -14,11 +14,14 @@ use mneme_proto::cache::{
 };
 use mneme_proto::dense::DenseLayout;
 use mneme_proto::ids::{Epoch, Generation, ShardIndex};
+use mneme_proto::refusal::Refusal;
 use mneme_server::caches::Directory;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 pub const PIECE: usize = 8;
+/// The longest value that comes with an answer.
+pub const INLINE: usize = PIECE + 3;
 const SHARDS: u32 = 2;
 const SHARD_PIECES: usize = 32;
 const ROWS: DenseLayout = DenseLayout::new(SHARDS as u64 * SHARD_PIECES as u64, 1 << 16, SHARDS);
@@ -57,6 +60,10 @@ pub struct World {
     now_ms: Cell<u64>,
     /// Whether messages are lost or late, and shards restart.
     pub has_faults: Cell<bool>,
+    /// Whether the node speaks wire 3.
+    is_released: bool,
+    /// The messages and reads so far.
+    pub round_trips: Cell<u64>,
 }
 
 /// Lets the scheduler run something else.
@@ -90,6 +97,8 @@ impl World {
             spawned: RefCell::default(),
             now_ms: Cell::new(0),
             has_faults: Cell::new(true),
+            is_released: seed % 2 == 1,
+            round_trips: Cell::new(0),
         })
     }
 
@@ -195,6 +204,20 @@ impl World {
             CacheRequest::Forget(all) => {
                 CacheResponse::Existed(self.each(all, |i| i.0, |d, i| d.forget(&i.1)).await?)
             }
+            CacheRequest::Touch(all) => {
+                CacheResponse::Existed(self.each(all, |i| i.0, |d, i| d.touch(&i.1)).await?)
+            }
+            CacheRequest::Fetch(all) => {
+                let mut found = Vec::new();
+                for (at, name, room) in all {
+                    self.step().await;
+                    let memory = Rc::clone(&self.shards.borrow()[at.shard.0 as usize].0.memory);
+                    let memory = memory.borrow();
+                    let piece = |place: u32| &memory[place as usize * PIECE..][..PIECE];
+                    found.push(self.with(at, |d| d.fetch(&name, room, INLINE as u64, piece))?);
+                }
+                CacheResponse::Fetched(found)
+            }
             CacheRequest::Usage(_) => return Err(Fault::Silent),
         })
     }
@@ -244,6 +267,7 @@ impl World {
     where
         F: Future<Output = Result<CacheResponse, Fault>> + 'static,
     {
+        self.round_trips.update(|count| count + 1);
         if self.fault(12) {
             let (late, steps) = (serve(Rc::clone(self), message.clone()), self.below(150));
             self.spawn(async move {
@@ -302,6 +326,10 @@ impl Peer for Map {
     }
 
     async fn ask(&self, request: CacheRequest) -> Result<CacheResponse, Fault> {
+        let is_new = matches!(request, CacheRequest::Fetch(_) | CacheRequest::Touch(_));
+        if is_new && self.world.is_released {
+            return Err(Fault::Refused(Refusal::Version { theirs: 4, ours: 3 }));
+        }
         self.world.carry(request, World::answer).await
     }
 
@@ -312,6 +340,7 @@ impl Peer for Map {
     /// Reads in place and checks nothing, which is less than any real path does.
     async fn read(&self, rows: &[u64], out: &mut [u8]) -> Result<(), Fault> {
         const HALF: usize = PIECE / 2;
+        self.world.round_trips.update(|count| count + 1);
         for (index, half) in out.chunks_mut(HALF).enumerate() {
             self.world.step().await;
             let (shard, piece) = ROWS.locate(rows[index / 2]).unwrap();

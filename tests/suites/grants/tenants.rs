@@ -344,6 +344,13 @@ fn a_cache_is_its_tenants_like_a_table() {
         .lines()
         .filter_map(|line| http::series(line, served));
     assert!(of_nodes.any(|bytes| bytes >= 200_000.0), "{metrics}");
+    // A small value comes with the answer to its lookup.
+    std::fs::write(dev.data().join("value"), [7; 1234]).unwrap();
+    bob.ok(&words("cache put red/kv small value"));
+    ann.ok(&words("cache get kv small value"));
+    let (metrics, served) = (dev.process().metrics(), served.replace("blue", "red"));
+    let of_nodes = metrics.lines().filter_map(|l| http::series(l, &served));
+    assert_eq!(of_nodes.sum::<f64>(), 1234.0, "{metrics}");
     admin.ok(&words("cache drop red/kv"));
     ann.ok(&words("cache create more --bytes 8MiB"));
 }

@@ -8,7 +8,7 @@ use crate::plan::Feature;
 pub const NAME: &str = "cache";
 const NAMES: u64 = 48;
 const PIECE_BYTES: u64 = 64 << 10;
-const VALUE_BYTES_MAX: usize = 8 << 10;
+const VALUE_BYTES_MAX: usize = 32 << 10;
 
 pub async fn create(client: &Client) -> Result<(), ClientError> {
     let mut options = CacheOptions::new(32 * PIECE_BYTES);
@@ -16,9 +16,9 @@ pub async fn create(client: &Client) -> Result<(), ClientError> {
     client.create_cache(NAME, &options).await.map(drop)
 }
 
-/// The value of one put, which takes several packets.
+/// The value of one put, which takes several packets. Half of all are too long to come inline.
 fn value(name: u8, put: u8) -> Vec<u8> {
-    [name, put].repeat(1 + usize::from(put) * 16)
+    [name, put].repeat(1 + usize::from(put) * 64)
 }
 
 /// A get returns all bytes of one put of its name, or a miss (I-14).
