@@ -13,6 +13,7 @@ export const rate = (value) => scaled(value, ["", "k", "M", "G", "T"]);
 export const bytes = (value) => scaled(value, [" B", " KiB", " MiB", " GiB", " TiB", " PiB"], 1024);
 export const latency = (us) =>
   us === null || us === undefined ? "–" : scaled(us * 1000, [" ns", " µs", " ms", " s"]);
+export const percent = (part, whole) => (whole ? `${((100 * part) / whole).toFixed(1)}%` : "–");
 export const of = (number, noun) => `${count(number)} ${noun}${number === 1 ? "" : "s"}`;
 export const clock = (ms) => new Date(ms).toLocaleTimeString("en-GB");
 export const date = (ms) => `${new Date(ms).toISOString().slice(0, 16).replace("T", " ")} UTC`;

@@ -1,9 +1,9 @@
-// One table: its shards, traffic, settings, versions, grants and snapshots.
+// One table or cache: its shards, traffic, settings, versions, grants and snapshots.
 
 import { link, use } from "./api.js";
 import { chart, linesOf } from "./chart.js";
 import { h } from "./dom.js";
-import { bytes, count, date, of } from "./format.js";
+import { bytes, count, date, of, percent } from "./format.js";
 import { shardPicture } from "./shards.js";
 import {
   badge,
@@ -24,7 +24,7 @@ const SNAPSHOTS_SHOWN = 20;
 /** Settings that have a place of their own on the page. */
 const SHOWN_ELSEWHERE = new Set(["name", "state", "rows", "memory", "grants", "generation"]);
 
-function charts(id) {
+function charts(id, unit = "Rows") {
   const history = use("history", { table: id });
   const draw = (title, measure) =>
     card(
@@ -34,7 +34,7 @@ function charts(id) {
     );
   return h(
     "div.columns",
-    draw("Rows per second", "rows"),
+    draw(`${unit} per second`, "rows"),
     draw("Latency of pulls, p99", "pull-p99"),
   );
 }
@@ -94,27 +94,54 @@ function snapshots({ repositories }) {
   ];
 }
 
+function cacheStats(summary) {
+  const { used_bytes, bytes: room, hits, misses, puts, evictions } = summary.cache;
+  return stats(
+    ["Fill", percent(used_bytes, room), `${bytes(used_bytes)} of ${bytes(room)}`],
+    ["Values", tableRows(summary), `in pieces of ${bytes(summary.row_bytes)}`],
+    ["Hits", percent(hits, hits + misses), `${count(hits)} of ${of(hits + misses, "lookup")}`],
+    ["Evictions", count(evictions), `for ${of(puts, "put")}`],
+  );
+}
+
+function layout({ cache_layout }) {
+  const fields = Object.entries(JSON.parse(cache_layout));
+  return fields.length
+    ? facts(fields.map(([name, value]) => [name, JSON.stringify(value)]))
+    : note("The layout is empty.");
+}
+
 export function tablePage(overview, { id }) {
   const placement = use(`tables/${id}/shards`);
   const summary = placement.data?.table;
   const back = h("a", { href: link("tables") }, "Tables");
   if (!summary) return [h("h1", back), loaded(placement, () => note("Loading…"))];
   const settings = use(`tables/${id}/settings`, {}, 5);
+  const title = [h("h1", back, h("span.faint", " / "), summary.label), tableState(summary)];
+  const nodes = of(placement.data.nodes.length, "node");
+  const shards = card("Shards", `on ${nodes}`, shardPicture(placement.data));
+  if (summary.cache)
+    return [
+      h("div.title", title),
+      cacheStats(summary),
+      shards,
+      charts(id, "Pieces"),
+      h(
+        "div.columns",
+        card("Layout", null, loaded(settings, layout)),
+        card("Grants", null, loaded(settings, grants)),
+      ),
+    ];
   const copies = summary.replicas > 1 ? `${summary.replicas} copies of each` : "one copy of each";
   return [
-    h(
-      "div.title",
-      h("h1", back, h("span.faint", " / "), summary.label),
-      tableState(summary),
-      h("a.button", { href: link(`key/${id}`) }, "Look up a key"),
-    ),
+    h("div.title", title, h("a.button", { href: link(`key/${id}`) }, "Look up a key")),
     stats(
       ["Rows", tableRows(summary), `${summary.kind}, ${bytes(summary.row_bytes)} each`],
       ["Memory", bytes(summary.bytes), "of one copy"],
       ["Shards", count(summary.shards), copies],
       ...trafficStats(summary.rates),
     ),
-    card("Shards", `on ${of(placement.data.nodes.length, "node")}`, shardPicture(placement.data)),
+    shards,
     charts(id),
     h(
       "div.cards.three",

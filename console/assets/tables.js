@@ -2,7 +2,7 @@
 
 import { choose, use } from "./api.js";
 import { h } from "./dom.js";
-import { bytes, of } from "./format.js";
+import { bytes, of, percent } from "./format.js";
 import {
   figures,
   loaded,
@@ -15,10 +15,14 @@ import {
   tableState,
 } from "./widgets.js";
 
+const cacheUse = (cache) =>
+  `${percent(cache.used_bytes, cache.bytes)} full, ` +
+  `${percent(cache.hits, cache.hits + cache.misses)} hits, ${of(cache.evictions, "eviction")}`;
+
 const COLUMNS = [
   { title: "Table", cell: tableLink, sort: "name" },
   { title: "State", cell: tableState, sort: "state" },
-  { title: "Kind", cell: (row) => row.kind, class: "minor" },
+  { title: "Kind", cell: (row) => (row.cache ? cacheUse(row.cache) : row.kind), class: "minor" },
   figures("Rows", tableRows, true, "rows"),
   figures("Memory", (row) => bytes(row.bytes), true, "bytes"),
   figures(

@@ -133,6 +133,7 @@ export function tableState(table) {
   if (table.restoring) return badge("restore incomplete", "critical");
   if (table.below_min_shards) return badge("refuses pushes", "critical");
   if (table.under_replicated_shards) return badge("lacks copies", "warning");
+  if (table.cache) return badge("cache", "info");
   return badge(table.state, { mutable: "good", sealed: "info" }[table.state]);
 }
 

@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
+import mneme
 import pytest
 from playwright.sync_api import Browser, Page, Route, expect, sync_playwright
 from shop import HOSTILE_ID, Shop
@@ -88,6 +89,28 @@ def test_every_page_shows_the_cluster(page: Page, shop: Shop) -> None:
         photograph(page, shop, name)
 
 
+@pytest.fixture
+def cache(shop: Shop) -> Iterator[None]:
+    """A full cache, in which three of four lookups have hit."""
+    with mneme.connect(shop.config, deadline="60s") as client:
+        cache = client.create_cache("kv", "2MiB", {"model": HOSTILE_ID}, shards=1)
+        cache.put([str(number) for number in range(40)], [b"value"] * 40)
+        cache.exists(["0", "1", "2", "39"])
+        yield
+        client.drop("kv")
+
+
+def test_a_cache_is_shown_as_a_cache(page: Page, shop: Shop, cache: None) -> None:
+    page.goto(f"{shop.url}#/tables")
+    expect(page.locator("main")).to_contain_text("100.0% full, 75.0% hits, 8 evictions")
+    photograph(page, shop, "tables-with-cache")
+    page.get_by_role("link", name="kv").click()
+    for text in ("2 MiB of 2 MiB", "3 of 4 lookups", "for 40 puts", HOSTILE_ID):
+        expect(page.locator("main")).to_contain_text(text)
+    expect(page.locator("main")).not_to_contain_text("Snapshots")
+    photograph(page, shop, "cache")
+
+
 def test_an_id_with_markup_stays_text(page: Page, shop: Shop) -> None:
     page.goto(f"{shop.url}#/key/{id_of(shop, 'search/queries')}")
     for typed, shown in ((HOSTILE_ID, HOSTILE_ID), ("\u202egnp.exe", r"\u{202e}gnp.exe")):
@@ -150,7 +173,7 @@ def test_a_large_cluster_is_drawn_quickly(page: Page, shop: Shop) -> None:
     page.unroute_all(behavior="ignoreErrors")
 
 
-def test_top_shows_reads_in_place_and_gives_the_terminal_back(shop: Shop) -> None:
+def test_top_shows_reads_in_place_and_gives_the_terminal_back(shop: Shop, cache: None) -> None:
     tmux = ["tmux", "-S", shop.folder / "tmux"]
     line = f"{MNEME} top --config {shop.config}; echo ended with $?; read line"
     run(*tmux, "new-session", "-d", "-x", "110", "-y", "30", line)
@@ -159,6 +182,7 @@ def test_top_shows_reads_in_place_and_gives_the_terminal_back(shop: Shop) -> Non
             ("1", r"ngrams +sealed +[\d.]+k"),
             ("3", "in-place"),
             ("2", "node-4 +alive"),
+            ("5", r"kv +100.0% +75.0% +32 +1 +3 +40 +8"),
             ("q", "ended with 0"),
         ):
             run(*tmux, "send-keys", key)

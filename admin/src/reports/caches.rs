@@ -1,13 +1,13 @@
 //! The reports on caches and on the places of their values.
 
 use mneme_client::blocking::{Cache, Client};
-use mneme_client::{CacheUsage, ClientError, ValueLocation};
+use mneme_client::{CacheReport, CacheUsage, ClientError, TableId, ValueLocation};
 use mneme_proto::map::Tier;
 use mneme_proto::tenant::{TENANT_DEFAULT, listed_name};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::text::{bytes, columns, count, fields};
+use crate::text::{bytes, columns, count, fields, rate};
 
 /// A cache: its settings, what it holds, and what it has done since its shards were made.
 #[derive(Debug, Serialize)]
@@ -113,6 +113,73 @@ impl CacheDescription {
             "not reached",
         ];
         columns(&header, all.iter().map(line))
+    }
+}
+
+/// A cache as `mneme top` and the console show it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct CacheLine {
+    /// The id of its table.
+    pub id: TableId,
+    /// Its name.
+    pub name: String,
+    /// The tenant that owns it.
+    pub tenant: String,
+    /// The room for values.
+    pub bytes: u64,
+    /// What it holds, and what it has done since its shards were made.
+    #[serde(flatten)]
+    pub usage: CacheUsage,
+    /// The nodes whose shards are not counted.
+    pub unreached: Vec<String>,
+}
+
+impl CacheLine {
+    /// The titles of [`CacheLine::cells`].
+    pub const HEADER: [&str; 7] = [
+        "fill",
+        "hit rate",
+        "values",
+        "misses",
+        "hits",
+        "puts",
+        "evictions",
+    ];
+
+    pub(super) fn new((cache, report): (Cache, CacheReport)) -> Self {
+        let spec = cache.table().spec();
+        Self {
+            id: cache.table().id(),
+            name: spec.name.clone(),
+            tenant: spec.tenant.clone(),
+            bytes: cache.geometry().bytes(),
+            usage: report.usage,
+            unreached: report.unreached,
+        }
+    }
+
+    /// The figures as text. Large counts are rounded, to fit a narrow column.
+    #[must_use]
+    pub fn cells(&self) -> [String; 7] {
+        let percent = |part: u64, whole: u64| match whole {
+            0 => "-".into(),
+            _ => format!("{:.1}%", 100.0 * part as f64 / whole as f64),
+        };
+        let short = |number: u64| match number {
+            ..1_000_000 => count(number),
+            _ => rate(number as f64),
+        };
+        let usage = &self.usage;
+        [
+            percent(usage.used_bytes, self.bytes),
+            percent(usage.hits, usage.hits + usage.misses),
+            short(usage.values),
+            short(usage.misses),
+            short(usage.hits),
+            short(usage.puts),
+            short(usage.evictions),
+        ]
     }
 }
 

@@ -19,7 +19,7 @@ mod traffic;
 mod whereabouts;
 
 pub use access::{Access, AccessEntry, AccessReason};
-pub use caches::{CacheDescription, ValuePlace};
+pub use caches::{CacheDescription, CacheLine, ValuePlace};
 pub use copies::Verification;
 pub use description::{Description, engram_lines};
 pub use maintenance::{Obstacle, Upkeep};

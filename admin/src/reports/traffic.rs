@@ -5,9 +5,11 @@ use std::time::Duration;
 
 use mneme_client::blocking::Client;
 use mneme_client::{ClientError, ClusterStatus, TableId, TableTraffic};
+use mneme_proto::tenant::{TENANT_DEFAULT, listed_name};
 use mneme_proto::traffic::{Flows, Operation, Tally, TrafficPath};
 use serde::Serialize;
 
+use super::CacheLine;
 use crate::text::{bytes, columns, latency, rate};
 
 /// Rates and latencies. A request's latency is its time at the node. That of a read in place or by
@@ -136,6 +138,8 @@ pub struct Traffic {
     pub nodes: Vec<NamedRates>,
     /// The nodes that are not dead and have not answered. Their traffic is missing.
     pub unanswered: Vec<String>,
+    /// All caches, also idle ones. Their pieces count as rows in the other lists.
+    pub caches: Vec<CacheLine>,
 }
 
 fn busiest_first<'a>(all: impl Iterator<Item = (&'a str, Rates)>) -> Vec<NamedRates> {
@@ -172,13 +176,21 @@ impl Traffic {
     /// Asks the nodes of `status`, and waits for them for this `time`.
     ///
     /// # Errors
-    /// [`ClientError::Interrupted`].
+    /// [`ClientError::Interrupted`], [`ClientError::Catalogue`].
     pub fn within(
         client: &Client,
         status: &ClusterStatus,
         time: Duration,
     ) -> Result<Self, ClientError> {
-        Ok(Self::sum(status, &client.traffic(&status.nodes, time)?))
+        // Both wait for a node that has just died.
+        let (answers, caches) = std::thread::scope(|scope| {
+            let caches = scope.spawn(|| client.cache_reports(&status.tables, time));
+            (client.traffic(&status.nodes, time), caches.join())
+        });
+        let caches = caches.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        let mut traffic = Self::sum(status, &answers?);
+        traffic.caches = caches.into_iter().map(CacheLine::new).collect();
+        Ok(traffic)
     }
 
     /// Sums up the answers of the nodes of `status`, in their order.
@@ -221,6 +233,7 @@ impl Traffic {
             tenants: by_name(&tenants),
             nodes: by_name(&nodes),
             unanswered,
+            caches: Vec::new(),
         }
     }
 
@@ -233,7 +246,7 @@ impl Traffic {
             columns(&header, lines.into_iter().map(line))
         };
         let name = |table: &TableRates| match self.tenants.len() {
-            1 if table.tenant == mneme_proto::tenant::TENANT_DEFAULT => table.name.clone(),
+            1 if table.tenant == TENANT_DEFAULT => table.name.clone(),
             _ => format!("{}/{}", table.tenant, table.name),
         };
         let mut parts = vec![match self.tables.is_empty() {
@@ -243,6 +256,17 @@ impl Traffic {
                 Vec::from_iter(self.tables.iter().map(|t| (name(t), &t.rates))),
             ),
         }];
+        if !self.caches.is_empty() {
+            let line = |cache: &CacheLine| {
+                let name = listed_name(&cache.tenant, &cache.name, TENANT_DEFAULT);
+                [name]
+                    .into_iter()
+                    .chain(cache.cells())
+                    .chain([cache.unreached.join(", ")])
+            };
+            let header = [&["cache"][..], &CacheLine::HEADER, &["not reached"]].concat();
+            parts.push(columns(&header, self.caches.iter().map(line)));
+        }
         let groups = [
             ("path", &self.paths),
             ("tenant", &self.tenants),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mneme_admin::reports::{Rates, kind_word, state_word};
+use mneme_admin::reports::{CacheLine, Rates, kind_word, state_word};
 use mneme_client::{
     ClusterStatus, MaintenanceStatus, MoveCause, NodeStatus, PoolReport, Quota, TableId, TableKind,
     TableState, TableSummary, TenantStatus, Tier,
@@ -204,6 +204,8 @@ pub(crate) struct Table {
     pub(crate) restoring: bool,
     /// The nodes whose present rows the count lacks.
     pub(crate) uncounted: Vec<String>,
+    /// Set if the table is a cache. Its `rows` are then its values.
+    pub(crate) cache: Option<CacheLine>,
     pub(crate) rates: Rates,
 }
 
@@ -230,24 +232,27 @@ pub(super) fn tables(seen: &Observation, viewer: &Viewer) -> Vec<Table> {
     let notes: BTreeMap<_, _> = seen.health.tables.iter().map(|n| (n.table, n)).collect();
     let busy = seen.traffic.tables.iter();
     let rates: BTreeMap<_, _> = busy.map(|table| (table.id, table.rates)).collect();
+    let caches: BTreeMap<_, _> = seen.traffic.caches.iter().map(|c| (c.id, c)).collect();
     let table = |summary: &TableSummary| {
         let (id, spec) = (summary.table, &summary.spec);
         let is_served = matches!(summary.state, TableState::Mutable | TableState::Sealed);
         let short = copies.get(&id).filter(|_| is_served);
         let notes = notes.get(&id).copied().cloned().unwrap_or_default();
+        let cache = caches.get(&id).copied();
         Table {
             id,
             full_name: spec.full_name(),
             shards_in_one_domain: notes.shards_in_one_domain,
             restoring: notes.is_restoring,
-            uncounted: notes.uncounted,
+            uncounted: cache.map_or(notes.uncounted, |cache| cache.unreached.clone()),
+            cache: cache.cloned(),
             label: table_label(&spec.tenant, &spec.name, viewer),
             tenant: spec.tenant.clone(),
-            kind: kind_word(&spec.kind),
+            kind: cache.map_or(kind_word(&spec.kind), |_| "cache"),
             state: summary.state,
             generation: summary.generation.0,
             rows: match spec.kind {
-                TableKind::Dense { rows } => rows,
+                TableKind::Dense { rows } => cache.map_or(rows, |cache| cache.usage.values),
                 TableKind::Hashed => summary.rows,
             },
             bytes: summary.bytes,

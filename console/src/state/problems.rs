@@ -59,6 +59,7 @@ pub(super) fn find(now: &Overview, seen: &Observation) -> Vec<Problem> {
     of_health(seen, &mut found);
     of_storage(now, seen, &mut found);
     of_tables(now, &mut found);
+    of_caches(now, &mut found);
     of_notes(now, &mut found);
     of_copies(now, &mut found);
     of_tenants(seen, &mut found);
@@ -233,9 +234,10 @@ fn of_tables(now: &Overview, found: &mut Found) {
             ),
         );
     }
-    let is_cut_off = |table: &Table| table.unavailable_shards > 0;
+    let is_cut_off = |table: &Table| table.unavailable_shards > 0 && table.cache.is_none();
     if let Some(cut_off) = tables(now, is_cut_off) {
-        let shards = now.tables.iter().map(|t| u64::from(t.unavailable_shards));
+        let all = now.tables.iter().filter(|table| is_cut_off(table));
+        let shards = all.map(|table| u64::from(table.unavailable_shards));
         let what = format!("{} that no node serves", of(shards.sum(), "shard"));
         found.add(
             Severity::Critical,
@@ -258,6 +260,20 @@ fn of_tables(now: &Overview, found: &mut Found) {
                  table set {} --min-replicas 1`.",
                 table_argument(now, is_short)
             ),
+        );
+    }
+}
+
+/// A cache without some shards costs only misses.
+fn of_caches(now: &Overview, found: &mut Found) {
+    let caches = now.tables.iter().filter(|table| table.cache.is_some());
+    let cut_off = caches.filter(|cache| cache.unavailable_shards > 0);
+    if let Some(cut_off) = Subject::new("Cache", cut_off.map(|cache| &cache.label)) {
+        let what = "shards that no node serves, whose values are misses";
+        found.add(
+            Severity::Warning,
+            cut_off.says(&format!("has {what}"), &format!("have {what}")),
+            "Start the dead nodes, or wait for the repair. The shards return empty.",
         );
     }
 }

@@ -1,5 +1,6 @@
 //! Problems, events and progress, from observations that the tests make up.
 
+use mneme_admin::reports::CacheLine;
 use mneme_client::{
     Dtype, MoveCause, MoveGroup, NodeStatus, PoolReport, RowSchema, TableKind, TableOptions,
     TableSpec, TableState, TableSummary, Tier,
@@ -193,4 +194,18 @@ fn notes_on_nodes_and_tables_are_problems_whose_commands_name_the_tenant() {
     assert!(restore.remedy.contains("`mneme table set red/t1 --opt"));
     assert!(domain.what.contains("2 shards in one failure domain"));
     assert!(now.tables[0].is_troubled());
+}
+
+#[test]
+fn a_cache_on_a_dead_node_is_a_warning_without_the_advice_of_replicas() {
+    let (mut seen, mut cache) = (healthy(2, 1), CacheLine::default());
+    cache.id = 1.into();
+    seen.outages.insert(cache.id, 2);
+    seen.traffic.caches.push(cache);
+    let problems = Overview::default().next(seen, NOW_MS).problems;
+    let [problem] = &problems[..] else {
+        panic!("{problems:?}");
+    };
+    assert_eq!(problem.severity, Severity::Warning);
+    assert!(problem.what.starts_with("Cache "), "{problem:?}");
 }

@@ -1,7 +1,7 @@
 //! Draws an overview: a summary, the problems, the recent rows in a second, and one list. All text
 //! from the cluster passes through [`plain`], so that none of it can command the terminal.
 
-use mneme_admin::reports::Rates;
+use mneme_admin::reports::{CacheLine, Rates};
 use mneme_admin::text::{bytes, count, of, plain, rate};
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -12,7 +12,7 @@ use ratatui::widgets::{Paragraph, Row, Sparkline, Table, Wrap};
 use crate::state::{self, Chart, Overview, Severity};
 
 /// The lists, by what a line stands for.
-pub(super) const LISTS: [&str; 4] = ["table", "node", "path", "tenant"];
+pub(super) const LISTS: [&str; 5] = ["table", "node", "path", "tenant", "cache"];
 
 /// What the lines can be sorted by.
 pub(super) const ORDERS: [&str; 4] = ["rows/s", "p99", "memory", "name"];
@@ -21,7 +21,7 @@ pub(super) const ORDERS: [&str; 4] = ["rows/s", "p99", "memory", "name"];
 const FIGURE_WIDTH: u16 = 9;
 
 /// The figures in the order in which they are kept on a narrow screen, as indexes into
-/// [`Rates::HEADER`] followed by the memory.
+/// [`Rates::HEADER`] or [`CacheLine::HEADER`], followed by the memory.
 const FIGURES_BY_USE: [usize; 8] = [0, 1, 4, 6, 7, 3, 5, 2];
 
 /// What the user has chosen.
@@ -42,6 +42,8 @@ struct Entry<'a> {
     is_troubled: bool,
     bytes: Option<u64>,
     rates: Rates,
+    /// Its figures are shown in place of the rates.
+    cache: Option<&'a CacheLine>,
 }
 
 fn table_entry(table: &state::Table) -> Entry<'_> {
@@ -51,12 +53,27 @@ fn table_entry(table: &state::Table) -> Entry<'_> {
             (1.., _) => "unavailable".into(),
             _ if table.restoring => "restoring".into(),
             (_, 1..) => "lacks copies".into(),
+            _ if table.cache.is_some() => "cache".into(),
             _ => table.state.word().into(),
         },
         is_troubled: table.is_troubled(),
         bytes: Some(table.bytes),
         rates: table.rates,
+        cache: None,
     }
+}
+
+fn cache_entry(table: &state::Table) -> Option<Entry<'_>> {
+    let cache = table.cache.as_ref()?;
+    Some(Entry {
+        state: match cache.unreached.len() {
+            0 => String::new(),
+            nodes => format!("{nodes} unreached"),
+        },
+        bytes: Some(cache.bytes),
+        cache: Some(cache),
+        ..table_entry(table)
+    })
 }
 
 fn entries(overview: &Overview, list: usize) -> Vec<Entry<'_>> {
@@ -66,9 +83,11 @@ fn entries(overview: &Overview, list: usize) -> Vec<Entry<'_>> {
         is_troubled,
         bytes,
         rates,
+        cache: None,
     };
     match LISTS[list] {
         "table" => overview.tables.iter().map(table_entry).collect(),
+        "cache" => overview.tables.iter().filter_map(cache_entry).collect(),
         "node" => Vec::from_iter(overview.nodes.iter().map(|n| {
             let (state, used) = (n.state.to_owned(), Some(n.used_bytes));
             entry(n.name.as_str(), state, n.state != "alive", used, n.rates)
@@ -200,14 +219,21 @@ impl Screen {
         };
         let line = |entry: &Entry<'_>| {
             let memory = entry.bytes.map_or_else(String::new, bytes);
-            let figures = entry.rates.cells().into_iter().chain([memory]).collect();
+            let cells = entry
+                .cache
+                .map_or_else(|| entry.rates.cells(), CacheLine::cells);
+            let figures = cells.into_iter().chain([memory]).collect();
             let row = row(entry.name, &entry.state, figures);
             row.style(match entry.is_troubled {
                 true => Style::new().red(),
                 false => Style::new(),
             })
         };
-        let titles = Rates::HEADER.into_iter().chain(["memory"]);
+        let titles = match LISTS[self.list] {
+            "cache" => CacheLine::HEADER,
+            _ => Rates::HEADER,
+        };
+        let titles = titles.into_iter().chain(["memory"]);
         let header = row(LISTS[self.list], "", titles.map(String::from).collect()).bold();
         let widths = [Constraint::Fill(1), Constraint::Length(12)].into_iter();
         let widths = widths.chain(shown.iter().map(|_| Constraint::Length(FIGURE_WIDTH)));

@@ -73,6 +73,7 @@ pub(super) fn settings(client: &Client, table: &Table) -> Result<Value, Failure>
     let described = json!(description);
     Ok(json!({
         "settings": description.lines(),
+        "cache_layout": table.map().options.cache_layout,
         "grants": described["grants"],
         "keeps_mutable": described["keeps_mutable"],
         "versions": Vec::from_iter(staged.chain(previous)),

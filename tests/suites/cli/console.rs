@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
 
-use mneme_client::PathChoice;
+use mneme_client::{CacheOptions, PathChoice};
 use mneme_tests::fleet::{Fleet, NodeSetup};
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::{Rows, hashed, sgd};
@@ -97,6 +97,33 @@ fn the_console_of_dev_wants_its_token_and_keeps_ids_as_text() {
     mneme.refused(2, &["console", "--tls-cert", "x"], &["--tls-key"]);
     let taken = format!("127.0.0.1:{}", page.0);
     mneme.refused(1, &["console", "--listen", &taken], &[&taken, "in use"]);
+}
+
+#[test]
+fn a_cache_is_shown_with_its_fill_hits_and_evictions() {
+    let trio = Trio::start();
+    let (client, ann) = (trio.client(), trio.principal("ann"));
+    let mut options = CacheOptions::new(2 << 20);
+    options.shards = Some(1);
+    let [cache, _] = ["kv", "secret"].map(|name| client.create_cache(name, &options).unwrap());
+    trio.mneme().ok(&["grant", "kv", "ann", "read"]);
+    for name in 0..40_u8 {
+        assert!(cache.put(&[[name]], &[&[b"value"]], None).unwrap()[0]);
+    }
+    cache.exists(&[[0_u8], [37], [38], [39]], None).unwrap();
+
+    let top = Mneme::on(&ann).ok(&["top", "--once"]).stdout;
+    let words = Vec::from_iter(top.split_whitespace()).join(" ");
+    assert!(words.contains("kv 100.0% 75.0% 32 1 3 40 8"), "{top}");
+    assert!(!top.contains("secret"), "{top}");
+    let (_console, page) = Page::of(&ann);
+    let shown = wait_for(SOON, "the cache's counts", || {
+        let shown = page.json("/api/tables?")["tables"][0].clone();
+        (shown["rows"] == 32).then_some(shown)
+    });
+    assert_eq!(shown["kind"], "cache");
+    assert_eq!(shown["cache"]["evictions"], 8);
+    assert_eq!(shown["cache"], Mneme::on(&ann).json(&["top"])["caches"][0]);
 }
 
 /// I-13: neither the console nor `top` shows a client anything of a table without a grant.
