@@ -31,6 +31,9 @@ ROOT = Path(__file__).resolve().parents[1]
 CALL_BYTES = 64 << 20
 STORE_BYTES = 1 << 30
 SIZES = {"128 KiB": 128 << 10, "2 MiB": 2 << 20, "32 MiB": 32 << 20}
+#: The last is too long to come with the answer to its lookup.
+SMALL_SIZES = {"256 B": 256, "16 KiB": 16 << 10, "17 KiB": 17 << 10}
+SMALL_GETS = 500
 #: Gets go round the values of this many calls, so that the processor's caches do not hold them.
 CALLS_KEPT = 4
 VALKEY_PORT, MOONCAKE_PORT = 6379, 50051
@@ -194,6 +197,22 @@ def measure(store: Store, size: int, memory: Any, calls: int) -> list[float]:
     return [CALL_BYTES / statistics.median(seconds[CALLS_KEPT:]) / 1e9 for seconds in times]
 
 
+def get_us(store: Store, size: int, memory: Any) -> float:
+    """The median time of a get of one value."""
+    label, put, get, delete = store
+    names, (value, out), times = [f"{abs(hash(label))}.{size}"], memory[:, :size], []
+    put(names, [value])
+    out.fill(0)
+    for _ in range(SMALL_GETS):
+        began = time.perf_counter()
+        get(names, [out])
+        times.append(time.perf_counter() - began)
+    if not np.array_equal(value, out):
+        raise OSError(f"{label} returned other bytes than were put")
+    delete(names)
+    return statistics.median(times) * 1e6
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     target = Path(os.environ.get("CARGO_TARGET_DIR", "target"))
@@ -202,6 +221,7 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", choices=list(stores), default=list(stores))
     parser.add_argument("--calls", type=int, default=7, help="that are timed, for each cell")
     parser.add_argument("--threads", type=int, default=2, help="of servers, and of clients' I/O")
+    parser.add_argument("--small", action="store_true", help="time mneme's gets of one small value")
     parser.add_argument("--mtu", type=int, default=9000)
     parser.add_argument("--inside", action="store_true", help=argparse.SUPPRESS)
     parser.add_argument("--hold-mooncake", action="store_true", help=argparse.SUPPRESS)
@@ -218,6 +238,13 @@ def main() -> None:
         os.execv(at_mtu, [at_mtu, str(options.mtu), sys.executable, *sys.argv, "--inside"])
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that the servers go
     memory = np.random.default_rng(1).integers(0, 256, (2, CALL_BYTES), np.uint8)
+    if options.small:
+        print("| us a get |", " | ".join(SMALL_SIZES), "|\n|---|" + "---:|" * len(SMALL_SIZES))
+        with ExitStack() as stack:
+            for store in mneme_paths(options, stack):
+                cells = (f"{get_us(store, size, memory):.0f}" for size in SMALL_SIZES.values())
+                print(f"| {store[0]} |", " | ".join(cells), "|", flush=True)
+        return
     print("| GB/s |", " | ".join(f"put {size} | get {size}" for size in SIZES), "|")
     print("|---|" + "---:|" * 2 * len(SIZES))
     for name in options.only:
