@@ -186,7 +186,7 @@ fn a_small_value_takes_one_round_trip_unless_the_node_is_released() {
             client.put_zeros(&[0], length).await;
             client.world.round_trips.set(0);
             let mut value = [1; 2 * INLINE];
-            let mut buffers = [&mut value[..]];
+            let mut buffers = <[&mut [u8]; 2]>::from(value.split_at_mut(1));
             let got = client.call(&[0], [Get(&mut buffers)].into_iter()).await;
             assert_eq!(got, [Ok(Some(length as u64))]);
             assert_eq!(value.iter().position(|byte| *byte == 1), Some(length));

@@ -347,6 +347,7 @@ fn a_cache_is_its_tenants_like_a_table() {
     // A small value comes with the answer to its lookup.
     std::fs::write(dev.data().join("value"), [7; 1234]).unwrap();
     bob.ok(&words("cache put red/kv small value"));
+    admin.ok(&words("grant red/kv red/ann read"));
     ann.ok(&words("cache get kv small value"));
     let (metrics, served) = (dev.process().metrics(), served.replace("blue", "red"));
     let of_nodes = metrics.lines().filter_map(|l| http::series(l, &served));
