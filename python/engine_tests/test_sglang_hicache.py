@@ -9,10 +9,12 @@ import pytest
 import torch
 from sglang.srt.mem_cache.hicache_storage import (
     HiCacheStorageConfig,
+    HiCacheStorageExtraInfo,
     PoolHitPolicy,
     PoolName,
     PoolTransfer,
 )
+from sglang.srt.mem_cache.pool_host.mamba import MambaPoolHost, MambaStateBufferInfo
 from sglang.srt.mem_cache.storage.backend_factory import StorageBackendFactory
 
 KEYS = ["a", "b", "c", "d"]
@@ -32,10 +34,12 @@ class Pool:
         return [part.data_ptr() for part in parts], [part.nbytes for part in parts]
 
 
-def create(name: str, pool: Pool, rank: int = 0, is_mla: bool = False) -> Any:
+def create(name: str, pool: Pool, rank: int = 0, is_mla: bool = False, model: str = "m") -> Any:
     extra = {"backend_name": "mneme", "module_path": "mneme.sglang", "class_name": "HiCache"}
     extra.update(interface_v1=1, cache=name)
-    config = HiCacheStorageConfig(rank, 2, 0, 1, 0, 1, is_mla, False, True, "m", extra_config=extra)
+    config = HiCacheStorageConfig(
+        rank, 2, 0, 1, 0, 1, is_mla, False, True, model, extra_config=extra
+    )
     backend = StorageBackendFactory.create_backend("dynamic", config, None)
     backend.register_mem_pool_host(pool)
     return backend
@@ -107,3 +111,64 @@ def test_each_pool_has_its_hit_policy(cluster: mneme.Embedded, name: str) -> Non
     assert ends(PoolHitPolicy.BLOCK_GROUPS, block_pages=3) == [3]
     with pytest.raises(ValueError, match="unknown hit policy"):
         ends("some_pages")
+
+
+def with_mamba(name: str, temporal: torch.dtype, side: torch.dtype) -> tuple[Any, Any]:
+    """A back end with SGLang's own Mamba pool, which has a side state as n-gram layers add it."""
+    states = MambaStateBufferInfo(
+        temporal=torch.zeros(2, 4, 8, dtype=temporal),
+        conv=(torch.zeros(2, 4, 6, dtype=torch.bfloat16),),
+        extra_checkpoint_buffers=(torch.zeros(4, 3, dtype=side),),
+    )
+    pool = MambaPoolHost(states, 2, 0, device_capacity=4, pin_memory=False, layout="page_first")
+    backend = create(name, Pool())
+    backend.register_mem_host_pool_v2(pool, PoolName.MAMBA)
+    return backend, pool
+
+
+def test_mamba_states_come_back_with_their_side_states(cluster: mneme.Embedded, name: str) -> None:
+    cluster.create_cache(name, "16MiB")
+    writer, source = with_mamba(name, torch.bfloat16, torch.bfloat16)
+    page = source.get_dummy_flat_data_page().random_(64)
+    source.set_from_flat_data_page(1, page)
+    stored = PoolTransfer(PoolName.MAMBA, host_indices=ALL[1:2], keys=["a"])
+    assert writer.batch_set_v2([stored]) == {"mamba": [True]}
+    wanted = PoolTransfer(PoolName.MAMBA, host_indices=ALL[2:4], keys=["b", "a"])
+    reader, target = with_mamba(name, torch.bfloat16, torch.bfloat16)
+    assert reader.batch_get_v2([wanted]) == {"mamba": [False, True]}
+    assert torch.equal(target.get_data_page(3), page)
+    for dtypes in [(torch.float16, torch.bfloat16), (torch.bfloat16, torch.float16)]:
+        assert with_mamba(name, *dtypes)[0].batch_get_v2([wanted]) == {"mamba": [False, False]}
+
+
+def test_storage_tags_are_no_part_of_the_model_s_name(cluster: mneme.Embedded, name: str) -> None:
+    cluster.create_cache(name, "16MiB", {"model": "m"})
+    for tag in ["", "-hnd", "-unified-token-major", "-declared-" + "0f" * 12]:
+        backend = create(name, Pool(), model=f"m{tag}-dtype_bfloat16")
+        assert backend.batch_exists(KEYS) == 0
+        assert all(backend.batch_set_v1(KEYS, ALL))
+
+
+def test_clear_names_the_remedy_and_keeps_the_pages(cluster: mneme.Embedded, name: str) -> None:
+    cluster.create_cache(name, "16MiB")
+    backend = create(name, Pool())
+    backend.batch_set_v1(KEYS, ALL)
+    with pytest.raises(mneme.InvalidError, match=f"revision.*mneme cache clear {name}"):
+        backend.clear()
+    assert backend.batch_exists(KEYS) == 4
+
+
+def test_a_pool_s_failure_is_a_miss(cluster: mneme.Embedded, name: str, caplog: Any) -> None:
+    cluster.create_cache(name, "16MiB")
+    backend = create(name, Pool())
+    assert backend.batch_set_v1(KEYS[:3], ALL) == [False] * 3
+    assert backend.failures == 3 and "for 3 pages" in caplog.text
+
+
+def test_a_prompt_of_several_batches_keeps_its_start(cluster: mneme.Embedded, name: str) -> None:
+    cache = cluster.create_cache(name, "2MiB", shards=1)
+    backend = create(name, Pool())
+    for number, key in enumerate(KEYS):
+        backend.batch_set_v1([key], ALL[:4], HiCacheStorageExtraInfo(prefix_keys=KEYS[:number]))
+    cache.put([str(n) for n in range(30)], [b"other"] * 30)
+    assert backend.batch_exists(KEYS) == 2

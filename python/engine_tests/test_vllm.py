@@ -10,7 +10,7 @@ import mneme
 import numpy as np
 import pytest
 from vllm.v1.kv_offload import config as configs
-from vllm.v1.kv_offload.base import LookupResult, ReqContext, make_offload_key
+from vllm.v1.kv_offload.base import Locality, LookupResult, ReqContext, make_offload_key
 from vllm.v1.kv_offload.tiering.base import TransferJob
 from vllm.v1.kv_offload.tiering.factory import SecondaryTierFactory
 
@@ -18,7 +18,7 @@ KEYS = [make_offload_key(bytes([n]) * 32, 0) for n in range(4)]
 REQUEST = ReqContext("request")
 
 
-def create(name: str, chunks: Any, model: str = "m", dtype: str = "bfloat16") -> Any:
+def create(name: str, chunks: Any, model: str = "m", dtype: str = "bfloat16", **more: Any) -> Any:
     config = configs.OffloadingConfig(
         groups=(configs.OffloadingGroupConfig(16, ("layer",), 0),),
         worker_kv_bytes_per_block=chunks.shape[1],
@@ -29,13 +29,15 @@ def create(name: str, chunks: Any, model: str = "m", dtype: str = "bfloat16") ->
         cache=configs.OffloadingCacheConfig(16, 1),
         parallel=configs.OffloadingParallelConfig(0, 1, 1, 1, 1, 1, 1, 0, 1, None, False),
     )
-    tier = {"type": "Tier", "module_path": "mneme.vllm", "cache": name}
+    tier = {"type": "Tier", "module_path": "mneme.vllm", "cache": name, **more}
     spec = types.SimpleNamespace(config=config)
     return SecondaryTierFactory.create_secondary_tier(tier, memoryview(chunks), spec)
 
 
-def run(tier: Any, keys: list[bytes], chunks: list[int], is_load: bool) -> Any:
-    job = TransferJob(7, keys, np.array(chunks), is_load, REQUEST)
+def run(
+    tier: Any, keys: list[bytes], chunks: list[int], is_load: bool, request: Any = REQUEST
+) -> Any:
+    job = TransferJob(7, keys, np.array(chunks), is_load, request)
     (tier.submit_load if is_load else tier.submit_store)(job)
     tier.drain_jobs()
     (result,) = tier.get_finished_jobs()
@@ -74,3 +76,20 @@ def test_chunks_are_stored_found_and_loaded(cluster: mneme.Embedded, name: str) 
     for tier in (writer, reader, other):
         tier.on_request_finished(REQUEST)
         tier.shutdown()
+
+
+def test_a_tier_takes_vllm_s_locality(name: str) -> None:
+    tier = create(name, np.zeros((4, 100), np.int8), bytes="4MiB", locality="REMOTE")
+    assert tier.locality is Locality.REMOTE
+    tier.shutdown()
+
+
+def test_a_prefix_that_vllm_has_itself_stays_longest(cluster: mneme.Embedded, name: str) -> None:
+    cache = cluster.create_cache(name, "2MiB", shards=1)
+    tier, request = create(name, np.zeros((4, 100), np.int8)), ReqContext("long")
+    for number, key in enumerate(KEYS):
+        request.set_offload_key_position(key, 16 * (number + 1))
+        assert run(tier, [key], [number], False, request).success
+    cache.put([str(n) for n in range(30)], [b"other"] * 30)
+    assert hits(tier) == [True, True, False, False]
+    tier.shutdown()

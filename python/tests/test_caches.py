@@ -9,6 +9,7 @@ import pathlib
 import pickle
 import random
 import select
+import subprocess
 import time
 from collections.abc import Iterator
 from typing import Any, Callable
@@ -16,8 +17,9 @@ from typing import Any, Callable
 import mneme
 import numpy as np
 import pytest
+from mneme.adapters import Store
 from mneme.lmcache import Connector
-from nodes import Nodes
+from nodes import MNEME, Nodes
 
 LAYOUT = {"engine": "test", "dtype": "bf16", "parallel": {"tp": 2}}
 PIECE = 4096
@@ -78,6 +80,121 @@ def test_the_least_recently_used_values_go(cache: mneme.Cache) -> None:
     assert (described["values"], described["evictions"]) == (32, 48)
 
 
+def blocks(prompt: str, count: int) -> list[str]:
+    return [f"{prompt}{number}" for number in range(count)]
+
+
+@pytest.fixture
+def small(cluster: mneme.Embedded, name: str) -> Iterator[mneme.Cache]:
+    """It has room for 32 values, and a put reserves four at a time."""
+    yield cluster.create_cache(name, "2MiB", shards=1)
+    cluster.drop(name)
+
+
+@pytest.mark.parametrize("call", ["put", "get", "exists", "locate", "touch"])
+def test_a_prompt_loses_its_last_blocks_first(small: mneme.Cache, call: str) -> None:
+    prompt, values = blocks("a", 30), [bytearray(20_000) for _ in range(30)]
+    for block in prompt:
+        small.put([block], values[:1])
+    assert all(getattr(small, call)(prompt, *[values] * (call in ("put", "get"))))
+    small.put(blocks("b", 9), values[:9])
+    assert small.exists(prompt) == [True] * 23 + [False] * 7
+
+
+def test_a_prompt_that_is_larger_than_the_cache_keeps_its_start(small: mneme.Cache) -> None:
+    small.put(blocks("a", 50), [b"value"] * 50)
+    assert small.exists(blocks("a", 50)) == [True] * 32 + [False] * 18
+
+
+def test_small_values_that_overflow_an_answer_are_pulled(cache: mneme.Cache) -> None:
+    names, values = blocks("v", 80), [value_of(n, 16_340 + n) for n in range(80)]
+    into = [bytearray(len(value)) for value in values]
+    assert all(cache.put(names, values)) and all(cache.get(names, into))
+    assert into == values
+
+
+def test_an_adapter_keeps_the_start_of_a_conversation(
+    cluster: mneme.Embedded, small: mneme.Cache
+) -> None:
+    store, prompt = Store({}, small.name, config=cluster.config), blocks("a", 24)
+    for known in (0, 8, 16):
+        assert sum(store.exists(prompt[: known + 8])) == known
+        for first in (known, known + 4):
+            assert all(store.put(prompt[first : first + 4], [[np.zeros(9, np.uint8)]] * 4))
+    assert small.describe()["hits"] == 8 + 16
+    small.put(blocks("b", 14), [b"value"] * 14)
+    assert store.exists(prompt) == [True] * 18 + [False] * 6
+    # Lookups may contradict each other.
+    assert store.exists(["a1", "a0"]) == [True, True]
+    store.close()
+
+
+@pytest.mark.parametrize("engine", [{}, {"engine": "test"}])
+def test_revisions_share_a_cache_but_no_blocks(
+    cluster: mneme.Embedded, cache: mneme.Cache, caplog: Any, engine: dict[str, str]
+) -> None:
+    for revision, is_found in [("1", False), ("2", False), ("1", True), (None, False)]:
+        layout = {**LAYOUT, "revision": revision} if revision else LAYOUT
+        store = Store(engine, cache.name, layout=layout, config=cluster.config)
+        assert ('no "revision"' in caplog.text) == (revision is None)
+        assert store.exists(["a"]) == [is_found]
+        assert store.put(["a"], [[np.zeros(9, np.uint8)]]) == [True]
+        store.close()
+
+
+def test_an_adapter_logs_each_kind_of_failure_once(
+    cluster: mneme.Embedded, cache: mneme.Cache, caplog: Any
+) -> None:
+    store = Store({}, cache.name, config=cluster.config)
+    cache.put(["a"], [b"value"])
+    for call, buffer, words in [
+        (store.get, np.zeros(4, np.uint8), "longer than"),
+        (store.get, np.zeros(6, np.uint8), "shorter than"),
+        (store.put, np.zeros(cache.value_bytes_max + 1, np.uint8), "largest value"),
+        (store.get, np.zeros(10, np.uint8)[::2], "contiguous"),
+        (store.put, np.zeros(1, object), "TypeError"),
+    ]:
+        caplog.clear()
+        assert call(["a"], [[buffer]]) == call(["a"], [[buffer]]) == [False]
+        assert len(caplog.messages) == 1 and words in caplog.text
+    store.close()
+
+
+def test_a_revoked_certificate_is_an_error(tmp_path: pathlib.Path, caplog: Any) -> None:
+    def run(line: str) -> None:
+        command = [*MNEME, *line.split(), "--config", nodes.config]
+        subprocess.run(command, cwd=tmp_path, check=True, capture_output=True)
+
+    def raises(call: Callable[..., Any], *more: object) -> bool:
+        try:
+            call(["a"], *more, deadline=1)
+        except mneme.UnavailableError as error:
+            return "revoked" in str(error)
+        return False
+
+    with Nodes(tmp_path, 1) as nodes:
+        run("cert issue bob --authority ca --out bob")
+        run("cache create kv --bytes 4MiB")
+        run("grant kv bob write")
+        config = tmp_path / "bob.toml"
+        config.write_text(f'catalogue = ["{nodes.catalogue}"]\nidentity = "bob"\n')
+        paths = ["auto", "local", "tcp", "quic"]
+        stores = [Store({}, "kv", config=str(config), client={"path": path}) for path in paths]
+        assert all(store.cache.put(["a"], [b"value"]) == [True] for store in stores)
+        run("cert revoke bob")
+        for store in stores:
+            cache = store.cache
+            until(lambda cache=cache: raises(cache.get, [bytearray(9)]))
+            until(lambda cache=cache: raises(cache.put, [b"value"]))
+            caplog.clear()
+            assert store.exists(["a"]) == [False] and "revoked" in caplog.text
+        # The node's rejection is enough.
+        nodes.kill("meta")
+        until(lambda: raises(cache.exists))
+        for store in stores:
+            store.close()
+
+
 def test_what_does_not_fit_is_refused(cluster: mneme.Embedded, cache: mneme.Cache) -> None:
     with pytest.raises(mneme.InvalidError, match="dtype"):
         cluster.cache(cache.name, {**LAYOUT, "dtype": "f16"})
@@ -134,7 +251,7 @@ def test_lmcache_s_connector_reports_each_key(cluster: mneme.Embedded, cache: mn
     connector.close()
 
 
-def test_a_silent_node_costs_its_own_values(tmp_path: pathlib.Path) -> None:
+def test_a_silent_node_costs_its_own_values(tmp_path: pathlib.Path, caplog: Any) -> None:
     with Nodes(tmp_path, 2) as nodes, mneme.connect(nodes.config) as client:
         cache = client.create_cache("kv", "16MiB", shards=4)
         names = [f"v{n}" for n in range(32)]
@@ -144,12 +261,26 @@ def test_a_silent_node_costs_its_own_values(tmp_path: pathlib.Path) -> None:
         found = cache.get(names, [bytearray(5) for _ in names], deadline=0.5)
         assert found == [5 if is_kept else None for is_kept in kept]
         assert 0 < cache.failures == kept.count(False)
+        assert "node 'n1'" in str(cache.last_failures)
+        store = Store({}, "kv", config=nodes.config, deadline=0.5)
+        assert store.exists([names[kept.index(False)]]) == [False] and "node 'n1'" in caplog.text
+        store.close()
         nodes.start("n1")
         until(lambda: all(cache.put(names, [b"value"] * 32, deadline=1)))
         assert client.cluster.stop_obstacles("n0") == []
         client.cluster.drain("n0", wait=True)
         until(lambda: all(cache.put(names, [b"value"] * 32, deadline=1)))
         assert {place["node"] for place in cache.locate(names)} == {"n1"}
+
+
+def test_a_dropped_cache_is_an_error_although_its_node_is_silent(tmp_path: pathlib.Path) -> None:
+    with Nodes(tmp_path, 1) as nodes, mneme.connect(nodes.config, deadline=60) as client:
+        cache = client.create_cache("kv", "4MiB")
+        with mneme.connect(nodes.config, deadline=60) as operator:
+            operator.drop("kv")
+        nodes.kill("n0")
+        with pytest.raises(mneme.NoTableError):
+            until(lambda: cache.exists(["a"], deadline=0.3)[0])
 
 
 def stress(config: str, path: str, stop: Any, hits: Any) -> None:

@@ -23,8 +23,9 @@ Completion = tuple[int, bool, str, Optional[list[bool]]]
 class Connector:
     """What LMCache's adapter `native_plugin` calls. It is built with the `adapter_params`.
 
-    LMCache's keys do not name the dtype, so give `layout`: it must equal the cache's. A value that
-    is shorter than its buffer is a miss unless `allow_short` is set, as a compressing serde needs.
+    LMCache's keys do not name the dtype, so give `layout`: it must equal the cache's, but may add
+    a `revision`. A value that is shorter than its buffer is a miss unless `allow_short` is set, as
+    a compressing serde needs.
     """
 
     def __init__(
@@ -52,13 +53,17 @@ class Connector:
 
     def submit_batch_set(self, keys: Sequence[str], views: Sequence[memoryview]) -> int:
         """Begins to store values, and returns the batch's id."""
-        names, values = list(keys), _buffers(views)
-        return self._submit(len(names), lambda: self._store.put(names, values), needs_all=True)
+        names, values = list(keys), list(views)
+        return self._submit(
+            len(names), lambda: self._store.put(names, _buffers(values)), needs_all=True
+        )
 
     def submit_batch_get(self, keys: Sequence[str], views: Sequence[memoryview]) -> int:
         """Begins to read values into `views`."""
-        names, into = list(keys), _buffers(views)
-        return self._submit(len(names), lambda: self._store.get(names, into, self._allow_short))
+        names, into = list(keys), list(views)
+        return self._submit(
+            len(names), lambda: self._store.get(names, _buffers(into), self._allow_short)
+        )
 
     def submit_batch_exists(self, keys: Sequence[str]) -> int:
         """Begins to look keys up."""
@@ -98,7 +103,7 @@ class Connector:
                 failed = results.count(False) if needs_all else 0
                 error = f"{failed} of {count} values were not stored" if failed else ""
             except Exception as raised:  # LMCache waits for every batch
-                results, error = [False] * count, repr(raised)
+                results, error = self._store.missed(count, raised), repr(raised)
             with self._lock:
                 if not self._done:
                     os.write(self._writeable, b"\0")

@@ -9,14 +9,14 @@ import time
 from collections.abc import Iterable
 from concurrent import futures
 from importlib import import_module
-from typing import Any
+from typing import Any, Optional
 
 import numpy as np
 from vllm.v1.kv_offload.async_lookup import AsyncLookupManager
-from vllm.v1.kv_offload.base import LookupResult, Medium
+from vllm.v1.kv_offload.base import Locality, LookupResult, Medium
 from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager
 
-from mneme.adapters import Store, log
+from mneme.adapters import Store
 
 __all__ = ["Tier"]
 
@@ -48,11 +48,13 @@ class Tier(SecondaryTierManager):
         *,
         cache: str,
         threads: int = 4,
+        locality: Optional[str] = None,
         **options: Any,
     ) -> None:
         super().__init__(
             offloading_spec, primary_kv_view, tier_type, backpressure_detector, access_mode
         )
+        self.locality = None if locality is None else Locality(locality)
         chunk_bytes = self.block_size_bytes
         self._chunks = np.frombuffer(primary_kv_view, np.uint8).reshape(-1, chunk_bytes)
         # Loads have threads of their own, because a request waits for them.
@@ -85,14 +87,13 @@ class Tier(SecondaryTierManager):
 
     def _submit(self, job: Any, is_load: bool) -> None:
         keys, chunks = list(job.keys), [[self._chunks[int(chunk)]] for chunk in job.chunk_ids]
+        # vLLM does not look up the chunks that it has itself, and has no public list of them.
+        positions = dict(getattr(job.req_context, "_offload_key_positions", {}))
 
         def run() -> _Outcome:
             begun = time.monotonic()
-            try:
-                done = self._store.get(keys, chunks) if is_load else self._store.put(keys, chunks)
-            except Exception:  # vLLM waits for every job
-                log.exception("job %s failed", job.job_id)
-                done = [False] * len(keys)
+            self._store.prompts.add(sorted(positions, key=positions.__getitem__))
+            done = self._store.get(keys, chunks) if is_load else self._store.put(keys, chunks)
             return done, time.monotonic() - begun
 
         workers = self._loads if is_load else self._stores

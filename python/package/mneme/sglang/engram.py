@@ -17,6 +17,7 @@ import torch
 from sglang.srt.mem_cache.hicache_storage import HiCacheEngramStorage
 
 from mneme import _mneme
+from mneme.adapters import log
 from mneme.client import connect
 from mneme.errors import (
     InvalidError,
@@ -36,6 +37,8 @@ _PULLED_BYTES = 16 << 20
 #: How long another engine's load of the same table is waited for, and how often it is looked at.
 _LOAD_SECONDS = 3600.0
 _POLL_SECONDS = 0.1
+
+_NO_GRAPHS = "--disable-decode-cuda-graph --disable-prefill-cuda-graph"
 
 
 def from_options(options: Mapping[str, Any]) -> EngramStorage:
@@ -100,7 +103,7 @@ class EngramStorage(HiCacheEngramStorage):
         if ids.dtype not in (torch.int32, torch.int64):
             raise TypeError(f"ids have dtype {ids.dtype}: int32 or int64 is wanted")
         if ids.is_cuda and torch.cuda.is_current_stream_capturing():
-            raise InvalidError("a lookup in mneme cannot be captured: use --disable-cuda-graph")
+            raise InvalidError(f"a lookup in mneme cannot be captured: use {_NO_GRAPHS}")
         table, first, count = self._rows or self._open()
         local = ids.cpu().numpy().reshape(-1).astype(np.int64)
         wrong = local[(local < -1) | (local >= count)]
@@ -162,6 +165,12 @@ class EngramStorage(HiCacheEngramStorage):
         if self._describe(name) is None:
             with contextlib.suppress(TableExistsError):
                 _mneme.create_to_load(link, name, (len(rows), rows.shape[1]), self._replicas)
+        if self._client.describe(name)["state"] == "loading":
+            log.warning(
+                "table '%s' has no version, so SGLang's first forward pass waits for its upload: "
+                "import a large table first, or raise --watchdog-timeout and SGLANG_WARMUP_TIMEOUT",
+                name,
+            )
         while self._client.describe(name)["state"] == "loading":
             table = self._client.table(name)
             if (len(table), _row_bytes(table)) != rows.shape:

@@ -7,7 +7,7 @@ import hashlib
 import os
 import re
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any, Optional
 
 import numpy as np
@@ -26,14 +26,18 @@ _KV = "kv"
 #: What a pool's bytes depend on, as far as it has these attributes.
 _POOL_FIELDS = ("dtype", "layout", "page_size", "layer_num", "head_num", "head_dim", "start_layer")
 
-#: What SGLang appends to a model's name for its storage back ends.
-_STORAGE_TAGS = re.compile(r"(-hnd|-unified-token-major)?-dtype_\w+$")
+#: The same for the states of a Mamba pool.
+_STATE_FIELDS = ("temporal_dtype", "temporal_state_shape", "conv_state_shapes")
 
-_Transfer = Callable[[Sequence[str], Sequence[Buffers]], list[bool]]
+#: What SGLang appends to a model's name for its storage back ends.
+_STORAGE_TAGS = re.compile(r"(-hnd|-unified-token-major|-declared-[0-9a-f]+)?-dtype_\w+$")
 
 
 class HiCache(HiCacheStorage):
-    """The back end `dynamic` of `--hicache-storage-backend`. Pages move without a staging copy."""
+    """The back end `dynamic` of `--hicache-storage-backend`.
+
+    Pages move without a staging copy, unless their pool does not tell their addresses.
+    """
 
     #: Has every rank store the pages of such a draft model: see `_differs_by_rank`.
     rank_keyed_mha_drafts = True
@@ -102,7 +106,7 @@ class HiCache(HiCacheStorage):
             config, found = self._config, self._pools.get(pool)
             is_shared = config.is_rank_replicated and not _differs_by_rank(pool, found)
             rank = "" if is_shared else f"{config.tp_rank}of{config.tp_size}"
-            shape = str([getattr(found, field, None) for field in _POOL_FIELDS]).encode()
+            shape = str(_page_format(found)).encode()
             ranks = f"{config.pp_rank}/{config.attn_cp_rank}/{config.dcp_rank}/{rank}"
             self._prefixes[pool] = f"{pool}/{hashlib.sha256(shape).hexdigest()[:16]}/{ranks}/"
         return [self._prefixes[pool] + key for key in keys]
@@ -111,42 +115,73 @@ class HiCache(HiCacheStorage):
         """Whether this is the KV pool of a hybrid model whose other pools hold all bytes."""
         return pool == _KV and getattr(self._pools.get(_KV), "kv_buffer", True) is None
 
-    def _exists(self, pool: str, keys: Sequence[str]) -> list[bool]:
+    def _names_in_prompt(self, pool: str, keys: Sequence[str], extra_info: Any) -> list[str]:
+        """Like `_names`, and notes the earlier pages of the prompt if SGLang passes them."""
+        names = self._names(pool, keys)
+        if earlier := getattr(extra_info, "prefix_keys", None):
+            self._store.prompts.add(self._names(pool, earlier) + names)
+        return names
+
+    def _exists(self, pool: str, keys: Sequence[str], extra_info: Any = None) -> list[bool]:
         if self._has_no_bytes(pool):
             return [True] * len(keys)
-        return self._store.exists(self._names(pool, keys))
+        return self._store.exists(self._names_in_prompt(pool, keys, extra_info))
 
-    def _pages(self, pool: str, keys: Sequence[str], indices: Any, move: _Transfer) -> list[bool]:
+    def _pages(
+        self, pool: str, keys: Sequence[str], indices: Any, extra_info: Any, is_get: bool
+    ) -> list[bool]:
         if not keys or self._has_no_bytes(pool):
             return [True] * len(keys)
-        addresses, sizes = self._pools[pool].get_page_buffer_meta(indices)[:2]
-        parts, rest = divmod(len(addresses), len(keys))
-        if rest or not parts:
-            raise InvalidError(f"pool '{pool}' has {len(addresses)} buffers for {len(keys)} pages")
+        names = self._names_in_prompt(pool, keys, extra_info)
+        try:
+            return self._move(self._pools[pool], names, indices, is_get)
+        except Exception as error:  # SGLang would give up the other pools' pages too
+            return self._store.missed(len(keys), error)
+
+    def _move(self, pool: Any, names: Sequence[str], indices: Any, is_get: bool) -> list[bool]:
+        try:
+            addresses, sizes = pool.get_page_buffer_meta(indices)[:2]
+        except NotImplementedError:
+            # Such as a Mamba pool with the side states of n-gram layers.
+            return self._move_copies(pool, names, indices, is_get)
         buffers = [_at(int(address), int(size)) for address, size in zip(addresses, sizes)]
-        values = [buffers[first : first + parts] for first in range(0, len(buffers), parts)]
-        return move(self._names(pool, keys), values)
+        values = _by_page(buffers, len(names))
+        return self._store.get(names, values) if is_get else self._store.put(names, values)
+
+    def _move_copies(
+        self, pool: Any, names: Sequence[str], indices: Any, is_get: bool
+    ) -> list[bool]:
+        starts = [slots[0] for slots in _by_page(indices.tolist(), len(names))]
+        if not is_get:
+            pages = [pool.get_data_page(start, flat=True).contiguous() for start in starts]
+            return self._store.put(names, [_bytes_of(page) for page in pages])
+        pages = [pool.get_dummy_flat_data_page() for _ in starts]
+        found = self._store.get(names, [_bytes_of(page) for page in pages])
+        for start, page, is_found in zip(starts, pages, found):
+            if is_found:
+                pool.set_from_flat_data_page(start, page)
+        return found
 
     def batch_exists(self, keys: Sequence[str], extra_info: Any = None) -> int:
         """The number of leading pages that are stored."""
-        return _leading(self._exists(_KV, keys))
+        return _leading(self._exists(_KV, keys, extra_info))
 
     def batch_get_v1(self, keys: list[str], host_indices: Any, extra_info: Any = None) -> Any:
         """Reads pages into the host pool, and says of each whether it was found."""
-        return self._pages(_KV, keys, host_indices, self._store.get)
+        return self._pages(_KV, keys, host_indices, extra_info, is_get=True)
 
     def batch_set_v1(self, keys: list[str], host_indices: Any, extra_info: Any = None) -> Any:
         """Stores pages of the host pool, and says of each whether it is stored."""
-        return self._pages(_KV, keys, host_indices, self._store.put)
+        return self._pages(_KV, keys, host_indices, extra_info, is_get=False)
 
     def batch_exists_v2(
         self, keys: Sequence[str], pool_transfers: Any = None, extra_info: Any = None
     ) -> Any:
         """The prefixes that can be restored, by the hit policy of each pool."""
-        pages = self.batch_exists(keys)
+        pages = self.batch_exists(keys, extra_info)
         hits, restorable = {_KV: pages} if pages else {}, set(range(1, pages + 1))
         for transfer in pool_transfers or ():
-            ends = _ends(transfer, self._exists(str(transfer.name), keys[:pages]))
+            ends = _ends(transfer, self._exists(str(transfer.name), keys[:pages], extra_info))
             if ends:
                 hits[transfer.name] = max(ends)
             restorable &= set(ends)
@@ -154,16 +189,17 @@ class HiCache(HiCacheStorage):
 
     def batch_get_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
         """`batch_get_v1` for several pools."""
-        return self._transfer(transfers, self._store.get)
+        return self._transfer(transfers, extra_info, is_get=True)
 
     def batch_set_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
         """`batch_set_v1` for several pools."""
-        return self._transfer(transfers, self._store.put)
+        return self._transfer(transfers, extra_info, is_get=False)
 
-    def _transfer(self, transfers: Any, move: _Transfer) -> dict[str, list[bool]]:
+    def _transfer(self, transfers: Any, extra_info: Any, is_get: bool) -> dict[str, list[bool]]:
         results: dict[str, list[bool]] = {}
         for transfer in transfers:
-            done = self._pages(str(transfer.name), transfer.keys or [], transfer.host_indices, move)
+            pool, keys = str(transfer.name), transfer.keys or []
+            done = self._pages(pool, keys, transfer.host_indices, extra_info, is_get)
             results.setdefault(transfer.name, []).extend(done)
         return results
 
@@ -193,16 +229,38 @@ class HiCache(HiCacheStorage):
         pages = [_bytes_of(value.contiguous()) for value in values]
         return all(self._store.put(self._names(_KV, keys), pages))
 
+    def clear(self) -> None:
+        """Refuses: engines share the cache, and SGLang also calls this when one changes role."""
+        cache = self._options["cache"]
+        raise InvalidError(
+            f"cache '{cache}' was not cleared, because other engines may use it: give new weights "
+            f'a new "revision" in the layout, or run `mneme cache clear {cache}`'
+        )
+
     def close(self) -> None:
         """Ends the connections. The pages stay."""
         if self._opened is not None:
             self._opened.close()
 
 
+def _page_format(pool: Any) -> list[Any]:
+    """What the bytes of a pool's pages depend on."""
+    fields = [getattr(pool, field, None) for field in _POOL_FIELDS]
+    fields += [getattr(pool, field) for field in _STATE_FIELDS if hasattr(pool, field)]
+    return fields + [state.dtype for state in getattr(pool, "slot_state_device_tensors", ())]
+
+
 def _differs_by_rank(name: str, pool: Any) -> bool:
     """Whether the ranks of a model with replicated KV pages still have their own in this pool."""
     has_heads = any(base.__name__ == "MHATokenToKVPoolHost" for base in type(pool).__mro__)
     return name == "mamba" or (name in ("draft", "draft_swa") and has_heads)
+
+
+def _by_page(parts: list[Any], pages: int) -> list[list[Any]]:
+    each, rest = divmod(len(parts), pages)
+    if rest or not each:
+        raise InvalidError(f"a pool has {len(parts)} buffers or slots for {pages} pages")
+    return [parts[first : first + each] for first in range(0, len(parts), each)]
 
 
 def _at(address: int, size: int) -> Any:
