@@ -16,7 +16,7 @@ BINARY := $(if $(filter dev,$(PROFILE)),$(ALL) --lib --bins --examples,--locked 
 DEMO_TABLE := .demo/model.safetensors
 DEMO_TENSOR := embeddings.word_embeddings.weight
 
-.PHONY: help demo build wheel dist release docs debug test test-build test-deploy test-workspace test-python test-torch test-redis test-engines test-trainers test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim sim-cluster soak soak-upgrade soak-faults soak-s3
+.PHONY: help demo build wheel dist release docs debug test test-build test-deploy test-workspace test-python test-torch test-redis test-engines test-serving test-trainers test-guests test-doc test-simulation test-loom test-address test-miri vm bench lint fuzz sim sim-cluster soak soak-upgrade soak-faults soak-s3
 
 help: ## List the targets.
 	@sed -nE 's/^([a-z-]+):[^#]*## (.*)/\1 \2/p' Makefile | while read -r name what; do printf '%-12s %s\n' "$$name" "$$what"; done
@@ -83,6 +83,9 @@ test-redis: debug
 
 test-engines: debug ## Test the adapters with SGLang, vLLM and LMCache themselves (installs them into the user's cache).
 	scripts/test_engines $(TARGET)
+
+test-serving: debug ## Test a real vLLM server with LMCache and mneme (installs a third party's build of vLLM; not in CI).
+	scripts/test_serving $(TARGET)
 
 test-trainers: debug ## Test mneme.torch with Lightning, accelerate, transformers and TorchRec (installs them into the user's cache; not in CI).
 	scripts/test_trainers $(TARGET)
