@@ -60,8 +60,8 @@ impl Puller {
         }
         let link_to = |node: u32| {
             let route = router.nodes.get(node as usize)?;
-            // Only the ordinary path finds out whether this host shares a pool of the node.
-            let may_map = can_read(ask) && !route.shared.is_empty();
+            let may_map =
+                can_read(ask) && !route.shared.is_empty() && self.mapped.may_share_pools(&router);
             let to = (!router.is_dead(route) && !may_map).then(|| self.cluster.nodes.to(route));
             to.filter(|to| to.has_only_frames(ask.path))
         };

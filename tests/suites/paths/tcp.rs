@@ -190,9 +190,14 @@ fn warm_pulls_have_their_own_rows_also_after_a_late_answer() {
 
 #[test]
 fn only_small_pulls_with_time_to_spare_skip_the_runtime_and_they_have_spans() {
-    let dev = far("tls");
+    // The node's pool is shared, but not with this host.
+    let device = tempfile::NamedTempFile::new().unwrap();
+    device.as_file().set_len(64 << 20).unwrap();
+    let path = device.path().display();
+    let pool = format!("dax:{path},trust=shared,coherence=multi-host");
+    let dev = Dev::start_with(&["--nodes", "1", "--no-local", "--memory", &pool]);
     let spec = in_memory(dense("t", 3000, 1, sgd(1.0)));
-    let rows = Rows::create(&client(&dev, PathChoice::Tcp, TcpMode::Tls), spec);
+    let rows = Rows::create(&client(&dev, PathChoice::Auto, TcpMode::Tls), spec);
     let is_direct = |keys: usize, deadline_ms: u64| {
         let log = dev.data().join("spans");
         let subscriber = tracing_subscriber::fmt()

@@ -56,6 +56,13 @@ impl MappedTable {
         here
     }
 
+    /// Whether this host has a device of the map's shared pools, or no pull has looked yet.
+    pub(crate) fn may_share_pools(&self, router: &Arc<Router>) -> bool {
+        let here = self.here.load();
+        let here = here.as_ref().filter(|here| Arc::ptr_eq(&here.map, router));
+        here.is_none_or(|here| here.flush_bytes.is_some())
+    }
+
     /// The decision for shared pools. They exist to be read directly, so the first pull waits for
     /// them to be mapped. Later attempts repair failures, perhaps at a silent node, so no pull
     /// waits for those.
