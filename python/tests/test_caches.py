@@ -113,6 +113,20 @@ def test_small_values_that_overflow_an_answer_are_pulled(cache: mneme.Cache) -> 
     assert into == values
 
 
+def test_an_adapter_waits_only_briefly_for_earlier_blocks(
+    cluster: mneme.Embedded, small: mneme.Cache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, prompt = Store({}, small.name, config=cluster.config, deadline=30), blocks("a", 2)
+    waits = []
+    monkeypatch.setattr(
+        mneme.Cache, "touch", lambda _, names, deadline: waits.append(deadline) or []
+    )
+    store.exists(prompt)
+    assert store.put(prompt[1:], [[np.zeros(9, np.uint8)]]) == [True]
+    assert waits == [0.5]
+    store.close()
+
+
 def test_an_adapter_keeps_the_start_of_a_conversation(
     cluster: mneme.Embedded, small: mneme.Cache
 ) -> None:

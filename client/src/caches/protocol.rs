@@ -7,7 +7,7 @@ use mneme_proto::cache::{
     Reservation, Reserved, ShardAt, Ticket,
 };
 use mneme_proto::ids::{Generation, ShardIndex};
-use mneme_proto::limits::{CACHE_LOCATED_PIECES_MAX, CACHE_NAMES_MAX};
+use mneme_proto::limits::{CACHE_LOCATED_PIECES_MAX, CACHE_NAMES_MAX, CACHE_VALUES_PER_SHARD_MIN};
 use mneme_proto::refusal::Refusal;
 
 use super::buffers::{Read, Reads, append_range, scatter};
@@ -80,6 +80,11 @@ pub trait Operation: Sized {
         (0, 0)
     }
 
+    /// Whether these tasks go from the first to the last, and are touched afterwards.
+    fn goes_forwards(_tasks: &[&mut Task<Self>], _geometry: &CacheGeometry) -> bool {
+        false
+    }
+
     /// Sets the outcomes of a batch. They are `Ok(None)` before, and an error replaces them all.
     fn run(
         peer: &impl Peer,
@@ -92,10 +97,27 @@ pub trait Operation: Sized {
 /// Uses go from the last name to the first, which leaves the first as the most recently used. An
 /// engine can use only the leading blocks of a prompt, so those must be evicted last.
 pub async fn run<T: Operation>(peer: &impl Peer, mut tasks: Vec<&mut Task<T>>) {
-    if T::IS_USE {
+    let goes_forwards = T::goes_forwards(&tasks, &peer.geometry());
+    if T::IS_USE && !goes_forwards {
         tasks.reverse();
     }
-    let (geometry, mut left) = (peer.geometry(), &mut tasks[..]);
+    run_batches(peer, &mut tasks).await;
+    if goes_forwards {
+        let mut touches = Vec::new();
+        for task in tasks.iter().rev().filter(|task| task.outcome.is_ok()) {
+            touches.push(Task {
+                digest: task.digest,
+                at: task.at,
+                work: Touch,
+                outcome: Ok(None),
+            });
+        }
+        run_batches(peer, &mut Vec::from_iter(&mut touches)).await;
+    }
+}
+
+async fn run_batches<T: Operation>(peer: &impl Peer, mut left: &mut [&mut Task<T>]) {
+    let geometry = peer.geometry();
     while !left.is_empty() {
         let (mut count, mut sum) = (0, 0);
         for task in left.iter_mut().take(CACHE_NAMES_MAX) {
@@ -214,6 +236,14 @@ impl Operation for Put<'_> {
     fn weight(&self, geometry: &CacheGeometry) -> (u64, u64) {
         let bytes = geometry.pieces_of(self.length) * geometry.piece_bytes() as u64;
         (bytes, CACHE_RESERVED_BYTES.min(geometry.value_bytes_max()))
+    }
+
+    /// A deadline may end a put between its batches, and then the leading blocks should be there.
+    /// But a put that is larger than a shard could evict them itself.
+    fn goes_forwards(tasks: &[&mut Task<Self>], geometry: &CacheGeometry) -> bool {
+        let weights = tasks.iter().map(|task| task.work.weight(geometry));
+        let (bytes, batch) = weights.fold((0, 0), |(sum, _), (own, most)| (sum + own, most));
+        (batch + 1..=geometry.value_bytes_max() * CACHE_VALUES_PER_SHARD_MIN).contains(&bytes)
     }
 
     async fn run(peer: &impl Peer, tasks: &mut [&mut Task<Self>]) -> Result<(), Fault> {

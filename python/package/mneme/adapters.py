@@ -26,6 +26,9 @@ log = logging.getLogger("mneme")
 #: How many blocks' predecessors an adapter remembers. That covers the prompts under way.
 _PREDECESSORS_MAX = 1 << 16
 
+#: The longest wait for the touch of a prompt's earlier blocks, which may be on a silent node.
+_TOUCH_SECONDS = 0.5
+
 
 class Prompts:
     """The order of the blocks in recent prompts.
@@ -188,8 +191,11 @@ class Store:
         # Blocks behind a miss are of no use.
         used = list(names[: results.index(miss)] if miss in results else names)
         if (ordered := self.prompts.with_prefixes(used)) != used:
-            self._call(ordered, False, self.cache.touch)
+            self._call(ordered, False, self._touch)
         return results
+
+    def _touch(self, names: Sequence[Name], deadline: Optional[float]) -> list[bool]:
+        return self.cache.touch(names, deadline=min(deadline or _TOUCH_SECONDS, _TOUCH_SECONDS))
 
     def _call(
         self, names: Sequence[Name], miss: T, call: Callable[..., list[T]], *more: object

@@ -217,3 +217,15 @@ fn the_last_names_of_a_call_are_evicted_first() {
         });
     }
 }
+
+#[test]
+fn a_put_that_ends_early_has_stored_its_first_names() {
+    alone(0, |mut client| async move {
+        let names = Vec::from_iter((0..32).step_by(2));
+        let puts = names.iter().map(|name| Put::new((*name).into(), &[&[0]]));
+        client.world.silent_after.set(1);
+        let stored = client.call(&names, puts).await;
+        assert_eq!(stored[0], Ok(Some(1)));
+        assert_eq!(stored[15], Err(Fault::Silent));
+    });
+}

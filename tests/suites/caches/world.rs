@@ -64,6 +64,8 @@ pub struct World {
     is_released: bool,
     /// The messages and reads so far.
     pub round_trips: Cell<u64>,
+    /// The node answers no request after so many round trips.
+    pub silent_after: Cell<u64>,
 }
 
 /// Lets the scheduler run something else.
@@ -99,6 +101,7 @@ impl World {
             has_faults: Cell::new(true),
             is_released: seed % 2 == 1,
             round_trips: Cell::new(0),
+            silent_after: Cell::new(u64::MAX),
         })
     }
 
@@ -329,6 +332,9 @@ impl Peer for Map {
         let is_new = matches!(request, CacheRequest::Fetch(_) | CacheRequest::Touch(_));
         if is_new && self.world.is_released {
             return Err(Fault::Refused(Refusal::Version { theirs: 4, ours: 3 }));
+        }
+        if self.world.round_trips.get() >= self.world.silent_after.get() {
+            return Err(Fault::Silent);
         }
         self.world.carry(request, World::answer).await
     }
