@@ -103,6 +103,7 @@ mod tenants;
 mod testing;
 mod versions;
 mod view_access;
+mod view_lease;
 mod views;
 
 pub use bytes::Bytes;

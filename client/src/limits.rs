@@ -244,6 +244,12 @@ pub(crate) const CACHE_MAPS_MAX: u32 = 3;
 /// How long a view trusts its last look at its access, which takes a system call for each node.
 pub(crate) const VIEW_ACCESS_KEPT: Duration = Duration::from_millis(50);
 
+/// How often the lease of a view is renewed. A renewal also brings the news of a revocation.
+pub(crate) const VIEW_RENEWED_EVERY: Duration = Duration::from_millis(250);
+
+/// How long a closed view tries to tell its node, which otherwise waits for the end of the lease.
+pub(crate) const VIEW_CLOSED_WITHIN: Duration = Duration::from_secs(1);
+
 /// How long an export waits for the catalogue to log it. It does not need the catalogue otherwise.
 pub(crate) const EXPORT_NOTED_WITHIN: Duration = Duration::from_secs(2);
 

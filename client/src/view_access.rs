@@ -2,7 +2,7 @@
 //!
 //! A node says on the view's connection that a grant or a certificate is revoked. The holder looks
 //! there when it is asked, so this needs no task, and works after a fork or when the client is
-//! closed.
+//! closed. At a node with a `dax:` pool, a lease takes the place of the connection.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -13,14 +13,16 @@ use mneme_net::{Certificate, Identity};
 
 use crate::clock::now_ns;
 use crate::limits::VIEW_ACCESS_KEPT;
+use crate::view_lease::ViewLease;
 
 /// The value of `look_at_ns` once the access has ended.
 const ENDED: u64 = u64::MAX;
 
-/// The connections of a view, and what is known of its holder's access.
+/// The connections and leases of a view, and what is known of its holder's access.
 #[derive(Debug)]
 pub(crate) struct ViewAccess {
     links: Vec<HeldLink>,
+    leases: Vec<ViewLease>,
     identity: Identity,
     /// When the newest certificate that was seen ends, in seconds since 1970.
     ends_s: AtomicU64,
@@ -38,6 +40,7 @@ impl ViewAccess {
     pub(crate) fn new(identity: Identity) -> Self {
         Self {
             links: Vec::new(),
+            leases: Vec::new(),
             ends_s: seconds(identity.certificate().ends()).into(),
             look_at_ns: AtomicU64::new(0),
             identity,
@@ -48,9 +51,16 @@ impl ViewAccess {
         self.links.push(link);
     }
 
+    pub(crate) fn hold_lease(&mut self, lease: ViewLease) {
+        self.leases.push(lease);
+    }
+
     /// Whether the access lasts. Once false, it stays so.
     pub(crate) fn lasts(&self) -> bool {
         let (now_ns, look_at_ns) = (now_ns(), self.look_at_ns.load(Ordering::Relaxed));
+        if !self.leases.iter().all(|lease| lease.is_valid(now_ns)) {
+            return false;
+        }
         if now_ns < look_at_ns {
             return look_at_ns != ENDED;
         }

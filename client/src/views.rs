@@ -1,21 +1,21 @@
-//! Views: the rows of a sealed dense table where they lie in the memory of a node on this host, for
-//! readers that gather rows with kernels of their own.
+//! Views: the rows of a sealed dense table where they lie, in the memory of a node on this host or
+//! on a device that this host shares, for readers that gather rows with kernels of their own.
 //!
-//! A view has no lease. It keeps a connection of its own to each of its nodes, and a node keeps the
-//! viewed shards until that connection ends (I-7).
+//! A view keeps a connection of its own to each of its nodes, and a node keeps the viewed shards
+//! until that connection ends. Shards in a `dax:` pool are kept by a [`ViewLease`] instead (I-7).
 
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use mneme_host::clock;
-use mneme_memory::attached::{AttachSpec, Attached, gather};
+use mneme_memory::attached::{Attached, gather};
 use mneme_proto::cache::not_for_caches;
 use mneme_proto::control::{AttachedShard, NodeRequest, NodeResponse};
 use mneme_proto::dense::DenseLayout;
 use mneme_proto::holders::ViewHolder;
-use mneme_proto::ids::{ShardId, ShardIndex, TableGeneration, TableId};
+use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::layout::Layout;
 use mneme_proto::limits::LOCAL_FILES_MAX;
 use mneme_proto::map::TableState;
@@ -28,10 +28,12 @@ use crate::limits::{HOLDERS_LISTED_WITHIN, TRIES_MAX, VIEWS_REVOKED_WITHIN};
 use crate::maps::nodes::unexpected;
 use crate::options::PathChoice;
 use crate::paths::frames::control::{ControlFault, control};
+use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::socket::SocketSession;
 use crate::router::{NodeRoute, Router};
 use crate::table::Table;
 use crate::view_access::ViewAccess;
+use crate::view_lease::ViewLease;
 
 /// One version of a sealed dense table, mapped read-only. Its nodes keep that version in memory
 /// until the view is dropped, also if another one is published.
@@ -39,12 +41,16 @@ use crate::view_access::ViewAccess;
 /// [`DenseLayout::locate`] of [`View::layout`] gives a row's shard and its index there. The row
 /// begins `index * stride_bytes` after [`View::shard`]. An operator can take the memory away by
 /// force. It then reads as zeros, so bytes count only if [`View::is_valid`] is true afterwards.
+///
+/// A view of a `dax:` pool also ends with its lease, which a thread of the view renews: if the
+/// process or a node is silent for 4 s, or a node restarts. The memory may then hold other rows, so
+/// check [`View::is_valid`] after every gather.
 #[derive(Debug)]
 pub struct View {
     spec: Arc<TableSpec>,
     generation: TableGeneration,
     layout: DenseLayout,
-    /// `None` for a shard without rows, and for one on another host.
+    /// `None` for a shard without rows, and for one that this host cannot reach.
     shards: Vec<Option<Attached>>,
     access: ViewAccess,
 }
@@ -75,7 +81,7 @@ impl View {
     }
 
     /// The address of a shard's first row, which is aligned to 4 KiB. `None` if the shard has no
-    /// rows, or is on another host.
+    /// rows, or this host cannot reach it.
     #[must_use]
     pub fn shard(&self, shard: u32) -> Option<*const u8> {
         self.shards.get(shard as usize)?.as_ref()?.first_slot()
@@ -99,31 +105,12 @@ impl View {
             && place.is_some_and(|p| {
                 gather(&self.shards, &[p][..], row_bytes, out, &mut [0]).found == 1
             })
+            && self.access.lasts()
     }
 
-    /// Maps the shards of a node's answer.
-    fn map(
-        &mut self,
-        router: &Router,
-        shards: Vec<AttachedShard>,
-        files: Vec<OwnedFd>,
-    ) -> Result<(), Refusal> {
-        for (found, file) in shards.iter().filter(|shard| shard.has_file).zip(files) {
-            let (table, shard) = (router.table, found.shard);
-            let spec = AttachSpec {
-                cluster: router.cluster,
-                shard: ShardId { table, shard },
-                region: found.region.region,
-                generation: found.region.generation,
-                row_bytes: router.spec.row_bytes(),
-            };
-            let mapped = Attached::open(file, &spec).map_err(|error| Refusal::Unavailable {
-                why: error.to_string(),
-            })?;
-            let place = self.shards.get_mut(shard.0 as usize);
-            *place.ok_or(Refusal::NotServed { shard })? = Some(mapped);
-        }
-        Ok(())
+    /// Whether a shard has rows that are not mapped.
+    fn lacks(&self, shard: u32) -> bool {
+        self.shards[shard as usize].is_none() && self.layout.rows_of_shard(shard) > 0
     }
 }
 
@@ -133,45 +120,44 @@ fn refused(why: String) -> ClientError {
 }
 
 impl Table {
-    /// Maps the published version of a sealed dense table whose shards are all on this host.
+    /// Maps the published version of a sealed dense table whose shards are all on this host, or on
+    /// a device that it shares.
     ///
     /// # Errors
-    /// [`Refusal::Mode`] if the table is not sealed and dense, has a shard on another host, or is
-    /// in a `dax:` pool; [`ClientError::Unavailable`].
+    /// [`Refusal::Mode`] if the table is not sealed and dense, has a shard out of reach, or is in a
+    /// `dax:` pool without `trust=shared`; [`ClientError::Unavailable`].
     pub async fn view(&self) -> Result<View, ClientError> {
         self.open_view(false).await
     }
 
-    /// Like [`Table::view`], but leaves out the shards on other hosts.
+    /// Like [`Table::view`], but leaves out the shards that this host cannot reach.
     ///
     /// # Errors
-    /// As [`Table::view`]. At least one shard must be on this host.
+    /// As [`Table::view`]. At least one shard must be within reach.
     pub async fn partial_view(&self) -> Result<View, ClientError> {
         self.open_view(true).await
     }
 
-    async fn open_view(&self, is_partial: bool) -> Result<View, ClientError> {
-        let (deadline, mut tries) = (self.cluster().deadline(None), 1);
-        loop {
-            let router = self.cached().fetch(deadline).await?;
-            match self.view_by(&router, is_partial, deadline).await {
-                // A version was published or a shard has moved meanwhile.
-                Err(ClientError::Refused(refusal))
-                    if tries < TRIES_MAX && (refusal.wants_new_map() || refusal.is_transient()) =>
-                {
-                    tries += 1;
+    fn open_view(&self, is_partial: bool) -> BoxFuture<'_, Result<View, ClientError>> {
+        Box::pin(async move {
+            let mut tries = 1;
+            loop {
+                let router = self.cached().fetch(self.cluster().deadline(None)).await?;
+                match self.view_by(&router, is_partial).await {
+                    // A version was published or a shard has moved meanwhile.
+                    Err(ClientError::Refused(refusal))
+                        if tries < TRIES_MAX
+                            && (refusal.wants_new_map() || refusal.is_transient()) =>
+                    {
+                        tries += 1;
+                    }
+                    result => return result,
                 }
-                result => return result,
             }
-        }
+        })
     }
 
-    async fn view_by(
-        &self,
-        router: &Router,
-        is_partial: bool,
-        deadline: Instant,
-    ) -> Result<View, ClientError> {
+    async fn view_by(&self, router: &Router, is_partial: bool) -> Result<View, ClientError> {
         router.check_served()?;
         router.check_restored()?;
         let name = &router.spec.full_name();
@@ -187,21 +173,6 @@ impl Table {
             let why = format!("the rows of '{name}' may change: run `mneme table seal {name}`");
             return Err(refused(why));
         }
-        let (mut here, mut away) = (Vec::new(), None);
-        for (route, shards) in router.shards_by_node() {
-            let link = self.cluster().nodes.to(&route);
-            match link.local.offer() {
-                Some(_) => here.push((link, shards)),
-                None => away = Some(route),
-            }
-        }
-        if let Some(route) = away.filter(|_| !is_partial || here.is_empty()) {
-            let node = &route.name;
-            return Err(refused(format!(
-                "'{name}' has shards on node '{node}', which is on another host or has --no-local: \
-                 pull its rows instead"
-            )));
-        }
         let mut view = View {
             spec: router.spec.clone(),
             generation: router.generation,
@@ -209,33 +180,196 @@ impl Table {
             shards: vec![None; router.shards() as usize],
             access: ViewAccess::new(self.cluster().endpoint.identity()),
         };
-        for (link, shards) in here {
-            let failed = |fault| self.cached().node_error(&link.route, fault);
-            let session = SocketSession::open(&link, deadline).await;
-            let session = session.map_err(|fault| failed(fault.into()))?;
-            for shards in shards.chunks(LOCAL_FILES_MAX) {
-                let request = request(router, shards);
-                match session.control(&link, &request, deadline).await {
-                    Ok((NodeResponse::Attached { shards, .. }, files)) => {
-                        view.map(router, shards, files)?;
-                    }
-                    Ok((other, _)) => return Err(unexpected(&link.route, &other)),
-                    Err(fault) => return Err(failed(fault)),
-                }
-            }
-            let held = session.into_held().map_err(|fault| failed(fault.into()))?;
-            view.access.hold(held);
+        let mut copies = router.shards_by_node();
+        if router.reads_any_copy() {
+            // Pulls may be routed to another copy than the one whose device this host has.
+            let all = router.copies_by_node(|_, copy| !copy.lost && copy.region.is_some());
+            copies.extend(all.into_iter().filter(|(route, _)| !route.dead));
         }
-        Ok(view)
+        let mut fault = None;
+        for (route, mut shards) in copies {
+            shards.retain(|shard| view.lacks(shard.0));
+            let node = ViewedNode {
+                table: self,
+                router,
+                link: self.cluster().nodes.to(&route),
+                route,
+                shards,
+            };
+            let is_away = node.link.local.offer().is_none();
+            match node.add_to(&mut view).await {
+                // A silent or older node of another host matters only if its shards are missed.
+                Err(why) if is_away && grants_no_lease(&why) => fault = Some(why),
+                added => added?,
+            }
+        }
+        let is_enough = is_partial && view.shards.iter().any(Option::is_some);
+        match (0..router.shards()).find(|shard| view.lacks(*shard)) {
+            Some(shard) if !is_enough => Err(fault.unwrap_or_else(|| out_of_reach(router, shard))),
+            _ => Ok(view),
+        }
     }
 }
 
-fn request(router: &Router, shards: &[ShardIndex]) -> NodeRequest {
-    NodeRequest::View {
-        table: router.table,
-        generation: router.generation,
-        shards: shards.to_vec(),
-        process: std::process::id(),
+const fn grants_no_lease(error: &ClientError) -> bool {
+    matches!(
+        error,
+        ClientError::Unavailable(_) | ClientError::Refused(Refusal::Version { .. })
+    )
+}
+
+/// Why a shard is not in a view.
+fn out_of_reach(router: &Router, shard: u32) -> ClientError {
+    let name = router.spec.full_name();
+    let map = router.map();
+    // A node that restarts names its regions, and with them its pools, in a later map.
+    let mut copies = map.shards[shard as usize].replicas.iter();
+    let has_region = copies.any(|copy| copy.region.is_some());
+    let Some(route) = router.node(shard).filter(|_| has_region) else {
+        let why = format!("no node has shard {shard} of '{name}' in memory at present");
+        return Refusal::Unavailable { why }.into();
+    };
+    let remedy = match route.shared.is_empty() {
+        true => "keep them in a dax: pool with a `coherence` that lets hosts share it",
+        false => "keep all of them on a shared device that this user can read, within `devices`",
+    };
+    refused(format!(
+        "'{name}' has shards on node '{}', which is on another host or has --no-local: \
+         pull its rows instead, or {remedy}",
+        route.name
+    ))
+}
+
+/// A node, and the shards that a view wants of it. Each request has a deadline of its own, because
+/// mapping shards without coherence takes as long as reading them.
+struct ViewedNode<'a> {
+    table: &'a Table,
+    router: &'a Router,
+    route: Arc<NodeRoute>,
+    link: Arc<NodeLink>,
+    shards: Vec<ShardIndex>,
+}
+
+impl ViewedNode<'_> {
+    /// Maps and holds those of the shards that this host can reach.
+    async fn add_to(&self, view: &mut View) -> Result<(), ClientError> {
+        if self.shards.is_empty() {
+            return Ok(());
+        }
+        if self.link.local.offer().is_none() {
+            if self.table.mapped().pools_here(&self.route).is_empty() {
+                return Ok(());
+            }
+            return self.hold_by_lease(view, None).await;
+        }
+        // The map does not say which pools are devices. The node does, by this refusal.
+        let refusal = match self.hold_by_connection(view).await {
+            Err(refusal @ ClientError::Refused(Refusal::Mode { .. })) => refusal,
+            result => return result,
+        };
+        match self.hold_by_lease(view, Some(&self.session().await?)).await {
+            // A node of release 0.3.0 grants no lease.
+            Err(ClientError::Refused(Refusal::Version { .. })) => Err(refusal),
+            result => result,
+        }
+    }
+
+    async fn hold_by_connection(&self, view: &mut View) -> Result<(), ClientError> {
+        let session = self.session().await?;
+        for shards in self.shards.chunks(LOCAL_FILES_MAX) {
+            let request = NodeRequest::View {
+                table: self.router.table,
+                generation: self.router.generation,
+                shards: shards.to_vec(),
+                process: std::process::id(),
+            };
+            let (found, files) = self.ask(Some(&session), &request).await?;
+            self.map(view, &found, files).await?;
+        }
+        let held = session.into_held().map_err(|fault| self.failed(fault))?;
+        view.access.hold(held);
+        Ok(())
+    }
+
+    async fn hold_by_lease(
+        &self,
+        view: &mut View,
+        session: Option<&SocketSession>,
+    ) -> Result<(), ClientError> {
+        let lease: u64 = mneme_host::random();
+        let mut is_renewed = false;
+        for shards in self.shards.chunks(LOCAL_FILES_MAX) {
+            let request = NodeRequest::LeaseView {
+                process: std::process::id(),
+                lease,
+                table: self.router.table,
+                generation: self.router.generation,
+                shards: shards.to_vec(),
+            };
+            let (found, files) = self.ask(session, &request).await?;
+            // Renewals begin before the mapping, which may take longer than a lease.
+            if !is_renewed && !found.is_empty() {
+                let started = ViewLease::start(self.table.cluster(), &self.route, lease).await;
+                let started = started.map_err(|fault| self.failed(fault))?;
+                view.access.hold_lease(started);
+                is_renewed = true;
+            }
+            self.map(view, &found, files).await?;
+        }
+        Ok(())
+    }
+
+    async fn session(&self) -> Result<SocketSession, ClientError> {
+        let opened = SocketSession::open(&self.link, self.table.cluster().deadline(None)).await;
+        opened.map_err(|fault| self.failed(fault))
+    }
+
+    /// Asks for shards over a session of the local socket, or else over the network.
+    async fn ask(
+        &self,
+        session: Option<&SocketSession>,
+        request: &NodeRequest,
+    ) -> Result<(Vec<AttachedShard>, Vec<OwnedFd>), ClientError> {
+        let deadline = self.table.cluster().deadline(None);
+        let answer = match session {
+            Some(session) => session.control(&self.link, request, deadline).await,
+            None => {
+                let answer = control(&self.link, PathChoice::Quic, request, deadline).await;
+                answer.map(|answer| (answer, Vec::new()))
+            }
+        };
+        match answer.map_err(|fault| self.failed(fault))? {
+            (NodeResponse::Attached { shards, .. }, files) => Ok((shards, files)),
+            (other, _) => Err(unexpected(&self.route, &other)),
+        }
+    }
+
+    async fn map(
+        &self,
+        view: &mut View,
+        shards: &[AttachedShard],
+        files: Vec<OwnedFd>,
+    ) -> Result<(), Refusal> {
+        let mut files = files.into_iter();
+        for found in shards {
+            let file = found.has_file.then(|| files.next()).flatten();
+            let mapping = self
+                .table
+                .mapped()
+                .map(self.router, &self.route, found, file);
+            let mapped = mapping.await.transpose();
+            let mapped = mapped.map_err(|error| Refusal::Unavailable {
+                why: error.to_string(),
+            })?;
+            let shard = found.shard;
+            let place = view.shards.get_mut(shard.0 as usize);
+            *place.ok_or(Refusal::NotServed { shard })? = mapped;
+        }
+        Ok(())
+    }
+
+    fn failed(&self, fault: impl Into<ControlFault>) -> ClientError {
+        self.table.cached().node_error(&self.route, fault.into())
     }
 }
 

@@ -52,6 +52,7 @@ mod mapped {
     pub use crate::sealed::file::{FileImage, LoadAs, SealedFileError};
     pub use crate::sealed::{Digests, SealError, SealedBuilder, SealedShard, SealedSpec};
     pub use crate::spec::{PoolSpec, PoolSpecError, parse_size};
+    pub use crate::system::inherited::InheritedWord;
     pub use crate::system::sysfs;
     pub use crate::system::zeroed::ZeroedSlice;
 }

@@ -107,6 +107,7 @@ impl NodeRequest {
             | Self::Digests { table }
             | Self::Attach { table, .. }
             | Self::View { table, .. }
+            | Self::LeaseView { table, .. }
             | Self::PoolAttach { table, .. } => (table, Level::Read),
             Self::OpenSessions { table, .. }
             | Self::VoidSequence { table, .. }
@@ -144,7 +145,7 @@ impl NodeRequest {
             Self::Snapshot { table, request } => (table, request.needs()),
             Self::Cache { table, request } => (table, request.needs()),
             // A view may outlive its table, so the node checks the grant for each one.
-            Self::Holders { .. } => return None,
+            Self::Holders { .. } | Self::RenewView { .. } | Self::CloseView { .. } => return None,
             // The node checks the grant on the repository.
             Self::Repository { .. } => return None,
             // The node passes over the tables that the principal may not read.

@@ -163,6 +163,20 @@ pub enum NodeRequest {
     CountIdleRows { table: TableId, ms: u64 },
     /// Check the table's files on this node, and write the damaged ones again.
     Scrub { table: TableId },
+    /// Like `View`, also for shards on a shared device. They stay in memory while the lease is
+    /// renewed, whose number the client draws at random. Over the network no file comes along, and
+    /// the answer leaves out the shards that other hosts may not map.
+    LeaseView {
+        process: u32,
+        lease: u64,
+        table: TableId,
+        generation: TableGeneration,
+        shards: Vec<ShardIndex>,
+    },
+    /// Renew the lease of a `LeaseView`.
+    RenewView { lease: u64 },
+    /// End the lease of a `LeaseView`, unless it has ended.
+    CloseView { lease: u64 },
 }
 
 /// A response from a node.
@@ -240,4 +254,6 @@ pub enum NodeResponse {
     IdleRows(u64),
     /// The answer to `Scrub`.
     Scrubbed(ScrubReport),
+    /// The answer to `RenewView`: how long the shards are held, counted from its sending.
+    ViewLease { ms: u32 },
 }

@@ -71,6 +71,9 @@ pub fn check_request(server: Server, kind: FrameKind, body: &[Bytes]) -> Result<
         (FrameKind::Control, Server::Node) => matches!(
             NodeRequest::from_bytes(&body.concat()),
             Ok(NodeRequest::Scrub { .. }
+                | NodeRequest::LeaseView { .. }
+                | NodeRequest::RenewView { .. }
+                | NodeRequest::CloseView { .. }
                 | NodeRequest::Repository {
                     request: PlaceRequest::Share { .. }
                         | PlaceRequest::Probe(_)

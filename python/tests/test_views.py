@@ -6,6 +6,7 @@ import ctypes
 import json
 import os
 import pathlib
+import signal
 import subprocess
 import sys
 import time
@@ -74,14 +75,55 @@ def test_only_sealed_dense_tables_have_views(cluster: mneme.Embedded, name: str)
             table.view()
 
 
-def test_a_dax_pool_has_no_views(tmp_path: pathlib.Path) -> None:
-    with open(tmp_path / "device", "wb") as device:
+def dax_pool(folder: pathlib.Path) -> str:
+    with open(folder / "device", "wb") as device:
         device.truncate(64 << 20)
-    with mneme.dev(memory=f"dax:{device.name}") as client:
+    return f"dax:{device.name}"
+
+
+def test_a_dax_pool_has_no_views_without_trust(tmp_path: pathlib.Path) -> None:
+    with mneme.dev(memory=dax_pool(tmp_path)) as client:
         table = client.create_table("t", "dense", rows=10, shards=1)
         table.seal()
-        with pytest.raises(mneme.InvalidError, match="dax: pool"):
+        with pytest.raises(mneme.InvalidError, match="dax: pool without trust=shared"):
             table.view()
+
+
+#: For each line of its input, a forked child prints a value of its parent's view, and `valid`.
+HOLDER = """
+import mneme, os, sys
+view = mneme.connect(sys.argv[1]).table("t").view()
+if os.fork():
+    os.wait()
+else:
+    for _ in sys.stdin:
+        print(view.array[7, 0], view.valid, flush=True)
+"""
+
+
+def test_a_paused_holder_loses_its_view_of_a_dax_pool(tmp_path: pathlib.Path) -> None:
+    with mneme.dev(memory=f"{dax_pool(tmp_path)},trust=shared") as client:
+        table = publish(client, "t", np.full((10, 4), 3, np.float32), shards=1)
+        command = [sys.executable, "-c", HOLDER, client.config]
+        pipes: Any = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+
+        def gather(holder: Any) -> list[str]:
+            print(file=holder.stdin, flush=True)
+            return list(holder.stdout.readline().split())
+
+        with subprocess.Popen(command, **pipes) as kept, subprocess.Popen(command, **pipes) as lost:
+            assert gather(kept) == gather(lost) == ["3.0", "True"]
+            lost.send_signal(signal.SIGSTOP)
+            try:
+                end = time.monotonic() + 30
+                while [view["process"] for view in table.views()] != [kept.pid]:
+                    assert time.monotonic() < end
+                assert gather(lost)[1] == "False"
+            finally:
+                lost.send_signal(signal.SIGCONT)
+            # A whole lease has passed since the fork, so the child has seen renewals.
+            assert gather(kept) == ["3.0", "True"]
+            assert gather(lost)[1] == "False"
 
 
 def test_a_view_outlasts_its_node() -> None:

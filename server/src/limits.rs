@@ -281,6 +281,13 @@ pub const VIEWS_CHECKED_EVERY: Duration = Duration::from_millis(250);
 /// How long that check waits for the grants of a table that the node no longer has.
 pub const VIEW_GRANTS_WITHIN: Duration = Duration::from_millis(750);
 
+/// The lease of a view of a device. A view that loses it is invalid for good, so it is longer than
+/// [`CLIENT_LEASE`]. A drop outwaits a dead holder within a client's default deadline.
+pub(crate) const VIEW_LEASE: Duration = Duration::from_secs(4);
+
+/// Views that are held by leases. Each has a link of its own.
+pub(crate) const LEASED_VIEWS_MAX: usize = LINKS_PER_THREAD;
+
 /// A put into a cache ends when none of its pieces has arrived for this long. Until then its name
 /// counts as busy, and its pieces cannot be evicted.
 pub const RESERVATION_IDLE_MS: u64 = 10_000;

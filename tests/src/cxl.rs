@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use mneme_client::blocking::Client;
 use mneme_client::{
-    LoadAt, LoadRows, Optimizer, PathChoice, PushMode, TableSpec, Tokens, Vocabulary,
+    LoadAt, LoadRows, Optimizer, PathChoice, PushMode, TableSpec, Tokens, View, Vocabulary,
 };
 use serde_json::{Value, json};
 
@@ -81,6 +81,23 @@ pub fn version(rows: &Rows) -> u32 {
         "rows of one version"
     );
     pulled[0] as u32
+}
+
+/// Like [`version`], but reads a view, which must be valid.
+pub fn viewed_version(view: &View) -> u32 {
+    let mut rows = vec![0; ROWS as usize * DIM * 4];
+    for (row, out) in (0..).zip(rows.chunks_mut(DIM * 4)) {
+        assert!(view.read(row, out), "row {row}");
+    }
+    let version = f32::from_le_bytes(*rows.first_chunk().expect("a row")) as u32;
+    assert!(rows == f32_bytes(&values(0..ROWS, version)), "one version");
+    version
+}
+
+/// The views of the table `dense`.
+pub fn holders(dev: &Dev) -> Vec<Value> {
+    let listed = run(&dev.mneme(), "table views dense");
+    listed["views"].as_array().expect("a list").clone()
 }
 
 /// Imports the Engram table `engram`.

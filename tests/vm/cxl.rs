@@ -7,7 +7,8 @@ use mneme_client::ClientConfig;
 use mneme_client::blocking::Client;
 use mneme_memory::Pool;
 use mneme_tests::cxl::{
-    ENGRAM_ROWS, import, import_engram, look_up_engram, metric, run, survives_kills, version,
+    ENGRAM_ROWS, holders, import, import_engram, look_up_engram, metric, run, survives_kills,
+    version, viewed_version,
 };
 use mneme_tests::files::write_npy;
 use mneme_tests::guest::{DAX_DEVICE, Dax, Guest, python, shell};
@@ -18,6 +19,11 @@ use mneme_tests::{Dev, Mneme, wait_until};
 const TICKET: &str = "import mneme, mneme.engram
 rows = mneme.engram.Engram(mneme.connect().table('engram')).prefetch([5, 9, 2]).wait()
 print(rows.reshape(-1, 8)[-4:, 1].astype(int).tolist())";
+
+const GATHER: &str = "import mneme
+view = mneme.connect(deadline=60).table('dense').view()
+rows = [view.shards[shard][at, :2].tolist() for shard, at in zip(*view.locate([7, 9999]))]
+print(rows, view.valid)";
 
 fn can_be_pinned(memory: &str) -> bool {
     let pool = Pool::open(memory.parse().expect("a pool's description"));
@@ -75,6 +81,50 @@ fn another_host_reads_a_shared_device_by_load() {
             peer.mark("read");
             wait_until(SOON, "the last version", || version(&rows) == 4);
             peer.mark("done");
+        },
+    );
+}
+
+/// I-6, I-7, I-8: a view on another host holds its extents until that host is cut off.
+#[test]
+fn both_hosts_view_a_shared_device() {
+    let open = |config: &Path| {
+        let patient = ClientConfig {
+            deadline: SOON,
+            ..ClientConfig::load(config).unwrap()
+        };
+        let table = Client::connect(patient).unwrap().table("dense").unwrap();
+        table.view().unwrap()
+    };
+    Guest::new().cxl(256).run_pair(
+        |peer| {
+            let memory = "dax:/dev/dax0.0,trust=shared,coherence=sealed-only";
+            let mut dev = Dev::start_with(&["--listen", "10.78.0.1:0", "--memory", memory]);
+            import(&dev, "dense", 1);
+            let version_bytes = metric(&mut dev, "pool_used_bytes");
+            assert_eq!(viewed_version(&open(dev.config())), 1);
+            peer.send_cluster(&dev);
+            peer.wait("opened");
+            (2..=4).for_each(|next| import(&dev, "dense", next));
+            assert_eq!(holders(&dev)[0]["is_retired"], true);
+            peer.mark("released");
+            peer.wait("invalid");
+            wait_until(SOON, "free extents", || {
+                metric(&mut dev, "pool_used_bytes") == 2 * version_bytes
+            });
+            assert_eq!(metric(&mut dev, "pulls_total"), 0);
+        },
+        |peer| {
+            let config = peer.receive_cluster();
+            let gathered = python(&config, GATHER);
+            assert_eq!(gathered.trim(), "[[1.0, 7.0], [1.0, 9999.0]] True");
+            let view = open(&config);
+            peer.mark("opened");
+            peer.wait("released");
+            assert_eq!(viewed_version(&view), 1);
+            shell("ip link set eth1 down");
+            wait_until(SOON, "the end of the lease", || !view.is_valid());
+            peer.mark("invalid");
         },
     );
 }

@@ -34,7 +34,7 @@ pub struct GrantArgs {
     #[arg(long)]
     hard: bool,
     /// With --hard: end the views of the old regions instead of waiting until they are closed.
-    /// They then read zeros, whichever client has them.
+    /// They are then invalid, whichever client has them.
     #[arg(long, requires = "hard")]
     force: bool,
 }

@@ -14,7 +14,7 @@ pub(super) fn name(client: &Client, views: &Views, force: bool) -> anyhow::Resul
     let holders = views.holders(client, false)?;
     if !holders.is_empty() {
         let what = match force {
-            true => "these views will read zeros",
+            true => "these views will be invalid",
             false => "these views keep their rows in memory until they are closed, or --force",
         };
         eprintln!("{what}: {}", plain(&holders_text(&holders)));

@@ -33,7 +33,7 @@ enum NodeCommand {
         /// Wait until the node holds no shard, and no process has a view of its memory.
         #[arg(long)]
         wait: bool,
-        /// Like --wait, but end the views. They then read zeros, and say that they are invalid.
+        /// Like --wait, but end the views. They are then invalid.
         #[arg(long)]
         force: bool,
     },

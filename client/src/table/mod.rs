@@ -36,6 +36,7 @@ use crate::error::{ClientError, NodeFault, PushFailure, Unavailable, Unavailable
 use crate::limits::{CALL_KEYS_MAX, NEWER_VERSION_WAIT};
 use crate::maps::CachedMap;
 use crate::options::{Out, PartialPull, PullOptions, PushOptions, PushReport, Values};
+use crate::paths::rows::MappedTable;
 use crate::pull::direct::DirectPull;
 use crate::pull::in_place::FastPull;
 use crate::pull::plan::FrameOptions;
@@ -59,6 +60,10 @@ impl Table {
     /// The map that all handles to the table share.
     pub(crate) fn cached(&self) -> &Arc<CachedMap> {
         &self.0.map
+    }
+
+    pub(crate) fn mapped(&self) -> &MappedTable {
+        &self.0.puller.mapped
     }
 
     pub(crate) fn cluster(&self) -> &ClusterLinks {

@@ -550,19 +550,6 @@ impl State {
                 let mine = self.replicas(table, TableGeneration(0)).into_iter();
                 NodeResponse::Shards(mine.map(|r| (r.shard, r.region)).collect())
             }
-            NodeRequest::Inspect { .. }
-            | NodeRequest::Salvage { .. }
-            | NodeRequest::TcpTicket
-            | NodeRequest::Traffic(_)
-            | NodeRequest::Snapshot { .. }
-            | NodeRequest::Repository { .. }
-            | NodeRequest::RemovedRows { .. }
-            | NodeRequest::Cache { .. }
-            | NodeRequest::View { .. }
-            | NodeRequest::Holders { .. }
-            | NodeRequest::CountIdleRows { .. }
-            | NodeRequest::Scrub { .. }
-            | NodeRequest::Digests { .. } => NodeResponse::Refused(too_new),
             NodeRequest::LocalAccess if self.local.get().is_some() => NodeResponse::LocalAccess {
                 socket: self.local.get().expect("it has one").name.clone(),
                 ticket: [1; 32],
@@ -574,6 +561,7 @@ impl State {
                 mode: "local access".into(),
                 why: "this node has no local socket".into(),
             }),
+            _ => NodeResponse::Refused(too_new),
         }
     }
 

@@ -129,6 +129,15 @@ impl Mapping {
         Ok(Self { base, bytes }.not_dumped())
     }
 
+    /// Maps anonymous memory that stays shared with forked children.
+    pub(crate) fn inherited(bytes: usize) -> io::Result<Self> {
+        let prot = Access::Write.prot();
+        // SAFETY: the system chooses addresses that are free.
+        let base = unsafe { mmap_anonymous(null_mut(), bytes, prot, MapFlags::SHARED) }?;
+        let base = base.cast();
+        Ok(Self { base, bytes })
+    }
+
     /// Excludes the memory from core dumps, so that they do not disclose rows.
     fn not_dumped(self) -> Self {
         // SAFETY: the advice changes nothing that the program can see. Where the system does not

@@ -2,6 +2,7 @@
 //! flushes, and what sysfs says about devices.
 
 pub(crate) mod cache;
+pub(crate) mod inherited;
 pub(crate) mod mapping;
 pub(crate) mod numa;
 pub mod sysfs;

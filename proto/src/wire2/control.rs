@@ -199,6 +199,7 @@ frozen! {
         Today::Inspect { .. } | Today::Salvage { .. } | Today::Digests { .. } => None,
         Today::RemovedRows { .. } | Today::CountIdleRows { .. } | Today::Traffic(_) => None,
         Today::Cache { .. } | Today::View { .. } | Today::Holders { .. } => None,
+        Today::LeaseView { .. } | Today::RenewView { .. } | Today::CloseView { .. } => None,
         Today::TcpTicket | Today::Scrub { .. } => None,
         Today::Snapshot { .. } | Today::Repository { .. } => None,
     }
@@ -221,7 +222,7 @@ frozen! {
         Today::Resolved { .. } => None,
         Today::Inspected(_) | Today::Salvaged(_) | Today::Digests(_) => None,
         Today::RemovedRows(_) | Today::IdleRows(_) | Today::Traffic(_) => None,
-        Today::Cache(_) | Today::Holders(_) => None,
+        Today::Cache(_) | Today::Holders(_) | Today::ViewLease { .. } => None,
         Today::TcpTicket { .. } | Today::Scrubbed(_) => None,
         Today::Snapshot(_) | Today::Repository(_) => None,
     }

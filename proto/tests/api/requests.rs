@@ -22,6 +22,7 @@ fn who(request: &NodeRequest) -> String {
         NodeRequest::Renew { .. } => "a session of the local socket",
         NodeRequest::PoolAccess | NodeRequest::TcpTicket => "`client`, `admin`",
         NodeRequest::PoolRenew { .. } => "the principal that opened the session",
+        NodeRequest::RenewView { .. } | NodeRequest::CloseView { .. } => "the holder of the view",
         NodeRequest::Rdma(_) => {
             "`client`, `admin`, about their own sessions; grant `read` on a table that it names"
         }

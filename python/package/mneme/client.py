@@ -515,7 +515,7 @@ class Client(Caches):
         """Removes a table and its rows, or a cache. Raises `NoTableError`.
 
         It waits `timeout` seconds, or the client's deadline, for the table's views to be closed,
-        and then raises an error that names their holders. `force` makes the views read zeros.
+        and then raises an error that names their holders. `force` makes the views invalid.
         """
         views.drop(self._link, name, force, timeout)
 

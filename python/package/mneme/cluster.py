@@ -49,7 +49,7 @@ class Cluster:
         """Moves all copies off a node, and gives it no new ones.
 
         `wait` also waits for the node's views, as `Client.drop` does. `force` waits for the copies,
-        and then makes the views read zeros.
+        and then makes the views invalid.
         """
         self._link.drain(node, True)
         if wait or force:

@@ -224,15 +224,16 @@ class Table(_mneme.Table):
     def view(self, *, partial: bool = False) -> View:
         """The published version of a sealed dense table, read-only and without a copy.
 
-        Its shards must be on this host; `partial` leaves the others out. Raises `InvalidError` for
-        any other table, and for one in a `dax:` pool.
+        Its shards must be on this host, or on a device that it shares; `partial` leaves the others
+        out. Raises `InvalidError` for any other table, and for one in a `dax:` pool without
+        `trust=shared`.
         """
         return View(_mneme.Mapping(self, partial))
 
     def views(self, *, force: bool = False) -> list[dict[str, Any]]:
         """Who holds views of the table: as `mneme table views --json`. It needs the grant `admin`.
 
-        `force` makes the views read zeros.
+        `force` makes the views invalid.
         """
         return list(json.loads(_mneme.view_holders(self._client._link, self.name, force)))
 

@@ -1,4 +1,4 @@
-"""Views: the rows of a sealed dense table, where they lie in the memory of a node on this host."""
+"""Views: the rows of a sealed dense table, where they lie on this host or on a shared device."""
 
 from __future__ import annotations
 
@@ -64,6 +64,10 @@ class View:
 
     An operator can take the memory away by force. It then reads as zeros, so rows count only if
     `valid` is still True after they were read.
+
+    A view of a `dax:` pool also ends with its lease, which a thread renews: if the process or a
+    node is silent for 4 s, or a node restarts. The memory may then hold other rows, so check
+    `valid` after every gather.
     """
 
     def __init__(self, mapping: _mneme.Mapping) -> None:
@@ -79,9 +83,9 @@ class View:
         self.stride_bytes = stride_bytes
         #: Name, dtype and width of each plane, in their order within a row.
         self.planes = mapping.planes()
-        #: The address of each shard's first row. None if it is on another host, or has no rows.
+        #: The address of each shard's first row. None if it is out of reach, or has no rows.
         self.addresses = [address for _, address in mapping.shards()]
-        #: The rows of each shard. None if it is on another host.
+        #: The rows of each shard. None if it is out of reach.
         self.shards = [self._array(mapping, *shard) for shard in mapping.shards()]
 
     def _array(self, mapping: _mneme.Mapping, rows: int, address: Optional[int]) -> Optional[Array]:

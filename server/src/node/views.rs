@@ -1,8 +1,10 @@
-//! Tells the holders of views when their grant or their certificate is revoked (I-13).
+//! Tells the holders of views when their grant or their certificate is revoked (I-13), and ends
+//! the views whose leases are over (I-7).
 
 use std::sync::Arc;
 
 use futures::future::join_all;
+use mneme_host::blocking::spawn_blocking;
 use mneme_proto::refusal::Refusal;
 use tokio::time::{sleep, timeout};
 
@@ -11,11 +13,15 @@ use crate::limits::{VIEW_GRANTS_WITHIN, VIEWS_CHECKED_EVERY};
 use crate::tables::access::Grants;
 
 impl Node {
-    /// Checks the access of all views periodically, until the node stops.
+    /// Checks the access and the leases of all views periodically, until the node stops.
     pub(super) async fn watch_views(self: Arc<Self>) {
         let (sharing, tables) = (self.sharing(), &self.engine().tables);
         loop {
             sleep(VIEWS_CHECKED_EVERY).await;
+            let expired = sharing.expire_views();
+            if !expired.is_empty() {
+                spawn_blocking(move || drop(expired));
+            }
             let is_revoked = |certificate: &_| self.catalogue.revoked.holds(certificate);
             let known = |id| Some(Arc::clone(&tables.get(id)?.grants));
             // The node hears of no change of a table whose shards have all moved away.

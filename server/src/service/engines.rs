@@ -6,12 +6,13 @@ use mneme_host::blocking::block_in_place;
 use mneme_proto::cache::{self, FillView};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::grant::{AUDIT_TARGET, Level};
-use mneme_proto::ids::TableId;
+use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
 use tokio::time::timeout;
 
 use super::{Answer, Answered, Asker, Background, Caller, Service, control_answer, malformed};
 use crate::limits::CLIENT_LEASE;
+use crate::sharing::{ViewId, Viewer};
 use crate::tables::{Table, access};
 
 /// Refuses a request that would write or copy the pieces of a cache as if they were rows.
@@ -55,6 +56,10 @@ impl<B: Background> Service<B> {
         table: Arc<Table>,
         request: NodeRequest,
     ) -> Answered {
+        let open_view = |viewer: Viewer, generation: TableGeneration, shards: Vec<ShardIndex>| {
+            let (sharing, table) = (Arc::clone(&self.sharing), Arc::clone(&table));
+            async move { sharing.open_view(viewer, &table, generation, &shards) }
+        };
         let (answer, files) = match request {
             NodeRequest::Cache { request, .. } => {
                 let answer = self.engine.about_cache(&table, &request)?;
@@ -66,10 +71,23 @@ impl<B: Background> Service<B> {
                 process,
                 ..
             } => {
-                let (sharing, peer) = (Arc::clone(&self.sharing), asker.caller.local()?.clone());
-                let open =
-                    async move { sharing.open_view((&peer, process), &table, generation, &shards) };
-                self.in_background(open).await?
+                let viewer = Viewer::connected(asker.caller.local()?, process);
+                self.in_background(open_view(viewer, generation, shards))
+                    .await?
+            }
+            NodeRequest::LeaseView {
+                process,
+                lease,
+                generation,
+                shards,
+                ..
+            } => {
+                let Caller {
+                    certificate, local, ..
+                } = asker.caller;
+                let viewer = Viewer::leasing(certificate, lease, process, local.is_some());
+                self.in_background(open_view(viewer, generation, shards))
+                    .await?
             }
             other => (self.control_with_rows(asker, other).await?, Vec::new()),
         };
@@ -77,6 +95,22 @@ impl<B: Background> Service<B> {
             files,
             ..control_answer(&answer)
         })
+    }
+
+    /// Ends the caller's view that has this lease, if there is one.
+    pub(super) async fn close_view(
+        &self,
+        caller: Caller<'_>,
+        lease: u64,
+    ) -> Result<NodeResponse, Refusal> {
+        let view = self
+            .sharing
+            .close_view(&ViewId::of_lease(caller.certificate, lease));
+        let free = async move {
+            block_in_place(|| drop(view));
+            Ok(NodeResponse::Done)
+        };
+        self.in_background(free).await
     }
 
     /// Lists the views of `only` or of all tables, as far as the caller administers them (I-13).

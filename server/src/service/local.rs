@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::{Arrival, Background, Caller, Service, malformed};
 use crate::limits::RETRY_PAUSE;
+use crate::sharing::ViewId;
 use crate::sharing::tickets::LocalPeer;
 
 /// Accepts connections for ever, and distributes them to the serving threads round-robin.
@@ -67,7 +68,7 @@ pub(super) async fn serve<B: Background>(
                     service.engine.metrics.local_connections.inc();
                     let served = serve_connection(&service, &peer, &mut requests).await;
                     service.engine.metrics.local_connections.dec();
-                    if let Some(view) = service.sharing.close_view(&peer) {
+                    if let Some(view) = service.sharing.close_view(&ViewId::Session(peer.session)) {
                         let _within = service.runtime.enter();
                         spawn_blocking(move || drop(view));
                     }

@@ -420,6 +420,8 @@ impl<B: Background> Service<B> {
             NodeRequest::Holders { table, revoke } => {
                 self.view_holders(caller, table, revoke).await?
             }
+            NodeRequest::RenewView { lease } => sharing.renew_view(caller.certificate, lease)?,
+            NodeRequest::CloseView { lease } => self.close_view(caller, lease).await?,
             NodeRequest::Traffic(asked) => self.about_traffic(caller.certificate, asked).await?,
             NodeRequest::Repository { .. } => self.control_in_background(caller, request).await?,
             NodeRequest::LocalAccess => sharing.access(caller.certificate)?,

@@ -45,6 +45,7 @@ pub(super) fn knows_map(table: &Table, request: &NodeRequest) -> bool {
         }
         NodeRequest::Attach { generation, .. }
         | NodeRequest::PoolAttach { generation, .. }
+        | NodeRequest::LeaseView { generation, .. }
         | NodeRequest::View { generation, .. } => {
             table.knows_generation(*generation) && knows_roles()
         }

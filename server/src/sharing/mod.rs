@@ -31,6 +31,7 @@ use crate::sharing::tickets::{LocalPeer, Tickets, Token};
 use crate::tables::MutableShard;
 
 pub use attach::Reader;
+pub(crate) use views::{ViewId, Viewer};
 
 /// The state of everything that a node shares with clients. A dropped region that no client has
 /// attached is released at once.

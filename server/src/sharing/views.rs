@@ -1,9 +1,13 @@
-//! Views: sealed shards that a process on this host reads without a lease.
+//! Views: sealed shards that another process reads with kernels of its own.
 //!
 //! A view has a session of its own on the local socket, with one connection. Until that connection
 //! ends, the view is an owner of its shards. They thus keep their memory, which the pool goes on
 //! counting, after the node has given them up (I-7). If its holder loses access, the node ends the
 //! session and says so on that connection. The memory stays as it is, since others read it too.
+//!
+//! A view with shards on a device owns them while its lease is renewed instead, because its holder
+//! may be on another host. A holder that loses access is refused the next renewal. Extents are used
+//! again only after their header page is emptied, so no reader depends on clocks for that (I-6).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
@@ -21,14 +25,92 @@ use tokio::sync::watch;
 
 use super::attach::file_of;
 use super::client_leases::SessionNumber;
-use super::tickets::LocalPeer;
+use super::tickets::{LocalPeer, Token};
 use super::{Sharing, lock};
+use crate::clock::now_ms;
+use crate::limits::{LEASED_VIEWS_MAX, VIEW_LEASE};
 use crate::tables::access::{self, Grants};
 use crate::tables::{SealedSet, Table};
 
-/// All views of a node, by their sessions.
+/// All views of a node.
 #[derive(Debug, Default)]
-pub(super) struct Views(Mutex<BTreeMap<SessionNumber, View>>);
+pub(super) struct Views(Mutex<BTreeMap<ViewId, View>>);
+
+/// The name of a view in its holder's requests.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum ViewId {
+    /// Its session on the local socket.
+    Session(SessionNumber),
+    /// Its principal, and the number of its lease. No principal can name another's view (I-13).
+    Lease(String, u64),
+}
+
+impl ViewId {
+    pub(crate) fn of_lease(certificate: &Certificate, lease: u64) -> Self {
+        Self::Lease(certificate.qualified().to_string(), lease)
+    }
+}
+
+/// What keeps a view open.
+#[derive(Debug)]
+enum Hold {
+    /// The connection of the session that has this token.
+    Connection(Token),
+    Lease {
+        until_ms: u64,
+    },
+}
+
+impl Hold {
+    fn new_lease() -> Self {
+        let until_ms = now_ms() + VIEW_LEASE.as_millis() as u64;
+        Self::Lease { until_ms }
+    }
+}
+
+/// The process that holds a view, or asks for one.
+#[derive(Debug)]
+pub(crate) struct Viewer {
+    id: ViewId,
+    hold: Hold,
+    certificate: Arc<Certificate>,
+    process: u32,
+    /// Whether it has asked over the local socket, which passes file descriptors.
+    is_local: bool,
+}
+
+impl Viewer {
+    /// A process that holds its view by a connection to the local socket.
+    pub(crate) fn connected(peer: &LocalPeer, process: u32) -> Self {
+        Self {
+            id: ViewId::Session(peer.session),
+            hold: Hold::Connection(peer.token),
+            certificate: Arc::clone(&peer.certificate),
+            process,
+            is_local: true,
+        }
+    }
+
+    /// A process that holds its view by a lease, which begins now.
+    pub(crate) fn leasing(
+        certificate: &Certificate,
+        lease: u64,
+        process: u32,
+        is_local: bool,
+    ) -> Self {
+        Self {
+            id: ViewId::of_lease(certificate, lease),
+            hold: Hold::new_lease(),
+            certificate: Arc::new(certificate.clone()),
+            process,
+            is_local,
+        }
+    }
+
+    const fn is_leasing(&self) -> bool {
+        matches!(self.hold, Hold::Lease { .. })
+    }
+}
 
 /// One view. Dropping it may free much memory, which takes long.
 #[derive(Debug)]
@@ -36,8 +118,7 @@ pub(crate) struct View {
     /// The table without its shards. It says who may end the view after the table is dropped.
     table: Table,
     generation: TableGeneration,
-    peer: LocalPeer,
-    process: u32,
+    viewer: Viewer,
     shards: SealedSet,
     /// Whether the holder's grant or certificate was revoked.
     is_denied: watch::Sender<bool>,
@@ -48,9 +129,17 @@ pub(crate) struct View {
 impl Drop for Views {
     fn drop(&mut self) {
         // A node that stops would clear the memory under its readers. The kernel frees it instead,
-        // when the last of them has unmapped it.
-        std::mem::forget(std::mem::take(&mut *lock(&self.0)));
+        // when the last of them has unmapped it. Leases end with the node, which must unlock its
+        // devices.
+        std::mem::forget(take(&mut lock(&self.0), |view| !view.viewer.is_leasing()));
     }
+}
+
+/// Removes and returns the views that are due.
+fn take(views: &mut BTreeMap<ViewId, View>, is_due: impl Fn(&View) -> bool) -> Vec<View> {
+    let due = views.values().filter(|view| is_due(view));
+    let due = Vec::from_iter(due.map(|view| view.viewer.id.clone()));
+    due.iter().filter_map(|id| views.remove(id)).collect()
 }
 
 impl View {
@@ -62,12 +151,12 @@ impl View {
     /// See [`ViewHolder`] for `with_tenants`.
     pub(crate) fn holder(&self, with_tenants: bool) -> ViewHolder {
         let mut holder = ViewHolder::default();
-        let (spec, certificate) = (&self.table.spec, &self.peer.certificate);
+        let (spec, certificate) = (&self.table.spec, &self.viewer.certificate);
         (holder.table, holder.principal) = match with_tenants {
             true => (spec.full_name(), certificate.grantee().to_string()),
             false => (spec.name.clone(), certificate.principal.name.clone()),
         };
-        (holder.generation, holder.process) = (self.generation, self.process);
+        (holder.generation, holder.process) = (self.generation, self.viewer.process);
         holder.bytes = self.shards.values().map(|shard| shard.bytes()).sum();
         holder.is_retired = self.retired().next().is_some();
         holder
@@ -83,12 +172,13 @@ fn refused(why: String) -> Refusal {
     Refusal::Mode { mode, why }
 }
 
-/// A shard that can be viewed.
-fn viewed(
-    table: &Table,
+/// A shard that can be viewed. `None` if the viewer's host cannot reach it.
+fn viewed<'a>(
+    viewer: &Viewer,
+    table: &'a Table,
     generation: TableGeneration,
     shard: ShardIndex,
-) -> Result<&Arc<SealedShard>, Refusal> {
+) -> Result<Option<&'a Arc<SealedShard>>, Refusal> {
     let name = &table.spec.full_name();
     table.check_restored()?;
     table.current_source(generation, shard)?;
@@ -96,30 +186,61 @@ fn viewed(
     let set = set.filter(|_| table.rules.dense.is_some());
     let sealed = set.and_then(|set| set.get(&shard));
     let sealed = sealed.ok_or_else(|| refused(format!("'{name}' is not sealed and dense")))?;
-    if sealed.pool().spec().device.is_some() {
+    let pool = sealed.pool().spec();
+    if !viewer.is_local {
+        return Ok(pool.coherence().reaches_hosts(true).then_some(sealed));
+    }
+    if pool.device.is_some() && !pool.is_shared() {
         return Err(refused(format!(
-            "'{name}' is in a dax: pool, whose memory is used again: pull its rows, or move it \
-             with `mneme table set {name} --tier dram`"
+            "'{name}' is in a dax: pool without trust=shared: pull its rows, give the pool that \
+             option, or move the table with `mneme table set {name} --tier dram`"
+        )));
+    }
+    // Only the user of an earlier client sees this. A current one then asks for a lease.
+    if pool.device.is_some() && !viewer.is_leasing() {
+        return Err(refused(format!(
+            "'{name}' is in a dax: pool, whose views need a lease: upgrade this client"
         )));
     }
     // Reading a released huge page needs a free one, and ends the reader with SIGBUS without it.
-    if sealed.pool().spec().huge {
+    if pool.huge {
         return Err(refused(format!(
             "'{name}' is in a pool with huge=2M: pull its rows"
         )));
     }
-    Ok(sealed)
+    Ok(Some(sealed))
+}
+
+/// Checks that a new view's principal holds fewer leases than remain free for others (I-12, I-13).
+fn check_room(views: &BTreeMap<ViewId, View>, id: &ViewId) -> Result<(), Refusal> {
+    let ViewId::Lease(principal, _) = id else {
+        return Ok(());
+    };
+    let leased = views.values().filter(|view| view.viewer.is_leasing());
+    let left = LEASED_VIEWS_MAX - leased.count();
+    let is_own = |id: &&ViewId| matches!(id, ViewId::Lease(holder, _) if holder == principal);
+    let own = views.keys().filter(is_own).count();
+    if own >= left && !views.contains_key(id) {
+        return Err(Refusal::Limit {
+            what: "views of one principal on dax: pools".into(),
+            asked: 1,
+            used: own as u64,
+            limit: left as u64,
+        });
+    }
+    Ok(())
 }
 
 impl Sharing {
-    /// Adds shards to the view of `peer`, whose read access has been checked. Returns the answer,
-    /// and a file descriptor for each shard that has rows.
+    /// Adds shards to the view of `viewer`, whose read access has been checked. Returns the answer,
+    /// and on this host a file descriptor for each shard that has rows.
     ///
     /// # Errors
-    /// The refusals of a pull of these shards; [`Refusal::Mode`] if they cannot be viewed.
+    /// The refusals of a pull of these shards; [`Refusal::Mode`] if they cannot be viewed;
+    /// [`Refusal::Limit`].
     pub(crate) fn open_view(
         &self,
-        (peer, process): (&LocalPeer, u32),
+        viewer: Viewer,
         table: &Table,
         generation: TableGeneration,
         shards: &[ShardIndex],
@@ -131,49 +252,94 @@ impl Sharing {
         }
         let (mut held, mut attached, mut files) = (SealedSet::new(), Vec::new(), Vec::new());
         for &shard in shards {
-            let sealed = viewed(table, generation, shard)?;
-            let file = sealed.region().map(|region| file_of(region)).transpose()?;
+            let Some(sealed) = viewed(&viewer, table, generation, shard)? else {
+                continue;
+            };
+            let passed = sealed.region().filter(|_| viewer.is_local);
+            let file = passed.map(|region| file_of(region)).transpose()?;
             attached.push(AttachedShard {
                 shard,
                 epoch: table.epoch_of(shard),
                 region: self.pools.describe_sealed(sealed),
                 has_file: file.is_some(),
-                entry: None,
+                entry: sealed.region().and_then(|region| region.entry()),
             });
             files.extend(file);
             held.insert(shard, Arc::clone(sealed));
         }
+        let answer = NodeResponse::Attached {
+            drained: 0,
+            shards: attached,
+        };
+        if held.is_empty() {
+            return Ok((answer, files));
+        }
         let mut views = lock(&self.views.0);
-        let view = views.entry(peer.session).or_insert_with(|| View {
+        check_room(&views, &viewer.id)?;
+        let view = views.entry(viewer.id.clone()).or_insert_with(|| View {
             table: Table {
                 places: Vec::new(),
                 sealed: BTreeMap::new(),
                 ..table.clone()
             },
             generation,
-            peer: peer.clone(),
-            process,
+            viewer,
             shards: SealedSet::new(),
             is_denied: watch::Sender::new(false),
             is_dropped: false,
         });
         if (view.table.id, view.generation) != (table.id, generation) {
-            return Err(refused("a session has one view, of one version".into()));
+            return Err(refused("a view has one version of one table".into()));
         }
         view.shards.append(&mut held);
-        let (drained, shards) = (0, attached);
-        Ok((NodeResponse::Attached { drained, shards }, files))
+        Ok((answer, files))
     }
 
-    /// Takes the view of a session whose connection has ended.
-    pub(crate) fn close_view(&self, peer: &LocalPeer) -> Option<View> {
-        lock(&self.views.0).remove(&peer.session)
+    /// Renews the lease of a view. `certificate` may be newer than the one that opened it.
+    ///
+    /// # Errors
+    /// [`Refusal::Mode`] if its principal has no such view; [`Refusal::PermissionDenied`].
+    pub(crate) fn renew_view(
+        &self,
+        certificate: &Certificate,
+        lease: u64,
+    ) -> Result<NodeResponse, Refusal> {
+        let mut views = lock(&self.views.0);
+        let Some(view) = views.get_mut(&ViewId::of_lease(certificate, lease)) else {
+            let why = "its lease is over, it was ended by force, or the node has restarted";
+            return Err(refused(why.into()));
+        };
+        if *view.is_denied.borrow() {
+            return Err(Refusal::PermissionDenied {
+                principal: certificate.qualified().to_string(),
+                action: "read its view any more".into(),
+            });
+        }
+        view.viewer.certificate = Arc::new(certificate.clone());
+        view.viewer.hold = Hold::new_lease();
+        let ms = VIEW_LEASE.as_millis() as u32;
+        Ok(NodeResponse::ViewLease { ms })
+    }
+
+    /// Takes a view that its holder has closed.
+    pub(crate) fn close_view(&self, id: &ViewId) -> Option<View> {
+        lock(&self.views.0).remove(id)
+    }
+
+    /// Takes the views whose leases are over.
+    pub(crate) fn expire_views(&self) -> Vec<View> {
+        let now_ms = now_ms();
+        take(
+            &mut lock(&self.views.0),
+            |view| matches!(view.viewer.hold, Hold::Lease { until_ms } if until_ms < now_ms),
+        )
     }
 
     /// If the session has a view: whether its holder's access is revoked, now and later.
     pub(crate) fn view_denial(&self, peer: &LocalPeer) -> Option<watch::Receiver<bool>> {
         let views = lock(&self.views.0);
-        Some(views.get(&peer.session)?.is_denied.subscribe())
+        let view = views.get(&ViewId::Session(peer.session))?;
+        Some(view.is_denied.subscribe())
     }
 
     /// Ends the sessions of the views whose holders have lost access. `grants_of` gives the grants
@@ -191,11 +357,13 @@ impl Sharing {
                 None if is_denied || view.is_dropped => {}
                 None => drop(unknown.insert(view.table.id)),
             }
-            let holder = &view.peer.certificate;
+            let holder = &view.viewer.certificate;
             let may_read = access::may(holder, &view.table, Level::Read) && !is_revoked(holder);
             if !may_read && !is_denied {
                 view.is_denied.send_replace(true);
-                lock(&self.tickets).end_session(&view.peer.token);
+                if let Hold::Connection(token) = &view.viewer.hold {
+                    lock(&self.tickets).end_session(token);
+                }
             }
         }
         unknown
@@ -256,9 +424,7 @@ impl Sharing {
     pub(crate) fn revoke_views(&self, is_wanted: impl Fn(&Table) -> bool) -> Vec<View> {
         let mut views = lock(&self.views.0);
         let is_due = |view: &View| is_wanted(&view.table) && view.retired().next().is_some();
-        let due = views.iter().filter(|(_, view)| is_due(view));
-        let due = Vec::from_iter(due.map(|(session, _)| *session));
-        let ended = Vec::from_iter(due.iter().filter_map(|session| views.remove(session)));
+        let ended = take(&mut views, is_due);
         for shard in ended.iter().flat_map(View::retired) {
             shard.set_state(RegionState::Dead);
         }

@@ -4,6 +4,7 @@
 mod devices;
 mod shared;
 mod tiers;
+mod views;
 
 use tempfile::NamedTempFile;
 

@@ -15,7 +15,7 @@ pub struct ViewsArgs {
     /// The table.
     name: String,
     /// First end the views of rows that the table has given up, such as released versions. They
-    /// then read zeros.
+    /// are then invalid.
     #[arg(long)]
     force: bool,
 }
@@ -26,7 +26,7 @@ pub struct ViewsArgs {
 pub struct DropArgs {
     /// The table.
     name: String,
-    /// Do not wait for views. They then read zeros, and say that they are invalid.
+    /// Do not wait for views. They are then invalid.
     #[arg(long)]
     force: bool,
 }

@@ -20,7 +20,7 @@ use crate::limits::CONNECT_TIMEOUT;
 use crate::options::PathChoice;
 use crate::paths::frames::control::ControlFault;
 use crate::paths::frames::links::{NodeLink, NodeLinks};
-use crate::router::Router;
+use crate::router::{NodeRoute, Router};
 
 /// A shard that a node has just handed out.
 struct Fresh {
@@ -144,7 +144,10 @@ impl MappedTable {
             if found.epoch.0 != router.epoch(found.shard.0) {
                 continue;
             }
-            match self.map(router, &found, file).await {
+            let Some(route) = router.node(found.shard.0) else {
+                continue;
+            };
+            match self.map(router, route, &found, file).await {
                 Some(Ok(memory)) => fresh.push(Fresh {
                     shard: found.shard.0,
                     node: at,
@@ -161,10 +164,11 @@ impl MappedTable {
         Ok(fresh)
     }
 
-    /// Maps a shard's region. Returns `None` if it has no memory that this host can reach.
-    async fn map(
+    /// Maps a region of a node. Returns `None` if it has no memory that this host can reach.
+    pub(crate) async fn map(
         &self,
         router: &Router,
+        route: &NodeRoute,
         found: &AttachedShard,
         file: Option<OwnedFd>,
     ) -> Option<Result<Attached, AttachError>> {
@@ -191,7 +195,7 @@ impl MappedTable {
                 device.and_then(|device| Attached::on_device(&device, entry, &spec, true)),
             );
         }
-        let mut pools = self.pools_here(router.node(found.shard.0)?).into_iter();
+        let mut pools = self.pools_here(route).into_iter();
         let (offer, device) = pools.find(|(offer, _)| offer.pool == pool)?;
         // Flushing gigabytes must not hold up the runtime's other calls.
         let map = move || Attached::on_device(&device, entry, &spec, offer.coherent);

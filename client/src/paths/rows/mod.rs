@@ -136,7 +136,7 @@ impl MappedTable {
     }
 
     /// The node's shared pools whose devices this host has.
-    fn pools_here(&self, route: &NodeRoute) -> Vec<(PoolOffer, Arc<SharedDevice>)> {
+    pub(crate) fn pools_here(&self, route: &NodeRoute) -> Vec<(PoolOffer, Arc<SharedDevice>)> {
         let (devices, paths) = (&self.all.devices, self.device_paths.as_deref());
         let find = |offer: &PoolOffer| Some((*offer, devices.find(offer.pool, paths)?));
         route.shared.iter().filter_map(find).collect()

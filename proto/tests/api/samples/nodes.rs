@@ -14,6 +14,22 @@ use super::{EPOCH, GENERATION, SHARD, TABLE, descriptor, sealed, text};
 
 /// Every control request to a node.
 pub fn node_requests() -> Vec<NodeRequest> {
+    let later = vec![
+        NodeRequest::Scrub { table: TABLE },
+        NodeRequest::LeaseView {
+            process: 81,
+            lease: 82,
+            table: TABLE,
+            generation: GENERATION,
+            shards: vec![SHARD],
+        },
+        NodeRequest::RenewView { lease: 82 },
+        NodeRequest::CloseView { lease: 82 },
+    ];
+    [requests_of_wire_3(), later].concat()
+}
+
+fn requests_of_wire_3() -> Vec<NodeRequest> {
     vec![
         NodeRequest::OpenSessions {
             table: TABLE,
@@ -126,7 +142,6 @@ pub fn node_requests() -> Vec<NodeRequest> {
             table: TABLE,
             ms: 78,
         },
-        NodeRequest::Scrub { table: TABLE },
     ]
 }
 
@@ -187,6 +202,7 @@ pub fn node_responses() -> Vec<NodeResponse> {
         NodeResponse::Traffic(vec![TableTraffic::default()]),
         NodeResponse::IdleRows(79),
         NodeResponse::Scrubbed(Default::default()),
+        NodeResponse::ViewLease { ms: 83 },
     ]
 }
 

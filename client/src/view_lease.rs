@@ -1,0 +1,190 @@
+//! The lease by which a view holds its shards at a node with a `dax:` pool (I-7).
+//!
+//! A view's reader makes no calls, may block its runtime for long, and may close its client. A
+//! lease therefore has its own thread and its own link. A forked child has neither, and reads under
+//! its parent's lease.
+
+use std::fmt::Display;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use mneme_host::blocking::Thread;
+use mneme_host::clock;
+use mneme_memory::InheritedWord;
+use mneme_net::{Endpoint, Identity, LinkOptions};
+use mneme_proto::control::{NodeRequest, NodeResponse};
+use tokio::runtime::Builder;
+use tokio::sync::oneshot;
+
+use crate::clock::now_ns;
+use crate::cluster::ClusterLinks;
+use crate::config::ClientConfig;
+use crate::error::NodeFault;
+use crate::limits::{VIEW_CLOSED_WITHIN, VIEW_RENEWED_EVERY};
+use crate::options::{PathChoice, Transport};
+use crate::paths::frames::control::{ControlFault, control};
+use crate::paths::frames::io_threads::Port;
+use crate::paths::frames::links::{NodeLink, NodeLinks};
+use crate::router::NodeRoute;
+
+/// A lease that is renewed until this is dropped.
+#[derive(Debug)]
+pub(crate) struct ViewLease {
+    term: Arc<Term>,
+    _stop: oneshot::Sender<()>,
+}
+
+/// When a lease ends, in nanoseconds of [`now_ns`]. It is 0 once anyone has seen it end.
+#[derive(Debug)]
+struct Term(InheritedWord);
+
+impl Term {
+    /// The time that is left at `now_ns`. Once `None`, it stays so.
+    fn left(&self, now_ns: u64) -> Option<Duration> {
+        let left_ns = self.0.load(Ordering::SeqCst).saturating_sub(now_ns);
+        if left_ns == 0 {
+            self.set(0);
+        }
+        (left_ns > 0).then_some(Duration::from_nanos(left_ns))
+    }
+
+    /// Moves the end, unless the lease was seen to end.
+    fn extend(&self, until_ns: u64) {
+        let extended = |before_ns: u64| (before_ns != 0).then_some(until_ns);
+        let _ = (self.0).fetch_update(Ordering::SeqCst, Ordering::SeqCst, extended);
+    }
+
+    fn set(&self, until_ns: u64) {
+        self.0.store(until_ns, Ordering::SeqCst);
+    }
+}
+
+fn cannot_renew(why: impl Display) -> ControlFault {
+    ControlFault::Node(NodeFault::NoPath {
+        path: Transport::Quic.word(),
+        why: format!("this process cannot renew the lease of a view: {why}"),
+    })
+}
+
+impl ViewLease {
+    /// Starts to renew the lease that a `LeaseView` has taken, and waits for the first renewal.
+    pub(crate) async fn start(
+        cluster: &ClusterLinks,
+        route: &Arc<NodeRoute>,
+        lease: u64,
+    ) -> Result<Self, ControlFault> {
+        let term = Arc::new(Term(InheritedWord::new().map_err(cannot_renew)?));
+        let renewer = Renewer {
+            config: ClientConfig {
+                io_threads: 0,
+                ..cluster.config.clone()
+            },
+            identity: cluster.endpoint.identity(),
+            route: Arc::clone(route),
+            term: Arc::clone(&term),
+            lease,
+        };
+        let (_stop, stopped) = oneshot::channel();
+        let (started, first_renewal) = oneshot::channel();
+        let run = move || match Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => runtime.block_on(renewer.run(started, stopped)),
+            Err(error) => drop(started.send(Err(cannot_renew(error)))),
+        };
+        Thread::spawn("mneme-view", run).map_err(cannot_renew)?;
+        first_renewal.await.map_err(cannot_renew)??;
+        Ok(Self { term, _stop })
+    }
+
+    /// Whether bytes that were read before `now_ns` count. Once false, it stays so.
+    pub(crate) fn is_valid(&self, now_ns: u64) -> bool {
+        self.term.left(now_ns).is_some()
+    }
+}
+
+/// The state of a lease's thread.
+struct Renewer {
+    config: ClientConfig,
+    identity: Identity,
+    route: Arc<NodeRoute>,
+    term: Arc<Term>,
+    lease: u64,
+}
+
+impl Renewer {
+    async fn run(
+        self,
+        started: oneshot::Sender<Result<(), ControlFault>>,
+        stopped: oneshot::Receiver<()>,
+    ) {
+        let (endpoint, link) = match self.link() {
+            Ok(made) => made,
+            Err(why) => return drop(started.send(Err(why))),
+        };
+        let first = self.renew(&link, clock::now() + self.config.deadline).await;
+        let is_held = first.is_ok();
+        let _ = started.send(first.map(|until_ns| self.term.set(until_ns)));
+        if is_held {
+            tokio::select! {
+                biased;
+                _ = stopped => {}
+                why = self.keep(&link) => {
+                    let node = &self.route.name;
+                    tracing::warn!(%node, %why, "a view has lost its lease: open another");
+                }
+            }
+        }
+        self.term.set(0);
+        let close = NodeRequest::CloseView { lease: self.lease };
+        let deadline = clock::now() + VIEW_CLOSED_WITHIN;
+        // If this fails, the node waits for the end of the lease.
+        let _ = control(&link, PathChoice::Quic, &close, deadline).await;
+        endpoint.close("the view closed", deadline).await;
+    }
+
+    /// Makes a link to the node that the current runtime drives.
+    fn link(&self) -> Result<(Endpoint, Arc<NodeLink>), ControlFault> {
+        let options = LinkOptions {
+            segmentation_offload: self.config.segmentation_offload,
+            ..LinkOptions::default()
+        };
+        let endpoint = Endpoint::dialer(self.identity.clone(), options.clone());
+        let endpoint = endpoint.map_err(cannot_renew)?;
+        let ports = Port::all(&self.config, &endpoint, &options).map_err(cannot_renew)?;
+        let settings = self.config.clone().into();
+        let links = NodeLinks::new(ports, endpoint.background().clone(), &settings);
+        Ok((endpoint, links.to(&self.route)))
+    }
+
+    /// Renews the lease until it is lost, and returns why it was.
+    async fn keep(&self, link: &Arc<NodeLink>) -> String {
+        let mut last_fault = None;
+        loop {
+            tokio::time::sleep(VIEW_RENEWED_EVERY).await;
+            let Some(left) = self.term.left(now_ns()) else {
+                return last_fault.unwrap_or_else(|| "it was not renewed in time".to_owned());
+            };
+            last_fault = match self.renew(link, clock::now() + left).await {
+                Ok(until_ns) => {
+                    self.term.extend(until_ns);
+                    None
+                }
+                Err(ControlFault::Node(NodeFault::Rejected(why))) => return why,
+                Err(ControlFault::Refused(why)) if !why.is_transient() => return why.to_string(),
+                Err(ControlFault::Refused(why)) => Some(why.to_string()),
+                Err(ControlFault::Node(why)) => Some(why.to_string()),
+            };
+        }
+    }
+
+    /// Returns the lease's new end. It counts from the request and is a tenth early, so that it
+    /// comes before the node's.
+    async fn renew(&self, link: &Arc<NodeLink>, deadline: Instant) -> Result<u64, ControlFault> {
+        let request = NodeRequest::RenewView { lease: self.lease };
+        let sent_ns = now_ns();
+        match control(link, PathChoice::Quic, &request, deadline).await? {
+            NodeResponse::ViewLease { ms } => Ok(sent_ns + u64::from(ms) * 1_000_000 / 10 * 9),
+            _ => Err(NodeFault::Malformed("it answered a renewal without a lease".into()).into()),
+        }
+    }
+}
