@@ -21,7 +21,7 @@ rows = mneme.engram.Engram(mneme.connect().table('engram')).prefetch([5, 9, 2]).
 print(rows.reshape(-1, 8)[-4:, 1].astype(int).tolist())";
 
 const GATHER: &str = "import mneme
-view = mneme.connect(deadline=60).table('dense').view()
+view = mneme.connect(deadline=60, connect_timeout=60).table('dense').view()
 rows = [view.shards[shard][at, :2].tolist() for shard, at in zip(*view.locate([7, 9999]))]
 print(rows, view.valid)";
 
@@ -91,6 +91,7 @@ fn both_hosts_view_a_shared_device() {
     let open = |config: &Path| {
         let patient = ClientConfig {
             deadline: SOON,
+            connect_timeout: SOON,
             ..ClientConfig::load(config).unwrap()
         };
         let table = Client::connect(patient).unwrap().table("dense").unwrap();
