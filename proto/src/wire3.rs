@@ -76,6 +76,9 @@ pub fn check_request(server: Server, kind: FrameKind, body: &[Bytes]) -> Result<
                     request: CacheRequest::Fetch(_) | CacheRequest::Touch(_),
                     ..
                 }
+                | NodeRequest::LeaseView { .. }
+                | NodeRequest::RenewView { .. }
+                | NodeRequest::CloseView { .. }
                 | NodeRequest::Repository {
                     request: PlaceRequest::Share { .. }
                         | PlaceRequest::Probe(_)
