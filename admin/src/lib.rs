@@ -15,6 +15,7 @@
 //!
 //! * [`import`] and [`export`] move rows between files and tables. [`capacity`] checks that they
 //!   fit.
+//! * [`EngramImport`] loads the n-gram rows of a model's checkpoint.
 //! * [`Publish`] makes a sealed version from the rows of another table.
 //! * [`snapshots`] takes, restores and deletes snapshots, and writes the delta between two.
 //! * [`backup`] writes and reads backups of the catalogue.
@@ -28,6 +29,7 @@
 
 pub mod backup;
 pub mod capacity;
+mod engram;
 mod error;
 pub mod export;
 mod holders;
@@ -46,6 +48,7 @@ pub mod snapshots;
 mod spool;
 pub mod text;
 
+pub use engram::EngramImport;
 pub use error::{ExportError, ImportError, Refused};
 pub use export::{Export, Exported};
 pub use holders::{Views, holders_text, still_held};

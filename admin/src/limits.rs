@@ -113,6 +113,9 @@ pub const REDIS_KEYS_AT_ONCE: u32 = 1000;
 /// The largest value that is fetched from Redis: the largest row of 8-bit elements, given as f32.
 pub(crate) const REDIS_VALUE_BYTES_MAX: u64 = 4 * mneme_proto::limits::ROW_BYTES_MAX as u64;
 
+/// The largest `config.json` of a model. That of a quantized one may list every module.
+pub(crate) const MODEL_CONFIG_BYTES_MAX: u64 = 64 << 20;
+
 /// The most that is read of a catalogue's backup. One answer of the catalogue is an eighth of this.
 pub(crate) const BACKUP_BYTES_MAX: u64 = 64 << 20;
 

@@ -16,6 +16,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableKind, TableSpec};
 use serde::Serialize;
 
+use crate::engram::other_rule;
 use crate::error::check_not_cache;
 use crate::export::sorted_keys;
 use crate::import::{elements, find};
@@ -53,6 +54,9 @@ pub struct Published {
     pub created: bool,
     /// Keys that were deleted from the source while it was read. They have its default row.
     pub deleted_rows: u64,
+    /// What the user should check.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
 }
 
 impl Published {
@@ -80,7 +84,7 @@ impl Published {
         } = self;
         format!(
             "table '{table}' {did}, generation {generation}: {rows}, {size} from '{from}'{note}"
-        )
+        ) + &String::from_iter(self.warnings.iter().map(|why| format!("\nwarning: {why}")))
     }
 }
 
@@ -176,6 +180,7 @@ impl Publish {
         }
         let options = CreateOptions::default()
             .to_load(true)
+            .pad_ends_text(source.begun.options.pad_ends_text)
             .expected_rows(Some(source.rows));
         let target =
             client.create_table_with(spec, options.replicas(source.begun.options.copies()))?;
@@ -331,6 +336,10 @@ impl Publish {
         let copied = self.copy(source, Some(&mut loader), progress);
         match copied.and_then(|deleted| self.check_source(client, source).map(|()| deleted)) {
             Ok(deleted_rows) => Ok(Published {
+                warnings: Vec::from_iter(other_rule(
+                    &target.map(),
+                    source.begun.options.pad_ends_text,
+                )),
                 table: self.name.clone(),
                 from: self.source.clone(),
                 generation: loader.publish()?.0,

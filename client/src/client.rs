@@ -11,14 +11,13 @@ use mneme_proto::grant::{Grant, Level};
 use mneme_proto::health::ClusterHealth;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::retention::Retention;
-use mneme_proto::schema::{Durability, SchemaError, TableKind, TableSpec};
-use mneme_proto::table_options::{RowSeed, TableOptions};
+use mneme_proto::schema::{Durability, TableKind, TableSpec};
 use mneme_proto::tenant::split_name;
 
 use crate::cache::CacheStats;
 use crate::cluster::{ClusterLinks, unexpected};
 use crate::config::ClientConfig;
+use crate::create_options::CreateOptions;
 use crate::error::ClientError;
 use crate::limits::{LAST_REPORT_WITHIN, made_within};
 use crate::options::ChangeReport;
@@ -27,121 +26,6 @@ use crate::settings::ClientSettings;
 use crate::table::Table;
 use crate::table::existing::check_same;
 use crate::table::open::Tables;
-
-/// Options for creating a table that are not part of its spec.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct CreateOptions {
-    expected_rows: Option<u64>,
-    to_load: bool,
-    protected: bool,
-    restoring: bool,
-    padded: bool,
-    exist_ok: bool,
-    row_seed: Option<RowSeed>,
-    replicas: Option<u32>,
-    min_replicas: Option<u32>,
-    retention: Retention,
-}
-
-impl CreateOptions {
-    /// Sets the number of rows that a hashed table is expected to reach. It decides the table's
-    /// nodes and shards, and is not a limit. Without it the table gets up to 8 nodes.
-    #[must_use]
-    pub const fn expected_rows(mut self, rows: Option<u64>) -> Self {
-        self.expected_rows = rows;
-        self
-    }
-
-    /// Whether the table is made as by [`Client::create_table_to_load`].
-    #[must_use]
-    pub const fn to_load(mut self, to_load: bool) -> Self {
-        self.to_load = to_load;
-        self
-    }
-
-    /// Whether the table is protected: it then cannot be dropped, reset or replaced by another
-    /// version until the option `protect` is set to `false` ([`Client::set_table`]).
-    #[must_use]
-    pub const fn protected(mut self, protected: bool) -> Self {
-        self.protected = protected;
-        self
-    }
-
-    /// Whether the table is [padded](TableOptions::padded), for Redis values of varying length.
-    #[must_use]
-    pub const fn padded(mut self, padded: bool) -> Self {
-        self.padded = padded;
-        self
-    }
-
-    /// Whether the table is marked as incomplete until the option `restoring` is set to `false`.
-    #[doc(hidden)]
-    #[must_use]
-    pub const fn restoring(mut self, restoring: bool) -> Self {
-        self.restoring = restoring;
-        self
-    }
-
-    /// Whether a table of this name is opened if it exists, so that all workers of a job can make
-    /// the same call. It must have the wanted spec and number of copies, except for what
-    /// [`Client::set_table`] can change; that stays as it is.
-    #[must_use]
-    pub const fn exist_ok(mut self, exist_ok: bool) -> Self {
-        self.exist_ok = exist_ok;
-        self
-    }
-
-    /// Sets the row seed, so that the table has the same initial rows as the table that the seed
-    /// came from. By default initial rows depend on the spec's seed and on the table's name.
-    #[must_use]
-    pub const fn row_seed(mut self, seed: Option<RowSeed>) -> Self {
-        self.row_seed = seed;
-        self
-    }
-
-    /// Sets the number of copies of each shard, each on a node of its own. The default is 1. With
-    /// two or more, the table loses no acknowledged push and is served while any one node fails.
-    #[must_use]
-    pub const fn replicas(mut self, replicas: u32) -> Self {
-        self.replicas = Some(replicas);
-        self
-    }
-
-    /// Sets the number of copies below which a shard refuses pushes. The default is 1.
-    #[must_use]
-    pub const fn min_replicas(mut self, min_replicas: u32) -> Self {
-        self.min_replicas = Some(min_replicas);
-        self
-    }
-
-    /// Sets which keys of a hashed table get a row, and which rows it removes.
-    #[must_use]
-    pub const fn retention(mut self, retention: Retention) -> Self {
-        self.retention = retention;
-        self
-    }
-
-    /// The settings that a table created with these options has beside its spec.
-    ///
-    /// # Errors
-    /// [`SchemaError`] if a number of copies is 0 or too large.
-    pub fn table_options(&self) -> Result<TableOptions, SchemaError> {
-        // One copy is sent as the default, which catalogues of earlier releases understand.
-        let copies = |name, number| match number {
-            Some(0) => Err(SchemaError::new(name, "it must be at least 1")),
-            None | Some(1) => Ok(0),
-            Some(number) => Ok(number),
-        };
-        let mut options = TableOptions::default();
-        (options.protected, options.row_seed) = (self.protected, self.row_seed);
-        (options.restoring, options.retention) = (self.restoring, self.retention);
-        options.padded = self.padded;
-        options.replicas = copies(TableOptions::REPLICAS, self.replicas)?;
-        options.min_replicas = copies(TableOptions::MIN_REPLICAS, self.min_replicas)?;
-        options.validate()?;
-        Ok(options)
-    }
-}
 
 /// A client of one cluster. Clones are cheap and share all state, so one client serves all threads
 /// and tasks of a process. For more throughput than one core gives, set
@@ -282,13 +166,15 @@ impl Client {
         let spec = spec.with_name_split();
         spec.validate().map_err(Refusal::from)?;
         let deadline = self.0.cluster.deadline(None) + making(&spec);
+        let settings = options.table_options_for(&spec).map_err(Refusal::from)?;
+        let pad_ends_text = settings.pad_ends_text;
         // Every retry carries the same request id, so only one table is created.
         let request = CatalogueRequest::CreateTable {
             request: mneme_host::random(),
             spec: spec.clone(),
             loading: options.to_load,
             expected_rows: options.expected_rows,
-            options: options.table_options().map_err(Refusal::from)?,
+            options: settings,
         };
         let map = match self.0.cluster.ask_map(request, deadline).await {
             Err(ClientError::Refused(Refusal::TableExists { .. })) if options.exist_ok => {
@@ -306,10 +192,18 @@ impl Client {
                 map
             }
         };
-        match options.to_load {
+        let table = match options.to_load {
             true => self.0.open(&map),
             false => self.0.open_served(&map, deadline).await,
+        }?;
+        if pad_ends_text && !table.map().options.pad_ends_text {
+            tracing::warn!(
+                "table '{}' does not record that n-grams begin anew after the end-of-text id: only \
+                 one that is created after `mneme cluster finalize` does",
+                spec.full_name()
+            );
         }
+        Ok(table)
     }
 
     /// Removes a table and its rows.
@@ -360,7 +254,8 @@ impl Client {
     /// Changes a table's options while pushes continue: the optimizer's `lr`, `min_replicas`,
     /// `max-rows` and `max-bytes`. The value `none` removes a limit.
     ///
-    /// `admit-after`, `sketch-bytes`, `ttl` and `evict` set its [`Retention`]. A change that would
+    /// `admit-after`, `sketch-bytes`, `ttl` and `evict` set its
+    /// [`Retention`](mneme_proto::retention::Retention). A change that would
     /// remove rows is refused with their number, unless the option `yes` is `true`.
     ///
     /// It returns when each node of the table has confirmed the change or has lost its lease, so

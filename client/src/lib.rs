@@ -72,6 +72,7 @@ mod client;
 mod clock;
 mod cluster;
 mod config;
+mod create_options;
 #[doc(hidden)] // shared with the command line
 pub mod discovery;
 mod engram;
@@ -110,8 +111,9 @@ pub use cache::CacheStats;
 #[doc(hidden)] // the simulation of caches runs it
 pub use caches::protocol as cache_protocol;
 pub use caches::{Cache, CacheOptions, CacheReport, ValueLocation};
-pub use client::{Client, CreateOptions};
+pub use client::Client;
 pub use config::{CONFIG_VARIABLE, ClientConfig, ConfigError, Span, TENANT_DEFAULT};
+pub use create_options::CreateOptions;
 pub use engram::{Engram, Shape, Ticket, Tokens, Vocabulary};
 pub use error::{
     ClientError, Fate, NodeFault, PartFate, PushFailure, Unavailable, UnavailableKeys,

@@ -2,7 +2,7 @@
 //!
 //! | format | read | written |
 //! |---|---|---|
-//! | safetensors, one file or several with an index | `safetensors`, `sharded` | `write` |
+//! | safetensors, one file or several with an index | `safetensors`, `sharded`, `checkpoint` | `write` |
 //! | npy, npz | `npy`, `npz` in a `zip` container | `write` |
 //! | parquet (cargo feature) | `parquet` | `parquet` |
 //! | HugeCTR's folders | `hugectr` | |
@@ -30,6 +30,7 @@ mod array_columns;
 mod bad_rows;
 mod cast;
 pub mod cells;
+mod checkpoint;
 pub mod columns;
 pub mod delta;
 mod duplicates;
@@ -64,6 +65,7 @@ use std::path::{Path, PathBuf};
 use mneme_proto::schema::{Dtype, KeyType};
 use mneme_proto::table_options::RowSeed;
 
+pub use checkpoint::Checkpoint;
 pub use columns::{KeysFrom, column_of_keys};
 pub use duplicates::{DuplicateKeys, KeysError, OnDuplicate, keep_mask};
 pub use folder::table_markers;

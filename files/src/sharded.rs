@@ -26,18 +26,18 @@ struct Index {
 /// Tensors with their files, in the index' order.
 struct WeightMap(Vec<(String, String)>);
 
+/// The tensors that an index names, each with its file.
+pub(crate) fn weight_map(path: &Path) -> Result<Vec<(String, String)>, FileError> {
+    let json = read_json(path, FORMAT, SAFETENSORS_HEADER_BYTES_MAX)?;
+    let index: Index = serde_json::from_slice(&json)
+        .map_err(|error| FileError::malformed(path, FORMAT, error.to_string()))?;
+    Ok(index.weight_map.0)
+}
+
 /// The files that an index names, if it can be read.
 pub(crate) fn file_names(path: &Path) -> Option<Vec<String>> {
-    let json = read_json(path, FORMAT, SAFETENSORS_HEADER_BYTES_MAX).ok()?;
-    let index: Index = serde_json::from_slice(&json).ok()?;
-    Some(
-        index
-            .weight_map
-            .0
-            .into_iter()
-            .map(|(_, file)| file)
-            .collect(),
-    )
+    let entries = weight_map(path).ok()?.into_iter();
+    Some(entries.map(|(_, file)| file).collect())
 }
 
 /// The tensors of an index. If particular tensors are wanted, it opens only their files and those
@@ -48,9 +48,7 @@ pub(crate) fn file_names(path: &Path) -> Option<Vec<String>> {
 /// from its file or from the index, or occurs in two files.
 pub(crate) fn arrays(path: &Path, wanted: &Wanted<'_>) -> Result<Vec<Array>, FileError> {
     let malformed = |why: String| FileError::malformed(path, FORMAT, why);
-    let json = read_json(path, FORMAT, SAFETENSORS_HEADER_BYTES_MAX)?;
-    let index: Index = serde_json::from_slice(&json).map_err(|e| malformed(e.to_string()))?;
-    let map = &index.weight_map.0;
+    let map = &weight_map(path)?;
     let mut of_file: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for (tensor, file) in map {
         if !is_plain_name(file) {

@@ -10,7 +10,9 @@
 //!
 //! The arithmetic wraps at 64 bits, and the remainder is never negative. The pad id replaces tokens
 //! before the start of the text. A negative id marks a position without a token, such as an image.
-//! No n-gram crosses it: the pad id replaces it and all ids before it.
+//! No n-gram crosses it: the pad id replaces it and all ids before it. In a table with
+//! [`pad_ends_text`](crate::table_options::TableOptions::pad_ends_text), the pad id also replaces
+//! all ids before an earlier pad id.
 //!
 //! A table holds the rows of one layer, or of several layers one after the other. The hash
 //! parameters (a few hundred bytes) are part of the table's spec, so that readers always use those

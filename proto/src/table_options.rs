@@ -45,6 +45,15 @@ pub struct TableOptions {
         skip_serializing_if = "crate::since::omits::<5, _>"
     )]
     pub padded: bool,
+    /// Whether the pad id of an [Engram table](crate::engram) ends a text, so that n-grams begin
+    /// anew after it. It is fixed at creation. A catalogue before cluster version 2 drops it.
+    // In an archive it takes a byte that earlier releases leave zero and do not read.
+    #[serde(
+        default,
+        deserialize_with = "crate::since::version::<5, _, _>",
+        skip_serializing_if = "crate::since::omits::<5, _>"
+    )]
+    pub pad_ends_text: bool,
     /// What initial rows are computed from. A table of release 0.2.0 or older has none; see
     /// [`TableOptions::row_seed_of`].
     pub row_seed: Option<RowSeed>,

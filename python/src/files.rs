@@ -1,11 +1,15 @@
 //! Imports, exports and publishes rows as the command line does.
 
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 
-use mneme_admin::{Export, ExportError, Import, ImportError, Publish};
+use mneme_admin::{EngramImport, Export, ExportError, Import, ImportError, Publish};
 use mneme_client::{ClientError, Dtype, KeyType};
 use mneme_files::FileError;
+use mneme_proto::engram::EngramSpec;
+use mneme_proto::schema::{Optimizer, TierChoice};
 use pyo3::prelude::*;
+use serde::Deserialize;
 
 use crate::errors;
 use crate::link::Link;
@@ -80,6 +84,76 @@ pub fn import_file(
     json(
         py,
         &imported.map_err(|error| import_error(py, &name, error))?,
+    )
+}
+
+/// The options of `mneme engram import`, as JSON.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct EngramOptions {
+    tensor: Vec<String>,
+    scale: Vec<String>,
+    one_plane: bool,
+    numbers: Option<EngramSpec>,
+    raw_index: bool,
+    create: bool,
+    optimizer: Option<(String, Vec<(String, String)>)>,
+    no_publish: bool,
+    replace_previous: bool,
+    shards: Option<NonZeroU32>,
+    tier: Option<String>,
+    replicas: Option<u32>,
+    min_replicas: Option<u32>,
+}
+
+fn engram_import(
+    name: &str,
+    path: PathBuf,
+    options: &str,
+) -> Result<EngramImport, Box<dyn std::error::Error>> {
+    let options: EngramOptions = serde_json::from_str(options)?;
+    let optimizer = options
+        .optimizer
+        .map(|(word, own)| Optimizer::from_options(&word, &own));
+    let tier = options.tier.map(|word| word.parse::<TierChoice>());
+    Ok(EngramImport::new(name, path)
+        .tensors(options.tensor)
+        .scales(options.scale)
+        .one_plane(options.one_plane)
+        .numbers(options.numbers)
+        .raw_index(options.raw_index)
+        .create(options.create)
+        .optimizer(optimizer.transpose()?)
+        .no_publish(options.no_publish)
+        .replace_previous(options.replace_previous)
+        .shards(options.shards)
+        .tier(tier.transpose()?)
+        .replicas(options.replicas)
+        .min_replicas(options.min_replicas))
+}
+
+/// Brings a model's Engram rows into a table. Returns what `mneme engram import --json` prints.
+#[pyfunction]
+#[pyo3(signature = (link, name, path, options, deadline))]
+pub fn import_engram(
+    py: Python<'_>,
+    link: &Link,
+    name: &str,
+    path: PathBuf,
+    options: &str,
+    deadline: Option<f64>,
+) -> PyResult<String> {
+    let import = engram_import(name, path, options)
+        .map_err(|error| errors::plain(py, "InvalidError", error))?
+        .deadline(deadline_of(py, deadline)?);
+    let live = link.live(py)?;
+    let Some(links) = live.links() else {
+        return Err(errors::plain(py, "MnemeError", "the process was forked"));
+    };
+    let imported = py.detach(|| import.run(&links.client));
+    json(
+        py,
+        &imported.map_err(|error| import_error(py, name, error))?,
     )
 }
 

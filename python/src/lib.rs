@@ -67,7 +67,7 @@ mod _mneme {
     #[pymodule_export]
     use crate::engram::{Lookup, Ticket, engram_numbers};
     #[pymodule_export]
-    use crate::files::{export_file, import_file, publish_from};
+    use crate::files::{export_file, import_engram, import_file, publish_from};
     #[pymodule_export]
     use crate::fork::reseed;
     #[pymodule_export]

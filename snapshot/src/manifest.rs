@@ -57,6 +57,9 @@ pub struct StoredTable {
     /// Whether each row held a length and a value.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub padded: bool,
+    /// Whether the n-grams of an Engram table began anew after its pad id.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub pad_ends_text: bool,
     /// The copies of each shard.
     pub replicas: u32,
     /// The copies that a shard needed to take pushes.
@@ -96,6 +99,7 @@ impl StoredTable {
             sealed: map.generation.0 != 0,
             protected: map.options.protected,
             padded: map.options.padded,
+            pad_ends_text: map.options.pad_ends_text,
             replicas: map.options.copies(),
             min_replicas: map.options.min_copies(),
             retention: map.options.retention,

@@ -295,6 +295,31 @@ fn names_within_tenants_wait_for_cluster_version_2() {
     );
 }
 
+/// Until then the command works as in release 0.3.0, and says what the table lacks.
+#[test]
+fn the_end_of_text_rule_waits_for_cluster_version_2() {
+    let dev = Dev::over(
+        unpack("0.3.0", "cluster"),
+        None,
+        &["--memory", "dram:256MiB"],
+    );
+    let admin = dev.mneme();
+    let create = |name: &str| {
+        let line = format!(
+            "engram create {name} --model qwen4-exp --vocab 9 --heads 1 --sizes 9,9 --layers 1 \
+             --pad 2 --dtype f32 --dim 1 --shards 1"
+        );
+        admin.run(&Vec::from_iter(line.split(' '))).stderr
+    };
+    assert!(create("old").contains("mneme cluster finalize"));
+    mneme_tests::wait_until(mneme_tests::limits::SOON, "cluster version 2", || {
+        admin.run(&["cluster", "finalize"]).code == 0
+    });
+    assert!(!create("new").contains("mneme cluster finalize"));
+    let has_rule = |name| admin.json(&["table", "describe", name])["pad_ends_text"] == true;
+    assert_eq!(["old", "new"].map(has_rule), [false, true]);
+}
+
 #[test]
 fn devices_of_releases() {
     for version in ["0.2.0", "0.3.0"] {

@@ -70,6 +70,8 @@ pub struct Description {
     rounding: Rounding,
     master: Option<&'static str>,
     engram: Option<Box<EngramSpec>>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pad_ends_text: bool,
     generation: u64,
     previous_generation: u64,
     /// Whether the mutable table that a sealed version replaced is kept for a rollback.
@@ -237,6 +239,7 @@ impl Description {
             rounding: spec.rounding,
             master: spec.master.then_some("f32"),
             engram: spec.engram.clone(),
+            pad_ends_text: map.options.pad_ends_text,
             generation: report.generation.0,
             previous_generation: report.previous.0,
             last_snapshot: None,
@@ -362,6 +365,8 @@ impl Description {
         let age = self.last_snapshot.as_ref();
         lines.push(("last snapshot", age.map_or_else(unknown, SnapshotAge::text)));
         lines.extend(self.engram.as_deref().into_iter().flat_map(engram_lines));
+        let anew = "n-grams begin anew after the pad id";
+        lines.extend(self.pad_ends_text.then(|| ("end of text", anew.into())));
         if let Some(grants) = &self.grants {
             let grants: Vec<String> = grants
                 .iter()

@@ -17,11 +17,6 @@ pub struct CopyArgs {
 }
 
 impl CopyArgs {
-    /// Whether either option was given.
-    pub const fn are_given(self) -> bool {
-        self.replicas.is_some() || self.min_replicas.is_some()
-    }
-
     /// The options of a table with these copies.
     pub fn options(self) -> CreateOptions {
         CreateOptions::default()

@@ -221,7 +221,7 @@ pub fn with_progress<T>(session: &Session, work: impl FnOnce(&mut dyn FnMut(Prog
 }
 
 /// A progress bar on stderr. It is hidden with `--json`, or if stderr is not a terminal.
-pub fn progress(session: &Session, rows: u64) -> ProgressBar {
+fn progress(session: &Session, rows: u64) -> ProgressBar {
     if session.output.json || !std::io::stderr().is_terminal() {
         return ProgressBar::hidden();
     }

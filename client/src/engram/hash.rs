@@ -8,6 +8,8 @@ use mneme_proto::engram::EngramSpec;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Hash {
     pad: i64,
+    /// Whether n-grams begin anew after the pad id.
+    pad_ends_text: bool,
     /// The n-gram lengths, in tokens. `heads` is the number of heads for each length.
     orders: Vec<usize>,
     heads: usize,
@@ -24,7 +26,7 @@ struct Layer {
 
 impl Hash {
     /// Builds the hash from a spec that has been validated.
-    pub fn new(spec: &EngramSpec) -> Self {
+    pub fn new(spec: &EngramSpec, pad_ends_text: bool) -> Self {
         let mut first_row = 0;
         let layers = spec.layers.iter().map(|layer| {
             let primes = layer.primes.iter().flatten();
@@ -41,6 +43,7 @@ impl Hash {
         });
         Self {
             pad: spec.pad,
+            pad_ends_text,
             orders: spec.orders.iter().map(|&n| n as usize).collect(),
             heads: spec.heads as usize,
             layers: layers.collect(),
@@ -85,7 +88,9 @@ impl Hash {
                 for (back, &multiplier) in (mixed..order).zip(&multipliers[mixed..order]) {
                     let token = at.checked_sub(back).map(|at| tokens[at]);
                     let token = token.filter(|id| in_text && *id >= 0);
-                    in_text = token.is_some();
+                    // The token that ends a text still belongs to that text.
+                    let is_end = self.pad_ends_text && back > 0 && token == Some(self.pad);
+                    in_text = token.is_some() && !is_end;
                     mix ^= token.unwrap_or(self.pad).wrapping_mul(multiplier);
                 }
                 mixed = order;
@@ -114,7 +119,7 @@ mod tests {
     /// The row ids of `tokens[first..]` in one layer, relative to the layer's first row.
     fn rows(spec: &EngramSpec, layer: usize, tokens: &[i64], first: usize) -> Vec<u64> {
         let mut rows = Vec::new();
-        Hash::new(spec).append(layer, tokens, first, &mut rows);
+        Hash::new(spec, false).append(layer, tokens, first, &mut rows);
         let before: u64 = spec.layers[..layer].iter().map(|l| l.rows).sum();
         rows.iter().map(|row| row - before).collect()
     }

@@ -46,6 +46,8 @@ use vocabulary::is_unknown;
 ///
 /// Ids beyond the table's vocabulary are refused. A negative id marks a position without a token,
 /// such as an image. No n-gram extends across it, and it gets the rows of the pad id.
+/// In a table of Qwen4-Exp, n-grams also
+/// [begin anew after the pad id](crate::TableOptions::pad_ends_text).
 #[derive(Debug, Clone, Copy)]
 pub struct Tokens<'a> {
     ids: &'a [i64],
@@ -142,7 +144,7 @@ impl Table {
         vocabulary.check(numbers)?;
         Ok(Engram {
             table: self.clone(),
-            hash: Arc::new(Hash::new(numbers)),
+            hash: Arc::new(Hash::new(numbers, self.map().options.pad_ends_text)),
             known: vocabulary.ids(numbers),
             vocabulary,
             spare: Arc::default(),

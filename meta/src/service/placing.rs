@@ -43,6 +43,8 @@ impl Member {
         if options.padded {
             self.view.read(|state| check_padded(state, &spec))?;
         }
+        // A member of the release before could not store it. The client warns if it is dropped.
+        options.pad_ends_text &= self.view.read(|state| state.has_second_version());
         let name = (spec.tenant.clone(), spec.name.clone());
         let (tier, copies) = (spec.tier, options.copies());
         (options.replaced, options.was_replicated) = (None, false);

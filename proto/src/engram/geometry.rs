@@ -10,7 +10,7 @@ use crate::schema_error::SchemaError;
 /// Seeds of two layers are this far apart.
 const LAYER_SEEDS: u128 = 10_007;
 
-/// A family of models. They differ in how they draw their multipliers.
+/// A family of models. They differ in how they draw their multipliers, and in what ends a text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum EngramModel {
@@ -18,6 +18,7 @@ pub enum EngramModel {
     #[default]
     DeepSeek,
     /// Qwen4-Exp: from SplitMix64, which is seeded with the layer's rank among the Engram layers.
+    /// Its n-grams begin anew after the pad id.
     Qwen4Exp,
 }
 
@@ -185,6 +186,22 @@ impl EngramGeometry {
             Some(_) => Ok(()),
             None => wrong("sizes", format!("a table has up to {DENSE_ROWS_MAX} rows")),
         }
+    }
+}
+
+impl EngramSpec {
+    /// Whether the multipliers are those that a family of models draws from the seed.
+    #[must_use]
+    pub fn is_drawn_by(&self, model: EngramModel) -> bool {
+        let geometry = EngramGeometry {
+            orders: self.orders.clone(),
+            seed: self.seed,
+            ..EngramGeometry::new(self.vocab, self.heads, Vec::new(), Vec::new(), self.pad)
+        };
+        let is_drawn = |(rank, own): (usize, &EngramLayer)| {
+            own.multipliers == geometry.multipliers(model, rank, own.layer)
+        };
+        self.validate(self.rows()).is_ok() && self.layers.iter().enumerate().all(is_drawn)
     }
 }
 

@@ -380,6 +380,8 @@ class Client(Caches):
                 f"{deleted} keys were deleted from '{origin}' meanwhile, and have its default row"
             )
             warnings.warn(line, stacklevel=2)
+        for line in report.get("warnings", ()):
+            warnings.warn(line, stacklevel=2)
         return int(report["generation"])
 
     def import_file(

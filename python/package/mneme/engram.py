@@ -12,14 +12,16 @@ While a model computes, the rows of its next step can travel: `Engram.prefetch`.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator, Sequence
+import os
+import warnings
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, Optional
+from typing import Any, Literal, Optional, Union
 
 import numpy as np
 import numpy.typing as npt
 
-from mneme import _mneme, arrays, words
+from mneme import _mneme, arrays, files, notices, words
 from mneme.client import Client
 from mneme.table import Table
 
@@ -27,7 +29,15 @@ Array = npt.NDArray[Any]
 
 
 def __dir__() -> list[str]:
-    return ["Engram", "Geometry", "Ticket", "create_table", "normalize", "vocabulary"]
+    return [
+        "Engram",
+        "Geometry",
+        "Ticket",
+        "create_table",
+        "import_checkpoint",
+        "normalize",
+        "vocabulary",
+    ]
 
 
 @dataclass(frozen=True)
@@ -50,7 +60,7 @@ class Geometry:
     seed: int = 0
     #: The map that a tokenizer's ids are compressed by: see `vocabulary`.
     vocabulary: Optional[npt.ArrayLike] = None
-    #: Whose rule makes the multipliers and primes.
+    #: Whose rule makes the multipliers and primes. In Qwen4-Exp n-grams begin anew after `pad`.
     model: Literal["deepseek", "qwen4-exp"] = "deepseek"
 
     def numbers(self) -> dict[str, Any]:
@@ -85,11 +95,79 @@ def create_table(client: Client, name: str, geometry: Geometry, **options: Any) 
     """Makes a table for the rows of a model's Engram layers, one layer after the other.
 
     `options` are those of `Client.create_table`, such as `dim` and `dtype`. For rows that are there
-    already `mneme engram import` is the faster way.
+    already `import_checkpoint` is the faster way.
     """
-    numbers = geometry.numbers()
+    return _create_table(client, name, geometry.numbers(), geometry.model, options)
+
+
+def _create_table(
+    client: Client, name: str, numbers: dict[str, Any], model: str, options: dict[str, Any]
+) -> Table:
     rows = sum(layer["rows"] for layer in numbers["layers"])
-    return client.create_table(name, "dense", rows=rows, engram=numbers, **options)
+    table = client.create_table(name, "dense", rows=rows, engram=numbers, **options)
+    if model == "qwen4-exp" and not table.describe().get("pad_ends_text"):
+        warnings.warn(
+            f"table '{name}' does not record that n-grams begin anew after the end-of-text id: "
+            "only one that is created after `mneme cluster finalize` does",
+            stacklevel=3,
+        )
+    return table
+
+
+def import_checkpoint(
+    client: Client,
+    name: str,
+    path: Union[str, os.PathLike[str]],
+    *,
+    metadata: Union[Geometry, Mapping[str, Any], None] = None,
+    tensor: Union[str, Sequence[str], None] = None,
+    scale: Union[str, Sequence[str], None] = None,
+    one_plane: bool = False,
+    raw_index: bool = False,
+    create: bool = False,
+    optimizer: Optional[str] = None,
+    options: Optional[Mapping[str, Union[float, str]]] = None,
+    no_publish: bool = False,
+    replace_previous: bool = False,
+    shards: Optional[int] = None,
+    tier: Optional[Literal["auto", "dram", "cxl"]] = None,
+    replicas: Optional[int] = None,
+    min_replicas: Optional[int] = None,
+    deadline: Optional[float] = None,
+) -> files.Imported:
+    """Publishes a model's n-gram rows as a version of a table, as `mneme engram import` does.
+
+    The folder of a Qwen4 model, as `save_pretrained` writes it, needs no options. For other files
+    `metadata` is a `Geometry` or its numbers, unless the table exists. With `optimizer` and its
+    `options` the rows go into a new, mutable table, for training.
+
+    Raises `InvalidError` if the parameters, the file and the table do not fit each other,
+    `FileError`, `TableExistsError` and `LimitError`. Nothing is stored then.
+    """
+    if options and optimizer is None:
+        raise arrays.invalid("options are those of an optimizer, and there is none")
+    pairs = [(option, str(words.number(value))) for option, value in (options or {}).items()]
+    asked = {
+        "numbers": metadata.numbers() if isinstance(metadata, Geometry) else metadata,
+        "tensor": files.names(tensor),
+        "scale": files.names(scale),
+        "one_plane": one_plane,
+        "raw_index": raw_index,
+        "create": create,
+        "optimizer": None if optimizer is None else (optimizer, pairs),
+        "no_publish": no_publish,
+        "replace_previous": replace_previous,
+        "shards": shards,
+        "tier": tier,
+        "replicas": replicas,
+        "min_replicas": min_replicas,
+    }
+    text = json.dumps(asked, default=words.in_json)
+    report = json.loads(_mneme.import_engram(client._link, name, os.fspath(path), text, deadline))
+    notices.of_new_tenants(client._link)
+    for line in report.get("warnings", ()):
+        warnings.warn(line, stacklevel=2)
+    return files.Imported(**report)
 
 
 class Engram:
@@ -98,7 +176,8 @@ class Engram:
     **Tokens** are token ids of the axes `(batch, length)`, or `(length,)`: what stands to the left
     of a token in its text is part of its n-grams. Ids above the table's vocabulary raise
     `InvalidError`. A negative one marks a position without a token, such as an image's: no n-gram
-    reaches over it, and it has the rows of the pad id.
+    reaches over it, and it has the rows of the pad id. In a table of Qwen4-Exp, n-grams also
+    begin anew after the pad id.
 
     **Rows** come as `(batch, length, heads, width)`: for each token its rows of all heads, lower
     orders first. Of a table with several layers `layer` names one; without it the layers are an

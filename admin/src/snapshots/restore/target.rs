@@ -82,6 +82,7 @@ impl<'a> Target<'a> {
             .to_load(is_sealed)
             .restoring(true)
             .padded(stored.padded)
+            .pad_ends_text(stored.pad_ends_text)
             .row_seed(Some(stored.row_seed))
             .retention(if is_sealed {
                 Default::default()
@@ -166,6 +167,10 @@ impl<'a> Target<'a> {
         };
         (self.growth, _) = self.check_nodes(client, &table)?;
         self.is_first_fill = table.map().options.restoring;
+        self.warnings.extend(crate::engram::other_rule(
+            &table.map(),
+            self.stored.pad_ends_text,
+        ));
         self.existing = Some(table);
         Ok(())
     }

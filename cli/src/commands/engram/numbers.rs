@@ -38,7 +38,8 @@ pub struct NumbersArgs {
     /// text.
     #[arg(long, value_name = "ID", allow_negative_numbers = true)]
     pad: Option<i64>,
-    /// The family of models, which decides how the multipliers are drawn [default: deepseek].
+    /// The family of models, which decides how the multipliers are drawn, and whether n-grams
+    /// begin anew after the pad id [default: deepseek].
     #[arg(long, value_name = "deepseek|qwen4-exp")]
     model: Option<EngramModel>,
     /// Seed of the multipliers [default: 0; 1234 for qwen4-exp].

@@ -1,0 +1,112 @@
+//! The hash parameters in the `config.json` that transformers saves with a model.
+
+use std::path::Path;
+
+use mneme_files::read_json;
+use mneme_proto::engram::{EngramGeometry, EngramModel, EngramSpec};
+use mneme_proto::limits::ENGRAM_ORDER_MAX;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::ImportError;
+use crate::limits::MODEL_CONFIG_BYTES_MAX;
+
+/// The model types that hash as Qwen4-Exp does. Their text models have the suffix `_text`.
+const QWEN4_TYPES: [&str; 2] = ["qwen4_exp", "qwen4_moe"];
+
+/// By default Qwen4-Exp pads the rows of each layer to a multiple of this.
+pub(super) const QWEN4_ROW_MULTIPLE: u64 = 128;
+
+/// What a model's configuration says of its n-gram rows.
+#[derive(Debug)]
+pub(super) struct ModelConfig {
+    pub(super) numbers: EngramSpec,
+    /// The rows of each layer are padded to a multiple of this.
+    pub(super) row_multiple: u64,
+}
+
+impl ModelConfig {
+    /// Returns `None` if there is no such file, or if it is that of an unknown type of model.
+    pub(super) fn read(path: &Path) -> Result<Option<Self>, ImportError> {
+        if !path.is_file() {
+            return Ok(None);
+        }
+        let json = read_json(path, "model configuration", MODEL_CONFIG_BYTES_MAX)?;
+        Self::parse(&json)
+            .map_err(|why| ImportError::Mismatch(format!("{}: {why}", path.display())))
+    }
+
+    /// The defaults are those of transformers' `Qwen4ExpTextConfig`.
+    fn parse(json: &[u8]) -> Result<Option<Self>, String> {
+        let whole: Value = serde_json::from_slice(json).map_err(|error| error.to_string())?;
+        let text = whole.get("text_config").unwrap_or(&whole);
+        let model_type = text["model_type"].as_str().or(whole["model_type"].as_str());
+        if !model_type.is_some_and(|name| QWEN4_TYPES.contains(&name.trim_end_matches("_text"))) {
+            return Ok(None);
+        }
+        let mut layers: Vec<u32> = field(text, "ple_layer_ids", Vec::new())?;
+        layers.sort_unstable();
+        layers.dedup();
+        if layers.is_empty() {
+            return Err("ple_layer_ids is empty, so this model has no n-gram rows".into());
+        }
+        let eos = &text["eos_token_id"];
+        let pad = eos.get(0).unwrap_or(eos).as_i64();
+        let pad = pad.ok_or_else(|| format!("eos_token_id: {eos} is no token id"))?;
+        let longest: u32 = field(text, "ngram_size", 3)?;
+        if !(2..=ENGRAM_ORDER_MAX).contains(&longest) {
+            return Err(format!(
+                "ngram_size: {longest} is not within 2 to {ENGRAM_ORDER_MAX}"
+            ));
+        }
+        let size = field(text, "ngram_vocab_size_base", 20_000_000)?;
+        let vocab = field(text, "vocab_size", 248_320)?;
+        let heads = field(text, "heads_per_ngram", 8)?;
+        let model = EngramModel::Qwen4Exp;
+        let geometry = EngramGeometry {
+            seed: field(text, "seed", model.default_seed())?,
+            ..EngramGeometry::new(vocab, heads, vec![size; longest as usize - 1], layers, pad)
+        };
+        Ok(Some(Self {
+            numbers: geometry.spec_of(model).map_err(|error| error.to_string())?,
+            row_multiple: field(
+                text,
+                "make_ngram_vocab_size_divisible_by",
+                QWEN4_ROW_MULTIPLE,
+            )?,
+        }))
+    }
+
+    /// The setting by which the model has other row ids than `other` gives, if any. The numbers of
+    /// the layers may differ, because the hash does not use them.
+    pub(super) fn difference(&self, other: &EngramSpec) -> Option<&'static str> {
+        let own = &self.numbers;
+        let layers = || own.layers.iter().zip(&other.layers);
+        let settings = [
+            ("vocab_size", own.vocab != other.vocab),
+            ("eos_token_id", own.pad != other.pad),
+            ("ngram_size", own.orders != other.orders),
+            ("heads_per_ngram", own.heads != other.heads),
+            ("ple_layer_ids", own.layers.len() != other.layers.len()),
+            (
+                "ngram_vocab_size_base",
+                layers().any(|(a, b)| a.primes != b.primes),
+            ),
+            (
+                "seed or model_type",
+                layers().any(|(a, b)| a.multipliers != b.multipliers),
+            ),
+            ("vocabulary map", own.vocabulary != other.vocabulary),
+        ];
+        settings
+            .into_iter()
+            .find_map(|(name, differs)| differs.then_some(name))
+    }
+}
+
+fn field<T: DeserializeOwned>(config: &Value, name: &str, default: T) -> Result<T, String> {
+    match &config[name] {
+        Value::Null => Ok(default),
+        value => T::deserialize(value).map_err(|error| format!("{name}: {error}")),
+    }
+}

@@ -1,0 +1,392 @@
+//! Imports the n-gram rows of a model's checkpoint into an Engram table.
+//!
+//! `config` reads the hash parameters, and `source` finds and checks the rows before any is sent.
+
+mod config;
+mod source;
+
+use std::num::NonZeroU32;
+use std::ops::ControlFlow;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use mneme_client::blocking::{Client, Table};
+use mneme_client::{CreateOptions, LoadAt, LoadRows, PushMode, PushOptions, TableOptions, Values};
+use mneme_files::RowKeys;
+use mneme_proto::engram::{EngramModel, EngramSpec};
+use mneme_proto::map::{TableMap, TableState};
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::{Optimizer, TableKind, TableSpec, TierChoice};
+
+use crate::import::{elements, find};
+use crate::limits::LONG_STEP_DEADLINE;
+use crate::text::of;
+use crate::{ImportError, Imported, Progress, Refused, capacity, keyed};
+use source::Source;
+
+type OnProgress<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
+
+/// An import of a model's Engram rows. Its options are those of `mneme engram import`.
+#[derive(Debug, Clone, Default)]
+#[must_use]
+pub struct EngramImport {
+    name: String,
+    file: PathBuf,
+    tensors: Vec<String>,
+    scales: Vec<String>,
+    one_plane: bool,
+    numbers: Option<EngramSpec>,
+    raw_index: bool,
+    create: bool,
+    optimizer: Option<Optimizer>,
+    no_publish: bool,
+    replace_previous: bool,
+    shards: Option<NonZeroU32>,
+    tier: Option<TierChoice>,
+    replicas: Option<u32>,
+    min_replicas: Option<u32>,
+    deadline: Option<Duration>,
+}
+
+impl EngramImport {
+    /// An import of `file` as a sealed version of the table `name`, which is created if it does not
+    /// exist. The folder of a Qwen4 model, as transformers saves it, needs no options.
+    pub fn new(name: impl Into<String>, file: impl Into<PathBuf>) -> Self {
+        Self {
+            name: name.into(),
+            file: file.into(),
+            ..Self::default()
+        }
+    }
+
+    /// The tensors with the rows or their codes: one for each layer, or one for all. `a.weight`
+    /// also stands for the shards `a.shard_N.weight`.
+    pub fn tensors(self, tensors: Vec<String>) -> Self {
+        Self { tensors, ..self }
+    }
+
+    /// The tensors with the scales, one for each of [`EngramImport::tensors`].
+    pub fn scales(self, scales: Vec<String>) -> Self {
+        Self { scales, ..self }
+    }
+
+    /// Gives a new table one plane of bytes instead of the planes `weight` and `scale`.
+    pub fn one_plane(self, one_plane: bool) -> Self {
+        Self { one_plane, ..self }
+    }
+
+    /// The hash parameters. By default they are the table's, or those of `config.json`.
+    pub fn numbers(self, numbers: Option<EngramSpec>) -> Self {
+        Self { numbers, ..self }
+    }
+
+    /// Takes rows without hash parameters, which are then pulled by row id.
+    pub fn raw_index(self, raw_index: bool) -> Self {
+        Self { raw_index, ..self }
+    }
+
+    /// Refuses a table that exists.
+    pub fn create(self, create: bool) -> Self {
+        Self { create, ..self }
+    }
+
+    /// Creates a mutable table that trains the rows with this optimizer. Rows that are narrower
+    /// than f32 get a master copy.
+    pub fn optimizer(self, optimizer: Option<Optimizer>) -> Self {
+        Self { optimizer, ..self }
+    }
+
+    /// Leaves the new version staged.
+    pub fn no_publish(self, no_publish: bool) -> Self {
+        Self { no_publish, ..self }
+    }
+
+    /// First releases the version that is kept for a rollback.
+    pub fn replace_previous(self, replace_previous: bool) -> Self {
+        Self {
+            replace_previous,
+            ..self
+        }
+    }
+
+    /// The shards of a new table. By default its size decides.
+    pub fn shards(self, shards: Option<NonZeroU32>) -> Self {
+        Self { shards, ..self }
+    }
+
+    /// The memory that the rows of a new table lie in.
+    pub fn tier(self, tier: Option<TierChoice>) -> Self {
+        Self { tier, ..self }
+    }
+
+    /// The copies of each shard of a new table.
+    pub fn replicas(self, replicas: Option<u32>) -> Self {
+        Self { replicas, ..self }
+    }
+
+    /// The copies that a shard of a new table needs to take pushes.
+    pub fn min_replicas(self, min_replicas: Option<u32>) -> Self {
+        Self {
+            min_replicas,
+            ..self
+        }
+    }
+
+    /// The deadline of each step. `None` stands for [`LONG_STEP_DEADLINE`].
+    pub fn deadline(self, deadline: Option<Duration>) -> Self {
+        Self { deadline, ..self }
+    }
+
+    /// Checks the file and stores its rows.
+    ///
+    /// # Errors
+    /// [`ImportError`] if the hash parameters, the file and the table do not fit each other, if the
+    /// cluster has too little memory, or if a call fails. The table then serves what it served
+    /// before; one that was created for the import is dropped.
+    pub fn run(&self, client: &Client) -> Result<Imported, ImportError> {
+        self.run_with(client, &mut |_| ControlFlow::Continue(()))
+    }
+
+    /// As [`EngramImport::run`]. `progress` is called before each chunk of rows and may stop it.
+    ///
+    /// # Errors
+    /// As [`EngramImport::run`].
+    pub fn run_with(
+        &self,
+        client: &Client,
+        progress: OnProgress<'_>,
+    ) -> Result<Imported, ImportError> {
+        self.validate()?;
+        let existing = find(client, &self.name)?.map(|found| found.spec);
+        let known = match &existing {
+            Some(spec) => self.numbers_of(spec)?,
+            None => self.numbers.clone(),
+        };
+        let mut source = Source::open(self, known)?;
+        let table = match &existing {
+            Some(spec) => {
+                self.check_fit(spec, &source)?;
+                client.table(&self.name)?
+            }
+            None => self.create_table(client, &source)?,
+        };
+        if self.replace_previous && existing.is_some() {
+            // No rollback is given up for a file that cannot be read.
+            let total_rows = source.rows();
+            source.stream(|_, _| report(progress, 0, total_rows))?;
+        }
+        let replaces_mutable = existing.is_some() && table.state() == TableState::Mutable;
+        let (state, stored) = match self.optimizer {
+            Some(_) => (
+                "mutable",
+                self.assign(client, &table, &mut source, progress),
+            ),
+            None => {
+                let state = if self.no_publish { "waiting" } else { "sealed" };
+                (state, self.load(client, &table, &mut source, progress))
+            }
+        };
+        // Another caller may have published meanwhile, or only the answer may have been lost.
+        let is_unused = |found: Table| found.id() == table.id() && found.map().generation.0 == 0;
+        if stored.is_err() && existing.is_none() && client.table(&self.name).is_ok_and(is_unused) {
+            // The import's own error matters more than a failure of this cleanup.
+            let _ = client.drop_table(&self.name);
+        }
+        let rows = source.rows();
+        let bytes = rows * u64::from(table.spec().row_bytes());
+        let mut imported = Imported::new(&self.name, rows, bytes, state, stored?);
+        imported.name_for(client);
+        imported.replaced_rows = replaces_mutable.then_some(rows);
+        imported.warnings = source.warnings;
+        if source
+            .numbers
+            .is_some_and(|own| own.is_drawn_by(EngramModel::Qwen4Exp))
+        {
+            imported.warnings.extend(other_rule(&table.map(), true));
+        }
+        Ok(imported)
+    }
+
+    fn validate(&self) -> Result<(), ImportError> {
+        let refuse = |line: &str| Err(ImportError::Options(line.into()));
+        if let Some(numbers) = &self.numbers {
+            numbers.validate(numbers.rows()).map_err(Refusal::from)?;
+            if self.raw_index {
+                return refuse(
+                    "--raw-index is for rows without multipliers, primes and offsets: there are some",
+                );
+            }
+        }
+        if !self.create && self.replicas.or(self.min_replicas).is_some() {
+            return refuse("--replicas and --min-replicas need --create");
+        }
+        if !self.create && (self.shards.is_some() || self.tier.is_some()) {
+            return refuse("--shards and --tier need --create");
+        }
+        if self.optimizer.is_some() && (self.no_publish || self.replace_previous) {
+            return refuse(
+                "--optimizer makes a mutable table, which has no versions: leave --no-publish and \
+                 --replace-previous out",
+            );
+        }
+        let (scales, tensors) = (self.scales.len(), self.tensors.len());
+        if scales != 0 && scales != tensors {
+            return refuse(&format!(
+                "--scale names {scales} tensors, --tensor {tensors}"
+            ));
+        }
+        Ok(())
+    }
+
+    /// The hash parameters of the table that exists, if the options agree with it.
+    fn numbers_of(&self, spec: &TableSpec) -> Result<Option<EngramSpec>, ImportError> {
+        let name = spec.full_name();
+        if self.create || self.optimizer.is_some() {
+            let remedy = match self.optimizer {
+                Some(_) => "--optimizer makes a new table, so choose another name, or drop it",
+                None => "leave --create out, or drop it",
+            };
+            let line = format!("table '{name}' exists already: {remedy}");
+            let table = self.name.clone();
+            return Err(Refused::new(line, Refusal::TableExists { table }).into());
+        }
+        match (spec.engram.as_deref(), &self.numbers) {
+            (Some(own), Some(given)) if own != given => Err(ImportError::Mismatch(format!(
+                "table '{name}' has other multipliers, primes or offsets than were given: see \
+                 `mneme table describe {name}`"
+            ))),
+            (None, _) if !self.raw_index => Err(ImportError::Mismatch(format!(
+                "table '{name}' has no multipliers, primes and offsets and can get none: import \
+                 under another name, or say --raw-index"
+            ))),
+            (own, _) => Ok(own.cloned()),
+        }
+    }
+
+    /// Checks that the file's row count and row layout match the table that exists.
+    fn check_fit(&self, spec: &TableSpec, source: &Source<'_>) -> Result<(), ImportError> {
+        let (file, name) = (self.file.display(), &self.name);
+        let rows = source.rows();
+        if spec.kind != (TableKind::Dense { rows }) {
+            let found = of(rows, "row");
+            let line = format!("{file} has {found}, table '{name}' is not dense with as many");
+            return Err(ImportError::Mismatch(line));
+        }
+        let own = elements(&spec.schema);
+        let found = [false, true].map(|one_plane| elements(&source.schema(one_plane)));
+        if !found.contains(&own) {
+            let line = format!("{file} has rows of {}, table '{name}' of {own}", found[0]);
+            return Err(ImportError::Mismatch(line));
+        }
+        Ok(())
+    }
+
+    fn create_table(&self, client: &Client, source: &Source<'_>) -> Result<Table, ImportError> {
+        let rows = source.rows();
+        let schema = source.schema(self.one_plane);
+        let is_sealed = self.optimizer.is_none();
+        let master = !is_sealed && schema.is_float() && !schema.is_f32();
+        let spec = TableSpec {
+            tenant: client.config().tenant.clone(),
+            shards: self.shards.map_or(0, NonZeroU32::get),
+            tier: self.tier.unwrap_or_default(),
+            engram: source.numbers.clone().map(Box::new),
+            optimizer: self.optimizer.unwrap_or(Optimizer::None),
+            master,
+            ..TableSpec::new(self.name.clone(), TableKind::Dense { rows }, schema)
+        }
+        .with_name_split();
+        let file = self.file.display();
+        spec.validate()
+            .map_err(|error| ImportError::Mismatch(format!("{file}: {error}")))?;
+        // A mutable table is `restoring` until it has all rows, so that nobody trains a part.
+        let options = CreateOptions::default()
+            .replicas(self.replicas.unwrap_or(1))
+            .min_replicas(self.min_replicas.unwrap_or(1))
+            .to_load(is_sealed)
+            .restoring(!is_sealed);
+        let copies = options.table_options().map_err(Refusal::from)?.copies();
+        capacity::check_cluster(client, &file, (spec.clone(), copies), rows, is_sealed, 0)?;
+        Ok(client.create_table_with(spec, options)?)
+    }
+
+    /// Sends all rows as a sealed version, and returns its generation.
+    fn load(
+        &self,
+        client: &Client,
+        table: &Table,
+        source: &mut Source<'_>,
+        progress: OnProgress<'_>,
+    ) -> Result<u64, ImportError> {
+        let total_rows = source.rows();
+        capacity::for_version(client, table, total_rows, [].iter(), self.replace_previous)
+            .map_err(|error| error.about(self.file.display()))?;
+        let mut loader = table.load(LoadRows::Dense, self.deadline.or(Some(LONG_STEP_DEADLINE)))?;
+        let sent = source.stream(|first, rows| {
+            report(progress, first, total_rows)?;
+            Ok(loader.put_bytes(LoadAt::Row(first), rows.into())?)
+        });
+        match sent.and_then(|()| Ok(loader.finish().map(|_| ())?)) {
+            Ok(()) if self.no_publish => Ok(loader.stage()?.0),
+            Ok(()) => Ok(loader.publish()?.0),
+            Err(error) => {
+                loader.abandon();
+                Err(error)
+            }
+        }
+    }
+
+    /// Assigns all rows to a new mutable table, whose generation is 0.
+    fn assign(
+        &self,
+        client: &Client,
+        table: &Table,
+        source: &mut Source<'_>,
+        progress: OnProgress<'_>,
+    ) -> Result<u64, ImportError> {
+        let options = PushOptions {
+            deadline: self.deadline.or(Some(LONG_STEP_DEADLINE)),
+            ..PushOptions::default()
+        };
+        let total_rows = source.rows();
+        let stride = u64::from(table.spec().row_bytes());
+        source.stream(|first, rows| {
+            report(progress, first, total_rows)?;
+            let keys = RowKeys::from(Vec::from_iter(first..first + rows.len() as u64 / stride));
+            keyed::push(table, PushMode::Assign, &keys, Values::Rows(&rows), options)?;
+            Ok(())
+        })?;
+        client.set_table(
+            &self.name,
+            &[(TableOptions::RESTORING.into(), false.to_string())],
+        )?;
+        Ok(0)
+    }
+}
+
+fn report(progress: OnProgress<'_>, done_rows: u64, total_rows: u64) -> Result<(), ImportError> {
+    match progress(Progress {
+        done_rows,
+        total_rows,
+    }) {
+        ControlFlow::Continue(()) => Ok(()),
+        ControlFlow::Break(()) => Err(ImportError::Interrupted),
+    }
+}
+
+/// The warning for a table that takes rows whose origin has another
+/// [rule](TableOptions::pad_ends_text).
+pub(crate) fn other_rule(table: &TableMap, pad_ends_text: bool) -> Option<String> {
+    (table.options.pad_ends_text != pad_ends_text).then(|| {
+        let how = if pad_ends_text {
+            "reach over"
+        } else {
+            "begin anew after"
+        };
+        format!(
+            "the n-grams of table '{}' {how} the end-of-text id, and those of these rows do not: \
+             a table keeps its rule, so use a new one, in cluster version 2",
+            table.spec.full_name()
+        )
+    })
+}

@@ -1,0 +1,368 @@
+//! Finds the tensors of a model's Engram layers, joins their shards and leaves their padding out.
+
+use std::collections::BTreeSet;
+use std::fmt::Display;
+
+use mneme_files::{Checkpoint, Column, KeysFrom, RowFile, Wanted, read_ahead};
+use mneme_proto::engram::{EngramLayer, EngramModel, EngramSpec};
+use mneme_proto::schema::{Dtype, Plane, RowSchema};
+
+use super::EngramImport;
+use super::config::{ModelConfig, QWEN4_ROW_MULTIPLE};
+use crate::ImportError;
+use crate::import::elements;
+use crate::text::of;
+
+/// In Qwen4-Exp, the module that hashes follows `layers.N`, and has this tensor of rows.
+const QWEN4_MODULE: &str = ".ple.ple_embedding.";
+const QWEN4_ROWS: &str = "ngram_embedding.weight";
+
+/// The rows of one layer, or of all.
+struct Tensor {
+    /// There is at least one.
+    shards: Vec<RowFile>,
+    /// The rows before the padding.
+    rows: u64,
+}
+
+/// The checked rows of an import.
+pub(super) struct Source<'a> {
+    import: &'a EngramImport,
+    checkpoint: Option<Checkpoint>,
+    tensors: Vec<Tensor>,
+    pub(super) numbers: Option<EngramSpec>,
+    pub(super) warnings: Vec<String>,
+}
+
+impl<'a> Source<'a> {
+    /// `known` are the hash parameters of the table or of the caller.
+    pub(super) fn open(
+        import: &'a EngramImport,
+        known: Option<EngramSpec>,
+    ) -> Result<Self, ImportError> {
+        let mut source = Self {
+            import,
+            checkpoint: Checkpoint::open(&import.file)?,
+            tensors: Vec::new(),
+            numbers: known,
+            warnings: Vec::new(),
+        };
+        let modules = source
+            .checkpoint
+            .as_ref()
+            .map(qwen4_modules)
+            .unwrap_or_default();
+        // A file of other tensors may lie in a model's folder by chance.
+        let reads_config = !import.raw_index
+            && (source.numbers.is_none() || !modules.is_empty() || import.file.is_dir());
+        let row_multiple = if reads_config {
+            source.apply_config()?
+        } else {
+            None
+        };
+        if source.numbers.is_none() && !import.raw_index {
+            return Err(source.mismatch(
+                "multipliers, primes and offsets are missing: name a folder with the config.json \
+                 and the safetensors of a Qwen4 model, give --metadata FILE or the model's \
+                 parameters (--vocab and so on), or --raw-index for rows that are read by row ids \
+                 alone",
+            ));
+        }
+        if !import.tensors.is_empty() {
+            source.open_named()?;
+        } else if modules.is_empty() && row_multiple.is_none() {
+            source.add(None, None)?;
+        } else {
+            source.open_qwen4(&modules)?;
+        }
+        source.check_columns()?;
+        source.remove_padding(row_multiple)?;
+        Ok(source)
+    }
+
+    pub(super) fn rows(&self) -> u64 {
+        self.tensors.iter().map(|tensor| tensor.rows).sum()
+    }
+
+    /// The schema of a row: one named plane for each column, or a single plane of bytes.
+    pub(super) fn schema(&self, one_plane: bool) -> RowSchema {
+        let planes = schema_of(&self.tensors[0].shards[0]);
+        match one_plane {
+            true => RowSchema::single(Dtype::U8, planes.row_bytes()),
+            false => planes,
+        }
+    }
+
+    /// Calls `take` with all rows in order: the table's id of a piece's first row, and the piece.
+    pub(super) fn stream(
+        &mut self,
+        mut take: impl FnMut(u64, Vec<u8>) -> Result<(), ImportError>,
+    ) -> Result<(), ImportError> {
+        let mut next = 0;
+        for tensor in &mut self.tensors {
+            let end = next + tensor.rows;
+            for shard in &mut tensor.shards {
+                let stride = shard.row_bytes();
+                read_ahead(shard, |_, mut rows| {
+                    let count = ((rows.len() / stride) as u64).min(end - next);
+                    if count > 0 {
+                        rows.truncate(count as usize * stride);
+                        take(next, rows)?;
+                        next += count;
+                    }
+                    Ok::<(), ImportError>(())
+                })?;
+            }
+        }
+        Ok(())
+    }
+
+    fn mismatch(&self, why: impl Display) -> ImportError {
+        ImportError::Mismatch(format!("{}: {why}", self.import.file.display()))
+    }
+
+    /// Takes the hash parameters from `config.json`, or compares them with it. Returns the number
+    /// to whose multiples the model pads.
+    fn apply_config(&mut self) -> Result<Option<u64>, ImportError> {
+        let Some(checkpoint) = &self.checkpoint else {
+            return Ok(None);
+        };
+        // A caller who has the parameters and names the tensors overrides the configuration.
+        let overrides = self.numbers.is_some() && !self.import.tensors.is_empty();
+        let config = match ModelConfig::read(&checkpoint.sibling("config.json")) {
+            Err(error) if overrides => {
+                self.warnings.push(error.to_string());
+                None
+            }
+            read => read?,
+        };
+        let Some(config) = config else {
+            return Ok(None);
+        };
+        if let Some(setting) = self.numbers.as_ref().and_then(|own| config.difference(own)) {
+            let (whose, remedy) = match self.import.numbers {
+                Some(_) => ("the given parameters".to_owned(), "leave them out"),
+                None => (
+                    format!("table '{}'", self.import.name),
+                    "import under another name",
+                ),
+            };
+            let why = format!("config.json differs from {whose} in its {setting}");
+            if !overrides {
+                return Err(self.mismatch(format!("{why}: {remedy}")));
+            }
+            self.warnings.push(why);
+        }
+        self.numbers.get_or_insert(config.numbers);
+        Ok(Some(config.row_multiple))
+    }
+
+    fn open_qwen4(&mut self, modules: &[String]) -> Result<(), ImportError> {
+        let layers = self.numbers.as_ref().map(|numbers| numbers.layers.clone());
+        if let Some(layers) = layers {
+            if layers.len() != modules.len() {
+                return Err(self.mismatch(format!(
+                    "it has the n-gram rows of {}, not of {}: name a checkpoint that was saved \
+                     with its rows, or its tensors by --tensor",
+                    of(modules.len() as u64, "layer"),
+                    layers.len()
+                )));
+            }
+            for (module, layer) in modules.iter().zip(&layers) {
+                self.check_module(module, layer)?;
+            }
+        }
+        modules
+            .iter()
+            .try_for_each(|module| self.add(Some(&format!("{module}{QWEN4_ROWS}")), None))
+    }
+
+    /// A loaded model hashes with the buffers of its checkpoint, whatever its configuration says.
+    fn check_module(&mut self, module: &str, layer: &EngramLayer) -> Result<(), ImportError> {
+        let Some(checkpoint) = &mut self.checkpoint else {
+            return Ok(());
+        };
+        let multipliers = Vec::from_iter(layer.multipliers.iter().map(|&own| own as u64));
+        for (buffer, wanted) in [
+            ("layer_multipliers", multipliers),
+            ("ngram_heads_vocab_sizes", layer.primes.concat()),
+            ("ngram_heads_offsets", layer.offsets.clone()),
+        ] {
+            let name = format!("{module}{buffer}");
+            if checkpoint.contains(&name) && checkpoint.integers(&name)? != wanted {
+                return Err(self.mismatch(format!(
+                    "tensor '{name}' does not follow from the hash parameters: use the config.json \
+                     that the model was saved with"
+                )));
+            }
+        }
+        let scale = format!("{module}{QWEN4_ROWS}_scale");
+        if checkpoint.contains(&scale) {
+            self.warnings.push(format!(
+                "the table holds codes, and their factor '{scale}' stays with the model's weights"
+            ));
+        }
+        Ok(())
+    }
+
+    fn open_named(&mut self) -> Result<(), ImportError> {
+        let tensors = self.whole_names(&self.import.tensors)?;
+        let scales = self.whole_names(&self.import.scales)?;
+        for (at, tensor) in tensors.iter().enumerate() {
+            self.add(Some(tensor), scales.get(at).map(String::as_str))?;
+        }
+        Ok(())
+    }
+
+    /// Replaces a list of all shards by the names of their tensors, unless it has a name for each
+    /// layer already.
+    fn whole_names(&self, names: &[String]) -> Result<Vec<String>, ImportError> {
+        let layers = self.numbers.as_ref().map(|numbers| numbers.layers.len());
+        if layers.is_none_or(|layers| names.len() <= layers) {
+            return Ok(names.to_vec());
+        }
+        let mut wholes = Vec::from_iter(names.iter().filter_map(|name| Some(split_shard(name)?.0)));
+        wholes.dedup();
+        let mut shards = BTreeSet::new();
+        for whole in &wholes {
+            shards.extend(self.shards_of(whole)?);
+        }
+        let is_complete = shards == BTreeSet::from_iter(names.iter().cloned());
+        Ok(if is_complete { wholes } else { names.to_vec() })
+    }
+
+    /// The shards of the tensor `name` or `name.weight` in order, or none if it is not in shards.
+    fn shards_of(&self, name: &str) -> Result<Vec<String>, ImportError> {
+        let checkpoint = self.checkpoint.iter().filter(|own| !own.contains(name));
+        let mut shards =
+            Vec::from_iter(checkpoint.flat_map(|own| own.names()).filter_map(|shard| {
+                let (whole, number) = split_shard(shard)?;
+                let is_own = whole == name || whole.strip_suffix(".weight") == Some(name);
+                is_own.then(|| (number, shard.to_owned()))
+            }));
+        shards.sort_unstable();
+        match (0..shards.len()).find(|&at| shards[at].0 != at) {
+            Some(at) => Err(self.mismatch(format!(
+                "shard {at} of tensor '{name}' is missing: copy or save the checkpoint again"
+            ))),
+            None => Ok(shards.into_iter().map(|(_, shard)| shard).collect()),
+        }
+    }
+
+    /// Opens the next tensor. Without a name it is `weight` with `scale`, or the only one.
+    fn add(&mut self, tensor: Option<&str>, scale: Option<&str>) -> Result<(), ImportError> {
+        let names = tensor.map_or(Ok(Vec::new()), |name| self.shards_of(name))?;
+        let scales = scale.map_or(Ok(Vec::new()), |name| self.shards_of(name))?;
+        if let Some(scale) = scale.filter(|_| scales.len() != names.len()) {
+            let (found, wanted) = (of(scales.len() as u64, "shard"), names.len());
+            return Err(self.mismatch(format!("'{scale}' has {found}, its codes have {wanted}")));
+        }
+        let mut shards = Vec::new();
+        if let Some(checkpoint) = &mut self.checkpoint {
+            for (at, name) in names.iter().enumerate() {
+                shards.push(checkpoint.rows(name, scales.get(at).map(String::as_str))?);
+            }
+        }
+        if shards.is_empty() {
+            let usual = [("weight", Dtype::F8e4m3), ("scale", Dtype::U8)];
+            let usual = usual.map(|(name, dtype)| Plane {
+                name: name.into(),
+                dtype,
+                width: 0, // by name only
+            });
+            let wanted = Wanted {
+                tensor,
+                beside: scale,
+                planes: tensor.is_none().then_some(&usual[..]),
+                keys: KeysFrom::Position,
+                ..Wanted::default()
+            };
+            shards.push(mneme_files::open(&self.import.file, &wanted)?);
+        }
+        let rows = shards.iter().map(RowFile::rows).sum();
+        self.tensors.push(Tensor { shards, rows });
+        Ok(())
+    }
+
+    fn check_columns(&self) -> Result<(), ImportError> {
+        let first = self.schema(false);
+        let shards = self.tensors.iter().flat_map(|tensor| &tensor.shards);
+        match shards.map(schema_of).find(|schema| *schema != first) {
+            Some(other) => Err(ImportError::Mismatch(format!(
+                "{} has rows of {} and of {} for one table",
+                self.import.file.display(),
+                elements(&first),
+                elements(&other)
+            ))),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that each tensor has the rows of its primes, or exactly the model's padding more.
+    fn remove_padding(&mut self, row_multiple: Option<u64>) -> Result<(), ImportError> {
+        let Some(numbers) = &self.numbers else {
+            return Ok(());
+        };
+        let is_qwen4 = numbers.is_drawn_by(EngramModel::Qwen4Exp);
+        let multiple = row_multiple.or(is_qwen4.then_some(QWEN4_ROW_MULTIPLE));
+        let (tensors, layers) = (self.tensors.len(), numbers.layers.len());
+        // One tensor of several layers could have padding between them.
+        let multiple = multiple.filter(|_| tensors == layers).unwrap_or(1);
+        let of_layer = |layer: &EngramLayer| (format!("layer {}", layer.layer), layer.rows);
+        let wanted = match tensors {
+            1 => vec![("the table".to_owned(), numbers.rows())],
+            _ if tensors == layers => numbers.layers.iter().map(of_layer).collect(),
+            _ => {
+                let line = format!("--tensor names {tensors} tensors for {layers} layers");
+                return Err(ImportError::Options(line));
+            }
+        };
+        for (tensor, (what, rows)) in self.tensors.iter_mut().zip(wanted) {
+            let padded = rows.checked_next_multiple_of(multiple).unwrap_or(rows);
+            if tensor.rows != rows && tensor.rows != padded {
+                let padding = (padded != rows).then(|| format!(" ({padded} with padding)"));
+                return Err(ImportError::Mismatch(format!(
+                    "{} has {} for {what}, whose primes sum to {rows}{}",
+                    self.import.file.display(),
+                    of(tensor.rows, "row"),
+                    padding.unwrap_or_default()
+                )));
+            }
+            tensor.rows = rows;
+        }
+        Ok(())
+    }
+}
+
+/// Splits `a.shard_7.weight` into `a.weight` and 7.
+fn split_shard(name: &str) -> Option<(String, usize)> {
+    let (before, rest) = name.rsplit_once(".shard_")?;
+    let (number, after) = rest.split_at(rest.find('.').unwrap_or(rest.len()));
+    Some((format!("{before}{after}"), number.parse().ok()?))
+}
+
+/// The prefixes of the modules that have n-gram rows, in the order of their layers. Like
+/// transformers, it leaves out the layers for multi-token prediction.
+fn qwen4_modules(checkpoint: &Checkpoint) -> Vec<String> {
+    let names = checkpoint.names().filter(|name| !name.starts_with("mtp."));
+    let modules = BTreeSet::from_iter(names.filter_map(|name| {
+        let whole = split_shard(name).map_or_else(|| name.to_owned(), |(whole, _)| whole);
+        let module = whole.strip_suffix(QWEN4_ROWS)?;
+        let (_, layer) = module.strip_suffix(QWEN4_MODULE)?.rsplit_once('.')?;
+        Some((layer.parse::<u32>().ok()?, module.to_owned()))
+    }));
+    modules.into_iter().map(|(_, module)| module).collect()
+}
+
+fn schema_of(file: &RowFile) -> RowSchema {
+    let plane = |(column, name): (&Column, &str)| Plane {
+        name: name.into(),
+        dtype: column.dtype,
+        width: column.width,
+    };
+    let planes = match file.columns() {
+        [only] => vec![plane((only, "values"))],
+        several => several.iter().zip(["weight", "scale"]).map(plane).collect(),
+    };
+    RowSchema { planes }
+}

@@ -1,0 +1,149 @@
+//! The options with which a table is created.
+
+use mneme_proto::engram::EngramModel;
+use mneme_proto::retention::Retention;
+use mneme_proto::schema::{SchemaError, TableSpec};
+use mneme_proto::table_options::{RowSeed, TableOptions};
+
+#[cfg(doc)]
+use crate::Client;
+
+/// Options for creating a table that are not part of its spec.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CreateOptions {
+    pub(crate) expected_rows: Option<u64>,
+    pub(crate) to_load: bool,
+    protected: bool,
+    restoring: bool,
+    pub(crate) padded: bool,
+    pub(crate) exist_ok: bool,
+    pad_ends_text: Option<bool>,
+    row_seed: Option<RowSeed>,
+    pub(crate) replicas: Option<u32>,
+    min_replicas: Option<u32>,
+    retention: Retention,
+}
+
+impl CreateOptions {
+    /// Sets the number of rows that a hashed table is expected to reach. It decides the table's
+    /// nodes and shards, and is not a limit. Without it the table gets up to 8 nodes.
+    #[must_use]
+    pub const fn expected_rows(mut self, rows: Option<u64>) -> Self {
+        self.expected_rows = rows;
+        self
+    }
+
+    /// Whether the table is made as by [`Client::create_table_to_load`].
+    #[must_use]
+    pub const fn to_load(mut self, to_load: bool) -> Self {
+        self.to_load = to_load;
+        self
+    }
+
+    /// Whether the table is protected: it then cannot be dropped, reset or replaced by another
+    /// version until the option `protect` is set to `false` ([`Client::set_table`]).
+    #[must_use]
+    pub const fn protected(mut self, protected: bool) -> Self {
+        self.protected = protected;
+        self
+    }
+
+    /// Whether the table is [padded](TableOptions::padded), for Redis values of varying length.
+    #[must_use]
+    pub const fn padded(mut self, padded: bool) -> Self {
+        self.padded = padded;
+        self
+    }
+
+    /// Whether the pad id of an Engram table [ends a text](TableOptions::pad_ends_text). By default
+    /// it does if the table has the multipliers of Qwen4-Exp.
+    #[must_use]
+    pub const fn pad_ends_text(mut self, pad_ends_text: bool) -> Self {
+        self.pad_ends_text = Some(pad_ends_text);
+        self
+    }
+
+    /// Whether the table is marked as incomplete until the option `restoring` is set to `false`.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn restoring(mut self, restoring: bool) -> Self {
+        self.restoring = restoring;
+        self
+    }
+
+    /// Whether a table of this name is opened if it exists, so that all workers of a job can make
+    /// the same call. It must have the wanted spec and number of copies, except for what
+    /// [`Client::set_table`] can change; that stays as it is.
+    #[must_use]
+    pub const fn exist_ok(mut self, exist_ok: bool) -> Self {
+        self.exist_ok = exist_ok;
+        self
+    }
+
+    /// Sets the row seed, so that the table has the same initial rows as the table that the seed
+    /// came from. By default initial rows depend on the spec's seed and on the table's name.
+    #[must_use]
+    pub const fn row_seed(mut self, seed: Option<RowSeed>) -> Self {
+        self.row_seed = seed;
+        self
+    }
+
+    /// Sets the number of copies of each shard, each on a node of its own. The default is 1. With
+    /// two or more, the table loses no acknowledged push and is served while any one node fails.
+    #[must_use]
+    pub const fn replicas(mut self, replicas: u32) -> Self {
+        self.replicas = Some(replicas);
+        self
+    }
+
+    /// Sets the number of copies below which a shard refuses pushes. The default is 1.
+    #[must_use]
+    pub const fn min_replicas(mut self, min_replicas: u32) -> Self {
+        self.min_replicas = Some(min_replicas);
+        self
+    }
+
+    /// Sets which keys of a hashed table get a row, and which rows it removes.
+    #[must_use]
+    pub const fn retention(mut self, retention: Retention) -> Self {
+        self.retention = retention;
+        self
+    }
+
+    /// The settings that a table created with these options has beside its spec.
+    ///
+    /// # Errors
+    /// [`SchemaError`] if a number of copies is 0 or too large.
+    pub fn table_options(&self) -> Result<TableOptions, SchemaError> {
+        // One copy is sent as the default, which catalogues of earlier releases understand.
+        let copies = |name, number| match number {
+            Some(0) => Err(SchemaError::new(name, "it must be at least 1")),
+            None | Some(1) => Ok(0),
+            Some(number) => Ok(number),
+        };
+        let mut options = TableOptions::default();
+        (options.protected, options.row_seed) = (self.protected, self.row_seed);
+        (options.restoring, options.retention) = (self.restoring, self.retention);
+        options.padded = self.padded;
+        options.pad_ends_text = self.pad_ends_text == Some(true);
+        options.replicas = copies(TableOptions::REPLICAS, self.replicas)?;
+        options.min_replicas = copies(TableOptions::MIN_REPLICAS, self.min_replicas)?;
+        options.validate()?;
+        Ok(options)
+    }
+
+    /// [`CreateOptions::table_options`] with the defaults that depend on the spec.
+    pub(crate) fn table_options_for(&self, spec: &TableSpec) -> Result<TableOptions, SchemaError> {
+        let mut options = self.table_options()?;
+        match (&spec.engram, self.pad_ends_text) {
+            (Some(numbers), None) => {
+                options.pad_ends_text = numbers.is_drawn_by(EngramModel::Qwen4Exp)
+            }
+            (None, Some(true)) => {
+                return Err(SchemaError::new("pad_ends_text", "it is for Engram tables"));
+            }
+            _ => (),
+        }
+        Ok(options)
+    }
+}
