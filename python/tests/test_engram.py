@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import pathlib
 import pickle
+import time
 from typing import Any
 
 import mneme
@@ -201,3 +202,31 @@ def test_a_vocabulary_may_have_ids_that_are_no_tokens(cluster: mneme.Embedded) -
 def test_a_pickled_engram_looks_up_the_same_rows(rows: engram.Engram) -> None:
     again = pickle.loads(pickle.dumps(rows))
     assert (again.lookup([1, 2, 3]) == rows.lookup([1, 2, 3])).all()
+
+
+@pytest.mark.parametrize("call", ["lookup", "prefetch", "pull_many"])
+def test_a_busy_reader_in_place_sees_a_rollback_soon(
+    cluster: mneme.Embedded, name: str, call: str
+) -> None:
+    """It must not wait for the next renewal of its lease, which takes seconds."""
+    source = engram.create_table(cluster, f"{name}s", geometry(GOLDEN["demo"]), dim=1, shards=1)
+    for value in (0, 1):
+        source.push(np.arange(len(source)), np.full((len(source), 1), value, "f4"), mode="assign")
+        cluster.publish(name, source=source)
+    with mneme.connect(cluster.config, path="local", deadline=30) as client:
+        table = client.table(name)
+        rows, delays_s = engram.Engram(table), []
+        read = {
+            "lookup": lambda: rows.lookup([1]).any(),
+            "prefetch": lambda: rows.prefetch([1]).wait().any(),
+            "pull_many": lambda: client.pull_many({table: [1]})[table].any(),
+        }[call]
+        for _ in range(5):
+            before = read()
+            cluster.table(name).rollback()
+            begun = time.monotonic()
+            while read() == before and time.monotonic() - begun < 2:
+                continue
+            delays_s.append(time.monotonic() - begun)
+            client.table(name)  # fetches the map
+    assert np.median(delays_s) < 1, delays_s

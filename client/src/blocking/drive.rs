@@ -102,10 +102,8 @@ impl Driver {
         self.busy.begin();
         let output = self.call(cluster, call);
         self.busy.end();
-        if cluster.caches.is_on() {
-            // A pull that the cache answers ends without the runtime having polled a socket.
-            self.tend(now_ns());
-        }
+        // A pull in place, or one that the cache answers, ends before the runtime polls a socket.
+        self.tend(now_ns());
         output
     }
 
