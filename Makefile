@@ -144,6 +144,7 @@ else
 	benches/s3.py --mneme $(TARGET)/dist/mneme
 	$$(scripts/python_env $(TARGET))/bin/python benches/caches.py --mneme $(TARGET)/dist/mneme
 	benches/tenants.py --mneme $(TARGET)/dist/mneme
+	$$(scripts/torch_env) benches/engram_model.py --mneme $(TARGET)/dist/mneme
 	@why=$$(tests/vm/guest/fetch --check) || { echo "SKIP rdma: $$why"; exit 0; }; set -x; \
 	tests/vm/guest/boot --rdma --folder . --folder $(TARGET)/dist -- benches/rdma.py --mneme $(TARGET)/dist/mneme
 endif

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
+import pathlib
 from typing import Any
 
 import mneme
@@ -71,3 +73,61 @@ def test_no_n_gram_reaches_back_to_the_end_of_a_text(cluster: mneme.Embedded) ->
     assert torch.equal(module(both), torch.cat([plain(first), plain(second)], 1))
     module.prefetch(both, last=3)
     assert torch.equal(module(both, last=3), plain(second))
+
+
+def test_a_table_of_qwen4_needs_no_eos(cluster: mneme.Embedded) -> None:
+    geometry = dataclasses.replace(GEOMETRY, sizes=[101] * 3, model="qwen4-exp")
+    table = engram.create_table(cluster, "qwen4", geometry, dim=4, init="normal:0:1", shards=1)
+    tokens = torch.randint(0, 5, (8, 30))
+    assert torch.equal(mneme.torch.Engram(table)(tokens), mneme.torch.Engram(table, eos=2)(tokens))
+
+
+def trainable(cluster: mneme.Client) -> mneme.Table:
+    options = {"dim": 4, "init": "normal:0:1", "optimizer": "sgd", "shards": 1}
+    return engram.create_table(cluster, f"engram{next(_numbers)}", GEOMETRY, **options)
+
+
+@pytest.mark.parametrize(("layer", "last"), [(None, None), (5, 2)])
+def test_rows_take_the_steps_of_torch(
+    cluster: mneme.Embedded, tmp_path: pathlib.Path, layer: Any, last: Any
+) -> None:
+    table = trainable(cluster)
+    keys, tokens = np.arange(len(table)), torch.randint(0, 5, (3, 9))
+    weight = torch.tensor(table.pull(keys), requires_grad=True)
+    row_ids = engram.Engram(table).row_ids(tokens, layer, last).astype(np.int64)
+    weight[row_ids].square().sum().backward()
+
+    module = mneme.torch.Engram(table, freeze=False)
+    sparse = mneme.torch.Optimizer(module, lr=0.1)
+    mneme.torch.save(module, tmp_path)
+    module.prefetch(tokens, last)
+    assert torch.equal(rows := module(tokens, layer, last), weight[row_ids])
+    rows.square().sum().backward()
+    sparse.step()
+    torch.testing.assert_close(torch.tensor(table.pull(keys)), weight - 0.1 * weight.grad)
+    mneme.torch.load(module, tmp_path)
+    assert torch.equal(module(tokens, layer, last), rows)
+    assert not module.eval()(tokens).requires_grad
+    assert not module.train().requires_grad_(False)(tokens).requires_grad
+
+
+def test_the_optimizer_says_once_that_rows_are_not_trained(
+    cluster: mneme.Embedded, create: Any
+) -> None:
+    table, words = trainable(cluster), mneme.torch.Embedding(create())
+
+    def optimize(module: mneme.torch.Engram) -> None:
+        mneme.torch.Optimizer(torch.nn.ModuleList([module, words]))
+
+    module = mneme.torch.Engram(table)
+    assert not module(torch.tensor([1])).requires_grad and not module.state_dict()
+    with pytest.warns(UserWarning, match=f"'{table.name}' is not trained.*freeze=False"):
+        optimize(module)
+    optimize(module)
+    optimize(mneme.torch.Engram(table, freeze=True))
+    table.seal()
+    optimize(mneme.torch.Engram(table))
+    with pytest.warns(UserWarning, match="it is sealed"):
+        optimize(mneme.torch.Engram(table, freeze=False))
+    with pytest.raises(mneme.InvalidError, match="no gradients"):
+        mneme.torch.Engram(filled(cluster, planes=PLANES), freeze=False)

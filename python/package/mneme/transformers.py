@@ -1,16 +1,24 @@
-"""transformers' `Trainer` for models with tables. See docs/torch-trainers.md."""
+"""Models of transformers whose n-gram rows are in a table, and a `Trainer` for models with tables.
+
+See docs/engram-models.md and docs/torch-trainers.md.
+"""
 
 from __future__ import annotations
 
+import os
 import pathlib
 import warnings
-from typing import Any, Optional
+from typing import Any, Optional, Union
 
+import torch
 import transformers
 
-from mneme.torch import checkpoint, combined, modules, optimizer
+from mneme import engram
+from mneme.client import Client
+from mneme.table import Table
+from mneme.torch import checkpoint, combined, modules, optimizer, qwen4
 
-__all__ = ["Trainer"]
+__all__ = ["Trainer", "create_table", "from_config", "from_pretrained", "save_pretrained"]
 
 #: `Trainer` has no hooks for loading and clipping, so these private methods are overridden.
 _OVERRIDDEN = ("_load_from_checkpoint", "_load_best_model", "_clip_grad_norm", "_get_grad_norm")
@@ -20,6 +28,74 @@ if _absent := [name for name in _OVERRIDDEN if not hasattr(transformers.Trainer,
         f"the Trainer of transformers {transformers.__version__} has no {_absent[0]}: "
         "mneme.transformers is tested with transformers 5.17"
     )
+
+
+def create_table(client: Client, name: str, config: Any, **options: Any) -> Table:
+    """Creates a mutable table for the n-gram rows of a new Qwen4 model.
+
+    Its rows are drawn as the model draws them. `options` are those of `Client.create_table`.
+    """
+    text = config.get_text_config()
+    numbers = qwen4.numbers_of(text)
+    defaults = {
+        "dim": text.ple_embed_dim // ((text.ngram_size - 1) * text.heads_per_ngram),
+        "init": f"normal:0:{text.initializer_range}",
+    }
+    return engram._create_table(client, name, numbers, "qwen4-exp", {**defaults, **options})
+
+
+def from_pretrained(
+    path: Union[str, os.PathLike[str]],
+    table: Table,
+    *,
+    model_class: Any = transformers.AutoModelForCausalLM,
+    freeze: Optional[bool] = None,
+    deadline: Optional[float] = None,
+    **options: Any,
+) -> Any:
+    """`model_class.from_pretrained(path, **options)` of a Qwen4 model whose rows are in `table`.
+
+    The checkpoint's n-gram rows are never read, and may be absent. A mutable table is trained by
+    `mneme.torch.Optimizer` unless `freeze` is true. `deadline` is that of a lookup outside
+    training, in seconds.
+
+    Raises `InvalidError` if the table has other hash parameters or another width than the model,
+    and `TableStateError` if it has no rows yet.
+    """
+    attachment = qwen4.Attachment(table, freeze, deadline)
+    with attachment.building():
+        loaded = model_class.from_pretrained(path, **options)
+    attachment.finish(loaded[0] if options.get("output_loading_info") else loaded)
+    return loaded
+
+
+def from_config(
+    config: Any,
+    table: Table,
+    *,
+    model_class: Any = transformers.AutoModelForCausalLM,
+    freeze: Optional[bool] = None,
+    deadline: Optional[float] = None,
+    **options: Any,
+) -> Any:
+    """As `from_pretrained`, but the dense weights are random. The table keeps its rows."""
+    attachment = qwen4.Attachment(table, freeze, deadline)
+    build = getattr(model_class, "from_config", None) or model_class._from_config
+    with attachment.building(), torch.device("meta"):
+        model = build(config, **options)
+    model.to_empty(device=torch.get_default_device())
+    model.init_weights()
+    attachment.finish(model)
+    return model
+
+
+def save_pretrained(model: Any, path: Union[str, os.PathLike[str]], **options: Any) -> None:
+    """`model.save_pretrained(path, **options)` without the rows of its tables.
+
+    `from_pretrained` loads the folder with a table that has them, such as one of `Client.publish`.
+    """
+    with modules.dense_only():
+        model.save_pretrained(path, **options)
 
 
 class Trainer(transformers.Trainer):

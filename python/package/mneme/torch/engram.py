@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from dataclasses import dataclass
 from typing import Any, Optional, Union
 
@@ -11,7 +12,7 @@ import torch
 
 from mneme import arrays, engram
 from mneme.table import Table
-from mneme.torch.modules import is_traced
+from mneme.torch.modules import Embedding, is_traced
 from mneme.torch.tensors import as_tensor
 
 Array = npt.NDArray[Any]
@@ -33,14 +34,21 @@ class _Step:
 class Engram(torch.nn.Module):
     """Token ids `(batch, length)` to rows `(batch, length, heads, width)`, on the ids' device.
 
-    The rows are read-only: the module has no parameters. Tokens, `layer`, `last`, `vocabulary` and
-    `compressed` are those of `mneme.engram.Engram`.
+    The module has no parameters. Tokens, `layer`, `last`, `vocabulary` and `compressed` are those
+    of `mneme.engram.Engram`.
+
+    With `freeze=False` the rows are trained and saved as those of an `Embedding` are, and lookups
+    in training have the client's deadline. Otherwise they are read-only; `Optimizer` then warns of
+    a mutable table, unless `freeze=True` says that this is meant.
 
     Rows with the planes `weight` and `scale` are dequantised on the device. Each scale counts for
     an equal run of the weights, and a scale of dtype u8 is the exponent of a power of two (E8M0).
-    The result has `dtype`. With `eos`, n-grams do not reach back to or over that token, as in
-    Qwen4-Exp.
+    The result has `dtype`. With `eos`, n-grams do not reach back to or over that token. A table
+    of Qwen4-Exp needs that only if release 0.3.0 has created it.
     """
+
+    #: Whether `Optimizer` has yet to say that the rows are not trained.
+    _warns = True
 
     def __init__(
         self,
@@ -52,6 +60,7 @@ class Engram(torch.nn.Module):
         dtype: torch.dtype = torch.float32,
         eos: Optional[int] = None,
         deadline: Optional[float] = None,
+        freeze: Optional[bool] = None,
     ) -> None:
         super().__init__()
         self._engram = engram.Engram(table, vocabulary, compressed)
@@ -66,6 +75,37 @@ class Engram(torch.nn.Module):
         self.layers: list[int] = [found["layer"] for found in self._engram.numbers["layers"]]
         self.layer, self.dtype, self.eos, self.deadline = layer, dtype, eos, deadline
         self._position(layer)
+        self._warns = not freeze
+        if freeze is not None and not freeze:
+            if len(widths) > 1:
+                why = "codes with scales have no gradients, so leave freeze=False out"
+                raise arrays.invalid(f"table '{table.name}' has the planes {widths}: {why}")
+            self.rows = Embedding(table, device="cpu", dtype=torch.float32).requires_grad_(True)
+
+    def requires_grad_(self, requires_grad: bool = True) -> Any:
+        """Freezes or unfreezes a module of `freeze=False`. A parent's method does not call this."""
+        if "rows" in self._modules:
+            self.rows.requires_grad_(requires_grad)
+        self._warns = requires_grad
+        return self
+
+    def _is_trained(self) -> bool:
+        return "rows" in self._modules and self.rows._is_training() and not self.rows._is_sealed()
+
+    def _warn_if_untrained(self) -> None:
+        """An optimizer calls this for the modules of its model."""
+        if not self._warns:
+            return
+        table = self._engram.table
+        if "rows" in self._modules:
+            is_untrained = self.rows._is_sealed()
+            why = "it is sealed: train a mutable table, and publish that"
+        else:
+            is_untrained = table.describe()["state"] == "mutable"
+            why = "its Engram is read-only: give that freeze=False, or confirm with freeze=True"
+        if is_untrained:
+            self._warns = False
+            warnings.warn(f"table '{table.name}' is not trained, because {why}", stacklevel=3)
 
     def __getstate__(self) -> dict[str, Any]:
         return {**self.__dict__, "_step": None}
@@ -81,6 +121,11 @@ class Engram(torch.nn.Module):
         call fetches its own. A second prefetch replaces the first.
         """
         ids = _host(tokens).copy()
+        if self._is_trained():
+            self.rows._puller.forget()
+            for row_ids in self._row_ids(ids, self.layer, last):
+                self.rows.prefetch(row_ids)
+            return
         texts, wanted = self._texts(ids, last)
         ticket = self._engram.prefetch(texts, self.layer, wanted)
         self._step = _Step(ids, last, ticket, set(self._chosen(self.layer)))
@@ -94,14 +139,26 @@ class Engram(torch.nn.Module):
             name = self._engram.table.name
             raise RuntimeError(f"the Engram table '{name}' cannot be traced: look it up eagerly")
         layer, ids = self.layer if layer is None else layer, _host(tokens)
-        rows = self._prefetched(ids, layer, last)
-        if rows is None:
-            texts, wanted = self._texts(ids, last)
-            rows = self._engram.lookup(texts, None, layer, wanted, self.deadline)
-        values = self._values(rows, tokens.device if torch.is_tensor(tokens) else "cpu")
+        device = tokens.device if torch.is_tensor(tokens) else "cpu"
+        if self._is_trained():
+            by_layer = [self.rows(own) for own in self._row_ids(ids, layer, last)]
+            values = torch.stack(by_layer).to(device, self.dtype)
+        else:
+            values = self._values(self._read(ids, layer, last), device)
         length = ids.shape[-1] if last is None else min(last, ids.shape[-1])
         layers = [len(self.layers)] if len(self._chosen(layer)) > 1 else []
         return values.reshape(*layers, *ids.shape[:-1], length, *values.shape[-2:])
+
+    def _row_ids(self, ids: Array, layer: Optional[int], last: Optional[int]) -> list[Array]:
+        texts, wanted = self._texts(ids, last)
+        return [self._engram.row_ids(texts, own, wanted) for own in self._chosen(layer)]
+
+    def _read(self, ids: Array, layer: Optional[int], last: Optional[int]) -> Array:
+        rows = self._prefetched(ids, layer, last)
+        if rows is not None:
+            return rows
+        texts, wanted = self._texts(ids, last)
+        return self._engram.lookup(texts, None, layer, wanted, self.deadline)
 
     def _chosen(self, layer: Optional[int]) -> list[int]:
         return self.layers if layer is None else [layer]

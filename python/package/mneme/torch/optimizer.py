@@ -9,6 +9,7 @@ from typing import Any, Callable, Optional, Union
 import torch
 
 from mneme.errors import MnemeError, NotFiniteError, PushError
+from mneme.torch.engram import Engram
 from mneme.torch.modules import TableModule
 from mneme.torch.pushes import Push
 from mneme.torch.ranks import Ranks, is_distributed
@@ -44,6 +45,9 @@ class Optimizer(torch.optim.Optimizer):
         process_group: Any = None,
     ) -> None:
         given = _given_groups(model)
+        for module in (module for group in given for module in group["params"].modules()):
+            if isinstance(module, Engram):
+                module._warn_if_untrained()
         self._tables = TrainedTables(given, lr, synchronous, process_group)
         self._towers = [tower for group in given for tower in _towers(group["params"], [])]
         self._was_alone = synchronous and not is_distributed()

@@ -1,0 +1,231 @@
+"""Puts a table in the place of the n-gram embeddings of transformers' Qwen4 models.
+
+Each Engram layer has a module that hashes token ids and owns an `nn.Embedding`. That module keeps
+its buffers, so checkpoints keep their names. `NGramRows` replaces its embedding and its `forward`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import threading
+from collections.abc import Iterator, Mapping
+from typing import Any, Optional
+
+import torch
+from torch.nn.modules.module import register_module_module_registration_hook
+
+from mneme import _mneme
+from mneme.errors import InvalidError, TableStateError
+from mneme.table import Table
+from mneme.torch.engram import Engram
+from mneme.torch.modules import eager
+
+#: The text models that hash as Qwen4-Exp does, and their modules that hash.
+_OWNERS = {
+    "qwen4_exp_text": "Qwen4ExpTextNGramEmbedding",
+    "qwen4_moe_text": "Qwen4MoeTextNGramEmbedding",
+}
+
+#: The tensors of a checkpoint that the table replaces.
+_ROWS = r"\.ngram_embedding\.(shard_\d+\.)?weight$"
+
+#: The model keeps a layer's last tokens as this convolution state of its cache.
+_CONTEXT_STATE = 2
+
+
+def numbers_of(config: Any) -> dict[str, Any]:
+    """The hash parameters of a text model's configuration."""
+    if config.model_type not in _OWNERS or not config.ple_layer_ids:
+        raise InvalidError(
+            f"this model of type {config.model_type} has no n-gram rows that mneme knows: give a "
+            "Qwen4-Exp or Qwen4-MoE with ple_layer_ids"
+        )
+    eos = config.eos_token_id
+    # A `Geometry` could not say seed 0.
+    geometry = {
+        "model": "qwen4-exp",
+        "vocab": config.vocab_size,
+        "orders": list(range(2, config.ngram_size + 1)),
+        "heads": config.heads_per_ngram,
+        "sizes": [config.ngram_vocab_size_base] * (config.ngram_size - 1),
+        "layers": config.ple_layer_ids,
+        "pad": eos[0] if isinstance(eos, list) else eos,
+        "seed": config.seed,
+    }
+    return dict(json.loads(_mneme.engram_numbers(json.dumps(geometry), None)))
+
+
+def _settings(numbers: Mapping[str, Any]) -> dict[str, Any]:
+    """What decides the row ids, by the names of the model's configuration."""
+    return {
+        "vocab_size": numbers["vocab"],
+        "eos_token_id": numbers["pad"],
+        "ngram_size": numbers["orders"],
+        "heads_per_ngram": numbers["heads"],
+        "ple_layer_ids": len(numbers["layers"]),
+        "ngram_vocab_size_base": [layer["primes"] for layer in numbers["layers"]],
+    }
+
+
+class NGramRows(torch.nn.Module):
+    """The n-gram rows of one layer. All layers of a model share one `engram`."""
+
+    engram: Engram
+
+    def __init__(self, owner: torch.nn.Module, layer: int) -> None:
+        super().__init__()
+        #: The layer's number in the table, and its index in the model.
+        self.layer, self.layer_idx = layer, owner.layer_idx
+        self.context_len, self.eos = owner.context_len, owner.eos_token_id
+        # `Module.to` converts this buffer, which thus has the dtype of the output.
+        self.register_buffer("_like", torch.empty(0), persistent=False)
+        #: An fp8 checkpoint has one factor for all rows of a layer.
+        self.register_parameter("weight_scale", None)
+
+    @eager
+    def prefetch(self, _: torch.nn.Module, __: Any, options: Mapping[str, Any]) -> None:
+        """A hook before the model's first layer, which fetches the rows of all layers at once."""
+        # Activation checkpointing would run the hook again, and leave rows for the next step.
+        if not self.training:
+            tokens = options["ple_input_ids"]
+            context = self._context(options.get("cache", options.get("past_key_values")))
+            history = self._history(context, tokens)
+            self.engram.prefetch(*self._texts(history, tokens.shape[1], options.get("seq_idx")))
+
+    @eager
+    def forward(self, input_ids: torch.Tensor, cache: Any = None, **options: Any) -> torch.Tensor:
+        """The concatenated rows of each token. It adds the tokens to the cache's context."""
+        cache = options.get("past_key_values", cache)
+        batch, length = input_ids.shape
+        context = self._context(cache)
+        history = self._history(context, input_ids)
+        if cache is not None:
+            # The cache would fill a short first context with zeros instead of the end-of-text id.
+            new = history[:, -max(length, self.context_len) :] if context is None else input_ids
+            cache.update_conv_state(
+                new.long(),
+                self.layer_idx,
+                state_idx=_CONTEXT_STATE,
+                conv_kernel_size=self.context_len,
+            )
+        texts, last = self._texts(history, length, options.get("seq_idx"))
+        rows = self.engram(texts, self.layer, last).reshape(batch, length, -1)
+        if self.weight_scale is None:
+            return rows.to(self._like.dtype)
+        return rows.to(self.weight_scale.dtype) * self.weight_scale.to(rows.device)
+
+    def _context(self, cache: Any) -> Optional[torch.Tensor]:
+        if cache is None:
+            return None
+        if hasattr(cache, "get_conv_state"):
+            return cache.get_conv_state(self.layer_idx, state_idx=_CONTEXT_STATE)
+        if cache.has_previous_state(self.layer_idx, state_idx=_CONTEXT_STATE):  # transformers 5.17
+            return cache.layers[self.layer_idx].conv_states[_CONTEXT_STATE]
+        return None
+
+    def _history(self, context: Optional[torch.Tensor], tokens: torch.Tensor) -> torch.Tensor:
+        if context is None:
+            context = tokens.new_full((len(tokens), self.context_len), self.eos)
+        return torch.cat([context.to(tokens.device), tokens], 1)
+
+    def _texts(
+        self, history: torch.Tensor, length: int, seq_idx: Optional[torch.Tensor]
+    ) -> tuple[torch.Tensor, int]:
+        """The texts to look up, and how many of their last tokens have rows.
+
+        In a packed batch each token gets a text of its own, without the tokens of other sequences.
+        """
+        if seq_idx is None:
+            return history, length
+        starts = (seq_idx[:, 1:] != seq_idx[:, :-1]).cumsum(1)
+        sequences = torch.nn.functional.pad(starts, (history.shape[1] - starts.shape[1], 0))
+        sequences = sequences.unfold(1, self.context_len + 1, 1)[:, -length:]
+        texts = history.unfold(1, self.context_len + 1, 1)[:, -length:]
+        return texts.masked_fill(sequences != sequences[..., -1:], -1).flatten(0, 1), 1
+
+
+class Attachment:
+    """Gives one model a table: `building` surrounds its construction, and `finish` follows it."""
+
+    def __init__(self, table: Table, freeze: Optional[bool], deadline: Optional[float]) -> None:
+        if not isinstance(table, Table):
+            raise TypeError(f"{table!r:.60} is no mneme.Table: open one with client.table(name)")
+        found = table.describe()
+        if found["state"] == "loading":
+            raise TableStateError(
+                f"table '{table.name}' has no rows yet: import or publish a version first"
+            )
+        freeze = found["state"] == "sealed" if freeze is None else freeze
+        self._engram = Engram(table, freeze=freeze, deadline=deadline)
+        self._name, self._numbers, self._planes = table.name, found["engram"], found["planes"]
+        if not found.get("pad_ends_text"):
+            self._engram.eos = self._numbers["pad"]
+
+    @contextlib.contextmanager
+    def building(self) -> Iterator[None]:
+        """Replaces the embeddings of a model that this thread builds on the meta device."""
+        thread = threading.get_ident()
+
+        def on_submodule(parent: Any, _: str, module: Any) -> None:
+            if threading.get_ident() == thread and hasattr(parent, "post_init"):
+                self._prepare(parent, module)
+
+        with register_module_module_registration_hook(on_submodule):
+            yield
+
+    def _prepare(self, model: Any, part: Any) -> None:
+        """Runs whenever a model of transformers, or a model within it, gets a submodule."""
+        owners = [] if part is None else _owners(part)
+        if not owners:
+            return
+        for name, wanted in _settings(numbers_of(model.config.get_text_config())).items():
+            if _settings(self._numbers)[name] != wanted:
+                raise self._misfit(name)
+        ignored = model._keys_to_ignore_on_load_unexpected or ()
+        model._keys_to_ignore_on_load_unexpected = {*ignored, _ROWS}
+        for owner, layer in zip(owners, self._engram.layers):
+            if not isinstance(owner.ngram_embedding, NGramRows):
+                if owner.ngram_embedding.embedding_dim != max(
+                    plane["width"] for plane in self._planes
+                ):
+                    raise self._misfit("ple_embed_dim")
+                owner.ngram_embedding = NGramRows(owner, layer)
+                owner.forward = owner.ngram_embedding.forward
+            # Only the outermost configuration says whether the model is quantized.
+            if _has_fp8_rows(model.config):
+                if [plane["dtype"] for plane in self._planes] != ["f8e4m3"]:
+                    raise self._misfit("quantization_config")
+                owner.ngram_embedding.weight_scale = torch.nn.Parameter(torch.ones(1), False)
+
+    def finish(self, model: Any) -> None:
+        """Compares the table with the buffers that the model has loaded, and connects it."""
+        numbers_of(model.config.get_text_config())  # raises for other models
+        owners = _owners(model)
+        for owner, layer in zip(owners, self._numbers["layers"]):
+            if owner.layer_multipliers.tolist() != layer["multipliers"]:
+                raise self._misfit("seed or layer_multipliers")
+            primes = [prime for order in layer["primes"] for prime in order]
+            if owner.ngram_heads_vocab_sizes.tolist() != primes:
+                raise self._misfit("ngram_heads_vocab_sizes")
+            owner.ngram_embedding.engram = self._engram
+        rows = owners[0].ngram_embedding
+        self._engram.to(rows._like.device).train(model.training)
+        first_layer = next(own for own in model.modules() if hasattr(own, "ple"))
+        first_layer.register_forward_pre_hook(rows.prefetch, with_kwargs=True)
+
+    def _misfit(self, setting: str) -> InvalidError:
+        return InvalidError(
+            f"the model differs from table '{self._name}' in its {setting}: give it the table that "
+            "was imported from it or trained with it"
+        )
+
+
+def _owners(model: torch.nn.Module) -> list[torch.nn.Module]:
+    return [own for own in model.modules() if type(own).__name__ in _OWNERS.values()]
+
+
+def _has_fp8_rows(config: Any) -> bool:
+    quantization = dict(getattr(config, "quantization_config", None) or {})
+    converted = quantization.get("modules_to_convert") or ()
+    return any(name.endswith("ngram_embedding") for name in converted)
