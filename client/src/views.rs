@@ -200,6 +200,10 @@ impl Table {
             match node.add_to(&mut view).await {
                 // A silent or older node of another host matters only if its shards are missed.
                 Err(why) if is_away && grants_no_lease(&why) => fault = Some(why),
+                // Another copy may be in a pool that has views.
+                Err(why @ ClientError::Refused(Refusal::Mode { .. })) if !is_partial => {
+                    fault = Some(why);
+                }
                 added => added?,
             }
         }

@@ -115,7 +115,7 @@ fn a_view_ends_for_good_when_its_node_is_silent() {
     assert!(!view.is_valid());
 }
 
-/// I-6: the next process knows no view, and fences those of current and of released versions.
+/// I-7: the next process knows no view, neither of a current nor of a released version.
 #[test]
 fn a_restart_ends_all_views() {
     let mut owner = Owner::start(SHARED, OTHER_HOST);
@@ -208,4 +208,29 @@ fn a_view_takes_the_copies_on_the_devices_that_it_has() {
         assert_eq!(rows_in(spread.partial_view().unwrap()), 1024);
         assert!(spread.view().unwrap_err().to_string().contains("`devices`"));
     }
+}
+
+#[test]
+fn a_copy_on_this_host_that_has_no_views_gives_way_to_a_shared_one() {
+    let mut fleet = Fleet::start(&[]);
+    let devices = [device(32 << 20), device(32 << 20)];
+    for (device, (trust, options)) in devices.iter().zip([("", ""), (SHARED, "--no-local")]) {
+        let setup = NodeSetup {
+            mib: 16,
+            pools: vec![pool(device, trust)],
+            options,
+            ..NodeSetup::default()
+        };
+        fleet.add(setup).line("ready");
+    }
+    let file = fleet.path("rows.npy");
+    write_npy(&file, "|u1", &[1, 8], &[7; 8]);
+    let options = "--create --seal --tier cxl --shards 1 --replicas 2";
+    fleet.ok(&format!("import t {} {options}", file.display()));
+    let mut config = fleet.client().config().clone();
+    config.devices = Some(vec![devices[1].path().into()]);
+    let table = Client::connect(config).unwrap().table("t").unwrap();
+    let mut row = [0; 8];
+    assert!(table.view().unwrap().read(0, &mut row));
+    assert_eq!(row, [7; 8]);
 }
