@@ -9,6 +9,7 @@ import pathlib
 import runpy
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import mneme
@@ -94,6 +95,22 @@ def test_generate_gives_equal_logits_from_prefetched_rows(
     assert torch.equal(logits(model, **options), logits(Auto.from_pretrained(folder), **options))
 
 
+def test_a_step_keeps_its_rows_while_another_thread_takes_one(
+    folder: pathlib.Path, table: mneme.Table, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(engram.Engram, "lookup")
+    model = from_pretrained(folder, table)
+    wanted = model(TOKENS).logits
+
+    def between_layers(*_: Any) -> None:
+        hook.remove()
+        with ThreadPoolExecutor() as other:
+            other.submit(model, TOKENS + 1).result()
+
+    hook = owners(model)[0].register_forward_hook(between_layers)
+    assert torch.equal(model(TOKENS).logits, wanted)
+
+
 def test_a_copy_in_another_dtype_agrees(folder: pathlib.Path, table: mneme.Table) -> None:
     local, model = Auto.from_pretrained(folder), copy.deepcopy(from_pretrained(folder, table))
     assert torch.equal(logits(model.bfloat16()), logits(local.bfloat16()))
@@ -155,7 +172,12 @@ def test_fp8_rows_get_the_factor_of_their_checkpoint(
     with pytest.warns(UserWarning, match="weight_scale"):
         codes = imported(cluster, tmp_path)
     wanted = mneme.torch.Engram(codes, 2)(TOKENS).flatten(-2) / 8
-    assert torch.equal(owners(from_pretrained(tmp_path, codes))[0](TOKENS, None), wanted)
+    model = from_pretrained(tmp_path, codes)
+    mneme.transformers.save_pretrained(model, tmp_path / "dense")
+    for own in (model, from_pretrained(tmp_path / "dense", codes)):
+        assert torch.equal(owners(own)[0](TOKENS, None), wanted)
+    with pytest.warns(UserWarning, match="no factor"):
+        from_config(config(), codes)
     with pytest.raises(mneme.InvalidError, match="quantization_config"):
         from_pretrained(tmp_path, table)
 

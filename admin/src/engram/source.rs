@@ -55,6 +55,7 @@ impl<'a> Source<'a> {
         // A file of other tensors may lie in a model's folder by chance.
         let reads_config = !import.raw_index
             && (source.numbers.is_none() || !modules.is_empty() || import.file.is_dir());
+        let relies_on_config = source.numbers.is_none();
         let row_multiple = if reads_config {
             source.apply_config()?
         } else {
@@ -69,6 +70,9 @@ impl<'a> Source<'a> {
             ));
         }
         if !import.tensors.is_empty() {
+            if relies_on_config {
+                source.check_modules(&modules)?;
+            }
             source.open_named()?;
         } else if modules.is_empty() && row_multiple.is_none() {
             source.add(None, None)?;
@@ -158,23 +162,26 @@ impl<'a> Source<'a> {
     }
 
     fn open_qwen4(&mut self, modules: &[String]) -> Result<(), ImportError> {
-        let layers = self.numbers.as_ref().map(|numbers| numbers.layers.clone());
-        if let Some(layers) = layers {
-            if layers.len() != modules.len() {
-                return Err(self.mismatch(format!(
-                    "it has the n-gram rows of {}, not of {}: name a checkpoint that was saved \
-                     with its rows, or its tensors by --tensor",
-                    of(modules.len() as u64, "layer"),
-                    layers.len()
-                )));
-            }
-            for (module, layer) in modules.iter().zip(&layers) {
-                self.check_module(module, layer)?;
-            }
+        let layers = self.numbers.as_ref().map(|numbers| numbers.layers.len());
+        if let Some(layers) = layers.filter(|layers| *layers != modules.len()) {
+            return Err(self.mismatch(format!(
+                "it has the n-gram rows of {}, not of {layers}: name a checkpoint that was saved \
+                 with its rows, or its tensors by --tensor",
+                of(modules.len() as u64, "layer"),
+            )));
         }
+        self.check_modules(modules)?;
         modules
             .iter()
             .try_for_each(|module| self.add(Some(&format!("{module}{QWEN4_ROWS}")), None))
+    }
+
+    fn check_modules(&mut self, modules: &[String]) -> Result<(), ImportError> {
+        let layers = self.numbers.as_ref().map(|numbers| numbers.layers.clone());
+        for (module, layer) in modules.iter().zip(layers.unwrap_or_default()) {
+            self.check_module(module, &layer)?;
+        }
+        Ok(())
     }
 
     /// A loaded model hashes with the buffers of its checkpoint, whatever its configuration says.

@@ -160,6 +160,13 @@ fn a_checkpoint_that_does_not_fit_changes_nothing() {
         bytes: vec![1; 24],
     });
     refused(json!({}), &with_buffer, "layer_multipliers");
+    let named = format!(
+        "engram import t {} --tensor {}.ngram_embedding,{}.ngram_embedding",
+        save(&dev, &config(), &with_buffer),
+        module(2),
+        module(10)
+    );
+    mneme.refused(1, &words(&named), &["layer_multipliers"]);
 
     let import = EngramImport::new("t", save(&dev, &config(), &all));
     for optimizer in [None, Some(Optimizer::from_options("sgd", &[]).unwrap())] {

@@ -9,6 +9,8 @@ from __future__ import annotations
 import contextlib
 import json
 import threading
+import warnings
+import weakref
 from collections.abc import Iterator, Mapping
 from typing import Any, Optional
 
@@ -18,7 +20,7 @@ from torch.nn.modules.module import register_module_module_registration_hook
 from mneme import _mneme
 from mneme.errors import InvalidError, TableStateError
 from mneme.table import Table
-from mneme.torch.engram import Engram
+from mneme.torch.engram import Engram, _Step
 from mneme.torch.modules import eager
 
 #: The text models that hash as Qwen4-Exp does, and their modules that hash.
@@ -32,6 +34,12 @@ _ROWS = r"\.ngram_embedding\.(shard_\d+\.)?weight$"
 
 #: The model keeps a layer's last tokens as this convolution state of its cache.
 _CONTEXT_STATE = 2
+
+#: Marks the configuration of a model whose rows have a factor. Where transformers dequantizes the
+#: dense weights, it saves no `quantization_config`.
+_FP8_ROWS = "mneme_fp8_rows"
+
+_thread = threading.local()
 
 
 def numbers_of(config: Any) -> dict[str, Any]:
@@ -66,6 +74,19 @@ def _settings(numbers: Mapping[str, Any]) -> dict[str, Any]:
         "ple_layer_ids": len(numbers["layers"]),
         "ngram_vocab_size_base": [layer["primes"] for layer in numbers["layers"]],
     }
+
+
+class _ModelEngram(Engram):
+    """Keeps a prefetched step for each thread, since several may run one model at once."""
+
+    @property
+    def _step(self) -> Optional[_Step]:
+        owner, step = getattr(_thread, "step", (None, None))
+        return step if owner is not None and owner() is self else None
+
+    @_step.setter
+    def _step(self, step: Optional[_Step]) -> None:
+        _thread.step = weakref.ref(self), step
 
 
 class NGramRows(torch.nn.Module):
@@ -157,8 +178,9 @@ class Attachment:
                 f"table '{table.name}' has no rows yet: import or publish a version first"
             )
         freeze = found["state"] == "sealed" if freeze is None else freeze
-        self._engram = Engram(table, freeze=freeze, deadline=deadline)
+        self._engram = _ModelEngram(table, freeze=freeze, deadline=deadline)
         self._name, self._numbers, self._planes = table.name, found["engram"], found["planes"]
+        self._is_fp8 = [plane["dtype"] for plane in self._planes] == ["f8e4m3"]
         if not found.get("pad_ends_text"):
             self._engram.eos = self._numbers["pad"]
 
@@ -194,7 +216,7 @@ class Attachment:
                 owner.forward = owner.ngram_embedding.forward
             # Only the outermost configuration says whether the model is quantized.
             if _has_fp8_rows(model.config):
-                if [plane["dtype"] for plane in self._planes] != ["f8e4m3"]:
+                if not self._is_fp8:
                     raise self._misfit("quantization_config")
                 owner.ngram_embedding.weight_scale = torch.nn.Parameter(torch.ones(1), False)
 
@@ -210,6 +232,14 @@ class Attachment:
                 raise self._misfit("ngram_heads_vocab_sizes")
             owner.ngram_embedding.engram = self._engram
         rows = owners[0].ngram_embedding
+        if rows.weight_scale is not None:
+            setattr(model.config.get_text_config(), _FP8_ROWS, True)
+        elif self._is_fp8:
+            warnings.warn(
+                f"table '{self._name}' has fp8 rows, and the model has no factor for them: if they "
+                "were imported from an fp8 checkpoint, load that one",
+                stacklevel=3,
+            )
         self._engram.to(rows._like.device).train(model.training)
         first_layer = next(own for own in model.modules() if hasattr(own, "ple"))
         first_layer.register_forward_pre_hook(rows.prefetch, with_kwargs=True)
@@ -226,6 +256,8 @@ def _owners(model: torch.nn.Module) -> list[torch.nn.Module]:
 
 
 def _has_fp8_rows(config: Any) -> bool:
+    if getattr(config.get_text_config(), _FP8_ROWS, False):
+        return True
     quantization = dict(getattr(config, "quantization_config", None) or {})
     converted = quantization.get("modules_to_convert") or ()
     return any(name.endswith("ngram_embedding") for name in converted)
