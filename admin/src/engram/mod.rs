@@ -213,7 +213,8 @@ impl EngramImport {
             numbers.validate(numbers.rows()).map_err(Refusal::from)?;
             if self.raw_index {
                 return refuse(
-                    "--raw-index is for rows without multipliers, primes and offsets: there are some",
+                    "--raw-index is for rows without multipliers, primes and offsets: there are \
+                     some",
                 );
             }
         }
