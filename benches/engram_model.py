@@ -32,7 +32,7 @@ import transformers
 ROOT = Path(__file__).resolve().parents[1]
 SERVERS = 4
 HEADS, WIDTH, VOCAB = 16, 64, 4096
-PROMPT_TOKENS, NEW_TOKENS = 16, 32
+PROMPT_TOKENS, NEW_TOKENS = 16, 8
 ROWS_AT_ONCE = 8192
 SWITCH_WITHIN_S = 60
 PATHS = {"mneme, in place": "local", "mneme, TCP": "tcp"}
@@ -206,7 +206,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--mneme", type=Path, default=ROOT / "target/release/mneme")
     parser.add_argument("--table-mib", type=int, default=2048)
-    parser.add_argument("--rounds", type=int, default=15)
+    parser.add_argument("--rounds", type=int, default=120)
     options = parser.parse_args()
     cores = sorted(os.sched_getaffinity(0))
     os.sched_setaffinity(0, cores[:1])

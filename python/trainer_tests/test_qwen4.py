@@ -7,6 +7,7 @@ import itertools
 import json
 import pathlib
 import runpy
+import shutil
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -173,7 +174,8 @@ def test_fp8_rows_get_the_factor_of_their_checkpoint(
         codes = imported(cluster, tmp_path)
     wanted = mneme.torch.Engram(codes, 2)(TOKENS).flatten(-2) / 8
     model = from_pretrained(tmp_path, codes)
-    mneme.transformers.save_pretrained(model, tmp_path / "dense")
+    # transformers cannot write dequantized experts in their original format.
+    mneme.transformers.save_pretrained(model, tmp_path / "dense", save_original_format=False)
     for own in (model, from_pretrained(tmp_path / "dense", codes)):
         assert torch.equal(owners(own)[0](TOKENS, None), wanted)
     with pytest.warns(UserWarning, match="no factor"):
@@ -253,6 +255,18 @@ def test_the_table_of_another_model_is_refused(
 ) -> None:
     with pytest.raises(mneme.InvalidError, match=f"in its {next(iter(change))}"):
         from_pretrained(folder, create_table(cluster, next(_names), config(**change), shards=1))
+
+
+def test_no_save_deletes_the_rows_of_a_checkpoint(
+    folder: pathlib.Path, table: mneme.Table, tmp_path: pathlib.Path
+) -> None:
+    own = shutil.copytree(folder, tmp_path / "own")
+    model = from_pretrained(own, table)
+    for save in (model.save_pretrained, lambda to: mneme.transformers.save_pretrained(model, to)):
+        with pytest.raises(mneme.InvalidError, match="another folder"):
+            save(own)
+        save(tmp_path / "dense")
+    assert torch.equal(logits(Auto.from_pretrained(own)), logits(model))
 
 
 def test_slips_are_named(cluster: mneme.Embedded, folder: pathlib.Path, table: mneme.Table) -> None:

@@ -62,12 +62,15 @@ impl<'a> Source<'a> {
             None
         };
         if source.numbers.is_none() && !import.raw_index {
-            return Err(source.mismatch(
-                "multipliers, primes and offsets are missing: name a folder with the config.json \
-                 and the safetensors of a Qwen4 model, give --metadata FILE or the model's \
-                 parameters (--vocab and so on), or --raw-index for rows that are read by row ids \
-                 alone",
-            ));
+            let lacks = match &source.checkpoint {
+                None => "model.safetensors or model.safetensors.index.json",
+                Some(_) => "config.json",
+            };
+            return Err(source.mismatch(format!(
+                "multipliers, primes and offsets are missing, and there is no {lacks} of a Qwen4 \
+                 model: give --metadata FILE or the model's parameters (--vocab and so on), or \
+                 --raw-index for rows that are read by row ids alone"
+            )));
         }
         if !import.tensors.is_empty() {
             if relies_on_config {

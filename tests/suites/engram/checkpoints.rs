@@ -142,7 +142,7 @@ fn a_checkpoint_that_does_not_fit_changes_nothing() {
     refused(json!({}), &all[..31], "480 rows for layer 11");
     refused(json!({}), &all[..16], "rows of 1 layer, not of 2");
     refused(json!({}), &[halves("lm_head", 0, 928)], "rows of 0 layers");
-    refused(json!({"model_type": "llama"}), &all, "are missing");
+    refused(json!({"model_type": "llama"}), &all, "no config.json of");
     refused(json!({"ple_layer_ids": []}), &all, "no n-gram rows");
     refused(json!({"eos_token_id": null}), &all, "eos_token_id");
     refused(json!({"ngram_size": 0}), &all, "ngram_size");

@@ -7,13 +7,17 @@ its buffers, so checkpoints keep their names. `NGramRows` replaces its embedding
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
+import pathlib
+import re
 import threading
 import warnings
 import weakref
 from collections.abc import Iterator, Mapping
 from typing import Any, Optional
 
+import safetensors
 import torch
 from torch.nn.modules.module import register_module_module_registration_hook
 
@@ -243,12 +247,27 @@ class Attachment:
         self._engram.to(rows._like.device).train(model.training)
         first_layer = next(own for own in model.modules() if hasattr(own, "ple"))
         first_layer.register_forward_pre_hook(rows.prefetch, with_kwargs=True)
+        model.save_pretrained = functools.partial(_save_pretrained, model)
 
     def _misfit(self, setting: str) -> InvalidError:
         return InvalidError(
             f"the model differs from table '{self._name}' in its {setting}: give it the table that "
             "was imported from it or trained with it"
         )
+
+
+def _save_pretrained(model: Any, save_directory: Any, *more: Any, **options: Any) -> None:
+    """The model's own method replaces a folder's files, which may have the only rows on disk."""
+    for file in pathlib.Path(save_directory).glob("model*.safetensors"):
+        # An interrupted save leaves a damaged file, and another rank may be replacing one.
+        with contextlib.suppress(safetensors.SafetensorError, FileNotFoundError):
+            names = safetensors.safe_open(file, "pt").keys()
+            if any(re.search(_ROWS, name) for name in names):
+                raise InvalidError(
+                    f"{file} has n-gram rows, which saving a model without them would delete: "
+                    "choose another folder"
+                )
+    type(model).save_pretrained(model, save_directory, *more, **options)
 
 
 def _owners(model: torch.nn.Module) -> list[torch.nn.Module]:
