@@ -185,10 +185,10 @@ fn mistake(mut machines: Vec<Rc<Machine>>, make: fn(&Machine) -> io::Result<file
         (make(&machine).expect("files"), machine)
     };
     let spoiled = Vec::from_iter(machines.into_iter().map(spoil));
-    Box::new(move |_| {
+    Box::new(move |world| {
         for (undo, machine) in spoiled {
             machine.kill();
-            undo(&machine).expect("files");
+            undo(&machine, &world.ledger).expect("files");
             machine.has_wrong_files.set(false);
         }
     })

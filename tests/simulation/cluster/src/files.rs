@@ -5,7 +5,9 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 
-use crate::ledger::below;
+use mneme_proto::ids::TableId;
+
+use crate::ledger::{Ledger, below};
 use crate::machine::Machine;
 
 /// The end of a segment in which no bit is flipped. Damage to the log's last write looks like a
@@ -16,7 +18,7 @@ const LAST_WRITE_BYTES: usize = 8 << 10;
 const CONTEXT_BYTES: usize = 32;
 
 /// Puts the right files back.
-pub type Undo = Box<dyn FnOnce(&Machine) -> io::Result<()>>;
+pub type Undo = Box<dyn FnOnce(&Machine, &Ledger) -> io::Result<()>>;
 
 /// The names in a folder, in an order that is the same in every run.
 fn paths_in(folder: &Path) -> io::Result<Vec<PathBuf>> {
@@ -45,7 +47,7 @@ pub fn use_old_copy(machine: &Machine) -> io::Result<Undo> {
     copy(&machine.data(), &right)?;
     copy(&old, &wrong)?;
     machine.disk.borrow_mut().replace(&wrong)?;
-    Ok(Box::new(move |machine| {
+    Ok(Box::new(move |machine, _| {
         machine.disk.borrow_mut().replace(&right)
     }))
 }
@@ -70,7 +72,7 @@ pub fn flip_a_bit(machine: &Machine) -> io::Result<Undo> {
         used.retain(|at| at + LAST_WRITE_BYTES < end);
     }
     let Some(&at) = used.get(below(used.len().max(1) as u64) as usize) else {
-        return Ok(Box::new(|_| Ok(())));
+        return Ok(Box::new(|_, _| Ok(())));
     };
     let (right, context) = (bytes[at], at..bytes.len().min(at + CONTEXT_BYTES));
     bytes[at] ^= 1 << below(8);
@@ -80,12 +82,18 @@ pub fn flip_a_bit(machine: &Machine) -> io::Result<Undo> {
         file.write_all_at(&[byte], at as u64)
     };
     write(&path, bytes[at])?;
-    Ok(Box::new(move |_| {
+    Ok(Box::new(move |_, ledger| {
         let now = fs::read(&path).unwrap_or_default();
-        match now.get(context.clone()) == Some(&bytes[context]) {
-            true => write(&path, right),
-            false => Ok(()),
+        if now.get(context.clone()) == Some(&bytes[context]) {
+            return write(&path, right);
         }
+        if path.ends_with("mutable") {
+            let table = path.iter().nth_back(1);
+            let table = table.and_then(|folder| folder.to_str()?.parse().ok());
+            let table = TableId(table.expect("a table's folder"));
+            ledger.lost_records.borrow_mut().push(table);
+        }
+        Ok(())
     }))
 }
 

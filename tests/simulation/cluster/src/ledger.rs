@@ -7,6 +7,8 @@ use std::fmt::Display;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mneme_proto::ids::TableId;
+
 use crate::plan::{Fault, Feature, Plan};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,6 +52,9 @@ pub struct Ledger {
     pub is_revoked: Cell<bool>,
     /// Whether a reset has failed, and so may still take effect.
     pub is_reset_in_doubt: Cell<bool>,
+    /// The tables of which a node has replaced a damaged record of its shards, so that the right
+    /// one cannot be put back.
+    pub lost_records: RefCell<Vec<TableId>>,
     pub order: Cell<Option<Order>>,
     /// The users that have not finished their last call.
     pub users: Cell<u32>,
@@ -70,6 +75,7 @@ impl Ledger {
             version: 0.into(),
             is_revoked: false.into(),
             is_reset_in_doubt: false.into(),
+            lost_records: RefCell::default(),
             order: None.into(),
             users: 0.into(),
             awaited: RefCell::new("the catalogue".into()),

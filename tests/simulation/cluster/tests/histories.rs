@@ -91,6 +91,12 @@ fn a_seed_is_one_history_in_every_process() {
     }
 }
 
+/// I-1: the only copy of a shard loses its record, which the node writes anew for other shards.
+#[test]
+fn a_seed_that_has_broken_a_rule_keeps_it() {
+    run(831, None).expect("every rule holds");
+}
+
 /// The power cuts take what was not synced, and the checks notice.
 #[test]
 fn disks_that_lie_are_found() {

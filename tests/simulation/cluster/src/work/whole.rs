@@ -40,6 +40,12 @@ pub async fn check(client: &Client, ledger: &Ledger) -> Outcome {
             ledger.count(format_args!("table {} was lost", table.spec.name));
             continue;
         }
+        // The rows are still in the log, so the counters must lack nothing afterwards.
+        if table.state == TableState::Lost && ledger.lost_records.borrow().contains(&table.table) {
+            let lost = client.table(&name).await?;
+            lost.recover_accepting_loss(None).await?;
+            ledger.count("a table was recovered without its record");
+        }
         need(table.state != TableState::Creating, || format!("{table:?}"))?;
         tables.push(table.spec.name);
     }
