@@ -10,6 +10,9 @@ from support import MNEME, ROOT, run
 
 CHECKS = """
 mneme --version
+echo 'int main(void) { return !mneme_version(); }' >/run/user.c
+cc -include mneme.h /run/user.c $(pkg-config --cflags --libs mneme) -o /run/user
+/run/user
 systemd-analyze verify "$prefix"/lib/systemd/system/mneme-{meta,server}.service 2>&1
 systemd-analyze verify "$prefix"/lib/systemd/system/mneme-backup.{service,timer} 2>&1
 grep -q "^ExecStart=$prefix/bin/mneme " "$prefix"/lib/systemd/system/mneme-server.service
@@ -73,5 +76,5 @@ def test_the_unit_takes_the_drop_in_of_the_page(tmp_path: pathlib.Path) -> None:
 
 def test_the_tarball_unpacks_into_usr_local(packages: pathlib.Path, tmp_path: pathlib.Path) -> None:
     unpack = f"tar -xf {packages}/*.tar.gz -C /usr/local --strip-components 1 --no-overwrite-dir\n"
-    lines = in_overlays(tmp_path, f"prefix=/usr/local\n{unpack}{CHECKS}")
+    lines = in_overlays(tmp_path, f"prefix=/usr/local\n{unpack}ldconfig\n{CHECKS}")
     assert lines == [run(MNEME, "--version").strip(), "describe"]

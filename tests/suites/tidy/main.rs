@@ -27,7 +27,7 @@ const FILE_BYTES_MAX: u64 = 256 << 10;
 const EMPTY_NAMES: [&str; 6] = ["util", "utils", "common", "manager", "helper", "helpers"];
 
 /// Crates by layer: a crate may depend on lower layers only (`server` never on `meta`).
-const LAYERS: [(&str, u8); 16] = [
+const LAYERS: [(&str, u8); 17] = [
     ("proto", 0),
     ("host", 0),
     ("memory", 1),
@@ -38,6 +38,7 @@ const LAYERS: [(&str, u8); 16] = [
     ("client", 2),
     ("files", 2),
     ("admin", 3),
+    ("c", 3),
     ("gateway", 4),
     ("console", 4),
     ("cli", 5),
@@ -175,6 +176,7 @@ fn unsafe_code_stays_where_it_may_be() {
         "memory/",
         "net/src/rdma",
         "python/",
+        "c/",
         "tests/simulation/cluster/src/stacks.rs",
     ];
     let elsewhere = |s: &Source| !allowed.iter().any(|a| s.path.starts_with(a));
@@ -185,7 +187,7 @@ fn unsafe_code_stays_where_it_may_be() {
         (code && words.iter().any(|w| bare.contains(w))).then(|| bare.to_owned())
     });
     report(
-        "unsafe code is in memory/, net/src/rdma/, python/ and the simulation's stacks only",
+        "unsafe code is in memory/, net/src/rdma/, python/, c/ and the simulation's stacks only",
         &found,
     );
 }
@@ -258,10 +260,11 @@ fn the_admin_library_is_light() {
     report("admin needs neither clap nor server nor meta", &findings);
 }
 
-/// Every crate that a package is built from, with its features.
-fn built_for(package: &str) -> Vec<String> {
+/// Every crate that one build of these packages compiles, with its features.
+fn built_for(packages: &[&str]) -> Vec<String> {
     let tree = std::process::Command::new(env!("CARGO"))
-        .args(["tree", "--frozen", "--package", package, "--prefix", "none"])
+        .args(["tree", "--frozen", "--prefix", "none"])
+        .args(packages.iter().flat_map(|package| ["--package", package]))
         .args(["--edges", "normal,build", "--format", "{p} [{f}]"])
         .current_dir(root())
         .output()
@@ -274,12 +277,22 @@ fn built_for(package: &str) -> Vec<String> {
 /// A crate with other features is compiled again, and so is everything above it.
 #[test]
 fn the_python_package_uses_the_build_of_the_binary() {
-    let (mut binary, package) = (built_for("mneme-cli"), built_for("mneme-python"));
+    let (mut binary, package) = (built_for(&["mneme-cli"]), built_for(&["mneme-python"]));
     binary.retain(|built| !package.contains(built));
     report(
         "the Python package builds these with other features",
         &binary,
     );
+}
+
+/// `make c` names both packages.
+#[test]
+fn the_c_library_adds_only_itself_to_the_build_of_the_binary() {
+    let binary = built_for(&["mneme-cli"]);
+    let mut added = built_for(&["mneme-cli", "mneme-c"]);
+    added.retain(|built| !built.is_empty() && !built.starts_with("mneme-c "));
+    added.retain(|built| !binary.contains(built));
+    report("`make c` compiles these too", &added);
 }
 
 #[test]

@@ -1,0 +1,148 @@
+//! Handles: boxed values that belong to one process.
+//!
+//! A forked child inherits sockets and locks that its parent still uses, but not the threads. It
+//! must neither use nor drop such a value.
+
+use std::cell::Cell;
+use std::ffi::c_int;
+use std::ptr::{NonNull, null_mut};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use crate::error::{Error, MNEME_ERROR_FORKED, MNEME_ERROR_OTHER, Result, boundary};
+use crate::foreign::checked;
+
+/// Changes in the child with every fork.
+static FORKS: AtomicU64 = AtomicU64::new(0);
+
+/// Makes later forks known, and prepares this thread if the process is a forked one.
+pub fn watch_forks() -> Result {
+    // Not a `Once`, which a fork could leave locked. A second handler does no harm.
+    static IS_WATCHING: AtomicBool = AtomicBool::new(false);
+    extern "C" fn in_child() {
+        FORKS.fetch_add(1, Ordering::Relaxed);
+    }
+    if !IS_WATCHING.load(Ordering::Acquire) {
+        // SAFETY: the handler only changes an atomic, which is async-signal-safe.
+        if unsafe { libc::pthread_atfork(None, None, Some(in_child)) } != 0 {
+            return Err(Error::new(
+                MNEME_ERROR_OTHER,
+                "pthread_atfork: out of memory",
+            ));
+        }
+        IS_WATCHING.store(true, Ordering::Release);
+    }
+    reseed_after_fork(FORKS.load(Ordering::Relaxed))
+}
+
+/// Without this, the children of one parent would choose the same connection and request ids.
+#[inline]
+fn reseed_after_fork(forks: u64) -> Result {
+    thread_local! {
+        static SEEDED_AT: Cell<u64> = const { Cell::new(0) };
+    }
+    if forks > 0 && SEEDED_AT.get() != forks {
+        if rand::rng().reseed().is_err() || rand_of_quinn::rng().reseed().is_err() {
+            return Err(Error::new(
+                MNEME_ERROR_OTHER,
+                "the system gives no random numbers",
+            ));
+        }
+        SEEDED_AT.set(forks);
+    }
+    Ok(())
+}
+
+/// What an opaque pointer of the header points to.
+pub struct Handle<T> {
+    value: T,
+    forks: u64,
+}
+
+/// The caller's variable for a new handle.
+pub struct Slot<T>(NonNull<*mut Handle<T>>);
+
+impl<T: Send + Sync> Slot<T> {
+    /// Sets the variable to null, which it stays after an error.
+    ///
+    /// # Safety
+    /// `variable` is null, or writable for as long as the slot exists.
+    pub unsafe fn new(name: &str, variable: *mut *mut Handle<T>) -> Result<Self> {
+        let variable = checked(name, variable)?;
+        // SAFETY: it is aligned and not null, and the caller guarantees the rest.
+        unsafe { variable.write(null_mut()) };
+        Ok(Self(variable))
+    }
+
+    /// # Safety
+    /// As [`Slot::new`].
+    pub unsafe fn optional(name: &str, variable: *mut *mut Handle<T>) -> Result<Option<Self>> {
+        // SAFETY: the same contract.
+        (!variable.is_null())
+            .then(|| unsafe { Self::new(name, variable) })
+            .transpose()
+    }
+
+    pub fn set(self, value: T) {
+        let forks = FORKS.load(Ordering::Relaxed);
+        let handle = Box::into_raw(Box::new(Handle { value, forks }));
+        // SAFETY: the contract of `new`.
+        unsafe { self.0.write(handle) };
+    }
+}
+
+/// The body of a function that makes a handle.
+///
+/// # Safety
+/// As [`Slot::new`].
+pub unsafe fn open<T: Send + Sync>(
+    name: &str,
+    variable: *mut *mut Handle<T>,
+    make: impl FnOnce() -> Result<T>,
+) -> c_int {
+    boundary(|| {
+        // SAFETY: the same contract.
+        let slot = unsafe { Slot::new(name, variable)? };
+        make().map(|value| slot.set(value))
+    })
+}
+
+/// The value of a handle of this process.
+///
+/// # Safety
+/// `handle` is null, or comes from [`Slot::set`] and is not closed during `'a`.
+#[inline]
+pub unsafe fn get<'a, T>(name: &str, handle: *const Handle<T>) -> Result<&'a T> {
+    // SAFETY: it is not null, and the caller guarantees the rest.
+    let handle = unsafe { checked(name, handle)?.as_ref() };
+    if handle.forks != FORKS.load(Ordering::Relaxed) {
+        let message = format!("`{name}` was opened before a fork: connect again in this process");
+        return Err(Error::new(MNEME_ERROR_FORKED, message));
+    }
+    reseed_after_fork(handle.forks)?;
+    Ok(&handle.value)
+}
+
+/// Like [`get`], for a value that a forked child may read.
+///
+/// # Safety
+/// As [`get`].
+pub unsafe fn get_inherited<'a, T>(name: &str, handle: *const Handle<T>) -> Result<&'a T> {
+    // SAFETY: it is not null, and the caller guarantees the rest.
+    Ok(&unsafe { checked(name, handle)?.as_ref() }.value)
+}
+
+/// The body of a function that closes a handle.
+///
+/// # Safety
+/// `handle` is null, or comes from [`Slot::set`] and is not used again.
+pub unsafe fn close<T>(handle: *mut Handle<T>) {
+    boundary(|| {
+        // SAFETY: the caller gives up the box that `Slot::set` has made.
+        unsafe {
+            if get("handle", handle).is_ok() {
+                drop(Box::from_raw(handle));
+            }
+        }
+        Ok(())
+    });
+}

@@ -1,0 +1,393 @@
+//! Pulls.
+
+use std::cell::RefCell;
+use std::ffi::{c_int, c_void};
+use std::ptr::NonNull;
+use std::time::Duration;
+
+use mneme_client::{Missing, PartialPull, PullOptions, Status, TablePull};
+use zerocopy::FromBytes;
+
+use crate::error::{Error, Result, boundary, code_of};
+use crate::limits::SCRATCH_BYTES_KEPT;
+use crate::table::{RowFormat, Table, mneme_table};
+use crate::{foreign, handle};
+
+/// The key has this row.
+pub const MNEME_STATUS_FOUND: u8 = 1;
+/// The key has no row, and got the table's default row.
+pub const MNEME_STATUS_DEFAULT: u8 = 2;
+/// The key has no row, and got none.
+pub const MNEME_STATUS_MISSING: u8 = 3;
+/// The key's node did not answer a partial pull. The row is zeros.
+pub const MNEME_STATUS_UNAVAILABLE: u8 = 4;
+
+/// A key without a row gets the table's default row.
+pub const MNEME_MISSING_DEFAULT: u32 = 0;
+/// A key without a row fails the pull.
+pub const MNEME_MISSING_ERROR: u32 = 1;
+/// A key without a row gets a new one, which needs the grant to write.
+pub const MNEME_MISSING_INIT: u32 = 2;
+
+/// Convert each row to `dim` floats. The buffer must be aligned for them.
+pub const MNEME_PULL_F32: u32 = 1;
+/// Succeed although nodes do not answer. It needs `statuses`.
+pub const MNEME_PULL_PARTIAL: u32 = 2;
+
+/// How to pull.
+#[repr(C)]
+#[derive(Default)]
+pub struct mneme_pull_options {
+    size: u32,
+    /// Any of `MNEME_PULL_*`.
+    flags: u32,
+    /// One of `MNEME_MISSING_*`.
+    missing: u32,
+    /// Must be 0.
+    reserved: u32,
+    /// How long the call is retried. By default the configuration's `deadline`.
+    deadline_us: u64,
+}
+
+/// Pulls the rows of `count` keys, in their order and all of one version. `rows` takes `row_bytes`
+/// for each key. `statuses` is NULL, or takes one `MNEME_STATUS_*` for each.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn mneme_pull(
+    table: *const mneme_table,
+    keys: *const u64,
+    count: usize,
+    rows: *mut c_void,
+    rows_bytes: usize,
+    statuses: *mut u8,
+    options: *const mneme_pull_options,
+) -> c_int {
+    // SAFETY: the conventions.
+    boundary(|| unsafe {
+        let table = handle::get("table", table)?;
+        let keys = foreign::slice("keys", keys, count)?;
+        let options = foreign::options("options", options)?;
+        Pull::new(&table.format, count, rows, rows_bytes, statuses, &options)?.run(table, keys)
+    })
+}
+
+/// `mneme_pull` with `MNEME_PULL_F32`. `values` takes `dim` floats for each key.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn mneme_pull_f32(
+    table: *const mneme_table,
+    keys: *const u64,
+    count: usize,
+    values: *mut f32,
+    value_count: usize,
+    statuses: *mut u8,
+    options: *const mneme_pull_options,
+) -> c_int {
+    // SAFETY: the conventions.
+    boundary(|| unsafe {
+        let table = handle::get("table", table)?;
+        let keys = foreign::slice("keys", keys, count)?;
+        let mut options = foreign::options("options", options)?;
+        options.flags |= MNEME_PULL_F32;
+        let needed = foreign::product("values", count, table.format.dim)?;
+        let bytes =
+            foreign::output("values", values, value_count, needed)?.len() * size_of::<f32>();
+        Pull::new(
+            &table.format,
+            count,
+            values.cast(),
+            bytes,
+            statuses,
+            &options,
+        )?
+        .run(table, keys)
+    })
+}
+
+/// The arguments of `mneme_pull`, for one table of `mneme_pull_many`.
+#[repr(C)]
+pub struct mneme_table_pull {
+    table: *const mneme_table,
+    keys: *const u64,
+    count: usize,
+    rows: *mut c_void,
+    rows_bytes: usize,
+    statuses: *mut u8,
+    /// `MNEME_PULL_PARTIAL` is not allowed.
+    options: *const mneme_pull_options,
+}
+
+/// Pulls from several tables of one client, whose requests to a node travel together. A pull that
+/// fails does not fail the others. Returns the first error. `codes` is NULL, or takes each result.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn mneme_pull_many(
+    pulls: *const mneme_table_pull,
+    count: usize,
+    codes: *mut c_int,
+) -> c_int {
+    // SAFETY: the conventions.
+    boundary(|| unsafe {
+        let codes = foreign::slice_mut("codes", codes, if codes.is_null() { 0 } else { count })?;
+        let parts = foreign::slice("pulls", pulls, count)?.iter().map(|own| {
+            let table = handle::get("table", own.table)?;
+            let keys = foreign::slice("keys", own.keys, own.count)?;
+            let options = foreign::options("options", own.options)?;
+            if options.flags & MNEME_PULL_PARTIAL != 0 {
+                return Err(Error::invalid("a partial pull needs a call of its own"));
+            }
+            let format = &table.format;
+            let pull = Pull::new(
+                format,
+                own.count,
+                own.rows,
+                own.rows_bytes,
+                own.statuses,
+                &options,
+            )?;
+            Ok(Part {
+                table,
+                keys,
+                pull,
+                scratch: Scratch::new(),
+            })
+        });
+        pull_many(parts.collect(), codes)
+    })
+}
+
+/// One table's part of [`pull_many`].
+struct Part<'a> {
+    table: &'a Table,
+    keys: &'a [u64],
+    pull: Pull,
+    scratch: Scratch,
+}
+
+fn pull_many(mut parts: Vec<Result<Part<'_>>>, codes: &mut [c_int]) -> Result {
+    let first = parts.iter().flatten().next().map(|part| part.table);
+    let pulls = parts.iter_mut().flatten().map(|part| {
+        let options = part.pull.options;
+        let (rows, _) = part.pull.buffers(&part.table.format, &mut part.scratch);
+        TablePull::new(&part.table.inner, part.keys, rows).options(options)
+    });
+    let answers = first.map(|table| table.connection.client.pull_many(pulls.collect()));
+    let mut answers = answers.into_iter().flatten();
+    let mut outcome = Ok(());
+    for (index, part) in parts.into_iter().enumerate() {
+        let result = part.and_then(|mut part| {
+            part.scratch.statuses = answers.next().expect("every pull has an answer")?;
+            part.pull.finish(&part.table.format, &part.scratch, None);
+            Ok(())
+        });
+        if let Some(code) = codes.get_mut(index) {
+            *code = code_of(&result);
+        }
+        outcome = outcome.and(result.map_err(|error| error.context(&format!("pulls[{index}]"))));
+    }
+    outcome
+}
+
+/// The working memory of a pull.
+struct Scratch {
+    statuses: Vec<Status>,
+    /// Rows as they are stored, before their conversion to f32.
+    stored: Vec<u8>,
+}
+
+impl Scratch {
+    const fn new() -> Self {
+        Self {
+            statuses: Vec::new(),
+            stored: Vec::new(),
+        }
+    }
+}
+
+/// A pull's checked options, and the caller's buffers.
+///
+/// The buffers are pointers, because the caller may free those of a job before the function that
+/// has started it returns. A reference among that function's arguments would have to outlive it.
+pub struct Pull {
+    pub options: PullOptions,
+    count: usize,
+    is_partial: bool,
+    converts: bool,
+    rows: NonNull<[u8]>,
+    /// Empty if the caller wants none.
+    statuses: NonNull<[u8]>,
+}
+
+// SAFETY: by the contract of `new`, the pointers are as exclusive as `&mut [u8]`.
+unsafe impl Send for Pull {}
+
+impl Pull {
+    /// # Safety
+    /// Unless they are null, `rows` has `rows_bytes` and `statuses` has `count` bytes, which
+    /// nothing else uses until the result is dropped.
+    #[inline]
+    pub unsafe fn new(
+        format: &RowFormat,
+        count: usize,
+        rows: *mut c_void,
+        rows_bytes: usize,
+        statuses: *mut u8,
+        options: &mneme_pull_options,
+    ) -> Result<Self> {
+        foreign::check_flags(
+            options.flags,
+            MNEME_PULL_F32 | MNEME_PULL_PARTIAL,
+            "MNEME_PULL_",
+        )?;
+        if options.reserved != 0 {
+            return Err(Error::invalid(
+                "`reserved` must be 0: zero the options first",
+            ));
+        }
+        let missing = match options.missing {
+            MNEME_MISSING_DEFAULT => Missing::Default,
+            MNEME_MISSING_ERROR => Missing::Error,
+            MNEME_MISSING_INIT => Missing::Init,
+            other => return Err(Error::unknown("missing", other, "MNEME_MISSING_")),
+        };
+        let is_partial = options.flags & MNEME_PULL_PARTIAL != 0;
+        if is_partial && statuses.is_null() && count > 0 {
+            return Err(Error::invalid("MNEME_PULL_PARTIAL needs `statuses`"));
+        }
+        let as_f32 = options.flags & MNEME_PULL_F32 != 0;
+        let mut row_bytes = format.row_bytes;
+        if as_f32 {
+            foreign::array("rows", rows.cast::<f32>(), count)?;
+            row_bytes = format.dim * size_of::<f32>();
+        }
+        let needed = foreign::product("rows", count, row_bytes)?;
+        let status_count = if statuses.is_null() { 0 } else { count };
+        Ok(Self {
+            options: PullOptions {
+                deadline: foreign::deadline(options.deadline_us),
+                ..PullOptions::missing(missing)
+            },
+            count,
+            is_partial,
+            converts: as_f32 && !format.is_f32 && count > 0,
+            rows: foreign::output("rows", rows.cast(), rows_bytes, needed)?,
+            statuses: foreign::array("statuses", statuses, status_count)?,
+        })
+    }
+
+    /// Pulls on the calling thread, whose working memory is used again.
+    #[inline]
+    pub fn run(mut self, table: &Table, keys: &[u64]) -> Result {
+        thread_local! {
+            static SCRATCH: RefCell<Scratch> = const { RefCell::new(Scratch::new()) };
+        }
+        let stored_bytes = if self.converts {
+            table.format.row_bytes
+        } else {
+            0
+        };
+        if self.count * (1 + stored_bytes) <= SCRATCH_BYTES_KEPT
+            && let Ok(result) =
+                SCRATCH.try_with(|own| self.run_in(table, keys, &mut own.borrow_mut()))
+        {
+            return result;
+        }
+        self.run_in(table, keys, &mut Scratch::new())
+    }
+
+    fn run_in(&mut self, table: &Table, keys: &[u64], scratch: &mut Scratch) -> Result {
+        let Self {
+            options,
+            is_partial,
+            ..
+        } = *self;
+        let (rows, statuses) = self.buffers(&table.format, scratch);
+        let mut partial = None;
+        match is_partial {
+            true => partial = Some(table.inner.pull_partial(keys, rows, &options)?),
+            false => table.inner.pull_into(keys, rows, statuses, &options)?,
+        }
+        self.finish(&table.format, scratch, partial);
+        Ok(())
+    }
+
+    /// Pulls through the background's client.
+    pub async fn run_async(
+        mut self,
+        table: &mneme_client::Table,
+        format: &RowFormat,
+        keys: &[u64],
+        time_left: Duration,
+    ) -> Result {
+        self.options.deadline = Some(time_left);
+        let Self {
+            options,
+            is_partial,
+            ..
+        } = self;
+        let mut scratch = Scratch::new();
+        let (rows, statuses) = self.buffers(format, &mut scratch);
+        let mut partial = None;
+        match is_partial {
+            true => partial = Some(table.pull_partial(keys, rows, &options).await?),
+            false => table.pull_into(keys, rows, statuses, &options).await?,
+        }
+        self.finish(format, &scratch, partial);
+        Ok(())
+    }
+
+    /// The caller's rows and statuses.
+    fn outputs(&mut self) -> (&mut [u8], &mut [u8]) {
+        // SAFETY: the contract of `new`, which has checked both.
+        unsafe { (self.rows.as_mut(), self.statuses.as_mut()) }
+    }
+
+    /// Where the client puts rows and statuses.
+    #[inline]
+    fn buffers<'a>(
+        &'a mut self,
+        format: &RowFormat,
+        scratch: &'a mut Scratch,
+    ) -> (&'a mut [u8], &'a mut [Status]) {
+        scratch.statuses.resize(self.count, Status::Missing);
+        if !self.converts {
+            return (self.outputs().0, &mut scratch.statuses);
+        }
+        scratch.stored.resize(self.count * format.row_bytes, 0);
+        (&mut scratch.stored, &mut scratch.statuses)
+    }
+
+    /// Moves the answer from `scratch` to the caller.
+    #[inline]
+    fn finish(&mut self, format: &RowFormat, scratch: &Scratch, partial: Option<PartialPull>) {
+        let Self {
+            converts, count, ..
+        } = *self;
+        let (rows, statuses) = self.outputs();
+        if converts {
+            let values = <[f32]>::mut_from_bytes(rows).expect("`new` has checked the alignment");
+            let stored = scratch.stored.chunks_exact(format.row_bytes);
+            for (row, values) in stored.zip(values.chunks_exact_mut(format.dim)) {
+                format.schema.widen_row(row, values);
+            }
+        }
+        let Some(partial) = partial else {
+            for (code, status) in statuses.iter_mut().zip(&scratch.statuses) {
+                *code = status_code(*status);
+            }
+            return;
+        };
+        for (index, status) in partial.statuses.into_iter().enumerate() {
+            statuses[index] = status.map_or(MNEME_STATUS_UNAVAILABLE, status_code);
+            if status.is_none() {
+                let row_bytes = rows.len() / count;
+                rows[index * row_bytes..][..row_bytes].fill(0);
+            }
+        }
+    }
+}
+
+const fn status_code(status: Status) -> u8 {
+    match status {
+        Status::Found => MNEME_STATUS_FOUND,
+        Status::Default => MNEME_STATUS_DEFAULT,
+        Status::Missing => MNEME_STATUS_MISSING,
+    }
+}

@@ -1,0 +1,111 @@
+//! Background pushes: they begin in the order of their calls, and their failures wait for a flush.
+
+#![forbid(unsafe_code)]
+
+use std::collections::VecDeque;
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::task::Poll;
+use std::time::Duration;
+
+use mneme_client::{ClientError, PushFailure, PushMode, PushSettings, Table, Values};
+use tokio::sync::oneshot;
+
+use crate::background::{Background, InFlight, catch_panic, lock};
+use crate::error::{Error, MNEME_ERROR_LIMIT, Result};
+use crate::limits::{PUSH_FAILURES_MAX, PUSHES_MAX};
+
+/// The error of a push, and what is needed to resume it.
+pub struct Failure {
+    pub error: Error,
+    pub resumable: Option<Box<PushFailure>>,
+}
+
+impl From<ClientError> for Failure {
+    fn from(error: ClientError) -> Self {
+        let resumable = error.push_failure().cloned().map(Box::new);
+        Self {
+            error: error.into(),
+            resumable,
+        }
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self {
+            error,
+            resumable: None,
+        }
+    }
+}
+
+/// The checked arguments of a push.
+pub struct Push<'a> {
+    pub mode: PushMode,
+    pub keys: &'a [u64],
+    pub bytes: &'a [u8],
+    /// Says what the bytes are.
+    pub values: fn(&[u8]) -> Values<'_>,
+    pub settings: PushSettings,
+}
+
+#[derive(Default)]
+pub struct PushQueue {
+    pub in_flight: Arc<InFlight>,
+    failures: Arc<Mutex<VecDeque<Failure>>>,
+    /// Closes when the newest push has begun.
+    newest: Mutex<Option<oneshot::Receiver<()>>>,
+}
+
+impl PushQueue {
+    pub fn submit(
+        &self,
+        background: &Background,
+        opening: impl Future<Output = Result<(Table, Duration)>> + Send + 'static,
+        push: &Push<'_>,
+    ) -> Result {
+        let failed = lock(&self.failures).len();
+        if failed >= PUSH_FAILURES_MAX {
+            let message = format!("{failed} background pushes have failed: call mneme_flush");
+            return Err(Error::new(MNEME_ERROR_LIMIT, message));
+        }
+        let permit = self.in_flight.acquire(PUSHES_MAX);
+        let Push { mode, values, .. } = *push;
+        let mut settings = push.settings.clone();
+        let keys = push.keys.to_vec();
+        let bytes = push.bytes.to_vec();
+        let (beginning, begun) = oneshot::channel();
+        let previous = lock(&self.newest).replace(begun);
+        let pushing = async move {
+            if let Some(previous) = previous {
+                let _ = previous.await;
+            }
+            let (table, time_left) = opening.await?;
+            settings.options.deadline = Some(time_left);
+            let mut call = pin!(table.push_with_settings(mode, &keys, values(&bytes), &settings));
+            // The first poll gives the push its place in the client's order.
+            let first = futures::poll!(call.as_mut());
+            drop(beginning);
+            let pushed = match first {
+                Poll::Ready(pushed) => pushed,
+                Poll::Pending => call.await,
+            };
+            pushed.map_err(Failure::from)
+        };
+        let failures = Arc::clone(&self.failures);
+        background.runtime.spawn(async move {
+            if let Err(failure) = catch_panic(pushing).await.map_err(Failure::from).flatten() {
+                lock(&failures).push_back(failure);
+            }
+            drop(permit);
+        });
+        Ok(())
+    }
+
+    /// Waits for the pushes so far, and takes the oldest failure.
+    pub fn flush(&self) -> Option<Failure> {
+        self.in_flight.wait_for_earlier();
+        lock(&self.failures).pop_front()
+    }
+}

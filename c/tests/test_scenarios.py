@@ -1,0 +1,63 @@
+"""Runs the scenarios of the C files, under AddressSanitizer with leak detection."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pathlib
+import signal
+
+import pytest
+from support import DIM, KEYS, Cluster
+
+PATHS = ["local", "tcp", "quic"]
+
+
+@pytest.mark.parametrize("path", PATHS)
+@pytest.mark.parametrize("name", ["pulls", "pushes", "engrams", "caches", "races", "signals"])
+def test_on_each_path(cluster: Cluster, scenarios: pathlib.Path, name: str, path: str) -> None:
+    cluster.play([scenarios, name, path])
+
+
+@pytest.mark.parametrize("name", ["mistakes", "shapes", "callbacks", "close_at_exit"])
+def test_on_any_path(cluster: Cluster, scenarios: pathlib.Path, name: str) -> None:
+    cluster.play([scenarios, name, "auto"])
+
+
+@pytest.mark.parametrize(("name", "path"), [("allocations", "local"), ("forks", "quic")])
+def test_without_sanitizer(cluster: Cluster, scenarios: pathlib.Path, name: str, path: str) -> None:
+    """One replaces malloc, and the sanitizer's own malloc is not safe across a fork."""
+    cluster.play([scenarios.with_name("plain"), name, path])
+
+
+def test_silent_nodes(cluster: Cluster, scenarios: pathlib.Path) -> None:
+    def pause() -> None:
+        for node in cluster.nodes:
+            node.send_signal(signal.SIGSTOP)
+            os.waitpid(node.pid, os.WUNTRACED)
+
+    def resume() -> None:
+        for node in cluster.nodes:
+            node.send_signal(signal.SIGCONT)
+
+    try:
+        cluster.play([scenarios, "silent_nodes", "tcp"], pause=pause, resume=resume)
+    finally:
+        resume()
+
+
+def test_a_publish_and_a_fail_over(scenarios: pathlib.Path, tmp_path: pathlib.Path) -> None:
+    with contextlib.ExitStack() as stack:
+        cluster = Cluster(tmp_path, stack)
+        copies = "--shards 4 --replicas 2"
+        cluster.publish("words", 1, f"--create {copies}")
+        cluster.publish("next", 2, "--create")
+        cluster.mneme(f"table create items --kind hashed --dtype f32 --dim {DIM} {copies}")
+        cluster.play(
+            *([scenarios, "changes", path] for path in PATHS),
+            publish=lambda: cluster.mneme("import words next.npy --seal"),
+            kill=cluster.nodes[0].kill,
+        )
+        assert cluster.pull("words", KEYS).tobytes() == (tmp_path / "next.raw").read_bytes()
+        # Each program has added 1 to these rows 20 times.
+        assert (cluster.pull("items", KEYS[:48]) == 20 * len(PATHS)).all()
