@@ -232,8 +232,8 @@ int mneme_pull_many(const mneme_table_pull *pulls, size_t count, int *codes);
 
 /* ---- Pulls in the background ----------------------------------------------------------------- */
 
-/* A pull in the background. Its buffers and its word must be left alone until it has ended, and
- * the library does not touch them afterwards. */
+/* A pull in the background. Until it has ended, do not use its buffers, and only read its word.
+ * The library touches neither afterwards. */
 typedef struct mneme_job mneme_job;
 
 /* Called once after a job has ended, also after a cancel, and perhaps before the call that
@@ -308,8 +308,8 @@ typedef struct mneme_push_options {
 /* Applies `values` to the rows of `count` keys, exactly once. `mode` is one of MNEME_MODE_*, and
  * `values_bytes` must be exact. It first waits for the client's earlier background pushes.
  *
- * After any error but MNEME_ERROR_PUSH_INCOMPLETE, nothing was applied. Unless `failed` is NULL,
- * it receives a handle if the push can be resumed, and NULL otherwise. */
+ * After any error but MNEME_ERROR_PUSH_INCOMPLETE or MNEME_ERROR_OTHER, nothing was applied.
+ * Unless `failed` is NULL, it receives a handle if the push can be resumed, and NULL otherwise. */
 int mneme_push(const mneme_table *table, uint32_t mode, const uint64_t *keys, size_t count,
                const void *values, size_t values_bytes, const mneme_push_options *options,
                mneme_failed_push **failed);

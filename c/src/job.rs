@@ -19,8 +19,8 @@ use crate::limits::JOBS_MAX;
 use crate::pull::{Pull, mneme_pull_options};
 use crate::table::{Table, mneme_table};
 
-/// A pull in the background. Its buffers and its word must be left alone until it has ended, and
-/// the library does not touch them afterwards.
+/// A pull in the background. Until it has ended, do not use its buffers, and only read its word.
+/// The library touches neither afterwards.
 pub type mneme_job = Handle<Job>;
 
 /// Called once after a job has ended, also after a cancel, and perhaps before the call that started

@@ -47,8 +47,8 @@ pub struct mneme_push_options {
 /// Applies `values` to the rows of `count` keys, exactly once. `mode` is one of `MNEME_MODE_*`, and
 /// `values_bytes` must be exact. It first waits for the client's earlier background pushes.
 ///
-/// After any error but `MNEME_ERROR_PUSH_INCOMPLETE`, nothing was applied. Unless `failed` is NULL,
-/// it receives a handle if the push can be resumed, and NULL otherwise.
+/// After any error but `MNEME_ERROR_PUSH_INCOMPLETE` or `MNEME_ERROR_OTHER`, nothing was applied.
+/// Unless `failed` is NULL, it receives a handle if the push can be resumed, and NULL otherwise.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn mneme_push(
     table: *const mneme_table,

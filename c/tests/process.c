@@ -75,6 +75,19 @@ void close_at_exit(void) {
     exit(0);
 }
 
+/* tokio panics when it is entered there, which shows that the installed library can unwind. */
+static void open_too_late(void) {
+    mneme_table *table;
+    close(STDERR_FILENO);
+    FAILS(OTHER, "internal error", mneme_table_open(client, "words", &table));
+    _exit(0);
+}
+
+void panics(void) {
+    atexit(open_too_late);
+    exit(1);
+}
+
 static __thread size_t allocated;
 
 #ifndef __SANITIZE_ADDRESS__

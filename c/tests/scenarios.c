@@ -79,7 +79,7 @@ int main(int argc, char **argv) {
     static const struct { const char *name; void (*run)(void); } all[] = {
         NAMED(pulls), NAMED(shapes), NAMED(pushes), NAMED(engrams), NAMED(caches), NAMED(changes),
         NAMED(races), NAMED(callbacks), NAMED(silent_nodes), NAMED(signals), NAMED(forks),
-        NAMED(close_at_exit), NAMED(allocations), NAMED(mistakes),
+        NAMED(close_at_exit), NAMED(panics), NAMED(allocations), NAMED(mistakes),
     };
     static const char *paths[] = {"default", "auto", "local", "tcp", "quic", "rdma"};
     CHECK(argc == 3);

@@ -36,5 +36,5 @@ void check_view(const mneme_view *view, const char *file);
 
 void pulls(void), shapes(void), pushes(void), engrams(void), caches(void), changes(void);
 void races(void), callbacks(void), silent_nodes(void);
-void signals(void), forks(void), close_at_exit(void), allocations(void);
+void signals(void), forks(void), close_at_exit(void), panics(void), allocations(void);
 void mistakes(void);

@@ -19,7 +19,7 @@ def test_on_each_path(cluster: Cluster, scenarios: pathlib.Path, name: str, path
     cluster.play([scenarios, name, path])
 
 
-@pytest.mark.parametrize("name", ["mistakes", "shapes", "callbacks", "close_at_exit"])
+@pytest.mark.parametrize("name", ["mistakes", "shapes", "callbacks", "close_at_exit", "panics"])
 def test_on_any_path(cluster: Cluster, scenarios: pathlib.Path, name: str) -> None:
     cluster.play([scenarios, name, "auto"])
 
