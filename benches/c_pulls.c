@@ -7,7 +7,7 @@
 #include <string.h>
 #include <time.h>
 
-enum { ROWS = 1 << 18, ROW_BYTES = 264, PULLS_PER_CLOCK = 16 };
+enum { ROWS = 1 << 18, ROW_BYTES = 264, PULLS_PER_CLOCK = 16, PAGE_BYTES = 4096 };
 
 static void check(int code) {
     if (code == MNEME_OK) return;
@@ -24,7 +24,7 @@ static double now_ms(void) {
 static double rows_per_second(const mneme_table *table, size_t batch, double turn_ms) {
     static uint64_t keys[ROWS];
     for (uint64_t at = 0; at < ROWS; at++) keys[at] = at * 2654435761u % ROWS;
-    uint8_t *rows = calloc(batch, ROW_BYTES), *statuses = malloc(batch);
+    uint8_t *rows = aligned_alloc(PAGE_BYTES, batch * ROW_BYTES), *statuses = malloc(batch);
     size_t pulls = 0, at = 0;
     double begun = now_ms();
     for (; now_ms() - begun < turn_ms; pulls += PULLS_PER_CLOCK) {

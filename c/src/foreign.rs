@@ -108,7 +108,7 @@ unsafe fn stated_size<T>(name: &str, pointer: *const T) -> Result<usize> {
 ///
 /// # Safety
 /// As [`stated_size`], and every bit pattern is a `T`.
-#[inline]
+#[inline(always)]
 pub unsafe fn options<T: Default>(name: &str, pointer: *const T) -> Result<T> {
     if pointer.is_null() {
         return Ok(T::default());

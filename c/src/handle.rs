@@ -35,12 +35,11 @@ pub fn watch_forks() -> Result {
 }
 
 /// Without this, the children of one parent would choose the same connection and request ids.
-#[inline]
 fn reseed_after_fork(forks: u64) -> Result {
     thread_local! {
         static SEEDED_AT: Cell<u64> = const { Cell::new(0) };
     }
-    if forks > 0 && SEEDED_AT.get() != forks {
+    if SEEDED_AT.get() != forks {
         if rand::rng().reseed().is_err() || rand_of_quinn::rng().reseed().is_err() {
             return Err(Error::new(
                 MNEME_ERROR_OTHER,
@@ -110,7 +109,7 @@ pub unsafe fn open<T: Send + Sync>(
 ///
 /// # Safety
 /// `handle` is null, or comes from [`Slot::set`] and is not closed during `'a`.
-#[inline]
+#[inline(always)]
 pub unsafe fn get<'a, T>(name: &str, handle: *const Handle<T>) -> Result<&'a T> {
     // SAFETY: it is not null, and the caller guarantees the rest.
     let handle = unsafe { checked(name, handle)?.as_ref() };
@@ -118,7 +117,9 @@ pub unsafe fn get<'a, T>(name: &str, handle: *const Handle<T>) -> Result<&'a T> 
         let message = format!("`{name}` was opened before a fork: connect again in this process");
         return Err(Error::new(MNEME_ERROR_FORKED, message));
     }
-    reseed_after_fork(handle.forks)?;
+    if handle.forks > 0 {
+        reseed_after_fork(handle.forks)?;
+    }
     Ok(&handle.value)
 }
 

@@ -3,6 +3,9 @@
 /// The largest `size` of a struct. A larger one was not initialized.
 pub const STRUCT_BYTES_MAX: usize = 4096;
 
+/// A pull of up to this many keys keeps their statuses on the stack.
+pub const STACK_KEYS_MAX: usize = 128;
+
 /// The working memory that a thread keeps between pulls.
 pub const SCRATCH_BYTES_KEPT: usize = 16 << 20;
 

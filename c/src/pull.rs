@@ -9,7 +9,7 @@ use mneme_client::{Missing, PartialPull, PullOptions, Status, TablePull};
 use zerocopy::FromBytes;
 
 use crate::error::{Error, Result, boundary, code_of};
-use crate::limits::SCRATCH_BYTES_KEPT;
+use crate::limits::{SCRATCH_BYTES_KEPT, STACK_KEYS_MAX};
 use crate::table::{RowFormat, Table, mneme_table};
 use crate::{foreign, handle};
 
@@ -222,7 +222,7 @@ impl Pull {
     /// # Safety
     /// Unless they are null, `rows` has `rows_bytes` and `statuses` has `count` bytes, which
     /// nothing else uses until the result is dropped.
-    #[inline]
+    #[inline(always)]
     pub unsafe fn new(
         format: &RowFormat,
         count: usize,
@@ -272,9 +272,23 @@ impl Pull {
         })
     }
 
-    /// Pulls on the calling thread, whose working memory is used again.
-    #[inline]
+    /// Pulls on the calling thread. A small read in place takes so little time that thread-local
+    /// memory, or a call that is not inlined, would show in its rate.
+    #[inline(always)]
     pub fn run(mut self, table: &Table, keys: &[u64]) -> Result {
+        if self.converts || self.is_partial || keys.len() > STACK_KEYS_MAX {
+            return self.run_with_scratch(table, keys);
+        }
+        let options = self.options;
+        let statuses = &mut [Status::Missing; STACK_KEYS_MAX][..keys.len()];
+        let (rows, codes) = self.outputs();
+        table.inner.pull_into(keys, rows, statuses, &options)?;
+        copy_statuses(statuses, codes);
+        Ok(())
+    }
+
+    /// Uses the working memory of the thread's earlier pulls again.
+    fn run_with_scratch(mut self, table: &Table, keys: &[u64]) -> Result {
         thread_local! {
             static SCRATCH: RefCell<Scratch> = const { RefCell::new(Scratch::new()) };
         }
@@ -369,10 +383,7 @@ impl Pull {
             }
         }
         let Some(partial) = partial else {
-            for (code, status) in statuses.iter_mut().zip(&scratch.statuses) {
-                *code = status_code(*status);
-            }
-            return;
+            return copy_statuses(&scratch.statuses, statuses);
         };
         for (index, status) in partial.statuses.into_iter().enumerate() {
             statuses[index] = status.map_or(MNEME_STATUS_UNAVAILABLE, status_code);
@@ -381,6 +392,12 @@ impl Pull {
                 rows[index * row_bytes..][..row_bytes].fill(0);
             }
         }
+    }
+}
+
+fn copy_statuses(statuses: &[Status], codes: &mut [u8]) {
+    for (code, status) in codes.iter_mut().zip(statuses) {
+        *code = status_code(*status);
     }
 }
 

@@ -11,6 +11,10 @@ static void pull_words(const char *raw, const char *f32) {
     OK(mneme_pull(words, keys, KEYS, rows + 1, BYTES + 1, statuses, NULL));
     CHECK(equals(raw, rows + 1, BYTES) && rows[0] == 7 && rows[BYTES + 1] == 7);
     CHECK(all_are(MNEME_STATUS_FOUND, statuses, KEYS));
+    memset(rows, 0, sizeof rows);
+    memset(statuses, 0, KEYS);
+    OK(mneme_pull(words, keys, 48, rows, BYTES, statuses, NULL));
+    CHECK(equals(raw, rows, 48 * ROW_BYTES) && all_are(MNEME_STATUS_FOUND, statuses, 48));
     OK(mneme_pull_f32(words, keys, KEYS, values, KEYS * DIM, NULL, NULL));
     CHECK(equals(f32, values, sizeof values));
 

@@ -20,6 +20,7 @@ use mneme_tests::rows::{dense, in_memory};
 const ROWS: u64 = 1 << 18;
 const ROW_BYTES: usize = 264;
 const PULLS_PER_CLOCK: usize = 16;
+const PAGE_BYTES: usize = 4096;
 
 #[derive(Parser)]
 struct Arguments {
@@ -27,10 +28,10 @@ struct Arguments {
     #[arg(long, default_value = "target/c")]
     prefix: PathBuf,
     /// Pairs of turns for each line.
-    #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = 41, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
     /// The length of a turn.
-    #[arg(long, default_value_t = 300)]
+    #[arg(long, default_value_t = 100)]
     turn_ms: u64,
 }
 
@@ -110,13 +111,16 @@ fn compare(
 fn rows_per_second(table: &Table, batch: usize, turn: Duration) -> Result<f64> {
     let keys = Vec::from_iter((0..ROWS).map(|at| at * 2_654_435_761 % ROWS));
     let mut batches = keys.chunks_exact(batch).cycle();
-    let mut rows = vec![0; batch * ROW_BYTES];
+    // The alignment of the buffer changes the rate, so both sides have the same.
+    let mut memory = vec![0_u8; batch * ROW_BYTES + PAGE_BYTES];
+    let start = memory.as_ptr().align_offset(PAGE_BYTES);
+    let rows = &mut memory[start..][..batch * ROW_BYTES];
     let mut statuses = vec![Status::Missing; batch];
     let mut pulls = 0;
     let begun = Instant::now();
     while begun.elapsed() < turn {
         for keys in batches.by_ref().take(PULLS_PER_CLOCK) {
-            table.pull_into(keys, &mut rows, &mut statuses, &PullOptions::default())?;
+            table.pull_into(keys, rows, &mut statuses, &PullOptions::default())?;
         }
         pulls += PULLS_PER_CLOCK;
     }
