@@ -20,7 +20,7 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
-use crate::error::{Error, MNEME_ERROR_DEADLINE, Result};
+use crate::error::{Error, MNEME_ERROR_UNAVAILABLE, Result};
 
 thread_local! {
     /// Whether this thread runs callbacks, and so must not wait for one.
@@ -38,6 +38,20 @@ pub fn wait_until<'a, T>(
 ) -> MutexGuard<'a, T> {
     let guard = changed.wait_while(lock(mutex), |state| !holds(state));
     guard.unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Drops `value` on a new thread and waits for that. The client's destructors need thread-locals
+/// of tokio and rand, which a thread loses before it runs `atexit` handlers or C++ destructors.
+pub fn drop_on_new_thread(value: impl Send + 'static) {
+    let runs_callbacks = RUNS_CALLBACKS.get();
+    let dropping = move || {
+        RUNS_CALLBACKS.set(runs_callbacks);
+        drop(value);
+    };
+    // If no thread can be started, this one drops the value.
+    if let Ok(thread) = thread::Builder::new().spawn(dropping) {
+        let _ = thread.join();
+    }
 }
 
 /// Turns a panic of `call` into an error. `call` is dropped before this returns.
@@ -139,8 +153,8 @@ impl Background {
                 Ok(Ok(Ok(table))) => Ok((table?, time_left())),
                 Ok(Err(task)) => Err(Error::of_panic(task.into_panic())),
                 Ok(Ok(Err(_))) | Err(_) => {
-                    let message = "the deadline passed while the catalogue was asked for a map";
-                    Err(Error::new(MNEME_ERROR_DEADLINE, message))
+                    let message = "the catalogue did not send the table's map in time";
+                    Err(Error::new(MNEME_ERROR_UNAVAILABLE, message))
                 }
             }
         }

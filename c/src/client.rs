@@ -3,7 +3,6 @@
 use std::ffi::{c_char, c_int};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
-use std::thread;
 
 use ::mneme_client::{ClientError, ClientSettings, PathChoice, Refusal, blocking};
 
@@ -140,21 +139,9 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.pushes.in_flight.wait_for_earlier();
-        let mut callback_thread = None;
-        let mut close = || {
-            callback_thread = self.background.take().map(Background::close);
-            self.client.clone().close();
-        };
-        // `exit` destroys the thread-local state that tokio needs before it runs the destructors of
-        // C++ globals, so close on a new thread if there is one.
-        let has_run = thread::scope(|scope| {
-            let closing = thread::Builder::new().spawn_scoped(scope, &mut close);
-            closing.map(|thread| thread.join()).is_ok()
-        });
-        if !has_run {
-            close();
-        }
+        while self.pushes.flush().is_some() {}
+        let callback_thread = self.background.take().map(Background::close);
+        self.client.clone().close();
         if let Some(thread) = callback_thread.filter(|_| !RUNS_CALLBACKS.get()) {
             let _ = thread.join();
         }

@@ -29,9 +29,9 @@ pub const MNEME_ERROR_MISSING_KEYS: c_int = 8;
 pub const MNEME_ERROR_NOT_FINITE: c_int = 9;
 /// A limit or a tenant's quota is reached.
 pub const MNEME_ERROR_LIMIT: c_int = 10;
-/// A node or the catalogue cannot be reached.
+/// A node cannot be reached, or the catalogue has not answered in time.
 pub const MNEME_ERROR_UNAVAILABLE: c_int = 11;
-/// The call's deadline has passed.
+/// The call's deadline has passed while it waited for a node.
 pub const MNEME_ERROR_DEADLINE: c_int = 12;
 /// A push may have been applied in part. Do not repeat it: see `mneme_resume`.
 pub const MNEME_ERROR_PUSH_INCOMPLETE: c_int = 13;
@@ -107,10 +107,9 @@ impl From<ClientError> for Error {
             ClientError::Config(_) | ClientError::Identity(_) => MNEME_ERROR_CONFIG,
             ClientError::Refused(refusal) => refusal_code(refusal),
             ClientError::NonFinite { .. } => MNEME_ERROR_NOT_FINITE,
+            ClientError::Catalogue(_) | ClientError::Socket(_) => MNEME_ERROR_UNAVAILABLE,
             _ if error.is_deadline() => MNEME_ERROR_DEADLINE,
-            ClientError::Unavailable(_) | ClientError::Catalogue(_) | ClientError::Socket(_) => {
-                MNEME_ERROR_UNAVAILABLE
-            }
+            ClientError::Unavailable(_) => MNEME_ERROR_UNAVAILABLE,
             _ => MNEME_ERROR_OTHER,
         };
         Self::new(code, error.to_string())

@@ -8,6 +8,7 @@ use std::ffi::c_int;
 use std::ptr::{NonNull, null_mut};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use crate::background::drop_on_new_thread;
 use crate::error::{Error, MNEME_ERROR_FORKED, MNEME_ERROR_OTHER, Result, boundary};
 use crate::foreign::checked;
 
@@ -132,17 +133,38 @@ pub unsafe fn get_inherited<'a, T>(name: &str, handle: *const Handle<T>) -> Resu
     Ok(&unsafe { checked(name, handle)?.as_ref() }.value)
 }
 
-/// The body of a function that closes a handle.
+/// Like [`get`], for calls that do nothing with a null or inherited handle. It does not prepare the
+/// thread for requests, so it also works while the thread ends.
+///
+/// # Safety
+/// As [`get`].
+pub unsafe fn get_if_own<'a, T>(handle: *const Handle<T>) -> Option<&'a T> {
+    // SAFETY: it is not null, and the caller guarantees the rest.
+    let handle = unsafe { checked("handle", handle).ok()?.as_ref() };
+    (handle.forks == FORKS.load(Ordering::Relaxed)).then_some(&handle.value)
+}
+
+/// Frees a handle of this process, and returns its value.
 ///
 /// # Safety
 /// `handle` is null, or comes from [`Slot::set`] and is not used again.
-pub unsafe fn close<T>(handle: *mut Handle<T>) {
+pub unsafe fn take<T>(handle: *mut Handle<T>) -> Option<T> {
+    // SAFETY: the caller gives up the box that `Slot::set` has made.
+    unsafe {
+        get_if_own(handle)?;
+        Some(Box::from_raw(handle).value)
+    }
+}
+
+/// The body of a function that closes a handle.
+///
+/// # Safety
+/// As [`take`].
+pub unsafe fn close<T: Send + 'static>(handle: *mut Handle<T>) {
     boundary(|| {
-        // SAFETY: the caller gives up the box that `Slot::set` has made.
-        unsafe {
-            if get("handle", handle).is_ok() {
-                drop(Box::from_raw(handle));
-            }
+        // SAFETY: the same contract.
+        if let Some(value) = unsafe { take(handle) } {
+            drop_on_new_thread(value);
         }
         Ok(())
     });

@@ -10,7 +10,7 @@ use std::sync::{Arc, Condvar, Mutex};
 
 use tokio::sync::Notify;
 
-use crate::background::{RUNS_CALLBACKS, catch_panic, lock, wait_until};
+use crate::background::{RUNS_CALLBACKS, catch_panic, drop_on_new_thread, lock, wait_until};
 use crate::client::Connection;
 use crate::error::{Error, MNEME_ERROR_CANCELLED, Result, boundary, code_of};
 use crate::foreign;
@@ -26,6 +26,10 @@ pub type mneme_job = Handle<Job>;
 /// Called once after a job has ended, also after a cancel, and perhaps before the call that started
 /// it has returned. A client's callbacks run one at a time on a thread of their own. They may call
 /// any function, `mneme_error_message` too, and must not throw.
+///
+/// Inside a callback no call waits for another callback. That of a job which is closed there may
+/// still be due, so keep its context until it has run. A callback may close its own job while a
+/// wait or a cancel is blocked on it, but not if any call on that handle may yet begin.
 pub type mneme_callback = Option<unsafe extern "C" fn(context: *mut c_void, code: c_int)>;
 
 /// The word of a job that has succeeded. That of a failed one is `MNEME_DONE` plus its error.
@@ -75,40 +79,54 @@ pub unsafe extern "C" fn mneme_pull_async(
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn mneme_job_wait(job: *const mneme_job) -> c_int {
     // SAFETY: the conventions.
-    boundary(|| unsafe { handle::get("job", job)? }.progress.wait())
+    boundary(|| unsafe { progress_of(job)? }.wait())
 }
 
 /// Ends the job now, without waiting for a node or the callback. Returns `MNEME_ERROR_CANCELLED`,
-/// or the job's result if it has ended first. Meanwhile the callback must not close the job.
+/// or the job's result if it has ended first.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn mneme_job_cancel(job: *const mneme_job) -> c_int {
     boundary(|| {
         // SAFETY: the conventions.
-        let progress = &unsafe { handle::get("job", job)? }.progress;
+        let progress = unsafe { progress_of(job)? };
         progress.cancel.notify_one();
         progress.outcome()
     })
 }
 
 /// Cancels the job if it has not ended, waits as `mneme_job_wait` does, and closes the handle.
+/// Either the callback closes a job or other code does, never both.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn mneme_job_close(job: *mut mneme_job) {
     boundary(|| {
         // Wait while the handle is whole, because the callback may still use it.
         // SAFETY: the conventions.
-        if let Ok(job) = unsafe { handle::get("job", job) } {
+        if let Some(job) = unsafe { handle::get_if_own(job) } {
             job.progress.cancel.notify_one();
             let _ = job.progress.wait();
         }
+        // SAFETY: the conventions.
+        let job = unsafe { handle::take(job) };
+        // Jobs are closed too often to start a thread for each.
+        if let Some(connection) = job.and_then(|job| Arc::into_inner(job.connection)) {
+            drop_on_new_thread(connection);
+        }
         Ok(())
     });
-    // SAFETY: the conventions.
-    unsafe { handle::close(job) }
+}
+
+/// Not a borrow, because the job's callback may close the handle during a wait.
+///
+/// # Safety
+/// As [`handle::get`], until this returns.
+unsafe fn progress_of(job: *const mneme_job) -> Result<Arc<Progress>> {
+    // SAFETY: the same contract.
+    Ok(Arc::clone(&unsafe { handle::get("job", job)? }.progress))
 }
 
 pub struct Job {
     progress: Arc<Progress>,
-    _connection: Arc<Connection>,
+    connection: Arc<Connection>,
 }
 
 #[derive(Default)]
@@ -209,13 +227,13 @@ pub fn start(
         ));
     }
     let background = table.connection.background()?;
-    let opening = background.open(&table.inner, &table.twin, pull.options.deadline);
     let permit = background.jobs.acquire(JOBS_MAX);
+    let opening = background.open(&table.inner, &table.twin, pull.options.deadline);
     let progress = Arc::<Progress>::default();
     if let Some(slot) = slot {
         slot.set(Job {
             progress: Arc::clone(&progress),
-            _connection: Arc::clone(&table.connection),
+            connection: Arc::clone(&table.connection),
         });
     }
     completion.set_word(0);

@@ -12,7 +12,7 @@ pub const SCRATCH_BYTES_KEPT: usize = 16 << 20;
 /// Jobs of one client in flight. The next one waits for room.
 pub const JOBS_MAX: usize = 4096;
 
-/// Background pushes of one client in flight, each with a copy of its values. The next one waits.
+/// Background pushes to one table in flight, each with a copy of its values. The next one waits.
 pub const PUSHES_MAX: usize = 64;
 
 /// With this many failures that no flush has returned, background pushes are refused.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use ::mneme_client::{Dtype, PushFailure, PushMode, PushOptions, PushSettings, Values};
 
+use crate::background::drop_on_new_thread;
 use crate::client::{Connection, mneme_client};
 use crate::error::{Error, Result, boundary};
 use crate::foreign;
@@ -45,7 +46,7 @@ pub struct mneme_push_options {
 }
 
 /// Applies `values` to the rows of `count` keys, exactly once. `mode` is one of `MNEME_MODE_*`, and
-/// `values_bytes` must be exact. It first waits for the client's earlier background pushes.
+/// `values_bytes` must be exact. It first waits for the client's background pushes to the table.
 ///
 /// After any error but `MNEME_ERROR_PUSH_INCOMPLETE` or `MNEME_ERROR_OTHER`, nothing was applied.
 /// Unless `failed` is NULL, it receives a handle if the push can be resumed, and NULL otherwise.
@@ -73,7 +74,7 @@ pub unsafe extern "C" fn mneme_push(
             bytes,
             &foreign::options("options", options)?,
         )?;
-        table.connection.pushes.in_flight.wait_for_earlier();
+        table.pushes.wait_for_earlier();
         let values = (push.values)(bytes);
         let pushed = table
             .inner
@@ -83,7 +84,10 @@ pub unsafe extern "C" fn mneme_push(
 }
 
 /// Copies a push and applies it in the background. Pushes of a client to one key keep their order.
-/// `mneme_flush` tells the result.
+/// `mneme_flush` tells the result. If this call fails, nothing was queued.
+///
+/// It waits for room, and up to the deadline for the catalogue if the handle has not warmed up.
+/// The push then has its whole deadline.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn mneme_push_async(
     table: *const mneme_table,
@@ -106,14 +110,14 @@ pub unsafe extern "C" fn mneme_push_async(
             bytes,
             &foreign::options("options", options)?,
         )?;
-        let background = table.connection.background()?;
-        let opening = background.open(&table.inner, &table.twin, push.settings.options.deadline);
-        table.connection.pushes.submit(background, opening, &push)
+        table.connection.pushes.submit(table, &push)
     })
 }
 
 /// Waits for the client's earlier background pushes. Each call returns one of their failures as
-/// `mneme_push` would, so repeat it until it returns `MNEME_OK`.
+/// `mneme_push` would, so repeat it: `while (client && mneme_flush(client, NULL)) { ... }`.
+/// A NULL client is an error every time. An inherited one has no pushes of this process, and gives
+/// `MNEME_OK`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn mneme_flush(
     client: *const mneme_client,
@@ -122,7 +126,10 @@ pub unsafe extern "C" fn mneme_flush(
     // SAFETY: the conventions.
     boundary(|| unsafe {
         let slot = Slot::optional("failed", failed)?;
-        let connection = handle::get("client", client)?;
+        foreign::checked("client", client)?;
+        let Some(connection) = handle::get_if_own(client) else {
+            return Ok(());
+        };
         report(connection.pushes.flush(), connection, slot)
     })
 }
@@ -163,12 +170,13 @@ fn report(
     let Some(Failure { error, resumable }) = failure else {
         return Ok(());
     };
-    if let Some((slot, failure)) = slot.zip(resumable) {
-        let connection = Arc::clone(connection);
-        slot.set(FailedPush {
+    match (resumable, slot) {
+        (Some(failure), Some(slot)) => slot.set(FailedPush {
             failure,
-            connection,
-        });
+            connection: Arc::clone(connection),
+        }),
+        (Some(failure), None) => drop_on_new_thread(failure),
+        (None, _) => {}
     }
     Err(error)
 }

@@ -2,18 +2,18 @@
 
 #![forbid(unsafe_code)]
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::task::Poll;
-use std::time::Duration;
 
-use mneme_client::{ClientError, PushFailure, PushMode, PushSettings, Table, Values};
+use mneme_client::{ClientError, PushFailure, PushMode, PushSettings, TableId, Values};
 use tokio::sync::oneshot;
 
-use crate::background::{Background, InFlight, catch_panic, lock};
+use crate::background::{InFlight, catch_panic, lock};
 use crate::error::{Error, MNEME_ERROR_LIMIT, Result};
 use crate::limits::{PUSH_FAILURES_MAX, PUSHES_MAX};
+use crate::table::Table;
 
 /// The error of a push, and what is needed to resume it.
 pub struct Failure {
@@ -52,27 +52,39 @@ pub struct Push<'a> {
 
 #[derive(Default)]
 pub struct PushQueue {
-    pub in_flight: Arc<InFlight>,
+    in_flight: Arc<InFlight>,
+    /// Each table has its own limit, so that a stalled one does not hold up the others.
+    tables: Mutex<BTreeMap<TableId, Arc<InFlight>>>,
     failures: Arc<Mutex<VecDeque<Failure>>>,
     /// Closes when the newest push has begun.
     newest: Mutex<Option<oneshot::Receiver<()>>>,
 }
 
 impl PushQueue {
-    pub fn submit(
-        &self,
-        background: &Background,
-        opening: impl Future<Output = Result<(Table, Duration)>> + Send + 'static,
-        push: &Push<'_>,
-    ) -> Result {
+    /// The pushes in flight to one table.
+    pub fn of_table(&self, id: TableId) -> Arc<InFlight> {
+        let mut tables = lock(&self.tables);
+        tables.retain(|_, pushes| Arc::strong_count(pushes) > 1);
+        Arc::clone(tables.entry(id).or_default())
+    }
+
+    /// Opens the table first, while the caller still has the values: only a push that has begun
+    /// can be resumed.
+    pub fn submit(&self, table: &Table, push: &Push<'_>) -> Result {
         let failed = lock(&self.failures).len();
         if failed >= PUSH_FAILURES_MAX {
             let message = format!("{failed} background pushes have failed: call mneme_flush");
             return Err(Error::new(MNEME_ERROR_LIMIT, message));
         }
-        let permit = self.in_flight.acquire(PUSHES_MAX);
+        let background = table.connection.background()?;
+        let opening = background.open(&table.inner, &table.twin, push.settings.options.deadline);
+        let (twin, _) = background.runtime.block_on(opening)?;
+        let permits = (
+            table.pushes.acquire(PUSHES_MAX),
+            self.in_flight.acquire(usize::MAX),
+        );
         let Push { mode, values, .. } = *push;
-        let mut settings = push.settings.clone();
+        let settings = push.settings.clone();
         let keys = push.keys.to_vec();
         let bytes = push.bytes.to_vec();
         let (beginning, begun) = oneshot::channel();
@@ -81,10 +93,8 @@ impl PushQueue {
             if let Some(previous) = previous {
                 let _ = previous.await;
             }
-            let (table, time_left) = opening.await?;
-            settings.options.deadline = Some(time_left);
-            let mut call = pin!(table.push_with_settings(mode, &keys, values(&bytes), &settings));
-            // The first poll gives the push its place in the client's order.
+            let mut call = pin!(twin.push_with_settings(mode, &keys, values(&bytes), &settings));
+            // The first poll gives the push its place in the client's order, and starts its deadline.
             let first = futures::poll!(call.as_mut());
             drop(beginning);
             let pushed = match first {
@@ -94,11 +104,16 @@ impl PushQueue {
             pushed.map_err(Failure::from)
         };
         let failures = Arc::clone(&self.failures);
+        let name = Arc::clone(&table.name);
         background.runtime.spawn(async move {
-            if let Err(failure) = catch_panic(pushing).await.map_err(Failure::from).flatten() {
+            if let Err(mut failure) = catch_panic(pushing).await.map_err(Failure::from).flatten() {
+                // The errors of resumable pushes name their table already.
+                if failure.resumable.is_none() {
+                    failure.error = failure.error.context(&format!("push to table '{name}'"));
+                }
                 lock(&failures).push_back(failure);
             }
-            drop(permit);
+            drop(permits);
         });
         Ok(())
     }

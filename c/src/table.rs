@@ -6,6 +6,7 @@ use std::sync::Arc;
 use ::mneme_client::{Dtype, RowSchema, TableKind, TableState, blocking, string_key};
 use tokio::sync::OnceCell;
 
+use crate::background::InFlight;
 use crate::client::{Connection, mneme_client};
 use crate::error::{Error, boundary};
 use crate::foreign;
@@ -128,6 +129,10 @@ pub struct Table {
     pub inner: blocking::Table,
     /// The same table in the background's client.
     pub twin: Arc<OnceCell<::mneme_client::Table>>,
+    /// The background pushes through all handles of this table.
+    pub pushes: Arc<InFlight>,
+    /// As errors give it.
+    pub name: Arc<str>,
     pub format: Arc<RowFormat>,
     plane_names: Vec<CString>,
     /// The last field, so that the connection is closed after the table.
@@ -147,6 +152,8 @@ impl Table {
         let schema = inner.spec().schema.clone();
         let names = schema.planes.iter().map(|plane| CString::new(&*plane.name));
         Self {
+            pushes: connection.pushes.of_table(inner.id()),
+            name: connection.client.name_in_errors(&inner.spec()).into(),
             inner,
             twin: Arc::default(),
             plane_names: names.map(Result::unwrap_or_default).collect(),

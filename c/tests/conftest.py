@@ -25,7 +25,8 @@ def work(tmp_path_factory: pytest.TempPathFactory) -> pathlib.Path:
         PATH=f"{BUILT}:{os.environ['PATH']}",
         PKG_CONFIG_PATH=f"{folder}/prefix/lib/pkgconfig",
         LD_LIBRARY_PATH=f"{folder}/prefix/lib",
-        ASAN_OPTIONS="detect_leaks=1",
+        # The sanitizer does not see the library's loads, so it overwrites what is freed.
+        ASAN_OPTIONS="detect_leaks=1:max_free_fill_size=256",
     )
     return folder
 

@@ -83,6 +83,32 @@ void callbacks(void) {
     CHECK(sum == 100);
 }
 
+static int main_thread_sleeps(void) {
+    char state = 0;
+    FILE *in = fopen("/proc/self/stat", "r");
+    CHECK(in && fscanf(in, "%*d %*s %c", &state) == 1);
+    fclose(in);
+    return state == 'S';
+}
+
+static void close_own_job(void *will_wait, int code) {
+    OK(code);
+    wait_for(will_wait);
+    while (!main_thread_sleeps()) usleep(100);
+    mneme_job_close(own_job);
+}
+
+void close_during_wait(void) {
+    for (int round = 0; round < 50; round++) {
+        uint8_t row[ROW_BYTES];
+        uint32_t will_wait = 0;
+        OK(mneme_pull_async(words, keys, 1, row, sizeof row, NULL, NULL,
+                            WITH(completion, .callback = close_own_job, &will_wait), &own_job));
+        __atomic_store_n(&will_wait, 1, __ATOMIC_RELEASE);
+        OK(mneme_job_wait(own_job));
+    }
+}
+
 void silent_nodes(void) {
     uint64_t key = 200;
     float row[DIM] = {1};

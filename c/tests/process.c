@@ -43,6 +43,7 @@ void forks(void) {
         alarm(240);
         FAILS(FORKED, "connect again", mneme_pull(words, keys, KEYS, rows, BYTES, NULL, NULL));
         FAILS(FORKED, "connect again", mneme_job_wait(job));
+        OK(mneme_flush(client, NULL));
         check_view(view, "words.raw");
         mneme_view_close(view);
         mneme_job_close(job);

@@ -106,7 +106,8 @@ void pushes(void) {
     row[0] = NAN;
     while (!mneme_push_async(items, MNEME_MODE_ADD, &key, 1, row, sizeof row, NULL)) failures++;
     CHECK(failures >= 64 && strstr(mneme_error_message(), "mneme_flush"));
-    while (failures--) FAILS(NOT_FINITE, "100", mneme_flush(client, NULL));
+    FAILS(NOT_FINITE, "items", mneme_flush(client, NULL));
+    while (--failures) FAILS(NOT_FINITE, "100", mneme_flush(client, NULL));
     OK(mneme_flush(client, NULL));
 
     /* Closing waits for a push. */

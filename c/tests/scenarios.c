@@ -80,6 +80,8 @@ int main(int argc, char **argv) {
         NAMED(pulls), NAMED(shapes), NAMED(pushes), NAMED(engrams), NAMED(caches), NAMED(changes),
         NAMED(races), NAMED(callbacks), NAMED(silent_nodes), NAMED(signals), NAMED(forks),
         NAMED(close_at_exit), NAMED(panics), NAMED(allocations), NAMED(mistakes),
+        NAMED(close_during_wait), NAMED(failures_at_exit), NAMED(stalled_table), NAMED(queued_push),
+        NAMED(cold_push), NAMED(cold_client),
     };
     static const char *paths[] = {"default", "auto", "local", "tcp", "quic", "rdma"};
     CHECK(argc == 3);

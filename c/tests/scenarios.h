@@ -35,6 +35,8 @@ float item(uint64_t key);
 void check_view(const mneme_view *view, const char *file);
 
 void pulls(void), shapes(void), pushes(void), engrams(void), caches(void), changes(void);
-void races(void), callbacks(void), silent_nodes(void);
+void races(void), callbacks(void), close_during_wait(void), silent_nodes(void);
 void signals(void), forks(void), close_at_exit(void), panics(void), allocations(void);
+void failures_at_exit(void), stalled_table(void), queued_push(void);
+void cold_push(void), cold_client(void);
 void mistakes(void);

@@ -48,7 +48,7 @@ class Cluster:
         self.mneme("cert init ca")
         for name, role in {"admin": "admin", "m": "catalogue", "a": "node", "b": "node"}.items():
             self.mneme(f"cert issue {name} --authority ca --role {role} --out {name}")
-        self.start("m", f"meta --id 1 --init --listen {address}")
+        self.member = self.start("m", f"meta --id 1 --init --listen {address}")
         node = f"server --catalogue {address} --memory dram:512MiB --threads 1 --busy-poll-us 0"
         self.nodes = [self.start(name, f"{node} --listen {free_address()}") for name in "ab"]
 

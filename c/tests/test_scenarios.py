@@ -6,6 +6,7 @@ import contextlib
 import os
 import pathlib
 import signal
+import subprocess
 
 import pytest
 from support import DIM, KEYS, Cluster
@@ -19,7 +20,9 @@ def test_on_each_path(cluster: Cluster, scenarios: pathlib.Path, name: str, path
     cluster.play([scenarios, name, path])
 
 
-@pytest.mark.parametrize("name", ["mistakes", "shapes", "callbacks", "close_at_exit", "panics"])
+@pytest.mark.parametrize(
+    "name", ["mistakes", "shapes", "callbacks", "close_during_wait", "close_at_exit", "panics"]
+)
 def test_on_any_path(cluster: Cluster, scenarios: pathlib.Path, name: str) -> None:
     cluster.play([scenarios, name, "auto"])
 
@@ -30,20 +33,36 @@ def test_without_sanitizer(cluster: Cluster, scenarios: pathlib.Path, name: str,
     cluster.play([scenarios.with_name("plain"), name, path])
 
 
-def test_silent_nodes(cluster: Cluster, scenarios: pathlib.Path) -> None:
+def play_with_pause(
+    cluster: Cluster, command: list[object], servers: list[subprocess.Popen[str]]
+) -> None:
     def pause() -> None:
-        for node in cluster.nodes:
-            node.send_signal(signal.SIGSTOP)
-            os.waitpid(node.pid, os.WUNTRACED)
+        for server in servers:
+            server.send_signal(signal.SIGSTOP)
+            os.waitpid(server.pid, os.WUNTRACED)
 
     def resume() -> None:
-        for node in cluster.nodes:
-            node.send_signal(signal.SIGCONT)
+        for server in servers:
+            server.send_signal(signal.SIGCONT)
 
     try:
-        cluster.play([scenarios, "silent_nodes", "tcp"], pause=pause, resume=resume)
+        cluster.play(command, pause=pause, resume=resume)
     finally:
         resume()
+
+
+@pytest.mark.parametrize("name", ["cold_push", "cold_client"])
+def test_silent_catalogue(cluster: Cluster, scenarios: pathlib.Path, name: str) -> None:
+    config = (cluster.folder / "client.toml").read_text()
+    (cluster.folder / "brief.toml").write_text(config.replace("60s", "200ms"))
+    play_with_pause(cluster, [scenarios, name, "tcp"], [cluster.member])
+
+
+@pytest.mark.parametrize(
+    "name", ["silent_nodes", "failures_at_exit", "queued_push", "stalled_table"]
+)
+def test_silent_nodes(cluster: Cluster, scenarios: pathlib.Path, name: str) -> None:
+    play_with_pause(cluster, [scenarios, name, "tcp"], cluster.nodes)
 
 
 def test_a_publish_and_a_fail_over(scenarios: pathlib.Path, tmp_path: pathlib.Path) -> None:

@@ -11,7 +11,9 @@ from support import MNEME, ROOT, run
 CHECKS = """
 mneme --version
 echo 'int main(void) { return !mneme_version(); }' >/run/user.c
-cc -include mneme.h /run/user.c $(pkg-config --cflags --libs mneme) -o /run/user
+pcfiledir=$(find "$prefix"/lib -maxdepth 3 -path '*/pkgconfig/mneme.pc' -printf %h)
+eval "$(grep '^[a-z]*dir=' "$pcfiledir"/mneme.pc)"
+cc -include "$includedir"/mneme.h /run/user.c "$libdir"/libmneme.so -o /run/user
 /run/user
 systemd-analyze verify "$prefix"/lib/systemd/system/mneme-{meta,server}.service 2>&1
 systemd-analyze verify "$prefix"/lib/systemd/system/mneme-backup.{service,timer} 2>&1
