@@ -36,8 +36,8 @@ wheel: ## Build the manylinux wheel into target/wheels (needs pip).
 
 # `make dist PROFILE=dev` packs the binary that the tests have built.
 ifeq ($(origin PROFILE),file)
-dist release: PROFILE := dist
-dist release: BUILT := $(TARGET)/dist
+dist release bench: PROFILE := dist
+dist release bench: BUILT := $(TARGET)/dist
 endif
 dist: ## Make a tarball and a .deb in target/packages: binary, units, completions, man pages.
 	$(CARGO) build --profile $(PROFILE) $(BINARY)
@@ -129,28 +129,12 @@ test-address:
 test-miri:
 	@if $(CARGO) miri --version >/dev/null 2>&1; then MIRIFLAGS=-Zmiri-disable-isolation $(CARGO) miri test -p mneme-proto --lib --target-dir $(TARGET)/miri; else echo "SKIP miri: not installed (rustup component add miri, on a nightly toolchain)"; fi
 
-bench: export PATH := $(PATH):$(abspath $(TARGET))/valkey/bin
-bench: ## Measure against valkey, redis, memcached, bare loops and transfers (installs missing peers). QUICK=1: five minutes at MTU 1500.
-	for peer in redis-server memcached; do command -v $$peer >/dev/null || { echo "installing $$peer with apt"; apt-get install -y $$peer; }; done
-	command -v valkey-server >/dev/null || micromamba create --yes --prefix $(abspath $(TARGET))/valkey --override-channels --channel conda-forge "valkey-server=9"
-	$(CARGO) build --locked --profile dist --workspace --all-features --lib --bins
-ifdef QUICK
-	scripts/at_mtu 1500 $(TARGET)/dist/peers --only network --rounds 3 --out $(TARGET)/peers/mtu-1500
-else
-	for mtu in 1500 9000; do scripts/at_mtu $$mtu $(TARGET)/dist/peers --only network --out $(TARGET)/peers/mtu-$$mtu; done
-	$(TARGET)/dist/peers --only engine,pull,push,import
-	benches/scaling.py --mneme $(TARGET)/dist/mneme $$([ $$EUID = 0 ] || echo --share 0)
-	$(TARGET)/dist/durability
-	$(TARGET)/dist/replicas
-	$(TARGET)/dist/moves
-	benches/snapshots.py --mneme $(TARGET)/dist/mneme
-	benches/s3.py --mneme $(TARGET)/dist/mneme
-	$$(scripts/python_env $(TARGET))/bin/python benches/caches.py --mneme $(TARGET)/dist/mneme
-	benches/tenants.py --mneme $(TARGET)/dist/mneme
-	$$(scripts/torch_env) benches/engram_model.py --mneme $(TARGET)/dist/mneme
-	@why=$$(tests/vm/guest/fetch --check) || { echo "SKIP rdma: $$why"; exit 0; }; set -x; \
-	tests/vm/guest/boot --rdma --folder . --folder $(TARGET)/dist -- benches/rdma.py --mneme $(TARGET)/dist/mneme
-endif
+# The list comes first, so that a wrong name is refused before the build.
+BENCH = benches/run.py --built $(BUILT) $(if $(ONLY),--only "$(ONLY)") $(if $(filter-out 0,$(QUICK)),--quick) $(if $(BEFORE),--before $(BEFORE))
+bench: ## Run all benchmarks into target/bench/RESULTS.md (installs their peers). ONLY=a,b QUICK=1 BEFORE=binary PROFILE=release.
+	@$(BENCH) --list
+	$(CARGO) build --profile $(PROFILE) $(ALL) --lib --bins
+	$(BENCH)
 
 lint: ## Format, clippy, rustdoc, the house rules, ruff and mypy, all without warnings.
 	scripts/lint_python $(TARGET)

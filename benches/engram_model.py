@@ -2,34 +2,29 @@
 """A random Qwen4-Exp model with its n-gram rows in a table, beside the same model with its own.
 
 It compares tokens, tokens a second and memory, and publishes, rolls back and restarts a process
-during `generate`. Models run on one core and the node on another. It needs the Python of
-scripts/torch_env, the Python package's library beside the binary, and about eight times the
-table's size in memory and four times on disk.
+during `generate`. It needs about eight times the table's size in memory, and four times on disk.
 """
 
 from __future__ import annotations
 
-import argparse
 import multiprocessing
 import os
 import runpy
-import shutil
 import statistics
-import subprocess
-import sys
-import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
+import harness
+import mneme.transformers
 import numpy as np
 import torch
 import transformers
+from harness import ROOT, SERVER_CORES, Cluster, Options, row, table
 
-ROOT = Path(__file__).resolve().parents[1]
 SERVERS = 4
 HEADS, WIDTH, VOCAB = 16, 64, 4096
 PROMPT_TOKENS, NEW_TOKENS = 16, 8
@@ -76,8 +71,6 @@ class Model:
     """One instance of the model."""
 
     def __init__(self, kind: str, folder: Path, config: str) -> None:
-        import mneme.transformers
-
         self.table = None
         if kind in PATHS:
             self.table = mneme.connect(config, path=PATHS[kind]).table("ngrams")
@@ -134,36 +127,32 @@ class Server:
 
 
 def compare_speed(place: tuple[Path, str], rounds: int) -> None:
-    """All models get the same new prompts in each round, and take turns in going first."""
+    """All models get the same new prompts in each round."""
     models = {kind: Model(kind, *place) for kind in (LOCAL, *PATHS)}
-    kinds = list(models)
-    print("\n| model | batch | tokens | tokens/s | ratio, median (quartiles) |")
-    print("|---|---:|---|---:|---|")
+    texts: dict[str, list[Any]] = {kind: [] for kind in models}
+
+    def tokens_per_s(kind: str, batch: int) -> float:
+        begun = time.perf_counter()
+        texts[kind].append(models[kind].generate(len(texts[kind]), batch, NEW_TOKENS))
+        return batch * NEW_TOKENS / (time.perf_counter() - begun)
+
+    table("model", "batch", "tokens", "tokens/s", "ratio, median (quartiles)")
     for batch in (1, 8):
-        rates: dict[str, list[float]] = {kind: [] for kind in kinds}
-        for turn in range(rounds + 1):
-            tokens, first = [], turn % len(kinds)
-            for kind in kinds[first:] + kinds[:first]:
-                begun = time.perf_counter()
-                tokens.append(models[kind].generate(turn, batch, NEW_TOKENS))
-                if turn:  # the first round warms up
-                    rates[kind].append(batch * NEW_TOKENS / (time.perf_counter() - begun))
-            if any(own != tokens[0] for own in tokens):
-                raise SystemExit(f"the generated tokens differ in round {turn}")
+        rates = harness.alternate(rounds, models, tokens_per_s, batch, warm=1)
+        if any(own != texts[LOCAL] for own in texts.values()):
+            raise SystemExit(f"the generated tokens differ at a batch of {batch}")
         for kind, own in rates.items():
             low, median, high = np.quantile(np.divide(own, rates[LOCAL]), [0.25, 0.5, 0.75])
             ratio = f"{median:.3f} ({low:.3f} to {high:.3f})"
-            print(f"| {kind} | {batch} | equal | {statistics.median(own):.0f} | {ratio} |")
+            row(kind, batch, "equal", round(statistics.median(own)), ratio)
 
 
 def pss_mib(pids: Sequence[Any]) -> int:
-    texts = (Path(f"/proc/{pid}/smaps_rollup").read_text() for pid in pids)
-    return sum(int(text.split("Pss:")[1].split()[0]) for text in texts) >> 10
+    return sum(harness.memory_bytes(pid, "Pss", "smaps_rollup") for pid in pids) >> 20
 
 
 def compare_memory(place: tuple[Path, str], node: int) -> None:
-    print(f"\n| {SERVERS} processes | PSS after one text, MiB | after all rows were read |")
-    print("|---|---:|---:|")
+    table(f"{SERVERS} processes", "PSS after one text, MiB", "after all rows were read")
     for kind in (LOCAL, MAPPED, "mneme, in place"):
         with ExitStack() as stack:
             servers = [Server(stack, kind, *place) for _ in range(SERVERS)]
@@ -171,14 +160,13 @@ def compare_memory(place: tuple[Path, str], node: int) -> None:
             early = pss_mib(pids)
             for server in servers:
                 server.call("read_all_rows")
-            print(f"| {kind}{', with the node' * (kind in PATHS)} | {early} | {pss_mib(pids)} |")
+            row(kind + ", with the node" * (kind in PATHS), early, pss_mib(pids))
     print(f"\nThe node alone has {pss_mib([node])} MiB.")
 
 
-def switch_versions(place: tuple[Path, str], command: Callable[..., None]) -> None:
+def switch_versions(place: tuple[Path, str], cluster: Cluster) -> None:
     """After each event all servers must come to generate the tokens of the published rows."""
-    print("\n| event, with two busy servers on each path | texts so far | failed lookups |")
-    print("|---|---:|---:|")
+    table("event, with two busy servers on each path", "texts so far", "failed lookups")
     with ExitStack() as stack:
         servers = [Server(stack, kind, *place) for kind in list(PATHS) * (SERVERS // 2)]
         first, second = servers[0].call("generate"), Model(MAPPED, *place).generate()
@@ -190,26 +178,20 @@ def switch_versions(place: tuple[Path, str], command: Callable[..., None]) -> No
             while any(server.call("generate") != wanted for server in servers):
                 if time.monotonic() > until:
                     raise SystemExit(f"after the {event} a server generates other tokens")
-            print(f"| {event} | {sum(server.call('busy') for server in servers)} | 0 |")
+            row(event, sum(server.call("busy") for server in servers), 0)
 
         check("start", first)
-        command("engram", "import", "ngrams", place[0] / "second")
+        # The busy models fill the clients' cores.
+        harness.report(cluster.start("engram import ngrams second", SERVER_CORES))
         check("publish", second)
-        command("table", "rollback", "ngrams")
+        cluster.run("table rollback ngrams")
         check("rollback", first)
         servers[0].kill()
         servers[0] = Server(stack, "mneme, in place", *place)
         check("kill and restart of a server, whose count begins anew", first)
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--mneme", type=Path, default=ROOT / "target/release/mneme")
-    parser.add_argument("--table-mib", type=int, default=2048)
-    parser.add_argument("--rounds", type=int, default=120)
-    options = parser.parse_args()
-    cores = sorted(os.sched_getaffinity(0))
-    os.sched_setaffinity(0, cores[:1])
+def measure(options: Options, stack: ExitStack) -> None:
     torch.set_num_threads(1)
     transformers.logging.disable_progress_bar()
     transformers.logging.set_verbosity_error()
@@ -218,39 +200,17 @@ def main() -> None:
     processes.set_forkserver_preload(
         ["transformers.trainer", "transformers.models.qwen4_exp.modeling_qwen4_exp"]
     )
-    with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        shutil.copytree(ROOT / "python/package/mneme", folder / "mneme")
-        library = options.mneme.resolve().with_name("libmneme_python.so")
-        (folder / "mneme/_mneme.abi3.so").symlink_to(library)
-        sys.path.insert(0, str(folder))
-        save_models(folder, options.table_mib << 20)
-
-        pinned = ["taskset", "--cpu-list", str(cores[-1]), options.mneme]
-        line = f"dev --memory dram:{3 * options.table_mib + 256}MiB --listen 127.0.0.1:0"
-        node = subprocess.Popen(
-            [*pinned, *line.split(), "--no-console", "--log=warn", "--data", folder / "data"],
-            env={**os.environ, "XDG_STATE_HOME": str(folder)},
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        stack.callback(stack.enter_context(node).kill)
-        config = node.stdout.readline().strip().replace("ready config=", "")
-        if not config:
-            raise SystemExit("the node did not start")
-
-        def command(*words: Any) -> None:
-            environment = {**os.environ, "MNEME_CONFIG": config}
-            subprocess.run(
-                [*pinned, *words], env=environment, stdout=subprocess.DEVNULL, check=True
-            )
-
-        command("engram", "import", "ngrams", folder / "first")
-        # First, because this process takes a share of the PSS of all rows that it maps.
-        compare_memory((folder, config), node.pid)
-        compare_speed((folder, config), options.rounds)
-        switch_versions((folder, config), command)
+    flags = f"--memory dram:{3 * options.table_mib + 256}MiB --no-console"
+    cluster = Cluster(stack, options.mneme, flags)
+    cluster.configure(deadline="5s")  # a lookup that waits longer than by default has failed
+    save_models(cluster.folder, options.table_mib << 20)
+    cluster.run("engram import ngrams first")
+    place = cluster.folder, str(cluster.config)
+    # First, because this process takes a share of the PSS of all rows that it maps.
+    compare_memory(place, cluster.node.pid)
+    compare_speed(place, options.rounds)
+    switch_versions(place, cluster)
 
 
 if __name__ == "__main__":
-    main()
+    harness.main(harness.parser(__doc__, table_mib=2048, rounds=120), measure)

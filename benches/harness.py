@@ -143,9 +143,10 @@ class Cluster:
     def start_node(self) -> None:
         self.node, self.ready = self.serve(f"dev --data data --http 127.0.0.1:0 {self.flags}")
 
-    def start_gateway(self) -> int:
-        """Returns the port for Redis clients."""
-        return int(self.serve("resp")[1]["listen"].split(":")[1])
+    def start_gateway(self) -> tuple[Process, int]:
+        """Returns `mneme resp`, and its port."""
+        process, ready = self.serve("resp")
+        return process, int(ready["listen"].split(":")[1])
 
     def serve(self, line: str) -> tuple[Process, Any]:
         process = self.start(f"{line} --listen 127.0.0.1:0", SERVER_CORES)

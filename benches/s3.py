@@ -3,7 +3,7 @@
 
 With `--away SECONDS` it measures nothing. It kills the server in the middle of a snapshot, an
 incremental snapshot, a prune and a restore, starts it again after that time, and fails unless the
-rows come back. It needs `weed` and `rclone`, and keeps all files under TMPDIR.
+rows come back. It installs `weed` and `rclone` from conda-forge if they are missing.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import harness
+import needs
 from harness import SERVER_CORES, Cluster, Options, ratio, row, spread, table, timed
 from snapshots import ROWS_IN_MIB, change_one_percent, snapshot, with_table
 
@@ -130,12 +131,14 @@ def outlast(cluster: Cluster, server: Server, rows: int, away_s: float) -> None:
 
 
 def run(options: Options, stack: ExitStack) -> None:
+    needs.seaweedfs()
     server = Server(stack)
     cluster = with_table(options, stack, copies=3)
     cluster.run("repository add cloud s3://bucket/cloud")
     if options.away is None:
         measure(cluster, server, options.rounds)
     else:
+        cluster.configure(deadline="5s")  # commands must outlast it with the default
         outlast(cluster, server, options.mib * ROWS_IN_MIB, options.away)
 
 

@@ -1,29 +1,23 @@
 #!/usr/bin/env python3
 """How a node's throughput follows the number of its serving threads.
 
-Starts a catalogue and one node on loopback, and runs `mneme bench` against it over QUIC. Each
-serving thread is held to a share of a core by a cgroup of its own, so that a small host behaves
-like a large one with slow cores. That needs root, and cgroup v1 or v2. With `--share 0` threads get
-whole cores and no cgroup is made; the clients need about as many cores as the node.
+Clients call rows of 264 B over QUIC. Each serving thread is held to a share of a core by a cgroup
+of its own, so that a small host behaves like a large one with slow cores. That needs root, and
+cgroup v1 or v2. With `--share 0` threads get whole cores and no cgroup is made.
 """
 
 from __future__ import annotations
 
-import argparse
-import json
-import os
-import re
-import signal
-import subprocess
+import itertools
 import sys
-import tempfile
-import urllib.request
 from contextlib import ExitStack
 from pathlib import Path
 
+import harness
+from harness import Cluster, Options, row, table
+
 CGROUPS = Path("/sys/fs/cgroup")
 PERIOD_US = 50_000
-WARM_UP_S = 1  # of `mneme bench`
 
 
 def own_cgroup() -> tuple[Path, bool]:
@@ -66,98 +60,36 @@ def throttle(pid: int, share: float, groups: ExitStack) -> None:
     (node / ("cpu.weight" if v2 else "cpu.shares")).write_text("10000" if v2 else "262144")
 
 
-class Cluster:
-    """A catalogue and a node with one table, until `stack` is closed."""
-
-    def __init__(self, options: argparse.Namespace, threads: int, stack: ExitStack) -> None:
-        self.mneme, self.stack = options.mneme.resolve(), stack
-        self.folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        groups = stack.enter_context(ExitStack())
-        self.run("cert init ca")
-        for role in ("catalogue", "node", "admin"):
-            self.run(f"cert issue {role} --authority ca --role {role} --out {role}")
-        _, member = self.start("meta --id 1 --data m --cert catalogue --init")
-        # Polling would spend a thread's quota on waiting.
-        polling = "--busy-poll-us 0" if options.share else ""
-        pid, node = self.start(
-            f"server --catalogue {member['listen']} --data n --cert node --http 127.0.0.1:0 "
-            f"--memory dram:{options.rows * 1024 + (1 << 30)} --threads {threads} {polling}"
-        )
-        self.http = node["http"]
-        config = f'catalogue = ["{member["listen"]}"]\nidentity = "admin"\nbusy_poll_us = 0\n'
-        (self.folder / "client.toml").write_text(config + 'deadline = "30s"\n')
-        self.run(
-            f"table create t --kind dense --rows {options.rows} --dtype f32 --dim 66 "
-            f"--optimizer adagrad --shards {options.shards} --durability memory "
-            "--config client.toml"
-        )
-        if options.share:
-            throttle(pid, options.share, groups)
-
-    def run(self, words: str) -> bytes:
-        return subprocess.check_output([self.mneme, *words.split()], cwd=self.folder)
-
-    def start(self, words: str) -> tuple[int, dict[str, str]]:
-        command = [self.mneme, *words.split(), "--listen", "127.0.0.1:0", "--json", "--log=warn"]
-        process = subprocess.Popen(command, cwd=self.folder, stdout=subprocess.PIPE)
-        self.stack.enter_context(process)
-        self.stack.callback(process.terminate)
-        ready = process.stdout.readline()
-        if not ready:
-            raise subprocess.CalledProcessError(process.wait(), command)
-        return process.pid, json.loads(ready)
-
-    def by_thread(self, metric: str) -> list[float]:
-        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with direct.open(f"http://{self.http}/metrics") as page:
-            found = re.findall(rf"^mneme_{metric}_total{{.*}} (\S+)", page.read().decode(), re.M)
-        return [float(value) for value in found]
-
-
-def measure(options: argparse.Namespace, work: str, threads: int) -> tuple[float, str]:
-    """Rows a second, and the cells that say how the threads shared the work."""
-    with ExitStack() as stack:
-        cluster = Cluster(options, threads, stack)
-        figures = cluster.run(
-            f"bench {work} t --path quic --threads {options.clients} --batch {options.batch} "
-            f"--seconds {options.seconds} --config client.toml --json"
-        )
-        answered = cluster.by_thread("thread_answered")
-        waits = sum(cluster.by_thread("lock_waits"))
-        waited_s = sum(cluster.by_thread("lock_wait_seconds"))
-    shares = " ".join(f"{100 * own / sum(answered):.0f}" for own in sorted(answered))
-    waited = 100 * waited_s / threads / (options.seconds + WARM_UP_S)
-    return json.loads(figures)["rows_per_s"], f"{shares} | {waits:.0f} | {waited:.1f}"
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    target = Path(os.environ.get("CARGO_TARGET_DIR", "target"))
-    parser.add_argument("--mneme", type=Path, default=target / "release/mneme", help="the binary")
-    parser.add_argument("--threads", type=int, nargs="+", default=[1, 2, 4, 8])
-    parser.add_argument("--share", type=float, default=0.1, help="of a core, for each thread")
-    parser.add_argument("--work", nargs="+", choices=["pull", "push"], default=["pull", "push"])
-    parser.add_argument("--clients", type=int, default=32)
-    parser.add_argument("--batch", type=int, default=1024)
-    parser.add_argument("--rows", type=int, default=1_000_000, help="of 264 B")
-    parser.add_argument("--shards", type=int, default=64)
-    parser.add_argument("--seconds", type=int, default=5)
-    options = parser.parse_args()
+def measure(options: Options, stack: ExitStack) -> None:
     if options.share and not 0.02 <= options.share <= 1:
-        parser.error("--share is 0, or from 0.02 to 1")
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that processes and groups go
-    print("| work | threads | M rows/s | speed-up | % by thread | lock waits | % of time in them |")
-    print("|---|---:|---:|---:|---|---:|---:|")
-    for work in options.work:
-        first = None
-        for threads in options.threads:
-            rate, cells = measure(options, work, threads)
-            first = first or rate
-            print(f"| {work} | {threads} | {rate / 1e6:.2f} | {rate / first:.2f} | {cells} |")
+        sys.exit("scaling.py: --share is 0, or from 0.02 to 1")
+    # Polling would spend a thread's quota on waiting.
+    polling = "--busy-poll-us 0" if options.share else ""
+    flags = f"--memory dram:{options.rows * 1024 + (1 << 30)} --no-console {polling}"
+    load = f"t --path quic --threads {options.clients} --batch {options.batch}"
+    first: dict[str, float] = {}
+    locks = "lock waits", "% of time in them"
+    table("work", "threads", "M rows/s", "speed-up", "% by thread", *locks)
+    for work, threads in itertools.product(options.work, options.threads):
+        groups = stack.enter_context(ExitStack())
+        cluster = Cluster(stack, options.mneme, f"{flags} --threads {threads}")
+        cluster.configure(busy_poll_us=0)
+        cluster.create("t", options.rows, 66, f"--optimizer adagrad --shards {options.shards}")
+        if options.share:
+            throttle(cluster.node.pid, options.share, groups)
+        rate = cluster.bench(f"{work} {load}", options.seconds)["rows_per_s"]
+        answered = sorted(cluster.metric("thread_answered_total"))
+        shares = " ".join(f"{100 * own / sum(answered):.0f}" for own in answered)
+        waits = round(sum(cluster.metric("lock_waits_total")))
+        waited_s = sum(cluster.metric("lock_wait_seconds_total"))
+        waited = 100 * waited_s / threads / (options.seconds + harness.WARM_UP_S)
+        row(work, threads, rate / 1e6, rate / first.setdefault(work, rate), shares, waits, waited)
+        stack.close()
 
 
 if __name__ == "__main__":
-    try:
-        main()
-    except (OSError, subprocess.CalledProcessError) as error:
-        sys.exit(f"scaling.py: {error} (it needs `make build`, and root unless --share is 0)")
+    parser = harness.parser(__doc__, clients=32, batch=1024, rows=1_000_000, shards=64, seconds=5)
+    parser.add_argument("--threads", type=int, nargs="+", default=[1, 2, 4, 8])
+    parser.add_argument("--share", type=float, default=0.1, help="of a core, for each thread")
+    parser.add_argument("--work", nargs="+", choices=["pull", "push"], default=["pull", "push"])
+    harness.main(parser, measure)

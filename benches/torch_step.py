@@ -1,27 +1,23 @@
+#!/usr/bin/env python3
 """The time of a training step of a DLRM-like model: its tables in torch, in mneme, and in FBGEMM.
 
-usage: python python/benches/torch_step.py [--ids 1] [--steps 15] [--rounds 5] [--threads 1]
-       python python/benches/torch_step.py --embeddings [--ids 1] [--steps 15] [--rounds 25]
-
-`--embeddings` leaves the dense part out. It times the lookups, their backward pass and the step for
-a small and a large batch, with this process pinned to one CPU and the node to the others.
-
-It needs torch and a release build of mneme. FBGEMM is measured if `fbgemm_gpu` can be imported.
+The part `embeddings` leaves the dense part out. It times the lookups, their backward pass and the
+step for a small and a large batch. FBGEMM is measured if `fbgemm_gpu` can be imported.
 """
 
 from __future__ import annotations
 
-import argparse
-import contextlib
-import os
 import statistics
 import time
 import types
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 
+import harness
 import mneme
 import mneme.torch
 import torch
+from harness import Cluster, Options, alternate, ratio, row, spread
 from torch import nn
 
 TABLES, ROWS, DIM, BATCH, DENSE_FEATURES, LR = 26, 20_000, 32, 2048, 13, 0.01
@@ -118,24 +114,19 @@ def in_fbgemm(is_split: bool) -> Iterator[tuple[str, Variant]]:
     yield "FBGEMM", (lookup, [])
 
 
-def variants(stack: contextlib.ExitStack) -> Iterator[tuple[str, Variant]]:
+def step_variants(stack: ExitStack, cluster: Cluster) -> Iterator[tuple[str, Variant]]:
     yield "torch", in_torch()
     yield "the dense part alone", without_tables()
-    local = stack.enter_context(mneme.dev(deadline=60))
-    remote = stack.enter_context(mneme.connect(local.config, path="tcp", deadline=60))
-    for path, client in (("local", local), ("tcp", remote)):
+    for path in ("local", "tcp"):
+        client = stack.enter_context(mneme.connect(cluster.config, path=path))
         for durability in ("memory", "disk"):
             tables = create_tables(client, durability, durability)
             yield f"mneme, {path}, {durability}", in_collection(tables)
     yield from in_fbgemm(is_split=True)
 
 
-def pinned_variants(stack: contextlib.ExitStack) -> Iterator[tuple[str, Variant]]:
-    own, *others = sorted(os.sched_getaffinity(0))
-    os.sched_setaffinity(0, others or [own])  # the node inherits it
-    node = stack.enter_context(mneme.dev(deadline=60))
-    os.sched_setaffinity(0, [own])
-    client = stack.enter_context(mneme.connect(node.config, deadline=60))
+def embedding_variants(stack: ExitStack, cluster: Cluster) -> Iterator[tuple[str, Variant]]:
+    client = stack.enter_context(mneme.connect(cluster.config))
     yield "torch", in_torch()
     yield from in_fbgemm(is_split=False)
     yield "collection, dict", in_collection(create_tables(client, "dict", "memory"))
@@ -143,12 +134,12 @@ def pinned_variants(stack: contextlib.ExitStack) -> Iterator[tuple[str, Variant]
     yield "separate modules", in_modules(create_tables(client, "modules", "memory"))
 
 
-def step_ms(dense: Dense, variant: Variant, arguments: argparse.Namespace) -> float:
+def step_ms(dense: Dense, variant: Variant, options: Options) -> float:
     """The mean time of a step. One more step before them is not counted."""
     lookup, optimizers = variant
     optimizers, took = [torch.optim.Adagrad(dense.parameters(), LR), *optimizers], []
-    for _ in range(1 + arguments.steps):
-        ids = torch.randint(ROWS, (TABLES, BATCH, arguments.ids))
+    for _ in range(1 + options.steps):
+        ids = torch.randint(ROWS, (TABLES, BATCH, options.ids))
         features, clicks = torch.rand(BATCH, DENSE_FEATURES), torch.rand(BATCH, 1).round()
         begun = time.perf_counter()
         logits = dense(features, lookup(ids))
@@ -160,12 +151,12 @@ def step_ms(dense: Dense, variant: Variant, arguments: argparse.Namespace) -> fl
     return statistics.mean(took[1:]) * 1000
 
 
-def embeddings_ms(variant: Variant, batch: int, arguments: argparse.Namespace) -> float:
+def embeddings_ms(variant: Variant, batch: int, options: Options) -> float:
     """The median time of lookups, backward pass and step. All variants give one joined tensor."""
     (lookup, optimizers), took = variant, []
     gradient = torch.randn(batch, TABLES * DIM)
-    for _ in range(arguments.steps * SMALL_BATCH // batch + 3):
-        ids = torch.randint(ROWS, (TABLES, batch, arguments.ids))
+    for _ in range(options.steps * SMALL_BATCH // batch + 3):
+        ids = torch.randint(ROWS, (TABLES, batch, options.ids))
         begun = time.perf_counter()
         pooled = lookup(ids)
         (torch.cat(pooled, 1) if len(pooled) > 1 else pooled[0]).backward(gradient)
@@ -176,54 +167,30 @@ def embeddings_ms(variant: Variant, batch: int, arguments: argparse.Namespace) -
     return statistics.median(took) * 1000
 
 
-def ratio(rounds: list[dict[str, float]], name: str, to: str) -> str:
-    """The median of the rounds' ratios."""
-    if to not in rounds[0]:
-        return "-"
-    return f"{statistics.median(own[name] / own[to] for own in rounds):.2f}"
+def steps(options: Options, stack: ExitStack) -> None:
+    torch.set_num_threads(options.threads)
+    made, dense = dict(step_variants(stack, Cluster(stack, options.mneme))), Dense()
+    took = alternate(options.rounds, made, lambda name: step_ms(dense, made[name], options))
+    harness.table("tables", "ms a step", "ratio to torch")
+    for name, own in took.items():
+        row(name, spread(own, 0), ratio(own, took["torch"]))
 
 
-def spread(rounds: list[dict[str, float]], name: str, digits: int) -> str:
-    took = [own[name] for own in rounds]
-    median, least, most = (f"{of(took):.{digits}f}" for of in (statistics.median, min, max))
-    return f"{median} ({least} to {most})"
+def embeddings(options: Options, stack: ExitStack) -> None:
+    torch.set_num_threads(options.threads)
+    made = dict(embedding_variants(stack, Cluster(stack, options.mneme)))
+    peers = [name for name in ("torch", "FBGEMM") if name in made]
 
+    def measure(name: str, batch: int) -> float:
+        return embeddings_ms(made[name], batch, options)
 
-def compare_steps(stack: contextlib.ExitStack, arguments: argparse.Namespace) -> None:
-    made, dense = dict(variants(stack)), Dense()
-    rounds = [
-        {name: step_ms(dense, variant, arguments) for name, variant in made.items()}
-        for _ in range(arguments.rounds or 5)
-    ]
-    print("| tables | ms a step | ratio to torch |\n|---|---|---:|")
-    for name in made:
-        print(f"| {name} | {spread(rounds, name, 0)} | {ratio(rounds, name, 'torch')} |")
-
-
-def compare_embeddings(stack: contextlib.ExitStack, arguments: argparse.Namespace) -> None:
-    made = dict(pinned_variants(stack))
-    print("| batch | tables | ms | ratio to torch | ratio to FBGEMM |\n|---:|---|---|---:|---:|")
+    harness.table("batch", "tables", "ms", *(f"ratio to {peer}" for peer in peers))
     for batch in (BATCH, SMALL_BATCH):
-        # The first rounds are not counted: they touch the tables' pages and map them.
-        rounds = [
-            {name: embeddings_ms(variant, batch, arguments) for name, variant in made.items()}
-            for _ in range(WARM_ROUNDS + (arguments.rounds or 25))
-        ][WARM_ROUNDS:]
-        for name in made:
-            ratios = " | ".join(ratio(rounds, name, to) for to in ("torch", "FBGEMM"))
-            print(f"| {batch} | {name} | {spread(rounds, name, 1)} | {ratios} |")
-
-
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--embeddings", action="store_true")
-    for name, default in (("ids", 1), ("steps", 15), ("rounds", None), ("threads", 1)):
-        parser.add_argument(f"--{name}", type=int, default=default)
-    arguments = parser.parse_args()
-    torch.set_num_threads(arguments.threads)
-    with contextlib.ExitStack() as stack:
-        (compare_embeddings if arguments.embeddings else compare_steps)(stack, arguments)
+        # The first rounds touch the tables' pages and map them.
+        took = alternate(options.rounds, made, measure, batch, warm=WARM_ROUNDS)
+        for name, own in took.items():
+            row(batch, name, spread(own, 1), *(ratio(own, took[peer]) for peer in peers))
 
 
 if __name__ == "__main__":
-    main()
+    harness.main(harness.parser(__doc__, ids=1, steps=15, rounds=5, threads=1), steps, embeddings)

@@ -1,3 +1,4 @@
+#!/usr/bin/env python3
 """The share of prompt tokens that hit in a cache, beside plain LRU. Timing has no part in it.
 
 Blocks have equally many tokens, and only a prompt's leading blocks count. An engine looks the
@@ -6,16 +7,18 @@ prompt up, gets those blocks, and puts the others in several calls, as a chunked
 
 from __future__ import annotations
 
-import argparse
 import hashlib
 import itertools
 import random
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from typing import Any
 
+import harness
 import mneme
 import numpy as np
+from harness import Cluster, Options, row, table
 from mneme.adapters import Store
 
 PIECE_BYTES = 64 << 10
@@ -87,32 +90,28 @@ def share_of_hits(cache: Any, prompts: list[list[str]]) -> float:
     return sum(hits[warm:]) / sum(map(len, prompts[warm:]))
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--prompts", type=int, default=300, help="for each figure")
-    count = parser.parse_args().prompts
+def compare(options: Options, stack: ExitStack) -> None:
     workloads = {
         "8 documents of 224 blocks": documents(8, 224),
         "8 conversations, 48 blocks a turn": conversations(8, 48),
         "32 conversations, 12 blocks a turn": conversations(32, 12),
     }
-    print("| prompts | shards | plain LRU | mneme, without `touch` | mneme, by an adapter |")
-    print("|---|---:|---:|---:|---:|")
-    with mneme.dev(2, "dram:512MiB", deadline=60) as client:
+    config = str(Cluster(stack, options.mneme, "--nodes 2 --memory dram:512MiB").config)
+    table("prompts", "shards", "plain LRU", "mneme, without `touch`", "mneme, by an adapter")
+    with mneme.connect(config) as client:
         for title, workload in workloads.items():
-            prompts = list(itertools.islice(workload, count))
+            prompts = list(itertools.islice(workload, options.prompts))
             for shards in SHARDS:
                 layout, size = {"revision": "1"}, CACHE_BLOCKS * PIECE_BYTES
                 plain = client.create_cache("plain", size, layout, shards=shards)
                 client.create_cache("adapted", size, layout, shards=shards)
-                store = Store({}, "adapted", layout=layout, config=client.config, deadline=60)
+                store = Store({}, "adapted", layout=layout, config=config, deadline=60)
                 shares = [share_of_hits(c, prompts) for c in (PlainLru(shards), plain, store)]
-                cells = " | ".join(f"{share:.3f}" for share in shares)
-                print(f"| {title} | {shards} | {cells} |", flush=True)
+                row(title, shards, *(f"{share:.3f}" for share in shares))
                 store.close()
                 client.drop("plain")
                 client.drop("adapted")
 
 
 if __name__ == "__main__":
-    main()
+    harness.main(harness.parser(__doc__, prompts=300), compare)
