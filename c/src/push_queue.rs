@@ -94,7 +94,7 @@ impl PushQueue {
                 let _ = previous.await;
             }
             let mut call = pin!(twin.push_with_settings(mode, &keys, values(&bytes), &settings));
-            // The first poll gives the push its place in the client's order, and starts its deadline.
+            // The first poll puts the push into the client's order, and starts its deadline.
             let first = futures::poll!(call.as_mut());
             drop(beginning);
             let pushed = match first {
