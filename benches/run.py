@@ -88,6 +88,9 @@ connections:
     benches/commands.py --only connections {|--clients 10}
 python: redis redis_py
     benches/python_pulls.py {|--rows 20000 --calls 30 --rounds 1}
+c:
+    scripts/install_c "$BUILT/libmneme_c.a" "$OUT"
+    c_pulls --prefix "$OUT"
 growth:
     peers --only growth --out "$OUT"
 writer:
