@@ -10,8 +10,8 @@ use tempfile::TempDir;
 
 use crate::command::{Mneme, Output};
 use crate::limits::SOON;
+use crate::ports::free_port;
 use crate::process::{Process, Signal, binary};
-use crate::trio::free_port;
 use crate::wait::wait_until;
 
 /// How a node is started.

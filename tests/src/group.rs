@@ -11,8 +11,9 @@ use tempfile::TempDir;
 use crate::command::Mneme;
 use crate::hosts::{Hosts, SmallDisk};
 use crate::limits::READY;
+use crate::ports::free_port;
 use crate::process::Process;
-use crate::trio::{alive, free_port};
+use crate::trio::alive;
 use crate::wait::{wait_for, wait_until};
 
 /// The host of commands and clients, if the group has hosts. Member N runs on host N.

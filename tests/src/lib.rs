@@ -13,6 +13,7 @@
 //! * [`cxl`]: what must hold of a `dax:` pool, over a file and over a device.
 //! * [`files`]: safetensors and npy, written and read without the product's own code.
 //! * [`raw`]: QUIC connections that misbehave.
+//! * [`ports`]: ports that stay a server's while it is down.
 //! * [`http`]: one GET.
 //! * [`wait`]: conditions with a deadline. No test sleeps to wait.
 //!
@@ -31,6 +32,7 @@ pub mod guest;
 pub mod hosts;
 pub mod http;
 pub mod limits;
+pub mod ports;
 pub mod process;
 pub mod raw;
 pub mod rows;

@@ -1,7 +1,6 @@
 //! A cluster by hand: an authority, a catalogue member and two nodes, each a process of its own,
 //! started with the commands that the README shows.
 
-use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 
 use mneme_client::blocking::Client;
@@ -10,6 +9,7 @@ use tempfile::TempDir;
 
 use crate::command::Mneme;
 use crate::limits::READY;
+use crate::ports::free_port;
 use crate::process::Process;
 use crate::wait::wait_until;
 
@@ -22,17 +22,6 @@ pub struct Trio {
     addresses: Vec<String>,
     config: PathBuf,
     folder: TempDir,
-}
-
-/// A port that was free a moment ago. It is below the ephemeral range, so that another test's
-/// client cannot take it before the server has started.
-#[must_use]
-pub fn free_port() -> u16 {
-    let mut drawn = std::iter::repeat_with(|| 10_000 + rand::random::<u16>() % 20_000);
-    let is_free =
-        |addr: (&str, u16)| UdpSocket::bind(addr).is_ok() && TcpListener::bind(addr).is_ok();
-    let free = drawn.find(|port| is_free(("127.0.0.1", *port)));
-    free.expect("the draws never end")
 }
 
 impl Trio {

@@ -8,8 +8,8 @@ use mneme_client::blocking::Client;
 use mneme_client::{ClientConfig, PullOptions};
 use mneme_tests::cxl::{import, import_engram, look_up_engram, metric, run, version};
 use mneme_tests::limits::SOON;
+use mneme_tests::ports::free_port;
 use mneme_tests::rows::{Rows, dense, sgd};
-use mneme_tests::trio::free_port;
 use mneme_tests::{Dev, Mneme, wait_until};
 use tempfile::NamedTempFile;
 

@@ -9,7 +9,7 @@ use mneme_tests::cxl::{holders, import, metric, run, viewed_version};
 use mneme_tests::files::write_npy;
 use mneme_tests::fleet::{Fleet, NodeSetup};
 use mneme_tests::limits::SOON;
-use mneme_tests::trio::free_port;
+use mneme_tests::ports::free_port;
 use mneme_tests::{Dev, wait_until};
 use tempfile::NamedTempFile;
 
