@@ -32,6 +32,9 @@ mtu-9000: namespace valkey memcached
     scripts/at_mtu 9000 peers --only network {|--rounds 1 --rows 100000 --seconds 0.2} --out "$OUT"
 pulls: 8GiB redis memcached
     peers --only pull {|--rounds 1 --rows 100000 --seconds 0.2} --out "$OUT"
+large: 20GiB
+    peers --only large {|--rounds 1 --rows 100000} --out "$OUT"
+    peers --only large {--rows 65000000|--rounds 1 --rows 1000000} --out "$OUT"
 replicas: valkey
     replicas {|--rounds 1 --seconds 0.2}
 moves: 10GiB

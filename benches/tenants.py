@@ -2,14 +2,16 @@
 """What tenants cost each other on a node of one serving thread, and how weights and rates hold.
 
 The small tenant has the first of the clients' cores and the flood the last. These may be the same,
-so the flood runs at the lowest priority. `--limit` is in rows a second.
+so the flood runs at the lowest priority, and as root the small tenant at a real-time one. `--limit`
+is in rows a second.
 """
 
 from __future__ import annotations
 
+import os
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Any
 
 import harness
@@ -35,7 +37,11 @@ def two_tenants(options: Options, stack: ExitStack, flags: str = "") -> Cluster:
 
 def small_pulls(cluster: Cluster, seconds: int) -> dict[str, Any]:
     line = f"bench pull t --batch 48 --seconds {seconds} --config data/blue.toml"
-    return report(cluster.start(line, CLIENT_CORES[:1]))
+    with suppress(PermissionError):
+        os.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(1))  # the client inherits it
+    client = cluster.start(line, CLIENT_CORES[:1])
+    os.sched_setscheduler(0, os.SCHED_OTHER, os.sched_param(0))
+    return report(client)
 
 
 def flood(cluster: Cluster, tenant: str, line: str) -> Process:

@@ -15,6 +15,7 @@ pub mod cpu_time;
 pub mod engine;
 pub mod growth;
 pub mod import;
+pub mod large;
 pub mod limits;
 pub mod network;
 pub mod peers;

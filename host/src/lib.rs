@@ -3,6 +3,7 @@
 //! * [`clock`]: the time.
 //! * [`random`](mod@random): random numbers, and the order of hash maps.
 //! * [`disk`]: the calls that decide what a power cut leaves, and how much room there is.
+//! * [`yielding`]: long work that lets other threads have its core.
 //! * `blocking` (cargo feature `blocking`): threads, and work that may block one.
 //!
 //! `net`, `meta`, `server` and `client` get all of this here, and `clippy.toml` forbids them the
@@ -30,6 +31,7 @@ pub mod disk;
 pub mod random;
 #[cfg(mneme_simulation)]
 pub mod simulated;
+pub mod yielding;
 
 pub use random::random;
 #[cfg(mneme_simulation)]

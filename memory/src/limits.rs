@@ -69,6 +69,9 @@ pub const GROWTH_INSERTS_PER_PIECE: u64 = 64;
 /// The number of inserts per extent that an old index frees: the same rate as for populating.
 pub const GROWTH_INSERTS_PER_EXTENT: u64 = GROWTH_INSERTS_PER_PIECE * (EXTENT_BYTES / PIECE_BYTES);
 
+/// The bytes of a sealed file that are handed to the disk at a time.
+pub(crate) const WRITE_BACK_BYTES: usize = 4 << 20;
+
 /// The number of rows that a batch read prefetches ahead of its copies: the measured optimum.
 pub const PREFETCH_ROWS: usize = 8;
 

@@ -4,6 +4,10 @@
 //! long as a small exchange itself. A waiting thread therefore polls for a bounded time, as long as
 //! its recent waits were shorter than that bound. It yields to other threads between polls. When
 //! waits grow longer, for example because all processors are busy, it sleeps at once.
+//!
+//! A yield gives a computing thread on the same core its whole time slice, whatever its priority,
+//! and no packet ends that slice. A thread that sleeps is woken instead. So polling pauses after a
+//! slow yield.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,6 +15,8 @@ use std::time::{Duration, Instant};
 
 use mneme_host::clock;
 use tokio::sync::Notify;
+
+use crate::limits::{POLLING_PAUSE_FACTOR, POLLING_PAUSE_MAX, YIELD_SLOW};
 
 /// Busy polling for one single-threaded runtime.
 #[derive(Debug)]
@@ -28,6 +34,8 @@ struct Waits {
     usual_ns: AtomicU64,
     /// When the current wait began, or [`NOT_WAITING`].
     began_ns: AtomicU64,
+    /// When the pause after a slow yield ends.
+    paused_until_ns: AtomicU64,
 }
 
 const NOT_WAITING: u64 = u64::MAX;
@@ -61,7 +69,7 @@ impl BusyPoll {
         loop {
             self.begun.notified().await;
             while self.is_polling() {
-                std::thread::yield_now();
+                self.yield_core();
                 // If no other task is ready, the runtime polls for I/O events without sleeping.
                 tokio::task::yield_now().await;
             }
@@ -71,6 +79,13 @@ impl BusyPoll {
     /// Whether the thread should look again instead of sleeping.
     pub(crate) fn is_polling(&self) -> bool {
         self.waits.is_short() && self.waits.is_polling(self.now_ns())
+    }
+
+    /// Lets other threads run between two polls.
+    pub(crate) fn yield_core(&self) {
+        let began_ns = self.now_ns();
+        std::thread::yield_now();
+        self.waits.note_yield(began_ns, self.now_ns());
     }
 
     fn now_ns(&self) -> u64 {
@@ -84,6 +99,7 @@ impl Waits {
             bound_ns,
             usual_ns: AtomicU64::new(0),
             began_ns: AtomicU64::new(NOT_WAITING),
+            paused_until_ns: AtomicU64::new(0),
         }
     }
 
@@ -103,6 +119,16 @@ impl Waits {
             .store(usual - usual / 8 + waited / 8, Ordering::Relaxed);
     }
 
+    fn note_yield(&self, began_ns: u64, now_ns: u64) {
+        let took_ns = now_ns.saturating_sub(began_ns);
+        if took_ns >= YIELD_SLOW.as_nanos() as u64 {
+            let pause_ns =
+                (took_ns * POLLING_PAUSE_FACTOR).min(POLLING_PAUSE_MAX.as_nanos() as u64);
+            self.paused_until_ns
+                .store(now_ns + pause_ns, Ordering::Relaxed);
+        }
+    }
+
     /// Whether recent waits were short enough to poll for.
     fn is_short(&self) -> bool {
         self.usual_ns.load(Ordering::Relaxed) < self.bound_ns
@@ -110,7 +136,9 @@ impl Waits {
 
     fn is_polling(&self, now_ns: u64) -> bool {
         let began = self.began_ns.load(Ordering::Relaxed);
-        began != NOT_WAITING && now_ns.saturating_sub(began) < self.bound_ns
+        began != NOT_WAITING
+            && now_ns.saturating_sub(began) < self.bound_ns
+            && now_ns >= self.paused_until_ns.load(Ordering::Relaxed)
     }
 }
 
@@ -139,6 +167,22 @@ mod tests {
         assert!(off <= 2, "{off}");
         let on = (0..100).position(|_| wait(100)).expect("turned on");
         assert!(on <= 20, "{on}");
+    }
+
+    #[test]
+    fn polling_pauses_after_a_slow_yield() {
+        const MS: u64 = 1_000_000;
+        let waits = Waits::new(MS);
+        let polls_at = |now_ns| {
+            waits.begin(now_ns);
+            waits.is_polling(now_ns)
+        };
+        waits.note_yield(0, MS / 10);
+        assert!(polls_at(MS));
+        waits.note_yield(MS, 4 * MS);
+        assert!(!polls_at(99 * MS) && polls_at(100 * MS));
+        waits.note_yield(100 * MS, 60_000 * MS);
+        assert!(!polls_at(60_249 * MS) && polls_at(60_250 * MS));
     }
 
     #[test]

@@ -61,6 +61,7 @@ pub mod link;
 pub mod local;
 pub mod options;
 pub mod peer;
+mod pieces;
 pub mod private;
 // Cards are not simulated.
 #[allow(clippy::disallowed_methods, clippy::disallowed_types)]
@@ -93,6 +94,7 @@ pub use link::{Answer, Link, LinkStats};
 pub use local::{LocalLink, LocalListener, LocalRequests};
 pub use options::LinkOptions;
 pub use peer::{NoLink, PeerLink, TcpPath};
+pub use pieces::ReceivePace;
 pub use request::Request;
 pub use retry::Breaker;
 pub use semaphore::{FairPermit, FairSemaphore, Party};

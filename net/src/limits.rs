@@ -228,6 +228,20 @@ pub const TCP_HANDSHAKES_WAITING_MAX: usize = 512;
 /// Bytes of a TLS handshake that are read at a time: a whole flight with its certificate.
 pub const TCP_HANDSHAKE_READ_BYTES: usize = 4096;
 
+/// The bytes of a large request that a server reads from a socket in one turn, which takes some
+/// tens of microseconds.
+pub(crate) const RECEIVED_PIECE_BYTES: usize = 64 << 10;
+
+/// A polling thread whose yield takes this long shares its core with one that uses whole time
+/// slices.
+pub(crate) const YIELD_SLOW: Duration = Duration::from_micros(500);
+
+/// Polling then pauses for so many times as long, so that trying it again costs 3 % of the time.
+pub(crate) const POLLING_PAUSE_FACTOR: u64 = 32;
+
+/// The longest such pause. A process that was stopped sees a yield of any length.
+pub(crate) const POLLING_PAUSE_MAX: Duration = Duration::from_millis(250);
+
 /// TLS records that are encrypted and then sent with one system call. They stay in the processor's
 /// cache, and fit the 64 KiB that the kernel hands to a network card at once.
 pub const TCP_RECORDS_PER_SEND: usize = 3;

@@ -12,6 +12,7 @@ use crate::error::NetError;
 use crate::frames::{BadFrame, ReadFault, frame_parts, read_frame, write_frame};
 use crate::limits::REQUEST_READ_TIMEOUT;
 use crate::link::{CODE_ABANDONED, Link};
+use crate::pieces;
 use crate::versions::Wire;
 
 /// An incoming request: read it, then answer or refuse it. If it is dropped without either, the
@@ -112,21 +113,16 @@ impl Request {
         mut pace: impl AsyncFnMut(&mut [Bytes]),
     ) -> Result<(), NetError> {
         let (kind, body) = self.wire.answer(kind, body);
-        let (mut piece, mut room) = (Vec::new(), piece_bytes);
-        for mut part in frame_parts(self.wire.version, kind, self.id, body)? {
-            while part.len() > room {
-                piece.extend((room > 0).then(|| part.split_to(room)));
-                pace(&mut piece).await;
-                let written = self.send.write_all_chunks(&mut piece).await;
-                written.map_err(|error| self.link.write_error(&error))?;
-                piece.clear();
-                room = piece_bytes;
-            }
-            room -= part.len();
-            piece.push(part);
+        let parts = frame_parts(self.wire.version, kind, self.id, body)?;
+        let mut pieces = pieces::split(parts, piece_bytes);
+        let mut last = pieces.pop().expect("a frame has a header");
+        for mut piece in pieces {
+            pace(&mut piece).await;
+            let written = self.send.write_all_chunks(&mut piece).await;
+            written.map_err(|error| self.link.write_error(&error))?;
         }
-        pace(&mut piece).await;
-        let written = write_frame(&mut self.send, &mut piece).await;
+        pace(&mut last).await;
+        let written = write_frame(&mut self.send, &mut last).await;
         written.map_err(|error| self.link.write_error(&error))?;
         self.answered = true;
         Ok(())

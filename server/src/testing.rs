@@ -141,6 +141,7 @@ pub fn table(id: u64, spec: TableSpec) -> Table {
         loading: false,
         is_lost: false,
         is_replicated: false,
+        lacks_copies: false,
         is_moving: false,
         regions_from: Generation(0),
         min_copies: 1,

@@ -8,6 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
+use mneme_benches::cores;
 use mneme_client::{PathChoice, PushMode};
 use mneme_tests::fleet::Fleet;
 use mneme_tests::rows::Rows;
@@ -31,7 +32,7 @@ struct Options {
 
 fn main() {
     let Options { mib, durability } = Options::parse();
-    let fleet = Fleet::start(&[2 * mib as u64 + 512; NODES]);
+    let fleet = cores::start_server(|| Fleet::start(&[2 * mib as u64 + 512; NODES]));
     fleet.ok(&format!(
         "table create t --kind hashed --dtype f32 --dim {DIM} --shards 64 --durability {durability}"
     ));

@@ -16,7 +16,7 @@ use mneme_benches::peers::{Peer, mneme, redis};
 use mneme_benches::pulls::Pulls;
 use mneme_benches::report::Table;
 use mneme_benches::{
-    attached, bare_gather, beside_writer, cores, engine, growth, import, limits, plot,
+    attached, bare_gather, beside_writer, cores, engine, growth, import, large, limits, plot,
 };
 
 /// The allocator of the `mneme` binary, used for the clients of all peers.
@@ -73,6 +73,8 @@ enum Part {
     /// Pulls and pushes by TCP and QUIC, against valkey, memcached, bare exchanges and the goals;
     /// only when asked for. It has its own row sizes and batches.
     Network,
+    /// Small pulls in place from a table of `--rows`, against a bare loop; only when asked for.
+    Large,
     /// A table that grows from nothing under readers; only when asked for.
     Growth,
     /// A file that becomes a table, against `cp`; only when asked for.
@@ -130,6 +132,13 @@ fn main() -> Result<()> {
             Part::Engine => engine_figures(&options, &mut table)?,
             Part::Pull => pull_figures(&options, &mut table)?,
             Part::Push => push_figures(&options, &mut table)?,
+            Part::Large => large::run(
+                options.rows,
+                options.row_bytes,
+                options.rounds,
+                options.seconds,
+                &mut table,
+            )?,
             Part::Network | Part::Growth | Part::Import | Part::Writer => continue,
         }
         print(&table.markdown(&AGAINST));

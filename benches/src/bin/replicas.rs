@@ -6,6 +6,7 @@
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
+use mneme_benches::cores;
 use mneme_benches::peers::redis::Redis;
 use mneme_benches::report::{Figure, measure};
 use mneme_benches::workload::Keys;
@@ -52,7 +53,7 @@ struct Mneme(Fleet);
 
 impl Mneme {
     fn start(copies: u32, durability: Durability) -> Result<Self> {
-        let fleet = Fleet::start(&vec![512; copies as usize]);
+        let fleet = cores::start_server(|| Fleet::start(&vec![512; copies as usize]));
         // No optimizer state, so that both systems copy and log the same bytes.
         let spec = TableSpec {
             durability,

@@ -12,7 +12,7 @@ use crate::layout::buckets::{CandidateBuckets, Probe};
 use crate::layout::header::LayoutKind;
 use crate::layout::slot::{SLOT_HEADER_BYTES, SlotHeader, SlotRead};
 use crate::layout::words;
-use crate::limits::{ATTACHED_TRIES, PREFETCH_ROW_BYTES_MAX, PREFETCH_ROWS, READ_SPINS_MAX};
+use crate::limits::{ATTACHED_TRIES, PREFETCH_ROWS, READ_SPINS_MAX};
 
 /// The status of a key that the client must request from the node. The key may be in the spill map
 /// or in a moved bucket, every read of it may have been torn, or its shard is not attached or not
@@ -235,7 +235,7 @@ impl<'a, P: BatchKeys + ?Sized> Batch<'a, P> {
                 let region = self.region(shard);
                 let slot = region.and_then(|region| region.slot(region.views.current(), key));
                 let slot = slot.unwrap_or(std::ptr::null());
-                words::prefetch(slot, S::ROW_AT + row_bytes.min(PREFETCH_ROW_BYTES_MAX));
+                words::prefetch(slot, S::ROW_AT + row_bytes);
                 ring[turn % PREFETCH_ROWS] = (slot, key);
             }
         }

@@ -49,7 +49,8 @@ pub unsafe fn copy_in(target: *mut u8, bytes: &[u8]) {
     unsafe { words_in(target, bytes) };
 }
 
-/// Prefetches the cache lines of `bytes` bytes from `address`. Never faults.
+/// Prefetches the cache lines of `bytes` bytes from `address`, but only the start of a wide row.
+/// Never faults.
 #[inline(always)]
 pub fn prefetch(address: *const u8, bytes: usize) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
@@ -58,7 +59,7 @@ pub fn prefetch(address: *const u8, bytes: usize) {
         let mut offset = 0;
         // From the line's start, so that a row that straddles one more line has that one too.
         let first = address.wrapping_sub(address.addr() & 63);
-        let span = bytes + (address.addr() & 63);
+        let span = bytes.min(crate::limits::PREFETCH_ROW_BYTES_MAX) + (address.addr() & 63);
         while offset < span {
             // SAFETY: a prefetch is a hint; it reads nothing and faults on no address.
             unsafe { _mm_prefetch::<_MM_HINT_T0>(first.wrapping_add(offset).cast()) };

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use mneme_host::yielding;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 use rustix::mm::Advice;
@@ -212,8 +213,9 @@ impl Span {
             if unsafe { rustix::mm::madvise(page, 4096, Advice::LinuxPopulateWrite) }.is_err() {
                 return;
             }
+            self.collapse(extent, extent + EXTENT_BYTES);
+            yielding::count(EXTENT_BYTES as usize);
         }
-        self.collapse(from, to);
     }
 
     /// Asks the system to gather the small pages of whole extents into huge ones.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mneme_host::yielding;
 use mneme_proto::ids::Epoch;
 use mneme_proto::mix64::mix64;
 
@@ -204,6 +205,7 @@ impl SealedBuilder {
                 slot = rest;
             }
             slot[..row_bytes].copy_from_slice(row);
+            yielding::count(row_bytes);
         }
         self.mark_written(first, end);
         Ok(())
@@ -322,6 +324,7 @@ fn build_index(inner: &Inner, mut table: Table) -> Result<Table, SealError> {
 /// Enters all keys into `table`. Returns false if a key did not fit.
 fn enter_all(inner: &Inner, table: &Table) -> Result<bool, SealError> {
     for slot in 0..inner.rows {
+        yielding::count(inner.row_bytes);
         let ahead = slot + PREFETCH_ROWS as u64;
         if ahead < inner.rows {
             table.prefetch(&table.place(inner.key(ahead)));

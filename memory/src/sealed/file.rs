@@ -24,10 +24,11 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mneme_host::disk;
+use mneme_host::{disk, yielding};
 use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId};
 use mneme_proto::limits::{DIGEST_CHUNK_BYTES, ROW_BYTES_MAX};
 use mneme_proto::string_ids::IdList;
+use rustix::fs::{Advice, fadvise};
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -35,7 +36,7 @@ use super::{Digests, SealError, SealedBuilder, SealedShard, SealedSpec};
 use crate::ids::StringIds;
 use crate::layout::header::{HeaderError, LayoutKind, PlaneLayout, RegionHeader};
 use crate::layout::plan;
-use crate::limits::{HEADER_PAGE_BYTES, SLOTS_MAX};
+use crate::limits::{HEADER_PAGE_BYTES, SLOTS_MAX, WRITE_BACK_BYTES};
 use crate::pool::{Pool, PoolError};
 
 const MAGIC: u64 = u64::from_le_bytes(*b"mnemesea");
@@ -290,12 +291,28 @@ impl SealedShard {
         result
     }
 
+    /// Lets the disk write while later bytes are still copied, and keeps rows that are in memory
+    /// anyway out of the page cache.
+    fn write_file(&self, mut file: &File) -> io::Result<()> {
+        let image = self.image();
+        for part in image.parts(self) {
+            for (piece, count) in part.chunks(yielding::PIECE_BYTES).zip(1..) {
+                file.write_all(piece)?;
+                if count % (WRITE_BACK_BYTES / yielding::PIECE_BYTES) == 0 {
+                    // This starts the write-back of dirty pages. A file system may reject it.
+                    let _ = fadvise(file, 0, None, Advice::DontNeed);
+                }
+                yielding::count(piece.len());
+            }
+        }
+        Ok(())
+    }
+
     fn save_through(&self, partial: &Path, path: &Path) -> Result<(), SealedFileError> {
         let mut options = File::options();
         options.write(true).create(true).truncate(true).mode(0o600);
-        let mut file = options.open(partial).map_err(io_at("creating", partial))?;
-        self.write_to(&mut file)
-            .map_err(io_at("writing", partial))?;
+        let file = options.open(partial).map_err(io_at("creating", partial))?;
+        self.write_file(&file).map_err(io_at("writing", partial))?;
         disk::sync_all(&file).map_err(io_at("fsync of", partial))?;
         fs::rename(partial, path).map_err(io_at("renaming to", path))?;
         let directory = match path.parent() {

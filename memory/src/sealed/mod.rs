@@ -14,6 +14,7 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
+use mneme_host::yielding;
 use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId};
 use mneme_proto::limits::DIGEST_CHUNK_BYTES;
 use mneme_proto::mix64::mix64;
@@ -72,7 +73,12 @@ impl Digests {
     /// Digests of a slab's `content`.
     fn of(content: &[u8], rows: u64, stride: u64, keyed: bool) -> Self {
         let chunks = content.chunks(DIGEST_CHUNK_BYTES as usize);
-        Self::of_chunks(chunks.map(crc32c::crc32c).collect(), rows, stride, keyed)
+        let append = |crc, piece: &[u8]| {
+            yielding::count(piece.len());
+            crc32c::crc32c_append(crc, piece)
+        };
+        let crcs = chunks.map(|chunk| chunk.chunks(yielding::PIECE_BYTES).fold(0, append));
+        Self::of_chunks(crcs.collect(), rows, stride, keyed)
     }
 
     fn of_chunks(chunks: Vec<u32>, rows: u64, stride: u64, keyed: bool) -> Self {
@@ -298,6 +304,14 @@ impl SealedShard {
         };
         self.check_live()?;
         Ok(outcome)
+    }
+
+    /// Prefetches a row of a dense shard. A row that it does not have is ignored.
+    #[inline]
+    pub fn prefetch(&self, row: u64) {
+        if row < self.inner.rows {
+            words::prefetch(self.inner.slot(row), self.inner.row_bytes);
+        }
     }
 
     /// Reads one row into `out`; false when the key has none.

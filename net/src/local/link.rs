@@ -25,6 +25,7 @@ use crate::error::NetError;
 use crate::frames::frame_parts;
 use crate::limits::{LOCAL_CONNECT_PAUSE, LOCAL_CONNECTIONS_PER_LINK};
 use crate::link::Answer;
+use crate::pieces::Unpaced;
 use crate::versions::Wire;
 
 /// A link to a node on this host. Clones share it; its connections close with the last one.
@@ -219,7 +220,7 @@ async fn ask(stream: &FrameStream, parts: &[Bytes]) -> Result<Received, NetError
     }
     let arriving = stream.begin().await.map_err(|error| broken(&error))?;
     let arriving = arriving.ok_or_else(|| broken(&io::ErrorKind::BrokenPipe.into()))?;
-    match stream.finish(arriving, u32::MAX).await {
+    match stream.finish(arriving, u32::MAX, &Unpaced).await {
         Ok(received) => Ok(received),
         Err(Fault::Io(error)) => Err(broken(&error)),
         Err(Fault::Frame(bad)) => Err(bad.error.into()),

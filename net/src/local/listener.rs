@@ -25,6 +25,7 @@ use crate::frames::{BadFrame, frame_parts};
 use crate::limits::{
     LOCAL_HELLO_BYTES_MAX, LOCAL_HELLO_TIMEOUT, LOCAL_WRITE_TIMEOUT, REQUEST_READ_TIMEOUT,
 };
+use crate::pieces::{self, ReceivePace, Unpaced};
 use crate::request::{refusal_of, refused_request};
 use crate::versions::Wire;
 
@@ -160,7 +161,7 @@ impl LocalRequests {
         let Ok(begun) = timeout(LOCAL_HELLO_TIMEOUT, self.stream.begin()).await else {
             return Err(NetError::Deadline { waiting_for });
         };
-        self.finish(begun, LOCAL_HELLO_BYTES_MAX, LOCAL_HELLO_TIMEOUT)
+        self.finish(begun, LOCAL_HELLO_BYTES_MAX, LOCAL_HELLO_TIMEOUT, &Unpaced)
             .await
     }
 
@@ -171,8 +172,20 @@ impl LocalRequests {
     /// [`NetError::Frame`] after such a refusal, [`NetError::Deadline`] if a request's bytes do
     /// not arrive, [`NetError::Local`]: the connection is then of no further use.
     pub async fn next(&mut self) -> Result<Option<LocalRequest>, NetError> {
+        self.next_in_pieces(&Unpaced).await
+    }
+
+    /// Like [`LocalRequests::next`], but reads a large request in pieces.
+    ///
+    /// # Errors
+    /// As [`LocalRequests::next`].
+    pub async fn next_in_pieces(
+        &mut self,
+        pace: &impl ReceivePace,
+    ) -> Result<Option<LocalRequest>, NetError> {
         let begun = self.stream.begin().await;
-        self.finish(begun, u32::MAX, REQUEST_READ_TIMEOUT).await
+        self.finish(begun, u32::MAX, REQUEST_READ_TIMEOUT, pace)
+            .await
     }
 
     async fn finish(
@@ -180,12 +193,13 @@ impl LocalRequests {
         begun: io::Result<Option<Arriving>>,
         body_max: u32,
         within: Duration,
+        pace: &impl ReceivePace,
     ) -> Result<Option<LocalRequest>, NetError> {
         let Some(arriving) = begun.map_err(|error| broken(&error))? else {
             return Ok(None);
         };
         let waiting_for = "the bytes of a request";
-        let received = timeout(within, self.stream.finish(arriving, body_max))
+        let received = timeout(within, self.stream.finish(arriving, body_max, pace))
             .await
             .map_err(|_| NetError::Deadline { waiting_for })?;
         match received {
@@ -225,11 +239,32 @@ impl LocalRequests {
     ) -> Result<(), NetError> {
         let (kind, body) = self.wire.answer(kind, body);
         let parts = frame_parts(self.wire.version, kind, self.id, body)?;
-        let waiting_for = "the other end to read its answer";
-        timeout(LOCAL_WRITE_TIMEOUT, self.stream.send(&parts, files))
-            .await
-            .map_err(|_| NetError::Deadline { waiting_for })?
-            .map_err(|error| broken(&error))
+        sent_in_time(self.stream.send(&parts, files)).await
+    }
+
+    /// Like [`LocalRequests::answer`], but awaits `pace` with the size of each piece before it
+    /// sends that piece.
+    ///
+    /// # Errors
+    /// As [`LocalRequests::answer`].
+    pub async fn answer_in_pieces(
+        &mut self,
+        kind: FrameKind,
+        body: Vec<Bytes>,
+        mut files: &[OwnedFd],
+        piece_bytes: usize,
+        pace: impl AsyncFn(usize),
+    ) -> Result<(), NetError> {
+        let (kind, body) = self.wire.answer(kind, body);
+        let parts = frame_parts(self.wire.version, kind, self.id, body)?;
+        let sending = async {
+            for piece in pieces::split(parts, piece_bytes) {
+                pace(piece.iter().map(Bytes::len).sum()).await;
+                self.stream.send(&piece, std::mem::take(&mut files)).await?;
+            }
+            Ok(())
+        };
+        sent_in_time(sending).await
     }
 
     /// Refuses the request as a whole.
@@ -240,6 +275,14 @@ impl LocalRequests {
         let body = refusal.to_bytes();
         self.answer(FrameKind::Refused, vec![body], &[]).await
     }
+}
+
+async fn sent_in_time(sending: impl Future<Output = io::Result<()>>) -> Result<(), NetError> {
+    let waiting_for = "the other end to read its answer";
+    timeout(LOCAL_WRITE_TIMEOUT, sending)
+        .await
+        .map_err(|_| NetError::Deadline { waiting_for })?
+        .map_err(|error| broken(&error))
 }
 
 pub(super) fn broken(error: &io::Error) -> NetError {

@@ -20,6 +20,7 @@ use tokio::net::UnixStream;
 use crate::buffers::{Buffer, Buffers};
 use crate::frames::{BadFrame, check_body, check_claim, malformed, parse_header};
 use crate::limits::{LOCAL_PARTS_PER_SEND, LOCAL_SOCKET_BYTES};
+use crate::pieces::{ReadLimit, ReceivePace};
 
 /// One end of a connection.
 #[derive(Debug)]
@@ -43,6 +44,7 @@ pub(super) struct Arriving {
     buffer: Buffer,
     bytes: usize,
     files: Files,
+    limit: ReadLimit,
 }
 
 /// File descriptors received with a frame.
@@ -116,6 +118,7 @@ impl FrameStream {
                 buffer: self.buffers.take(),
                 bytes: 0,
                 files: Files::default(),
+                limit: ReadLimit::FIRST_PIECE,
             };
             match self.receive_more(&mut arriving) {
                 Ok(0) => return Ok(None),
@@ -132,6 +135,7 @@ impl FrameStream {
         &self,
         mut arriving: Arriving,
         body_max: u32,
+        pace: &impl ReceivePace,
     ) -> Result<Received, Fault> {
         let mut head = None;
         let (header, kind, end) = loop {
@@ -149,6 +153,7 @@ impl FrameStream {
                 }
                 arriving.buffer.grow(arriving.bytes, head.2);
             }
+            arriving.limit.renew(pace).await;
             match self.receive_more(&mut arriving) {
                 Ok(0) => return Err(cut_short(head.map(|head| head.0), arriving.bytes).into()),
                 Ok(_) => {}
@@ -184,11 +189,13 @@ impl FrameStream {
             buffer,
             bytes,
             files,
+            limit,
         } = arriving;
-        let free = &mut buffer.bytes_mut()[*bytes..];
+        let free = limit.of(&mut buffer.bytes_mut()[*bytes..]);
         let receive = || receive_some(&self.socket, free, files);
         let received = self.socket.try_io(Interest::READABLE, receive)?;
         *bytes += received;
+        limit.count(received);
         Ok(received)
     }
 }

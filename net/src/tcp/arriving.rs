@@ -45,6 +45,11 @@ impl Arriving {
         }
     }
 
+    /// The bytes in the buffer.
+    pub(super) const fn received(&self) -> usize {
+        self.received
+    }
+
     /// The free part of the buffer, for the next bytes. It is never empty.
     pub(super) fn room(&mut self) -> &mut [u8] {
         let frame_bytes = self.frame_bytes();

@@ -22,6 +22,7 @@ use crate::error::NetError;
 use crate::frames::{BadFrame, frame_parts};
 use crate::guard::Guard;
 use crate::limits::{REQUEST_READ_TIMEOUT, TCP_IDLE_TIMEOUT, TCP_WRITE_TIMEOUT};
+use crate::pieces::{ReceivePace, Unpaced};
 use crate::request::{refusal_of, refused_request};
 use crate::versions::Wire;
 
@@ -166,13 +167,24 @@ impl TcpRequests {
     /// [`NetError::Frame`] after such a frame, [`NetError::Deadline`] if a request's bytes do
     /// not arrive, [`NetError::Closed`]. The connection is then of no further use.
     pub async fn next(&mut self) -> Result<Option<(FrameKind, Bytes)>, NetError> {
+        self.next_in_pieces(&Unpaced).await
+    }
+
+    /// Like [`TcpRequests::next`], but reads a large request in pieces.
+    ///
+    /// # Errors
+    /// As [`TcpRequests::next`].
+    pub async fn next_in_pieces(
+        &mut self,
+        pace: &impl ReceivePace,
+    ) -> Result<Option<(FrameKind, Bytes)>, NetError> {
         let arriving = match (self.timer.within(TCP_IDLE_TIMEOUT, self.stream.begin())).await {
             Some(Ok(arriving)) => arriving,
             Some(Err(Fault::Ended)) | None => return Ok(None),
             Some(Err(fault)) => return Err(self.closed(&fault)),
         };
         let waiting_for = "the bytes of a request";
-        let received = self.stream.finish(arriving, u32::MAX);
+        let received = self.stream.finish(arriving, u32::MAX, pace);
         let received = self.timer.within(REQUEST_READ_TIMEOUT, received).await;
         let (refusal, error) = match received.ok_or(NetError::Deadline { waiting_for })? {
             _ if !self.peer.is_valid() => return Ok(None),
@@ -207,12 +219,32 @@ impl TcpRequests {
     pub async fn answer(&mut self, kind: FrameKind, body: Vec<Bytes>) -> Result<(), NetError> {
         let (kind, body) = self.wire.answer(kind, body);
         let parts = frame_parts(self.wire.version, kind, self.id, body)?;
+        let sending = self.stream.send(&parts);
+        let sent = self.timer.within(TCP_WRITE_TIMEOUT, sending).await;
+        self.check_sent(sent)
+    }
+
+    /// Like [`TcpRequests::answer`], but awaits `pace` with the size of each piece before it
+    /// sends that piece.
+    ///
+    /// # Errors
+    /// As [`TcpRequests::answer`].
+    pub async fn answer_in_pieces(
+        &mut self,
+        kind: FrameKind,
+        body: Vec<Bytes>,
+        pace: impl AsyncFn(usize),
+    ) -> Result<(), NetError> {
+        let (kind, body) = self.wire.answer(kind, body);
+        let parts = frame_parts(self.wire.version, kind, self.id, body)?;
+        let sending = self.stream.send_in_pieces(parts, pace);
+        let sent = self.timer.within(TCP_WRITE_TIMEOUT, sending).await;
+        self.check_sent(sent)
+    }
+
+    fn check_sent(&self, sent: Option<Result<(), Fault>>) -> Result<(), NetError> {
         let waiting_for = "the other end to read its answer";
-        match (self
-            .timer
-            .within(TCP_WRITE_TIMEOUT, self.stream.send(&parts)))
-        .await
-        {
+        match sent {
             Some(sent) => sent.map_err(|fault| self.closed(&fault)),
             None => Err(NetError::Deadline { waiting_for }),
         }

@@ -33,6 +33,7 @@ use crate::limits::{
     LOCAL_BUFFER_BYTES_MIN, TCP_COPY_BYTES_MAX, TCP_PARTS_PER_SEND, TCP_RECORDS_PER_LARGE_SEND,
     TCP_RECORDS_PER_SEND,
 };
+use crate::pieces::{self, ReadLimit, ReceivePace, Unpaced};
 
 /// One end of a connection. After any error it must be dropped.
 #[derive(Debug)]
@@ -109,7 +110,8 @@ impl FrameStream {
     /// Sends a frame as `frame_parts` made it.
     pub(super) async fn send(&mut self, parts: &[Bytes]) -> Result<(), Fault> {
         let Some(records) = &mut self.records else {
-            return Ok(send_clear(&self.socket, parts).await?);
+            let header = header_with_crc(parts);
+            return Ok(send_clear(&self.socket, header.as_bytes(), &parts[1..]).await?);
         };
         let mut left: usize = parts.iter().map(Bytes::len).sum();
         let mut source = Parts(&[], parts.iter());
@@ -132,13 +134,32 @@ impl FrameStream {
         Ok(())
     }
 
+    /// Like [`FrameStream::send`], but awaits `pace` with the size of each piece before that piece.
+    pub(super) async fn send_in_pieces(
+        &mut self,
+        mut parts: Vec<Bytes>,
+        pace: impl AsyncFn(usize),
+    ) -> Result<(), Fault> {
+        if !self.is_encrypted() {
+            parts[0] = Bytes::copy_from_slice(header_with_crc(&parts).as_bytes());
+        }
+        for piece in pieces::split(parts, TCP_RECORDS_PER_SEND * CONTENT_BYTES_MAX) {
+            pace(piece.iter().map(Bytes::len).sum()).await;
+            match self.is_encrypted() {
+                true => self.send(&piece).await?,
+                false => send_clear(&self.socket, &piece[0], &piece[1..]).await?,
+            }
+        }
+        Ok(())
+    }
+
     /// Waits for the first bytes of a frame. It takes a buffer only once they are there, so an idle
     /// connection holds none.
     pub(super) async fn begin(&mut self) -> Result<Arriving, Fault> {
         poll_fn(|cx| {
             ready!(self.socket.poll_read_ready(cx))?;
             let mut arriving = Arriving::new(self.buffers.take());
-            let mut free = ReadBuf::new(arriving.room());
+            let mut free = ReadBuf::new(ReadLimit::FIRST_PIECE.of(arriving.room()));
             ready!(Pin::new(&mut self.socket).poll_read(cx, &mut free))?;
             let received = free.filled().len();
             Poll::Ready(arriving.add(received).map(|()| arriving))
@@ -151,9 +172,14 @@ impl FrameStream {
         &mut self,
         mut arriving: Arriving,
         body_max: u32,
+        pace: &impl ReceivePace,
     ) -> Result<Received, Fault> {
+        let mut limit = ReadLimit::FIRST_PIECE;
+        limit.count(arriving.received());
         while !arriving.advance(self.records.as_deref_mut(), body_max)? {
-            let received = self.socket.read(arriving.room()).await?;
+            limit.renew(pace).await;
+            let received = self.socket.read(limit.of(arriving.room())).await?;
+            limit.count(received);
             arriving.add(received)?;
         }
         Ok(arriving.into_frame(self.is_encrypted())?)
@@ -162,7 +188,7 @@ impl FrameStream {
     /// Receives a whole frame whose body is at most `body_max` bytes.
     pub(super) async fn receive(&mut self, body_max: u32) -> Result<Received, Fault> {
         let arriving = self.begin().await?;
-        self.finish(arriving, body_max).await
+        self.finish(arriving, body_max, &Unpaced).await
     }
 
     /// Receives a whole frame without a runtime. The thread polls the socket for as long as `busy`
@@ -177,7 +203,7 @@ impl FrameStream {
             let left = until.saturating_duration_since(clock::now());
             if is_pending && !left.is_zero() {
                 match busy.is_polling() {
-                    true => std::thread::yield_now(),
+                    true => busy.yield_core(),
                     false => sleep_until_readable(&self.socket, left),
                 }
             }
@@ -204,16 +230,21 @@ fn sleep_until_readable(socket: &TcpStream, timeout: Duration) {
     let _ = poll(&mut [PollFd::new(socket, PollFlags::IN)], Some(&timeout));
 }
 
-/// Sends a frame without copying it, with the CRC32C of its header and body in the header.
-async fn send_clear(socket: &TcpStream, parts: &[Bytes]) -> io::Result<()> {
+/// A frame's header with the CRC32C of header and body, as it is sent in the clear.
+fn header_with_crc(parts: &[Bytes]) -> FrameHeader {
     let (header, body) = parts.split_first().expect("a frame has a header");
     let mut header = FrameHeader::read_from_bytes(header).expect("the header is a part of its own");
     let seed = crc32c(&header.as_bytes()[..CHECKED_HEADER_BYTES]);
     let crc = body.iter().fold(seed, |crc, part| crc32c_append(crc, part));
     header.body_crc = crc.into();
-    let mut slices = Vec::with_capacity(parts.len());
-    slices.push(IoSlice::new(header.as_bytes()));
-    slices.extend(body.iter().map(|part| IoSlice::new(part)));
+    header
+}
+
+/// Sends bytes without copying them.
+async fn send_clear(socket: &TcpStream, first: &[u8], rest: &[Bytes]) -> io::Result<()> {
+    let mut slices = Vec::with_capacity(1 + rest.len());
+    slices.push(IoSlice::new(first));
+    slices.extend(rest.iter().map(|part| IoSlice::new(part)));
     let mut slices = &mut slices[..];
     while !slices.is_empty() {
         // `writev` could raise SIGPIPE, which ends a program that does not ignore it.

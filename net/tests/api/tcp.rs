@@ -23,7 +23,7 @@ use mneme_proto::revocation::Revocation;
 use mneme_proto::version::ALPN;
 use zerocopy::IntoBytes;
 
-use crate::support::{Authority, in_ms, raw, soon, until};
+use crate::support::{Authority, Turns, in_ms, raw, soon, until};
 
 /// A node that echoes pulls over TCP and holds other requests there. Over QUIC it answers every
 /// request with a ticket.
@@ -38,12 +38,7 @@ struct Node {
 impl Node {
     fn start() -> Self {
         let authority = Authority::new();
-        let bind = || {
-            let endpoint = authority.node();
-            let listener = TcpListener::bind(endpoint.local_addr(), true).ok()?;
-            Some((endpoint, listener))
-        };
-        let (endpoint, listener) = (0..8).find_map(|_| bind()).expect("a free port");
+        let (endpoint, listener) = listen(&authority);
         let tickets = listener.tickets().unwrap();
         let (queue, mut arrivals) = tokio::sync::mpsc::channel(1);
         tokio::spawn(listener.run(endpoint.clone(), vec![queue]));
@@ -100,6 +95,15 @@ impl Node {
             issued_until_ms: u64::MAX,
         }]);
     }
+}
+
+fn listen(authority: &Authority) -> (Endpoint, TcpListener) {
+    let bind = || {
+        let endpoint = authority.node();
+        let listener = TcpListener::bind(endpoint.local_addr(), true).ok()?;
+        Some((endpoint, listener))
+    };
+    (0..8).find_map(|_| bind()).expect("a free port")
 }
 
 async fn echo(mut requests: TcpRequests) -> Result<(), NetError> {
@@ -427,4 +431,32 @@ async fn a_peer_link_opens_tcp_beside_each_new_link_and_suspends_it_after_a_fail
     assert!(!path.is_open() && peer.idle_tcp().is_none());
     until("the next try", || peer.ready_tcp().is_some()).await;
     assert!(path.is_open());
+}
+
+#[tokio::test]
+async fn large_frames_take_a_turn_for_each_piece() {
+    let authority = Authority::new();
+    let (endpoint, listener) = listen(&authority);
+    tokio::spawn(issue_tickets(endpoint.clone(), listener.tickets().unwrap()));
+    let (queue, mut arrivals) = tokio::sync::mpsc::channel(1);
+    tokio::spawn(listener.run(endpoint.clone(), vec![queue]));
+    let dialer = authority.client();
+    let quic = dialer.connect(endpoint.local_addr(), Role::Node, soon());
+    let quic = quic.await.unwrap();
+    for link in [TcpLink::beside, TcpLink::in_the_clear].map(|new| new(&dialer, &quic)) {
+        let serve = async {
+            let arrival = arrivals.recv().await.unwrap();
+            let mut requests = arrival.requests(&TcpBuffers::default()).unwrap();
+            requests.greet().await.unwrap();
+            let turns = Turns::default();
+            let (_, body) = requests.next_in_pieces(&turns).await.unwrap().unwrap();
+            assert_eq!(turns.0.take(), 16);
+            let pace = async |_| turns.0.update(|turns| turns + 1);
+            let sent = requests.answer_in_pieces(FrameKind::Pulled, vec![body], pace);
+            sent.await.unwrap();
+            assert_eq!(turns.0.take(), 22);
+            requests
+        };
+        tokio::join!(serve, check(&link, pattern(1 << 20)));
+    }
 }

@@ -17,6 +17,7 @@ use mneme_proto::views::pad_to_8;
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::U64;
 
+use crate::limits::PREFETCHED_PULL_BYTES_MAX;
 use crate::shard::rows::Rows;
 use crate::shard::rules::TableRules;
 use crate::tables::row_limit::Admission;
@@ -134,6 +135,9 @@ pub(super) fn answer_piece(
     pulled: &mut Pulled,
 ) {
     let PullContext { view, layout, .. } = ask;
+    if view.groups.len() > 1 && layout.bytes <= PREFETCHED_PULL_BYTES_MAX {
+        prefetch(ask.table, view);
+    }
     let (head, rows) = reply.split_at_mut(layout.rows_at);
     let (head, statuses) = head.split_at_mut(layout.statuses_at);
     let keys = view.keys.len();
@@ -174,6 +178,20 @@ pub(super) fn answer_piece(
             }
         }
         slot.copy_from_slice(outcome.as_bytes());
+    }
+}
+
+/// Prefetches the rows of a sealed dense table. A small pull has few rows in each shard, so reading
+/// shard by shard would wait for one cache miss after the other.
+fn prefetch(table: &Table, view: &PullView<'_>) {
+    let generation = TableGeneration(view.header.generation.get());
+    let (Some(dense), Some(set)) = (table.rules.dense, table.sealed.get(&generation)) else {
+        return;
+    };
+    for (shard, row) in view.keys.iter().filter_map(|key| dense.locate(key.get())) {
+        if let Some(sealed) = set.get(&ShardIndex(shard)) {
+            sealed.prefetch(row);
+        }
     }
 }
 

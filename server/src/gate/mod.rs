@@ -5,8 +5,8 @@
 //! out about one piece's worth of turns, and then lets the runtime poll its sockets. So a small
 //! request waits for a piece of a large one, not for all of it.
 //!
-//! Costs are in bytes: a piece that is sent or stored counts in full, and one that is gathered for
-//! an answer counts a quarter.
+//! Costs are in bytes: a piece that is received, stored or sent counts in full, and one that is
+//! gathered for an answer counts a quarter.
 
 mod deficits;
 mod unsent;
@@ -60,6 +60,8 @@ pub(crate) struct Gate {
 pub(crate) struct Turns {
     gate: Rc<Gate>,
     queue: Queue,
+    /// Whether the request has had a turn to be received, and so has waited in line already.
+    was_queued: Cell<bool>,
 }
 
 impl Gate {
@@ -86,6 +88,7 @@ impl Gate {
         Some(Turns {
             gate: Rc::clone(self),
             queue: queue.clone(),
+            was_queued: Cell::new(false),
         })
     }
 
@@ -132,11 +135,16 @@ impl Gate {
 }
 
 impl Turns {
-    /// Waits for a request's first turn.
+    /// Waits for the turn to read a piece of the request.
+    pub(crate) async fn receive(&self, bytes: usize) {
+        self.wait(bytes, false, self.was_queued.replace(true)).await;
+    }
+
+    /// Waits for the first turn of a request's work.
     pub(crate) async fn begin(&self, cost_bytes: usize) {
         let passes = (self.gate.deficits.borrow_mut()).try_pass(self.queue.index, cost_bytes);
         if !passes {
-            self.wait(cost_bytes, false, false).await;
+            self.wait(cost_bytes, false, self.was_queued.get()).await;
         }
     }
 

@@ -1,4 +1,4 @@
-//! The limit on the bandwidth that one node uses for copying shards.
+//! The limit on the bandwidth that one node uses for copying shards, and its pauses for pushes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use mneme_proto::maintenance::ClusterSettings;
 
-use crate::limits::COPY_PIECE_BYTES;
+use crate::limits::{COPY_PAUSE_FACTOR, COPY_PAUSE_MAX, COPY_PIECE_BYTES};
 
 /// Spaces out the pieces that a node sends and receives. All its copies share it.
 #[derive(Debug)]
@@ -14,6 +14,8 @@ pub struct Pacer {
     bytes_per_s: AtomicU64,
     /// When all pieces so far are paid for.
     paid_at: Mutex<Option<Instant>>,
+    /// When the pause for pushes ends.
+    paused_until: Mutex<Option<Instant>>,
     received_bytes: AtomicU64,
 }
 
@@ -22,6 +24,7 @@ impl Default for Pacer {
         Self {
             bytes_per_s: ClusterSettings::default().copy_bytes_per_s.into(),
             paid_at: Mutex::default(),
+            paused_until: Mutex::default(),
             received_bytes: AtomicU64::new(0),
         }
     }
@@ -59,6 +62,25 @@ impl Pacer {
         self.send(bytes, now)
     }
 
+    /// Pauses all copies of mutable rows, because a push has met a piece that took `took`. A push
+    /// goes to many shards, so it gains nothing while only some of their copies pause.
+    pub(crate) fn pause(&self, took: Duration, now: Instant) {
+        let mut until = self
+            .paused_until
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        *until = (*until).max(Some(now + COPY_PAUSE_MAX.min(took * COPY_PAUSE_FACTOR)));
+    }
+
+    /// When a piece that is due `at` may be sent. The pauses of others delay it only so long.
+    pub(crate) fn after_pause(&self, at: Instant) -> Instant {
+        let until = self
+            .paused_until
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        until.map_or(at, |until| until.clamp(at, at + 2 * COPY_PAUSE_MAX))
+    }
+
     /// The bytes that have arrived since the last call.
     pub fn take_received(&self) -> u64 {
         self.received_bytes.swap(0, Ordering::Relaxed)
@@ -68,6 +90,19 @@ impl Pacer {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pauses_for_pushes_delay_a_piece_but_never_starve_it() {
+        let pacer = Pacer::default();
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        pacer.pause(Duration::from_millis(2), start);
+        assert_eq!([0, 9].map(|ms| pacer.after_pause(at(ms))), [at(6), at(9)]);
+        pacer.pause(Duration::from_secs(1), at(10));
+        assert_eq!(pacer.after_pause(start), at(60));
+        pacer.pause(Duration::from_millis(9), at(99));
+        assert_eq!(pacer.after_pause(start), at(100));
+    }
 
     #[test]
     fn sent_and_received_pieces_share_the_limit_and_idle_time_earns_nothing() {

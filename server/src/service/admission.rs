@@ -1,12 +1,13 @@
 //! Admits a request for rows on behalf of its sender's tenant: the tenant's rates, its share of the
-//! log's queue, and the request's first turn at the thread's gate (I-12, I-13). Replication and
-//! requests that move no rows never come here.
+//! log's queue, and the request's first turn at the thread's gate (I-12, I-13). A client's large
+//! frame also takes turns while it is read from a socket. Replication never waits here.
 
 use std::cell::{OnceCell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use mneme_net::{Certificate, ReceivePace, Role};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
@@ -41,7 +42,33 @@ pub(super) struct Asker<'a> {
     pub(super) turns: OnceCell<Turns>,
 }
 
+/// A request that is being read from a socket.
+pub(super) struct Incoming<'a, B> {
+    service: &'a Service<B>,
+    sender: &'a Certificate,
+    pub(super) turns: OnceCell<Turns>,
+}
+
+impl<B: Background> ReceivePace for Incoming<'_, B> {
+    async fn next_piece(&self, bytes: usize) -> bool {
+        if self.sender.principal.role == Role::Node {
+            return false;
+        }
+        let own = self.service.tenant_of(self.sender);
+        let Some(turns) = self.service.admissions.enter(&own) else {
+            return false;
+        };
+        self.turns.get_or_init(|| turns).receive(bytes).await;
+        true
+    }
+}
+
 impl Admissions {
+    /// Returns `None` if the tenant's request bypasses the gate.
+    fn enter(&self, own: &ThreadTenant) -> Option<Turns> {
+        self.is_fair.then(|| self.gate.enter(&own.queue))?
+    }
+
     /// Must be called within the thread's `LocalSet`.
     pub(super) fn start(is_fair: bool) -> Self {
         let gate = Rc::new(Gate::default());
@@ -55,8 +82,16 @@ impl Admissions {
 }
 
 impl<B: Background> Service<B> {
-    pub(super) fn tenant_of(&self, asker: &Asker<'_>) -> Rc<ThreadTenant> {
-        let name = asker.caller.certificate.tenant_name();
+    pub(super) const fn incoming<'a>(&'a self, sender: &'a Certificate) -> Incoming<'a, B> {
+        Incoming {
+            service: self,
+            sender,
+            turns: OnceCell::new(),
+        }
+    }
+
+    pub(super) fn tenant_of(&self, sender: &Certificate) -> Rc<ThreadTenant> {
+        let name = sender.tenant_name();
         let mut tenants = self.admissions.tenants.borrow_mut();
         if let Some(known) = tenants.get(name) {
             return Rc::clone(known);
@@ -84,8 +119,7 @@ impl<B: Background> Service<B> {
         if hold >= RATE_HOLD_MIN {
             tokio::time::sleep(hold).await;
         }
-        let Admissions { gate, is_fair, .. } = &self.admissions;
-        if let Some(turns) = is_fair.then(|| gate.enter(&own.queue)).flatten() {
+        if let Some(turns) = self.admissions.enter(own) {
             // The items of a batch share the turns of the first.
             let turns = asker.turns.get_or_init(|| turns);
             turns.begin(REQUEST_COST_BYTES + cost_bytes).await;
@@ -130,7 +164,7 @@ impl<B: Background> Service<B> {
         if !reads_rows {
             return self.control_in_background(asker.caller, request).await;
         }
-        let own = self.tenant_of(asker);
+        let own = self.tenant_of(asker.caller.certificate);
         // A snapshot that holds up the table's pushes must not also wait for its reader's rate.
         let is_full = |table: &TableId| self.engine.lanes.is_full(*table);
         if !matches!(&request, NodeRequest::Snapshot { table, .. } if is_full(table)) {

@@ -42,8 +42,13 @@ impl<B: Background> Service<B> {
         // A piece is a row, as it is when a get pulls it.
         let pieces = body.len() / table.spec.row_bytes().max(1) as usize;
         let asked = [pieces.max(view.parts.len()), body.len()];
-        self.admit(asker, &self.tenant_of(asker), asked, body.len())
-            .await?;
+        self.admit(
+            asker,
+            &self.tenant_of(asker.caller.certificate),
+            asked,
+            body.len(),
+        )
+        .await?;
         let filled = self.engine.fill(&table, &view)?;
         self.count_fill(asker.caller.arrival, &table, &view);
         Ok(control_answer(&NodeResponse::Cache(filled)))
@@ -59,7 +64,7 @@ impl<B: Background> Service<B> {
         if !matches!(request, CacheRequest::Fetch(_)) {
             return self.engine.about_cache(table, request);
         }
-        let own = self.tenant_of(asker);
+        let own = self.tenant_of(asker.caller.certificate);
         self.admit(asker, &own, [0, 0], 0).await?;
         let answer = self.engine.about_cache(table, request)?;
         if let CacheResponse::Fetched(found) = &answer

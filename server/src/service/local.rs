@@ -12,8 +12,8 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::traffic::TrafficPath;
 use tokio::sync::{mpsc, watch};
 
-use super::{Arrival, Background, Caller, Service, malformed};
-use crate::limits::RETRY_PAUSE;
+use super::{Answer, Arrival, Background, Caller, Service, malformed};
+use crate::limits::{PIECE_BYTES, RETRY_PAUSE};
 use crate::sharing::ViewId;
 use crate::sharing::tickets::LocalPeer;
 
@@ -146,9 +146,10 @@ async fn serve_connection<B: Background>(
 ) -> Result<(), NetError> {
     let mut ended = std::pin::pin!(peer.ended());
     loop {
+        let incoming = service.incoming(&peer.certificate);
         let request = tokio::select! {
             biased;
-            request = requests.next() => request?,
+            request = requests.next_in_pieces(&incoming) => request?,
             // The session ended with its certificate. A client with a newer one opens another.
             () = &mut ended => break,
         };
@@ -163,13 +164,21 @@ async fn serve_connection<B: Background>(
             arrival: Arrival::by(TrafficPath::Local),
             is_current: false,
         };
-        let answer = service.answer(caller, kind, body).await;
+        let answer = service.answer(caller, kind, body, incoming.turns).await;
         service.engine.metrics.by_local.inc();
         // A connection carries one call at a time, so closing it ends only this one.
-        let Some(answer) = answer else { return Ok(()) };
-        let sent = requests
-            .answer(answer.kind, answer.body, &answer.files)
-            .await;
+        let Some((answer, turns)) = answer else {
+            return Ok(());
+        };
+        let Answer { kind, body, files } = answer;
+        let sent = match turns {
+            None => requests.answer(kind, body, &files).await,
+            Some(turns) => {
+                let pace = async |bytes| turns.resume(bytes).await;
+                let sending = requests.answer_in_pieces(kind, body, &files, PIECE_BYTES, pace);
+                sending.await
+            }
+        };
         service.busy.begin();
         sent?;
     }

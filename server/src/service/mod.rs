@@ -175,23 +175,18 @@ async fn serve<B: Background>(listeners: Listeners, resources: Resources<B>) {
 impl<B: Background> Service<B> {
     /// Answers or refuses a request. `None` means that the request must end without an answer,
     /// because a push is in doubt.
-    async fn answer(&self, caller: Caller<'_>, kind: FrameKind, body: Bytes) -> Option<Answer> {
-        let (answer, turns) = self.answer_in_turns(caller, kind, body).await?;
-        turns.inspect(|turns| turns.charge(answer.bytes()));
-        Some(answer)
-    }
-
-    /// Like [`Service::answer`], for a transport that can send a large answer in pieces. It returns
-    /// the turns for them, unless the answer is small or bypasses the gate.
-    async fn answer_in_turns(
+    ///
+    /// `turns` are those that the request took while it arrived. The turns for sending the answer
+    /// are returned, unless it is small or bypasses the gate.
+    async fn answer(
         &self,
         caller: Caller<'_>,
         kind: FrameKind,
         body: Bytes,
+        turns: OnceCell<Turns>,
     ) -> Option<(Answer, Option<Turns>)> {
         self.busy.end();
         self.engine.metrics.requests.enter();
-        let turns = OnceCell::new();
         let mut asker = Asker { caller, turns };
         let answered = self.work(&asker, kind, body).await;
         self.engine.metrics.requests.leave();
@@ -256,7 +251,8 @@ impl<B: Background> Service<B> {
         if let Some(bytes_left) = bytes_left {
             batch::reserve(bytes_left, layout.bytes)?;
         }
-        let (own, rows) = (self.tenant_of(asker), view.keys.len());
+        let own = self.tenant_of(asker.caller.certificate);
+        let rows = view.keys.len();
         let cost_bytes = layout.bytes.min(GATHER_PIECE_BYTES) / GATHER_COST_PART;
         self.admit(asker, &own, [rows, rows * layout.row_bytes], cost_bytes)
             .await?;
@@ -289,7 +285,7 @@ impl<B: Background> Service<B> {
         let table = self
             .permitted(asker.caller, id, known, Level::Write)
             .await?;
-        let own = self.tenant_of(asker);
+        let own = self.tenant_of(asker.caller.certificate);
         let _in_log = self.share_of_log(&own.tenant, &table, body.len()).await?;
         let asked = [view.keys.len(), view.payload.len()];
         self.admit(asker, &own, asked, body.len().min(PIECE_BYTES))
@@ -318,8 +314,13 @@ impl<B: Background> Service<B> {
         let rows = LoadHeader::ref_from_prefix(&body).map_or(0, |(head, _)| head.rows.get());
         // The frame is parsed later, so its count is not trusted beyond its size.
         let asked = [(rows as usize).min(body.len()), body.len()];
-        self.admit(asker, &self.tenant_of(asker), asked, body.len())
-            .await?;
+        self.admit(
+            asker,
+            &self.tenant_of(asker.caller.certificate),
+            asked,
+            body.len(),
+        )
+        .await?;
         let background = Arc::clone(&self.background);
         self.in_background(async move { background.load_rows(body).await })
             .await?;

@@ -1,6 +1,7 @@
 //! Serves requests over QUIC. A link carries many at a time, each on its own stream. The link's
 //! certificate identifies the caller.
 
+use std::cell::OnceCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -71,7 +72,7 @@ async fn serve_request<B: Background>(
         is_current: request.link().version() > mneme_proto::wire3::VERSION,
     };
     let body = body.into_contiguous();
-    let answered = service.answer_in_turns(caller, kind, body).await;
+    let answered = service.answer(caller, kind, body, OnceCell::new()).await;
     service.engine.metrics.by_quic.inc();
     // Dropping the request resets its stream.
     let Some((answer, turns)) = answered else {

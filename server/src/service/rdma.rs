@@ -1,6 +1,7 @@
 //! Serves requests over RDMA, many at a time on one queue pair, and the control requests that
 //! manage such pairs. The certificate that opened a pair's session identifies the caller.
 
+use std::cell::OnceCell;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,7 +57,11 @@ async fn serve_request<B: Background>(
         arrival: Arrival::by(TrafficPath::Rdma),
         is_current: false,
     };
-    let answer = service.answer(caller, frame.kind, frame.body.clone()).await;
+    let answering = service.answer(caller, frame.kind, frame.body.clone(), OnceCell::new());
+    let answer = answering.await.map(|(answer, turns)| {
+        turns.inspect(|turns| turns.charge(answer.bytes()));
+        answer
+    });
     service.engine.metrics.by_rdma.inc();
     match answer {
         Some(answer) => frame.answer(answer.kind, answer.body),

@@ -70,7 +70,11 @@ async fn serve_connection<B: Background>(
         false => (TrafficPath::TcpClear, &service.engine.metrics.by_tcp_clear),
     };
     requests.greet().await?;
-    while let Some((kind, body)) = requests.next().await? {
+    loop {
+        let incoming = service.incoming(certificate);
+        let Some((kind, body)) = requests.next_in_pieces(&incoming).await? else {
+            return Ok(());
+        };
         if kind == FrameKind::Control && !requests.is_encrypted() {
             // Answers to control requests contain tickets and remote keys.
             let refusal = Refusal::Mode {
@@ -86,15 +90,23 @@ async fn serve_connection<B: Background>(
             arrival: Arrival::by(path),
             is_current: false,
         };
-        let answer = service.answer(caller, kind, body).await;
+        let answer = service.answer(caller, kind, body, incoming.turns).await;
         answered.inc();
         // A connection carries one call at a time, so closing it ends only this one.
-        let Some(answer) = answer else { return Ok(()) };
-        let sent = requests.answer(answer.kind, answer.body).await;
+        let Some((answer, turns)) = answer else {
+            return Ok(());
+        };
+        let sent = match turns {
+            None => requests.answer(answer.kind, answer.body).await,
+            Some(turns) => {
+                let pace = async |bytes| turns.resume(bytes).await;
+                let sending = requests.answer_in_pieces(answer.kind, answer.body, pace);
+                sending.await
+            }
+        };
         service.busy.begin();
         sent?;
     }
-    Ok(())
 }
 
 impl<B: Background> Service<B> {

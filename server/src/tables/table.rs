@@ -188,6 +188,8 @@ pub struct Table {
     pub is_lost: bool,
     /// Whether its shards may have several copies.
     pub is_replicated: bool,
+    /// Whether some shard has fewer live copies than it should.
+    pub lacks_copies: bool,
     /// Whether this node has a part in a move of any shard.
     pub is_moving: bool,
     /// Its rows must leave the regions of earlier generations.

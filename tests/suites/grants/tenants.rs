@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use mneme_client::blocking::Client;
 use mneme_client::{
-    ClientConfig, ClientError, Level, Missing, Optimizer, PathChoice, PushMode, PushOptions, Quota,
-    Refusal, TenantChange,
+    ClientConfig, ClientError, ClientSettings, Level, Missing, Optimizer, PathChoice, PushMode,
+    PushOptions, Quota, Refusal, TcpMode, TenantChange,
 };
 use mneme_tests::files::{Tensor, write_safetensors};
 use mneme_tests::rows::{Rows, dense, hashed, in_memory};
@@ -288,10 +288,21 @@ fn a_rate_holds_over_two_nodes() {
 /// I-5, I-13: frames that take turns at the gate move the same rows as whole ones.
 #[test]
 fn rows_are_right_while_tenants_take_turns() {
-    let dev = Dev::start_with(&["--threads", "1"]);
+    take_turns(PathChoice::Quic, TcpMode::Tls);
+    take_turns(PathChoice::Tcp, TcpMode::Tls);
+    take_turns(PathChoice::Tcp, TcpMode::Clear);
+    take_turns(PathChoice::Local, TcpMode::Tls);
+}
+
+fn take_turns(path: PathChoice, tcp: TcpMode) {
+    let dev = Dev::start_with(&["--threads", "1", "--tcp", "clear"]);
     let admin = dev.client();
     admin.create_tenant("red", TenantChange::default()).unwrap();
-    let red = connect(&member(&dev, "ann", Some("red")));
+    let mut settings = ClientSettings::load(&member(&dev, "ann", Some("red"))).unwrap();
+    settings.config.path = path;
+    settings.config.deadline = limits::SOON;
+    settings.tcp = tcp;
+    let red = Client::connect_with_settings(settings).unwrap();
     let small = Rows::create(
         &dev.client_by(PathChoice::Quic),
         dense("t", 48, 4, Optimizer::None),

@@ -239,3 +239,14 @@ pub mod raw {
         quinn::Endpoint::client(super::loopback()).expect("a free port")
     }
 }
+
+/// Counts the turns that the pieces of frames take.
+#[derive(Default)]
+pub struct Turns(pub std::cell::Cell<usize>);
+
+impl mneme_net::ReceivePace for Turns {
+    async fn next_piece(&self, _: usize) -> bool {
+        self.0.update(|turns| turns + 1);
+        true
+    }
+}

@@ -144,6 +144,7 @@ impl Holdings {
             previous: map.previous,
             is_lost: map.state == TableState::Lost,
             is_replicated: map.options.is_replicated(),
+            lacks_copies: map.copies().under_replicated_shards > 0,
             is_moving: places.iter().any(|place| place.moving.is_some()),
             regions_from: map.moves.regions_from,
             min_copies: map.options.min_copies(),

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use mneme_host::blocking::block_in_place;
+use mneme_host::yielding;
 use mneme_memory::SealedBuilder;
 use mneme_memory::StringIds;
 use mneme_net::Principal;
@@ -65,7 +66,7 @@ impl Loads {
         let spec = |(shard, rows)| (shard, maker.sealed_spec(shard, rows, &mut numbers));
         let specs = shards.into_iter().map(spec);
         let build = |(shard, spec)| {
-            let builder = maker.builder(&spec);
+            let builder = yielding::scope(|| maker.builder(&spec));
             builder
                 .map(|b| (shard, Mutex::new(b)))
                 .map_err(|error| refusal_of(&error))
@@ -157,8 +158,8 @@ impl Loads {
                 .ids_mut()
                 .add(view.ids)
                 .map_err(|error| refusal_of(&error))?;
-            let put = builder.put(view.header.first.get(), view.keys, view.rows);
-            put.map_err(|error| seal_refused(&error))
+            let put = || builder.put(view.header.first.get(), view.keys, view.rows);
+            yielding::scope(put).map_err(|error| seal_refused(&error))
         })
     }
 
@@ -193,7 +194,8 @@ impl Loads {
         let why = "rows were still arriving when it was finished: load again";
         let load = Arc::try_unwrap(load).map_err(|_| conflict(generation, why))?;
         let finish = |(shard, builder): (ShardIndex, SealedBuilder)| {
-            let sealed = builder.finish().map_err(|error| seal_refused(&error))?;
+            let sealed = yielding::scope(|| builder.finish());
+            let sealed = sealed.map_err(|error| seal_refused(&error))?;
             Ok::<_, Refusal>((shard, Arc::new(sealed)))
         };
         let sealed = block_in_place(|| parallel_map(load.into_shards(), finish))?;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mneme_host::blocking::block_in_place;
+use mneme_host::yielding;
 use mneme_memory::SealedShard;
 use mneme_proto::control::{NodeResponse, SealedReplica, ShardReport, ShardStatus};
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
@@ -41,7 +42,7 @@ impl Loads {
                     .storage
                     .directory
                     .sealed_path(table.id, generation, *shard, digest);
-                sealed.save(&path.map_err(internal)?).map_err(internal)
+                yielding::scope(|| sealed.save(&path.map_err(internal)?).map_err(internal))
             })
         });
         if let Err(refusal) = saved {

@@ -113,10 +113,16 @@ impl Sender {
         let (mut first, mut with_news, mut failures) = (0, false, 0);
         // Joiners get their next rows, or are asked how far they are, from this time on.
         let mut copy_at = clock::now();
+        let mut has_joiner = false;
         loop {
             let (began, pacer) = (clock::now(), &self.shared.engine.pacer);
-            let piece_bytes = (began >= copy_at).then(|| pacer.piece_bytes());
+            let due = match has_joiner && !self.is_repairing() {
+                true => pacer.after_pause(copy_at),
+                false => copy_at,
+            };
+            let piece_bytes = (began >= due).then(|| pacer.piece_bytes());
             let message = self.next_message(first, std::mem::take(&mut with_news), piece_bytes);
+            has_joiner = message.has_joiner;
             // The next message begins where this one was full, so that no shard starves.
             first = (first + message.visited) % self.shards.len();
             if message.bytes.is_empty() {
@@ -124,7 +130,7 @@ impl Sender {
                 let news = message.omits_news.then_some(COMMIT_NEWS_DELAY);
                 let copy = message
                     .has_joiner
-                    .then(|| copy_at.saturating_duration_since(began));
+                    .then(|| due.saturating_duration_since(began));
                 match news.into_iter().chain(copy).min() {
                     Some(most) => with_news = self.sleep(most).await,
                     None => self.woken.notified().await,
@@ -136,8 +142,13 @@ impl Sender {
             let own_pause = pacer
                 .send(message.copied_bytes, began)
                 .min(JOINER_SILENCE / 3);
+            let delays_push = || message.copied_bytes > 0 && self.is_awaited();
+            let carries_push = delays_push();
             let confirmed = self.exchange(message.bytes.into()).await;
             self.is_sending.store(false, Ordering::Relaxed);
+            if carries_push || delays_push() {
+                pacer.pause(clock::since(began), clock::now());
+            }
             if piece_bytes.is_some() {
                 copy_at = match (confirmed, message.copied_bytes) {
                     (None, _) => clock::now() + RETRY_PAUSE[0],
@@ -151,13 +162,24 @@ impl Sender {
                 continue;
             }
             sleep(RETRY_PAUSE[0]).await;
-            let mut is_awaited = false;
-            self.each_shard(0, |_, shard| is_awaited |= shard.is_awaited());
-            if !is_awaited {
+            if !self.is_awaited() {
                 with_news = self.sleep(exponential(RETRY_PAUSE, failures)).await;
                 failures += 1;
             }
         }
+    }
+
+    /// Whether a request waits for one of the sender's shards.
+    fn is_awaited(&self) -> bool {
+        let mut is_awaited = false;
+        self.each_shard(0, |_, shard| is_awaited |= shard.is_awaited());
+        is_awaited
+    }
+
+    /// Whether the table lacks copies. Making them is more urgent than its pushes.
+    fn is_repairing(&self) -> bool {
+        let table = self.shared.engine.tables.get(self.table);
+        table.is_some_and(|table| table.lacks_copies)
     }
 
     /// Waits until the sender is woken. Returns true if `most` has passed instead.

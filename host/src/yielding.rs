@@ -1,0 +1,86 @@
+//! Long work that yields its core between pieces, so that a serving thread on that core waits for
+//! one piece instead of a time slice of milliseconds.
+//!
+//! A lower priority would do that too. But a thread cannot raise its priority again, and on a busy
+//! host the work would miss its client's deadline. Here the time that it gives away is bounded.
+
+use std::cell::Cell;
+
+use crate::clock;
+
+/// The work between two yields, which takes some tens of microseconds.
+pub const PIECE_BYTES: usize = 128 << 10;
+
+/// The time that work gives away for each of its bytes, at most. Clients allow a load 15 ns for a
+/// byte, in which it makes up to three passes.
+const YIELDED_NS_PER_BYTE: i64 = 2;
+
+thread_local! {
+    static BUDGET: Cell<Option<Budget>> = const { Cell::new(None) };
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Budget {
+    /// The bytes since the last yield.
+    bytes: usize,
+    /// The time that may still be given away. It is negative after a long yield.
+    left_ns: i64,
+}
+
+impl Budget {
+    /// Counts work, and calls `yield_ns` if a yield is due. That returns how long it took.
+    fn count(&mut self, bytes: usize, yield_ns: impl FnOnce() -> i64) {
+        self.bytes += bytes;
+        self.left_ns += bytes as i64 * YIELDED_NS_PER_BYTE;
+        if self.bytes >= PIECE_BYTES && self.left_ns > 0 {
+            self.bytes = 0;
+            self.left_ns -= yield_ns();
+        }
+    }
+}
+
+/// Does `work`, whose calls of [`count`] yield the core.
+pub fn scope<T>(work: impl FnOnce() -> T) -> T {
+    if_simulated!(|_host| work());
+    let outer = BUDGET.replace(Some(Budget::default()));
+    let done = work();
+    BUDGET.set(outer);
+    done
+}
+
+/// Counts bytes that were worked on. It does nothing outside a [`scope`].
+#[inline]
+pub fn count(bytes: usize) {
+    if let Some(mut budget) = BUDGET.get() {
+        budget.count(bytes, || {
+            let began = clock::now();
+            std::thread::yield_now();
+            clock::since(began).as_nanos() as i64
+        });
+        BUDGET.set(Some(budget));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The yields in 1 GiB of work, if each takes `each_ns`.
+    fn yields(each_ns: i64) -> i64 {
+        let mut budget = Budget::default();
+        let mut yields = 0;
+        for _ in 0..1 << 16 {
+            budget.count(1 << 14, || {
+                yields += 1;
+                each_ns
+            });
+        }
+        yields
+    }
+
+    #[test]
+    fn work_yields_after_each_piece_unless_that_starves_it() {
+        assert_eq!(yields(20_000), (1 << 30) / PIECE_BYTES as i64);
+        assert_eq!(yields(1 << 22) << 22, YIELDED_NS_PER_BYTE << 30);
+    }
+}

@@ -1,0 +1,48 @@
+//! The bounds of the gate, which shares a serving thread among tenants.
+
+use std::time::Duration;
+
+use mneme_proto::limits::FRAME_BODY_BYTES_MAX;
+
+/// The piece of a large answer that is sent, or of a large push that is stored, in one turn at the
+/// gate. It is one batch of datagrams, and takes some tens of microseconds.
+pub(crate) const PIECE_BYTES: usize = 64 << 10;
+
+/// The piece of a large pull that is gathered in one turn.
+pub(crate) const GATHER_PIECE_BYTES: usize = 2 * PIECE_BYTES;
+
+/// Gathering rows costs one part in so many of what sending them costs.
+pub(crate) const GATHER_COST_PART: usize = 4;
+
+/// The fixed cost of a request, as the bytes that take as long to send.
+pub(crate) const REQUEST_COST_BYTES: usize = 8 << 10;
+
+/// The gate gives turns of this cost before the runtime polls its sockets again.
+pub(crate) const GATE_ROUND_BYTES: usize = GATHER_PIECE_BYTES / GATHER_COST_PART;
+
+/// The rounds of the runtime between two rounds of turns. A request that has arrived meanwhile
+/// takes one each to be received, answered and sent, and so waits for one piece only.
+pub(crate) const GATE_YIELDS: usize = 3;
+
+/// What a tenant of weight 1 gains in a round. It is less than a piece, so that little is left over
+/// when a round ends.
+pub(crate) const GATE_QUANTUM_BYTES: i64 = 16 << 10;
+
+/// What a tenant that does not wait may save up: some requests that pass without waiting.
+pub(crate) const GATE_BURST_BYTES: i64 = 256 << 10;
+
+/// The most that a tenant owes at the gate: the largest frame.
+pub(crate) const GATE_DEBT_BYTES_MAX: i64 = FRAME_BODY_BYTES_MAX as i64;
+
+/// The unacknowledged bytes that a gate lets its thread's links have of recent pieces. It fills
+/// 25 Gbit/s at a round trip of 300 µs.
+pub(crate) const UNSENT_THREAD_BYTES: usize = 1 << 20;
+
+/// A piece is recent for this long, which is several delays of an acknowledgement.
+pub(crate) const UNSENT_RECENT: Duration = Duration::from_millis(10);
+
+/// The unacknowledged bytes that a gate lets the links of one tenant have.
+pub(crate) const UNSENT_TENANT_BYTES: usize = 8 << 20;
+
+/// After this time a piece no longer counts, so that a paused client does not stop its tenant.
+pub(crate) const UNSENT_FORGOTTEN: Duration = Duration::from_millis(500);
