@@ -440,7 +440,7 @@ async fn large_frames_take_a_turn_for_each_piece() {
     tokio::spawn(issue_tickets(endpoint.clone(), listener.tickets().unwrap()));
     let (queue, mut arrivals) = tokio::sync::mpsc::channel(1);
     tokio::spawn(listener.run(endpoint.clone(), vec![queue]));
-    let dialer = authority.client();
+    let dialer = authority.dialer();
     let quic = dialer.connect(endpoint.local_addr(), Role::Node, soon());
     let quic = quic.await.unwrap();
     for link in [TcpLink::beside, TcpLink::in_the_clear].map(|new| new(&dialer, &quic)) {

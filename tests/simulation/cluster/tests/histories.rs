@@ -91,10 +91,13 @@ fn a_seed_is_one_history_in_every_process() {
     }
 }
 
-/// I-1: the only copy of a shard loses its record, which the node writes anew for other shards.
+/// I-1: both need `table recover`, and must then lack no push.
 #[test]
-fn a_seed_that_has_broken_a_rule_keeps_it() {
+fn seeds_that_have_broken_a_rule_keep_it() {
+    // The only copy of a shard loses its record, which the node writes anew for other shards.
     run(831, None).expect("every rule holds");
+    // Both copies of a shard are replaced by earlier ones.
+    run(9980, None).expect("every rule holds");
 }
 
 /// The power cuts take what was not synced, and the checks notice.

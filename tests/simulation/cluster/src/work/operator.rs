@@ -10,7 +10,7 @@ use super::{
     whole,
 };
 use crate::ledger::{Ledger, Stage, below, pause};
-use crate::plan::Feature;
+use crate::plan::{Fault, Feature};
 
 /// A table that is created and dropped again and again.
 const PASSING: &str = "passing";
@@ -20,6 +20,9 @@ const LOOKS: u32 = 20;
 
 /// The time within which nodes report their last entries, hear the revision of that, and store it.
 const REPORTED: Duration = Duration::from_secs(3);
+
+/// How long the operator lets the cluster repair itself before it steps in.
+const PATIENCE: Duration = Duration::from_secs(60);
 
 pub async fn operator(client: &Client, ledger: &Rc<Ledger>) {
     until_alive(client, ledger).await;
@@ -65,7 +68,14 @@ pub async fn operator(client: &Client, ledger: &Rc<Ledger>) {
         ledger.require(worked.is_ok(), || format!("during the fault: {worked:?}"));
         ledger.enter(Stage::Recovering);
     }
-    until_done(ledger, async || whole::check(client, ledger).await).await;
+    let since = tokio::time::Instant::now();
+    let check = async || {
+        if since.elapsed() > PATIENCE && ledger.plan.faults.contains(&Fault::OldDirectory) {
+            whole::recover_last_copies(client, ledger).await?;
+        }
+        whole::check(client, ledger).await
+    };
+    until_done(ledger, check).await;
     ledger.enter(Stage::Whole);
 }
 

@@ -19,6 +19,20 @@ pub async fn check_alive(client: &Client, ledger: &Ledger) -> Outcome {
     })
 }
 
+/// Runs `table recover` where a repair has no source, as the node of the last copy advises.
+///
+/// An old directory is still current for a shard without pushes, so its node may go on with it. The
+/// directory that is put back afterwards then lacks entries, but no rows.
+pub async fn recover_last_copies(client: &Client, ledger: &Ledger) -> Outcome {
+    let moves = client.maintenance_status().await?.moves;
+    for stuck in moves.iter().filter(|one| one.waits_for.is_some()) {
+        let table = client.table(&stuck.table).await?;
+        table.recover_accepting_loss(None).await?;
+        ledger.count("a last copy was recovered");
+    }
+    Ok(())
+}
+
 /// Checks that every table has all its copies, and that the users' tables take writes.
 pub async fn check(client: &Client, ledger: &Ledger) -> Outcome {
     need(ledger.users.get() == 0, || {
