@@ -1,9 +1,9 @@
 //! The Rust program of the README. It needs a `mneme dev` with the table `items` made there.
 
-use mneme_client::{ClientConfig, PullOptions, PushMode, PushOptions, blocking::Client};
+use mneme_client::{ClientSettings, PullOptions, PushMode, PushOptions, blocking::Client};
 
 fn main() -> Result<(), mneme_client::ClientError> {
-    let client = Client::connect(ClientConfig::discover()?)?;
+    let client = Client::connect_with_settings(ClientSettings::discover()?)?;
     let items = client.table("items")?;
     let (keys, gradients) = ([7, 42], [0.5_f32; 8]);
     let options = PushOptions::default();
