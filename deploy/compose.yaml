@@ -1,6 +1,6 @@
 # Three catalogue members, three nodes, the console and Prometheus on one host:
 #   docker compose -f deploy/compose.yaml up --detach
-# docs/compose.md says how to use them.
+# docs/deployment.md says how to use them.
 name: mneme
 
 x-mneme: &mneme
