@@ -16,7 +16,8 @@ pub const PIECE_BYTES: usize = 128 << 10;
 const YIELDED_NS_PER_BYTE: i64 = 2;
 
 thread_local! {
-    static BUDGET: Cell<Option<Budget>> = const { Cell::new(None) };
+    static IS_IN_SCOPE: Cell<bool> = const { Cell::new(false) };
+    static BUDGET: Cell<Budget> = const { Cell::new(Budget { bytes: 0, left_ns: 0 }) };
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -42,22 +43,26 @@ impl Budget {
 /// Does `work`, whose calls of [`count`] yield the core.
 pub fn scope<T>(work: impl FnOnce() -> T) -> T {
     if_simulated!(|_host| work());
-    let outer = BUDGET.replace(Some(Budget::default()));
+    // A debt stays, since each frame of a load is a scope of its own.
+    let left_ns = BUDGET.get().left_ns.min(0);
+    BUDGET.set(Budget { bytes: 0, left_ns });
+    let outer = IS_IN_SCOPE.replace(true);
     let done = work();
-    BUDGET.set(outer);
+    IS_IN_SCOPE.set(outer);
     done
 }
 
 /// Counts bytes that were worked on. It does nothing outside a [`scope`].
 #[inline]
 pub fn count(bytes: usize) {
-    if let Some(mut budget) = BUDGET.get() {
+    if IS_IN_SCOPE.get() {
+        let mut budget = BUDGET.get();
         budget.count(bytes, || {
             let began = clock::now();
             std::thread::yield_now();
             clock::since(began).as_nanos() as i64
         });
-        BUDGET.set(Some(budget));
+        BUDGET.set(budget);
     }
 }
 
@@ -76,6 +81,14 @@ mod tests {
             });
         }
         yields
+    }
+
+    #[test]
+    fn a_debt_outlasts_its_scope_and_savings_do_not() {
+        for (left_ns, kept_ns) in [(-9, -9), (9, 0)] {
+            scope(|| BUDGET.set(Budget { bytes: 0, left_ns }));
+            assert_eq!(scope(|| BUDGET.get().left_ns), kept_ns);
+        }
     }
 
     #[test]

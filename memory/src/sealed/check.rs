@@ -7,10 +7,9 @@ use std::path::Path;
 
 use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId};
 use mneme_proto::limits::DIGEST_CHUNK_BYTES;
-use rustix::fs::{Advice, fadvise};
 
 use super::SealedShard;
-use super::file::{HEAD_BYTES, LoadAs, SealedFileError, SealedInfo, content_offset, io_at};
+use super::file::{HEAD_BYTES, LoadAs, SealedFileError, SealedInfo, content_offset, evict, io_at};
 use crate::limits::{CHECKED_BYTES_AT_ONCE, HEADER_PAGE_BYTES};
 
 impl SealedShard {
@@ -26,9 +25,7 @@ impl SealedShard {
         between: &dyn Fn(u64) -> io::Result<()>,
     ) -> Result<u64, SealedFileError> {
         let cached = std::fs::File::open(path).map_err(io_at("opening", path))?;
-        // This is only advice, so a file system may reject it.
-        let evict = || fadvise(&cached, 0, None, Advice::DontNeed).ok();
-        evict();
+        evict(&cached);
         let load = LoadAs {
             cluster,
             shard,
@@ -49,7 +46,7 @@ impl SealedShard {
                 let piece = read(start..range.end.min(start + CHECKED_BYTES_AT_ONCE));
                 piece.map(|piece| crc32c::crc32c_append(crc, &piece))
             });
-            evict();
+            evict(&cached);
             crc
         };
         let damaged = |why: &str| SealedFileError::Head {

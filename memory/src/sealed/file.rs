@@ -182,6 +182,12 @@ pub(super) fn io_at<'a>(
     }
 }
 
+/// Drops a file's clean pages from the page cache, and starts the write-back of the others.
+pub(super) fn evict(file: &File) {
+    // This is only advice, so a file system may reject it.
+    let _ = fadvise(file, 0, None, Advice::DontNeed);
+}
+
 fn head_crc(mut head: Head, chunks: &[u8]) -> u32 {
     head.crc = 0.into();
     crc32c::crc32c_append(crc32c::crc32c(head.as_bytes()), chunks)
@@ -299,8 +305,7 @@ impl SealedShard {
             for (piece, count) in part.chunks(yielding::PIECE_BYTES).zip(1..) {
                 file.write_all(piece)?;
                 if count % (WRITE_BACK_BYTES / yielding::PIECE_BYTES) == 0 {
-                    // This starts the write-back of dirty pages. A file system may reject it.
-                    let _ = fadvise(file, 0, None, Advice::DontNeed);
+                    evict(file);
                 }
                 yielding::count(piece.len());
             }
@@ -314,6 +319,7 @@ impl SealedShard {
         let file = options.open(partial).map_err(io_at("creating", partial))?;
         self.write_file(&file).map_err(io_at("writing", partial))?;
         disk::sync_all(&file).map_err(io_at("fsync of", partial))?;
+        evict(&file);
         fs::rename(partial, path).map_err(io_at("renaming to", path))?;
         let directory = match path.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => parent,

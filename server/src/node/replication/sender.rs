@@ -116,7 +116,9 @@ impl Sender {
         let mut has_joiner = false;
         loop {
             let (began, pacer) = (clock::now(), &self.shared.engine.pacer);
-            let due = match has_joiner && !self.is_repairing() {
+            // A repair neither pauses nor begins pauses, which would then never end.
+            let gives_way = has_joiner && !self.is_repairing();
+            let due = match gives_way {
                 true => pacer.after_pause(copy_at),
                 false => copy_at,
             };
@@ -142,7 +144,7 @@ impl Sender {
             let own_pause = pacer
                 .send(message.copied_bytes, began)
                 .min(JOINER_SILENCE / 3);
-            let delays_push = || message.copied_bytes > 0 && self.is_awaited();
+            let delays_push = || gives_way && message.copied_bytes > 0 && self.is_awaited();
             let carries_push = delays_push();
             let confirmed = self.exchange(message.bytes.into()).await;
             self.is_sending.store(false, Ordering::Relaxed);
