@@ -3,10 +3,11 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import ExitStack
 
 import harness
-from harness import Cluster, Options, row, spread, table, timed
+from harness import Cluster, Options, row, spread, table
 
 DIM = 66
 CLIENTS = {
@@ -47,12 +48,21 @@ def connections(options: Options, stack: ExitStack) -> None:
 
 def restart(options: Options, stack: ExitStack) -> None:
     cluster = with_sealed_table(options, stack, "file:pool,size=")
+    dev = f"dev --data data --http 127.0.0.1:0 --listen 127.0.0.1:0 {cluster.flags}"
     ready_s, first_row_s = [], []
     for _ in range(options.rounds):
         cluster.node.kill()
         cluster.node.wait()
-        ready_s.append(timed(cluster.start_node))
-        first_row_s.append(ready_s[-1] + timed(cluster.run, "pull t --keys 0"))
+        cluster.config.unlink()
+        began = time.monotonic()
+        cluster.node = cluster.start(dev, harness.SERVER_CORES)
+        # Sealed rows are served before `ready`, which waits for the old process's leases to end.
+        while not cluster.config.exists() and cluster.node.poll() is None:
+            time.sleep(0.002)
+        cluster.run("pull t --keys 0")
+        first_row_s.append(time.monotonic() - began)
+        cluster.node.stdout.readline()
+        ready_s.append(time.monotonic() - began)
     table("`mneme dev` after `kill -9`", "ready, s", "first row, s")
     row(f"{options.mib} MiB of sealed rows in a `file:` pool", spread(ready_s), spread(first_row_s))
 
