@@ -101,6 +101,27 @@ fn kill(folder: &Path, held: impl Send + 'static) {
     fs::remove_file(folder.join("lock")).unwrap();
 }
 
+#[test]
+fn a_saved_file_leaves_the_page_cache() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("shard");
+    sealed(&open(folder.path()), false).save(&path).unwrap();
+    let file = File::open(path).unwrap();
+    // SAFETY: nothing changes the file, and its bytes are not read.
+    let map = unsafe { memmap2::Mmap::map(&file) }.unwrap();
+    let cached_pages = || {
+        let mut pages = vec![0_u8; map.len().div_ceil(4096)];
+        // SAFETY: `pages` has a byte for each page of the mapping.
+        let code = unsafe { libc::mincore(map.as_ptr() as _, map.len(), pages.as_mut_ptr()) };
+        assert_eq!(code, 0);
+        pages.iter().filter(|page| **page & 1 == 1).count()
+    };
+    // A file system in memory can drop nothing, so compare with what this one can.
+    let after_save = cached_pages();
+    rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+    assert_eq!(after_save, cached_pages());
+}
+
 /// Release 0.3.0 rounded a region of this size up to whole extents.
 #[test]
 fn a_larger_region_of_an_earlier_release_is_taken_over() {

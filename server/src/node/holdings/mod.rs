@@ -37,7 +37,7 @@ use crate::tables::Table;
 use offers::Offers;
 use refresh::Lookups;
 
-pub(crate) use open_loads::{LoadKey, OpenLoad, OpenLoads};
+pub(crate) use open_loads::{OpenLoad, OpenLoads};
 pub(crate) use recovering::RecoveringTables;
 pub(crate) use sealed_copies::{Part, ShardFile, Temporary};
 

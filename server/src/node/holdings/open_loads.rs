@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mneme_memory::SealedBuilder;
+use mneme_memory::{SealError, SealedBuilder};
 use mneme_net::{FairPermit, FairSemaphore, Party, Principal, Role};
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
@@ -21,7 +21,7 @@ use crate::shard::rows::Room;
 pub(crate) struct OpenLoad {
     row_bytes: u32,
     used_ms: AtomicU64,
-    shards: BTreeMap<ShardIndex, Mutex<SealedBuilder>>,
+    shards: BTreeMap<ShardIndex, Mutex<Option<SealedBuilder>>>,
     place: Arc<FairPermit>,
     /// What it has claimed of its tenant's quota. String ids are claimed as they arrive.
     pub(crate) claimed: tokio::sync::Mutex<Room>,
@@ -53,7 +53,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl OpenLoad {
     pub(crate) fn new(
         row_bytes: u32,
-        shards: BTreeMap<ShardIndex, Mutex<SealedBuilder>>,
+        shards: BTreeMap<ShardIndex, Mutex<Option<SealedBuilder>>>,
         place: Arc<FairPermit>,
     ) -> Self {
         Self {
@@ -70,29 +70,31 @@ impl OpenLoad {
         self.row_bytes
     }
 
-    /// Locks the builder of one shard.
+    /// Calls `fill` with the locked builder of one shard.
     ///
     /// # Errors
-    /// [`Refusal::NotServed`] if the shard was not named when the load began.
-    pub(crate) fn shard(
+    /// [`Refusal::NotServed`] if the shard was not named when the load began, or has been taken.
+    pub(crate) fn fill(
         &self,
         shard: ShardIndex,
-    ) -> Result<MutexGuard<'_, SealedBuilder>, Refusal> {
+        fill: impl FnOnce(&mut SealedBuilder) -> Result<(), Refusal>,
+    ) -> Result<(), Refusal> {
         let builder = self.shards.get(&shard);
-        builder.map(lock).ok_or(Refusal::NotServed { shard })
+        let filled = builder.and_then(|builder| lock(builder).as_mut().map(fill));
+        filled.unwrap_or(Err(Refusal::NotServed { shard }))
     }
 
-    /// All shards, one after the other.
-    pub(crate) fn shards(&self) -> impl Iterator<Item = MutexGuard<'_, SealedBuilder>> {
-        self.shards.values().map(lock)
+    /// Checks that every row has arrived.
+    pub(crate) fn check_complete(&self) -> Result<(), SealError> {
+        let mut shards = self.shards.values().map(lock);
+        shards.try_for_each(|builder| builder.iter().try_for_each(SealedBuilder::check_complete))
     }
 
-    /// All shards, to be finished.
-    pub(crate) fn into_shards(self) -> Vec<(ShardIndex, SealedBuilder)> {
-        let shards = self.shards.into_iter();
-        let inner = |b: Mutex<_>| b.into_inner().unwrap_or_else(PoisonError::into_inner);
+    /// Takes all shards, to be finished. The slower copy of a hedged frame may still hold the load.
+    pub(crate) fn take_shards(self: Arc<Self>) -> Vec<(ShardIndex, SealedBuilder)> {
+        let shards = self.shards.iter();
         shards
-            .map(|(shard, builder)| (shard, inner(builder)))
+            .filter_map(|(shard, builder)| Some((*shard, lock(builder).take()?)))
             .collect()
     }
 }
@@ -288,9 +290,41 @@ fn unknown((_, generation): LoadKey) -> Refusal {
 
 #[cfg(test)]
 mod tests {
-    use mneme_net::Role;
+    use mneme_memory::{Pool, PoolSpec, SealedSpec};
+    use mneme_proto::ids::ShardId;
 
     use super::*;
+
+    #[test]
+    fn a_repeated_frame_does_not_keep_a_load_from_finishing() {
+        let table = TableId(1);
+        let shard = ShardIndex(0);
+        let spec = SealedSpec {
+            cluster: 1.into(),
+            shard: ShardId { table, shard },
+            region: 3.into(),
+            generation: 3.into(),
+            row_bytes: 4,
+            rows: 1,
+            keyed: true,
+            seed: 5,
+            planes: Vec::new(),
+        };
+        let pool = Pool::open(PoolSpec::dram(8 << 20)).unwrap();
+        let builder = Mutex::new(SealedBuilder::new(&pool, &spec).ok());
+        let permit = OpenLoads::default().places.try_take(Vec::new()).unwrap();
+        let load = Arc::new(OpenLoad::new(4, [(shard, builder)].into(), permit.into()));
+        let put = |builder: &mut SealedBuilder| {
+            builder.put(0, &[7_u64][..], &[1; 4]).unwrap();
+            Ok(())
+        };
+        let repeated = Arc::clone(&load);
+        assert!(load.check_complete().is_err());
+        load.fill(shard, put).unwrap();
+        load.check_complete().unwrap();
+        assert_eq!(load.take_shards().len(), 1);
+        assert_eq!(repeated.fill(shard, put), Err(Refusal::NotServed { shard }));
+    }
 
     /// A seal blocks pushes, so a seal that nobody publishes is aborted soon. It is never aborted
     /// while its rows are being copied, however long that takes.

@@ -16,7 +16,7 @@ use mneme_proto::refusal::Refusal;
 
 use super::{FINISHED, Loads, conflict, seal_refused};
 use crate::engine::load_of;
-use crate::node::holdings::{LoadKey, OpenLoad};
+use crate::node::holdings::OpenLoad;
 use crate::node::parallel::parallel_map;
 use crate::shard::refusal_of;
 use crate::shard::rows::Room;
@@ -68,7 +68,7 @@ impl Loads {
         let build = |(shard, spec)| {
             let builder = yielding::scope(|| maker.builder(&spec));
             builder
-                .map(|b| (shard, Mutex::new(b)))
+                .map(|b| (shard, Mutex::new(Some(b))))
                 .map_err(|error| refusal_of(&error))
         };
         // Clearing pages takes most of a load's time, so shards are built in parallel. With several
@@ -152,15 +152,15 @@ impl Loads {
             }
             *claimed = granted.map(|()| room)?;
         }
-        block_in_place(|| {
-            let mut builder = load.shard(shard)?;
+        let fill = |builder: &mut SealedBuilder| {
             builder
                 .ids_mut()
                 .add(view.ids)
                 .map_err(|error| refusal_of(&error))?;
             let put = || builder.put(view.header.first.get(), view.keys, view.rows);
             yielding::scope(put).map_err(|error| seal_refused(&error))
-        })
+        };
+        block_in_place(|| load.fill(shard, fill))
     }
 
     /// Checks, seals and persists a load.
@@ -174,32 +174,17 @@ impl Loads {
         if let Some(again) = self.finished_replicas(&table, generation).await {
             return Ok(NodeResponse::Sealed(again));
         }
-        let load = self.open.get(key)?;
-        for builder in load.shards() {
-            // Check before closing the load, so that a load with missing rows can continue.
-            let complete = builder.check_complete();
-            complete.map_err(|error| seal_refused(&error))?;
-        }
-        drop(load);
+        // Check before closing the load, so that a load with missing rows can continue.
+        let complete = self.open.get(key)?.check_complete();
+        complete.map_err(|error| seal_refused(&error))?;
         let (load, _finishing) = self.open.finish(key)?;
-        self.seal_load(&table, key, load).await
-    }
-
-    async fn seal_load(
-        &self,
-        table: &Table,
-        (_, generation): LoadKey,
-        load: Arc<OpenLoad>,
-    ) -> Result<NodeResponse, Refusal> {
-        let why = "rows were still arriving when it was finished: load again";
-        let load = Arc::try_unwrap(load).map_err(|_| conflict(generation, why))?;
         let finish = |(shard, builder): (ShardIndex, SealedBuilder)| {
             let sealed = yielding::scope(|| builder.finish());
             let sealed = sealed.map_err(|error| seal_refused(&error))?;
             Ok::<_, Refusal>((shard, Arc::new(sealed)))
         };
-        let sealed = block_in_place(|| parallel_map(load.into_shards(), finish))?;
+        let sealed = block_in_place(|| parallel_map(load.take_shards(), finish))?;
         let sealed = sealed.into_iter().collect();
-        self.stage(table, generation, sealed).await
+        self.stage(&table, generation, sealed).await
     }
 }
