@@ -46,7 +46,7 @@ pub unsafe extern "C" fn mneme_cache_open(
                 .client
                 .cache(foreign::text("name", name)?, layout);
             Ok(Cache {
-                inner: opened.map_err(|error| connection.lookup_error(error))?,
+                inner: opened.map_err(|error| connection.lookup_error("cache", error))?,
                 _connection: Arc::clone(connection),
             })
         })

@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use ::mneme_client::{ClientError, ClientSettings, PathChoice, Refusal, blocking};
 
 use crate::background::{Background, RUNS_CALLBACKS};
-use crate::error::{Error, MNEME_ERROR_OTHER, Result};
+use crate::error::{Error, MNEME_ERROR_NO_TABLE, MNEME_ERROR_OTHER, Result};
 use crate::foreign;
 use crate::handle::{self, Handle};
 use crate::push_queue::PushQueue;
@@ -126,14 +126,15 @@ impl Connection {
         Ok(self.background.get_or_init(|| started))
     }
 
-    /// The error of opening a table by name. It names the tenant in which there was none.
-    pub fn lookup_error(&self, error: ClientError) -> Error {
-        match error.refusal() {
-            Some(Refusal::UnknownTable { table }) if !table.contains('/') => {
-                Error::from(error).context(&format!("in tenant '{}'", self.settings.config.tenant))
-            }
-            _ => error.into(),
-        }
+    /// The error of opening a "table" or a "cache". It names the tenant in which there was none.
+    pub fn lookup_error(&self, kind: &str, error: ClientError) -> Error {
+        let Some(Refusal::UnknownTable { table }) = error.refusal() else {
+            return error.into();
+        };
+        let own = (&*self.settings.config.tenant, &**table);
+        let (tenant, name) = table.split_once('/').unwrap_or(own);
+        let message = format!("no {kind} '{name}' in tenant '{tenant}': see `mneme {kind} list`");
+        Error::new(MNEME_ERROR_NO_TABLE, message)
     }
 }
 

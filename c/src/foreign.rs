@@ -48,8 +48,8 @@ pub fn array<T>(name: &str, first: *const T, count: usize) -> Result<NonNull<[T]
 pub fn output<T>(name: &str, first: *mut T, room: usize, needed: usize) -> Result<NonNull<[T]>> {
     let array = array(name, first, needed)?;
     if room < needed {
-        let [room, needed] = [room, needed].map(|count| count * size_of::<T>());
-        let message = format!("`{name}` has {room} B, but the call needs {needed} B");
+        let unit = if size_of::<T>() == 1 { "B" } else { "elements" };
+        let message = format!("`{name}` has {room} {unit}, but the call needs {needed} {unit}");
         return Err(Error::new(MNEME_ERROR_BUFFER_TOO_SMALL, message));
     }
     Ok(array)

@@ -69,8 +69,13 @@ pub unsafe extern "C" fn mneme_table_open(
     unsafe {
         handle::open("table", table, || {
             let connection = handle::get("client", client)?;
-            let opened = connection.client.table(foreign::text("name", name)?);
-            let opened = opened.map_err(|error| connection.lookup_error(error))?;
+            let name = foreign::text("name", name)?;
+            let opened = connection.client.table(name);
+            let opened = opened.map_err(|error| connection.lookup_error("table", error))?;
+            if opened.map().options.cache_layout.is_some() {
+                let message = format!("'{name}' is a cache: open it with mneme_cache_open");
+                return Err(Error::invalid(message));
+            }
             Ok(Arc::new(Table::new(opened, connection)))
         })
     }

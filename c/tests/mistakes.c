@@ -19,6 +19,7 @@ static void of_opening(void) {
     INVALID("UTF-8", mneme_table_open(client, "\xff", &table));
     INVALID("`table`", mneme_table_open(client, "words", NULL));
     FAILS(NO_TABLE, "tenant", mneme_table_open(client, "wrods", &table));
+    INVALID("mneme_cache_open", mneme_table_open(client, "blocks", &table));
     CHECK(!other && !table);
     INVALID("`info`", mneme_table_get_info(words, NULL));
     INVALID("sizeof", mneme_table_get_info(words, &(mneme_table_info){0}));
@@ -44,7 +45,7 @@ static void of_pulls(void) {
     INVALID("count", mneme_pull(words, keys, SIZE_MAX, out, sizeof out, NULL, NULL));
     INVALID("count", mneme_pull(words, keys, SIZE_MAX / ROW_BYTES + 1, out, sizeof out, NULL, NULL));
     TOO_SMALL("40 B", mneme_pull(words, keys, 2, out, 39, NULL, NULL));
-    TOO_SMALL("`values`", mneme_pull_f32(words, keys, 1, out, DIM - 1, NULL, NULL));
+    TOO_SMALL("`values` has 9 elements", mneme_pull_f32(words, keys, 1, out, DIM - 1, NULL, NULL));
     INVALID("`flags`", pull_with(WITH(pull_options, .flags = 4)));
     INVALID("`missing`", pull_with(WITH(pull_options, .missing = 3)));
     INVALID("`reserved`", pull_with(WITH(pull_options, .reserved = 1)));
@@ -112,6 +113,7 @@ static void of_views_and_caches(void) {
     mneme_bytes name = {"a", 1}, null = {NULL, 1};
     uint8_t found;
     int64_t length;
+    FAILS(NO_TABLE, "mneme cache list", mneme_cache_open(client, "bolcks", NULL, &cache));
     INVALID("model", mneme_cache_open(client, "blocks", "{\"model\": 1}", &cache));
     OK(mneme_cache_open(client, "blocks", NULL, &cache));
     INVALID("names", mneme_cache_exists(cache, &null, 1, &found, 0));
