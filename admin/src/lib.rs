@@ -20,6 +20,7 @@
 //! * [`snapshots`] takes, restores and deletes snapshots, and writes the delta between two.
 //! * [`backup`] writes and reads backups of the catalogue.
 //! * [`reports`] describes the cluster, its tables and the place of a row. [`text`] formats them.
+//! * `bulk`, which is private, has the sources, the sinks and the copy loop that move rows.
 //!
 //! The command line and the Python package call this crate. The crate uses `mneme_client` and
 //! `mneme_files`, prints nothing and handles no signals. An import that is refused for its file,
@@ -28,6 +29,7 @@
 #![forbid(unsafe_code)]
 
 pub mod backup;
+mod bulk;
 pub mod capacity;
 mod engram;
 mod error;
@@ -36,7 +38,6 @@ mod holders;
 pub mod import;
 pub mod keyed;
 pub mod limits;
-mod loading;
 pub mod missing;
 mod moves;
 mod progress;
@@ -45,7 +46,6 @@ mod removals;
 pub mod reports;
 mod s3;
 pub mod snapshots;
-mod spool;
 pub mod text;
 
 pub use engram::EngramImport;

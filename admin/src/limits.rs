@@ -27,6 +27,9 @@ pub const PATH_PROBES: usize = 8;
 /// reader has acknowledged, or until the lease of a silent one has ended.
 pub const MEMORY_DRAINED_WITHIN: Duration = Duration::from_secs(60);
 
+/// How often a scan may begin a shard anew, on average. That is enough for a move and a fail-over.
+pub(crate) const SCAN_RESTARTS_PER_SHARD: u32 = 2;
+
 /// Rows that a dry run shows.
 pub const PREVIEW_ROWS: u64 = 5;
 

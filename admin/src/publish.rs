@@ -6,23 +6,22 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use mneme_client::blocking::{Client, Loader, Table};
-use mneme_client::{CreateOptions, LoadAt, LoadRows, PullOptions, Status};
-use mneme_files::RowKeys;
-use mneme_files::limits::FILE_CHUNK_BYTES;
+use mneme_client::blocking::{Client, Table};
+use mneme_client::{CreateOptions, PullOptions};
 use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::numeric::{all_finite, narrow};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableKind, TableSpec};
 use serde::Serialize;
 
+use crate::bulk::{self, Batch, Keys, Load, LoadEnd, PulledRows, RowSink, RowSource};
 use crate::engram::other_rule;
 use crate::error::check_not_cache;
-use crate::export::sorted_keys;
 use crate::import::{elements, find};
 use crate::limits::LONG_STEP_DEADLINE;
+use crate::progress::OnProgress;
 use crate::text::{bytes, of};
-use crate::{ImportError, Progress, capacity, keyed};
+use crate::{ImportError, capacity};
 
 /// A new version of a table, made from another table. Its options are those of
 /// `mneme table publish --from`.
@@ -97,16 +96,31 @@ fn has_rows(table: &Table) -> Result<bool, ImportError> {
     Ok(report.rows > 0)
 }
 
-/// The table that is read, as it was when the publication began.
-struct Source {
-    table: Table,
-    begun: TableMap,
-    /// `None` for a dense table.
-    keys: Option<RowKeys>,
-    rows: u64,
+/// The rows of the table that is read, in the dtype of the new version.
+struct CastRows<'a> {
+    publish: &'a Publish,
+    pulled: PulledRows<'a>,
+    /// The table's map when the publication began.
+    begun: &'a TableMap,
 }
 
-type OnProgress<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
+impl RowSource<ImportError> for CastRows<'_> {
+    fn total_rows(&self) -> u64 {
+        self.pulled.rows
+    }
+
+    fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
+        let from = &self.begun.spec.schema;
+        let Some(dtype) = self.publish.cast.filter(|to| from.dtype() != Some(*to)) else {
+            return self.pulled.send_to(sink);
+        };
+        self.pulled.send_to(&mut |batch| {
+            let overflow = |at| self.publish.overflow(&batch.keys, at, dtype);
+            let rows = cast(from, &batch.rows, dtype).map_err(overflow)?;
+            sink(&Batch::new(batch.keys.clone(), rows))
+        })
+    }
+}
 
 impl Publish {
     /// A new version of the table `name` with the rows of the table `source`. If `name` does not
@@ -174,22 +188,31 @@ impl Publish {
         if let Some(target) = &existing {
             self.check_target(target, &spec, &begun)?;
         }
-        let source = self.list(table, begun)?;
+        let keys = bulk::sorted_keys(&table, self.deadline)?;
+        let options = PullOptions {
+            deadline: self.deadline,
+            ..PullOptions::default()
+        };
+        let mut source = CastRows {
+            publish: self,
+            pulled: PulledRows::new(&table, &begun.spec, keys.as_ref(), options),
+            begun: &begun,
+        };
+        if source.total_rows() == 0 {
+            let line = format!("table '{}' has no rows to publish", begun.spec.full_name());
+            return Err(ImportError::Mismatch(line));
+        }
         if let Some(target) = existing {
-            return self.load(client, &source, &target, progress);
+            return self.load(client, &mut source, &target, progress);
         }
         let options = CreateOptions::default()
             .to_load(true)
-            .pad_ends_text(source.begun.options.pad_ends_text)
-            .expected_rows(Some(source.rows));
-        let target =
-            client.create_table_with(spec, options.replicas(source.begun.options.copies()))?;
-        let published = self.load(client, &source, &target, progress);
-        // Another caller may have published meanwhile, or only the answer may have been lost.
-        let is_unused = |found: Table| found.id() == target.id() && found.map().generation.0 == 0;
-        if published.is_err() && client.table(&self.name).is_ok_and(is_unused) {
-            // The publication's own error matters more than a failure of this cleanup.
-            let _ = client.drop_table(&self.name);
+            .pad_ends_text(begun.options.pad_ends_text)
+            .expected_rows(Some(source.total_rows()));
+        let target = client.create_table_with(spec, options.replicas(begun.options.copies()))?;
+        let published = self.load(client, &mut source, &target, progress);
+        if published.is_err() {
+            bulk::drop_if_unpublished(client, &self.name, &target);
         }
         Ok(Published {
             created: true,
@@ -290,121 +313,43 @@ impl Publish {
         )))
     }
 
-    fn list(&self, table: Table, begun: TableMap) -> Result<Source, ImportError> {
-        let (keys, rows) = match begun.spec.kind {
-            TableKind::Dense { rows } => (None, rows),
-            TableKind::Hashed => {
-                let keys = sorted_keys(&table, self.deadline)?;
-                let rows = keys.numbers.len() as u64;
-                (Some(keys), rows)
-            }
-        };
-        if rows == 0 {
-            let line = format!("table '{}' has no rows to publish", begun.spec.full_name());
-            return Err(ImportError::Mismatch(line));
-        }
-        Ok(Source {
-            table,
-            begun,
-            keys,
-            rows,
-        })
-    }
-
     fn load(
         &self,
         client: &Client,
-        source: &Source,
+        source: &mut CastRows<'_>,
         target: &Table,
         progress: OnProgress<'_>,
     ) -> Result<Published, ImportError> {
-        let keys = source.keys.iter().flat_map(|keys| &keys.numbers);
-        let ids = source
-            .keys
-            .as_ref()
-            .and_then(|keys| keys.strings.as_deref());
-        let incoming = capacity::Incoming::of(target, source.rows, keys, ids)?;
+        let PulledRows { keys, rows, .. } = source.pulled;
+        let numbers = keys.iter().flat_map(|keys| &keys.numbers);
+        let ids = keys.and_then(|keys| keys.strings.as_deref());
+        let incoming = capacity::Incoming::of(target, rows, numbers, ids)?;
         if self.replace_previous && target.versions()?.previous.is_some() {
             // No rollback is given up for rows that cannot be read or cast.
-            self.copy(source, None, progress)?;
+            bulk::copy(source, &mut |_| Ok(()), progress)?;
         }
         capacity::make_room_for_version(client, target, &incoming, self.replace_previous)?;
-        let mut loader = match &source.keys {
-            Some(keys) => target.load(LoadRows::Keys(&keys.numbers), self.deadline),
-            None => target.load_dense(source.rows, self.deadline),
-        }?;
-        let copied = self.copy(source, Some(&mut loader), progress);
-        match copied.and_then(|deleted| self.check_source(client, source).map(|()| deleted)) {
-            Ok(deleted_rows) => Ok(Published {
-                warnings: Vec::from_iter(other_rule(
-                    &target.map(),
-                    source.begun.options.pad_ends_text,
-                )),
-                table: self.name.clone(),
-                from: self.source.clone(),
-                generation: loader.publish()?.0,
-                rows: source.rows,
-                bytes: source.rows * u64::from(target.spec().row_bytes()),
-                created: false,
-                deleted_rows,
-            }),
-            Err(error) => {
-                loader.abandon();
-                Err(error)
-            }
-        }
-    }
-
-    /// Reads all rows, and sends them to the loader if there is one. Returns how many keys had no
-    /// row any more.
-    fn copy(
-        &self,
-        source: &Source,
-        mut loader: Option<&mut Loader>,
-        progress: OnProgress<'_>,
-    ) -> Result<u64, ImportError> {
-        let from = &source.begun.spec.schema;
-        let options = PullOptions {
-            deadline: self.deadline,
-            ..PullOptions::default()
-        };
-        let (row_bytes, total_rows) = (from.row_bytes() as usize, source.rows);
-        let (chunk_rows, mut deleted) = ((FILE_CHUNK_BYTES / row_bytes).max(1), 0);
-        for first in (0..total_rows).step_by(chunk_rows) {
-            if progress(Progress {
-                done_rows: first,
-                total_rows,
-            })
-            .is_break()
-            {
-                return Err(ImportError::Interrupted);
-            }
-            let end = total_rows.min(first + chunk_rows as u64);
-            let keys = match &source.keys {
-                Some(keys) => keys.select(first as usize..end as usize),
-                None => Vec::from_iter(first..end).into(),
-            };
-            let mut rows = vec![0; keys.numbers.len() * row_bytes];
-            let statuses = keyed::pull(&source.table, &keys, &mut rows, &options)?;
-            deleted += statuses.iter().filter(|s| **s != Status::Found).count() as u64;
-            if let Some(dtype) = self.cast.filter(|dtype| from.dtype() != Some(*dtype)) {
-                rows = cast(from, &rows, dtype).map_err(|at| self.overflow(&keys, at, dtype))?;
-            }
-            let Some(loader) = &mut loader else {
-                continue;
-            };
-            match (&source.keys, &keys.strings) {
-                (None, _) => loader.put_bytes(LoadAt::Row(first), rows.into()),
-                (_, Some(ids)) => loader.put_strings(ids, &rows),
-                (_, None) => loader.put_bytes(LoadAt::Keys(&keys.numbers), rows.into()),
-            }?;
-        }
-        Ok(deleted)
+        let load = Load::begin(target, rows, &incoming.counts, self.deadline)?;
+        let generation = load.run(LoadEnd::Publish, |load| {
+            bulk::copy(source, &mut |batch| load.put(batch), progress)?;
+            self.check_source(client, source.begun)
+        })?;
+        let warning = other_rule(&target.map(), source.begun.options.pad_ends_text);
+        Ok(Published {
+            table: self.name.clone(),
+            from: self.source.clone(),
+            generation: generation.0,
+            rows,
+            bytes: rows * u64::from(target.spec().row_bytes()),
+            created: false,
+            deleted_rows: source.pulled.not_found,
+            warnings: Vec::from_iter(warning),
+        })
     }
 
     /// Refuses a source whose rows were replaced as a whole while they were read.
-    fn check_source(&self, client: &Client, source: &Source) -> Result<(), ImportError> {
-        let (begun, now) = (&source.begun, client.table_by_id(source.table.id())?.map());
+    fn check_source(&self, client: &Client, begun: &TableMap) -> Result<(), ImportError> {
+        let now = client.table_by_id(begun.table)?.map();
         // A reset makes every shard anew. A fail-over or a move changes only some of them.
         let mut shards = begun.shards.iter().zip(&now.shards);
         let event = if now.generation != begun.generation {
@@ -419,12 +364,12 @@ impl Publish {
         Err(ImportError::Mismatch(line))
     }
 
-    fn overflow(&self, keys: &RowKeys, at: usize, dtype: Dtype) -> ImportError {
-        let ids = keys.strings.as_ref();
-        let key = ids.map_or_else(
-            || keys.numbers[at].to_string(),
-            |ids| format!("'{}'", ids[at]),
-        );
+    fn overflow(&self, keys: &Keys<'_>, at: usize, dtype: Dtype) -> ImportError {
+        let key = match keys {
+            Keys::Range(ids) => (ids.start + at as u64).to_string(),
+            Keys::Integers(keys) => keys[at].to_string(),
+            Keys::Strings(ids) => format!("'{}'", ids[at]),
+        };
         ImportError::Mismatch(format!(
             "key {key} of table '{}' has a value that {dtype} does not hold: cast to a wider dtype",
             self.source

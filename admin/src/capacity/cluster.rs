@@ -7,7 +7,7 @@ use mneme_proto::capacity::MemoryNeed;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableKind, TableSpec, TierChoice};
 
-use super::room::lack;
+use super::room::check_needs;
 use super::sizes::{check_copies, check_tier, table_bytes};
 use crate::ImportError;
 use crate::text::of;
@@ -39,9 +39,6 @@ pub fn check_cluster(
     let cluster = client.status()?;
     check_tier(&cluster, spec.tier).map_err(Refusal::from)?;
     check_copies(&cluster, spec.tier, copies).map_err(Refusal::from)?;
-    let Some(lack) = lack(client, &spec, &[need])? else {
-        return Ok(());
-    };
     let remedy = match spec.tier {
         TierChoice::Auto => "add a node or larger pools".into(),
         tier => format!("add a node or larger pools of tier {tier}"),
@@ -50,5 +47,5 @@ pub fn check_cluster(
         1 => of(rows, "row"),
         _ => format!("{copies} copies of {}", of(rows, "row")),
     };
-    Err(lack.refusal(&format!("{what}: "), rows, &remedy).into())
+    check_needs(client, &spec, &[need], &format!("{what}: "), &rows, &remedy)
 }

@@ -14,7 +14,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, TableSpec};
 
 use super::quota::{mean_id_bytes, missing, quota_cost, with_ids, within_limits};
-use super::room::{await_heartbeats, lack, lack_now};
+use super::room::{await_heartbeats, check_needs, shortage};
 use super::sizes::{page_bytes, takes_shards};
 use crate::text::of;
 use crate::{ImportError, Views};
@@ -57,7 +57,7 @@ impl Incoming {
 
 /// The memory that rows need beyond what their table gives up for them.
 #[derive(Clone, Default)]
-pub(crate) struct Wanted {
+pub(crate) struct Growth {
     on_nodes: BTreeMap<NodeId, u64>,
     /// The bytes of copies whose nodes the catalogue has yet to choose.
     unplaced: u64,
@@ -65,7 +65,7 @@ pub(crate) struct Wanted {
     takers: Vec<NodeId>,
 }
 
-impl Wanted {
+impl Growth {
     fn add(&mut self, node: NodeId, bytes: u64) {
         *self.on_nodes.entry(node).or_default() += bytes;
     }
@@ -98,10 +98,7 @@ impl Wanted {
     }
 
     fn check(&self, client: &Client, spec: &TableSpec, remedy: &str) -> Result<(), ImportError> {
-        match lack(client, spec, &self.needs())? {
-            Some(lack) => Err(lack.refusal("", "the rows", remedy).into()),
-            None => Ok(()),
-        }
+        check_needs(client, spec, &self.needs(), "", "the rows", remedy)
     }
 }
 
@@ -127,7 +124,7 @@ pub fn for_keys(client: &Client, table: &Table, keys: &[u64]) -> Result<(), Impo
     let map = table.map();
     let wanted = |keys: &[u64]| {
         let new = table.rows_per_shard(keys)?;
-        let mut wanted = Wanted::default();
+        let mut wanted = Growth::default();
         for shard in &report.shards {
             let rows = shard.region.rows + new[shard.shard.0 as usize];
             for node in nodes_of(&map, shard.shard.0) {
@@ -144,7 +141,7 @@ pub fn for_keys(client: &Client, table: &Table, keys: &[u64]) -> Result<(), Impo
         }
         Ok::<_, ImportError>(wanted)
     };
-    if lack_now(client, &spec, &wanted(keys)?.needs())?.is_none() {
+    if shortage(client, &spec, &wanted(keys)?.needs())?.is_none() {
         return Ok(());
     }
     wanted(&missing(table, keys)?)?.check(client, &spec, REMEDY)
@@ -191,7 +188,7 @@ pub(crate) fn plan_version(
     table: &Table,
     incoming: &Incoming,
     replace_previous: bool,
-) -> Result<(Wanted, Option<Wanted>), ImportError> {
+) -> Result<(Growth, Option<Growth>), ImportError> {
     let mut previous = table.versions()?.previous;
     let mut remedy = REMEDY;
     if let Some(previous) = previous.as_mut().filter(|_| replace_previous) {
@@ -202,7 +199,7 @@ pub(crate) fn plan_version(
         }
         check_release(client, table, incoming, previous)?;
     }
-    let (map, mut wanted) = (table.map(), Wanted::default());
+    let (map, mut wanted) = (table.map(), Growth::default());
     let spec = &map.spec;
     let dense = spec.dense_layout().map(|all| all.with_rows(incoming.rows));
     for shard in 0..spec.shards {
@@ -286,11 +283,11 @@ pub(crate) fn for_replacement(
     client: &Client,
     table: &Table,
     incoming: &Incoming,
-) -> Result<Wanted, ImportError> {
+) -> Result<Growth, ImportError> {
     let (report, status) = (table.describe()?, client.status()?);
     let map = table.map();
     let (spec, takers) = (&map.spec, takers(client, &status, &map.spec)?);
-    let (dense, mut wanted) = (spec.dense_layout(), Wanted::default());
+    let (dense, mut wanted) = (spec.dense_layout(), Growth::default());
     if spec.durability == Durability::Disk {
         check_disks(&map, &status)?;
     }

@@ -1,7 +1,6 @@
 //! Whether nodes have memory free. A tenant is not shown what other tables take (I-13), so the
 //! catalogue confirms what the figures in the status allow.
 
-use std::fmt::Display;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -12,12 +11,14 @@ use mneme_proto::control::NodeStatus;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
 
-use crate::Refused;
-use crate::limits::{HEARTBEATS_ASKED_EVERY, MEMORY_ASKED_EVERY, MEMORY_FREED_WITHIN};
+use crate::limits::{
+    HEARTBEATS_ASKED_EVERY, MEMORY_ASKED_EVERY, MEMORY_DRAINED_WITHIN, MEMORY_FREED_WITHIN,
+};
 use crate::text::bytes;
+use crate::{ImportError, Refused};
 
 /// Memory that is needed and is not free.
-pub(crate) struct Lack {
+pub(super) struct Shortage {
     /// What is needed, such as "memory on node 'n1'".
     what: String,
     asked: u64,
@@ -25,9 +26,9 @@ pub(crate) struct Lack {
     free: Option<(&'static str, u64)>,
 }
 
-impl Lack {
+impl Shortage {
     /// The refusal of `rows`. `prefix` begins its line.
-    pub(crate) fn refusal(&self, prefix: &str, rows: impl Display, remedy: &str) -> Refused {
+    fn refusal(&self, prefix: &str, rows: &str, remedy: &str) -> Refused {
         let (asked, place) = (self.asked, self.what.trim_start_matches("memory"));
         let free = match self.free {
             Some((who, free)) => {
@@ -50,11 +51,11 @@ impl Lack {
 }
 
 /// The first of a table's needs that the live nodes do not meet now.
-pub(super) fn lack_now(
+pub(super) fn shortage(
     client: &Client,
     spec: &TableSpec,
     needs: &[MemoryNeed],
-) -> Result<Option<Lack>, ClientError> {
+) -> Result<Option<Shortage>, ClientError> {
     let mut nodes = client.status()?.nodes;
     nodes.retain(|node| node.alive);
     let free = |node: &NodeStatus| Some((node.entry.node, free_bytes(&node.pools, spec.tier)?));
@@ -64,12 +65,12 @@ pub(super) fn lack_now(
             None => ("memory".into(), "the cluster has"),
         };
         let (asked, free) = (need.bytes, Some((who, free)));
-        return Ok(Some(Lack { what, asked, free }));
+        return Ok(Some(Shortage { what, asked, free }));
     }
     match client.check_memory(spec, needs) {
         Err(ClientError::Refused(Refusal::Limit { what, asked, .. })) => {
             let free = None;
-            Ok(Some(Lack { what, asked, free }))
+            Ok(Some(Shortage { what, asked, free }))
         }
         // A cluster of release 0.3.0 cannot be asked. A caller who may not ask may not write
         // either, and its next step says so.
@@ -81,19 +82,50 @@ pub(super) fn lack_now(
     }
 }
 
-/// As [`lack_now`], but retries briefly: memory that was just released shows up only with a later
-/// heartbeat.
-pub(crate) fn lack(
+/// Refuses needs that the nodes do not meet. It waits briefly first, because memory that was just
+/// released shows up only with a later heartbeat. The error's line begins with `prefix`, says what
+/// `rows` would take, and ends with `remedy`.
+pub(crate) fn check_needs(
     client: &Client,
     spec: &TableSpec,
     needs: &[MemoryNeed],
-) -> Result<Option<Lack>, ClientError> {
-    let until = Instant::now() + MEMORY_FREED_WITHIN;
-    loop {
-        match lack_now(client, spec, needs)? {
-            Some(_) if Instant::now() < until => thread::sleep(MEMORY_ASKED_EVERY),
-            found => return Ok(found),
+    prefix: &str,
+    rows: &str,
+    remedy: &str,
+) -> Result<(), ImportError> {
+    wait_for_memory(MEMORY_FREED_WITHIN, || {
+        match shortage(client, spec, needs)? {
+            Some(shortage) => Err(shortage.refusal(prefix, rows, remedy).into()),
+            None => Ok(()),
         }
+    })
+}
+
+/// Makes a check for memory, and repeats it for a while if the table was just emptied. A node frees
+/// the memory of emptied shards only when their readers have let go of them.
+pub(crate) fn retry_if_emptied<T>(
+    is_emptied: bool,
+    mut check: impl FnMut() -> Result<T, ImportError>,
+) -> Result<T, ImportError> {
+    match is_emptied {
+        true => wait_for_memory(MEMORY_DRAINED_WITHIN, check),
+        false => check(),
+    }
+}
+
+/// Repeats `check` while it is refused for a lack of memory, for up to `timeout`.
+fn wait_for_memory<T>(
+    timeout: Duration,
+    mut check: impl FnMut() -> Result<T, ImportError>,
+) -> Result<T, ImportError> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        let checked = check();
+        let refusal = checked.as_ref().err().and_then(ImportError::refusal);
+        if !matches!(refusal, Some(Refusal::Limit { .. })) || Instant::now() >= deadline {
+            return checked;
+        }
+        thread::sleep(MEMORY_ASKED_EVERY);
     }
 }
 

@@ -10,42 +10,32 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mneme_client::TableOptions;
 use mneme_client::blocking::{Client, Table};
-use mneme_client::{CreateOptions, LoadAt, LoadRows, PushMode, PushOptions, TableOptions, Values};
-use mneme_files::RowKeys;
 use mneme_proto::engram::{EngramModel, EngramSpec};
 use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Optimizer, TableKind, TableSpec, TierChoice};
 
+use crate::bulk::{self, RowSource};
 use crate::import::{elements, find};
-use crate::limits::LONG_STEP_DEADLINE;
+use crate::progress::OnProgress;
 use crate::text::of;
-use crate::{ImportError, Imported, Progress, Refused, capacity, keyed};
-use source::Source;
-
-type OnProgress<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
+use crate::{Import, ImportError, Imported, Refused, capacity};
+use source::EngramRows;
 
 /// An import of a model's Engram rows. Its options are those of `mneme engram import`.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 #[must_use]
 pub struct EngramImport {
-    name: String,
-    file: PathBuf,
+    /// The file, the table, and the options that every import has.
+    base: Import,
     tensors: Vec<String>,
     scales: Vec<String>,
     one_plane: bool,
     numbers: Option<EngramSpec>,
     raw_index: bool,
-    create: bool,
     optimizer: Option<Optimizer>,
-    no_publish: bool,
-    replace_previous: bool,
-    shards: Option<NonZeroU32>,
-    tier: Option<TierChoice>,
-    replicas: Option<u32>,
-    min_replicas: Option<u32>,
-    deadline: Option<Duration>,
 }
 
 impl EngramImport {
@@ -53,9 +43,13 @@ impl EngramImport {
     /// exist. The folder of a Qwen4 model, as transformers saves it, needs no options.
     pub fn new(name: impl Into<String>, file: impl Into<PathBuf>) -> Self {
         Self {
-            name: name.into(),
-            file: file.into(),
-            ..Self::default()
+            base: Import::new(name, file).seal(true),
+            tensors: Vec::new(),
+            scales: Vec::new(),
+            one_plane: false,
+            numbers: None,
+            raw_index: false,
+            optimizer: None,
         }
     }
 
@@ -87,54 +81,57 @@ impl EngramImport {
 
     /// Refuses a table that exists.
     pub fn create(self, create: bool) -> Self {
-        Self { create, ..self }
+        let base = self.base.create(create);
+        Self { base, ..self }
     }
 
     /// Creates a mutable table that trains the rows with this optimizer. Rows that are narrower
     /// than f32 get a master copy.
-    pub fn optimizer(self, optimizer: Option<Optimizer>) -> Self {
+    pub fn optimizer(mut self, optimizer: Option<Optimizer>) -> Self {
+        self.base.seal = optimizer.is_none();
         Self { optimizer, ..self }
     }
 
     /// Leaves the new version staged.
     pub fn no_publish(self, no_publish: bool) -> Self {
-        Self { no_publish, ..self }
+        let base = self.base.no_publish(no_publish);
+        Self { base, ..self }
     }
 
     /// First releases the version that is kept for a rollback.
     pub fn replace_previous(self, replace_previous: bool) -> Self {
-        Self {
-            replace_previous,
-            ..self
-        }
+        let base = self.base.replace_previous(replace_previous);
+        Self { base, ..self }
     }
 
     /// The shards of a new table. By default its size decides.
     pub fn shards(self, shards: Option<NonZeroU32>) -> Self {
-        Self { shards, ..self }
+        let base = self.base.shards(shards);
+        Self { base, ..self }
     }
 
     /// The memory that the rows of a new table lie in.
     pub fn tier(self, tier: Option<TierChoice>) -> Self {
-        Self { tier, ..self }
+        let base = self.base.tier(tier);
+        Self { base, ..self }
     }
 
     /// The copies of each shard of a new table.
     pub fn replicas(self, replicas: Option<u32>) -> Self {
-        Self { replicas, ..self }
+        let base = self.base.replicas(replicas);
+        Self { base, ..self }
     }
 
     /// The copies that a shard of a new table needs to take pushes.
     pub fn min_replicas(self, min_replicas: Option<u32>) -> Self {
-        Self {
-            min_replicas,
-            ..self
-        }
+        let base = self.base.min_replicas(min_replicas);
+        Self { base, ..self }
     }
 
-    /// The deadline of each step. `None` stands for [`LONG_STEP_DEADLINE`].
+    /// The deadline of each step. `None` stands for the default of [`Import::deadline`].
     pub fn deadline(self, deadline: Option<Duration>) -> Self {
-        Self { deadline, ..self }
+        let base = self.base.deadline(deadline);
+        Self { base, ..self }
     }
 
     /// Checks the file and stores its rows.
@@ -157,44 +154,32 @@ impl EngramImport {
         progress: OnProgress<'_>,
     ) -> Result<Imported, ImportError> {
         self.validate()?;
-        let existing = find(client, &self.name)?.map(|found| found.spec);
+        let existing = find(client, &self.base.name)?.map(|found| found.spec);
         let known = match &existing {
             Some(spec) => self.numbers_of(spec)?,
             None => self.numbers.clone(),
         };
-        let mut source = Source::open(self, known)?;
+        let mut source = EngramRows::open(self, known)?;
         let table = match &existing {
             Some(spec) => {
                 self.check_fit(spec, &source)?;
-                client.table(&self.name)?
+                client.table(&self.base.name)?
             }
             None => self.create_table(client, &source)?,
         };
-        if self.replace_previous && existing.is_some() {
+        if self.base.replace_previous && existing.is_some() {
             // No rollback is given up for a file that cannot be read.
-            let total_rows = source.rows();
-            source.stream(|_, _| report(progress, 0, total_rows))?;
+            bulk::check_readable(&mut source, progress)?;
         }
         let replaces_mutable = existing.is_some() && table.state() == TableState::Mutable;
-        let (state, stored) = match self.optimizer {
-            Some(_) => (
-                "mutable",
-                self.assign(client, &table, &mut source, progress),
-            ),
-            None => {
-                let state = if self.no_publish { "waiting" } else { "sealed" };
-                (state, self.load(client, &table, &mut source, progress))
-            }
-        };
-        // Another caller may have published meanwhile, or only the answer may have been lost.
-        let is_unused = |found: Table| found.id() == table.id() && found.map().generation.0 == 0;
-        if stored.is_err() && existing.is_none() && client.table(&self.name).is_ok_and(is_unused) {
-            // The import's own error matters more than a failure of this cleanup.
-            let _ = client.drop_table(&self.name);
+        let stored = self.store(client, &table, &mut source, progress);
+        if stored.is_err() && existing.is_none() {
+            bulk::drop_if_unpublished(client, &self.base.name, &table);
         }
-        let rows = source.rows();
+        let state = self.base.state_word(self.base.seal);
+        let rows = source.total_rows();
         let bytes = rows * u64::from(table.spec().row_bytes());
-        let mut imported = Imported::new(&self.name, rows, bytes, state, stored?);
+        let mut imported = Imported::new(&self.base.name, rows, bytes, state, stored?);
         imported.name_for(client);
         imported.replaced_rows = replaces_mutable.then_some(rows);
         imported.warnings = source.warnings;
@@ -218,13 +203,13 @@ impl EngramImport {
                 );
             }
         }
-        if !self.create && self.replicas.or(self.min_replicas).is_some() {
+        if !self.base.create && self.base.replicas.or(self.base.min_replicas).is_some() {
             return refuse("--replicas and --min-replicas need --create");
         }
-        if !self.create && (self.shards.is_some() || self.tier.is_some()) {
+        if !self.base.create && (self.base.shards.is_some() || self.base.tier.is_some()) {
             return refuse("--shards and --tier need --create");
         }
-        if self.optimizer.is_some() && (self.no_publish || self.replace_previous) {
+        if self.optimizer.is_some() && (self.base.no_publish || self.base.replace_previous) {
             return refuse(
                 "--optimizer makes a mutable table, which has no versions: leave --no-publish and \
                  --replace-previous out",
@@ -242,13 +227,13 @@ impl EngramImport {
     /// The hash parameters of the table that exists, if the options agree with it.
     fn numbers_of(&self, spec: &TableSpec) -> Result<Option<EngramSpec>, ImportError> {
         let name = spec.full_name();
-        if self.create || self.optimizer.is_some() {
+        if self.base.create || self.optimizer.is_some() {
             let remedy = match self.optimizer {
                 Some(_) => "--optimizer makes a new table, so choose another name, or drop it",
                 None => "leave --create out, or drop it",
             };
             let line = format!("table '{name}' exists already: {remedy}");
-            let table = self.name.clone();
+            let table = self.base.name.clone();
             return Err(Refused::new(line, Refusal::TableExists { table }).into());
         }
         match (spec.engram.as_deref(), &self.numbers) {
@@ -265,9 +250,9 @@ impl EngramImport {
     }
 
     /// Checks that the file's row count and row layout match the table that exists.
-    fn check_fit(&self, spec: &TableSpec, source: &Source<'_>) -> Result<(), ImportError> {
-        let (file, name) = (self.file.display(), &self.name);
-        let rows = source.rows();
+    fn check_fit(&self, spec: &TableSpec, source: &EngramRows<'_>) -> Result<(), ImportError> {
+        let (file, name) = (self.base.file.display(), &self.base.name);
+        let rows = source.total_rows();
         if spec.kind != (TableKind::Dense { rows }) {
             let found = of(rows, "row");
             let line = format!("{file} has {found}, table '{name}' is not dense with as many");
@@ -282,96 +267,50 @@ impl EngramImport {
         Ok(())
     }
 
-    fn create_table(&self, client: &Client, source: &Source<'_>) -> Result<Table, ImportError> {
-        let rows = source.rows();
+    fn create_table(&self, client: &Client, source: &EngramRows<'_>) -> Result<Table, ImportError> {
+        let rows = source.total_rows();
         let schema = source.schema(self.one_plane);
         let is_sealed = self.optimizer.is_none();
         let master = !is_sealed && schema.is_float() && !schema.is_f32();
         let spec = TableSpec {
-            tenant: client.config().tenant.clone(),
-            shards: self.shards.map_or(0, NonZeroU32::get),
-            tier: self.tier.unwrap_or_default(),
             engram: source.numbers.clone().map(Box::new),
             optimizer: self.optimizer.unwrap_or(Optimizer::None),
             master,
-            ..TableSpec::new(self.name.clone(), TableKind::Dense { rows }, schema)
-        }
-        .with_name_split();
-        let file = self.file.display();
+            ..self
+                .base
+                .new_spec(client, TableKind::Dense { rows }, schema)
+        };
+        let file = self.base.file.display();
         spec.validate()
             .map_err(|error| ImportError::Mismatch(format!("{file}: {error}")))?;
         // A mutable table is `restoring` until it has all rows, so that nobody trains a part.
-        let options = CreateOptions::default()
-            .replicas(self.replicas.unwrap_or(1))
-            .min_replicas(self.min_replicas.unwrap_or(1))
-            .to_load(is_sealed)
-            .restoring(!is_sealed);
+        let options = self.base.create_options();
+        let options = options.to_load(is_sealed).restoring(!is_sealed);
         let copies = options.table_options().map_err(Refusal::from)?.copies();
         capacity::check_cluster(client, &file, (spec.clone(), copies), rows, is_sealed, 0)?;
         Ok(client.create_table_with(spec, options)?)
     }
 
-    /// Sends all rows as a sealed version, and returns its generation.
-    fn load(
+    /// Sends all rows, and returns their generation. That of a mutable table is 0.
+    fn store(
         &self,
         client: &Client,
         table: &Table,
-        source: &mut Source<'_>,
+        source: &mut EngramRows<'_>,
         progress: OnProgress<'_>,
     ) -> Result<u64, ImportError> {
-        let total_rows = source.rows();
-        capacity::for_version(client, table, total_rows, [].iter(), self.replace_previous)
-            .map_err(|error| error.about(self.file.display()))?;
-        let mut loader = table.load(LoadRows::Dense, self.deadline.or(Some(LONG_STEP_DEADLINE)))?;
-        let sent = source.stream(|first, rows| {
-            report(progress, first, total_rows)?;
-            Ok(loader.put_bytes(LoadAt::Row(first), rows.into())?)
-        });
-        match sent.and_then(|()| Ok(loader.finish().map(|_| ())?)) {
-            Ok(()) if self.no_publish => Ok(loader.stage()?.0),
-            Ok(()) => Ok(loader.publish()?.0),
-            Err(error) => {
-                loader.abandon();
-                Err(error)
-            }
+        let base = &self.base;
+        if base.seal {
+            let rows = source.total_rows();
+            capacity::for_version(client, table, rows, [].iter(), base.replace_previous)
+                .map_err(|error| error.about(base.file.display()))?;
         }
-    }
-
-    /// Assigns all rows to a new mutable table, whose generation is 0.
-    fn assign(
-        &self,
-        client: &Client,
-        table: &Table,
-        source: &mut Source<'_>,
-        progress: OnProgress<'_>,
-    ) -> Result<u64, ImportError> {
-        let options = PushOptions {
-            deadline: self.deadline.or(Some(LONG_STEP_DEADLINE)),
-            ..PushOptions::default()
-        };
-        let total_rows = source.rows();
-        let stride = u64::from(table.spec().row_bytes());
-        source.stream(|first, rows| {
-            report(progress, first, total_rows)?;
-            let keys = RowKeys::from(Vec::from_iter(first..first + rows.len() as u64 / stride));
-            keyed::push(table, PushMode::Assign, &keys, Values::Rows(&rows), options)?;
-            Ok(())
-        })?;
-        client.set_table(
-            &self.name,
-            &[(TableOptions::RESTORING.into(), false.to_string())],
-        )?;
-        Ok(0)
-    }
-}
-
-fn report(progress: OnProgress<'_>, done_rows: u64, total_rows: u64) -> Result<(), ImportError> {
-    match progress(Progress {
-        done_rows,
-        total_rows,
-    }) {
-        ControlFlow::Continue(()) => Ok(()),
-        ControlFlow::Break(()) => Err(ImportError::Interrupted),
+        let generation = base.send(source, table, &[], progress)?;
+        if !base.seal {
+            let complete = [(TableOptions::RESTORING.into(), false.to_string())];
+            client.set_table(&base.name, &complete)?;
+        }
+        Ok(generation)
     }
 }
 

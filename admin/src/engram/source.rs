@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
-use mneme_files::{Checkpoint, Column, KeysFrom, RowFile, Wanted, read_ahead};
+use mneme_files::{Checkpoint, Column, KeysFrom, RowFile, Wanted};
 use mneme_proto::engram::{EngramLayer, EngramModel, EngramSpec};
 use mneme_proto::schema::{Dtype, Plane, RowSchema};
 
 use super::EngramImport;
 use super::config::{ModelConfig, QWEN4_ROW_MULTIPLE};
 use crate::ImportError;
+use crate::bulk::{Batch, Keys, RowSink, RowSource};
 use crate::import::elements;
 use crate::text::of;
 
@@ -26,7 +27,7 @@ struct Tensor {
 }
 
 /// The checked rows of an import.
-pub(super) struct Source<'a> {
+pub(super) struct EngramRows<'a> {
     import: &'a EngramImport,
     checkpoint: Option<Checkpoint>,
     tensors: Vec<Tensor>,
@@ -34,7 +35,7 @@ pub(super) struct Source<'a> {
     pub(super) warnings: Vec<String>,
 }
 
-impl<'a> Source<'a> {
+impl<'a> EngramRows<'a> {
     /// `known` are the hash parameters of the table or of the caller.
     pub(super) fn open(
         import: &'a EngramImport,
@@ -42,7 +43,7 @@ impl<'a> Source<'a> {
     ) -> Result<Self, ImportError> {
         let mut source = Self {
             import,
-            checkpoint: Checkpoint::open(&import.file)?,
+            checkpoint: Checkpoint::open(&import.base.file)?,
             tensors: Vec::new(),
             numbers: known,
             warnings: Vec::new(),
@@ -54,7 +55,7 @@ impl<'a> Source<'a> {
             .unwrap_or_default();
         // A file of other tensors may lie in a model's folder by chance.
         let reads_config = !import.raw_index
-            && (source.numbers.is_none() || !modules.is_empty() || import.file.is_dir());
+            && (source.numbers.is_none() || !modules.is_empty() || import.base.file.is_dir());
         let relies_on_config = source.numbers.is_none();
         let row_multiple = if reads_config {
             source.apply_config()?
@@ -87,10 +88,6 @@ impl<'a> Source<'a> {
         Ok(source)
     }
 
-    pub(super) fn rows(&self) -> u64 {
-        self.tensors.iter().map(|tensor| tensor.rows).sum()
-    }
-
     /// The schema of a row: one named plane for each column, or a single plane of bytes.
     pub(super) fn schema(&self, one_plane: bool) -> RowSchema {
         let planes = schema_of(&self.tensors[0].shards[0]);
@@ -100,32 +97,8 @@ impl<'a> Source<'a> {
         }
     }
 
-    /// Calls `take` with all rows in order: the table's id of a piece's first row, and the piece.
-    pub(super) fn stream(
-        &mut self,
-        mut take: impl FnMut(u64, Vec<u8>) -> Result<(), ImportError>,
-    ) -> Result<(), ImportError> {
-        let mut next = 0;
-        for tensor in &mut self.tensors {
-            let end = next + tensor.rows;
-            for shard in &mut tensor.shards {
-                let stride = shard.row_bytes();
-                read_ahead(shard, |_, mut rows| {
-                    let count = ((rows.len() / stride) as u64).min(end - next);
-                    if count > 0 {
-                        rows.truncate(count as usize * stride);
-                        take(next, rows)?;
-                        next += count;
-                    }
-                    Ok::<(), ImportError>(())
-                })?;
-            }
-        }
-        Ok(())
-    }
-
     fn mismatch(&self, why: impl Display) -> ImportError {
-        ImportError::Mismatch(format!("{}: {why}", self.import.file.display()))
+        ImportError::Mismatch(format!("{}: {why}", self.import.base.file.display()))
     }
 
     /// Takes the hash parameters from `config.json`, or compares them with it. Returns the number
@@ -150,7 +123,7 @@ impl<'a> Source<'a> {
             let (whose, remedy) = match self.import.numbers {
                 Some(_) => ("the given parameters".to_owned(), "leave them out"),
                 None => (
-                    format!("table '{}'", self.import.name),
+                    format!("table '{}'", self.import.base.name),
                     "import under another name",
                 ),
             };
@@ -287,7 +260,7 @@ impl<'a> Source<'a> {
                 keys: KeysFrom::Position,
                 ..Wanted::default()
             };
-            shards.push(mneme_files::open(&self.import.file, &wanted)?);
+            shards.push(mneme_files::open(&self.import.base.file, &wanted)?);
         }
         let rows = shards.iter().map(RowFile::rows).sum();
         self.tensors.push(Tensor { shards, rows });
@@ -300,7 +273,7 @@ impl<'a> Source<'a> {
         match shards.map(schema_of).find(|schema| *schema != first) {
             Some(other) => Err(ImportError::Mismatch(format!(
                 "{} has rows of {} and of {} for one table",
-                self.import.file.display(),
+                self.import.base.file.display(),
                 elements(&first),
                 elements(&other)
             ))),
@@ -333,12 +306,35 @@ impl<'a> Source<'a> {
                 let padding = (padded != rows).then(|| format!(" ({padded} with padding)"));
                 return Err(ImportError::Mismatch(format!(
                     "{} has {} for {what}, whose primes sum to {rows}{}",
-                    self.import.file.display(),
+                    self.import.base.file.display(),
                     of(tensor.rows, "row"),
                     padding.unwrap_or_default()
                 )));
             }
             tensor.rows = rows;
+        }
+        Ok(())
+    }
+}
+
+impl RowSource<ImportError> for EngramRows<'_> {
+    fn total_rows(&self) -> u64 {
+        self.tensors.iter().map(|tensor| tensor.rows).sum()
+    }
+
+    fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
+        let mut next = 0;
+        for tensor in &mut self.tensors {
+            let end = next + tensor.rows;
+            for shard in &mut tensor.shards {
+                let stride = shard.row_bytes();
+                shard.send_to(&mut |read| {
+                    let first = next;
+                    next = end.min(first + read.keys.len() as u64);
+                    let rows = read.rows.slice(..(next - first) as usize * stride);
+                    sink(&Batch::new(Keys::Range(first..next), rows))
+                })?;
+            }
         }
         Ok(())
     }

@@ -5,28 +5,28 @@
 //! was read.
 
 mod partial;
-mod scanned;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use mneme_client::blocking::Table;
-use mneme_client::{ClientError, KeyType, Plane, PullOptions, Refusal, Status};
-use mneme_files::limits::FILE_CHUNK_BYTES;
+use mneme_client::{ClientError, KeyType, Plane, PullOptions};
 use mneme_files::{Column, Form, Format, KeyColumn, RowKeys, RowWriter};
 use mneme_proto::frame::Missing;
 use mneme_proto::map::TableMap;
 use mneme_proto::retention::Usage;
-use mneme_proto::schema::{TableKind, TableSpec};
+use mneme_proto::schema::TableSpec;
 use mneme_proto::tenant::{TENANT_DEFAULT, listed_name};
 use serde::Serialize;
 
+use crate::bulk::{self, PulledRows, RowSource, Spool, SpooledRows, last_of_each, record_bytes};
 use crate::error::check_not_cache;
 use crate::limits::LONG_STEP_DEADLINE;
 use crate::missing::{missing_line, missing_shards};
 use crate::s3::Outgoing;
 use crate::text::{bytes, of, shards_text};
-use crate::{ExportError, Progress, keyed};
+use crate::{ExportError, Progress};
+use partial::ShardRows;
 
 /// An export to a `.safetensors`, `.npy`, `.npz` or `.parquet` file, with its options.
 #[derive(Debug, Clone)]
@@ -202,26 +202,28 @@ impl Export {
             )));
         }
         self.check_min_count(&begun)?;
-        let is_scanned = self.min_count > 1 || begun.options.retention.removes_rows() && !is_sealed;
-        match missing_line(spec, &missing) {
-            Some(line) if !self.partial => return Err(ExportError::MissingShards(line)),
-            _ if is_scanned => {
-                return scanned::export_scanned(self, (table, &begun), &missing, progress);
-            }
-            Some(_) => return partial::export_rest(self, table, &missing),
-            None => {}
+        if let Some(line) = missing_line(spec, &missing).filter(|_| !self.partial) {
+            return Err(ExportError::MissingShards(line));
         }
-        let keys = (spec.kind == TableKind::Hashed)
-            .then(|| sorted_keys(table, self.deadline))
-            .transpose()?;
-        // A key that was deleted since the scan is an error, not a row of zeros.
-        let options = PullOptions {
-            with_state: self.state,
-            ..PullOptions::missing(Missing::Error)
+        let missing = Vec::from_iter(missing.iter().map(|missing| missing.shard.0));
+        let readable = Vec::from_iter((0..spec.shards).filter(|shard| !missing.contains(shard)));
+        let may_lose_rows = begun.options.retention.removes_rows() && !is_sealed;
+        let exported = if may_lose_rows || self.min_count > 1 {
+            let (mut source, key_column) = self.spool(table, &readable)?;
+            self.write(table, &begun, &mut source, key_column, progress)?
+        } else if !missing.is_empty() {
+            let (mut source, key_column) = ShardRows::list(self, table, &readable)?;
+            self.write(table, &begun, &mut source, key_column, progress)?
+        } else {
+            let keys = bulk::sorted_keys(table, self.deadline)?;
+            // A key that was deleted since the scan is an error, not a row of zeros.
+            let options = PullOptions::missing(Missing::Error);
+            self.write_pulled(table, &begun, keys.as_ref(), options, progress)?
         };
         Ok(Exported {
             state_left_out: !self.state && !is_sealed && spec.state_bytes() > 0,
-            ..write(self, table, &begun, keys.as_ref(), options, progress)?
+            missing_shards: missing,
+            ..exported
         })
     }
 
@@ -238,8 +240,93 @@ impl Export {
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Exported, ExportError> {
         table.note_export()?;
-        self.through_copy(|export| {
-            write(export, table, &table.map(), Some(keys), options, progress)
+        let export = self.clone().state(options.with_state);
+        export.through_copy(|export| {
+            export.write_pulled(table, &table.map(), Some(keys), options, progress)
+        })
+    }
+
+    /// Scans shards into a temporary file. It is for rows that cannot be listed first and pulled
+    /// later: they may vanish meanwhile, or only the frequent ones are wanted.
+    fn spool(
+        &self,
+        table: &Table,
+        shards: &[u32],
+    ) -> Result<(SpooledRows, KeyColumn), ExportError> {
+        let mut spool = Spool::new(&self.file)?;
+        let mut numbers = Vec::new();
+        let mut ids = Vec::new();
+        for &shard in shards {
+            let scan = table.scan_shard(shard, self.deadline);
+            let scan = scan.with_state(self.state).min_count(self.min_count);
+            bulk::scan_all(scan, 1, |piece| {
+                numbers.extend(piece.keys);
+                ids.extend(piece.ids);
+                spool.append(&piece.rows).map_err(ExportError::File)
+            })?;
+        }
+        let (order, keys) = match table.spec().key_type {
+            KeyType::U64 => (last_of_each(&numbers), RowKeys::from(numbers)),
+            KeyType::String => (last_of_each(&ids), RowKeys::of_strings(ids)),
+        };
+        let key_column = KeyColumn::of(&keys);
+        let stride = record_bytes(&table.spec(), self.state);
+        Ok((spool.into_source(keys, order, stride), key_column))
+    }
+
+    /// Pulls the rows of `keys` into the file. `None` stands for all rows of a dense table.
+    fn write_pulled(
+        &self,
+        table: &Table,
+        begun: &TableMap,
+        keys: Option<&RowKeys>,
+        mut options: PullOptions,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<Exported, ExportError> {
+        options.with_state = self.state;
+        options.deadline = self.deadline;
+        let mut source = PulledRows::new(table, &begun.spec, keys, options);
+        let key_column = keys.map_or(KeyColumn::None, KeyColumn::of);
+        let mut exported = self.write(table, begun, &mut source, key_column, progress)?;
+        exported.not_found = Some(source.not_found).filter(|keys| *keys > 0);
+        Ok(exported)
+    }
+
+    /// Writes the file. `begun` is the table's map from before any of its keys or rows were read.
+    fn write(
+        &self,
+        table: &Table,
+        begun: &TableMap,
+        source: &mut dyn RowSource<ExportError>,
+        key_column: KeyColumn,
+        progress: &mut dyn FnMut(Progress),
+    ) -> Result<Exported, ExportError> {
+        let spec = &begun.spec;
+        let mut columns = columns_of(spec);
+        let mut seed = None;
+        if self.state {
+            columns.extend(spec.state_parts().iter().map(Column::from));
+            seed = Some(begun.options.row_seed_of(begun.table, spec));
+        }
+        let rows = source.total_rows();
+        let mut writer = RowWriter::create_seeded(&self.file, &columns, rows, key_column, seed)?;
+        bulk::write_file(source, &mut writer, progress)?;
+        // A file must hold a single version (I-8).
+        if table.map().generation != begun.generation {
+            return Err(ExportError::Changed(format!(
+                "table '{}' got another version while it was read: try again",
+                spec.full_name()
+            )));
+        }
+        Ok(Exported {
+            table: spec.name.clone(),
+            tenant: spec.tenant.clone(),
+            rows,
+            bytes: rows * record_bytes(spec, self.state) as u64,
+            files: writer.finish()?,
+            state_left_out: false,
+            missing_shards: Vec::new(),
+            not_found: None,
         })
     }
 }
@@ -252,103 +339,4 @@ pub(crate) fn columns_of(spec: &TableSpec) -> Vec<Column> {
         form: Form::Plain,
     };
     spec.schema.planes.iter().map(column).collect()
-}
-
-/// All keys, ascending.
-pub(crate) fn sorted_keys(
-    table: &Table,
-    deadline: Option<Duration>,
-) -> Result<RowKeys, ClientError> {
-    let (mut keys, mut ids) = (Vec::new(), Vec::new());
-    let (mut scan, mut restarts) = (table.scan(deadline)?, 0..2 * table.spec().shards);
-    loop {
-        match scan.next(u32::MAX) {
-            Ok(Some(piece)) => {
-                keys.extend(piece.keys);
-                ids.extend(piece.ids);
-            }
-            Ok(None) => break,
-            // The shard has moved in the middle.
-            Err(ClientError::Refused(Refusal::Conflict { .. })) if restarts.next().is_some() => {
-                scan.restart_shard();
-            }
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(match table.spec().key_type {
-        KeyType::U64 => sorted_once(keys).into(),
-        KeyType::String => RowKeys::of_strings(sorted_once(ids)),
-    })
-}
-
-/// Sorts and deduplicates keys. A scan may see a key twice if it was deleted and inserted again.
-fn sorted_once<T: Ord>(mut keys: Vec<T>) -> Vec<T> {
-    keys.sort_unstable();
-    keys.dedup();
-    keys
-}
-
-/// Fails if the table's generation has changed since the export began, because a file must hold a
-/// single version (I-8).
-fn check_version(table: &Table, begun: &TableMap) -> Result<(), ExportError> {
-    if table.map().generation == begun.generation {
-        return Ok(());
-    }
-    Err(ExportError::Changed(format!(
-        "table '{}' got another version while it was read: try again",
-        begun.spec.full_name()
-    )))
-}
-
-/// Pulls the rows of `keys` into a file. If `keys` is `None`, it pulls all rows of a dense table.
-fn write(
-    export: &Export,
-    table: &Table,
-    begun: &TableMap,
-    keys: Option<&RowKeys>,
-    mut options: PullOptions,
-    progress: &mut dyn FnMut(Progress),
-) -> Result<Exported, ExportError> {
-    options.deadline = export.deadline;
-    let spec = &begun.spec;
-    let mut columns = columns_of(spec);
-    if options.with_state {
-        columns.extend(spec.state_parts().iter().map(Column::from));
-    }
-    let all = spec.dense_layout().map_or(0, |layout| layout.rows());
-    let rows = keys.map_or(all, |keys| keys.numbers.len() as u64);
-    let key_column = keys.map_or(KeyColumn::None, KeyColumn::of);
-    let seed = options
-        .with_state
-        .then(|| begun.options.row_seed_of(begun.table, spec));
-    let mut writer = RowWriter::create_seeded(&export.file, &columns, rows, key_column, seed)?;
-    let stride: usize = columns.iter().map(Column::bytes).sum();
-    let chunk_rows = (FILE_CHUNK_BYTES / stride).max(1);
-    let (mut piece, mut not_found) = (Vec::new(), 0);
-    for first in (0..rows).step_by(chunk_rows) {
-        let end = rows.min(first + chunk_rows as u64);
-        piece.resize((end - first) as usize * stride, 0);
-        let own = keys.map(|keys| keys.select(first as usize..end as usize));
-        let statuses = match &own {
-            Some(keys) => keyed::pull(table, keys, &mut piece, &options)?,
-            None => table.pull(&Vec::from_iter(first..end), &mut piece, &options)?,
-        };
-        not_found += statuses.iter().filter(|s| **s != Status::Found).count() as u64;
-        writer.write(&own.unwrap_or_default(), &piece)?;
-        progress(Progress {
-            done_rows: end,
-            total_rows: rows,
-        });
-    }
-    check_version(table, begun)?;
-    Ok(Exported {
-        table: spec.name.clone(),
-        tenant: spec.tenant.clone(),
-        rows,
-        bytes: rows * stride as u64,
-        files: writer.finish()?,
-        state_left_out: false,
-        missing_shards: Vec::new(),
-        not_found: Some(not_found).filter(|keys| *keys > 0),
-    })
 }

@@ -1,100 +1,81 @@
-//! An export of a table with missing shards: the rows of the other shards, with their keys.
+//! The source for an export of a table with missing shards: the rows of the other shards.
 
 use std::collections::BTreeSet;
 
+use mneme_client::KeyType;
 use mneme_client::blocking::Table;
-use mneme_client::{KeyType, MissingShard, ScanRows};
-use mneme_files::{Column, Format, KeyColumn, RowKeys, RowWriter};
+use mneme_files::KeyColumn;
 
-use super::{Export, Exported, check_version, columns_of};
+use super::Export;
 use crate::ExportError;
+use crate::bulk::{Batch, RowSink, RowSource, record_bytes, scanned_rows};
 
-/// Writes the rows of all shards but the `missing` ones, shard by shard.
-pub(super) fn export_rest(
-    export: &Export,
-    table: &Table,
-    missing: &[MissingShard],
-) -> Result<Exported, ExportError> {
-    let (spec, missing) = (
-        table.spec(),
-        Vec::from_iter(missing.iter().map(|m| m.shard.0)),
-    );
-    Format::of(&export.file)?;
-    let begun = table.map();
-    let scan = |shard| table.scan_shard(shard, export.deadline);
-    // A file begins with the number of its rows, so keys are read first.
-    let (mut shards, mut id_bytes) = (Vec::new(), 1);
-    for shard in (0..spec.shards).filter(|shard| !missing.contains(shard)) {
-        let (mut scan, mut keys) = (scan(shard), Vec::new());
-        while let Some(found) = scan.next(u32::MAX)? {
-            keys.extend(found.keys);
-            id_bytes = found.ids.iter().map(String::len).fold(id_bytes, usize::max);
-        }
-        keys.sort_unstable();
-        keys.dedup();
-        shards.push((shard, keys));
-    }
-    let rows = shards.iter().map(|(_, keys)| keys.len() as u64).sum();
-    let keyed = match spec.key_type {
-        KeyType::U64 => KeyColumn::Integers,
-        KeyType::String => KeyColumn::Strings(id_bytes),
-    };
-    let mut columns = columns_of(&spec);
-    if export.state {
-        columns.extend(spec.state_parts().iter().map(Column::from));
-    }
-    let stride = columns.iter().map(Column::bytes).sum();
-    let seed = export
-        .state
-        .then(|| begun.options.row_seed_of(begun.table, &spec));
-    let mut writer = RowWriter::create_seeded(&export.file, &columns, rows, keyed, seed)?;
-    for (shard, keys) in shards {
-        let (mut scan, mut left) = (
-            scan(shard).with_state(export.state),
-            BTreeSet::from_iter(keys),
-        );
-        while let Some(found) = scan.next(u32::MAX)? {
-            write_piece(&mut writer, found, stride, &mut left)?;
-        }
-        if !left.is_empty() {
-            let why = format!("rows of shard {shard} were deleted meanwhile: export again");
-            return Err(ExportError::Changed(why));
-        }
-    }
-    check_version(table, &begun)?;
-    Ok(Exported {
-        table: spec.name.clone(),
-        tenant: spec.tenant.clone(),
-        rows,
-        bytes: rows * stride as u64,
-        files: writer.finish()?,
-        state_left_out: !export.state && spec.state_bytes() > 0 && table.map().generation.0 == 0,
-        not_found: None,
-        missing_shards: missing,
-    })
+/// The rows of some shards, shard by shard. They are scanned twice instead of being spooled, so a
+/// rescue needs no more disk than its file.
+pub(super) struct ShardRows<'a> {
+    export: &'a Export,
+    table: &'a Table,
+    /// Each shard with the keys that the first scan has found.
+    shards: Vec<(u32, Vec<u64>)>,
 }
 
-/// Writes the rows of a batch whose keys are in `left`, and removes those keys from `left`.
-fn write_piece(
-    writer: &mut RowWriter,
-    found: ScanRows,
-    row_bytes: usize,
-    left: &mut BTreeSet<u64>,
-) -> Result<(), ExportError> {
-    if found.stride_bytes < row_bytes {
-        let why = "--partial with --state needs nodes of a release after 0.2.0".into();
-        return Err(ExportError::Options(why));
-    }
-    let (mut kept, mut bytes) = (Vec::new(), Vec::new());
-    for (at, row) in found.rows.chunks(found.stride_bytes).enumerate() {
-        if left.remove(&found.keys[at]) {
-            kept.push(at);
-            bytes.extend_from_slice(&row[..row_bytes]);
+impl<'a> ShardRows<'a> {
+    /// Reads the keys, because a file begins with the number of its rows and the width of its keys.
+    pub(super) fn list(
+        export: &'a Export,
+        table: &'a Table,
+        readable: &[u32],
+    ) -> Result<(Self, KeyColumn), ExportError> {
+        let mut shards = Vec::new();
+        let mut id_bytes = 1;
+        for &shard in readable {
+            let mut keys = Vec::new();
+            for piece in table.scan_shard(shard, export.deadline) {
+                let piece = piece?;
+                keys.extend(piece.keys);
+                id_bytes = piece.ids.iter().map(String::len).fold(id_bytes, usize::max);
+            }
+            keys.sort_unstable();
+            keys.dedup();
+            shards.push((shard, keys));
         }
+        let key_column = match table.spec().key_type {
+            KeyType::U64 => KeyColumn::Integers,
+            KeyType::String => KeyColumn::Strings(id_bytes),
+        };
+        let source = Self {
+            export,
+            table,
+            shards,
+        };
+        Ok((source, key_column))
     }
-    let keys = match found.ids.is_empty() {
-        true => RowKeys::from(found.keys),
-        false => RowKeys::of_strings(found.ids),
-    };
-    Ok(writer.write(&keys.select(kept.into_iter()), &bytes)?)
+}
+
+impl RowSource<ExportError> for ShardRows<'_> {
+    fn total_rows(&self) -> u64 {
+        self.shards.iter().map(|(_, keys)| keys.len() as u64).sum()
+    }
+
+    fn send_to(&mut self, sink: RowSink<'_, ExportError>) -> Result<(), ExportError> {
+        let stride = record_bytes(&self.table.spec(), self.export.state);
+        for (shard, keys) in &self.shards {
+            let mut left = BTreeSet::from_iter(keys.iter().copied());
+            let scan = self.table.scan_shard(*shard, self.export.deadline);
+            for piece in scan.with_state(self.export.state) {
+                let piece = piece?;
+                if piece.stride_bytes < stride {
+                    let why = "--partial with --state needs nodes of a release after 0.2.0".into();
+                    return Err(ExportError::Options(why));
+                }
+                let listed = scanned_rows(&piece).filter(|row| left.remove(&row.key));
+                sink(&Batch::gather(&Vec::from_iter(listed), stride, None))?;
+            }
+            if !left.is_empty() {
+                let why = format!("rows of shard {shard} were deleted meanwhile: export again");
+                return Err(ExportError::Changed(why));
+            }
+        }
+        Ok(())
+    }
 }

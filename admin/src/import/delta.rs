@@ -6,14 +6,13 @@
 //! delta or one out of order is noticed before a row is changed.
 
 use std::collections::HashMap;
-use std::ops::{ControlFlow, Range};
+use std::ops::Range;
 use std::time::Duration;
 
-use mneme_client::blocking::{Client, Loader, Table};
-use mneme_client::{LoadRows, PullOptions, PushMode, PushOptions, Status, Values};
+use mneme_client::blocking::{Client, Table};
+use mneme_client::{PullOptions, PushMode, Status, Values};
 use mneme_files::Column;
 use mneme_files::delta::{Changes, DeltaNote, note_of};
-use mneme_files::limits::FILE_CHUNK_BYTES;
 use mneme_proto::control::{NodeRequest, NodeResponse, TableSummary};
 use mneme_proto::ids::TableGeneration;
 use mneme_proto::limits::DENSE_ROWS_MAX;
@@ -23,10 +22,12 @@ use mneme_proto::schema::{TableKind, TableSpec};
 use mneme_proto::snapshot::{SnapshotRequest, SnapshotResponse};
 use mneme_snapshot::{Row, RowHashes};
 
-use super::source::{OnProgress, elements};
+use super::source::elements;
 use super::{Import, Imported};
+use crate::bulk::{self, Batch, Load, RowSink, RowSource};
 use crate::limits::LONG_STEP_DEADLINE;
-use crate::{ImportError, Progress, Removals, capacity, keyed, loading};
+use crate::progress::OnProgress;
+use crate::{ImportError, Removals, capacity, keyed};
 
 /// A delta that has been read and checked against the table's definition.
 pub(super) struct Delta {
@@ -74,7 +75,7 @@ impl Delta {
         let state = Vec::from_iter(parts.map(|part| Column::from(&part)));
         let mut delta = Self {
             changes: note.read(&import.file, &state)?,
-            stride: spec.row_bytes() as usize + state.iter().map(Column::bytes).sum::<usize>(),
+            stride: bulk::record_bytes(spec, note.with_state),
             note,
             hashes: Vec::new(),
             deadline: import.deadline.unwrap_or(LONG_STEP_DEADLINE),
@@ -111,10 +112,7 @@ impl Delta {
 
     /// The positions of the keys, in ranges whose rows fill one request.
     fn batches(&self) -> impl Iterator<Item = Range<usize>> + use<> {
-        let (count, each) = (self.hashes.len(), (FILE_CHUNK_BYTES / self.stride).max(1));
-        (0..count)
-            .step_by(each)
-            .map(move |first| first..count.min(first + each))
+        bulk::batch_ranges(self.hashes.len(), self.stride)
     }
 
     /// Checks the table's rows, and applies the delta unless it is a dry run.
@@ -132,8 +130,8 @@ impl Delta {
         } else {
             let current = self.current_hashes(&table)?;
             self.check_start(import, digest, &current)?;
-            report.deleted_rows = self.changes.deleted.iter().filter(|d| **d).count() as u64;
-            report.rows = self.hashes.len() as u64 - report.deleted_rows;
+            report.rows = AssignedRows(self).total_rows();
+            report.deleted_rows = self.hashes.len() as u64 - report.rows;
             report.bytes = report.rows * self.stride as u64;
             match (import.dry_run, generation.0) {
                 (true, _) => {}
@@ -143,7 +141,7 @@ impl Delta {
                     report.warnings = removals.warnings(&table);
                 }
                 (false, _) => {
-                    generation = self.load(import, client, (&table, generation), progress)?;
+                    generation = self.load(import, client, &table, generation, progress)?;
                 }
             }
         }
@@ -243,10 +241,11 @@ impl Delta {
         progress: OnProgress<'_>,
     ) -> Result<(), ImportError> {
         let (keys, count) = (&self.changes.keys, self.hashes.len());
-        let set = Vec::from_iter((0..count).filter_map(|at| Some(self.row(at)?.key)));
+        let mut assigned = AssignedRows(self);
+        let deleted_rows = count - assigned.total_rows() as usize;
         // Deleted rows make room for as many new ones, so only the surplus needs memory.
         let is_new = |at: &usize| self.changes.previous[*at] == 0;
-        let surplus = (0..count).filter(is_new).skip(count - set.len());
+        let surplus = (0..count).filter(is_new).skip(deleted_rows);
         let surplus = keys.select(surplus);
         let numbers = &surplus.numbers;
         capacity::for_keys(client, table, numbers)?;
@@ -254,23 +253,22 @@ impl Delta {
             capacity::within_limits(client, &table.spec(), numbers, numbers.len() as u64, false)?;
             capacity::keys_within_quota(client, table, &surplus)?;
         }
-        let options = PushOptions {
-            deadline: Some(self.deadline),
-            ..PushOptions::default()
-        };
+        let settings = |with_state| bulk::push_settings(with_state, Some(self.deadline));
         let mut apply = || {
             for batch in self.batches() {
                 let deleted = keys.select(batch.filter(|at| self.changes.deleted[*at]));
                 if !deleted.numbers.is_empty() {
-                    keyed::push(table, PushMode::Delete, &deleted, Values::None, options)?;
+                    keyed::push(
+                        table,
+                        PushMode::Delete,
+                        &deleted,
+                        Values::None,
+                        settings(false),
+                    )?;
                 }
             }
-            for batch in self.batches() {
-                report(progress, batch.start as u64, count as u64)?;
-                let rows = Vec::from_iter(batch.filter_map(|at| self.row(at)));
-                loading::assign(table, &rows, None, self.deadline)?;
-            }
-            Ok::<_, ImportError>(())
+            let mut sink = bulk::assign_to(table, settings(self.note.with_state));
+            bulk::copy(&mut assigned, &mut sink, progress)
         };
         apply().map_err(|error| error.about("the delta is applied in part, import it again"))
     }
@@ -280,7 +278,8 @@ impl Delta {
         &self,
         import: &Import,
         client: &Client,
-        (table, from): (&Table, TableGeneration),
+        table: &Table,
+        from: TableGeneration,
         progress: OnProgress<'_>,
     ) -> Result<TableGeneration, ImportError> {
         let spec = TableSpec {
@@ -303,89 +302,83 @@ impl Delta {
             .dense_layout()
             .map_or(counts.iter().sum(), |layout| layout.rows());
         let ids = self.changes.keys.strings.as_deref();
-        let incoming = capacity::Incoming::counted(rows, counts.clone(), ids);
+        let incoming = capacity::Incoming::counted(rows, counts, ids);
         capacity::make_room_for_version(client, table, &incoming, import.replace_previous)?;
-        let mut loader = match spec.kind {
-            TableKind::Dense { rows } => table.load_dense(rows, Some(self.deadline))?,
-            TableKind::Hashed => table.load(LoadRows::PerShard(&counts), Some(self.deadline))?,
+        let load = Load::begin(table, rows, &incoming.counts, Some(self.deadline))?;
+        let mut source = PatchedRows {
+            delta: self,
+            table,
+            spec: &spec,
+            rows,
+            keep_alive: &mut load.keep_alive(client),
         };
-        let mut renew = loading::renewer(client, table, &loader);
-        let mut progress = |done| {
-            renew();
-            progress(done)
-        };
-        let filled = self
-            .fill(&mut loader, (table, &spec, rows), &mut progress)
-            .and_then(|()| {
-                loader.finish()?;
-                if table.versions()?.published == from {
-                    return Ok(());
-                }
-                let what = format!("table '{}'", spec.full_name());
-                let why = "another version was published".into();
-                Err(Refusal::Conflict { what, why }.into())
-            });
-        match filled {
-            Ok(()) if import.no_publish => Ok(loader.stage()?),
-            Ok(()) => Ok(loader.publish()?),
-            Err(error) => {
-                loader.abandon();
-                Err(error)
+        load.run(import.load_end(), |load| {
+            bulk::copy(&mut source, &mut |batch| load.put(batch), progress)?;
+            load.seal()?;
+            if table.versions()?.published == from {
+                return Ok(());
             }
-        }
+            let what = format!("table '{}'", spec.full_name());
+            let why = "another version was published".into();
+            Err(Refusal::Conflict { what, why }.into())
+        })
+    }
+}
+
+/// The new and changed rows of a delta.
+struct AssignedRows<'a>(&'a Delta);
+
+impl RowSource<ImportError> for AssignedRows<'_> {
+    fn total_rows(&self) -> u64 {
+        self.0.changes.deleted.iter().filter(|d| !**d).count() as u64
     }
 
-    /// Scans the published version, and puts each row or its replacement. New rows come last.
-    fn fill(
-        &self,
-        loader: &mut Loader,
-        (table, spec, total_rows): (&Table, &TableSpec, u64),
-        progress: OnProgress<'_>,
-    ) -> Result<(), ImportError> {
-        let layout = (spec.dense_layout(), spec.row_bytes());
-        let positions: HashMap<u64, usize> =
-            self.changes.keys.numbers.iter().copied().zip(0..).collect();
-        let mut done_rows = 0;
-        for piece in table.scan(Some(self.deadline))? {
+    fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
+        self.0.batches().try_for_each(|batch| {
+            let rows = Vec::from_iter(batch.filter_map(|at| self.0.row(at)));
+            sink(&Batch::gather(&rows, self.0.stride, None))
+        })
+    }
+}
+
+/// The rows of a table's published version with the changes of a delta. New rows come last.
+struct PatchedRows<'a> {
+    delta: &'a Delta,
+    table: &'a Table,
+    /// The spec of the new version.
+    spec: &'a TableSpec,
+    rows: u64,
+    keep_alive: &'a mut dyn FnMut(),
+}
+
+impl RowSource<ImportError> for PatchedRows<'_> {
+    fn total_rows(&self) -> u64 {
+        self.rows
+    }
+
+    fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
+        let delta = self.delta;
+        let keys = delta.changes.keys.numbers.iter().copied();
+        let positions: HashMap<u64, usize> = keys.zip(0..).collect();
+        for piece in self.table.scan(Some(delta.deadline))? {
             let piece = piece?;
-            let records = piece.keys.iter().zip(piece.rows.chunks(piece.stride_bytes));
-            let current = |(at, (&key, record))| match positions.get(&key) {
-                Some(position) => self.row(*position),
-                None => Some(Row {
-                    key,
-                    record,
-                    id: piece.ids.get::<usize>(at).map(String::as_str),
-                }),
-            };
-            let mut rows = Vec::from_iter(records.enumerate().filter_map(current));
-            report(progress, done_rows, total_rows)?;
-            loading::put(loader, layout, &mut rows)?;
-            done_rows += rows.len() as u64;
+            let rows = bulk::scanned_rows(&piece).filter_map(|row| match positions.get(&row.key) {
+                Some(at) => delta.row(*at),
+                None => Some(row),
+            });
+            (self.keep_alive)();
+            bulk::gather_for_version(self.spec, &mut Vec::from_iter(rows), sink)?;
         }
-        for batch in self.batches() {
-            let new = batch.filter(|at| self.changes.previous[*at] == 0);
-            loading::put(
-                loader,
-                layout,
-                &mut Vec::from_iter(new.filter_map(|at| self.row(at))),
-            )?;
-        }
-        Ok(())
+        delta.batches().try_for_each(|batch| {
+            let new = batch.filter(|at| delta.changes.previous[*at] == 0);
+            let rows = new.filter_map(|at| delta.row(at));
+            bulk::gather_for_version(self.spec, &mut Vec::from_iter(rows), sink)
+        })
     }
 }
 
 fn sum(hashes: &[u64]) -> u64 {
     hashes.iter().copied().fold(0, u64::wrapping_add)
-}
-
-fn report(progress: OnProgress<'_>, done_rows: u64, total_rows: u64) -> Result<(), ImportError> {
-    match progress(Progress {
-        done_rows,
-        total_rows,
-    }) {
-        ControlFlow::Continue(()) => Ok(()),
-        ControlFlow::Break(()) => Err(ImportError::Interrupted),
-    }
 }
 
 /// Why the table cannot take the delta, whatever its rows are.

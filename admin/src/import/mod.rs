@@ -24,11 +24,12 @@ pub use report::{Imported, PreviewRow};
 pub use source::elements;
 pub use target::find;
 
+use crate::progress::OnProgress;
 use crate::s3::LocalCopy;
 use crate::text::in_full;
-use crate::{ImportError, Progress, Removals};
+use crate::{ImportError, Progress, Removals, bulk};
 use delta::Delta;
-use source::{OnProgress, Source};
+use source::FileRows;
 
 /// An import whose file has been checked. Nothing is stored yet.
 #[must_use]
@@ -47,7 +48,7 @@ pub struct CheckedImport<'a> {
 
 /// What the file holds.
 enum Contents {
-    Rows(Box<Source>),
+    Rows(Box<FileRows>),
     Delta(Box<Delta>),
 }
 
@@ -57,7 +58,7 @@ impl Contents {
             return Ok(Self::Delta(Delta::open(import, table)?.into()));
         }
         delta::refuse_as_rows(&import.file)?;
-        let source = Source::open(import, existing.map(|table| &table.spec))?;
+        let source = FileRows::open(import, existing.map(|table| &table.spec))?;
         // The parts of a folder may be deltas too.
         let mut parts = source.file.selection().files.iter();
         parts.try_for_each(|part| delta::refuse_as_rows(part))?;
@@ -150,8 +151,8 @@ impl CheckedImport<'_> {
             let warning = |error| format!("every gateway needs --padded for this table: {error}");
             report.warnings.extend(failed.map(warning));
         }
-        report.skipped_rows += self.skipped.bad.0;
-        report.first_skipped = report.first_skipped.take().or(self.skipped.bad.1);
+        report.skipped_rows += self.skipped.bad;
+        report.first_skipped = report.first_skipped.take().or(self.skipped.first_bad);
         if self.skipped.others > 0 {
             let keys = crate::text::of(self.skipped.others, "key");
             report.warnings.push(format!(
@@ -172,59 +173,57 @@ impl Import {
         &self,
         client: &Client,
         existing: Option<TableSummary>,
-        mut source: Source,
+        mut source: FileRows,
         progress: OnProgress<'_>,
     ) -> Result<Imported, ImportError> {
-        let import = self;
-        target::fits(import, client, existing.as_ref(), &source)?;
-        let mut report = Imported::of(import, &source);
-        report.replicas = import.replicas.unwrap_or(0);
-        if import.dry_run {
+        target::fits(self, client, existing.as_ref(), &source)?;
+        let mut report = Imported::of(self, &source);
+        report.replicas = self.replicas.unwrap_or(0);
+        if self.dry_run {
             report.first_rows = report::preview(&mut source)?;
-            source.stream(progress, |_, _, _| Ok(()))?;
+            bulk::copy(&mut source, &mut |_| Ok(()), progress)?;
             report.warnings.extend(source.non_finite_warning());
             report
                 .warnings
-                .extend(existing.and_then(|table| sealing_warning(import, &table)));
+                .extend(existing.and_then(|table| sealing_warning(self, &table)));
             return Ok(report);
         }
         if let Some(found) = &existing {
-            target::check_replacement(import, client, found, &mut source, progress)?;
+            target::check_replacement(self, client, found, &mut source, progress)?;
         }
-        let table = target::open(import, client, existing.as_ref(), &source)?;
-        let replaces = import.seal && !import.no_publish;
+        let table = target::open(self, client, existing.as_ref(), &source)?;
+        let replaces = self.seal && !self.no_publish;
         let replaced = replaces
             .then(|| mutable_rows(&table, existing.as_ref()))
             .flatten();
         let removals = Removals::before_load(&table);
-        let stored = target::fits_nodes(import, client, &source, &table)
-            .map_err(|error| error.about(import.file.display()))
-            .and_then(|()| {
-                if let Some(seed) = source.file.selection().row_seed.filter(|_| import.state) {
+        let stored = target::fits_nodes(self, client, &source, &table)
+            .map_err(|error| error.about(self.file.display()))
+            .and_then(|rows_per_shard| {
+                if let Some(seed) = source.file.selection().row_seed.filter(|_| self.state) {
                     let warning = target::adopt_seed(client, &table, seed)?;
                     report.row_seed = warning.is_none().then(|| seed.to_string());
                     report.warnings.extend(warning);
                 }
-                store::store(import, &mut source, &table, progress)
+                self.send(&mut source, &table, &rows_per_shard, progress)
             });
-        if stored.is_err() && import.create {
-            // The import's own error matters more than a failure of this cleanup.
-            let _ = client.drop_table(&import.name);
+        if stored.is_err() && self.create {
+            bulk::drop_if_unpublished(client, &self.name, &table);
         }
         // A cluster of release 0.2.0 does not keep the replaced table.
         if let Some((rows, is_whole)) = replaced.filter(|_| table.map().options.replaced.is_some())
         {
             (report.replaced_rows, report.replaced_incomplete) = (Some(rows), !is_whole);
         }
-        report.generation = stored.map_err(|error| match import.replace {
+        report.generation = stored.map_err(|error| match self.replace {
             true => error.about(format!(
                 "table '{}' was emptied and is incomplete, import again",
-                in_full(client, &import.name)
+                in_full(client, &self.name)
             )),
             false => error,
         })?;
         report.warnings.extend(source.non_finite_warning());
-        if !import.seal {
+        if !self.seal {
             report.warnings.extend(removals.warnings(&table));
         }
         Ok(report)

@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mneme_client::CreateOptions;
+use mneme_client::blocking::Client;
 use mneme_files::OnDuplicate;
-use mneme_proto::schema::{Dtype, KeyType, TierChoice};
+use mneme_proto::schema::{Dtype, KeyType, RowSchema, TableKind, TableSpec, TierChoice};
 
 use super::redis::RedisOptions;
 use crate::ImportError;
@@ -16,8 +17,8 @@ use crate::limits::LONG_STEP_DEADLINE;
 #[derive(Debug, Clone)]
 #[must_use]
 pub struct Import {
-    pub(super) name: String,
-    pub(super) file: PathBuf,
+    pub(crate) name: String,
+    pub(crate) file: PathBuf,
     pub(super) tensor: Option<String>,
     pub(super) keys: Option<PathBuf>,
     pub(super) no_keys: bool,
@@ -25,14 +26,14 @@ pub struct Import {
     pub(super) cast: Option<Dtype>,
     pub(super) key_type: Option<KeyType>,
     pub(super) state: bool,
-    pub(super) create: bool,
-    pub(super) seal: bool,
-    pub(super) no_publish: bool,
-    pub(super) replace_previous: bool,
-    pub(super) shards: Option<NonZeroU32>,
-    pub(super) tier: Option<TierChoice>,
-    pub(super) replicas: Option<u32>,
-    min_replicas: Option<u32>,
+    pub(crate) create: bool,
+    pub(crate) seal: bool,
+    pub(crate) no_publish: bool,
+    pub(crate) replace_previous: bool,
+    pub(crate) shards: Option<NonZeroU32>,
+    pub(crate) tier: Option<TierChoice>,
+    pub(crate) replicas: Option<u32>,
+    pub(crate) min_replicas: Option<u32>,
     pub(super) on_duplicate: OnDuplicate,
     pub(super) values: Vec<String>,
     pub(super) skip_bad_rows: bool,
@@ -251,7 +252,23 @@ impl Import {
         }
     }
 
-    pub(super) fn create_options(&self) -> CreateOptions {
+    /// The spec of the table that the import creates.
+    pub(crate) fn new_spec(
+        &self,
+        client: &Client,
+        kind: TableKind,
+        schema: RowSchema,
+    ) -> TableSpec {
+        TableSpec {
+            tenant: client.config().tenant.clone(),
+            shards: self.shards.map_or(0, NonZeroU32::get),
+            tier: self.tier.unwrap_or_default(),
+            ..TableSpec::new(self.name.clone(), kind, schema)
+        }
+        .with_name_split()
+    }
+
+    pub(crate) fn create_options(&self) -> CreateOptions {
         CreateOptions::default()
             .replicas(self.replicas.unwrap_or(1))
             .min_replicas(self.min_replicas.unwrap_or(1))

@@ -1,9 +1,10 @@
 //! Imports from Redis. The values of the matching keys are copied into a temporary file, which is
 //! then checked and imported like any other. Redis is only read.
 
+use std::path::Path;
 use std::time::Duration;
 
-use mneme_files::{Column, Form, RowKeys};
+use mneme_files::{Column, FileError, Form, KeyColumn, RowKeys, RowWriter};
 use mneme_proto::limits::ID_BYTES_MAX;
 use mneme_proto::schema::{Dtype, KeyType, TableSpec};
 use mneme_proto::table_options::TableOptions;
@@ -11,10 +12,10 @@ use redis::{Connection, ConnectionInfo, IntoConnectionInfo, RedisError, RedisRes
 
 use super::Import;
 use crate::ImportError;
+use crate::bulk::{Spool, last_of_each, write_file};
 use crate::export::columns_of;
 use crate::limits::{REDIS_CONNECT_WITHIN, REDIS_KEYS_AT_ONCE, REDIS_VALUE_BYTES_MAX};
 use crate::s3::LocalCopy;
-use crate::spool::{Spool, last_of_each};
 use crate::text::of;
 
 /// The variable that holds the password, as for `redis-cli`.
@@ -34,8 +35,10 @@ pub(super) struct RedisOptions {
 /// The keys that were not copied.
 #[derive(Debug, Default)]
 pub(super) struct Skipped {
-    /// Those with a bad key or value, and why the first is bad.
-    pub(super) bad: (u64, Option<String>),
+    /// Those with a bad key or value.
+    pub(super) bad: u64,
+    /// What is wrong with the first of these.
+    pub(super) first_bad: Option<String>,
     /// Those that hold no string, or were gone when they were read.
     pub(super) others: u64,
 }
@@ -134,7 +137,7 @@ impl Import {
         };
         let connection = connect(info, self.deadline).map_err(|error| download.failed(&error))?;
         download.read_all(connection, pattern)?;
-        let skipped = download.finish(spec, pattern)?;
+        let skipped = download.finish(&copy.path, spec, pattern)?;
         Ok(Some((copy, skipped)))
     }
 }
@@ -177,7 +180,7 @@ impl Download<'_> {
             true => "it did not answer in time: check that it runs, or raise --deadline".into(),
             false => format!("{error}{advice}"),
         });
-        mneme_files::FileError::Io {
+        FileError::Io {
             path: self.server.clone().into(),
             source,
         }
@@ -237,8 +240,8 @@ impl Download<'_> {
             );
             return Err(ImportError::Mismatch(line));
         }
-        self.skipped.bad.0 += 1;
-        self.skipped.bad.1.get_or_insert(line);
+        self.skipped.bad += 1;
+        self.skipped.first_bad.get_or_insert(line);
         Ok(())
     }
 
@@ -318,9 +321,14 @@ impl Download<'_> {
         }
     }
 
-    fn finish(self, spec: Option<&TableSpec>, pattern: &str) -> Result<Skipped, ImportError> {
+    fn finish(
+        self,
+        file: &Path,
+        spec: Option<&TableSpec>,
+        pattern: &str,
+    ) -> Result<Skipped, ImportError> {
         let (Some(row_bytes), false) = (self.row_bytes, self.ids.is_empty()) else {
-            let why = match (&self.skipped.bad.1, self.skipped.others) {
+            let why = match (&self.skipped.first_bad, self.skipped.others) {
                 (Some(first), _) => format!("all keys that match are bad: {first}"),
                 (None, 0) => format!("no key matches {pattern:?}"),
                 (None, others) => format!("{} match, and none holds a string", of(others, "key")),
@@ -349,9 +357,11 @@ impl Download<'_> {
         };
         let numbers: Option<Vec<u64>> = self.ids.iter().map(number).collect();
         let keys = numbers.map_or_else(|| RowKeys::of_strings(self.ids), RowKeys::from);
-        self.spool
-            .write((&keys, &order), (&columns, None), &mut |_| ())?
-            .finish()?;
+        let mut writer =
+            RowWriter::create(file, &columns, order.len() as u64, KeyColumn::of(&keys))?;
+        let mut source = self.spool.into_source(keys, order, row_bytes);
+        write_file::<FileError>(&mut source, &mut writer, &mut |_| ())?;
+        writer.finish()?;
         Ok(self.skipped)
     }
 }

@@ -9,7 +9,7 @@ use mneme_proto::numeric::widen;
 use serde::{Serialize, Serializer};
 
 use super::Import;
-use super::source::{Source, elements};
+use super::source::{FileRows, elements};
 use crate::ImportError;
 use crate::limits::{PREVIEW_ROWS, PREVIEW_VALUES};
 use crate::text::{as_listed, bytes, columns, fields, in_full, number, of, special};
@@ -135,7 +135,7 @@ fn as_numbers<S: Serializer>(values: &[f32], to: S) -> Result<S::Ok, S::Error> {
 }
 
 /// Reads the first rows that would be stored.
-pub(super) fn preview(source: &mut Source) -> Result<Vec<PreviewRow>, ImportError> {
+pub(super) fn preview(source: &mut FileRows) -> Result<Vec<PreviewRow>, ImportError> {
     let is_kept = |at: &u64| source.keep.as_ref().is_none_or(|keep| keep[*at as usize]);
     let first: Vec<u64> = (0..source.file.rows())
         .filter(is_kept)
@@ -146,8 +146,9 @@ pub(super) fn preview(source: &mut Source) -> Result<Vec<PreviewRow>, ImportErro
         source.file.read(at, &mut bytes)?;
         let (mut rest, mut values) = (&bytes[..], Vec::new());
         for plane in source.schema().planes {
-            let (own, start);
-            ((own, rest), start) = (rest.split_at(plane.bytes()), values.len());
+            let (own, after) = rest.split_at(plane.bytes());
+            rest = after;
+            let start = values.len();
             values.resize(start + plane.width as usize, 0.0);
             widen(plane.dtype, own, &mut values[start..]);
         }
@@ -181,6 +182,18 @@ fn paths(paths: &[PathBuf]) -> Vec<String> {
         .collect()
 }
 
+impl Import {
+    /// The value of [`Imported::state`] after this import.
+    pub(crate) const fn state_word(&self, is_sealed: bool) -> &'static str {
+        match is_sealed {
+            _ if self.dry_run => DRY_RUN,
+            _ if self.no_publish => "waiting",
+            true => "sealed",
+            false => "mutable",
+        }
+    }
+}
+
 impl Imported {
     /// Creates a report that lists no columns, for rows that did not come from named columns.
     #[must_use]
@@ -204,15 +217,8 @@ impl Imported {
     }
 
     /// Creates the report on a checked file. The generation is filled in after the rows are stored.
-    pub(super) fn of(import: &Import, source: &Source) -> Self {
-        let state = match import {
-            Import { dry_run: true, .. } => DRY_RUN,
-            Import {
-                no_publish: true, ..
-            } => "waiting",
-            Import { seal: true, .. } => "sealed",
-            Import { .. } => "mutable",
-        };
+    pub(super) fn of(import: &Import, source: &FileRows) -> Self {
+        let state = import.state_word(import.seal);
         let (rows, schema, selection) = (
             source.rows(),
             source.schema(),
@@ -248,14 +254,7 @@ impl Imported {
 
     /// Creates the report on a delta, still without its counts.
     pub(super) fn of_delta(import: &Import, note: &DeltaNote, is_sealed: bool) -> Self {
-        let state = match import {
-            Import { dry_run: true, .. } => DRY_RUN,
-            Import {
-                no_publish: true, ..
-            } => "waiting",
-            _ if is_sealed => "sealed",
-            _ => "mutable",
-        };
+        let state = import.state_word(is_sealed);
         Self {
             snapshot: Some(note.until.snapshot.clone()),
             dim: note.schema.dim().into(),

@@ -1,28 +1,23 @@
 //! The rows of an import with their keys. They are checked against the target table before the
 //! first row is sent.
 
-use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::thread;
 
-use bytes::Bytes;
 use mneme_files::{
     self as files, Column, KeysError, KeysFrom, ReadOptions, RowFile, RowKeys, Wanted, keep_mask,
-    read_ahead,
 };
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{KeyType, Optimizer, Plane, RowSchema, TableKind, TableSpec};
 
 use super::Import;
 use super::finite::non_finite_rows;
+use crate::bulk::{Batch, Keys, RowSink, RowSource};
 use crate::text::of;
-use crate::{ImportError, Progress, Refused};
+use crate::{ImportError, Refused};
 
 /// The column that pandas makes of an index without a name.
 const PANDAS_INDEX: &str = "__index_level_0__";
-
-/// A callback that receives an import's progress and may stop the import.
-pub(super) type OnProgress<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
 
 /// Returns the [`ImportError`] variant of this name with a formatted message.
 macro_rules! refuse {
@@ -32,7 +27,7 @@ macro_rules! refuse {
 }
 
 /// The rows of a file with their keys, ready to be sent.
-pub(super) struct Source {
+pub(super) struct FileRows {
     pub file: RowFile,
     /// A key for each row, or a row id for an existing dense table. With `None` rows count from 0.
     pub keys: Option<RowKeys>,
@@ -40,7 +35,7 @@ pub(super) struct Source {
     pub keep: Option<Vec<bool>>,
     /// The rows that `keep` leaves out.
     pub duplicate_rows: u64,
-    /// The rows with a NaN or an infinity that [`Source::stream`] has sent.
+    /// The rows with a NaN or an infinity that were sent.
     non_finite_rows: u64,
     /// The file of the keys, if they have one of their own.
     pub key_file: Option<PathBuf>,
@@ -50,7 +45,7 @@ pub(super) struct Source {
     pub warnings: Vec<String>,
 }
 
-impl Source {
+impl FileRows {
     /// Opens the file. `spec` is that of the existing table, or `None` for a new one.
     pub fn open(import: &Import, spec: Option<&TableSpec>) -> Result<Self, ImportError> {
         let key_file = import.keys.as_deref().filter(|path| is_file(path));
@@ -78,7 +73,7 @@ impl Source {
             None if key_type == Some(KeyType::String) => refuse!(
                 Mismatch,
                 "{} has no string ids: name their column or file by --keys",
-                source.named(import)
+                source.key_origin(import)
             ),
             None => source.keep_positions(import, spec)?,
         }
@@ -95,7 +90,7 @@ impl Source {
         mut keys: RowKeys,
         key_type: Option<KeyType>,
     ) -> Result<(), ImportError> {
-        let mut origin = self.named(import);
+        let mut origin = self.key_origin(import);
         let key_type = key_type.unwrap_or(keys.key_type());
         match &keys.strings {
             Some(ids) => self.is_signed = ids.iter().any(|id| id.starts_with('-')),
@@ -189,7 +184,7 @@ impl Source {
     }
 
     /// Where the keys come from, for error lines.
-    fn named(&self, import: &Import) -> String {
+    fn key_origin(&self, import: &Import) -> String {
         let file = import.file.display();
         match (self.file.key_column(), &import.keys) {
             (Some(column), None) => {
@@ -211,57 +206,7 @@ impl Source {
         }
     }
 
-    /// Calls `send` for each chunk with the index of its first row, its keys and its bytes. The
-    /// next chunk is read from the file meanwhile.
-    pub fn stream(
-        &mut self,
-        progress: OnProgress<'_>,
-        mut send: impl FnMut(u64, Option<RowKeys>, Bytes) -> Result<(), ImportError>,
-    ) -> Result<(), ImportError> {
-        let Self {
-            file,
-            keys,
-            keep,
-            non_finite_rows: count,
-            ..
-        } = self;
-        let columns = file.columns().to_vec();
-        // A second thread looks for NaN while a chunk is being sent.
-        let mut send = |first: u64, keys: Option<RowKeys>, rows: Bytes| {
-            thread::scope(|scope| {
-                let counter = scope.spawn(|| non_finite_rows(&columns, &rows));
-                let sent = send(first, keys, rows.clone());
-                *count += counter.join().expect("a chunk has whole rows");
-                sent
-            })
-        };
-        let (stride, total_rows) = (file.row_bytes(), file.rows());
-        read_ahead(file, |first, rows| {
-            let end = first + (rows.len() / stride) as u64;
-            let at = first as usize..end as usize;
-            if progress(Progress {
-                done_rows: first,
-                total_rows,
-            })
-            .is_break()
-            {
-                return Err(ImportError::Interrupted);
-            }
-            match (&*keys, &*keep) {
-                (None, _) => send(first, None, rows.into())?,
-                (Some(keys), None) => send(first, Some(keys.select(at)), rows.into())?,
-                (Some(keys), Some(keep)) => {
-                    let kept = at.clone().filter(|at| keep[*at]);
-                    let row = |row: usize| &rows[(row - at.start) * stride..][..stride];
-                    let rows = kept.clone().map(row).collect::<Vec<_>>().concat();
-                    send(first, Some(keys.select(kept)), rows.into())?;
-                }
-            }
-            Ok(())
-        })
-    }
-
-    /// The warning about the rows with a NaN or an infinity, once all rows have been streamed.
+    /// The warning about the rows with a NaN or an infinity, once all rows have been sent.
     pub fn non_finite_warning(&self) -> Option<String> {
         (self.non_finite_rows > 0)
             .then(|| format!("NaN or infinity in {}", of(self.non_finite_rows, "row")))
@@ -318,7 +263,7 @@ impl Source {
         }
         match (spec.kind, &self.keys) {
             (TableKind::Dense { .. }, _) if import.seal => self.order_version(import, spec),
-            (TableKind::Dense { rows }, Some(_)) => self.place(import, spec, rows),
+            (TableKind::Dense { rows }, Some(_)) => self.check_row_ids(import, spec, rows),
             (TableKind::Dense { rows }, None) if rows != self.file.rows() => {
                 let (file, found) = (import.file.display(), of(self.file.rows(), "row"));
                 refuse!(
@@ -351,7 +296,12 @@ impl Source {
 
     /// Checks that the keys are valid row ids of a dense table of `rows` rows. Drops them if they
     /// are simply 0 to `rows` in order.
-    fn place(&mut self, import: &Import, spec: &TableSpec, rows: u64) -> Result<(), ImportError> {
+    fn check_row_ids(
+        &mut self,
+        import: &Import,
+        spec: &TableSpec,
+        rows: u64,
+    ) -> Result<(), ImportError> {
         let Some(RowKeys { numbers: keys, .. }) = &self.keys else {
             return Ok(());
         };
@@ -359,7 +309,7 @@ impl Source {
         if let Some(at) = keys.iter().position(|id| *id >= rows) {
             let id = keys[at];
             let (given, at) = (self.as_given(id), self.position(at));
-            let named = self.named(import);
+            let named = self.key_origin(import);
             let line = format!(
                 "{named}: key {given} at position {at} is no row of table '{name}', which is \
                  dense and has {}",
@@ -409,6 +359,43 @@ impl Source {
             self.file.order(&keys, keep.as_deref())?;
         }
         Ok(())
+    }
+}
+
+impl RowSource<ImportError> for FileRows {
+    fn total_rows(&self) -> u64 {
+        self.rows()
+    }
+
+    fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
+        let columns = self.file.columns().to_vec();
+        let stride = self.file.row_bytes();
+        self.non_finite_rows = 0;
+        // A second thread looks for NaN while a batch is being sent.
+        let mut send = |batch: &Batch<'_>| {
+            thread::scope(|scope| {
+                let counter = scope.spawn(|| non_finite_rows(&columns, &batch.rows));
+                let sent = sink(batch);
+                self.non_finite_rows += counter.join().expect("a batch has whole rows");
+                sent
+            })
+        };
+        let Some(keys) = &self.keys else {
+            return self.file.send_to(&mut send);
+        };
+        let mut end = 0;
+        self.file.send_to(&mut |read| {
+            let first = end;
+            end += read.keys.len();
+            let Some(keep) = &self.keep else {
+                let keys = Keys::select(keys, first..end);
+                return send(&Batch::new(keys, read.rows.clone()));
+            };
+            let kept = (first..end).filter(|at| keep[*at]);
+            let row = |at: usize| &read.rows[(at - first) * stride..][..stride];
+            let rows = Vec::from_iter(kept.clone().map(row)).concat();
+            send(&Batch::new(Keys::select(keys, kept), rows))
+        })
     }
 }
 
@@ -489,8 +476,7 @@ fn state(import: &Import, spec: Option<&TableSpec>) -> Result<Vec<Column>, Impor
         _ => refuse!(
             Options,
             "table '{}' has no optimizer, and so no state: leave --state out, or import into a \
-             table \
-             that was created with the optimizer",
+             table that was created with the optimizer",
             import.name
         ),
     }

@@ -1,11 +1,8 @@
 //! The table that an import goes to: found or created, and checked for room.
 
-use std::num::NonZeroU32;
-use std::time::{Duration, Instant};
-
 use mneme_client::ClientError;
 use mneme_client::blocking::{Client, Table};
-use mneme_files::{RowKeys, read_ahead};
+use mneme_files::RowKeys;
 use mneme_proto::control::TableSummary;
 use mneme_proto::map::TableState;
 use mneme_proto::quota::QuotaCost;
@@ -15,17 +12,17 @@ use mneme_proto::table_options::{RowSeed, TableOptions};
 use mneme_proto::tenant::split_name;
 
 use super::Import;
-use super::source::{OnProgress, Source};
+use super::source::FileRows;
 use crate::capacity::{self, Incoming, check_cluster};
-use crate::limits::MEMORY_DRAINED_WITHIN;
-use crate::{ImportError, Progress, Refused};
+use crate::progress::OnProgress;
+use crate::{ImportError, Refused, bulk};
 
 /// Checks that the rows fit the cluster and the table's limits. Changes nothing.
 pub(super) fn fits(
     import: &Import,
     client: &Client,
     existing: Option<&TableSummary>,
-    source: &Source,
+    source: &FileRows,
 ) -> Result<(), ImportError> {
     let (file, rows) = (import.file.display(), source.rows());
     let Some(found) = existing else {
@@ -68,21 +65,21 @@ pub(super) fn fits(
             let incoming = incoming(&table, source)?;
             capacity::plan_version(client, &table, &incoming, import.replace_previous).map(drop)
         }
-        Import { .. } => fits_nodes(import, client, source, &table),
+        Import { .. } => fits_nodes(import, client, source, &table).map(drop),
     };
     fits.map_err(|error| error.about(&file))
 }
 
-fn ids(source: &Source) -> Option<&[String]> {
+fn ids(source: &FileRows) -> Option<&[String]> {
     source.keys.as_ref()?.strings.as_deref()
 }
 
-fn incoming(table: &Table, source: &Source) -> Result<Incoming, ClientError> {
+fn incoming(table: &Table, source: &FileRows) -> Result<Incoming, ClientError> {
     Incoming::of(table, source.rows(), source.kept_keys(), ids(source))
 }
 
 /// The number of rows that the source counts as in a quota.
-fn counted_rows(import: &Import, spec: &TableSpec, source: &Source) -> u64 {
+fn counted_rows(import: &Import, spec: &TableSpec, source: &FileRows) -> u64 {
     let id_bytes = capacity::mean_id_bytes(ids(source));
     capacity::with_ids(spec, source.rows(), id_bytes, import.seal)
 }
@@ -93,22 +90,13 @@ pub(super) fn check_replacement(
     import: &Import,
     client: &Client,
     found: &TableSummary,
-    source: &mut Source,
+    source: &mut FileRows,
     progress: OnProgress<'_>,
 ) -> Result<(), ImportError> {
     if !(empties(import, found) || import.replace_previous) {
         return Ok(());
     }
-    let nothing = Progress {
-        done_rows: 0,
-        total_rows: source.file.rows(),
-    };
-    read_ahead(&mut source.file, |_, _| {
-        match progress(nothing).is_break() {
-            true => Err(ImportError::Interrupted),
-            false => Ok(()),
-        }
-    })?;
+    bulk::check_readable(&mut source.file, progress)?;
     capacity::await_heartbeats(client)?;
     fits(import, client, Some(found), source)
 }
@@ -118,7 +106,7 @@ fn fits_quota(
     import: &Import,
     client: &Client,
     found: &TableSummary,
-    source: &Source,
+    source: &FileRows,
 ) -> Result<(), ClientError> {
     let table = client.table(&import.name)?;
     let rows = counted_rows(import, &found.spec, source);
@@ -146,7 +134,7 @@ pub(super) fn open(
     import: &Import,
     client: &Client,
     existing: Option<&TableSummary>,
-    source: &Source,
+    source: &FileRows,
 ) -> Result<Table, ImportError> {
     Ok(match existing {
         None => {
@@ -164,35 +152,25 @@ pub(super) fn open(
     })
 }
 
-/// Checks that each of the table's nodes has room for its part of the rows.
+/// Checks that each of the table's nodes has room for its part of the rows. For a version it
+/// returns the rows of each shard.
 pub(super) fn fits_nodes(
     import: &Import,
     client: &Client,
-    source: &Source,
+    source: &FileRows,
     table: &Table,
-) -> Result<(), ImportError> {
+) -> Result<Vec<u64>, ImportError> {
     if import.seal {
         let incoming = incoming(table, source)?;
-        return capacity::make_room_for_version(client, table, &incoming, import.replace_previous);
+        capacity::make_room_for_version(client, table, &incoming, import.replace_previous)?;
+        return Ok(incoming.counts);
     }
     if let Some(keys) = source.keys.as_ref().filter(|_| import.create) {
         capacity::keys_within_quota(client, table, keys)?;
     }
     let keys = source.keys.as_ref().map_or(&[][..], |keys| &keys.numbers);
-    // A node frees the memory of emptied shards once their readers have let go of them.
-    let until = Instant::now()
-        + if import.replace {
-            MEMORY_DRAINED_WITHIN
-        } else {
-            Duration::ZERO
-        };
-    loop {
-        let checked = capacity::for_keys(client, table, keys);
-        let refusal = checked.as_ref().err().and_then(ImportError::refusal);
-        if !matches!(refusal, Some(Refusal::Limit { .. })) || Instant::now() >= until {
-            return checked;
-        }
-    }
+    capacity::retry_if_emptied(import.replace, || capacity::for_keys(client, table, keys))?;
+    Ok(Vec::new())
 }
 
 /// Gives the table the seed from a file with optimizer state, so that new keys get the same initial
@@ -288,24 +266,16 @@ pub(super) fn existing(
     }
 }
 
-fn new_spec(import: &Import, client: &Client, source: &Source) -> TableSpec {
+fn new_spec(import: &Import, client: &Client, source: &FileRows) -> TableSpec {
+    let rows = source.file.rows();
+    let kind = match source.keys {
+        Some(_) => TableKind::Hashed,
+        None => TableKind::Dense { rows },
+    };
     TableSpec {
-        tenant: client.config().tenant.clone(),
         key_type: source.keys.as_ref().map_or(KeyType::U64, RowKeys::key_type),
-        shards: import.shards.map_or(0, NonZeroU32::get),
-        tier: import.tier.unwrap_or_default(),
-        ..TableSpec::new(
-            import.name.clone(),
-            match source.keys {
-                Some(_) => TableKind::Hashed,
-                None => TableKind::Dense {
-                    rows: source.file.rows(),
-                },
-            },
-            source.schema(),
-        )
+        ..import.new_spec(client, kind, source.schema())
     }
-    .with_name_split()
 }
 
 /// Refuses a dry run whose real import the catalogue would refuse: one that replaces the rows of a

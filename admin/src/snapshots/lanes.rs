@@ -188,7 +188,7 @@ impl Lanes {
             Ok(())
         };
         let write = |lane: &Lane| Ok((lane.position, self.write_here(lane, store, tally)?));
-        tally.run((&self.lanes, self.lanes.len()), renew, write)
+        tally.run(&self.lanes, self.lanes.len(), renew, write)
     }
 
     /// A warning for the first large shard that a node may have written in full for lack of memory.

@@ -1,7 +1,6 @@
 //! Runs the tasks of a restore or a verification on several threads, while the caller's thread
 //! reports their progress.
 
-use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread;
@@ -9,9 +8,7 @@ use std::thread;
 use super::{SnapshotError, THREAD_NAME};
 use crate::Progress;
 use crate::limits::PROGRESS_EVERY;
-
-/// A callback that receives the progress of an operation and may stop it.
-pub(super) type OnProgress<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
+use crate::progress::{OnProgress, report};
 
 /// The progress of an operation that several threads work on.
 #[derive(Debug, Default)]
@@ -59,7 +56,8 @@ impl Tally {
     /// The first error of `work` or `tick`, which stops the other tasks.
     pub(super) fn run<T: Sync, A: Send>(
         &self,
-        (tasks, threads): (&[T], usize),
+        tasks: &[T],
+        threads: usize,
         mut tick: impl FnMut() -> Result<(), SnapshotError>,
         work: impl Fn(&T) -> Result<A, SnapshotError> + Sync,
     ) -> Result<Vec<A>, SnapshotError> {
@@ -99,12 +97,9 @@ impl Tally {
     /// A `tick` for [`Tally::run`] that shows the progress to the caller.
     pub(super) fn shown<'a>(
         &'a self,
-        progress: &'a mut (dyn FnMut(Progress) -> ControlFlow<()> + '_),
+        progress: OnProgress<'a>,
     ) -> impl FnMut() -> Result<(), SnapshotError> + 'a {
-        move || match progress(self.progress()) {
-            ControlFlow::Continue(()) => Ok(()),
-            ControlFlow::Break(()) => Err(SnapshotError::Interrupted),
-        }
+        move || report(progress, self.progress(), SnapshotError::Interrupted)
     }
 }
 

@@ -7,8 +7,8 @@ use mneme_proto::snapshot::{Removed, SnapshotInfo, SnapshotState};
 use mneme_snapshot::limits::UNFINISHED_KEPT;
 use mneme_snapshot::{Coverage, Error, Files, Manifest, surplus};
 
-use super::parallel::OnProgress;
 use super::{SnapshotError, Snapshots};
+use crate::progress::OnProgress;
 
 /// Refuses a list with a manifest that cannot be read. `hence` says what follows from that.
 fn check_readable(listed: &[SnapshotInfo], hence: &str) -> Result<(), Error> {

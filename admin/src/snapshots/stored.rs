@@ -17,10 +17,11 @@ use mneme_proto::tenant::split_name;
 use mneme_snapshot::limits::READ_BYTES_MAX;
 use mneme_snapshot::{Files, Manifest, Store, StoredTable};
 
-use super::parallel::{OnProgress, Tally};
+use super::parallel::Tally;
 use super::{Place, SnapshotError, Verified};
 use crate::Refused;
 use crate::limits::{LONG_STEP_DEADLINE, SNAPSHOT_REQUESTS_PER_NODE, SNAPSHOT_THREADS_MAX};
+use crate::progress::OnProgress;
 
 /// The snapshots in one place.
 #[derive(Debug, Clone)]
@@ -293,7 +294,7 @@ impl Snapshots {
         let tasks = Vec::from_iter(shards.enumerate());
         let tally = Tally::new(tables.iter().map(|table| table.rows()).sum());
         let threads = (self.executors() * SNAPSHOT_REQUESTS_PER_NODE).min(SNAPSHOT_THREADS_MAX);
-        let verified = tally.run((&tasks, threads), tally.shown(progress), |(turn, task)| {
+        let verified = tally.run(&tasks, threads, tally.shown(progress), |(turn, task)| {
             let (shard, shape) = (task.0.clone(), task.1);
             self.execute_at(*turn, PlaceRequest::Verify { shard, shape })?;
             tally.add(task.0.rows)

@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use mneme_admin::Publish;
+use mneme_admin::{Export, Import, ImportError, Progress, Publish};
 use mneme_tests::Dev;
 use mneme_tests::rows::{Rows, dense, hashed, sgd};
 
@@ -117,6 +117,52 @@ fn a_failed_publication_leaves_the_version_of_another() {
     });
     interrupted.unwrap_err();
     assert_eq!(Rows::open(&client, "serve").pull(&[7]), [1.0]);
+}
+
+#[test]
+fn a_failed_import_leaves_the_version_of_another() {
+    let dev = Dev::start();
+    let client = dev.client();
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("rows.npz");
+    Rows::create(&client, hashed("train", 1, sgd(1.0))).assign(&[7], &[1.0]);
+    Export::new(&file)
+        .run(&client.table("train").unwrap())
+        .unwrap();
+    let import = Import::new("serve", file).seal(true);
+    let creating = import.clone().create(true);
+    let interrupted = creating.check(&client).unwrap().store(&mut |_| {
+        import.run(&dev.client()).unwrap();
+        ControlFlow::Break(())
+    });
+    assert!(matches!(interrupted, Err(ImportError::Interrupted)));
+    assert_eq!(Rows::open(&client, "serve").pull(&[7]), [1.0]);
+}
+
+/// A batch holds 2048 of these rows, so the second one reuses a buffer that is too long for it.
+#[test]
+fn progress_comes_before_each_stored_batch_and_after_each_exported_one() {
+    let dev = Dev::start();
+    let client = dev.client();
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("rows.npy");
+    let train = Rows::create(&client, dense("train", 2050, 1024, sgd(1.0)));
+    train.assign(&[0, 2049], &[1.0; 2048]);
+    let mut done = Vec::new();
+    let mut record = |now: Progress| done.push(now.done_rows);
+    let table = client.table("train").unwrap();
+    Export::new(&file).run_with(&table, &mut record).unwrap();
+    let mut go_on = |now| {
+        record(now);
+        ControlFlow::Continue(())
+    };
+    let import = Import::new("imported", file).create(true);
+    import.check(&client).unwrap().store(&mut go_on).unwrap();
+    let publish = Publish::new("serve", "imported");
+    publish.run_with(&client, &mut go_on).unwrap();
+    assert_eq!(done, [2048, 2050, 0, 2048, 0, 2048]);
+    let keys = [0, 1, 2047, 2048, 2049];
+    assert_eq!(Rows::open(&client, "serve").pull(&keys), train.pull(&keys));
 }
 
 #[test]

@@ -13,7 +13,8 @@ use mneme_proto::snapshot::{LANE_FORGOTTEN, PUSHES_WAITED, TAKE_AGAIN};
 use super::{PendingSnapshot, Snapshot};
 use crate::Progress;
 use crate::limits::{BEGIN_WAIT, PROGRESS_EVERY, SNAPSHOT_PAUSES};
-use crate::snapshots::parallel::{OnProgress, no_thread};
+use crate::progress::OnProgress;
+use crate::snapshots::parallel::no_thread;
 use crate::snapshots::{Created, SnapshotError, THREAD_NAME};
 
 const NO_ROWS: Progress = Progress {

@@ -1,13 +1,14 @@
 //! Moves the rows of a snapshot into a table: through this process from a directory, and at the
-//! nodes from a repository.
+//! nodes from a repository. Shards are read side by side, so this has the sinks of `bulk` but not
+//! its copy loop.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use mneme_client::blocking::{Client, Loader, Node, Table};
-use mneme_client::{ClientError, LoadRows};
+use mneme_client::ClientError;
+use mneme_client::blocking::{Client, Node, Table};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::{ShardIndex, TableGeneration};
 use mneme_proto::mix64::shard_of_key;
@@ -17,9 +18,10 @@ use mneme_proto::snapshot::{SnapshotRequest, SnapshotResponse, StoredShard};
 use mneme_snapshot::{Files, Index, Row, group_of, read_rows};
 
 use super::target::Target;
+use crate::bulk::{self, Batch, Load, LoadEnd};
 use crate::limits::{SNAPSHOT_REQUESTS_PER_NODE, SNAPSHOT_THREADS_MAX};
-use crate::loading;
-use crate::snapshots::parallel::{OnProgress, Tally};
+use crate::progress::OnProgress;
+use crate::snapshots::parallel::Tally;
 use crate::snapshots::stored::ask;
 use crate::snapshots::{SnapshotError, Snapshots};
 
@@ -47,51 +49,58 @@ impl Filler<'_> {
         progress: OnProgress<'_>,
     ) -> Result<(), SnapshotError> {
         let is_local = self.snapshots.directory().is_some();
-        if !target.is_sealed {
-            return match is_local {
-                true => self.read_here(target, progress, |shard, rows| {
-                    let clock = target.stored.shape().has_usage.then_some(shard.clock);
-                    Ok(loading::assign(table, rows, clock, self.deadline)?)
-                }),
-                false => {
-                    let nodes = table.serving_nodes()?.1;
-                    self.read_at_nodes(target, (table, TableGeneration(0)), &nodes, progress)
-                }
-            };
+        if target.is_sealed {
+            return self.load(target, table, is_local, progress);
         }
-        let loader = self.begin_load(target, table)?;
-        let (generation, nodes) = (loader.generation(), loader.nodes());
-        let mut renew = loading::renewer(self.client, table, &loader);
-        let progress = &mut |done| {
-            renew();
-            progress(done)
-        };
-        let (loader, spec) = (Mutex::new(loader), &target.spec);
-        let filled = match is_local {
-            true => self.read_here(target, progress, |_, rows| {
-                let mut loader = loader.lock().expect("no thread panics");
-                Ok(loading::put(
-                    &mut loader,
-                    (spec.dense_layout(), spec.row_bytes()),
-                    rows,
-                )?)
-            }),
-            false => self.read_at_nodes(target, (table, generation), &nodes, progress),
-        };
-        let loader = loader.into_inner().expect("no thread panics");
-        match filled {
-            Ok(()) => Ok(loader.publish().map(drop)?),
-            Err(error) => {
-                loader.abandon();
-                Err(error)
-            }
+        if !is_local {
+            let (_, nodes) = table.serving_nodes()?;
+            return self.read_at_nodes(target, table, TableGeneration(0), &nodes, progress);
         }
+        let shape = target.stored.shape();
+        let with_state = shape.record_bytes() > table.spec().row_bytes() as usize;
+        let mut settings = bulk::push_settings(with_state, Some(self.deadline));
+        settings.with_usage = shape.has_usage;
+        let sink = bulk::assign_to(table, settings);
+        self.read_here(target, progress, |shard, rows| {
+            let clock = shape.has_usage.then_some(shard.clock);
+            sink(&Batch::gather(rows, shape.record_bytes(), clock))
+        })
     }
 
-    fn begin_load(&self, target: &Target<'_>, table: &Table) -> Result<Loader, SnapshotError> {
-        let (stored, shards, deadline) = (target.stored, target.spec.shards, Some(self.deadline));
+    fn load(
+        &self,
+        target: &Target<'_>,
+        table: &Table,
+        is_local: bool,
+        progress: OnProgress<'_>,
+    ) -> Result<(), SnapshotError> {
+        let load = self.begin_load(target, table)?;
+        let mut keep_alive = load.keep_alive(self.client);
+        let progress = &mut |done| {
+            keep_alive();
+            progress(done)
+        };
+        let published = load.run(LoadEnd::Publish, |load| {
+            if !is_local {
+                let generation = load.loader.generation();
+                let nodes = load.loader.nodes();
+                return self.read_at_nodes(target, table, generation, &nodes, progress);
+            }
+            let load = Mutex::new(load);
+            self.read_here(target, progress, |_, rows| {
+                let mut load = load.lock().expect("no thread panics");
+                bulk::gather_for_version(&target.spec, rows, &mut |batch| load.put(batch))
+            })
+        });
+        published.map(drop)
+    }
+
+    fn begin_load(&self, target: &Target<'_>, table: &Table) -> Result<Load, SnapshotError> {
+        let stored = target.stored;
+        let shards = target.spec.shards;
+        let deadline = Some(self.deadline);
         if let TableKind::Dense { rows } = target.spec.kind {
-            return Ok(table.load_dense(rows, deadline)?);
+            return Ok(Load::begin(table, rows, &[], deadline)?);
         }
         let mut counts = target.rows_per_shard();
         if shards > stored.spec.shards {
@@ -104,7 +113,7 @@ impl Filler<'_> {
                 }
             }
         }
-        Ok(table.load(LoadRows::PerShard(&counts), deadline)?)
+        Ok(Load::begin(table, stored.rows(), &counts, deadline)?)
     }
 
     fn read_here(
@@ -114,19 +123,14 @@ impl Filler<'_> {
         store: impl Fn(&StoredShard, &mut [Row<'_>]) -> Result<(), SnapshotError> + Sync,
     ) -> Result<(), SnapshotError> {
         let (stored, tally) = (target.stored, &self.tally);
-        let tasks = (&stored.shards[..], SNAPSHOT_REQUESTS_PER_NODE);
-        let read = tally.run(tasks, tally.shown(progress), |shard| {
+        let threads = SNAPSHOT_REQUESTS_PER_NODE;
+        let read = tally.run(&stored.shards, threads, tally.shown(progress), |shard| {
             let index = Index::read(self.snapshots, shard)?;
-            read_rows(
-                self.snapshots,
-                &index,
-                stored.shape(),
-                0..index.chunks(),
-                |rows| {
-                    store(shard, rows)?;
-                    tally.add(rows.len() as u64)
-                },
-            )
+            let chunks = 0..index.chunks();
+            read_rows(self.snapshots, &index, stored.shape(), chunks, |rows| {
+                store(shard, rows)?;
+                tally.add(rows.len() as u64)
+            })
         });
         read.map(drop)
     }
@@ -134,7 +138,8 @@ impl Filler<'_> {
     fn read_at_nodes(
         &self,
         target: &Target<'_>,
-        into: (&Table, TableGeneration),
+        table: &Table,
+        generation: TableGeneration,
         nodes: &[Node],
         progress: OnProgress<'_>,
     ) -> Result<(), SnapshotError> {
@@ -162,8 +167,8 @@ impl Filler<'_> {
         tasks.sort_by_key(|(turn, _)| *turn);
         let threads = (nodes.len() * SNAPSHOT_REQUESTS_PER_NODE).min(SNAPSHOT_THREADS_MAX);
         let shown = self.tally.shown(progress);
-        let work = |(_, task): &(usize, Task<'_>)| self.run_task(target, into, task);
-        self.tally.run((&tasks, threads), shown, work).map(drop)
+        let work = |(_, task): &(usize, Task<'_>)| self.run_task(target, table, generation, task);
+        self.tally.run(&tasks, threads, shown, work).map(drop)
     }
 
     /// Runs a task. If its shards are mutable and get other primaries meanwhile, it is repeated
@@ -171,10 +176,11 @@ impl Filler<'_> {
     fn run_task(
         &self,
         target: &Target<'_>,
-        (table, generation): (&Table, TableGeneration),
+        table: &Table,
+        generation: TableGeneration,
         task: &Task<'_>,
     ) -> Result<(), SnapshotError> {
-        let error = match self.send_steps(target, (table, generation), task) {
+        let error = match self.send_steps(target, table, generation, task) {
             Err(error @ SnapshotError::Node { .. }) if generation.0 == 0 => error,
             ended => return ended,
         };
@@ -196,7 +202,7 @@ impl Filler<'_> {
         {
             return Err(error);
         }
-        let repeat = |part| self.run_task(target, (table, generation), part);
+        let repeat = |part| self.run_task(target, table, generation, part);
         parts.iter().try_for_each(repeat)
     }
 
@@ -205,7 +211,8 @@ impl Filler<'_> {
     fn send_steps(
         &self,
         target: &Target<'_>,
-        (table, generation): (&Table, TableGeneration),
+        table: &Table,
+        generation: TableGeneration,
         task: &Task<'_>,
     ) -> Result<(), SnapshotError> {
         let mut counts = vec![0; task.targets.len()];
@@ -227,7 +234,8 @@ impl Filler<'_> {
                 else {
                     return Err(SnapshotError::unexpected(task.node.name()));
                 };
-                let (before, after): (u64, u64) = (counts.iter().sum(), rows.iter().sum());
+                let before: u64 = counts.iter().sum();
+                let after: u64 = rows.iter().sum();
                 self.tally.add(after.saturating_sub(before))?;
                 (counts, next) = (rows, next_chunk);
             }

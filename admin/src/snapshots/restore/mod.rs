@@ -18,10 +18,11 @@ use mneme_client::{ClientError, Refusal};
 use mneme_proto::schema::{TableSpec, TierChoice};
 use mneme_snapshot::{Manifest, StoredTable};
 
-use super::parallel::{OnProgress, Tally};
+use super::parallel::Tally;
 use super::{Restored, RestoredTable, SnapshotError, SnapshotRef, Snapshots};
 use crate::Removals;
 use crate::limits::LONG_STEP_DEADLINE;
+use crate::progress::OnProgress;
 use crate::text::{as_listed, in_full};
 use fill::Filler;
 use target::Target;

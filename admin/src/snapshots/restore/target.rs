@@ -1,7 +1,6 @@
 //! The table that one table of a snapshot is restored into: checked, and then created or emptied.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, CreateOptions};
@@ -16,8 +15,7 @@ use mneme_proto::table_options::TableOptions;
 use mneme_snapshot::{StoredTable, group_of};
 
 use super::Restore;
-use crate::capacity::{self, Wanted, check_cluster};
-use crate::limits::MEMORY_DRAINED_WITHIN;
+use crate::capacity::{self, Growth, check_cluster};
 use crate::snapshots::SnapshotError;
 use crate::{ImportError, Refused};
 
@@ -33,7 +31,7 @@ pub(super) struct Target<'a> {
     /// The memory of the existing table that the rows can use.
     reused_bytes: u64,
     /// What the existing table needs beyond that, on each node.
-    growth: Wanted,
+    growth: Growth,
     /// Whether the existing table is lost or was never loaded, so that it serves no shard.
     is_gone: bool,
     options: CreateOptions,
@@ -105,7 +103,7 @@ impl<'a> Target<'a> {
             warnings: Vec::new(),
             created: None,
             reused_bytes: 0,
-            growth: Wanted::default(),
+            growth: Growth::default(),
             is_gone: false,
             options,
             copies,
@@ -306,7 +304,7 @@ impl<'a> Target<'a> {
 
     /// Checks the table's limit, and that each of its nodes has room for its part of the rows.
     /// Returns by how much it grows, and whether the previous version must be released first.
-    fn check_nodes(&self, client: &Client, table: &Table) -> Result<(Wanted, bool), ImportError> {
+    fn check_nodes(&self, client: &Client, table: &Table) -> Result<(Growth, bool), ImportError> {
         let (rows, counts) = (self.stored.rows(), self.rows_per_shard());
         if self.spec.kind == TableKind::Hashed {
             capacity::within_limits(client, &table.spec(), &[], rows, true)?;
@@ -353,20 +351,12 @@ impl<'a> Target<'a> {
             ));
             client.set_table(name, &options)?;
         }
-        // A node frees the memory of emptied shards once their readers have let go of them.
-        let until = Instant::now() + MEMORY_DRAINED_WITHIN;
-        let may_pass = |error: &ImportError| {
-            let is_full = matches!(error.refusal(), Some(Refusal::Limit { .. }));
-            is_full && self.is_emptied() && Instant::now() < until
-        };
-        loop {
-            match self.check_nodes(client, &table) {
-                Ok((_, false)) => return Ok(table),
-                Ok((_, true)) => return Ok(table.release_previous().map(|()| table.clone())?),
-                Err(error) if may_pass(&error) => {}
-                Err(error) => return Err(error.into()),
-            }
+        let check = || self.check_nodes(client, &table);
+        let (_, releases_previous) = capacity::retry_if_emptied(self.is_emptied(), check)?;
+        if releases_previous {
+            table.release_previous()?;
         }
+        Ok(table)
     }
 
     /// Marks the table as complete, and protects a new one if the snapshot's was protected.
@@ -472,16 +462,14 @@ pub(super) fn check_memory(
         bytes: all.fold(0, u64::saturating_add),
     }];
     let growth = targets.iter().map(|target| &target.growth);
-    needs.extend(growth.fold(Wanted::default(), Wanted::and).needs());
+    needs.extend(growth.fold(Growth::default(), Growth::and).needs());
     let any_tier = TableSpec {
         tier: TierChoice::Auto,
         ..first.spec.clone()
     };
     let (prefix, remedy) = (format!("{snapshot}: "), "add a node or larger pools");
-    match capacity::lack(client, &any_tier, &needs)? {
-        Some(lack) => Err(lack.refusal(&prefix, "its tables", remedy).into()),
-        None => Ok(()),
-    }
+    capacity::check_needs(client, &any_tier, &needs, &prefix, "its tables", remedy)?;
+    Ok(())
 }
 
 /// Drops the tables that a failed restore has created. Returns words on what is left.

@@ -17,8 +17,9 @@ use mneme_proto::version::CLUSTER_VERSION_FIRST;
 use mneme_snapshot::{Coverage, Manifest};
 
 use super::{Job, Snapshot, name_at};
+use crate::progress::OnProgress;
 use crate::snapshots::lanes::Lanes;
-use crate::snapshots::parallel::{OnProgress, Tally};
+use crate::snapshots::parallel::Tally;
 use crate::snapshots::{CreatedAll, Place, SnapshotError, Snapshots};
 use rounds::Rounds;
 

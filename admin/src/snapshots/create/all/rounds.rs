@@ -4,7 +4,6 @@
 //! A table that is not served, or whose round keeps failing, is tried alone at the end. So a sick
 //! table costs no other its snapshot.
 
-use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use mneme_client::blocking::{Client, Node};
@@ -20,9 +19,10 @@ use crate::limits::{
     MANIFEST_SHARD_BYTES_MAX, SNAPSHOT_PAUSES, SNAPSHOT_ROUND_LANES_HERE_MAX,
     SNAPSHOT_ROUND_TABLES_MAX,
 };
+use crate::progress::{OnProgress, report};
 use crate::snapshots::create::{attempts, comparable};
 use crate::snapshots::lanes::Lanes;
-use crate::snapshots::parallel::{OnProgress, Tally};
+use crate::snapshots::parallel::Tally;
 use crate::snapshots::{LeftOut, Place, Snapshot, SnapshotError};
 
 /// The rounds of one snapshot, and what has become of its tables.
@@ -256,13 +256,8 @@ impl<'a> Rounds<'a> {
     fn show(&self, rows: u64, progress: OnProgress<'_>) -> Result<(), SnapshotError> {
         let total_rows = self.status.tables.iter().map(|table| table.rows).sum();
         let done_rows = (self.done_rows + rows).min(total_rows);
-        match progress(Progress {
-            done_rows,
-            total_rows,
-        }) {
-            ControlFlow::Continue(()) => Ok(()),
-            ControlFlow::Break(()) => Err(SnapshotError::Interrupted),
-        }
+        let now = Progress::new(done_rows, total_rows);
+        report(progress, now, SnapshotError::Interrupted)
     }
 
     /// Takes tables at one point in time. The files of an attempt that fails go with the snapshot.
@@ -295,7 +290,7 @@ impl<'a> Rounds<'a> {
             self.begin_time = self.begin_time.max(began.elapsed());
             let tally = Tally::new(rows);
             let show = || self.show(tally.progress().done_rows, progress);
-            tally.run((&[()], 1), show, |()| lanes.write(&snapshots, &tally))
+            tally.run(&[()], 1, show, |()| lanes.write(&snapshots, &tally))
         });
         lanes.end();
         let written = written?.concat();

@@ -1,0 +1,98 @@
+//! The unit in which rows are moved: some rows with their keys.
+
+use std::ops::Range;
+
+use bytes::{Bytes, BytesMut};
+use mneme_files::RowKeys;
+use mneme_files::limits::FILE_CHUNK_BYTES;
+use mneme_proto::retention::AgeClock;
+use mneme_proto::schema::TableSpec;
+use mneme_snapshot::{Row, runs};
+
+use super::RowSink;
+
+/// Rows of one size, one after the other, with a key for each. It may be empty.
+pub(crate) struct Batch<'a> {
+    pub(crate) keys: Keys<'a>,
+    /// Reference-counted, so that a load can send dense rows without copying them.
+    pub(crate) rows: Bytes,
+}
+
+/// The keys of a [`Batch`].
+#[derive(Clone)]
+pub(crate) enum Keys<'a> {
+    /// Consecutive row ids. A dense version and a file without keys take only these.
+    Range(Range<u64>),
+    Integers(Vec<u64>),
+    Strings(Vec<&'a str>),
+}
+
+impl<'a> Keys<'a> {
+    /// The keys at these positions.
+    pub(crate) fn select(all: &'a RowKeys, positions: impl Iterator<Item = usize>) -> Self {
+        match &all.strings {
+            Some(ids) => Self::Strings(positions.map(|at| ids[at].as_str()).collect()),
+            None => Self::Integers(positions.map(|at| all.numbers[at]).collect()),
+        }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        match self {
+            Self::Range(ids) => (ids.end - ids.start) as usize,
+            Self::Integers(keys) => keys.len(),
+            Self::Strings(ids) => ids.len(),
+        }
+    }
+}
+
+impl<'a> Batch<'a> {
+    pub(crate) fn new(keys: Keys<'a>, rows: impl Into<Bytes>) -> Self {
+        let rows = rows.into();
+        Self { keys, rows }
+    }
+
+    /// Copies the first `stride` bytes of each record. `clock` is that of their shard if these
+    /// bytes end with the row's usage.
+    pub(crate) fn gather(rows: &[Row<'a>], stride: usize, clock: Option<AgeClock>) -> Self {
+        let mut records = Vec::with_capacity(rows.len() * stride);
+        for row in rows {
+            let record = &row.record[..stride];
+            Row { record, ..*row }.append_to(&mut records, clock);
+        }
+        let keys = match rows.iter().map(|row| row.id).collect() {
+            Some(ids) => Keys::Strings(ids),
+            None => Keys::Integers(rows.iter().map(|row| row.key).collect()),
+        };
+        Self::new(keys, records)
+    }
+
+    /// The memory of the rows, to be used for the next batch. It is empty if a sink still has them.
+    pub(super) fn into_buffer(self) -> BytesMut {
+        self.rows.try_into_mut().unwrap_or_default()
+    }
+}
+
+/// Passes rows that come in any order to `sink` as a version of `spec` takes them: without
+/// optimizer state, and in runs of consecutive ids if it is dense.
+pub(crate) fn gather_for_version<E>(
+    spec: &TableSpec,
+    rows: &mut [Row<'_>],
+    sink: RowSink<'_, E>,
+) -> Result<(), E> {
+    let stride = spec.row_bytes() as usize;
+    let Some(layout) = spec.dense_layout() else {
+        return sink(&Batch::gather(rows, stride, None));
+    };
+    runs(rows, &layout).try_for_each(|run| {
+        let mut batch = Batch::gather(run, stride, None);
+        batch.keys = Keys::Range(run[0].key..run[0].key.saturating_add(run.len() as u64));
+        sink(&batch)
+    })
+}
+
+/// Splits the positions of `rows` rows of `stride` bytes into ranges that fill one batch each.
+pub(crate) fn batch_ranges(rows: usize, stride: usize) -> impl Iterator<Item = Range<usize>> {
+    let batch_rows = (FILE_CHUNK_BYTES / stride).max(1);
+    let starts = (0..rows).step_by(batch_rows);
+    starts.map(move |first| first..rows.min(first + batch_rows))
+}

@@ -1,0 +1,113 @@
+//! Moves rows in bulk: [`copy`] passes each [`Batch`] of a [`RowSource`] to a [`RowSink`].
+//!
+//! The sources here are a file, [`PulledRows`] and [`SpooledRows`]. A source that filters or
+//! converts rows wraps one of these. The sinks are [`assign_to`] for a mutable table, [`Load`] for
+//! a sealed version, and [`write_file`].
+
+mod batch;
+mod load;
+mod spool;
+mod table;
+
+use mneme_files::{FileError, RowFile, RowKeys, RowWriter, read_ahead};
+
+use crate::progress::{OnProgress, report};
+use crate::{ImportError, Progress};
+pub(crate) use batch::{Batch, Keys, batch_ranges, gather_for_version};
+pub(crate) use load::{Load, LoadEnd};
+pub(crate) use spool::{Spool, SpooledRows, last_of_each};
+pub(crate) use table::{
+    PulledRows, assign_to, drop_if_unpublished, push_settings, record_bytes, scan_all,
+    scanned_rows, sorted_keys,
+};
+
+/// Takes the batches of a source. An error ends the copy.
+pub(crate) type RowSink<'a, E> = &'a mut dyn FnMut(&Batch<'_>) -> Result<(), E>;
+
+/// Rows that can be read from the start any number of times.
+///
+/// A source calls its sink, instead of being an iterator, so that it can read ahead on a scoped
+/// thread and lend out its keys.
+pub(crate) trait RowSource<E> {
+    /// The number of rows in all batches together.
+    fn total_rows(&self) -> u64;
+
+    /// Passes all rows to `sink`, and stops at the first error.
+    fn send_to(&mut self, sink: RowSink<'_, E>) -> Result<(), E>;
+}
+
+/// A row's key is its position. The next batch is read while the sink has this one.
+impl RowSource<ImportError> for RowFile {
+    fn total_rows(&self) -> u64 {
+        self.rows()
+    }
+
+    fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
+        let stride = self.row_bytes();
+        read_ahead(self, |first, rows| {
+            let end = first + (rows.len() / stride) as u64;
+            sink(&Batch::new(Keys::Range(first..end), rows))
+        })
+    }
+}
+
+/// Passes all rows of `source` to `sink`. `progress` is called before each batch, and may stop the
+/// copy.
+pub(crate) fn copy(
+    source: &mut dyn RowSource<ImportError>,
+    sink: RowSink<'_, ImportError>,
+    progress: OnProgress<'_>,
+) -> Result<(), ImportError> {
+    copy_counted(source, sink, |now| match now.done_rows < now.total_rows {
+        true => report(progress, now, ImportError::Interrupted),
+        false => Ok(()),
+    })
+}
+
+/// Reads all rows and stores none, to find the faults of a source before rows are given up for it.
+/// The progress stays at 0.
+pub(crate) fn check_readable(
+    source: &mut dyn RowSource<ImportError>,
+    progress: OnProgress<'_>,
+) -> Result<(), ImportError> {
+    let at_start = &mut |now: Progress| progress(Progress::new(0, now.total_rows));
+    copy(source, &mut |_| Ok(()), at_start)
+}
+
+/// Writes all rows of `source` into a file. `progress` is called after each batch.
+pub(crate) fn write_file<E: From<FileError>>(
+    source: &mut dyn RowSource<E>,
+    writer: &mut RowWriter,
+    progress: &mut dyn FnMut(Progress),
+) -> Result<(), E> {
+    let mut sink = |batch: &Batch<'_>| {
+        let keys = match &batch.keys {
+            _ if batch.rows.is_empty() => return Ok(()),
+            Keys::Range(_) => RowKeys::default(),
+            Keys::Integers(keys) => keys.clone().into(),
+            Keys::Strings(ids) => RowKeys::of_strings(ids.iter().map(|&id| id.into()).collect()),
+        };
+        Ok(writer.write(&keys, &batch.rows)?)
+    };
+    copy_counted(source, &mut sink, |now| {
+        if now.done_rows > 0 {
+            progress(now);
+        }
+        Ok(())
+    })
+}
+
+/// The copy loop. It calls `progress` at the start and after each batch.
+fn copy_counted<E>(
+    source: &mut dyn RowSource<E>,
+    sink: RowSink<'_, E>,
+    mut progress: impl FnMut(Progress) -> Result<(), E>,
+) -> Result<(), E> {
+    let mut now = Progress::new(0, source.total_rows());
+    progress(now)?;
+    source.send_to(&mut |batch| {
+        sink(batch)?;
+        now.done_rows += batch.keys.len() as u64;
+        progress(now)
+    })
+}

@@ -1,0 +1,181 @@
+//! A table as the source of rows, and a mutable table as their sink.
+
+use std::time::Duration;
+
+use bytes::BytesMut;
+use mneme_client::blocking::{Client, Scan, Table};
+use mneme_client::{
+    ClientError, KeyType, PullOptions, PushMode, PushOptions, PushSettings, Refusal, ScanRows,
+    Status, Values,
+};
+use mneme_files::RowKeys;
+use mneme_proto::schema::{TableKind, TableSpec};
+use mneme_snapshot::Row;
+
+use super::{Batch, Keys, RowSink, RowSource, batch_ranges};
+use crate::limits::SCAN_RESTARTS_PER_SHARD;
+
+/// Rows that are pulled from a table, in the order of their keys.
+pub(crate) struct PulledRows<'a> {
+    table: &'a Table,
+    /// `None` for all rows of a dense table.
+    pub(crate) keys: Option<&'a RowKeys>,
+    pub(crate) rows: u64,
+    /// How many keys had no row when the rows were last read.
+    pub(crate) not_found: u64,
+    stride: usize,
+    options: PullOptions,
+}
+
+impl<'a> PulledRows<'a> {
+    /// `spec` is that of the version that is read, because a dense table's next one may have
+    /// another number of rows.
+    pub(crate) fn new(
+        table: &'a Table,
+        spec: &TableSpec,
+        keys: Option<&'a RowKeys>,
+        options: PullOptions,
+    ) -> Self {
+        let dense_rows = spec.dense_layout().map_or(0, |layout| layout.rows());
+        Self {
+            table,
+            keys,
+            rows: keys.map_or(dense_rows, |keys| keys.numbers.len() as u64),
+            not_found: 0,
+            stride: record_bytes(spec, options.with_state),
+            options,
+        }
+    }
+}
+
+impl<E: From<ClientError>> RowSource<E> for PulledRows<'_> {
+    fn total_rows(&self) -> u64 {
+        self.rows
+    }
+
+    fn send_to(&mut self, sink: RowSink<'_, E>) -> Result<(), E> {
+        let Self { table, options, .. } = self;
+        let mut rows = BytesMut::new();
+        self.not_found = 0;
+        for range in batch_ranges(self.rows as usize, self.stride) {
+            rows.resize(range.len() * self.stride, 0);
+            let keys = match self.keys {
+                Some(keys) => Keys::select(keys, range),
+                None => Keys::Range(range.start as u64..range.end as u64),
+            };
+            let statuses = match &keys {
+                Keys::Range(ids) => table.pull(&Vec::from_iter(ids.clone()), &mut rows, options),
+                Keys::Integers(keys) => table.pull(keys, &mut rows, options),
+                Keys::Strings(ids) => table.pull_strings(ids, &mut rows, options),
+            }?;
+            self.not_found += statuses.iter().filter(|s| **s != Status::Found).count() as u64;
+            let batch = Batch::new(keys, rows);
+            sink(&batch)?;
+            rows = batch.into_buffer();
+        }
+        Ok(())
+    }
+}
+
+/// The size of a row, with or without its optimizer state.
+pub(crate) fn record_bytes(spec: &TableSpec, with_state: bool) -> usize {
+    let state_bytes = if with_state { spec.state_bytes() } else { 0 };
+    (spec.row_bytes() + state_bytes) as usize
+}
+
+/// The rows of one step of a scan.
+pub(crate) fn scanned_rows(piece: &ScanRows) -> impl Iterator<Item = Row<'_>> {
+    let records = piece.keys.iter().zip(piece.rows.chunks(piece.stride_bytes));
+    records.enumerate().map(|(at, (&key, record))| Row {
+        key,
+        record,
+        id: piece.ids.get(at).map(String::as_str),
+    })
+}
+
+/// Calls `take` with all rows of a scan of `shards` shards. A shard that moves in the middle is
+/// scanned again, so a key may come twice.
+pub(crate) fn scan_all<E: From<ClientError>>(
+    mut scan: Scan,
+    shards: u32,
+    mut take: impl FnMut(ScanRows) -> Result<(), E>,
+) -> Result<(), E> {
+    let mut restarts = 0..SCAN_RESTARTS_PER_SHARD * shards;
+    loop {
+        match scan.next(u32::MAX) {
+            Ok(Some(piece)) => take(piece)?,
+            Ok(None) => return Ok(()),
+            Err(ClientError::Refused(Refusal::Conflict { .. })) if restarts.next().is_some() => {
+                scan.restart_shard();
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+/// All keys of a hashed table, ascending. `None` for a dense table.
+pub(crate) fn sorted_keys(
+    table: &Table,
+    deadline: Option<Duration>,
+) -> Result<Option<RowKeys>, ClientError> {
+    let spec = table.spec();
+    if spec.kind != TableKind::Hashed {
+        return Ok(None);
+    }
+    let mut keys = Vec::new();
+    let mut ids = Vec::new();
+    scan_all::<ClientError>(table.scan(deadline)?, spec.shards, |piece| {
+        keys.extend(piece.keys);
+        ids.extend(piece.ids);
+        Ok(())
+    })?;
+    Ok(Some(match spec.key_type {
+        KeyType::U64 => sorted_once(keys).into(),
+        KeyType::String => RowKeys::of_strings(sorted_once(ids)),
+    }))
+}
+
+/// Sorts and deduplicates keys. A scan may see a key twice if it was deleted and inserted again.
+fn sorted_once<T: Ord>(mut keys: Vec<T>) -> Vec<T> {
+    keys.sort_unstable();
+    keys.dedup();
+    keys
+}
+
+/// The settings of a push whose rows are, or are not, followed by their optimizer state.
+pub(crate) fn push_settings(with_state: bool, deadline: Option<Duration>) -> PushSettings {
+    PushSettings::from(PushOptions {
+        with_state,
+        deadline,
+        ..PushOptions::default()
+    })
+}
+
+/// The sink that assigns rows to a mutable table.
+pub(crate) fn assign_to<E: From<ClientError>>(
+    table: &Table,
+    settings: PushSettings,
+) -> impl Fn(&Batch<'_>) -> Result<(), E> {
+    move |batch| {
+        let mode = PushMode::Assign;
+        let rows = Values::Rows(&batch.rows);
+        let push = |keys: &[u64]| table.push_with_settings(mode, keys, rows, &settings);
+        match &batch.keys {
+            _ if batch.rows.is_empty() => return Ok(()),
+            Keys::Range(ids) => push(&Vec::from_iter(ids.clone())),
+            Keys::Integers(keys) => push(keys),
+            Keys::Strings(ids) => table.push_strings_with_settings(mode, ids, rows, &settings),
+        }?;
+        Ok(())
+    }
+}
+
+/// Drops a table that was created for a copy that has failed. It stays if it has a version: another
+/// caller may have published meanwhile, or only the answer may have been lost.
+pub(crate) fn drop_if_unpublished(client: &Client, name: &str, created: &Table) {
+    let is_unused = |found: Table| found.id() == created.id() && found.map().generation.0 == 0;
+    if client.table(name).is_ok_and(is_unused) {
+        // The copy's own error matters more than a failure of this cleanup.
+        let _ = client.drop_table(name);
+    }
+}
