@@ -13,7 +13,7 @@ use crate::commands::{
 };
 use crate::failure::{FAILED, USAGE, Usage, line, usage_line};
 use crate::log;
-use crate::output::Output;
+use crate::output::{Output, print_stderr};
 use crate::settings::{ConfigFile, with_environment, with_file, without_urls};
 
 /// The heading of options that every command has.
@@ -92,7 +92,7 @@ pub fn run(arguments: Vec<OsString>) -> u8 {
         Err(code) => return code,
     };
     if let Err(why) = start_log(&cli) {
-        eprintln!("error: --log: {why}");
+        print_stderr(&format!("error: --log: {why}"));
         return USAGE;
     }
     let session = Session {
@@ -103,7 +103,11 @@ pub fn run(arguments: Vec<OsString>) -> u8 {
     match dispatch(cli.command, &session) {
         Ok(()) => 0,
         Err(error) => {
-            eprintln!("error: {}{}", line(&error), tenant_note(&error, &session));
+            print_stderr(&format!(
+                "error: {}{}",
+                line(&error),
+                tenant_note(&error, &session)
+            ));
             if error.is::<Usage>() { USAGE } else { FAILED }
         }
     }
@@ -125,7 +129,7 @@ fn tenant_note(error: &anyhow::Error, session: &Session) -> String {
 /// exit code instead if there is nothing to run.
 fn parse(arguments: &[OsString]) -> Result<(Cli, Option<ConfigFile>), u8> {
     let fail = |error: anyhow::Error| {
-        eprintln!("error: {}", line(&error));
+        print_stderr(&format!("error: {}", line(&error)));
         FAILED
     };
     let file = ConfigFile::named(arguments).map_err(fail)?;
@@ -140,9 +144,9 @@ fn parse(arguments: &[OsString]) -> Result<(Cli, Option<ConfigFile>), u8> {
         Ok(cli) => Ok((cli, file)),
         Err(error) if error.use_stderr() => {
             if error.kind() == clap::error::ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
-                eprintln!("error: which command? see --help");
+                print_stderr("error: which command? see --help");
             } else {
-                eprintln!("error: {}", usage_line(&error));
+                print_stderr(&format!("error: {}", usage_line(&error)));
             }
             Err(USAGE)
         }

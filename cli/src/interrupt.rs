@@ -11,6 +11,7 @@ use signal_hook::flag;
 use signal_hook::iterator::Signals;
 
 use crate::limits::CLEAN_UP_NOTED_AFTER;
+use crate::output::print_stderr;
 
 /// A flag that a termination signal sets. It is initially clear.
 #[derive(Debug, Clone, Default)]
@@ -35,7 +36,7 @@ impl Interrupt {
             thread::spawn(move || {
                 signals.forever().next();
                 thread::sleep(CLEAN_UP_NOTED_AFTER);
-                eprintln!("still cleaning up; another Ctrl-C ends the command at once");
+                print_stderr("still cleaning up; another Ctrl-C ends the command at once");
             });
         }
         Ok(Self(seen))

@@ -36,3 +36,8 @@ impl Output {
         }
     }
 }
+
+/// Prints a line on stderr. Unlike `eprintln!` it does not panic if stderr is closed or full.
+pub fn print_stderr(line: &str) {
+    let _ = writeln!(io::stderr(), "{line}");
+}

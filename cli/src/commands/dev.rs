@@ -1,6 +1,5 @@
 //! `mneme dev`: a whole cluster in one process.
 
-use std::io::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,6 +19,7 @@ use super::serve::{RdmaArgs, optional_addr, serving_threads, socket_addr, termin
 use super::{Session, runtime};
 use crate::cluster::{Cluster, ClusterOptions};
 use crate::limits::{DEV_NODES_MAX, SHUTDOWN_WAIT};
+use crate::output::print_stderr;
 use crate::settings::{data_dir, remember_dev};
 
 /// Run a whole cluster in this process, until SIGINT or SIGTERM.
@@ -213,8 +213,8 @@ async fn try_announce(
         resp,
     };
     if let Some(url) = console.filter(|_| !session.output.json) {
-        // Not to stdout, where programs expect `ready` first. A closed stderr is not an error.
-        let _ = writeln!(std::io::stderr(), "console {url}");
+        // Not to stdout, where programs expect `ready` first.
+        print_stderr(&format!("console {url}"));
     }
     session.output.print(&ready, || {
         let http = ready.http.iter();

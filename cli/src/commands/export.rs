@@ -7,7 +7,7 @@ use mneme_admin::Export;
 use mneme_admin::snapshots::{DeltaExport, SnapshotRef};
 
 use super::Session;
-use super::import::with_progress;
+use super::progress::with_progress;
 
 /// Write a table's rows to a file: .safetensors, .npy, .npz or .parquet.
 ///

@@ -7,7 +7,7 @@ use mneme_admin::{Views, holders_text, still_held};
 use mneme_client::blocking::Client;
 
 use super::Session;
-use crate::output::plain;
+use crate::output::{plain, print_stderr};
 
 /// Names the holders of some views on stderr, if there are any.
 pub(super) fn name(client: &Client, views: &Views, force: bool) -> anyhow::Result<()> {
@@ -17,7 +17,7 @@ pub(super) fn name(client: &Client, views: &Views, force: bool) -> anyhow::Resul
             true => "these views will be invalid",
             false => "these views keep their rows in memory until they are closed, or --force",
         };
-        eprintln!("{what}: {}", plain(&holders_text(&holders)));
+        print_stderr(&format!("{what}: {}", plain(&holders_text(&holders))));
     }
     Ok(())
 }

@@ -1,17 +1,15 @@
 //! `mneme import`: its arguments, its progress bar and its handling of signals.
 
-use std::io::IsTerminal;
 use std::num::NonZeroU32;
-use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use indicatif::{ProgressBar, ProgressStyle};
-use mneme_admin::{Import, OnDuplicate, Progress};
+use mneme_admin::{Import, OnDuplicate};
 use mneme_proto::schema::{Dtype, KeyType, TierChoice};
 
 use super::Session;
 use super::copies::CopyArgs;
+use super::progress::interruptible;
 use crate::interrupt::Interrupt;
 
 /// Bring the rows of a file, or of Redis, into a table.
@@ -195,40 +193,8 @@ pub fn run(command: &ImportCommand, session: &Session) -> anyhow::Result<()> {
     let checked = import.check(&client)?;
     // Until here a signal ends the process at once, because there is nothing to undo.
     let interrupt = Interrupt::watch()?;
-    let imported = with_progress(session, |show| {
-        checked.store(&mut |progress| {
-            show(progress);
-            match interrupt.is_set() {
-                true => ControlFlow::Break(()),
-                false => ControlFlow::Continue(()),
-            }
-        })
-    })?;
+    let imported = interruptible(session, &interrupt, |show| checked.store(show))?;
     client.close();
     session.output.print(&imported, || imported.text())?;
     Ok(())
-}
-
-/// Calls `work` with a function that shows its progress.
-pub fn with_progress<T>(session: &Session, work: impl FnOnce(&mut dyn FnMut(Progress)) -> T) -> T {
-    let bar = progress(session, 0);
-    let done = work(&mut |progress| {
-        bar.set_length(progress.total_rows);
-        bar.set_position(progress.done_rows);
-    });
-    bar.finish_and_clear();
-    done
-}
-
-/// A progress bar on stderr. It is hidden with `--json`, or if stderr is not a terminal.
-fn progress(session: &Session, rows: u64) -> ProgressBar {
-    if session.output.json || !std::io::stderr().is_terminal() {
-        return ProgressBar::hidden();
-    }
-    let style = ProgressStyle::with_template("{bar:40} {human_pos}/{human_len} rows {per_sec}");
-    let bar = ProgressBar::new(rows);
-    match style {
-        Ok(style) => bar.with_style(style),
-        Err(_) => bar,
-    }
 }

@@ -20,6 +20,7 @@ pub mod manual;
 pub mod members;
 mod moves;
 pub mod node;
+mod progress;
 pub mod pull;
 pub mod push;
 pub mod repository;

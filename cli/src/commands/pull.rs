@@ -12,7 +12,7 @@ use mneme_proto::schema::TableSpec;
 use serde::Serialize;
 use serde::ser::{SerializeMap, Serializer};
 
-use super::import::with_progress;
+use super::progress::with_progress;
 use super::{MissingPolicy, Session, keys};
 use crate::output::columns;
 use crate::values::{RowValues, StateValues};

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::Session;
 use super::grant::{LevelWord, granted_text};
-use crate::output::{columns, plain};
+use crate::output::{columns, plain, print_stderr};
 
 /// Manage repositories: places for snapshots that all nodes write and read in parallel.
 ///
@@ -78,7 +78,7 @@ pub fn run(args: RepositoryArgs, session: &Session) -> anyhow::Result<()> {
             added
                 .warnings
                 .iter()
-                .for_each(|why| eprintln!("warning: {}", plain(why)));
+                .for_each(|why| print_stderr(&format!("warning: {}", plain(why))));
             (json!(added), added.text())
         }
         Command::List => {

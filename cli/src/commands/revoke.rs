@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use super::Session;
 use super::cert::RoleWord;
-use crate::output::columns;
+use crate::output::{columns, print_stderr};
 
 /// Revoke the certificates of a name that were issued until now.
 ///
@@ -141,7 +141,9 @@ fn remaining(args: &RevokeArgs, session: &Session) -> Remaining {
     if let (Some(tenant), Ok(all)) = (Grantee::of(&args.name).tenant(), client.tenants())
         && all.iter().all(|known| known.name != tenant)
     {
-        eprintln!("warning: there is no tenant '{tenant}': see `mneme tenant list`");
+        print_stderr(&format!(
+            "warning: there is no tenant '{tenant}': see `mneme tenant list`"
+        ));
     }
     let remaining = Remaining::of_certificates(&client, &args.name);
     client.close();

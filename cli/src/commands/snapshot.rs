@@ -1,17 +1,15 @@
 //! `mneme snapshot`: takes, restores, lists, verifies and deletes snapshots.
 
 use std::num::NonZeroU32;
-use std::ops::ControlFlow;
 
 use clap::{Args, Subcommand};
-use mneme_admin::Progress;
 use mneme_admin::snapshots::{
     Place, Restore, Snapshot, SnapshotAll, SnapshotError, SnapshotRef, Snapshots, removed_text,
 };
 use mneme_proto::schema::TierChoice;
 
 use super::Session;
-use super::import::with_progress;
+use super::progress::interruptible;
 use crate::failure::Usage;
 use crate::interrupt::Interrupt;
 
@@ -143,7 +141,7 @@ pub fn run(args: &SnapshotArgs, session: &Session) -> anyhow::Result<()> {
         Command::Verify { snapshot } => {
             let (name, never) = (snapshot.name.as_deref(), Interrupt::default());
             let verified = in_place(session, &snapshot.place, |snapshots| {
-                watched(session, &never, |show| snapshots.verify_with(name, show))
+                interruptible(session, &never, |show| snapshots.verify_with(name, show))
             })?;
             output.print(&verified, || verified.text())?;
         }
@@ -184,23 +182,6 @@ fn in_place<T>(
     Ok(done)
 }
 
-/// Calls `work` with a function that shows its progress, and stops it after a signal.
-fn watched<T>(
-    session: &Session,
-    interrupt: &Interrupt,
-    work: impl FnOnce(&mut dyn FnMut(Progress) -> ControlFlow<()>) -> T,
-) -> T {
-    with_progress(session, |show| {
-        work(&mut |progress| {
-            show(progress);
-            match interrupt.is_set() {
-                true => ControlFlow::Break(()),
-                false => ControlFlow::Continue(()),
-            }
-        })
-    })
-}
-
 fn create(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
     let (client, interrupt) = (session.client()?, Interrupt::watch()?);
     let snapshot = Snapshot::new(&args.tables, args.to.clone())
@@ -208,7 +189,7 @@ fn create(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
         .since(args.since.as_deref())
         .group(args.group.as_deref())
         .deadline(session.deadline);
-    let created = watched(session, &interrupt, |show| snapshot.run_with(&client, show))?;
+    let created = interruptible(session, &interrupt, |show| snapshot.run_with(&client, show))?;
     client.close();
     Ok(session.output.print(&created, || created.text())?)
 }
@@ -221,7 +202,7 @@ fn create_all(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
         .group(args.group.as_deref())
         .keep(args.keep)
         .deadline(session.deadline);
-    let outcome = watched(session, &interrupt, |show| snapshot.run_with(&client, show));
+    let outcome = interruptible(session, &interrupt, |show| snapshot.run_with(&client, show));
     client.close();
     let created = match &outcome {
         Ok(created) => Some(created),
@@ -252,7 +233,7 @@ fn restore(args: &RestoreArgs, session: &Session) -> anyhow::Result<()> {
         };
     }
     let (client, interrupt) = (session.client()?, Interrupt::watch()?);
-    let restored = watched(session, &interrupt, |show| restore.run_with(&client, show))?;
+    let restored = interruptible(session, &interrupt, |show| restore.run_with(&client, show))?;
     client.close();
     Ok(session.output.print(&restored, || restored.text())?)
 }

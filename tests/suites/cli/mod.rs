@@ -8,6 +8,7 @@ mod files;
 mod formats;
 mod lifecycle;
 mod limits;
+mod pipes;
 mod private;
 mod publish;
 mod readme;

@@ -217,6 +217,7 @@ fn tour(
 /// Prints a progress line, unless `--json` is given, which prints only the report.
 fn say(session: &Session, line: String) {
     if !session.output.json {
-        println!("{line}");
+        // If stdout has a fault other than a closed pipe, printing the report fails too.
+        let _ = session.output.print(&(), || line);
     }
 }

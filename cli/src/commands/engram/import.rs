@@ -1,7 +1,6 @@
 //! `mneme engram import`: a model's Engram rows into a table.
 
 use std::num::NonZeroU32;
-use std::ops::ControlFlow;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -11,8 +10,8 @@ use mneme_proto::schema::{Optimizer, TierChoice};
 use super::Session;
 use super::numbers::NumbersArgs;
 use crate::commands::copies::CopyArgs;
-use crate::commands::import::with_progress;
 use crate::commands::parse_assignment;
+use crate::commands::progress::interruptible;
 use crate::interrupt::Interrupt;
 
 /// Load the Engram rows of a model into a table and publish them whole.
@@ -107,15 +106,7 @@ pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
         .deadline(session.deadline);
     let client = session.client()?;
     let interrupt = Interrupt::watch()?;
-    let imported = with_progress(session, |show| {
-        import.run_with(&client, &mut |progress| {
-            show(progress);
-            match interrupt.is_set() {
-                true => ControlFlow::Break(()),
-                false => ControlFlow::Continue(()),
-            }
-        })
-    })?;
+    let imported = interruptible(session, &interrupt, |show| import.run_with(&client, show))?;
     client.close();
     session.output.print(&imported, || imported.text())?;
     Ok(())

@@ -25,6 +25,7 @@ use mneme_proto::table_options::TableOptions;
 use serde::Serialize;
 
 use super::{Session, moves, parse_assignment};
+use crate::output::print_stderr;
 use retention::RetentionArgs;
 
 /// Create, show, reset, seal, publish and drop tables.
@@ -240,7 +241,9 @@ pub fn run(args: &TableArgs, session: &Session) -> anyhow::Result<()> {
                 .iter()
                 .find(|(name, ttl)| name == "ttl" && ttl != "none")
             {
-                eprintln!("rows that are not pushed to for {ttl} will be removed");
+                print_stderr(&format!(
+                    "rows that are not pushed to for {ttl} will be removed"
+                ));
             }
             changed(session, &args.name, &report)
         }

@@ -1,7 +1,5 @@
 //! `mneme table publish`: publishes a staged version, or the rows of another table.
 
-use std::ops::ControlFlow;
-
 use clap::Args;
 use mneme_admin::{Publish, Published};
 use mneme_proto::schema::Dtype;
@@ -9,7 +7,7 @@ use serde::Serialize;
 
 use super::did;
 use crate::commands::Session;
-use crate::commands::import::with_progress;
+use crate::commands::progress::interruptible;
 use crate::interrupt::Interrupt;
 
 /// Publish a version, at once for all readers: the staged one of `import --no-publish`, or a new
@@ -51,15 +49,7 @@ pub(super) fn run(args: &PublishArgs, session: &Session) -> anyhow::Result<()> {
         .deadline(session.deadline);
     let client = session.client()?;
     let interrupt = Interrupt::watch()?;
-    let published = &with_progress(session, |show| {
-        publish.run_with(&client, &mut |progress| {
-            show(progress);
-            match interrupt.is_set() {
-                true => ControlFlow::Break(()),
-                false => ControlFlow::Continue(()),
-            }
-        })
-    })?;
+    let published = &interruptible(session, &interrupt, |show| publish.run_with(&client, show))?;
     client.close();
     let report = Report {
         did: "published",

@@ -1,0 +1,51 @@
+//! The progress bar of the commands that move rows.
+
+use std::io::IsTerminal;
+use std::ops::ControlFlow;
+
+use indicatif::{ProgressBar, ProgressStyle};
+use mneme_admin::Progress;
+
+use super::Session;
+use crate::interrupt::Interrupt;
+
+/// Calls `work` with a function that shows its progress, and stops it after a signal.
+pub fn interruptible<T>(
+    session: &Session,
+    interrupt: &Interrupt,
+    work: impl FnOnce(&mut dyn FnMut(Progress) -> ControlFlow<()>) -> T,
+) -> T {
+    with_progress(session, |show| {
+        work(&mut |progress| {
+            show(progress);
+            match interrupt.is_set() {
+                true => ControlFlow::Break(()),
+                false => ControlFlow::Continue(()),
+            }
+        })
+    })
+}
+
+/// Calls `work` with a function that shows its progress.
+pub fn with_progress<T>(session: &Session, work: impl FnOnce(&mut dyn FnMut(Progress)) -> T) -> T {
+    let bar = progress(session, 0);
+    let done = work(&mut |progress| {
+        bar.set_length(progress.total_rows);
+        bar.set_position(progress.done_rows);
+    });
+    bar.finish_and_clear();
+    done
+}
+
+/// A progress bar on stderr. It is hidden with `--json`, or if stderr is not a terminal.
+fn progress(session: &Session, rows: u64) -> ProgressBar {
+    if session.output.json || !std::io::stderr().is_terminal() {
+        return ProgressBar::hidden();
+    }
+    let style = ProgressStyle::with_template("{bar:40} {human_pos}/{human_len} rows {per_sec}");
+    let bar = ProgressBar::new(rows);
+    match style {
+        Ok(style) => bar.with_style(style),
+        Err(_) => bar,
+    }
+}
