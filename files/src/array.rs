@@ -19,7 +19,7 @@ const LFS_POINTER_BYTES_MAX: u64 = 1024;
 /// An open file with its name. Its layout is checked against `bytes` when it is opened. If the file
 /// is truncated later, reads fail.
 #[derive(Debug)]
-pub(crate) struct Source {
+pub(crate) struct InputFile {
     /// The file's name, for error lines.
     pub path: PathBuf,
     /// The file's length.
@@ -27,7 +27,7 @@ pub(crate) struct Source {
     file: Arc<File>,
 }
 
-impl Source {
+impl InputFile {
     /// Opens a file for reading.
     pub fn open(path: &Path) -> Result<Arc<Self>, FileError> {
         let file = File::open(path).map_err(FileError::io(path))?;
@@ -118,7 +118,7 @@ pub(crate) struct Array {
     /// Whether the elements are big-endian in the file.
     pub swap: bool,
     /// The file that holds the elements.
-    pub source: Arc<Source>,
+    pub source: Arc<InputFile>,
     /// The offset of the first element in that file.
     pub offset: u64,
 }
@@ -239,7 +239,7 @@ pub(crate) fn widen(word: &[u8], signed: bool, swap: bool) -> u64 {
 /// The part of every row that is stored together in a file: one column group, or the whole row.
 #[derive(Debug, Clone)]
 pub(crate) struct Part {
-    source: Arc<Source>,
+    source: Arc<InputFile>,
     offset: u64,
     /// Elements per row.
     width: usize,
@@ -263,7 +263,7 @@ impl Part {
     }
 
     /// Whole rows of `row_bytes`, one after the other.
-    pub fn whole_rows(source: &Arc<Source>, row_bytes: usize) -> Self {
+    pub fn whole_rows(source: &Arc<InputFile>, row_bytes: usize) -> Self {
         Self {
             source: Arc::clone(source),
             offset: 0,

@@ -96,7 +96,7 @@ impl RowFile {
             columns: self.columns.clone(),
             keys: std::mem::take(&mut self.keys),
             selection: std::mem::take(&mut self.selection),
-            body: Body::Encoded(Box::new(Kept {
+            body: Body::Encoded(Box::new(KeptRows {
                 file: self,
                 kept_before,
             })),
@@ -106,13 +106,13 @@ impl RowFile {
 
 /// The rows of a file that were not skipped.
 #[derive(Debug)]
-struct Kept {
+struct KeptRows {
     file: RowFile,
     /// For each skipped row, the number of kept rows before it.
     kept_before: Vec<u64>,
 }
 
-impl Decoder for Kept {
+impl Decoder for KeptRows {
     fn read(&mut self, mut first: u64, mut out: &mut [u8]) -> Result<(), FileError> {
         let stride = self.file.row_bytes();
         while !out.is_empty() {

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use mneme_proto::schema::Dtype;
 
-use super::array::{Array, Part, Source};
+use super::array::{Array, InputFile, Part};
 use super::element::Element;
 use super::rows::{Body, Keys, RowFile, Selection, VALUES, width_of};
 use super::{Column, FileError, Form};
@@ -24,8 +24,8 @@ const ROWS_FILE: &str = "emb_vector";
 /// [`FileError::Malformed`] when the sizes do not match.
 pub(crate) fn open(folder: &Path) -> Result<RowFile, FileError> {
     let malformed = |why: String| FileError::malformed(folder, FORMAT, why);
-    let keys = Source::open(&folder.join(KEY_FILE))?;
-    let vectors = Source::open(&folder.join(ROWS_FILE))?;
+    let keys = InputFile::open(&folder.join(KEY_FILE))?;
+    let vectors = InputFile::open(&folder.join(ROWS_FILE))?;
     let (key_bytes, row_bytes) = (keys.bytes, vectors.bytes);
     if !key_bytes.is_multiple_of(8) {
         return Err(malformed(format!(

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::FileError;
-use super::array::Source;
+use super::array::InputFile;
 
 /// The UTF-8 byte order mark, which some editors write.
 const MARK: &[u8] = b"\xEF\xBB\xBF";
@@ -13,7 +13,7 @@ const MARK: &[u8] = b"\xEF\xBB\xBF";
 /// # Errors
 /// [`FileError`] for a file that cannot be read, that is larger, or that is UTF-16.
 pub fn read_json(path: &Path, format: &'static str, bytes_max: u64) -> Result<Vec<u8>, FileError> {
-    let source = Source::open(path)?;
+    let source = InputFile::open(path)?;
     if source.bytes > bytes_max {
         let why = format!("it has over {bytes_max} B");
         return Err(FileError::malformed(path, format, why));

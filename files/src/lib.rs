@@ -76,7 +76,7 @@ pub use row_keys::{KeyColumn, RowKeys};
 pub use rows::{RowFile, Selection};
 pub use write::RowWriter;
 
-use array::Source;
+use array::InputFile;
 
 /// Why a file cannot be read or written. The message is one line: the file, the fault, the remedy.
 #[derive(Debug, thiserror::Error)]
@@ -443,7 +443,7 @@ pub fn has_signed_keys(path: &Path) -> bool {
 }
 
 fn npy_array(path: &Path) -> Result<array::Array, FileError> {
-    let source = Source::open(path)?;
+    let source = InputFile::open(path)?;
     npy::array(&source, 0, source.bytes)
 }
 

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::array::{Array, Source};
+use super::array::{Array, InputFile};
 use super::element::Element;
 use super::{FileError, rows};
 use crate::limits::NPY_HEADER_BYTES_MAX;
@@ -35,7 +35,7 @@ struct Header {
 ///
 /// # Errors
 /// [`FileError::Malformed`].
-pub(crate) fn array(source: &Arc<Source>, offset: u64, bytes: u64) -> Result<Array, FileError> {
+pub(crate) fn array(source: &Arc<InputFile>, offset: u64, bytes: u64) -> Result<Array, FileError> {
     let path = &source.path;
     let malformed = |why: String| FileError::malformed(path, "npy", why);
     if bytes < 12 {

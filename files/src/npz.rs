@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use flate2::read::DeflateDecoder;
 
-use super::array::{Array, Source};
+use super::array::{Array, InputFile};
 use super::zip::{self, Member, Method};
 use super::{FileError, npy};
 use crate::limits::DEFLATE_RATIO_MAX;
@@ -22,7 +22,7 @@ use crate::limits::DEFLATE_RATIO_MAX;
 /// [`FileError`]: a damaged container, a member that is no npy file or does not match its
 /// checksum.
 pub(crate) fn arrays(path: &Path) -> Result<Vec<Array>, FileError> {
-    let source = Source::open(path)?;
+    let source = InputFile::open(path)?;
     let members = zip::members(&source)?;
     // Members that are not npy files are ignored.
     let arrays = members.iter().filter_map(|member| {
@@ -32,7 +32,7 @@ pub(crate) fn arrays(path: &Path) -> Result<Vec<Array>, FileError> {
     arrays.collect()
 }
 
-fn array(source: &Arc<Source>, member: &Member, name: &str) -> Result<Array, FileError> {
+fn array(source: &Arc<InputFile>, member: &Member, name: &str) -> Result<Array, FileError> {
     let damaged = |why: String| {
         let why = format!("member '{}' {why}", member.name);
         FileError::malformed(&source.path, "npz", why)
@@ -55,10 +55,10 @@ fn array(source: &Arc<Source>, member: &Member, name: &str) -> Result<Array, Fil
 
 /// Unpacks a member into an anonymous temporary file.
 fn unpack(
-    source: &Source,
+    source: &InputFile,
     member: &Member,
     crc: &mut crc32fast::Hasher,
-) -> Result<Arc<Source>, FileError> {
+) -> Result<Arc<InputFile>, FileError> {
     let damaged = |why: &str| {
         let why = format!("member '{}' {why}", member.name);
         FileError::malformed(&source.path, "npz", why)
@@ -89,7 +89,7 @@ fn unpack(
     if bytes != member.bytes {
         return Err(damaged("unpacks to another length than its own"));
     }
-    Source::of(&source.path, file)
+    InputFile::of(&source.path, file)
 }
 
 fn write(file: &mut File, bytes: &[u8]) -> io::Result<()> {
@@ -99,7 +99,7 @@ fn write(file: &mut File, bytes: &[u8]) -> io::Result<()> {
 
 /// A range of a file, as a reader.
 struct Span<'a> {
-    source: &'a Source,
+    source: &'a InputFile,
     left: Range<u64>,
 }
 

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use super::array::{Part, Source};
+use super::array::{InputFile, Part};
 use super::rows::{Body, Keys};
 use super::{FileError, RowFile, read_ahead};
 
@@ -27,7 +27,7 @@ impl RowFile {
             let keep = keep.map(|keep| &keep[at.clone()]);
             write(&ordered, &ids[at], keep, &rows, stride).map_err(failed)
         })?;
-        let source = Source::of(&path, ordered)?;
+        let source = InputFile::of(&path, ordered)?;
         self.rows = source.bytes / stride as u64;
         self.body = Body::Positioned(vec![Part::whole_rows(&source, stride)]);
         self.keys = Keys {

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use mneme_proto::schema::Dtype;
 use serde::Deserialize;
 
-use super::array::{Array, Part, Source};
+use super::array::{Array, InputFile, Part};
 use super::element::Element;
 use super::rows::{Body, KEYS, Keys, RowFile, Selection, VALUES, width_of};
 use super::sharded::is_plain_name;
@@ -157,14 +157,14 @@ fn beside(
     of: &FileOf,
     rows: u64,
     row_bytes: usize,
-) -> Result<Arc<Source>, FileError> {
+) -> Result<Arc<InputFile>, FileError> {
     let malformed = |why: String| FileError::malformed(manifest, FORMAT, why);
     let name = &of.file;
     if !is_plain_name(name) {
         let why = format!("{name:?} is no name of a file beside it");
         return Err(malformed(why));
     }
-    let source = Source::open(&manifest.with_file_name(name))?;
+    let source = InputFile::open(&manifest.with_file_name(name))?;
     let want = rows.checked_mul(row_bytes as u64);
     if want != Some(source.bytes) {
         let found = source.bytes;

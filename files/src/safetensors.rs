@@ -14,7 +14,7 @@ use serde::de::value::{Error as WordError, StrDeserializer};
 use serde::de::{Deserializer, IntoDeserializer, MapAccess, Visitor};
 
 use super::FileError;
-use super::array::{Array, Source};
+use super::array::{Array, InputFile};
 use super::element::Element;
 use crate::limits::SAFETENSORS_HEADER_BYTES_MAX;
 
@@ -27,7 +27,7 @@ struct Described {
 }
 
 /// The JSON text at the start of a file.
-fn header(source: &Source) -> Result<Vec<u8>, FileError> {
+fn header(source: &InputFile) -> Result<Vec<u8>, FileError> {
     let malformed = |why: String| FileError::malformed(&source.path, "safetensors", why);
     let file_bytes = source.bytes;
     if file_bytes < 8 {
@@ -50,7 +50,7 @@ pub(crate) fn note(path: &Path, name: &str) -> Result<Option<String>, FileError>
         #[serde(rename = "__metadata__")]
         notes: std::collections::BTreeMap<String, String>,
     }
-    let header = serde_json::from_slice::<Header>(&header(&*Source::open(path)?)?).ok();
+    let header = serde_json::from_slice::<Header>(&header(&*InputFile::open(path)?)?).ok();
     Ok(header.and_then(|mut header| header.notes.remove(name)))
 }
 
@@ -60,7 +60,7 @@ pub(crate) fn note(path: &Path, name: &str) -> Result<Option<String>, FileError>
 /// [`FileError::Io`] and [`FileError::Malformed`].
 pub(crate) fn arrays(path: &Path) -> Result<Vec<Array>, FileError> {
     let malformed = |why: String| FileError::malformed(path, "safetensors", why);
-    let source = Source::open(path)?;
+    let source = InputFile::open(path)?;
     let json = header(&source)?;
     let mut arrays = parse(&json, &source).map_err(malformed)?;
     for array in arrays
@@ -86,7 +86,7 @@ pub(crate) const STRING_IDS: &str = "keys.utf8";
 /// # Errors
 /// The header has duplicate names, unknown dtypes, overlaps, holes or sizes that do not match
 /// shapes, or the file is too short or too long.
-fn parse(json: &[u8], source: &Arc<Source>) -> Result<Vec<Array>, String> {
+fn parse(json: &[u8], source: &Arc<InputFile>) -> Result<Vec<Array>, String> {
     let data_start = 8 + json.len() as u64;
     let mut de = serde_json::Deserializer::from_slice(json);
     let mut by_offset = (&mut de)

@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 use std::ops::Range;
 
-use super::array::Source;
+use super::array::InputFile;
 use super::{FileError, listed};
 use crate::limits::{ZIP_DIRECTORY_BYTES_MAX, ZIP_MEMBERS_MAX};
 
@@ -90,7 +90,7 @@ struct Directory {
 /// # Errors
 /// [`FileError::Malformed`] if it is not a zip file, or has bad bounds, overlapping members, a
 /// duplicate name or an unknown compression method.
-pub(crate) fn members(source: &Source) -> Result<Vec<Member>, FileError> {
+pub(crate) fn members(source: &InputFile) -> Result<Vec<Member>, FileError> {
     let malformed = |why: String| FileError::malformed(&source.path, "npz", why);
     let directory = directory(source)?;
     let limit = ZIP_DIRECTORY_BYTES_MAX;
@@ -127,7 +127,7 @@ pub(crate) fn members(source: &Source) -> Result<Vec<Member>, FileError> {
     Ok(found.into_iter().map(|(_, member)| member).collect())
 }
 
-fn directory(source: &Source) -> Result<Directory, FileError> {
+fn directory(source: &InputFile) -> Result<Directory, FileError> {
     let malformed = |why: &str| FileError::malformed(&source.path, "npz", why);
     let tail_bytes = source.bytes.min(END_BYTES as u64 + u64::from(u16::MAX));
     let tail_start = source.bytes - tail_bytes;
@@ -257,7 +257,7 @@ fn extended(mut fields: [u64; 3], mut extra: &[u8]) -> Option<[u64; 3]> {
 }
 
 /// Finds the bytes of a member behind its local header. Returns where that header starts, too.
-fn locate(source: &Source, entry: Entry, end: u64) -> Result<(u64, Member), FileError> {
+fn locate(source: &InputFile, entry: Entry, end: u64) -> Result<(u64, Member), FileError> {
     let Entry {
         header,
         kept,

@@ -31,14 +31,14 @@ pub struct Status {
     tenants: Vec<TenantLine>,
     /// Nodes that remember a catalogue which lost its disks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    awaiting_rebuild: Vec<Waiting>,
+    awaiting_rebuild: Vec<WaitingNode>,
     /// Moves, settings and versions; none of a cluster of release 0.2.0 or older.
     #[serde(flatten)]
     upkeep: Option<Upkeep>,
 }
 
 #[derive(Debug, Serialize)]
-struct Waiting {
+struct WaitingNode {
     name: String,
     address: String,
 }
@@ -173,7 +173,7 @@ impl Status {
             awaiting_rebuild: status
                 .waiting
                 .iter()
-                .map(|(name, address)| Waiting {
+                .map(|(name, address)| WaitingNode {
                     name: name.clone(),
                     address: address.clone(),
                 })

@@ -14,13 +14,13 @@ pub struct TenantLine {
     open: bool,
     admins: Vec<String>,
     limits: TenantLimits,
-    used: Used,
+    used: QuotaUse,
     queued_s: f64,
     throttled: u64,
 }
 
 #[derive(Debug, Serialize)]
-struct Used {
+struct QuotaUse {
     bytes: u64,
     tables: u64,
     rows_per_s: u64,
@@ -35,7 +35,7 @@ impl From<TenantStatus> for TenantLine {
             open: tenant.is_open,
             admins: tenant.admins,
             limits: tenant.limits,
-            used: Used {
+            used: QuotaUse {
                 bytes: usage.bytes,
                 tables: usage.tables,
                 rows_per_s: usage.rows_per_s,

@@ -71,7 +71,7 @@ struct Side {
 }
 
 /// A shard's index, with the hashes of its rows.
-type Listed = (Index, Vec<RowHashes>);
+type ShardHashes = (Index, Vec<RowHashes>);
 
 impl Side {
     /// Reads the lists of the shards in a group, and adds their rows to the digest.
@@ -80,7 +80,7 @@ impl Side {
         group: u32,
         other_count: u32,
         with_state: bool,
-    ) -> Result<Vec<Listed>, SnapshotError> {
+    ) -> Result<Vec<ShardHashes>, SnapshotError> {
         let (table, mut all) = (&self.table, Vec::new());
         let is_in = |s: &&StoredShard| group_of(&table.spec, s.shard.0, other_count) == group;
         for shard in table.shards.iter().filter(is_in) {
@@ -102,7 +102,7 @@ impl Side {
     /// Calls `each` with the rows for which `is_wanted` holds.
     fn read(
         &self,
-        lists: Vec<Listed>,
+        lists: Vec<ShardHashes>,
         mut is_wanted: impl FnMut(&RowHashes) -> bool,
         mut each: impl FnMut(&Row<'_>),
     ) -> Result<(), SnapshotError> {

@@ -407,20 +407,20 @@ impl Snapshots {
 
     /// Keeps the files of a snapshot from being freed until the result is dropped. The place lists
     /// an unfinished snapshot meanwhile. Returns `None` if the caller cannot write there.
-    pub(super) fn hold(&self, name: &str) -> Option<Held<'_>> {
+    pub(super) fn hold(&self, name: &str) -> Option<HoldGuard<'_>> {
         let id = SnapshotId(rand::random());
         let (name, base) = (format!("restore-{id}"), Some(name.to_owned()));
         let begun = self.execute(PlaceRequest::Begin { id, name, base });
-        begun.ok().map(|_| Held(self, id))
+        begun.ok().map(|_| HoldGuard(self, id))
     }
 }
 
-/// See [`Snapshots::hold`].
-pub(super) struct Held<'a>(&'a Snapshots, SnapshotId);
+/// The unfinished snapshot that [`Snapshots::hold`] has begun. Dropping this abandons it.
+pub(super) struct HoldGuard<'a>(&'a Snapshots, SnapshotId);
 
-impl Drop for Held<'_> {
+impl Drop for HoldGuard<'_> {
     fn drop(&mut self) {
-        // If this fails, `prune` removes the announcement after a day.
+        // If this fails, `prune` removes the unfinished snapshot after a day.
         let _ = self.0.execute(PlaceRequest::Abandon { id: self.1 });
     }
 }

@@ -154,7 +154,7 @@ impl From<RoleWord> for Role {
 }
 
 #[derive(Serialize)]
-struct Made<'a> {
+struct CertReport<'a> {
     dir: &'a PathBuf,
     #[serde(skip_serializing_if = "Option::is_none")]
     principal: Option<String>,
@@ -176,7 +176,7 @@ pub fn run(args: &CertArgs, session: &Session) -> anyhow::Result<()> {
     match &args.command {
         CertCommand::Init { dir } => {
             cert::init_authority(dir)?;
-            let made = Made {
+            let made = CertReport {
                 dir,
                 principal: None,
                 role: None,
@@ -213,7 +213,7 @@ pub fn run(args: &CertArgs, session: &Session) -> anyhow::Result<()> {
                 "certificate of {principal}{of_tenant} in {}, valid until {expires}",
                 args.out.display()
             );
-            let made = Made {
+            let made = CertReport {
                 dir: &args.out,
                 principal: Some(principal),
                 role: Some(role.word()),

@@ -26,7 +26,7 @@ pub struct CheckArgs {
 }
 
 #[derive(Default, Serialize)]
-struct Checked {
+struct CheckReport {
     nodes: Vec<String>,
     tables: usize,
     shards: usize,
@@ -52,7 +52,7 @@ impl From<Damage> for DamageLine {
     }
 }
 
-impl Checked {
+impl CheckReport {
     fn text(&self) -> String {
         if self.damage.is_empty() {
             return format!("no damage in {}", of(self.shards as u64, "stored shard"));
@@ -86,7 +86,7 @@ fn directories(data: &Path) -> Vec<PathBuf> {
 /// # Errors
 /// Fails if damage is found, or if [`check_directory`] fails.
 pub fn run(args: &CheckArgs, session: &Session) -> anyhow::Result<()> {
-    let mut checked = Checked::default();
+    let mut checked = CheckReport::default();
     for directory in directories(&args.data) {
         let found = match check_directory(&directory) {
             Err(NodeError::Data(DataError::Locked { path })) => {

@@ -10,7 +10,7 @@ use super::Session;
 use crate::output::{plain, print_stderr};
 
 /// Names the holders of some views on stderr, if there are any.
-pub(super) fn name(client: &Client, views: &Views, force: bool) -> anyhow::Result<()> {
+pub(super) fn warn(client: &Client, views: &Views, force: bool) -> anyhow::Result<()> {
     let holders = views.holders(client, false)?;
     if !holders.is_empty() {
         let what = match force {

@@ -182,7 +182,7 @@ fn drain(
     let mut status = client.maintain(Maintenance::Drain { node, drains })?;
     let views = Views::OnNode(name.into());
     if drains {
-        holders::name(&client, &views, force)?;
+        holders::warn(&client, &views, force)?;
     }
     if wait {
         let (awaited, forced) = (Awaited::Drain(name.into()), force.then_some(&views));

@@ -20,11 +20,11 @@ pub(super) struct Cursor {
     slots: Vec<Slot>,
     /// The bytes that unpacked pages may take, all columns together.
     budget: u64,
-    open: Option<Open>,
+    open: Option<OpenFile>,
     bad: BadRows,
 }
 
-struct Open {
+struct OpenFile {
     file: ParquetFile,
     /// The readers of each slot.
     readers: Vec<Vec<LeafReader>>,
@@ -64,7 +64,7 @@ impl Cursor {
         Ok((cursor, bad))
     }
 
-    fn start(&self, file: ParquetFile) -> Open {
+    fn start(&self, file: ParquetFile) -> OpenFile {
         let row_bytes: usize = self.slots.iter().map(|slot| slot.bytes).sum();
         let batch_rows = (PARQUET_PIECE_BYTES / row_bytes).clamp(1, PARQUET_BATCH_ROWS);
         let readers = |slot: &Slot| {
@@ -74,7 +74,7 @@ impl Cursor {
             };
             slot.readers(limits, batch_rows)
         };
-        Open {
+        OpenFile {
             file,
             readers: self.slots.iter().map(readers).collect(),
             next_row: 0,
@@ -82,7 +82,7 @@ impl Cursor {
     }
 
     /// Decodes the next row. The cell of a skipped row gives zeros.
-    fn read_row(&mut self, open: &mut Open, row: &mut Vec<u8>) -> Result<(), FileError> {
+    fn read_row(&mut self, open: &mut OpenFile, row: &mut Vec<u8>) -> Result<(), FileError> {
         row.clear();
         let number = open.next_row;
         for (slot, readers) in self.slots.iter().zip(&mut open.readers) {

@@ -8,7 +8,7 @@ use parquet::file::metadata::{ParquetMetaData, ParquetMetaDataReader};
 use super::damaged;
 use super::thrift::{BINARY, I32, I64, LIST, STRUCT, Walked, Walker};
 use crate::FileError;
-use crate::array::Source;
+use crate::array::InputFile;
 use crate::limits::{
     COLUMN_NAME_BYTES_MAX, COLUMNS_MAX, PARQUET_CHUNKS_MAX, PARQUET_DEPTH_MAX,
     PARQUET_FOOTER_BYTES_MAX,
@@ -16,7 +16,7 @@ use crate::limits::{
 
 /// An open file with its metadata.
 pub(super) struct ParquetFile {
-    pub source: Arc<Source>,
+    pub source: Arc<InputFile>,
     pub metadata: ParquetMetaData,
     pub rows: u64,
 }
@@ -24,7 +24,7 @@ pub(super) struct ParquetFile {
 impl ParquetFile {
     pub fn open(path: &Path) -> Result<Self, FileError> {
         let malformed = |why: String| FileError::malformed(path, "parquet", why);
-        let source = Source::open(path)?;
+        let source = InputFile::open(path)?;
         let Some(room) = source.bytes.checked_sub(12) else {
             return Err(malformed(format!("it has only {} B", source.bytes)));
         };

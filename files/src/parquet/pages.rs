@@ -13,7 +13,7 @@ use parquet::file::metadata::ColumnChunkMetaData;
 use parquet::file::serialized_reader::SerializedPageReader;
 
 use super::thrift::{CUT_OFF, I32, STRUCT, Walked, Walker};
-use crate::array::Source;
+use crate::array::InputFile;
 use crate::limits::{DEFLATE_RATIO_MAX, PARQUET_ENTRIES_MAX, PARQUET_PAGE_HEADER_BYTES_MAX};
 
 /// What the pages of one column may claim.
@@ -27,7 +27,7 @@ pub(super) struct PageLimits {
 
 pub(super) struct CheckedPages {
     pages: SerializedPageReader<File>,
-    source: Arc<Source>,
+    source: Arc<InputFile>,
     codec: Compression,
     limits: PageLimits,
     /// Whether the column has repetition levels and definition levels.
@@ -80,7 +80,7 @@ fn header(bytes: &[u8]) -> Walked<Header> {
 
 impl CheckedPages {
     pub fn new(
-        source: &Arc<Source>,
+        source: &Arc<InputFile>,
         chunk: &ColumnChunkMetaData,
         rows: usize,
         limits: PageLimits,

@@ -15,7 +15,7 @@ use std::path::Path;
 use mneme_proto::schema::Dtype;
 use zerocopy::IntoBytes;
 
-use super::array::{Part, Source};
+use super::array::{InputFile, Part};
 use super::rows::{Body, Keys, Selection, VALUES, width_of};
 use super::{Column, FileError, Form, RowFile, RowKeys};
 use crate::limits::{CLAIM_FREE_BYTES, LINE_BYTES_MAX, TEXT_DECODED_RATIO_MAX};
@@ -23,7 +23,7 @@ use crate::limits::{CLAIM_FREE_BYTES, LINE_BYTES_MAX, TEXT_DECODED_RATIO_MAX};
 /// The bytes of a file, unpacked and without a byte order mark.
 fn reader(path: &Path) -> Result<Box<dyn BufRead>, FileError> {
     if path.is_file() {
-        Source::open(path)?; // refuses a Git LFS pointer
+        InputFile::open(path)?; // refuses a Git LFS pointer
     }
     let file = File::open(path).map_err(FileError::io(path))?;
     let mut reader: Box<dyn BufRead> = match path
@@ -179,7 +179,7 @@ impl<'a> Spool<'a> {
             path: path.to_owned(),
             rows,
             body: Body::Positioned(vec![Part::whole_rows(
-                &Source::of(path, file)?,
+                &InputFile::of(path, file)?,
                 column.bytes(),
             )]),
             columns: vec![column],

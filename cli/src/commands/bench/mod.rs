@@ -31,17 +31,17 @@ pub struct BenchArgs {
 #[derive(Debug, Subcommand)]
 enum BenchCommand {
     /// Pull rows.
-    Pull(Load),
+    Pull(Workload),
     /// Push rows: this CHANGES the table, so use one made for it.
     ///
     /// Pushes small gradients, or assigns zeros where the table has no optimizer.
-    Push(Load),
+    Push(Workload),
     Connect(connect::ConnectArgs),
 }
 
 /// What is asked of the table.
 #[derive(Debug, Args)]
-struct Load {
+struct Workload {
     /// The table.
     name: String,
     /// Keys of each call.

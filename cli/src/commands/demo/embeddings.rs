@@ -9,7 +9,7 @@ use mneme_client::blocking::Client;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::{DemoArgs, Line, Timed, say};
+use super::{DemoArgs, Line, Timed, print_step};
 use crate::commands::Session;
 use crate::files;
 use crate::output::count;
@@ -38,7 +38,7 @@ pub(super) fn show(
         .deadline(session.deadline)
         .run(client)?;
     let seconds = begin.elapsed().as_secs_f64();
-    say(session, format!("{} in {seconds:.2} s", imported.summary()));
+    print_step(session, format!("{} in {seconds:.2} s", imported.summary()));
 
     let wanted = files::Wanted {
         tensor: Some(&args.tensor),
@@ -65,7 +65,7 @@ pub(super) fn show(
         }
     }
     let compared = count(ids.len() as u64);
-    say(
+    print_step(
         session,
         format!("{compared} random rows pulled: equal to the file bit for bit"),
     );

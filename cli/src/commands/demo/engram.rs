@@ -9,7 +9,7 @@ use mneme_proto::engram::EngramGeometry;
 use mneme_proto::mix64::mix64;
 use mneme_proto::schema::{Dtype, Plane, RowSchema, TableKind, TableSpec};
 
-use super::{Line, Timed, say};
+use super::{Line, Timed, print_step};
 use crate::commands::Session;
 use crate::output::{bytes, count};
 
@@ -49,7 +49,7 @@ pub(super) fn show(session: &Session, client: &Client) -> anyhow::Result<Vec<Lin
     loader.publish()?;
     let (rows, size) = (count(rows), bytes(rows * ROW_BYTES as u64));
     let seconds = begin.elapsed().as_secs_f64();
-    say(
+    print_step(
         session,
         format!("table '{TABLE}': {rows} rows of 264 B, {size}, sealed in {seconds:.2} s"),
     );

@@ -152,7 +152,7 @@ pub fn run(args: &DemoArgs, session: &Session) -> anyhow::Result<()> {
         cluster.served().await?;
         anyhow::Ok(cluster)
     })?;
-    say(
+    print_step(
         session,
         format!("a cluster of {NODES} nodes in {}", dir.0.display()),
     );
@@ -215,7 +215,7 @@ fn tour(
 }
 
 /// Prints a progress line, unless `--json` is given, which prints only the report.
-fn say(session: &Session, line: String) {
+fn print_step(session: &Session, line: String) {
     if !session.output.json {
         // If stdout has a fault other than a closed pipe, printing the report fails too.
         let _ = session.output.print(&(), || line);

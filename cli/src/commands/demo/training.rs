@@ -13,7 +13,7 @@ use mneme_proto::schema::{Dtype, Initializer, Optimizer, RowSchema, TableKind, T
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::{Line, Timed, say};
+use super::{Line, Timed, print_step};
 use crate::commands::Session;
 
 const TABLE: &str = "factors";
@@ -64,7 +64,7 @@ pub(super) fn show(session: &Session, client: &Client) -> anyhow::Result<Trained
             )
         })?;
         if step % SHOWN_EVERY == 0 || step + 1 == STEPS {
-            say(
+            print_step(
                 session,
                 format!("training step {step:>3}: loss {:.4}", losses[step]),
             );

@@ -28,7 +28,7 @@ pub(super) fn check(host: &Host) -> Vec<Finding> {
         .sysfs()
         .dax_devices()
         .into_iter()
-        .map(|device| judge(&device, host))
+        .map(|device| diagnose(&device, host))
         .collect();
     if findings.is_empty() {
         return vec![Finding::ok(CHECK, "no device")];
@@ -36,7 +36,7 @@ pub(super) fn check(host: &Host) -> Vec<Finding> {
     findings
 }
 
-fn judge(device: &DaxDevice, host: &Host) -> Finding {
+fn diagnose(device: &DaxDevice, host: &Host) -> Finding {
     let (name, size) = (&device.name, bytes(device.bytes));
     let align = bytes(device.align_bytes);
     let found = |mode| Finding::ok(CHECK, format!("{name}, {mode}, {size}, alignment {align}"));

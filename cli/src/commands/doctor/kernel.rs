@@ -45,12 +45,12 @@ const MINIMA: [Minimum; 3] = [
 ];
 
 pub(super) fn check(host: &Host) -> Vec<Finding> {
-    let minima = MINIMA.iter().map(|minimum| minimum.judge(host));
+    let minima = MINIMA.iter().map(|minimum| minimum.diagnose(host));
     minima.chain([clock_source(host)]).collect()
 }
 
 impl Minimum {
-    fn judge(&self, host: &Host) -> Finding {
+    fn diagnose(&self, host: &Host) -> Finding {
         let Self {
             check,
             sysctl,

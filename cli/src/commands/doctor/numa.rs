@@ -20,7 +20,7 @@ pub(super) fn check(host: &Host) -> Vec<Finding> {
         .into_iter()
         .filter(|found| !found.has_cpus);
     let findings: Vec<Finding> = nodes
-        .filter_map(|found| judge(&found, &dax::of_node(host, found.node)))
+        .filter_map(|found| diagnose(&found, &dax::of_node(host, found.node)))
         .collect();
     if findings.is_empty() {
         return vec![Finding::ok(CHECK, "no memory-only node")];
@@ -30,7 +30,7 @@ pub(super) fn check(host: &Host) -> Vec<Finding> {
 
 /// Checks a node without CPUs. Returns `None` if it has neither memory nor devices, because
 /// firmware declares such nodes in advance.
-fn judge(memory: &NumaNode, devices: &[String]) -> Option<Finding> {
+fn diagnose(memory: &NumaNode, devices: &[String]) -> Option<Finding> {
     let found = Finding::ok(
         CHECK,
         format!("node {}, no CPU, {}", memory.node, bytes(memory.bytes)),

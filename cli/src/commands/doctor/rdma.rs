@@ -17,7 +17,7 @@ pub(super) fn check(host: &Host, rdma: &Rdma) -> Vec<Finding> {
     };
     let is_expected = choice.name.is_some() || !host.names("/sys/class/infiniband").is_empty();
     match survey() {
-        Ok(ports) => judge(&ports, choice),
+        Ok(ports) => diagnose(&ports, choice),
         Err(error) if is_expected => {
             let remedy = match error {
                 RdmaError::NoDevice(remedy) => remedy,
@@ -35,7 +35,7 @@ pub(super) fn check(host: &Host, rdma: &Rdma) -> Vec<Finding> {
     }
 }
 
-fn judge(ports: &[PortFacts], choice: &DeviceChoice) -> Vec<Finding> {
+fn diagnose(ports: &[PortFacts], choice: &DeviceChoice) -> Vec<Finding> {
     let chosen = choice.port_among(ports).ok();
     let unknown = Finding::ok(CHECK, format!("there is no device '{choice}'")).warn(
         "other hosts are reached by QUIC",

@@ -20,10 +20,10 @@ pub(super) fn check(node: &str, rdma: Rdma, session: &Session) -> anyhow::Result
         settings.config.rdma = rdma;
     }
     let tests = Client::connect_with_settings(settings)?.test_rdma(node)?;
-    Ok(tests.into_iter().map(judge).collect())
+    Ok(tests.into_iter().map(diagnose).collect())
 }
 
-fn judge(test: RdmaPortTest) -> Finding {
+fn diagnose(test: RdmaPortTest) -> Finding {
     let port = &test.port;
     let mut found = match test.reaches.first() {
         Some(first) => Finding::ok(CHECK, format!("{port} to the node's {first}")),
@@ -79,7 +79,7 @@ mod tests {
         let mut test = RdmaPortTest::default();
         test.fault = Some("transport retry counter exceeded".into());
         assert!(
-            judge(test.clone())
+            diagnose(test.clone())
                 .remedy
                 .unwrap()
                 .contains("another network")
@@ -88,7 +88,7 @@ mod tests {
         for (row_us, gbits, warns) in [(3.0, 350.0, false), (3.0, 20.0, true), (90.0, 350.0, true)]
         {
             (test.row_us, test.gbits) = (Some(row_us), Some(gbits));
-            assert_eq!(judge(test.clone()).remedy.is_some(), warns);
+            assert_eq!(diagnose(test.clone()).remedy.is_some(), warns);
         }
     }
 }

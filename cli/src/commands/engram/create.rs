@@ -50,7 +50,7 @@ pub struct CreateArgs {
 
 /// A table with its Engram parameters. `--metadata` accepts this JSON.
 #[derive(Debug, Serialize)]
-struct Made<'a> {
+struct CreateReport<'a> {
     table: &'a str,
     rows: u64,
     row_bytes: u32,
@@ -87,7 +87,7 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
     .with_name_split();
     spec.validate()?;
     let copies = args.copies.copies()?;
-    let made = Made {
+    let made = CreateReport {
         table: &args.name,
         rows,
         row_bytes: spec.row_bytes(),
@@ -104,7 +104,7 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
     Ok(())
 }
 
-impl Made<'_> {
+impl CreateReport<'_> {
     fn text(&self) -> String {
         let size = bytes(self.rows * u64::from(self.row_bytes));
         let mut head = vec![

@@ -43,7 +43,7 @@ pub struct LookupArgs {
 }
 
 #[derive(Serialize)]
-struct Found<'a> {
+struct LookupReport<'a> {
     table: &'a str,
     layers: Vec<Layer<'a>>,
 }
@@ -83,7 +83,7 @@ pub fn run(args: &LookupArgs, session: &Session) -> anyhow::Result<()> {
     }
     client.close();
     let spec = table.spec();
-    let found = Found {
+    let found = LookupReport {
         table: &args.name,
         layers: args.layers(&spec, &ids, loaded.then_some(&rows)),
     };
@@ -135,7 +135,7 @@ impl LookupArgs {
     }
 }
 
-impl Found<'_> {
+impl LookupReport<'_> {
     /// A line for each row, by its id in the table.
     fn text(&self) -> String {
         let mut lines = Vec::new();

@@ -192,13 +192,13 @@ impl SetArgs {
 }
 
 #[derive(Serialize)]
-struct Listed {
+struct TableList {
     tables: Vec<TableLine>,
 }
 
 /// What a command did to a table.
 #[derive(Serialize)]
-struct Did<'a> {
+struct Outcome<'a> {
     table: &'a str,
     did: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -221,13 +221,13 @@ pub fn run(args: &TableArgs, session: &Session) -> anyhow::Result<()> {
             let client = session.client()?;
             client.reset_table(&args.name)?;
             client.close();
-            did(session, &args.name, "reset", None)
+            print_outcome(session, &args.name, "reset", None)
         }
         TableCommand::Seal(args) => {
             let (client, table) = session.table(&args.name)?;
             let generation = table.seal(session.step_deadline())?;
             client.close();
-            did(session, &args.name, "sealed", Some(generation.0))
+            print_outcome(session, &args.name, "sealed", Some(generation.0))
         }
         TableCommand::Set(args) => {
             let options = args.options()?;
@@ -288,7 +288,7 @@ fn list(session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
     let tables = TableLine::all(&client)?;
     client.close();
-    let listed = Listed { tables };
+    let listed = TableList { tables };
     session
         .output
         .print(&listed, || list_text(&listed.tables))?;
@@ -316,13 +316,13 @@ fn changed(session: &Session, table: &str, report: &ChangeReport) -> anyhow::Res
     Ok(session.output.print(&changed, text)?)
 }
 
-fn did(
+fn print_outcome(
     session: &Session,
     table: &str,
     did: &'static str,
     generation: Option<u64>,
 ) -> anyhow::Result<()> {
-    let done = Did {
+    let done = Outcome {
         table,
         did,
         generation,

@@ -5,7 +5,7 @@ use mneme_admin::{Publish, Published};
 use mneme_proto::schema::Dtype;
 use serde::Serialize;
 
-use super::did;
+use super::print_outcome;
 use crate::commands::Session;
 use crate::commands::progress::interruptible;
 use crate::interrupt::Interrupt;
@@ -41,7 +41,7 @@ pub(super) fn run(args: &PublishArgs, session: &Session) -> anyhow::Result<()> {
         let (client, table) = session.table(&args.name)?;
         let generation = table.publish(session.step_deadline())?;
         client.close();
-        return did(session, &args.name, "published", Some(generation.0));
+        return print_outcome(session, &args.name, "published", Some(generation.0));
     };
     let publish = Publish::new(&args.name, source)
         .cast(args.cast)

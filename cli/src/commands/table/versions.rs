@@ -3,7 +3,7 @@
 
 use clap::{ArgGroup, Args};
 
-use super::{Did, did};
+use super::{Outcome, print_outcome};
 use crate::commands::Session;
 
 /// Switch to the previously published version. Repeat it to switch back.
@@ -48,9 +48,9 @@ pub(super) fn rollback(args: &RollbackArgs, session: &Session) -> anyhow::Result
     let full = table.spec().full_name();
     client.close();
     if generation != 0 {
-        return did(session, name, "rolled back", Some(generation));
+        return print_outcome(session, name, "rolled back", Some(generation));
     }
-    let done = Did {
+    let done = Outcome {
         table: name,
         did: "rolled back",
         generation: Some(generation),
@@ -76,7 +76,7 @@ pub(super) fn release(args: &ReleaseArgs, session: &Session) -> anyhow::Result<(
         table.release_staged()?;
     }
     client.close();
-    let done = Did {
+    let done = Outcome {
         table: &args.name,
         did: "released",
         generation: None,

@@ -5,7 +5,7 @@ use mneme_admin::Views;
 use mneme_client::ViewHolder;
 use serde_json::json;
 
-use super::did;
+use super::print_outcome;
 use crate::commands::{Session, holders};
 use crate::output::{bytes, columns};
 
@@ -71,7 +71,7 @@ pub(super) fn drop(args: &DropArgs, session: &Session) -> anyhow::Result<()> {
     let may_wait = Views::are_possible(&table) && !table.map().options.protected;
     let views = Some(Views::OfTable(table.id())).filter(|_| may_wait);
     if let Some(views) = &views {
-        holders::name(&client, views, args.force)?;
+        holders::warn(&client, views, args.force)?;
         if !args.force {
             holders::wait(&client, views, false, session)?;
         }
@@ -81,5 +81,5 @@ pub(super) fn drop(args: &DropArgs, session: &Session) -> anyhow::Result<()> {
         holders::wait(&client, &views, true, session)?;
     }
     client.close();
-    did(session, &args.name, "dropped", None)
+    print_outcome(session, &args.name, "dropped", None)
 }

@@ -39,7 +39,7 @@ pub struct SnapshotAll {
 }
 
 /// A snapshot that is committed, with what the catalogue is to be told of it.
-struct Taken {
+struct Committed {
     report: CreatedAll,
     coverage: Coverage,
     tables: Vec<TableId>,
@@ -138,9 +138,9 @@ impl SnapshotAll {
     fn verified(
         &self,
         client: &Client,
-        taken: Taken,
+        taken: Committed,
         progress: OnProgress<'_>,
-    ) -> Result<Taken, SnapshotError> {
+    ) -> Result<Committed, SnapshotError> {
         let (created, snapshots) = (&taken.report.created, open(&self.options, client)?);
         let Err(error) = snapshots.verify_with(Some(&created.name), progress) else {
             return Ok(taken);
@@ -158,7 +158,7 @@ impl SnapshotAll {
     }
 
     /// Writes and commits the snapshot.
-    fn take(&self, client: &Client, progress: OnProgress<'_>) -> Result<Taken, SnapshotError> {
+    fn take(&self, client: &Client, progress: OnProgress<'_>) -> Result<Committed, SnapshotError> {
         let options = &self.options;
         let (snapshots, status) = (open(options, client)?, client.status()?);
         let mut coverage = Coverage {
@@ -212,7 +212,7 @@ impl SnapshotAll {
             pruned: None,
             faults,
         };
-        Ok(Taken {
+        Ok(Committed {
             report,
             coverage,
             tables: rounds.taken,
