@@ -70,8 +70,8 @@ pub(crate) fn check_readable(
     source: &mut dyn RowSource<ImportError>,
     progress: OnProgress<'_>,
 ) -> Result<(), ImportError> {
-    let at_start = &mut |now: Progress| progress(Progress::new(0, now.total_rows));
-    copy(source, &mut |_| Ok(()), at_start)
+    let start = Progress::new(0, source.total_rows());
+    source.send_to(&mut |_| report(progress, start, ImportError::Interrupted))
 }
 
 /// Writes all rows of `source` into a file. `progress` is called after each batch.
