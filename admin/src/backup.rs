@@ -68,7 +68,8 @@ impl BackupReport {
     /// The report as one line.
     #[must_use]
     pub fn text(&self) -> String {
-        let (tenants, tables) = (of(self.tenants, "tenant"), of(self.tables, "table"));
+        let tenants = of(self.tenants, "tenant");
+        let tables = of(self.tables, "table");
         let repositories = match self.repositories {
             1 => "1 repository".into(),
             count => format!("{count} repositories"),
@@ -108,7 +109,8 @@ pub fn write(client: &Client, file: &Path) -> Result<BackupReport, BackupError> 
 
 /// Whether the catalogue of `new` went through that of `old`, or has been rebuilt since.
 fn follows(new: &CatalogueBackup, old: &CatalogueBackup) -> bool {
-    let (new, old) = (&new.lineage, &old.lineage);
+    let new = &new.lineage;
+    let old = &old.lineage;
     new.revision.term() > old.revision.term() || new.revision >= old.revision && new.continues(old)
 }
 

@@ -97,7 +97,8 @@ impl MoveWait {
         if !self.has_heard_all {
             self.hear_nodes(client)?;
         }
-        let (status, tenant) = (client.maintenance_status()?, &client.config().tenant);
+        let status = client.maintenance_status()?;
+        let tenant = &client.config().tenant;
         let own = || {
             status
                 .moves

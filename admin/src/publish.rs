@@ -67,7 +67,8 @@ impl Published {
         } else {
             "published"
         };
-        let (rows, size) = (of(self.rows, "row"), bytes(self.bytes));
+        let rows = of(self.rows, "row");
+        let size = bytes(self.bytes);
         let note = match self.deleted_rows {
             0 => String::new(),
             keys => format!(
@@ -259,14 +260,16 @@ impl Publish {
         from: &TableMap,
     ) -> Result<(), ImportError> {
         let spec = target.spec();
-        let (name, source) = (spec.full_name(), from.spec.full_name());
+        let name = spec.full_name();
+        let source = from.spec.full_name();
         let has_other_use = spec.optimizer != Optimizer::None || from.state == TableState::Sealed;
         if target.state() == TableState::Mutable && has_other_use && has_rows(target)? {
             let remedy = format!(
                 "a version from '{source}' would replace its rows and end its pushes; publish \
                  into another table, or seal this one first"
             );
-            let (table, state) = (self.name.clone(), "mutable".into());
+            let table = self.name.clone();
+            let state = "mutable".into();
             return Err(Refusal::TableState {
                 table,
                 state,
@@ -380,10 +383,8 @@ impl Publish {
 /// Rounds rows to `dtype`. The error is the position of a row that is finite only before.
 fn cast(from: &RowSchema, rows: &[u8], dtype: Dtype) -> Result<Vec<u8>, usize> {
     let mut values = vec![0.0; from.dim() as usize];
-    let (row_bytes, cast_bytes) = (
-        from.row_bytes() as usize,
-        values.len() * dtype.bytes() as usize,
-    );
+    let row_bytes = from.row_bytes() as usize;
+    let cast_bytes = values.len() * dtype.bytes() as usize;
     let mut cast = vec![0; rows.len() / row_bytes * cast_bytes];
     let pairs = rows
         .chunks_exact(row_bytes)

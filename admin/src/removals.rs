@@ -38,7 +38,8 @@ impl Removals {
         if map.generation.0 != 0 {
             return Vec::new();
         }
-        let (name, rules) = (map.spec.full_name(), map.options.retention);
+        let name = map.spec.full_name();
+        let rules = map.options.retention;
         let mut lines = Vec::from_iter(rules.ttl_ms.map(|ms| {
             format!(
                 "table '{name}' has --ttl {}, so it removes the rows that are not pushed to for so \

@@ -122,7 +122,8 @@ pub fn count(number: u64) -> String {
 fn scaled(mut value: f64, units: &[&str]) -> String {
     let mut unit = 0;
     while value >= 999.5 && unit + 1 < units.len() {
-        (value, unit) = (value / 1000.0, unit + 1);
+        value /= 1000.0;
+        unit += 1;
     }
     let decimals = match value {
         _ if unit == 0 && (value >= 9.95 || value.fract() == 0.0) => 0,

@@ -35,7 +35,9 @@ pub fn fit(pools: &mut [PoolSpec], nodes: usize) {
         let share = u128::from(pool.limit_bytes) * u128::from(allowed) / u128::from(asked);
         pool.limit_bytes = (share as u64 >> 20).max(2) << 20;
     }
-    let (asked, limit, allowed) = (bytes(asked), bytes(limit), bytes(allowed));
+    let asked = bytes(asked);
+    let limit = bytes(limit);
+    let allowed = bytes(allowed);
     tracing::warn!(
         "--memory asks for {asked}, and the cgroup allows this process {limit}: the pools are cut \
          to {allowed}; raise the cgroup's limit, or lower --memory"
@@ -85,7 +87,8 @@ fn limit_bytes(groups: &str, mounts: &str) -> Option<u64> {
                 .then_some(path)
         })?;
         let mut place = place.split(' ');
-        let (root, point) = (place.nth(3)?, Path::new(place.next()?));
+        let root = place.nth(3)?;
+        let point = Path::new(place.next()?);
         let above = Path::new(group).strip_prefix(root).ok()?.ancestors();
         let paths =
             above.flat_map(|group| files.iter().map(move |file| point.join(group).join(file)));

@@ -86,7 +86,8 @@ impl ClusterOptions {
             rdma: self.rdma.clone(),
             links: LinkOptions::default(),
         });
-        (settings.tcp, settings.fair_service) = (self.tcp, self.fair_service);
+        settings.tcp = self.tcp;
+        settings.fair_service = self.fair_service;
         settings
     }
 }
@@ -122,7 +123,8 @@ impl Cluster {
         let settings = read_client_config(&config)?;
         let certs = Certificates::new(dir)?;
         let identity = |name: &str| certs.identity(Role::Catalogue, name);
-        let (members, listen) = (options.members, options.listen);
+        let members = options.members;
+        let listen = options.listen;
         let catalogue = Members::start(dir, members, listen, options.http, identity).await?;
         let addresses = catalogue.addresses();
         // Write the client's files before the nodes start: they may wait for `mneme catalogue
@@ -146,7 +148,8 @@ impl Cluster {
             starting
                 .spawn_blocking(move || Node::start_with_settings(node).map(|node| (name, node)));
         }
-        let (mut nodes, mut refused) = (Vec::new(), None);
+        let mut nodes = Vec::new();
+        let mut refused = None;
         while let Some(started) = starting.join_next().await {
             match started.context("starting a node")? {
                 Ok(node) => nodes.push(node),
@@ -211,7 +214,8 @@ impl Cluster {
     pub async fn failed(&self) -> String {
         let mut nodes = JoinSet::new();
         for (name, handle) in &self.nodes {
-            let (name, node) = (name.clone(), handle.node().clone());
+            let name = name.clone();
+            let node = handle.node().clone();
             nodes.spawn(async move { format!("{name} stopped: {}", node.failed().await) });
         }
         tokio::select! {
@@ -362,7 +366,8 @@ fn read_client_config(path: &Path) -> anyhow::Result<toml::Table> {
     text.parse().map_err(|error: toml::de::Error| {
         let before = text.bytes().take(error.span().map_or(0, |span| span.start));
         let line = 1 + before.filter(|byte| *byte == b'\n').count();
-        let (path, why) = (path.display(), error.message());
+        let path = path.display();
+        let why = error.message();
         anyhow!("'{path}', line {line}: {why}: mend the file, or remove it")
     })
 }

@@ -85,7 +85,8 @@ where
         mut writer: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        let (level, target) = (event.metadata().level(), event.metadata().target());
+        let level = event.metadata().level();
+        let target = event.metadata().target();
         if *level <= Level::INFO && target != AUDIT_TARGET {
             let now = Instant::now();
             let mut kinds = self.kinds.lock().unwrap_or_else(PoisonError::into_inner);

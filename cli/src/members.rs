@@ -44,7 +44,8 @@ fn numbers(dir: &Path, asked: Option<u32>) -> anyhow::Result<Vec<u64>> {
         numbers.extend(number.filter(|id| CatalogueStore::exists(&data(dir, *id))));
     }
     numbers.sort_unstable();
-    let (found, asked) = (numbers.len(), asked.map(|asked| asked as usize));
+    let found = numbers.len();
+    let asked = asked.map(|asked| asked as usize);
     if asked.is_some_and(|asked| asked < found) {
         bail!(
             "{} holds {found} catalogue members: leave --members out, and take members out by \
@@ -77,7 +78,7 @@ impl Members {
             let started = async {
                 for id in &numbers {
                     let identity = identity(&name(*id))?;
-                    members.add(dir, *id, (listen, http), identity).await?;
+                    members.add(dir, *id, listen, http, identity).await?;
                 }
                 members.until_ready(dir).await
             };
@@ -106,7 +107,8 @@ impl Members {
         &mut self,
         dir: &Path,
         id: u64,
-        (listen, http): (SocketAddr, Option<SocketAddr>),
+        listen: SocketAddr,
+        http: Option<SocketAddr>,
         identity: Identity,
     ) -> anyhow::Result<()> {
         let own_port = |addr: SocketAddr| match self.0.is_empty() {

@@ -162,7 +162,8 @@ impl Array {
         }
         let path = &self.source.path;
         let (&[count], Some((bytes, signed))) = (&self.shape[..], self.element.integer()) else {
-            let (axes, written) = (self.axes(), &self.written);
+            let axes = self.axes();
+            let written = &self.written;
             let why = format!(
                 "keys are 1-D integers or strings, '{}' is {axes} of {written}",
                 self.name
@@ -190,7 +191,8 @@ impl Array {
             );
             return Err(FileError::unsuitable(&self.source.path, why));
         }
-        let (mut ids, mut piece) = (Vec::new(), Vec::new());
+        let mut ids = Vec::new();
+        let mut piece = Vec::new();
         let at_once = (PIECE_BYTES as u64 / bytes).max(1);
         let letter = |word: &[u8]| char::from_u32(widen(word, false, self.swap) as u32);
         let mut memory_bytes = count.saturating_mul(STRING_KEY_BYTES);
@@ -321,7 +323,8 @@ impl Part {
         first: u64,
         out: &mut [u8],
     ) -> Result<(), FileError> {
-        let (stride, mut at) = (parts.iter().map(Self::row_bytes).sum(), 0);
+        let stride = parts.iter().map(Self::row_bytes).sum();
+        let mut at = 0;
         for part in parts {
             part.read(rows, first, at, stride, out)?;
             at += part.row_bytes();

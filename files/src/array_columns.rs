@@ -142,7 +142,8 @@ fn plane(
     let (dtype, form) = options
         .plane_of_all(&members.collect::<Vec<_>>())
         .map_err(unsuitable)?;
-    let (mut parts, mut width) = (Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut width = 0;
     for array in arrays {
         let own = match array.shape[..] {
             [length] if length == rows => 1,
@@ -248,18 +249,18 @@ pub(crate) fn keys(
         Element::Row(Dtype::F32) => f32::MANTISSA_DIGITS,
         _ => return Ok(Keys::sole(array.clone())),
     };
-    let (rows, bytes, name) = (array.shape[0], bytes_of(array.element), &array.name);
+    let rows = array.shape[0];
+    let bytes = bytes_of(array.element);
+    let name = &array.name;
     let refuse = |why: String| {
         FileError::unsuitable(
             &array.source.path,
             format!("{why}; for other keys, name a column by --keys, or say --no-keys"),
         )
     };
-    let (part, mut keys, mut bad) = (
-        [Part::of(array, 1, bytes)],
-        Vec::new(),
-        BadRows::new(options),
-    );
+    let part = [Part::of(array, 1, bytes)];
+    let mut keys = Vec::new();
+    let mut bad = BadRows::new(options);
     array.check_key_memory(rows.saturating_mul(8))?;
     let piece_rows = FILE_CHUNK_BYTES / 8;
     for first in (0..rows).step_by(piece_rows) {

@@ -52,7 +52,8 @@ impl BadRows {
     pub fn report(mut self, selection: &mut Selection) {
         self.rows.sort_unstable();
         self.rows.dedup();
-        (selection.skipped_rows, selection.first_skipped) = (self.rows, self.first);
+        selection.skipped_rows = self.rows;
+        selection.first_skipped = self.first;
     }
 }
 

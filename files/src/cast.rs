@@ -64,7 +64,8 @@ impl RowFile {
 
 impl Decoder for Cast {
     fn read(&mut self, first: u64, mut out: &mut [u8]) -> Result<(), FileError> {
-        let (to, stride) = (self.to, self.file.row_bytes());
+        let to = self.to;
+        let stride = self.file.row_bytes();
         let mut read = vec![0; out.len() / self.row_bytes * stride];
         self.file.read(first, &mut read)?;
         let mut buffers = Buffers::default();

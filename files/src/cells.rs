@@ -136,7 +136,8 @@ fn sparse(cell: &str) -> Option<Sparse<'_>> {
 /// # Errors
 /// The cell is not a valid vector. The text is meant to follow the cell's location in a message.
 pub fn push_vector(cell: &str, row: &mut Vec<f32>) -> Result<(), String> {
-    let (cell, start) = (cell.trim(), row.len());
+    let cell = cell.trim();
+    let start = row.len();
     let too_long = || format!("has more than the {ROW_BYTES_MAX} numbers that a row may have");
     if is_null(cell) {
         return number(cell).map(drop);

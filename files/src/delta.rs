@@ -155,13 +155,15 @@ impl DeltaNote {
             note: self,
         };
         let text = serde_json::to_string(&versioned).expect("plain values are JSON");
-        let (columns, count) = (self.columns(state), changes.deleted.len());
+        let columns = self.columns(state);
+        let count = changes.deleted.len();
         let keyed = KeyColumn::of(&changes.keys);
         let note = Some((NOTE, text));
         let mut writer = RowWriter::create_noted(path, &columns, count as u64, keyed, None, note)?;
         let row_bytes = self.schema.row_bytes() as usize;
         let stride = row_bytes + state.iter().map(Column::bytes).sum::<usize>();
-        let (chunk_rows, mut rows) = ((FILE_CHUNK_BYTES / stride).max(1), Vec::new());
+        let chunk_rows = (FILE_CHUNK_BYTES / stride).max(1);
+        let mut rows = Vec::new();
         for first in (0..count).step_by(chunk_rows) {
             let chunk = first..count.min(first + chunk_rows);
             rows.clear();
@@ -202,7 +204,8 @@ impl DeltaNote {
             keys,
             ..Changes::default()
         };
-        let (stride, row_bytes) = (file.row_bytes(), self.schema.row_bytes() as usize);
+        let stride = file.row_bytes();
+        let row_bytes = self.schema.row_bytes() as usize;
         // A compressed file can hold more than any memory.
         let bytes = (file.rows() as usize).saturating_mul(stride - MARKS_BYTES);
         changes.records.try_reserve_exact(bytes).map_err(|_| {

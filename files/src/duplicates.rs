@@ -95,7 +95,8 @@ pub fn keep_mask(all: &RowKeys, policy: OnDuplicate) -> Result<Option<Vec<bool>>
             .flat_map(|run| run.windows(2))
             .find(|at| ids[at[0]] != ids[at[1]])
     {
-        let (stored, pushed) = (all.text(pair[0]), all.text(pair[1]));
+        let stored = all.text(pair[0]);
+        let pushed = all.text(pair[1]);
         return Err(KeysError::Collision(Refusal::IdCollision {
             stored,
             pushed,

@@ -69,7 +69,8 @@ impl Element {
 
     /// numpy's `U8` and `S8`.
     fn of_npy_text(kind: &str) -> Option<Self> {
-        let (length, wide) = (kind.strip_prefix(['U', 'S'])?, kind.starts_with('U'));
+        let length = kind.strip_prefix(['U', 'S'])?;
+        let wide = kind.starts_with('U');
         let bytes = length
             .parse::<u32>()
             .ok()?

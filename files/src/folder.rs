@@ -173,7 +173,8 @@ fn walk(
     refuse_table_format(folder)?;
     let names = names_in(folder).map_err(FileError::io(folder))?;
     refuse_unfinished(folder, &names)?;
-    let (mut own, mut plain_subfolder) = (Vec::new(), None);
+    let mut own = Vec::new();
+    let mut plain_subfolder = None;
     for (name, path) in &names {
         if name.starts_with('.') || name.starts_with('_') && !name.contains('=') {
             continue;
@@ -183,7 +184,8 @@ fn walk(
             let column = name
                 .split_once('=')
                 .map(|(name, value)| (unescape(name), unescape(value)));
-            let (before, is_partition) = (listing.parts.len(), column.is_some());
+            let before = listing.parts.len();
+            let is_partition = column.is_some();
             let partition: Vec<_> = partition.iter().cloned().chain(column).collect();
             walk(path, &partition, depth + 1, listing)?;
             if !is_partition && listing.parts.len() > before {
@@ -259,7 +261,8 @@ fn check_series(names: &[&str]) -> Result<(), String> {
             .map(|number| format!("{number:05}"))
             .collect();
         if !missing.is_empty() {
-            let (found, missing) = (numbers.len(), listed(missing.iter().map(String::as_str)));
+            let found = numbers.len();
+            let missing = listed(missing.iter().map(String::as_str));
             return Err(format!(
                 "it has {found} of {total} parts '{prefix}*', and among the missing ones is \
                  {missing}: fetch them"

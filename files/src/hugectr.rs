@@ -26,7 +26,8 @@ pub(crate) fn open(folder: &Path) -> Result<RowFile, FileError> {
     let malformed = |why: String| FileError::malformed(folder, FORMAT, why);
     let keys = InputFile::open(&folder.join(KEY_FILE))?;
     let vectors = InputFile::open(&folder.join(ROWS_FILE))?;
-    let (key_bytes, row_bytes) = (keys.bytes, vectors.bytes);
+    let key_bytes = keys.bytes;
+    let row_bytes = vectors.bytes;
     if !key_bytes.is_multiple_of(8) {
         return Err(malformed(format!(
             "'{KEY_FILE}' has {key_bytes} B, no whole number of 8-byte keys"

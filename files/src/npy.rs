@@ -160,7 +160,9 @@ struct Literal<'a> {
 
 impl<'a> Literal<'a> {
     fn dict(&mut self) -> Result<Header, String> {
-        let (mut descr, mut fortran, mut shape) = (None, None, None);
+        let mut descr = None;
+        let mut fortran = None;
+        let mut shape = None;
         self.expect('{')?;
         while !self.eat('}') {
             let key = self.string()?;

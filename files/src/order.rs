@@ -16,7 +16,8 @@ impl RowFile {
     /// # Errors
     /// [`FileError::Io`], of the file or of the temporary one.
     pub fn order(&mut self, ids: &[u64], keep: Option<&[bool]>) -> Result<(), FileError> {
-        let (stride, path) = (self.row_bytes(), self.path.clone());
+        let stride = self.row_bytes();
+        let path = self.path.clone();
         let failed = |error: io::Error| {
             let error = io::Error::new(error.kind(), format!("ordering its rows: {error}"));
             FileError::io(&path)(error)

@@ -203,7 +203,8 @@ impl RowFile {
         let asked = wanted.dtype;
         let other = |column: &&Column| asked.is_some_and(|asked| asked != column.dtype);
         if let Some(column) = self.columns.iter().find(other) {
-            let (found, asked) = (column.dtype.word(), asked.map_or("", Dtype::word));
+            let found = column.dtype.word();
+            let asked = asked.map_or("", Dtype::word);
             let why = format!(
                 "its rows are {found}, --dtype says {asked}: rows are moved bit for bit, never \
                  converted"

@@ -72,7 +72,8 @@ pub(crate) fn arrays(path: &Path) -> Result<Vec<Array>, FileError> {
                 bytes: bytes as u32,
                 wide: false,
             };
-            (array.name, array.shape) = (super::rows::KEYS.into(), vec![rows]);
+            array.name = super::rows::KEYS.into();
+            array.shape = vec![rows];
         }
     }
     Ok(arrays)
@@ -125,7 +126,8 @@ fn parse(json: &[u8], source: &Arc<InputFile>) -> Result<Vec<Array>, String> {
             offset: data_start.saturating_add(from),
         });
     }
-    let (want, file_bytes) = (data_start.saturating_add(end), source.bytes);
+    let want = data_start.saturating_add(end);
+    let file_bytes = source.bytes;
     if want != file_bytes {
         return Err(format!(
             "its header describes {want} B, the file has {file_bytes} B"

@@ -43,10 +43,8 @@ pub(crate) fn find(names: &[&str], wanted: &[Column]) -> Result<Vec<usize>, Stri
     if has.is_empty() {
         return Err(NONE.into());
     }
-    let (has, wanted) = (
-        listed(has.into_iter()),
-        listed(wanted.iter().map(|c| c.name.as_str())),
-    );
+    let has = listed(has.into_iter());
+    let wanted = listed(wanted.iter().map(|c| c.name.as_str()));
     Err(format!(
         "it has the optimizer state {has}, the table has {wanted}"
     ))

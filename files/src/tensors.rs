@@ -21,7 +21,8 @@ impl RowFile {
         let rows = chosen[0].shape.first().copied().unwrap_or(0);
         let is_chosen = |array: &&Array| chosen.iter().any(|own| own.name == array.name);
         let others: Vec<&Array> = arrays.iter().filter(|array| !is_chosen(array)).collect();
-        let (mut parts, mut columns) = (Vec::new(), Vec::new());
+        let mut parts = Vec::new();
+        let mut columns = Vec::new();
         for &array in &chosen {
             let what = format!("array '{}'", array.name);
             // If the table has several planes, each one's dtype gives the type of untyped bytes.
@@ -169,7 +170,8 @@ fn keys_beside<'a>(
             .find(|array| is_misfit(array, rows, others)),
     };
     if let Some(array) = array.filter(|array| array.shape != [rows]) {
-        let (name, axes) = (&array.name, array.axes());
+        let name = &array.name;
+        let axes = array.axes();
         return Err(format!(
             "keys are one integer for each of its {rows} rows, '{name}' is {axes}: save it in \
              that shape, name others by --keys, or say --no-keys"
@@ -241,7 +243,8 @@ fn choose<'a>(
             alone.map(|alone| vec![alone]).ok_or_else(none)
         }
         _ => {
-            let (n, names) = (candidates.len(), names(candidates.into_iter()));
+            let n = candidates.len();
+            let names = names(candidates.into_iter());
             let why = format!("it holds {n} 2-D tensors, choose one by --tensor: {names}");
             Err(FileError::unsuitable(path, why))
         }

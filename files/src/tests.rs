@@ -505,7 +505,8 @@ proptest! {
         seed in any::<u64>(),
     ) {
         let dir = Dir::new();
-        let (dtype, name) = (Dtype::ALL[dtype], WRITTEN[format]);
+let dtype = Dtype::ALL[dtype];
+let name = WRITTEN[format];
         let columns = [column("values", dtype, width)];
         let stride = columns[0].bytes();
         let mix = |i: u64| mneme_proto::mix64::mix64(seed ^ i);
@@ -547,7 +548,8 @@ proptest! {
 fn rows_of_a_hundred_gigabytes_have_their_places() {
     use std::os::unix::fs::FileExt;
     const ROWS: u64 = 384_006_168;
-    let (codes, scales) = (ROWS * 256, ROWS * 8);
+    let codes = ROWS * 256;
+    let scales = ROWS * 8;
     let end = codes + scales;
     let header = format!(
         r#"{{"w":{{"dtype":"F8_E4M3","shape":[{ROWS},256],"data_offsets":[0,{codes}]}},

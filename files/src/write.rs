@@ -261,7 +261,8 @@ impl PositionedWriter {
             }
             _ => (KEYS, "U64", vec![rows], 8),
         };
-        let (keyed, bytes) = (keyed != KeyColumn::None, rows * width as u64);
+        let keyed = keyed != KeyColumn::None;
+        let bytes = rows * width as u64;
         let keys = keyed.then_some(safetensors::Written {
             name,
             dtype,
@@ -375,7 +376,8 @@ impl PositionedWriter {
 
     fn write(&mut self, keys: &RowKeys, rows: &[u8]) -> Result<(), FileError> {
         let stride: usize = self.columns.iter().map(|slot| slot.row_bytes).sum();
-        let (count, first) = (rows.len() / stride, self.rows_written);
+        let count = rows.len() / stride;
+        let first = self.rows_written;
         assert_eq!(rows.len() % stride, 0, "whole rows");
         let keyed = if self.keys.is_some() { count } else { 0 };
         assert_eq!(

@@ -102,7 +102,8 @@ pub(crate) fn members(source: &InputFile) -> Result<Vec<Member>, FileError> {
     }
     let mut bytes = vec![0; directory.bytes as usize]; // bounded just now
     source.read(&mut bytes, directory.start)?;
-    let (mut rest, mut found) = (&bytes[..], Vec::new());
+    let mut rest = &bytes[..];
+    let mut found = Vec::new();
     for _ in 0..directory.members {
         let (entry, after) = entry(rest).map_err(malformed)?;
         let member = locate(source, entry, directory.start)?;
@@ -118,7 +119,8 @@ pub(crate) fn members(source: &InputFile) -> Result<Vec<Member>, FileError> {
     }
     found.sort_by_key(|(start, member)| (*start, member.span.end));
     for pair in found.windows(2) {
-        let (before, (start, after)) = (&pair[0].1, &pair[1]);
+        let before = &pair[0].1;
+        let (start, after) = &pair[1];
         if *start < before.span.end {
             let names = listed([before.name.as_str(), after.name.as_str()].into_iter());
             return Err(malformed(format!("members overlap: {names}")));
@@ -143,15 +145,14 @@ fn directory(source: &InputFile) -> Result<Directory, FileError> {
     let last = tail.len().checked_sub(END_BYTES);
     let at = last.and_then(|last| (0..=last).rev().find(is_end));
     let at = at.ok_or_else(|| malformed("it does not end as a zip file does"))?;
-    let (end, end_start) = (Fields(&tail[at..]), tail_start + at as u64);
-    let (mut found, mut limit) = (
-        Directory {
-            start: end.u32(16),
-            bytes: end.u32(12),
-            members: u64::from(end.u16(10)),
-        },
-        end_start,
-    );
+    let end = Fields(&tail[at..]);
+    let end_start = tail_start + at as u64;
+    let mut found = Directory {
+        start: end.u32(16),
+        bytes: end.u32(12),
+        members: u64::from(end.u16(10)),
+    };
+    let mut limit = end_start;
     let extended = found.start == IN_EXTENSION
         || found.bytes == IN_EXTENSION
         || found.members == u64::from(u16::MAX);

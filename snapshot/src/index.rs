@@ -123,7 +123,8 @@ impl Index {
     /// # Errors
     /// [`Error::Damaged`], or the error of `files`.
     pub fn read<F: Files + ?Sized>(files: &F, shard: &StoredShard) -> Result<Self, F::Error> {
-        let (file, mut index) = (StoredFile::Index(shard.file), Self::default());
+        let file = StoredFile::Index(shard.file);
+        let mut index = Self::default();
         if shard.index.bytes > INDEX_BYTES_MAX {
             return Err(files.invalid(&file, shard.index).into());
         }

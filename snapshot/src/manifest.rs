@@ -217,7 +217,8 @@ impl Manifest {
         let malformed = |error: serde_json::Error| damaged(error.to_string());
         let Version { format } = serde_json::from_slice(bytes).map_err(malformed)?;
         if format > FORMAT_VERSION {
-            let (file, found) = (file.to_owned(), format);
+            let file = file.to_owned();
+            let found = format;
             return Err(Error::Newer { file, found });
         }
         let envelope: Envelope<'_> = serde_json::from_slice(bytes).map_err(malformed)?;

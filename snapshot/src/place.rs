@@ -147,7 +147,8 @@ impl Store {
         if announced.caller == caller {
             return Ok(());
         }
-        let (name, place) = (&announced.name, self.place());
+        let name = &announced.name;
+        let place = self.place();
         let why = format!("snapshot '{name}' in {place} was begun by another principal");
         Err(Error::Refused(why))
     }
@@ -366,7 +367,8 @@ impl Store {
                 None => series.push(vec![manifest]),
             }
         }
-        let (mut surplus, mut warning) = (Vec::new(), None);
+        let mut surplus = Vec::new();
+        let mut warning = None;
         let mut is_intact = |manifest: &Manifest| match self.verify_all(manifest) {
             Ok(()) => Ok(true),
             Err(fault @ Error::Damaged { .. }) => {
@@ -434,7 +436,8 @@ impl Store {
             ));
             return Ok(());
         }
-        let (mut whole, mut rows) = (BTreeSet::new(), BTreeSet::new());
+        let mut whole = BTreeSet::new();
+        let mut rows = BTreeSet::new();
         for (id, announced) in readings.iter().flat_map(|found| &found.unfinished) {
             whole.extend(announced.needs.iter().chain([id]).copied());
         }

@@ -32,7 +32,8 @@ impl Store {
                     // The folder of a place that was copied may have other permissions.
                     file = format!("{DATA}/{file}");
                 }
-                let (written, removed) = (self.write_twice(&file), self.remove(&file));
+                let written = self.write_twice(&file);
+                let removed = self.remove(&file);
                 let seen = self.read_named(&file_of(mark), 0, 1);
                 match (written, seen, removed) {
                     (Err(error), ..) => read_only(error),

@@ -102,7 +102,8 @@ pub(crate) fn read_chunks<F: Files + ?Sized>(
     mut each: impl FnMut(usize, &[u8]) -> Result<(), F::Error>,
 ) -> Result<(), F::Error> {
     // The bytes that were read last, and their offset.
-    let (mut held, mut start) = (Vec::new(), 0);
+    let mut held = Vec::new();
+    let mut start = 0;
     for (at, chunk) in chunks.iter().enumerate() {
         let inside = chunk
             .offset
@@ -139,7 +140,8 @@ const fn end_of(chunk: &ChunkRef) -> u64 {
 /// Where the read ends that brings the first of `chunks`, and those nearby. A read from S3 ends
 /// where a part of the upload does, also within a chunk, because servers load whole parts.
 fn end_of_read(chunks: &[ChunkRef], batch_bytes: u64) -> u64 {
-    let (first, is_aligned) = (&chunks[0], batch_bytes == S3_PART_BYTES);
+    let first = &chunks[0];
+    let is_aligned = batch_bytes == S3_PART_BYTES;
     let limit = match is_aligned {
         true => end_of(first).checked_next_multiple_of(batch_bytes),
         false => first.offset.checked_add(batch_bytes),
@@ -181,7 +183,8 @@ pub fn read_rows<F: Files + ?Sized>(
 
 /// The rows of a chunk that belong to the snapshot, or `None` if the payload has another shape.
 fn current_rows<'a>(payload: &'a [u8], chunk: &RowsChunk, shape: RowShape) -> Option<Vec<Row<'a>>> {
-    let (rows, stride) = (chunk.rows as usize, shape.record_bytes().max(1));
+    let rows = chunk.rows as usize;
+    let stride = shape.record_bytes().max(1);
     let (keys, rest) = <[U64]>::ref_from_prefix_with_elems(payload, rows).ok()?;
     let (records, ids) = rest.split_at_checked(rows.checked_mul(stride)?)?;
     let mut ids = match shape.has_ids {
@@ -190,7 +193,8 @@ fn current_rows<'a>(payload: &'a [u8], chunk: &RowsChunk, shape: RowShape) -> Op
     };
     let mut current = Vec::with_capacity(rows);
     for (at, (key, record)) in keys.iter().zip(records.chunks_exact(stride)).enumerate() {
-        let (key, id) = (key.get(), ids.next());
+        let key = key.get();
+        let id = ids.next();
         if chunk.is_current(at) {
             current.push(Row { key, record, id });
         }
@@ -211,7 +215,8 @@ pub fn runs<'r, 'a>(
 /// Reads a whole shard, and checks each row against its hashes.
 pub(crate) fn verify(store: &Store, shard: &StoredShard, shape: RowShape) -> Result<(), Error> {
     let index = Index::read(store, shard)?;
-    let (mut groups, mut some) = (index.hashes(store, shard, shape), Vec::new().into_iter());
+    let mut groups = index.hashes(store, shard, shape);
+    let mut some = Vec::new().into_iter();
     let mut expect = |wanted: Option<RowHashes>| {
         while some.len() == 0
             && let Some(next) = groups.next()

@@ -101,7 +101,9 @@ pub fn surplus<E>(
     keep: usize,
     mut is_intact: impl FnMut(&Manifest) -> Result<bool, E>,
 ) -> Result<Vec<&Manifest>, E> {
-    let (mut wanted, mut lacking, mut copies) = (keep, Vec::new(), BTreeMap::new());
+    let mut wanted = keep;
+    let mut lacking = Vec::new();
+    let mut copies = BTreeMap::new();
     let mut surplus = Vec::new();
     while series.len() > wanted
         && let Some(newest) = series.pop()

@@ -74,7 +74,8 @@ impl Base {
     ) -> Result<Self, E> {
         let index = Index::read(store, shard)?;
         let hashes = index.read_hashes_with(store, shard, shape, &mut between)?;
-        let (mut layers, mut first) = (Vec::new(), 0);
+        let mut layers = Vec::new();
+        let mut first = 0;
         for layer in &index.layers {
             let rows = layer.current_rows();
             if rows * CURRENT_ROWS_ONE_IN >= layer.written_rows {
@@ -199,10 +200,8 @@ impl<'a> LaneWriter<'a> {
         // At worst each row has a chunk of its own, with a header and an entry in the index.
         let most = |row_bytes: usize| rows * (row_bytes as u64 + 64) + (64 << 10);
         let id_bytes = if shape.has_ids { ID_BYTES_MAX } else { 0 };
-        let (rows, indexes) = (
-            most(shape.record_bytes() + id_bytes),
-            most(size_of::<RowHashes>()),
-        );
+        let rows = most(shape.record_bytes() + id_bytes);
+        let indexes = most(size_of::<RowHashes>());
         Ok(Self {
             to: LaneFiles {
                 shape,
@@ -270,7 +269,7 @@ impl<'a> LaneWriter<'a> {
             clock,
         } = piece.kind
         {
-            return self.end(piece.shard, rows, (log_index, clock));
+            return self.end(piece.shard, rows, log_index, clock);
         }
         if piece.kind == PieceKind::Walked {
             self.read_base(piece.shard, |_| Ok::<_, Error>(()))?;
@@ -283,11 +282,13 @@ impl<'a> LaneWriter<'a> {
         &mut self,
         shard: ShardIndex,
         rows: u64,
-        (log_index, clock): (LogIndex, AgeClock),
+        log_index: LogIndex,
+        clock: AgeClock,
     ) -> Result<(), Error> {
         let mut open = self.open.remove(&shard).unwrap_or_default();
         open.append_changed(&mut self.to)?;
-        let (mut index, to) = (open.index, &mut self.to.indexes);
+        let mut index = open.index;
+        let to = &mut self.to.indexes;
         let written_rows = open.chunks.iter().map(|chunk| u64::from(chunk.rows)).sum();
         if written_rows > 0 {
             index.layers.push(Layer {

@@ -199,7 +199,8 @@ pub(crate) fn plan_version(
         }
         check_release(client, table, incoming, previous)?;
     }
-    let (map, mut wanted) = (table.map(), Growth::default());
+    let map = table.map();
+    let mut wanted = Growth::default();
     let spec = &map.spec;
     let dense = spec.dense_layout().map(|all| all.with_rows(incoming.rows));
     for shard in 0..spec.shards {
@@ -256,7 +257,8 @@ fn check_release(
 ) -> Result<(), ImportError> {
     await_heartbeats(client)?;
     let report = table.describe()?;
-    let (map, name) = (table.map(), report.spec.full_name());
+    let map = table.map();
+    let name = report.spec.full_name();
     if !(report.lost.is_empty() && report.out_of_service.is_empty()) {
         return Err(Refusal::TableState {
             state: "without its published version".into(),
@@ -284,15 +286,19 @@ pub(crate) fn for_replacement(
     table: &Table,
     incoming: &Incoming,
 ) -> Result<Growth, ImportError> {
-    let (report, status) = (table.describe()?, client.status()?);
+    let report = table.describe()?;
+    let status = client.status()?;
     let map = table.map();
-    let (spec, takers) = (&map.spec, takers(client, &status, &map.spec)?);
-    let (dense, mut wanted) = (spec.dense_layout(), Growth::default());
+    let spec = &map.spec;
+    let takers = takers(client, &status, &map.spec)?;
+    let dense = spec.dense_layout();
+    let mut wanted = Growth::default();
     if spec.durability == Durability::Disk {
         check_disks(&map, &status)?;
     }
     wanted.takers = takers.iter().map(|node| node.node).collect();
-    let (held, mut freed) = (held_bytes(&map, &report, &status), Vec::new());
+    let held = held_bytes(&map, &report, &status);
+    let mut freed = Vec::new();
     for (shard, set) in (0..).zip(&map.shards) {
         let rows = dense.map_or_else(
             || incoming.counts[shard as usize],
@@ -301,7 +307,8 @@ pub(crate) fn for_replacement(
         let bytes = |page| {
             // While an index grows, the old and the new one exist together.
             let growing = dense.map_or_else(|| index_bytes(rows * 2 / 3), |_| 0);
-            let (row, state) = (spec.row_bytes(), spec.state_bytes());
+            let row = spec.row_bytes();
+            let state = spec.state_bytes();
             growing
                 + rows * incoming.id_bytes
                 + mutable_bytes_on(page, rows, row, state, dense.is_none())

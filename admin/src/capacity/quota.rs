@@ -29,7 +29,8 @@ pub(crate) fn within_limits(
     let Some(max) = spec.rows_max() else {
         return Ok(());
     };
-    let (mut there, mut new) = (0, rows);
+    let mut there = 0;
+    let mut new = rows;
     if !replaces {
         let table = client.table(&spec.full_name())?;
         if table.map().options.retention.evict.is_none() {
@@ -57,7 +58,8 @@ pub(crate) fn quota_cost(map: &TableMap, is_sealed: bool) -> QuotaCost {
 /// The bytes that a mutable table gains if `rows` rows replace all that it has. They include string
 /// ids. The ids that it has count at their least, and deleted rows not at all.
 pub(crate) fn replacement_bytes(table: &Table, listed: &TableSummary, rows: u64) -> u64 {
-    let (map, is_sealed) = (table.map(), listed.generation.0 != 0);
+    let map = table.map();
+    let is_sealed = listed.generation.0 != 0;
     let there = match map.spec.kind {
         TableKind::Dense { rows } => rows,
         // The catalogue's count is a few seconds old, so it is only the fallback.
@@ -97,7 +99,8 @@ pub(crate) fn keys_within_quota(
     table: &Table,
     keys: &RowKeys,
 ) -> Result<(), ClientError> {
-    let (map, id_bytes) = (table.map(), mean_id_bytes(keys.strings.as_deref()));
+    let map = table.map();
+    let id_bytes = mean_id_bytes(keys.strings.as_deref());
     let check = |rows: usize| match with_ids(&map.spec, rows as u64, id_bytes, false) {
         0 => Ok(()),
         rows => {

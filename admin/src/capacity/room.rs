@@ -29,10 +29,12 @@ pub(super) struct Shortage {
 impl Shortage {
     /// The refusal of `rows`. `prefix` begins its line.
     fn refusal(&self, prefix: &str, rows: &str, remedy: &str) -> Refused {
-        let (asked, place) = (self.asked, self.what.trim_start_matches("memory"));
+        let asked = self.asked;
+        let place = self.what.trim_start_matches("memory");
         let free = match self.free {
             Some((who, free)) => {
-                let (asked, short) = (bytes(asked), bytes(free));
+                let asked = bytes(asked);
+                let short = bytes(free);
                 format!("{who} {free} B free ({asked} asked, {short} free)")
             }
             None => format!("and other tables leave less ({} asked)", bytes(asked)),
@@ -64,7 +66,8 @@ pub(super) fn shortage(
             Some(node) => (format!("memory on node '{}'", node.entry.name), "it has"),
             None => ("memory".into(), "the cluster has"),
         };
-        let (asked, free) = (need.bytes, Some((who, free)));
+        let asked = need.bytes;
+        let free = Some((who, free));
         return Ok(Some(Shortage { what, asked, free }));
     }
     match client.check_memory(spec, needs) {

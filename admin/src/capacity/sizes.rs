@@ -16,7 +16,8 @@ pub fn table_bytes(spec: &TableSpec, rows: u64, sealed: bool, page_bytes: u64) -
         .map(|shard| match layout {
             Some(layout) => layout.rows_of_shard(shard),
             None => {
-                let (each, rest) = (rows / u64::from(spec.shards), rows % u64::from(spec.shards));
+                let each = rows / u64::from(spec.shards);
+                let rest = rows % u64::from(spec.shards);
                 each + u64::from(u64::from(shard) < rest)
             }
         })

@@ -215,7 +215,8 @@ impl EngramImport {
                  --replace-previous out",
             );
         }
-        let (scales, tensors) = (self.scales.len(), self.tensors.len());
+        let scales = self.scales.len();
+        let tensors = self.tensors.len();
         if scales != 0 && scales != tensors {
             return refuse(&format!(
                 "--scale names {scales} tensors, --tensor {tensors}"
@@ -251,7 +252,8 @@ impl EngramImport {
 
     /// Checks that the file's row count and row layout match the table that exists.
     fn check_fit(&self, spec: &TableSpec, source: &EngramRows<'_>) -> Result<(), ImportError> {
-        let (file, name) = (self.base.file.display(), &self.base.name);
+        let file = self.base.file.display();
+        let name = &self.base.name;
         let rows = source.total_rows();
         if spec.kind != (TableKind::Dense { rows }) {
             let found = of(rows, "row");
@@ -272,13 +274,12 @@ impl EngramImport {
         let schema = source.schema(self.one_plane);
         let is_sealed = self.optimizer.is_none();
         let master = !is_sealed && schema.is_float() && !schema.is_f32();
+        let kind = TableKind::Dense { rows };
         let spec = TableSpec {
             engram: source.numbers.clone().map(Box::new),
             optimizer: self.optimizer.unwrap_or(Optimizer::None),
             master,
-            ..self
-                .base
-                .new_spec(client, TableKind::Dense { rows }, schema)
+            ..self.base.new_spec(client, kind, schema)
         };
         let file = self.base.file.display();
         spec.validate()

@@ -237,7 +237,8 @@ impl<'a> EngramRows<'a> {
         let names = tensor.map_or(Ok(Vec::new()), |name| self.shards_of(name))?;
         let scales = scale.map_or(Ok(Vec::new()), |name| self.shards_of(name))?;
         if let Some(scale) = scale.filter(|_| scales.len() != names.len()) {
-            let (found, wanted) = (of(scales.len() as u64, "shard"), names.len());
+            let found = of(scales.len() as u64, "shard");
+            let wanted = names.len();
             return Err(self.mismatch(format!("'{scale}' has {found}, its codes have {wanted}")));
         }
         let mut shards = Vec::new();
@@ -288,7 +289,8 @@ impl<'a> EngramRows<'a> {
         };
         let is_qwen4 = numbers.is_drawn_by(EngramModel::Qwen4Exp);
         let multiple = row_multiple.or(is_qwen4.then_some(QWEN4_ROW_MULTIPLE));
-        let (tensors, layers) = (self.tensors.len(), numbers.layers.len());
+        let tensors = self.tensors.len();
+        let layers = numbers.layers.len();
         // One tensor of several layers could have padding between them.
         let multiple = multiple.filter(|_| tensors == layers).unwrap_or(1);
         let of_layer = |layer: &EngramLayer| (format!("layer {}", layer.layer), layer.rows);

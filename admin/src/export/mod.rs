@@ -69,7 +69,8 @@ impl Exported {
     #[must_use]
     pub fn text(&self) -> String {
         let files: Vec<String> = self.files.iter().map(|f| f.display().to_string()).collect();
-        let (rows, size) = (of(self.rows, "row"), bytes(self.bytes));
+        let rows = of(self.rows, "row");
+        let size = bytes(self.bytes);
         let note = match self.not_found {
             Some(keys) => format!("; the default row for {}", of(keys, "key")),
             None if !self.missing_shards.is_empty() => {
@@ -121,7 +122,8 @@ impl Export {
 
     /// Refuses a minimum count that the table cannot compare.
     fn check_min_count(&self, map: &TableMap) -> Result<(), ExportError> {
-        let (name, most) = (&map.spec.full_name(), Usage::COUNT_MAX);
+        let name = &map.spec.full_name();
+        let most = Usage::COUNT_MAX;
         Err(ExportError::Options(match self.min_count {
             0 | 1 => return Ok(()),
             _ if map.generation.0 != 0 => {

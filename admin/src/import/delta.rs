@@ -58,7 +58,8 @@ pub(super) fn refuse_as_rows(file: &std::path::Path) -> Result<(), ImportError> 
 impl Delta {
     /// Reads the whole file, and checks that it is intact and fits the table.
     pub(super) fn open(import: &Import, table: &TableSummary) -> Result<Self, ImportError> {
-        let (file, spec) = (import.file.display(), &table.spec);
+        let file = import.file.display();
+        let spec = &table.spec;
         let Some(note) = note_of(&import.file)? else {
             return Err(ImportError::Options(format!(
                 "{file} is not a delta: leave --delta out, or write one with `mneme export --since \
@@ -86,7 +87,8 @@ impl Delta {
                 .map_or(0, |row| delta.hash(row.key, row.record))
         };
         delta.hashes = (0..delta.changes.deleted.len()).map(hash).collect();
-        let (since, until) = (delta.note.since.digest, delta.note.until.digest);
+        let since = delta.note.since.digest;
+        let until = delta.note.until.digest;
         if since.wrapping_add(sum(&delta.hashes))
             != until.wrapping_add(sum(&delta.changes.previous))
         {
@@ -187,8 +189,10 @@ impl Delta {
             deadline: Some(self.deadline),
             ..PullOptions::default()
         };
-        let (keys, dense) = (&self.changes.keys, table.spec().dense_layout());
-        let (mut hashes, mut records) = (vec![0; self.hashes.len()], Vec::new());
+        let keys = &self.changes.keys;
+        let dense = table.spec().dense_layout();
+        let mut hashes = vec![0; self.hashes.len()];
+        let mut records = Vec::new();
         for batch in self.batches() {
             let exists = |at: &usize| dense.is_none_or(|d| keys.numbers[*at] < d.rows());
             let positions = batch.filter(exists);
@@ -211,7 +215,8 @@ impl Delta {
         digest: u64,
         current: &[u64],
     ) -> Result<(), ImportError> {
-        let (previous, since) = (&self.changes.previous, &self.note.since);
+        let previous = &self.changes.previous;
+        let since = &self.note.since;
         let is_known = |at: usize| [previous[at], self.hashes[at]].contains(&current[at]);
         let undone = digest
             .wrapping_sub(sum(current))
@@ -240,7 +245,8 @@ impl Delta {
         table: &Table,
         progress: OnProgress<'_>,
     ) -> Result<(), ImportError> {
-        let (keys, count) = (&self.changes.keys, self.hashes.len());
+        let keys = &self.changes.keys;
+        let count = self.hashes.len();
         let mut assigned = AssignedRows(self);
         let deleted_rows = count - assigned.total_rows() as usize;
         // Deleted rows make room for as many new ones, so only the surplus needs memory.
@@ -383,10 +389,12 @@ fn sum(hashes: &[u64]) -> u64 {
 
 /// Why the table cannot take the delta, whatever its rows are.
 fn misfit(import: &Import, note: &DeltaNote, table: &TableSummary) -> Option<String> {
-    let (spec, is_sealed) = (&table.spec, table.generation.0 != 0);
+    let spec = &table.spec;
+    let is_sealed = table.generation.0 != 0;
     let is_hashed = |kind| kind == TableKind::Hashed;
     let why = if elements(&note.schema) != elements(&spec.schema) {
-        let (own, other) = (elements(&spec.schema), elements(&note.schema));
+        let own = elements(&spec.schema);
+        let other = elements(&note.schema);
         return Some(format!("has rows of {own}, the delta of {other}"));
     } else if note.key_type != spec.key_type || is_hashed(note.kind) != is_hashed(spec.kind) {
         "has another kind of keys than the delta"

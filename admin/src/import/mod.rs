@@ -89,7 +89,8 @@ impl Import {
         self.validate()?;
         self.validate_redis()?;
         let existing = target::existing(self, client)?;
-        let (mut import, mut copies) = (self.clone(), Vec::new());
+        let mut import = self.clone();
+        let mut copies = Vec::new();
         let mut records_padding = false;
         if let Some(found) = &existing {
             let table = client.table_by_id(found.table)?;
@@ -110,7 +111,9 @@ impl Import {
         if let Some((copy, keys)) =
             import.copy_from_redis(existing.as_ref().map(|table| &table.spec))?
         {
-            (import.file, import.dtype, skipped) = (copy.path.clone(), None, keys);
+            import.file = copy.path.clone();
+            import.dtype = None;
+            skipped = keys;
             copies.push(copy);
         }
         let contents = Contents::open(&import, existing.as_ref());
@@ -138,7 +141,8 @@ impl CheckedImport<'_> {
         self,
         progress: &mut dyn FnMut(Progress) -> ControlFlow<()>,
     ) -> Result<Imported, ImportError> {
-        let (import, client) = (&self.import, self.client);
+        let import = &self.import;
+        let client = self.client;
         let stored = match self.contents {
             Contents::Rows(source) => import.store_rows(client, self.existing, *source, progress),
             Contents::Delta(delta) => delta.apply(import, client, progress),
@@ -213,7 +217,8 @@ impl Import {
         // A cluster of release 0.2.0 does not keep the replaced table.
         if let Some((rows, is_whole)) = replaced.filter(|_| table.map().options.replaced.is_some())
         {
-            (report.replaced_rows, report.replaced_incomplete) = (Some(rows), !is_whole);
+            report.replaced_rows = Some(rows);
+            report.replaced_incomplete = !is_whole;
         }
         report.generation = stored.map_err(|error| match self.replace {
             true => error.about(format!(

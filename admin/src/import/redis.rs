@@ -115,7 +115,8 @@ impl Import {
         let Some(url) = self.redis_url() else {
             return Ok(None);
         };
-        let ((pattern, prefix), info) = (self.pattern_and_prefix()?, connection_info(url)?);
+        let (pattern, prefix) = self.pattern_and_prefix()?;
+        let info = connection_info(url)?;
         let server = format!("redis://{}", info.addr());
         if let Some(spec) = spec.filter(|_| self.redis.is_padded) {
             let checked = TableOptions::check_paddable(spec);
@@ -277,10 +278,8 @@ impl Download<'_> {
     }
 
     fn id_of<'k>(&self, key: &'k [u8]) -> Result<&'k str, String> {
-        let (key, prefix) = (
-            str::from_utf8(key).map_err(|_| "is not UTF-8")?,
-            self.prefix,
-        );
+        let key = str::from_utf8(key).map_err(|_| "is not UTF-8")?;
+        let prefix = self.prefix;
         match key.strip_prefix(prefix) {
             None => Err(format!("does not begin with '{prefix}'")),
             Some(id) if id.len() > ID_BYTES_MAX => Err(format!("is longer than {ID_BYTES_MAX} B")),
@@ -292,10 +291,8 @@ impl Download<'_> {
     }
 
     fn row_of(&mut self, mut value: Vec<u8>) -> Result<Vec<u8>, String> {
-        let (found, element) = (
-            value.len(),
-            self.import.dtype.map_or(1, Dtype::bytes) as usize,
-        );
+        let found = value.len();
+        let element = self.import.dtype.map_or(1, Dtype::bytes) as usize;
         if self.row_bytes.is_none() && (found == 0 || !found.is_multiple_of(element)) {
             return Err(format!(
                 "has a value of {found} B, which is no row of that type"
@@ -339,7 +336,8 @@ impl Download<'_> {
             (Some(spec), None) => columns_of(spec),
             (_, dtype) => {
                 let dtype = dtype.unwrap_or(Dtype::U8);
-                let (name, width) = ("values".into(), row_bytes as u32 / dtype.bytes());
+                let name = "values".into();
+                let width = row_bytes as u32 / dtype.bytes();
                 vec![Column {
                     name,
                     dtype,

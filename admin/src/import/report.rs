@@ -141,10 +141,12 @@ pub(super) fn preview(source: &mut FileRows) -> Result<Vec<PreviewRow>, ImportEr
         .filter(is_kept)
         .take(PREVIEW_ROWS as usize)
         .collect();
-    let (mut rows, mut bytes) = (Vec::new(), vec![0; source.file.row_bytes()]);
+    let mut rows = Vec::new();
+    let mut bytes = vec![0; source.file.row_bytes()];
     for at in first {
         source.file.read(at, &mut bytes)?;
-        let (mut rest, mut values) = (&bytes[..], Vec::new());
+        let mut rest = &bytes[..];
+        let mut values = Vec::new();
         for plane in source.schema().planes {
             let (own, after) = rest.split_at(plane.bytes());
             rest = after;
@@ -219,11 +221,9 @@ impl Imported {
     /// Creates the report on a checked file. The generation is filled in after the rows are stored.
     pub(super) fn of(import: &Import, source: &FileRows) -> Self {
         let state = import.state_word(import.seal);
-        let (rows, schema, selection) = (
-            source.rows(),
-            source.schema(),
-            source.file.selection().clone(),
-        );
+        let rows = source.rows();
+        let schema = source.schema();
+        let selection = source.file.selection().clone();
         Self {
             key_column: source.file.key_column().map(str::to_owned),
             left_out: selection.left_out,
@@ -264,8 +264,11 @@ impl Imported {
     }
 
     fn delta_text(&self, snapshot: &str) -> String {
-        let (table, name, version) = (&self.listed_name, &self.full_name, self.generation);
-        let (set, deleted) = (of(self.rows, "row"), of(self.deleted_rows, "row"));
+        let table = &self.listed_name;
+        let name = &self.full_name;
+        let version = self.generation;
+        let set = of(self.rows, "row");
+        let deleted = of(self.deleted_rows, "row");
         let outcome = match self.state {
             _ if self.already_applied => {
                 return format!("table '{table}' is at snapshot '{snapshot}' already");
@@ -332,7 +335,8 @@ impl Imported {
     /// The first line of [`Imported::text`]: table, rows and keys.
     #[must_use]
     pub fn summary(&self) -> String {
-        let (rows, size) = (of(self.rows, "row"), bytes(self.bytes));
+        let rows = of(self.rows, "row");
+        let size = bytes(self.bytes);
         let how = match self.generation {
             0 if self.emptied => format!("{}, emptied first", self.state),
             0 => self.state.to_owned(),
@@ -369,7 +373,8 @@ impl Imported {
                 names.join(", ")
             }
         };
-        let (files, no_column) = (paths(&self.files), "no column".to_owned());
+        let files = paths(&self.files);
+        let no_column = "no column".to_owned();
         let head = fields([
             ("table", self.listed_name.clone()),
             (
@@ -414,7 +419,8 @@ impl Imported {
 
     fn replaced_text(&self) -> String {
         self.replaced_rows.map_or_else(String::new, |rows| {
-            let (rows, name) = (of(rows, "row"), &self.full_name);
+            let rows = of(rows, "row");
+            let name = &self.full_name;
             if self.replaced_incomplete {
                 return format!(
                     "\nit replaced a mutable table with shards that were lost or on dead nodes, so \

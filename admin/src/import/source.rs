@@ -108,7 +108,8 @@ impl FileRows {
             if let KeysError::Duplicates(duplicates) = &mut cause {
                 for (text, first, second) in &mut duplicates.named {
                     *text = self.key_text(&keys, *first);
-                    (*first, *second) = (self.position(*first), self.position(*second));
+                    *first = self.position(*first);
+                    *second = self.position(*second);
                 }
             }
             if let Some(other) = self.file.selection().other_ids.first() {
@@ -235,7 +236,8 @@ impl FileRows {
 
     /// Checks that the file's rows have the table's element types, and keys that the table accepts.
     fn fits(&mut self, import: &Import, spec: &TableSpec) -> Result<(), ImportError> {
-        let (found, wanted) = (elements(&self.schema()), elements(&spec.schema));
+        let found = elements(&self.schema());
+        let wanted = elements(&spec.schema);
         if found != wanted {
             let file = import.file.display();
             let cast = spec
@@ -255,7 +257,8 @@ impl FileRows {
             );
         }
         if import.replace && self.rows() == 0 {
-            let (file, name) = (import.file.display(), &spec.full_name());
+            let file = import.file.display();
+            let name = &spec.full_name();
             refuse!(
                 Mismatch,
                 "{file} has no rows: `mneme table reset {name}` empties the table"
@@ -265,7 +268,8 @@ impl FileRows {
             (TableKind::Dense { .. }, _) if import.seal => self.order_version(import, spec),
             (TableKind::Dense { rows }, Some(_)) => self.check_row_ids(import, spec, rows),
             (TableKind::Dense { rows }, None) if rows != self.file.rows() => {
-                let (file, found) = (import.file.display(), of(self.file.rows(), "row"));
+                let file = import.file.display();
+                let found = of(self.file.rows(), "row");
                 refuse!(
                     Mismatch,
                     "{file} has {found}, table '{}' has {rows}: give their row ids with \
@@ -308,7 +312,8 @@ impl FileRows {
         let name = &spec.full_name();
         if let Some(at) = keys.iter().position(|id| *id >= rows) {
             let id = keys[at];
-            let (given, at) = (self.as_given(id), self.position(at));
+            let given = self.as_given(id);
+            let at = self.position(at);
             let named = self.key_origin(import);
             let line = format!(
                 "{named}: key {given} at position {at} is no row of table '{name}', which is \
@@ -326,7 +331,9 @@ impl FileRows {
     /// Sorts the rows of a dense table's new version by id. The version may have any number of
     /// rows, but their ids must start at 0 and have no gap.
     fn order_version(&mut self, import: &Import, spec: &TableSpec) -> Result<(), ImportError> {
-        let (file, found, name) = (import.file.display(), self.rows(), &spec.full_name());
+        let file = import.file.display();
+        let found = self.rows();
+        let name = &spec.full_name();
         if found == 0 && spec.kind != (TableKind::Dense { rows: 0 }) {
             refuse!(
                 Mismatch,
@@ -340,7 +347,8 @@ impl FileRows {
             .iter()
             .position(|id| self.is_signed && id.cast_signed() < 0)
         {
-            let (key, at) = (self.as_given(keys[at]), self.position(at));
+            let key = self.as_given(keys[at]);
+            let at = self.position(at);
             refuse!(
                 Mismatch,
                 "{file}: key {key} at position {at} is no row of table '{name}', which is dense"
@@ -432,13 +440,13 @@ fn open_file(
 
 /// The keys in a file of their own, without those of skipped rows.
 fn keys_of_file(path: &Path, rows: &RowFile, import: &Import) -> Result<RowKeys, ImportError> {
-    let (keys, selection) = (files::keys_of(path)?, rows.selection());
-    let (found, wanted) = (
-        keys.numbers.len() as u64,
-        rows.rows() + selection.skipped_rows.len() as u64,
-    );
+    let keys = files::keys_of(path)?;
+    let selection = rows.selection();
+    let found = keys.numbers.len() as u64;
+    let wanted = rows.rows() + selection.skipped_rows.len() as u64;
     if found != wanted {
-        let (keys, rows) = (of(found, "key"), of(wanted, "row"));
+        let keys = of(found, "key");
+        let rows = of(wanted, "row");
         refuse!(
             Mismatch,
             "{}: {keys} for the {rows} of {}",

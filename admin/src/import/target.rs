@@ -24,7 +24,8 @@ pub(super) fn fits(
     existing: Option<&TableSummary>,
     source: &FileRows,
 ) -> Result<(), ImportError> {
-    let (file, rows) = (import.file.display(), source.rows());
+    let file = import.file.display();
+    let rows = source.rows();
     let Some(found) = existing else {
         let spec = new_spec(import, client, source);
         spec.validate()

@@ -128,7 +128,8 @@ impl Access {
     /// # Errors
     /// As [`Client::grants`].
     pub fn of(client: &Client, name: &str) -> Result<Self, ClientError> {
-        let (grants, table) = (client.grants(name)?, client.table(name)?);
+        let grants = client.grants(name)?;
+        let table = client.table(name)?;
         let spec = table.spec();
         let admins = admins_of(client, &spec.tenant)?;
         let views = match Views::are_possible(&table) {

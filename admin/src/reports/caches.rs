@@ -31,7 +31,9 @@ impl CacheDescription {
     /// # Errors
     /// As [`Cache::describe`].
     pub fn of(cache: &Cache) -> Result<Self, ClientError> {
-        let (report, spec, geometry) = (cache.describe()?, cache.table().spec(), cache.geometry());
+        let report = cache.describe()?;
+        let spec = cache.table().spec();
+        let geometry = cache.geometry();
         Ok(Self {
             name: spec.name.clone(),
             tenant: spec.tenant.clone(),
@@ -59,7 +61,8 @@ impl CacheDescription {
     /// The report for people.
     #[must_use]
     pub fn text(&self) -> String {
-        let (usage, piece) = (&self.usage, bytes(self.piece_bytes as u64));
+        let usage = &self.usage;
+        let piece = bytes(self.piece_bytes as u64);
         let lookups = format!("{} hits, {} misses", count(usage.hits), count(usage.misses));
         let mut lines = vec![
             (

@@ -72,7 +72,9 @@ impl Copies {
     /// Describes the shards that lack copies, as in `5 of 8 shards under-replicated, down to 1 of 2
     /// copies`.
     pub(super) fn shortage(&self, shards: u32) -> Option<String> {
-        let (short, live, all) = (self.under_replicated_shards, self.live_min, self.replicas);
+        let short = self.under_replicated_shards;
+        let live = self.live_min;
+        let all = self.replicas;
         let stopped = match self.shards_below_min_replicas {
             0 => String::new(),
             stopped => format!("; {stopped} below min-replicas refuse pushes"),
@@ -232,7 +234,8 @@ impl Verification {
     /// A summary, and the copies of each shard that is not equal.
     #[must_use]
     pub fn text(&self) -> String {
-        let (all, equal) = (self.shards.len(), self.with(Verdict::Equal).count());
+        let all = self.shards.len();
+        let equal = self.with(Verdict::Equal).count();
         let mut text = format!(
             "table '{}': the copies of {equal} of {all} shards are equal",
             listed_name(&self.tenant, &self.table, TENANT_DEFAULT)

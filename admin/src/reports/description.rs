@@ -255,7 +255,8 @@ impl Description {
 
     /// Formats the table's state, row count and memory. Missing shards are not counted.
     fn condition(&self) -> [String; 3] {
-        let (mut rows, memory) = (count(self.rows), bytes(self.bytes));
+        let mut rows = count(self.rows);
+        let memory = bytes(self.bytes);
         let Some(outage) = &self.outage else {
             return [self.state.into(), rows, memory];
         };
@@ -420,7 +421,9 @@ pub fn engram_lines(numbers: &EngramSpec) -> Vec<(&'static str, String)> {
     let layer = |l: &EngramLayer| format!("{}:{}", l.layer, count(l.rows));
     let layers: Vec<String> = numbers.layers.iter().map(layer).collect();
     let heads = format!("{} x {} heads", orders.join(","), numbers.heads);
-    let (vocab, pad, seed) = (numbers.vocab, numbers.pad, numbers.seed);
+    let vocab = numbers.vocab;
+    let pad = numbers.pad;
+    let seed = numbers.seed;
     let map = match &numbers.vocabulary {
         Some(map) => format!("{} ids, digest {:016x}", map.tokens, map.digest),
         None => "none".into(),

@@ -55,10 +55,12 @@ impl Obstacle {
     /// As [`Client::stop_obstacles`].
     pub fn all(client: &Client, node: &str) -> Result<Vec<Self>, ClientError> {
         let of = |mut found: StopObstacle| {
-            let (mut tenant, mut listed) = (None, found.table.clone());
+            let mut tenant = None;
+            let mut listed = found.table.clone();
             if let Some((own, name)) = found.table.clone().split_once('/') {
                 listed = listed_name(own, name, &client.config().tenant);
-                (tenant, found.table) = (Some(own.into()), name.into());
+                tenant = Some(own.into());
+                found.table = name.into();
             }
             Self {
                 found,
@@ -172,11 +174,10 @@ impl Upkeep {
                 (None, 0) => "planned".into(),
                 (None, running) => format!("{running} running"),
             };
-            let (cause, from) = (
-                group.cause.word().into(),
-                group.from.clone().unwrap_or_default(),
-            );
-            let (shards, left) = (count(group.shards.into()), bytes(group.bytes_left));
+            let cause = group.cause.word().into();
+            let from = group.from.clone().unwrap_or_default();
+            let shards = count(group.shards.into());
+            let left = bytes(group.bytes_left);
             let table = group.listed_name(&self.own_tenant);
             [cause, table, from, to, shards, left, state]
         };
@@ -215,10 +216,8 @@ impl Upkeep {
             let Versions {
                 min, max, release, ..
             } = &process.versions;
-            let (name, speaks) = (
-                format!("{} {}", process.role, process.name),
-                format!("{min} to {max}"),
-            );
+            let name = format!("{} {}", process.role, process.name);
+            let speaks = format!("{min} to {max}");
             [name, release.clone(), speaks]
         };
         let processes = columns(

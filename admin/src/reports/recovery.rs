@@ -113,7 +113,8 @@ impl Recovery {
     #[must_use]
     pub fn text(&self) -> String {
         let line = |shard: &ShardLine| {
-            let (number, node) = (shard.shard.to_string(), shard.node.clone());
+            let number = shard.shard.to_string();
+            let node = shard.node.clone();
             [
                 number,
                 node,

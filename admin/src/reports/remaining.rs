@@ -106,7 +106,8 @@ impl Remaining {
         level: Option<Level>,
         look: impl FnOnce(&mut Search<'a>) -> Result<(), ClientError>,
     ) -> Self {
-        let (of, lines) = (Grantee::of(principal), Vec::new());
+        let of = Grantee::of(principal);
+        let lines = Vec::new();
         // A tenant's level is the least that its clients have, so more is no surprise.
         if level.is_some_and(|level| level == Level::Admin || of.name().is_none()) {
             return Self::default();
@@ -172,7 +173,8 @@ impl Search<'_> {
                 },
                 _ => String::new(),
             };
-            let (verb, why) = (entry.level.verb(), entry.why(tenant));
+            let verb = entry.level.verb();
+            let why = entry.why(tenant);
             self.lines
                 .push(format!("{held} may {verb} {on} ({why}){condition}"));
         }

@@ -71,11 +71,9 @@ impl RetentionLines {
             ("ages and counts", bytes(self.usage_bytes)),
         ];
         lines.extend(self.sketch.as_ref().map(|sketch| {
-            let (size, keys, rate) = (
-                bytes(sketch.bytes),
-                of(sketch.keys, "key"),
-                sketch.error_rate,
-            );
+            let size = bytes(sketch.bytes);
+            let keys = of(sketch.keys, "key");
+            let rate = sketch.error_rate;
             (
                 "sketch",
                 format!("{size}, counting {keys}, error rate {rate:.1e}"),

@@ -136,7 +136,8 @@ impl Status {
     /// # Errors
     /// As [`Client::status`].
     pub fn of(client: &Client) -> Result<Self, ClientError> {
-        let (status, health) = (client.status()?, client.health()?);
+        let status = client.status()?;
+        let health = client.health()?;
         let upkeep = match client.maintenance_status() {
             Ok(upkeep) => Some(Upkeep::for_tenant(upkeep, &client.config().tenant)),
             Err(ClientError::Refused(Refusal::Version { .. })) => None,
@@ -243,7 +244,8 @@ impl Status {
         let head = fields(head.into_iter().chain(version));
         let nodes = self.nodes.iter().map(|node| {
             let sum = |of: fn(&PoolReport) -> u64| node.pools.iter().map(of).sum();
-            let (state, disk) = (self.state_text(node), node.disk.clone().unwrap_or_default());
+            let state = self.state_text(node);
+            let disk = node.disk.clone().unwrap_or_default();
             [
                 node.name.clone(),
                 node.address.clone(),
@@ -256,7 +258,8 @@ impl Status {
             ]
         });
         let waiting = self.awaiting_rebuild.iter().map(|node| {
-            let (name, address) = (node.name.clone(), node.address.clone());
+            let name = node.name.clone();
+            let address = node.address.clone();
             let none = String::new;
             [
                 name,
@@ -280,7 +283,8 @@ impl Status {
             "checkpoints",
         ];
         let nodes = columns(&header, nodes.chain(waiting));
-        let (tables, warnings) = (list_text(&self.tables), self.warnings());
+        let tables = list_text(&self.tables);
+        let warnings = self.warnings();
         format!("{head}\n\n{nodes}\n\n{tables}{}{warnings}", self.sections())
     }
 

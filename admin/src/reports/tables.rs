@@ -170,18 +170,21 @@ pub(super) fn lines(
             Some(Ok((Some(outage), report))) => {
                 line.outage = Some(outage);
                 if summary.state == TableState::Mutable && line.kind == "hashed" {
-                    (line.rows, line.uncounted) = (report.rows, report.uncounted);
+                    line.rows = report.rows;
+                    line.uncounted = report.uncounted;
                 }
             }
             Some(Ok((None, report))) => {
                 line.rows = rows_of(&summary.spec.kind, report.rows);
-                (line.bytes, line.uncounted) = (report.bytes, report.uncounted);
+                line.bytes = report.bytes;
+                line.uncounted = report.uncounted;
             }
             Some(Err(ClientError::Refused(_))) | None => {}
             Some(Err(error @ ClientError::Interrupted)) => return Err(error),
             Some(Err(_)) => {
                 // By now the catalogue misses that node too, and names it for the other tables.
-                (asks, health) = (false, client.health()?);
+                asks = false;
+                health = client.health()?;
                 line.note(&health, summary);
             }
         }

@@ -64,7 +64,8 @@ impl TenantLine {
 
     /// Bytes, tables, rows and bytes in a second, each as `USED` or `USED of LIMIT`.
     fn figures(&self) -> [String; 4] {
-        let (used, limits) = (&self.used, &self.limits);
+        let used = &self.used;
+        let limits = &self.limits;
         let against = |show: fn(u64) -> String, used, limit: Option<u64>| match limit {
             Some(limit) => format!("{} of {}", show(used), show(limit)),
             None => show(used),

@@ -45,7 +45,8 @@ impl Rates {
 
     /// The rates of one path, or of all.
     fn of(flows: &Flows, only: Option<TrafficPath>) -> Self {
-        let (mut pulls, mut pushes) = (Tally::default(), Tally::default());
+        let mut pulls = Tally::default();
+        let mut pushes = Tally::default();
         for (operation, path, tally) in &flows.0 {
             match operation {
                 _ if only.is_some_and(|only| only != *path) => {}
@@ -196,8 +197,10 @@ impl Traffic {
     /// Sums up the answers of the nodes of `status`, in their order.
     fn sum(status: &ClusterStatus, answers: &[Option<Vec<TableTraffic>>]) -> Self {
         let specs: BTreeMap<_, _> = status.tables.iter().map(|t| (t.table, &t.spec)).collect();
-        let (mut total, mut unanswered) = (Flows::default(), Vec::new());
-        let (mut tenants, mut nodes) = (BTreeMap::<&str, Flows>::new(), BTreeMap::new());
+        let mut total = Flows::default();
+        let mut unanswered = Vec::new();
+        let mut tenants = BTreeMap::<&str, Flows>::new();
+        let mut nodes = BTreeMap::new();
         let mut tables = BTreeMap::<TableId, (Flows, BTreeMap<u32, f64>)>::new();
         for (node, answer) in status.nodes.iter().map(|node| &node.entry).zip(answers) {
             unanswered.extend((answer.is_none() && !node.dead).then(|| node.name.clone()));

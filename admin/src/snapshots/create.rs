@@ -104,7 +104,8 @@ impl Snapshot {
     pub fn begin(&self, client: &Client) -> Result<PendingSnapshot, SnapshotError> {
         let began = Instant::now();
         let mut job = self.plan(client)?;
-        let (id, name) = (job.manifest.id, job.manifest.name.clone());
+        let id = job.manifest.id;
+        let name = job.manifest.name.clone();
         let begun = job.snapshots.execute(PlaceRequest::Begin {
             id,
             name: name.clone(),
@@ -122,8 +123,10 @@ impl Snapshot {
             outcome: Mutex::default(),
             ended: Condvar::new(),
         });
-        let (own, begin_time) = (Arc::clone(&shared), began.elapsed());
-        let (client, tables) = (client.clone(), job.lanes.table_ids());
+        let own = Arc::clone(&shared);
+        let begin_time = began.elapsed();
+        let client = client.clone();
+        let tables = job.lanes.table_ids();
         let finish = move || {
             let outcome = job.finish(&own.tally, begin_time);
             if outcome.is_ok() {
@@ -178,9 +181,11 @@ impl Snapshot {
             .as_deref()
             .map(|name| snapshots.manifest(Some(name), &[]));
         let base = base.transpose()?;
-        let (id, now) = (SnapshotId(rand::random()), SystemTime::now());
+        let id = SnapshotId(rand::random());
+        let now = SystemTime::now();
         let mut lanes = Lanes::new(client, id, self.deadline);
-        let (mut tables, mut warnings) = (Vec::new(), Vec::new());
+        let mut tables = Vec::new();
+        let mut warnings = Vec::new();
         for (map, nodes) in served {
             let table = StoredTable::of(&map);
             let bases = match base.as_ref().map(|base| comparable(base, &table)) {
@@ -192,7 +197,7 @@ impl Snapshot {
                 None => &[],
             };
             let each = Lanes::per_node(&snapshots, self.tables.len(), nodes.len());
-            lanes.add((tables.len(), &map), nodes, each, bases);
+            lanes.add(tables.len(), &map, nodes, each, bases);
             tables.push(table);
         }
         let manifest = Manifest {
@@ -258,7 +263,8 @@ fn comparable<'a>(base: &'a Manifest, table: &StoredTable) -> Result<&'a [Stored
         Some(old) if old.spec.shards != table.spec.shards => "has another number of shards",
         Some(old) => return Ok(&old.shards),
     };
-    let (table, base) = (&table.spec.full_name(), &base.name);
+    let table = &table.spec.full_name();
+    let base = &base.name;
     Err(format!(
         "table '{table}' was written in full, because snapshot '{base}' {why}"
     ))
@@ -267,10 +273,8 @@ fn comparable<'a>(base: &'a Manifest, table: &StoredTable) -> Result<&'a [Stored
 impl Job {
     fn finish(mut self, tally: &Tally, begin_time: Duration) -> Result<Created, SnapshotError> {
         let snapshot = self.snapshots.reference(&self.manifest.name);
-        let (thread, place) = (
-            thread::Builder::new().name(THREAD_NAME.into()),
-            self.snapshots.clone(),
-        );
+        let thread = thread::Builder::new().name(THREAD_NAME.into());
+        let place = self.snapshots.clone();
         let listing = thread.spawn(move || place.list());
         let written = self.lanes.write(&self.snapshots, tally);
         self.lanes.end();

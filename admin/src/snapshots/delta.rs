@@ -81,7 +81,8 @@ impl Side {
         other_count: u32,
         with_state: bool,
     ) -> Result<Vec<ShardHashes>, SnapshotError> {
-        let (table, mut all) = (&self.table, Vec::new());
+        let table = &self.table;
+        let mut all = Vec::new();
         let is_in = |s: &&StoredShard| group_of(&table.spec, s.shard.0, other_count) == group;
         for shard in table.shards.iter().filter(is_in) {
             let index = Index::read(&self.snapshots, shard)?;
@@ -109,7 +110,8 @@ impl Side {
         for (mut index, hashes) in lists {
             let wanted = hashes.iter().map(|row| self.counts(row) && is_wanted(row));
             index.retain(&Vec::from_iter(wanted));
-            let (shape, chunks) = (self.table.shape(), 0..index.chunks());
+            let shape = self.table.shape();
+            let chunks = 0..index.chunks();
             read_rows(&self.snapshots, &index, shape, chunks, |rows| {
                 rows.iter().for_each(&mut each);
                 Ok(())
@@ -155,10 +157,8 @@ impl DeltaExport {
     /// cannot be written. An existing file is then unchanged.
     pub fn run(&self, client: Option<&Client>) -> Result<DeltaExported, SnapshotError> {
         check_name(&self.file)?;
-        let (mut old, mut new) = (
-            self.side(client, &self.since)?,
-            self.side(client, &self.until)?,
-        );
+        let mut old = self.side(client, &self.since)?;
+        let mut new = self.side(client, &self.until)?;
         let state = self.state_columns(&old.table, &new.table)?;
         let changes = compare(&mut old, &mut new, &state)?;
         let spec = new.table.spec;
@@ -241,8 +241,10 @@ impl DeltaExport {
 
 /// Finds the changes, one group of shards at a time, and computes both digests.
 fn compare(old: &mut Side, new: &mut Side, state: &[Column]) -> Result<Changes, SnapshotError> {
-    let (old_count, new_count) = (old.table.spec.shards, new.table.spec.shards);
-    let (shape, with_state) = (new.table.shape(), !state.is_empty());
+    let old_count = old.table.spec.shards;
+    let new_count = new.table.spec.shards;
+    let shape = new.table.shape();
+    let with_state = !state.is_empty();
     let stride = shape.row_bytes as usize + state.iter().map(Column::bytes).sum::<usize>();
     let mut changes = Changes::default();
     let mut ids = Vec::new();

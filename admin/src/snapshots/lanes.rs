@@ -68,7 +68,8 @@ impl Lanes {
     /// Splits the shards that each node has of a table into `each` lanes.
     pub(super) fn add(
         &mut self,
-        (position, map): (usize, &TableMap),
+        position: usize,
+        map: &TableMap,
         nodes: Vec<Node>,
         each: usize,
         bases: &[StoredShard],
@@ -122,7 +123,8 @@ impl Lanes {
     ) -> Result<Vec<SnapshotResponse>, SnapshotError> {
         let lanes = Vec::from_iter(lanes);
         let addressed = |lane: &&'a Lane| {
-            let (table, request) = (lane.table.0, request(lane));
+            let table = lane.table.0;
+            let request = request(lane);
             (&lane.node, NodeRequest::Snapshot { table, request })
         };
         let requests = Vec::from_iter(lanes.iter().map(addressed));
@@ -199,7 +201,9 @@ impl Lanes {
             let base = lane.bases.iter().find(|base| base.shard == new.shard)?;
             let is_suspect = new.written_rows == new.rows && !lane.is_read.load(Ordering::Relaxed);
             (is_suspect && base.rows.min(new.rows) > ALWAYS_COMPARED_ROWS).then(|| {
-                let (shard, table, node) = (new.shard, &lane.table.1, lane.node.name());
+                let shard = new.shard;
+                let table = &lane.table.1;
+                let node = lane.node.name();
                 format!(
                     "shard {shard} of table '{table}' was written in full: most of its rows have \
                      changed, or node '{node}' lacks the free memory to compare them (see its log)"

@@ -61,11 +61,15 @@ impl Tally {
         mut tick: impl FnMut() -> Result<(), SnapshotError>,
         work: impl Fn(&T) -> Result<A, SnapshotError> + Sync,
     ) -> Result<Vec<A>, SnapshotError> {
-        let (next, (sender, results)) = (AtomicUsize::new(0), channel());
-        let (mut done, mut failed) = (Vec::new(), None);
+        let next = AtomicUsize::new(0);
+        let (sender, results) = channel();
+        let mut done = Vec::new();
+        let mut failed = None;
         thread::scope(|scope| {
             for _ in 0..threads.min(tasks.len()) {
-                let (own, next, work) = (sender.clone(), &next, &work);
+                let own = sender.clone();
+                let next = &next;
+                let work = &work;
                 let worker = move || {
                     while let Some(task) = tasks.get(next.fetch_add(1, Ordering::Relaxed)) {
                         let _ = own.send(self.add(0).and_then(|()| work(task)));

@@ -111,10 +111,8 @@ mod tests {
     #[test]
     fn a_directory_has_a_slash_and_a_repository_has_none() {
         let parse = |text: &str| text.parse::<SnapshotRef>().ok();
-        let (directory, repository) = (
-            Place::Directory("./a".into()),
-            Place::Repository("a".into()),
-        );
+        let directory = Place::Directory("./a".into());
+        let repository = Place::Repository("a".into());
         assert_eq!(parse("./a@step-1"), Some(directory.at("step-1")));
         assert_eq!(parse("./a@latest"), Some(directory.into()));
         assert_eq!(parse("a@b"), Some(repository.at("b")));

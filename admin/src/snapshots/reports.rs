@@ -213,7 +213,8 @@ impl Verified {
     /// The report as human-readable text.
     #[must_use]
     pub fn text(&self) -> String {
-        let (rows, tables) = (of(self.rows, "row"), self.listed_names.join(", "));
+        let rows = of(self.rows, "row");
+        let tables = self.listed_names.join(", ");
         format!("snapshot {} is intact: {rows} of {tables}", self.snapshot)
     }
 }

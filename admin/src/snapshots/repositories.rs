@@ -53,7 +53,8 @@ pub struct ListedRepository {
 /// # Errors
 /// The catalogue cannot be reached.
 pub fn list_repositories(client: &Client) -> Result<Vec<ListedRepository>, SnapshotError> {
-    let (all, read_only) = (client.repositories()?, client.read_only_repositories()?);
+    let all = client.repositories()?;
+    let read_only = client.read_only_repositories()?;
     let listed = |repository: Repository| ListedRepository {
         read_only: read_only.contains(&repository.name),
         repository,
@@ -101,7 +102,8 @@ impl NewRepository {
     /// then.
     pub fn run(&self, client: &Client) -> Result<AddedRepository, SnapshotError> {
         let existed = client.repositories()?.iter().any(|r| r.name == self.name);
-        let (name, url) = (self.name.clone(), self.url.clone());
+        let name = self.name.clone();
+        let url = self.url.clone();
         client.change_repository(RepositoryChange::Add { name, url })?;
         match self.try_place(client) {
             Err(error) if !existed => {
@@ -114,11 +116,13 @@ impl NewRepository {
     }
 
     fn try_place(&self, client: &Client) -> Result<AddedRepository, SnapshotError> {
-        let (name, nodes) = (&self.name, client.live_nodes()?);
+        let name = &self.name;
+        let nodes = client.live_nodes()?;
         if let Some(group) = &self.group {
             Snapshots::open(client, &Place::Repository(name.clone()))?.share(group)?;
         }
-        let (mut read_only, mut warnings) = (self.read_only, Vec::new());
+        let mut read_only = self.read_only;
+        let mut warnings = Vec::new();
         let mut found = Vec::new();
         match self.ask(client, &nodes, &PlaceRequest::Probe(Probe::Read)) {
             Err(error) if matches!(error.refusal(), Some(Refusal::Version { .. })) => {
@@ -133,7 +137,7 @@ impl NewRepository {
         }
         if let Some((node, worst)) = worst_of(nodes.iter().map(Node::name).zip(&found)) {
             read_only = matches!(worst, Probed::ReadOnly(_));
-            warnings.extend(warning(name, (node, nodes[0].name()), worst));
+            warnings.extend(warning(name, node, nodes[0].name(), worst));
         }
         let was_read_only = client.read_only_repositories()?.contains(name);
         // Only a test of all nodes makes it writable again.
@@ -176,7 +180,8 @@ impl NewRepository {
         nodes: &[Node],
         request: &PlaceRequest,
     ) -> Result<Vec<Probed>, SnapshotError> {
-        let (name, request) = (self.name.clone(), request.clone());
+        let name = self.name.clone();
+        let request = request.clone();
         let request = NodeRequest::Repository { name, request };
         let requests = Vec::from_iter(nodes.iter().map(|node| (node, request.clone())));
         let answers = client.ask_nodes(&requests, LONG_STEP_DEADLINE)?;
@@ -199,7 +204,7 @@ fn worst_of<'a>(all: impl Iterator<Item = (&'a str, &'a Probed)>) -> Option<(&'a
 }
 
 /// Words for what `node` has found. `first` has written the mark.
-fn warning(name: &str, (node, first): (&str, &str), found: &Probed) -> Option<String> {
+fn warning(name: &str, node: &str, first: &str, found: &Probed) -> Option<String> {
     Some(match found {
         Probed::Works => return None,
         Probed::ReadOnly(why) => format!(
@@ -226,7 +231,9 @@ impl AddedRepository {
             (false, true) => "can read and write it",
             (false, false) => "can read it",
         };
-        let (name, url, nodes) = (&self.repository, &self.url, of(self.nodes as u64, "node"));
+        let name = &self.repository;
+        let url = &self.url;
+        let nodes = of(self.nodes as u64, "node");
         format!("repository '{name}' is {url}; {nodes} {can}")
     }
 }

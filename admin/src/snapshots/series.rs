@@ -63,7 +63,8 @@ impl Snapshots {
     /// The newest snapshot of all tables that `client` has taken, of any cluster. Those without a
     /// table come last, because a job may have run in the new cluster before it is restored.
     pub(super) fn newest_of_all(&self, client: Option<&str>) -> Result<Manifest, SnapshotError> {
-        let (listed, place) = (self.list()?, self.place());
+        let listed = self.list()?;
+        let place = self.place();
         let hence = format!("it may be the newest snapshot, so name one as {place}@NAME");
         check_readable(&listed, &hence)?;
         let all = self.of_all_tables(&listed, |all| all.client.as_deref() == client);
@@ -91,7 +92,8 @@ impl Snapshots {
     /// nodes share the reading of the others that stay.
     pub(super) fn prune_series(
         &self,
-        (verified, coverage): (&str, &Coverage),
+        verified: &str,
+        coverage: &Coverage,
         keep: NonZeroU32,
         progress: OnProgress<'_>,
     ) -> Result<Removed, SnapshotError> {

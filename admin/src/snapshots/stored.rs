@@ -88,7 +88,8 @@ impl Snapshots {
                 "there is no repository '{name}' that this client may read: see `mneme repository \
                  list`, or write ./{name} for a directory"
             );
-            let (field, why) = ("place".into(), line.clone());
+            let field = "place".into();
+            let why = line.clone();
             return Err(Refused::new(line, Refusal::Schema { field, why }).into());
         }
         let mut nodes = client.live_nodes()?;
@@ -295,7 +296,8 @@ impl Snapshots {
         let tally = Tally::new(tables.iter().map(|table| table.rows()).sum());
         let threads = (self.executors() * SNAPSHOT_REQUESTS_PER_NODE).min(SNAPSHOT_THREADS_MAX);
         let verified = tally.run(&tasks, threads, tally.shown(progress), |(turn, task)| {
-            let (shard, shape) = (task.0.clone(), task.1);
+            let shard = task.0.clone();
+            let shape = task.1;
             self.execute_at(*turn, PlaceRequest::Verify { shard, shape })?;
             tally.add(task.0.rows)
         });
@@ -358,7 +360,8 @@ impl Snapshots {
     }
 
     fn newest(&self, tables: &[String]) -> Result<String, SnapshotError> {
-        let (all, place) = (self.list()?, &self.place);
+        let all = self.list()?;
+        let place = &self.place;
         // A damaged manifest has no date, so it may be the newest.
         if let Some(fault) = all.iter().find_map(|info| info.fault.as_ref()) {
             let why =
@@ -409,7 +412,8 @@ impl Snapshots {
     /// an unfinished snapshot meanwhile. Returns `None` if the caller cannot write there.
     pub(super) fn hold(&self, name: &str) -> Option<HoldGuard<'_>> {
         let id = SnapshotId(rand::random());
-        let (name, base) = (format!("restore-{id}"), Some(name.to_owned()));
+        let base = Some(name.to_owned());
+        let name = format!("restore-{id}");
         let begun = self.execute(PlaceRequest::Begin { id, name, base });
         begun.ok().map(|_| HoldGuard(self, id))
     }

@@ -158,7 +158,9 @@ pub fn run(args: &CacheArgs, session: &Session) -> anyhow::Result<()> {
 
 fn create(client: &Client, args: &CreateArgs) -> anyhow::Result<Cache> {
     let mut options = CacheOptions::new(args.bytes);
-    (options.piece_bytes, options.shards, options.tier) = (args.piece, args.shards, args.tier);
+    options.piece_bytes = args.piece;
+    options.shards = args.shards;
+    options.tier = args.tier;
     if let Some(path) = &args.layout {
         // The file may be indented, unlike what the cluster keeps.
         let text = files::read_json(path, "layout", 8 * CACHE_LAYOUT_BYTES_MAX as u64)?;
@@ -189,12 +191,15 @@ fn check_answered(cache: &Cache) -> anyhow::Result<()> {
 }
 
 fn put(cache: &Cache, args: &Transfer) -> anyhow::Result<Report> {
-    let (name, limit, mut value) = (&args.name, cache.geometry().value_bytes_max(), Vec::new());
+    let name = &args.name;
+    let limit = cache.geometry().value_bytes_max();
+    let mut value = Vec::new();
     let file = std::fs::File::open(&args.file);
     file.and_then(|file| file.take(limit + 1).read_to_end(&mut value))
         .with_context(|| format!("cannot read {}", named(&args.file)))?;
     if value.len() as u64 > limit {
-        let (file, limit) = (named(&args.file), bytes(limit));
+        let file = named(&args.file);
+        let limit = bytes(limit);
         bail!("{file} is over the {limit} of a value: create a cache with larger shards");
     }
     let was_present = cache.exists(&[name], None)?[0];

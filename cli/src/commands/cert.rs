@@ -92,7 +92,8 @@ impl IssueArgs {
         let Ok(there) = Identity::load(&self.out) else {
             return Ok(());
         };
-        let (tenant, there) = (&there.certificate().tenant, there.principal());
+        let tenant = &there.certificate().tenant;
+        let there = there.principal();
         if (there.role, &there.name) == (role, &self.name) {
             // A renewal without the option would take the client out of its tenant and its rates.
             if let (Some(tenant), None) = (tenant, &self.tenant) {
@@ -202,8 +203,10 @@ pub fn run(args: &CertArgs, session: &Session) -> anyhow::Result<()> {
             args.check_free(role)?;
             let now = SystemTime::now();
             let until = now + Duration::from_secs(u64::from(args.days) * 86_400);
-            let (authority, since) = (args.authority()?, now - CERT_BACKDATE);
-            let (name, tenant) = (args.name.clone(), args.tenant.as_deref());
+            let authority = args.authority()?;
+            let since = now - CERT_BACKDATE;
+            let name = args.name.clone();
+            let tenant = args.tenant.as_deref();
             let principal = Principal { role, name };
             cert::issue_in_tenant(authority, &principal, tenant, &args.out, since, until)?;
             let principal = principal.to_string();

@@ -72,7 +72,8 @@ pub fn console(args: ConsoleArgs, session: &Session) -> anyhow::Result<()> {
     // A wrong address or certificate is an error here, as in every other command.
     session.client()?.close();
     runtime.block_on(async {
-        let (terminated, url) = (terminated()?, console.url());
+        let terminated = terminated()?;
+        let url = console.url();
         let ready = Ready { ready: true, url };
         session
             .output

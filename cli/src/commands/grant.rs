@@ -87,10 +87,8 @@ pub fn run(args: &GrantArgs, session: &Session) -> anyhow::Result<()> {
         bail!("--hard goes with the level none: a client with a grant may map the new regions too");
     }
     let client = session.client()?;
-    let (grantee, before) = (
-        Grantee::of(&args.principal),
-        client.grants(&args.table).ok(),
-    );
+    let grantee = Grantee::of(&args.principal);
+    let before = client.grants(&args.table).ok();
     let report = client.grant_with_report(&args.table, &args.principal, level)?;
     if args.hard {
         relocate(&client, args, session)?;
@@ -145,10 +143,8 @@ pub(super) fn granted_text(
 
 /// Moves the table's rows to new regions, and waits until no view keeps the old ones.
 fn relocate(client: &Client, args: &GrantArgs, session: &Session) -> anyhow::Result<()> {
-    let (table, awaited) = (
-        client.table(&args.table)?,
-        Awaited::Relocation(args.table.clone()),
-    );
+    let table = client.table(&args.table)?;
+    let awaited = Awaited::Relocation(args.table.clone());
     if !Views::are_possible(&table) {
         client.relocate_table(&args.table)?;
         return moves::wait(client, awaited, session);

@@ -58,7 +58,8 @@ impl Members {
     fn lacks_majority(&self) -> Option<String> {
         let has_vote = |member: &&Member| matches!(member.role, "leader" | "voter");
         let voters = self.members.iter().filter(has_vote);
-        let (count, there) = (voters.clone().count(), voters.filter(|m| m.answers).count());
+        let count = voters.clone().count();
+        let there = voters.filter(|m| m.answers).count();
         (there * 2 <= count).then(|| {
             format!("{there} of {count} members with a vote answer: more than half must run")
         })

@@ -29,7 +29,8 @@ pub(super) fn wait_forcing(
     };
     let template = "{bar:40} {bytes}/{total_bytes} {bytes_per_sec}, {eta} left";
     bar.set_style(ProgressStyle::with_template(template)?);
-    let (mut wait, mut most) = (MoveWait::new(awaited), 0);
+    let mut wait = MoveWait::new(awaited);
+    let mut most = 0;
     let ended = loop {
         match wait.poll(client) {
             Ok(Some(left)) => {

@@ -153,9 +153,9 @@ pub fn run(args: &NodeArgs, session: &Session) -> anyhow::Result<()> {
     match &args.command {
         NodeCommand::List => list(session),
         NodeCommand::Drain { name, wait, force } => {
-            drain(name, true, (*wait || *force, *force), session)
+            drain(name, true, *wait || *force, *force, session)
         }
-        NodeCommand::Undrain { name } => drain(name, false, (false, false), session),
+        NodeCommand::Undrain { name } => drain(name, false, false, false, session),
         NodeCommand::Rebalance { dry_run: true, .. } => plan_rebalance(session),
         NodeCommand::Rebalance { wait, cancel, .. } => rebalance(!cancel, *wait, session),
         NodeCommand::Stoppable { name } => stoppable(name, session),
@@ -175,17 +175,20 @@ fn rejoin(node: &str, session: &Session) -> anyhow::Result<()> {
 fn drain(
     name: &str,
     drains: bool,
-    (wait, force): (bool, bool),
+    wait: bool,
+    force: bool,
     session: &Session,
 ) -> anyhow::Result<()> {
-    let (client, node) = (session.client()?, name.to_owned());
+    let client = session.client()?;
+    let node = name.to_owned();
     let mut status = client.maintain(Maintenance::Drain { node, drains })?;
     let views = Views::OnNode(name.into());
     if drains {
         holders::warn(&client, &views, force)?;
     }
     if wait {
-        let (awaited, forced) = (Awaited::Drain(name.into()), force.then_some(&views));
+        let awaited = Awaited::Drain(name.into());
+        let forced = force.then_some(&views);
         moves::wait_forcing(&client, awaited, forced, session)?;
         holders::wait(&client, &views, force, session)?;
         status = client.maintenance_status()?;
@@ -274,7 +277,8 @@ struct Renamed<'a> {
 }
 
 fn rename(node: &str, new_name: &str, session: &Session) -> anyhow::Result<()> {
-    let (from, to) = (node.into(), new_name.into());
+    let from = node.into();
+    let to = new_name.into();
     session.ask_catalogue(CatalogueRequest::RenameNode { from, to }, None)?;
     let renamed = Renamed {
         node,
@@ -337,7 +341,8 @@ fn remove(name: &str, session: &Session) -> anyhow::Result<()> {
 
 fn list(session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
-    let (status, health) = (client.status()?, client.health()?);
+    let status = client.status()?;
+    let health = client.health()?;
     client.close();
     let nodes = Nodes {
         nodes: status.nodes.iter().map(|n| Node::new(n, &health)).collect(),

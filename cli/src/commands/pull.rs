@@ -216,7 +216,8 @@ mod tests {
             table.ends_with("18446744073709551615  found   0.1 NaN  1 2"),
             "{table}"
         );
-        (args.state, args.bits) = (false, true);
+        args.state = false;
+        args.bits = true;
         let (document, _) = json(&args);
         assert!(
             document.ends_with(r#""values":["0x3dcccccd","0x7fc00000"]}]}"#),

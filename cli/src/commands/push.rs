@@ -111,10 +111,8 @@ impl Failed<'_> {
             "in doubt",
             "pull these before you push them again",
         );
-        let (not_applied, in_doubt) = (
-            not_applied.unwrap_or_default(),
-            in_doubt.unwrap_or_default(),
-        );
+        let not_applied = not_applied.unwrap_or_default();
+        let in_doubt = in_doubt.unwrap_or_default();
         format!("{not_applied}{in_doubt}--json lists the keys")
     }
 }
@@ -245,7 +243,8 @@ impl Batch {
             .with_context(|| path.display().to_string())?;
         let rows = usize::try_from(file.rows()).context("more rows than this machine addresses")?;
         if keys.numbers.len() != rows {
-            let (keys, rows) = (of(keys.numbers.len() as u64, "key"), of(rows as u64, "row"));
+            let keys = of(keys.numbers.len() as u64, "key");
+            let rows = of(rows as u64, "row");
             bail!("{}: {keys} for {rows}", path.display());
         }
         let dtype = match file.columns() {

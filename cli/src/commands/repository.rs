@@ -107,7 +107,8 @@ fn grant(
     principal: &str,
     level: Option<Level>,
 ) -> anyhow::Result<(Value, String)> {
-    let (grantee, before) = (Grantee::of(principal), client.repositories()?);
+    let grantee = Grantee::of(principal);
+    let before = client.repositories()?;
     client.change_repository(RepositoryChange::Grant {
         name: name.into(),
         principal: principal.into(),

@@ -69,7 +69,8 @@ impl KeyArgs {
     /// The options of a gateway at `listen` with these keys.
     fn options(self, listen: SocketAddr) -> GatewayOptions {
         let mut options = GatewayOptions::new(listen);
-        (options.mappings, options.padded) = (self.map, self.padded);
+        options.mappings = self.map;
+        options.padded = self.padded;
         options
     }
 }
@@ -116,8 +117,8 @@ pub fn run(args: RespArgs, session: &Session) -> anyhow::Result<()> {
     let settings = session.client_settings()?;
     runtime()?.block_on(async {
         let mut options = args.keys.options(socket_addr(&args.listen).await?);
-        (options.password_file, options.tls) =
-            (args.password_file, args.tls_cert.zip(args.tls_key));
+        options.password_file = args.password_file;
+        options.tls = args.tls_cert.zip(args.tls_key);
         options.threads = args.threads.unwrap_or(options.threads);
         options.connections_max = args.max_connections;
         if let Some(bytes) = args.max_buffer_bytes {
@@ -127,7 +128,8 @@ pub fn run(args: RespArgs, session: &Session) -> anyhow::Result<()> {
         for error in gateway.missing_tables().await? {
             tracing::warn!("some keys get an error until their table can be opened: {error}");
         }
-        let (terminated, listen) = (terminated()?, gateway.address());
+        let terminated = terminated()?;
+        let listen = gateway.address();
         let ready = Ready {
             ready: true,
             listen,

@@ -243,7 +243,8 @@ impl MemberArgs {
         if self.join.is_empty() {
             return Err(Usage("--bootstrap needs --join with all members".into()));
         }
-        let (own, founds) = (self.advertise.as_ref(), self.id == Some(1));
+        let own = self.advertise.as_ref();
+        let founds = self.id == Some(1);
         let own = own.or(self.listen.as_ref());
         self.join.retain(|member| Some(member) != own);
         self.init = founds && self.join.is_empty();
@@ -349,7 +350,8 @@ pub fn server(mut args: ServerArgs, session: &Session) -> anyhow::Result<()> {
         tokio::pin!(terminated);
         loop {
             let mut settings = NodeSettings::from(options.clone());
-            (settings.tcp, settings.fair_service) = (args.tcp, !args.no_fair_service);
+            settings.tcp = args.tcp;
+            settings.fair_service = !args.no_fair_service;
             settings.socket_dir.clone_from(&args.socket_dir);
             settings.scrub_interval = args.scrub_interval.map_or(settings.scrub_interval, |s| s.0);
             let starting = tokio::task::spawn_blocking(|| Node::start_with_settings(settings));

@@ -139,7 +139,8 @@ pub fn run(args: &SnapshotArgs, session: &Session) -> anyhow::Result<()> {
             output.print(&all, || text.unwrap_or_default())?;
         }
         Command::Verify { snapshot } => {
-            let (name, never) = (snapshot.name.as_deref(), Interrupt::default());
+            let name = snapshot.name.as_deref();
+            let never = Interrupt::default();
             let verified = in_place(session, &snapshot.place, |snapshots| {
                 interruptible(session, &never, |show| snapshots.verify_with(name, show))
             })?;
@@ -183,7 +184,8 @@ fn in_place<T>(
 }
 
 fn create(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
-    let (client, interrupt) = (session.client()?, Interrupt::watch()?);
+    let client = session.client()?;
+    let interrupt = Interrupt::watch()?;
     let snapshot = Snapshot::new(&args.tables, args.to.clone())
         .name(args.name.as_deref())
         .since(args.since.as_deref())
@@ -195,7 +197,8 @@ fn create(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
 }
 
 fn create_all(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
-    let (client, interrupt) = (session.client()?, Interrupt::watch()?);
+    let client = session.client()?;
+    let interrupt = Interrupt::watch()?;
     let snapshot = SnapshotAll::new(args.to.clone())
         .name(args.name.as_deref())
         .since(args.since.as_deref())
@@ -232,7 +235,8 @@ fn restore(args: &RestoreArgs, session: &Session) -> anyhow::Result<()> {
             None => restore.rename(None, name),
         };
     }
-    let (client, interrupt) = (session.client()?, Interrupt::watch()?);
+    let client = session.client()?;
+    let interrupt = Interrupt::watch()?;
     let restored = interruptible(session, &interrupt, |show| restore.run_with(&client, show))?;
     client.close();
     Ok(session.output.print(&restored, || restored.text())?)

@@ -93,7 +93,8 @@ pub(super) enum IdName {
 
 /// The words of a name in lower case, without digits. `userID_2` has `user` and `id`.
 fn words(name: &str) -> Vec<String> {
-    let (mut words, mut previous) = (Vec::<String>::new(), ' ');
+    let mut words = Vec::<String>::new();
+    let mut previous = ' ';
     for c in name.chars() {
         if c.is_alphabetic() {
             match words.last_mut() {

@@ -42,7 +42,8 @@ pub(super) fn named(fields: &[Field], request: &Request<'_>) -> Result<Option<Ve
             .collect::<Option<Vec<_>>>()
             .filter(|found| !found.is_empty()));
     }
-    let (mut found, mut seen) = (Vec::new(), vec![false; fields.len()]);
+    let mut found = Vec::new();
+    let mut seen = vec![false; fields.len()];
     for name in request.values {
         for at in matching(name, name.strip_suffix('*'))? {
             if std::mem::replace(&mut seen[at], true) {

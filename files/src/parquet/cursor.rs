@@ -47,7 +47,8 @@ impl Cursor {
         budget: u64,
         bad: BadRows,
     ) -> Result<(Self, BadRows), FileError> {
-        let (path, size) = (file.source.path.clone(), (file.source.bytes, file.rows));
+        let path = file.source.path.clone();
+        let size = (file.source.bytes, file.rows);
         let mut cursor = Self {
             path,
             size,
@@ -56,7 +57,8 @@ impl Cursor {
             open: None,
             bad,
         };
-        let (mut open, mut row) = (cursor.start(file), Vec::new());
+        let mut open = cursor.start(file);
+        let mut row = Vec::new();
         while open.next_row < size.1 {
             cursor.read_row(&mut open, &mut row)?;
         }

@@ -69,7 +69,8 @@ impl ParquetFile {
 
 /// Checks the sizes that a `FileMetaData` claims.
 fn check(footer: &[u8]) -> Walked<()> {
-    let (mut leaves, mut groups) = (0, 0);
+    let mut leaves = 0;
+    let mut groups = 0;
     Walker(footer).fields(&[I32, LIST, I64, LIST, LIST, BINARY, LIST], |walker, id| {
         match id {
             2 => leaves += check_schema(walker)?,
@@ -98,7 +99,8 @@ fn check_schema(walker: &mut Walker<'_>) -> Walked<u64> {
     let mut open: Vec<(u64, usize)> = Vec::new();
     let mut leaves = 0;
     for left in (0..elements).rev() {
-        let (mut children, mut path_bytes) = (0, open.last().map_or(0, |(_, bytes)| *bytes));
+        let mut children = 0;
+        let mut path_bytes = open.last().map_or(0, |(_, bytes)| *bytes);
         walker.fields(
             &[I32, I32, I32, BINARY, I32, I32, I32, I32, I32, STRUCT],
             |walker, id| {

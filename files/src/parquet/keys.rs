@@ -16,7 +16,8 @@ const REMEDY: &str = "name another column by --keys, or say --no-keys";
 
 /// The refusal of keys that would take more than `budget` bytes.
 pub(super) fn too_many(file: &ParquetFile, budget: u64) -> FileError {
-    let (rows, bytes) = (file.rows, file.source.bytes);
+    let rows = file.rows;
+    let bytes = file.source.bytes;
     let why = format!(
         "the keys of its {rows} rows take more than {budget} B, the limit for a file of {bytes} B"
     );
@@ -30,7 +31,8 @@ pub(super) fn read(
     budget: u64,
     bad: &mut BadRows,
 ) -> Result<RowKeys, FileError> {
-    let (path, name) = (&file.source.path, &leaf.path[0]);
+    let path = &file.source.path;
+    let name = &leaf.path[0];
     let is_text = matches!(leaf.scalar, Scalar::Text | Scalar::Uuid | Scalar::Bytes(_));
     let each = if is_text { STRING_KEY_BYTES } else { 8 };
     let mut left = budget
@@ -42,7 +44,8 @@ pub(super) fn read(
     };
     let batch_rows = if is_text { 1 } else { PARQUET_BATCH_ROWS };
     let mut reader = LeafReader::new(leaf, limits, batch_rows);
-    let (mut numbers, mut strings) = (Vec::new(), Vec::new());
+    let mut numbers = Vec::new();
+    let mut strings = Vec::new();
     for row in 0..file.rows {
         let damaged = |why| FileError::malformed(path, "parquet", format!("column '{name}' {why}"));
         let value = reader
@@ -136,7 +139,8 @@ fn integer(value: Value<'_>, leaf: &Leaf) -> Result<u64, Fault> {
     };
     let fits = |key: &i128| (i128::from(i64::MIN)..=u64::MAX.into()).contains(key);
     key.filter(fits).map(|key| key as u64).ok_or_else(|| {
-        let (value, written) = (value.number(scalar).unwrap_or(f64::NAN), &leaf.written);
+        let value = value.number(scalar).unwrap_or(f64::NAN);
+        let written = &leaf.written;
         Fault::Damaged(format!(
             "has {value} ({written}), and keys are integers of 64 bits that were not rounded"
         ))

@@ -113,7 +113,8 @@ pub(super) struct Leaf {
 
 impl Leaf {
     pub fn of(index: usize, column: &ColumnDescriptor) -> Self {
-        let (scalar, physical) = (Scalar::of(column), column.physical_type());
+        let scalar = Scalar::of(column);
+        let physical = column.physical_type();
         let written = match (scalar, column.logical_type_ref()) {
             (Scalar::Integer { bytes, signed }, _) => {
                 format!("{}INT{}", if signed { "" } else { "U" }, 8 * bytes)
@@ -265,7 +266,9 @@ impl LeafReader {
             }
         };
         let values = self.value..self.value + defined;
-        (self.rows, self.level, self.value) = (self.rows - 1, self.level + levels, values.end);
+        self.rows -= 1;
+        self.level += levels;
+        self.value = values.end;
         Ok((defined == levels).then_some(values))
     }
 
@@ -298,16 +301,19 @@ impl LeafReader {
                 .row_groups()
                 .get(self.group)
                 .ok_or_else(ended)?;
-            (self.group, self.group_rows) = (self.group + 1, group.num_rows() as usize);
+            self.group += 1;
+            self.group_rows = group.num_rows() as usize;
             if self.group_rows > 0 {
                 let chunk = group.column(self.leaf.index);
                 let pages = CheckedPages::new(&file.source, chunk, self.group_rows, self.limits)?;
                 self.column = Some(get_column_reader(chunk.column_descr_ptr(), Box::new(pages)));
             }
         }
-        let (rows, to) = (self.batch_rows.min(self.group_rows), &mut self.buffers);
+        let rows = self.batch_rows.min(self.group_rows);
+        let to = &mut self.buffers;
         *to = Buffers::default();
-        let (defs, reps) = (Some(&mut to.definitions), Some(&mut to.repetitions));
+        let defs = Some(&mut to.definitions);
+        let reps = Some(&mut to.repetitions);
         // The crate's readers differ by type only.
         let (rows, ..) = match self.column.as_mut().ok_or_else(ended)? {
             ColumnReader::FloatColumnReader(c) => c.read_records(rows, defs, reps, &mut to.floats),
@@ -327,7 +333,10 @@ impl LeafReader {
         if rows == 0 {
             return Err(ended());
         }
-        (self.group_rows, self.rows, self.level, self.value) = (self.group_rows - rows, rows, 0, 0);
+        self.group_rows -= rows;
+        self.rows = rows;
+        self.level = 0;
+        self.value = 0;
         Ok(())
     }
 }

@@ -53,7 +53,8 @@ struct Header {
 }
 
 fn header(bytes: &[u8]) -> Walked<Header> {
-    let (mut walker, mut header) = (Walker(bytes), Header::default());
+    let mut walker = Walker(bytes);
+    let mut header = Header::default();
     walker.fields(
         &[I32, I32, I32, I32, STRUCT, STRUCT, STRUCT, STRUCT],
         |walker, id| {
@@ -117,7 +118,8 @@ impl CheckedPages {
                 }
                 other => other,
             }?;
-            let (claimed, limit) = (header.unpacked_bytes, self.limits.page_bytes);
+            let claimed = header.unpacked_bytes;
+            let limit = self.limits.page_bytes;
             if claimed > limit {
                 return Err(format!(
                     "a page claims {claimed} B, over the limit of {limit} B for a file of this size"
@@ -163,7 +165,8 @@ impl CheckedPages {
     }
 
     fn check_page(&mut self, page: &Page) -> Walked<()> {
-        let (mut walker, values) = (Walker(page.buffer()), u64::from(page.num_values()));
+        let mut walker = Walker(page.buffer());
+        let values = u64::from(page.num_values());
         let repetitions = match page {
             Page::DictionaryPage { buf, .. }
                 if values > PARQUET_ENTRIES_MAX.min(buf.len() as u64) =>
@@ -224,7 +227,8 @@ impl CheckedPages {
 
     /// Refuses a list that is too long. A level has one bit, and 0 begins a row.
     fn check_lists(&mut self, levels: &[u8], mut left: u64) -> Walked<()> {
-        let (mut walker, limit) = (Walker(levels), self.limits.list_values);
+        let mut walker = Walker(levels);
+        let limit = self.limits.list_values;
         while left > 0 && !walker.0.is_empty() {
             let head = walker.varint()?;
             let count = if head % 2 == 1 {
@@ -259,7 +263,9 @@ fn skip_lengths(walker: &mut Walker<'_>, most: u64) -> Walked<()> {
     if walker.0.is_empty() {
         return Ok(());
     }
-    let (block, miniblocks, count) = (walker.varint()?, walker.varint()?, walker.varint()?);
+    let block = walker.varint()?;
+    let miniblocks = walker.varint()?;
+    let count = walker.varint()?;
     let per_miniblock = block
         .checked_div(miniblocks)
         .filter(|n| (1..=PARQUET_ENTRIES_MAX).contains(n));

@@ -88,10 +88,8 @@ fn difference(first: &RowFile, part: &RowFile) -> Option<String> {
             .collect();
         planes.join(" + ")
     };
-    let (own, wanted) = (
-        &part.selection.value_columns,
-        &first.selection.value_columns,
-    );
+    let own = &part.selection.value_columns;
+    let wanted = &first.selection.value_columns;
     if own != wanted {
         Some(format!(
             "it has {} of values ({}), not {} ({})",
@@ -116,9 +114,13 @@ fn join(folder: &Path, mut parts: Vec<RowFile>) -> Result<RowFile, FileError> {
     let first = parts
         .first()
         .ok_or_else(|| FileError::unsuitable(folder, "it has no rows"))?;
-    let (columns, mut selection) = (first.columns.clone(), first.selection.clone());
-    (selection.skipped_rows, selection.first_skipped) = (Vec::new(), None);
-    let (mut all, mut starts, mut rows) = (None::<RowKeys>, Vec::new(), 0);
+    let columns = first.columns.clone();
+    let mut selection = first.selection.clone();
+    selection.skipped_rows = Vec::new();
+    selection.first_skipped = None;
+    let mut all = None::<RowKeys>;
+    let mut starts = Vec::new();
+    let mut rows = 0;
     let mut left_out: HashSet<String> = selection.left_out.iter().cloned().collect();
     for part in &mut parts {
         if let Some(keys) = part.take_keys()? {
@@ -169,7 +171,8 @@ impl Decoder for Chain {
     fn read(&mut self, mut first: u64, mut out: &mut [u8]) -> Result<(), FileError> {
         while !out.is_empty() {
             let at = self.starts.partition_point(|start| *start <= first) - 1;
-            let (part, within) = (&mut self.parts[at], first - self.starts[at]);
+            let part = &mut self.parts[at];
+            let within = first - self.starts[at];
             let rows = (part.rows - within).min((out.len() / part.row_bytes()) as u64);
             let piece;
             (piece, out) = out.split_at_mut(rows as usize * part.row_bytes());

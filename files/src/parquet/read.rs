@@ -164,7 +164,8 @@ impl<'a> Table<'a> {
                 page_bytes: self.budget,
                 list_values: 1,
             };
-            let (mut reader, mut sample) = (LeafReader::new(&leaves[0], limits, 1), Vec::new());
+            let mut reader = LeafReader::new(&leaves[0], limits, 1);
+            let mut sample = Vec::new();
             for _ in 0..self.file.rows.min(SAMPLE_ROWS as u64) {
                 // Damage matters only if the column is chosen, and is reported then.
                 let Ok(values) = reader.next(&self.file) else {
@@ -198,10 +199,8 @@ impl<'a> Table<'a> {
             .left_out
             .retain(|name| columns.iter().all(|column| column.name != *name));
         selection.row_seed = self.file.note(ROW_SEED).and_then(|text| text.parse().ok());
-        let (rows, row_bytes) = (
-            self.file.rows,
-            columns.iter().map(Column::bytes).sum::<usize>() as u64,
-        );
+        let rows = self.file.rows;
+        let row_bytes = columns.iter().map(Column::bytes).sum::<usize>() as u64;
         let bytes = self.file.source.bytes;
         if rows.saturating_mul(row_bytes)
             > self
@@ -218,7 +217,8 @@ impl<'a> Table<'a> {
                  leave --skip-bad-rows out"
             )));
         }
-        let (mut bad, mut keys) = (BadRows::new(self.options), Keys::default());
+        let mut bad = BadRows::new(self.options);
+        let mut keys = Keys::default();
         if let Some(at) = choice.key {
             let read;
             (read, selection.signed_keys) = self.keys(at, &mut bad)?;
@@ -243,7 +243,8 @@ impl<'a> Table<'a> {
 
     /// The keys in a column, and whether they are signed numbers.
     fn keys(&self, at: usize, bad: &mut BadRows) -> Result<(RowKeys, bool), FileError> {
-        let (name, rows) = (&self.fields[at].name, self.file.rows);
+        let name = &self.fields[at].name;
+        let rows = self.file.rows;
         let fits = |each: u64| match rows.saturating_mul(each) <= self.budget {
             true => Ok(rows as usize),
             false => Err(keys::too_many(&self.file, self.budget)),
@@ -280,7 +281,8 @@ impl<'a> Table<'a> {
 
     /// The planes and the optimizer state of a row, and the slots that fill them.
     fn layout(&self, choice: &Choice) -> Result<(Vec<Column>, Vec<Slot>), FileError> {
-        let (mut columns, mut slots) = (Vec::new(), Vec::new());
+        let mut columns = Vec::new();
+        let mut slots = Vec::new();
         for plane in choice.values.chunks(if choice.as_planes {
             1
         } else {
@@ -435,8 +437,9 @@ impl<'a> Table<'a> {
             page_bytes: self.budget.max(CLAIM_FREE_BYTES),
             list_values: ROW_BYTES_MAX.into(),
         };
-        let (mut readers, mut lengths, mut first_fault) =
-            (slot.readers(limits, 1), Vec::new(), None);
+        let mut readers = slot.readers(limits, 1);
+        let mut lengths = Vec::new();
+        let mut first_fault = None;
         // A column that begins with more bad cells than this is taken for unreadable.
         for row in 0..self.file.rows.min(crate::limits::PARQUET_LIST_MAX) {
             let mut cell = Vec::new();

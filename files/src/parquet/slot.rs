@@ -87,7 +87,8 @@ impl Slot {
             .next(file)
             .map_err(Fault::Damaged)?
             .ok_or(Fault::Null)?;
-        let (scalar, end) = (reader.leaf.scalar, out.len() + 8 * ROW_BYTES_MAX as usize);
+        let scalar = reader.leaf.scalar;
+        let end = out.len() + 8 * ROW_BYTES_MAX as usize;
         if scalar == Scalar::Float && !self.as_double {
             out.extend_from_slice(zerocopy::IntoBytes::as_bytes(reader.floats(values)));
             return Ok(());
@@ -157,7 +158,8 @@ fn spark_vector(
         let numbers = values.filter_map(|at| reader.get(at).number(reader.leaf.scalar));
         fields.push(numbers.collect::<Vec<f64>>());
     }
-    let (indices, values) = (&fields[2], &fields[3]);
+    let indices = &fields[2];
+    let values = &fields[3];
     let misfit =
         || Fault::Bad("has a sparse vector whose size, indices and values do not agree".into());
     match (&fields[0][..], &fields[1][..]) {

@@ -11,11 +11,9 @@ fn refusal(path: &Path) -> String {
 #[test]
 fn huge_and_deep_schemas() {
     let dir = Dir::new();
-    let (root, leaf, end) = (
-        &b"\x48\x01r\x15"[..],
-        &b"\x15\x08\x25\x00\x18\x01v\0"[..],
-        &b"\x16\x00\x19\x0c\0"[..],
-    );
+    let root = &b"\x48\x01r\x15"[..];
+    let leaf = &b"\x15\x08\x25\x00\x18\x01v\0"[..];
+    let end = &b"\x16\x00\x19\x0c\0"[..];
     let groups = b"\x35\x00\x18\x01g\x15\x02\0".repeat(100_000);
     for (footer, says) in [
         (

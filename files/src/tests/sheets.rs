@@ -176,7 +176,8 @@ fn doubtful_readings_come_with_a_warning() {
 #[test]
 fn an_empty_column_that_the_table_needs_is_named() {
     let dir = Dir::new();
-    let (path, mut options) = (dir.file("x.csv", b"id,x,y\n7,0.5,\n"), importing());
+    let path = dir.file("x.csv", b"id,x,y\n7,0.5,\n");
+    let mut options = importing();
     options.dim = Some(2);
     let why = table(&path, &options).expect_err("one of two elements");
     assert!(why.contains("column 'y' is empty in every row"), "{why}");
@@ -187,7 +188,8 @@ fn an_empty_column_that_the_table_needs_is_named() {
 #[test]
 fn leading_zeros_make_string_ids_unless_integers_are_wanted() {
     let dir = Dir::new();
-    let (path, mut options) = (dir.file("x.csv", b"id,x\n007,0.5\n8,1.5\n"), importing());
+    let path = dir.file("x.csv", b"id,x\n007,0.5\n8,1.5\n");
+    let mut options = importing();
     assert_eq!(table(&path, &options).expect("rows").0[0].0, "007");
     options.wanted.key_type = Some(KeyType::U64);
     assert_eq!(table(&path, &options).expect("rows").0[0].0, "7");

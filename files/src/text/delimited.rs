@@ -67,7 +67,8 @@ struct KeyColumn {
 
 impl KeyColumn {
     fn new(sheet: &Sheet<'_>, at: usize, options: &ReadOptions<'_>) -> Result<Self, String> {
-        let (field, is_integral) = (&sheet.fields[at], sheet.surveys[at].is_integral());
+        let field = &sheet.fields[at];
+        let is_integral = sheet.surveys[at].is_integral();
         let from_floats =
             field.kind == Kind::Double && !matches!(options.keys, KeysFrom::Column(_));
         if from_floats && !is_integral {
@@ -148,7 +149,8 @@ impl Sheet<'_> {
     /// Reads the numbers of a record into `row`.
     fn parse(&self, record: &Record, values: &[usize], row: &mut Vec<f32>) -> Result<(), String> {
         row.clear();
-        let (line, width) = (record.line, self.fields.len());
+        let line = record.line;
+        let width = self.fields.len();
         if !record.is_utf8 {
             return Err(format!("line {line} {NOT_UTF8}"));
         }
@@ -162,7 +164,8 @@ impl Sheet<'_> {
             ));
         }
         for &at in values {
-            let (cell, kind) = (record.raw(at).trim(), self.fields[at].kind);
+            let cell = record.raw(at).trim();
+            let kind = self.fields[at].kind;
             let pushed = if matches!(kind, Kind::Vector | Kind::List | Kind::Nested)
                 || cell.starts_with('[')
             {
@@ -183,7 +186,8 @@ impl Sheet<'_> {
 
     /// The row length, judged from the first rows that can be read. It is 0 if no row can be read.
     fn dim(&self, values: &[usize]) -> Result<usize, FileError> {
-        let (mut lengths, mut row) = (Vec::new(), Vec::new());
+        let mut lengths = Vec::new();
+        let mut row = Vec::new();
         for record in self.records()? {
             if self.parse(&record?, values, &mut row).is_ok() {
                 lengths.push(row.len());
@@ -228,9 +232,8 @@ impl Sheet<'_> {
     /// Whether the first value column may hold ids that were written as floats, as
     /// `numpy.savetxt` writes them.
     fn may_begin_with_ids(&self, values: &[usize]) -> bool {
-        let (field, is_whole) = (&self.fields[0], |at: &usize| {
-            self.surveys[*at].is_integral()
-        });
+        let field = &self.fields[0];
+        let is_whole = |at: &usize| self.surveys[*at].is_integral();
         let has_no_name = field.origin == Origin::Unnamed
             || names::numbered(&field.name).is_some_and(|(stem, _)| names::is_generic_stem(stem));
         values[0] == 0
@@ -308,8 +311,10 @@ fn read(
     let mut key = key.transpose().map_err(unsuitable)?;
     let dim = sheet.dim(&choice.values)?;
     let mut selection = Selection::of(&sheet.fields, &choice);
-    let (mut spool, mut bad) = (Spool::new(sheet.path, dim.max(1))?, BadRows::new(options));
-    let (mut row, mut sums) = (Vec::new(), vec![0.0; dim]);
+    let mut spool = Spool::new(sheet.path, dim.max(1))?;
+    let mut bad = BadRows::new(options);
+    let mut row = Vec::new();
+    let mut sums = vec![0.0; dim];
     for (record, number) in sheet.records()?.zip(0..) {
         let record = record?;
         // Without a key column, dropping an empty row would change the ids of all rows below it.
@@ -350,9 +355,8 @@ fn read(
             continue;
         }
         if is_total {
-            selection.warnings.push(format!(
-                "line {line} was taken as a row: delete it if it is a line of totals"
-            ));
+            let note = "was taken as a row: delete it if it is a line of totals";
+            selection.warnings.push(format!("line {line} {note}"));
         }
         std::iter::zip(&mut sums, &row).for_each(|(sum, value)| *sum += f64::from(*value));
         spool.push(&row)?;

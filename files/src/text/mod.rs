@@ -100,7 +100,8 @@ const NOT_UTF8: &str = "is not UTF-8: save the file as UTF-8";
 
 /// The keys of a file that has one on each line.
 pub(super) fn keys(path: &Path) -> Result<RowKeys, FileError> {
-    let (mut lines, mut ids) = (Lines::open(path)?, Vec::new());
+    let mut lines = Lines::open(path)?;
+    let mut ids = Vec::new();
     while let Some(line) = lines.next()? {
         ids.push(line);
     }

@@ -213,9 +213,12 @@ impl<'a> Records<'a> {
 
     /// Splits the record that begins in `raw`, and reads on while a quote is open.
     fn split(&mut self, line: u64) -> Result<(Vec<u8>, Vec<usize>), Fault> {
-        let (mut text, mut ends) = (Vec::with_capacity(self.raw.len()), Vec::new());
-        let (mut state, mut at) = (State::Start, 0);
-        let (first_end, mut last_start) = (self.raw.len(), 0);
+        let mut text = Vec::with_capacity(self.raw.len());
+        let mut ends = Vec::new();
+        let mut state = State::Start;
+        let mut at = 0;
+        let first_end = self.raw.len();
+        let mut last_start = 0;
         while at < self.raw.len() || state == State::Quoted {
             if at == self.raw.len() {
                 last_start = at;
@@ -285,7 +288,8 @@ impl<'a> Records<'a> {
                 })
                 .collect()
         };
-        let (first, last) = (numbers(first), numbers(last));
+        let first = numbers(first);
+        let last = numbers(last);
         let width = self.width.unwrap_or(first.len());
         first.len() == width && last.len() == width && first.iter().zip(last).any(|(a, b)| *a && b)
     }

@@ -125,10 +125,8 @@ impl<'a> Sheet<'a> {
     pub fn records(
         &self,
     ) -> Result<impl Iterator<Item = Result<Record, FileError>> + use<'a>, FileError> {
-        let (path, mut records) = (
-            self.path,
-            Records::open(self.path, self.delimiter, self.quoting)?,
-        );
+        let path = self.path;
+        let mut records = Records::open(self.path, self.delimiter, self.quoting)?;
         let all = std::iter::from_fn(move || {
             records
                 .next()
@@ -144,7 +142,8 @@ impl<'a> Sheet<'a> {
             .next()?
             .ok_or_else(|| FileError::unsuitable(path, "it is empty"))?;
         let second = records.next()?;
-        let (width, has_header) = (first.len(), is_header(&first, second.as_ref()));
+        let width = first.len();
+        let has_header = is_header(&first, second.as_ref());
         if has_header && !first.is_utf8 {
             return Err(
                 FileError::unsuitable(path, format!("line {} {NOT_UTF8}", first.line)).into(),
@@ -155,8 +154,10 @@ impl<'a> Sheet<'a> {
             .into_iter()
             .flatten();
         let mut surveys = vec![Survey::default(); width];
-        let (mut rows, mut quoted) = (0, 0);
-        let (mut ragged, mut first_ragged) = (0, None);
+        let mut rows = 0;
+        let mut quoted = 0;
+        let mut ragged = 0;
+        let mut first_ragged = None;
         let is_quoted = |record: &Record| record.cells().any(|cell| cell.starts_with('"'));
         while let Some(record) = start
             .next()

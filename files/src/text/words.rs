@@ -79,7 +79,8 @@ pub(crate) fn text(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, Fi
     let first = lines
         .next_bytes()?
         .ok_or_else(|| FileError::unsuitable(path, "it is empty"))?;
-    let (first_bytes, first) = (first.clone(), String::from_utf8_lossy(&first));
+    let first_bytes = first.clone();
+    let first = String::from_utf8_lossy(&first);
     let header = header(&first);
     let worded =
         header.is_some() || options.keys != KeysFrom::Position || !fields(&first).all(is_number);
@@ -93,7 +94,9 @@ pub(crate) fn text(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, Fi
     if dim > ROW_BYTES_MAX as usize {
         return Err(lines.refuse("has more numbers than a row may have"));
     }
-    let (mut spool, mut words, mut row) = (Spool::new(path, dim)?, Vec::new(), Vec::new());
+    let mut spool = Spool::new(path, dim)?;
+    let mut words = Vec::new();
+    let mut row = Vec::new();
     let mut bad = BadRows::new(options);
     let mut next = if header.is_some() {
         lines.next_bytes()?
@@ -144,7 +147,9 @@ pub(crate) fn binary(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, 
     }
     let mut lines = Lines::open(path)?;
     lines.next()?;
-    let (mut spool, mut words, mut row) = (Spool::new(path, dim)?, Vec::new(), vec![0f32; dim]);
+    let mut spool = Spool::new(path, dim)?;
+    let mut words = Vec::new();
+    let mut row = vec![0f32; dim];
     let mut bad = BadRows::new(options);
     for at in 0..rows {
         let mut word = Vec::new();

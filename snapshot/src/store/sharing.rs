@@ -108,9 +108,11 @@ pub fn make_directory(path: &Path) -> io::Result<()> {
 /// Shares a directory, with the snapshots that it has, with a group of users. What belongs to
 /// another user is passed over, and that user repeats the call for it.
 pub(super) fn share(root: &Path, group: &str) -> io::Result<()> {
-    let (gid, about) = (group_id(group)?, fs::metadata(root)?);
+    let gid = group_id(group)?;
+    let about = fs::metadata(root)?;
     let was_shared = is_shared(about.mode()) && about.gid() == gid;
-    let (mut own, mut foreign) = (Vec::new(), None);
+    let mut own = Vec::new();
+    let mut foreign = None;
     for folder in [DATA, ""].into_iter().filter(|f| root.join(f).exists()) {
         let entries = match fs::read_dir(root.join(folder)) {
             Err(error) if was_shared && error.kind() == ErrorKind::PermissionDenied => continue,

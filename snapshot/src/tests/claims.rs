@@ -24,7 +24,8 @@ fn impossible_counts_are_refused_before_rows_are_read() {
     let is_read = |lane, change: fn(&mut Vec<Layer>)| {
         let mut index = Index::read(&store, shard).unwrap();
         change(&mut index.layers);
-        let (file, rows) = (FileId { lane, ..shard.file }, index.rows());
+        let file = FileId { lane, ..shard.file };
+        let rows = index.rows();
         let mut to = ChunkWriter::create(&store, &StoredFile::Index(file), 0).unwrap();
         let index = index.write(&mut to).unwrap();
         to.finish().unwrap();

@@ -23,7 +23,8 @@ thread_local! {
 fn before(step: Step, path: &Path) -> io::Result<()> {
     let end = path.extension().filter(|_| step != Step::SyncFolder);
     let end = end.map_or("folder".into(), |end| end.to_string_lossy().into_owned());
-    let (number, (first, is_crash)) = (STEPS.with_borrow(Vec::len), FAULT.get());
+    let number = STEPS.with_borrow(Vec::len);
+    let (first, is_crash) = FAULT.get();
     STEPS.with_borrow_mut(|steps| steps.push((step, end)));
     match number == first || is_crash && number > first {
         true => Err(Errno::NOSPC.into()),
@@ -275,26 +276,24 @@ fn the_hashes_of_a_shard_take_one_read_although_others_lie_between() {
         }
     }
     let (_folder, store) = place();
-    let (id, name, base) = (SnapshotId(9), "mixed".into(), None);
+    let id = SnapshotId(9);
+    let name = "mixed".into();
+    let base = None;
     store
         .execute("ann", PlaceRequest::Begin { id, name, base })
         .unwrap();
-    let (file, shape) = (
-        FileId {
-            snapshot: id,
-            lane: 0,
-        },
-        table().shape(),
-    );
+    let file = FileId {
+        snapshot: id,
+        lane: 0,
+    };
+    let shape = table().shape();
     let mut writer = LaneWriter::new(&store, file, (shape, 200), Vec::new()).unwrap();
     let mut all = pieces(&rows(0..200, 0));
     all.sort_by_key(|piece| piece.rows.keys.first().map_or(u64::MAX, |key| key % 97));
     all.iter().for_each(|piece| writer.add(piece).unwrap());
     let shard = &writer.finish().unwrap().shards[0];
-    let (index, files) = (
-        Index::read(&store, shard).unwrap(),
-        Counting(&store, Cell::new(0)),
-    );
+    let index = Index::read(&store, shard).unwrap();
+    let files = Counting(&store, Cell::new(0));
     index.read_hashes(&files, shard, shape).unwrap();
     assert_eq!(files.1.get(), 1);
 }

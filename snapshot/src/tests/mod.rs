@@ -66,13 +66,15 @@ fn pieces(model: &Model) -> Vec<Piece> {
         let is_own = |(id, _): &(&String, _)| shard_of_key(string_key(id), SHARDS) == shard.0;
         let own = Vec::from_iter(model.iter().filter(is_own));
         for some in own.chunks(8) {
-            let (mut rows, kind) = (RowBatch::default(), PieceKind::Walked);
+            let mut rows = RowBatch::default();
+            let kind = PieceKind::Walked;
             for (id, record) in some {
                 rows.push(string_key(id), *record, &[], Some(id));
             }
             pieces.push(Piece { shard, rows, kind });
         }
-        let (rows, log_index) = (own.len() as u64, LogIndex(7));
+        let rows = own.len() as u64;
+        let log_index = LogIndex(7);
         pieces.push(Piece {
             shard,
             rows: RowBatch::default(),
@@ -88,7 +90,8 @@ fn pieces(model: &Model) -> Vec<Piece> {
 
 /// Begins the snapshot `s<number>` and writes its files. Returns the manifest to commit.
 fn write(store: &Store, number: u64, since: Option<u64>, model: &Model) -> Result<Manifest, Error> {
-    let (id, name) = (SnapshotId(number), format!("s{number}"));
+    let id = SnapshotId(number);
+    let name = format!("s{number}");
     let since = since.map(|number| format!("s{number}"));
     let base = since.as_ref().map(|name| Manifest::read(store, name));
     let base = base.transpose()?.flatten();
@@ -99,13 +102,11 @@ fn write(store: &Store, number: u64, since: Option<u64>, model: &Model) -> Resul
     };
     store.execute("ann", begin)?;
     let bases = base.map_or(Vec::new(), |mut base| base.tables.remove(0).shards);
-    let (mut table, file) = (
-        table(),
-        FileId {
-            snapshot: id,
-            lane: 0,
-        },
-    );
+    let mut table = table();
+    let file = FileId {
+        snapshot: id,
+        lane: 0,
+    };
     let mut writer = LaneWriter::new(store, file, (table.shape(), model.len() as u64), bases)?;
     pieces(model)
         .iter()
@@ -146,10 +147,12 @@ fn take(store: &Store, number: u64, since: Option<u64>, model: &Model) -> Result
 fn read(store: &Store, number: u64) -> Result<Model, Error> {
     let name = format!("s{number}");
     let manifest = Manifest::read(store, &name)?.ok_or_else(|| Store::unknown("here", &name))?;
-    let (table, mut model) = (&manifest.tables[0], Model::new());
+    let table = &manifest.tables[0];
+    let mut model = Model::new();
     assert_eq!(table.spec, spec());
     for shard in &table.shards {
-        let (index, shape) = (Index::read(store, shard)?, table.shape());
+        let index = Index::read(store, shard)?;
+        let shape = table.shape();
         read_rows(store, &index, shape, 0..index.chunks(), |rows| {
             for row in rows {
                 let earlier = model.insert(row.id.unwrap().into(), row.record.try_into().unwrap());
@@ -303,7 +306,9 @@ fn a_snapshot_that_is_deleted_while_unfinished_cannot_be_committed() {
 #[test]
 fn an_unfinished_snapshot_is_deleted_apart_from_its_second_attempt() {
     let (folder, store) = place();
-    let (id, name, base) = (SnapshotId(9), "s1".to_owned(), None);
+    let id = SnapshotId(9);
+    let name = "s1".to_owned();
+    let base = None;
     let first_attempt = PlaceRequest::Begin { id, name, base };
     store.execute("ann", first_attempt).unwrap();
     take(&store, 1, None, &changed()).unwrap();
@@ -321,7 +326,9 @@ fn names_are_not_reused_and_stay_in_their_place() {
     let (folder, store) = place();
     take(&store, 1, None, &changed()).unwrap();
     let begin = |name: &str| {
-        let (id, name, base) = (SnapshotId(9), name.to_owned(), None);
+        let id = SnapshotId(9);
+        let name = name.to_owned();
+        let base = None;
         store.execute("ann", PlaceRequest::Begin { id, name, base })
     };
     for (name, why) in [

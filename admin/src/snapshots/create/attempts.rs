@@ -44,7 +44,8 @@ impl Snapshot {
         client: &Client,
         progress: OnProgress<'_>,
     ) -> Result<Created, SnapshotError> {
-        let (mut warnings, mut pauses) = (Vec::new(), SNAPSHOT_PAUSES.into_iter());
+        let mut warnings = Vec::new();
+        let mut pauses = SNAPSHOT_PAUSES.into_iter();
         loop {
             let error = match self.attempt(client, progress) {
                 Ok(mut created) => {
@@ -69,7 +70,9 @@ impl Snapshot {
 
     /// The snapshot is begun on a thread, so that the caller can stop while the place is away.
     fn attempt(&self, client: &Client, progress: OnProgress<'_>) -> Result<Created, SnapshotError> {
-        let (own, client, (sender, begun)) = (self.clone(), client.clone(), sync_channel(0));
+        let own = self.clone();
+        let client = client.clone();
+        let (sender, begun) = sync_channel(0);
         let begin = move || {
             if let Err(SendError(Ok(unwanted))) = sender.send(own.begin(&client)) {
                 unwanted.cancel();

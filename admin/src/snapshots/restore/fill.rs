@@ -122,7 +122,8 @@ impl Filler<'_> {
         progress: OnProgress<'_>,
         store: impl Fn(&StoredShard, &mut [Row<'_>]) -> Result<(), SnapshotError> + Sync,
     ) -> Result<(), SnapshotError> {
-        let (stored, tally) = (target.stored, &self.tally);
+        let stored = target.stored;
+        let tally = &self.tally;
         let threads = SNAPSHOT_REQUESTS_PER_NODE;
         let read = tally.run(&stored.shards, threads, tally.shown(progress), |shard| {
             let index = Index::read(self.snapshots, shard)?;
@@ -143,7 +144,8 @@ impl Filler<'_> {
         nodes: &[Node],
         progress: OnProgress<'_>,
     ) -> Result<(), SnapshotError> {
-        let (from, to) = (&target.stored.spec, &target.spec);
+        let from = &target.stored.spec;
+        let to = &target.spec;
         let mut sources = BTreeMap::<u32, Vec<&StoredShard>>::new();
         for shard in &target.stored.shards {
             let group = group_of(from, shard.shard.0, to.shards);
@@ -237,7 +239,8 @@ impl Filler<'_> {
                 let before: u64 = counts.iter().sum();
                 let after: u64 = rows.iter().sum();
                 self.tally.add(after.saturating_sub(before))?;
-                (counts, next) = (rows, next_chunk);
+                counts = rows;
+                next = next_chunk;
             }
         }
         Ok(())
@@ -260,7 +263,8 @@ pub(super) fn check_rows(
     if let Err(why) = report.check_counted() {
         return Ok(uncounted(&why));
     }
-    let (found, wanted) = (report.rows, target.stored.rows());
+    let found = report.rows;
+    let wanted = target.stored.rows();
     if found == wanted {
         return Ok(None);
     }

@@ -239,7 +239,8 @@ impl Restore {
                 _ => {}
             }
         }
-        let (existing, mut targets) = (client.list_tables()?, Vec::<Target<'a>>::new());
+        let existing = client.list_tables()?;
+        let mut targets = Vec::<Target<'a>>::new();
         for stored in chosen {
             let mut names = self.names.iter();
             let renamed =
@@ -269,7 +270,8 @@ impl Restore {
         spec: &TableSpec,
         is_in_full: bool,
     ) -> Result<(String, Option<String>), SnapshotError> {
-        let (full, own) = (spec.full_name(), &client.config().tenant);
+        let full = spec.full_name();
+        let own = &client.config().tenant;
         if spec.tenant == *own && !is_in_full {
             return Ok((spec.name.clone(), None));
         }

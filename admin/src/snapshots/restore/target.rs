@@ -68,13 +68,11 @@ impl<'a> Target<'a> {
         }
         .with_name_split();
         spec.validate().map_err(Refusal::from)?;
-        let (is_sealed, copies) = (
-            restore.seal || stored.sealed,
-            match restore.replicas {
-                Some(most) if restore.all => most.min(stored.replicas),
-                copies => copies.unwrap_or(stored.replicas),
-            },
-        );
+        let is_sealed = restore.seal || stored.sealed;
+        let copies = match restore.replicas {
+            Some(most) if restore.all => most.min(stored.replicas),
+            copies => copies.unwrap_or(stored.replicas),
+        };
         let options = CreateOptions::default()
             .expected_rows(Some(stored.rows()))
             .to_load(is_sealed)
@@ -150,7 +148,8 @@ impl<'a> Target<'a> {
         found: &TableSummary,
     ) -> Result<(), SnapshotError> {
         let table = self.replaceable(restore, client, found)?;
-        (self.spec.shards, self.copies) = (found.spec.shards, table.map().options.copies());
+        self.spec.shards = found.spec.shards;
+        self.copies = table.map().options.copies();
         self.is_gone = found.state == TableState::Loading
             || found.state == TableState::Lost && !self.is_sealed;
         if !self.is_sealed || self.replace_previous {
@@ -198,7 +197,8 @@ impl<'a> Target<'a> {
         crate::error::check_not_cache(&table, "a restore")?;
         let options = table.map().options;
         let refuse = |state: &str, remedy: String| {
-            let (table, state) = (self.name.clone(), state.to_owned());
+            let table = self.name.clone();
+            let state = state.to_owned();
             Err(Refusal::TableState {
                 table,
                 state,
@@ -251,7 +251,8 @@ impl<'a> Target<'a> {
 
     /// The settings that an existing table cannot take from the snapshot, and whether each differs.
     fn differences(&self, found: &TableSpec) -> [(&'static str, bool); 9] {
-        let (own, trains) = (&self.spec, !self.is_sealed);
+        let own = &self.spec;
+        let trains = !self.is_sealed;
         let mut optimizer = found.optimizer;
         for (name, value) in self.learning_rate() {
             // An optimizer without this option differs anyway.
@@ -292,7 +293,8 @@ impl<'a> Target<'a> {
 
     /// The rows of each shard of a hashed table. They are estimates if shards are split.
     pub(super) fn rows_per_shard(&self) -> Vec<u64> {
-        let (from, to) = (&self.stored.spec, &self.spec);
+        let from = &self.stored.spec;
+        let to = &self.spec;
         let mut groups = vec![0_u64; from.shards.min(to.shards) as usize];
         for shard in &self.stored.shards {
             groups[group_of(from, shard.shard.0, to.shards) as usize] += shard.rows;
@@ -305,7 +307,8 @@ impl<'a> Target<'a> {
     /// Checks the table's limit, and that each of its nodes has room for its part of the rows.
     /// Returns by how much it grows, and whether the previous version must be released first.
     fn check_nodes(&self, client: &Client, table: &Table) -> Result<(Growth, bool), ImportError> {
-        let (rows, counts) = (self.stored.rows(), self.rows_per_shard());
+        let rows = self.stored.rows();
+        let counts = self.rows_per_shard();
         if self.spec.kind == TableKind::Hashed {
             capacity::within_limits(client, &table.spec(), &[], rows, true)?;
         }
@@ -389,7 +392,8 @@ impl<'a> Target<'a> {
 
     /// The least memory that all copies of the table take beyond what they have.
     fn bytes(&self) -> u64 {
-        let (rows, ids) = (self.stored.rows(), self.id_bytes());
+        let rows = self.stored.rows();
+        let ids = self.id_bytes();
         let one = capacity::table_bytes(&self.spec, rows, self.is_sealed, 1).saturating_add(ids);
         let copies = if self.is_gone { 1 } else { self.copies };
         one.saturating_sub(self.reused_bytes)
@@ -467,7 +471,8 @@ pub(super) fn check_memory(
         tier: TierChoice::Auto,
         ..first.spec.clone()
     };
-    let (prefix, remedy) = (format!("{snapshot}: "), "add a node or larger pools");
+    let prefix = format!("{snapshot}: ");
+    let remedy = "add a node or larger pools";
     capacity::check_needs(client, &any_tier, &needs, &prefix, "its tables", remedy)?;
     Ok(())
 }

@@ -180,7 +180,8 @@ impl Report {
             })
             .collect();
         let median = |name| steps.iter().find(|s| s.step == name).map(|s| s.p50_us);
-        let (cold, warm) = (median("cold_pull"), median("thousandth_pull"));
+        let cold = median("cold_pull");
+        let warm = median("thousandth_pull");
         Self {
             clients: args.clients,
             tables: args.tables,

@@ -213,7 +213,8 @@ pub fn run(args: &BenchArgs, session: &Session) -> anyhow::Result<()> {
         bail!("bench of table '{}': {why}", load.name);
     }
     let batch = u64::from(load.batch);
-    let (times, path) = (&measured.times, measured.path);
+    let times = &measured.times;
+    let path = measured.path;
     let figures = Figures::of(times, measured.errors, batch, value_bytes, job.time, path);
     let printed = session.output.print(&figures, || figures.text());
     printed.context("printing")?;

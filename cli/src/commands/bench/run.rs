@@ -109,7 +109,8 @@ impl Job {
         let shared = self.shared_client.then(connect).transpose()?;
         let results: Vec<Result<Measured, ClientError>> = std::thread::scope(|scope| {
             let thread = |seed: usize| {
-                let (start, shared) = (&start, &shared);
+                let start = &start;
+                let shared = &shared;
                 scope.spawn(move || {
                     let mut rng = StdRng::seed_from_u64(seed as u64);
                     let drawn = BENCH_KEYS_DRAWN.next_multiple_of(self.batch);
@@ -157,13 +158,15 @@ impl Job {
             let _ = call.run(table, next());
         }
         let mut measured = Measured::new();
-        let (begin, mut over_rdma) = (Instant::now(), 0);
+        let begin = Instant::now();
+        let mut over_rdma = 0;
         let rdma_work = || {
             let stats = client.rdma_stats();
             stats.rows_read + stats.frames
         };
         while begin.elapsed() < self.time {
-            let (before, sent) = (rdma_work(), Instant::now());
+            let before = rdma_work();
+            let sent = Instant::now();
             match call.run(table, next()) {
                 Ok(()) => record(&mut measured.times, sent.elapsed()),
                 Err(error) => {

@@ -47,7 +47,8 @@ pub(super) fn show(session: &Session, client: &Client) -> anyhow::Result<Vec<Lin
         loader.put(LoadAt::Row(first), &rows)?;
     }
     loader.publish()?;
-    let (rows, size) = (count(rows), bytes(rows * ROW_BYTES as u64));
+    let size = bytes(rows * ROW_BYTES as u64);
+    let rows = count(rows);
     let seconds = begin.elapsed().as_secs_f64();
     print_step(
         session,

@@ -82,7 +82,8 @@ impl Timed {
 
     /// The line of these calls, each of `rows` rows of `row_bytes`.
     fn line(&self, what: impl Into<String>, rows: usize, row_bytes: usize) -> Line {
-        let (rows, row_bytes) = (rows as u64, row_bytes as u64);
+        let rows = rows as u64;
+        let row_bytes = row_bytes as u64;
         Line {
             what: what.into(),
             figures: Figures::of(&self.times, 0, rows, row_bytes, self.busy, "quic"),

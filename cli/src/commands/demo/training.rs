@@ -70,7 +70,8 @@ pub(super) fn show(session: &Session, client: &Client) -> anyhow::Result<Trained
             );
         }
     }
-    let (loss_first, loss_last) = (losses[0], losses[STEPS - 1]);
+    let loss_first = losses[0];
+    let loss_last = losses[STEPS - 1];
     if loss_last.is_nan() || loss_last > loss_first * LEARNT {
         bail!("training table '{TABLE}' did not learn: loss {loss_first} became {loss_last}");
     }
@@ -124,7 +125,8 @@ fn backward(pairs: &[(u64, u64)], rows: &[f32], gradients: &mut [f32]) -> f64 {
     let mut loss = 0.0;
     for (at, &(user, item)) in pairs.iter().enumerate() {
         let span = at * DIM..(at + 1) * DIM;
-        let (u, i) = (&users[span.clone()], &items[span.clone()]);
+        let u = &users[span.clone()];
+        let i = &items[span.clone()];
         let seen: f32 = (0..DIM)
             .map(|d| hidden(user_key(user), d) * hidden(item_key(item), d))
             .sum();
@@ -178,7 +180,8 @@ mod tests {
                 }
             }
         }
-        let (first, last) = (losses[0], losses[STEPS - 1]);
+        let first = losses[0];
+        let last = losses[STEPS - 1];
         assert!(last < first * LEARNT / 2.0, "{first} became {last}");
     }
 }

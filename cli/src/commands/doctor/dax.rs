@@ -37,7 +37,8 @@ pub(super) fn check(host: &Host) -> Vec<Finding> {
 }
 
 fn diagnose(device: &DaxDevice, host: &Host) -> Finding {
-    let (name, size) = (&device.name, bytes(device.bytes));
+    let name = &device.name;
+    let size = bytes(device.bytes);
     let align = bytes(device.align_bytes);
     let found = |mode| Finding::ok(CHECK, format!("{name}, {mode}, {size}, alignment {align}"));
     let reconfigure = format!("daxctl reconfigure-device {name} --mode devdax");

@@ -57,7 +57,8 @@ fn diagnose(ports: &[PortFacts], choice: &DeviceChoice) -> Vec<Finding> {
 
 /// Describes a port. `gid` is the index of the chosen GID, with the reason for the choice.
 fn describe(port: &PortFacts, role: &str, gid: Option<(u8, &str)>) -> Finding {
-    let (limits, state) = (port.limits, if port.is_active { "active" } else { "down" });
+    let limits = port.limits;
+    let state = if port.is_active { "active" } else { "down" };
     let size = match limits.region_bytes_max {
         u64::MAX => "any size".into(),
         most => format!("up to {}", bytes(most)),

@@ -84,10 +84,13 @@ mod tests {
                 .unwrap()
                 .contains("another network")
         );
-        (test.fault, test.reaches, test.link_gbits) = (None, vec!["mlx5_0,port=1".into()], 400);
+        test.fault = None;
+        test.reaches = vec!["mlx5_0,port=1".into()];
+        test.link_gbits = 400;
         for (row_us, gbits, warns) in [(3.0, 350.0, false), (3.0, 20.0, true), (90.0, 350.0, true)]
         {
-            (test.row_us, test.gbits) = (Some(row_us), Some(gbits));
+            test.row_us = Some(row_us);
+            test.gbits = Some(gbits);
             assert_eq!(diagnose(test.clone()).remedy.is_some(), warns);
         }
     }

@@ -101,7 +101,8 @@ impl LookupArgs {
         let Some(numbers) = &spec.engram else {
             return Vec::new(); // there are row ids, so there are numbers
         };
-        let (heads, tokens) = (numbers.heads_per_layer(), self.tokens.len());
+        let heads = numbers.heads_per_layer();
+        let tokens = self.tokens.len();
         let row_bytes = spec.row_bytes() as usize;
         let value = |bytes| RowValues {
             schema: &spec.schema,

@@ -23,7 +23,8 @@ pub struct CompactArgs {
 }
 
 pub(super) fn run(args: &CompactArgs, session: &Session) -> anyhow::Result<()> {
-    let (client, name) = (session.client()?, &args.name);
+    let client = session.client()?;
+    let name = &args.name;
     let relocate = (TableOptions::RELOCATE.into(), (!args.cancel).to_string());
     client.set_table(name, &[relocate])?;
     if args.wait {

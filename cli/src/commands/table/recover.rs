@@ -30,7 +30,8 @@ pub struct RecoverArgs {
 /// fails.
 pub fn run(args: &RecoverArgs, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(&args.name)?;
-    let (name, deadline) = (table.spec().full_name(), session.step_deadline());
+    let name = table.spec().full_name();
+    let deadline = session.step_deadline();
     let mut recovery = Recovery::run(&table, false, deadline)?;
     let shards = of(recovery.shards() as u64, "shard");
     if recovery.shards() == 0 {

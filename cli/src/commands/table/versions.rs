@@ -38,7 +38,8 @@ pub struct ReleaseArgs {
 
 /// Runs `table rollback`.
 pub(super) fn rollback(args: &RollbackArgs, session: &Session) -> anyhow::Result<()> {
-    let (name, deadline) = (&args.name, session.step_deadline());
+    let name = &args.name;
+    let deadline = session.step_deadline();
     let (client, table) = session.table(name)?;
     let published = table.map().generation;
     let generation = match args.to_mutable {

@@ -75,7 +75,8 @@ impl Mirror {
     /// # Errors
     /// S3 or the folder fails.
     pub fn fetch_folder(&self, path: &Path, with_contents: bool) -> io::Result<bool> {
-        let (bucket, prefix) = (&self.bucket, self.key_of(path)?);
+        let bucket = &self.bucket;
+        let prefix = self.key_of(path)?;
         let mut objects: Vec<_> = bucket.run(bucket.client.list(Some(&prefix)).try_collect())?;
         let paths = Vec::from_iter(objects.iter().map(|o| self.path_of(&o.location)));
         let folders = BTreeSet::from_iter(paths.iter().flat_map(|path| path.ancestors().skip(1)));
@@ -120,8 +121,10 @@ impl Mirror {
         object: &ObjectMeta,
         range: Range<u64>,
     ) -> impl Future<Output = io::Result<()>> + use<> {
-        let (client, key) = (self.bucket.client.clone(), object.location.clone());
-        let (path, start) = (self.path_of(&key), range.start);
+        let client = self.bucket.client.clone();
+        let key = object.location.clone();
+        let path = self.path_of(&key);
+        let start = range.start;
         let options = GetOptions {
             range: Some(range.into()),
             if_match: object.e_tag.clone(),
@@ -190,7 +193,8 @@ impl Mirror {
     }
 
     fn send(&self, path: &Path, buffers: &Arc<Buffers>) -> io::Result<NewObject> {
-        let (mut file, mut piece) = (File::open(path)?, vec![0; 1 << 20]);
+        let mut file = File::open(path)?;
+        let mut piece = vec![0; 1 << 20];
         let bytes = file.metadata()?.len();
         let mut object = NewObject::new(&self.bucket, buffers, self.key_of(path)?, bytes);
         object.replaced = self.version(path)?;

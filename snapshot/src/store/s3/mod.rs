@@ -151,13 +151,15 @@ impl Backend for Prefix {
     }
 
     fn put(&self, name: &str, bytes: &[u8], _: bool) -> io::Result<()> {
-        let (client, key) = (&self.bucket.client, self.key(name));
+        let client = &self.bucket.client;
+        let key = self.key(name);
         let put = client.put_opts(&key, bytes.to_vec().into(), PutMode::Create.into());
         self.bucket.run(put).map(drop)
     }
 
     fn read(&self, name: &str, offset: u64, bytes: u64) -> io::Result<Vec<u8>> {
-        let (bucket, key) = (&self.bucket, self.key(name));
+        let bucket = &self.bucket;
+        let key = self.key(name);
         let range = offset..offset.saturating_add(bytes);
         match bucket.run(bucket.client.get_range(&key, range)) {
             Ok(bytes) => Ok(bytes.into()),
@@ -168,7 +170,8 @@ impl Backend for Prefix {
     }
 
     fn list(&self, folder: &str) -> io::Result<Vec<(String, u64)>> {
-        let (client, key) = (&self.bucket.client, self.key(folder));
+        let client = &self.bucket.client;
+        let key = self.key(folder);
         let objects = self.bucket.run(client.list_with_delimiter(Some(&key)))?;
         // Some tools mark a folder by an object of its own name.
         let files = objects.objects.into_iter().filter(|o| o.location != key);

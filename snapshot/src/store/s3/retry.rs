@@ -110,7 +110,8 @@ fn pause_after(attempts: u32, spent: Duration, is_server_known: bool) -> Option<
 #[async_trait]
 impl HttpService for Retrying {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
-        let (began, mut attempts) = (Instant::now(), 0);
+        let began = Instant::now();
+        let mut attempts = 0;
         loop {
             let (answer, failure) = self.attempt(&request).await;
             attempts += 1;
@@ -126,7 +127,8 @@ impl HttpService for Retrying {
                 return answer;
             };
             if is_server_known && spent >= S3_WARNED_AFTER && !self.has_warned.swap(true, Relaxed) {
-                let (host, time) = (request.uri().host(), S3_RETRIED_FOR);
+                let host = request.uri().host();
+                let time = S3_RETRIED_FOR;
                 tracing::warn!(
                     host,
                     why,
@@ -145,9 +147,11 @@ mod tests {
     #[test]
     fn a_request_is_repeated_until_its_time_is_over() {
         for (is_server_known, limit) in [(true, S3_RETRIED_FOR), (false, S3_FIRST_RETRIED_FOR)] {
-            let (mut attempts, mut spent) = (1, Duration::ZERO);
+            let mut attempts = 1;
+            let mut spent = Duration::ZERO;
             while let Some(pause) = pause_after(attempts, spent, is_server_known) {
-                (attempts, spent) = (attempts + 1, spent + pause);
+                attempts += 1;
+                spent += pause;
             }
             assert!((limit..limit + S3_PAUSES[1]).contains(&spent), "{spent:?}");
         }

@@ -253,7 +253,8 @@ mod tests {
     fn variables_mean_what_they_mean_to_the_sdks() {
         use AmazonS3ConfigKey::{AccessKeyId, Endpoint, Region, S3Endpoint, StsEndpoint, Token};
         let role = "ACCESS_KEY_ID= SECRET_ACCESS_KEY= WEB_IDENTITY_TOKEN_FILE=f ROLE_ARN=r";
-        let (own, other) = ("http://localhost:1", "http://localhost:2");
+        let own = "http://localhost:1";
+        let other = "http://localhost:2";
         let url = |host| format!("https://{host}");
         let china = &*url("b.s3.cn-north-1.amazonaws.com.cn");
         let fips = &*url("b.s3-fips.dualstack.us-east-1.amazonaws.com");

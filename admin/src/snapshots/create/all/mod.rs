@@ -114,8 +114,9 @@ impl SnapshotAll {
         }
         let mut report = taken.report;
         if let Some(keep) = self.keep {
-            let newest = (&*report.created.name, &taken.coverage);
-            let prune = |place: Snapshots| place.prune_series(newest, keep, progress);
+            let newest = &report.created.name;
+            let prune =
+                |place: Snapshots| place.prune_series(newest, &taken.coverage, keep, progress);
             match open(&self.options, client).and_then(prune) {
                 Ok(removed) => report.pruned = Some(removed),
                 Err(error) => report.faults.push(format!("the pruning failed: {error}")),
@@ -141,7 +142,8 @@ impl SnapshotAll {
         taken: Committed,
         progress: OnProgress<'_>,
     ) -> Result<Committed, SnapshotError> {
-        let (created, snapshots) = (&taken.report.created, open(&self.options, client)?);
+        let created = &taken.report.created;
+        let snapshots = open(&self.options, client)?;
         let Err(error) = snapshots.verify_with(Some(&created.name), progress) else {
             return Ok(taken);
         };
@@ -160,7 +162,8 @@ impl SnapshotAll {
     /// Writes and commits the snapshot.
     fn take(&self, client: &Client, progress: OnProgress<'_>) -> Result<Committed, SnapshotError> {
         let options = &self.options;
-        let (snapshots, status) = (open(options, client)?, client.status()?);
+        let snapshots = open(options, client)?;
+        let status = client.status()?;
         let mut coverage = Coverage {
             cluster: format!("{:016x}", status.cluster.0),
             client: client.name_unless_admin(),
@@ -222,7 +225,8 @@ impl SnapshotAll {
 
     /// A job without lanes. It commits what the rounds have added to its manifest.
     fn job(&self, client: &Client, snapshots: Snapshots, base: Option<&Manifest>) -> Job {
-        let (id, now) = (SnapshotId(rand::random()), SystemTime::now());
+        let id = SnapshotId(rand::random());
+        let now = SystemTime::now();
         let name = self.options.name.clone();
         let since_epoch = now.duration_since(UNIX_EPOCH).unwrap_or_default();
         Job {
@@ -256,7 +260,8 @@ fn write_catalogue(client: &Client, job: &mut Job) -> Result<Option<u32>, Snapsh
         return Ok(None);
     }
     let backup = crate::backup::to_bytes(&client.catalogue_backup()?);
-    let (id, checksum) = (job.manifest.id, crc32c::crc32c(&backup));
+    let id = job.manifest.id;
+    let checksum = crc32c::crc32c(&backup);
     let request = PlaceRequest::WriteCatalogue { id, backup };
     match job.snapshots.execute(request.clone()) {
         Err(error) if error.is_node_gone() => job.snapshots.execute(request),

@@ -120,7 +120,8 @@ impl<'a> Rounds<'a> {
         }
         for table in alone {
             if let Err(why) = self.write_alone(table, manifest, progress)? {
-                let (id, table) = (table.table, table.spec.full_name());
+                let id = table.table;
+                let table = table.spec.full_name();
                 self.left_out.push((id, LeftOut { table, why }));
             }
         }
@@ -143,9 +144,11 @@ impl<'a> Rounds<'a> {
         manifest: &mut Manifest,
         progress: OnProgress<'_>,
     ) -> Result<Vec<&'a TableSummary>, SnapshotError> {
-        let (mut rest, mut pauses) = (Vec::new(), SNAPSHOT_PAUSES.into_iter());
+        let mut rest = Vec::new();
+        let mut pauses = SNAPSHOT_PAUSES.into_iter();
         loop {
-            let (mut served, mut room_bytes) = (Vec::new(), self.room_bytes);
+            let mut served = Vec::new();
+            let mut room_bytes = self.room_bytes;
             for table in std::mem::take(&mut round) {
                 self.show(0, progress)?;
                 match self.look_up(table, room_bytes) {
@@ -236,7 +239,8 @@ impl<'a> Rounds<'a> {
         let snapshots = open(self.options, self.client)?;
         let read = |turn| {
             let file = StoredFile::Manifest(manifest.name.clone());
-            let (offset, bytes) = (0, 1);
+            let offset = 0;
+            let bytes = 1;
             let request = PlaceRequest::Read {
                 file,
                 offset,
@@ -273,7 +277,8 @@ impl<'a> Rounds<'a> {
         }
         let snapshots = open(self.options, self.client)?;
         let mut lanes = Lanes::new(self.client, manifest.id, self.options.deadline);
-        let (mut tables, mut warnings) = (Vec::new(), Vec::new());
+        let mut tables = Vec::new();
+        let mut warnings = Vec::new();
         for Served { map, nodes, .. } in served {
             let table = StoredTable::of(map);
             let has_it = |base: &&Manifest| base.table(&map.spec.full_name()).is_some();
@@ -281,7 +286,7 @@ impl<'a> Rounds<'a> {
             let bases = base.map_or(Ok(&[][..]), |base| comparable(base, &table));
             let bases = bases.map_err(|why| warnings.push(why)).unwrap_or_default();
             let each = Lanes::per_node(&snapshots, served.len(), nodes.len());
-            lanes.add((tables.len(), map), nodes.clone(), each, bases);
+            lanes.add(tables.len(), map, nodes.clone(), each, bases);
             tables.push(table);
         }
         self.next_file = lanes.number_files(self.next_file);
