@@ -19,7 +19,7 @@ const LFS_POINTER_BYTES_MAX: u64 = 1024;
 /// An open file with its name. Its layout is checked against `bytes` when it is opened. If the file
 /// is truncated later, reads fail.
 #[derive(Debug)]
-pub(crate) struct Source {
+pub(crate) struct InputFile {
     /// The file's name, for error lines.
     pub path: PathBuf,
     /// The file's length.
@@ -27,7 +27,7 @@ pub(crate) struct Source {
     file: Arc<File>,
 }
 
-impl Source {
+impl InputFile {
     /// Opens a file for reading.
     pub fn open(path: &Path) -> Result<Arc<Self>, FileError> {
         let file = File::open(path).map_err(FileError::io(path))?;
@@ -118,7 +118,7 @@ pub(crate) struct Array {
     /// Whether the elements are big-endian in the file.
     pub swap: bool,
     /// The file that holds the elements.
-    pub source: Arc<Source>,
+    pub source: Arc<InputFile>,
     /// The offset of the first element in that file.
     pub offset: u64,
 }
@@ -162,7 +162,8 @@ impl Array {
         }
         let path = &self.source.path;
         let (&[count], Some((bytes, signed))) = (&self.shape[..], self.element.integer()) else {
-            let (axes, written) = (self.axes(), &self.written);
+            let axes = self.axes();
+            let written = &self.written;
             let why = format!(
                 "keys are 1-D integers or strings, '{}' is {axes} of {written}",
                 self.name
@@ -190,7 +191,8 @@ impl Array {
             );
             return Err(FileError::unsuitable(&self.source.path, why));
         }
-        let (mut ids, mut piece) = (Vec::new(), Vec::new());
+        let mut ids = Vec::new();
+        let mut piece = Vec::new();
         let at_once = (PIECE_BYTES as u64 / bytes).max(1);
         let letter = |word: &[u8]| char::from_u32(widen(word, false, self.swap) as u32);
         let mut memory_bytes = count.saturating_mul(STRING_KEY_BYTES);
@@ -239,7 +241,7 @@ pub(crate) fn widen(word: &[u8], signed: bool, swap: bool) -> u64 {
 /// The part of every row that is stored together in a file: one column group, or the whole row.
 #[derive(Debug, Clone)]
 pub(crate) struct Part {
-    source: Arc<Source>,
+    source: Arc<InputFile>,
     offset: u64,
     /// Elements per row.
     width: usize,
@@ -263,7 +265,7 @@ impl Part {
     }
 
     /// Whole rows of `row_bytes`, one after the other.
-    pub fn whole_rows(source: &Arc<Source>, row_bytes: usize) -> Self {
+    pub fn whole_rows(source: &Arc<InputFile>, row_bytes: usize) -> Self {
         Self {
             source: Arc::clone(source),
             offset: 0,
@@ -321,7 +323,8 @@ impl Part {
         first: u64,
         out: &mut [u8],
     ) -> Result<(), FileError> {
-        let (stride, mut at) = (parts.iter().map(Self::row_bytes).sum(), 0);
+        let stride = parts.iter().map(Self::row_bytes).sum();
+        let mut at = 0;
         for part in parts {
             part.read(rows, first, at, stride, out)?;
             at += part.row_bytes();

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use super::array::{Part, Source};
+use super::array::{InputFile, Part};
 use super::rows::{Body, Keys};
 use super::{FileError, RowFile, read_ahead};
 
@@ -16,7 +16,8 @@ impl RowFile {
     /// # Errors
     /// [`FileError::Io`], of the file or of the temporary one.
     pub fn order(&mut self, ids: &[u64], keep: Option<&[bool]>) -> Result<(), FileError> {
-        let (stride, path) = (self.row_bytes(), self.path.clone());
+        let stride = self.row_bytes();
+        let path = self.path.clone();
         let failed = |error: io::Error| {
             let error = io::Error::new(error.kind(), format!("ordering its rows: {error}"));
             FileError::io(&path)(error)
@@ -27,7 +28,7 @@ impl RowFile {
             let keep = keep.map(|keep| &keep[at.clone()]);
             write(&ordered, &ids[at], keep, &rows, stride).map_err(failed)
         })?;
-        let source = Source::of(&path, ordered)?;
+        let source = InputFile::of(&path, ordered)?;
         self.rows = source.bytes / stride as u64;
         self.body = Body::Positioned(vec![Part::whole_rows(&source, stride)]);
         self.keys = Keys {

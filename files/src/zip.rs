@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 use std::ops::Range;
 
-use super::array::Source;
+use super::array::InputFile;
 use super::{FileError, listed};
 use crate::limits::{ZIP_DIRECTORY_BYTES_MAX, ZIP_MEMBERS_MAX};
 
@@ -90,7 +90,7 @@ struct Directory {
 /// # Errors
 /// [`FileError::Malformed`] if it is not a zip file, or has bad bounds, overlapping members, a
 /// duplicate name or an unknown compression method.
-pub(crate) fn members(source: &Source) -> Result<Vec<Member>, FileError> {
+pub(crate) fn members(source: &InputFile) -> Result<Vec<Member>, FileError> {
     let malformed = |why: String| FileError::malformed(&source.path, "npz", why);
     let directory = directory(source)?;
     let limit = ZIP_DIRECTORY_BYTES_MAX;
@@ -102,7 +102,8 @@ pub(crate) fn members(source: &Source) -> Result<Vec<Member>, FileError> {
     }
     let mut bytes = vec![0; directory.bytes as usize]; // bounded just now
     source.read(&mut bytes, directory.start)?;
-    let (mut rest, mut found) = (&bytes[..], Vec::new());
+    let mut rest = &bytes[..];
+    let mut found = Vec::new();
     for _ in 0..directory.members {
         let (entry, after) = entry(rest).map_err(malformed)?;
         let member = locate(source, entry, directory.start)?;
@@ -118,7 +119,8 @@ pub(crate) fn members(source: &Source) -> Result<Vec<Member>, FileError> {
     }
     found.sort_by_key(|(start, member)| (*start, member.span.end));
     for pair in found.windows(2) {
-        let (before, (start, after)) = (&pair[0].1, &pair[1]);
+        let before = &pair[0].1;
+        let (start, after) = &pair[1];
         if *start < before.span.end {
             let names = listed([before.name.as_str(), after.name.as_str()].into_iter());
             return Err(malformed(format!("members overlap: {names}")));
@@ -127,7 +129,7 @@ pub(crate) fn members(source: &Source) -> Result<Vec<Member>, FileError> {
     Ok(found.into_iter().map(|(_, member)| member).collect())
 }
 
-fn directory(source: &Source) -> Result<Directory, FileError> {
+fn directory(source: &InputFile) -> Result<Directory, FileError> {
     let malformed = |why: &str| FileError::malformed(&source.path, "npz", why);
     let tail_bytes = source.bytes.min(END_BYTES as u64 + u64::from(u16::MAX));
     let tail_start = source.bytes - tail_bytes;
@@ -143,15 +145,14 @@ fn directory(source: &Source) -> Result<Directory, FileError> {
     let last = tail.len().checked_sub(END_BYTES);
     let at = last.and_then(|last| (0..=last).rev().find(is_end));
     let at = at.ok_or_else(|| malformed("it does not end as a zip file does"))?;
-    let (end, end_start) = (Fields(&tail[at..]), tail_start + at as u64);
-    let (mut found, mut limit) = (
-        Directory {
-            start: end.u32(16),
-            bytes: end.u32(12),
-            members: u64::from(end.u16(10)),
-        },
-        end_start,
-    );
+    let end = Fields(&tail[at..]);
+    let end_start = tail_start + at as u64;
+    let mut found = Directory {
+        start: end.u32(16),
+        bytes: end.u32(12),
+        members: u64::from(end.u16(10)),
+    };
+    let mut limit = end_start;
     let extended = found.start == IN_EXTENSION
         || found.bytes == IN_EXTENSION
         || found.members == u64::from(u16::MAX);
@@ -257,7 +258,7 @@ fn extended(mut fields: [u64; 3], mut extra: &[u8]) -> Option<[u64; 3]> {
 }
 
 /// Finds the bytes of a member behind its local header. Returns where that header starts, too.
-fn locate(source: &Source, entry: Entry, end: u64) -> Result<(u64, Member), FileError> {
+fn locate(source: &InputFile, entry: Entry, end: u64) -> Result<(u64, Member), FileError> {
     let Entry {
         header,
         kept,

@@ -9,7 +9,7 @@ use mneme_proto::numeric::widen;
 use serde::{Serialize, Serializer};
 
 use super::Import;
-use super::source::{Source, elements};
+use super::source::{FileRows, elements};
 use crate::ImportError;
 use crate::limits::{PREVIEW_ROWS, PREVIEW_VALUES};
 use crate::text::{as_listed, bytes, columns, fields, in_full, number, of, special};
@@ -135,19 +135,22 @@ fn as_numbers<S: Serializer>(values: &[f32], to: S) -> Result<S::Ok, S::Error> {
 }
 
 /// Reads the first rows that would be stored.
-pub(super) fn preview(source: &mut Source) -> Result<Vec<PreviewRow>, ImportError> {
+pub(super) fn preview(source: &mut FileRows) -> Result<Vec<PreviewRow>, ImportError> {
     let is_kept = |at: &u64| source.keep.as_ref().is_none_or(|keep| keep[*at as usize]);
     let first: Vec<u64> = (0..source.file.rows())
         .filter(is_kept)
         .take(PREVIEW_ROWS as usize)
         .collect();
-    let (mut rows, mut bytes) = (Vec::new(), vec![0; source.file.row_bytes()]);
+    let mut rows = Vec::new();
+    let mut bytes = vec![0; source.file.row_bytes()];
     for at in first {
         source.file.read(at, &mut bytes)?;
-        let (mut rest, mut values) = (&bytes[..], Vec::new());
+        let mut rest = &bytes[..];
+        let mut values = Vec::new();
         for plane in source.schema().planes {
-            let (own, start);
-            ((own, rest), start) = (rest.split_at(plane.bytes()), values.len());
+            let (own, after) = rest.split_at(plane.bytes());
+            rest = after;
+            let start = values.len();
             values.resize(start + plane.width as usize, 0.0);
             widen(plane.dtype, own, &mut values[start..]);
         }
@@ -181,6 +184,18 @@ fn paths(paths: &[PathBuf]) -> Vec<String> {
         .collect()
 }
 
+impl Import {
+    /// The value of [`Imported::state`] after this import.
+    pub(crate) const fn state_word(&self, is_sealed: bool) -> &'static str {
+        match is_sealed {
+            _ if self.dry_run => DRY_RUN,
+            _ if self.no_publish => "waiting",
+            true => "sealed",
+            false => "mutable",
+        }
+    }
+}
+
 impl Imported {
     /// Creates a report that lists no columns, for rows that did not come from named columns.
     #[must_use]
@@ -204,20 +219,11 @@ impl Imported {
     }
 
     /// Creates the report on a checked file. The generation is filled in after the rows are stored.
-    pub(super) fn of(import: &Import, source: &Source) -> Self {
-        let state = match import {
-            Import { dry_run: true, .. } => DRY_RUN,
-            Import {
-                no_publish: true, ..
-            } => "waiting",
-            Import { seal: true, .. } => "sealed",
-            Import { .. } => "mutable",
-        };
-        let (rows, schema, selection) = (
-            source.rows(),
-            source.schema(),
-            source.file.selection().clone(),
-        );
+    pub(super) fn of(import: &Import, source: &FileRows) -> Self {
+        let state = import.state_word(import.seal);
+        let rows = source.rows();
+        let schema = source.schema();
+        let selection = source.file.selection().clone();
         Self {
             key_column: source.file.key_column().map(str::to_owned),
             left_out: selection.left_out,
@@ -248,14 +254,7 @@ impl Imported {
 
     /// Creates the report on a delta, still without its counts.
     pub(super) fn of_delta(import: &Import, note: &DeltaNote, is_sealed: bool) -> Self {
-        let state = match import {
-            Import { dry_run: true, .. } => DRY_RUN,
-            Import {
-                no_publish: true, ..
-            } => "waiting",
-            _ if is_sealed => "sealed",
-            _ => "mutable",
-        };
+        let state = import.state_word(is_sealed);
         Self {
             snapshot: Some(note.until.snapshot.clone()),
             dim: note.schema.dim().into(),
@@ -265,8 +264,11 @@ impl Imported {
     }
 
     fn delta_text(&self, snapshot: &str) -> String {
-        let (table, name, version) = (&self.listed_name, &self.full_name, self.generation);
-        let (set, deleted) = (of(self.rows, "row"), of(self.deleted_rows, "row"));
+        let table = &self.listed_name;
+        let name = &self.full_name;
+        let version = self.generation;
+        let set = of(self.rows, "row");
+        let deleted = of(self.deleted_rows, "row");
         let outcome = match self.state {
             _ if self.already_applied => {
                 return format!("table '{table}' is at snapshot '{snapshot}' already");
@@ -333,7 +335,8 @@ impl Imported {
     /// The first line of [`Imported::text`]: table, rows and keys.
     #[must_use]
     pub fn summary(&self) -> String {
-        let (rows, size) = (of(self.rows, "row"), bytes(self.bytes));
+        let rows = of(self.rows, "row");
+        let size = bytes(self.bytes);
         let how = match self.generation {
             0 if self.emptied => format!("{}, emptied first", self.state),
             0 => self.state.to_owned(),
@@ -370,7 +373,8 @@ impl Imported {
                 names.join(", ")
             }
         };
-        let (files, no_column) = (paths(&self.files), "no column".to_owned());
+        let files = paths(&self.files);
+        let no_column = "no column".to_owned();
         let head = fields([
             ("table", self.listed_name.clone()),
             (
@@ -415,7 +419,8 @@ impl Imported {
 
     fn replaced_text(&self) -> String {
         self.replaced_rows.map_or_else(String::new, |rows| {
-            let (rows, name) = (of(rows, "row"), &self.full_name);
+            let rows = of(rows, "row");
+            let name = &self.full_name;
             if self.replaced_incomplete {
                 return format!(
                     "\nit replaced a mutable table with shards that were lost or on dead nodes, so \

@@ -14,13 +14,13 @@ pub struct TenantLine {
     open: bool,
     admins: Vec<String>,
     limits: TenantLimits,
-    used: Used,
+    used: QuotaUse,
     queued_s: f64,
     throttled: u64,
 }
 
 #[derive(Debug, Serialize)]
-struct Used {
+struct QuotaUse {
     bytes: u64,
     tables: u64,
     rows_per_s: u64,
@@ -35,7 +35,7 @@ impl From<TenantStatus> for TenantLine {
             open: tenant.is_open,
             admins: tenant.admins,
             limits: tenant.limits,
-            used: Used {
+            used: QuotaUse {
                 bytes: usage.bytes,
                 tables: usage.tables,
                 rows_per_s: usage.rows_per_s,
@@ -64,7 +64,8 @@ impl TenantLine {
 
     /// Bytes, tables, rows and bytes in a second, each as `USED` or `USED of LIMIT`.
     fn figures(&self) -> [String; 4] {
-        let (used, limits) = (&self.used, &self.limits);
+        let used = &self.used;
+        let limits = &self.limits;
         let against = |show: fn(u64) -> String, used, limit: Option<u64>| match limit {
             Some(limit) => format!("{} of {}", show(used), show(limit)),
             None => show(used),

@@ -1,7 +1,6 @@
 //! Runs the tasks of a restore or a verification on several threads, while the caller's thread
 //! reports their progress.
 
-use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread;
@@ -9,9 +8,7 @@ use std::thread;
 use super::{SnapshotError, THREAD_NAME};
 use crate::Progress;
 use crate::limits::PROGRESS_EVERY;
-
-/// A callback that receives the progress of an operation and may stop it.
-pub(super) type OnProgress<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
+use crate::progress::{OnProgress, report};
 
 /// The progress of an operation that several threads work on.
 #[derive(Debug, Default)]
@@ -59,15 +56,20 @@ impl Tally {
     /// The first error of `work` or `tick`, which stops the other tasks.
     pub(super) fn run<T: Sync, A: Send>(
         &self,
-        (tasks, threads): (&[T], usize),
+        tasks: &[T],
+        threads: usize,
         mut tick: impl FnMut() -> Result<(), SnapshotError>,
         work: impl Fn(&T) -> Result<A, SnapshotError> + Sync,
     ) -> Result<Vec<A>, SnapshotError> {
-        let (next, (sender, results)) = (AtomicUsize::new(0), channel());
-        let (mut done, mut failed) = (Vec::new(), None);
+        let next = AtomicUsize::new(0);
+        let (sender, results) = channel();
+        let mut done = Vec::new();
+        let mut failed = None;
         thread::scope(|scope| {
             for _ in 0..threads.min(tasks.len()) {
-                let (own, next, work) = (sender.clone(), &next, &work);
+                let own = sender.clone();
+                let next = &next;
+                let work = &work;
                 let worker = move || {
                     while let Some(task) = tasks.get(next.fetch_add(1, Ordering::Relaxed)) {
                         let _ = own.send(self.add(0).and_then(|()| work(task)));
@@ -99,12 +101,9 @@ impl Tally {
     /// A `tick` for [`Tally::run`] that shows the progress to the caller.
     pub(super) fn shown<'a>(
         &'a self,
-        progress: &'a mut (dyn FnMut(Progress) -> ControlFlow<()> + '_),
+        progress: OnProgress<'a>,
     ) -> impl FnMut() -> Result<(), SnapshotError> + 'a {
-        move || match progress(self.progress()) {
-            ControlFlow::Continue(()) => Ok(()),
-            ControlFlow::Break(()) => Err(SnapshotError::Interrupted),
-        }
+        move || report(progress, self.progress(), SnapshotError::Interrupted)
     }
 }
 

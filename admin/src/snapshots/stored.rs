@@ -17,10 +17,11 @@ use mneme_proto::tenant::split_name;
 use mneme_snapshot::limits::READ_BYTES_MAX;
 use mneme_snapshot::{Files, Manifest, Store, StoredTable};
 
-use super::parallel::{OnProgress, Tally};
+use super::parallel::Tally;
 use super::{Place, SnapshotError, Verified};
 use crate::Refused;
 use crate::limits::{LONG_STEP_DEADLINE, SNAPSHOT_REQUESTS_PER_NODE, SNAPSHOT_THREADS_MAX};
+use crate::progress::OnProgress;
 
 /// The snapshots in one place.
 #[derive(Debug, Clone)]
@@ -87,7 +88,8 @@ impl Snapshots {
                 "there is no repository '{name}' that this client may read: see `mneme repository \
                  list`, or write ./{name} for a directory"
             );
-            let (field, why) = ("place".into(), line.clone());
+            let field = "place".into();
+            let why = line.clone();
             return Err(Refused::new(line, Refusal::Schema { field, why }).into());
         }
         let mut nodes = client.live_nodes()?;
@@ -293,8 +295,9 @@ impl Snapshots {
         let tasks = Vec::from_iter(shards.enumerate());
         let tally = Tally::new(tables.iter().map(|table| table.rows()).sum());
         let threads = (self.executors() * SNAPSHOT_REQUESTS_PER_NODE).min(SNAPSHOT_THREADS_MAX);
-        let verified = tally.run((&tasks, threads), tally.shown(progress), |(turn, task)| {
-            let (shard, shape) = (task.0.clone(), task.1);
+        let verified = tally.run(&tasks, threads, tally.shown(progress), |(turn, task)| {
+            let shard = task.0.clone();
+            let shape = task.1;
             self.execute_at(*turn, PlaceRequest::Verify { shard, shape })?;
             tally.add(task.0.rows)
         });
@@ -357,7 +360,8 @@ impl Snapshots {
     }
 
     fn newest(&self, tables: &[String]) -> Result<String, SnapshotError> {
-        let (all, place) = (self.list()?, &self.place);
+        let all = self.list()?;
+        let place = &self.place;
         // A damaged manifest has no date, so it may be the newest.
         if let Some(fault) = all.iter().find_map(|info| info.fault.as_ref()) {
             let why =
@@ -406,20 +410,21 @@ impl Snapshots {
 
     /// Keeps the files of a snapshot from being freed until the result is dropped. The place lists
     /// an unfinished snapshot meanwhile. Returns `None` if the caller cannot write there.
-    pub(super) fn hold(&self, name: &str) -> Option<Held<'_>> {
+    pub(super) fn hold(&self, name: &str) -> Option<HoldGuard<'_>> {
         let id = SnapshotId(rand::random());
-        let (name, base) = (format!("restore-{id}"), Some(name.to_owned()));
+        let base = Some(name.to_owned());
+        let name = format!("restore-{id}");
         let begun = self.execute(PlaceRequest::Begin { id, name, base });
-        begun.ok().map(|_| Held(self, id))
+        begun.ok().map(|_| HoldGuard(self, id))
     }
 }
 
-/// See [`Snapshots::hold`].
-pub(super) struct Held<'a>(&'a Snapshots, SnapshotId);
+/// The unfinished snapshot that [`Snapshots::hold`] has begun. Dropping this abandons it.
+pub(super) struct HoldGuard<'a>(&'a Snapshots, SnapshotId);
 
-impl Drop for Held<'_> {
+impl Drop for HoldGuard<'_> {
     fn drop(&mut self) {
-        // If this fails, `prune` removes the announcement after a day.
+        // If this fails, `prune` removes the unfinished snapshot after a day.
         let _ = self.0.execute(PlaceRequest::Abandon { id: self.1 });
     }
 }

@@ -92,7 +92,8 @@ impl IssueArgs {
         let Ok(there) = Identity::load(&self.out) else {
             return Ok(());
         };
-        let (tenant, there) = (&there.certificate().tenant, there.principal());
+        let tenant = &there.certificate().tenant;
+        let there = there.principal();
         if (there.role, &there.name) == (role, &self.name) {
             // A renewal without the option would take the client out of its tenant and its rates.
             if let (Some(tenant), None) = (tenant, &self.tenant) {
@@ -154,7 +155,7 @@ impl From<RoleWord> for Role {
 }
 
 #[derive(Serialize)]
-struct Made<'a> {
+struct CertReport<'a> {
     dir: &'a PathBuf,
     #[serde(skip_serializing_if = "Option::is_none")]
     principal: Option<String>,
@@ -176,7 +177,7 @@ pub fn run(args: &CertArgs, session: &Session) -> anyhow::Result<()> {
     match &args.command {
         CertCommand::Init { dir } => {
             cert::init_authority(dir)?;
-            let made = Made {
+            let made = CertReport {
                 dir,
                 principal: None,
                 role: None,
@@ -202,8 +203,10 @@ pub fn run(args: &CertArgs, session: &Session) -> anyhow::Result<()> {
             args.check_free(role)?;
             let now = SystemTime::now();
             let until = now + Duration::from_secs(u64::from(args.days) * 86_400);
-            let (authority, since) = (args.authority()?, now - CERT_BACKDATE);
-            let (name, tenant) = (args.name.clone(), args.tenant.as_deref());
+            let authority = args.authority()?;
+            let since = now - CERT_BACKDATE;
+            let name = args.name.clone();
+            let tenant = args.tenant.as_deref();
             let principal = Principal { role, name };
             cert::issue_in_tenant(authority, &principal, tenant, &args.out, since, until)?;
             let principal = principal.to_string();
@@ -213,7 +216,7 @@ pub fn run(args: &CertArgs, session: &Session) -> anyhow::Result<()> {
                 "certificate of {principal}{of_tenant} in {}, valid until {expires}",
                 args.out.display()
             );
-            let made = Made {
+            let made = CertReport {
                 dir: &args.out,
                 principal: Some(principal),
                 role: Some(role.word()),

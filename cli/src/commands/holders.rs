@@ -7,17 +7,17 @@ use mneme_admin::{Views, holders_text, still_held};
 use mneme_client::blocking::Client;
 
 use super::Session;
-use crate::output::plain;
+use crate::output::{plain, print_stderr};
 
 /// Names the holders of some views on stderr, if there are any.
-pub(super) fn name(client: &Client, views: &Views, force: bool) -> anyhow::Result<()> {
+pub(super) fn warn(client: &Client, views: &Views, force: bool) -> anyhow::Result<()> {
     let holders = views.holders(client, false)?;
     if !holders.is_empty() {
         let what = match force {
             true => "these views will be invalid",
             false => "these views keep their rows in memory until they are closed, or --force",
         };
-        eprintln!("{what}: {}", plain(&holders_text(&holders)));
+        print_stderr(&format!("{what}: {}", plain(&holders_text(&holders))));
     }
     Ok(())
 }

@@ -20,11 +20,11 @@ pub(super) struct Cursor {
     slots: Vec<Slot>,
     /// The bytes that unpacked pages may take, all columns together.
     budget: u64,
-    open: Option<Open>,
+    open: Option<OpenFile>,
     bad: BadRows,
 }
 
-struct Open {
+struct OpenFile {
     file: ParquetFile,
     /// The readers of each slot.
     readers: Vec<Vec<LeafReader>>,
@@ -47,7 +47,8 @@ impl Cursor {
         budget: u64,
         bad: BadRows,
     ) -> Result<(Self, BadRows), FileError> {
-        let (path, size) = (file.source.path.clone(), (file.source.bytes, file.rows));
+        let path = file.source.path.clone();
+        let size = (file.source.bytes, file.rows);
         let mut cursor = Self {
             path,
             size,
@@ -56,7 +57,8 @@ impl Cursor {
             open: None,
             bad,
         };
-        let (mut open, mut row) = (cursor.start(file), Vec::new());
+        let mut open = cursor.start(file);
+        let mut row = Vec::new();
         while open.next_row < size.1 {
             cursor.read_row(&mut open, &mut row)?;
         }
@@ -64,7 +66,7 @@ impl Cursor {
         Ok((cursor, bad))
     }
 
-    fn start(&self, file: ParquetFile) -> Open {
+    fn start(&self, file: ParquetFile) -> OpenFile {
         let row_bytes: usize = self.slots.iter().map(|slot| slot.bytes).sum();
         let batch_rows = (PARQUET_PIECE_BYTES / row_bytes).clamp(1, PARQUET_BATCH_ROWS);
         let readers = |slot: &Slot| {
@@ -74,7 +76,7 @@ impl Cursor {
             };
             slot.readers(limits, batch_rows)
         };
-        Open {
+        OpenFile {
             file,
             readers: self.slots.iter().map(readers).collect(),
             next_row: 0,
@@ -82,7 +84,7 @@ impl Cursor {
     }
 
     /// Decodes the next row. The cell of a skipped row gives zeros.
-    fn read_row(&mut self, open: &mut Open, row: &mut Vec<u8>) -> Result<(), FileError> {
+    fn read_row(&mut self, open: &mut OpenFile, row: &mut Vec<u8>) -> Result<(), FileError> {
         row.clear();
         let number = open.next_row;
         for (slot, readers) in self.slots.iter().zip(&mut open.readers) {

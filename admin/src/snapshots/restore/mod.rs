@@ -18,10 +18,11 @@ use mneme_client::{ClientError, Refusal};
 use mneme_proto::schema::{TableSpec, TierChoice};
 use mneme_snapshot::{Manifest, StoredTable};
 
-use super::parallel::{OnProgress, Tally};
+use super::parallel::Tally;
 use super::{Restored, RestoredTable, SnapshotError, SnapshotRef, Snapshots};
 use crate::Removals;
 use crate::limits::LONG_STEP_DEADLINE;
+use crate::progress::OnProgress;
 use crate::text::{as_listed, in_full};
 use fill::Filler;
 use target::Target;
@@ -238,7 +239,8 @@ impl Restore {
                 _ => {}
             }
         }
-        let (existing, mut targets) = (client.list_tables()?, Vec::<Target<'a>>::new());
+        let existing = client.list_tables()?;
+        let mut targets = Vec::<Target<'a>>::new();
         for stored in chosen {
             let mut names = self.names.iter();
             let renamed =
@@ -268,7 +270,8 @@ impl Restore {
         spec: &TableSpec,
         is_in_full: bool,
     ) -> Result<(String, Option<String>), SnapshotError> {
-        let (full, own) = (spec.full_name(), &client.config().tenant);
+        let full = spec.full_name();
+        let own = &client.config().tenant;
         if spec.tenant == *own && !is_in_full {
             return Ok((spec.name.clone(), None));
         }

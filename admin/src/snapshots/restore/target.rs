@@ -1,7 +1,6 @@
 //! The table that one table of a snapshot is restored into: checked, and then created or emptied.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, CreateOptions};
@@ -16,8 +15,7 @@ use mneme_proto::table_options::TableOptions;
 use mneme_snapshot::{StoredTable, group_of};
 
 use super::Restore;
-use crate::capacity::{self, Wanted, check_cluster};
-use crate::limits::MEMORY_DRAINED_WITHIN;
+use crate::capacity::{self, Growth, check_cluster};
 use crate::snapshots::SnapshotError;
 use crate::{ImportError, Refused};
 
@@ -33,7 +31,7 @@ pub(super) struct Target<'a> {
     /// The memory of the existing table that the rows can use.
     reused_bytes: u64,
     /// What the existing table needs beyond that, on each node.
-    growth: Wanted,
+    growth: Growth,
     /// Whether the existing table is lost or was never loaded, so that it serves no shard.
     is_gone: bool,
     options: CreateOptions,
@@ -70,13 +68,11 @@ impl<'a> Target<'a> {
         }
         .with_name_split();
         spec.validate().map_err(Refusal::from)?;
-        let (is_sealed, copies) = (
-            restore.seal || stored.sealed,
-            match restore.replicas {
-                Some(most) if restore.all => most.min(stored.replicas),
-                copies => copies.unwrap_or(stored.replicas),
-            },
-        );
+        let is_sealed = restore.seal || stored.sealed;
+        let copies = match restore.replicas {
+            Some(most) if restore.all => most.min(stored.replicas),
+            copies => copies.unwrap_or(stored.replicas),
+        };
         let options = CreateOptions::default()
             .expected_rows(Some(stored.rows()))
             .to_load(is_sealed)
@@ -105,7 +101,7 @@ impl<'a> Target<'a> {
             warnings: Vec::new(),
             created: None,
             reused_bytes: 0,
-            growth: Wanted::default(),
+            growth: Growth::default(),
             is_gone: false,
             options,
             copies,
@@ -152,7 +148,8 @@ impl<'a> Target<'a> {
         found: &TableSummary,
     ) -> Result<(), SnapshotError> {
         let table = self.replaceable(restore, client, found)?;
-        (self.spec.shards, self.copies) = (found.spec.shards, table.map().options.copies());
+        self.spec.shards = found.spec.shards;
+        self.copies = table.map().options.copies();
         self.is_gone = found.state == TableState::Loading
             || found.state == TableState::Lost && !self.is_sealed;
         if !self.is_sealed || self.replace_previous {
@@ -200,7 +197,8 @@ impl<'a> Target<'a> {
         crate::error::check_not_cache(&table, "a restore")?;
         let options = table.map().options;
         let refuse = |state: &str, remedy: String| {
-            let (table, state) = (self.name.clone(), state.to_owned());
+            let table = self.name.clone();
+            let state = state.to_owned();
             Err(Refusal::TableState {
                 table,
                 state,
@@ -253,7 +251,8 @@ impl<'a> Target<'a> {
 
     /// The settings that an existing table cannot take from the snapshot, and whether each differs.
     fn differences(&self, found: &TableSpec) -> [(&'static str, bool); 9] {
-        let (own, trains) = (&self.spec, !self.is_sealed);
+        let own = &self.spec;
+        let trains = !self.is_sealed;
         let mut optimizer = found.optimizer;
         for (name, value) in self.learning_rate() {
             // An optimizer without this option differs anyway.
@@ -294,7 +293,8 @@ impl<'a> Target<'a> {
 
     /// The rows of each shard of a hashed table. They are estimates if shards are split.
     pub(super) fn rows_per_shard(&self) -> Vec<u64> {
-        let (from, to) = (&self.stored.spec, &self.spec);
+        let from = &self.stored.spec;
+        let to = &self.spec;
         let mut groups = vec![0_u64; from.shards.min(to.shards) as usize];
         for shard in &self.stored.shards {
             groups[group_of(from, shard.shard.0, to.shards) as usize] += shard.rows;
@@ -306,8 +306,9 @@ impl<'a> Target<'a> {
 
     /// Checks the table's limit, and that each of its nodes has room for its part of the rows.
     /// Returns by how much it grows, and whether the previous version must be released first.
-    fn check_nodes(&self, client: &Client, table: &Table) -> Result<(Wanted, bool), ImportError> {
-        let (rows, counts) = (self.stored.rows(), self.rows_per_shard());
+    fn check_nodes(&self, client: &Client, table: &Table) -> Result<(Growth, bool), ImportError> {
+        let rows = self.stored.rows();
+        let counts = self.rows_per_shard();
         if self.spec.kind == TableKind::Hashed {
             capacity::within_limits(client, &table.spec(), &[], rows, true)?;
         }
@@ -353,20 +354,12 @@ impl<'a> Target<'a> {
             ));
             client.set_table(name, &options)?;
         }
-        // A node frees the memory of emptied shards once their readers have let go of them.
-        let until = Instant::now() + MEMORY_DRAINED_WITHIN;
-        let may_pass = |error: &ImportError| {
-            let is_full = matches!(error.refusal(), Some(Refusal::Limit { .. }));
-            is_full && self.is_emptied() && Instant::now() < until
-        };
-        loop {
-            match self.check_nodes(client, &table) {
-                Ok((_, false)) => return Ok(table),
-                Ok((_, true)) => return Ok(table.release_previous().map(|()| table.clone())?),
-                Err(error) if may_pass(&error) => {}
-                Err(error) => return Err(error.into()),
-            }
+        let check = || self.check_nodes(client, &table);
+        let (_, releases_previous) = capacity::retry_if_emptied(self.is_emptied(), check)?;
+        if releases_previous {
+            table.release_previous()?;
         }
+        Ok(table)
     }
 
     /// Marks the table as complete, and protects a new one if the snapshot's was protected.
@@ -399,7 +392,8 @@ impl<'a> Target<'a> {
 
     /// The least memory that all copies of the table take beyond what they have.
     fn bytes(&self) -> u64 {
-        let (rows, ids) = (self.stored.rows(), self.id_bytes());
+        let rows = self.stored.rows();
+        let ids = self.id_bytes();
         let one = capacity::table_bytes(&self.spec, rows, self.is_sealed, 1).saturating_add(ids);
         let copies = if self.is_gone { 1 } else { self.copies };
         one.saturating_sub(self.reused_bytes)
@@ -472,16 +466,15 @@ pub(super) fn check_memory(
         bytes: all.fold(0, u64::saturating_add),
     }];
     let growth = targets.iter().map(|target| &target.growth);
-    needs.extend(growth.fold(Wanted::default(), Wanted::and).needs());
+    needs.extend(growth.fold(Growth::default(), Growth::and).needs());
     let any_tier = TableSpec {
         tier: TierChoice::Auto,
         ..first.spec.clone()
     };
-    let (prefix, remedy) = (format!("{snapshot}: "), "add a node or larger pools");
-    match capacity::lack(client, &any_tier, &needs)? {
-        Some(lack) => Err(lack.refusal(&prefix, "its tables", remedy).into()),
-        None => Ok(()),
-    }
+    let prefix = format!("{snapshot}: ");
+    let remedy = "add a node or larger pools";
+    capacity::check_needs(client, &any_tier, &needs, &prefix, "its tables", remedy)?;
+    Ok(())
 }
 
 /// Drops the tables that a failed restore has created. Returns words on what is left.

@@ -31,17 +31,17 @@ pub struct BenchArgs {
 #[derive(Debug, Subcommand)]
 enum BenchCommand {
     /// Pull rows.
-    Pull(Load),
+    Pull(Workload),
     /// Push rows: this CHANGES the table, so use one made for it.
     ///
     /// Pushes small gradients, or assigns zeros where the table has no optimizer.
-    Push(Load),
+    Push(Workload),
     Connect(connect::ConnectArgs),
 }
 
 /// What is asked of the table.
 #[derive(Debug, Args)]
-struct Load {
+struct Workload {
     /// The table.
     name: String,
     /// Keys of each call.
@@ -213,7 +213,8 @@ pub fn run(args: &BenchArgs, session: &Session) -> anyhow::Result<()> {
         bail!("bench of table '{}': {why}", load.name);
     }
     let batch = u64::from(load.batch);
-    let (times, path) = (&measured.times, measured.path);
+    let times = &measured.times;
+    let path = measured.path;
     let figures = Figures::of(times, measured.errors, batch, value_bytes, job.time, path);
     let printed = session.output.print(&figures, || figures.text());
     printed.context("printing")?;

@@ -82,7 +82,8 @@ impl Timed {
 
     /// The line of these calls, each of `rows` rows of `row_bytes`.
     fn line(&self, what: impl Into<String>, rows: usize, row_bytes: usize) -> Line {
-        let (rows, row_bytes) = (rows as u64, row_bytes as u64);
+        let rows = rows as u64;
+        let row_bytes = row_bytes as u64;
         Line {
             what: what.into(),
             figures: Figures::of(&self.times, 0, rows, row_bytes, self.busy, "quic"),
@@ -152,7 +153,7 @@ pub fn run(args: &DemoArgs, session: &Session) -> anyhow::Result<()> {
         cluster.served().await?;
         anyhow::Ok(cluster)
     })?;
-    say(
+    print_step(
         session,
         format!("a cluster of {NODES} nodes in {}", dir.0.display()),
     );
@@ -215,8 +216,9 @@ fn tour(
 }
 
 /// Prints a progress line, unless `--json` is given, which prints only the report.
-fn say(session: &Session, line: String) {
+fn print_step(session: &Session, line: String) {
     if !session.output.json {
-        println!("{line}");
+        // If stdout has a fault other than a closed pipe, printing the report fails too.
+        let _ = session.output.print(&(), || line);
     }
 }

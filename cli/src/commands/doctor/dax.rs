@@ -28,7 +28,7 @@ pub(super) fn check(host: &Host) -> Vec<Finding> {
         .sysfs()
         .dax_devices()
         .into_iter()
-        .map(|device| judge(&device, host))
+        .map(|device| diagnose(&device, host))
         .collect();
     if findings.is_empty() {
         return vec![Finding::ok(CHECK, "no device")];
@@ -36,8 +36,9 @@ pub(super) fn check(host: &Host) -> Vec<Finding> {
     findings
 }
 
-fn judge(device: &DaxDevice, host: &Host) -> Finding {
-    let (name, size) = (&device.name, bytes(device.bytes));
+fn diagnose(device: &DaxDevice, host: &Host) -> Finding {
+    let name = &device.name;
+    let size = bytes(device.bytes);
     let align = bytes(device.align_bytes);
     let found = |mode| Finding::ok(CHECK, format!("{name}, {mode}, {size}, alignment {align}"));
     let reconfigure = format!("daxctl reconfigure-device {name} --mode devdax");

@@ -43,7 +43,7 @@ pub struct LookupArgs {
 }
 
 #[derive(Serialize)]
-struct Found<'a> {
+struct LookupReport<'a> {
     table: &'a str,
     layers: Vec<Layer<'a>>,
 }
@@ -83,7 +83,7 @@ pub fn run(args: &LookupArgs, session: &Session) -> anyhow::Result<()> {
     }
     client.close();
     let spec = table.spec();
-    let found = Found {
+    let found = LookupReport {
         table: &args.name,
         layers: args.layers(&spec, &ids, loaded.then_some(&rows)),
     };
@@ -101,7 +101,8 @@ impl LookupArgs {
         let Some(numbers) = &spec.engram else {
             return Vec::new(); // there are row ids, so there are numbers
         };
-        let (heads, tokens) = (numbers.heads_per_layer(), self.tokens.len());
+        let heads = numbers.heads_per_layer();
+        let tokens = self.tokens.len();
         let row_bytes = spec.row_bytes() as usize;
         let value = |bytes| RowValues {
             schema: &spec.schema,
@@ -135,7 +136,7 @@ impl LookupArgs {
     }
 }
 
-impl Found<'_> {
+impl LookupReport<'_> {
     /// A line for each row, by its id in the table.
     fn text(&self) -> String {
         let mut lines = Vec::new();

@@ -3,7 +3,7 @@
 
 use clap::{ArgGroup, Args};
 
-use super::{Did, did};
+use super::{Outcome, print_outcome};
 use crate::commands::Session;
 
 /// Switch to the previously published version. Repeat it to switch back.
@@ -38,7 +38,8 @@ pub struct ReleaseArgs {
 
 /// Runs `table rollback`.
 pub(super) fn rollback(args: &RollbackArgs, session: &Session) -> anyhow::Result<()> {
-    let (name, deadline) = (&args.name, session.step_deadline());
+    let name = &args.name;
+    let deadline = session.step_deadline();
     let (client, table) = session.table(name)?;
     let published = table.map().generation;
     let generation = match args.to_mutable {
@@ -48,9 +49,9 @@ pub(super) fn rollback(args: &RollbackArgs, session: &Session) -> anyhow::Result
     let full = table.spec().full_name();
     client.close();
     if generation != 0 {
-        return did(session, name, "rolled back", Some(generation));
+        return print_outcome(session, name, "rolled back", Some(generation));
     }
-    let done = Did {
+    let done = Outcome {
         table: name,
         did: "rolled back",
         generation: Some(generation),
@@ -76,7 +77,7 @@ pub(super) fn release(args: &ReleaseArgs, session: &Session) -> anyhow::Result<(
         table.release_staged()?;
     }
     client.close();
-    let done = Did {
+    let done = Outcome {
         table: &args.name,
         did: "released",
         generation: None,

@@ -4,7 +4,6 @@
 //! A table that is not served, or whose round keeps failing, is tried alone at the end. So a sick
 //! table costs no other its snapshot.
 
-use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use mneme_client::blocking::{Client, Node};
@@ -20,9 +19,10 @@ use crate::limits::{
     MANIFEST_SHARD_BYTES_MAX, SNAPSHOT_PAUSES, SNAPSHOT_ROUND_LANES_HERE_MAX,
     SNAPSHOT_ROUND_TABLES_MAX,
 };
+use crate::progress::{OnProgress, report};
 use crate::snapshots::create::{attempts, comparable};
 use crate::snapshots::lanes::Lanes;
-use crate::snapshots::parallel::{OnProgress, Tally};
+use crate::snapshots::parallel::Tally;
 use crate::snapshots::{LeftOut, Place, Snapshot, SnapshotError};
 
 /// The rounds of one snapshot, and what has become of its tables.
@@ -120,7 +120,8 @@ impl<'a> Rounds<'a> {
         }
         for table in alone {
             if let Err(why) = self.write_alone(table, manifest, progress)? {
-                let (id, table) = (table.table, table.spec.full_name());
+                let id = table.table;
+                let table = table.spec.full_name();
                 self.left_out.push((id, LeftOut { table, why }));
             }
         }
@@ -143,9 +144,11 @@ impl<'a> Rounds<'a> {
         manifest: &mut Manifest,
         progress: OnProgress<'_>,
     ) -> Result<Vec<&'a TableSummary>, SnapshotError> {
-        let (mut rest, mut pauses) = (Vec::new(), SNAPSHOT_PAUSES.into_iter());
+        let mut rest = Vec::new();
+        let mut pauses = SNAPSHOT_PAUSES.into_iter();
         loop {
-            let (mut served, mut room_bytes) = (Vec::new(), self.room_bytes);
+            let mut served = Vec::new();
+            let mut room_bytes = self.room_bytes;
             for table in std::mem::take(&mut round) {
                 self.show(0, progress)?;
                 match self.look_up(table, room_bytes) {
@@ -236,7 +239,8 @@ impl<'a> Rounds<'a> {
         let snapshots = open(self.options, self.client)?;
         let read = |turn| {
             let file = StoredFile::Manifest(manifest.name.clone());
-            let (offset, bytes) = (0, 1);
+            let offset = 0;
+            let bytes = 1;
             let request = PlaceRequest::Read {
                 file,
                 offset,
@@ -256,13 +260,8 @@ impl<'a> Rounds<'a> {
     fn show(&self, rows: u64, progress: OnProgress<'_>) -> Result<(), SnapshotError> {
         let total_rows = self.status.tables.iter().map(|table| table.rows).sum();
         let done_rows = (self.done_rows + rows).min(total_rows);
-        match progress(Progress {
-            done_rows,
-            total_rows,
-        }) {
-            ControlFlow::Continue(()) => Ok(()),
-            ControlFlow::Break(()) => Err(SnapshotError::Interrupted),
-        }
+        let now = Progress::new(done_rows, total_rows);
+        report(progress, now, SnapshotError::Interrupted)
     }
 
     /// Takes tables at one point in time. The files of an attempt that fails go with the snapshot.
@@ -278,7 +277,8 @@ impl<'a> Rounds<'a> {
         }
         let snapshots = open(self.options, self.client)?;
         let mut lanes = Lanes::new(self.client, manifest.id, self.options.deadline);
-        let (mut tables, mut warnings) = (Vec::new(), Vec::new());
+        let mut tables = Vec::new();
+        let mut warnings = Vec::new();
         for Served { map, nodes, .. } in served {
             let table = StoredTable::of(map);
             let has_it = |base: &&Manifest| base.table(&map.spec.full_name()).is_some();
@@ -286,7 +286,7 @@ impl<'a> Rounds<'a> {
             let bases = base.map_or(Ok(&[][..]), |base| comparable(base, &table));
             let bases = bases.map_err(|why| warnings.push(why)).unwrap_or_default();
             let each = Lanes::per_node(&snapshots, served.len(), nodes.len());
-            lanes.add((tables.len(), map), nodes.clone(), each, bases);
+            lanes.add(tables.len(), map, nodes.clone(), each, bases);
             tables.push(table);
         }
         self.next_file = lanes.number_files(self.next_file);
@@ -295,7 +295,7 @@ impl<'a> Rounds<'a> {
             self.begin_time = self.begin_time.max(began.elapsed());
             let tally = Tally::new(rows);
             let show = || self.show(tally.progress().done_rows, progress);
-            tally.run((&[()], 1), show, |()| lanes.write(&snapshots, &tally))
+            tally.run(&[()], 1, show, |()| lanes.write(&snapshots, &tally))
         });
         lanes.end();
         let written = written?.concat();
