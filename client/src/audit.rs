@@ -10,8 +10,10 @@ use crate::error::ClientError;
 use crate::limits::EXPORT_NOTED_WITHIN;
 use crate::table::Table;
 
+#[mneme_macros::blocking]
 impl Client {
     /// The certificates that are revoked. It needs the role `admin`.
+    #[blocking(hidden)]
     pub(crate) async fn revocations(&self) -> Result<Vec<Revocation>, ClientError> {
         let (cluster, request) = (self.cluster(), CatalogueRequest::Revocations);
         match cluster.ask(request, cluster.deadline(None)).await? {
@@ -21,9 +23,11 @@ impl Client {
     }
 }
 
+#[mneme_macros::blocking]
 impl Table {
     /// Tells the catalogue that an export begins. Rows must stay readable while the catalogue is
     /// down, so a failure is only logged.
+    #[blocking(hidden)]
     pub(crate) async fn note_export(&self) {
         let (cluster, table) = (self.cluster(), TableRef::Id(self.id()));
         let deadline = cluster.deadline(Some(EXPORT_NOTED_WITHIN));

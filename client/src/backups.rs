@@ -13,6 +13,7 @@ use crate::cluster::unexpected;
 use crate::error::ClientError;
 use crate::table::Table;
 
+#[mneme_macros::blocking]
 impl Client {
     /// Tells the catalogue of a snapshot that was begun at `began`. The snapshot does not depend on
     /// that, so a failure is only logged.
@@ -35,6 +36,7 @@ impl Client {
     }
 
     /// Fills the catalogue from a backup if it has never had a table. Returns whether it has.
+    #[blocking(hidden)]
     pub(crate) async fn fill_catalogue(
         &self,
         backup: CatalogueBackup,
@@ -58,6 +60,7 @@ impl Client {
     }
 }
 
+#[mneme_macros::blocking]
 impl Table {
     /// When the table's newest complete snapshot was begun, whoever took it and wherever it lies.
     ///

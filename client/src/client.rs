@@ -33,6 +33,7 @@ use crate::table::open::Tables;
 #[derive(Debug, Clone)]
 pub struct Client(Arc<Tables>);
 
+#[mneme_macros::blocking]
 impl Client {
     /// Loads the identity and connects to the catalogue. Must be called within a tokio runtime,
     /// which then drives the client's links.
@@ -42,6 +43,7 @@ impl Client {
     /// [`ClientError::Catalogue`] if no member answers within `connect_timeout`, or one rejects
     /// this identity.
     #[tracing::instrument(level = "debug", skip_all)]
+    #[blocking(skip)]
     pub async fn connect(config: ClientConfig) -> Result<Self, ClientError> {
         Self::connect_with_settings(config.into()).await
     }
@@ -50,6 +52,7 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::connect`].
+    #[blocking(skip)]
     pub async fn connect_with_settings(settings: ClientSettings) -> Result<Self, ClientError> {
         let cluster = ClusterLinks::new(settings)?;
         // Not the deadline of calls, which may be too short to connect: no later call could finish
@@ -85,10 +88,14 @@ impl Client {
     /// Keeps the pushes of this client and of another one from overtaking a push that the other has
     /// given up. It is for bindings that present two clients as one, and works for one such pair.
     #[doc(hidden)]
+    #[blocking(skip)]
     pub fn share_push_order(&self, other: &PushOrder) {
         self.0.pushers.share_order(other);
     }
 
+    /// The argument of [`Client::share_push_order`] for the other client.
+    #[must_use]
+    #[blocking(hidden)]
     pub(crate) fn push_order(&self) -> PushOrder {
         self.0.pushers.order()
     }
@@ -453,6 +460,7 @@ impl Client {
     }
 
     /// Closes all links and notifies the peers. Calls in flight fail.
+    #[blocking(uninterrupted)]
     pub async fn close(self) {
         self.0.stop_watching();
         (self.0.report_reads(clock::now() + LAST_REPORT_WITHIN)).await;

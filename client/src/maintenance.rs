@@ -10,6 +10,7 @@ use crate::cluster::unexpected;
 use crate::error::ClientError;
 use crate::options::ChangeReport;
 
+#[mneme_macros::blocking]
 impl Client {
     /// The copies that are being made or moved or are planned to, the cluster's settings, and the
     /// versions of its processes. Moves are listed for the tables that this client may read.

@@ -8,6 +8,7 @@ use mneme_proto::tenant::{TENANT_DEFAULT, TenantLimits};
 use crate::client::Client;
 use crate::error::ClientError;
 
+#[mneme_macros::blocking]
 impl Client {
     /// Warns if a table that was just created is the only sign of its tenant.
     pub(crate) async fn warn_of_new_tenant(&self, spec: &TableSpec) {

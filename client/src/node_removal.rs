@@ -21,6 +21,7 @@ pub struct NodeRemoval {
     pub earlier_copies_on: Vec<String>,
 }
 
+#[mneme_macros::blocking]
 impl Client {
     /// Forgets a dead node for ever, and gives up the rows that only it held. It needs the role
     /// `admin`.

@@ -17,6 +17,7 @@ use crate::options::PathChoice;
 use crate::paths::frames::control::control;
 use crate::router::NodeRoute;
 
+#[mneme_macros::blocking]
 impl Client {
     /// The members of the catalogue, and whether each answers its leader. It needs the role
     /// `admin`.

@@ -43,6 +43,7 @@ impl<T> DerefMut for Registered<T> {
     }
 }
 
+#[mneme_macros::blocking]
 impl Client {
     /// Pins a buffer for this client's RDMA device, so that RDMA READs write rows into it without a
     /// copy. The call blocks, longer for a larger buffer, so register once and pull many times.

@@ -21,6 +21,7 @@ use crate::retry::Tries;
 use crate::router::{NodeRoute, Router};
 use crate::table::Table;
 
+#[mneme_macros::blocking]
 impl Client {
     /// The repositories that this client may read, ordered by name.
     ///
@@ -51,6 +52,8 @@ impl Client {
         }
     }
 
+    /// Sets whether a repository is read-only.
+    #[blocking(hidden)]
     pub(crate) async fn set_read_only(
         &self,
         repository: &str,
@@ -77,6 +80,8 @@ impl Client {
         }
     }
 
+    /// The nodes that are alive.
+    #[blocking(hidden)]
     pub(crate) async fn live_nodes(&self) -> Result<Vec<Node>, ClientError> {
         let nodes = self.status().await?.nodes.into_iter();
         let alive = nodes.filter(|node| node.alive).map(|node| Node {
@@ -115,6 +120,7 @@ pub struct Node {
     pub(crate) shards: Vec<ShardIndex>,
 }
 
+#[mneme_macros::blocking]
 impl Table {
     /// The table's current map, and the nodes that serve its shards under that map.
     #[doc(hidden)]

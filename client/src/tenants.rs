@@ -10,6 +10,7 @@ use crate::client::Client;
 use crate::cluster::unexpected;
 use crate::error::ClientError;
 
+#[mneme_macros::blocking]
 impl Client {
     /// The tenants with their limits and their use, in order of their names. A principal with the
     /// role `admin` is shown all. A client is shown its own tenant and those that it administers.

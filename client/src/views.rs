@@ -119,6 +119,7 @@ fn refused(why: String) -> ClientError {
     ClientError::Refused(Refusal::Mode { mode, why })
 }
 
+#[mneme_macros::blocking]
 impl Table {
     /// Maps the published version of a sealed dense table whose shards are all on this host, or on
     /// a device that it shares.
@@ -377,6 +378,7 @@ impl ViewedNode<'_> {
     }
 }
 
+#[mneme_macros::blocking]
 impl Client {
     /// The views of one table or of all, at one node or at all. Only the views of tables that this
     /// client administers are listed. A node that is dead is left out, and so is a silent one

@@ -12,7 +12,8 @@ use crate::options::PushReport;
 use crate::paths::frames::batch::together;
 
 impl Client {
-    /// See [`crate::Client::pull_many`]. A table of another client gets [`Refusal::Mode`].
+    /// Pulls from several tables in shared frames, and returns the result of each pull in order:
+    /// see [`crate::Client::pull_many`]. A table of another client gets [`Refusal::Mode`].
     #[must_use]
     pub fn pull_many(
         &self,
@@ -25,7 +26,8 @@ impl Client {
         self.wait_for_all(calls)
     }
 
-    /// See [`crate::Client::push_many`]. A table of another client gets [`Refusal::Mode`].
+    /// Pushes to several tables in shared frames, not atomically, and returns each result in order:
+    /// see [`crate::Client::push_many`]. A table of another client gets [`Refusal::Mode`].
     #[must_use]
     pub fn push_many(
         &self,
@@ -40,7 +42,7 @@ impl Client {
 
     /// Refuses a table whose runtime this client's calls do not drive.
     fn own<'t>(&self, table: &'t Table) -> Result<&'t crate::Table, Refusal> {
-        match Arc::ptr_eq(&self.drive, &table.drive) {
+        match Arc::ptr_eq(&self.driver, &table.driver) {
             true => Ok(&table.inner),
             false => Err(Refusal::Mode {
                 mode: "a call of several tables".into(),
@@ -59,8 +61,6 @@ impl Client {
         let count = calls.len();
         let all = async { Ok(together(calls).await) };
         let interrupted = |_| (0..count).map(|_| Err(ClientError::Interrupted)).collect();
-        self.drive
-            .wait(self.inner.cluster(), all)
-            .unwrap_or_else(interrupted)
+        self.driver.busy_poll(all).unwrap_or_else(interrupted)
     }
 }

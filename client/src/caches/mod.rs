@@ -104,6 +104,7 @@ pub struct CacheReport {
     pub unreached: Vec<String>,
 }
 
+#[mneme_macros::blocking]
 impl Cache {
     fn new(table: Table, geometry: CacheGeometry, layout: String) -> Self {
         let shared = Arc::new(CacheShared {
@@ -123,6 +124,7 @@ impl Cache {
 
     /// The table of the cache's pieces.
     #[must_use]
+    #[blocking(skip)]
     pub const fn table(&self) -> &Table {
         &self.table
     }
@@ -162,6 +164,7 @@ impl Cache {
     /// # Errors
     /// [`Refusal::Shape`] and [`Refusal::Limit`] for a value that is too large, both before
     /// anything is sent; [`Refusal::NotPermitted`], [`Refusal::UnknownTable`].
+    #[blocking(busy_poll)]
     pub async fn put(
         &self,
         names: &[impl AsRef<[u8]>],
@@ -204,6 +207,7 @@ impl Cache {
     ///
     /// # Errors
     /// [`Refusal::Shape`], [`Refusal::NotPermitted`], [`Refusal::UnknownTable`].
+    #[blocking(busy_poll)]
     pub async fn get(
         &self,
         names: &[impl AsRef<[u8]>],
@@ -218,6 +222,7 @@ impl Cache {
     ///
     /// # Errors
     /// [`Refusal::NotPermitted`], [`Refusal::UnknownTable`].
+    #[blocking(busy_poll)]
     pub async fn exists(
         &self,
         names: &[impl AsRef<[u8]>],
@@ -232,6 +237,7 @@ impl Cache {
     ///
     /// # Errors
     /// As [`Cache::exists`].
+    #[blocking(busy_poll)]
     pub async fn touch(
         &self,
         names: &[impl AsRef<[u8]>],
@@ -245,6 +251,7 @@ impl Cache {
     ///
     /// # Errors
     /// As [`Cache::exists`].
+    #[blocking(busy_poll)]
     pub async fn locate(
         &self,
         names: &[impl AsRef<[u8]>],
@@ -282,6 +289,7 @@ impl Cache {
     ///
     /// # Errors
     /// As [`Cache::exists`].
+    #[blocking(busy_poll)]
     pub async fn delete(
         &self,
         names: &[impl AsRef<[u8]>],

@@ -104,6 +104,7 @@ impl CacheOptions {
     }
 }
 
+#[mneme_macros::blocking]
 impl Client {
     /// Creates a cache, which takes all its memory at once, and waits until its nodes serve it.
     ///

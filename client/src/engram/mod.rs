@@ -124,6 +124,7 @@ struct Buffers {
     rows: Vec<u8>,
 }
 
+#[mneme_macros::blocking]
 impl Table {
     /// Returns a handle that looks up this table's rows by tokens. `vocabulary` says how the
     /// caller's token ids are to be interpreted.
@@ -152,9 +153,11 @@ impl Table {
     }
 }
 
+#[mneme_macros::blocking]
 impl Engram {
     /// The table.
     #[must_use]
+    #[blocking(skip)]
     pub const fn table(&self) -> &Table {
         &self.table
     }
@@ -197,6 +200,7 @@ impl Engram {
     ///
     /// # Errors
     /// As [`Engram::row_ids`] and [`Table::pull`].
+    #[blocking(busy_poll)]
     pub async fn pull_into(
         &self,
         texts: &[Tokens<'_>],
@@ -224,6 +228,7 @@ impl Engram {
     ///
     /// # Panics
     /// Outside a tokio runtime.
+    #[blocking(skip)]
     pub fn prefetch(
         &self,
         texts: &[Tokens<'_>],

@@ -44,6 +44,7 @@ async fn fetch(engram: Engram, mut buffers: Buffers) -> Fetched {
     (buffers, pulled)
 }
 
+#[mneme_macros::blocking]
 impl Ticket {
     /// Polls the fetch once on the caller's thread, so that the requests are written before the
     /// caller continues. A read from mapped memory even completes here. A task does the rest.
@@ -91,6 +92,7 @@ impl Ticket {
     /// # Errors
     /// [`ClientError::Prefetch`] if the rows are late, which also cancels the fetch. Otherwise the
     /// errors of a pull, including an `out` of the wrong length.
+    #[blocking(busy_poll)]
     pub async fn wait_into(
         self,
         out: &mut [u8],

@@ -141,6 +141,7 @@ pub struct ShardReport {
     pub tier: Option<Tier>,
 }
 
+#[mneme_macros::blocking]
 impl Table {
     /// The table with its rows and bytes, as its nodes count them now. It waits briefly for a
     /// fail-over that is under way. [`TableReport::uncounted`] names the nodes that it lacks.

@@ -48,6 +48,7 @@ impl MissingShard {
     }
 }
 
+#[mneme_macros::blocking]
 impl Table {
     /// The shards that are lost, on a dead node, or out of service on a live one, in order. Shards
     /// that a node is still recovering are not among them: they will be back.

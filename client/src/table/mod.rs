@@ -52,6 +52,7 @@ use open::TableShared;
 #[derive(Debug, Clone)]
 pub struct Table(Arc<TableShared>);
 
+#[mneme_macros::blocking]
 impl Table {
     pub(crate) fn new(shared: Arc<TableShared>) -> Self {
         Self(shared)
@@ -97,6 +98,7 @@ impl Table {
     /// for the Redis gateway.
     #[doc(hidden)]
     #[must_use]
+    #[blocking(skip)]
     pub fn is_padded(&self) -> bool {
         self.0.map.router().is_padded
     }
@@ -128,7 +130,7 @@ impl Table {
     ///
     /// A node that does not answer is retried, with back-off, until the deadline.
     ///
-    /// Dropping the future cancels the pull and does not affect other calls.
+    /// Dropping the future of an async pull cancels it, and does not affect other calls.
     ///
     /// # Errors
     /// [`Refusal::Shape`] if the buffer has the wrong size. [`Refusal::RowOutOfRange`] if a row id
@@ -136,6 +138,7 @@ impl Table {
     /// [`Missing::Error`](crate::Missing::Error). [`ClientError::Unavailable`] if nodes do not
     /// answer within the deadline. Other refusals of nodes are passed on. After an error, the
     /// contents of `out` are unspecified.
+    #[blocking(with = blocking_pull)]
     pub async fn pull(
         &self,
         keys: &[u64],
@@ -152,6 +155,7 @@ impl Table {
     /// # Errors
     /// As [`Table::pull`]. If [`ClientError::Unavailable`] lists positions, the others have their
     /// rows and statuses.
+    #[blocking(with = blocking_pull_into)]
     pub async fn pull_into(
         &self,
         keys: &[u64],
@@ -242,6 +246,7 @@ impl Table {
     ///
     /// # Errors
     /// As [`Table::pull`].
+    #[blocking(with = blocking_pull_f32)]
     pub async fn pull_f32(
         &self,
         keys: &[u64],
@@ -263,6 +268,7 @@ impl Table {
     /// # Errors
     /// As [`Table::pull`], without [`ClientError::Unavailable`]. Keys that were not reached are
     /// not counted as missing.
+    #[blocking(busy_poll)]
     pub async fn pull_partial(
         &self,
         keys: &[u64],
@@ -381,15 +387,17 @@ impl Table {
     /// without keys makes no step.
     ///
     /// The whole push is checked before anything is sent. What is sent is split by shard and
-    /// size; each part is atomic and takes effect exactly once. Dropping the future leaves each
-    /// part applied once or not at all. A part whose node does not answer is retried, with
-    /// back-off, until the deadline. If the push fails all the same, [`Table::resume`] finishes it.
+    /// size; each part is atomic and takes effect exactly once. A part whose node does not answer
+    /// is retried, with back-off, until the deadline. If the push fails all the same,
+    /// [`Table::resume`] finishes it. Cancelling a push leaves each part applied once or not at
+    /// all.
     ///
     /// Pushes of one client to the same key take effect in the order in which they were made, even
-    /// after one of them has timed out or was dropped. A push is made when its future is first
-    /// polled. `join!` polls in the order of its arguments, but separate tasks run in an
-    /// unspecified order. After the first poll, the push continues until its future is dropped,
-    /// whether or not the future is polled again.
+    /// after one of them has timed out or was cancelled.
+    ///
+    /// An async push is made when its future is first polled. `join!` polls in the order of its
+    /// arguments, but separate tasks run in an unspecified order. The push then continues whether
+    /// or not the future is polled again. Dropping the future cancels it.
     ///
     /// # Errors
     /// [`ClientError::NonFinite`], [`Refusal::Shape`], [`Refusal::Mode`] and
@@ -397,11 +405,12 @@ impl Table {
     /// and [`ClientError::Unavailable`] mean that nothing was applied.
     /// [`ClientError::PartlyRefused`] means that some parts were applied. [`ClientError::InDoubt`]
     /// means that the outcome is unknown.
-    pub async fn push(
+    #[blocking(busy_poll)]
+    pub async fn push<'v>(
         &self,
         mode: PushMode,
         keys: &[u64],
-        values: impl Into<Values<'_>>,
+        values: impl Into<Values<'v>>,
         options: &PushOptions,
     ) -> Result<PushReport, ClientError> {
         self.push_with_settings(mode, keys, values, &(*options).into())
@@ -412,11 +421,12 @@ impl Table {
     ///
     /// # Errors
     /// As [`Table::push`].
-    pub async fn push_with_settings(
+    #[blocking(busy_poll)]
+    pub async fn push_with_settings<'v>(
         &self,
         mode: PushMode,
         keys: &[u64],
-        values: impl Into<Values<'_>>,
+        values: impl Into<Values<'v>>,
         settings: &PushSettings,
     ) -> Result<PushReport, ClientError> {
         let options = &settings.options;

@@ -70,6 +70,7 @@ impl RecoveredShard {
     }
 }
 
+#[mneme_macros::blocking]
 impl Table {
     /// Says what [`Table::recover_accepting_loss`] would keep and lose, and changes nothing. Nodes
     /// read the files of the shards concerned for that, so give a `deadline` that allows for it.

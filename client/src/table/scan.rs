@@ -57,6 +57,7 @@ pub struct ScanRows {
     pub stride_bytes: usize,
 }
 
+#[mneme_macros::blocking]
 impl Table {
     /// Begins a scan. `deadline` applies to each step, and `None` means the client's default.
     ///
@@ -118,6 +119,7 @@ impl Table {
     }
 }
 
+#[mneme_macros::blocking]
 impl Scan {
     /// Asks for the optimizer state behind each row. A sealed table has none, and nodes of releases
     /// up to 0.2.0 send none: see [`ScanRows::stride_bytes`].
@@ -141,6 +143,7 @@ impl Scan {
 
     /// Goes back to the first row of the current shard, so that the scan can go on after
     /// [`Refusal::Conflict`]. Rows of that shard that were returned before are returned again.
+    #[blocking(skip)]
     pub const fn restart_shard(&mut self) {
         self.cursor = 0;
     }
@@ -149,6 +152,7 @@ impl Scan {
     /// rows get other slots. `None` at its end. It is for the Redis gateway.
     #[doc(hidden)]
     #[must_use]
+    #[blocking(skip)]
     pub fn position(&self) -> Option<(u64, u64)> {
         let mark = self.cursor >> CURSOR_SLOT_BITS << CURSOR_SLOT_BITS;
         (self.shard < self.end).then(|| match self.has_marked_cursor() {
@@ -163,6 +167,7 @@ impl Scan {
     /// # Errors
     /// As [`Scan::next`].
     #[doc(hidden)]
+    #[blocking(skip)]
     pub async fn seek(&mut self, slot: u64) -> Result<(), ClientError> {
         self.cursor = 0;
         self.cursor = match self.has_marked_cursor() && slot > 0 {
@@ -221,6 +226,7 @@ impl Scan {
     /// The remaining rows as a stream of pieces of at most `rows_max` rows. It ends after its first
     /// error.
     #[must_use]
+    #[blocking(skip)]
     pub fn into_stream(self, rows_max: u32) -> BoxStream<'static, Result<ScanRows, ClientError>> {
         let step = move |mut scan: Self| async move {
             Ok(scan.next(rows_max).await?.map(|rows| (rows, scan)))

@@ -51,6 +51,7 @@ impl ScrubReport {
     }
 }
 
+#[mneme_macros::blocking]
 impl Table {
     /// Has every node read the table's sealed files and checkpoints from its disk, and write the
     /// damaged ones again from memory or from another copy. It needs the grant `admin`.

@@ -46,6 +46,7 @@ pub(crate) fn by_ids(error: ClientError, ids: &[impl AsRef<str>]) -> ClientError
     ClientError::MissingIds { ids, total }
 }
 
+#[mneme_macros::blocking]
 impl Table {
     /// Hashes string ids to keys. Fails if the table does not have string ids.
     pub(crate) fn keys_of(&self, ids: &[impl AsRef<str>]) -> Result<Vec<u64>, Refusal> {
@@ -57,6 +58,7 @@ impl Table {
     ///
     /// # Errors
     /// As `Table::pull`, with [`ClientError::MissingIds`] for ids without a row.
+    #[blocking(with = blocking_pull_strings)]
     pub async fn pull_strings(
         &self,
         ids: &[impl AsRef<str>],
@@ -101,6 +103,7 @@ impl Table {
     ///
     /// # Errors
     /// As [`Table::pull_strings`].
+    #[blocking(with = blocking_pull_strings_f32)]
     pub async fn pull_strings_f32(
         &self,
         ids: &[impl AsRef<str>],
@@ -120,11 +123,12 @@ impl Table {
     ///
     /// # Errors
     /// As `Table::push`; [`Refusal::IdCollision`] if an id has the same hash as another id.
-    pub async fn push_strings(
+    #[blocking(busy_poll)]
+    pub async fn push_strings<'v>(
         &self,
         mode: PushMode,
         ids: &[impl AsRef<str>],
-        values: impl Into<Values<'_>>,
+        values: impl Into<Values<'v>>,
         options: &PushOptions,
     ) -> Result<PushReport, ClientError> {
         self.push_strings_with_settings(mode, ids, values, &(*options).into())
@@ -135,11 +139,12 @@ impl Table {
     ///
     /// # Errors
     /// As [`Table::push_strings`].
-    pub async fn push_strings_with_settings(
+    #[blocking(busy_poll)]
+    pub async fn push_strings_with_settings<'v>(
         &self,
         mode: PushMode,
         ids: &[impl AsRef<str>],
-        values: impl Into<Values<'_>>,
+        values: impl Into<Values<'v>>,
         settings: &PushSettings,
     ) -> Result<PushReport, ClientError> {
         let (ids, keys) = to_store(ids)?;

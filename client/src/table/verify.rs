@@ -97,6 +97,7 @@ impl VerifyReport {
     }
 }
 
+#[mneme_macros::blocking]
 impl Table {
     /// Compares the live copies of each shard: keys, rows, optimizer state and string ids.
     ///

@@ -16,11 +16,13 @@ use crate::router::Router;
 
 const UNREGISTERED: &str = "the node cannot register the rows: see its log";
 
+#[mneme_macros::blocking]
 impl Table {
     /// The node that serves a key's row, according to the cached map. It sends no request.
     ///
     /// # Errors
     /// [`Refusal::RowOutOfRange`]; [`Refusal::Unavailable`] while its shard has no node.
+    #[blocking(skip)]
     pub fn node_of(&self, key: u64) -> Result<NodeId, ClientError> {
         let router = self.cached().router();
         let shard = router.shard(key).map_err(Refusal::from)?;

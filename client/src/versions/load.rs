@@ -67,6 +67,7 @@ pub struct Loader {
     over: bool,
 }
 
+#[mneme_macros::blocking]
 impl Table {
     /// Counts keys by shard, for [`LoadRows::PerShard`]; feed it all keys, in any portions.
     ///
@@ -194,6 +195,7 @@ impl Table {
     }
 }
 
+#[mneme_macros::blocking]
 impl Loader {
     /// The generation being loaded.
     #[must_use]
@@ -202,6 +204,7 @@ impl Loader {
     }
 
     /// The nodes that make copies of the version.
+    #[blocking(hidden)]
     pub(crate) fn nodes(&self) -> Vec<Node> {
         let node = |node: &Participant| Node {
             route: node.route.clone(),
@@ -215,6 +218,7 @@ impl Loader {
     ///
     /// # Errors
     /// As `Loader::put_bytes`.
+    #[blocking(uninterrupted)]
     pub async fn put(&mut self, at: LoadAt<'_>, rows: &[u8]) -> Result<(), ClientError> {
         self.put_bytes(at, Bytes::copy_from_slice(rows)).await
     }
@@ -227,6 +231,7 @@ impl Loader {
     /// [`Refusal::Shape`], [`Refusal::RowOutOfRange`], refusals of nodes,
     /// [`ClientError::Unavailable`], of these rows or of earlier ones. The load cannot be finished
     /// after an error.
+    #[blocking(uninterrupted)]
     pub async fn put_bytes(&mut self, at: LoadAt<'_>, rows: Bytes) -> Result<(), ClientError> {
         self.put_with(at, &[], rows).await
     }
@@ -236,6 +241,7 @@ impl Loader {
     ///
     /// # Errors
     /// As [`Loader::put_bytes`].
+    #[blocking(uninterrupted)]
     pub async fn put_strings(
         &mut self,
         ids: &[impl AsRef<str>],
@@ -308,6 +314,7 @@ impl Loader {
     ///
     /// # Errors
     /// Refusals of nodes: rows missing, a key twice; [`ClientError::Unavailable`].
+    #[blocking(uninterrupted)]
     pub async fn finish(&mut self) -> Result<&[SealedReplica], ClientError> {
         while !self.sending.is_empty() {
             self.sent().await?;
@@ -336,6 +343,7 @@ impl Loader {
     ///
     /// # Errors
     /// [`Refusal::Conflict`] if a replica changed since it was finished.
+    #[blocking(uninterrupted)]
     pub async fn publish(mut self) -> Result<TableGeneration, ClientError> {
         self.finish_or_discard().await?;
         let replicas = std::mem::take(&mut self.replicas);
@@ -353,6 +361,7 @@ impl Loader {
     }
 
     /// Cancels the load and tells the nodes to discard it.
+    #[blocking(uninterrupted)]
     pub async fn abandon(mut self) {
         self.discard().await;
     }
@@ -372,6 +381,7 @@ impl Loader {
     ///
     /// # Errors
     /// As [`Loader::finish`].
+    #[blocking(uninterrupted)]
     pub async fn stage(mut self) -> Result<TableGeneration, ClientError> {
         self.finish_or_discard().await?;
         self.over = true;

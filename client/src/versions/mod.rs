@@ -21,6 +21,7 @@ use crate::cluster::unexpected;
 use crate::error::ClientError;
 use crate::table::Table;
 
+#[mneme_macros::blocking]
 impl Table {
     /// The table's sealed generations, as the catalogue knows them now.
     ///

@@ -19,6 +19,7 @@ use crate::limits::{REPLACED_POLL_INTERVAL, made_within};
 use crate::maps;
 use crate::table::Table;
 
+#[mneme_macros::blocking]
 impl Table {
     /// Makes a sealed table the mutable table again that it was before its first version, with the
     /// rows and optimizer state that it had then. Returns the number of rows that were restored.

@@ -21,6 +21,7 @@ use crate::maps;
 use crate::router::{NodeRoute, Router};
 use crate::table::Table;
 
+#[mneme_macros::blocking]
 impl Table {
     /// Checks that no restore of a snapshot has left the table incomplete.
     ///

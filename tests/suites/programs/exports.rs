@@ -42,6 +42,7 @@ fn exports(root: &Path) -> BTreeSet<String> {
                 &mut items
             },
         );
+        read(&generated_blocking(&text), &mut blocking);
     }
     let mut found = BTreeSet::new();
     for name in names_used(&library) {
@@ -67,6 +68,16 @@ fn exports(root: &Path) -> BTreeSet<String> {
             .map(|name| format!("limits::{name}")),
     );
     found
+}
+
+/// The `impl` blocks of a source that `#[mneme_macros::blocking]` repeats, with `pub` on exactly
+/// the methods that it generates. A method's option is its last attribute.
+fn generated_blocking(text: &str) -> String {
+    let blocks = text.split("\n#[mneme_macros::blocking]\n").skip(1);
+    let blocks = blocks.filter_map(|rest| rest.split_inclusive("\n}\n").next());
+    String::from_iter(blocks)
+        .replace("#[blocking(skip)]\n    pub ", "")
+        .replace("#[blocking(hidden)]\n    pub(crate) ", "pub ")
 }
 
 /// The names at the root of `mneme_admin`, and in the modules that the manual mentions.

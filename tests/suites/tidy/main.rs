@@ -27,9 +27,10 @@ const FILE_BYTES_MAX: u64 = 256 << 10;
 const EMPTY_NAMES: [&str; 6] = ["util", "utils", "common", "manager", "helper", "helpers"];
 
 /// Crates by layer: a crate may depend on lower layers only (`server` never on `meta`).
-const LAYERS: [(&str, u8); 17] = [
+const LAYERS: [(&str, u8); 18] = [
     ("proto", 0),
     ("host", 0),
+    ("macros", 0),
     ("memory", 1),
     ("net", 1),
     ("snapshot", 1),
@@ -312,8 +313,10 @@ fn no_page_installs_the_other_project_of_this_name() {
 
 #[test]
 fn every_crate_states_its_bounds() {
-    // `host` only passes calls on.
-    let none = |name: &String| name != "host" && !root().join(name).join("src/limits.rs").is_file();
+    // `host` only passes calls on, and `macros` runs in the compiler.
+    let none = |name: &String| {
+        name != "host" && name != "macros" && !root().join(name).join("src/limits.rs").is_file()
+    };
     report(
         "every crate has a limits.rs",
         &crates().into_iter().filter(none).collect::<Vec<_>>(),

@@ -14,6 +14,7 @@ use std::thread;
 use std::time::Duration;
 
 use mneme_net::BusyPoll;
+use mneme_net::background::Background;
 use tokio::runtime::Runtime;
 use tokio::sync::Notify;
 
@@ -26,10 +27,14 @@ use crate::limits::{LINKS_LEFT_AFTER, TENDED_EVERY, TENDED_TURNS};
 type Ended = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A runtime on the callers' thread. All handles of a client share it.
-pub(super) struct Driver {
+pub(crate) struct Driver {
+    interrupts: Interrupts,
+    /// The tasks that may outlive the call that started them.
+    background: Background,
     pub(super) runtime: Arc<Runtime>,
     pub(super) busy: Arc<BusyPoll>,
-    tended: AtomicU64,
+    /// When [`Driver::maintain`] next runs the runtime.
+    maintain_at_ns: AtomicU64,
     thread: Sender<Ended>,
     pause: Arc<Pause>,
 }
@@ -80,52 +85,55 @@ pub(super) fn block_on<T>(runtime: &Runtime, future: impl Future<Output = T>) ->
 }
 
 impl Driver {
-    pub(super) fn new(runtime: Runtime, busy_poll: Duration) -> Self {
-        let busy = BusyPoll::new(busy_poll);
+    pub(super) fn new(runtime: Runtime, cluster: &ClusterLinks) -> Self {
+        let busy = BusyPoll::new(Duration::from_micros(cluster.config.busy_poll_us));
         runtime.spawn(Arc::clone(&busy).run());
         let (runtime, pause) = (Arc::new(runtime), Arc::default());
         Self {
             thread: start(Arc::clone(&runtime), Arc::clone(&pause)),
             runtime,
             busy,
-            tended: AtomicU64::new(0),
+            maintain_at_ns: AtomicU64::new(0),
+            interrupts: Interrupts::of(&cluster.config),
+            background: cluster.endpoint.background().clone(),
             pause,
         }
     }
 
-    /// Drives a call, polling for its answers ([`BusyPoll`]).
-    pub(super) fn wait<T>(
+    /// Drives a call whose answers are expected soon, and polls for them instead of sleeping.
+    pub(crate) fn busy_poll<T>(
         &self,
-        cluster: &ClusterLinks,
         call: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
         self.busy.begin();
-        let output = self.call(cluster, call);
+        let output = self.call(call);
         self.busy.end();
         // A pull in place, or one that the cache answers, ends before the runtime polls a socket.
-        self.tend(now_ns());
+        self.maintain(now_ns());
         output
     }
 
     /// Drives a call until it ends, or is interrupted.
-    pub(super) fn call<T>(
+    pub(crate) fn call<T>(
         &self,
-        cluster: &ClusterLinks,
         call: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
         self.pause.end();
-        let interrupt = &Interrupts::of(&cluster.config);
-        let output = block_on(&self.runtime, interruptible(interrupt, call));
-        let background = cluster.endpoint.background();
-        if !background.is_idle() {
-            let background = background.clone();
-            self.go_on_until(async move { background.idle().await });
+        let output = block_on(&self.runtime, interruptible(&self.interrupts, call));
+        if !self.background.is_idle() {
+            let background = self.background.clone();
+            self.drive_in_background(async move { background.idle().await });
         }
         output
     }
 
+    /// Drives a call to its end, whatever the interrupts say.
+    pub(crate) fn uninterrupted<T>(&self, call: impl Future<Output = T>) -> T {
+        block_on(&self.runtime, call)
+    }
+
     /// Has the background thread drive the runtime until `ended` completes.
-    pub(super) fn go_on_until(&self, ended: impl Future<Output = ()> + Send + 'static) {
+    pub(super) fn drive_in_background(&self, ended: impl Future<Output = ()> + Send + 'static) {
         self.pause.end();
         // If there is no background thread, the work continues during the next call.
         let _ = self.thread.send(Box::pin(ended));
@@ -135,16 +143,17 @@ impl Driver {
     /// not take over, because each answer would wake it.
     pub(super) fn called_directly(&self) {
         self.pause.end();
-        self.tend(now_ns());
+        self.maintain(now_ns());
     }
 
     /// Runs the runtime briefly, at most once per `TENDED_EVERY`. Pulls that need no runtime would
     /// otherwise starve the links and the catalogue watch until the background thread takes over.
-    pub(super) fn tend(&self, at_ns: u64) {
-        if at_ns >= self.tended.load(Ordering::Relaxed) && !self.pause.begun.load(Ordering::Relaxed)
+    pub(super) fn maintain(&self, at_ns: u64) {
+        if at_ns >= self.maintain_at_ns.load(Ordering::Relaxed)
+            && !self.pause.begun.load(Ordering::Relaxed)
         {
             let next_ns = at_ns + TENDED_EVERY.as_nanos() as u64;
-            self.tended.store(next_ns, Ordering::Relaxed);
+            self.maintain_at_ns.store(next_ns, Ordering::Relaxed);
             self.runtime.block_on(async {
                 for _ in 0..TENDED_TURNS {
                     tokio::task::yield_now().await;

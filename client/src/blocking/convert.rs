@@ -1,0 +1,94 @@
+//! Turns the handles that async methods return into blocking ones.
+
+use std::sync::Arc;
+
+use super::{Cache, Driver, Engram, Loader, Scan, Table};
+
+/// An async handle, or a return value that contains some.
+pub(crate) trait IntoBlocking {
+    type Blocking;
+
+    fn into_blocking(self, driver: &Arc<Driver>) -> Self::Blocking;
+}
+
+impl IntoBlocking for crate::Table {
+    type Blocking = Table;
+
+    fn into_blocking(self, driver: &Arc<Driver>) -> Self::Blocking {
+        Table {
+            inner: self,
+            driver: driver.clone(),
+        }
+    }
+}
+
+impl IntoBlocking for crate::Loader {
+    type Blocking = Loader;
+
+    fn into_blocking(self, driver: &Arc<Driver>) -> Self::Blocking {
+        Loader {
+            inner: self,
+            driver: driver.clone(),
+        }
+    }
+}
+
+impl IntoBlocking for crate::Scan {
+    type Blocking = Scan;
+
+    fn into_blocking(self, driver: &Arc<Driver>) -> Self::Blocking {
+        Scan {
+            failed: false,
+            inner: self,
+            driver: driver.clone(),
+        }
+    }
+}
+
+impl IntoBlocking for crate::Cache {
+    type Blocking = Cache;
+
+    fn into_blocking(self, driver: &Arc<Driver>) -> Self::Blocking {
+        Cache {
+            table: self.table().clone().into_blocking(driver),
+            inner: self,
+            driver: driver.clone(),
+        }
+    }
+}
+
+impl IntoBlocking for crate::Engram {
+    type Blocking = Engram;
+
+    fn into_blocking(self, driver: &Arc<Driver>) -> Self::Blocking {
+        Engram {
+            table: self.table().clone().into_blocking(driver),
+            inner: self,
+            driver: driver.clone(),
+        }
+    }
+}
+
+impl<T: IntoBlocking, E> IntoBlocking for Result<T, E> {
+    type Blocking = Result<T::Blocking, E>;
+
+    fn into_blocking(self, driver: &Arc<Driver>) -> Self::Blocking {
+        self.map(|value| value.into_blocking(driver))
+    }
+}
+
+impl<T: IntoBlocking> IntoBlocking for Vec<T> {
+    type Blocking = Vec<T::Blocking>;
+
+    fn into_blocking(self, driver: &Arc<Driver>) -> Self::Blocking {
+        Vec::from_iter(self.into_iter().map(|item| item.into_blocking(driver)))
+    }
+}
+
+impl<T: IntoBlocking, Report> IntoBlocking for (T, Report) {
+    type Blocking = (T::Blocking, Report);
+
+    fn into_blocking(self, driver: &Arc<Driver>) -> Self::Blocking {
+        (self.0.into_blocking(driver), self.1)
+    }
+}

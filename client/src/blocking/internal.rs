@@ -1,0 +1,60 @@
+//! Undocumented calls that only the blocking client has, for `mneme_admin` and the bindings.
+
+use std::time::{Duration, Instant};
+
+use mneme_net::Role;
+use mneme_proto::backup::BackupStage;
+use mneme_proto::ids::TableId;
+use mneme_proto::schema::TableSpec;
+
+use super::Client;
+use crate::error::{ClientError, PushFailure};
+use crate::options::PushReport;
+use crate::push::resume;
+
+impl Client {
+    /// The tenant that the client's certificate belongs to, whatever its configuration says.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn own_tenant(&self) -> String {
+        let identity = self.inner.cluster().endpoint.identity();
+        identity.certificate().tenant_name().into()
+    }
+
+    /// The name in the client's certificate as `TENANT/NAME`, or `None` for the role `admin`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn name_unless_admin(&self) -> Option<String> {
+        let identity = self.inner.cluster().endpoint.identity();
+        let (tenant, own) = (identity.certificate().tenant_name(), identity.principal());
+        (own.role != Role::Admin).then(|| format!("{tenant}/{}", own.name))
+    }
+
+    /// The value of an error's `table` for this client.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn name_in_errors(&self, spec: &TableSpec) -> String {
+        self.inner.cluster().table_name(&spec.tenant, &spec.name)
+    }
+
+    /// Tells the catalogue of a snapshot that was begun at `began`. A failure is only logged.
+    #[doc(hidden)]
+    pub fn note_snapshot(&self, began: Instant, tables: Vec<TableId>, backup: Option<BackupStage>) {
+        // It fails only if the client is closed or interrupted.
+        let _ = self.driver.call(async {
+            self.inner.note_snapshot(began, tables, backup).await;
+            Ok(())
+        });
+    }
+
+    /// [`crate::Table::resume`] for bindings that have no handle of the table.
+    #[doc(hidden)]
+    pub fn resume(
+        &self,
+        failure: &PushFailure,
+        deadline: Option<Duration>,
+    ) -> Result<PushReport, ClientError> {
+        let deadline = self.inner.cluster().deadline(deadline);
+        self.driver.call(resume(failure, None, deadline))
+    }
+}
