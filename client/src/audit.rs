@@ -15,8 +15,7 @@ impl Client {
     /// The certificates that are revoked. It needs the role `admin`.
     #[blocking(hidden)]
     pub(crate) async fn revocations(&self) -> Result<Vec<Revocation>, ClientError> {
-        let (cluster, request) = (self.cluster(), CatalogueRequest::Revocations);
-        match cluster.ask(request, cluster.deadline(None)).await? {
+        match self.ask_catalogue(CatalogueRequest::Revocations).await? {
             CatalogueResponse::Revocations(revocations) => Ok(revocations.list),
             other => Err(unexpected(&other)),
         }

@@ -28,8 +28,7 @@ impl Client {
             tables,
             backup,
         });
-        let cluster = self.cluster();
-        match cluster.ask(request, cluster.deadline(None)).await {
+        match self.ask_catalogue(request).await {
             Ok(_) | Err(ClientError::Refused(Refusal::Version { .. })) => {}
             Err(error) => tracing::warn!(%error, "`table describe` may not show this snapshot"),
         }
@@ -41,9 +40,7 @@ impl Client {
         &self,
         backup: CatalogueBackup,
     ) -> Result<bool, ClientError> {
-        let cluster = self.cluster();
-        let ask = |request| cluster.ask(request, cluster.deadline(None));
-        match ask(CatalogueRequest::Hello).await? {
+        match self.ask_catalogue(CatalogueRequest::Hello).await? {
             CatalogueResponse::Hello { young: true, .. } => {}
             CatalogueResponse::Hello { .. } => return Ok(false),
             other => return Err(unexpected(&other)),
@@ -53,7 +50,7 @@ impl Client {
             sure: false,
             backup: Box::new(backup),
         };
-        match ask(request).await? {
+        match self.ask_catalogue(request).await? {
             CatalogueResponse::Rebuilt(plan) => Ok(plan.done.is_some()),
             other => Err(unexpected(&other)),
         }

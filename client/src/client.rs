@@ -69,6 +69,15 @@ impl Client {
         &self.0.cluster
     }
 
+    /// Sends a request to the catalogue, with the client's default deadline.
+    pub(crate) async fn ask_catalogue(
+        &self,
+        request: CatalogueRequest,
+    ) -> Result<CatalogueResponse, ClientError> {
+        let cluster = self.cluster();
+        cluster.ask(request, cluster.deadline(None)).await
+    }
+
     pub(crate) const fn tables(&self) -> &Arc<Tables> {
         &self.0
     }
@@ -107,15 +116,7 @@ impl Client {
     /// [`Refusal::UnknownTable`]; [`ClientError::Catalogue`].
     #[tracing::instrument(level = "debug", skip_all, fields(table = name))]
     pub async fn table(&self, name: &str) -> Result<Table, ClientError> {
-        let request = CatalogueRequest::GetMap {
-            table: self.named(name),
-        };
-        let map = self
-            .0
-            .cluster
-            .ask_map(request, self.0.cluster.deadline(None))
-            .await?;
-        self.0.open(&map)
+        self.open_table(self.named(name)).await
     }
 
     /// Opens a table of any tenant by id. An admin's table list includes the tables of all tenants.
@@ -124,13 +125,13 @@ impl Client {
     /// As [`Client::table`].
     #[tracing::instrument(level = "debug", skip_all, fields(table = %id))]
     pub async fn table_by_id(&self, id: TableId) -> Result<Table, ClientError> {
-        let table = TableRef::Id(id);
+        self.open_table(TableRef::Id(id)).await
+    }
+
+    async fn open_table(&self, table: TableRef) -> Result<Table, ClientError> {
         let request = CatalogueRequest::GetMap { table };
-        let map = self
-            .0
-            .cluster
-            .ask_map(request, self.0.cluster.deadline(None))
-            .await?;
+        let deadline = self.0.cluster.deadline(None);
+        let map = self.0.cluster.ask_map(request, deadline).await?;
         self.0.open(&map)
     }
 
@@ -225,12 +226,7 @@ impl Client {
         let request = CatalogueRequest::DropTable {
             table: TableRef::Id(table.id()),
         };
-        match self
-            .0
-            .cluster
-            .ask(request, self.0.cluster.deadline(None))
-            .await
-        {
+        match self.ask_catalogue(request).await {
             Ok(CatalogueResponse::Done { .. }) => Ok(()),
             Ok(other) => Err(unexpected(&other)),
             // The table existed a moment ago, so an earlier attempt of this request dropped it,
@@ -381,12 +377,7 @@ impl Client {
         let request = CatalogueRequest::Grants {
             table: self.named(name),
         };
-        match self
-            .0
-            .cluster
-            .ask(request, self.0.cluster.deadline(None))
-            .await?
-        {
+        match self.ask_catalogue(request).await? {
             CatalogueResponse::Grants(grants) => Ok(grants),
             other => Err(unexpected(&other)),
         }
@@ -398,12 +389,7 @@ impl Client {
     /// [`ClientError::Catalogue`].
     #[tracing::instrument(level = "debug", skip_all)]
     pub async fn list_tables(&self) -> Result<Vec<TableSummary>, ClientError> {
-        match self
-            .0
-            .cluster
-            .ask(CatalogueRequest::ListTables, self.0.cluster.deadline(None))
-            .await?
-        {
+        match self.ask_catalogue(CatalogueRequest::ListTables).await? {
             CatalogueResponse::Tables(tables) => Ok(tables),
             other => Err(unexpected(&other)),
         }
@@ -414,11 +400,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Catalogue`].
     pub async fn list_copies(&self) -> Result<Vec<TableCopies>, ClientError> {
-        let cluster = &self.0.cluster;
-        match cluster
-            .ask(CatalogueRequest::ListCopies, cluster.deadline(None))
-            .await
-        {
+        match self.ask_catalogue(CatalogueRequest::ListCopies).await {
             Ok(CatalogueResponse::Copies(tables)) => Ok(tables),
             Ok(other) => Err(unexpected(&other)),
             // A cluster of release 0.2.0 or older has no replicated tables.
@@ -433,8 +415,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Catalogue`].
     pub async fn health(&self) -> Result<ClusterHealth, ClientError> {
-        let (cluster, request) = (&self.0.cluster, CatalogueRequest::Health);
-        match cluster.ask(request, cluster.deadline(None)).await {
+        match self.ask_catalogue(CatalogueRequest::Health).await {
             Ok(CatalogueResponse::Health(health)) => Ok(health),
             Ok(other) => Err(unexpected(&other)),
             Err(ClientError::Refused(Refusal::Version { .. })) => Ok(ClusterHealth::default()),
@@ -448,12 +429,7 @@ impl Client {
     /// [`ClientError::Catalogue`].
     #[tracing::instrument(level = "debug", skip_all)]
     pub async fn status(&self) -> Result<ClusterStatus, ClientError> {
-        match self
-            .0
-            .cluster
-            .ask(CatalogueRequest::Status, self.0.cluster.deadline(None))
-            .await?
-        {
+        match self.ask_catalogue(CatalogueRequest::Status).await? {
             CatalogueResponse::Status(status) => Ok(status),
             other => Err(unexpected(&other)),
         }

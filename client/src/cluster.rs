@@ -24,7 +24,7 @@ use crate::error::ClientError;
 use crate::limits::LAST_WORD;
 use crate::paths::frames::io_threads::Port;
 use crate::paths::frames::links::NodeLinks;
-use crate::retry::Budget;
+use crate::retry::{Backoff, Budget};
 use crate::settings::ClientSettings;
 
 /// The links of one client.
@@ -95,6 +95,11 @@ impl ClusterLinks {
     /// The deadline of a call that starts now and may take `option`, or else the configured time.
     pub(crate) fn deadline(&self, option: Option<Duration>) -> Instant {
         clock::now() + option.unwrap_or(self.config.deadline)
+    }
+
+    /// The pause after a failed try of a load, a scan or a control request; `None` after the last.
+    pub(crate) fn retry_pause(&self, backoff: &mut Backoff, deadline: Instant) -> Option<Duration> {
+        backoff.limited_pause(clock::now(), deadline, &self.budget, mneme_host::random())
     }
 
     /// Asks the catalogue.

@@ -117,10 +117,6 @@ pub(crate) const RETRY_TIME_MIN: Duration = Duration::from_millis(100);
 /// With more time than this left, a try takes at most half of it, so that another can follow.
 pub(crate) const TRY_HALVED_ABOVE: Duration = Duration::from_secs(2);
 
-/// How often a call that waits for a node's confirmation looks whether its cached map has that node
-/// as dead. It is short against a node's lease.
-pub(crate) const DEAD_CHECKED_EVERY: Duration = Duration::from_millis(50);
-
 /// A read of sealed rows goes to another copy when its node has answered nothing for this long. It
 /// is far above the time of a frame, and above a retransmission.
 pub(crate) const COPY_SILENT_AFTER: Duration = Duration::from_millis(300);

@@ -63,7 +63,7 @@ impl Client {
     pub async fn stop_obstacles(&self, node: &str) -> Result<Vec<StopObstacle>, ClientError> {
         let (cluster, node) = (self.cluster(), node.into());
         let request = CatalogueRequest::Stoppable { node };
-        match cluster.ask(request, cluster.deadline(None)).await? {
+        match self.ask_catalogue(request).await? {
             CatalogueResponse::StopObstacles(mut obstacles) => {
                 for obstacle in obstacles.iter_mut().filter(|_| !cluster.full_names) {
                     take_tenant(&mut obstacle.table);
@@ -80,8 +80,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] while the catalogue awaits a rebuild; [`ClientError::Catalogue`].
     pub async fn catalogue_backup(&self) -> Result<CatalogueBackup, ClientError> {
-        let (cluster, request) = (self.cluster(), CatalogueRequest::Backup);
-        match cluster.ask(request, cluster.deadline(None)).await? {
+        match self.ask_catalogue(CatalogueRequest::Backup).await? {
             CatalogueResponse::Backup(backup) => Ok(*backup),
             other => Err(unexpected(&other)),
         }
@@ -103,8 +102,7 @@ impl Client {
         &self,
         request: CatalogueRequest,
     ) -> Result<MaintenanceStatus, ClientError> {
-        let cluster = self.cluster();
-        match cluster.ask(request, cluster.deadline(None)).await? {
+        match self.ask_catalogue(request).await? {
             CatalogueResponse::Maintenance(mut status) => {
                 for group in &mut status.moves {
                     group.tenant = take_tenant(&mut group.table);

@@ -37,9 +37,9 @@ impl Client {
                 removal.earlier_copies_lost.push(table.spec.full_name());
             }
         }
-        let (cluster, name) = (self.cluster(), node.into());
+        let name = node.into();
         let request = CatalogueRequest::RemoveNode { name };
-        cluster.ask(request, cluster.deadline(None)).await?;
+        self.ask_catalogue(request).await?;
         for table in self.list_tables().await? {
             if with_previous.contains(&table.table) && !self.has_previous(&table).await? {
                 removal.rollbacks_lost.push(table.spec.full_name());
@@ -84,8 +84,7 @@ impl Client {
         &self,
         request: CatalogueRequest,
     ) -> Result<Option<CatalogueResponse>, ClientError> {
-        let cluster = self.cluster();
-        match cluster.ask(request, cluster.deadline(None)).await {
+        match self.ask_catalogue(request).await {
             Err(ClientError::Refused(_)) => Ok(None),
             answer => answer.map(Some),
         }

@@ -25,8 +25,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] for any other role; [`ClientError::Catalogue`].
     pub async fn members(&self) -> Result<Vec<MemberStatus>, ClientError> {
-        let (cluster, request) = (self.cluster(), CatalogueRequest::Members);
-        match cluster.ask(request, cluster.deadline(None)).await? {
+        match self.ask_catalogue(CatalogueRequest::Members).await? {
             CatalogueResponse::Members(members) => Ok(members),
             other => Err(unexpected(&other)),
         }

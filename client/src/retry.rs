@@ -1,7 +1,8 @@
 //! Retries: whether a call that failed is tried again, and when.
 //!
-//! Pulls and pushes try until their deadline, with a jittered exponential [`Backoff`]. Loads, scans
-//! and control requests make a few [`Tries`]. All draw on one [`Budget`] of 10 % of the calls.
+//! All calls pause by one jittered exponential [`Backoff`], and draw on one [`Budget`] of 10 % of
+//! the calls. Pulls and pushes try until their deadline. Loads, scans and control requests are
+//! *limited* to [`TRIES_MAX`] tries.
 //!
 //! This module does not wait and reads no clock: time and randomness are passed in.
 
@@ -106,7 +107,7 @@ impl Retry {
     }
 }
 
-/// The retries of a pull, or of one part of a push.
+/// The retries of a call, or of one part of a push.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Backoff {
     failures: u32,
@@ -146,9 +147,31 @@ impl Backoff {
     /// `chance` is uniform in `[0, 1)`.
     pub(crate) fn pause(self, is_paid: bool, chance: f64) -> Duration {
         match is_paid || self.failures <= self.free_failures {
-            true => pause_after(self.failures, chance),
+            true => jittered(exponential([PAUSE_FIRST, PAUSE_MAX], self.failures), chance),
             false => jittered(PAUSE_OVER_BUDGET, chance),
         }
+    }
+
+    /// Like [`Backoff::timeout`] for a limited call, whose last try gets all the remaining time.
+    pub(crate) fn limited_timeout(self, now: Instant, deadline: Instant) -> Instant {
+        match self.failures + 1 < TRIES_MAX {
+            true => self.timeout(now, deadline),
+            false => deadline,
+        }
+    }
+
+    /// Counts a failed try of a limited call, and returns the pause before the next one. Returns
+    /// `None` if the tries, the time or the budget are used up.
+    pub(crate) fn limited_pause(
+        &mut self,
+        now: Instant,
+        deadline: Instant,
+        budget: &Budget,
+        chance: f64,
+    ) -> Option<Duration> {
+        let has_tries = self.failed(Retry::Briefly);
+        let pause = self.pause(true, chance);
+        (has_tries && now + pause < deadline && budget.spend(now)).then_some(pause)
     }
 }
 
@@ -167,11 +190,6 @@ pub(crate) fn rate_pause(refusal: &Refusal, chance: f64) -> Option<Duration> {
     Some(pause.mul_f64(1.0 + chance.clamp(0.0, 1.0) / 64.0))
 }
 
-/// The pause after so many failures.
-fn pause_after(failures: u32, chance: f64) -> Duration {
-    jittered(exponential([PAUSE_FIRST, PAUSE_MAX], failures), chance)
-}
-
 /// The fault to report after two tries. The last try before a deadline is often too short to learn
 /// anything, so its timeout does not replace a known cause.
 pub(crate) fn more_telling(earlier: Option<NodeFault>, later: NodeFault) -> NodeFault {
@@ -181,37 +199,6 @@ pub(crate) fn more_telling(earlier: Option<NodeFault>, later: NodeFault) -> Node
             | NodeFault::Refused(Refusal::Unavailable { .. } | Refusal::OverQuota { .. })),
         ) if later.is_deadline() => cause,
         _ => later,
-    }
-}
-
-/// The tries of a load, a scan or a control request.
-#[derive(Debug, Clone)]
-pub(crate) struct Tries {
-    made: u32,
-    deadline: Instant,
-}
-
-impl Tries {
-    pub(crate) fn new(deadline: Instant) -> Self {
-        Self { made: 0, deadline }
-    }
-
-    /// Begins a try and returns its deadline. A try that is not the last gets half of the remaining
-    /// time, so that a silent peer does not use up the whole deadline.
-    pub(crate) fn begin(&mut self, now: Instant) -> Instant {
-        self.made += 1;
-        if self.made >= TRIES_MAX {
-            return self.deadline;
-        }
-        now + self.deadline.saturating_duration_since(now) / 2
-    }
-
-    /// The pause before the next try, or `None` if there shall be none. `chance` is uniform in
-    /// `[0, 1)`.
-    pub(crate) fn pause(&self, now: Instant, budget: &Budget, chance: f64) -> Option<Duration> {
-        let pause = pause_after(self.made, chance);
-        let inside = now + pause < self.deadline;
-        (self.made < TRIES_MAX && inside && budget.spend(now)).then_some(pause)
     }
 }
 
@@ -237,13 +224,14 @@ mod tests {
     fn three_tries_inside_the_deadline() {
         let start = Instant::now();
         let budget = Budget::new(start);
-        let mut tries = Tries::new(start + Duration::from_secs(4));
-        assert_eq!(tries.begin(start), start + Duration::from_secs(2));
-        assert!(tries.pause(start, &budget, 0.5).is_some());
-        tries.begin(start);
-        assert!(tries.pause(start, &budget, 0.5).is_some());
-        assert_eq!(tries.begin(start), start + Duration::from_secs(4));
-        assert!(tries.pause(start, &budget, 0.5).is_none());
+        let deadline = start + Duration::from_secs(4);
+        let mut backoff = Backoff::default();
+        for (timeout_s, is_retried) in [(2, true), (2, true), (4, false)] {
+            let timeout = backoff.limited_timeout(start, deadline);
+            assert_eq!(timeout, start + Duration::from_secs(timeout_s));
+            let pause = backoff.limited_pause(start, deadline, &budget, 0.5);
+            assert_eq!(pause.is_some(), is_retried);
+        }
     }
 
     #[test]
@@ -280,9 +268,9 @@ mod tests {
     fn no_pause_crosses_the_deadline() {
         let start = Instant::now();
         let budget = Budget::new(start);
-        let mut tries = Tries::new(start + Duration::from_millis(1));
-        tries.begin(start);
-        assert!(tries.pause(start, &budget, 0.0).is_none());
+        let deadline = start + Duration::from_millis(1);
+        let pause = Backoff::default().limited_pause(start, deadline, &budget, 0.0);
+        assert_eq!(pause, None);
     }
 
     /// Under a total outage retries are a tenth of the calls.
@@ -304,14 +292,12 @@ mod tests {
 
     #[test]
     fn pauses_are_jittered_and_grow() {
-        let start = Instant::now();
-        let budget = Budget::new(start);
-        let mut tries = Tries::new(start + Duration::from_secs(60));
-        tries.begin(start);
-        let low = tries.pause(start, &budget, 0.0).expect("first retry");
-        let high = tries.pause(start, &budget, 0.999).expect("first retry");
+        let mut backoff = Backoff::default();
+        backoff.failed(Retry::Briefly);
+        let low = backoff.pause(true, 0.0);
+        let high = backoff.pause(true, 0.999);
         assert!(low < high && high < PAUSE_MAX);
-        tries.begin(start);
-        assert!(tries.pause(start, &budget, 0.0).expect("second retry") > low);
+        backoff.failed(Retry::Briefly);
+        assert!(backoff.pause(true, 0.0) > low);
     }
 }

@@ -17,7 +17,7 @@ use crate::cluster::{ClusterLinks, unexpected};
 use crate::error::{ClientError, NodeFault};
 use crate::limits::NODE_CHECKED_EVERY;
 use crate::paths::frames::control::{ControlFault, control};
-use crate::retry::Tries;
+use crate::retry::Backoff;
 use crate::router::{NodeRoute, Router};
 use crate::table::Table;
 
@@ -28,8 +28,10 @@ impl Client {
     /// # Errors
     /// [`ClientError::Catalogue`].
     pub async fn repositories(&self) -> Result<Vec<Repository>, ClientError> {
-        let (cluster, request) = (self.cluster(), CatalogueRequest::ListRepositories);
-        match cluster.ask(request, cluster.deadline(None)).await? {
+        match self
+            .ask_catalogue(CatalogueRequest::ListRepositories)
+            .await?
+        {
             CatalogueResponse::Repositories(all) => Ok(all),
             other => Err(unexpected(&other)),
         }
@@ -41,8 +43,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Catalogue`].
     pub async fn read_only_repositories(&self) -> Result<Vec<String>, ClientError> {
-        let (cluster, request) = (self.cluster(), CatalogueRequest::ListReadOnly);
-        match cluster.ask(request, cluster.deadline(None)).await {
+        match self.ask_catalogue(CatalogueRequest::ListReadOnly).await {
             Ok(CatalogueResponse::ReadOnly(all)) => Ok(all),
             Ok(other) => Err(unexpected(&other)),
             Err(error) if matches!(error.refusal(), Some(Refusal::Version { .. })) => {
@@ -59,12 +60,12 @@ impl Client {
         repository: &str,
         read_only: bool,
     ) -> Result<(), ClientError> {
-        let (cluster, repository) = (self.cluster(), repository.to_owned());
+        let repository = repository.to_owned();
         let request = CatalogueRequest::SetReadOnly {
             repository,
             read_only,
         };
-        cluster.ask(request, cluster.deadline(None)).await.map(drop)
+        self.ask_catalogue(request).await.map(drop)
     }
 
     /// Adds or removes a repository, or changes a grant on it.
@@ -73,8 +74,8 @@ impl Client {
     /// [`Refusal::PermissionDenied`] unless this client is an admin of the cluster;
     /// [`Refusal::Schema`]; [`ClientError::Catalogue`].
     pub async fn change_repository(&self, change: RepositoryChange) -> Result<(), ClientError> {
-        let (cluster, request) = (self.cluster(), CatalogueRequest::ChangeRepository(change));
-        match cluster.ask(request, cluster.deadline(None)).await? {
+        let request = CatalogueRequest::ChangeRepository(change);
+        match self.ask_catalogue(request).await? {
             CatalogueResponse::Done { .. } => Ok(()),
             other => Err(unexpected(&other)),
         }
@@ -182,7 +183,7 @@ impl Node {
         };
         tokio::select! {
             biased;
-            answer = self.ask_again(cluster, request, timeout) => answer,
+            answer = self.ask_with_retries(cluster, request, timeout) => answer,
             () = ended => Err(NodeFault::Dead),
         }
     }
@@ -206,13 +207,15 @@ impl Node {
         }
     }
 
-    async fn ask_again(
+    async fn ask_with_retries(
         &self,
         cluster: &ClusterLinks,
         request: &NodeRequest,
         timeout: Duration,
     ) -> Result<NodeResponse, NodeFault> {
-        let (link, mut tries) = (cluster.nodes.to(&self.route), None);
+        let link = cluster.nodes.to(&self.route);
+        let mut backoff = Backoff::default();
+        let mut retried_until = None;
         cluster.budget.earn();
         loop {
             let until = clock::now() + timeout;
@@ -222,9 +225,8 @@ impl Node {
                 Err(ControlFault::Refused(refusal)) => refusal,
             };
             let passes = refusal.is_transient() || matches!(refusal, Refusal::WrongEpoch { .. });
-            let tries = tries.get_or_insert_with(|| Tries::new(cluster.deadline(None)));
-            tries.begin(clock::now());
-            match tries.pause(clock::now(), &cluster.budget, mneme_host::random()) {
+            let deadline = *retried_until.get_or_insert_with(|| cluster.deadline(None));
+            match cluster.retry_pause(&mut backoff, deadline) {
                 Some(pause) if passes => tokio::time::sleep(pause).await,
                 _ => return Err(NodeFault::Refused(refusal)),
             }

@@ -136,7 +136,7 @@ impl Client {
         &self,
         request: TenantRequest,
     ) -> Result<CatalogueResponse, ClientError> {
-        let (cluster, request) = (self.cluster(), CatalogueRequest::Tenant(request));
-        cluster.ask(request, cluster.deadline(None)).await
+        let request = CatalogueRequest::Tenant(request);
+        self.ask_catalogue(request).await
     }
 }

@@ -12,7 +12,6 @@ use mneme_proto::refusal::Refusal;
 
 use super::CachedMap;
 use crate::error::{ClientError, NodeFault, Unavailable, UnavailableKeys};
-use crate::limits::DEAD_CHECKED_EVERY;
 use crate::options::{ChangeReport, PathChoice};
 use crate::paths::frames::control::{ControlFault, control};
 use crate::retry::{Backoff, Retry, more_telling, retry_at};
@@ -50,11 +49,7 @@ impl CachedMap {
 
     async fn confirm_at(&self, node: NodeId, deadline: Instant) -> Result<(), NodeFault> {
         // The watch of the catalogue keeps the cached map current.
-        let dead = async {
-            while self.live_route(node).is_some() {
-                tokio::time::sleep(DEAD_CHECKED_EVERY).await;
-            }
-        };
+        let dead = self.until(|_| self.live_route(node).is_none());
         match select(pin!(dead), pin!(self.ask_to_refresh(node, deadline))).await {
             Either::Left(_) => Err(NodeFault::Dead),
             Either::Right((result, _)) => result,

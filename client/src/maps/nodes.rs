@@ -5,13 +5,12 @@ use std::time::Instant;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use mneme_host::clock;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 
 use super::CachedMap;
 use crate::error::{ClientError, Unavailable, UnavailableKeys};
 use crate::paths::frames::control::{ControlFault, control};
-use crate::retry::Tries;
+use crate::retry::Backoff;
 use crate::router::NodeRoute;
 
 impl CachedMap {
@@ -51,7 +50,7 @@ impl CachedMap {
         let mut asking: FuturesUnordered<_> = requests
             .into_iter()
             .map(|(route, request)| async move {
-                let answer = self.ask_node_again(&route, &request, until).await;
+                let answer = self.ask_node_with_retries(&route, &request, until).await;
                 (route, answer)
             })
             .collect();
@@ -69,18 +68,16 @@ impl CachedMap {
     }
 
     /// Like `ask_node`, with retries. The request must be idempotent at the node.
-    async fn ask_node_again(
+    async fn ask_node_with_retries(
         &self,
         route: &Arc<NodeRoute>,
         request: &NodeRequest,
         until: Instant,
     ) -> Result<NodeResponse, ClientError> {
-        let budget = &self.cluster.budget;
-        budget.earn();
-        let mut tries = Tries::new(until);
+        self.cluster.budget.earn();
+        let mut backoff = Backoff::default();
         loop {
             // The node's work may be slow, so each attempt may use all the remaining time.
-            tries.begin(clock::now());
             let error = match self.ask_node(route, request, until).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => error,
@@ -90,7 +87,7 @@ impl CachedMap {
                 ClientError::Unavailable(_) => true,
                 _ => false,
             };
-            match tries.pause(clock::now(), budget, mneme_host::random()) {
+            match self.cluster.retry_pause(&mut backoff, until) {
                 Some(pause) if again => tokio::time::sleep(pause).await,
                 _ => return Err(error),
             }

@@ -20,7 +20,7 @@ use crate::error::{ClientError, NodeFault};
 use crate::limits::{SCAN_BYTES, SCAN_MOVE_PAUSE};
 use crate::maps::nodes::unexpected;
 use crate::paths::frames::control::{ControlFault, control};
-use crate::retry::{Backoff, Retry, Tries, retry_at};
+use crate::retry::{Backoff, Retry, retry_at};
 use crate::router::{NodeRoute, Router};
 
 /// A scan in progress. It keeps the generation that it began with, so it sees one whole version of
@@ -256,9 +256,9 @@ impl Scan {
         {
             return Ok(step);
         }
-        let mut tries = Tries::new(deadline);
+        let mut backoff = Backoff::default();
         loop {
-            let by = tries.begin(clock::now());
+            let by = backoff.limited_timeout(clock::now(), deadline);
             let route = self.router.primary(shard.0)?.clone();
             let error = match cached.ask_node(&route, &request, by).await {
                 Ok(answer) => return Step::of(&route, answer),
@@ -266,12 +266,11 @@ impl Scan {
             };
             let stale = error.refusal().is_some_and(Refusal::wants_new_map);
             let passing = error.refusal().is_none_or(Refusal::is_transient);
-            let now = clock::now();
-            let mut pause = tries.pause(now, &cluster.budget, mneme_host::random());
+            let mut pause = cluster.retry_pause(&mut backoff, deadline);
             // A hand-over may outlast the tries.
             let is_moving = matches!(error.refusal(), Some(Refusal::NotServed { .. }));
-            if pause.is_none() && is_moving && now + SCAN_MOVE_PAUSE < deadline {
-                (tries, pause) = (Tries::new(deadline), Some(SCAN_MOVE_PAUSE));
+            if pause.is_none() && is_moving && clock::now() + SCAN_MOVE_PAUSE < deadline {
+                (backoff, pause) = (Backoff::default(), Some(SCAN_MOVE_PAUSE));
             }
             let Some(pause) = pause.filter(|_| stale || passing) else {
                 return Err(error);

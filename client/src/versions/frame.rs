@@ -18,7 +18,7 @@ use crate::error::ClientError;
 use crate::maps::nodes::unexpected;
 use crate::paths::frames::control::response;
 use crate::paths::frames::{Outgoing, exchange_within_rate};
-use crate::retry::Tries;
+use crate::retry::Backoff;
 use crate::router::NodeRoute;
 use crate::table::Table;
 
@@ -80,17 +80,17 @@ async fn send_to(
 ) -> Result<(), ClientError> {
     let cluster = table.cluster();
     let to = cluster.nodes.to(route);
-    let mut tries = Tries::new(until);
+    let mut backoff = Backoff::default();
     cluster.budget.earn();
     loop {
-        let by = tries.begin(clock::now());
+        let by = backoff.limited_timeout(clock::now(), until);
         let exchanged = exchange_within_rate(&to, cluster.config.path, frame.clone(), by).await;
         let fault = match response(exchanged) {
             Ok(NodeResponse::Done) => return Ok(()),
             Ok(other) => return Err(unexpected(route, &other)),
             Err(fault) => fault,
         };
-        match tries.pause(clock::now(), &cluster.budget, mneme_host::random()) {
+        match cluster.retry_pause(&mut backoff, until) {
             Some(pause) if fault.may_pass() => tokio::time::sleep(pause).await,
             _ => return Err(table.cached().node_error(route, fault)),
         }
