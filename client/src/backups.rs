@@ -34,7 +34,8 @@ impl Client {
         }
     }
 
-    /// Fills the catalogue from a backup if it has never had a table. Returns whether it has.
+    /// Fills the catalogue from a backup if it has never had a table. Returns whether it was
+    /// filled.
     #[blocking(hidden)]
     pub(crate) async fn fill_catalogue(
         &self,

@@ -14,7 +14,6 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, TableKind, TableSpec};
 use mneme_proto::tenant::split_name;
 
-use crate::cache::CacheStats;
 use crate::cluster::{ClusterLinks, unexpected};
 use crate::config::ClientConfig;
 use crate::create_options::CreateOptions;
@@ -22,6 +21,7 @@ use crate::error::ClientError;
 use crate::limits::{LAST_REPORT_WITHIN, made_within};
 use crate::options::ChangeReport;
 use crate::push::PushOrder;
+use crate::row_cache::CacheStats;
 use crate::settings::ClientSettings;
 use crate::table::Table;
 use crate::table::existing::check_same;
@@ -91,7 +91,7 @@ impl Client {
     /// What the cache of hot rows has done so far: see [`ClientSettings::cache_bytes`].
     #[must_use]
     pub fn cache_stats(&self) -> CacheStats {
-        self.0.cluster.caches.stats()
+        self.0.cluster.row_caches.stats()
     }
 
     /// Keeps the pushes of this client and of another one from overtaking a push that the other has
@@ -173,7 +173,7 @@ impl Client {
         }
         let spec = spec.with_name_split();
         spec.validate().map_err(Refusal::from)?;
-        let deadline = self.0.cluster.deadline(None) + making(&spec);
+        let deadline = self.0.cluster.deadline(None) + initialization_time(&spec);
         let settings = options.table_options_for(&spec).map_err(Refusal::from)?;
         let pad_ends_text = settings.pad_ends_text;
         // Every retry carries the same request id, so only one table is created.
@@ -251,7 +251,9 @@ impl Client {
         let deadline = self.0.cluster.deadline(None);
         let map = self.0.cluster.ask_map(request, deadline).await?;
         let spec = self.0.open(&map)?.spec();
-        self.0.open_served(&map, deadline + making(&spec)).await
+        self.0
+            .open_served(&map, deadline + initialization_time(&spec))
+            .await
     }
 
     /// Changes a table's options while pushes continue: the optimizer's `lr`, `min_replicas`,
@@ -461,7 +463,7 @@ fn warn_of_unreached(table: &str, report: &ChangeReport) {
 }
 
 /// How long nodes may take to initialise the rows of a new table.
-fn making(spec: &TableSpec) -> Duration {
+fn initialization_time(spec: &TableSpec) -> Duration {
     let rows = match spec.kind {
         TableKind::Hashed => 0,
         TableKind::Dense { rows } => rows,

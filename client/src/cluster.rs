@@ -17,14 +17,14 @@ use mneme_proto::tenant::TenantRequest;
 use tokio::runtime::Handle;
 use tokio::time::timeout_at;
 
-use crate::cache::Caches;
 use crate::clock::halfway;
 use crate::config::{ClientConfig, TENANT_DEFAULT};
 use crate::error::ClientError;
 use crate::limits::LAST_WORD;
-use crate::paths::frames::io_threads::Port;
+use crate::paths::frames::io_threads::IoEndpoint;
 use crate::paths::frames::links::NodeLinks;
 use crate::retry::{Backoff, Budget};
+use crate::row_cache::RowCaches;
 use crate::settings::ClientSettings;
 
 /// The links of one client.
@@ -34,7 +34,7 @@ pub(crate) struct ClusterLinks {
     pub(crate) endpoint: Endpoint,
     pub(crate) catalogue: CatalogueLink,
     pub(crate) nodes: NodeLinks,
-    pub(crate) caches: Arc<Caches>,
+    pub(crate) row_caches: Arc<RowCaches>,
     pub(crate) budget: Budget,
     /// The runtime for tasks that outlive a call.
     pub(crate) runtime: Handle,
@@ -61,11 +61,11 @@ impl ClusterLinks {
             ..LinkOptions::default()
         };
         let endpoint = Endpoint::dialer(identity, options.clone()).map_err(ClientError::Socket)?;
-        let ports = Port::all(&config, &endpoint, &options)?;
+        let endpoints = IoEndpoint::all(&config, &endpoint, &options)?;
         Ok(Self {
             catalogue: CatalogueLink::new(endpoint.clone(), config.catalogue.clone()),
-            nodes: NodeLinks::new(ports, endpoint.background().clone(), &settings),
-            caches: Caches::new(settings.cache_bytes),
+            nodes: NodeLinks::new(endpoints, endpoint.background().clone(), &settings),
+            row_caches: RowCaches::new(settings.cache_bytes),
             budget: Budget::new(clock::now()),
             runtime: Handle::current(),
             full_names: settings.full_names,
@@ -128,8 +128,8 @@ impl ClusterLinks {
         })
     }
 
-    /// The tenants in which this client has created tables. A new one has its warning, until that
-    /// is taken.
+    /// The tenants in which this client has created tables. A tenant that did not exist before maps
+    /// to a warning, until `Client::take_warnings` takes it.
     pub(crate) fn used_tenants(&self) -> MutexGuard<'_, BTreeMap<String, Option<String>>> {
         let tenants = self.used_tenants.lock();
         tenants.unwrap_or_else(PoisonError::into_inner)

@@ -94,7 +94,7 @@ pub struct ClientConfig {
     /// Lets the thread that waits for a blocking call end it. Not in files.
     #[serde(skip)]
     pub interrupt: Option<Interrupt>,
-    /// The same by a closure that holds state. Not in files.
+    /// Like `interrupt`, but a closure that holds state. Not in files.
     #[serde(skip)]
     pub shared_interrupt: Option<SharedInterrupt>,
 }

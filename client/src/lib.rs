@@ -40,6 +40,7 @@
 //! * `client`, `table`, `many`, `blocking`, `engram`, `caches`, `views`: the public API. `config`,
 //!   `options`, `error`: its settings, arguments, results and errors.
 //! * `pull`: plans keys by shard and node, lets small pulls share frames, copies answers once.
+//!   `row_cache`: keeps hot rows of sealed tables in the client.
 //! * `push`: merges, orders, numbers and sends, so that each part takes effect once.
 //! * `versions`: versions of sealed tables: loaded, sealed, published, rolled back.
 //!   `snapshots`: repositories, and the requests by which `mneme_admin` takes snapshots.
@@ -66,7 +67,6 @@ mod backups;
 // It owns a runtime and a thread; the simulation runs the async client.
 #[allow(clippy::disallowed_methods)]
 pub mod blocking;
-mod cache;
 mod caches;
 mod client;
 mod clock;
@@ -94,6 +94,7 @@ mod registered;
 mod retention;
 mod retry;
 mod router;
+mod row_cache;
 mod settings;
 mod shared_map;
 mod snapshots;
@@ -108,7 +109,6 @@ mod view_lease;
 mod views;
 
 pub use bytes::Bytes;
-pub use cache::CacheStats;
 #[doc(hidden)] // the simulation of caches runs it
 pub use caches::protocol as cache_protocol;
 pub use caches::{Cache, CacheOptions, CacheReport, ValueLocation};
@@ -168,6 +168,7 @@ pub use paths::lease;
 pub use push::PushOrder;
 pub use registered::Registered;
 pub use router::MapError;
+pub use row_cache::CacheStats;
 pub use settings::{ClientSettings, PushSettings};
 pub use table::Table;
 pub use table::describe::{ShardReport, TableReport};

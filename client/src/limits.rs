@@ -5,10 +5,11 @@ use std::time::Duration;
 use mneme_net::limits::SUSPENSIONS;
 use mneme_proto::limits::{FRAME_BODY_BYTES_MAX, FRAME_KEYS_MAX, ROW_BYTES_MAX};
 
-/// How long a description waits for shards that are between two primaries. A promotion takes less.
+/// How long `Table::describe` waits for shards that are between two primaries. A promotion takes
+/// less.
 pub(crate) const TAKE_OVER_WAIT: Duration = Duration::from_secs(2);
 
-/// How often a description asks for such shards again.
+/// How often `Table::describe` asks again for shards that are between two primaries.
 pub(crate) const TAKE_OVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How often a rollback to the mutable table asks whether the nodes have written or read its rows.
@@ -21,14 +22,14 @@ pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(5);
 /// includes the cost of touching memory for the first time.
 pub const MADE_BYTES_PER_S: u64 = 64 << 20;
 
-/// How long nodes may take for so many bytes of rows.
+/// How long nodes may take to initialise or seal this many bytes of rows.
 #[must_use]
 pub const fn made_within(bytes: u64) -> Duration {
     Duration::from_secs(bytes / MADE_BYTES_PER_S)
 }
 
-/// A cache may take this many times [`made_within`]. It is often most of a node's memory, which the
-/// kernel must first take back from the page cache.
+/// Creating a cache may take this many times [`made_within`]. It is often most of a node's memory,
+/// which the kernel must first take back from the page cache.
 pub(crate) const CACHE_MADE_FACTOR: u32 = 4;
 
 /// How long one attempt to reach a node may take. A handshake is a few round trips, so a node that
@@ -83,13 +84,13 @@ pub const READS_MAX: u32 = 3;
 /// a table's new version within about twice this time.
 pub const TENDED_EVERY: Duration = Duration::from_millis(20);
 
-/// How many times the runtime then yields. A packet passes five tasks on its way to the watch and
-/// back, and each turn polls the sockets once.
+/// How often a blocking client yields to its runtime after each [`TENDED_EVERY`]. A packet passes
+/// five tasks on its way to the watch and back, and each turn polls the sockets once.
 pub const TENDED_TURNS: u32 = 16;
 
 /// After this long without a call, a blocking client's background thread drives its links. The next
 /// call takes over again at the cost of two wake-ups, which is negligible after such a pause.
-pub(crate) const LINKS_LEFT_AFTER: Duration = Duration::from_millis(100);
+pub(crate) const BACKGROUND_DRIVES_AFTER: Duration = Duration::from_millis(100);
 
 /// I/O threads of a client. Each moves a gigabyte a second or more.
 pub(crate) const IO_THREADS_MAX: usize = 64;
@@ -126,7 +127,7 @@ pub(crate) const COPY_SILENT_AFTER: Duration = Duration::from_millis(300);
 pub(crate) const DISTANCE_INTERVALS: [Duration; 2] =
     [Duration::from_millis(500), Duration::from_secs(120)];
 
-/// The round trips of one such measurement, of which the shortest counts.
+/// The round trips of one measurement of a node's distance, of which the shortest counts.
 pub(crate) const DISTANCE_PROBES: usize = 8;
 
 /// Copies share the reads unless one is more than this many times as far away as the nearest.
@@ -248,7 +249,8 @@ pub(crate) const CACHE_READ_BYTES: usize = TCP_FRAME_ROWS_BYTES;
 /// The maps that one call to a cache tries. A name that needs more counts as a miss.
 pub(crate) const CACHE_MAPS_MAX: u32 = 3;
 
-/// How long a view trusts its last look at its access, which takes a system call for each node.
+/// How long a view reuses its last check for a revoked grant or certificate. A check takes a system
+/// call for each node.
 pub(crate) const VIEW_ACCESS_KEPT: Duration = Duration::from_millis(50);
 
 /// How often the lease of a view is renewed. A renewal also brings the news of a revocation.
@@ -334,39 +336,41 @@ pub(crate) const TCP_FRAME_ROWS_BYTES: usize = 256 << 10;
 /// ones are cut into several frames for a node.
 pub(crate) const DIRECT_ROWS_BYTES_MAX: usize = 2 * TCP_FRAME_ROWS_BYTES;
 
-/// The longest wait of such a pull. Meanwhile it sees no new map, closed link or interrupt.
+/// The longest wait of a blocking pull that bypasses the runtime. Meanwhile it sees no new map,
+/// closed link or interrupt.
 pub(crate) const DIRECT_WAIT: Duration = Duration::from_millis(50);
 
-/// The shortest deadline of such a pull. A late answer is given up with its connection, and that
-/// must leave the retries nearly all of their time.
+/// The shortest deadline with which a blocking pull bypasses the runtime. A late answer is given up
+/// with its connection, and that must leave the retries nearly all of their time.
 pub(crate) const DIRECT_DEADLINE_MIN: Duration = Duration::from_millis(400);
 
-/// The most keys of such a pull. The kernel takes their 16 KiB at once.
+/// The most keys with which a blocking pull bypasses the runtime. The kernel takes their 16 KiB at
+/// once.
 pub(crate) const DIRECT_KEYS_MAX: usize = 2048;
 
 /// How long cached rows count after a node has answered a pull of their version. It is as long as
 /// the lease on mapped rows, so a revoked grant ends both alike.
-pub(crate) const CACHE_LEASE: Duration = Duration::from_secs(2);
+pub(crate) const ROW_CACHE_LEASE: Duration = Duration::from_secs(2);
 
 /// Keys whose sets, and then whose rows, the cache prefetches together.
-pub(crate) const CACHE_KEYS_PREFETCHED: usize = 32;
+pub(crate) const ROW_CACHE_KEYS_PREFETCHED: usize = 32;
 
 /// A full set of the cache admits one new row in this many. Most missed keys never come again, and
 /// a hot one soon gets another chance.
-pub(crate) const CACHE_ADMITTED_EVERY: u64 = 4;
+pub(crate) const ROW_CACHE_ADMITTED_EVERY: u64 = 4;
 
 /// The highest use count of a cached row.
-pub(crate) const CACHE_USES_MAX: u8 = 8;
+pub(crate) const ROW_CACHE_USES_MAX: u8 = 8;
 
 /// One missed row in this many lowers a use count in its set. A hot row then outlasts a scan of
 /// dozens of times the cache's size.
-pub(crate) const CACHE_AGED_EVERY: u64 = 8;
+pub(crate) const ROW_CACHE_AGED_EVERY: u64 = 8;
 
 /// The READs that a thread can have under way to one port of a node. An Engram step has 48.
 pub(crate) const RDMA_READS_UNDER_WAY: usize = 64;
 
-/// The most queue pairs that it takes for them.
-pub(crate) const RDMA_LANES_MAX: usize = 4;
+/// The most queue pairs that a thread opens for its READs to one RDMA port of a node.
+pub(crate) const RDMA_PAIRS_PER_THREAD_MAX: usize = 4;
 
 /// A call of this size is spread over several ports. It takes 5 µs at 100 Gbit/s, about a round
 /// trip.
@@ -376,7 +380,7 @@ pub(crate) const RDMA_STRIPED_BYTES: u64 = 64 << 10;
 pub(crate) const RDMA_ROUTE_ROUNDS: usize = 8;
 
 /// How long a route that has failed is tried only after all others.
-pub(crate) const RDMA_DEAD_END_KEPT: Duration = Duration::from_secs(300);
+pub(crate) const RDMA_FAILED_ROUTE_KEPT: Duration = Duration::from_secs(300);
 
 /// How often a session checks whether either end has other ports than at its set-up.
 pub(crate) const RDMA_PORTS_COMPARED_EVERY: Duration = Duration::from_secs(5);
@@ -413,13 +417,15 @@ pub(crate) const RDMA_HINTS_DEFAULT: usize = 1_500_000;
 /// Sets of counters for the reads of a table that no node sees. More threads share them.
 pub(crate) const READ_COUNT_STRIPES: usize = 16;
 
-/// One of this many keys of such a read is attributed to its shard, and stands for the others.
+/// One of this many keys of a read in place or by RDMA is attributed to its shard, and stands for
+/// the others.
 pub(crate) const READ_SAMPLE_KEYS: usize = 32;
 
-/// How long a report of these reads may take. A timeout makes the link suspect, so it is generous.
+/// How long a report of reads in place or by RDMA may take. A timeout makes the link suspect, so it
+/// is generous.
 pub(crate) const READS_REPORTED_WITHIN: Duration = Duration::from_secs(5);
 
-/// How long a closing client waits for its last report.
+/// How long a closing client waits for its last report of reads to the nodes.
 pub(crate) const LAST_REPORT_WITHIN: Duration = Duration::from_millis(100);
 
 const _: () = assert!(IO_THREADS_MAX <= mneme_proto::limits::RDMA_SESSION_PAIRS_MAX);

@@ -18,7 +18,7 @@ impl Client {
         if tenant == TENANT_DEFAULT || has_tenant || cluster.used_tenants().contains_key(tenant) {
             return;
         }
-        // The table exists, whatever becomes of these questions.
+        // The table was created, so a failure of this check must not fail the call.
         let Ok(is_new) = self.is_new_tenant(tenant).await else {
             return;
         };

@@ -31,7 +31,7 @@ impl Client {
         }
     }
 
-    /// Asks `nodes` for the recent traffic of the tables that this client may read, in a second.
+    /// Asks `nodes` for the recent traffic per second of the tables that this client may read.
     /// There is one result for each node: `None` if it is dead or has not answered `within` this
     /// time. `mneme_admin::reports::Traffic` sums the results up.
     pub async fn traffic(

@@ -12,7 +12,8 @@ use crate::maps::nodes::unexpected;
 use crate::table::Table;
 
 impl Client {
-    /// The options as the catalogue takes them: confirmed if they remove no row at present.
+    /// Returns the options to send to the catalogue. A change that tightens the table's retention
+    /// gets `yes=true` if the caller gave that, or if it removes no row at present.
     ///
     /// # Errors
     /// [`Refusal::Schema`] with the number of rows that they would remove.

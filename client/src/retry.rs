@@ -192,7 +192,7 @@ pub(crate) fn rate_pause(refusal: &Refusal, chance: f64) -> Option<Duration> {
 
 /// The fault to report after two tries. The last try before a deadline is often too short to learn
 /// anything, so its timeout does not replace a known cause.
-pub(crate) fn more_telling(earlier: Option<NodeFault>, later: NodeFault) -> NodeFault {
+pub(crate) fn fault_to_report(earlier: Option<NodeFault>, later: NodeFault) -> NodeFault {
     match earlier {
         Some(
             cause @ (NodeFault::Unreachable(_)

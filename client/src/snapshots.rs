@@ -37,8 +37,8 @@ impl Client {
         }
     }
 
-    /// The names of those among them that are read-only: nodes neither write nor delete snapshots
-    /// there.
+    /// The names of those [`Client::repositories`] that are read-only: nodes neither write nor
+    /// delete snapshots there.
     ///
     /// # Errors
     /// [`ClientError::Catalogue`].

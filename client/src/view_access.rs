@@ -26,7 +26,7 @@ pub(crate) struct ViewAccess {
     identity: Identity,
     /// When the newest certificate that was seen ends, in seconds since 1970.
     ends_s: AtomicU64,
-    /// When to look again. It only rises.
+    /// When the access is next checked. It never decreases.
     look_at_ns: AtomicU64,
 }
 

@@ -24,7 +24,7 @@ use crate::error::NodeFault;
 use crate::limits::{VIEW_CLOSED_WITHIN, VIEW_RENEWED_EVERY};
 use crate::options::{PathChoice, Transport};
 use crate::paths::frames::control::{ControlFault, control};
-use crate::paths::frames::io_threads::Port;
+use crate::paths::frames::io_threads::IoEndpoint;
 use crate::paths::frames::links::{NodeLink, NodeLinks};
 use crate::router::NodeRoute;
 
@@ -150,9 +150,9 @@ impl Renewer {
         };
         let endpoint = Endpoint::dialer(self.identity.clone(), options.clone());
         let endpoint = endpoint.map_err(cannot_renew)?;
-        let ports = Port::all(&self.config, &endpoint, &options).map_err(cannot_renew)?;
+        let endpoints = IoEndpoint::all(&self.config, &endpoint, &options).map_err(cannot_renew)?;
         let settings = self.config.clone().into();
-        let links = NodeLinks::new(ports, endpoint.background().clone(), &settings);
+        let links = NodeLinks::new(endpoints, endpoint.background().clone(), &settings);
         Ok((endpoint, links.to(&self.route)))
     }
 

@@ -199,7 +199,7 @@ impl<'a> Share<'a> {
     }
 
     /// Forgets the waits for the client, which has caught up.
-    pub(crate) fn forgive(&self) {
+    pub(crate) fn reset_waits(&self) {
         self.waited.take();
     }
 }

@@ -128,7 +128,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
         counters.add(Count::OutputBytes, replies.len() as u64);
         let is_behind = self.input.len() - self.first > BATCH_BYTES || session.is_in_transaction();
         if !replies.is_empty() && !is_behind {
-            share.forgive();
+            share.reset_waits();
         }
         // A client that never pauses is never seen idle.
         let is_late = (*self.draining.borrow()).is_some_and(|at| at.elapsed() >= DRAIN_BUSY);

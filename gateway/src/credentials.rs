@@ -102,7 +102,7 @@ impl Credentials {
                 own.password.iter().for_each(Loaded::reload);
                 own.tls.iter().for_each(Loaded::reload);
             };
-            // A panic has said so.
+            // The panic hook has already printed a panic.
             let _ = spawn_blocking(reload).await;
         }
         std::future::pending().await

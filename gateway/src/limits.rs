@@ -35,7 +35,7 @@ pub const KEPT_BUFFER_BYTES: usize = 4 << 20;
 /// The default memory for the buffers of all connections: two of the largest commands at once.
 pub const BUFFER_BYTES_DEFAULT: usize = 256 << 20;
 
-/// The memory that each connection may take beside that budget.
+/// The memory that each connection may take beside the budget that all share.
 pub const OWN_BYTES: usize = 64 << 10;
 
 /// The memory that a key of a batch takes beside its row: its positions, and its reply's framing.
@@ -78,11 +78,11 @@ pub const RELOAD_EVERY: Duration = Duration::from_millis(500);
 /// A gateway that drains closes a connection that has been idle for this long.
 pub const DRAIN_QUIET: Duration = Duration::from_millis(100);
 
-/// After this time it also closes a busy connection, between two commands.
+/// After draining for this long, a gateway also closes a busy connection, between two commands.
 pub const DRAIN_BUSY: Duration = Duration::from_secs(1);
 
-/// After this time it closes all. It is longer than a call's default deadline, and shorter than the
-/// 30 s that Kubernetes allows.
+/// After draining for this long, a gateway closes all connections. The time is longer than a call's
+/// default deadline, and shorter than the 30 s that Kubernetes allows.
 pub const DRAIN_MAX: Duration = Duration::from_secs(15);
 
 /// The silence after which TCP probes a client. Load balancers forget a connection after 4 minutes

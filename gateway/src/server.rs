@@ -41,7 +41,7 @@ pub struct Gateway {
     threads: Vec<thread::JoinHandle<()>>,
 }
 
-/// The way to a thread. The limit of connections also bounds its queue.
+/// The queue by which a serving thread gets its connections. The limit of connections bounds it.
 type Worker = UnboundedSender<Accepted>;
 
 struct Accepted {
@@ -148,7 +148,7 @@ impl Gateway {
         self.shared.drains.store(true, Ordering::Relaxed);
         self.accepting.abort();
         let threads = std::mem::take(&mut self.threads);
-        // A thread that has panicked has said so.
+        // The panic hook has already printed a thread's panic.
         let _ = spawn_blocking(|| threads.into_iter().for_each(|thread| drop(thread.join()))).await;
     }
 }

@@ -201,7 +201,7 @@ impl<'a> Session<'a> {
         let answered = match command {
             Command::Info | Command::Scan | Command::DbSize => {
                 self.flush().await;
-                self.survey(command, request).await
+                self.answer_about_tables(command, request).await
             }
             // The replies that wait are in the version of the protocol that they were asked in.
             Command::Hello => {
@@ -216,7 +216,11 @@ impl<'a> Session<'a> {
     }
 
     /// Answers a command that is about all tables.
-    async fn survey(&mut self, command: Command, request: Request<'_>) -> Result<(), Failure> {
+    async fn answer_about_tables(
+        &mut self,
+        command: Command,
+        request: Request<'_>,
+    ) -> Result<(), Failure> {
         match command {
             Command::Scan => {
                 let scan = Scan::parse(request)?;

@@ -21,7 +21,7 @@ pub(crate) struct Shared {
     pub(crate) settings: ClientSettings,
     pub(crate) credentials: Arc<Credentials>,
     pub(crate) budget: Budget,
-    /// Those of each thread.
+    /// The counters of each thread.
     pub(crate) counters: Vec<Arc<Counters>>,
     /// Whether the threads finish their commands when they get no further connections.
     pub(crate) drains: AtomicBool,

@@ -190,9 +190,9 @@ pub(crate) struct Listed {
     /// `TENANT/TABLE`.
     pub(crate) name: String,
     pub(crate) shards: u32,
-    /// Each row has a key with each of them.
+    /// The table's key prefixes. Each row has one Redis key for each prefix.
     pub(crate) prefixes: Vec<String>,
-    /// As the nodes have last reported them to the catalogue.
+    /// The number of rows that the nodes last reported to the catalogue.
     rows: u64,
 }
 
@@ -208,7 +208,7 @@ pub(crate) struct Tables {
     /// would wait until its own deadline.
     outage: RefCell<Option<(Instant, Failure)>>,
     list: RefCell<Option<Rc<[Listed]>>>,
-    /// The tables of that list that have been opened.
+    /// The tables of the catalogue's last list that have been opened.
     scanned: RefCell<HashMap<TableId, Rc<Target>>>,
     /// The last result of [`Tables::reported_keys`].
     reported: Cell<Option<(Instant, Option<u64>)>>,

@@ -20,14 +20,14 @@ pub struct Lookup {
     table: Py<Table>,
     vocabulary: Vocabulary,
     /// The lookup for the table as it was last opened. Locked in the same way as `Link::live`.
-    made: Mutex<Made>,
+    made: Mutex<OpenLookup>,
 }
 
-type Made = (Arc<Opened>, Arc<ProcessLocal<blocking::Engram>>);
+type OpenLookup = (Arc<Opened>, Arc<ProcessLocal<blocking::Engram>>);
 
 /// Which rows are wanted: those of each text's `last` tokens, in one layer or in all layers.
 #[derive(Debug, FromPyObject)]
-pub struct Wanted {
+pub struct RowSelection {
     #[pyo3(item)]
     last: usize,
     #[pyo3(item)]
@@ -57,11 +57,11 @@ impl Texts {
 }
 
 impl Lookup {
-    fn lock(&self) -> MutexGuard<'_, Made> {
+    fn lock(&self) -> MutexGuard<'_, OpenLookup> {
         self.made.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn made(&self, py: Python<'_>) -> PyResult<Made> {
+    fn made(&self, py: Python<'_>) -> PyResult<OpenLookup> {
         let opened = self.table.get().opened(py)?;
         let found = self.lock().clone();
         if Arc::ptr_eq(&found.0, &opened) {
@@ -78,7 +78,7 @@ fn make(
     table: &Table,
     opened: Arc<Opened>,
     vocabulary: &Vocabulary,
-) -> PyResult<Made> {
+) -> PyResult<OpenLookup> {
     let engram = opened.table(py)?.engram(vocabulary.clone());
     let engram = engram.map_err(|error| table.error(py, &error))?;
     Ok((opened, Arc::new(ProcessLocal::new(engram))))
@@ -130,7 +130,7 @@ impl Lookup {
         &self,
         py: Python<'py>,
         tokens: &Bound<'py, PyAny>,
-        wanted: Wanted,
+        wanted: RowSelection,
     ) -> PyResult<Bound<'py, numpy::PyArray1<u64>>> {
         let (_, engram) = self.made(py)?;
         let texts = Texts::read(tokens)?;
@@ -146,7 +146,7 @@ impl Lookup {
         &self,
         py: Python<'py>,
         tokens: &Bound<'py, PyAny>,
-        wanted: Wanted,
+        wanted: RowSelection,
         sizes: Vec<usize>,
         out: Option<&Bound<'py, PyAny>>,
         deadline: Option<f64>,
@@ -169,7 +169,7 @@ impl Lookup {
         &self,
         py: Python<'_>,
         tokens: &Bound<'_, PyAny>,
-        wanted: Wanted,
+        wanted: RowSelection,
     ) -> PyResult<Ticket> {
         let (opened, engram) = self.made(py)?;
         let texts = Texts::read(tokens)?;

@@ -61,7 +61,7 @@ pub fn plain(py: Python<'_>, class: &str, line: impl Display) -> PyErr {
 
 /// The exception for a client error of a call on `table`.
 pub fn of_client(py: Python<'_>, table: Option<&str>, error: &ClientError) -> PyErr {
-    in_words(py, table, error, error.to_string())
+    with_message(py, table, error, error.to_string())
 }
 
 /// Like `of_client`, for a call that looks a table up by name. If the table does not exist, the
@@ -73,11 +73,16 @@ pub fn of_lookup(
     error: &ClientError,
 ) -> PyErr {
     let line = error.to_string() + &tenant_note(error, &client.config().tenant);
-    in_words(py, table, error, line)
+    with_message(py, table, error, line)
 }
 
 /// Like `of_client`, with `line` as the message.
-pub fn in_words(py: Python<'_>, table: Option<&str>, error: &ClientError, line: String) -> PyErr {
+pub fn with_message(
+    py: Python<'_>,
+    table: Option<&str>,
+    error: &ClientError,
+    line: String,
+) -> PyErr {
     if matches!(error, ClientError::Interrupted) {
         let raised = RAISED.take();
         return raised.unwrap_or_else(|| PyKeyboardInterrupt::new_err(()));

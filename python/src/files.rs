@@ -262,8 +262,8 @@ pub fn line(error: &impl ToString) -> String {
 fn import_error(py: Python<'_>, table: &str, error: ImportError) -> PyErr {
     let line = line(&error);
     match error {
-        ImportError::Client { cause, .. } => errors::in_words(py, Some(table), &cause, line),
-        ImportError::Refused(refused) => errors::in_words(
+        ImportError::Client { cause, .. } => errors::with_message(py, Some(table), &cause, line),
+        ImportError::Refused(refused) => errors::with_message(
             py,
             Some(table),
             &ClientError::Refused(refused.refusal),
@@ -276,7 +276,7 @@ fn import_error(py: Python<'_>, table: &str, error: ImportError) -> PyErr {
 
 fn export_error(py: Python<'_>, table: &str, error: &ExportError) -> PyErr {
     match error {
-        ExportError::Client(cause) => errors::in_words(py, Some(table), cause, line(error)),
+        ExportError::Client(cause) => errors::with_message(py, Some(table), cause, line(error)),
         ExportError::File(FileError::Io { .. }) => errors::plain(py, "FileError", line(error)),
         _ => errors::plain(py, "InvalidError", line(error)),
     }

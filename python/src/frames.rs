@@ -27,7 +27,7 @@ const KINDS: [(&str, Kind); 11] = [
 /// What the caller and the table say about the columns.
 #[derive(Debug, FromPyObject)]
 #[pyo3(from_item_all)]
-pub struct Wanted {
+pub struct ColumnHints {
     keys: Option<String>,
     no_keys: bool,
     values: Vec<String>,
@@ -47,7 +47,7 @@ type Chosen = (Option<usize>, Vec<usize>, Vec<String>, Vec<String>);
 pub fn choose_columns(
     py: Python<'_>,
     columns: Vec<(String, String, bool)>,
-    wanted: Wanted,
+    wanted: ColumnHints,
 ) -> PyResult<Chosen> {
     let field = |(name, word, is_index): (String, String, bool)| {
         let kind = KINDS.iter().find(|(known, _)| *known == word);

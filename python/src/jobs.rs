@@ -72,7 +72,7 @@ impl BackgroundTable {
 
     /// Returns the table, at a version no older than the one that the foreground client serves
     /// (I-4).
-    async fn open(&self, client: &Client, seen: &Seen) -> Result<&Table, ClientError> {
+    async fn open(&self, client: &Client, seen: &KnownTable) -> Result<&Table, ClientError> {
         // Open by id, because the name may belong to another table by now.
         let fetch = || async {
             client
@@ -94,7 +94,7 @@ impl BackgroundTable {
 }
 
 /// A table as the foreground client knew it when a call began.
-struct Seen {
+struct KnownTable {
     id: TableId,
     name: String,
     version: (Revision, TableGeneration),
@@ -185,13 +185,13 @@ impl OwnedValues {
 }
 
 #[derive(Debug)]
-enum Brought {
+enum CallOutput {
     Rows(Vec<u8>, Vec<Status>),
     Report(PushReport),
 }
 
 impl Call {
-    async fn make(self, table: Result<&Table, ClientError>) -> Result<Brought, ClientError> {
+    async fn make(self, table: Result<&Table, ClientError>) -> Result<CallOutput, ClientError> {
         let table = table?;
         match self {
             Self::Pull { keys, options } => {
@@ -200,7 +200,7 @@ impl Call {
                     Some(ids) => table.pull_strings(ids, &mut rows, &options).await,
                     None => table.pull(&keys.numbers, &mut rows, &options).await,
                 }?;
-                Ok(Brought::Rows(rows, statuses))
+                Ok(CallOutput::Rows(rows, statuses))
             }
             Self::Push {
                 mode,
@@ -221,7 +221,7 @@ impl Call {
                             .await
                     }
                 };
-                pushed.map(Brought::Report)
+                pushed.map(CallOutput::Report)
             }
         }
     }
@@ -230,7 +230,7 @@ impl Call {
 /// A call, and its table as the foreground client knows it.
 pub struct Request {
     origin: Origin,
-    seen: Seen,
+    seen: KnownTable,
     table: Arc<BackgroundTable>,
     call: Call,
 }
@@ -242,7 +242,7 @@ impl Request {
         table: &Arc<BackgroundTable>,
         call: Call,
     ) -> Self {
-        let seen = Seen {
+        let seen = KnownTable {
             id: own.id(),
             name: origin.table.clone(),
             version: own.cached_version(),
@@ -270,7 +270,7 @@ impl LazyClient {
     /// Opens tables concurrently, after at most one attempt to connect.
     async fn open<'t>(
         &self,
-        tables: &'t [(Arc<BackgroundTable>, Seen)],
+        tables: &'t [(Arc<BackgroundTable>, KnownTable)],
     ) -> Vec<Result<&'t Table, ClientError>> {
         let connect = || async {
             let client = Client::connect_with_settings(self.settings.clone()).await?;
@@ -299,7 +299,7 @@ impl LazyClient {
         &self,
         requests: Vec<Request>,
         mut queued: Vec<QueuedPush>,
-    ) -> Vec<Result<Brought, ClientError>> {
+    ) -> Vec<Result<CallOutput, ClientError>> {
         let mut admitted = Vec::new();
         for push in &mut queued {
             admitted.push(push.admission.as_mut().await);
@@ -356,7 +356,10 @@ impl Background {
         }
         let new = |request: &Request| (Arc::<State>::default(), request.origin.clone());
         let jobs: Vec<_> = requests.iter().map(new).collect();
-        let endings: Vec<_> = jobs.iter().map(|job| Ending(Arc::clone(&job.0))).collect();
+        let endings: Vec<_> = jobs
+            .iter()
+            .map(|job| EndGuard(Arc::clone(&job.0)))
+            .collect();
         let client = Arc::clone(&self.client);
         let task = async move {
             let outcomes = client.run(requests, queued).await;
@@ -397,7 +400,7 @@ struct State {
 struct Progress {
     ended: bool,
     /// None after it was taken, or when the call was given up.
-    outcome: Option<Result<Brought, ClientError>>,
+    outcome: Option<Result<CallOutput, ClientError>>,
     waiters: Vec<(NotifySender, u64)>,
 }
 
@@ -406,7 +409,7 @@ impl State {
         self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn end(&self, outcome: Option<Result<Brought, ClientError>>) {
+    fn end(&self, outcome: Option<Result<CallOutput, ClientError>>) {
         let mut progress = self.lock();
         if !progress.ended {
             progress.ended = true;
@@ -420,9 +423,9 @@ impl State {
 }
 
 /// Marks the call as ended when dropped, so that waiters wake even if the task is aborted.
-struct Ending(Arc<State>);
+struct EndGuard(Arc<State>);
 
-impl Drop for Ending {
+impl Drop for EndGuard {
     fn drop(&mut self) {
         self.0.end(None);
     }
@@ -465,14 +468,14 @@ impl Job {
             self.cancel();
             return Err(raised);
         }
-        match self.brought(py)? {
-            Ok(Brought::Report(report)) => Ok(Ok(report)),
-            Ok(Brought::Rows(..)) => Err(errors::plain(py, "MnemeError", "the call was a pull")),
+        match self.take_output(py)? {
+            Ok(CallOutput::Report(report)) => Ok(Ok(report)),
+            Ok(CallOutput::Rows(..)) => Err(errors::plain(py, "MnemeError", "the call was a pull")),
             Err(error) => Ok(Err(error)),
         }
     }
 
-    fn brought(&self, py: Python<'_>) -> PyResult<Result<Brought, ClientError>> {
+    fn take_output(&self, py: Python<'_>) -> PyResult<Result<CallOutput, ClientError>> {
         let outcome = self.state(py)?.lock().outcome.take();
         match outcome {
             Some(outcome) => Ok(outcome),
@@ -548,16 +551,16 @@ impl Job {
 
     /// Takes the result, which is possible once: a pull's bytes and statuses, or a push's report.
     fn take<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        let brought = self.brought(py)?;
-        match brought.map_err(|error| self.origin.exception(py, &error))? {
-            Brought::Rows(rows, statuses) => {
+        let take_output = self.take_output(py)?;
+        match take_output.map_err(|error| self.origin.exception(py, &error))? {
+            CallOutput::Rows(rows, statuses) => {
                 let shape = Shape::of_keys(py, &[statuses.len()])?;
                 let statuses = status_array(py, &statuses, &shape)?;
                 (byte_array(py, rows), statuses)
                     .into_pyobject(py)
                     .map(Bound::into_any)
             }
-            Brought::Report(report) => Ok(Pushed::from(report).into_pyobject(py)?.into_any()),
+            CallOutput::Report(report) => Ok(Pushed::from(report).into_pyobject(py)?.into_any()),
         }
     }
 }

@@ -110,7 +110,7 @@ impl Link {
         let made = connect(py, &self.settings)?;
         let mut connection = self.lock();
         match &*connection {
-            // Another thread was faster.
+            // Another thread has connected meanwhile.
             Connection::Made(theirs) if theirs.links().is_some() => Ok(theirs.clone()),
             _ => {
                 *connection = Connection::Made(made.clone());
@@ -392,7 +392,8 @@ impl Link {
         self.call(py, None, |client| json(&TableLine::all(client)?))
     }
 
-    /// The warnings about loaded rows that the table removes. It had evicted so many before.
+    /// The warnings about loaded rows that the table removes. The caller passes the number of rows
+    /// that it had evicted before the load.
     fn removal_warnings(&self, py: Python<'_>, name: &str, evicted: u64) -> PyResult<Vec<String>> {
         self.call(py, Some(name), |client| {
             Ok(mneme_admin::Removals::after(evicted).warnings(&client.table(name)?))

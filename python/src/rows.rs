@@ -15,7 +15,7 @@ use crate::errors;
 pub struct RowType {
     /// The table's name.
     pub table: String,
-    /// The same in messages.
+    /// The table's name as error messages give it.
     pub listed_name: String,
     pub dtype: Py<PyArrayDescr>,
     /// Elements of a row; None where a row is one element of a dtype with a field for each plane.

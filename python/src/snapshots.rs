@@ -28,11 +28,11 @@ type OnProgress<'a> = &'a mut dyn FnMut(Progress) -> ControlFlow<()>;
 fn raise(py: Python<'_>, error: &SnapshotError) -> PyErr {
     let line = line(error);
     let class = match (error.root(), error.refusal()) {
-        (SnapshotError::Client(cause), _) => return errors::in_words(py, None, cause, line),
+        (SnapshotError::Client(cause), _) => return errors::with_message(py, None, cause, line),
         (SnapshotError::Options(_), _) => "InvalidError",
         (_, Some(Refusal::Snapshot { .. }) | None) => "SnapshotError",
         (_, Some(refusal)) => {
-            return errors::in_words(py, None, &ClientError::Refused(refusal.clone()), line);
+            return errors::with_message(py, None, &ClientError::Refused(refusal.clone()), line);
         }
     };
     errors::plain(py, class, line)

@@ -22,7 +22,7 @@ use crate::clock::now_ns;
 use crate::cluster::ClusterLinks;
 use crate::error::ClientError;
 use crate::interrupt::{Interrupts, interruptible};
-use crate::limits::{LINKS_LEFT_AFTER, TENDED_EVERY, TENDED_TURNS};
+use crate::limits::{BACKGROUND_DRIVES_AFTER, TENDED_EVERY, TENDED_TURNS};
 
 type Ended = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -178,7 +178,7 @@ fn start(runtime: Arc<Runtime>, pause: Arc<Pause>) -> Sender<Ended> {
 
 fn drive(runtime: &Runtime, work: &Receiver<Ended>, pause: &Pause) {
     loop {
-        match work.recv_timeout(LINKS_LEFT_AFTER) {
+        match work.recv_timeout(BACKGROUND_DRIVES_AFTER) {
             Ok(ended) => runtime.block_on(ended),
             Err(RecvTimeoutError::Timeout) if pause.called.swap(false, Ordering::Relaxed) => {}
             Err(RecvTimeoutError::Timeout) => {

@@ -10,7 +10,7 @@ use crate::options::PullOptions;
 use crate::pull::check_missing;
 use crate::pull::direct::DirectPull;
 use crate::pull::in_place::FastPull;
-use crate::table::strings::by_ids;
+use crate::table::strings::with_string_ids;
 
 impl Table {
     #[inline]
@@ -35,16 +35,16 @@ impl Table {
     ) -> Result<(), ClientError> {
         let _span = self.inner.pull_span(keys).entered();
         // Rows that are mapped here need no runtime.
-        let begun = match self.inner.pull_now(keys, out, statuses, options) {
+        let progress = match self.inner.try_pull_mapped(keys, out, statuses, options) {
             FastPull::Done(result, at_ns) => {
                 self.driver.maintain(at_ns);
                 return result;
             }
-            FastPull::Begun(begun) => Some(begun),
+            FastPull::Partial(progress) => Some(progress),
             FastPull::Miss => None,
         };
         let (table, mut options) = (&self.inner, *options);
-        if begun.is_none() {
+        if progress.is_none() {
             match table.pull_direct(keys, out, statuses, &options, &self.driver.busy) {
                 DirectPull::Done => {
                     self.driver.called_directly();
@@ -57,7 +57,7 @@ impl Table {
             }
         }
         self.driver
-            .busy_poll(table.pull_on(keys, out, statuses, &options, begun))
+            .busy_poll(table.finish_pull(keys, out, statuses, &options, progress))
     }
 
     #[inline]
@@ -89,7 +89,7 @@ impl Table {
                 .busy_poll(self.inner.pull_strings(ids, out, options));
         }
         let pulled = self.pull(&self.inner.keys_of(ids)?, out, options);
-        pulled.map_err(|error| by_ids(error, ids))
+        pulled.map_err(|error| with_string_ids(error, ids))
     }
 
     #[inline]
@@ -105,6 +105,6 @@ impl Table {
                 .busy_poll(self.inner.pull_strings_f32(ids, out, options));
         }
         let pulled = self.pull_f32(&self.inner.keys_of(ids)?, out, options);
-        pulled.map_err(|error| by_ids(error, ids))
+        pulled.map_err(|error| with_string_ids(error, ids))
     }
 }

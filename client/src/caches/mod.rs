@@ -472,7 +472,7 @@ impl Cache {
         let (kind, message) = match fault {
             Fault::Refused(refusal) => return Err(refusal.into()),
             Fault::Rejected(why) => return Err(ClientError::Unavailable(why)),
-            // The peer has noted why.
+            // The cause was recorded in `last_failures` when the request failed.
             Fault::Silent => return Ok(()),
             Fault::Stale => (
                 "stale_map",

@@ -67,7 +67,7 @@ pub(super) struct NodePeer<'a> {
 }
 
 impl NodePeer<'_> {
-    /// Tells a fault that may pass, which is a miss, from one that will not.
+    /// Classifies a fault: a transient one is a cache miss, a permanent one an error.
     fn fault(&self, why: NodeFault) -> Fault {
         let (node, cache) = (&self.link.route.name, &self.regions.router.name);
         tracing::debug!(%node, %cache, %why, "a request to a cache has failed");

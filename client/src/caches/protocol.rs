@@ -411,7 +411,7 @@ impl Operation for Touch {
     async fn run(peer: &impl Peer, tasks: &mut [&mut Task<Self>]) -> Result<(), Fault> {
         let names = Vec::from_iter(tasks.iter().map(|task| (task.at, task.digest)));
         let found = match existed(peer, CacheRequest::Touch(names), tasks.len()).await {
-            // A node of wire 3 has only lookups.
+            // A node with wire version 3 knows no touch request, but its lookups count as uses.
             Err(Fault::Refused(Refusal::Version { .. })) => {
                 let wanted = Vec::from_iter(tasks.iter().map(|task| (task.at, task.digest, 0)));
                 let found = locate(peer, wanted).await?;

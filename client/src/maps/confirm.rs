@@ -14,7 +14,7 @@ use super::CachedMap;
 use crate::error::{ClientError, NodeFault, Unavailable, UnavailableKeys};
 use crate::options::{ChangeReport, PathChoice};
 use crate::paths::frames::control::{ControlFault, control};
-use crate::retry::{Backoff, Retry, more_telling, retry_at};
+use crate::retry::{Backoff, Retry, fault_to_report, retry_at};
 use crate::router::NodeRoute;
 
 impl CachedMap {
@@ -62,12 +62,12 @@ impl CachedMap {
         let (mut backoff, mut cause) = (Backoff::default(), None);
         loop {
             let route = self.live_route(node).ok_or(NodeFault::Dead)?;
-            let (link, by) = (
+            let (link, try_deadline) = (
                 cluster.nodes.to(&route),
                 backoff.timeout(clock::now(), deadline),
             );
             // The client's own choice of path may not lead to every node.
-            let fault = match control(&link, PathChoice::Quic, &request, by).await {
+            let fault = match control(&link, PathChoice::Quic, &request, try_deadline).await {
                 Ok(_) => return Ok(()),
                 // A node refuses in these ways only after it has asked the catalogue.
                 Err(ControlFault::Refused(
@@ -77,7 +77,7 @@ impl CachedMap {
                 Err(ControlFault::Node(fault)) => fault,
             };
             let retries = backoff.failed(Retry::of(&fault)) && !cluster.is_closed();
-            let fault = more_telling(cause, fault);
+            let fault = fault_to_report(cause, fault);
             let now = clock::now();
             let pause = backoff.pause(cluster.budget.spend(now), mneme_host::random());
             let at = retry_at(now, pause, deadline);

@@ -152,9 +152,9 @@ async fn probe(map: Weak<CachedMap>, route: Arc<NodeRoute>) {
         let request = NodeRequest::Describe {
             table: router.table,
         };
-        let by = clock::now() + COPY_SILENT_AFTER;
+        let deadline = clock::now() + COPY_SILENT_AFTER;
         let is_listed = (router.nodes.iter()).any(|node| (node.id, node.incarnation) == process);
-        if is_listed && map.ask_node(&route, &request, by).await.is_err() {
+        if is_listed && map.ask_node(&route, &request, deadline).await.is_err() {
             continue;
         }
         let (mut preference, router) = (map.preference(), map.router());

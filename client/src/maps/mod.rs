@@ -254,11 +254,11 @@ impl CachedMap {
         self: &Arc<Self>,
         router: &Arc<Router>,
         mut faults: impl Iterator<Item = &'a NodeFault>,
-        by: Instant,
+        deadline: Instant,
     ) -> Result<(), Refusal> {
         let fresh = if faults.any(wants_new_map) {
             match self
-                .refresh(router, by.min(clock::now() + CONNECT_TIMEOUT))
+                .refresh(router, deadline.min(clock::now() + CONNECT_TIMEOUT))
                 .await
             {
                 Ok(fresh) => fresh,

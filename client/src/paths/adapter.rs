@@ -79,8 +79,8 @@ fn add(landing: &Landing, domain: &Domain) {
     }
 }
 
-/// Lets go of devices that end, for as long as the client lives. An idle client must do so too,
-/// because the kernel may wait for it.
+/// Releases RDMA devices that have failed or were removed, for as long as the client lives. An idle
+/// client must do so too, because the kernel may wait for it.
 async fn watch(adapter: Weak<Adapter>) {
     loop {
         tokio::time::sleep(RDMA_RENEWED_EVERY).await;
@@ -166,11 +166,12 @@ impl Adapter {
         Ok(&mut all[at])
     }
 
-    /// Creates `lanes` queue pairs for READs on each runtime: first one on each, then the next.
+    /// Creates `per_thread` queue pairs for READs on each runtime: first one on each, then the
+    /// next.
     pub(crate) fn read_pairs(
         &self,
         device: &Device,
-        lanes: usize,
+        per_thread: usize,
     ) -> Result<Vec<Unconnected<ReadPair>>, RdmaError> {
         let mut all = lock(&self.parts);
         let Parts {
@@ -182,10 +183,13 @@ impl Adapter {
         self.live_landings()
             .iter()
             .for_each(|landing| add(landing, domain));
-        let made: Result<Vec<_>, _> = readers.iter().map(|reader| reader.pairs(lanes)).collect();
+        let made: Result<Vec<_>, _> = readers
+            .iter()
+            .map(|reader| reader.pairs(per_thread))
+            .collect();
         let mut made = made?;
         let mut pairs = Vec::new();
-        for _ in 0..lanes {
+        for _ in 0..per_thread {
             pairs.extend(made.iter_mut().filter_map(Vec::pop));
         }
         Ok(pairs)
@@ -195,7 +199,7 @@ impl Adapter {
     pub(crate) fn frame_pairs(
         &self,
         device: &Device,
-        _lanes: usize,
+        _per_thread: usize,
     ) -> Result<Vec<Unconnected<FramePair>>, RdmaError> {
         let mut all = lock(&self.parts);
         let Parts { domain, ports, .. } = Self::parts_on(&mut all, device)?;
@@ -236,7 +240,7 @@ impl Adapter {
     }
 
     /// Counts and logs a failed set-up. Only the first is logged as a warning.
-    pub(crate) fn cannot(&self, node: &str, why: impl Display) {
+    pub(crate) fn setup_failed(&self, node: &str, why: impl Display) {
         self.fell_back();
         match self.has_warned.swap(true, Ordering::Relaxed) {
             false => tracing::warn!(node, "calls take another path: {why}"),

@@ -12,7 +12,7 @@ use mneme_proto::frame::{FrameKind, Status};
 use mneme_proto::refusal::Refusal;
 
 use super::coalesce::joint::{JointKeys, JointRows, Served};
-use super::coalesce::lanes::{Admission, FrameSender, Lanes};
+use super::coalesce::queues::{Admission, FrameSender, PullQueues};
 use super::plan::{FrameOptions, FramePlan, Plan, PlanPool};
 use super::scatter::{Failed, fill_duplicates_but, scatter};
 use crate::error::NodeFault;
@@ -30,16 +30,16 @@ use crate::router::Router;
 pub(super) struct Attempt<'a> {
     pub(super) map: &'a Arc<CachedMap>,
     pub(super) plans: &'a Arc<PlanPool>,
-    /// The coalescer's lanes, if the pull is small enough to share a frame.
-    pub(super) lanes: Option<&'a Lanes>,
+    /// The coalescer's queues, if the pull is small enough to share a frame.
+    pub(super) queues: Option<&'a PullQueues>,
     pub(super) router: &'a Arc<Router>,
-    pub(super) ask: FrameOptions,
+    pub(super) options: FrameOptions,
     /// Where to record the keys' slots, if later pulls will use RDMA READ.
     pub(super) hints: Option<&'a Arc<SlotHints>>,
     /// When the attempt began.
     pub(super) now: Instant,
     /// The attempt's deadline.
-    pub(super) by: Instant,
+    pub(super) deadline: Instant,
 }
 
 impl Attempt<'_> {
@@ -54,11 +54,11 @@ impl Attempt<'_> {
         out: &mut Out<'_>,
     ) -> Result<Vec<Failed>, Refusal> {
         let mut _flight = None;
-        if let Some(lanes) = self.lanes
+        if let Some(queues) = self.queues
             && pending.is_none()
             && let Some(node) = self.router.node_of_all(keys)
         {
-            match self.enter(lanes, node, keys.iter().copied()).await {
+            match self.enter(queues, node, keys.iter().copied()).await {
                 Admission::Joined(joined) => {
                     let all = 0..keys.len() as u32;
                     return Ok(match joined.await {
@@ -72,7 +72,7 @@ impl Attempt<'_> {
                 }
                 Admission::Alone(alone) => _flight = Some(alone),
             }
-            self.lanes = None;
+            self.queues = None;
         }
         let mut plan = self.plans.take();
         plan.group(self.router, keys, pending, out.row_bytes)?;
@@ -92,7 +92,7 @@ impl Attempt<'_> {
         };
         let route = self.router.nodes.get(large.node as usize);
         let to = route.map(|route| self.map.cluster.nodes.to(route));
-        if to.is_some_and(|to| to.may_take_tcp(self.ask.path) && to.tcp.path.is_open()) {
+        if to.is_some_and(|to| to.may_take_tcp(self.options.path) && to.tcp.path.is_open()) {
             // Frames of equal size, so that none is left with a few keys.
             let keys = large.keys.len();
             plan.cut(keys.div_ceil(keys.div_ceil(keys_max)));
@@ -103,16 +103,16 @@ impl Attempt<'_> {
     /// awaits this must also be the one that awaits the returned future.
     async fn enter(
         self,
-        lanes: &Lanes,
+        queues: &PullQueues,
         node: u32,
         keys: impl ExactSizeIterator<Item = u64>,
     ) -> Admission {
         let mut keys = Some(keys);
         poll_fn(|cx| {
             let keys = keys.take().expect("it is ready at once");
-            let lane = lanes.lane(self.router, node, self.ask);
+            let queue = queues.queue(self.router, node, self.options);
             let bound = Duration::from_micros(self.map.cluster.config.coalesce_us);
-            let (admission, opened) = lane.enter(keys, self.now, self.by, bound, cx.waker());
+            let (admission, opened) = queue.enter(keys, self.now, self.deadline, bound, cx.waker());
             if let Some(carrier) = opened {
                 self.carry(carrier);
             }
@@ -124,8 +124,8 @@ impl Attempt<'_> {
     /// Spawns the task that sends the shared frame which this pull opened.
     fn carry(self, carrier: FrameSender) {
         let (map, plans) = (self.map.clone(), self.plans.clone());
-        let (router, ask, hints) = (self.router.clone(), self.ask, self.hints.cloned());
-        let fetch = move |keys| fetch_joint(map, plans, router, ask, hints, keys);
+        let (router, options, hints) = (self.router.clone(), self.options, self.hints.cloned());
+        let fetch = move |keys| fetch_joint(map, plans, router, options, hints, keys);
         self.map.cluster.runtime.spawn(carrier.run(fetch));
     }
 
@@ -159,9 +159,9 @@ impl Attempt<'_> {
             return Reply::Frame(Exchanged::NotSent(NodeFault::Dead));
         }
         let mut _flight = None;
-        if let Some(lanes) = self.lanes {
+        if let Some(queues) = self.queues {
             let keys = plan.keys[cut.keys.clone()].iter().map(|key| key.get());
-            match self.enter(lanes, cut.node, keys).await {
+            match self.enter(queues, cut.node, keys).await {
                 Admission::Alone(alone) => _flight = Some(alone),
                 Admission::Joined(joined) => return Reply::Share(joined.await),
             }
@@ -170,12 +170,12 @@ impl Attempt<'_> {
         let send = Outgoing {
             kind: FrameKind::Pull,
             want: FrameKind::Pulled,
-            body: vec![plan.body(self.router, cut, self.ask, self.hints.is_some())],
+            body: vec![plan.body(self.router, cut, self.options, self.hints.is_some())],
             rows,
-            bytes: rows * self.ask.row_bytes(self.router) as u64,
+            bytes: rows * self.options.row_bytes(self.router) as u64,
         };
         let to = self.map.cluster.nodes.to(route);
-        let sending = Sending::new(to, self.ask.path, send, self.by);
+        let sending = Sending::new(to, self.options.path, send, self.deadline);
         if !self.router.is_replicated {
             return Reply::Frame(sending.outcome().await);
         }
@@ -192,11 +192,11 @@ async fn fetch_joint(
     map: Arc<CachedMap>,
     plans: Arc<PlanPool>,
     router: Arc<Router>,
-    ask: FrameOptions,
+    options: FrameOptions,
     hints: Option<Arc<SlotHints>>,
     wanted: JointKeys,
 ) -> Option<JointRows> {
-    let row_bytes = ask.row_bytes(&router);
+    let row_bytes = options.row_bytes(&router);
     let mut rows = vec![0; wanted.keys.len() * row_bytes];
     let mut statuses = vec![Status::Missing; wanted.keys.len()];
     let mut out = Out {
@@ -211,12 +211,12 @@ async fn fetch_joint(
     let all = Attempt {
         map: &map,
         plans: &plans,
-        lanes: None,
+        queues: None,
         router: &router,
-        ask,
+        options,
         hints: hints.as_ref(),
         now: clock::now(),
-        by: wanted.until,
+        deadline: wanted.until,
     };
     let mut failed = all.send(&plan, &mut out).await;
     fill_duplicates_but(&plan.duplicates, &mut failed, &mut out);

@@ -19,7 +19,7 @@ use crate::clock::now_ns;
 use crate::limits::{DIRECT_DEADLINE_MIN, DIRECT_KEYS_MAX, DIRECT_ROWS_BYTES_MAX, DIRECT_WAIT};
 use crate::options::Out;
 use crate::paths::frames::links::NodeLink;
-use crate::paths::frames::{Exchanged, sort};
+use crate::paths::frames::{Exchanged, classify};
 use crate::router::Router;
 
 /// The outcome of trying a pull without the runtime.
@@ -38,17 +38,17 @@ impl Puller {
     pub(crate) fn pull_direct(
         &self,
         keys: &[u64],
-        ask: FrameOptions,
+        options: FrameOptions,
         out: &mut Out<'_>,
         within: Duration,
         busy: &BusyPoll,
     ) -> DirectPull {
         let router = self.map.router();
-        let is_plain = !self.cluster.caches.is_on() && !self.cluster.is_closed();
+        let is_plain = !self.cluster.row_caches.is_on() && !self.cluster.is_closed();
         let fits = within >= DIRECT_DEADLINE_MIN
             && keys.len() <= DIRECT_KEYS_MAX
             && out.rows.len() <= DIRECT_ROWS_BYTES_MAX
-            && out.row_bytes == ask.row_bytes(&router)
+            && out.row_bytes == options.row_bytes(&router)
             && out.rows.len() == keys.len() * out.row_bytes
             && out.statuses.len() == keys.len();
         if !is_plain || !fits || router.is_restoring || router.check_served().is_err() {
@@ -60,10 +60,11 @@ impl Puller {
         }
         let link_to = |node: u32| {
             let route = router.nodes.get(node as usize)?;
-            let may_map =
-                can_read(ask) && !route.shared.is_empty() && self.mapped.may_share_pools(&router);
+            let may_map = can_read(options)
+                && !route.shared.is_empty()
+                && self.mapped.may_share_pools(&router);
             let to = (!router.is_dead(route) && !may_map).then(|| self.cluster.nodes.to(route));
-            to.filter(|to| to.has_only_frames(ask.path))
+            to.filter(|to| to.has_only_frames(options.path))
         };
         // Callers of other paths should not pay for a plan.
         let first = keys.get(..1).and_then(|key| router.node_of_all(key));
@@ -76,7 +77,7 @@ impl Puller {
         }
         let reserve = |cut: &FramePlan| {
             let (to, rows) = (link_to(cut.node)?, cut.keys.len() as u64);
-            let connection = to.direct_tcp(ask.path, rows, rows * out.row_bytes as u64)?;
+            let connection = to.direct_tcp(options.path, rows, rows * out.row_bytes as u64)?;
             Some((to, connection))
         };
         let Some(reserved) = plan.cuts.iter().map(reserve).collect::<Option<Vec<_>>>() else {
@@ -86,7 +87,7 @@ impl Puller {
         let _span = tracing::debug_span!("pull", table, keys = keys.len()).entered();
         let begun = clock::now();
         let calls = plan.cuts.iter().zip(reserved).map(|(cut, (to, tcp))| {
-            let body = vec![plan.body(&router, cut, ask, false)];
+            let body = vec![plan.body(&router, cut, options, false)];
             let call = tcp.send_now(FrameKind::Pull, to.next_request(), body);
             (cut, to, call)
         });
@@ -94,7 +95,7 @@ impl Puller {
         busy.begin();
         for (turn, (cut, to, call)) in calls.into_iter().enumerate() {
             let answer = call.and_then(|call| call.answer(busy, begun + DIRECT_WAIT).ok());
-            let exchanged = answer.map(|answer| sort(answer, FrameKind::Pulled));
+            let exchanged = answer.map(|answer| classify(answer, FrameKind::Pulled));
             // The time of a later answer includes the waits for other nodes.
             let took_ns = (turn == 0).then(|| clock::since(begun).as_nanos() as u64);
             is_whole &= receive((&router, &plan, cut), &to, exchanged, took_ns, out);

@@ -10,7 +10,7 @@ use mneme_proto::frame::{Missing, Status};
 use mneme_proto::refusal::Refusal;
 
 use super::plan::FrameOptions;
-use super::{Begun, Puller, check_missing};
+use super::{PullProgress, Puller, check_missing};
 use crate::clock::now_ns;
 use crate::error::ClientError;
 use crate::limits::READS_MAX;
@@ -24,7 +24,7 @@ pub(crate) enum FastPull {
     /// The pull is complete. The number is its end time on the lease clock, in ns.
     Done(Result<(), ClientError>, u64),
     /// Some rows were read. The others must be requested from their nodes.
-    Begun(Begun),
+    Partial(PullProgress),
     /// No row was read validly, and the pull must take the ordinary path.
     Miss,
 }
@@ -32,23 +32,23 @@ pub(crate) enum FastPull {
 /// Whether mapped memory can answer a pull. It cannot if the pull needs optimizer state, which is
 /// private to the node, or may create rows, which only a node does.
 #[inline]
-pub(crate) fn can_read(ask: FrameOptions) -> bool {
-    matches!(ask.path, PathChoice::Auto | PathChoice::Local)
-        && !ask.with_state
-        && ask.missing != Missing::Init
+pub(crate) fn can_read(options: FrameOptions) -> bool {
+    matches!(options.path, PathChoice::Auto | PathChoice::Local)
+        && !options.with_state
+        && options.missing != Missing::Init
 }
 
 impl Puller {
     /// The fast path: reads rows that are already mapped, under a lease that needs no renewal yet.
     /// It makes no system call or allocation, and involves no other task.
-    pub(crate) fn pull_now(
+    pub(crate) fn try_pull_mapped(
         &self,
         keys: &[u64],
         out: &mut [u8],
         statuses: &mut [Status],
-        ask: FrameOptions,
+        options: FrameOptions,
     ) -> FastPull {
-        if !can_read(ask) {
+        if !can_read(options) {
             return FastPull::Miss;
         }
         let mapped = self.mapped.mapped();
@@ -66,7 +66,7 @@ impl Puller {
             statuses: &mut *statuses,
             row_bytes,
         };
-        let Ok(rest) = mapped.read(keys, ask.missing, &mut out) else {
+        let Ok(rest) = mapped.read(keys, options.missing, &mut out) else {
             return FastPull::Miss; // the ordinary path reports the same error
         };
         // I-7: the rows are valid only if the lease and the map are still valid after the read.
@@ -77,13 +77,13 @@ impl Puller {
         if rest.is_empty() {
             mapped.observe(keys.len(), row_bytes, ended_ns - begun_ns);
             self.count_in_place(&mapped.router, keys, &[], ended_ns - begun_ns);
-            return FastPull::Done(check_missing(keys, statuses, ask.missing), ended_ns);
+            return FastPull::Done(check_missing(keys, statuses, options.missing), ended_ns);
         }
         if mapped.is_partial {
             return FastPull::Miss; // more of the table may be worth mapping
         }
         self.count_in_place(&mapped.router, keys, &rest, ended_ns - begun_ns);
-        FastPull::Begun((mapped.router.clone(), Some(rest)))
+        FastPull::Partial((mapped.router.clone(), Some(rest)))
     }
 
     /// Counts a read of `keys`, without those at the ascending positions `rest`.
@@ -104,16 +104,16 @@ impl Puller {
         &self,
         router: &Arc<Router>,
         keys: &[u64],
-        ask: FrameOptions,
+        options: FrameOptions,
         out: &mut Out<'_>,
-        by: Instant,
+        deadline: Instant,
     ) -> Result<Option<Vec<u32>>, Refusal> {
         for _ in 0..READS_MAX {
-            let Some(mapped) = self.ready(router, keys.len(), ask.path, by).await else {
+            let Some(mapped) = self.ready(router, keys.len(), options.path, deadline).await else {
                 return Ok(None);
             };
             let begun_ns = now_ns();
-            let rest = mapped.read(keys, ask.missing, out)?;
+            let rest = mapped.read(keys, options.missing, out)?;
             let ended_ns = now_ns();
             if mapped.is_valid(ended_ns) && self.map.is_current(router) {
                 if rest.len() < keys.len() {
@@ -133,7 +133,7 @@ impl Puller {
         router: &Arc<Router>,
         keys: usize,
         path: PathChoice,
-        by: Instant,
+        deadline: Instant,
     ) -> Option<Arc<MappedShards>> {
         let mut mapped = self.mapped.follow(router);
         if mapped.as_ref().is_none_or(|m| m.is_partial || !m.is_open()) {
@@ -145,22 +145,25 @@ impl Puller {
             };
             match self
                 .mapped
-                .decide_attach(&self.cluster.nodes, router, keys, path, by)
+                .decide_attach(&self.cluster.nodes, router, keys, path, deadline)
             {
                 AttachDecision::Skip => {}
                 // This pull cannot wait, so attach in the background for later pulls.
                 AttachDecision::InBackground => {
                     drop(self.mapped.attaching.begin(background, attach))
                 }
-                AttachDecision::Wait(by) => {
-                    self.mapped.attaching.join(background, by, attach).await;
+                AttachDecision::Wait(deadline) => {
+                    self.mapped
+                        .attaching
+                        .join(background, deadline, attach)
+                        .await;
                     mapped = self.mapped.of(router);
                 }
             }
         }
         let found = mapped?;
         if found.is_due(now_ns()) {
-            self.mapped.renew_leases(found, by).await;
+            self.mapped.renew_leases(found, deadline).await;
         }
         // The renewal may have removed regions.
         let found = self.mapped.of(router)?;

@@ -36,7 +36,6 @@ use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashSet;
 use tokio::time::timeout_at;
 
-use crate::cache::{Lookup, TableCache};
 use crate::clock::now_ns;
 use crate::cluster::ClusterLinks;
 use crate::error::{ClientError, NodeFault, UnavailableKeys};
@@ -45,10 +44,11 @@ use crate::maps::CachedMap;
 use crate::options::Out;
 use crate::paths::remote::RemoteTable;
 use crate::paths::rows::{MappedTable, MappedTables};
-use crate::retry::{Backoff, Retry, more_telling, rate_pause, retry_at};
+use crate::retry::{Backoff, Retry, fault_to_report, rate_pause, retry_at};
 use crate::router::Router;
+use crate::row_cache::{Lookup, TableCache};
 use attempt::Attempt;
-use coalesce::lanes::Lanes;
+use coalesce::queues::PullQueues;
 use counts::ReadCounts;
 use in_place::can_read;
 use plan::{FrameOptions, PlanPool};
@@ -65,15 +65,15 @@ pub(crate) struct Puller {
     pub(crate) remote: RemoteTable,
     pub(crate) read_in_place: ReadCounts,
     pub(crate) read_by_rdma: ReadCounts,
-    cache: TableCache,
+    row_cache: TableCache,
     /// The coalescer's state for small pulls in flight.
-    lanes: Lanes,
+    queues: PullQueues,
     plans: Arc<PlanPool>,
 }
 
 /// A pull's map, and the positions that remain after locally mapped rows were read with that map.
 /// `None` means that no row has been read yet.
-pub(crate) type Begun = (Arc<Router>, Option<Vec<u32>>);
+pub(crate) type PullProgress = (Arc<Router>, Option<Vec<u32>>);
 
 /// How long a pull waits for nodes that do not answer.
 #[derive(Debug, Clone, Copy)]
@@ -125,8 +125,8 @@ impl Puller {
             remote: RemoteTable::default(),
             read_in_place: ReadCounts::default(),
             read_by_rdma: ReadCounts::default(),
-            cache: TableCache::new(&map.cluster.caches),
-            lanes: Lanes::new(map.router()),
+            row_cache: TableCache::new(&map.cluster.row_caches),
+            queues: PullQueues::new(map.router()),
             plans: plans.clone(),
         }
     }
@@ -139,9 +139,9 @@ impl Puller {
     pub(crate) async fn pull(
         &self,
         keys: &[u64],
-        ask: FrameOptions,
+        options: FrameOptions,
         out: &mut Out<'_>,
-        (mut router, mut pending): Begun,
+        (mut router, mut pending): PullProgress,
         limit: RetryLimit,
     ) -> Result<Vec<UnavailableKeys>, ClientError> {
         self.cluster.budget.earn();
@@ -159,18 +159,24 @@ impl Puller {
                 router.check_restored()?;
                 (pending, whole) = (None, true);
             }
-            check_shape(&router, ask, out)?;
-            let by = backoff.timeout(now, deadline);
-            if pending.is_none() && can_read(ask) {
-                let by = attach_deadline(&router, now, by);
-                pending = Box::pin(self.read(&router, keys, ask, out, by)).await?;
+            check_shape(&router, options, out)?;
+            let try_deadline = backoff.timeout(now, deadline);
+            if pending.is_none() && can_read(options) {
+                let try_deadline = attach_deadline(&router, now, try_deadline);
+                pending = Box::pin(self.read(&router, keys, options, out, try_deadline)).await?;
             }
             if whole {
-                cached = self.read_cached(&router, ask, (keys, &mut pending), out);
+                cached = self.read_cached(&router, options, (keys, &mut pending), out);
             }
             let (mut hints, may_read) = (None, cached.as_ref().is_none_or(|c| !c.must_confirm));
-            if let Some(shards) = self.remote_shards(&router, ask).filter(|_| may_read) {
-                let reading = self.read_remote(&shards, (keys, &mut pending), ask.path, out, by);
+            if let Some(shards) = self.remote_shards(&router, options).filter(|_| may_read) {
+                let reading = self.read_remote(
+                    &shards,
+                    (keys, &mut pending),
+                    options.path,
+                    out,
+                    try_deadline,
+                );
                 hints = Box::pin(reading).await?;
             }
             if pending.as_ref().is_some_and(Vec::is_empty) {
@@ -180,12 +186,12 @@ impl Puller {
                 map: &self.map,
                 plans: &self.plans,
                 // A few pieces of a cache fill a frame, and sharing one would copy them again.
-                lanes: self.lanes_for(keys).filter(|_| !router.is_cache),
+                queues: self.queues_for(keys).filter(|_| !router.is_cache),
                 router: &router,
-                ask,
+                options,
                 hints: hints.as_ref(),
                 now,
-                by,
+                deadline: try_deadline,
             };
             let mut failed = call.make(keys, pending.as_deref(), out).await?;
             if let Some(cached) = cached.as_mut().filter(|_| !failed.is_empty()) {
@@ -215,26 +221,26 @@ impl Puller {
         }
     }
 
-    /// The coalescer's lanes, if a pull of `keys` may share a frame.
-    fn lanes_for(&self, keys: &[u64]) -> Option<&Lanes> {
+    /// The coalescer's queues, if a pull of `keys` may share a frame.
+    fn queues_for(&self, keys: &[u64]) -> Option<&PullQueues> {
         let coalesce = self.cluster.config.coalesce_us > 0 && keys.len() <= COALESCE_KEYS_MAX;
-        coalesce.then_some(&self.lanes)
+        coalesce.then_some(&self.queues)
     }
 
     /// Reads the rows that the cache has, and leaves the other positions in `pending`.
     fn read_cached(
         &self,
         router: &Arc<Router>,
-        ask: FrameOptions,
+        options: FrameOptions,
         wanted: (&[u64], &mut Option<Vec<u32>>),
         out: &mut Out<'_>,
     ) -> Option<Lookup> {
         // A sealed table refuses `init`, whether or not it has the rows.
-        if !self.cluster.caches.is_on() || ask.missing == Missing::Init {
+        if !self.cluster.row_caches.is_on() || options.missing == Missing::Init {
             return None;
         }
         let map = (&**router, self.map.is_current(router));
-        self.cache.read(map, wanted, out, now_ns)
+        self.row_cache.read(map, wanted, out, now_ns)
     }
 
     /// Waits before the next try, and returns the map for it. `None` if the deadline has passed.
@@ -262,11 +268,11 @@ impl Puller {
         let pause = backoff.pause(self.cluster.budget.spend(now), mneme_host::random());
         let at = retry_at(now, pause, deadline);
         if at < deadline {
-            let (faults, by) = (
+            let (faults, try_deadline) = (
                 failed.iter().map(|f| &f.why),
                 backoff.timeout(now, deadline),
             );
-            self.map.after_faults(router, faults, by).await?;
+            self.map.after_faults(router, faults, try_deadline).await?;
         }
         let has_failed_over = |now: &Router| now.is_replicated && now.epochs != router.epochs;
         let _ = timeout_at(at.into(), self.map.until(has_failed_over)).await;
@@ -293,12 +299,12 @@ impl Puller {
     }
 }
 
-/// The deadline for attaching to a node in a try from `now` to `by`. A silent node must leave time
-/// for another copy.
-fn attach_deadline(router: &Router, now: Instant, by: Instant) -> Instant {
+/// The deadline for attaching to a node in a try from `now` to `deadline`. A silent node must leave
+/// time for another copy.
+fn attach_deadline(router: &Router, now: Instant, deadline: Instant) -> Instant {
     match router.reads_any_copy() {
-        true => by.min(now + COPY_SILENT_AFTER),
-        false => by,
+        true => deadline.min(now + COPY_SILENT_AFTER),
+        false => deadline,
     }
 }
 
@@ -340,8 +346,12 @@ async fn confirm_hits(
         return Ok(());
     }
     let now = clock::now();
-    let by = Backoff::default().timeout(now, deadline);
-    let again = Attempt { now, by, ..call };
+    let try_deadline = Backoff::default().timeout(now, deadline);
+    let again = Attempt {
+        now,
+        deadline: try_deadline,
+        ..call
+    };
     let also_failed = again.make(keys, Some(&hits), out).await?;
     if count(&also_failed) < hits.len() {
         cached.confirm();
@@ -375,15 +385,15 @@ fn unavailable(
 fn keep_causes(causes: &mut Vec<(u32, NodeFault)>, failed: &mut [Failed]) {
     for failed in &mut *failed {
         let cause = causes.iter().find(|(node, _)| *node == failed.node);
-        failed.why = more_telling(cause.map(|(_, why)| why.clone()), failed.why.clone());
+        failed.why = fault_to_report(cause.map(|(_, why)| why.clone()), failed.why.clone());
     }
     *causes = failed.iter().map(|f| (f.node, f.why.clone())).collect();
 }
 
 /// Checks the buffer's row size, which came from an older map. A table that was sealed since then
 /// has no optimizer state, so its rows are shorter.
-fn check_shape(router: &Router, ask: FrameOptions, out: &Out<'_>) -> Result<(), ClientError> {
-    let row_bytes = ask.row_bytes(router);
+fn check_shape(router: &Router, options: FrameOptions, out: &Out<'_>) -> Result<(), ClientError> {
+    let row_bytes = options.row_bytes(router);
     if row_bytes == out.row_bytes {
         return Ok(());
     }

@@ -45,12 +45,12 @@ impl Puller {
     pub(super) fn remote_shards(
         &self,
         router: &Arc<Router>,
-        ask: FrameOptions,
+        options: FrameOptions,
     ) -> Option<Arc<RemoteShards>> {
         let (links, config) = (&self.cluster.nodes, &self.cluster.config);
         if !RemoteTable::is_readable(router, config)
-            || ask.with_state
-            || ask.missing == Missing::Init
+            || options.with_state
+            || options.missing == Missing::Init
         {
             return None;
         }
@@ -58,7 +58,7 @@ impl Puller {
         shards
             .nodes
             .iter()
-            .any(|node| node.link.may_take_rdma(ask.path))
+            .any(|node| node.link.may_take_rdma(options.path))
             .then_some(shards)
     }
 
@@ -74,13 +74,13 @@ impl Puller {
         (keys, pending): (&[u64], &mut Option<Vec<u32>>),
         path: PathChoice,
         out: &mut Out<'_>,
-        by: Instant,
+        deadline: Instant,
     ) -> Result<Option<Arc<SlotHints>>, ClientError> {
         let (router, mut plan) = (&shards.router, self.plans.take());
         plan.group(router, keys, pending.as_deref(), out.row_bytes)
             .map_err(|error| ClientError::Refused(error.into()))?;
         let mut reads = std::mem::take(&mut plan.reads);
-        let mut sources = sources(shards, &plan, path, by).await?;
+        let mut sources = sources(shards, &plan, path, deadline).await?;
         let hints = shards.hints.clone().filter(|_| !sources.is_empty());
         reads.clear();
         sources
@@ -91,7 +91,7 @@ impl Puller {
             mark_unread(router, &plan, out);
             let begun_ns = now_ns();
             if self
-                .fetch(shards, &sources, &reads, keys, out, halfway(by))
+                .fetch(shards, &sources, &reads, keys, out, halfway(deadline))
                 .await
             {
                 let key_at = |read: usize| {
@@ -124,7 +124,7 @@ impl Puller {
         reads: &[Read],
         keys: &[u64],
         out: &mut Out<'_>,
-        by: Instant,
+        deadline: Instant,
     ) -> bool {
         let (adapter, row_bytes) = (self.cluster.nodes.adapter(), out.row_bytes);
         let mut chains = Vec::with_capacity(sources.len());
@@ -152,7 +152,7 @@ impl Puller {
                 rejected += 1;
             }
         };
-        Reader::read(&chains, to, by, landed).await;
+        Reader::read(&chains, to, deadline, landed).await;
         // I-7: the rows are valid only if the leases and the map are still valid after the READs.
         let (ended_ns, rows) = (now_ns(), reads.len() as u64);
         let is_leased = |source: &Source<'_>| source.session.lease.is_valid(shards.rows, ended_ns);
@@ -177,7 +177,7 @@ impl Puller {
             adapter.fell_back();
             for Source { node, session, .. } in sources {
                 let way = &node.link.rdma.reads;
-                way.fell_short(session, begun_ns, by);
+                way.record_incomplete(session, begun_ns, deadline);
             }
         }
         counts
@@ -189,9 +189,9 @@ async fn sources<'a>(
     shards: &'a RemoteShards,
     plan: &'a Plan,
     path: PathChoice,
-    by: Instant,
+    deadline: Instant,
 ) -> Result<Vec<Source<'a>>, ClientError> {
-    let (router, insists) = (&*shards.router, path == PathChoice::Rdma);
+    let (router, is_required) = (&*shards.router, path == PathChoice::Rdma);
     let mut asked = Vec::new();
     for groups in plan.groups.chunk_by(|a, b| a.node == b.node) {
         let (at, keys) = (
@@ -207,11 +207,11 @@ async fn sources<'a>(
                 (keys.len() * router.default_row.len()) as u64,
             );
             let call = Call {
-                insists,
+                is_required,
                 purpose: Purpose::Reads(router.table),
                 rows,
                 bytes,
-                by,
+                deadline,
             };
             asked.push(
                 async move { Some((node, groups, keys, node.ready(shards.rows, call).await?)) },
@@ -222,7 +222,7 @@ async fn sources<'a>(
     for (node, groups, keys, (session, attached)) in join_all(asked).await.into_iter().flatten() {
         if let Some(why) = &attached.fault {
             node.refresh(&session);
-            if insists {
+            if is_required {
                 let failed = Failed {
                     node: groups[0].node,
                     positions: plan.positions[keys].to_vec(),
@@ -263,7 +263,7 @@ impl Source<'_> {
         }
     }
 
-    /// Does so on one rail, for a range of the plan's keys.
+    /// Adds the READs for a range of the plan's keys, all on one rail (a pair of RDMA ports).
     fn locate_on(
         &mut self,
         rail: usize,

@@ -236,7 +236,7 @@ impl Plan {
         &self,
         router: &Router,
         cut: &FramePlan,
-        ask: FrameOptions,
+        options: FrameOptions,
         with_slots: bool,
     ) -> Bytes {
         let (groups, keys) = (cut.groups.len(), cut.keys.len());
@@ -247,8 +247,8 @@ impl Plan {
             generation: router.generation.0.into(),
             groups: (groups as u32).into(),
             keys: (keys as u32).into(),
-            missing: ask.missing as u8,
-            flags: u8::from(ask.with_state) * PULL_WITH_STATE
+            missing: options.missing as u8,
+            flags: u8::from(options.with_state) * PULL_WITH_STATE
                 + u8::from(with_slots) * PULL_WITH_SLOTS,
             reserved: [0; 6],
         };

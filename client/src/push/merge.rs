@@ -147,7 +147,7 @@ pub(crate) fn merge(
         keys: Bytes::from_owner(KeyBytes(merged.keys)),
         values: merged.values.into(),
         value_bytes,
-        // The count of a part with one key tells enough.
+        // If each part has one key, its count of deleted rows already answers for that key.
         by_key: by_key.is_some() && merged.parts.iter().any(|part| part.keys.len() > 1),
         parts: merged.parts,
         assigned,
@@ -181,7 +181,7 @@ fn order(router: &Router, keys: &[u64]) -> Result<Vec<KeyInOrder>, ClientError> 
     Ok(entries)
 }
 
-/// A stable sort by shard. It counts, unless there are fewer keys than shards.
+/// A stable sort by shard. It is a counting sort, unless there are fewer keys than shards.
 fn by_shard(mut entries: Vec<KeyInOrder>, shards: usize) -> Vec<KeyInOrder> {
     if entries.len() < shards {
         entries.sort_by_key(|entry| entry.shard);

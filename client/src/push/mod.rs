@@ -190,7 +190,7 @@ async fn wait_for_peer(peer: Option<Arc<Pusher>>, push: &Push, deadline: Instant
     }
 }
 
-/// Whether this map has no objection to a push.
+/// Whether the table's state and row limit in this map allow the push.
 fn is_admitted(router: &Router, push: &Push) -> bool {
     router.state == TableState::Mutable
         && check_restored(router, push).is_ok()

@@ -46,7 +46,7 @@ impl Pushers {
 
     /// Drops the pusher of a table whose last handle is being dropped, unless it is still needed.
     pub(crate) fn close(&self, table: TableId) {
-        // One reference is the handle's.
+        // The handle that is being dropped still holds one reference.
         let is_unused = |_: &_, pusher: &Arc<_>| is_unused(pusher, 2);
         self.by_table.remove_if(&table, is_unused);
     }

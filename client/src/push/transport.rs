@@ -50,7 +50,7 @@ async fn finish(call: Call<'_>, operation: &Operation, frame: Option<Sending>) -
     })
 }
 
-/// What every request needs.
+/// The map and the timeout of one request.
 #[derive(Clone, Copy)]
 struct Call<'a> {
     map: &'a CachedMap,
@@ -174,7 +174,8 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// What the answer to an applied part would have said, given the keys that had no row.
+    /// The outcome of a part that was applied, but whose answer was lost. `missing` is the number
+    /// of its keys that had no row, or their bit mask for a delete that is answered by key.
     fn applied(self, part: &Part, missing: u32) -> Applied {
         if part.push.merged.by_key {
             let rows = (part.keys() as u32).saturating_sub(missing.count_ones());

@@ -142,7 +142,7 @@ impl Table {
         found
             .out_of_service
             .retain(|outage| is_asked(&outage.shard));
-        // The node has no word on a shard whose primary it is not, or not yet.
+        // The node reports nothing about a shard whose primary it is not, or not yet.
         let told = found.served.iter().map(|(shard, _)| *shard);
         let told: BTreeSet<_> = told
             .chain(found.out_of_service.iter().map(|o| o.shard))

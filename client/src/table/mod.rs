@@ -1,11 +1,12 @@
 //! The handle to a table: pulls, pushes and queries about the table.
 //!
 //! * [`open`]: the tables that a client has in use, and what their handles share.
-//! * [`describe`], [`whereabouts`], [`scan`]: row counts, the location of a row, and all rows.
+//! * [`describe`], [`location`], [`scan`]: row counts, the location of a row, and all rows.
 
 mod delete;
 pub(crate) mod describe;
 pub(crate) mod existing;
+mod location;
 pub(crate) mod missing;
 pub(crate) mod open;
 mod persist;
@@ -15,7 +16,6 @@ pub(crate) mod scan;
 pub(crate) mod scrub;
 pub(crate) mod strings;
 pub(crate) mod verify;
-mod whereabouts;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +41,7 @@ use crate::pull::direct::DirectPull;
 use crate::pull::in_place::FastPull;
 use crate::pull::plan::FrameOptions;
 use crate::pull::widen::Widening;
-use crate::pull::{Begun, RetryLimit, check_missing};
+use crate::pull::{PullProgress, RetryLimit, check_missing};
 use crate::push::merge::{Extras, merge};
 use crate::push::{NotPushed, Push, push, resume};
 use crate::settings::PushSettings;
@@ -121,7 +121,7 @@ impl Table {
     /// Bytes of one row in a pull with these options.
     #[must_use]
     pub fn pulled_row_bytes(&self, options: &PullOptions) -> usize {
-        self.ask_of(options).row_bytes(&self.0.map.router())
+        self.frame_options(options).row_bytes(&self.0.map.router())
     }
 
     /// Pulls the rows of `keys` into `out`, in request order, and returns one status per key. A
@@ -164,16 +164,16 @@ impl Table {
         options: &PullOptions,
     ) -> Result<(), ClientError> {
         let span = self.pull_span(keys);
-        let begun = match span.in_scope(|| self.pull_now(keys, out, statuses, options)) {
+        let progress = match span.in_scope(|| self.try_pull_mapped(keys, out, statuses, options)) {
             FastPull::Done(result, _) => {
                 // Yield now and then, so that a task whose pulls never wait does not starve others.
                 tokio::task::coop::consume_budget().await;
                 return result;
             }
-            FastPull::Begun(begun) => Some(begun),
+            FastPull::Partial(progress) => Some(progress),
             FastPull::Miss => None,
         };
-        self.pull_on(keys, out, statuses, options, begun)
+        self.finish_pull(keys, out, statuses, options, progress)
             .instrument(span)
             .await
     }
@@ -184,17 +184,20 @@ impl Table {
         tracing::debug_span!("pull", table = self.spec().name, keys = keys.len())
     }
 
-    /// Tries to pull from mapped memory without a request: see [`crate::pull::Puller::pull_now`].
+    /// Tries to pull from mapped memory without a request: see
+    /// [`crate::pull::Puller::try_pull_mapped`].
     #[inline]
-    pub(crate) fn pull_now(
+    pub(crate) fn try_pull_mapped(
         &self,
         keys: &[u64],
         out: &mut [u8],
         statuses: &mut [Status],
         options: &PullOptions,
     ) -> FastPull {
-        let ask = self.ask_of(options);
-        self.0.puller.pull_now(keys, out, statuses, ask)
+        let frame_options = self.frame_options(options);
+        self.0
+            .puller
+            .try_pull_mapped(keys, out, statuses, frame_options)
     }
 
     /// Tries to pull over TCP without the runtime: see [`crate::pull::Puller::pull_direct`].
@@ -206,14 +209,16 @@ impl Table {
         options: &PullOptions,
         busy: &BusyPoll,
     ) -> DirectPull {
-        let (ask, within) = (self.ask_of(options), self.deadline_of(options));
+        let (frame_options, within) = (self.frame_options(options), self.deadline_of(options));
         let row_bytes = rows.len().checked_div(keys.len()).unwrap_or(0);
         let mut out = Out {
             rows,
             statuses,
             row_bytes,
         };
-        self.0.puller.pull_direct(keys, ask, &mut out, within, busy)
+        self.0
+            .puller
+            .pull_direct(keys, frame_options, &mut out, within, busy)
     }
 
     /// The time that a pull with these options has.
@@ -221,17 +226,17 @@ impl Table {
         options.deadline.unwrap_or(self.cluster().config.deadline)
     }
 
-    /// Goes on with a pull that [`Table::pull_now`] did not finish.
-    pub(crate) async fn pull_on(
+    /// Goes on with a pull that [`Table::try_pull_mapped`] did not finish.
+    pub(crate) async fn finish_pull(
         &self,
         keys: &[u64],
         out: &mut [u8],
         statuses: &mut [Status],
         options: &PullOptions,
-        begun: Option<Begun>,
+        progress: Option<PullProgress>,
     ) -> Result<(), ClientError> {
         let faults = self
-            .pull_what_can_be(keys, out, statuses, options, begun, true)
+            .pull_available(keys, out, statuses, options, progress, true)
             .await?;
         if faults.is_empty() {
             return check_missing(keys, statuses, options.missing);
@@ -277,7 +282,7 @@ impl Table {
     ) -> Result<PartialPull, ClientError> {
         let mut statuses = vec![Status::Found; keys.len()];
         let unavailable = self
-            .pull_what_can_be(keys, out, &mut statuses, options, None, false)
+            .pull_available(keys, out, &mut statuses, options, None, false)
             .instrument(self.pull_span(keys))
             .await?;
         let mut known: Vec<Option<Status>> = statuses.iter().copied().map(Some).collect();
@@ -306,7 +311,7 @@ impl Table {
         Widening::of(self.spec(), self.pulled_row_bytes(options), keys, numbers)
     }
 
-    fn ask_of(&self, options: &PullOptions) -> FrameOptions {
+    fn frame_options(&self, options: &PullOptions) -> FrameOptions {
         FrameOptions {
             missing: options.missing,
             with_state: options.with_state,
@@ -314,19 +319,19 @@ impl Table {
         }
     }
 
-    fn pull_what_can_be<'a>(
+    fn pull_available<'a>(
         &'a self,
         keys: &'a [u64],
         out: &'a mut [u8],
         statuses: &'a mut [Status],
         options: &'a PullOptions,
-        begun: Option<Begun>,
+        progress: Option<PullProgress>,
         waits_for_dead: bool,
     ) -> BoxFuture<'a, Result<Vec<UnavailableKeys>, ClientError>> {
         Box::pin(async move {
-            let ask = self.ask_of(options);
-            let begun = begun.unwrap_or_else(|| (self.0.map.router(), None));
-            let row_bytes = ask.row_bytes(&begun.0);
+            let frame_options = self.frame_options(options);
+            let progress = progress.unwrap_or_else(|| (self.0.map.router(), None));
+            let row_bytes = frame_options.row_bytes(&progress.0);
             let wanted = || format!("{} x {row_bytes} B", keys.len());
             if keys.len() > CALL_KEYS_MAX || out.len() != keys.len() * row_bytes {
                 return Err(ClientError::shape(
@@ -353,12 +358,14 @@ impl Table {
             };
             let within = self.deadline_of(options);
             let puller = &self.0.puller;
-            let seen = Arc::clone(&begun.0);
+            let seen = Arc::clone(&progress.0);
             let limit = |within| RetryLimit {
                 within,
                 waits_for_dead,
             };
-            let pulled = puller.pull(keys, ask, &mut out, begun, limit(within)).await;
+            let pulled = puller
+                .pull(keys, frame_options, &mut out, progress, limit(within))
+                .await;
             let beyond = matches!(
                 pulled,
                 Err(ClientError::Refused(Refusal::RowOutOfRange { .. }))
@@ -375,7 +382,7 @@ impl Table {
             match Box::pin(fresh).await {
                 Ok(fresh) if fresh.generation != seen.generation => {
                     let left = limit(within.saturating_sub(clock::since(asked)));
-                    Box::pin(puller.pull(keys, ask, &mut out, (fresh, None), left)).await
+                    Box::pin(puller.pull(keys, frame_options, &mut out, (fresh, None), left)).await
                 }
                 _ => pulled,
             }

@@ -258,9 +258,9 @@ impl Scan {
         }
         let mut backoff = Backoff::default();
         loop {
-            let by = backoff.limited_timeout(clock::now(), deadline);
+            let try_deadline = backoff.limited_timeout(clock::now(), deadline);
             let route = self.router.primary(shard.0)?.clone();
-            let error = match cached.ask_node(&route, &request, by).await {
+            let error = match cached.ask_node(&route, &request, try_deadline).await {
                 Ok(answer) => return Step::of(&route, answer),
                 Err(error) => error,
             };
@@ -277,7 +277,7 @@ impl Scan {
             };
             tokio::time::sleep(pause).await;
             if stale {
-                let fresh = cached.refresh(&self.router, by).await?;
+                let fresh = cached.refresh(&self.router, try_deadline).await?;
                 if fresh.generation != self.router.generation {
                     return Err(error);
                 }
@@ -304,12 +304,12 @@ impl Scan {
             }
             self.follow(shard, fresh)?;
             let router = self.router.clone();
-            let by = backoff.timeout(clock::now(), deadline);
+            let try_deadline = backoff.timeout(clock::now(), deadline);
             let (fault, error) = match router.primary(shard) {
                 Err(refusal) => (NodeFault::Refused(refusal.clone()), refusal.into()),
                 Ok(route) => {
                     let link = cluster.nodes.to(route);
-                    let asked = control(&link, cluster.config.path, request, by);
+                    let asked = control(&link, cluster.config.path, request, try_deadline);
                     let fault = match cached.while_routed(&router, &[shard], asked).await {
                         Ok(Ok(answer)) => return Step::of(route, answer).map(Some),
                         Ok(Err(ControlFault::Refused(refusal))) => NodeFault::Refused(refusal),

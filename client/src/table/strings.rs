@@ -33,7 +33,7 @@ pub(crate) fn to_store(ids: &[impl AsRef<str>]) -> Result<(Vec<&str>, Vec<u64>),
 }
 
 /// Converts an error about missing keys into one that names their string ids.
-pub(crate) fn by_ids(error: ClientError, ids: &[impl AsRef<str>]) -> ClientError {
+pub(crate) fn with_string_ids(error: ClientError, ids: &[impl AsRef<str>]) -> ClientError {
     let ClientError::Refused(Refusal::MissingKeys { keys, total }) = error else {
         return error;
     };
@@ -68,7 +68,7 @@ impl Table {
         let keys = self.keys_of(ids)?;
         if options.missing != Missing::Init {
             let pulled = self.pull(&keys, out, options).await;
-            return pulled.map_err(|error| by_ids(error, ids));
+            return pulled.map_err(|error| with_string_ids(error, ids));
         }
         let until = self.cluster().deadline(options.deadline);
         let left = || Some(until.saturating_duration_since(clock::now()));

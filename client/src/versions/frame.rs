@@ -83,8 +83,9 @@ async fn send_to(
     let mut backoff = Backoff::default();
     cluster.budget.earn();
     loop {
-        let by = backoff.limited_timeout(clock::now(), until);
-        let exchanged = exchange_within_rate(&to, cluster.config.path, frame.clone(), by).await;
+        let deadline = backoff.limited_timeout(clock::now(), until);
+        let exchanged =
+            exchange_within_rate(&to, cluster.config.path, frame.clone(), deadline).await;
         let fault = match response(exchanged) {
             Ok(NodeResponse::Done) => return Ok(()),
             Ok(other) => return Err(unexpected(route, &other)),

@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use tracing::Instrument;
 
 use super::links::NodeLink;
-use super::{Exchanged, Outgoing, exchange, sort_body};
+use super::{Exchanged, Outgoing, classify_body, exchange};
 use crate::error::NodeFault;
 use crate::limits::BATCH_BYTES;
 use crate::options::PathChoice;
@@ -182,7 +182,7 @@ fn answers(body: Body, wanted: &[FrameKind]) -> Result<Vec<Option<Exchanged>>, S
         return Err("it answered another number of requests than the batch has".into());
     }
     let answer = |(item, want): (batch::Item<&[u8]>, &FrameKind)| match item {
-        Some((kind, own)) => sort_body(kind, body.slice_ref(own).into(), *want),
+        Some((kind, own)) => classify_body(kind, body.slice_ref(own).into(), *want),
         None => Exchanged::InDoubt(NodeFault::Lost("the node does not know the outcome".into())),
     };
     Ok(items

@@ -17,8 +17,8 @@ use crate::task::AbortOnDrop;
 
 /// A QUIC endpoint, and the I/O thread that drives it.
 #[derive(Debug)]
-pub(crate) struct Port {
-    pub(super) endpoint: Endpoint,
+pub(crate) struct IoEndpoint {
+    pub(super) quic: Endpoint,
     /// `None` if the callers' runtime drives the endpoint.
     pub(super) thread: Option<IoThread>,
 }
@@ -32,9 +32,9 @@ pub(super) struct IoThread {
     _stop: oneshot::Sender<()>,
 }
 
-impl Port {
-    /// Creates a client's ports: one per I/O thread, or a single one for `endpoint` if there are no
-    /// I/O threads.
+impl IoEndpoint {
+    /// Creates a client's endpoints: one per I/O thread, or a single one for `endpoint` if there
+    /// are no I/O threads.
     ///
     /// # Errors
     /// If a thread cannot be started or a socket cannot be opened.
@@ -45,7 +45,7 @@ impl Port {
     ) -> Result<Vec<Self>, ClientError> {
         if config.io_threads == 0 {
             return Ok(vec![Self {
-                endpoint: endpoint.clone(),
+                quic: endpoint.clone(),
                 thread: None,
             }]);
         }
@@ -59,26 +59,26 @@ impl Port {
             let endpoint = Endpoint::dialer(endpoint.identity(), options.clone());
             drop(within);
             Ok(Self {
-                endpoint: endpoint.map_err(ClientError::Socket)?,
+                quic: endpoint.map_err(ClientError::Socket)?,
                 thread: Some(thread),
             })
         };
         (0..config.io_threads).map(start).collect()
     }
 
-    /// Runs a call on this port's thread, or on the caller's if it has none. Returns `None` if the
-    /// thread has ended.
-    pub(super) async fn carry<F>(&self, call: impl FnOnce() -> F) -> Option<F::Output>
+    /// Runs a call on this endpoint's thread, or on the caller's if it has none. Returns `None` if
+    /// the thread has ended.
+    pub(super) async fn run<F>(&self, call: impl FnOnce() -> F) -> Option<F::Output>
     where
         F: Future<Output: Send + 'static> + Send + 'static,
     {
         match &self.thread {
-            Some(thread) => thread.carry(boxed(call())).await,
+            Some(thread) => thread.run(boxed(call())).await,
             None => Some(call().await),
         }
     }
 
-    /// The number of frames in flight on this port's thread.
+    /// The number of frames in flight on this endpoint's thread.
     pub(super) fn load(&self) -> usize {
         let thread = self.thread.as_ref();
         thread.map_or(0, |thread| thread.frames.load(Ordering::Relaxed))
@@ -112,7 +112,7 @@ impl IoThread {
 
     /// Runs `exchange` on the I/O thread. Dropping this future cancels it. Returns `None` if the
     /// thread has ended.
-    async fn carry<T: Send + 'static>(
+    async fn run<T: Send + 'static>(
         &self,
         exchange: impl Future<Output = T> + Send + 'static,
     ) -> Option<T> {

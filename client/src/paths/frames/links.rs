@@ -1,4 +1,5 @@
-//! The client's links: one for each node and port.
+//! The client's links: one to each node from each of its QUIC endpoints. A client has one endpoint
+//! for each I/O thread, or a single one if it has no such threads.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +18,7 @@ use crate::paths::adapter::Adapter;
 use crate::paths::choice::Chooser;
 use crate::paths::cost::Observed;
 use crate::paths::frames::distance::Distance;
-use crate::paths::frames::io_threads::Port;
+use crate::paths::frames::io_threads::IoEndpoint;
 use crate::paths::frames::rdma_path::RdmaNode;
 use crate::paths::frames::socket::LocalNode;
 use crate::paths::frames::tcp::TcpNode;
@@ -38,7 +39,7 @@ pub(crate) struct NodeLinks {
 #[derive(Debug)]
 struct Dialer {
     adapter: Arc<Adapter>,
-    ports: Vec<Port>,
+    endpoints: Vec<IoEndpoint>,
     /// The background tasks of the callers' runtime.
     background: Background,
     connect_timeout: Duration,
@@ -49,11 +50,12 @@ struct Dialer {
 pub(crate) struct NodeLink {
     pub(crate) route: Arc<NodeRoute>,
     dialer: Arc<Dialer>,
-    /// The QUIC link and the TCP connections of each port.
+    /// The QUIC link and the TCP connections of each endpoint.
     pub(super) links: Box<[PeerLink]>,
     /// Answers received on all links. It distinguishes a slow node from a silent one.
     answers: AtomicU64,
-    /// Reads of replicated sealed rows that have ended, on any path. It serves the same purpose.
+    /// Reads of replicated sealed rows that have ended, on any path. While this number grows, the
+    /// node is slow and not silent.
     pub(crate) reads_ended: AtomicU64,
     requests: AtomicU64,
     /// The choice among all paths for frames.
@@ -77,12 +79,19 @@ impl fmt::Debug for NodeLink {
 }
 
 impl NodeLinks {
-    pub(crate) fn new(ports: Vec<Port>, background: Background, settings: &ClientSettings) -> Self {
+    pub(crate) fn new(
+        endpoints: Vec<IoEndpoint>,
+        background: Background,
+        settings: &ClientSettings,
+    ) -> Self {
         let config = &settings.config;
-        let runtime = |port: &Port| port.endpoint.background().runtime().clone();
+        let runtime = |endpoint: &IoEndpoint| endpoint.quic.background().runtime().clone();
         let dialer = Dialer {
-            adapter: Arc::new(Adapter::new(config, ports.iter().map(runtime).collect())),
-            ports,
+            adapter: Arc::new(Adapter::new(
+                config,
+                endpoints.iter().map(runtime).collect(),
+            )),
+            endpoints,
             background,
             connect_timeout: config.connect_timeout,
             tcp: settings.tcp,
@@ -125,10 +134,10 @@ impl NodeLinks {
     pub(crate) fn of_io_threads(&self) -> impl Iterator<Item = &Endpoint> {
         let own = self
             .dialer
-            .ports
+            .endpoints
             .iter()
-            .filter(|port| port.thread.is_some());
-        own.map(|port| &port.endpoint)
+            .filter(|endpoint| endpoint.thread.is_some());
+        own.map(|endpoint| &endpoint.quic)
     }
 
     /// Returns the entry for a node, and creates it if needed. This does not dial.
@@ -151,16 +160,16 @@ impl NodeLinks {
             .retain(|(node, incarnation), _| *node != route.id || *incarnation > route.incarnation);
         let earlier_tcp = earlier.as_ref().map(|link| &link.tcp);
         let tcp = TcpNode::new(route, self.dialer.tcp, earlier_tcp);
-        let link = |port: &Port| {
+        let link = |endpoint: &IoEndpoint| {
             let (role, name) = (Role::Node, Some(route.name.to_string()));
             let (expected, timeout) = (Expected { role, name }, self.dialer.connect_timeout);
             let tcp = Arc::clone(&tcp.path);
-            PeerLink::with_tcp(&port.endpoint, &route.address, expected, timeout, tcp)
+            PeerLink::with_tcp(&endpoint.quic, &route.address, expected, timeout, tcp)
         };
         let made = Arc::new(NodeLink {
             route: route.clone(),
             dialer: self.dialer.clone(),
-            links: self.dialer.ports.iter().map(link).collect(),
+            links: self.dialer.endpoints.iter().map(link).collect(),
             answers: AtomicU64::new(0),
             reads_ended: AtomicU64::new(0),
             requests: AtomicU64::new(1),
@@ -182,30 +191,33 @@ impl NodeLink {
         &self.dialer.adapter
     }
 
-    pub(super) fn port(&self, port: usize) -> &Port {
-        &self.dialer.ports[port]
+    pub(super) fn endpoint(&self, endpoint: usize) -> &IoEndpoint {
+        &self.dialer.endpoints[endpoint]
     }
 
-    /// Chooses the port for the next frame: the first of the least loaded, so that a lightly loaded
-    /// client stays on one link. If that port has no link but another has, it is dialed in the
-    /// background and the frame uses the other.
-    pub(super) fn choose_port(&self) -> usize {
-        let (ports, load) = (0..self.links.len(), |port: &usize| self.port(*port).load());
-        let best = ports.clone().min_by_key(load).unwrap_or(0);
+    /// Chooses the endpoint for the next frame: the first of the least loaded, so that a lightly
+    /// loaded client stays on one link. If that endpoint has no link but another has, it is dialed
+    /// in the background and the frame uses the other.
+    pub(super) fn choose_endpoint(&self) -> usize {
+        let (endpoints, load) = (0..self.links.len(), |endpoint: &usize| {
+            self.endpoint(*endpoint).load()
+        });
+        let best = endpoints.clone().min_by_key(load).unwrap_or(0);
         if self.links[best].is_made() {
             return best;
         }
-        let made = ports.filter(|port| self.links[*port].is_made());
-        let Some(standing) = made.min_by_key(load) else {
+        let made = endpoints.filter(|endpoint| self.links[*endpoint].is_made());
+        let Some(connected) = made.min_by_key(load) else {
             return best;
         };
         self.links[best].begin_dial();
-        standing
+        connected
     }
 
-    /// Returns the port's open link, or dials a new one.
-    pub(super) async fn link(&self, port: usize, deadline: Instant) -> Result<Link, NodeFault> {
-        self.links[port].get(deadline).await.map_err(fault_of)
+    /// Returns the open link to this node from the client's endpoint with this index, or dials a
+    /// new one.
+    pub(super) async fn link(&self, endpoint: usize, deadline: Instant) -> Result<Link, NodeFault> {
+        self.links[endpoint].get(deadline).await.map_err(fault_of)
     }
 
     /// Closes the idle TCP connections. The others close when their calls end.
@@ -220,7 +232,7 @@ impl NodeLink {
 
     /// Whether a call could be sent without dialing first.
     pub(crate) fn is_connected(&self) -> bool {
-        match self.port(0).thread {
+        match self.endpoint(0).thread {
             Some(_) => self.links.iter().any(PeerLink::is_made),
             None => self.links[0].live().is_some(),
         }
@@ -232,7 +244,7 @@ impl NodeLink {
     }
 
     /// The number of answers received so far, to be passed to [`NodeLink::timed_out`].
-    pub(crate) fn heard(&self) -> u64 {
+    pub(crate) fn answer_count(&self) -> u64 {
         self.answers.load(Ordering::Relaxed)
     }
 
@@ -243,14 +255,14 @@ impl NodeLink {
 
     /// Handles a timeout on `link`. If the node has answered no call meanwhile, the link is suspect
     /// and is dropped: the next call dials a new one, while calls in flight keep the old one.
-    pub(crate) fn timed_out(&self, link: &Link, heard_before: u64) {
-        if self.heard() == heard_before {
+    pub(crate) fn timed_out(&self, link: &Link, answers_before: u64) {
+        if self.answer_count() == answers_before {
             self.forget(link);
         }
     }
 
-    /// Drops `link`, unless it was replaced already, and those of the other ports with it: a node
-    /// that was cut off would otherwise cost a call one timeout for each link.
+    /// Drops `link`, unless it was replaced already, and those of the other endpoints with it: a
+    /// node that was cut off would otherwise cost a call one timeout for each link.
     pub(crate) fn forget(&self, link: &Link) {
         let found = Vec::from_iter(self.links.iter().map(PeerLink::last));
         if found.iter().flatten().any(|found| found.is_same(link)) {

@@ -3,7 +3,7 @@
 //!
 //! * [`links`]: one entry for each incarnation of a node, with its QUIC links.
 //! * [`io_threads`]: the threads that drive these links.
-//! * [`ranking`]: chooses among the following paths. [`taken`] records how a call on one ended.
+//! * [`ranking`]: chooses among the following paths. [`chosen`] records how a call on one ended.
 //! * [`quic`]: frames over QUIC, to any node.
 //! * [`tcp`]: frames over TCP connections beside these links.
 //! * [`socket`]: frames over the Unix socket of a node on this host, and the lease on its memory.
@@ -15,6 +15,7 @@
 //! * [`distance`]: the round-trip time of a node.
 
 pub(crate) mod batch;
+mod chosen;
 pub(crate) mod control;
 mod distance;
 pub(crate) mod io_threads;
@@ -29,7 +30,6 @@ pub(crate) mod rdma_session;
 pub(crate) mod rdma_test;
 mod repeat;
 pub(crate) mod socket;
-mod taken;
 pub(crate) mod tcp;
 
 use std::sync::Arc;
@@ -131,30 +131,30 @@ pub(crate) fn exchange_within_rate<'a>(
     })
 }
 
-/// Sends one frame and waits for its answer, until `by`. A frame that fails or is late on another
-/// path is sent again over QUIC, if that is safe.
+/// Sends one frame and waits for its answer, until `deadline`. A frame that fails or is late on
+/// another path is sent again over QUIC, if that is safe.
 pub(crate) async fn exchange(
     to: &Arc<NodeLink>,
     path: PathChoice,
     send: Outgoing,
-    by: Instant,
+    deadline: Instant,
 ) -> Exchanged {
-    let (connection, taken) = match to.reserve(path, &send, by).await {
+    let (connection, chosen) = match to.reserve(path, &send, deadline).await {
         Ok(Some(reserved)) => reserved,
-        Ok(None) => return quic::exchange(to, send, by).await,
+        Ok(None) => return quic::exchange(to, send, deadline).await,
         Err(why) => return Exchanged::NotSent(why),
     };
-    let (send, taken, begun) = (&send, &taken, clock::now());
-    let hedged_at = taken.hedged_at(to, send, begun, by);
-    let first = taken.call(to, connection, send, by);
+    let (send, chosen, begun) = (&send, &chosen, clock::now());
+    let hedged_at = chosen.hedged_at(to, send, begun, deadline);
+    let first = chosen.call(to, connection, send, deadline);
     let mut lost = None;
     let first_fault = &mut lost;
     let second = |error| async move {
-        match taken.failed(to, error, begun, hedged_at) {
-            Exchanged::InDoubt(why) if taken.repeats(path, send.kind, &why) => {
+        match chosen.failed(to, error, begun, hedged_at) {
+            Exchanged::InDoubt(why) if chosen.repeats(path, send.kind, &why) => {
                 tracing::debug!(node = %to.route.name, %why, "a frame goes on by quic");
                 *first_fault = Some(why);
-                quic::exchange(to, send.clone(), by).await
+                quic::exchange(to, send.clone(), deadline).await
             }
             failed => failed,
         }
@@ -166,20 +166,20 @@ pub(crate) async fn exchange(
     let took_ns = || clock::since(begun).as_nanos() as u64;
     match &exchanged {
         Exchanged::Answered(_) => {
-            taken.worked(to, send, (send.kind == FrameKind::Pull).then(took_ns))
+            chosen.worked(to, send, (send.kind == FrameKind::Pull).then(took_ns))
         }
-        Exchanged::Refused(_) => taken.worked(to, send, None),
+        Exchanged::Refused(_) => chosen.worked(to, send, None),
         Exchanged::NotSent(_) | Exchanged::InDoubt(_) => {}
     }
     exchanged
 }
 
 /// Classifies a peer's answer as the wanted frame, a refusal, or malformed.
-pub(crate) fn sort(answer: Answer, want: FrameKind) -> Exchanged {
-    sort_body(answer.kind, answer.body, want)
+pub(crate) fn classify(answer: Answer, want: FrameKind) -> Exchanged {
+    classify_body(answer.kind, answer.body, want)
 }
 
-fn sort_body(kind: FrameKind, body: Body, want: FrameKind) -> Exchanged {
+fn classify_body(kind: FrameKind, body: Body, want: FrameKind) -> Exchanged {
     match kind {
         kind if kind == want => Exchanged::Answered(body),
         FrameKind::Refused => match Refusal::from_bytes(&body.into_contiguous()) {

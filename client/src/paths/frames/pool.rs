@@ -37,12 +37,15 @@ pub(crate) struct PoolSession {
 impl PoolSession {
     /// Returns the open session with a node, or opens one. Concurrent callers may each open their
     /// own.
-    pub(crate) async fn open(to: &Arc<NodeLink>, by: Instant) -> Result<Arc<Self>, ControlFault> {
+    pub(crate) async fn open(
+        to: &Arc<NodeLink>,
+        deadline: Instant,
+    ) -> Result<Arc<Self>, ControlFault> {
         let current = &to.local.pool.session;
         if let Some(session) = current.load_full().filter(|session| session.is_open()) {
             return Ok(session);
         }
-        let answer = control(to, PathChoice::Quic, &NodeRequest::PoolAccess, by).await?;
+        let answer = control(to, PathChoice::Quic, &NodeRequest::PoolAccess, deadline).await?;
         let NodeResponse::PoolSession { session: number } = answer else {
             let why = "it answered something else than was asked".into();
             return Err(ControlFault::Node(NodeFault::Malformed(why)));
@@ -65,9 +68,9 @@ impl PoolSession {
         &self,
         to: &Arc<NodeLink>,
         request: &NodeRequest,
-        by: Instant,
+        deadline: Instant,
     ) -> Result<NodeResponse, ControlFault> {
-        let answer = control(to, PathChoice::Quic, request, by).await;
+        let answer = control(to, PathChoice::Quic, request, deadline).await;
         if let Err(ControlFault::Node(_) | ControlFault::Refused(Refusal::Mode { .. })) = answer {
             self.closed.store(true, Ordering::Relaxed);
         }

@@ -8,15 +8,19 @@ use mneme_net::{CallError, Connection, NetError};
 use mneme_proto::frame::FrameKind;
 
 use super::links::NodeLink;
-use super::{Exchanged, Outgoing, sort};
+use super::{Exchanged, Outgoing, classify};
 use crate::error::NodeFault;
 
-/// Sends one frame and waits for its answer, until `by`.
-pub(super) async fn exchange(to: &Arc<NodeLink>, send: Outgoing, by: Instant) -> Exchanged {
+/// Sends one frame and waits for its answer, until `deadline`.
+pub(super) async fn exchange(to: &Arc<NodeLink>, send: Outgoing, deadline: Instant) -> Exchanged {
     // A call that has to connect first says little about the path's cost.
     let begun = (send.kind == FrameKind::Pull && to.is_connected()).then(clock::now);
-    let (port, own, rows, bytes) = (to.choose_port(), Arc::clone(to), send.rows, send.bytes);
-    let called = to.port(port).carry(|| call(own, port, send, by)).await;
+    let (endpoint, own, rows, bytes) =
+        (to.choose_endpoint(), Arc::clone(to), send.rows, send.bytes);
+    let called = to
+        .endpoint(endpoint)
+        .run(|| call(own, endpoint, send, deadline))
+        .await;
     let ended = || Exchanged::InDoubt(NodeFault::Lost("the client is shutting down".into()));
     if let (Some(Exchanged::Answered(_)), Some(begun)) = (&called, begun) {
         let took_ns = clock::since(begun).as_nanos() as u64;
@@ -25,22 +29,22 @@ pub(super) async fn exchange(to: &Arc<NodeLink>, send: Outgoing, by: Instant) ->
     called.unwrap_or_else(ended)
 }
 
-async fn call(to: Arc<NodeLink>, port: usize, send: Outgoing, by: Instant) -> Exchanged {
-    let link = match to.link(port, by).await {
+async fn call(to: Arc<NodeLink>, endpoint: usize, send: Outgoing, deadline: Instant) -> Exchanged {
+    let link = match to.link(endpoint, deadline).await {
         Ok(link) => link,
         Err(fault) => return Exchanged::NotSent(fault),
     };
-    let (heard, connection) = (to.heard(), Connection::Quic(link.clone()));
-    let called = connection.call(send.kind, to.next_request(), send.body, by);
+    let (answer_count, connection) = (to.answer_count(), Connection::Quic(link.clone()));
+    let called = connection.call(send.kind, to.next_request(), send.body, deadline);
     let error = match called.await {
         Ok(answer) => {
             to.answered();
-            return sort(answer, send.want);
+            return classify(answer, send.want);
         }
         Err(error) => error,
     };
     match &error {
-        CallError::Net(NetError::Deadline { .. }) => to.timed_out(&link, heard),
+        CallError::Net(NetError::Deadline { .. }) => to.timed_out(&link, answer_count),
         CallError::Net(error) if error.is_link_lost() => to.forget(&link),
         _ => {}
     }

@@ -12,9 +12,9 @@ use mneme_net::Connection;
 use mneme_proto::frame::FrameKind;
 use mneme_proto::rdma::Purpose;
 
+use super::chosen::{ChosenPath, Reserved};
 use super::links::NodeLink;
 use super::rdma_path::Call;
-use super::taken::{Reserved, Taken};
 use super::{Outgoing, socket};
 use crate::clock::now_ns;
 use crate::options::{PathChoice, Transport};
@@ -71,7 +71,7 @@ impl NodeLink {
     }
 
     /// The costs of the paths that `auto` may take now: the socket, RDMA, TCP and QUIC. Control
-    /// requests never use the middle two, which may lack encryption and may deliver a frame twice.
+    /// requests never use RDMA or TCP, which may lack encryption and may deliver a frame twice.
     fn estimate(&self, is_control: bool, rows: u64, bytes: u64) -> [Option<PathEstimate>; 4] {
         let now_ns = now_ns();
         let (local, quic) = match self.local.offer() {
@@ -85,7 +85,7 @@ impl NodeLink {
                 PathEstimate::ready(Transport::Quic, self.quic_ns(rows, bytes)),
             ),
         };
-        // They must not keep a socket that has failed from being tried again.
+        // TCP and RDMA must not keep a local socket that has failed from being tried again.
         let are_allowed = !is_control && local.is_none();
         let rdma = (are_allowed && self.may_take_rdma(PathChoice::Auto))
             .then(|| self.rdma.frames.estimate(rows, bytes, now_ns));
@@ -108,17 +108,17 @@ impl NodeLink {
         self: &Arc<Self>,
         path: PathChoice,
         send: &Outgoing,
-        by: Instant,
+        deadline: Instant,
     ) -> Reserved {
         let is_control = send.kind == FrameKind::Control;
         match path {
-            PathChoice::Auto => self.reserve_cheapest(is_control, send, by).await,
+            PathChoice::Auto => self.reserve_cheapest(is_control, send, deadline).await,
             // A shared pool carries no frames.
             PathChoice::Local if self.local.pool.offer.get().is_none() => {
-                socket::reserve(self, by).await
+                socket::reserve(self, deadline).await
             }
-            PathChoice::Rdma if !is_control => self.reserve_rdma(true, send, by).await,
-            PathChoice::Tcp if !is_control => self.require_tcp(by).await,
+            PathChoice::Rdma if !is_control => self.reserve_rdma(true, send, deadline).await,
+            PathChoice::Tcp if !is_control => self.require_tcp(deadline).await,
             _ => Ok(None),
         }
     }
@@ -127,7 +127,7 @@ impl NodeLink {
         self: &Arc<Self>,
         is_control: bool,
         send: &Outgoing,
-        by: Instant,
+        deadline: Instant,
     ) -> Reserved {
         let mut ways = self.estimate(is_control, send.rows, send.bytes);
         // A frame without a choice, and a second choice, leave the ranking as it is.
@@ -136,11 +136,11 @@ impl NodeLink {
         loop {
             let reserved = match (best, &ways) {
                 (Some(Transport::Local), [Some(local), .., Some(quic)]) => {
-                    let left = by.saturating_duration_since(clock::now());
+                    let left = deadline.saturating_duration_since(clock::now());
                     let waits = local.setup_ns == 0 || local.is_worth_waiting(left, quic);
-                    socket::reserve_if_usable(self, waits, by).await?
+                    socket::reserve_if_usable(self, waits, deadline).await?
                 }
-                (Some(Transport::Rdma), _) => self.reserve_rdma(false, send, by).await?,
+                (Some(Transport::Rdma), _) => self.reserve_rdma(false, send, deadline).await?,
                 (Some(Transport::Tcp), _) => self.ready_tcp(),
                 _ => return Ok(None),
             };
@@ -154,22 +154,22 @@ impl NodeLink {
 
     async fn reserve_rdma(
         self: &Arc<Self>,
-        insists: bool,
+        is_required: bool,
         send: &Outgoing,
-        by: Instant,
+        deadline: Instant,
     ) -> Reserved {
         let call = Call {
-            insists,
+            is_required,
             purpose: Purpose::Frames,
             rows: send.rows,
             bytes: send.bytes,
-            by,
+            deadline,
         };
         let session = self.rdma.frames.session(self, call).await?;
         Ok(session.map(|session| {
             let pair = Arc::clone(session.pair(send.bytes));
             let connection = Connection::Rdma(Arc::clone(&pair), session.ports.wire_version);
-            (connection, Taken::Rdma(session, pair))
+            (connection, ChosenPath::Rdma(session, pair))
         }))
     }
 }

@@ -19,7 +19,7 @@ use mneme_proto::rdma::Purpose;
 
 use super::links::NodeLink;
 use super::rdma_rail::{MakePairs, soon};
-use super::rdma_routes::{DeadEnds, outdated};
+use super::rdma_routes::{FailedRoutes, outdated};
 use super::rdma_session::RdmaSession;
 use crate::clock::{halfway, now_ns};
 use crate::error::NodeFault;
@@ -42,7 +42,7 @@ pub(crate) struct RdmaNode {
     /// The choice between READs and frames.
     chooser: Mutex<Chooser>,
     has_worked: AtomicBool,
-    pub(super) dead_ends: DeadEnds,
+    pub(super) failed_routes: FailedRoutes,
 }
 
 impl RdmaNode {
@@ -53,7 +53,7 @@ impl RdmaNode {
             frames: RdmaPath::new(Adapter::frame_pairs, RDMA_FRAME_COST),
             chooser: Mutex::default(),
             has_worked: earlier.is_some_and(Self::has_worked).into(),
-            dead_ends: DeadEnds::default(),
+            failed_routes: FailedRoutes::default(),
         }
     }
 
@@ -111,11 +111,11 @@ impl NodeLink {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Call {
     /// Whether the caller chose the `rdma` path explicitly.
-    pub(crate) insists: bool,
+    pub(crate) is_required: bool,
     pub(crate) purpose: Purpose,
     pub(crate) rows: u64,
     pub(crate) bytes: u64,
-    pub(crate) by: Instant,
+    pub(crate) deadline: Instant,
 }
 
 /// The session and path statistics for one use of RDMA: either READs or frames.
@@ -150,13 +150,18 @@ impl<P: Pair> RdmaPath<P> {
         })
     }
 
-    /// Records that a call from `begun_ns`, with the deadline `by`, got an incomplete result from
+    /// Records that a call from `begun_ns`, with this `deadline`, got an incomplete result from
     /// `session`. If the session is at fault and the failure was slow, this trips the circuit
     /// breaker.
-    pub(crate) fn fell_short(&self, session: &RdmaSession<P>, begun_ns: u64, by: Instant) {
+    pub(crate) fn record_incomplete(
+        &self,
+        session: &RdmaSession<P>,
+        begun_ns: u64,
+        deadline: Instant,
+    ) {
         let is_to_blame = session.broken().is_some() || session.is_stalled();
         let was_slow =
-            now_ns() - begun_ns > RDMA_SLOW_FAILURE.as_nanos() as u64 || clock::now() >= by;
+            now_ns() - begun_ns > RDMA_SLOW_FAILURE.as_nanos() as u64 || clock::now() >= deadline;
         if is_to_blame && was_slow && !session.has_cost_time.swap(true, Ordering::Relaxed) {
             self.flapping.failed(now_ns());
         }
@@ -223,11 +228,13 @@ impl<P: Pair> RdmaPath<P> {
         let (background, open) = (to.background(), || {
             Box::pin(self.clone().open(to.clone(), call))
         });
-        if call.insists && !to.rdma.has_worked() {
-            let opened = self.opening.join(background, call.by, open).await;
+        if call.is_required && !to.rdma.has_worked() {
+            let opened = self.opening.join(background, call.deadline, open).await;
             opened.unwrap_or(Err(NodeFault::Deadline("an RDMA session")))?;
-        } else if call.insists && !self.set_up.has_failed() {
-            self.opening.join(background, halfway(call.by), open).await;
+        } else if call.is_required && !self.set_up.has_failed() {
+            self.opening
+                .join(background, halfway(call.deadline), open)
+                .await;
         } else if !self.set_up.is_suspended(now_ns) {
             drop(self.opening.begin(background, open));
         }
@@ -241,9 +248,9 @@ impl<P: Pair> RdmaPath<P> {
         let opened = RdmaSession::open(&to, self.make, call.purpose).await;
         let opened = opened.inspect_err(|why| {
             self.set_up.failed(now_ns());
-            let is_told = call.insists && !to.rdma.has_worked();
+            let is_told = call.is_required && !to.rdma.has_worked();
             if why.is_final() && !is_told {
-                to.adapter().cannot(&to.route.name, why);
+                to.adapter().setup_failed(&to.route.name, why);
             }
         })?;
         let Some(session) = opened.map(Arc::new) else {

@@ -18,7 +18,7 @@ use super::control::{ControlFault, response};
 use super::links::NodeLink;
 use super::{Outgoing, quic};
 use crate::error::NodeFault;
-use crate::limits::{CONNECT_TIMEOUT, RDMA_LANES_MAX, RDMA_READS_UNDER_WAY};
+use crate::limits::{CONNECT_TIMEOUT, RDMA_PAIRS_PER_THREAD_MAX, RDMA_READS_UNDER_WAY};
 use crate::options::Transport;
 use crate::paths::adapter::Adapter;
 
@@ -35,7 +35,7 @@ pub(crate) struct Rail<P> {
     pub(super) pairs: Vec<Arc<P>>,
     threads: usize,
     turn: AtomicUsize,
-    /// The node's zeros, if the rail is for a test.
+    /// The zeroed memory that the node offers for READs, if the rail is for a speed test.
     pub(super) window: Option<Window>,
 }
 
@@ -115,15 +115,15 @@ impl<P: Pair> Rail<P> {
         let (adapter, threads, way) = (to.adapter().clone(), to.adapter().threads(), route.clone());
         // A card keeps only `reads_max` READs of one pair under way.
         // A node of an earlier release cannot refuse spare pairs, so it is asked for none.
-        let lanes = route
+        let per_thread = route
             .peer
             .as_ref()
             .map_or(1, |_| RDMA_READS_UNDER_WAY.div_ceil(route.reads_max()));
-        let lanes = lanes
-            .min(RDMA_LANES_MAX)
+        let per_thread = per_thread
+            .min(RDMA_PAIRS_PER_THREAD_MAX)
             .min(RDMA_SESSION_PAIRS_MAX / threads);
         let own = in_device(move || {
-            let mut pairs = make(&adapter, &way.device, lanes)?;
+            let mut pairs = make(&adapter, &way.device, per_thread)?;
             if let Some((offer, gid)) = way.peer {
                 pairs
                     .iter_mut()
@@ -201,7 +201,7 @@ impl<P: Pair> Rail<P> {
         &'a self,
         reads: &'a [Read],
     ) -> impl Iterator<Item = (&'a P, &'a [Read])> {
-        let lanes = reads
+        let per_thread = reads
             .len()
             .div_ceil(self.route.reads_max())
             .clamp(1, self.pairs.len() / self.threads);
@@ -209,7 +209,7 @@ impl<P: Pair> Rail<P> {
         let pairs = (first..)
             .step_by(self.threads)
             .map(|at| &*self.pairs[at % self.pairs.len()]);
-        pairs.zip(reads.chunks(reads.len().div_ceil(lanes).max(1)))
+        pairs.zip(reads.chunks(reads.len().div_ceil(per_thread).max(1)))
     }
 
     /// Why the rail has ended, if it has.

@@ -1,4 +1,5 @@
-//! Finds the routes to a node that work, and remembers those that do not.
+//! Finds the routes to a node (pairs of a local and a remote RDMA port) that work, and remembers
+//! those that do not.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Instant;
@@ -13,7 +14,7 @@ use super::links::NodeLink;
 use super::rdma_rail::{MakePairs, Rail, ask, in_device, no_path, soon, unexpected};
 use super::rdma_session::RdmaSession;
 use crate::error::NodeFault;
-use crate::limits::{RDMA_DEAD_END_KEPT, RDMA_PORTS_COMPARED_EVERY, RDMA_ROUTE_ROUNDS};
+use crate::limits::{RDMA_FAILED_ROUTE_KEPT, RDMA_PORTS_COMPARED_EVERY, RDMA_ROUTE_ROUNDS};
 
 /// The first version of the wire in which a node lists its ports.
 const WIRE_WITH_PORTS: u16 = 3;
@@ -30,14 +31,14 @@ pub(super) struct Ports {
 
 /// When each route to a node has last failed, by the names of its ports.
 #[derive(Debug, Default)]
-pub(super) struct DeadEnds(Mutex<FxHashMap<(String, String), Instant>>);
+pub(super) struct FailedRoutes(Mutex<FxHashMap<(String, String), Instant>>);
 
 fn names(route: &Route) -> (String, String) {
     let (own, theirs) = route.names();
     (own.into(), theirs.into())
 }
 
-impl DeadEnds {
+impl FailedRoutes {
     fn lock(&self) -> MutexGuard<'_, FxHashMap<(String, String), Instant>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -45,7 +46,7 @@ impl DeadEnds {
     /// When the route has failed, unless that is long ago.
     fn since(&self, route: &Route) -> Option<Instant> {
         let since = self.lock().get(&names(route)).copied();
-        since.filter(|since| clock::since(*since) < RDMA_DEAD_END_KEPT)
+        since.filter(|since| clock::since(*since) < RDMA_FAILED_ROUTE_KEPT)
     }
 }
 
@@ -53,7 +54,7 @@ impl Ports {
     pub(super) async fn of(to: &Arc<NodeLink>) -> Result<Self, NodeFault> {
         let adapter = to.adapter().clone();
         let own = in_device(move || adapter.usable()).await?;
-        let wire_version = to.link(to.choose_port(), soon()).await?.version();
+        let wire_version = to.link(to.choose_endpoint(), soon()).await?.version();
         let offers = match wire_version >= WIRE_WITH_PORTS {
             false => None,
             true => match ask(to, RdmaRequest::Ports, soon()).await? {
@@ -89,7 +90,8 @@ impl Ports {
         to: &Arc<NodeLink>,
         (make, purpose): (MakePairs<P>, Purpose),
     ) -> Result<Vec<Rail<P>>, NodeFault> {
-        let (mut routes, dead_ends, mut fault) = (self.routes(to).await?, &to.rdma.dead_ends, None);
+        let (mut routes, failed_routes, mut fault) =
+            (self.routes(to).await?, &to.rdma.failed_routes, None);
         if routes.is_empty() {
             let why = "no port of this host has the link layer and IP version of one of the node's";
             return Err(no_path(format!(
@@ -97,11 +99,11 @@ impl Ports {
             )));
         }
         routes.retain(|route| purpose != Purpose::Frames || route.takes_frames());
-        routes.sort_by_cached_key(|route| dead_ends.since(route));
+        routes.sort_by_cached_key(|route| failed_routes.since(route));
         let several = to.adapter().rdma.may_use_several();
         for _ in 0..RDMA_ROUTE_ROUNDS {
             let round = next_routes(&mut routes, |route| {
-                several && dead_ends.since(route).is_none()
+                several && failed_routes.since(route).is_none()
             });
             let open = |(at, route): (usize, &Route)| {
                 Rail::open(to, (make, purpose), route.clone(), at > 0)
@@ -113,13 +115,13 @@ impl Ports {
             for (route, opened) in round.iter().zip(opened) {
                 match opened {
                     Ok(rail) => {
-                        dead_ends.lock().remove(&names(route));
+                        failed_routes.lock().remove(&names(route));
                         rails.push(rail);
                     }
                     Err(why @ NodeFault::NoPath { .. }) => {
                         let (node, ports) = (&to.route.name, route.names());
                         tracing::debug!(%node, ?ports, %why, "a route fails");
-                        dead_ends.lock().insert(names(route), clock::now());
+                        failed_routes.lock().insert(names(route), clock::now());
                         fault = fault.or(Some(why));
                     }
                     // The node does not answer or refuses, so other routes would not help.
@@ -150,27 +152,27 @@ pub(super) async fn outdated<P: Pair>(
         let Some((to, session)) = node.upgrade().zip(session.upgrade()) else {
             return;
         };
-        let (dead_ends, first) = (&to.rdma.dead_ends, &session.rails[0].route);
+        let (failed_routes, first) = (&to.rdma.failed_routes, &session.rails[0].route);
         if Ports::of(&to)
             .await
             .is_ok_and(|ports| ports != session.ports)
         {
-            return dead_ends.lock().clear();
+            return failed_routes.lock().clear();
         }
-        if dead_ends.lock().is_empty() || clock::since(probed) < pause {
+        if failed_routes.lock().is_empty() || clock::since(probed) < pause {
             continue;
         }
         let mut missed = session.ports.routes(&to).await.unwrap_or_default();
         missed.retain(|route| {
-            route.is_as_good_as(first) && dead_ends.lock().contains_key(&names(route))
+            route.is_as_good_as(first) && failed_routes.lock().contains_key(&names(route))
         });
         for route in missed.into_iter().take(RDMA_ROUTE_ROUNDS) {
             let names = names(&route);
             if let Ok(rail) = Rail::open(&to, usage, route, true).await {
-                dead_ends.lock().remove(&names);
+                failed_routes.lock().remove(&names);
                 return rail.close(&to).await;
             }
         }
-        (pause, probed) = (RDMA_DEAD_END_KEPT.min(2 * pause), clock::now());
+        (pause, probed) = (RDMA_FAILED_ROUTE_KEPT.min(2 * pause), clock::now());
     }
 }

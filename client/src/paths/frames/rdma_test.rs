@@ -98,7 +98,7 @@ pub(crate) async fn test_ports(to: &Arc<NodeLink>) -> Result<Vec<RdmaPortTest>, 
     Ok(tests)
 }
 
-/// A fault without the advice to run this test.
+/// The message of a fault, without its advice to run this test.
 fn reason(fault: &NodeFault) -> String {
     match fault {
         NodeFault::NoPath { why, .. } => why.split(": `mneme doctor --rdma-test").take(1).collect(),

@@ -11,11 +11,11 @@ use mneme_net::{Breaker, Connection, SingleFlight};
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::map::PathCost;
 
+use super::chosen::{ChosenPath, Reserved};
 use super::control::{ControlFault, response};
 use super::links::NodeLink;
 use super::pool::PoolNode;
-use super::taken::{Reserved, Taken};
-use super::{Outgoing, quic, sort};
+use super::{Outgoing, classify, quic};
 use crate::clock::now_ns;
 use crate::error::NodeFault;
 use crate::limits::CONNECT_TIMEOUT;
@@ -175,25 +175,29 @@ impl SocketSession {
             .link
             .call_with_files(send.kind, number, send.body, deadline);
         match called.await {
-            Ok((answer, files)) => Ok((response(sort(answer, send.want))?, files)),
+            Ok((answer, files)) => Ok((response(classify(answer, send.want))?, files)),
             Err(error) => Err(ControlFault::Node(NodeFault::Lost(error.to_string()))),
         }
     }
 }
 
 /// Reserves the node's socket for a frame, and opens a session if there is none.
-pub(super) async fn reserve(to: &Arc<NodeLink>, by: Instant) -> Reserved {
+pub(super) async fn reserve(to: &Arc<NodeLink>, deadline: Instant) -> Reserved {
     let (session, is_new) = match to.local.live() {
         Some(session) => (session, false),
-        None => (Box::pin(open_session(to, by)).await?, true),
+        None => (Box::pin(open_session(to, deadline)).await?, true),
     };
     let connection = Connection::Local(session.link.clone());
-    Ok(Some((connection, Taken::Local { is_new })))
+    Ok(Some((connection, ChosenPath::Local { is_new })))
 }
 
 /// Like [`reserve`], for a frame that may take another path. Unless it `waits`, the session is only
 /// opened for later frames.
-pub(super) async fn reserve_if_usable(to: &Arc<NodeLink>, waits: bool, by: Instant) -> Reserved {
+pub(super) async fn reserve_if_usable(
+    to: &Arc<NodeLink>,
+    waits: bool,
+    deadline: Instant,
+) -> Reserved {
     if !waits {
         drop((to.local.opening).begin(to.background(), || start(to.clone())));
         return Ok(None);
@@ -201,7 +205,7 @@ pub(super) async fn reserve_if_usable(to: &Arc<NodeLink>, waits: bool, by: Insta
     if to.local.breaker.has_failed() {
         to.local.breaker.probe(now_ns());
     }
-    reserve(to, by).await.or_else(|why| {
+    reserve(to, deadline).await.or_else(|why| {
         tracing::debug!(node = %to.route.name, %why, "no session at the local socket");
         if why.is_deadline() {
             Err(why)

@@ -13,8 +13,8 @@ use mneme_net::{Breaker, Connection, NoLink, PeerLink, TcpPath};
 use mneme_proto::map::PathCost;
 
 use super::Outgoing;
+use super::chosen::{ChosenPath, Reserved};
 use super::links::{NodeLink, fault_of};
-use super::taken::{Reserved, Taken};
 use crate::clock::{halfway, now_ns};
 use crate::error::NodeFault;
 use crate::limits::{
@@ -32,7 +32,7 @@ pub(crate) struct TcpNode {
     pub(crate) path: Arc<TcpPath>,
     pub(crate) cost: PathCost,
     pub(crate) observed: Observed,
-    /// Keeps pulls on the runtime for a while after one without it has failed.
+    /// The circuit breaker for blocking pulls that bypass the runtime.
     pub(crate) direct: Breaker,
     trial: Trial,
     /// Whether TCP has worked to an earlier incarnation.
@@ -54,8 +54,8 @@ impl Trial {
         self.measured.load(Ordering::Relaxed) * u32::from(is_recent)
     }
 
-    /// The time of a call as the ranking sees it. During a trial it is below the four fifths of
-    /// QUIC's that a change of path needs.
+    /// The time of a call as the ranking sees it. The ranking changes paths only to save a fifth,
+    /// so during a trial this is below four fifths of QUIC's time.
     fn weigh(&self, call_ns: u64, quic_ns: u64, now_ns: u64) -> u64 {
         match self.measured(now_ns) < TCP_TRIAL_PULLS {
             true => call_ns.min(quic_ns / 4 * 3),
@@ -120,7 +120,7 @@ impl TcpNode {
     }
 
     /// How long a frame may take before it is repeated over QUIC.
-    pub(super) fn patience(&self, send: &Outgoing) -> Duration {
+    pub(super) fn hedge_delay(&self, send: &Outgoing) -> Duration {
         let usual = Duration::from_nanos(self.expect_ns(send.rows, send.bytes));
         TCP_HEDGED_AFTER.max(usual * TCP_HEDGED_TIMES_USUAL)
     }
@@ -154,7 +154,7 @@ impl NodeLink {
         let has_others = self.local.load_cost().is_some() || self.may_take_rdma(path);
         self.may_take_tcp(path)
             && (path == PathChoice::Tcp || !has_others)
-            && self.port(0).thread.is_none()
+            && self.endpoint(0).thread.is_none()
     }
 
     /// Reserves an idle connection for a pull without the runtime, if TCP is the best path for a
@@ -204,28 +204,28 @@ impl NodeLink {
     }
 
     /// Reserves an idle connection. If there is none, one is opened for later calls.
-    pub(super) fn ready_tcp(&self) -> Option<(Connection, Taken)> {
-        let port = self.choose_port();
-        taken(self.links[port].ready_tcp(), port)
+    pub(super) fn ready_tcp(&self) -> Option<(Connection, ChosenPath)> {
+        let endpoint = self.choose_endpoint();
+        chosen(self.links[endpoint].ready_tcp(), endpoint)
     }
 
     /// Reserves a connection for a call that requires TCP, and waits for a new one if none is idle.
     ///
     /// # Errors
     /// If TCP has never worked to this node, and no connection can be opened.
-    pub(super) async fn require_tcp(&self, by: Instant) -> Reserved {
-        let port = self.choose_port();
-        let connection = match self.links[port].idle_tcp() {
-            None => Box::pin(self.open_tcp(&self.links[port], by)).await?,
+    pub(super) async fn require_tcp(&self, deadline: Instant) -> Reserved {
+        let endpoint = self.choose_endpoint();
+        let connection = match self.links[endpoint].idle_tcp() {
+            None => Box::pin(self.open_tcp(&self.links[endpoint], deadline)).await?,
             idle => idle,
         };
-        Ok(taken(connection, port))
+        Ok(chosen(connection, endpoint))
     }
 
     async fn open_tcp(
         &self,
         link: &PeerLink,
-        by: Instant,
+        deadline: Instant,
     ) -> Result<Option<TcpConnection>, NodeFault> {
         if !self.tcp.has_worked() {
             if self.tcp.path.mode() == TcpMode::Off {
@@ -234,18 +234,18 @@ impl NodeLink {
                     None => "the node does not offer it: see `mneme status` and the node's log",
                 }));
             }
-            link.try_tcp(by).await.map_err(fault_of)?;
+            link.try_tcp(deadline).await.map_err(fault_of)?;
             if let Some(idle) = link.idle_tcp() {
                 return Ok(Some(idle));
             }
         }
-        let until = halfway(by).min(clock::now() + TCP_HEDGED_AFTER);
+        let until = halfway(deadline).min(clock::now() + TCP_HEDGED_AFTER);
         Ok(link.new_tcp(until).await)
     }
 }
 
-fn taken(connection: Option<TcpConnection>, port: usize) -> Option<(Connection, Taken)> {
-    Some((Connection::Tcp(connection?), Taken::Tcp { port }))
+fn chosen(connection: Option<TcpConnection>, endpoint: usize) -> Option<(Connection, ChosenPath)> {
+    Some((Connection::Tcp(connection?), ChosenPath::Tcp { endpoint }))
 }
 
 fn no_tcp(why: &str) -> NodeFault {

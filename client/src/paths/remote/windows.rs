@@ -78,7 +78,7 @@ impl NodeWindows {
         call: Call,
     ) -> Option<(RdmaReadSession, Arc<Attached>)> {
         let to = &self.link;
-        if !call.insists && !to.chooses_reads(call.rows, call.bytes) {
+        if !call.is_required && !to.chooses_reads(call.rows, call.bytes) {
             return None;
         }
         let session = to.rdma.reads.session(to, call).await.ok()??;
@@ -89,17 +89,17 @@ impl NodeWindows {
         };
         let is_leased = || session.lease.is_valid(rows, now_ns());
         if attached().is_none() {
-            if call.insists {
+            if call.is_required {
                 let attach = || Box::pin(self.clone().attach(session.clone(), true));
                 self.attaching
-                    .join(to.background(), halfway(call.by), attach)
+                    .join(to.background(), halfway(call.deadline), attach)
                     .await;
             } else {
                 self.refresh(&session);
             }
         }
-        if call.insists && !is_leased() {
-            Box::pin(session.renew(to, halfway(call.by))).await;
+        if call.is_required && !is_leased() {
+            Box::pin(session.renew(to, halfway(call.deadline))).await;
         }
         let attached = attached().filter(|_| is_leased())?;
         Some((session, attached))
@@ -119,15 +119,15 @@ impl NodeWindows {
         }
     }
 
-    /// Requests and stores the windows. `insists` means that a call waits for them, and will itself
-    /// report if nothing was registered.
-    async fn attach(self: Arc<Self>, session: RdmaReadSession, insists: bool) {
+    /// Requests and stores the windows. `is_required` means that a call waits for them, and will
+    /// itself report if nothing was registered.
+    async fn attach(self: Arc<Self>, session: RdmaReadSession, is_required: bool) {
         if let Some(mut attached) = self.ask(session).await {
             let has_windows = (0..attached.rails.len()).any(|rail| attached.has_windows(rail));
             if let Some(why) = &attached.fault
-                && (has_windows || !insists)
+                && (has_windows || !is_required)
             {
-                self.link.adapter().cannot(&self.link.route.name, why);
+                self.link.adapter().setup_failed(&self.link.route.name, why);
             }
             attached.fault.take_if(|_| has_windows);
             self.attached.store(Some(Arc::new(attached)));

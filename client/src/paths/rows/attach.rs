@@ -131,8 +131,10 @@ impl MappedTable {
         (node, session, at): (&Arc<NodeLink>, &ReadSession, u32),
         shards: &[ShardIndex],
     ) -> Result<Vec<Fresh>, ControlFault> {
-        let by = clock::now() + CONNECT_TIMEOUT;
-        let (response, files) = session.attach(node, router, shards.to_vec(), by).await?;
+        let deadline = clock::now() + CONNECT_TIMEOUT;
+        let (response, files) = session
+            .attach(node, router, shards.to_vec(), deadline)
+            .await?;
         let NodeResponse::Attached { drained, shards } = response else {
             return Ok(Vec::new());
         };

@@ -70,7 +70,7 @@ impl MappedTable {
         &self,
         router: &Arc<Router>,
         flush_bytes: u64,
-        by: Instant,
+        deadline: Instant,
     ) -> AttachDecision {
         let is_first = self
             .of(router)
@@ -78,7 +78,7 @@ impl MappedTable {
         if self.breaker.is_suspended(now_ns()) {
             AttachDecision::Skip
         } else if is_first && !self.breaker.has_failed() && flush_bytes <= FLUSH_WAITED_BYTES {
-            AttachDecision::Wait(halfway(by))
+            AttachDecision::Wait(halfway(deadline))
         } else {
             AttachDecision::InBackground
         }
@@ -91,7 +91,7 @@ impl MappedTable {
         router: &Arc<Router>,
         keys: usize,
         path: PathChoice,
-        by: Instant,
+        deadline: Instant,
     ) -> AttachDecision {
         let is_of = |here: &Arc<ReachableNodes>| Arc::ptr_eq(&here.map, router);
         if !self.here.load().as_ref().is_some_and(is_of) {
@@ -105,7 +105,7 @@ impl MappedTable {
             } else {
                 flush_bytes
             };
-            return self.decide_for_pools(router, waited, by);
+            return self.decide_for_pools(router, waited, deadline);
         }
         let node = here.as_ref().and_then(|here| here.node.as_ref());
         let Some((node, cost)) = node.and_then(|node| Some((node, node.local.offer()?))) else {
@@ -113,7 +113,7 @@ impl MappedTable {
         };
         let rests = self.breaker.is_suspended(now_ns());
         if path == PathChoice::Local && (!rests || self.of(router).is_none()) {
-            return AttachDecision::Wait(by);
+            return AttachDecision::Wait(deadline);
         }
         if rests {
             return AttachDecision::Skip;
@@ -149,8 +149,8 @@ impl MappedTable {
             return AttachDecision::Skip;
         }
         self.breaker.probe(now_ns());
-        match ways[0].is_worth_waiting(by.saturating_duration_since(clock::now()), &ways[1]) {
-            true => AttachDecision::Wait(by),
+        match ways[0].is_worth_waiting(deadline.saturating_duration_since(clock::now()), &ways[1]) {
+            true => AttachDecision::Wait(deadline),
             false => AttachDecision::InBackground,
         }
     }

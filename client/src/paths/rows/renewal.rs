@@ -18,21 +18,26 @@ use crate::paths::lease::Rows;
 
 impl MappedTable {
     /// Renews the leases that cover `read`, for each node where a renewal is due.
-    pub(crate) async fn renew_leases(self: &Arc<Self>, read: Arc<MappedShards>, by: Instant) {
+    pub(crate) async fn renew_leases(self: &Arc<Self>, read: Arc<MappedShards>, deadline: Instant) {
         let (rows, nodes) = (read.rows, read.nodes.clone());
         drop(read); // holding it would keep drained regions in use
         for (node, session) in nodes {
             let ReadSession::Pool(pool) = &session else {
-                self.renew(&session, &node, rows, by.min(clock::now() + RENEWAL_WITHIN))
-                    .await;
+                self.renew(
+                    &session,
+                    &node,
+                    rows,
+                    deadline.min(clock::now() + RENEWAL_WITHIN),
+                )
+                .await;
                 continue;
             };
             // A network round trip is too slow for a prefetch, so renew in the background. A pull
             // waits only if the lease has expired, and its deadline does not cancel the renewal.
             let renew = || {
                 let (table, session, node) = (self.clone(), session.clone(), node.clone());
-                let by = clock::now() + POOL_RENEWAL_WITHIN;
-                async move { table.renew(&session, &node, rows, by).await }
+                let deadline = clock::now() + POOL_RENEWAL_WITHIN;
+                async move { table.renew(&session, &node, rows, deadline).await }
             };
             let lease = &pool.holder.lease;
             if !lease.is_due(rows, now_ns()) || !pool.is_open() {
@@ -42,7 +47,7 @@ impl MappedTable {
                 drop(pool.renewing.begin(node.background(), renew));
             } else {
                 pool.renewing
-                    .join(node.background(), halfway(by), renew)
+                    .join(node.background(), halfway(deadline), renew)
                     .await;
             }
         }
@@ -51,12 +56,20 @@ impl MappedTable {
     /// Renews the lease if that is due. Regions that the node is draining are removed from all
     /// tables before the new lease takes effect. If no reader still uses them, a second request
     /// tells the node so; otherwise a later renewal does.
-    async fn renew(&self, session: &ReadSession, to: &Arc<NodeLink>, rows: Rows, by: Instant) {
+    async fn renew(
+        &self,
+        session: &ReadSession,
+        to: &Arc<NodeLink>,
+        rows: Rows,
+        deadline: Instant,
+    ) {
         let holder = session.holder();
         // While the lease is valid, one call renews it and the others do not wait.
         let held = match holder.lease.is_valid(rows, now_ns()) {
             true => holder.applied.try_lock().ok(),
-            false => timeout_at(by.into(), holder.applied.lock()).await.ok(),
+            false => timeout_at(deadline.into(), holder.applied.lock())
+                .await
+                .ok(),
         };
         let Some(mut applied) = held else {
             return;
@@ -67,7 +80,7 @@ impl MappedTable {
         // The second round tells the node that the regions drained in the first are free.
         for _ in 0..2 {
             let sent_ns = now_ns();
-            let answer = session.renew(to, *applied, by).await;
+            let answer = session.renew(to, *applied, deadline).await;
             let Ok(NodeResponse::Lease {
                 sealed_ms,
                 mutable_ms,

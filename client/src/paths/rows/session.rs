@@ -31,13 +31,13 @@ impl PartialEq for ReadSession {
 
 impl ReadSession {
     /// Returns the open session with the node, or opens one.
-    pub(super) async fn open(to: &Arc<NodeLink>, by: Instant) -> Result<Self, ControlFault> {
+    pub(super) async fn open(to: &Arc<NodeLink>, deadline: Instant) -> Result<Self, ControlFault> {
         match to.local.offer() {
-            Some(_) => open_session(to, by)
+            Some(_) => open_session(to, deadline)
                 .await
                 .map(Self::Socket)
                 .map_err(ControlFault::Node),
-            None => PoolSession::open(to, by).await.map(Self::Pool),
+            None => PoolSession::open(to, deadline).await.map(Self::Pool),
         }
     }
 
@@ -60,16 +60,16 @@ impl ReadSession {
         &self,
         to: &Arc<NodeLink>,
         applied: u64,
-        by: Instant,
+        deadline: Instant,
     ) -> Result<NodeResponse, ControlFault> {
         match self {
             Self::Socket(socket) => Ok(socket
-                .control(to, &NodeRequest::Renew { applied }, by)
+                .control(to, &NodeRequest::Renew { applied }, deadline)
                 .await?
                 .0),
             Self::Pool(pool) => {
                 let session = pool.number;
-                pool.control(to, &NodeRequest::PoolRenew { session, applied }, by)
+                pool.control(to, &NodeRequest::PoolRenew { session, applied }, deadline)
                     .await
             }
         }
@@ -80,7 +80,7 @@ impl ReadSession {
         to: &Arc<NodeLink>,
         router: &Router,
         shards: Vec<ShardIndex>,
-        by: Instant,
+        deadline: Instant,
     ) -> Result<(NodeResponse, Vec<OwnedFd>), ControlFault> {
         let (table, generation) = (router.table, router.generation);
         match self {
@@ -90,7 +90,7 @@ impl ReadSession {
                     generation,
                     shards,
                 };
-                socket.control(to, &request, by).await
+                socket.control(to, &request, deadline).await
             }
             Self::Pool(pool) => {
                 let request = NodeRequest::PoolAttach {
@@ -99,7 +99,7 @@ impl ReadSession {
                     generation,
                     shards,
                 };
-                Ok((pool.control(to, &request, by).await?, Vec::new()))
+                Ok((pool.control(to, &request, deadline).await?, Vec::new()))
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The coalescer decides when small pulls to one node share a frame. [`lanes`] drives it, and
+//! The coalescer decides when small pulls to one node share a frame. [`queues`] drives it, and
 //! [`joint`] is the shared frame.
 //!
 //! It is a state machine without I/O. Its events are the arrival of a pull, the end of a frame, and
@@ -11,7 +11,7 @@
 //! not track cancelled callers: their frame is sent without them.
 
 pub(super) mod joint;
-pub(super) mod lanes;
+pub(super) mod queues;
 
 use crate::limits::COALESCED_IN_FLIGHT;
 

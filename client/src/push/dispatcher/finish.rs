@@ -33,7 +33,8 @@ impl Dispatcher {
         }
     }
 
-    /// Stops trying to apply a part. Without a sequence it is finished by that.
+    /// Stops trying to apply a part. A part without a sequence number is finished at once.
+    /// Otherwise its node is asked to void that number.
     pub(super) fn begin_void(&mut self, number: u64, cx: &Context<'_>) {
         let part = self.parts.get_mut(&number).expect("the part is unfinished");
         if part.is_voiding {

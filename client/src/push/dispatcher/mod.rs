@@ -255,7 +255,7 @@ impl Dispatcher {
         }
     }
 
-    /// Begins the retries of the parts anew whose shards have a new epoch, and ends their pauses.
+    /// Resets the back-off of the parts whose shards have a new epoch, and ends their pauses.
     fn fail_over(&mut self, before: &Router) {
         let mut paused = Vec::new();
         for (number, part) in &mut self.parts {

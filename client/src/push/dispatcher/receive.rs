@@ -11,10 +11,10 @@ use crate::options::PathChoice;
 use crate::push::part::Applied;
 use crate::push::request::Reply;
 use crate::push::window::Window;
-use crate::retry::{Retry, more_telling, rate_pause, retry_at, wants_new_map};
+use crate::retry::{Retry, fault_to_report, rate_pause, retry_at, wants_new_map};
 
 impl Dispatcher {
-    /// Takes in how a request ended.
+    /// Handles the reply to a request, or its failure.
     pub(in crate::push) fn handle_reply(&mut self, id: RequestId, reply: Reply, cx: &Context<'_>) {
         match self.end_request(id) {
             None => {} // It was aborted.
@@ -32,7 +32,7 @@ impl Dispatcher {
         }
     }
 
-    /// Takes in the reply for the part at position `at` of its request.
+    /// Handles the reply for the part at position `at` of its request.
     fn handle_part(&mut self, number: u64, at: usize, reply: &Reply, cx: &Context<'_>) {
         match reply {
             Reply::Pushed(results) => match &results[at] {
@@ -140,7 +140,7 @@ impl Dispatcher {
                 return shard.parked.push(number);
             }
         } else {
-            state.fault = Some(more_telling(state.fault.take(), fault));
+            state.fault = Some(fault_to_report(state.fault.take(), fault));
             if cx.now >= state.deadline {
                 return self.give_up(number, cx);
             }

@@ -1,9 +1,9 @@
 //! The cache of hot rows of sealed tables. A sealed version never changes, so hits are exact.
 //!
 //! Each table has a cache of one generation, and a pull uses it only with a map of that generation
-//! (I-8). Hits count only within [`CACHE_LEASE`] of a pull that a node answered for the generation,
-//! which confirms the grant too (I-7, I-13). When half of that time has passed, the next pull sends
-//! at least one key to a node.
+//! (I-8). Hits count only within [`ROW_CACHE_LEASE`] of a pull that a node answered for the
+//! generation, which confirms the grant too (I-7, I-13). When half of that time has passed, the
+//! next pull sends at least one key to a node.
 //!
 //! The tables of a client share its `cache_bytes` equally, except that a small dense table takes
 //! only what it needs.
@@ -19,7 +19,7 @@ use mneme_proto::ids::TableGeneration;
 use mneme_proto::map::TableState;
 use mneme_proto::schema::TableKind;
 
-use crate::limits::CACHE_LEASE;
+use crate::limits::ROW_CACHE_LEASE;
 use crate::options::Out;
 use crate::router::Router;
 use rows::RowCache;
@@ -39,7 +39,7 @@ pub struct CacheStats {
 
 /// The caches of all tables of a client.
 #[derive(Debug, Default)]
-pub(crate) struct Caches {
+pub(crate) struct RowCaches {
     bytes: u64,
     /// The tables that use the cache, each with the most bytes that it has a use for.
     tables: Mutex<Vec<(Weak<Slot>, u64)>>,
@@ -53,7 +53,7 @@ type Slot = ArcSwapOption<Version>;
 /// One table's part of the cache.
 #[derive(Debug)]
 pub(crate) struct TableCache {
-    all: Arc<Caches>,
+    all: Arc<RowCaches>,
     slot: Arc<Slot>,
 }
 
@@ -74,11 +74,11 @@ pub(crate) struct Lookup {
     misses: Vec<u32>,
     /// When the rows had been copied. The pull's frames are sent later.
     read_ns: u64,
-    /// Whether the pull must get an answer from a node. An RDMA READ is none.
+    /// Whether the pull must get an answer from a node. An RDMA READ does not count as an answer.
     pub(crate) must_confirm: bool,
 }
 
-impl Caches {
+impl RowCaches {
     pub(crate) fn new(bytes: u64) -> Arc<Self> {
         Arc::new(Self {
             bytes,
@@ -159,7 +159,7 @@ fn fair_share(mut bytes: u64, mut wanted: Vec<u64>) -> u64 {
 }
 
 impl TableCache {
-    pub(crate) fn new(all: &Arc<Caches>) -> Self {
+    pub(crate) fn new(all: &Arc<RowCaches>) -> Self {
         Self {
             all: all.clone(),
             slot: Arc::default(),
@@ -183,7 +183,7 @@ impl TableCache {
         let asked = pending.take();
         let asked = asked.unwrap_or_else(|| (0..keys.len() as u32).collect());
         let mut misses = version.rows.read(keys, &asked, out);
-        let (read_ns, half_ns) = (clock(), CACHE_LEASE.as_nanos() as u64 / 2);
+        let (read_ns, half_ns) = (clock(), ROW_CACHE_LEASE.as_nanos() as u64 / 2);
         let must_confirm = read_ns + half_ns >= version.valid_until_ns.load(Ordering::Relaxed);
         if must_confirm && misses.is_empty() {
             misses.extend(asked.first());
@@ -230,7 +230,7 @@ impl Lookup {
 
     /// Renews the lease, because a node has answered some of the pull's keys.
     pub(crate) fn confirm(&self) {
-        let until_ns = self.read_ns + CACHE_LEASE.as_nanos() as u64;
+        let until_ns = self.read_ns + ROW_CACHE_LEASE.as_nanos() as u64;
         let valid = &self.version.valid_until_ns;
         valid.fetch_max(until_ns, Ordering::Relaxed);
     }

@@ -1,4 +1,4 @@
-//! The shell around the coalescer: a lane carries the small pulls of one kind to one node.
+//! The shell around the coalescer: a queue carries the small pulls of one kind to one node.
 //!
 //! A pull that is sent alone is driven by its caller. A joint frame is driven by a separate task,
 //! so that a caller that cancels does not cancel the other pulls in the frame.
@@ -18,28 +18,28 @@ use crate::limits::{COALESCED_FRAME_KEYS, JOINT_SLOW_AFTER};
 use crate::pull::plan::FrameOptions;
 use crate::router::Router;
 
-/// The lanes of one table. They belong to the newest table map that a pull has used, because all
+/// The queues of one table. They belong to the newest table map that a pull has used, because all
 /// pulls in a frame must be planned with the same map.
 #[derive(Debug)]
-pub(crate) struct Lanes(ArcSwap<MapLanes>);
+pub(crate) struct PullQueues(ArcSwap<MapQueues>);
 
 #[derive(Debug)]
-struct MapLanes {
+struct MapQueues {
     map: Arc<Router>,
     /// Indexed like the map's nodes.
-    nodes: Arc<[NodeLanes]>,
+    nodes: Arc<[NodeQueues]>,
 }
 
-/// The lanes to one node, one for each set of pull options.
+/// The queues to one node, one for each set of pull options.
 #[derive(Debug, Default)]
-struct NodeLanes(RwLock<Vec<(FrameOptions, Arc<Lane>)>>);
+struct NodeQueues(RwLock<Vec<(FrameOptions, Arc<PullQueue>)>>);
 
 /// The queue of pulls that may share frames: same table, node and options.
 #[derive(Debug)]
-pub(crate) struct Lane(Mutex<LaneState>);
+pub(crate) struct PullQueue(Mutex<QueueState>);
 
 #[derive(Debug)]
-struct LaneState {
+struct QueueState {
     core: Coalescer,
     open: Option<Arc<JointFrame>>,
 }
@@ -52,35 +52,40 @@ pub(crate) enum Admission {
     Joined(JoinedPull),
 }
 
-impl Lanes {
+impl PullQueues {
     pub(crate) fn new(map: Arc<Router>) -> Self {
-        Self(ArcSwap::from_pointee(MapLanes::new(map)))
+        Self(ArcSwap::from_pointee(MapQueues::new(map)))
     }
 
-    /// The lane to a node of `map`, for pulls with the options `ask`.
-    pub(crate) fn lane(&self, map: &Arc<Router>, node: u32, ask: FrameOptions) -> Arc<Lane> {
-        let lanes = self.0.load();
-        if Arc::ptr_eq(&lanes.map, map) {
-            return lanes.nodes[node as usize].lane(ask);
+    /// The queue to a node of `map`, for pulls with the options `options`.
+    pub(crate) fn queue(
+        &self,
+        map: &Arc<Router>,
+        node: u32,
+        options: FrameOptions,
+    ) -> Arc<PullQueue> {
+        let queues = self.0.load();
+        if Arc::ptr_eq(&queues.map, map) {
+            return queues.nodes[node as usize].queue(options);
         }
-        let made = Arc::new(lanes.followed_by(map));
-        if map.revision >= lanes.map.revision {
+        let made = Arc::new(queues.followed_by(map));
+        if map.revision >= queues.map.revision {
             // If two pulls race here, one of them may be sent without being coalesced.
             self.0.store(made.clone());
         }
-        made.nodes[node as usize].lane(ask)
+        made.nodes[node as usize].queue(options)
     }
 }
 
-impl MapLanes {
+impl MapQueues {
     fn new(map: Arc<Router>) -> Self {
         Self {
-            nodes: map.nodes.iter().map(|_| NodeLanes::default()).collect(),
+            nodes: map.nodes.iter().map(|_| NodeQueues::default()).collect(),
             map,
         }
     }
 
-    /// The lanes for `map`. The existing ones are reused if its revision and nodes are the same.
+    /// The queues for `map`. The existing ones are reused if its revision and nodes are the same.
     fn followed_by(&self, map: &Arc<Router>) -> Self {
         if (map.revision, &map.nodes) != (self.map.revision, &self.map.nodes) {
             return Self::new(map.clone());
@@ -92,46 +97,46 @@ impl MapLanes {
     }
 }
 
-impl NodeLanes {
-    fn lane(&self, ask: FrameOptions) -> Arc<Lane> {
-        let of = |lanes: &[(FrameOptions, Arc<Lane>)]| {
-            let mut lanes = lanes.iter();
-            lanes
-                .find(|(of, _)| *of == ask)
-                .map(|(_, lane)| lane.clone())
+impl NodeQueues {
+    fn queue(&self, options: FrameOptions) -> Arc<PullQueue> {
+        let of = |queues: &[(FrameOptions, Arc<PullQueue>)]| {
+            let mut queues = queues.iter();
+            queues
+                .find(|(of, _)| *of == options)
+                .map(|(_, queue)| queue.clone())
         };
         let known = of(&self.0.read().unwrap_or_else(PoisonError::into_inner));
         known.unwrap_or_else(|| {
-            let mut lanes = self.0.write().unwrap_or_else(PoisonError::into_inner);
-            of(&lanes).unwrap_or_else(|| {
-                let made = Arc::new(Lane::new());
-                lanes.push((ask, made.clone()));
+            let mut queues = self.0.write().unwrap_or_else(PoisonError::into_inner);
+            of(&queues).unwrap_or_else(|| {
+                let made = Arc::new(PullQueue::new());
+                queues.push((options, made.clone()));
                 made
             })
         })
     }
 }
 
-impl Lane {
+impl PullQueue {
     fn new() -> Self {
-        Self(Mutex::new(LaneState {
+        Self(Mutex::new(QueueState {
             core: Coalescer::new(COALESCED_FRAME_KEYS),
             open: None,
         }))
     }
 
-    fn state(&self) -> MutexGuard<'_, LaneState> {
+    fn state(&self) -> MutexGuard<'_, QueueState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Admits a small pull that arrives at `now` and has the deadline `by`. The task of `waker`
+    /// Admits a small pull that arrives at `now` and has this `deadline`. The task of `waker`
     /// must await the future immediately. A pull that opens a joint frame also gets a
     /// `FrameSender`, which it must run. `bound` limits how long that frame waits for other pulls.
     pub(crate) fn enter(
         self: &Arc<Self>,
         keys: impl ExactSizeIterator<Item = u64>,
         now: Instant,
-        by: Instant,
+        deadline: Instant,
         bound: Duration,
         waker: &Waker,
     ) -> (Admission, Option<FrameSender>) {
@@ -144,7 +149,7 @@ impl Lane {
             Arrival::Joins { opens, fills } => (opens, fills),
         };
         let frame = state.open.get_or_insert_default();
-        let joined = frame.join(keys, by, now, waker);
+        let joined = frame.join(keys, deadline, now, waker);
         let opened = opens.then(|| frame.clone());
         if fills {
             state.send();
@@ -152,14 +157,14 @@ impl Lane {
         drop(state);
         let carrier = opened.map(|frame| FrameSender {
             due: now + bound,
-            lane: self.clone(),
+            queue: self.clone(),
             frame,
         });
         (Admission::Joined(joined), carrier)
     }
 }
 
-impl LaneState {
+impl QueueState {
     fn send(&mut self) {
         if let Some(frame) = self.open.take() {
             frame.go.notify_one();
@@ -168,7 +173,7 @@ impl LaneState {
 }
 
 /// A guard for a frame in flight. Dropping it reports the frame's end to the coalescer.
-pub(crate) struct FlightGuard(Arc<Lane>);
+pub(crate) struct FlightGuard(Arc<PullQueue>);
 
 impl Drop for FlightGuard {
     fn drop(&mut self) {
@@ -183,7 +188,7 @@ impl Drop for FlightGuard {
 pub(crate) struct FrameSender {
     /// The time at which the frame's first caller has waited for the bound.
     due: Instant,
-    lane: Arc<Lane>,
+    queue: Arc<PullQueue>,
     frame: Arc<JointFrame>,
 }
 
@@ -205,7 +210,7 @@ impl FrameSender {
         F: Future<Output = Option<JointRows>>,
     {
         self.sent().await;
-        let flight = FlightGuard(self.lane.clone());
+        let flight = FlightGuard(self.queue.clone());
         let Some(keys) = self.frame.close() else {
             return;
         };
@@ -231,7 +236,7 @@ impl FrameSender {
 
     /// Tells the coalescer that the bound has passed. Returns whether to send the frame now.
     fn is_due(&self) -> bool {
-        let mut state = self.lane.state();
+        let mut state = self.queue.state();
         let is_open = matches!(&state.open, Some(open) if Arc::ptr_eq(open, &self.frame));
         let sends = is_open && state.core.handle_due();
         if sends {

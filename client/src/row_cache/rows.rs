@@ -20,7 +20,7 @@ use mneme_proto::mix64::mix64;
 use zerocopy::FromZeros;
 
 use crate::limits::{
-    CACHE_ADMITTED_EVERY, CACHE_AGED_EVERY, CACHE_KEYS_PREFETCHED, CACHE_USES_MAX,
+    ROW_CACHE_ADMITTED_EVERY, ROW_CACHE_AGED_EVERY, ROW_CACHE_KEYS_PREFETCHED, ROW_CACHE_USES_MAX,
 };
 use crate::options::Out;
 
@@ -72,14 +72,14 @@ impl Set {
             return (0..WAYS).min_by_key(uses);
         }
         // Rows that were hot once must lose their place some day.
-        let aged = (random >> 8) % (CACHE_AGED_EVERY * WAYS as u64);
+        let aged = (random >> 8) % (ROW_CACHE_AGED_EVERY * WAYS as u64);
         if let Some(uses) = self.uses.get(aged as usize)
             && let used @ 2.. = uses.load(Relaxed)
         {
             uses.store(used - 1, Relaxed);
         }
         let ways = (0..WAYS).map(|step| ((random >> 48) as usize + step) % WAYS);
-        let is_admitted = random.is_multiple_of(CACHE_ADMITTED_EVERY);
+        let is_admitted = random.is_multiple_of(ROW_CACHE_ADMITTED_EVERY);
         is_admitted.then(|| ways.min_by_key(uses))?
     }
 }
@@ -121,8 +121,8 @@ impl RowCache {
             return positions.to_vec();
         }
         let mut misses = Vec::with_capacity(positions.len());
-        let mut hits = [None; CACHE_KEYS_PREFETCHED];
-        for positions in positions.chunks(CACHE_KEYS_PREFETCHED) {
+        let mut hits = [None; ROW_CACHE_KEYS_PREFETCHED];
+        for positions in positions.chunks(ROW_CACHE_KEYS_PREFETCHED) {
             let keys = positions.iter().map(|at| keys[*at as usize]);
             for key in keys.clone() {
                 words::prefetch((&raw const self.sets[self.set_of(key)]).cast(), 1);
@@ -193,7 +193,7 @@ impl RowCache {
         }
         // A hot row's count is not written to, so that threads can share its cache line. A
         // concurrent hit may be lost, which is acceptable.
-        if let used @ ..CACHE_USES_MAX = set.uses[hit.way].load(Relaxed) {
+        if let used @ ..ROW_CACHE_USES_MAX = set.uses[hit.way].load(Relaxed) {
             set.uses[hit.way].store(used + 1, Relaxed);
         }
         true

@@ -7,7 +7,7 @@ use super::*;
 use crate::testing::{map, spec};
 
 const KEYS: [u64; 4] = [5, 6, 7, 8];
-const LEASE_NS: u64 = CACHE_LEASE.as_nanos() as u64;
+const LEASE_NS: u64 = ROW_CACHE_LEASE.as_nanos() as u64;
 
 /// The map of a table of one f32 a row: sealed, or mutable for the generation 0.
 fn version(kind: TableKind, generation: u64) -> Router {
@@ -43,7 +43,7 @@ fn pull(cache: &TableCache, map: (&Router, bool), now_ns: u64) -> (usize, Option
 /// I-7, I-13: hits alone never extend the time in which hits count.
 #[test]
 fn hits_count_only_soon_after_a_node_has_answered() {
-    let cache = TableCache::new(&Caches::new(1 << 20));
+    let cache = TableCache::new(&RowCaches::new(1 << 20));
     let map = (&version(TableKind::Hashed, 1), true);
     assert_eq!(pull(&cache, map, 0).0, 4);
     assert_eq!(pull(&cache, map, LEASE_NS / 2 - 1).0, 0);
@@ -72,7 +72,7 @@ fn hits_count_only_soon_after_a_node_has_answered() {
 /// I-8: a pull gets cached rows only of its own map's generation.
 #[test]
 fn generations_are_never_mixed() {
-    let cache = TableCache::new(&Caches::new(1 << 20));
+    let cache = TableCache::new(&RowCaches::new(1 << 20));
     let [mutable, old, new] = [0, 1, 2].map(|generation| version(TableKind::Hashed, generation));
     assert_eq!(pull(&cache, (&old, true), 0).0, 4);
     assert_eq!(pull(&cache, (&new, true), 0).0, 4);
@@ -87,7 +87,7 @@ fn generations_are_never_mixed() {
 #[test]
 fn tables_share_the_memory_and_a_small_one_takes_little() {
     const BYTES: u64 = 1 << 20;
-    let all = Caches::new(BYTES);
+    let all = RowCaches::new(BYTES);
     let kinds = [
         TableKind::Hashed,
         TableKind::Dense { rows: 100 },

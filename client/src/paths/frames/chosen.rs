@@ -11,7 +11,7 @@ use mneme_proto::frame::FrameKind;
 
 use super::links::NodeLink;
 use super::rdma_session::RdmaSession;
-use super::{Exchanged, Outgoing, sort};
+use super::{Exchanged, Outgoing, classify};
 use crate::clock::{halfway, now_ns};
 use crate::error::NodeFault;
 use crate::limits::TCP_SLOW_FAILURE;
@@ -19,34 +19,34 @@ use crate::options::PathChoice;
 use crate::paths::cost::SOCKET_COST;
 
 /// The path of a reserved connection.
-pub(super) enum Taken {
+pub(super) enum ChosenPath {
     /// The socket. The first call of a session says little about its cost.
     Local {
         is_new: bool,
     },
     Rdma(Arc<RdmaSession<FramePair>>, Arc<FramePair>),
     Tcp {
-        port: usize,
+        endpoint: usize,
     },
 }
 
 /// A connection for one frame, or `None` if the frame should take another path.
-pub(super) type Reserved = Result<Option<(Connection, Taken)>, NodeFault>;
+pub(super) type Reserved = Result<Option<(Connection, ChosenPath)>, NodeFault>;
 
-impl Taken {
+impl ChosenPath {
     /// When a frame without an answer is repeated over QUIC.
     pub(super) fn hedged_at(
         &self,
         to: &NodeLink,
         send: &Outgoing,
         begun: Instant,
-        by: Instant,
+        deadline: Instant,
     ) -> Instant {
         match self {
             // No network lies in between, so only the node can be slow.
-            Self::Local { .. } => by,
-            Self::Rdma(..) => halfway(by),
-            Self::Tcp { .. } => halfway(by).min(begun + to.tcp.patience(send)),
+            Self::Local { .. } => deadline,
+            Self::Rdma(..) => halfway(deadline),
+            Self::Tcp { .. } => halfway(deadline).min(begun + to.tcp.hedge_delay(send)),
         }
     }
 
@@ -55,14 +55,16 @@ impl Taken {
         to: &NodeLink,
         connection: Connection,
         send: &Outgoing,
-        by: Instant,
+        deadline: Instant,
     ) -> Result<Exchanged, CallError> {
-        let call = || connection.call(send.kind, to.next_request(), send.body.clone(), by);
+        let call = || connection.call(send.kind, to.next_request(), send.body.clone(), deadline);
         let answer = match self {
-            Self::Tcp { port } => (to.port(*port).carry(call).await).ok_or(NetError::Abandoned)?,
+            Self::Tcp { endpoint } => {
+                (to.endpoint(*endpoint).run(call).await).ok_or(NetError::Abandoned)?
+            }
             _ => call().await,
         };
-        Ok(sort(answer?, send.want))
+        Ok(classify(answer?, send.want))
     }
 
     /// Records that the path has carried `send` and its answer, with the time of a pull that was
@@ -108,7 +110,9 @@ impl Taken {
                 }
                 to.adapter().fell_back();
                 let begun_ns = now_ns().saturating_sub(clock::since(begun).as_nanos() as u64);
-                to.rdma.frames.fell_short(session, begun_ns, hedged_at);
+                to.rdma
+                    .frames
+                    .record_incomplete(session, begun_ns, hedged_at);
             }
             (Self::Tcp { .. }, _) => {
                 if !is_late || hedged_at.saturating_duration_since(begun) >= TCP_SLOW_FAILURE {

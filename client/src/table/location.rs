@@ -183,9 +183,9 @@ fn by_rdma(
     is_readable: bool,
     bytes: u64,
 ) -> Result<&'static str, &'static str> {
-    let (RdmaNode { reads, frames, .. }, insists) = (&node.rdma, path == PathChoice::Rdma);
+    let (RdmaNode { reads, frames, .. }, is_required) = (&node.rdma, path == PathChoice::Rdma);
     let is_best = node.best_for_frames(1, bytes) == Some(Transport::Rdma);
-    let by_frame = frames.verdict(insists || is_best).map(|()| "by frame");
+    let by_frame = frames.verdict(is_required || is_best).map(|()| "by frame");
     match path {
         PathChoice::Local | PathChoice::Quic | PathChoice::Tcp => {
             Err("the configuration forbids it")
@@ -194,7 +194,7 @@ fn by_rdma(
         _ if !node.may_take_rdma(path) => Err("dearer"),
         _ if !is_readable => by_frame,
         _ => reads
-            .verdict(insists || node.prefers_reads(bytes))
+            .verdict(is_required || node.prefers_reads(bytes))
             .map(|()| "by READ")
             .or_else(|why| by_frame.or(Err(why))),
     }
