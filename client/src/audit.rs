@@ -28,7 +28,8 @@ impl Table {
     /// down, so a failure is only logged.
     #[blocking(hidden)]
     pub(crate) async fn note_export(&self) {
-        let (cluster, table) = (self.cluster(), TableRef::Id(self.id()));
+        let cluster = self.cluster();
+        let table = TableRef::Id(self.id());
         let deadline = cluster.deadline(Some(EXPORT_NOTED_WITHIN));
         match cluster
             .ask(CatalogueRequest::NoteExport { table }, deadline)

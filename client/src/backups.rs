@@ -65,7 +65,8 @@ impl Table {
     /// # Errors
     /// [`ClientError::Refused`] if the table was dropped; [`ClientError::Catalogue`].
     pub async fn last_snapshot(&self) -> Result<LastSnapshot, ClientError> {
-        let (cluster, table) = (self.cluster(), TableRef::Id(self.id()));
+        let cluster = self.cluster();
+        let table = TableRef::Id(self.id());
         let request = CatalogueRequest::LastSnapshot { table };
         match cluster.ask(request, cluster.deadline(None)).await {
             Ok(CatalogueResponse::LastSnapshot(last)) => Ok(last),

@@ -186,12 +186,13 @@ impl Client {
         };
         let map = match self.0.cluster.ask_map(request, deadline).await {
             Err(ClientError::Refused(Refusal::TableExists { .. })) if options.exist_ok => {
-                let (tenant, name) = (spec.tenant.clone(), spec.name.clone());
+                let tenant = spec.tenant.clone();
+                let name = spec.name.clone();
                 let table = TableRef::Name { tenant, name };
                 let request = CatalogueRequest::GetMap { table };
                 let map = self.0.cluster.ask_map(request, deadline).await?;
                 let copies = options.replicas.unwrap_or(1);
-                check_same(&self.0.open(&map)?.map(), &spec, (copies, options.padded))?;
+                check_same(&self.0.open(&map)?.map(), &spec, copies, options.padded)?;
                 map
             }
             map => {

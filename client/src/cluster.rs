@@ -162,7 +162,8 @@ impl ClusterLinks {
             .iter()
             .map(ToString::to_string)
             .collect();
-        let (seeds, last) = (seeds.join(","), last.to_owned());
+        let seeds = seeds.join(",");
+        let last = last.to_owned();
         ClientError::Catalogue(CatalogueError::Unreachable { seeds, last })
     }
 }

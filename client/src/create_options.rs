@@ -122,8 +122,10 @@ impl CreateOptions {
             Some(number) => Ok(number),
         };
         let mut options = TableOptions::default();
-        (options.protected, options.row_seed) = (self.protected, self.row_seed);
-        (options.restoring, options.retention) = (self.restoring, self.retention);
+        options.protected = self.protected;
+        options.row_seed = self.row_seed;
+        options.restoring = self.restoring;
+        options.retention = self.retention;
         options.padded = self.padded;
         options.pad_ends_text = self.pad_ends_text == Some(true);
         options.replicas = copies(TableOptions::REPLICAS, self.replicas)?;

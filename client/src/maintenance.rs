@@ -61,7 +61,8 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] for an unknown node; [`ClientError::Catalogue`].
     pub async fn stop_obstacles(&self, node: &str) -> Result<Vec<StopObstacle>, ClientError> {
-        let (cluster, node) = (self.cluster(), node.into());
+        let cluster = self.cluster();
+        let node = node.into();
         let request = CatalogueRequest::Stoppable { node };
         match self.ask_catalogue(request).await? {
             CatalogueResponse::StopObstacles(mut obstacles) => {

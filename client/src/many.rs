@@ -134,7 +134,9 @@ impl<'a, T> TablePush<'a, T> {
     }
 
     pub(crate) async fn run(self, table: &Table) -> Result<PushReport, ClientError> {
-        let (mode, values, settings) = (self.mode, self.values, &self.settings);
+        let mode = self.mode;
+        let values = self.values;
+        let settings = &self.settings;
         match self.keys {
             Keys::Numbers(keys) => table.push_with_settings(mode, keys, values, settings).await,
             Keys::Strings(ids) => {

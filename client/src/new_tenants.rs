@@ -12,7 +12,8 @@ use crate::error::ClientError;
 impl Client {
     /// Warns if a table that was just created is the only sign of its tenant.
     pub(crate) async fn warn_of_new_tenant(&self, spec: &TableSpec) {
-        let (cluster, tenant) = (self.cluster(), &spec.tenant);
+        let cluster = self.cluster();
+        let tenant = &spec.tenant;
         // The catalogue refuses a certificate whose tenant was not created.
         let has_tenant = cluster.endpoint.identity().certificate().tenant.is_some();
         if tenant == TENANT_DEFAULT || has_tenant || cluster.used_tenants().contains_key(tenant) {

@@ -29,7 +29,8 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] for a node that is unknown or not dead; [`ClientError::Catalogue`].
     pub async fn remove_node(&self, node: &str) -> Result<NodeRemoval, ClientError> {
-        let (mut removal, mut with_previous) = (NodeRemoval::default(), Vec::new());
+        let mut removal = NodeRemoval::default();
+        let mut with_previous = Vec::new();
         for table in self.list_tables().await? {
             if table.generation.0 != 0 {
                 with_previous.extend(self.has_previous(&table).await?.then_some(table.table));

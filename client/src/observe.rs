@@ -40,7 +40,8 @@ impl Client {
         within: Duration,
     ) -> Vec<Option<Vec<TableTraffic>>> {
         let request = &NodeRequest::Traffic(TrafficRequest::Rates);
-        let (deadline, mut asking) = (clock::now() + within, Vec::new());
+        let deadline = clock::now() + within;
+        let mut asking = Vec::new();
         for NodeStatus { entry, .. } in nodes {
             let route = Arc::new(NodeRoute::of(entry, entry.media.first(), Vec::new()));
             let link = (!entry.dead).then(|| self.cluster().nodes.to(&route));

@@ -35,7 +35,8 @@ impl Client {
         }
         let table = self.table(name).await?;
         let map = table.map();
-        let (mut spec, mut retention) = (map.spec.clone(), map.options.retention);
+        let mut spec = map.spec.clone();
+        let mut retention = map.options.retention;
         for (option, value) in &options {
             spec.limits.set(option, value).map_err(Refusal::from)?;
             retention.set(option, value).map_err(Refusal::from)?;
@@ -78,7 +79,8 @@ impl Table {
         }
         let evicted = (tightening.rows_max).map_or(0, |max| report.rows_to_evict(max));
         if let Some(ms) = tightening.ttl_ms.filter(|_| rows > 0) {
-            let (idle, ttl) = (self.count_idle_rows(ms).await?, Ttl(ms));
+            let idle = self.count_idle_rows(ms).await?;
+            let ttl = Ttl(ms);
             if idle > evicted {
                 return refuse(format!(
                     "it would remove {idle} of its {rows} rows, which were not pushed to for {ttl}"
@@ -94,7 +96,8 @@ impl Table {
     }
 
     async fn count_idle_rows(&self, ms: u64) -> Result<u64, ClientError> {
-        let (cached, deadline) = (self.cached(), self.cluster().deadline(None));
+        let cached = self.cached();
+        let deadline = self.cluster().deadline(None);
         let request = &NodeRequest::CountIdleRows {
             table: self.id(),
             ms,

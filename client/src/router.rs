@@ -491,10 +491,8 @@ fn shared_pools_of(map: &TableMap) -> Vec<Vec<PoolOffer>> {
         _ => usize::from(shard.primary().is_some()),
     };
     for replica in map.shards.iter().flat_map(|s| &s.replicas[..readable(s)]) {
-        let (node, own) = (
-            &map.nodes[replica.node as usize],
-            &mut offers[replica.node as usize],
-        );
+        let node = &map.nodes[replica.node as usize];
+        let own = &mut offers[replica.node as usize];
         if let Some(region) = &replica.region
             && let Some(medium) = node.media.get(usize::from(region.medium))
             && medium
@@ -502,7 +500,8 @@ fn shared_pools_of(map: &TableMap) -> Vec<Vec<PoolOffer>> {
                 .reaches_hosts(map.state == TableState::Sealed)
             && let Some((pool, cost)) = medium.paths.iter().find_map(|p| Some((p.pool()?, p.cost)))
         {
-            let (coherent, bytes) = (medium.coherence == Coherence::MultiHost, region.bytes);
+            let coherent = medium.coherence == Coherence::MultiHost;
+            let bytes = region.bytes;
             match own.iter_mut().find(|offer| offer.pool == pool) {
                 Some(offer) => offer.bytes = offer.bytes.saturating_add(bytes),
                 None => own.push(PoolOffer {

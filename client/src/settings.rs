@@ -52,7 +52,8 @@ impl ClientSettings {
     /// [`ConfigError`] naming the file and the key.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let mut settings = Self::from_toml(&config::read(path)?).map_err(|error| {
-            let (path, why) = (path.to_owned(), error.to_string());
+            let path = path.to_owned();
+            let why = error.to_string();
             ConfigError::Content { path, why }
         })?;
         settings.config.resolve_identity(path);
@@ -84,7 +85,8 @@ impl ClientSettings {
             why: error.to_string().trim_end().to_owned(),
         };
         let mut keys: toml::Table = text.parse().map_err(invalid)?;
-        let (tcp, cache_bytes) = (keys.remove("tcp"), keys.remove("cache_bytes"));
+        let tcp = keys.remove("tcp");
+        let cache_bytes = keys.remove("cache_bytes");
         let settings = Self {
             config: keys.try_into().map_err(invalid)?,
             tcp: tcp.map_or(Ok(TcpMode::default()), parse_tcp)?,

@@ -126,7 +126,8 @@ impl Table {
     /// The table's current map, and the nodes that serve its shards under that map.
     #[doc(hidden)]
     pub async fn serving_nodes(&self) -> Result<(TableMap, Vec<Node>), ClientError> {
-        let (cached, until) = (self.cached(), self.cluster().deadline(None));
+        let cached = self.cached();
+        let until = self.cluster().deadline(None);
         let mut router = cached.served(cached.fetch(until).await?, until).await?;
         let is_led = |router: &Router| (0..router.shards()).all(|s| router.node(s).is_some());
         if !is_led(&router) {

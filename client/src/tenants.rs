@@ -62,7 +62,8 @@ impl Client {
         name: &str,
         settings: TenantChange,
     ) -> Result<(), ClientError> {
-        let (name, change) = (name.into(), settings);
+        let name = name.into();
+        let change = settings;
         self.edit_tenant(TenantEdit::Create { name, change }).await
     }
 

@@ -57,7 +57,8 @@ impl ViewAccess {
 
     /// Whether the access lasts. Once false, it stays so.
     pub(crate) fn lasts(&self) -> bool {
-        let (now_ns, look_at_ns) = (now_ns(), self.look_at_ns.load(Ordering::Relaxed));
+        let now_ns = now_ns();
+        let look_at_ns = self.look_at_ns.load(Ordering::Relaxed);
         if !self.leases.iter().all(|lease| lease.is_valid(now_ns)) {
             return false;
         }

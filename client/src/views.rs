@@ -100,7 +100,8 @@ impl View {
     /// If `out` does not have the size of a row.
     #[must_use]
     pub fn read(&self, row: u64, out: &mut [u8]) -> bool {
-        let (place, row_bytes) = (self.layout.locate(row), self.spec.row_bytes() as usize);
+        let place = self.layout.locate(row);
+        let row_bytes = self.spec.row_bytes() as usize;
         self.access.lasts()
             && place.is_some_and(|p| {
                 gather(&self.shards, &[p][..], row_bytes, out, &mut [0]).found == 1
@@ -437,10 +438,8 @@ impl Client {
         revoke: bool,
         within: Duration,
     ) -> Result<Vec<ViewHolder>, NodeFault> {
-        let (link, request) = (
-            self.cluster().nodes.to(route),
-            NodeRequest::Holders { table, revoke },
-        );
+        let link = self.cluster().nodes.to(route);
+        let request = NodeRequest::Holders { table, revoke };
         let deadline = clock::now() + within;
         let mut holders = match control(&link, PathChoice::Quic, &request, deadline).await {
             Ok(NodeResponse::Holders(holders)) => holders,

@@ -32,7 +32,8 @@ pub(crate) struct Invalid {
 
 impl<F: Into<Failure>> From<F> for Invalid {
     fn from(failure: F) -> Self {
-        let (failure, target) = (failure.into(), None);
+        let failure = failure.into();
+        let target = None;
         Self { failure, target }
     }
 }
@@ -108,7 +109,8 @@ impl Batch {
         (tables, share): (&Tables, &Share<'_>),
         replies: &Replies,
     ) -> Result<(), Invalid> {
-        let (groups, first) = (self.groups.len(), self.places.len());
+        let groups = self.groups.len();
+        let first = self.places.len();
         let checked = self.check(command, request, tables).await;
         self.bytes += checked.inspect_err(|_| self.groups.truncate(groups))?;
         // Each row is in its call, and in a reply or a frame.
@@ -125,7 +127,8 @@ impl Batch {
             let group = &mut self.groups[checked.group];
             let place = group.add(
                 command.kind(),
-                (checked.key, rest),
+                checked.key,
+                rest,
                 value,
                 self.commands.len(),
             );
@@ -146,7 +149,9 @@ impl Batch {
         request: Request<'_>,
         tables: &Tables,
     ) -> Result<usize, Invalid> {
-        let (mut arguments, mut bytes, mut id_bytes) = (request.arguments(), 0, 0);
+        let mut arguments = request.arguments();
+        let mut bytes = 0;
+        let mut id_bytes = 0;
         let groups_max = self.groups.len() + TABLES_AT_ONCE;
         self.checked.clear();
         while let Some(whole) = arguments.next() {
@@ -191,7 +196,8 @@ impl Batch {
     fn group_of(&mut self, target: Rc<Target>) -> usize {
         let is_same = |group: &Group| group.target.table.id() == target.table.id();
         self.groups.iter().position(is_same).unwrap_or_else(|| {
-            let (stages, last) = (std::mem::take(&mut self.spare), HashMap::new());
+            let stages = std::mem::take(&mut self.spare);
+            let last = HashMap::new();
             self.groups.push(Group {
                 target,
                 stages,
@@ -213,7 +219,8 @@ impl Batch {
                 Box::pin(futures::future::join_all(calls)).await;
             }
         }
-        let (between, mut from) = (replies.bytes[first..].to_vec(), 0);
+        let between = replies.bytes[first..].to_vec();
+        let mut from = 0;
         replies.bytes.truncate(first);
         if self.bytes > BATCH_BYTES {
             // Growing step by step would take more than the budget has counted.
@@ -225,7 +232,8 @@ impl Batch {
             let to = queued.reply_at - first;
             replies.bytes.extend_from_slice(&between[from..to]);
             from = to;
-            let (places, before) = (&self.places[queued.places.clone()], replies.bytes.len());
+            let places = &self.places[queued.places.clone()];
+            let before = replies.bytes.len();
             let answered = match queued.command.is_read() {
                 true => answer_read(queued.command, places, &self.groups, replies),
                 false => answer_write(queued.command, places, &self.groups, replies),
@@ -262,7 +270,8 @@ impl Group {
     fn add(
         &mut self,
         kind: Kind,
-        (key, id): (u64, &[u8]),
+        key: u64,
+        id: &[u8],
         value: Option<&[u8]>,
         number: usize,
     ) -> Option<Place> {
@@ -282,7 +291,8 @@ impl Group {
         if stage == self.stages.len() {
             self.stages.push(Stage::default());
         }
-        let (target, call) = (&self.target, &mut self.stages[stage][kind as usize]);
+        let target = &self.target;
+        let call = &mut self.stages[stage][kind as usize];
         let at = call.keys.len();
         call.keys.push(key);
         if kind != Kind::Pull && target.has_strings() {
@@ -315,7 +325,8 @@ impl Group {
     }
 
     async fn run(&mut self, tables: &Tables) {
-        let (target, mut outage) = (&*self.target, None::<Rc<Failure>>);
+        let target = &*self.target;
+        let mut outage = None::<Rc<Failure>>;
         for stage in &mut self.stages {
             let count = stage.iter().filter(|call| !call.keys.is_empty()).count();
             let calls = Kind::ALL.into_iter().zip(stage.iter_mut());
@@ -378,7 +389,8 @@ fn answer_read(
     }
     let mut found = 0;
     for (group, place) in places {
-        let (group, target) = (&groups[*group], &groups[*group].target);
+        let group = &groups[*group];
+        let target = &group.target;
         let row = match *place {
             Some(place) => group
                 .call(place)

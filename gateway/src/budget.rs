@@ -140,9 +140,11 @@ impl<'a> Share<'a> {
     }
 
     fn change(&self, held: [usize; 3], is_taken: bool) -> bool {
-        let (before, after) = (charge(self.held.get()), charge(held));
+        let before = charge(self.held.get());
+        let after = charge(held);
         if before != after {
-            let (mut account, had_overdraft) = (self.budget.account(), self.has_overdraft.get());
+            let mut account = self.budget.account();
+            let had_overdraft = self.has_overdraft.get();
             let others = account.used - if had_overdraft { 0 } else { before };
             let fits = after == 0 || others + after <= self.budget.limit;
             let overdraws = !fits && (had_overdraft || account.overdraft == 0);

@@ -99,7 +99,8 @@ impl Call {
         target: &Target,
         tables: &Tables,
     ) -> Result<(), ClientError> {
-        let (table, count) = (&target.table, self.keys.len());
+        let table = &target.table;
+        let count = self.keys.len();
         let bytes = count * target.row_bytes;
         let counted = match kind {
             Kind::Pull => Count::Pulls,
@@ -110,13 +111,15 @@ impl Call {
             Kind::Pull => {
                 self.rows.resize(bytes.max(self.rows.len()), 0);
                 self.statuses.resize(count, Status::Missing);
-                let (rows, options) = (&mut self.rows[..bytes], PullOptions::default());
+                let rows = &mut self.rows[..bytes];
+                let options = PullOptions::default();
                 table
                     .pull_into(&self.keys, rows, &mut self.statuses, &options)
                     .await
             }
             Kind::Assign => {
-                let (mode, options) = (PushMode::Assign, PushOptions::default());
+                let mode = PushMode::Assign;
+                let options = PushOptions::default();
                 let rows = Values::Rows(&self.rows[..bytes]);
                 let report = match target.has_strings() {
                     true => Box::pin(table.push_strings(mode, &self.ids, rows, &options)).await,
@@ -156,10 +159,8 @@ impl Call {
             }
             _ => None,
         };
-        let (failed, failure) = (
-            failed.filter(|keys| !keys.is_empty()),
-            Rc::new(error.into()),
-        );
+        let failed = failed.filter(|keys| !keys.is_empty());
+        let failure = Rc::new(error.into());
         let has_failed = |key| failed.as_ref().is_none_or(|keys| keys.contains(key));
         let failures = self
             .keys
@@ -178,7 +179,8 @@ impl Call {
     /// a row that stays refused needs the row that the table has.
     pub(crate) async fn assign_singly(&mut self, repeats: bool, target: &Target, tables: &Tables) {
         let failed = (0..self.keys.len()).filter(|at| self.failures[*at].is_some());
-        let (failed, writers) = (Vec::from_iter(failed), self.writers.clone());
+        let failed = Vec::from_iter(failed);
+        let writers = self.writers.clone();
         self.unchanged.clear();
         for own in failed.chunk_by(|a, b| writers[*a].0 == writers[*b].0) {
             if repeats {
@@ -213,7 +215,8 @@ impl Call {
         target: &Target,
         tables: &Tables,
     ) -> Self {
-        let (mut call, bytes) = (Self::default(), target.row_bytes);
+        let mut call = Self::default();
+        let bytes = target.row_bytes;
         for &at in positions {
             call.keys.push(self.keys[at]);
             call.ids.extend(self.ids.get(at).cloned());

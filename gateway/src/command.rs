@@ -95,10 +95,8 @@ impl Command {
     /// # Errors
     /// The text of the reply, if the command is unknown or has the wrong arguments.
     pub(crate) fn of(request: Request<'_>) -> Result<Self, String> {
-        let (given, count) = (
-            request.get(0).unwrap_or_default(),
-            request.len().saturating_sub(1),
-        );
+        let given = request.get(0).unwrap_or_default();
+        let count = request.len().saturating_sub(1);
         let is_named = |(name, ..): &&(&str, _, _)| given.eq_ignore_ascii_case(name.as_bytes());
         let Some((name, command, counts)) = COMMANDS.iter().find(is_named) else {
             let given = quoted(given);

@@ -118,7 +118,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
             self.input.drain(..std::mem::take(&mut self.first));
         }
         self.settle(session, KEPT_BUFFER_BYTES);
-        let (before, share, counters) = (self.input.len(), self.share, self.counters);
+        let before = self.input.len();
+        let share = self.share;
+        let counters = self.counters;
         let replies = &session.replies.bytes;
         tokio::select! {
             biased;
@@ -156,7 +158,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
 
     /// The capacity that `input` needs for the next read.
     fn wanted_capacity(&self) -> usize {
-        let (used, capacity) = (self.input.len(), self.input.capacity());
+        let used = self.input.len();
+        let capacity = self.input.capacity();
         match capacity - used >= READ_BYTES / 2 {
             true => capacity,
             false => used + used.clamp(READ_BYTES, KEPT_BUFFER_BYTES),
@@ -183,7 +186,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
 
     /// Waits for more bytes. Returns false if the connection is to be closed.
     async fn receive(&mut self, session: &mut Session<'_>) -> io::Result<bool> {
-        let (share, counters, mut is_trimmed) = (self.share, self.counters, false);
+        let share = self.share;
+        let counters = self.counters;
+        let mut is_trimmed = false;
         let is_idle = self.input.is_empty() && !session.is_in_transaction();
         let received = loop {
             while !self.try_grow() {
@@ -220,7 +225,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
     /// send its whole pipeline before it reads the first reply. If it then reads nothing for long,
     /// both ends would wait for ever, so the connection fails.
     async fn send(&mut self, mut bytes: &[u8], waiting_max: usize) -> io::Result<()> {
-        let (share, mut stall, mut room) = (self.share, None, None);
+        let share = self.share;
+        let mut stall = None;
+        let mut room = None;
         poll_fn(|cx| {
             loop {
                 let stream = Pin::new(&mut self.stream);
@@ -232,7 +239,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
                     if sent == 0 {
                         return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
                     }
-                    (bytes, stall) = (&bytes[sent..], None);
+                    bytes = &bytes[sent..];
+                    stall = None;
                     share.credit(sent);
                     continue;
                 }

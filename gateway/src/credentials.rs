@@ -129,7 +129,8 @@ impl Credentials {
 /// A line end behind the password is no part of it.
 fn password(files: &[File], contents: &[Vec<u8>]) -> Result<Digest, String> {
     let text = str::from_utf8(&contents[0]).map_err(|why| unusable(&files[0], why))?;
-    let (text, most) = (text.trim_start_matches('\u{feff}'), STRANGER_BYTES_MAX / 4);
+    let text = text.trim_start_matches('\u{feff}');
+    let most = STRANGER_BYTES_MAX / 4;
     match text.trim_end_matches(['\r', '\n']) {
         line if line.is_empty() || line.len() > most || line.contains('\n') => {
             let why = format!("it must be one line of 1 to {most} bytes");

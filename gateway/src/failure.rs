@@ -18,7 +18,8 @@ impl From<String> for Failure {
 
 impl From<&ClientError> for Failure {
     fn from(error: &ClientError) -> Self {
-        let (is_transient, line) = (is_transient(error), error.to_string());
+        let is_transient = is_transient(error);
+        let line = error.to_string();
         Self { is_transient, line }
     }
 }

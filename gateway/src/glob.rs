@@ -11,11 +11,15 @@ pub(crate) fn matches(mut pattern: &[u8], mut text: &[u8]) -> bool {
     let mut star = None;
     while let [byte, rest @ ..] = text {
         if let [b'*', after @ ..] = pattern {
-            (pattern, star) = (after, Some((after, text)));
+            pattern = after;
+            star = Some((after, text));
         } else if let Some(after) = take(pattern, *byte) {
-            (pattern, text) = (after, rest);
+            pattern = after;
+            text = rest;
         } else if let Some((after, [_, rest @ ..])) = star {
-            (pattern, text, star) = (after, rest, Some((after, rest)));
+            pattern = after;
+            text = rest;
+            star = Some((after, rest));
         } else {
             return false;
         }
@@ -40,7 +44,8 @@ fn take(pattern: &[u8], byte: u8) -> Option<&[u8]> {
             [from, b'-', to, rest @ ..] => (from.min(to), from.max(to), rest),
             [own, rest @ ..] => (own, own, rest),
         };
-        (is_in, class) = (is_in || (*low..=*high).contains(&byte), rest);
+        is_in = is_in || (*low..=*high).contains(&byte);
+        class = rest;
     }
 }
 

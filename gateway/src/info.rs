@@ -72,10 +72,14 @@ pub(crate) fn text(request: Request<'_>, shared: &Shared, keys: Option<u64>) -> 
         shared.address.port(),
         shared.started.elapsed().as_secs()
     );
-    let (open, budget) = (shared.connections(), &shared.budget);
-    let (most, blocked) = (shared.connections_max, budget.waiting());
+    let open = shared.connections();
+    let budget = &shared.budget;
+    let most = shared.connections_max;
+    let blocked = budget.waiting();
     let clients = format!("connected_clients:{open} maxclients:{most} blocked_clients:{blocked}");
-    let (own, used, limit) = (own_memory_bytes().unwrap_or(0), budget.used(), budget.limit);
+    let own = own_memory_bytes().unwrap_or(0);
+    let used = budget.used();
+    let limit = budget.limit;
     let memory = format!("used_memory:{own} mem_clients_normal:{used} mneme_buffer_limit:{limit}");
     let stats = [
         ("total_connections_received", Count::Accepted),

@@ -31,7 +31,8 @@ impl FromStr for Mapping {
             .ok_or_else(|| {
                 GatewayError::Options("it is not PREFIX=TABLE, such as item:=items".into())
             })?;
-        let (prefix, table) = (prefix.to_owned(), table.to_owned());
+        let prefix = prefix.to_owned();
+        let table = table.to_owned();
         Ok(Self { prefix, table })
     }
 }
@@ -58,7 +59,9 @@ impl Keys {
             .windows(2)
             .find(|pair| pair[0].prefix == pair[1].prefix)
         {
-            let (prefix, a, b) = (&a.prefix, &a.table, &b.table);
+            let prefix = &a.prefix;
+            let a = &a.table;
+            let b = &b.table;
             let line = format!("--map: the prefix '{prefix}' is given for both '{a}' and '{b}'");
             return Err(GatewayError::Options(line));
         }

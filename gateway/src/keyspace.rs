@@ -171,7 +171,8 @@ impl<'a> Scan<'a> {
     /// Reads from one shard of the tables that have the cursor's tag. Returns false at their end.
     async fn step(&mut self, tagged: &[&Listed], tables: &Tables) -> Result<bool, Failure> {
         let shards: u64 = tagged.iter().map(|table| u64::from(table.shards)).sum();
-        let (slot, index) = (self.cursor.position / shards, self.cursor.position % shards);
+        let slot = self.cursor.position / shards;
+        let index = self.cursor.position % shards;
         let mut all = tagged
             .iter()
             .flat_map(|table| (0..table.shards).map(move |at| (*table, at)));

@@ -22,7 +22,8 @@ impl Replies {
         let mut at = line.len() - 2;
         loop {
             at -= 1;
-            (line[at], number) = (b'0' + (number % 10) as u8, number / 10);
+            line[at] = b'0' + (number % 10) as u8;
+            number /= 10;
             if number == 0 {
                 break;
             }

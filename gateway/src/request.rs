@@ -98,7 +98,8 @@ impl Parser {
                 return Ok(None);
             };
             self.ranges.clear();
-            (self.left, self.read) = (count, line);
+            self.left = count;
+            self.read = line;
         }
         while self.left > 0 {
             let rest = &input[self.read..];
@@ -115,7 +116,10 @@ impl Parser {
             }
             match input.get(argument.end..argument.end + 2) {
                 None => return Ok(None),
-                Some(b"\r\n") => (self.left, self.read) = (self.left - 1, argument.end + 2),
+                Some(b"\r\n") => {
+                    self.left -= 1;
+                    self.read = argument.end + 2;
+                }
                 Some(_) => return Err(ProtocolError::NoEnd),
             }
             self.ranges.push(argument);
@@ -132,7 +136,8 @@ impl Parser {
                 false => Err(ProtocolError::TooLarge(bytes_max)),
             };
         };
-        let (line, mut first) = (&input[..=self.read + end], 0);
+        let line = &input[..=self.read + end];
+        let mut first = 0;
         // Redis would remove the quotes, so taking them as they are would store another value.
         if line.iter().any(|byte| matches!(byte, b'"' | b'\'')) {
             return Err(ProtocolError::Quotes);
@@ -178,8 +183,10 @@ fn parse_all(
     step: usize,
     bytes_max: usize,
 ) -> (Vec<Vec<&[u8]>>, Option<ProtocolError>) {
-    let (mut parser, mut commands) = (Parser::default(), Vec::new());
-    let (mut first, mut end) = (0, 0);
+    let mut parser = Parser::default();
+    let mut commands = Vec::new();
+    let mut first = 0;
+    let mut end = 0;
     loop {
         match parser.parse(&input[first..end], bytes_max) {
             Ok(Some(request)) => {

@@ -175,7 +175,8 @@ fn listen(address: SocketAddr) -> std::io::Result<(TcpListener, SocketAddr)> {
 
 /// Gives each connection to the thread that has the fewest.
 async fn accept(listener: TcpListener, workers: Vec<Worker>, shared: Arc<Shared>) -> Infallible {
-    let (mut id, mut has_warned) = (0, false);
+    let mut id = 0;
+    let mut has_warned = false;
     loop {
         let accepted = listener.accept().await;
         let mut stream = match accepted.and_then(|(stream, _)| stream.into_std()) {
@@ -188,7 +189,8 @@ async fn accept(listener: TcpListener, workers: Vec<Worker>, shared: Arc<Shared>
                 continue;
             }
         };
-        (id, has_warned) = (id + 1, false);
+        id += 1;
+        has_warned = false;
         let threads = workers.iter().zip(&shared.counters);
         let least = threads.min_by_key(|(_, counters)| counters.connections());
         let (worker, counters) = least.expect("a gateway has a thread");
@@ -235,10 +237,12 @@ async fn work(
 ) {
     let draining = watch::Sender::new(None);
     while let Some(Accepted { id, stream }) = receiver.recv().await {
-        let (shared, tables) = (Arc::clone(shared), Rc::clone(tables));
+        let shared = Arc::clone(shared);
+        let tables = Rc::clone(tables);
         let draining = draining.subscribe();
         spawn_local(async move {
-            let (_counted, share) = (Counted(&tables.counters), Share::new(&shared.budget));
+            let _counted = Counted(&tables.counters);
+            let share = Share::new(&shared.budget);
             let session = Session::new(id, &shared, &tables, &share);
             if let Err(error) = connect(stream, &shared.credentials, session, draining).await {
                 tracing::debug!(id, %error, "a connection has failed");
@@ -264,7 +268,8 @@ async fn connect(
     session: Session<'_>,
     mut draining: Draining,
 ) -> std::io::Result<()> {
-    let (stream, login_by) = (TcpStream::from_std(stream)?, Instant::now() + LOGIN_WITHIN);
+    let stream = TcpStream::from_std(stream)?;
+    let login_by = Instant::now() + LOGIN_WITHIN;
     stream.set_nodelay(true)?;
     // Otherwise a client whose host has vanished would count against the limit for ever.
     SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_AFTER))?;

@@ -249,7 +249,8 @@ impl<'a> Session<'a> {
             );
         }
         self.replies.array(transaction.commands);
-        let (mut parser, mut rest) = (Parser::default(), &transaction.bytes[..]);
+        let mut parser = Parser::default();
+        let mut rest = &transaction.bytes[..];
         let bytes_max = self.replies.bytes.len() + ROW_BYTES_MAX;
         while let Ok(Some(request)) = parser.parse(rest, REQUEST_BYTES_MAX) {
             match Command::of(request) {
@@ -271,7 +272,8 @@ impl<'a> Session<'a> {
 
     /// Answers a command that is about the connection.
     fn answer(&mut self, command: Command, request: Request<'_>) {
-        let (first, replies) = (request.get(1), &mut self.replies);
+        let first = request.get(1);
+        let replies = &mut self.replies;
         match command {
             Command::Ping if first.is_none() => replies.status("PONG"),
             Command::Ping | Command::Echo => replies.bulk(first),
@@ -350,7 +352,8 @@ impl<'a> Session<'a> {
                     .error("NOPROTO", "unsupported protocol version");
             }
         };
-        let (mut at, mut name) = (2, None);
+        let mut at = 2;
+        let mut name = None;
         while let Some(option) = request.get(at) {
             if is(Some(option), "auth") && at + 2 < request.len() {
                 if !self.log_in(request.get(at + 1), request.get(at + 2)) {
@@ -358,7 +361,8 @@ impl<'a> Session<'a> {
                 }
                 at += 3;
             } else if is(Some(option), "setname") && is_name(request.get(at + 1)) {
-                (name, at) = (request.get(at + 1), at + 2);
+                name = request.get(at + 1);
+                at += 2;
             } else {
                 return self.replies.error(
                     "ERR",

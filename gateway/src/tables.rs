@@ -54,7 +54,8 @@ impl Target {
             }
             other => other,
         })?;
-        let (spec, options) = (table.spec(), table.map().options);
+        let spec = table.spec();
+        let options = table.map().options;
         let full_name = spec.full_name();
         let is_named = keys.is_padded(name) || keys.is_padded(&full_name);
         if is_named && !options.padded {
@@ -134,7 +135,8 @@ impl Target {
 
     /// Refuses a write that would not do what it does in Redis. `value` is `None` for a delete.
     pub(crate) fn check_write(&self, key: u64, value: Option<&[u8]>) -> Result<(), String> {
-        let (name, bytes) = (&self.full_name, self.row_bytes);
+        let name = &self.full_name;
+        let bytes = self.row_bytes;
         Err(match value.map(<[u8]>::len) {
             _ if self.spec.padding_key == Some(key) => {
                 format!("{key} is the padding key of table '{name}', which always reads as zeros")
@@ -254,7 +256,8 @@ impl Tables {
         let outage = opened.as_ref().err().filter(|failure| failure.is_transient);
         self.outage
             .replace(outage.map(|failure| (Instant::now(), failure.clone())));
-        let (target, mut open) = (opened?, self.open.borrow_mut());
+        let target = opened?;
+        let mut open = self.open.borrow_mut();
         open.insert(name.as_bytes().into(), Rc::clone(&target));
         Ok(target)
     }

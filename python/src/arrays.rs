@@ -83,8 +83,10 @@ impl<'py> Plain<'py> {
         // and allocates the data.
         let made = unsafe {
             let class = PyUntypedArray::type_object_raw(py);
-            let (dtype, axes) = (dtype.clone().into_dtype_ptr(), shape.axes as c_int);
-            let (none, data) = (std::ptr::null_mut(), std::ptr::null_mut());
+            let dtype = dtype.clone().into_dtype_ptr();
+            let axes = shape.axes as c_int;
+            let none = std::ptr::null_mut();
+            let data = std::ptr::null_mut();
             let nobody = std::ptr::null_mut();
             let array = PY_ARRAY_API.PyArray_NewFromDescr(
                 py,

@@ -89,13 +89,15 @@ impl Part {
         let pulled = usize::from(given.padding_row.is_none());
         let mut keys = Keys::NONE;
         let (count, index) = if key_type == KeyType::String {
-            let (ids, padding) = (borrowed(ids), borrowed(&padding));
+            let ids = borrowed(ids);
+            let padding = borrowed(&padding);
             let (found, index) = distinct(&ids, &padding);
             let all = found.iter().chain(padding.iter().take(pulled));
             keys.strings = Some(all.map(|&id| id.to_owned()).collect());
             (found.len(), index)
         } else {
-            let (ids, padding) = (signed(ids), signed(&padding));
+            let ids = signed(ids);
+            let padding = signed(&padding);
             let (found, index) = distinct_numbers(ids, padding);
             let all = found.iter().chain(padding.iter().take(pulled));
             keys.numbers = all.map(|&key| key as u64).collect();

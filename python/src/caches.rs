@@ -42,7 +42,8 @@ impl CacheLink {
         call: impl FnOnce(&blocking::Cache) -> Result<T, ClientError> + Send,
     ) -> PyResult<T> {
         let lock = || self.opened.lock().unwrap_or_else(PoisonError::into_inner);
-        let (link, name) = (self.link.get(), self.name.as_str());
+        let link = self.link.get();
+        let name = self.name.as_str();
         let known = lock().clone().filter(|(live, _)| link.is_live(live));
         let (_live, cache) = match known {
             Some(opened) => opened,
@@ -121,7 +122,8 @@ impl CacheLink {
         values: Values<'_>,
         deadline: Option<f64>,
     ) -> PyResult<Vec<bool>> {
-        let (deadline, arrays) = (deadline_of(py, deadline)?, plain(&values, false)?);
+        let deadline = deadline_of(py, deadline)?;
+        let arrays = plain(&values, false)?;
         let buffers = arrays.iter().map(|value| value.iter().map(Plain::bytes));
         let buffers = Vec::from_iter(buffers.map(Vec::from_iter));
         let values = Vec::from_iter(buffers.iter().map(Vec::as_slice));
@@ -136,7 +138,8 @@ impl CacheLink {
         into: Values<'_>,
         deadline: Option<f64>,
     ) -> PyResult<Vec<Option<u64>>> {
-        let (deadline, mut arrays) = (deadline_of(py, deadline)?, plain(&into, true)?);
+        let deadline = deadline_of(py, deadline)?;
+        let mut arrays = plain(&into, true)?;
         check_disjoint(py, &arrays)?;
         let buffers = arrays.iter_mut();
         let buffers = buffers.map(|value| Vec::from_iter(value.iter_mut().map(Plain::bytes_mut)));
@@ -227,7 +230,8 @@ pub fn create_cache(py: Python<'_>, link: &Link, name: &str, new: NewCache) -> P
     let mut options = CacheOptions::new(size("bytes", &new.bytes)?);
     options.piece_bytes = size("piece", &new.piece)?;
     options.tier = new.tier.parse().map_err(|e| invalid(format!("{e}")))?;
-    (options.shards, options.exist_ok) = (new.shards, new.exist_ok);
+    options.shards = new.shards;
+    options.exist_ok = new.exist_ok;
     options.layout = new.layout;
     link.call(py, Some(name), |client| {
         client.create_cache(name, &options).map(drop)

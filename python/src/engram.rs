@@ -158,7 +158,8 @@ impl Lookup {
         let shape = Shape::of_keys(py, &sizes)?;
         let table = self.table.get();
         let mut rows = table.own_rows_for(py, out, opened.rows(), &shape)?;
-        let (bytes, texts) = (rows.bytes_mut(), texts.last(wanted.last));
+        let bytes = rows.bytes_mut();
+        let texts = texts.last(wanted.last);
         let pulled = py.detach(|| engram.pull_into(&texts, wanted.layer, bytes, deadline));
         pulled.map_err(|error| table.error(py, &error))?;
         Ok(rows.into_array())

@@ -208,7 +208,8 @@ impl Call {
                 values,
                 settings,
             } => {
-                let (values, settings) = (values.lend(), &settings);
+                let values = values.lend();
+                let settings = &settings;
                 let pushed = match &keys.strings {
                     Some(ids) => {
                         table

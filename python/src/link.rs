@@ -182,7 +182,8 @@ impl Link {
     fn new(py: Python<'_>, config: &str, now: bool) -> PyResult<Self> {
         let read = ClientSettings::from_toml(config);
         let mut settings = read.map_err(|error| errors::plain(py, "ConfigError", error))?;
-        (settings.config.interrupt, settings.full_names) = (Some(SIGNALS), true);
+        settings.config.interrupt = Some(SIGNALS);
+        settings.full_names = true;
         let connection = match now {
             true => Connection::Made(connect(py, &settings)?),
             false => Connection::Later,

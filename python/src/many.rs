@@ -89,7 +89,8 @@ impl<'py> Push<'py> {
         deadline: Option<f64>,
     ) -> PyResult<Vec<Self>> {
         let one = |PushArguments(table, keys, values, mode, step, lr): PushArguments<'py>| {
-            let (py, target) = (table.py(), Target::new(link, &table, &keys)?);
+            let py = table.py();
+            let target = Target::new(link, &table, &keys)?;
             let values = values.map(|values| target.opened.rows.values_for(&values, &target.shape));
             Ok(Self {
                 mode: push_mode(py, Some(&mode))?,
@@ -191,10 +192,8 @@ pub fn push_many<'py>(
             settings,
         } in &pushes
         {
-            let (table, values) = (
-                target.opened.table(py)?,
-                target.opened.rows.lend(values.as_ref()),
-            );
+            let table = target.opened.table(py)?;
+            let values = target.opened.rows.lend(values.as_ref());
             lent.push(
                 TablePush::new(table, *mode, target.keys.lend(), values).settings(settings.clone()),
             );
@@ -221,7 +220,9 @@ pub fn begin_pulls(
     pulls: Vec<PullArguments<'_>>,
     deadline: Option<f64>,
 ) -> PyResult<Vec<(Job, Vec<usize>)>> {
-    let (mut requests, mut shapes, mut last) = (Vec::new(), Vec::new(), None);
+    let mut requests = Vec::new();
+    let mut shapes = Vec::new();
+    let mut last = None;
     for arguments in pulls {
         let Pull(
             Target {

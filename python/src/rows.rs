@@ -34,7 +34,8 @@ impl RowType {
         let dtype = py
             .import("mneme.arrays")?
             .call_method1("row_dtype", (planes,))?;
-        let (element, width) = (spec.schema.dtype(), spec.schema.dim() as usize);
+        let element = spec.schema.dtype();
+        let width = spec.schema.dim() as usize;
         Ok(Self {
             table: spec.name.clone(),
             listed_name: listed_name(&spec.tenant, &spec.name, TENANT_DEFAULT),

@@ -237,7 +237,8 @@ impl Snapshots {
         between: (String, String),
         state: bool,
     ) -> PyResult<String> {
-        let (since, until) = (self.place.at(&between.0), self.place.at(&between.1));
+        let since = self.place.at(&between.0);
+        let until = self.place.at(&between.1);
         let export = DeltaExport::new(table, path, since, until).state(state);
         json(
             py,

@@ -42,7 +42,8 @@ impl Wanted {
     /// The JSON has an unknown or missing argument, or one of the wrong type.
     pub fn from_json(text: &str) -> Result<Self, Refusal> {
         serde_json::from_str(text).map_err(|error| {
-            let (field, why) = ("create_table".into(), error.to_string());
+            let field = "create_table".into();
+            let why = error.to_string();
             Refusal::Schema { field, why }
         })
     }

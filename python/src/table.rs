@@ -359,7 +359,8 @@ impl Table {
         let shape = buffers.keys.read(keys, opened.key_type)?;
         let mut rows = opened.rows.out_for(py, out, &shape)?;
         buffers.statuses.resize(buffers.keys.len(), Status::Missing);
-        let (keys, statuses) = (&buffers.keys, &mut buffers.statuses);
+        let keys = &buffers.keys;
+        let statuses = &mut buffers.statuses;
         let done = if opened.rows.is_stored(&rows, keys.len()) {
             let bytes = rows.bytes_mut();
             py.detach(|| keys.pull(table, bytes, statuses, &options))
@@ -425,7 +426,8 @@ impl Table {
         let shape = buffers.keys.read(keys, opened.key_type)?;
         let plain = values.map(|values| opened.rows.values_for(values, &shape));
         let plain = plain.transpose()?;
-        let (keys, lent) = (&buffers.keys, opened.rows.lend(plain.as_ref()));
+        let keys = &buffers.keys;
+        let lent = opened.rows.lend(plain.as_ref());
         if opened.has_background_pushes() {
             let call = Call::Push {
                 mode,

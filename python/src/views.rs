@@ -48,8 +48,10 @@ impl Mapping {
 
     /// The generation, the rows, the rows of a block, and the bytes from one row to the next.
     fn layout(&self) -> (u64, u64, u64, usize) {
-        let (view, layout) = (&self.view, self.view.layout());
-        let (rows, block_rows) = (layout.rows(), layout.block_rows());
+        let view = &self.view;
+        let layout = self.view.layout();
+        let rows = layout.rows();
+        let block_rows = layout.block_rows();
         (view.generation().0, rows, block_rows, view.stride_bytes())
     }
 
@@ -113,7 +115,8 @@ pub fn wait_for_views(
         Awaited::OfTable(id, false) => Views::OfTable(TableId(id)),
         Awaited::OfTable(id, true) => Views::OfOldRegions(TableId(id)),
     };
-    let (begun, timeout) = (Instant::now(), deadline_of(py, timeout)?);
+    let begun = Instant::now();
+    let timeout = deadline_of(py, timeout)?;
     while link.call(py, None, |client| {
         let holders = views.holders(client, force)?;
         let is_late = begun.elapsed() >= timeout.unwrap_or(client.config().deadline);

@@ -88,7 +88,8 @@ impl Driver {
     pub(super) fn new(runtime: Runtime, cluster: &ClusterLinks) -> Self {
         let busy = BusyPoll::new(Duration::from_micros(cluster.config.busy_poll_us));
         runtime.spawn(Arc::clone(&busy).run());
-        let (runtime, pause) = (Arc::new(runtime), Arc::default());
+        let runtime = Arc::new(runtime);
+        let pause = Arc::default();
         Self {
             thread: start(Arc::clone(&runtime), Arc::clone(&pause)),
             runtime,

@@ -26,7 +26,8 @@ impl Client {
     #[must_use]
     pub fn name_unless_admin(&self) -> Option<String> {
         let identity = self.inner.cluster().endpoint.identity();
-        let (tenant, own) = (identity.certificate().tenant_name(), identity.principal());
+        let tenant = identity.certificate().tenant_name();
+        let own = identity.principal();
         (own.role != Role::Admin).then(|| format!("{tenant}/{}", own.name))
     }
 

@@ -43,7 +43,8 @@ impl Table {
             FastPull::Partial(progress) => Some(progress),
             FastPull::Miss => None,
         };
-        let (table, mut options) = (&self.inner, *options);
+        let table = &self.inner;
+        let mut options = *options;
         if progress.is_none() {
             match table.pull_direct(keys, out, statuses, &options, &self.driver.busy) {
                 DirectPull::Done => {

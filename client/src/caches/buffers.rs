@@ -90,9 +90,12 @@ impl<'a> Reads<'a> {
         length: usize,
         buffers: &'a mut [&mut [u8]],
     ) {
-        let (mut buffers, mut current) = (buffers.iter_mut(), <&mut [u8]>::default());
+        let mut buffers = buffers.iter_mut();
+        let mut current = <&mut [u8]>::default();
         // `due` counts the bytes of the open read's last piece that have no place yet.
-        let (mut left, mut due, mut offset) = (length, 0, 0);
+        let mut left = length;
+        let mut due = 0;
+        let mut offset = 0;
         while left > 0 {
             while current.is_empty() {
                 current = buffers.next().expect("the buffers have room");
@@ -101,7 +104,8 @@ impl<'a> Reads<'a> {
             // A request for a short run would cost more than a copy of it.
             let is_direct = due == 0 && whole > 0 && whole >= self.pieces_max / 4;
             if due == 0 && !is_direct {
-                (due, offset) = (left.min(self.piece_bytes), self.stage(owner, rows[0]));
+                due = left.min(self.piece_bytes);
+                offset = self.stage(owner, rows[0]);
                 rows = &rows[1..];
             }
             let bytes = match is_direct {
@@ -109,7 +113,8 @@ impl<'a> Reads<'a> {
                 false => due.min(current.len()),
             };
             let (target, rest) = take(&mut current).split_at_mut(bytes);
-            (current, left) = (rest, left - bytes);
+            current = rest;
+            left -= bytes;
             if is_direct {
                 self.planned.push(Read {
                     owners: vec![owner],
@@ -120,7 +125,8 @@ impl<'a> Reads<'a> {
                 rows = &rows[whole..];
             } else {
                 self.open.copies.push((offset, target));
-                (due, offset) = (due - bytes, offset + bytes);
+                due -= bytes;
+                offset += bytes;
             }
         }
     }

@@ -176,10 +176,8 @@ impl Cache {
                 .iter()
                 .map(|value| Put::new(mneme_host::random(), value)),
         );
-        let (longest, limit) = (
-            puts.iter().map(Put::length).max(),
-            self.geometry.value_bytes_max(),
-        );
+        let longest = puts.iter().map(Put::length).max();
+        let limit = self.geometry.value_bytes_max();
         if let Some(asked) = longest.filter(|longest| *longest > limit) {
             let name = &self.table.spec().full_name();
             return Err(ClientError::Refused(Refusal::Limit {
@@ -260,7 +258,9 @@ impl Cache {
         let tasks = self.tasks(names, Vec::from_iter(names.iter().map(|_| Find)))?;
         let shards = Vec::from_iter(tasks.iter().map(|task| task.at.shard));
         let lengths = self.run(tasks, deadline).await?;
-        let (regions, mut paths, mut found) = (self.regions(), BTreeMap::new(), Vec::new());
+        let regions = self.regions();
+        let mut paths = BTreeMap::new();
+        let mut found = Vec::new();
         for (shard, length) in shards.into_iter().zip(lengths) {
             let Some((length, route)) = length.zip(regions.router.node(shard.0)) else {
                 found.push(None);
@@ -311,7 +311,8 @@ impl Cache {
 
     /// Asks the nodes of the current map.
     async fn report(&self, deadline: Instant) -> Result<CacheReport, ClientError> {
-        let (regions, mut asking) = (self.regions(), Vec::new());
+        let regions = self.regions();
+        let mut asking = Vec::new();
         let nodes = regions.router.shards_by_node();
         for (route, shards) in &nodes {
             let peer = self.peer(&regions, route, deadline);
@@ -321,7 +322,8 @@ impl Cache {
                 peer.ask(CacheRequest::Usage(shards)).await
             });
         }
-        let (answers, mut report) = (join_all(asking).await, CacheReport::default());
+        let answers = join_all(asking).await;
+        let mut report = CacheReport::default();
         for ((route, _), answer) in nodes.iter().zip(answers) {
             match answer {
                 Ok(CacheResponse::Usage(usage)) => report.usage += usage,
@@ -346,7 +348,8 @@ impl Cache {
 
     /// The regions of the current map.
     fn regions(&self) -> Arc<Regions> {
-        let (known, map) = (self.shared.regions.lock(), self.table.cached());
+        let known = self.shared.regions.lock();
+        let map = self.table.cached();
         let mut known = known.unwrap_or_else(PoisonError::into_inner);
         if !map.is_current(&known.router) {
             *known = Arc::new(Regions::of(map.router()));
@@ -382,7 +385,8 @@ impl Cache {
         works: Vec<T>,
     ) -> Result<Vec<Task<T>>, ClientError> {
         if names.len() != works.len() {
-            let (found, wanted) = (works.len(), names.len());
+            let found = works.len();
+            let wanted = names.len();
             let wanted = format!("one for each of {wanted} names");
             return Err(ClientError::shape(
                 "the call",
@@ -394,7 +398,8 @@ impl Cache {
         for (name, work) in names.iter().zip(works) {
             let digest = digest(&SHA256, name.as_ref());
             let digest = digest.as_ref().try_into().expect("SHA-256 has 32 bytes");
-            let (shard, epoch) = (self.geometry.shard_of(&digest), Epoch::default());
+            let shard = self.geometry.shard_of(&digest);
+            let epoch = Epoch::default();
             tasks.push(Task {
                 digest,
                 at: ShardAt { shard, epoch },
@@ -456,7 +461,8 @@ impl Cache {
         if self.shared.is_refreshing.swap(true, Ordering::Relaxed) {
             return;
         }
-        let (cache, seen) = (self.clone(), Arc::clone(seen));
+        let cache = self.clone();
+        let seen = Arc::clone(seen);
         self.table.cluster().runtime.spawn(async move {
             let deadline = cache.table.cluster().deadline(Some(CONNECT_TIMEOUT));
             drop(cache.refresh(&seen, deadline).await);
@@ -495,10 +501,12 @@ impl Cache {
         tasks: &mut [Task<T>],
         deadline: Instant,
     ) {
-        let (router, mut by_node) = (&regions.router, BTreeMap::<u32, Vec<_>>::new());
+        let router = &regions.router;
+        let mut by_node = BTreeMap::<u32, Vec<_>>::new();
         for task in tasks {
             if wants_map(task) {
-                (task.at, task.outcome) = (at(router, task.at.shard), Err(Fault::Silent));
+                task.at = at(router, task.at.shard);
+                task.outcome = Err(Fault::Silent);
                 let node = router.node_of(task.at.shard.0);
                 by_node.entry(node).or_default().push(task);
             }

@@ -69,7 +69,8 @@ pub(super) struct NodePeer<'a> {
 impl NodePeer<'_> {
     /// Classifies a fault: a transient one is a cache miss, a permanent one an error.
     fn fault(&self, why: NodeFault) -> Fault {
-        let (node, cache) = (&self.link.route.name, &self.regions.router.name);
+        let node = &self.link.route.name;
+        let cache = &self.regions.router.name;
         tracing::debug!(%node, %cache, %why, "a request to a cache has failed");
         match why {
             NodeFault::Refused(refusal) if refusal.wants_new_map() => Fault::Stale,
@@ -121,7 +122,8 @@ impl Peer for NodePeer<'_> {
     }
 
     async fn ask(&self, request: CacheRequest) -> Result<CacheResponse, Fault> {
-        let (table, path) = (self.regions.router.table, self.table.cluster().config.path);
+        let table = self.regions.router.table;
+        let path = self.table.cluster().config.path;
         let request = NodeRequest::Cache { table, request };
         self.answer(control(&self.link, path, &request, self.deadline).await)
     }

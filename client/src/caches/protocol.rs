@@ -119,14 +119,16 @@ pub async fn run<T: Operation>(peer: &impl Peer, mut tasks: Vec<&mut Task<T>>) {
 async fn run_batches<T: Operation>(peer: &impl Peer, mut left: &mut [&mut Task<T>]) {
     let geometry = peer.geometry();
     while !left.is_empty() {
-        let (mut count, mut sum) = (0, 0);
+        let mut count = 0;
+        let mut sum = 0;
         for task in left.iter_mut().take(CACHE_NAMES_MAX) {
             let (weight, most) = task.work.weight(&geometry);
             sum += weight;
             if count > 0 && sum > most {
                 break;
             }
-            (task.outcome, count) = (Ok(None), count + 1);
+            task.outcome = Ok(None);
+            count += 1;
         }
         if let Err(fault) = T::run(peer, &mut left[..count]).await {
             for task in left {
@@ -178,8 +180,11 @@ impl<'a> Put<'a> {
 
     /// Cuts the values that have tickets into frames of whole pieces.
     fn frames(peer: &impl Peer, tickets: &[(usize, Ticket, u64)]) -> Vec<Vec<Part>> {
-        let (piece, (frame_bytes, _)) = (peer.geometry().piece_bytes(), peer.batch_bytes());
-        let (mut frames, mut frame, mut room) = (Vec::new(), Vec::new(), frame_bytes);
+        let piece = peer.geometry().piece_bytes();
+        let (frame_bytes, _) = peer.batch_bytes();
+        let mut frames = Vec::new();
+        let mut frame = Vec::new();
+        let mut room = frame_bytes;
         for &(task, ticket, length) in tickets {
             let mut offset = 0;
             loop {
@@ -212,9 +217,11 @@ impl<'a> Put<'a> {
         frame: Vec<Part>,
     ) -> (Vec<Part>, Result<Vec<Filled>, Fault>) {
         let mut payload = Vec::with_capacity(frame.iter().map(|part| part.bytes).sum());
-        let (piece, mut parts) = (peer.geometry().piece_bytes(), Vec::new());
+        let piece = peer.geometry().piece_bytes();
+        let mut parts = Vec::new();
         for part in &frame {
-            let (task, first) = (&tasks[part.task], (part.offset / piece) as u32);
+            let task = &tasks[part.task];
+            let first = (part.offset / piece) as u32;
             append_range(task.work.buffers, part.offset, part.bytes, &mut payload);
             parts.push(FillPart::new(
                 task.at,
@@ -328,7 +335,8 @@ impl Get<'_, '_> {
         tasks: &mut [&mut Task<Self>],
         found: &[Option<Located>],
     ) -> Vec<(Vec<usize>, Result<(), Fault>)> {
-        let (geometry, (_, read_bytes)) = (peer.geometry(), peer.batch_bytes());
+        let geometry = peer.geometry();
+        let (_, read_bytes) = peer.batch_bytes();
         let mut reads = Reads::new(geometry.piece_bytes(), read_bytes);
         for (index, (task, value)) in tasks.iter_mut().zip(found).enumerate() {
             if let Some(value) = value {
@@ -367,11 +375,13 @@ impl Operation for Get<'_, '_> {
         for (owners, result) in Self::read(peer, tasks, &found).await {
             let Err(fault) = result else { continue };
             for index in owners {
-                (tasks[index].outcome, found[index]) = (Err(fault.clone()), None);
+                tasks[index].outcome = Err(fault.clone());
+                found[index] = None;
             }
         }
         // The bytes count only if the tickets have outlived the reads (I-14).
-        let (mut tickets, mut read) = (Vec::new(), Vec::new());
+        let mut tickets = Vec::new();
+        let mut read = Vec::new();
         for (task, value) in tasks.iter_mut().zip(found) {
             if let Some(value) = value {
                 tickets.push((task.at, value.ticket));

@@ -83,7 +83,9 @@ impl Hash {
         } = &self.layers[layer];
         for at in first..tokens.len() {
             let mut heads = heads.iter();
-            let (mut mix, mut mixed, mut in_text) = (0, 0, true);
+            let mut mix = 0;
+            let mut mixed = 0;
+            let mut in_text = true;
             for &order in &self.orders {
                 for (back, &multiplier) in (mixed..order).zip(&multipliers[mixed..order]) {
                     let token = at.checked_sub(back).map(|at| tokens[at]);

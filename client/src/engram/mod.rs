@@ -282,7 +282,8 @@ impl Engram {
         };
         let at = from + at;
         let what = format!("token {at} of text {number} (both from 0)");
-        let (found, wanted) = (text.ids[at], format!("ids below {known}, {why}"));
+        let found = text.ids[at];
+        let wanted = format!("ids below {known}, {why}");
         Err(ClientError::shape(&what, format!("id {found}"), wanted))
     }
 

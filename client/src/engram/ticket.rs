@@ -99,8 +99,8 @@ impl Ticket {
         within: Option<Duration>,
     ) -> Result<(), ClientError> {
         if out.len() != self.shape.bytes() {
-            let (found, wanted) = (out.len(), self.shape.bytes());
-            let (found, wanted) = (format!("{found} B"), format!("{wanted} B"));
+            let found = format!("{} B", out.len());
+            let wanted = format!("{} B", self.shape.bytes());
             return Err(ClientError::shape("the buffer", found, wanted));
         }
         let late = |why| ClientError::Prefetch {

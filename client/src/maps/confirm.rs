@@ -27,7 +27,8 @@ impl CachedMap {
         let router = self.router();
         let confirm = |node| self.confirm_at(node, deadline);
         let results = join_all(router.nodes.iter().map(|node| confirm(node.id))).await;
-        let (mut report, mut faults) = (ChangeReport::default(), Vec::new());
+        let mut report = ChangeReport::default();
+        let mut faults = Vec::new();
         for (node, result) in router.nodes.iter().zip(results) {
             match result {
                 Ok(()) => report.confirmed.push(node.name.to_string()),
@@ -57,15 +58,15 @@ impl CachedMap {
     }
 
     async fn ask_to_refresh(&self, node: NodeId, deadline: Instant) -> Result<(), NodeFault> {
-        let (cluster, table) = (&self.cluster, self.router().table);
+        let cluster = &self.cluster;
+        let table = self.router().table;
         let request = NodeRequest::RefreshTable { table };
-        let (mut backoff, mut cause) = (Backoff::default(), None);
+        let mut backoff = Backoff::default();
+        let mut cause = None;
         loop {
             let route = self.live_route(node).ok_or(NodeFault::Dead)?;
-            let (link, try_deadline) = (
-                cluster.nodes.to(&route),
-                backoff.timeout(clock::now(), deadline),
-            );
+            let link = cluster.nodes.to(&route);
+            let try_deadline = backoff.timeout(clock::now(), deadline);
             // The client's own choice of path may not lead to every node.
             let fault = match control(&link, PathChoice::Quic, &request, try_deadline).await {
                 Ok(_) => return Ok(()),

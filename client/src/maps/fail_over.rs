@@ -124,7 +124,8 @@ impl CachedMap {
         if matches!(fault, NodeFault::Refused(Refusal::GenerationGone { .. })) {
             return;
         }
-        let (mut preference, router) = (self.preference(), self.router());
+        let mut preference = self.preference();
+        let router = self.router();
         let process = (route.id, route.incarnation);
         let is_routed = (0..router.shards()).any(|shard| router.routes_to(shard, route));
         if !router.reads_any_copy() || !is_routed || preference.avoided.contains(&process) {
@@ -157,7 +158,8 @@ async fn probe(map: Weak<CachedMap>, route: Arc<NodeRoute>) {
         if is_listed && map.ask_node(&route, &request, deadline).await.is_err() {
             continue;
         }
-        let (mut preference, router) = (map.preference(), map.router());
+        let mut preference = map.preference();
+        let router = map.router();
         preference.avoided.retain(|avoided| *avoided != process);
         if router.reads_any_copy() {
             map.replace(router.preferring(&preference));

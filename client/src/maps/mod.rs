@@ -134,7 +134,8 @@ impl CachedMap {
     /// The map is another table's. A catalogue that ran over an old directory has then given out
     /// this id a second time.
     pub(crate) fn store(&self, router: Router) -> Result<Arc<Router>, Refusal> {
-        let (preference, cached) = (self.preference(), self.router());
+        let preference = self.preference();
+        let cached = self.router();
         if router.spec.name != cached.spec.name || router.spec.tenant != cached.spec.tenant {
             let table = cached.name.clone();
             return Err(Refusal::UnknownTable { table });
@@ -178,7 +179,8 @@ impl CachedMap {
         if self.soon.swap(true, Ordering::Relaxed) {
             return;
         }
-        let (map, seen) = (self.clone(), seen.clone());
+        let map = self.clone();
+        let seen = seen.clone();
         self.cluster.runtime.spawn(boxed(async move {
             let deadline = clock::now() + CONNECT_TIMEOUT;
             if let Err(error) = map.refresh(&seen, deadline).await {
@@ -218,7 +220,10 @@ impl CachedMap {
                 self.refresh(&router, deadline).await
             };
             match looked.await {
-                Ok(fresh) => (router, answered) = (fresh, true),
+                Ok(fresh) => {
+                    router = fresh;
+                    answered = true;
+                }
                 // The catalogue did answer, so it is the table that is late.
                 Err(error) if answered && error.is_deadline() => break,
                 Err(error) => return Err(error),

@@ -54,7 +54,8 @@ impl CachedMap {
                 (route, answer)
             })
             .collect();
-        let (mut answers, mut failed) = (Vec::new(), None);
+        let mut answers = Vec::new();
+        let mut failed = None;
         while let Some((route, answer)) = asking.next().await {
             match answer {
                 Ok(answer) => answers.push((route, answer)),

@@ -212,7 +212,8 @@ impl Adapter {
     /// Registers `memory`, so that READs write into it directly for as long as the result lives. A
     /// device that the client uses later registers it then.
     pub(crate) fn register(self: &Arc<Self>, memory: Memory) -> Result<Arc<Landing>, RdmaError> {
-        let (usable, mut all) = (self.usable()?, lock(&self.parts));
+        let usable = self.usable()?;
+        let mut all = lock(&self.parts);
         if all.is_empty() {
             Self::parts_on(&mut all, &usable[0])?;
         }
@@ -249,9 +250,8 @@ impl Adapter {
     }
 
     pub(crate) fn stats(&self) -> RdmaStats {
-        let (counts, read) = (&self.counts, |count: &AtomicU64| {
-            count.load(Ordering::Relaxed)
-        });
+        let counts = &self.counts;
+        let read = |count: &AtomicU64| count.load(Ordering::Relaxed);
         RdmaStats {
             rows_read: read(&counts.rows_read),
             rows_rejected: read(&counts.rows_rejected),

@@ -123,8 +123,11 @@ impl Attempt<'_> {
 
     /// Spawns the task that sends the shared frame which this pull opened.
     fn carry(self, carrier: FrameSender) {
-        let (map, plans) = (self.map.clone(), self.plans.clone());
-        let (router, options, hints) = (self.router.clone(), self.options, self.hints.cloned());
+        let map = self.map.clone();
+        let plans = self.plans.clone();
+        let router = self.router.clone();
+        let options = self.options;
+        let hints = self.hints.cloned();
         let fetch = move |keys| fetch_joint(map, plans, router, options, hints, keys);
         self.map.cluster.runtime.spawn(carrier.run(fetch));
     }

@@ -4,6 +4,7 @@
 //! This handles only success. After a refusal, an error or a late answer the pull starts over on
 //! the ordinary path, which has the retries, the other paths and the errors.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -58,14 +59,7 @@ impl Puller {
         if self.map.measure_distances(&router) {
             return DirectPull::Skipped;
         }
-        let link_to = |node: u32| {
-            let route = router.nodes.get(node as usize)?;
-            let may_map = can_read(options)
-                && !route.shared.is_empty()
-                && self.mapped.may_share_pools(&router);
-            let to = (!router.is_dead(route) && !may_map).then(|| self.cluster.nodes.to(route));
-            to.filter(|to| to.has_only_frames(options.path))
-        };
+        let link_to = |node| self.direct_link(&router, node, options);
         // Callers of other paths should not pay for a plan.
         let first = keys.get(..1).and_then(|key| router.node_of_all(key));
         if first.and_then(link_to).is_none() {
@@ -76,7 +70,8 @@ impl Puller {
             return DirectPull::Skipped;
         }
         let reserve = |cut: &FramePlan| {
-            let (to, rows) = (link_to(cut.node)?, cut.keys.len() as u64);
+            let to = link_to(cut.node)?;
+            let rows = cut.keys.len() as u64;
             let connection = to.direct_tcp(options.path, rows, rows * out.row_bytes as u64)?;
             Some((to, connection))
         };
@@ -91,14 +86,15 @@ impl Puller {
             let call = tcp.send_now(FrameKind::Pull, to.next_request(), body);
             (cut, to, call)
         });
-        let (calls, mut is_whole) = (Vec::from_iter(calls), true);
+        let calls = Vec::from_iter(calls);
+        let mut is_whole = true;
         busy.begin();
         for (turn, (cut, to, call)) in calls.into_iter().enumerate() {
             let answer = call.and_then(|call| call.answer(busy, begun + DIRECT_WAIT).ok());
             let exchanged = answer.map(|answer| classify(answer, FrameKind::Pulled));
             // The time of a later answer includes the waits for other nodes.
             let took_ns = (turn == 0).then(|| clock::since(begun).as_nanos() as u64);
-            is_whole &= receive((&router, &plan, cut), &to, exchanged, took_ns, out);
+            is_whole &= receive(&router, &plan, cut, &to, exchanged, took_ns, out);
         }
         busy.end();
         if !is_whole {
@@ -108,12 +104,29 @@ impl Puller {
         fill_duplicates(&plan.duplicates, out);
         DirectPull::Done
     }
+
+    /// The link to a node, unless it is dead or its rows might be read in place or by RDMA.
+    #[inline]
+    fn direct_link(
+        &self,
+        router: &Arc<Router>,
+        node: u32,
+        options: FrameOptions,
+    ) -> Option<Arc<NodeLink>> {
+        let route = router.nodes.get(node as usize)?;
+        let may_map =
+            can_read(options) && !route.shared.is_empty() && self.mapped.may_share_pools(router);
+        let to = (!router.is_dead(route) && !may_map).then(|| self.cluster.nodes.to(route));
+        to.filter(|to| to.has_only_frames(options.path))
+    }
 }
 
 /// Copies the rows of an answer into `out`, and records the outcome at the node's link. Returns
 /// whether the node has served all keys of its frame.
 fn receive(
-    (router, plan, cut): (&Router, &Plan, &FramePlan),
+    router: &Router,
+    plan: &Plan,
+    cut: &FramePlan,
     to: &NodeLink,
     exchanged: Option<Exchanged>,
     took_ns: Option<u64>,

@@ -139,7 +139,8 @@ impl Puller {
         if mapped.as_ref().is_none_or(|m| m.is_partial || !m.is_open()) {
             let background = self.cluster.endpoint.background();
             let attach = || {
-                let (table, cluster) = (self.mapped.clone(), self.cluster.clone());
+                let table = self.mapped.clone();
+                let cluster = self.cluster.clone();
                 let router = router.clone();
                 async move { table.attach(&cluster.nodes, &router, path).await }
             };

@@ -43,6 +43,7 @@ use crate::limits::{COALESCE_KEYS_MAX, COPY_SILENT_AFTER};
 use crate::maps::CachedMap;
 use crate::options::Out;
 use crate::paths::remote::RemoteTable;
+use crate::paths::remote::hints::SlotHints;
 use crate::paths::rows::{MappedTable, MappedTables};
 use crate::retry::{Backoff, Retry, fault_to_report, rate_pause, retry_at};
 use crate::router::Router;
@@ -112,6 +113,15 @@ impl RetryLimit {
     }
 }
 
+/// What a pull keeps from one try to the next.
+struct Retries {
+    limit: RetryLimit,
+    deadline: Instant,
+    backoff: Backoff,
+    /// The faults of the last try, by node.
+    causes: Vec<(u32, NodeFault)>,
+}
+
 impl Puller {
     pub(crate) fn new(
         map: &Arc<CachedMap>,
@@ -147,8 +157,15 @@ impl Puller {
         self.cluster.budget.earn();
         self.map.measure_distances(&router);
         let mut now = clock::now();
-        let (deadline, mut backoff) = (now + limit.within, Backoff::default());
-        let (mut causes, mut cached, mut whole) = (Vec::new(), None, true);
+        let deadline = now + limit.within;
+        let mut retries = Retries {
+            limit,
+            deadline,
+            backoff: Backoff::default(),
+            causes: Vec::new(),
+        };
+        let mut cached = None;
+        let mut whole = true;
         if pending.is_none() && router.check_served().is_err() {
             router = Box::pin(self.map.served(router, deadline)).await?;
         }
@@ -157,10 +174,11 @@ impl Puller {
                 // The cached map may be old, so only a fresh one refuses.
                 router = self.map.refresh(&router, deadline).await?;
                 router.check_restored()?;
-                (pending, whole) = (None, true);
+                pending = None;
+                whole = true;
             }
             check_shape(&router, options, out)?;
-            let try_deadline = backoff.timeout(now, deadline);
+            let try_deadline = retries.backoff.timeout(now, deadline);
             if pending.is_none() && can_read(options) {
                 let try_deadline = attach_deadline(&router, now, try_deadline);
                 pending = Box::pin(self.read(&router, keys, options, out, try_deadline)).await?;
@@ -168,63 +186,60 @@ impl Puller {
             if whole {
                 cached = self.read_cached(&router, options, (keys, &mut pending), out);
             }
-            let (mut hints, may_read) = (None, cached.as_ref().is_none_or(|c| !c.must_confirm));
+            let mut hints = None;
+            let may_read = cached.as_ref().is_none_or(|c| !c.must_confirm);
             if let Some(shards) = self.remote_shards(&router, options).filter(|_| may_read) {
-                let reading = self.read_remote(
-                    &shards,
-                    (keys, &mut pending),
-                    options.path,
-                    out,
-                    try_deadline,
-                );
-                hints = Box::pin(reading).await?;
+                let path = options.path;
+                let read = self.read_remote(&shards, keys, &mut pending, path, out, try_deadline);
+                hints = Box::pin(read).await?;
             }
             if pending.as_ref().is_some_and(Vec::is_empty) {
                 return complete(cached, keys, out, false).await;
             }
-            let call = Attempt {
-                map: &self.map,
-                plans: &self.plans,
-                // A few pieces of a cache fill a frame, and sharing one would copy them again.
-                queues: self.queues_for(keys).filter(|_| !router.is_cache),
-                router: &router,
-                options,
-                hints: hints.as_ref(),
-                now,
-                deadline: try_deadline,
-            };
+            let call = self.attempt(&router, keys, options, hints.as_ref(), now, try_deadline);
             let mut failed = call.make(keys, pending.as_deref(), out).await?;
             if let Some(cached) = cached.as_mut().filter(|_| !failed.is_empty()) {
-                let tried = (keys, pending.as_deref(), &mut failed);
-                Box::pin(confirm_hits(call, cached, tried, out, (limit, deadline))).await?;
+                let tried = pending.as_deref();
+                let confirm = confirm_hits(call, cached, keys, tried, &mut failed, out, &retries);
+                Box::pin(confirm).await?;
             }
             if failed.is_empty() {
                 return complete(cached, keys, out, true).await;
             }
-            if let Some(refusal) = failed.iter().find_map(permanent) {
-                return Err(refusal.clone().of_table(&router.name).into());
-            }
-            keep_causes(&mut causes, &mut failed);
-            let mut fresh = None;
-            if backoff.failed(limit.retry(&router, &failed)) && !self.cluster.is_closed() {
-                fresh = Box::pin(self.back_off(&router, &failed, backoff, deadline)).await?;
-            }
-            let Some(fresh) = fresh else {
+            let retry = Box::pin(self.prepare_retry(&router, &mut failed, &mut retries));
+            let Some(fresh) = retry.await? else {
                 return unavailable(&router, failed, cached, limit);
             };
             whole = fresh.generation != router.generation || failed.iter().any(is_gone);
-            if router.is_replicated && fresh.epochs != router.epochs {
-                backoff = Backoff::after_fail_over();
-            }
             pending = (!whole).then(|| positions_of(failed));
-            (router, now) = (fresh, clock::now());
+            router = fresh;
+            now = clock::now();
         }
     }
 
-    /// The coalescer's queues, if a pull of `keys` may share a frame.
-    fn queues_for(&self, keys: &[u64]) -> Option<&PullQueues> {
+    /// The context of one try to pull `keys` by frames.
+    #[inline]
+    fn attempt<'a>(
+        &'a self,
+        router: &'a Arc<Router>,
+        keys: &[u64],
+        options: FrameOptions,
+        hints: Option<&'a Arc<SlotHints>>,
+        now: Instant,
+        deadline: Instant,
+    ) -> Attempt<'a> {
         let coalesce = self.cluster.config.coalesce_us > 0 && keys.len() <= COALESCE_KEYS_MAX;
-        coalesce.then_some(&self.queues)
+        Attempt {
+            map: &self.map,
+            plans: &self.plans,
+            // A few pieces of a cache fill a frame, and sharing one would copy them again.
+            queues: (coalesce && !router.is_cache).then_some(&self.queues),
+            router,
+            options,
+            hints,
+            now,
+            deadline,
+        }
     }
 
     /// Reads the rows that the cache has, and leaves the other positions in `pending`.
@@ -241,6 +256,31 @@ impl Puller {
         }
         let map = (&**router, self.map.is_current(router));
         self.row_cache.read(map, wanted, out, now_ns)
+    }
+
+    /// Records a failed try and backs off. Returns the map for the next try, or `None` if the pull
+    /// gives up.
+    async fn prepare_retry(
+        &self,
+        router: &Arc<Router>,
+        failed: &mut [Failed],
+        retries: &mut Retries,
+    ) -> Result<Option<Arc<Router>>, Refusal> {
+        if let Some(refusal) = failed.iter().find_map(permanent) {
+            return Err(refusal.clone().of_table(&router.name));
+        }
+        keep_causes(&mut retries.causes, failed);
+        let retry = retries.limit.retry(router, failed);
+        if !retries.backoff.failed(retry) || self.cluster.is_closed() {
+            return Ok(None);
+        }
+        let fresh = self
+            .back_off(router, failed, retries.backoff, retries.deadline)
+            .await?;
+        if router.is_replicated && fresh.as_ref().is_some_and(|f| f.epochs != router.epochs) {
+            retries.backoff = Backoff::after_fail_over();
+        }
+        Ok(fresh)
     }
 
     /// Waits before the next try, and returns the map for it. `None` if the deadline has passed.
@@ -268,10 +308,8 @@ impl Puller {
         let pause = backoff.pause(self.cluster.budget.spend(now), mneme_host::random());
         let at = retry_at(now, pause, deadline);
         if at < deadline {
-            let (faults, try_deadline) = (
-                failed.iter().map(|f| &f.why),
-                backoff.timeout(now, deadline),
-            );
+            let faults = failed.iter().map(|f| &f.why);
+            let try_deadline = backoff.timeout(now, deadline);
             self.map.after_faults(router, faults, try_deadline).await?;
         }
         let has_failed_over = |now: &Router| now.is_replicated && now.epochs != router.epochs;
@@ -329,16 +367,18 @@ async fn complete(
 async fn confirm_hits(
     call: Attempt<'_>,
     cached: &mut Lookup,
-    (keys, pending, failed): (&[u64], Option<&[u32]>, &mut Vec<Failed>),
+    keys: &[u64],
+    pending: Option<&[u32]>,
+    failed: &mut Vec<Failed>,
     out: &mut Out<'_>,
-    (limit, deadline): (RetryLimit, Instant),
+    retries: &Retries,
 ) -> Result<(), Refusal> {
     let count = |failed: &[Failed]| failed.iter().map(|f| f.positions.len()).sum::<usize>();
     if count(failed) < pending.map_or(keys.len(), <[u32]>::len) {
         cached.confirm();
     }
     // A whole pull has no use for its hits until a node has answered the other keys.
-    if limit.waits_for_dead {
+    if retries.limit.waits_for_dead {
         return Ok(());
     }
     let hits = cached.take_expired_hits();
@@ -346,10 +386,10 @@ async fn confirm_hits(
         return Ok(());
     }
     let now = clock::now();
-    let try_deadline = Backoff::default().timeout(now, deadline);
+    let deadline = Backoff::default().timeout(now, retries.deadline);
     let again = Attempt {
         now,
-        deadline: try_deadline,
+        deadline,
         ..call
     };
     let also_failed = again.make(keys, Some(&hits), out).await?;

@@ -47,7 +47,8 @@ impl Puller {
         router: &Arc<Router>,
         options: FrameOptions,
     ) -> Option<Arc<RemoteShards>> {
-        let (links, config) = (&self.cluster.nodes, &self.cluster.config);
+        let links = &self.cluster.nodes;
+        let config = &self.cluster.config;
         if !RemoteTable::is_readable(router, config)
             || options.with_state
             || options.missing == Missing::Init
@@ -71,12 +72,14 @@ impl Puller {
     pub(super) async fn read_remote(
         &self,
         shards: &RemoteShards,
-        (keys, pending): (&[u64], &mut Option<Vec<u32>>),
+        keys: &[u64],
+        pending: &mut Option<Vec<u32>>,
         path: PathChoice,
         out: &mut Out<'_>,
         deadline: Instant,
     ) -> Result<Option<Arc<SlotHints>>, ClientError> {
-        let (router, mut plan) = (&shards.router, self.plans.take());
+        let router = &shards.router;
+        let mut plan = self.plans.take();
         plan.group(router, keys, pending.as_deref(), out.row_bytes)
             .map_err(|error| ClientError::Refused(error.into()))?;
         let mut reads = std::mem::take(&mut plan.reads);
@@ -126,7 +129,8 @@ impl Puller {
         out: &mut Out<'_>,
         deadline: Instant,
     ) -> bool {
-        let (adapter, row_bytes) = (self.cluster.nodes.adapter(), out.row_bytes);
+        let adapter = self.cluster.nodes.adapter();
+        let row_bytes = out.row_bytes;
         let mut chains = Vec::with_capacity(sources.len());
         for source in sources {
             for (rail, own) in source.session.rails.iter().zip(&source.reads) {
@@ -140,7 +144,9 @@ impl Puller {
             row_bytes,
             landing: landing.as_ref(),
         };
-        let (mut found, mut rejected, begun_ns) = (0, 0, now_ns());
+        let mut found = 0;
+        let mut rejected = 0;
+        let begun_ns = now_ns();
         let landed = |position: u32, head: &[u8], row: &[u8]| {
             let key = keys[position as usize];
             // The slots of a dense shard hold the local row as their key.
@@ -154,7 +160,8 @@ impl Puller {
         };
         Reader::read(&chains, to, deadline, landed).await;
         // I-7: the rows are valid only if the leases and the map are still valid after the READs.
-        let (ended_ns, rows) = (now_ns(), reads.len() as u64);
+        let ended_ns = now_ns();
+        let rows = reads.len() as u64;
         let is_leased = |source: &Source<'_>| source.session.lease.is_valid(shards.rows, ended_ns);
         let counts = sources.iter().all(is_leased) && self.map.is_current(&shards.router);
         if counts {
@@ -191,21 +198,18 @@ async fn sources<'a>(
     path: PathChoice,
     deadline: Instant,
 ) -> Result<Vec<Source<'a>>, ClientError> {
-    let (router, is_required) = (&*shards.router, path == PathChoice::Rdma);
+    let router = &*shards.router;
+    let is_required = path == PathChoice::Rdma;
     let mut asked = Vec::new();
     for groups in plan.groups.chunk_by(|a, b| a.node == b.node) {
-        let (at, keys) = (
-            groups[0].node as usize,
-            groups[0].keys.start..groups[groups.len() - 1].keys.end,
-        );
+        let at = groups[0].node as usize;
+        let keys = groups[0].keys.start..groups[groups.len() - 1].keys.end;
         if let Some(node) = shards.nodes.get(at)
             && node.link.may_take_rdma(path)
             && !router.is_dead(&router.nodes[at])
         {
-            let (rows, bytes) = (
-                keys.len() as u64,
-                (keys.len() * router.default_row.len()) as u64,
-            );
+            let rows = keys.len() as u64;
+            let bytes = (keys.len() * router.default_row.len()) as u64;
             let call = Call {
                 is_required,
                 purpose: Purpose::Reads(router.table),
@@ -228,7 +232,8 @@ async fn sources<'a>(
                     positions: plan.positions[keys].to_vec(),
                     why: no_path(why),
                 };
-                let (table, faults) = (router.name.clone(), vec![named(router, failed)]);
+                let table = router.name.clone();
+                let faults = vec![named(router, failed)];
                 return Err(ClientError::Unavailable(Unavailable::new(table, faults)));
             }
         } else if !attached.rails[0].is_empty() {
@@ -272,14 +277,17 @@ impl Source<'_> {
         plan: &Plan,
         reads: &mut Vec<Read>,
     ) {
-        let (router, stride) = (&*shards.router, shards.stride_bytes);
-        let (first, mut has_grown) = (reads.len(), false);
+        let router = &*shards.router;
+        let stride = shards.stride_bytes;
+        let first = reads.len();
+        let mut has_grown = false;
         for group in self.groups {
             let Some(shard) = self.attached.rails[rail].get(&group.shard) else {
                 continue;
             };
             for at in group.keys.start.max(keys.start)..group.keys.end.min(keys.end) {
-                let (key, position) = (plan.keys[at].get(), plan.positions[at]);
+                let key = plan.keys[at].get();
+                let position = plan.positions[at];
                 let slot = match &shards.hints {
                     _ if Some(key) == router.spec.padding_key => None,
                     Some(hints) => hints.get(key, shard.generation),

@@ -194,11 +194,10 @@ impl Plan {
                 .iter()
                 .take_while(|g| g.node == node)
                 .count();
-            let (first, last) = (at, at + more);
-            let (mut start, end) = (
-                self.groups[first].keys.start,
-                self.groups[last - 1].keys.end,
-            );
+            let first = at;
+            let last = at + more;
+            let mut start = self.groups[first].keys.start;
+            let end = self.groups[last - 1].keys.end;
             let mut group = first;
             while start < end {
                 let stop = end.min(start + keys_max);
@@ -239,7 +238,8 @@ impl Plan {
         options: FrameOptions,
         with_slots: bool,
     ) -> Bytes {
-        let (groups, keys) = (cut.groups.len(), cut.keys.len());
+        let groups = cut.groups.len();
+        let keys = cut.keys.len();
         let bytes = size_of::<PullHeader>() + groups * size_of::<PullGroup>() + keys * 8;
         let mut body = Vec::with_capacity(bytes);
         let header = PullHeader {

@@ -50,7 +50,8 @@ pub(crate) fn scatter(
     hints: Option<&SlotHints>,
     out: &mut Out<'_>,
 ) -> Result<Vec<RefusedGroup>, Malformed> {
-    let (groups, keys) = (cut.groups.len(), cut.keys.len());
+    let groups = cut.groups.len();
+    let keys = cut.keys.len();
     let hints_bytes = hints.map_or(0, |_| 8 * (groups + keys));
     let refusals_bytes = check_header(&mut body, groups, keys, out.row_bytes, hints_bytes)?;
     if let Some(hints) = hints {
@@ -122,11 +123,9 @@ fn check_header(
         return Err(Malformed(format!("it has {} B", body.len())));
     }
     let header = PulledHeader::read_from_bytes(&bytes).expect("the array has the header's size");
-    let (g, k, r) = (
-        header.groups.get(),
-        header.keys.get(),
-        header.row_bytes.get(),
-    );
+    let g = header.groups.get();
+    let k = header.keys.get();
+    let r = header.row_bytes.get();
     if (g as usize, k as usize, r as usize) != (groups, keys, row_bytes) {
         let why = format!(
             "{g} groups, {k} keys, rows of {r} B; {groups}, {keys}, {row_bytes} B were asked for"

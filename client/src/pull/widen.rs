@@ -36,10 +36,8 @@ impl Widening {
         }
         let width = spec.schema.dim() as usize + state_bytes / 4;
         if numbers != keys * width {
-            let (found, wanted) = (
-                format!("{numbers} numbers"),
-                format!("{keys} x {width} numbers"),
-            );
+            let found = format!("{numbers} numbers");
+            let wanted = format!("{keys} x {width} numbers");
             return Err(ClientError::shape("the buffer", found, wanted));
         }
         Ok(Some(Self {

@@ -127,7 +127,8 @@ impl Pusher {
     }
 
     fn step<T>(self: &Arc<Self>, input: impl FnOnce(&mut State, &Context<'_>) -> T) -> T {
-        let (cluster, chance) = (&self.map.cluster, mneme_host::random());
+        let cluster = &self.map.cluster;
+        let chance = mneme_host::random();
         let mut state = self.lock();
         let cx = Context::new(clock::now(), chance, &cluster.budget);
         state.dispatcher.set_router(self.map.router());
@@ -149,7 +150,8 @@ impl Pusher {
     }
 
     fn spawn_request(self: &Arc<Self>, id: RequestId, request: Request, abort: AbortRegistration) {
-        let (pusher, guard) = (self.clone(), StopGuard::new(self));
+        let pusher = self.clone();
+        let guard = StopGuard::new(self);
         let performing = Abortable::new(perform(&self.map, request), abort);
         let task = async move {
             if let Ok(reply) = performing.await {

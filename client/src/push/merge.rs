@@ -86,21 +86,15 @@ pub(crate) fn merge(
     mode: PushMode,
     keys: &[u64],
     values: Values<'_>,
-    Extras {
-        step,
-        lr,
-        assigned,
-        with_usage,
-        ids,
-        by_key,
-    }: Extras<'_>,
+    extras: Extras<'_>,
 ) -> Result<Merged, ClientError> {
+    let Extras { ids, by_key, .. } = extras;
     let spec = &*router.spec;
-    check_mode(spec, mode, step).map_err(|refusal| unless_sealed(router, refusal))?;
-    check_lr(spec, mode, lr)?;
+    check_mode(spec, mode, extras.step).map_err(|refusal| unless_sealed(router, refusal))?;
+    check_lr(spec, mode, extras.lr)?;
     spec.key_type
         .check(ids.map_or(KeyType::U64, |_| KeyType::String))?;
-    let (value_bytes, bytes) = payload(spec, mode, (assigned, with_usage), keys.len(), values)?;
+    let (value_bytes, bytes) = payload(spec, mode, &extras, keys.len(), values)?;
     let id_bytes = ids.and_then(|ids| ids.iter().copied().map(listed_bytes).max());
     let key_bytes = 8 + value_bytes + id_bytes.unwrap_or(0);
     let bytes = &*bytes;
@@ -118,7 +112,8 @@ pub(crate) fn merge(
     };
     let row = |index: u32| &bytes[index as usize * value_bytes..][..value_bytes];
     for run in order.chunk_by(|a, b| a.key == b.key) {
-        let (first, last) = (run[0], run[run.len() - 1]);
+        let first = run[0];
+        let last = run[run.len() - 1];
         merged.key(first.shard, first.key);
         if let Some(ids) = ids {
             merged.id(ids, run)?;
@@ -150,7 +145,7 @@ pub(crate) fn merge(
         // If each part has one key, its count of deleted rows already answers for that key.
         by_key: by_key.is_some() && merged.parts.iter().any(|part| part.keys.len() > 1),
         parts: merged.parts,
-        assigned,
+        assigned: extras.assigned,
         ids: merged.ids.into(),
     })
 }
@@ -218,7 +213,8 @@ impl Gather {
         let id = ids[run[0].index as usize];
         let mut repeats = run[1..].iter().map(|key| ids[key.index as usize]);
         if let Some(other) = repeats.find(|other| *other != id) {
-            let (stored, pushed) = (id.into(), other.into());
+            let stored = id.into();
+            let pushed = other.into();
             return Err(Refusal::IdCollision { stored, pushed });
         }
         string_ids::append(&mut self.ids, id);
@@ -316,16 +312,16 @@ fn check_lr(spec: &TableSpec, mode: PushMode, lr: Option<f64>) -> Result<(), Ref
 fn payload<'a>(
     spec: &TableSpec,
     mode: PushMode,
-    (assigned, with_usage): (Assigned, bool),
+    extras: &Extras<'_>,
     keys: usize,
     values: Values<'a>,
 ) -> Result<(usize, Cow<'a, [u8]>), ClientError> {
-    match (assigned, mode, values) {
+    match (extras.assigned, mode, values) {
         (Assigned::Rows, ..) => Ok((value_bytes(spec, mode), bytes_of(spec, mode, keys, values)?)),
         (Assigned::Initial, ..) => Ok((0, Cow::Borrowed(&[]))),
         (Assigned::RowsAndState, PushMode::Assign, Values::Rows(rows)) => {
             let stride = RowShape::of(spec, false)
-                .with_usage(with_usage)
+                .with_usage(extras.with_usage)
                 .record_bytes();
             if keys > CALL_KEYS_MAX || rows.len() != keys * stride {
                 let wanted = format!("{keys} x {stride} B of rows with their state");
@@ -364,7 +360,8 @@ fn bytes_of<'a>(
         let wanted = format!("at most {CALL_KEYS_MAX} a call");
         return Err(shape(format!("{keys} keys"), wanted));
     }
-    let (schema, value_bytes) = (&spec.schema, value_bytes(spec, mode));
+    let schema = &spec.schema;
+    let value_bytes = value_bytes(spec, mode);
     let dim = schema.dim() as usize;
     let (dtype, bytes) = match values {
         Values::None if mode == PushMode::Delete || keys == 0 => return Ok(Cow::Borrowed(&[])),
@@ -408,7 +405,8 @@ fn bytes_of<'a>(
 
 /// Rows of f32 in the table's dtypes.
 fn narrowed(schema: &RowSchema, bytes: &[u8], keys: usize) -> Vec<u8> {
-    let (dim, row_bytes) = (schema.dim() as usize, schema.row_bytes() as usize);
+    let dim = schema.dim() as usize;
+    let row_bytes = schema.row_bytes() as usize;
     let mut rows = vec![0; keys * row_bytes];
     let mut values = vec![0.0; dim];
     for (from, row) in bytes

@@ -79,7 +79,8 @@ pub(crate) async fn push(
     deadline: Instant,
     deleted: Option<&mut FxHashMap<u64, bool>>,
 ) -> Result<PushReport, NotPushed> {
-    let (push, router) = (Arc::new(push), pusher.map.router());
+    let push = Arc::new(push);
+    let router = pusher.map.router();
     pusher.map.cluster.budget.earn();
     let peer = pushers.peer(router.table);
     let peer = peer.filter(|peer| peer.has_voids_before(&push, deadline));
@@ -93,7 +94,8 @@ pub(crate) async fn push(
     });
     let mut owner = OnDrop::new(pusher, id, Dispatcher::release);
     if !is_ready {
-        let (map, push) = (pusher.map.clone(), push.clone());
+        let map = pusher.map.clone();
+        let push = push.clone();
         let admission = async move {
             admit(&map, &push, deadline).await?;
             Ok::<_, NotPushed>(wait_for_peer(peer, &push, deadline).await)
@@ -129,7 +131,8 @@ pub(crate) async fn resume(
     deadline: Instant,
 ) -> Result<PushReport, ClientError> {
     let failed = FailedPush::of(failure, table)?;
-    let (pusher, id) = (&failed.owner.pusher, failed.owner.id);
+    let pusher = &failed.owner.pusher;
+    let id = failed.owner.id;
     let resuming = tokio::time::timeout_at(deadline.into(), failed.resuming.lock()).await;
     let _resuming = resuming.map_err(|_| Refusal::Unavailable {
         why: "another call is still resuming this push".into(),
@@ -238,7 +241,8 @@ struct OnDrop {
 
 impl OnDrop {
     fn new(pusher: &Arc<Pusher>, id: PushId, input: Input) -> Self {
-        let (pusher, input) = (pusher.clone(), Some(input));
+        let pusher = pusher.clone();
+        let input = Some(input);
         Self { pusher, id, input }
     }
 

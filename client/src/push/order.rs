@@ -56,7 +56,8 @@ impl Order {
     /// Adds the parts of one push, given by their disjoint keys. Returns the first part's number;
     /// the others are numbered consecutively.
     pub(crate) fn add(&mut self, parts: impl IntoIterator<Item = Bytes>) -> u64 {
-        let (first, alone) = (self.added, self.unfinished.is_empty());
+        let first = self.added;
+        let alone = self.unfinished.is_empty();
         if !alone {
             for (number, keys) in std::mem::take(&mut self.alone) {
                 self.index(number, &keys);
@@ -122,7 +123,8 @@ impl Order {
     /// Removes a part that can no longer take effect. Returns the parts that it was the last
     /// dependency of.
     pub(crate) fn finish(&mut self, number: u64) -> Vec<u64> {
-        let (mut unblocked, mut finished) = (Vec::new(), Vec::new());
+        let mut unblocked = Vec::new();
+        let mut finished = Vec::new();
         let mut first = Some(number);
         while let Some(number) = first.take().or_else(|| finished.pop()) {
             let Some(entry) = self.unfinished.get_mut(&number) else {

@@ -68,10 +68,8 @@ pub(super) fn failure(
     if is_partly_applied {
         return ClientError::PartlyRefused(failure);
     }
-    let (first, refused) = (
-        failure.refusals().next().cloned(),
-        failure.refusals().count(),
-    );
+    let first = failure.refusals().next().cloned();
+    let refused = failure.refusals().count();
     match first {
         None => ClientError::Unavailable(unavailable(router, failure)),
         Some(refusal) if refused == failure.parts.len() => refusal.into(),

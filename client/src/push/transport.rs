@@ -107,7 +107,8 @@ impl<'a> Call<'a> {
 
     fn begin_push(self, parts: &[(Part, Sequence)]) -> Result<Sending, ControlFault> {
         let first = &parts[0].0;
-        let (node, frame) = (self.node(first.shard())?, encode(self.router, parts));
+        let node = self.node(first.shard())?;
+        let frame = encode(self.router, parts);
         Ok(Sending::new(node, first.push.path, frame, self.timeout))
     }
 
@@ -141,8 +142,10 @@ impl<'a> Call<'a> {
     }
 
     async fn void(self, part: &Part, sequence: Sequence) -> Result<Reply, ControlFault> {
-        let (node, path) = (self.node(part.shard())?, self.map.cluster.config.path);
-        let (table, shard) = (self.router.table, ShardIndex(part.shard()));
+        let node = self.node(part.shard())?;
+        let path = self.map.cluster.config.path;
+        let table = self.router.table;
+        let shard = ShardIndex(part.shard());
         let request = NodeRequest::ResolveSequence {
             table,
             shard,

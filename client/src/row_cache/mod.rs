@@ -183,12 +183,14 @@ impl TableCache {
         let asked = pending.take();
         let asked = asked.unwrap_or_else(|| (0..keys.len() as u32).collect());
         let mut misses = version.rows.read(keys, &asked, out);
-        let (read_ns, half_ns) = (clock(), ROW_CACHE_LEASE.as_nanos() as u64 / 2);
+        let read_ns = clock();
+        let half_ns = ROW_CACHE_LEASE.as_nanos() as u64 / 2;
         let must_confirm = read_ns + half_ns >= version.valid_until_ns.load(Ordering::Relaxed);
         if must_confirm && misses.is_empty() {
             misses.extend(asked.first());
         }
-        let (hit, missed) = ((asked.len() - misses.len()) as u64, misses.len() as u64);
+        let hit = (asked.len() - misses.len()) as u64;
+        let missed = misses.len() as u64;
         self.all.hits.fetch_add(hit, Ordering::Relaxed);
         self.all.misses.fetch_add(missed, Ordering::Relaxed);
         *pending = Some(misses.clone());
@@ -202,14 +204,16 @@ impl TableCache {
     }
 
     fn version(&self, router: &Router, is_current: bool) -> Option<Arc<Version>> {
-        let (known, is_sealed) = (self.slot.load_full(), router.state == TableState::Sealed);
+        let known = self.slot.load_full();
+        let is_sealed = router.state == TableState::Sealed;
         match known {
             Some(known) if is_sealed && known.generation == router.generation => Some(known),
             // A pull that began with an older map must not replace the newer rows.
             _ if !is_current => None,
             _ if is_sealed => Some(self.all.allot(&self.slot, router)),
             Some(_) => {
-                let (mut tables, own) = (self.all.tables(), Arc::downgrade(&self.slot));
+                let mut tables = self.all.tables();
+                let own = Arc::downgrade(&self.slot);
                 tables.retain(|(other, _)| !other.ptr_eq(&own));
                 self.slot.store(None);
                 None

@@ -179,7 +179,8 @@ impl RowCache {
 
     /// Copies a row to `out`. Returns false if its set has changed since it was found (I-5).
     fn copy(&self, hit: Hit, out: &mut [u8]) -> bool {
-        let (set, row) = (&self.sets[hit.set], self.row(hit.set, hit.way));
+        let set = &self.sets[hit.set];
+        let row = self.row(hit.set, hit.way);
         let (whole, rest) = out.as_chunks_mut::<8>();
         for (out, word) in whole.iter_mut().zip(row) {
             *out = word.load(Relaxed).to_ne_bytes();
@@ -219,7 +220,8 @@ impl RowCache {
         fence(Release);
         set.keys[way].store(key, Relaxed);
         set.uses[way].store(1, Relaxed);
-        let (words, (whole, rest)) = (self.row(at, way), row.as_chunks::<8>());
+        let words = self.row(at, way);
+        let (whole, rest) = row.as_chunks::<8>();
         for (word, bytes) in words.iter().zip(whole) {
             word.store(u64::from_ne_bytes(*bytes), Relaxed);
         }

@@ -32,7 +32,8 @@ impl Table {
         had_rows: &'a mut [Option<bool>],
     ) -> BoxFuture<'a, Result<(), ClientError>> {
         Box::pin(async move {
-            let (deadline, mut deleted) = (self.cluster().deadline(None), FxHashMap::default());
+            let deadline = self.cluster().deadline(None);
+            let mut deleted = FxHashMap::default();
             let (ids, _) = to_store(ids)?;
             deleted.reserve(keys.len());
             let parts = BY_KEY_PART_KEYS_MAX;
@@ -67,7 +68,8 @@ impl Table {
             by_key: Some(part_keys_max),
             ..Extras::default()
         };
-        let (mode, own) = (PushMode::Delete, &self.0);
+        let mode = PushMode::Delete;
+        let own = &self.0;
         let prepared = Push {
             merged: merge(&own.map.router(), mode, keys, Values::None, extras)?,
             mode,

@@ -60,7 +60,8 @@ impl TableReport {
         if self.uncounted.is_empty() {
             return Ok(());
         }
-        let (table, nodes) = (self.spec.full_name(), self.uncounted.join(", "));
+        let table = self.spec.full_name();
+        let nodes = self.uncounted.join(", ");
         let why = format!(
             "the rows of table '{table}' on {nodes} cannot be counted: see `mneme table describe \
              {table}`"
@@ -75,7 +76,8 @@ impl TableReport {
         let mut nodes = BTreeMap::<_, (u64, u128)>::new();
         for shard in &self.shards {
             let (rows, shards) = nodes.entry(shard.node).or_default();
-            (*rows, *shards) = (*rows + shard.region.rows, *shards + 1);
+            *rows += shard.region.rows;
+            *shards += 1;
         }
         let on_node = |(rows, shards): (u64, u128)| {
             let part = u128::from(rows_max) * shards / self.shards.len() as u128;
@@ -89,7 +91,8 @@ impl TableReport {
         if !matches!(self.state, TableState::Mutable | TableState::Sealed) {
             return false;
         }
-        let (mut names, mut is_moving) = (BTreeSet::new(), false);
+        let mut names = BTreeSet::new();
+        let mut is_moving = false;
         for (index, shard) in (0..).map(ShardIndex).zip(&map.shards) {
             if self
                 .shards
@@ -150,7 +153,8 @@ impl Table {
     /// [`ClientError::Unavailable`], or the refusal of a node.
     #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
     pub async fn describe(&self) -> Result<TableReport, ClientError> {
-        let (deadline, mut until) = (self.cluster().deadline(None), None);
+        let deadline = self.cluster().deadline(None);
+        let mut until = None;
         loop {
             let (mut report, map) = self.describe_now(deadline).await?;
             let now = clock::now();
@@ -178,11 +182,10 @@ impl Table {
         let map = router.map();
         let found = inspected.iter().filter_map(|(.., found)| found.as_ref());
         let retention = found.map(|found| found.retention).sum();
-        let (mut shards, mut dead) = (Vec::new(), Vec::new());
-        let (mut out_of_service, mut is_on_disk) = (
-            Vec::new(),
-            map.spec.durability == Durability::Disk || map.generation.0 != 0,
-        );
+        let mut shards = Vec::new();
+        let mut dead = Vec::new();
+        let mut out_of_service = Vec::new();
+        let mut is_on_disk = map.spec.durability == Durability::Disk || map.generation.0 != 0;
         for (route, _, found) in inspected {
             let Some(found) = found else {
                 dead.push(route.name.to_string());

@@ -8,7 +8,8 @@ use mneme_proto::schema::{Optimizer, TableKind, TableSpec};
 pub(crate) fn check_same(
     found: &TableMap,
     wanted: &TableSpec,
-    (copies, padded): (u32, bool),
+    copies: u32,
+    padded: bool,
 ) -> Result<(), Refusal> {
     let shards = match wanted.shards {
         0 => found.spec.shards,

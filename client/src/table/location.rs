@@ -169,7 +169,8 @@ fn costs(
     let cost = of_pool(PathKind::Quic).unwrap_or(cost);
     paths.push((Transport::Quic, cost.predict_ns(1, bytes), seen));
     if node.route.tcp.is_some() {
-        let (tcp, cost) = (&node.tcp, &node.tcp.cost);
+        let tcp = &node.tcp;
+        let cost = &node.tcp.cost;
         let seen = tcp.observed.estimate_ns(cost, 1, bytes);
         paths.push((tcp.transport(), cost.predict_ns(1, bytes), seen));
     }
@@ -183,7 +184,8 @@ fn by_rdma(
     is_readable: bool,
     bytes: u64,
 ) -> Result<&'static str, &'static str> {
-    let (RdmaNode { reads, frames, .. }, is_required) = (&node.rdma, path == PathChoice::Rdma);
+    let RdmaNode { reads, frames, .. } = &node.rdma;
+    let is_required = path == PathChoice::Rdma;
     let is_best = node.best_for_frames(1, bytes) == Some(Transport::Rdma);
     let by_frame = frames.verdict(is_required || is_best).map(|()| "by frame");
     match path {

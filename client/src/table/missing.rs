@@ -57,10 +57,12 @@ impl Table {
     /// [`ClientError::Unavailable`] if a node does not answer and is not declared dead yet;
     /// [`ClientError::Catalogue`].
     pub async fn missing_shards(&self) -> Result<Vec<MissingShard>, ClientError> {
-        let (cached, deadline) = (self.cached(), self.cluster().deadline(None));
+        let cached = self.cached();
+        let deadline = self.cluster().deadline(None);
         cached.refresh(&cached.router(), deadline).await?;
         let (router, inspected) = self.inspect_all(deadline).await?;
-        let (map, mut missing) = (router.map(), Vec::new());
+        let map = router.map();
+        let mut missing = Vec::new();
         for (route, shards, found) in inspected {
             let mut outages = found.unwrap_or_default().out_of_service;
             outages.retain(|outage| !outage.is_recovering);
@@ -126,7 +128,8 @@ impl Table {
         if route.dead {
             return Ok((route, shards, None));
         }
-        let (cached, asked) = (self.cached(), self.inspect(&route, deadline));
+        let cached = self.cached();
+        let asked = self.inspect(&route, deadline);
         if !router.is_replicated {
             let found = asked.await?;
             return Ok((route, shards, Some(found)));
@@ -164,7 +167,8 @@ impl Table {
         route: &Arc<NodeRoute>,
         deadline: Instant,
     ) -> Result<Inspection, ClientError> {
-        let (cached, table) = (self.cached(), self.id());
+        let cached = self.cached();
+        let table = self.id();
         let answer = match cached
             .ask_node(route, &NodeRequest::Inspect { table }, deadline)
             .await
@@ -198,7 +202,8 @@ fn without_primary(router: &Router) -> Vec<(Arc<NodeRoute>, Vec<ShardIndex>)> {
     if vacant.peek().is_none() {
         return Vec::new();
     }
-    let (map, mut by_node) = (router.map(), BTreeMap::<u32, Vec<_>>::new());
+    let map = router.map();
+    let mut by_node = BTreeMap::<u32, Vec<_>>::new();
     for shard in vacant {
         if let Some(copy) = map.live_copies(&map.shards[shard as usize]).next() {
             by_node

@@ -209,7 +209,8 @@ impl Table {
         options: &PullOptions,
         busy: &BusyPoll,
     ) -> DirectPull {
-        let (frame_options, within) = (self.frame_options(options), self.deadline_of(options));
+        let frame_options = self.frame_options(options);
+        let within = self.deadline_of(options);
         let row_bytes = rows.len().checked_div(keys.len()).unwrap_or(0);
         let mut out = Out {
             rows,

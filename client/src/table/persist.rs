@@ -17,7 +17,8 @@ impl Table {
         if router.state != TableState::Mutable {
             return Ok(());
         }
-        let (table, nodes) = (router.table, router.live_copies().into_iter());
+        let table = router.table;
+        let nodes = router.live_copies().into_iter();
         let requests = nodes.map(|(route, _)| (route, NodeRequest::Persist { table }));
         let answers = cached.ask_nodes(requests.collect(), deadline).await;
         answers.map(drop).map_err(|error| {

@@ -108,7 +108,8 @@ impl Table {
         apply: bool,
         deadline: Option<Duration>,
     ) -> Result<RecoveryReport, ClientError> {
-        let (cached, table) = (self.cached(), self.id());
+        let cached = self.cached();
+        let table = self.id();
         let until = self.cluster().deadline(deadline);
         let soon = || until.min(self.cluster().deadline(None));
         let mut router = cached.refresh(&cached.router(), soon()).await?;
@@ -196,7 +197,8 @@ impl Table {
         });
         let (restored, copies): (Vec<_>, Vec<_>) = removed.into_iter().unzip();
         if apply && !copies.is_empty() {
-            let (table, cached) = (TableRef::Id(self.id()), self.cached());
+            let table = TableRef::Id(self.id());
+            let cached = self.cached();
             let request = CatalogueRequest::RestoreRemovedCopies { table, copies };
             cached.ask(request, until).await?;
             cached.fetch(until).await?;
@@ -233,7 +235,9 @@ impl Table {
         mut all: Vec<RemovedCopy>,
         until: Instant,
     ) -> Result<Vec<(RecoveredShard, CopyRemoval)>, ClientError> {
-        let (table, cached, mut found) = (self.id(), self.cached(), Vec::new());
+        let table = self.id();
+        let cached = self.cached();
+        let mut found = Vec::new();
         all.retain(|copy| !copy.node.dead);
         all.sort_by_key(|copy| copy.node.node);
         for copies in all.chunk_by(|a, b| a.node.node == b.node.node) {
@@ -256,7 +260,8 @@ impl Table {
                     entries_lost: (copy.committed.0.checked_sub(index.0)).filter(|lost| *lost > 0),
                     checkpoint_damaged: false,
                 };
-                let (epoch, node) = (copy.epoch, route.id);
+                let epoch = copy.epoch;
+                let node = route.id;
                 let removal = CopyRemoval { shard, epoch, node };
                 found.push((index, (RecoveredShard::of(&route, salvaged), removal)));
             }
@@ -274,7 +279,8 @@ impl Table {
     ) -> Result<Vec<RecoveredShard>, ClientError> {
         let mut asking = Vec::new();
         for (route, only) in nodes.iter().filter(|(_, only)| *only != Some(Vec::new())) {
-            let (table, only) = (self.id(), only.clone());
+            let table = self.id();
+            let only = only.clone();
             asking.push(async move {
                 let request = NodeRequest::Salvage { table, apply, only };
                 match self.cached().ask_node(route, &request, until).await? {
@@ -365,7 +371,8 @@ fn best_copies(mut copies: Vec<RecoveredShard>) -> Vec<RecoveredShard> {
 /// nodes whose shards are left alone: a node for which `is_listed` is true was not removed, and may
 /// return with its rows.
 fn on_dead_nodes(router: &Router, is_listed: impl Fn(&str) -> bool) -> RecoveryReport {
-    let (map, mut report) = (router.map(), RecoveryReport::default());
+    let map = router.map();
+    let mut report = RecoveryReport::default();
     for (shard, index) in map.shards.iter().zip(0..) {
         let nodes = shard
             .replicas

@@ -51,7 +51,8 @@ impl Tables {
 fn take_due(tables: &Tables) -> Due {
     let mut due = Due::new();
     for table in tables.in_use() {
-        let (router, puller) = (table.map.router(), &table.puller);
+        let router = table.map.router();
+        let puller = &table.puller;
         let in_place = puller.read_in_place.take(&router, false);
         let by_rdma = puller.read_by_rdma.take(&router, true);
         for (node, reads) in in_place.into_iter().chain(by_rdma) {

@@ -206,11 +206,15 @@ impl Scan {
             let found = self.step(shard, rows_max).instrument(span).await?;
             match found.next {
                 Some(cursor) => self.cursor = cursor,
-                None => (self.shard, self.cursor) = (self.shard + 1, 0),
+                None => {
+                    self.shard += 1;
+                    self.cursor = 0;
+                }
             }
             if !found.keys.is_empty() {
                 let stride_bytes = found.rows.len() / found.keys.len();
-                let (keys, rows) = (found.keys, found.rows);
+                let keys = found.keys;
+                let rows = found.rows;
                 return Ok(Some(ScanRows {
                     ids: IdList(&found.ids).map(str::to_owned).collect(),
                     shard,
@@ -270,7 +274,8 @@ impl Scan {
             // A hand-over may outlast the tries.
             let is_moving = matches!(error.refusal(), Some(Refusal::NotServed { .. }));
             if pause.is_none() && is_moving && clock::now() + SCAN_MOVE_PAUSE < deadline {
-                (backoff, pause) = (Backoff::default(), Some(SCAN_MOVE_PAUSE));
+                backoff = Backoff::default();
+                pause = Some(SCAN_MOVE_PAUSE);
             }
             let Some(pause) = pause.filter(|_| stale || passing) else {
                 return Err(error);
@@ -296,7 +301,8 @@ impl Scan {
         deadline: Instant,
     ) -> Result<Option<Step>, ClientError> {
         let cached = self.table.cached().clone();
-        let (cluster, mut backoff) = (&cached.cluster, Backoff::default());
+        let cluster = &cached.cluster;
+        let mut backoff = Backoff::default();
         loop {
             let fresh = cached.router();
             if fresh.generation != self.router.generation {

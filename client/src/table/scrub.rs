@@ -64,7 +64,8 @@ impl Table {
     /// [`Refusal::NotPermitted`]; [`Refusal::UnknownTable`]; [`ClientError::Catalogue`].
     #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
     pub async fn scrub(&self, deadline: Option<Duration>) -> Result<ScrubReport, ClientError> {
-        let (cached, until) = (self.cached(), self.cluster().deadline(deadline));
+        let cached = self.cached();
+        let until = self.cluster().deadline(deadline);
         let router = cached.fetch(until).await?;
         let listed = router.copies_by_node(|_, _| true).into_iter();
         let mut routes: Vec<_> = listed.map(|(route, _)| route).collect();
@@ -121,8 +122,10 @@ impl Table {
         };
         match answer {
             Ok(NodeResponse::Scrubbed(report)) => {
-                (node.files, node.bytes) = (report.files, report.bytes);
-                (node.repaired, node.damaged) = (report.repaired, report.damaged);
+                node.files = report.files;
+                node.bytes = report.bytes;
+                node.repaired = report.repaired;
+                node.damaged = report.damaged;
             }
             Ok(other) => return Err(unexpected(route, &other)),
             Err(error @ ClientError::Refused(Refusal::NotPermitted { .. })) => return Err(error),

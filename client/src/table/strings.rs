@@ -21,7 +21,8 @@ use crate::settings::PushSettings;
 pub(crate) fn to_store(ids: &[impl AsRef<str>]) -> Result<(Vec<&str>, Vec<u64>), ClientError> {
     let ids: Vec<&str> = ids.iter().map(AsRef::as_ref).collect();
     if let Some(id) = ids.iter().find(|id| id.len() > ID_BYTES_MAX) {
-        let (what, found) = (format!("id '{id:.20}...'"), format!("{} B", id.len()));
+        let what = format!("id '{id:.20}...'");
+        let found = format!("{} B", id.len());
         return Err(ClientError::shape(
             &what,
             found,

@@ -111,7 +111,8 @@ impl Table {
     /// that is not dead does not answer; [`ClientError::Catalogue`].
     #[tracing::instrument(level = "debug", skip_all, fields(table = self.spec().name))]
     pub async fn verify(&self, deadline: Option<Duration>) -> Result<VerifyReport, ClientError> {
-        let (cached, until) = (self.cached(), self.cluster().deadline(deadline));
+        let cached = self.cached();
+        let until = self.cluster().deadline(deadline);
         let mut router = cached
             .fetch(until.min(self.cluster().deadline(None)))
             .await?;

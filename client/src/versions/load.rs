@@ -281,7 +281,8 @@ impl Loader {
             while self.sending.len() >= FRAMES_IN_FLIGHT {
                 self.sent().await?;
             }
-            let (table, nodes) = (self.table.clone(), Arc::clone(&self.nodes));
+            let table = self.table.clone();
+            let nodes = Arc::clone(&self.nodes);
             let send = frame.send(table, nodes, self.generation, self.until());
             self.sending
                 .spawn_on(boxed(send), &self.table.cluster().runtime);
@@ -319,7 +320,8 @@ impl Loader {
         while !self.sending.is_empty() {
             self.sent().await?;
         }
-        let (table, generation) = (self.router.table, self.generation);
+        let table = self.router.table;
+        let generation = self.generation;
         let finish = |_: &Participant| NodeRequest::FinishLoad { table, generation };
         let until = clock::now() + self.whole;
         let answers = self.nodes.ask_all(finish, until).await?;
@@ -411,7 +413,8 @@ impl Loader {
             return Err(out_of_range(last).into());
         }
         let mut frames = Vec::new();
-        let (mut id, mut left) = (first, rows);
+        let mut id = first;
+        let mut left = rows;
         while !left.is_empty() {
             let (shard, local) = layout.locate(id).ok_or_else(|| out_of_range(id))?;
             let in_block = layout.block_rows() - (id & (layout.block_rows() - 1));
@@ -492,7 +495,9 @@ impl Drop for Loader {
         if self.over {
             return;
         }
-        let (table, nodes, generation) = (self.table.clone(), self.nodes.routes(), self.generation);
+        let table = self.table.clone();
+        let nodes = self.nodes.routes();
+        let generation = self.generation;
         self.table.cluster().runtime.spawn(boxed(async move {
             table.abandon(&nodes, table.id(), generation).await;
         }));

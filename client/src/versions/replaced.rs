@@ -51,10 +51,8 @@ impl Table {
     /// [`Refusal::NotPermitted`]; [`Refusal::TableState`] if the table is protected.
     pub async fn release_mutable(&self) -> Result<(), ClientError> {
         let table = TableRef::Id(self.id());
-        let (request, until) = (
-            CatalogueRequest::ReleaseMutable { table },
-            self.cluster().deadline(None),
-        );
+        let request = CatalogueRequest::ReleaseMutable { table };
+        let until = self.cluster().deadline(None);
         match self.cached().ask(request, until).await? {
             CatalogueResponse::Done { .. } => Ok(()),
             other => Err(unexpected(&other)),
@@ -70,11 +68,14 @@ impl Table {
         if self.map().options.replaced.is_none() {
             return Ok(None);
         }
-        let (table, nodes) = (self.id(), Participants::new(cached, router.live_copies()));
+        let table = self.id();
+        let nodes = Participants::new(cached, router.live_copies());
         let request = |_: &Participant| NodeRequest::Replaced { table };
         loop {
             // One kept copy of each shard suffices. The others are found gone after the rollback.
-            let (mut kept, mut missing, mut is_written) = (BTreeMap::new(), BTreeMap::new(), true);
+            let mut kept = BTreeMap::new();
+            let mut missing = BTreeMap::new();
+            let mut is_written = true;
             for (node, answer) in nodes.ask_all(request, until).await? {
                 let NodeResponse::Replaced(shards) = answer else {
                     return Err(maps::nodes::unexpected(&node, &answer));
@@ -118,7 +119,8 @@ impl Table {
         rows: u64,
         deadline: Option<Duration>,
     ) -> Result<(), ClientError> {
-        let (cached, spec) = (self.cached(), self.spec());
+        let cached = self.cached();
+        let spec = self.spec();
         let bytes = rows.saturating_mul(u64::from(spec.row_bytes() + spec.state_bytes()));
         // The nodes read all rows, and write them again as checkpoints.
         let until = self.cluster().deadline(deadline) + 4 * made_within(bytes);

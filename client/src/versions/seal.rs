@@ -80,7 +80,9 @@ impl Table {
         for node in nodes.all() {
             sealing.push(nodes.ask(node, request.clone(), until));
         }
-        let (mut renewing, mut answers, mut failed) = (FuturesUnordered::new(), Vec::new(), None);
+        let mut renewing = FuturesUnordered::new();
+        let mut answers = Vec::new();
+        let mut failed = None;
         let mut due = tokio::time::interval(SEAL_RENEWED_EVERY);
         due.reset();
         // Wait for renewals too: one that arrived after the seal was abandoned would seal again.

@@ -147,7 +147,9 @@ impl Batch {
             bytes: self.bytes,
             body: batch::encode(frames.into_iter().map(|f| Some((f.kind, f.body))).collect()),
         };
-        let (to, path, deadline) = (Arc::clone(&self.to), self.path, self.deadline);
+        let to = Arc::clone(&self.to);
+        let path = self.path;
+        let deadline = self.deadline;
         let task = async move {
             let outcomes = split(exchange(&to, path, joined, deadline).await, &wanted);
             for (caller, outcome) in callers.into_iter().zip(outcomes) {

@@ -161,8 +161,10 @@ impl NodeLinks {
         let earlier_tcp = earlier.as_ref().map(|link| &link.tcp);
         let tcp = TcpNode::new(route, self.dialer.tcp, earlier_tcp);
         let link = |endpoint: &IoEndpoint| {
-            let (role, name) = (Role::Node, Some(route.name.to_string()));
-            let (expected, timeout) = (Expected { role, name }, self.dialer.connect_timeout);
+            let role = Role::Node;
+            let name = Some(route.name.to_string());
+            let expected = Expected { role, name };
+            let timeout = self.dialer.connect_timeout;
             let tcp = Arc::clone(&tcp.path);
             PeerLink::with_tcp(&endpoint.quic, &route.address, expected, timeout, tcp)
         };
@@ -199,9 +201,8 @@ impl NodeLink {
     /// loaded client stays on one link. If that endpoint has no link but another has, it is dialed
     /// in the background and the frame uses the other.
     pub(super) fn choose_endpoint(&self) -> usize {
-        let (endpoints, load) = (0..self.links.len(), |endpoint: &usize| {
-            self.endpoint(*endpoint).load()
-        });
+        let endpoints = 0..self.links.len();
+        let load = |endpoint: &usize| self.endpoint(*endpoint).load();
         let best = endpoints.clone().min_by_key(load).unwrap_or(0);
         if self.links[best].is_made() {
             return best;

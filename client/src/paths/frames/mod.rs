@@ -144,7 +144,9 @@ pub(crate) async fn exchange(
         Ok(None) => return quic::exchange(to, send, deadline).await,
         Err(why) => return Exchanged::NotSent(why),
     };
-    let (send, chosen, begun) = (&send, &chosen, clock::now());
+    let send = &send;
+    let chosen = &chosen;
+    let begun = clock::now();
     let hedged_at = chosen.hedged_at(to, send, begun, deadline);
     let first = chosen.call(to, connection, send, deadline);
     let mut lost = None;

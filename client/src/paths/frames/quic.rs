@@ -15,8 +15,10 @@ use crate::error::NodeFault;
 pub(super) async fn exchange(to: &Arc<NodeLink>, send: Outgoing, deadline: Instant) -> Exchanged {
     // A call that has to connect first says little about the path's cost.
     let begun = (send.kind == FrameKind::Pull && to.is_connected()).then(clock::now);
-    let (endpoint, own, rows, bytes) =
-        (to.choose_endpoint(), Arc::clone(to), send.rows, send.bytes);
+    let endpoint = to.choose_endpoint();
+    let own = Arc::clone(to);
+    let rows = send.rows;
+    let bytes = send.bytes;
     let called = to
         .endpoint(endpoint)
         .run(|| call(own, endpoint, send, deadline))
@@ -34,7 +36,8 @@ async fn call(to: Arc<NodeLink>, endpoint: usize, send: Outgoing, deadline: Inst
         Ok(link) => link,
         Err(fault) => return Exchanged::NotSent(fault),
     };
-    let (answer_count, connection) = (to.answer_count(), Connection::Quic(link.clone()));
+    let answer_count = to.answer_count();
+    let connection = Connection::Quic(link.clone());
     let called = connection.call(send.kind, to.next_request(), send.body, deadline);
     let error = match called.await {
         Ok(answer) => {

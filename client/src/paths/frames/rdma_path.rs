@@ -83,7 +83,8 @@ impl NodeLink {
     /// The costs of READs, and of the cheapest frames. One gathered answer may be cheaper than a
     /// READ for each of many small rows.
     fn estimate_reads(&self, rows: u64, bytes: u64) -> [Option<PathEstimate>; 2] {
-        let (frames, now_ns) = (&self.rdma.frames, now_ns());
+        let frames = &self.rdma.frames;
+        let now_ns = now_ns();
         let by_rdma = frames.estimate(rows, bytes, now_ns);
         let by_rdma = by_rdma.filter(|_| !frames.set_up.has_failed());
         let frames_ns = by_rdma.map_or(u64::MAX, |way| way.call_ns);
@@ -214,7 +215,8 @@ impl<P: Pair> RdmaPath<P> {
         to: &Arc<NodeLink>,
         call: Call,
     ) -> Result<Option<Arc<RdmaSession<P>>>, NodeFault> {
-        let (live, now_ns) = (self.live(), now_ns());
+        let live = self.live();
+        let now_ns = now_ns();
         if self.is_unsupported() {
             return Ok(None);
         }
@@ -225,9 +227,8 @@ impl<P: Pair> RdmaPath<P> {
         if self.flapping.is_suspended(now_ns) {
             return Ok(None);
         }
-        let (background, open) = (to.background(), || {
-            Box::pin(self.clone().open(to.clone(), call))
-        });
+        let background = to.background();
+        let open = || Box::pin(self.clone().open(to.clone(), call));
         if call.is_required && !to.rdma.has_worked() {
             let opened = self.opening.join(background, call.deadline, open).await;
             opened.unwrap_or(Err(NodeFault::Deadline("an RDMA session")))?;

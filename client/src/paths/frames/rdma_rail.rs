@@ -104,6 +104,19 @@ async fn connect<P: Pair>(
     Ok(pairs)
 }
 
+/// The number of queue pairs that each of `threads` I/O threads opens on a route.
+fn pairs_per_thread(route: &Route, threads: usize) -> usize {
+    let wanted = match route.peer {
+        // A card keeps only `reads_max` READs of one pair under way.
+        Some(_) => RDMA_READS_UNDER_WAY.div_ceil(route.reads_max()),
+        // A node of an earlier release cannot refuse spare pairs, so it is asked for none.
+        None => 1,
+    };
+    wanted
+        .min(RDMA_PAIRS_PER_THREAD_MAX)
+        .min(RDMA_SESSION_PAIRS_MAX / threads)
+}
+
 impl<P: Pair> Rail<P> {
     /// Opens a rail. A node that is short of queue pairs refuses one that `is_spare`.
     pub(super) async fn open(
@@ -112,16 +125,10 @@ impl<P: Pair> Rail<P> {
         route: Route,
         is_spare: bool,
     ) -> Result<Self, NodeFault> {
-        let (adapter, threads, way) = (to.adapter().clone(), to.adapter().threads(), route.clone());
-        // A card keeps only `reads_max` READs of one pair under way.
-        // A node of an earlier release cannot refuse spare pairs, so it is asked for none.
-        let per_thread = route
-            .peer
-            .as_ref()
-            .map_or(1, |_| RDMA_READS_UNDER_WAY.div_ceil(route.reads_max()));
-        let per_thread = per_thread
-            .min(RDMA_PAIRS_PER_THREAD_MAX)
-            .min(RDMA_SESSION_PAIRS_MAX / threads);
+        let adapter = to.adapter().clone();
+        let threads = to.adapter().threads();
+        let way = route.clone();
+        let per_thread = pairs_per_thread(&route, threads);
         let own = in_device(move || {
             let mut pairs = make(&adapter, &way.device, per_thread)?;
             if let Some((offer, gid)) = way.peer {
@@ -135,10 +142,8 @@ impl<P: Pair> Rail<P> {
         let pairs = own.iter().map(Unconnected::address).collect();
         let request = match (&route.peer, purpose) {
             (Some((offer, _)), purpose) => {
-                let (port, needed) = (
-                    offer.name.clone(),
-                    if is_spare { 0 } else { threads as u16 },
-                );
+                let port = offer.name.clone();
+                let needed = if is_spare { 0 } else { threads as u16 };
                 RdmaRequest::Open {
                     port,
                     pairs,

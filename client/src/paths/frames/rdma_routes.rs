@@ -74,12 +74,10 @@ impl Ports {
 
     /// All routes that may work, the best first.
     pub(super) async fn routes(&self, to: &NodeLink) -> Result<Vec<Route>, NodeFault> {
-        let (own, offers, cpu, salt) = (
-            self.own.clone(),
-            self.offers.clone(),
-            current_cpu(),
-            to.adapter().salt,
-        );
+        let own = self.own.clone();
+        let offers = self.offers.clone();
+        let cpu = current_cpu();
+        let salt = to.adapter().salt;
         in_device(move || Ok(routes(&own, offers.as_deref(), cpu, salt))).await
     }
 
@@ -90,8 +88,9 @@ impl Ports {
         to: &Arc<NodeLink>,
         (make, purpose): (MakePairs<P>, Purpose),
     ) -> Result<Vec<Rail<P>>, NodeFault> {
-        let (mut routes, failed_routes, mut fault) =
-            (self.routes(to).await?, &to.rdma.failed_routes, None);
+        let mut routes = self.routes(to).await?;
+        let failed_routes = &to.rdma.failed_routes;
+        let mut fault = None;
         if routes.is_empty() {
             let why = "no port of this host has the link layer and IP version of one of the node's";
             return Err(no_path(format!(
@@ -108,10 +107,8 @@ impl Ports {
             let open = |(at, route): (usize, &Route)| {
                 Rail::open(to, (make, purpose), route.clone(), at > 0)
             };
-            let (opened, mut rails) = (
-                join_all(round.iter().enumerate().map(open)).await,
-                Vec::new(),
-            );
+            let opened = join_all(round.iter().enumerate().map(open)).await;
+            let mut rails = Vec::new();
             for (route, opened) in round.iter().zip(opened) {
                 match opened {
                     Ok(rail) => {
@@ -119,7 +116,8 @@ impl Ports {
                         rails.push(rail);
                     }
                     Err(why @ NodeFault::NoPath { .. }) => {
-                        let (node, ports) = (&to.route.name, route.names());
+                        let node = &to.route.name;
+                        let ports = route.names();
                         tracing::debug!(%node, ?ports, %why, "a route fails");
                         failed_routes.lock().insert(names(route), clock::now());
                         fault = fault.or(Some(why));
@@ -146,13 +144,15 @@ pub(super) async fn outdated<P: Pair>(
     session: Weak<RdmaSession<P>>,
     usage: (MakePairs<P>, Purpose),
 ) {
-    let (mut pause, mut probed) = (RDMA_PORTS_COMPARED_EVERY, clock::now());
+    let mut pause = RDMA_PORTS_COMPARED_EVERY;
+    let mut probed = clock::now();
     loop {
         tokio::time::sleep(RDMA_PORTS_COMPARED_EVERY).await;
         let Some((to, session)) = node.upgrade().zip(session.upgrade()) else {
             return;
         };
-        let (failed_routes, first) = (&to.rdma.failed_routes, &session.rails[0].route);
+        let failed_routes = &to.rdma.failed_routes;
+        let first = &session.rails[0].route;
         if Ports::of(&to)
             .await
             .is_ok_and(|ports| ports != session.ports)
@@ -173,6 +173,7 @@ pub(super) async fn outdated<P: Pair>(
                 return rail.close(&to).await;
             }
         }
-        (pause, probed) = (RDMA_FAILED_ROUTE_KEPT.min(2 * pause), clock::now());
+        pause = RDMA_FAILED_ROUTE_KEPT.min(2 * pause);
+        probed = clock::now();
     }
 }

@@ -91,7 +91,8 @@ impl<P: Pair> RdmaSession<P> {
     /// Renews the session and its lease at the node. Returns whether that succeeded.
     pub(crate) async fn renew(self: &Arc<Self>, to: &Arc<NodeLink>, deadline: Instant) -> bool {
         let renew = |rail: &Rail<P>| ask(to, RdmaRequest::Renew { session: rail.id }, deadline);
-        let (sent_ns, mut shortest) = (now_ns(), [u32::MAX; 2]);
+        let sent_ns = now_ns();
+        let mut shortest = [u32::MAX; 2];
         for answer in join_all(self.rails.iter().map(renew)).await {
             match answer {
                 Ok(RdmaResponse::Lease {

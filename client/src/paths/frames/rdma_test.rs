@@ -49,7 +49,8 @@ pub struct RdmaPortTest {
 
 /// Tests every port of this host, also those that are down.
 pub(crate) async fn test_ports(to: &Arc<NodeLink>) -> Result<Vec<RdmaPortTest>, NodeFault> {
-    let (ports, adapter) = (Ports::of(to).await?, to.adapter().clone());
+    let ports = Ports::of(to).await?;
+    let adapter = to.adapter().clone();
     if ports.offers.is_none() {
         return Err(no_path(
             "the node is of release 0.2.0 or older, which has no such test",
@@ -82,7 +83,8 @@ pub(crate) async fn test_ports(to: &Arc<NodeLink>) -> Result<Vec<RdmaPortTest>, 
         test.fault = match (checked, working.first(), own().next()) {
             (Err(why), ..) => Some(why.to_string()),
             (_, Some(route), _) => {
-                (test.link_gbits, test.takes_frames) = (route.gbits(), route.takes_frames());
+                test.link_gbits = route.gbits();
+                test.takes_frames = route.takes_frames();
                 let measured =
                     with_rail(to, route, async |rail| measure(rail, &mut test).await).await;
                 measured.map_or_else(
@@ -149,11 +151,10 @@ async fn median_time(
         rkey: window.rkey,
         position,
     };
-    let (reads, mut rows) = (
-        Vec::from_iter((0..count as u32).map(read)),
-        vec![0; count * row_bytes],
-    );
-    let (mut times, began) = (Vec::new(), clock::now());
+    let reads = Vec::from_iter((0..count as u32).map(read));
+    let mut rows = vec![0; count * row_bytes];
+    let mut times = Vec::new();
+    let began = clock::now();
     while times.is_empty() || clock::since(began) < RDMA_TEST_TIME {
         let to = Destination {
             rows: &mut rows,
@@ -161,7 +162,9 @@ async fn median_time(
             row_bytes,
             landing: None,
         };
-        let (chains, mut landed, posted) = (Vec::from_iter(rail.spread(&reads)), 0, clock::now());
+        let chains = Vec::from_iter(rail.spread(&reads));
+        let mut landed = 0;
+        let posted = clock::now();
         Reader::read(&chains, to, soon(), |_, _, _| landed += 1).await;
         times.push((landed == count).then(|| clock::since(posted))?);
     }

@@ -148,7 +148,8 @@ async fn open(to: &Arc<NodeLink>, until: Instant) -> Result<LocalLink, NodeFault
 impl SocketSession {
     /// Opens a session that no other caller shares.
     pub(crate) async fn open(to: &Arc<NodeLink>, until: Instant) -> Result<Self, NodeFault> {
-        let (link, holder) = (open(to, until).await?, LeaseState::default());
+        let link = open(to, until).await?;
+        let holder = LeaseState::default();
         Ok(Self { link, holder })
     }
 

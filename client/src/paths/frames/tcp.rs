@@ -180,7 +180,8 @@ impl NodeLink {
         path: PathChoice,
         bytes: u64,
     ) -> Result<(Transport, &'static str), &'static str> {
-        let (tcp, transport) = (&self.tcp.path, self.tcp.transport());
+        let tcp = &self.tcp.path;
+        let transport = self.tcp.transport();
         let is_limited = || self.links.iter().any(|l| l.tcp_limit_reached().is_some());
         match path {
             _ if tcp.mode() == TcpMode::Off => Err("the configuration forbids it"),

@@ -64,7 +64,7 @@ impl MappedTable {
             let wanted: Vec<ShardIndex> = shards.into_iter().filter(|s| !kept(s)).collect();
             let at = nodes.len() as u32;
             for shards in wanted.chunks(LOCAL_FILES_MAX) {
-                match self.ask(router, (&node, &session, at), shards).await {
+                match self.ask(router, &node, &session, at, shards).await {
                     Ok(found) => {
                         is_partial |=
                             found.len() < shards.len() && router.state != TableState::Sealed;
@@ -128,7 +128,9 @@ impl MappedTable {
     async fn ask(
         &self,
         router: &Router,
-        (node, session, at): (&Arc<NodeLink>, &ReadSession, u32),
+        node: &Arc<NodeLink>,
+        session: &ReadSession,
+        at: u32,
         shards: &[ShardIndex],
     ) -> Result<Vec<Fresh>, ControlFault> {
         let deadline = clock::now() + CONNECT_TIMEOUT;

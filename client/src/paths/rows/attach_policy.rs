@@ -118,10 +118,8 @@ impl MappedTable {
         if rests {
             return AttachDecision::Skip;
         }
-        let (rows, bytes) = (
-            keys as u64,
-            keys as u64 * u64::from(router.spec.row_bytes()),
-        );
+        let rows = keys as u64;
+        let bytes = keys as u64 * u64::from(router.spec.row_bytes());
         let [socket, quic] = node.estimate_frames(rows, bytes);
         let frames = match socket.setup_ns {
             0 => socket.call_ns.min(quic.call_ns),

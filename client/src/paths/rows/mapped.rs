@@ -129,7 +129,8 @@ impl MappedShards {
     /// Records that a pull of `keys` keys took `took_ns`.
     #[inline]
     pub(crate) fn observe(&self, keys: usize, row_bytes: usize, took_ns: u64) {
-        let (rows, bytes) = (keys as u64, (keys * row_bytes) as u64);
+        let rows = keys as u64;
+        let bytes = (keys * row_bytes) as u64;
         for (node, _) in &self.nodes {
             if let Some(cost) = node.local.load_cost() {
                 node.local.rows.record(cost, rows, bytes, took_ns);
@@ -162,7 +163,8 @@ impl MappedShards {
 
     /// Whether this set's mapping of `shard` is still valid under `router` and `session`.
     pub(super) fn keeps(&self, shard: u32, session: &ReadSession, router: &Router) -> bool {
-        let (at, before) = (shard as usize, &*self.router);
+        let at = shard as usize;
+        let before = &*self.router;
         let same = (before.state, before.generation, before.epoch(shard))
             == (router.state, router.generation, router.epoch(shard));
         let held =

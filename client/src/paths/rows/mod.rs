@@ -116,7 +116,8 @@ impl MappedTable {
             self.replace(|current| {
                 let current = current.filter(|mapped| is_newer(mapped))?;
                 // The lease of a node that was left for another copy must not hold up reads.
-                let (mut nodes, routes) = (current.nodes.clone(), router.routes());
+                let mut nodes = current.nodes.clone();
+                let routes = router.routes();
                 nodes.retain(|(node, _)| routes.iter().any(|route| route.id == node.route.id));
                 let mut made = MappedShards::empty(router.clone(), nodes);
                 made.keep(current);
@@ -137,7 +138,8 @@ impl MappedTable {
 
     /// The node's shared pools whose devices this host has.
     pub(crate) fn pools_here(&self, route: &NodeRoute) -> Vec<(PoolOffer, Arc<SharedDevice>)> {
-        let (devices, paths) = (&self.all.devices, self.device_paths.as_deref());
+        let devices = &self.all.devices;
+        let paths = self.device_paths.as_deref();
         let find = |offer: &PoolOffer| Some((*offer, devices.find(offer.pool, paths)?));
         route.shared.iter().filter_map(find).collect()
     }

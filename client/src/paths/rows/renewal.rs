@@ -19,7 +19,8 @@ use crate::paths::lease::Rows;
 impl MappedTable {
     /// Renews the leases that cover `read`, for each node where a renewal is due.
     pub(crate) async fn renew_leases(self: &Arc<Self>, read: Arc<MappedShards>, deadline: Instant) {
-        let (rows, nodes) = (read.rows, read.nodes.clone());
+        let rows = read.rows;
+        let nodes = read.nodes.clone();
         drop(read); // holding it would keep drained regions in use
         for (node, session) in nodes {
             let ReadSession::Pool(pool) = &session else {
@@ -35,7 +36,9 @@ impl MappedTable {
             // A network round trip is too slow for a prefetch, so renew in the background. A pull
             // waits only if the lease has expired, and its deadline does not cancel the renewal.
             let renew = || {
-                let (table, session, node) = (self.clone(), session.clone(), node.clone());
+                let table = self.clone();
+                let session = session.clone();
+                let node = node.clone();
                 let deadline = clock::now() + POOL_RENEWAL_WITHIN;
                 async move { table.renew(&session, &node, rows, deadline).await }
             };

@@ -82,7 +82,8 @@ impl ReadSession {
         shards: Vec<ShardIndex>,
         deadline: Instant,
     ) -> Result<(NodeResponse, Vec<OwnedFd>), ControlFault> {
-        let (table, generation) = (router.table, router.generation);
+        let table = router.table;
+        let generation = router.generation;
         match self {
             Self::Socket(socket) => {
                 let request = NodeRequest::Attach {

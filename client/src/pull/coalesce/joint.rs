@@ -102,7 +102,8 @@ impl JointFrame {
     pub(crate) fn close(&self) -> Option<JointKeys> {
         let mut participants = self.participants();
         let keys = std::mem::take(&mut participants.keys);
-        let (mut start, mut wanted) = (0, Vec::new());
+        let mut start = 0;
+        let mut wanted = Vec::new();
         if participants
             .callers
             .iter()

@@ -40,10 +40,8 @@ impl Dispatcher {
         if part.is_voiding {
             return;
         }
-        let (stage, shard) = (
-            part.stage,
-            self.shards.entry(part.part.shard()).or_default(),
-        );
+        let stage = part.stage;
+        let shard = self.shards.entry(part.part.shard()).or_default();
         let awaited = match stage {
             Stage::InFlight(_) => "the answer",
             Stage::Held | Stage::Blocked => "an earlier push of the same keys",
@@ -59,7 +57,8 @@ impl Dispatcher {
             part.doubt.get_or_insert(NodeFault::Deadline(awaited));
         }
         shard.voiding += 1;
-        (part.is_voiding, part.backoff) = (true, Backoff::default());
+        part.is_voiding = true;
+        part.backoff = Backoff::default();
         part.deadline = cx.now + VOID_WITHIN;
         self.schedule(number);
         if let Stage::InFlight(request) = stage {
@@ -101,7 +100,8 @@ impl Dispatcher {
         if slot.number != Some(number) {
             return; // The part was submitted again.
         }
-        (slot.outcome, slot.sequence) = (Some(outcome), part.sequence);
+        slot.outcome = Some(outcome);
+        slot.sequence = part.sequence;
         if std::mem::take(&mut slot.is_awaited) {
             push.awaited -= 1;
             if push.awaited == 0 {

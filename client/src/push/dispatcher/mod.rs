@@ -157,7 +157,8 @@ impl Dispatcher {
         let first = self.order.add(due.map(|(_, keys)| merged.keys_of(keys)));
         let due = (state.slots.iter_mut().enumerate()).filter(|(_, slot)| is_due(slot));
         for (number, (index, slot)) in (first..).zip(due) {
-            (slot.number, slot.is_awaited) = (Some(number), true);
+            slot.number = Some(number);
+            slot.is_awaited = true;
             state.awaited += 1;
             let push = state.push.clone();
             let part = PartState::new(Part { push, index }, id, cx.now);

@@ -203,7 +203,8 @@ impl Dispatcher {
     /// Drops the session of a part's sequence, so that later parts open a new one.
     fn end_session(&mut self, number: u64) {
         let state = &self.parts[&number];
-        let (shard, own) = (state.part.shard(), state.sequence.map(|s| s.session));
+        let shard = state.part.shard();
+        let own = state.sequence.map(|s| s.session);
         let is_own = |(id, _): &mut (SessionId, Window)| Some(*id) == own;
         self.shards
             .entry(shard)

@@ -91,8 +91,8 @@ impl Dispatcher {
             }
         }
         for frame in batch.frames {
-            let (operation, subject) =
-                (Operation::Push(frame.parts), Subject::Parts(frame.numbers));
+            let operation = Operation::Push(frame.parts);
+            let subject = Subject::Parts(frame.numbers);
             self.send(frame.id, node, frame.timeout, operation, subject);
         }
         self.open_sessions(node, &batch.sessionless, cx);
@@ -167,7 +167,8 @@ impl Dispatcher {
         let sequence = *state.sequence.get_or_insert_with(|| {
             let shard = self.shards.get_mut(&state.part.shard());
             let (session, window) = shard.and_then(|s| s.session.as_mut()).expect("it is open");
-            let (session, number) = (*session, window.take().expect("the window is not full"));
+            let session = *session;
+            let number = window.take().expect("the window is not full");
             Sequence { session, number }
         });
         state.stage = Stage::InFlight(frame.id);
@@ -193,10 +194,8 @@ impl Dispatcher {
         let sequence = state.sequence.expect("only a sequence is voided");
         let part = state.part.clone();
         let node = self.router.node(part.shard()).map(|route| route.id);
-        let (operation, subject) = (
-            Operation::Void(part, sequence),
-            Subject::Parts(vec![number]),
-        );
+        let operation = Operation::Void(part, sequence);
+        let subject = Subject::Parts(vec![number]);
         self.send(id, node, cx.now + VOID_TIMEOUT, operation, subject);
     }
 
