@@ -209,7 +209,7 @@ def configuration(old: str) -> str:
             is_optional = re.search(r"#\[serde\(\s*default", attributes)
             rows.append((f"`{key}`", default if is_optional else "required", doc))
     for key, _, doc in rust_members("client", "struct ClientSettings"):
-        if key not in ("config", "full_names"):
+        if key not in ("config", "full_names", "connect_deadline"):
             rows.append((f"`{key}`", f"`{example[key]}`", doc))
     return annotated_table(("key", "default", "meaning"), rows, old)
 

@@ -54,10 +54,11 @@ impl Client {
     /// As [`Client::connect`].
     #[blocking(skip)]
     pub async fn connect_with_settings(settings: ClientSettings) -> Result<Self, ClientError> {
+        let bound = settings.connect_deadline.unwrap_or(Duration::MAX);
         let cluster = ClusterLinks::new(settings)?;
         // Not the deadline of calls, which may be too short to connect: no later call could finish
         // the attempt.
-        let deadline = clock::now() + cluster.config.connect_timeout;
+        let deadline = clock::now() + cluster.config.connect_timeout.min(bound);
         let hello = cluster.ask(CatalogueRequest::Hello, deadline).await?;
         let CatalogueResponse::Hello { revision, .. } = hello else {
             return Err(unexpected(&hello));

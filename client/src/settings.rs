@@ -4,6 +4,7 @@
 //! break them. Each converts into a `#[non_exhaustive]` type here, which is where new settings go.
 
 use std::path::Path;
+use std::time::Duration;
 
 use mneme_net::tcp::TcpMode;
 
@@ -32,6 +33,9 @@ pub struct ClientSettings {
     ///
     /// [`Client::stop_obstacles`]: crate::Client::stop_obstacles
     pub full_names: bool,
+    /// A bound on connecting to the catalogue, if that must end before `connect_timeout`. Later
+    /// connections to nodes are not affected. It is no key of the file.
+    pub connect_deadline: Option<Duration>,
 }
 
 impl From<ClientConfig> for ClientSettings {
@@ -41,6 +45,7 @@ impl From<ClientConfig> for ClientSettings {
             tcp: TcpMode::default(),
             cache_bytes: 0,
             full_names: false,
+            connect_deadline: None,
         }
     }
 }
@@ -92,6 +97,7 @@ impl ClientSettings {
             tcp: tcp.map_or(Ok(TcpMode::default()), parse_tcp)?,
             cache_bytes: cache_bytes.map_or(Ok(0), parse_cache_bytes)?,
             full_names: false,
+            connect_deadline: None,
         };
         settings.validate()?;
         Ok(settings)

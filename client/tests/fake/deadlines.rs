@@ -3,7 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use mneme_client::{Client, ClientConfig, ClientError, PathChoice, PullOptions, blocking};
+use mneme_client::{
+    Client, ClientConfig, ClientError, ClientSettings, PathChoice, PullOptions, blocking,
+};
 use mneme_proto::schema::TableKind;
 
 use crate::cluster::Cluster;
@@ -48,6 +50,22 @@ async fn a_client_with_short_deadlines_connects() {
         check(&error);
         assert!(Instant::now() < until, "it never connects: {error}");
     }
+}
+
+#[tokio::test]
+async fn connecting_to_a_silent_catalogue_ends_at_the_connect_deadline() {
+    let cluster = Cluster::start(1).await;
+    let silent = std::net::UdpSocket::bind("127.0.0.1:0").expect("a port");
+    let address = silent.local_addr().expect("bound").to_string();
+    let mut settings = ClientSettings::from(cluster.config());
+    settings.config.catalogue = vec![address.parse().expect("an address")];
+    settings.config.connect_timeout = Duration::from_secs(30);
+    settings.connect_deadline = Some(Duration::from_millis(100));
+    let begun = Instant::now();
+    let connected = Client::connect_with_settings(settings).await;
+    let error = connected.expect_err("nobody answers");
+    assert!(error.to_string().contains(&address), "{error}");
+    assert!(begun.elapsed() < Duration::from_secs(10));
 }
 
 /// A blocking client's runtime is idle between calls, but its connections are still completed.
