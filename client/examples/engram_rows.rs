@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{
-    ClientConfig, ClientError, Dtype, EngramGeometry, LoadAt, LoadRows, Refusal, RowSchema,
+    ClientError, ClientSettings, Dtype, EngramGeometry, LoadAt, LoadRows, Refusal, RowSchema,
     TableKind, TableSpec, TableState, Tokens, Vocabulary,
 };
 
@@ -26,7 +26,7 @@ fn main() {
 }
 
 fn run() -> Result<(), ClientError> {
-    let client = Client::connect(ClientConfig::from_env()?)?;
+    let client = Client::connect_with_settings(ClientSettings::from_env()?)?;
     let engram = open(&client)?.engram(Vocabulary::Plain)?;
     let mut text = vec![5, 9, 2];
     let mut rows = Vec::new();

@@ -8,7 +8,7 @@
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{
-    ClientConfig, ClientError, Dtype, Initializer, Missing, Optimizer, PullOptions, PushMode,
+    ClientError, ClientSettings, Dtype, Initializer, Missing, Optimizer, PullOptions, PushMode,
     PushOptions, Refusal, RowSchema, TableKind, TableSpec,
 };
 
@@ -23,7 +23,7 @@ fn main() {
 }
 
 fn run() -> Result<(), ClientError> {
-    let client = Client::connect(ClientConfig::from_env()?)?;
+    let client = Client::connect_with_settings(ClientSettings::from_env()?)?;
     let table = open(&client)?;
     let keys: Vec<u64> = (0..KEYS).collect();
     let mut rows = vec![0.0; keys.len() * DIM as usize];

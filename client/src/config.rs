@@ -464,6 +464,26 @@ mod tests {
         assert!(load("catalogue = []\nidentity = 'c'").is_err());
     }
 
+    /// The test runs itself in a child process, because it cannot safely set a variable in its own.
+    #[test]
+    fn discover_reads_the_named_file() {
+        if std::env::var_os("MNEME_TEST_DISCOVER").is_some() {
+            assert_eq!(ClientConfig::discover().expect("found").tenant, "named");
+            return;
+        }
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let text = "catalogue = ['a:1']\nidentity = 'certs'\ntenant = 'named'";
+        fs::write(&file, text).expect("written");
+        let child = std::process::Command::new(std::env::current_exe().expect("this program"))
+            .arg("discover_reads_the_named_file")
+            .env("MNEME_TEST_DISCOVER", "1")
+            .env(CONFIG_VARIABLE, file.path())
+            .output()
+            .expect("it starts");
+        let said = String::from_utf8_lossy(&child.stdout);
+        assert!(said.contains("1 passed"), "{said}");
+    }
+
     #[test]
     fn spans() {
         for text in ["250us", "500ms", "5s"] {

@@ -2,10 +2,11 @@
 //! catalogue.
 //!
 //! ```no_run
-//! use mneme_client::{ClientConfig, PullOptions, PushMode, PushOptions, blocking::Client};
+//! use mneme_client::{ClientSettings, PullOptions, PushMode, PushOptions, blocking::Client};
 //!
 //! # fn main() -> Result<(), mneme_client::ClientError> {
-//! let client = Client::connect(ClientConfig::discover()?)?; // MNEME_CONFIG, or `mneme dev`
+//! // The cluster that MNEME_CONFIG names, or else that of the last `mneme dev`.
+//! let client = Client::connect_with_settings(ClientSettings::discover()?)?;
 //! let items = client.table("items")?;
 //! let keys = [7, 42, 7];
 //! let mut rows = vec![0.0; keys.len() * items.spec().schema.dim() as usize];

@@ -1,11 +1,11 @@
 //! Views of a running cluster: a web page ([`Console`]) and a screen in a terminal ([`top`]).
 //!
 //! ```no_run
-//! use mneme_client::ClientConfig;
+//! use mneme_client::ClientSettings;
 //! use mneme_console::{Console, ConsoleSettings};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let client = ClientConfig::from_env()?.into();
+//! let client = ClientSettings::from_env()?;
 //! let console = Console::start(ConsoleSettings::new(client, "127.0.0.1:0".parse()?))?;
 //! println!("{}", console.url());
 //! # Ok(())

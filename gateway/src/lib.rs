@@ -1,13 +1,13 @@
 //! A gateway that serves rows to Redis clients, by RESP2 and RESP3.
 //!
 //! ```no_run
-//! use mneme_client::ClientConfig;
+//! use mneme_client::ClientSettings;
 //! use mneme_gateway::{Gateway, GatewayOptions};
 //!
 //! # async fn serve() -> Result<(), Box<dyn std::error::Error>> {
 //! let mut options = GatewayOptions::new("127.0.0.1:6379".parse()?);
 //! options.mappings.push("item:=items".parse()?);
-//! let gateway = Gateway::start(options, ClientConfig::discover()?.into()).await?;
+//! let gateway = Gateway::start(options, ClientSettings::discover()?).await?;
 //! gateway.check_tables().await?;
 //! println!("redis://{}", gateway.address());
 //! gateway.shutdown().await;

@@ -2,10 +2,10 @@
 //!
 //! ```no_run
 //! use std::time::Duration;
-//! use mneme_client::{ClientConfig, Tokens, Vocabulary, blocking::Client};
+//! use mneme_client::{ClientSettings, Tokens, Vocabulary, blocking::Client};
 //!
 //! # fn main() -> Result<(), mneme_client::ClientError> {
-//! let client = Client::connect(ClientConfig::from_env()?)?;
+//! let client = Client::connect_with_settings(ClientSettings::from_env()?)?;
 //! let engram = client.table("engram")?.engram(Vocabulary::Plain)?;
 //! let text = [5, 9, 2];
 //! // The rows of the newest token in all layers; they travel while the model computes.
