@@ -13,6 +13,7 @@ use crate::cluster::unexpected;
 use crate::error::ClientError;
 use crate::table::Table;
 
+#[mneme_macros::blocking]
 impl Client {
     /// Tells the catalogue of a snapshot that was begun at `began`. The snapshot does not depend on
     /// that, so a failure is only logged.
@@ -27,21 +28,20 @@ impl Client {
             tables,
             backup,
         });
-        let cluster = self.cluster();
-        match cluster.ask(request, cluster.deadline(None)).await {
+        match self.ask_catalogue(request).await {
             Ok(_) | Err(ClientError::Refused(Refusal::Version { .. })) => {}
             Err(error) => tracing::warn!(%error, "`table describe` may not show this snapshot"),
         }
     }
 
-    /// Fills the catalogue from a backup if it has never had a table. Returns whether it has.
+    /// Fills the catalogue from a backup if it has never had a table. Returns whether it was
+    /// filled.
+    #[blocking(hidden)]
     pub(crate) async fn fill_catalogue(
         &self,
         backup: CatalogueBackup,
     ) -> Result<bool, ClientError> {
-        let cluster = self.cluster();
-        let ask = |request| cluster.ask(request, cluster.deadline(None));
-        match ask(CatalogueRequest::Hello).await? {
+        match self.ask_catalogue(CatalogueRequest::Hello).await? {
             CatalogueResponse::Hello { young: true, .. } => {}
             CatalogueResponse::Hello { .. } => return Ok(false),
             other => return Err(unexpected(&other)),
@@ -51,20 +51,22 @@ impl Client {
             sure: false,
             backup: Box::new(backup),
         };
-        match ask(request).await? {
+        match self.ask_catalogue(request).await? {
             CatalogueResponse::Rebuilt(plan) => Ok(plan.done.is_some()),
             other => Err(unexpected(&other)),
         }
     }
 }
 
+#[mneme_macros::blocking]
 impl Table {
     /// When the table's newest complete snapshot was begun, whoever took it and wherever it lies.
     ///
     /// # Errors
     /// [`ClientError::Refused`] if the table was dropped; [`ClientError::Catalogue`].
     pub async fn last_snapshot(&self) -> Result<LastSnapshot, ClientError> {
-        let (cluster, table) = (self.cluster(), TableRef::Id(self.id()));
+        let cluster = self.cluster();
+        let table = TableRef::Id(self.id());
         let request = CatalogueRequest::LastSnapshot { table };
         match cluster.ask(request, cluster.deadline(None)).await {
             Ok(CatalogueResponse::LastSnapshot(last)) => Ok(last),

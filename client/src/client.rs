@@ -14,7 +14,6 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, TableKind, TableSpec};
 use mneme_proto::tenant::split_name;
 
-use crate::cache::CacheStats;
 use crate::cluster::{ClusterLinks, unexpected};
 use crate::config::ClientConfig;
 use crate::create_options::CreateOptions;
@@ -22,6 +21,7 @@ use crate::error::ClientError;
 use crate::limits::{LAST_REPORT_WITHIN, made_within};
 use crate::options::ChangeReport;
 use crate::push::PushOrder;
+use crate::row_cache::CacheStats;
 use crate::settings::ClientSettings;
 use crate::table::Table;
 use crate::table::existing::check_same;
@@ -33,6 +33,7 @@ use crate::table::open::Tables;
 #[derive(Debug, Clone)]
 pub struct Client(Arc<Tables>);
 
+#[mneme_macros::blocking]
 impl Client {
     /// Loads the identity and connects to the catalogue. Must be called within a tokio runtime,
     /// which then drives the client's links.
@@ -42,6 +43,7 @@ impl Client {
     /// [`ClientError::Catalogue`] if no member answers within `connect_timeout`, or one rejects
     /// this identity.
     #[tracing::instrument(level = "debug", skip_all)]
+    #[blocking(skip)]
     pub async fn connect(config: ClientConfig) -> Result<Self, ClientError> {
         Self::connect_with_settings(config.into()).await
     }
@@ -50,11 +52,13 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::connect`].
+    #[blocking(skip)]
     pub async fn connect_with_settings(settings: ClientSettings) -> Result<Self, ClientError> {
+        let bound = settings.connect_deadline.unwrap_or(Duration::MAX);
         let cluster = ClusterLinks::new(settings)?;
         // Not the deadline of calls, which may be too short to connect: no later call could finish
         // the attempt.
-        let deadline = clock::now() + cluster.config.connect_timeout;
+        let deadline = clock::now() + cluster.config.connect_timeout.min(bound);
         let hello = cluster.ask(CatalogueRequest::Hello, deadline).await?;
         let CatalogueResponse::Hello { revision, .. } = hello else {
             return Err(unexpected(&hello));
@@ -64,6 +68,15 @@ impl Client {
 
     pub(crate) fn cluster(&self) -> &ClusterLinks {
         &self.0.cluster
+    }
+
+    /// Sends a request to the catalogue, with the client's default deadline.
+    pub(crate) async fn ask_catalogue(
+        &self,
+        request: CatalogueRequest,
+    ) -> Result<CatalogueResponse, ClientError> {
+        let cluster = self.cluster();
+        cluster.ask(request, cluster.deadline(None)).await
     }
 
     pub(crate) const fn tables(&self) -> &Arc<Tables> {
@@ -79,16 +92,20 @@ impl Client {
     /// What the cache of hot rows has done so far: see [`ClientSettings::cache_bytes`].
     #[must_use]
     pub fn cache_stats(&self) -> CacheStats {
-        self.0.cluster.caches.stats()
+        self.0.cluster.row_caches.stats()
     }
 
     /// Keeps the pushes of this client and of another one from overtaking a push that the other has
     /// given up. It is for bindings that present two clients as one, and works for one such pair.
     #[doc(hidden)]
+    #[blocking(skip)]
     pub fn share_push_order(&self, other: &PushOrder) {
         self.0.pushers.share_order(other);
     }
 
+    /// The argument of [`Client::share_push_order`] for the other client.
+    #[must_use]
+    #[blocking(hidden)]
     pub(crate) fn push_order(&self) -> PushOrder {
         self.0.pushers.order()
     }
@@ -100,15 +117,7 @@ impl Client {
     /// [`Refusal::UnknownTable`]; [`ClientError::Catalogue`].
     #[tracing::instrument(level = "debug", skip_all, fields(table = name))]
     pub async fn table(&self, name: &str) -> Result<Table, ClientError> {
-        let request = CatalogueRequest::GetMap {
-            table: self.named(name),
-        };
-        let map = self
-            .0
-            .cluster
-            .ask_map(request, self.0.cluster.deadline(None))
-            .await?;
-        self.0.open(&map)
+        self.open_table(self.named(name)).await
     }
 
     /// Opens a table of any tenant by id. An admin's table list includes the tables of all tenants.
@@ -117,13 +126,13 @@ impl Client {
     /// As [`Client::table`].
     #[tracing::instrument(level = "debug", skip_all, fields(table = %id))]
     pub async fn table_by_id(&self, id: TableId) -> Result<Table, ClientError> {
-        let table = TableRef::Id(id);
+        self.open_table(TableRef::Id(id)).await
+    }
+
+    async fn open_table(&self, table: TableRef) -> Result<Table, ClientError> {
         let request = CatalogueRequest::GetMap { table };
-        let map = self
-            .0
-            .cluster
-            .ask_map(request, self.0.cluster.deadline(None))
-            .await?;
+        let deadline = self.0.cluster.deadline(None);
+        let map = self.0.cluster.ask_map(request, deadline).await?;
         self.0.open(&map)
     }
 
@@ -165,7 +174,7 @@ impl Client {
         }
         let spec = spec.with_name_split();
         spec.validate().map_err(Refusal::from)?;
-        let deadline = self.0.cluster.deadline(None) + making(&spec);
+        let deadline = self.0.cluster.deadline(None) + initialization_time(&spec);
         let settings = options.table_options_for(&spec).map_err(Refusal::from)?;
         let pad_ends_text = settings.pad_ends_text;
         // Every retry carries the same request id, so only one table is created.
@@ -178,12 +187,13 @@ impl Client {
         };
         let map = match self.0.cluster.ask_map(request, deadline).await {
             Err(ClientError::Refused(Refusal::TableExists { .. })) if options.exist_ok => {
-                let (tenant, name) = (spec.tenant.clone(), spec.name.clone());
+                let tenant = spec.tenant.clone();
+                let name = spec.name.clone();
                 let table = TableRef::Name { tenant, name };
                 let request = CatalogueRequest::GetMap { table };
                 let map = self.0.cluster.ask_map(request, deadline).await?;
                 let copies = options.replicas.unwrap_or(1);
-                check_same(&self.0.open(&map)?.map(), &spec, (copies, options.padded))?;
+                check_same(&self.0.open(&map)?.map(), &spec, copies, options.padded)?;
                 map
             }
             map => {
@@ -218,12 +228,7 @@ impl Client {
         let request = CatalogueRequest::DropTable {
             table: TableRef::Id(table.id()),
         };
-        match self
-            .0
-            .cluster
-            .ask(request, self.0.cluster.deadline(None))
-            .await
-        {
+        match self.ask_catalogue(request).await {
             Ok(CatalogueResponse::Done { .. }) => Ok(()),
             Ok(other) => Err(unexpected(&other)),
             // The table existed a moment ago, so an earlier attempt of this request dropped it,
@@ -248,7 +253,9 @@ impl Client {
         let deadline = self.0.cluster.deadline(None);
         let map = self.0.cluster.ask_map(request, deadline).await?;
         let spec = self.0.open(&map)?.spec();
-        self.0.open_served(&map, deadline + making(&spec)).await
+        self.0
+            .open_served(&map, deadline + initialization_time(&spec))
+            .await
     }
 
     /// Changes a table's options while pushes continue: the optimizer's `lr`, `min_replicas`,
@@ -374,12 +381,7 @@ impl Client {
         let request = CatalogueRequest::Grants {
             table: self.named(name),
         };
-        match self
-            .0
-            .cluster
-            .ask(request, self.0.cluster.deadline(None))
-            .await?
-        {
+        match self.ask_catalogue(request).await? {
             CatalogueResponse::Grants(grants) => Ok(grants),
             other => Err(unexpected(&other)),
         }
@@ -391,12 +393,7 @@ impl Client {
     /// [`ClientError::Catalogue`].
     #[tracing::instrument(level = "debug", skip_all)]
     pub async fn list_tables(&self) -> Result<Vec<TableSummary>, ClientError> {
-        match self
-            .0
-            .cluster
-            .ask(CatalogueRequest::ListTables, self.0.cluster.deadline(None))
-            .await?
-        {
+        match self.ask_catalogue(CatalogueRequest::ListTables).await? {
             CatalogueResponse::Tables(tables) => Ok(tables),
             other => Err(unexpected(&other)),
         }
@@ -407,11 +404,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Catalogue`].
     pub async fn list_copies(&self) -> Result<Vec<TableCopies>, ClientError> {
-        let cluster = &self.0.cluster;
-        match cluster
-            .ask(CatalogueRequest::ListCopies, cluster.deadline(None))
-            .await
-        {
+        match self.ask_catalogue(CatalogueRequest::ListCopies).await {
             Ok(CatalogueResponse::Copies(tables)) => Ok(tables),
             Ok(other) => Err(unexpected(&other)),
             // A cluster of release 0.2.0 or older has no replicated tables.
@@ -426,8 +419,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Catalogue`].
     pub async fn health(&self) -> Result<ClusterHealth, ClientError> {
-        let (cluster, request) = (&self.0.cluster, CatalogueRequest::Health);
-        match cluster.ask(request, cluster.deadline(None)).await {
+        match self.ask_catalogue(CatalogueRequest::Health).await {
             Ok(CatalogueResponse::Health(health)) => Ok(health),
             Ok(other) => Err(unexpected(&other)),
             Err(ClientError::Refused(Refusal::Version { .. })) => Ok(ClusterHealth::default()),
@@ -441,18 +433,14 @@ impl Client {
     /// [`ClientError::Catalogue`].
     #[tracing::instrument(level = "debug", skip_all)]
     pub async fn status(&self) -> Result<ClusterStatus, ClientError> {
-        match self
-            .0
-            .cluster
-            .ask(CatalogueRequest::Status, self.0.cluster.deadline(None))
-            .await?
-        {
+        match self.ask_catalogue(CatalogueRequest::Status).await? {
             CatalogueResponse::Status(status) => Ok(status),
             other => Err(unexpected(&other)),
         }
     }
 
     /// Closes all links and notifies the peers. Calls in flight fail.
+    #[blocking(uninterrupted)]
     pub async fn close(self) {
         self.0.stop_watching();
         (self.0.report_reads(clock::now() + LAST_REPORT_WITHIN)).await;
@@ -477,7 +465,7 @@ fn warn_of_unreached(table: &str, report: &ChangeReport) {
 }
 
 /// How long nodes may take to initialise the rows of a new table.
-fn making(spec: &TableSpec) -> Duration {
+fn initialization_time(spec: &TableSpec) -> Duration {
     let rows = match spec.kind {
         TableKind::Hashed => 0,
         TableKind::Dense { rows } => rows,

@@ -94,7 +94,7 @@ pub struct ClientConfig {
     /// Lets the thread that waits for a blocking call end it. Not in files.
     #[serde(skip)]
     pub interrupt: Option<Interrupt>,
-    /// The same by a closure that holds state. Not in files.
+    /// Like `interrupt`, but a closure that holds state. Not in files.
     #[serde(skip)]
     pub shared_interrupt: Option<SharedInterrupt>,
 }
@@ -462,6 +462,26 @@ mod tests {
         let error = load("catalogue = ['::1:7400']\nidentity = 'c'").expect_err("bare IPv6");
         assert!(error.to_string().contains("ambiguous"), "{error}");
         assert!(load("catalogue = []\nidentity = 'c'").is_err());
+    }
+
+    /// The test runs itself in a child process, because it cannot safely set a variable in its own.
+    #[test]
+    fn discover_reads_the_named_file() {
+        if std::env::var_os("MNEME_TEST_DISCOVER").is_some() {
+            assert_eq!(ClientConfig::discover().expect("found").tenant, "named");
+            return;
+        }
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let text = "catalogue = ['a:1']\nidentity = 'certs'\ntenant = 'named'";
+        fs::write(&file, text).expect("written");
+        let child = std::process::Command::new(std::env::current_exe().expect("this program"))
+            .arg("discover_reads_the_named_file")
+            .env("MNEME_TEST_DISCOVER", "1")
+            .env(CONFIG_VARIABLE, file.path())
+            .output()
+            .expect("it starts");
+        let said = String::from_utf8_lossy(&child.stdout);
+        assert!(said.contains("1 passed"), "{said}");
     }
 
     #[test]

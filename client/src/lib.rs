@@ -2,10 +2,11 @@
 //! catalogue.
 //!
 //! ```no_run
-//! use mneme_client::{ClientConfig, PullOptions, PushMode, PushOptions, blocking::Client};
+//! use mneme_client::{ClientSettings, PullOptions, PushMode, PushOptions, blocking::Client};
 //!
 //! # fn main() -> Result<(), mneme_client::ClientError> {
-//! let client = Client::connect(ClientConfig::discover()?)?; // MNEME_CONFIG, or `mneme dev`
+//! // The cluster that MNEME_CONFIG names, or else that of the last `mneme dev`.
+//! let client = Client::connect_with_settings(ClientSettings::discover()?)?;
 //! let items = client.table("items")?;
 //! let keys = [7, 42, 7];
 //! let mut rows = vec![0.0; keys.len() * items.spec().schema.dim() as usize];
@@ -40,6 +41,7 @@
 //! * `client`, `table`, `many`, `blocking`, `engram`, `caches`, `views`: the public API. `config`,
 //!   `options`, `error`: its settings, arguments, results and errors.
 //! * `pull`: plans keys by shard and node, lets small pulls share frames, copies answers once.
+//!   `row_cache`: keeps hot rows of sealed tables in the client.
 //! * `push`: merges, orders, numbers and sends, so that each part takes effect once.
 //! * `versions`: versions of sealed tables: loaded, sealed, published, rolled back.
 //!   `snapshots`: repositories, and the requests by which `mneme_admin` takes snapshots.
@@ -66,7 +68,6 @@ mod backups;
 // It owns a runtime and a thread; the simulation runs the async client.
 #[allow(clippy::disallowed_methods)]
 pub mod blocking;
-mod cache;
 mod caches;
 mod client;
 mod clock;
@@ -94,6 +95,7 @@ mod registered;
 mod retention;
 mod retry;
 mod router;
+mod row_cache;
 mod settings;
 mod shared_map;
 mod snapshots;
@@ -108,7 +110,6 @@ mod view_lease;
 mod views;
 
 pub use bytes::Bytes;
-pub use cache::CacheStats;
 #[doc(hidden)] // the simulation of caches runs it
 pub use caches::protocol as cache_protocol;
 pub use caches::{Cache, CacheOptions, CacheReport, ValueLocation};
@@ -168,6 +169,7 @@ pub use paths::lease;
 pub use push::PushOrder;
 pub use registered::Registered;
 pub use router::MapError;
+pub use row_cache::CacheStats;
 pub use settings::{ClientSettings, PushSettings};
 pub use table::Table;
 pub use table::describe::{ShardReport, TableReport};

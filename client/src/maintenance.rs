@@ -10,6 +10,7 @@ use crate::cluster::unexpected;
 use crate::error::ClientError;
 use crate::options::ChangeReport;
 
+#[mneme_macros::blocking]
 impl Client {
     /// The copies that are being made or moved or are planned to, the cluster's settings, and the
     /// versions of its processes. Moves are listed for the tables that this client may read.
@@ -60,9 +61,10 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] for an unknown node; [`ClientError::Catalogue`].
     pub async fn stop_obstacles(&self, node: &str) -> Result<Vec<StopObstacle>, ClientError> {
-        let (cluster, node) = (self.cluster(), node.into());
+        let cluster = self.cluster();
+        let node = node.into();
         let request = CatalogueRequest::Stoppable { node };
-        match cluster.ask(request, cluster.deadline(None)).await? {
+        match self.ask_catalogue(request).await? {
             CatalogueResponse::StopObstacles(mut obstacles) => {
                 for obstacle in obstacles.iter_mut().filter(|_| !cluster.full_names) {
                     take_tenant(&mut obstacle.table);
@@ -79,8 +81,7 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] while the catalogue awaits a rebuild; [`ClientError::Catalogue`].
     pub async fn catalogue_backup(&self) -> Result<CatalogueBackup, ClientError> {
-        let (cluster, request) = (self.cluster(), CatalogueRequest::Backup);
-        match cluster.ask(request, cluster.deadline(None)).await? {
+        match self.ask_catalogue(CatalogueRequest::Backup).await? {
             CatalogueResponse::Backup(backup) => Ok(*backup),
             other => Err(unexpected(&other)),
         }
@@ -102,8 +103,7 @@ impl Client {
         &self,
         request: CatalogueRequest,
     ) -> Result<MaintenanceStatus, ClientError> {
-        let cluster = self.cluster();
-        match cluster.ask(request, cluster.deadline(None)).await? {
+        match self.ask_catalogue(request).await? {
             CatalogueResponse::Maintenance(mut status) => {
                 for group in &mut status.moves {
                     group.tenant = take_tenant(&mut group.table);

@@ -8,16 +8,18 @@ use mneme_proto::tenant::{TENANT_DEFAULT, TenantLimits};
 use crate::client::Client;
 use crate::error::ClientError;
 
+#[mneme_macros::blocking]
 impl Client {
     /// Warns if a table that was just created is the only sign of its tenant.
     pub(crate) async fn warn_of_new_tenant(&self, spec: &TableSpec) {
-        let (cluster, tenant) = (self.cluster(), &spec.tenant);
+        let cluster = self.cluster();
+        let tenant = &spec.tenant;
         // The catalogue refuses a certificate whose tenant was not created.
         let has_tenant = cluster.endpoint.identity().certificate().tenant.is_some();
         if tenant == TENANT_DEFAULT || has_tenant || cluster.used_tenants().contains_key(tenant) {
             return;
         }
-        // The table exists, whatever becomes of these questions.
+        // The table was created, so a failure of this check must not fail the call.
         let Ok(is_new) = self.is_new_tenant(tenant).await else {
             return;
         };

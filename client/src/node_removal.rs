@@ -21,6 +21,7 @@ pub struct NodeRemoval {
     pub earlier_copies_on: Vec<String>,
 }
 
+#[mneme_macros::blocking]
 impl Client {
     /// Forgets a dead node for ever, and gives up the rows that only it held. It needs the role
     /// `admin`.
@@ -28,7 +29,8 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] for a node that is unknown or not dead; [`ClientError::Catalogue`].
     pub async fn remove_node(&self, node: &str) -> Result<NodeRemoval, ClientError> {
-        let (mut removal, mut with_previous) = (NodeRemoval::default(), Vec::new());
+        let mut removal = NodeRemoval::default();
+        let mut with_previous = Vec::new();
         for table in self.list_tables().await? {
             if table.generation.0 != 0 {
                 with_previous.extend(self.has_previous(&table).await?.then_some(table.table));
@@ -36,9 +38,9 @@ impl Client {
                 removal.earlier_copies_lost.push(table.spec.full_name());
             }
         }
-        let (cluster, name) = (self.cluster(), node.into());
+        let name = node.into();
         let request = CatalogueRequest::RemoveNode { name };
-        cluster.ask(request, cluster.deadline(None)).await?;
+        self.ask_catalogue(request).await?;
         for table in self.list_tables().await? {
             if with_previous.contains(&table.table) && !self.has_previous(&table).await? {
                 removal.rollbacks_lost.push(table.spec.full_name());
@@ -83,8 +85,7 @@ impl Client {
         &self,
         request: CatalogueRequest,
     ) -> Result<Option<CatalogueResponse>, ClientError> {
-        let cluster = self.cluster();
-        match cluster.ask(request, cluster.deadline(None)).await {
+        match self.ask_catalogue(request).await {
             Err(ClientError::Refused(_)) => Ok(None),
             answer => answer.map(Some),
         }

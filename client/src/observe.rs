@@ -17,6 +17,7 @@ use crate::options::PathChoice;
 use crate::paths::frames::control::control;
 use crate::router::NodeRoute;
 
+#[mneme_macros::blocking]
 impl Client {
     /// The members of the catalogue, and whether each answers its leader. It needs the role
     /// `admin`.
@@ -24,14 +25,13 @@ impl Client {
     /// # Errors
     /// [`ClientError::Refused`] for any other role; [`ClientError::Catalogue`].
     pub async fn members(&self) -> Result<Vec<MemberStatus>, ClientError> {
-        let (cluster, request) = (self.cluster(), CatalogueRequest::Members);
-        match cluster.ask(request, cluster.deadline(None)).await? {
+        match self.ask_catalogue(CatalogueRequest::Members).await? {
             CatalogueResponse::Members(members) => Ok(members),
             other => Err(unexpected(&other)),
         }
     }
 
-    /// Asks `nodes` for the recent traffic of the tables that this client may read, in a second.
+    /// Asks `nodes` for the recent traffic per second of the tables that this client may read.
     /// There is one result for each node: `None` if it is dead or has not answered `within` this
     /// time. `mneme_admin::reports::Traffic` sums the results up.
     pub async fn traffic(
@@ -40,7 +40,8 @@ impl Client {
         within: Duration,
     ) -> Vec<Option<Vec<TableTraffic>>> {
         let request = &NodeRequest::Traffic(TrafficRequest::Rates);
-        let (deadline, mut asking) = (clock::now() + within, Vec::new());
+        let deadline = clock::now() + within;
+        let mut asking = Vec::new();
         for NodeStatus { entry, .. } in nodes {
             let route = Arc::new(NodeRoute::of(entry, entry.media.first(), Vec::new()));
             let link = (!entry.dead).then(|| self.cluster().nodes.to(&route));

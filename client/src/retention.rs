@@ -12,7 +12,8 @@ use crate::maps::nodes::unexpected;
 use crate::table::Table;
 
 impl Client {
-    /// The options as the catalogue takes them: confirmed if they remove no row at present.
+    /// Returns the options to send to the catalogue. A change that tightens the table's retention
+    /// gets `yes=true` if the caller gave that, or if it removes no row at present.
     ///
     /// # Errors
     /// [`Refusal::Schema`] with the number of rows that they would remove.
@@ -34,7 +35,8 @@ impl Client {
         }
         let table = self.table(name).await?;
         let map = table.map();
-        let (mut spec, mut retention) = (map.spec.clone(), map.options.retention);
+        let mut spec = map.spec.clone();
+        let mut retention = map.options.retention;
         for (option, value) in &options {
             spec.limits.set(option, value).map_err(Refusal::from)?;
             retention.set(option, value).map_err(Refusal::from)?;
@@ -77,7 +79,8 @@ impl Table {
         }
         let evicted = (tightening.rows_max).map_or(0, |max| report.rows_to_evict(max));
         if let Some(ms) = tightening.ttl_ms.filter(|_| rows > 0) {
-            let (idle, ttl) = (self.count_idle_rows(ms).await?, Ttl(ms));
+            let idle = self.count_idle_rows(ms).await?;
+            let ttl = Ttl(ms);
             if idle > evicted {
                 return refuse(format!(
                     "it would remove {idle} of its {rows} rows, which were not pushed to for {ttl}"
@@ -93,7 +96,8 @@ impl Table {
     }
 
     async fn count_idle_rows(&self, ms: u64) -> Result<u64, ClientError> {
-        let (cached, deadline) = (self.cached(), self.cluster().deadline(None));
+        let cached = self.cached();
+        let deadline = self.cluster().deadline(None);
         let request = &NodeRequest::CountIdleRows {
             table: self.id(),
             ms,

@@ -4,6 +4,7 @@
 //! break them. Each converts into a `#[non_exhaustive]` type here, which is where new settings go.
 
 use std::path::Path;
+use std::time::Duration;
 
 use mneme_net::tcp::TcpMode;
 
@@ -32,6 +33,9 @@ pub struct ClientSettings {
     ///
     /// [`Client::stop_obstacles`]: crate::Client::stop_obstacles
     pub full_names: bool,
+    /// A bound on connecting to the catalogue, if that must end before `connect_timeout`. Later
+    /// connections to nodes are not affected. It is no key of the file.
+    pub connect_deadline: Option<Duration>,
 }
 
 impl From<ClientConfig> for ClientSettings {
@@ -41,6 +45,7 @@ impl From<ClientConfig> for ClientSettings {
             tcp: TcpMode::default(),
             cache_bytes: 0,
             full_names: false,
+            connect_deadline: None,
         }
     }
 }
@@ -52,7 +57,8 @@ impl ClientSettings {
     /// [`ConfigError`] naming the file and the key.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let mut settings = Self::from_toml(&config::read(path)?).map_err(|error| {
-            let (path, why) = (path.to_owned(), error.to_string());
+            let path = path.to_owned();
+            let why = error.to_string();
             ConfigError::Content { path, why }
         })?;
         settings.config.resolve_identity(path);
@@ -84,12 +90,14 @@ impl ClientSettings {
             why: error.to_string().trim_end().to_owned(),
         };
         let mut keys: toml::Table = text.parse().map_err(invalid)?;
-        let (tcp, cache_bytes) = (keys.remove("tcp"), keys.remove("cache_bytes"));
+        let tcp = keys.remove("tcp");
+        let cache_bytes = keys.remove("cache_bytes");
         let settings = Self {
             config: keys.try_into().map_err(invalid)?,
             tcp: tcp.map_or(Ok(TcpMode::default()), parse_tcp)?,
             cache_bytes: cache_bytes.map_or(Ok(0), parse_cache_bytes)?,
             full_names: false,
+            connect_deadline: None,
         };
         settings.validate()?;
         Ok(settings)

@@ -17,31 +17,33 @@ use crate::cluster::{ClusterLinks, unexpected};
 use crate::error::{ClientError, NodeFault};
 use crate::limits::NODE_CHECKED_EVERY;
 use crate::paths::frames::control::{ControlFault, control};
-use crate::retry::Tries;
+use crate::retry::Backoff;
 use crate::router::{NodeRoute, Router};
 use crate::table::Table;
 
+#[mneme_macros::blocking]
 impl Client {
     /// The repositories that this client may read, ordered by name.
     ///
     /// # Errors
     /// [`ClientError::Catalogue`].
     pub async fn repositories(&self) -> Result<Vec<Repository>, ClientError> {
-        let (cluster, request) = (self.cluster(), CatalogueRequest::ListRepositories);
-        match cluster.ask(request, cluster.deadline(None)).await? {
+        match self
+            .ask_catalogue(CatalogueRequest::ListRepositories)
+            .await?
+        {
             CatalogueResponse::Repositories(all) => Ok(all),
             other => Err(unexpected(&other)),
         }
     }
 
-    /// The names of those among them that are read-only: nodes neither write nor delete snapshots
-    /// there.
+    /// The names of those [`Client::repositories`] that are read-only: nodes neither write nor
+    /// delete snapshots there.
     ///
     /// # Errors
     /// [`ClientError::Catalogue`].
     pub async fn read_only_repositories(&self) -> Result<Vec<String>, ClientError> {
-        let (cluster, request) = (self.cluster(), CatalogueRequest::ListReadOnly);
-        match cluster.ask(request, cluster.deadline(None)).await {
+        match self.ask_catalogue(CatalogueRequest::ListReadOnly).await {
             Ok(CatalogueResponse::ReadOnly(all)) => Ok(all),
             Ok(other) => Err(unexpected(&other)),
             Err(error) if matches!(error.refusal(), Some(Refusal::Version { .. })) => {
@@ -51,17 +53,19 @@ impl Client {
         }
     }
 
+    /// Sets whether a repository is read-only.
+    #[blocking(hidden)]
     pub(crate) async fn set_read_only(
         &self,
         repository: &str,
         read_only: bool,
     ) -> Result<(), ClientError> {
-        let (cluster, repository) = (self.cluster(), repository.to_owned());
+        let repository = repository.to_owned();
         let request = CatalogueRequest::SetReadOnly {
             repository,
             read_only,
         };
-        cluster.ask(request, cluster.deadline(None)).await.map(drop)
+        self.ask_catalogue(request).await.map(drop)
     }
 
     /// Adds or removes a repository, or changes a grant on it.
@@ -70,13 +74,15 @@ impl Client {
     /// [`Refusal::PermissionDenied`] unless this client is an admin of the cluster;
     /// [`Refusal::Schema`]; [`ClientError::Catalogue`].
     pub async fn change_repository(&self, change: RepositoryChange) -> Result<(), ClientError> {
-        let (cluster, request) = (self.cluster(), CatalogueRequest::ChangeRepository(change));
-        match cluster.ask(request, cluster.deadline(None)).await? {
+        let request = CatalogueRequest::ChangeRepository(change);
+        match self.ask_catalogue(request).await? {
             CatalogueResponse::Done { .. } => Ok(()),
             other => Err(unexpected(&other)),
         }
     }
 
+    /// The nodes that are alive.
+    #[blocking(hidden)]
     pub(crate) async fn live_nodes(&self) -> Result<Vec<Node>, ClientError> {
         let nodes = self.status().await?.nodes.into_iter();
         let alive = nodes.filter(|node| node.alive).map(|node| Node {
@@ -115,11 +121,13 @@ pub struct Node {
     pub(crate) shards: Vec<ShardIndex>,
 }
 
+#[mneme_macros::blocking]
 impl Table {
     /// The table's current map, and the nodes that serve its shards under that map.
     #[doc(hidden)]
     pub async fn serving_nodes(&self) -> Result<(TableMap, Vec<Node>), ClientError> {
-        let (cached, until) = (self.cached(), self.cluster().deadline(None));
+        let cached = self.cached();
+        let until = self.cluster().deadline(None);
         let mut router = cached.served(cached.fetch(until).await?, until).await?;
         let is_led = |router: &Router| (0..router.shards()).all(|s| router.node(s).is_some());
         if !is_led(&router) {
@@ -176,7 +184,7 @@ impl Node {
         };
         tokio::select! {
             biased;
-            answer = self.ask_again(cluster, request, timeout) => answer,
+            answer = self.ask_with_retries(cluster, request, timeout) => answer,
             () = ended => Err(NodeFault::Dead),
         }
     }
@@ -200,13 +208,15 @@ impl Node {
         }
     }
 
-    async fn ask_again(
+    async fn ask_with_retries(
         &self,
         cluster: &ClusterLinks,
         request: &NodeRequest,
         timeout: Duration,
     ) -> Result<NodeResponse, NodeFault> {
-        let (link, mut tries) = (cluster.nodes.to(&self.route), None);
+        let link = cluster.nodes.to(&self.route);
+        let mut backoff = Backoff::default();
+        let mut retried_until = None;
         cluster.budget.earn();
         loop {
             let until = clock::now() + timeout;
@@ -216,9 +226,8 @@ impl Node {
                 Err(ControlFault::Refused(refusal)) => refusal,
             };
             let passes = refusal.is_transient() || matches!(refusal, Refusal::WrongEpoch { .. });
-            let tries = tries.get_or_insert_with(|| Tries::new(cluster.deadline(None)));
-            tries.begin(clock::now());
-            match tries.pause(clock::now(), &cluster.budget, mneme_host::random()) {
+            let deadline = *retried_until.get_or_insert_with(|| cluster.deadline(None));
+            match cluster.retry_pause(&mut backoff, deadline) {
                 Some(pause) if passes => tokio::time::sleep(pause).await,
                 _ => return Err(NodeFault::Refused(refusal)),
             }

@@ -10,6 +10,7 @@ use crate::client::Client;
 use crate::cluster::unexpected;
 use crate::error::ClientError;
 
+#[mneme_macros::blocking]
 impl Client {
     /// The tenants with their limits and their use, in order of their names. A principal with the
     /// role `admin` is shown all. A client is shown its own tenant and those that it administers.
@@ -61,7 +62,8 @@ impl Client {
         name: &str,
         settings: TenantChange,
     ) -> Result<(), ClientError> {
-        let (name, change) = (name.into(), settings);
+        let name = name.into();
+        let change = settings;
         self.edit_tenant(TenantEdit::Create { name, change }).await
     }
 
@@ -135,7 +137,7 @@ impl Client {
         &self,
         request: TenantRequest,
     ) -> Result<CatalogueResponse, ClientError> {
-        let (cluster, request) = (self.cluster(), CatalogueRequest::Tenant(request));
-        cluster.ask(request, cluster.deadline(None)).await
+        let request = CatalogueRequest::Tenant(request);
+        self.ask_catalogue(request).await
     }
 }

@@ -26,7 +26,7 @@ pub(crate) struct ViewAccess {
     identity: Identity,
     /// When the newest certificate that was seen ends, in seconds since 1970.
     ends_s: AtomicU64,
-    /// When to look again. It only rises.
+    /// When the access is next checked. It never decreases.
     look_at_ns: AtomicU64,
 }
 
@@ -57,7 +57,8 @@ impl ViewAccess {
 
     /// Whether the access lasts. Once false, it stays so.
     pub(crate) fn lasts(&self) -> bool {
-        let (now_ns, look_at_ns) = (now_ns(), self.look_at_ns.load(Ordering::Relaxed));
+        let now_ns = now_ns();
+        let look_at_ns = self.look_at_ns.load(Ordering::Relaxed);
         if !self.leases.iter().all(|lease| lease.is_valid(now_ns)) {
             return false;
         }

@@ -100,7 +100,8 @@ impl View {
     /// If `out` does not have the size of a row.
     #[must_use]
     pub fn read(&self, row: u64, out: &mut [u8]) -> bool {
-        let (place, row_bytes) = (self.layout.locate(row), self.spec.row_bytes() as usize);
+        let place = self.layout.locate(row);
+        let row_bytes = self.spec.row_bytes() as usize;
         self.access.lasts()
             && place.is_some_and(|p| {
                 gather(&self.shards, &[p][..], row_bytes, out, &mut [0]).found == 1
@@ -119,6 +120,7 @@ fn refused(why: String) -> ClientError {
     ClientError::Refused(Refusal::Mode { mode, why })
 }
 
+#[mneme_macros::blocking]
 impl Table {
     /// Maps the published version of a sealed dense table whose shards are all on this host, or on
     /// a device that it shares.
@@ -377,6 +379,7 @@ impl ViewedNode<'_> {
     }
 }
 
+#[mneme_macros::blocking]
 impl Client {
     /// The views of one table or of all, at one node or at all. Only the views of tables that this
     /// client administers are listed. A node that is dead is left out, and so is a silent one
@@ -435,10 +438,8 @@ impl Client {
         revoke: bool,
         within: Duration,
     ) -> Result<Vec<ViewHolder>, NodeFault> {
-        let (link, request) = (
-            self.cluster().nodes.to(route),
-            NodeRequest::Holders { table, revoke },
-        );
+        let link = self.cluster().nodes.to(route);
+        let request = NodeRequest::Holders { table, revoke };
         let deadline = clock::now() + within;
         let mut holders = match control(&link, PathChoice::Quic, &request, deadline).await {
             Ok(NodeResponse::Holders(holders)) => holders,

@@ -110,7 +110,7 @@ impl Link {
         let made = connect(py, &self.settings)?;
         let mut connection = self.lock();
         match &*connection {
-            // Another thread was faster.
+            // Another thread has connected meanwhile.
             Connection::Made(theirs) if theirs.links().is_some() => Ok(theirs.clone()),
             _ => {
                 *connection = Connection::Made(made.clone());
@@ -182,7 +182,8 @@ impl Link {
     fn new(py: Python<'_>, config: &str, now: bool) -> PyResult<Self> {
         let read = ClientSettings::from_toml(config);
         let mut settings = read.map_err(|error| errors::plain(py, "ConfigError", error))?;
-        (settings.config.interrupt, settings.full_names) = (Some(SIGNALS), true);
+        settings.config.interrupt = Some(SIGNALS);
+        settings.full_names = true;
         let connection = match now {
             true => Connection::Made(connect(py, &settings)?),
             false => Connection::Later,
@@ -392,7 +393,8 @@ impl Link {
         self.call(py, None, |client| json(&TableLine::all(client)?))
     }
 
-    /// The warnings about loaded rows that the table removes. It had evicted so many before.
+    /// The warnings about loaded rows that the table removes. The caller passes the number of rows
+    /// that it had evicted before the load.
     fn removal_warnings(&self, py: Python<'_>, name: &str, evicted: u64) -> PyResult<Vec<String>> {
         self.call(py, Some(name), |client| {
             Ok(mneme_admin::Removals::after(evicted).warnings(&client.table(name)?))

@@ -15,7 +15,7 @@ use crate::errors;
 pub struct RowType {
     /// The table's name.
     pub table: String,
-    /// The same in messages.
+    /// The table's name as error messages give it.
     pub listed_name: String,
     pub dtype: Py<PyArrayDescr>,
     /// Elements of a row; None where a row is one element of a dtype with a field for each plane.
@@ -34,7 +34,8 @@ impl RowType {
         let dtype = py
             .import("mneme.arrays")?
             .call_method1("row_dtype", (planes,))?;
-        let (element, width) = (spec.schema.dtype(), spec.schema.dim() as usize);
+        let element = spec.schema.dtype();
+        let width = spec.schema.dim() as usize;
         Ok(Self {
             table: spec.name.clone(),
             listed_name: listed_name(&spec.tenant, &spec.name, TENANT_DEFAULT),

@@ -104,6 +104,7 @@ pub struct CacheReport {
     pub unreached: Vec<String>,
 }
 
+#[mneme_macros::blocking]
 impl Cache {
     fn new(table: Table, geometry: CacheGeometry, layout: String) -> Self {
         let shared = Arc::new(CacheShared {
@@ -123,6 +124,7 @@ impl Cache {
 
     /// The table of the cache's pieces.
     #[must_use]
+    #[blocking(skip)]
     pub const fn table(&self) -> &Table {
         &self.table
     }
@@ -162,6 +164,7 @@ impl Cache {
     /// # Errors
     /// [`Refusal::Shape`] and [`Refusal::Limit`] for a value that is too large, both before
     /// anything is sent; [`Refusal::NotPermitted`], [`Refusal::UnknownTable`].
+    #[blocking(busy_poll)]
     pub async fn put(
         &self,
         names: &[impl AsRef<[u8]>],
@@ -173,10 +176,8 @@ impl Cache {
                 .iter()
                 .map(|value| Put::new(mneme_host::random(), value)),
         );
-        let (longest, limit) = (
-            puts.iter().map(Put::length).max(),
-            self.geometry.value_bytes_max(),
-        );
+        let longest = puts.iter().map(Put::length).max();
+        let limit = self.geometry.value_bytes_max();
         if let Some(asked) = longest.filter(|longest| *longest > limit) {
             let name = &self.table.spec().full_name();
             return Err(ClientError::Refused(Refusal::Limit {
@@ -204,6 +205,7 @@ impl Cache {
     ///
     /// # Errors
     /// [`Refusal::Shape`], [`Refusal::NotPermitted`], [`Refusal::UnknownTable`].
+    #[blocking(busy_poll)]
     pub async fn get(
         &self,
         names: &[impl AsRef<[u8]>],
@@ -218,6 +220,7 @@ impl Cache {
     ///
     /// # Errors
     /// [`Refusal::NotPermitted`], [`Refusal::UnknownTable`].
+    #[blocking(busy_poll)]
     pub async fn exists(
         &self,
         names: &[impl AsRef<[u8]>],
@@ -232,6 +235,7 @@ impl Cache {
     ///
     /// # Errors
     /// As [`Cache::exists`].
+    #[blocking(busy_poll)]
     pub async fn touch(
         &self,
         names: &[impl AsRef<[u8]>],
@@ -245,6 +249,7 @@ impl Cache {
     ///
     /// # Errors
     /// As [`Cache::exists`].
+    #[blocking(busy_poll)]
     pub async fn locate(
         &self,
         names: &[impl AsRef<[u8]>],
@@ -253,7 +258,9 @@ impl Cache {
         let tasks = self.tasks(names, Vec::from_iter(names.iter().map(|_| Find)))?;
         let shards = Vec::from_iter(tasks.iter().map(|task| task.at.shard));
         let lengths = self.run(tasks, deadline).await?;
-        let (regions, mut paths, mut found) = (self.regions(), BTreeMap::new(), Vec::new());
+        let regions = self.regions();
+        let mut paths = BTreeMap::new();
+        let mut found = Vec::new();
         for (shard, length) in shards.into_iter().zip(lengths) {
             let Some((length, route)) = length.zip(regions.router.node(shard.0)) else {
                 found.push(None);
@@ -282,6 +289,7 @@ impl Cache {
     ///
     /// # Errors
     /// As [`Cache::exists`].
+    #[blocking(busy_poll)]
     pub async fn delete(
         &self,
         names: &[impl AsRef<[u8]>],
@@ -303,7 +311,8 @@ impl Cache {
 
     /// Asks the nodes of the current map.
     async fn report(&self, deadline: Instant) -> Result<CacheReport, ClientError> {
-        let (regions, mut asking) = (self.regions(), Vec::new());
+        let regions = self.regions();
+        let mut asking = Vec::new();
         let nodes = regions.router.shards_by_node();
         for (route, shards) in &nodes {
             let peer = self.peer(&regions, route, deadline);
@@ -313,7 +322,8 @@ impl Cache {
                 peer.ask(CacheRequest::Usage(shards)).await
             });
         }
-        let (answers, mut report) = (join_all(asking).await, CacheReport::default());
+        let answers = join_all(asking).await;
+        let mut report = CacheReport::default();
         for ((route, _), answer) in nodes.iter().zip(answers) {
             match answer {
                 Ok(CacheResponse::Usage(usage)) => report.usage += usage,
@@ -338,7 +348,8 @@ impl Cache {
 
     /// The regions of the current map.
     fn regions(&self) -> Arc<Regions> {
-        let (known, map) = (self.shared.regions.lock(), self.table.cached());
+        let known = self.shared.regions.lock();
+        let map = self.table.cached();
         let mut known = known.unwrap_or_else(PoisonError::into_inner);
         if !map.is_current(&known.router) {
             *known = Arc::new(Regions::of(map.router()));
@@ -374,7 +385,8 @@ impl Cache {
         works: Vec<T>,
     ) -> Result<Vec<Task<T>>, ClientError> {
         if names.len() != works.len() {
-            let (found, wanted) = (works.len(), names.len());
+            let found = works.len();
+            let wanted = names.len();
             let wanted = format!("one for each of {wanted} names");
             return Err(ClientError::shape(
                 "the call",
@@ -386,7 +398,8 @@ impl Cache {
         for (name, work) in names.iter().zip(works) {
             let digest = digest(&SHA256, name.as_ref());
             let digest = digest.as_ref().try_into().expect("SHA-256 has 32 bytes");
-            let (shard, epoch) = (self.geometry.shard_of(&digest), Epoch::default());
+            let shard = self.geometry.shard_of(&digest);
+            let epoch = Epoch::default();
             tasks.push(Task {
                 digest,
                 at: ShardAt { shard, epoch },
@@ -448,7 +461,8 @@ impl Cache {
         if self.shared.is_refreshing.swap(true, Ordering::Relaxed) {
             return;
         }
-        let (cache, seen) = (self.clone(), Arc::clone(seen));
+        let cache = self.clone();
+        let seen = Arc::clone(seen);
         self.table.cluster().runtime.spawn(async move {
             let deadline = cache.table.cluster().deadline(Some(CONNECT_TIMEOUT));
             drop(cache.refresh(&seen, deadline).await);
@@ -464,7 +478,7 @@ impl Cache {
         let (kind, message) = match fault {
             Fault::Refused(refusal) => return Err(refusal.into()),
             Fault::Rejected(why) => return Err(ClientError::Unavailable(why)),
-            // The peer has noted why.
+            // The cause was recorded in `last_failures` when the request failed.
             Fault::Silent => return Ok(()),
             Fault::Stale => (
                 "stale_map",
@@ -487,10 +501,12 @@ impl Cache {
         tasks: &mut [Task<T>],
         deadline: Instant,
     ) {
-        let (router, mut by_node) = (&regions.router, BTreeMap::<u32, Vec<_>>::new());
+        let router = &regions.router;
+        let mut by_node = BTreeMap::<u32, Vec<_>>::new();
         for task in tasks {
             if wants_map(task) {
-                (task.at, task.outcome) = (at(router, task.at.shard), Err(Fault::Silent));
+                task.at = at(router, task.at.shard);
+                task.outcome = Err(Fault::Silent);
                 let node = router.node_of(task.at.shard.0);
                 by_node.entry(node).or_default().push(task);
             }

@@ -2,10 +2,10 @@
 //!
 //! ```no_run
 //! use std::time::Duration;
-//! use mneme_client::{ClientConfig, Tokens, Vocabulary, blocking::Client};
+//! use mneme_client::{ClientSettings, Tokens, Vocabulary, blocking::Client};
 //!
 //! # fn main() -> Result<(), mneme_client::ClientError> {
-//! let client = Client::connect(ClientConfig::from_env()?)?;
+//! let client = Client::connect_with_settings(ClientSettings::from_env()?)?;
 //! let engram = client.table("engram")?.engram(Vocabulary::Plain)?;
 //! let text = [5, 9, 2];
 //! // The rows of the newest token in all layers; they travel while the model computes.
@@ -124,6 +124,7 @@ struct Buffers {
     rows: Vec<u8>,
 }
 
+#[mneme_macros::blocking]
 impl Table {
     /// Returns a handle that looks up this table's rows by tokens. `vocabulary` says how the
     /// caller's token ids are to be interpreted.
@@ -152,9 +153,11 @@ impl Table {
     }
 }
 
+#[mneme_macros::blocking]
 impl Engram {
     /// The table.
     #[must_use]
+    #[blocking(skip)]
     pub const fn table(&self) -> &Table {
         &self.table
     }
@@ -197,6 +200,7 @@ impl Engram {
     ///
     /// # Errors
     /// As [`Engram::row_ids`] and [`Table::pull`].
+    #[blocking(busy_poll)]
     pub async fn pull_into(
         &self,
         texts: &[Tokens<'_>],
@@ -224,6 +228,7 @@ impl Engram {
     ///
     /// # Panics
     /// Outside a tokio runtime.
+    #[blocking(skip)]
     pub fn prefetch(
         &self,
         texts: &[Tokens<'_>],
@@ -277,7 +282,8 @@ impl Engram {
         };
         let at = from + at;
         let what = format!("token {at} of text {number} (both from 0)");
-        let (found, wanted) = (text.ids[at], format!("ids below {known}, {why}"));
+        let found = text.ids[at];
+        let wanted = format!("ids below {known}, {why}");
         Err(ClientError::shape(&what, format!("id {found}"), wanted))
     }
 

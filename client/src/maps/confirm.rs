@@ -12,10 +12,9 @@ use mneme_proto::refusal::Refusal;
 
 use super::CachedMap;
 use crate::error::{ClientError, NodeFault, Unavailable, UnavailableKeys};
-use crate::limits::DEAD_CHECKED_EVERY;
 use crate::options::{ChangeReport, PathChoice};
 use crate::paths::frames::control::{ControlFault, control};
-use crate::retry::{Backoff, Retry, more_telling, retry_at};
+use crate::retry::{Backoff, Retry, fault_to_report, retry_at};
 use crate::router::NodeRoute;
 
 impl CachedMap {
@@ -28,7 +27,8 @@ impl CachedMap {
         let router = self.router();
         let confirm = |node| self.confirm_at(node, deadline);
         let results = join_all(router.nodes.iter().map(|node| confirm(node.id))).await;
-        let (mut report, mut faults) = (ChangeReport::default(), Vec::new());
+        let mut report = ChangeReport::default();
+        let mut faults = Vec::new();
         for (node, result) in router.nodes.iter().zip(results) {
             match result {
                 Ok(()) => report.confirmed.push(node.name.to_string()),
@@ -50,11 +50,7 @@ impl CachedMap {
 
     async fn confirm_at(&self, node: NodeId, deadline: Instant) -> Result<(), NodeFault> {
         // The watch of the catalogue keeps the cached map current.
-        let dead = async {
-            while self.live_route(node).is_some() {
-                tokio::time::sleep(DEAD_CHECKED_EVERY).await;
-            }
-        };
+        let dead = self.until(|_| self.live_route(node).is_none());
         match select(pin!(dead), pin!(self.ask_to_refresh(node, deadline))).await {
             Either::Left(_) => Err(NodeFault::Dead),
             Either::Right((result, _)) => result,
@@ -62,17 +58,17 @@ impl CachedMap {
     }
 
     async fn ask_to_refresh(&self, node: NodeId, deadline: Instant) -> Result<(), NodeFault> {
-        let (cluster, table) = (&self.cluster, self.router().table);
+        let cluster = &self.cluster;
+        let table = self.router().table;
         let request = NodeRequest::RefreshTable { table };
-        let (mut backoff, mut cause) = (Backoff::default(), None);
+        let mut backoff = Backoff::default();
+        let mut cause = None;
         loop {
             let route = self.live_route(node).ok_or(NodeFault::Dead)?;
-            let (link, by) = (
-                cluster.nodes.to(&route),
-                backoff.timeout(clock::now(), deadline),
-            );
+            let link = cluster.nodes.to(&route);
+            let try_deadline = backoff.timeout(clock::now(), deadline);
             // The client's own choice of path may not lead to every node.
-            let fault = match control(&link, PathChoice::Quic, &request, by).await {
+            let fault = match control(&link, PathChoice::Quic, &request, try_deadline).await {
                 Ok(_) => return Ok(()),
                 // A node refuses in these ways only after it has asked the catalogue.
                 Err(ControlFault::Refused(
@@ -82,7 +78,7 @@ impl CachedMap {
                 Err(ControlFault::Node(fault)) => fault,
             };
             let retries = backoff.failed(Retry::of(&fault)) && !cluster.is_closed();
-            let fault = more_telling(cause, fault);
+            let fault = fault_to_report(cause, fault);
             let now = clock::now();
             let pause = backoff.pause(cluster.budget.spend(now), mneme_host::random());
             let at = retry_at(now, pause, deadline);

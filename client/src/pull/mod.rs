@@ -36,7 +36,6 @@ use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashSet;
 use tokio::time::timeout_at;
 
-use crate::cache::{Lookup, TableCache};
 use crate::clock::now_ns;
 use crate::cluster::ClusterLinks;
 use crate::error::{ClientError, NodeFault, UnavailableKeys};
@@ -44,11 +43,13 @@ use crate::limits::{COALESCE_KEYS_MAX, COPY_SILENT_AFTER};
 use crate::maps::CachedMap;
 use crate::options::Out;
 use crate::paths::remote::RemoteTable;
+use crate::paths::remote::hints::SlotHints;
 use crate::paths::rows::{MappedTable, MappedTables};
-use crate::retry::{Backoff, Retry, more_telling, rate_pause, retry_at};
+use crate::retry::{Backoff, Retry, fault_to_report, rate_pause, retry_at};
 use crate::router::Router;
+use crate::row_cache::{Lookup, TableCache};
 use attempt::Attempt;
-use coalesce::lanes::Lanes;
+use coalesce::queues::PullQueues;
 use counts::ReadCounts;
 use in_place::can_read;
 use plan::{FrameOptions, PlanPool};
@@ -65,15 +66,15 @@ pub(crate) struct Puller {
     pub(crate) remote: RemoteTable,
     pub(crate) read_in_place: ReadCounts,
     pub(crate) read_by_rdma: ReadCounts,
-    cache: TableCache,
+    row_cache: TableCache,
     /// The coalescer's state for small pulls in flight.
-    lanes: Lanes,
+    queues: PullQueues,
     plans: Arc<PlanPool>,
 }
 
 /// A pull's map, and the positions that remain after locally mapped rows were read with that map.
 /// `None` means that no row has been read yet.
-pub(crate) type Begun = (Arc<Router>, Option<Vec<u32>>);
+pub(crate) type PullProgress = (Arc<Router>, Option<Vec<u32>>);
 
 /// How long a pull waits for nodes that do not answer.
 #[derive(Debug, Clone, Copy)]
@@ -112,6 +113,15 @@ impl RetryLimit {
     }
 }
 
+/// What a pull keeps from one try to the next.
+struct Retries {
+    limit: RetryLimit,
+    deadline: Instant,
+    backoff: Backoff,
+    /// The faults of the last try, by node.
+    causes: Vec<(u32, NodeFault)>,
+}
+
 impl Puller {
     pub(crate) fn new(
         map: &Arc<CachedMap>,
@@ -125,8 +135,8 @@ impl Puller {
             remote: RemoteTable::default(),
             read_in_place: ReadCounts::default(),
             read_by_rdma: ReadCounts::default(),
-            cache: TableCache::new(&map.cluster.caches),
-            lanes: Lanes::new(map.router()),
+            row_cache: TableCache::new(&map.cluster.row_caches),
+            queues: PullQueues::new(map.router()),
             plans: plans.clone(),
         }
     }
@@ -139,16 +149,23 @@ impl Puller {
     pub(crate) async fn pull(
         &self,
         keys: &[u64],
-        ask: FrameOptions,
+        options: FrameOptions,
         out: &mut Out<'_>,
-        (mut router, mut pending): Begun,
+        (mut router, mut pending): PullProgress,
         limit: RetryLimit,
     ) -> Result<Vec<UnavailableKeys>, ClientError> {
         self.cluster.budget.earn();
         self.map.measure_distances(&router);
         let mut now = clock::now();
-        let (deadline, mut backoff) = (now + limit.within, Backoff::default());
-        let (mut causes, mut cached, mut whole) = (Vec::new(), None, true);
+        let deadline = now + limit.within;
+        let mut retries = Retries {
+            limit,
+            deadline,
+            backoff: Backoff::default(),
+            causes: Vec::new(),
+        };
+        let mut cached = None;
+        let mut whole = true;
         if pending.is_none() && router.check_served().is_err() {
             router = Box::pin(self.map.served(router, deadline)).await?;
         }
@@ -157,84 +174,113 @@ impl Puller {
                 // The cached map may be old, so only a fresh one refuses.
                 router = self.map.refresh(&router, deadline).await?;
                 router.check_restored()?;
-                (pending, whole) = (None, true);
+                pending = None;
+                whole = true;
             }
-            check_shape(&router, ask, out)?;
-            let by = backoff.timeout(now, deadline);
-            if pending.is_none() && can_read(ask) {
-                let by = attach_deadline(&router, now, by);
-                pending = Box::pin(self.read(&router, keys, ask, out, by)).await?;
+            check_shape(&router, options, out)?;
+            let try_deadline = retries.backoff.timeout(now, deadline);
+            if pending.is_none() && can_read(options) {
+                let try_deadline = attach_deadline(&router, now, try_deadline);
+                pending = Box::pin(self.read(&router, keys, options, out, try_deadline)).await?;
             }
             if whole {
-                cached = self.read_cached(&router, ask, (keys, &mut pending), out);
+                cached = self.read_cached(&router, options, (keys, &mut pending), out);
             }
-            let (mut hints, may_read) = (None, cached.as_ref().is_none_or(|c| !c.must_confirm));
-            if let Some(shards) = self.remote_shards(&router, ask).filter(|_| may_read) {
-                let reading = self.read_remote(&shards, (keys, &mut pending), ask.path, out, by);
-                hints = Box::pin(reading).await?;
+            let mut hints = None;
+            let may_read = cached.as_ref().is_none_or(|c| !c.must_confirm);
+            if let Some(shards) = self.remote_shards(&router, options).filter(|_| may_read) {
+                let path = options.path;
+                let read = self.read_remote(&shards, keys, &mut pending, path, out, try_deadline);
+                hints = Box::pin(read).await?;
             }
             if pending.as_ref().is_some_and(Vec::is_empty) {
                 return complete(cached, keys, out, false).await;
             }
-            let call = Attempt {
-                map: &self.map,
-                plans: &self.plans,
-                // A few pieces of a cache fill a frame, and sharing one would copy them again.
-                lanes: self.lanes_for(keys).filter(|_| !router.is_cache),
-                router: &router,
-                ask,
-                hints: hints.as_ref(),
-                now,
-                by,
-            };
+            let call = self.attempt(&router, keys, options, hints.as_ref(), now, try_deadline);
             let mut failed = call.make(keys, pending.as_deref(), out).await?;
             if let Some(cached) = cached.as_mut().filter(|_| !failed.is_empty()) {
-                let tried = (keys, pending.as_deref(), &mut failed);
-                Box::pin(confirm_hits(call, cached, tried, out, (limit, deadline))).await?;
+                let tried = pending.as_deref();
+                let confirm = confirm_hits(call, cached, keys, tried, &mut failed, out, &retries);
+                Box::pin(confirm).await?;
             }
             if failed.is_empty() {
                 return complete(cached, keys, out, true).await;
             }
-            if let Some(refusal) = failed.iter().find_map(permanent) {
-                return Err(refusal.clone().of_table(&router.name).into());
-            }
-            keep_causes(&mut causes, &mut failed);
-            let mut fresh = None;
-            if backoff.failed(limit.retry(&router, &failed)) && !self.cluster.is_closed() {
-                fresh = Box::pin(self.back_off(&router, &failed, backoff, deadline)).await?;
-            }
-            let Some(fresh) = fresh else {
+            let retry = Box::pin(self.prepare_retry(&router, &mut failed, &mut retries));
+            let Some(fresh) = retry.await? else {
                 return unavailable(&router, failed, cached, limit);
             };
             whole = fresh.generation != router.generation || failed.iter().any(is_gone);
-            if router.is_replicated && fresh.epochs != router.epochs {
-                backoff = Backoff::after_fail_over();
-            }
             pending = (!whole).then(|| positions_of(failed));
-            (router, now) = (fresh, clock::now());
+            router = fresh;
+            now = clock::now();
         }
     }
 
-    /// The coalescer's lanes, if a pull of `keys` may share a frame.
-    fn lanes_for(&self, keys: &[u64]) -> Option<&Lanes> {
+    /// The context of one try to pull `keys` by frames.
+    #[inline]
+    fn attempt<'a>(
+        &'a self,
+        router: &'a Arc<Router>,
+        keys: &[u64],
+        options: FrameOptions,
+        hints: Option<&'a Arc<SlotHints>>,
+        now: Instant,
+        deadline: Instant,
+    ) -> Attempt<'a> {
         let coalesce = self.cluster.config.coalesce_us > 0 && keys.len() <= COALESCE_KEYS_MAX;
-        coalesce.then_some(&self.lanes)
+        Attempt {
+            map: &self.map,
+            plans: &self.plans,
+            // A few pieces of a cache fill a frame, and sharing one would copy them again.
+            queues: (coalesce && !router.is_cache).then_some(&self.queues),
+            router,
+            options,
+            hints,
+            now,
+            deadline,
+        }
     }
 
     /// Reads the rows that the cache has, and leaves the other positions in `pending`.
     fn read_cached(
         &self,
         router: &Arc<Router>,
-        ask: FrameOptions,
+        options: FrameOptions,
         wanted: (&[u64], &mut Option<Vec<u32>>),
         out: &mut Out<'_>,
     ) -> Option<Lookup> {
         // A sealed table refuses `init`, whether or not it has the rows.
-        if !self.cluster.caches.is_on() || ask.missing == Missing::Init {
+        if !self.cluster.row_caches.is_on() || options.missing == Missing::Init {
             return None;
         }
         let map = (&**router, self.map.is_current(router));
-        self.cache.read(map, wanted, out, now_ns)
+        self.row_cache.read(map, wanted, out, now_ns)
+    }
+
+    /// Records a failed try and backs off. Returns the map for the next try, or `None` if the pull
+    /// gives up.
+    async fn prepare_retry(
+        &self,
+        router: &Arc<Router>,
+        failed: &mut [Failed],
+        retries: &mut Retries,
+    ) -> Result<Option<Arc<Router>>, Refusal> {
+        if let Some(refusal) = failed.iter().find_map(permanent) {
+            return Err(refusal.clone().of_table(&router.name));
+        }
+        keep_causes(&mut retries.causes, failed);
+        let retry = retries.limit.retry(router, failed);
+        if !retries.backoff.failed(retry) || self.cluster.is_closed() {
+            return Ok(None);
+        }
+        let fresh = self
+            .back_off(router, failed, retries.backoff, retries.deadline)
+            .await?;
+        if router.is_replicated && fresh.as_ref().is_some_and(|f| f.epochs != router.epochs) {
+            retries.backoff = Backoff::after_fail_over();
+        }
+        Ok(fresh)
     }
 
     /// Waits before the next try, and returns the map for it. `None` if the deadline has passed.
@@ -262,11 +308,9 @@ impl Puller {
         let pause = backoff.pause(self.cluster.budget.spend(now), mneme_host::random());
         let at = retry_at(now, pause, deadline);
         if at < deadline {
-            let (faults, by) = (
-                failed.iter().map(|f| &f.why),
-                backoff.timeout(now, deadline),
-            );
-            self.map.after_faults(router, faults, by).await?;
+            let faults = failed.iter().map(|f| &f.why);
+            let try_deadline = backoff.timeout(now, deadline);
+            self.map.after_faults(router, faults, try_deadline).await?;
         }
         let has_failed_over = |now: &Router| now.is_replicated && now.epochs != router.epochs;
         let _ = timeout_at(at.into(), self.map.until(has_failed_over)).await;
@@ -293,12 +337,12 @@ impl Puller {
     }
 }
 
-/// The deadline for attaching to a node in a try from `now` to `by`. A silent node must leave time
-/// for another copy.
-fn attach_deadline(router: &Router, now: Instant, by: Instant) -> Instant {
+/// The deadline for attaching to a node in a try from `now` to `deadline`. A silent node must leave
+/// time for another copy.
+fn attach_deadline(router: &Router, now: Instant, deadline: Instant) -> Instant {
     match router.reads_any_copy() {
-        true => by.min(now + COPY_SILENT_AFTER),
-        false => by,
+        true => deadline.min(now + COPY_SILENT_AFTER),
+        false => deadline,
     }
 }
 
@@ -323,16 +367,18 @@ async fn complete(
 async fn confirm_hits(
     call: Attempt<'_>,
     cached: &mut Lookup,
-    (keys, pending, failed): (&[u64], Option<&[u32]>, &mut Vec<Failed>),
+    keys: &[u64],
+    pending: Option<&[u32]>,
+    failed: &mut Vec<Failed>,
     out: &mut Out<'_>,
-    (limit, deadline): (RetryLimit, Instant),
+    retries: &Retries,
 ) -> Result<(), Refusal> {
     let count = |failed: &[Failed]| failed.iter().map(|f| f.positions.len()).sum::<usize>();
     if count(failed) < pending.map_or(keys.len(), <[u32]>::len) {
         cached.confirm();
     }
     // A whole pull has no use for its hits until a node has answered the other keys.
-    if limit.waits_for_dead {
+    if retries.limit.waits_for_dead {
         return Ok(());
     }
     let hits = cached.take_expired_hits();
@@ -340,8 +386,12 @@ async fn confirm_hits(
         return Ok(());
     }
     let now = clock::now();
-    let by = Backoff::default().timeout(now, deadline);
-    let again = Attempt { now, by, ..call };
+    let deadline = Backoff::default().timeout(now, retries.deadline);
+    let again = Attempt {
+        now,
+        deadline,
+        ..call
+    };
     let also_failed = again.make(keys, Some(&hits), out).await?;
     if count(&also_failed) < hits.len() {
         cached.confirm();
@@ -375,15 +425,15 @@ fn unavailable(
 fn keep_causes(causes: &mut Vec<(u32, NodeFault)>, failed: &mut [Failed]) {
     for failed in &mut *failed {
         let cause = causes.iter().find(|(node, _)| *node == failed.node);
-        failed.why = more_telling(cause.map(|(_, why)| why.clone()), failed.why.clone());
+        failed.why = fault_to_report(cause.map(|(_, why)| why.clone()), failed.why.clone());
     }
     *causes = failed.iter().map(|f| (f.node, f.why.clone())).collect();
 }
 
 /// Checks the buffer's row size, which came from an older map. A table that was sealed since then
 /// has no optimizer state, so its rows are shorter.
-fn check_shape(router: &Router, ask: FrameOptions, out: &Out<'_>) -> Result<(), ClientError> {
-    let row_bytes = ask.row_bytes(router);
+fn check_shape(router: &Router, options: FrameOptions, out: &Out<'_>) -> Result<(), ClientError> {
+    let row_bytes = options.row_bytes(router);
     if row_bytes == out.row_bytes {
         return Ok(());
     }

@@ -194,11 +194,10 @@ impl Plan {
                 .iter()
                 .take_while(|g| g.node == node)
                 .count();
-            let (first, last) = (at, at + more);
-            let (mut start, end) = (
-                self.groups[first].keys.start,
-                self.groups[last - 1].keys.end,
-            );
+            let first = at;
+            let last = at + more;
+            let mut start = self.groups[first].keys.start;
+            let end = self.groups[last - 1].keys.end;
             let mut group = first;
             while start < end {
                 let stop = end.min(start + keys_max);
@@ -236,10 +235,11 @@ impl Plan {
         &self,
         router: &Router,
         cut: &FramePlan,
-        ask: FrameOptions,
+        options: FrameOptions,
         with_slots: bool,
     ) -> Bytes {
-        let (groups, keys) = (cut.groups.len(), cut.keys.len());
+        let groups = cut.groups.len();
+        let keys = cut.keys.len();
         let bytes = size_of::<PullHeader>() + groups * size_of::<PullGroup>() + keys * 8;
         let mut body = Vec::with_capacity(bytes);
         let header = PullHeader {
@@ -247,8 +247,8 @@ impl Plan {
             generation: router.generation.0.into(),
             groups: (groups as u32).into(),
             keys: (keys as u32).into(),
-            missing: ask.missing as u8,
-            flags: u8::from(ask.with_state) * PULL_WITH_STATE
+            missing: options.missing as u8,
+            flags: u8::from(options.with_state) * PULL_WITH_STATE
                 + u8::from(with_slots) * PULL_WITH_SLOTS,
             reserved: [0; 6],
         };

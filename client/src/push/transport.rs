@@ -50,7 +50,7 @@ async fn finish(call: Call<'_>, operation: &Operation, frame: Option<Sending>) -
     })
 }
 
-/// What every request needs.
+/// The map and the timeout of one request.
 #[derive(Clone, Copy)]
 struct Call<'a> {
     map: &'a CachedMap,
@@ -107,7 +107,8 @@ impl<'a> Call<'a> {
 
     fn begin_push(self, parts: &[(Part, Sequence)]) -> Result<Sending, ControlFault> {
         let first = &parts[0].0;
-        let (node, frame) = (self.node(first.shard())?, encode(self.router, parts));
+        let node = self.node(first.shard())?;
+        let frame = encode(self.router, parts);
         Ok(Sending::new(node, first.push.path, frame, self.timeout))
     }
 
@@ -141,8 +142,10 @@ impl<'a> Call<'a> {
     }
 
     async fn void(self, part: &Part, sequence: Sequence) -> Result<Reply, ControlFault> {
-        let (node, path) = (self.node(part.shard())?, self.map.cluster.config.path);
-        let (table, shard) = (self.router.table, ShardIndex(part.shard()));
+        let node = self.node(part.shard())?;
+        let path = self.map.cluster.config.path;
+        let table = self.router.table;
+        let shard = ShardIndex(part.shard());
         let request = NodeRequest::ResolveSequence {
             table,
             shard,
@@ -174,7 +177,8 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// What the answer to an applied part would have said, given the keys that had no row.
+    /// The outcome of a part that was applied, but whose answer was lost. `missing` is the number
+    /// of its keys that had no row, or their bit mask for a delete that is answered by key.
     fn applied(self, part: &Part, missing: u32) -> Applied {
         if part.push.merged.by_key {
             let rows = (part.keys() as u32).saturating_sub(missing.count_ones());

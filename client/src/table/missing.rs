@@ -48,6 +48,7 @@ impl MissingShard {
     }
 }
 
+#[mneme_macros::blocking]
 impl Table {
     /// The shards that are lost, on a dead node, or out of service on a live one, in order. Shards
     /// that a node is still recovering are not among them: they will be back.
@@ -56,10 +57,12 @@ impl Table {
     /// [`ClientError::Unavailable`] if a node does not answer and is not declared dead yet;
     /// [`ClientError::Catalogue`].
     pub async fn missing_shards(&self) -> Result<Vec<MissingShard>, ClientError> {
-        let (cached, deadline) = (self.cached(), self.cluster().deadline(None));
+        let cached = self.cached();
+        let deadline = self.cluster().deadline(None);
         cached.refresh(&cached.router(), deadline).await?;
         let (router, inspected) = self.inspect_all(deadline).await?;
-        let (map, mut missing) = (router.map(), Vec::new());
+        let map = router.map();
+        let mut missing = Vec::new();
         for (route, shards, found) in inspected {
             let mut outages = found.unwrap_or_default().out_of_service;
             outages.retain(|outage| !outage.is_recovering);
@@ -125,7 +128,8 @@ impl Table {
         if route.dead {
             return Ok((route, shards, None));
         }
-        let (cached, asked) = (self.cached(), self.inspect(&route, deadline));
+        let cached = self.cached();
+        let asked = self.inspect(&route, deadline);
         if !router.is_replicated {
             let found = asked.await?;
             return Ok((route, shards, Some(found)));
@@ -141,7 +145,7 @@ impl Table {
         found
             .out_of_service
             .retain(|outage| is_asked(&outage.shard));
-        // The node has no word on a shard whose primary it is not, or not yet.
+        // The node reports nothing about a shard whose primary it is not, or not yet.
         let told = found.served.iter().map(|(shard, _)| *shard);
         let told: BTreeSet<_> = told
             .chain(found.out_of_service.iter().map(|o| o.shard))
@@ -163,7 +167,8 @@ impl Table {
         route: &Arc<NodeRoute>,
         deadline: Instant,
     ) -> Result<Inspection, ClientError> {
-        let (cached, table) = (self.cached(), self.id());
+        let cached = self.cached();
+        let table = self.id();
         let answer = match cached
             .ask_node(route, &NodeRequest::Inspect { table }, deadline)
             .await
@@ -197,7 +202,8 @@ fn without_primary(router: &Router) -> Vec<(Arc<NodeRoute>, Vec<ShardIndex>)> {
     if vacant.peek().is_none() {
         return Vec::new();
     }
-    let (map, mut by_node) = (router.map(), BTreeMap::<u32, Vec<_>>::new());
+    let map = router.map();
+    let mut by_node = BTreeMap::<u32, Vec<_>>::new();
     for shard in vacant {
         if let Some(copy) = map.live_copies(&map.shards[shard as usize]).next() {
             by_node

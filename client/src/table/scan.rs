@@ -20,7 +20,7 @@ use crate::error::{ClientError, NodeFault};
 use crate::limits::{SCAN_BYTES, SCAN_MOVE_PAUSE};
 use crate::maps::nodes::unexpected;
 use crate::paths::frames::control::{ControlFault, control};
-use crate::retry::{Backoff, Retry, Tries, retry_at};
+use crate::retry::{Backoff, Retry, retry_at};
 use crate::router::{NodeRoute, Router};
 
 /// A scan in progress. It keeps the generation that it began with, so it sees one whole version of
@@ -57,6 +57,7 @@ pub struct ScanRows {
     pub stride_bytes: usize,
 }
 
+#[mneme_macros::blocking]
 impl Table {
     /// Begins a scan. `deadline` applies to each step, and `None` means the client's default.
     ///
@@ -118,6 +119,7 @@ impl Table {
     }
 }
 
+#[mneme_macros::blocking]
 impl Scan {
     /// Asks for the optimizer state behind each row. A sealed table has none, and nodes of releases
     /// up to 0.2.0 send none: see [`ScanRows::stride_bytes`].
@@ -141,6 +143,7 @@ impl Scan {
 
     /// Goes back to the first row of the current shard, so that the scan can go on after
     /// [`Refusal::Conflict`]. Rows of that shard that were returned before are returned again.
+    #[blocking(skip)]
     pub const fn restart_shard(&mut self) {
         self.cursor = 0;
     }
@@ -149,6 +152,7 @@ impl Scan {
     /// rows get other slots. `None` at its end. It is for the Redis gateway.
     #[doc(hidden)]
     #[must_use]
+    #[blocking(skip)]
     pub fn position(&self) -> Option<(u64, u64)> {
         let mark = self.cursor >> CURSOR_SLOT_BITS << CURSOR_SLOT_BITS;
         (self.shard < self.end).then(|| match self.has_marked_cursor() {
@@ -163,6 +167,7 @@ impl Scan {
     /// # Errors
     /// As [`Scan::next`].
     #[doc(hidden)]
+    #[blocking(skip)]
     pub async fn seek(&mut self, slot: u64) -> Result<(), ClientError> {
         self.cursor = 0;
         self.cursor = match self.has_marked_cursor() && slot > 0 {
@@ -201,11 +206,15 @@ impl Scan {
             let found = self.step(shard, rows_max).instrument(span).await?;
             match found.next {
                 Some(cursor) => self.cursor = cursor,
-                None => (self.shard, self.cursor) = (self.shard + 1, 0),
+                None => {
+                    self.shard += 1;
+                    self.cursor = 0;
+                }
             }
             if !found.keys.is_empty() {
                 let stride_bytes = found.rows.len() / found.keys.len();
-                let (keys, rows) = (found.keys, found.rows);
+                let keys = found.keys;
+                let rows = found.rows;
                 return Ok(Some(ScanRows {
                     ids: IdList(&found.ids).map(str::to_owned).collect(),
                     shard,
@@ -221,6 +230,7 @@ impl Scan {
     /// The remaining rows as a stream of pieces of at most `rows_max` rows. It ends after its first
     /// error.
     #[must_use]
+    #[blocking(skip)]
     pub fn into_stream(self, rows_max: u32) -> BoxStream<'static, Result<ScanRows, ClientError>> {
         let step = move |mut scan: Self| async move {
             Ok(scan.next(rows_max).await?.map(|rows| (rows, scan)))
@@ -250,29 +260,29 @@ impl Scan {
         {
             return Ok(step);
         }
-        let mut tries = Tries::new(deadline);
+        let mut backoff = Backoff::default();
         loop {
-            let by = tries.begin(clock::now());
+            let try_deadline = backoff.limited_timeout(clock::now(), deadline);
             let route = self.router.primary(shard.0)?.clone();
-            let error = match cached.ask_node(&route, &request, by).await {
+            let error = match cached.ask_node(&route, &request, try_deadline).await {
                 Ok(answer) => return Step::of(&route, answer),
                 Err(error) => error,
             };
             let stale = error.refusal().is_some_and(Refusal::wants_new_map);
             let passing = error.refusal().is_none_or(Refusal::is_transient);
-            let now = clock::now();
-            let mut pause = tries.pause(now, &cluster.budget, mneme_host::random());
+            let mut pause = cluster.retry_pause(&mut backoff, deadline);
             // A hand-over may outlast the tries.
             let is_moving = matches!(error.refusal(), Some(Refusal::NotServed { .. }));
-            if pause.is_none() && is_moving && now + SCAN_MOVE_PAUSE < deadline {
-                (tries, pause) = (Tries::new(deadline), Some(SCAN_MOVE_PAUSE));
+            if pause.is_none() && is_moving && clock::now() + SCAN_MOVE_PAUSE < deadline {
+                backoff = Backoff::default();
+                pause = Some(SCAN_MOVE_PAUSE);
             }
             let Some(pause) = pause.filter(|_| stale || passing) else {
                 return Err(error);
             };
             tokio::time::sleep(pause).await;
             if stale {
-                let fresh = cached.refresh(&self.router, by).await?;
+                let fresh = cached.refresh(&self.router, try_deadline).await?;
                 if fresh.generation != self.router.generation {
                     return Err(error);
                 }
@@ -291,7 +301,8 @@ impl Scan {
         deadline: Instant,
     ) -> Result<Option<Step>, ClientError> {
         let cached = self.table.cached().clone();
-        let (cluster, mut backoff) = (&cached.cluster, Backoff::default());
+        let cluster = &cached.cluster;
+        let mut backoff = Backoff::default();
         loop {
             let fresh = cached.router();
             if fresh.generation != self.router.generation {
@@ -299,12 +310,12 @@ impl Scan {
             }
             self.follow(shard, fresh)?;
             let router = self.router.clone();
-            let by = backoff.timeout(clock::now(), deadline);
+            let try_deadline = backoff.timeout(clock::now(), deadline);
             let (fault, error) = match router.primary(shard) {
                 Err(refusal) => (NodeFault::Refused(refusal.clone()), refusal.into()),
                 Ok(route) => {
                     let link = cluster.nodes.to(route);
-                    let asked = control(&link, cluster.config.path, request, by);
+                    let asked = control(&link, cluster.config.path, request, try_deadline);
                     let fault = match cached.while_routed(&router, &[shard], asked).await {
                         Ok(Ok(answer)) => return Step::of(route, answer).map(Some),
                         Ok(Err(ControlFault::Refused(refusal))) => NodeFault::Refused(refusal),

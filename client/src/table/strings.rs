@@ -21,7 +21,8 @@ use crate::settings::PushSettings;
 pub(crate) fn to_store(ids: &[impl AsRef<str>]) -> Result<(Vec<&str>, Vec<u64>), ClientError> {
     let ids: Vec<&str> = ids.iter().map(AsRef::as_ref).collect();
     if let Some(id) = ids.iter().find(|id| id.len() > ID_BYTES_MAX) {
-        let (what, found) = (format!("id '{id:.20}...'"), format!("{} B", id.len()));
+        let what = format!("id '{id:.20}...'");
+        let found = format!("{} B", id.len());
         return Err(ClientError::shape(
             &what,
             found,
@@ -33,7 +34,7 @@ pub(crate) fn to_store(ids: &[impl AsRef<str>]) -> Result<(Vec<&str>, Vec<u64>),
 }
 
 /// Converts an error about missing keys into one that names their string ids.
-pub(crate) fn by_ids(error: ClientError, ids: &[impl AsRef<str>]) -> ClientError {
+pub(crate) fn with_string_ids(error: ClientError, ids: &[impl AsRef<str>]) -> ClientError {
     let ClientError::Refused(Refusal::MissingKeys { keys, total }) = error else {
         return error;
     };
@@ -46,6 +47,7 @@ pub(crate) fn by_ids(error: ClientError, ids: &[impl AsRef<str>]) -> ClientError
     ClientError::MissingIds { ids, total }
 }
 
+#[mneme_macros::blocking]
 impl Table {
     /// Hashes string ids to keys. Fails if the table does not have string ids.
     pub(crate) fn keys_of(&self, ids: &[impl AsRef<str>]) -> Result<Vec<u64>, Refusal> {
@@ -57,6 +59,7 @@ impl Table {
     ///
     /// # Errors
     /// As `Table::pull`, with [`ClientError::MissingIds`] for ids without a row.
+    #[blocking(with = blocking_pull_strings)]
     pub async fn pull_strings(
         &self,
         ids: &[impl AsRef<str>],
@@ -66,7 +69,7 @@ impl Table {
         let keys = self.keys_of(ids)?;
         if options.missing != Missing::Init {
             let pulled = self.pull(&keys, out, options).await;
-            return pulled.map_err(|error| by_ids(error, ids));
+            return pulled.map_err(|error| with_string_ids(error, ids));
         }
         let until = self.cluster().deadline(options.deadline);
         let left = || Some(until.saturating_duration_since(clock::now()));
@@ -101,6 +104,7 @@ impl Table {
     ///
     /// # Errors
     /// As [`Table::pull_strings`].
+    #[blocking(with = blocking_pull_strings_f32)]
     pub async fn pull_strings_f32(
         &self,
         ids: &[impl AsRef<str>],
@@ -120,11 +124,12 @@ impl Table {
     ///
     /// # Errors
     /// As `Table::push`; [`Refusal::IdCollision`] if an id has the same hash as another id.
-    pub async fn push_strings(
+    #[blocking(busy_poll)]
+    pub async fn push_strings<'v>(
         &self,
         mode: PushMode,
         ids: &[impl AsRef<str>],
-        values: impl Into<Values<'_>>,
+        values: impl Into<Values<'v>>,
         options: &PushOptions,
     ) -> Result<PushReport, ClientError> {
         self.push_strings_with_settings(mode, ids, values, &(*options).into())
@@ -135,11 +140,12 @@ impl Table {
     ///
     /// # Errors
     /// As [`Table::push_strings`].
-    pub async fn push_strings_with_settings(
+    #[blocking(busy_poll)]
+    pub async fn push_strings_with_settings<'v>(
         &self,
         mode: PushMode,
         ids: &[impl AsRef<str>],
-        values: impl Into<Values<'_>>,
+        values: impl Into<Values<'v>>,
         settings: &PushSettings,
     ) -> Result<PushReport, ClientError> {
         let (ids, keys) = to_store(ids)?;

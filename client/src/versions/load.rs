@@ -67,6 +67,7 @@ pub struct Loader {
     over: bool,
 }
 
+#[mneme_macros::blocking]
 impl Table {
     /// Counts keys by shard, for [`LoadRows::PerShard`]; feed it all keys, in any portions.
     ///
@@ -194,6 +195,7 @@ impl Table {
     }
 }
 
+#[mneme_macros::blocking]
 impl Loader {
     /// The generation being loaded.
     #[must_use]
@@ -202,6 +204,7 @@ impl Loader {
     }
 
     /// The nodes that make copies of the version.
+    #[blocking(hidden)]
     pub(crate) fn nodes(&self) -> Vec<Node> {
         let node = |node: &Participant| Node {
             route: node.route.clone(),
@@ -215,6 +218,7 @@ impl Loader {
     ///
     /// # Errors
     /// As `Loader::put_bytes`.
+    #[blocking(uninterrupted)]
     pub async fn put(&mut self, at: LoadAt<'_>, rows: &[u8]) -> Result<(), ClientError> {
         self.put_bytes(at, Bytes::copy_from_slice(rows)).await
     }
@@ -227,6 +231,7 @@ impl Loader {
     /// [`Refusal::Shape`], [`Refusal::RowOutOfRange`], refusals of nodes,
     /// [`ClientError::Unavailable`], of these rows or of earlier ones. The load cannot be finished
     /// after an error.
+    #[blocking(uninterrupted)]
     pub async fn put_bytes(&mut self, at: LoadAt<'_>, rows: Bytes) -> Result<(), ClientError> {
         self.put_with(at, &[], rows).await
     }
@@ -236,6 +241,7 @@ impl Loader {
     ///
     /// # Errors
     /// As [`Loader::put_bytes`].
+    #[blocking(uninterrupted)]
     pub async fn put_strings(
         &mut self,
         ids: &[impl AsRef<str>],
@@ -275,7 +281,8 @@ impl Loader {
             while self.sending.len() >= FRAMES_IN_FLIGHT {
                 self.sent().await?;
             }
-            let (table, nodes) = (self.table.clone(), Arc::clone(&self.nodes));
+            let table = self.table.clone();
+            let nodes = Arc::clone(&self.nodes);
             let send = frame.send(table, nodes, self.generation, self.until());
             self.sending
                 .spawn_on(boxed(send), &self.table.cluster().runtime);
@@ -308,11 +315,13 @@ impl Loader {
     ///
     /// # Errors
     /// Refusals of nodes: rows missing, a key twice; [`ClientError::Unavailable`].
+    #[blocking(uninterrupted)]
     pub async fn finish(&mut self) -> Result<&[SealedReplica], ClientError> {
         while !self.sending.is_empty() {
             self.sent().await?;
         }
-        let (table, generation) = (self.router.table, self.generation);
+        let table = self.router.table;
+        let generation = self.generation;
         let finish = |_: &Participant| NodeRequest::FinishLoad { table, generation };
         let until = clock::now() + self.whole;
         let answers = self.nodes.ask_all(finish, until).await?;
@@ -336,6 +345,7 @@ impl Loader {
     ///
     /// # Errors
     /// [`Refusal::Conflict`] if a replica changed since it was finished.
+    #[blocking(uninterrupted)]
     pub async fn publish(mut self) -> Result<TableGeneration, ClientError> {
         self.finish_or_discard().await?;
         let replicas = std::mem::take(&mut self.replicas);
@@ -353,6 +363,7 @@ impl Loader {
     }
 
     /// Cancels the load and tells the nodes to discard it.
+    #[blocking(uninterrupted)]
     pub async fn abandon(mut self) {
         self.discard().await;
     }
@@ -372,6 +383,7 @@ impl Loader {
     ///
     /// # Errors
     /// As [`Loader::finish`].
+    #[blocking(uninterrupted)]
     pub async fn stage(mut self) -> Result<TableGeneration, ClientError> {
         self.finish_or_discard().await?;
         self.over = true;
@@ -401,7 +413,8 @@ impl Loader {
             return Err(out_of_range(last).into());
         }
         let mut frames = Vec::new();
-        let (mut id, mut left) = (first, rows);
+        let mut id = first;
+        let mut left = rows;
         while !left.is_empty() {
             let (shard, local) = layout.locate(id).ok_or_else(|| out_of_range(id))?;
             let in_block = layout.block_rows() - (id & (layout.block_rows() - 1));
@@ -482,7 +495,9 @@ impl Drop for Loader {
         if self.over {
             return;
         }
-        let (table, nodes, generation) = (self.table.clone(), self.nodes.routes(), self.generation);
+        let table = self.table.clone();
+        let nodes = self.nodes.routes();
+        let generation = self.generation;
         self.table.cluster().runtime.spawn(boxed(async move {
             table.abandon(&nodes, table.id(), generation).await;
         }));

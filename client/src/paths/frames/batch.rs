@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 use tracing::Instrument;
 
 use super::links::NodeLink;
-use super::{Exchanged, Outgoing, exchange, sort_body};
+use super::{Exchanged, Outgoing, classify_body, exchange};
 use crate::error::NodeFault;
 use crate::limits::BATCH_BYTES;
 use crate::options::PathChoice;
@@ -147,7 +147,9 @@ impl Batch {
             bytes: self.bytes,
             body: batch::encode(frames.into_iter().map(|f| Some((f.kind, f.body))).collect()),
         };
-        let (to, path, deadline) = (Arc::clone(&self.to), self.path, self.deadline);
+        let to = Arc::clone(&self.to);
+        let path = self.path;
+        let deadline = self.deadline;
         let task = async move {
             let outcomes = split(exchange(&to, path, joined, deadline).await, &wanted);
             for (caller, outcome) in callers.into_iter().zip(outcomes) {
@@ -182,7 +184,7 @@ fn answers(body: Body, wanted: &[FrameKind]) -> Result<Vec<Option<Exchanged>>, S
         return Err("it answered another number of requests than the batch has".into());
     }
     let answer = |(item, want): (batch::Item<&[u8]>, &FrameKind)| match item {
-        Some((kind, own)) => sort_body(kind, body.slice_ref(own).into(), *want),
+        Some((kind, own)) => classify_body(kind, body.slice_ref(own).into(), *want),
         None => Exchanged::InDoubt(NodeFault::Lost("the node does not know the outcome".into())),
     };
     Ok(items

@@ -157,7 +157,8 @@ impl Dispatcher {
         let first = self.order.add(due.map(|(_, keys)| merged.keys_of(keys)));
         let due = (state.slots.iter_mut().enumerate()).filter(|(_, slot)| is_due(slot));
         for (number, (index, slot)) in (first..).zip(due) {
-            (slot.number, slot.is_awaited) = (Some(number), true);
+            slot.number = Some(number);
+            slot.is_awaited = true;
             state.awaited += 1;
             let push = state.push.clone();
             let part = PartState::new(Part { push, index }, id, cx.now);
@@ -255,7 +256,7 @@ impl Dispatcher {
         }
     }
 
-    /// Begins the retries of the parts anew whose shards have a new epoch, and ends their pauses.
+    /// Resets the back-off of the parts whose shards have a new epoch, and ends their pauses.
     fn fail_over(&mut self, before: &Router) {
         let mut paused = Vec::new();
         for (number, part) in &mut self.parts {

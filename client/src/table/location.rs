@@ -16,11 +16,13 @@ use crate::router::Router;
 
 const UNREGISTERED: &str = "the node cannot register the rows: see its log";
 
+#[mneme_macros::blocking]
 impl Table {
     /// The node that serves a key's row, according to the cached map. It sends no request.
     ///
     /// # Errors
     /// [`Refusal::RowOutOfRange`]; [`Refusal::Unavailable`] while its shard has no node.
+    #[blocking(skip)]
     pub fn node_of(&self, key: u64) -> Result<NodeId, ClientError> {
         let router = self.cached().router();
         let shard = router.shard(key).map_err(Refusal::from)?;
@@ -167,7 +169,8 @@ fn costs(
     let cost = of_pool(PathKind::Quic).unwrap_or(cost);
     paths.push((Transport::Quic, cost.predict_ns(1, bytes), seen));
     if node.route.tcp.is_some() {
-        let (tcp, cost) = (&node.tcp, &node.tcp.cost);
+        let tcp = &node.tcp;
+        let cost = &node.tcp.cost;
         let seen = tcp.observed.estimate_ns(cost, 1, bytes);
         paths.push((tcp.transport(), cost.predict_ns(1, bytes), seen));
     }
@@ -181,9 +184,10 @@ fn by_rdma(
     is_readable: bool,
     bytes: u64,
 ) -> Result<&'static str, &'static str> {
-    let (RdmaNode { reads, frames, .. }, insists) = (&node.rdma, path == PathChoice::Rdma);
+    let RdmaNode { reads, frames, .. } = &node.rdma;
+    let is_required = path == PathChoice::Rdma;
     let is_best = node.best_for_frames(1, bytes) == Some(Transport::Rdma);
-    let by_frame = frames.verdict(insists || is_best).map(|()| "by frame");
+    let by_frame = frames.verdict(is_required || is_best).map(|()| "by frame");
     match path {
         PathChoice::Local | PathChoice::Quic | PathChoice::Tcp => {
             Err("the configuration forbids it")
@@ -192,7 +196,7 @@ fn by_rdma(
         _ if !node.may_take_rdma(path) => Err("dearer"),
         _ if !is_readable => by_frame,
         _ => reads
-            .verdict(insists || node.prefers_reads(bytes))
+            .verdict(is_required || node.prefers_reads(bytes))
             .map(|()| "by READ")
             .or_else(|why| by_frame.or(Err(why))),
     }
