@@ -9,7 +9,7 @@ use std::process::ExitCode;
 
 use mneme_admin::Import;
 use mneme_admin::reports::Description;
-use mneme_client::ClientConfig;
+use mneme_client::ClientSettings;
 use mneme_client::blocking::Client;
 
 fn main() -> ExitCode {
@@ -27,7 +27,7 @@ fn run() -> Result<(), Box<dyn Error>> {
     let [name, file] = &arguments[..] else {
         return Err("usage: import TABLE FILE".into());
     };
-    let client = Client::connect(ClientConfig::from_env()?)?;
+    let client = Client::connect_with_settings(ClientSettings::from_env()?)?;
     let imported = Import::new(name, file).create(true).run(&client)?;
     println!("{}\n", imported.text());
     println!("{}", Description::of(&client, &client.table(name)?)?.text());

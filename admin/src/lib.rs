@@ -2,10 +2,10 @@
 //!
 //! ```no_run
 //! use mneme_admin::{Export, Import};
-//! use mneme_client::{ClientConfig, blocking::Client};
+//! use mneme_client::{ClientSettings, blocking::Client};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let client = Client::connect(ClientConfig::from_env()?)?;
+//! let client = Client::connect_with_settings(ClientSettings::from_env()?)?;
 //! let imported = Import::new("items", "items.npz").create(true).run(&client)?;
 //! println!("{} rows, keys from {:?}", imported.rows, imported.key_column);
 //! Export::new("items.safetensors").run(&client.table("items")?)?;

@@ -35,7 +35,7 @@ struct Cli {
     /// `mneme dev`].
     #[arg(long, value_name = "FILE", global = true, help_heading = EVERYWHERE)]
     config: Option<std::path::PathBuf>,
-    /// Deadline of each call, such as 500ms or 5s.
+    /// Deadline of each call, such as 500ms or 5s. Connecting gets as long, but at least 1s.
     #[arg(long, value_name = "TIME", global = true, help_heading = EVERYWHERE)]
     deadline: Option<Span>,
     /// Print JSON.

@@ -110,3 +110,7 @@ pub const CERT_DAYS_MAX: i64 = (AUTHORITY_VALIDITY.as_secs() / 86_400) as i64;
 
 // A clean end takes 2 s at most.
 const _: () = assert!(CLOSE_WAIT.as_millis() + SHUTDOWN_WAIT.as_millis() < 2000);
+
+/// The least time that `--deadline` leaves for connecting. A deadline that is meant for warm calls
+/// may be shorter than a handshake.
+pub(crate) const CONNECT_DEADLINE_MIN: Duration = Duration::from_secs(1);

@@ -2,10 +2,10 @@
 //!
 //! ```no_run
 //! use mneme_admin::snapshots::{Place, Restore, Snapshot, Snapshots};
-//! use mneme_client::{ClientConfig, blocking::Client};
+//! use mneme_client::{ClientSettings, blocking::Client};
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let client = Client::connect(ClientConfig::from_env()?)?;
+//! let client = Client::connect_with_settings(ClientSettings::from_env()?)?;
 //! let place = Place::Directory("checkpoints".into());
 //! let snapshot = Snapshot::new(["users", "items"], place.clone()).name("step-100");
 //! let pending = snapshot.since("latest").begin(&client)?;

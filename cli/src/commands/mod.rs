@@ -99,6 +99,7 @@ impl Session {
         settings.full_names = true;
         if let Some(deadline) = self.deadline {
             settings.config.deadline = deadline;
+            settings.connect_deadline = Some(deadline.max(crate::limits::CONNECT_DEADLINE_MIN));
         }
         Ok(settings)
     }
