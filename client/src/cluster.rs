@@ -4,12 +4,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use futures::future::join_all;
 use mneme_host::clock;
+use mneme_host::sync::lock;
 use mneme_net::{CatalogueError, CatalogueLink, Endpoint, Identity, LinkOptions};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::refusal::Refusal;
@@ -131,8 +132,7 @@ impl ClusterLinks {
     /// The tenants in which this client has created tables. A tenant that did not exist before maps
     /// to a warning, until `Client::take_warnings` takes it.
     pub(crate) fn used_tenants(&self) -> MutexGuard<'_, BTreeMap<String, Option<String>>> {
-        let tenants = self.used_tenants.lock();
-        tenants.unwrap_or_else(PoisonError::into_inner)
+        lock(&self.used_tenants)
     }
 
     /// The name of a table in errors. Peers leave its tenant out.

@@ -9,6 +9,7 @@
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use mneme_host::sync::lock;
 use mneme_net::retry::{exponential, jittered};
 use mneme_proto::refusal::Refusal;
 
@@ -38,13 +39,13 @@ impl Budget {
 
     /// Adds one call's share of a retry to the budget.
     pub(crate) fn earn(&self) {
-        let mut bucket = self.bucket();
+        let mut bucket = lock(&self.0);
         bucket.tokens = (bucket.tokens + RETRY_SHARE).min(RETRY_RESERVE);
     }
 
     /// Whether a retry may be made; takes it from the budget.
     pub(crate) fn spend(&self, now: Instant) -> bool {
-        let mut bucket = self.bucket();
+        let mut bucket = lock(&self.0);
         let idle_s = now.saturating_duration_since(bucket.seen).as_secs_f64();
         bucket.seen = now;
         bucket.tokens = (bucket.tokens + idle_s * RETRY_FLOOR_PER_S).min(RETRY_RESERVE);
@@ -53,12 +54,6 @@ impl Budget {
         }
         bucket.tokens -= 1.0;
         true
-    }
-
-    fn bucket(&self) -> std::sync::MutexGuard<'_, TokenBucket> {
-        self.0
-            .lock()
-            .unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 }
 

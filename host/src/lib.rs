@@ -3,6 +3,7 @@
 //! * [`clock`]: the time.
 //! * [`random`](mod@random): random numbers, and the order of hash maps.
 //! * [`disk`]: the calls that decide what a power cut leaves, and how much room there is.
+//! * [`sync`]: locking that ignores poisoning.
 //! * [`yielding`]: long work that lets other threads have its core.
 //! * `blocking` (cargo feature `blocking`): threads, and work that may block one.
 //!
@@ -31,6 +32,7 @@ pub mod disk;
 pub mod random;
 #[cfg(mneme_simulation)]
 pub mod simulated;
+pub mod sync;
 pub mod yielding;
 
 pub use random::random;

@@ -8,6 +8,8 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicPtr, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
+use mneme_host::sync::lock;
+
 use crate::layout::header::{LiveHeader, RegionHeader};
 use crate::layout::plan::state_header_bytes;
 use crate::layout::words::copy_in;
@@ -93,7 +95,7 @@ impl Slab {
         let slab = Self::new(stride, Some(slots));
         let mut segment = slab.map_segment(region, 0)?;
         segment.populated_to = taken.bytes().min(segment.span.bytes());
-        *slab.grown() = GrowthState {
+        *lock(&slab.grown) = GrowthState {
             segments: vec![segment],
             taken: Some(taken),
             slots,
@@ -109,17 +111,20 @@ impl Slab {
 
     /// The number of populated slots.
     pub(crate) fn slots(&self) -> u64 {
-        self.grown().slots
+        lock(&self.grown).slots
     }
 
     /// Bytes taken.
     pub(crate) fn bytes(&self) -> u64 {
-        self.grown().taken.as_ref().map_or(0, Reservation::bytes)
+        lock(&self.grown)
+            .taken
+            .as_ref()
+            .map_or(0, Reservation::bytes)
     }
 
     /// Bytes that must be taken before it can have `slots` slots.
     pub(crate) fn bytes_needed(&self, slots: u64, pool: &Pool) -> Result<u64, PoolError> {
-        let grown = self.grown();
+        let grown = lock(&self.grown);
         if slots <= grown.slots {
             return Ok(0);
         }
@@ -151,7 +156,7 @@ impl Slab {
         slots: u64,
         taken: Reservation,
     ) -> Result<(), PoolError> {
-        let mut grown = self.grown();
+        let mut grown = lock(&self.grown);
         let grown = &mut *grown;
         if slots <= grown.slots {
             return Ok(());
@@ -188,7 +193,7 @@ impl Slab {
 
     /// Returns up to `most` bytes of full extents that use small pages, each extent only once.
     pub(crate) fn small_pages(&self, most: u64) -> Option<SmallPages> {
-        let mut grown = self.grown();
+        let mut grown = lock(&self.grown);
         grown.segments.iter_mut().find_map(|segment| {
             let populated = segment.populated_to - segment.span.offset();
             segment.gathered.next(&segment.span, populated, most)
@@ -206,7 +211,7 @@ impl Slab {
         let segment = (0..)
             .take_while(|at| self.segment_end(at + 1) <= slots.start)
             .count();
-        let span = Arc::clone(&self.grown().segments[segment].span);
+        let span = Arc::clone(&lock(&self.grown).segments[segment].span);
         let [from, to] = [slots.start, slots.end]
             .map(|slot| self.header_bytes + slot * self.stride - span.offset());
         let page = span.page_bytes();
@@ -278,10 +283,6 @@ impl Slab {
                 }
             }
         });
-    }
-
-    fn grown(&self) -> std::sync::MutexGuard<'_, GrowthState> {
-        self.grown.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -6,9 +6,10 @@
 //! tasks have finished ([`Background::idle`]).
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use mneme_host::sync::lock;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -129,7 +130,7 @@ impl<T: Clone + Send + Sync + 'static> SingleFlight<T> {
     where
         F: Future<Output = T> + Send + 'static,
     {
-        let mut current = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = lock(&self.0);
         let under_way = |flight: &&watch::Receiver<Option<T>>| {
             flight.borrow().is_none() && flight.has_changed().is_ok()
         };

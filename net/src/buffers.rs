@@ -2,7 +2,9 @@
 //! not wait for allocation and zeroing. They grow with the bytes received, not with the length that
 //! a header claims (I-12). An idle connection holds no buffer.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use mneme_host::sync::lock;
 
 use crate::limits::{LOCAL_BUFFER_BYTES_MIN, LOCAL_IDLE_BYTES_MAX};
 
@@ -36,13 +38,13 @@ impl Buffers {
     }
 
     fn idle_of(&self, bytes: usize) -> Option<Vec<u8>> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = lock(&self.idle);
         let at = idle.iter().rposition(|buffer| buffer.len() >= bytes)?;
         Some(idle.remove(at))
     }
 
     fn give_back(&self, buffer: Vec<u8>) {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = lock(&self.idle);
         idle.push(buffer);
         let mut bytes: usize = idle.iter().map(Vec::len).sum();
         while bytes > LOCAL_IDLE_BYTES_MAX {

@@ -5,11 +5,12 @@ mod maintenance;
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock, RwLock, Weak};
 use std::time::{Duration, Instant};
 
 use mneme_host::blocking::spawn_blocking;
 use mneme_host::clock;
+use mneme_host::sync::{lock, read_lock, write_lock};
 use quinn::{AsyncUdpSocket, ConnectionError, EndpointConfig};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -230,7 +231,7 @@ impl Endpoint {
     /// The current identity.
     #[must_use]
     pub fn identity(&self) -> Identity {
-        read(&self.0.identity).clone()
+        read_lock(&self.0.identity).clone()
     }
 
     /// Waits for the next incoming link whose certificate has been verified. Returns `None` once
@@ -374,7 +375,7 @@ impl Endpoint {
             handshakes_failed: of(|counts| &counts.failed),
             reloads: inner.reloads.load(Ordering::Relaxed),
             reloads_refused: inner.reloads_refused.load(Ordering::Relaxed),
-            cert_not_after_s: read(&inner.identity).not_after_s(),
+            cert_not_after_s: read_lock(&inner.identity).not_after_s(),
         }
     }
 
@@ -412,7 +413,7 @@ impl Inner {
             // If two callers race here, one socket is kept and the other is closed unused.
             let _ = self
                 .aside
-                .set(dialing_endpoint(&read(&self.identity), &self.options)?);
+                .set(dialing_endpoint(&read_lock(&self.identity), &self.options)?);
         }
         Ok(self.aside.get().expect("it was set above"))
     }
@@ -421,7 +422,7 @@ impl Inner {
         &self,
         look: impl FnOnce(&mut Reloader, &Identity) -> Reload,
     ) -> Result<bool, CertError> {
-        let current = read(&self.identity).clone();
+        let current = read_lock(&self.identity).clone();
         let found = look(&mut lock(&self.reloader), &current);
         let refused = match found {
             Reload::Unchanged => return Ok(false),
@@ -443,10 +444,7 @@ impl Inner {
         if let Some(serving) = &self.serving {
             serving.show(&new)?;
         }
-        *self
-            .identity
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = new;
+        *write_lock(&self.identity) = new;
         self.guard.renew_now(clock::wall());
         Ok(())
     }
@@ -464,7 +462,7 @@ impl std::fmt::Debug for Inner {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Endpoint")
             .field("local_addr", &self.local_addr)
-            .field("principal", read(&self.identity).principal())
+            .field("principal", read_lock(&self.identity).principal())
             .finish_non_exhaustive()
     }
 }
@@ -530,12 +528,4 @@ fn dialing_endpoint(
         made.map_err(|source| NetError::Socket { addr, source })
     };
     at((Ipv6Addr::UNSPECIFIED, 0).into()).or_else(|_| at((Ipv4Addr::UNSPECIFIED, 0).into()))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn read<T>(lock: &RwLock<T>) -> std::sync::RwLockReadGuard<'_, T> {
-    lock.read().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,11 +3,12 @@
 //! [`crate::revoked`].
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 use std::time::SystemTime;
 
 use mneme_host::clock;
 use mneme_host::random::HashMap;
+use mneme_host::sync::{lock, read_lock, write_lock};
 use mneme_proto::revocation::Revocation;
 
 use crate::cert::{Certificate, Principal};
@@ -41,8 +42,9 @@ impl Guard {
     /// Replaces the list of revoked certificates. Links that use one are closed, and new links with
     /// one are refused.
     pub fn revoke(&self, revocations: &[Revocation]) {
-        let revoked = self.revoked.write();
-        *revoked.unwrap_or_else(PoisonError::into_inner) = Revoked::new(revocations);
+        let mut revoked = write_lock(&self.revoked);
+        *revoked = Revoked::new(revocations);
+        drop(revoked);
         self.lists.fetch_add(1, Ordering::Release);
         let links = self.links().into_iter();
         links
@@ -58,10 +60,7 @@ impl Guard {
     /// Whether a certificate is revoked.
     #[must_use]
     pub fn has_revoked(&self, certificate: &Certificate) -> bool {
-        self.revoked
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .holds(certificate)
+        read_lock(&self.revoked).holds(certificate)
     }
 
     /// Whether a certificate that was verified earlier is still neither expired nor revoked. TLS
@@ -74,7 +73,7 @@ impl Guard {
     pub(crate) fn watch(&self, link: &Link) {
         let dates = link.dates(clock::wall());
         {
-            let watched = &mut *self.watched();
+            let watched = &mut *lock(&self.watched);
             if watched.links.len() == watched.links.capacity() {
                 watched.links.retain(|(link, _)| link.is_there());
             }
@@ -90,7 +89,7 @@ impl Guard {
 
     /// Makes all dialled links due for renewal, because this end has a new certificate.
     pub(crate) fn renew_now(&self, now: SystemTime) {
-        let watched = &mut *self.watched();
+        let watched = &mut *lock(&self.watched);
         watched
             .links
             .iter_mut()
@@ -101,7 +100,7 @@ impl Guard {
     /// Closes links whose peer's certificate has expired. Returns the links to reconnect; the
     /// caller passes each to [`Guard::reschedule`] afterwards.
     pub(crate) fn look(&self, now: SystemTime) -> Vec<Link> {
-        let watched = &mut *self.watched();
+        let watched = &mut *lock(&self.watched);
         if watched.next.is_none_or(|next| next > now) {
             return Vec::new();
         }
@@ -128,7 +127,7 @@ impl Guard {
     /// Reschedules a link after an attempt to reconnect it, whether or not that succeeded.
     pub(crate) fn reschedule(&self, link: &Link) {
         let settled = link.dates(clock::wall());
-        let watched = &mut *self.watched();
+        let watched = &mut *lock(&self.watched);
         let mut links = watched.links.iter_mut();
         if let Some((_, dates)) = links.find(|(watched, _)| watched.is(link)) {
             *dates = settled;
@@ -137,16 +136,12 @@ impl Guard {
     }
 
     pub(crate) fn links(&self) -> Vec<Link> {
-        let watched = self.watched();
+        let watched = lock(&self.watched);
         watched
             .links
             .iter()
             .filter_map(|(link, _)| link.upgrade())
             .collect()
-    }
-
-    fn watched(&self) -> MutexGuard<'_, Watched> {
-        self.watched.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The newest certificate that each node and catalogue member has presented on a tracked link.

@@ -10,7 +10,7 @@
 use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use axum::Router;
@@ -27,6 +27,7 @@ use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use mneme_host::clock;
+use mneme_host::sync::lock;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinHandle, JoinSet};
@@ -124,10 +125,6 @@ pub type Handshake = BoxFuture<'static, io::Result<Box<dyn Stream>>>;
 /// Whether a request of a connection is being worked on, and since when that is so or not so. A
 /// client that is slow to send a request, or to read an answer, is idle.
 type Activity = Arc<Mutex<(bool, Instant)>>;
-
-fn lock(activity: &Activity) -> MutexGuard<'_, (bool, Instant)> {
-    activity.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Accepts and serves connections until the future is dropped, which closes them. A client has
 /// `header_timeout` for its handshake, and for the headers of each request.

@@ -3,11 +3,12 @@
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Mutex, RwLock, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
+use mneme_host::sync::{lock, read_lock, write_lock};
 use mneme_proto::frame::{FrameError, FrameHeader, FrameKind};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::translation::Server;
@@ -165,11 +166,7 @@ impl Link {
         }
         let connected = self.connected();
         let stats = connected.quic.stats();
-        let mut silence = self
-            .0
-            .silence
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut silence = lock(&self.0.silence);
         let calls_wait = connected.own.is_some() && self.0.open.load(Ordering::Relaxed) > 0;
         match silence.look(stats.udp_tx.datagrams, stats.udp_rx.datagrams) {
             Peer::Gone => {
@@ -189,16 +186,14 @@ impl Link {
     }
 
     fn connected(&self) -> Arc<Connected> {
-        let connected = self.0.connected.read();
-        Arc::clone(&connected.unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&read_lock(&self.0.connected))
     }
 
     /// Switches to the connection of `fresh` if either end presented a different certificate on it,
     /// and returns whether it did. The old connection closes when its last call ends.
     pub(crate) fn renew(&self, fresh: &Self) -> bool {
         let fresh = (fresh.0.wire, fresh.connected());
-        let connected = self.0.connected.write();
-        let mut connected = connected.unwrap_or_else(PoisonError::into_inner);
+        let mut connected = write_lock(&self.0.connected);
         let changed = (&fresh.1.peer, &fresh.1.own) != (&connected.peer, &connected.own);
         let renewed = changed && fresh.0 == self.0.wire && connected.quic.close_reason().is_none();
         if renewed {

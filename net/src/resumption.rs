@@ -7,9 +7,10 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use mneme_host::random::HashMap;
+use mneme_host::sync::lock;
 use quinn::crypto::rustls::QuicClientConfig;
 use rustls::client::Resumption;
 use rustls::crypto::ring::Ticketer;
@@ -47,7 +48,7 @@ impl KnownPeers {
         identity: Identity,
         guard: &Arc<Guard>,
     ) -> Result<Arc<KnownPeer>, String> {
-        let mut known = self.known();
+        let mut known = lock(&self.0);
         if let Some(peer) = known.get(target)
             && Arc::ptr_eq(&peer.identity.certified, &identity.certified)
             && peer.verdict.get().is_none()
@@ -74,11 +75,7 @@ impl KnownPeers {
 
     /// Discards the sessions for `target`, so that the next handshake is a full one.
     pub(crate) fn forget(&self, target: &Target) {
-        self.known().remove(target);
-    }
-
-    fn known(&self) -> MutexGuard<'_, HashMap<Target, Arc<KnownPeer>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0).remove(target);
     }
 }
 

@@ -3,10 +3,11 @@
 //! The first two read no clock and draw no random number.
 
 use std::pin::pin;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use mneme_host::sync::lock;
 use tokio::time::timeout_at;
 
 use crate::limits::SUSPENSIONS;
@@ -72,7 +73,7 @@ impl Breaker {
 
     /// Records a failure of the path itself, not of a request. Calls that fail together count once.
     pub fn failed(&self, now_ns: u64) {
-        let mut failures = self.failures();
+        let mut failures = lock(&self.failures);
         if let Some(since_ns) = now_ns.checked_sub(failures.suspended_until_ns) {
             let is_recent = Duration::from_nanos(since_ns) <= self.suspensions[1];
             let count = failures.count * u32::from(is_recent) + 1;
@@ -88,7 +89,7 @@ impl Breaker {
     /// Notes that a call takes the path. If the path has failed, later calls keep off meanwhile.
     pub fn probe(&self, now_ns: u64) {
         if self.has_failed() {
-            let failures = self.failures();
+            let failures = lock(&self.failures);
             if failures.count > 0 {
                 let until_ns = now_ns + self.suspension_ns(failures.count);
                 self.until_ns.store(until_ns, Ordering::Relaxed);
@@ -107,7 +108,7 @@ impl Breaker {
     /// Records that a path which had failed works, and forgets its failures.
     pub fn worked(&self) {
         if self.has_failed() {
-            let mut failures = self.failures();
+            let mut failures = lock(&self.failures);
             *failures = Failures::default();
             self.until_ns.store(0, Ordering::Relaxed);
         }
@@ -115,10 +116,6 @@ impl Breaker {
 
     fn suspension_ns(&self, failures: u32) -> u64 {
         exponential(self.suspensions, failures - 1).as_nanos() as u64
-    }
-
-    fn failures(&self) -> MutexGuard<'_, Failures> {
-        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

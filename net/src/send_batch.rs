@@ -8,8 +8,9 @@
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use mneme_host::sync::lock;
 use quinn::AsyncUdpSocket;
 use quinn::udp::{EcnCodepoint, Transmit};
 use tokio::runtime::Handle;
@@ -52,7 +53,7 @@ impl BatchSender {
 
     /// Sends or holds the packets. After [`ErrorKind::WouldBlock`] it has done neither.
     pub(crate) fn try_send(self: &Arc<Self>, transmit: &Transmit<'_>) -> io::Result<()> {
-        let mut batch = self.held();
+        let mut batch = lock(&self.held);
         if self.can_append(&batch, transmit) {
             batch.bytes.extend_from_slice(transmit.contents);
             if self.may_continue(transmit, batch.bytes.len()) {
@@ -75,10 +76,6 @@ impl BatchSender {
         drop(batch);
         self.runtime.spawn(Arc::clone(self).flush_soon());
         Ok(())
-    }
-
-    fn held(&self) -> MutexGuard<'_, Batch> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn can_append(&self, batch: &Batch, transmit: &Transmit<'_>) -> bool {
@@ -132,7 +129,7 @@ impl BatchSender {
     /// the packets are lost, and QUIC sends their contents again.
     async fn flush_soon(self: Arc<Self>) {
         tokio::task::yield_now().await;
-        let flush = || self.flush(&mut self.held());
+        let flush = || self.flush(&mut lock(&self.held));
         while flush().is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
             let mut poller = Arc::clone(&self.socket).create_io_poller();
             if poll_fn(|cx| poller.as_mut().poll_writable(cx))

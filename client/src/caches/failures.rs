@@ -1,7 +1,9 @@
 //! The record of the failures that a cache's calls return as misses.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
+
+use mneme_host::sync::lock;
 
 use crate::error::NodeFault;
 
@@ -11,7 +13,7 @@ pub(super) struct LastFailures(Mutex<BTreeMap<&'static str, String>>);
 
 impl LastFailures {
     pub(super) fn all(&self) -> MutexGuard<'_, BTreeMap<&'static str, String>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     pub(super) fn note(&self, kind: &'static str, message: impl Into<String>) {

@@ -24,9 +24,10 @@ mod hash;
 mod ticket;
 mod vocabulary;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mneme_host::sync::lock;
 use mneme_proto::engram::EngramSpec;
 use mneme_proto::frame::Status;
 use mneme_proto::refusal::Refusal;
@@ -288,14 +289,14 @@ impl Engram {
     }
 
     fn buffers(&self) -> Buffers {
-        let mut spare = self.spare.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut spare = lock(&self.spare);
         spare.pop().unwrap_or_default()
     }
 
     /// Keeps buffers for the next lookup, unless they have grown large or there are enough.
     fn keep(&self, buffers: Buffers) {
         let bytes = buffers.rows.capacity() + buffers.ids.capacity() * size_of::<u64>();
-        let mut spare = self.spare.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut spare = lock(&self.spare);
         if spare.len() < PREFETCHES_KEPT && bytes <= PREFETCH_BYTES_KEPT {
             spare.push(buffers);
         }

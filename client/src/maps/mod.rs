@@ -19,12 +19,13 @@ pub(crate) mod nodes;
 pub(crate) mod watch;
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, MutexGuard, Weak};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
 use mneme_host::clock;
+use mneme_host::sync::lock;
 use mneme_net::background::boxed;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::ids::Revision;
@@ -154,24 +155,16 @@ impl CachedMap {
     }
 
     fn preference(&self) -> MutexGuard<'_, Preference> {
-        self.preference
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        lock(&self.preference)
     }
 
     /// Brings the map up to an announced revision in the background, retrying as long as needed.
     pub(crate) fn follow(self: &Arc<Self>, revision: Revision) {
-        if self.router().revision < revision && self.following().announce(revision) {
+        if self.router().revision < revision && lock(&self.following).announce(revision) {
             self.cluster
                 .runtime
                 .spawn(boxed(follow(Arc::downgrade(self))));
         }
-    }
-
-    fn following(&self) -> MutexGuard<'_, Following> {
-        self.following
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Starts a background refresh, unless one is running.
@@ -297,7 +290,7 @@ fn with_preference(router: Router, preference: &Preference) -> Router {
 async fn follow(map: Weak<CachedMap>) {
     while let Some(map) = map.upgrade() {
         let seen = map.router();
-        let next = map.following().next(seen.revision, mneme_host::random());
+        let next = lock(&map.following).next(seen.revision, mneme_host::random());
         match next {
             Next::Done => return,
             Next::Pause(pause) => {
@@ -307,7 +300,7 @@ async fn follow(map: Weak<CachedMap>) {
             Next::Ask => {
                 let deadline = clock::now() + CONNECT_TIMEOUT;
                 let asked = map.refresh(&seen, deadline).await;
-                let mut following = map.following();
+                let mut following = lock(&map.following);
                 match asked {
                     Ok(fresh) if fresh.revision > seen.revision => {}
                     // The table was dropped or the grant revoked. Calls will report that.

@@ -3,11 +3,12 @@
 
 use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use mneme_host::blocking::spawn_blocking;
+use mneme_host::sync::lock;
 use mneme_net::background::boxed;
 use mneme_net::rdma::{
     Device, Devices, Domain, FramePair, FramePort, Landing, Memory, Rdma, RdmaError, ReadPair,
@@ -66,10 +67,6 @@ struct Parts {
     domain: Domain,
     readers: Vec<Reader>,
     ports: Vec<FramePort>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Registers a caller's buffer on a further device. If that fails, its rows are copied.

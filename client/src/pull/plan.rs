@@ -4,9 +4,10 @@
 //! allocates nothing per row. A position is an index into the caller's keys.
 
 use std::ops::{Deref, DerefMut, Range};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
+use mneme_host::sync::lock;
 use mneme_net::rdma::Read;
 use mneme_proto::frame::{Missing, PULL_WITH_SLOTS, PULL_WITH_STATE, PullGroup, PullHeader};
 use mneme_proto::map::TableState;
@@ -286,7 +287,7 @@ impl PlanPool {
     }
 
     fn plans(&self) -> MutexGuard<'_, Vec<Plan>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

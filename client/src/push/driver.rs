@@ -4,11 +4,12 @@
 //! A push that succeeds thus costs one task for each frame, and frames of different callers are
 //! sent in parallel.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 
 use futures::future::{AbortHandle, AbortRegistration, Abortable};
 use mneme_host::clock;
+use mneme_host::sync::lock;
 use mneme_net::background::boxed;
 use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, oneshot};
@@ -72,7 +73,7 @@ impl Pusher {
 
     /// Whether no part of any push is unfinished.
     pub(super) fn is_idle(&self) -> bool {
-        self.lock().dispatcher.is_idle()
+        lock(&self.state).dispatcher.is_idle()
     }
 
     /// Passes an input to the dispatcher.
@@ -122,14 +123,10 @@ impl Pusher {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn step<T>(self: &Arc<Self>, input: impl FnOnce(&mut State, &Context<'_>) -> T) -> T {
         let cluster = &self.map.cluster;
         let chance = mneme_host::random();
-        let mut state = self.lock();
+        let mut state = lock(&self.state);
         let cx = Context::new(clock::now(), chance, &cluster.budget);
         state.dispatcher.set_router(self.map.router());
         if cluster.is_closed() {
@@ -240,7 +237,7 @@ impl StopGuard {
 impl Drop for StopGuard {
     fn drop(&mut self) {
         if let Some(pusher) = self.0.upgrade() {
-            let mut state = pusher.lock();
+            let mut state = lock(&pusher.state);
             state.is_stopped = true;
             state.callers.clear();
         }

@@ -12,9 +12,10 @@ mod rows;
 
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use arc_swap::ArcSwapOption;
+use mneme_host::sync::lock;
 use mneme_proto::ids::TableGeneration;
 use mneme_proto::map::TableState;
 use mneme_proto::schema::TableKind;
@@ -95,18 +96,14 @@ impl RowCaches {
         CacheStats {
             hits: self.hits.load(Ordering::Relaxed),
             misses: self.misses.load(Ordering::Relaxed),
-            bytes: self.tables().iter().filter_map(bytes).sum(),
+            bytes: lock(&self.tables).iter().filter_map(bytes).sum(),
         }
-    }
-
-    fn tables(&self) -> MutexGuard<'_, Vec<(Weak<Slot>, u64)>> {
-        self.tables.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Gives `slot` an empty cache for the map's generation. Caches that are larger than their new
     /// share are dropped, and made again by their next pull.
     fn allot(&self, slot: &Arc<Slot>, router: &Router) -> Arc<Version> {
-        let mut tables = self.tables();
+        let mut tables = lock(&self.tables);
         if let Some(made) = slot
             .load_full()
             .filter(|v| v.generation == router.generation)
@@ -212,7 +209,7 @@ impl TableCache {
             _ if !is_current => None,
             _ if is_sealed => Some(self.all.allot(&self.slot, router)),
             Some(_) => {
-                let mut tables = self.all.tables();
+                let mut tables = lock(&self.all.tables);
                 let own = Arc::downgrade(&self.slot);
                 tables.retain(|(other, _)| !other.ptr_eq(&own));
                 self.slot.store(None);

@@ -2,9 +2,10 @@
 //! are refreshed when the catalogue announces a change.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 
+use mneme_host::sync::lock;
 use mneme_net::background::boxed;
 use mneme_proto::ids::{Revision, TableId};
 use mneme_proto::refusal::Refusal;
@@ -72,7 +73,7 @@ impl Tables {
         };
         let watching = watch(tables.cluster.catalogue.clone(), revision, announce);
         let watching = tables.cluster.runtime.spawn(boxed(watching));
-        *tables.watching() = Some(watching.abort_handle());
+        *lock(&tables.watching) = Some(watching.abort_handle());
         let reporting = keep_reporting(Arc::downgrade(&tables));
         tables.cluster.runtime.spawn(boxed(reporting));
         tables
@@ -148,13 +149,9 @@ impl Tables {
 
     /// Ends the watch of the catalogue.
     pub(crate) fn stop_watching(&self) {
-        if let Some(watching) = self.watching().take() {
+        if let Some(watching) = lock(&self.watching).take() {
             watching.abort();
         }
-    }
-
-    fn watching(&self) -> MutexGuard<'_, Option<AbortHandle>> {
-        self.watching.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -5,8 +5,9 @@
 //! the extents' next user. That is harmless, because an index entry is only a hint (I-5).
 
 use std::sync::atomic::{AtomicPtr, Ordering, fence};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use mneme_host::sync::lock;
 use rustix::mm::Advice;
 
 use super::source::Source;
@@ -106,7 +107,7 @@ impl Views {
 
     /// Flushes the slab and the index of a sealed region from this host's CPU caches.
     pub(super) fn flush(&self) {
-        let grown = self.grown.lock().unwrap_or_else(PoisonError::into_inner);
+        let grown = lock(&self.grown);
         for part in grown.slab.iter().chain(&grown.index) {
             // SAFETY: a sealed region does not grow, so each part is readable from its start.
             unsafe { cache::flush(part.map.base(), (part.backed - part.offset) as usize) };
@@ -133,7 +134,7 @@ impl Views {
         if self.page.index_offset() == index_offset && self.page.slots() <= seen.slots {
             return false;
         }
-        let mut grown = self.grown.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut grown = lock(&self.grown);
         if !std::ptr::eq(self.current(), seen) {
             return true;
         }

@@ -6,11 +6,12 @@ use std::fs::File;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
+use mneme_host::sync::lock;
 use mneme_proto::control::PoolEntry;
 
 use super::file::{extents_of, map_runs};
 use super::format::bytes_of;
-use super::owned::{DeviceError, OwnedDevice, lock};
+use super::owned::{DeviceError, OwnedDevice};
 use super::table::Fit;
 use crate::layout::header::RegionHeader;
 use crate::limits::EXTENT_BYTES;

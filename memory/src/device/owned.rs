@@ -7,8 +7,9 @@
 use std::fs::{File, TryLockError};
 use std::hash::{BuildHasher, RandomState};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use mneme_host::sync::lock;
 use mneme_proto::ids::PoolId;
 use mneme_proto::map::Coherence;
 use rustix::fs::FallocateFlags;
@@ -231,10 +232,6 @@ impl OwnedDevice {
             table.release(entry);
         }
     }
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns a random number. The standard library seeds its hashers from the operating system.

@@ -8,6 +8,7 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use mneme_host::sync::lock;
 use mneme_proto::ids::{Generation, PoolId};
 use rustc_hash::FxHashSet;
 
@@ -15,7 +16,6 @@ use super::file::{DeviceFile, MappedDirectory, map_runs};
 use super::format::{
     Contents, Directory, ENTRY_BYTES, Geometry, PAGE, Record, bytes_of, entry_offset,
 };
-use super::owned::lock;
 use crate::limits::{DEVICE_BYTES_MIN, DEVICE_ENTRIES_MAX};
 use crate::system::mapping::{Access, Mapping};
 

@@ -33,9 +33,10 @@
 //! reader for the old one; older clients then pull by frames (`proto/src/released.rs`).
 
 use std::mem::offset_of;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
+use mneme_host::sync::lock;
 use mneme_proto::ids::{ClusterId, Epoch, Generation, RegionId, ShardId, ShardIndex, TableId};
 use mneme_proto::limits::PLANES_MAX;
 use mneme_proto::schema::{Dtype, RowSchema};
@@ -499,10 +500,7 @@ impl LiveHeader {
 
     /// A copy of the header.
     pub(crate) fn get(&self) -> RegionHeader {
-        self.fields
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        lock(&self.fields).clone()
     }
 
     /// Whether rows may be returned: checked after they were copied (I-6).
@@ -517,7 +515,7 @@ impl LiveHeader {
         change: impl FnOnce(&mut RegionHeader),
         write: impl FnOnce(&RegionHeader),
     ) {
-        let mut fields = self.fields.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut fields = lock(&self.fields);
         change(&mut fields);
         self.state.store(fields.state as u32, Ordering::Release);
         write(&fields);

@@ -9,8 +9,9 @@ use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use mneme_host::sync::lock;
 use mneme_proto::ids::ClusterId;
 use rustix::fs::{FallocateFlags, StatVfs, fstatfs, fstatvfs};
 
@@ -214,10 +215,6 @@ impl Folder {
         let mut clusters = kept.iter().map(|kept| kept.header.cluster);
         clusters.find(|found| *found != cluster)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn open_file(path: &Path, new: bool) -> io::Result<File> {

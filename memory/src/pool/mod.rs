@@ -13,8 +13,9 @@ pub(crate) mod span;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
+use mneme_host::sync::lock;
 use mneme_proto::ids::{ClusterId, PoolId};
 
 use crate::device::{Device, DeviceError, OwnedDevice, Owner, Shortage};
@@ -191,7 +192,7 @@ impl Pool {
     /// Returns the pool's memory usage. It asks the system for the resident bytes.
     #[must_use]
     pub fn usage(&self) -> PoolUsage {
-        let regions = self.regions.lock().unwrap_or_else(PoisonError::into_inner);
+        let regions = lock(&self.regions);
         let resident = |region: &Weak<Region>| {
             region
                 .upgrade()
@@ -348,7 +349,7 @@ impl Pool {
     }
 
     pub(crate) fn register(&self, region: &Arc<Region>) {
-        let mut regions = self.regions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut regions = lock(&self.regions);
         regions.retain(|r| r.strong_count() > 0);
         regions.push(Arc::downgrade(region));
     }

@@ -18,6 +18,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use mneme_host::sync::lock;
 use mneme_proto::control::PoolEntry;
 use rustix::fs::{FallocateFlags, MemfdFlags, Mode, OFlags, SealFlags};
 
@@ -329,7 +330,7 @@ impl BackingFile {
 
     /// Extends the file to at least `end` bytes.
     fn extend(&self, end: u64) -> io::Result<()> {
-        let mut bytes = self.bytes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut bytes = lock(&self.bytes);
         if end > *bytes {
             rustix::fs::ftruncate(&self.file, end)?;
             *bytes = end;

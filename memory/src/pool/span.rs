@@ -3,8 +3,9 @@
 
 use std::io;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use mneme_host::sync::lock;
 use mneme_host::yielding;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
@@ -173,7 +174,7 @@ impl Span {
 
     /// Frees `[from, to)` permanently, and stops `gather` from making huge pages in the span.
     pub(crate) fn retire(&self, from: u64, to: u64) {
-        let mut retired = self.retired.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut retired = lock(&self.retired);
         *retired = true;
         // After a failure we use more memory than we count, until the region's drop tries again.
         let _ = self.give_back(from, to);
@@ -182,7 +183,7 @@ impl Span {
     /// Collapses the populated extents `[from, to)` into huge pages, unless the span was retired.
     /// The extents may hold rows.
     pub(crate) fn gather(&self, from: u64, to: u64) {
-        let retired = self.retired.lock().unwrap_or_else(PoisonError::into_inner);
+        let retired = lock(&self.retired);
         if !*retired {
             self.collapse(from, to);
         }

@@ -6,11 +6,12 @@
 mod route;
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use mneme_host::sync::lock;
 use mneme_host::{clock, random};
 use mneme_proto::codec::CodecError;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
@@ -106,13 +107,13 @@ impl CatalogueLink {
     #[must_use]
     pub fn afresh(&self) -> Self {
         let afresh = Self::new(self.inner.endpoint.clone(), self.inner.seeds.clone());
-        *afresh.newest() = *self.newest();
+        *lock(&afresh.inner.newest) = *lock(&self.inner.newest);
         afresh
     }
 
     /// Ignores members of `cluster` whose term (number of catalogue rebuilds) is below `term`.
     pub fn outgrow(&self, cluster: ClusterId, term: u64) {
-        *self.newest() = Some((cluster, term));
+        *lock(&self.inner.newest) = Some((cluster, term));
     }
 
     /// Accepts only the catalogue of `cluster` from here on, unless the link is already bound to a
@@ -124,7 +125,7 @@ impl CatalogueLink {
     /// Takes the members from a heartbeat's answer. Every member's address may change while a link
     /// is open.
     pub fn learn(&self, members: &[String]) {
-        self.route().reached(members);
+        lock(&self.inner.route).reached(members);
     }
 
     /// The seeds, as given.
@@ -206,7 +207,7 @@ impl CatalogueLink {
                 let turn = match pace {
                     Pace::Spread if lost => now + CATALOGUE_SPREAD.mul_f64(random::<f64>()),
                     Pace::Spread | Pace::Soon => {
-                        self.route().turn(now, jittered(backoff, random()))
+                        lock(&self.inner.route).turn(now, jittered(backoff, random()))
                     }
                 };
                 tokio::time::sleep_until(turn.min(deadline).into()).await;
@@ -254,7 +255,7 @@ impl CatalogueLink {
         }
         if let CatalogueResponse::NotLeader { leader } = &answer {
             let leader = leader.as_ref().and_then(|(_, at)| at.parse().ok());
-            let leave = self.route().told(leader, clock::now());
+            let leave = lock(&self.inner.route).told(leader, clock::now());
             if leave {
                 self.forget(&link);
             }
@@ -288,7 +289,7 @@ impl CatalogueLink {
     }
 
     fn live(&self) -> Option<Link> {
-        let current = self.current();
+        let current = lock(&self.inner.link);
         let doubted = |until: Instant| self.inner.cluster.get().is_none() && until < clock::now();
         let live = |reached: &&MemberLink| {
             !reached.link.is_closed() && !reached.until.is_some_and(doubted)
@@ -299,7 +300,7 @@ impl CatalogueLink {
 
     /// Connects to the leader if it is known and answers, otherwise to any member.
     async fn dial(&self) -> Result<(), AttemptError> {
-        let candidates = self.route().candidates();
+        let candidates = lock(&self.inner.route).candidates();
         let dial_by = clock::now() + CATALOGUE_DIAL;
         let mut dialling = JoinSet::new();
         for (target, delay) in candidates {
@@ -342,8 +343,8 @@ impl CatalogueLink {
     }
 
     fn reached(&self, (link, hello): (Link, Hello), until: Option<Instant>) {
-        self.route().reached(&hello.members);
-        *self.current() = Some(MemberLink { link, until });
+        lock(&self.inner.route).reached(&hello.members);
+        *lock(&self.inner.link) = Some(MemberLink { link, until });
     }
 
     /// Whether to wait for the other seeds before trusting this member. A member that lost its disk
@@ -367,7 +368,7 @@ impl CatalogueLink {
         };
         let at = link.peer_addr();
         if cluster == hello.cluster {
-            let mut newest = self.newest();
+            let mut newest = lock(&self.inner.newest);
             let known = newest
                 .filter(|(of, _)| *of == cluster)
                 .map(|(_, term)| term);
@@ -397,7 +398,7 @@ impl CatalogueLink {
     /// Resolves when the member stops answering although its link looks open: it was killed,
     /// stopped or partitioned. Never resolves if there is no other member to ask.
     async fn silence(&self, link: &Link) {
-        if !self.route().has_choice() {
+        if !lock(&self.inner.route).has_choice() {
             return std::future::pending().await;
         }
         let mut heard = link.stats().received_bytes;
@@ -421,28 +422,13 @@ impl CatalogueLink {
 
     /// Drops a failed link, unless another caller has already replaced it.
     fn forget(&self, failed: &Link) {
-        let mut link = self.current();
+        let mut link = lock(&self.inner.link);
         if link
             .as_ref()
             .is_some_and(|reached| reached.link.is_same(failed))
         {
             *link = None;
         }
-    }
-
-    fn current(&self) -> MutexGuard<'_, Option<MemberLink>> {
-        let link = self.inner.link.lock();
-        link.unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn newest(&self) -> MutexGuard<'_, Option<(ClusterId, u64)>> {
-        let newest = self.inner.newest.lock();
-        newest.unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn route(&self) -> MutexGuard<'_, Route> {
-        let route = self.inner.route.lock();
-        route.unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -6,15 +6,15 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 
+use mneme_host::sync::{read_lock, write_lock};
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{Connecting, Incoming, ServerConfig};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use super::read;
 use crate::background::boxed;
 use crate::cert::{CertError, Role};
 use crate::guard::Guard;
@@ -91,14 +91,13 @@ impl Serving {
     }
 
     pub(super) fn config(&self) -> ServerConfig {
-        read(&self.config).clone()
+        read_lock(&self.config).clone()
     }
 
     /// Presents `identity` in all later handshakes.
     pub(super) fn show(&self, identity: &Identity) -> Result<(), CertError> {
         let crypto = crypto(identity, &self.guard, &self.counts)?;
-        let config = self.config.write();
-        config.unwrap_or_else(PoisonError::into_inner).crypto = crypto;
+        write_lock(&self.config).crypto = crypto;
         Ok(())
     }
 

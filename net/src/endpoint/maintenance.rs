@@ -5,9 +5,10 @@
 use std::sync::{Arc, Weak};
 
 use mneme_host::clock;
+use mneme_host::sync::read_lock;
 use tokio::time::sleep;
 
-use super::{Endpoint, Inner, read};
+use super::{Endpoint, Inner};
 use crate::date::utc;
 use crate::expiry::Warnings;
 use crate::guard::Guard;
@@ -45,7 +46,7 @@ pub(super) async fn maintain(endpoint: Weak<Inner>) {
     while let Some(inner) = endpoint.upgrade() {
         let now = clock::wall();
         if inner.serving.is_some() {
-            let identity = read(&inner.identity);
+            let identity = read_lock(&inner.identity);
             if warnings.is_due(identity.not_after(), now) {
                 warn(&identity);
             }

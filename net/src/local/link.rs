@@ -4,10 +4,11 @@
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use bytes::Bytes;
+use mneme_host::sync::lock;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::{FrameError, FrameKind};
 use mneme_proto::refusal::Refusal;
@@ -136,7 +137,7 @@ impl LocalLink {
         let inner = &*self.0;
         let place = inner.places.acquire().await;
         let _place = place.expect("nobody closes the places of a link");
-        let idle = inner.idle().pop();
+        let idle = lock(&inner.idle).pop();
         let stream = match idle {
             Some(stream) => stream,
             None => {
@@ -152,7 +153,7 @@ impl LocalLink {
         } = ask(&stream, parts).await?;
         let body = body.into();
         let answer = Answer { header, kind, body }.checked(request, inner.wire)?;
-        inner.idle().push(stream);
+        lock(&inner.idle).push(stream);
         Ok((answer, files))
     }
 
@@ -167,7 +168,10 @@ impl LocalLink {
     /// # Errors
     /// [`NetError::Local`] if this process has too many open files.
     pub fn into_held(self) -> Result<HeldLink, NetError> {
-        let sockets: io::Result<_> = self.0.idle().iter().map(FrameStream::duplicate).collect();
+        let sockets: io::Result<_> = lock(&self.0.idle)
+            .iter()
+            .map(FrameStream::duplicate)
+            .collect();
         sockets.map(HeldLink).map_err(|error| broken(&error))
     }
 
@@ -191,12 +195,6 @@ impl HeldLink {
         let has_bytes =
             |socket| recv(socket, &mut [0_u8; 1], flags).is_ok_and(|(bytes, _)| bytes > 0);
         self.0.iter().any(has_bytes)
-    }
-}
-
-impl Inner {
-    fn idle(&self) -> std::sync::MutexGuard<'_, Vec<FrameStream>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

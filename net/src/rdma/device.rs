@@ -3,9 +3,10 @@
 use std::fmt::Debug;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use mneme_host::sync::lock;
 use mneme_proto::rdma::PortOffer;
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
@@ -100,7 +101,7 @@ impl Device {
                 self.name()
             )));
         };
-        let mut known = self.0.port.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = lock(&self.0.port);
         match &*known {
             Some((port, at, seen)) if *seen == events && at.elapsed() < RDMA_FACTS_KEPT => {
                 Ok(port.clone())
@@ -111,11 +112,7 @@ impl Device {
                     .choice
                     .partition_key
                     .map_or(Some(0), |key| self.nic().partition(key));
-                *self
-                    .0
-                    .partition
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner) = partition;
+                *lock(&self.0.partition) = partition;
                 Ok(known
                     .insert((self.nic().port()?, Instant::now(), events))
                     .0
@@ -160,11 +157,7 @@ impl Device {
     /// The index of the chosen partition's key, or of the default one.
     pub(super) fn partition(&self) -> Result<u16, RdmaError> {
         self.port()?;
-        let index = *self
-            .0
-            .partition
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let index = *lock(&self.0.partition);
         let (name, key) = (self.name(), self.0.choice.partition_key.unwrap_or_default());
         index.ok_or_else(|| {
             RdmaError::Port(format!("device {name} is not in the partition {key:#x}"))

@@ -1,8 +1,10 @@
 //! The open ports of a process. A device that is removed, or has had a fatal event, is let go, and
 //! opened again when it is back.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Instant;
+
+use mneme_host::sync::lock;
 
 use super::device::Device;
 use super::error::RdmaError;
@@ -31,14 +33,10 @@ impl Devices {
         })
     }
 
-    fn list(&self) -> MutexGuard<'_, Vec<Device>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The open ports.
     #[must_use]
     pub fn all(&self) -> Vec<Device> {
-        self.list().clone()
+        lock(&self.open).clone()
     }
 
     /// Reads the devices' events, lets those go that have ended, and opens new ones. Returns the
@@ -50,7 +48,7 @@ impl Devices {
     /// # Errors
     /// [`RdmaError::Port`] if no port is up.
     pub fn refresh(&self) -> Result<Vec<Device>, RdmaError> {
-        let mut listed = self.listed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut listed = lock(&self.listed);
         let mut open = self.all();
         open.retain(|device| {
             let is_there = device.port().is_ok() || !device.has_ended();
@@ -70,7 +68,7 @@ impl Devices {
                 open.push(device);
             }
         }
-        let _closed_without_the_lock = std::mem::replace(&mut *self.list(), open.clone());
+        let _closed_without_the_lock = std::mem::replace(&mut *lock(&self.open), open.clone());
         let why = open.first().and_then(|device| device.check_port().err());
         open.retain(|device| device.check_port().is_ok());
         match open.is_empty() {

@@ -3,10 +3,11 @@
 //! other pairs need.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use mneme_host::sync::lock;
 use mneme_proto::frame::FrameKind;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::version::WIRE_VERSION;
@@ -184,7 +185,7 @@ impl FramePort {
                 probe: None,
                 role,
             };
-            port.state().ends.insert(id as u32, end);
+            lock(&port.state).ends.insert(id as u32, end);
             FramePair {
                 port,
                 id,
@@ -204,13 +205,9 @@ impl State {
 }
 
 impl Port {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Polls the completion queue once, and processes the completions.
     fn look(self: &Arc<Self>) -> Polled {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         self.completions.poll(&mut state.polled);
         if state.polled.is_empty() {
             return if state.ends.values().any(End::is_waiting) {
@@ -275,7 +272,7 @@ impl Port {
 
     /// Like [`Port::change`], and then makes the task poll, because a completion is expected.
     fn submit(self: &Arc<Self>, id: u64, change: impl FnOnce(&mut End)) {
-        self.change(&mut self.state(), id, |end| {
+        self.change(&mut lock(&self.state), id, |end| {
             change(end);
             Ok(())
         });
@@ -455,7 +452,7 @@ impl Pair for FramePair {
     }
 
     fn close(&self) {
-        self.port.change(&mut self.port.state(), self.id, |_| {
+        self.port.change(&mut lock(&self.port.state), self.id, |_| {
             Err("it was closed".into())
         });
     }
@@ -484,7 +481,7 @@ pub struct IncomingFrame {
 impl IncomingFrame {
     /// Ends the request without an answer. A pair cannot end a single call, so it is closed.
     pub fn abandon(self) {
-        self.port.change(&mut self.port.state(), self.id, |_| {
+        self.port.change(&mut lock(&self.port.state), self.id, |_| {
             Err("a request was ended without an answer".into())
         });
     }

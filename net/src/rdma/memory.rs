@@ -4,9 +4,10 @@
 use std::ops::{Deref, DerefMut};
 use std::ptr::{null_mut, slice_from_raw_parts_mut};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 use std::{fmt, io};
 
+use mneme_host::sync::{read_lock, write_lock};
 use mneme_proto::rdma::ExposedByte;
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munmap};
 use zerocopy::{FromBytes, IntoBytes};
@@ -236,23 +237,20 @@ impl Landing {
             self.memory.share(),
             Access::Local,
         )?);
-        self.regions
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push(region);
+        write_lock(&self.regions).push(region);
         Ok(())
     }
 
     /// Drops the registrations on devices that have ended. Blocks.
     pub fn leave_ended(&self) {
-        let mut regions = self.regions.write().unwrap_or_else(PoisonError::into_inner);
+        let mut regions = write_lock(&self.regions);
         let ended =
             Vec::from_iter(regions.extract_if(.., |region| region.object.device.has_ended()));
         drop((regions, ended));
     }
 
     pub(super) fn on(&self, device: &Device) -> Option<Arc<Registration>> {
-        let regions = self.regions.read().unwrap_or_else(PoisonError::into_inner);
+        let regions = read_lock(&self.regions);
         regions
             .iter()
             .find(|region| region.object.device == *device)

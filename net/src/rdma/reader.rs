@@ -6,11 +6,12 @@
 //! of the next call (I-5).
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use mneme_host::sync::lock;
 use rustc_hash::FxHashMap;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot::error::TryRecvError;
@@ -168,7 +169,9 @@ impl Reader {
         let queue = unsafe { QueuePair::new(&port.domain, &spec, port.completions.clone()) }?;
         Ok(queue.then(move |queue| {
             let (id, health, chains) = (queue.id, queue.health.clone(), VecDeque::new());
-            port.state().pairs.insert(id, PairState { queue, chains });
+            lock(&port.state)
+                .pairs
+                .insert(id, PairState { queue, chains });
             let room = Arc::new(Semaphore::new(spec.depth as usize));
             ReadPair {
                 port,
@@ -253,13 +256,9 @@ impl Reader {
 }
 
 impl Port {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Hands completed chains to their calls.
     fn look(&self) -> Polled {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         let State {
             pairs,
             chains,
@@ -303,7 +302,7 @@ impl Port {
 
     /// Takes a pair out of use.
     fn remove(&self, id: u64, why: &str) -> Option<PairState> {
-        let mut state = self.state();
+        let mut state = lock(&self.state);
         let pair = state.pairs.remove(&id)?;
         state.chains -= pair.chains.len();
         pair.queue.health.set_broken(why);
@@ -431,7 +430,7 @@ impl ReadPair {
                 is_inline: false,
             }
         };
-        let mut state = self.port.state();
+        let mut state = lock(&self.port.state);
         let pair = state.pairs.get_mut(&self.id).ok_or("it has ended")?;
         // SAFETY: the pair keeps the chain, and with it block and landing, until it has completed
         // or the pair is destroyed. The caller's rows are borrowed until then: see `ChainGuard`.
@@ -444,7 +443,7 @@ impl ReadPair {
     fn timed_out(&self) {
         // Mark the pair as stalled only under the lock, and only if a pending completion will clear
         // the mark again.
-        if let Some(pair) = self.port.state().pairs.get(&self.id) {
+        if let Some(pair) = lock(&self.port.state).pairs.get(&self.id) {
             self.health.set_stalled(!pair.chains.is_empty());
         }
     }

@@ -1,6 +1,8 @@
 //! A shared receive queue, whose slots grow with the number of pairs that send to it.
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
+
+use mneme_host::sync::lock;
 
 use super::device::{Domain, Object};
 use super::error::RdmaError;
@@ -47,7 +49,7 @@ impl Receives {
 
     /// Adds slots until all credits of `pairs` pairs have one, or the queue is full. Blocks.
     pub(super) fn grow_for(&self, pairs: usize) -> Result<(), RdmaError> {
-        let mut made = self.made.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut made = lock(&self.made);
         while *made * RDMA_RECEIVE_SLOTS < self.slots_max().min(pairs * RDMA_CREDITS) {
             let memory =
                 Registration::allocate(&self.domain, RDMA_RECEIVE_SLOTS * RDMA_SLOT_BYTES)?;

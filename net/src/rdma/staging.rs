@@ -1,8 +1,9 @@
 //! Registered staging blocks that READs write to. A block has one owner at a time: first its chain,
 //! until that completes (even if the call has ended long before), and then the call.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use mneme_host::sync::lock;
 use tokio::sync::Semaphore;
 
 use super::device::Domain;
@@ -40,11 +41,7 @@ impl Blocks {
             .await
             .expect("nobody closes it")
             .forget();
-        let offset = self
-            .free
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .pop();
+        let offset = lock(&self.free).pop();
         Block {
             offset: offset.expect("there is a block for each permit"),
             home: self.clone(),
@@ -79,11 +76,7 @@ impl Block {
 
 impl Drop for Block {
     fn drop(&mut self) {
-        self.home
-            .free
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push(self.offset);
+        lock(&self.home.free).push(self.offset);
         self.home.count.add_permits(1);
     }
 }

@@ -7,8 +7,9 @@ mod shares;
 
 use std::collections::VecDeque;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use mneme_host::sync::lock;
 use tokio::sync::oneshot;
 
 use crate::cert::Principal;
@@ -133,7 +134,7 @@ impl FairSemaphore {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -1,11 +1,12 @@
 //! The dialer's side of TCP links: a pool of connections to one node, one for each concurrent call.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use bytes::Bytes;
 use futures::FutureExt;
 use mneme_host::clock;
+use mneme_host::sync::lock;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::FrameKind;
 use mneme_proto::refusal::Refusal;
@@ -222,14 +223,14 @@ impl TcpLink {
     /// being opened within the last [`TCP_LIMIT_PAUSE`]. None is opened during that time.
     #[must_use]
     pub fn limit_reached(&self) -> Option<String> {
-        let limited = self.0.limited();
+        let limited = lock(&self.0.limited);
         let (at, why) = limited.as_ref()?;
         (clock::since(*at) < TCP_LIMIT_PAUSE).then(|| why.clone())
     }
 
     fn pause(&self, why: String) -> Option<TcpConnection> {
         tracing::debug!(peer = %self.0.quic.peer(), why, "no further TCP connection");
-        *self.0.limited() = Some((clock::now(), why));
+        *lock(&self.0.limited) = Some((clock::now(), why));
         None
     }
 
@@ -248,11 +249,7 @@ impl TcpLink {
 
 impl Inner {
     fn idle(&self) -> MutexGuard<'_, Vec<Open>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn limited(&self) -> MutexGuard<'_, Option<(Instant, String)>> {
-        self.limited.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.idle)
     }
 
     /// Connects, authenticates, and waits for the node's greeting.

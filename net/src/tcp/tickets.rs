@@ -1,10 +1,11 @@
 //! Tickets that admit TCP connections in the clear. Such a connection shows no certificate, so a
 //! ticket that was issued over an encrypted link carries the principal to it.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Instant;
 
 use mneme_host::random::HashMap;
+use mneme_host::sync::lock;
 use ring::rand::{SecureRandom, SystemRandom};
 
 use crate::cert::Certificate;
@@ -37,7 +38,7 @@ impl TcpTickets {
     /// Returns `None` if the principal has its share of unused tickets already.
     #[must_use]
     pub fn issue(&self, certificate: &Certificate, now: Instant) -> Option<[u8; 32]> {
-        let mut unused = self.unused();
+        let mut unused = lock(&self.unused);
         let parties = vec![Party::Principal(certificate.qualified())];
         if !self.permits.has_room(&parties) {
             unused.retain(|_, ticket| now < ticket.until);
@@ -55,12 +56,8 @@ impl TcpTickets {
 
     /// Uses a ticket up, and returns its certificate if it was valid.
     pub(super) fn redeem(&self, token: &[u8], now: Instant) -> Option<Certificate> {
-        let ticket = self.unused().remove(token)?;
+        let ticket = lock(&self.unused).remove(token)?;
         (now < ticket.until).then_some(ticket.certificate)
-    }
-
-    fn unused(&self) -> MutexGuard<'_, HashMap<[u8; 32], Ticket>> {
-        self.unused.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

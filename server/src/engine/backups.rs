@@ -4,10 +4,11 @@
 //! answered with one [`Reply`] for each. A message that is too large travels in several frames, of
 //! which only the last is answered with replies.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use bytes::Bytes;
 use mneme_host::clock;
+use mneme_host::sync::lock;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
@@ -57,7 +58,7 @@ impl Pieces {
         now_ms: u64,
     ) -> Result<Option<Bytes>, Refusal> {
         let key = (TableId(header.table.get()), sender.to_owned());
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.0);
         let earlier = all.remove(&key).filter(|_| header.offset != 0);
         let mut bytes = earlier.unwrap_or_default().bytes;
         if header.offset != bytes.len() as u64 {
@@ -76,7 +77,7 @@ impl Pieces {
     /// Frees the pieces of messages that their senders have given up.
     pub(crate) fn forget_old(&self, now_ms: u64) {
         let kept_ms = REPLICATION_PIECES_KEPT.as_millis() as u64;
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = lock(&self.0);
         all.retain(|_, partial| now_ms < partial.extended_ms + kept_ms);
     }
 }

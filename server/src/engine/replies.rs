@@ -9,8 +9,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use mneme_host::sync::lock;
 use mneme_proto::refusal::Refusal;
 use tokio::sync::Notify;
 
@@ -178,7 +179,7 @@ impl ReplyBuffers {
     pub fn take(self: &Arc<Self>, place: ReplyPermit) -> Reply {
         let len = place.bytes;
         let class = len.max(REPLY_UNIT_BYTES).next_power_of_two();
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = lock(&self.idle);
         let reused = idle.by_size.get_mut(&class).and_then(Vec::pop);
         if reused.is_some() {
             idle.bytes -= class;
@@ -211,11 +212,7 @@ impl Drop for Reply {
     fn drop(&mut self) {
         let buffer = std::mem::take(&mut self.buffer);
         let class = buffer.len() - REPLY_OFFSET_BYTES;
-        let mut idle = self
-            .home
-            .idle
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut idle = lock(&self.home.idle);
         if idle.bytes + class <= REPLY_IDLE_BYTES_MAX {
             idle.bytes += class;
             idle.by_size.entry(class).or_default().push(buffer);

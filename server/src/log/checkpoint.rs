@@ -8,6 +8,7 @@
 use std::sync::{Mutex, MutexGuard};
 
 use crc32c::crc32c;
+use mneme_host::sync::lock;
 use mneme_memory::MutableWriter;
 use mneme_proto::ids::LogIndex;
 use mneme_proto::limits::FRAME_KEYS_MAX;
@@ -17,7 +18,7 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligne
 use super::disk::{Disk, DiskFile, Result};
 use super::journal::Journal;
 use super::primary::Primary;
-use super::{JournalId, LOG_VERSION, LogError, lock};
+use super::{JournalId, LOG_VERSION, LogError};
 use crate::limits::{CHECKPOINT_PIECE_BYTES, CHECKPOINT_SYNC_BYTES};
 use crate::shard::copy::index_of_head;
 use crate::shard::entry::Body;

@@ -4,11 +4,12 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 use mneme_host::blocking::block_in_place;
+use mneme_host::sync::lock;
 
 use super::checkpoint::{self, Between};
 use super::disk::{Disk, Folder, Result};
 use super::standalone::NO_JOURNAL;
-use super::{JournalId, Log, LogError, lock};
+use super::{JournalId, Log, LogError};
 use crate::limits::SCRUB_SLOTS_AT_ONCE;
 
 impl Log {

@@ -4,12 +4,13 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
+use mneme_host::sync::lock;
 use mneme_proto::ids::LogIndex;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use super::primary::Primary;
 use super::queue::Queue;
-use super::{Position, group, lock};
+use super::{Position, group};
 use crate::shard::entry::Entry;
 
 /// A journal's id. It is random, so that records which a shard wrote before a reset, or before a

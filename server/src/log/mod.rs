@@ -37,9 +37,10 @@ mod writer;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use mneme_host::blocking::Thread;
+use mneme_host::sync::lock;
 use mneme_proto::ids::LogIndex;
 use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
@@ -408,10 +409,6 @@ fn check_version(found: u32) -> Result<(), String> {
             "it is of log format {found}, this release reads {LOG_VERSION}: upgrade it"
         )),
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -6,11 +6,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use mneme_host::blocking::Wakeup;
+use mneme_host::sync::lock;
 use mneme_proto::refusal::Refusal;
 use tokio::sync::Notify;
 
 use super::segments::Cut;
-use super::{LogError, Position, lock};
+use super::{LogError, Position};
 use crate::limits::{LOG_BACKLOG_BYTES_MAX, LOG_STALL};
 
 /// A record that waits for the writer.

@@ -7,6 +7,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use mneme_host::sync::lock;
 use mneme_proto::ids::LogIndex;
 use rustc_hash::FxHashMap;
 
@@ -15,7 +16,7 @@ use super::disk::Result;
 use super::manifest::{Manifest, SegmentFile};
 use super::primary::Primary;
 use super::scan::{Gap, Located, Scan};
-use super::{JournalId, Log, LogError, Position, lock};
+use super::{JournalId, Log, LogError, Position};
 use crate::shard::Unfit;
 use crate::shard::work::Work;
 

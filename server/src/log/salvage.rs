@@ -7,13 +7,14 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
+use mneme_host::sync::lock;
 use mneme_proto::ids::LogIndex;
 
 use super::checkpoint::{self, Readable};
 use super::disk::{Folder, Result};
 use super::recovery::Found;
 use super::scan::{Located, scan};
-use super::{JournalId, JournalRecord, Log, LogError, Primary, lock};
+use super::{JournalId, JournalRecord, Log, LogError, Primary};
 use crate::shard::Unfit;
 use crate::shard::work::Work;
 

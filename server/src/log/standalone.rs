@@ -4,10 +4,11 @@
 use std::path::Path;
 use std::sync::Mutex;
 
+use mneme_host::sync::lock;
 use mneme_proto::ids::LogIndex;
 
 use super::disk::{Disk, Folder, Result};
-use super::{JournalId, Log, LogError, Primary, checkpoint, lock};
+use super::{JournalId, Log, LogError, Primary, checkpoint};
 
 /// The journal that the header of a standalone checkpoint names.
 pub(super) const NO_JOURNAL: JournalId = JournalId(0);

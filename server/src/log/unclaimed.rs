@@ -4,10 +4,11 @@
 //! whose record is missing, so the log keeps them until the node knows that none of its shards is
 //! missing.
 
+use mneme_host::sync::lock;
 use mneme_proto::ids::LogIndex;
 
 use super::segments::Cut;
-use super::{JournalId, Log, lock};
+use super::{JournalId, Log};
 
 /// What is kept until [`Log::release_unclaimed`].
 #[derive(Debug)]

@@ -1,11 +1,12 @@
 //! Parallel work on many shards, for the steps that visit all rows of a table: sealing, computing
 //! digests and writing files. It runs on background threads only, so no pull waits for it.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::thread;
 
 use mneme_host::blocking::cores;
+use mneme_host::sync::lock;
 
 /// Applies `work` to every item, on as many threads as the machine has cores. The results are in
 /// the order of the items.
@@ -27,7 +28,7 @@ where
     let run = || {
         let mut done = Vec::new();
         while !failed.load(Ordering::Relaxed) {
-            let item = next.lock().unwrap_or_else(PoisonError::into_inner).next();
+            let item = lock(&next).next();
             let Some((at, item)) = item else { break };
             let answer = work(item);
             if answer.is_err() {

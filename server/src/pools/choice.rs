@@ -1,7 +1,8 @@
 //! Chooses the pool of a new shard. The shard stays there; `record` preserves that across restarts.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use mneme_host::sync::lock;
 use mneme_memory::{Pool, PoolError};
 use mneme_proto::map::{Tier, TierChoice};
 
@@ -81,7 +82,7 @@ impl<'a> PoolChoice<'a> {
     /// # Errors
     /// [`PoolError::Unfit`] if there is no candidate pool.
     pub fn for_growth(&self) -> Result<&'a Arc<Pool>, PoolError> {
-        let mut dealt = self.dealt.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut dealt = lock(&self.dealt);
         let pools = self.pools.iter().zip(dealt.iter_mut());
         let best = pools.max_by_key(|((_, free), shards)| free / (**shards + 1));
         let ((pool, _), shards) = best.ok_or_else(|| self.none())?;

@@ -1,9 +1,10 @@
 //! The limit on the bandwidth that one node uses for copying shards, and its pauses for pushes.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use mneme_host::sync::lock;
 use mneme_proto::maintenance::ClusterSettings;
 
 use crate::limits::{COPY_PAUSE_FACTOR, COPY_PAUSE_MAX, COPY_PIECE_BYTES};
@@ -49,7 +50,7 @@ impl Pacer {
         }
         let rate = self.bytes_per_s.load(Ordering::Relaxed);
         let cost = Duration::from_secs_f64(bytes as f64 / rate as f64);
-        let mut paid_at = self.paid_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut paid_at = lock(&self.paid_at);
         let until = paid_at.map_or(now, |at| at.max(now)) + cost;
         *paid_at = Some(until);
         until - now
@@ -65,19 +66,13 @@ impl Pacer {
     /// Pauses all copies of mutable rows, because a push has met a piece that took `took`. A push
     /// goes to many shards, so it gains nothing while only some of their copies pause.
     pub(crate) fn pause(&self, took: Duration, now: Instant) {
-        let mut until = self
-            .paused_until
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut until = lock(&self.paused_until);
         *until = (*until).max(Some(now + COPY_PAUSE_MAX.min(took * COPY_PAUSE_FACTOR)));
     }
 
     /// When a piece that is due `at` may be sent. The pauses of others delay it only so long.
     pub(crate) fn after_pause(&self, at: Instant) -> Instant {
-        let until = self
-            .paused_until
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let until = lock(&self.paused_until);
         until.map_or(at, |until| until.clamp(at, at + 2 * COPY_PAUSE_MAX))
     }
 

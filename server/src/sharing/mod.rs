@@ -10,9 +10,10 @@ pub mod rdma;
 pub mod tickets;
 mod views;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use mneme_host::blocking::block_in_place;
+use mneme_host::sync::lock;
 use mneme_memory::{RegionHeader, RegionState, SealedShard};
 use mneme_net::{Certificate, Principal};
 use mneme_proto::control::NodeResponse;
@@ -79,10 +80,6 @@ impl Dropped {
             }
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn token() -> Token {

@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
 
+use mneme_host::sync::lock;
 use mneme_memory::{RegionState, SealedShard};
 use mneme_net::Certificate;
 use mneme_proto::control::{AttachedShard, NodeResponse};
@@ -23,10 +24,10 @@ use mneme_proto::limits::LOCAL_FILES_MAX;
 use mneme_proto::refusal::Refusal;
 use tokio::sync::watch;
 
+use super::Sharing;
 use super::attach::file_of;
 use super::client_leases::SessionNumber;
 use super::tickets::{LocalPeer, Token};
-use super::{Sharing, lock};
 use crate::clock::now_ms;
 use crate::limits::{LEASED_VIEWS_MAX, VIEW_LEASE};
 use crate::tables::access::{self, Grants};

@@ -7,8 +7,9 @@
 mod exposition;
 mod ledger;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
+use mneme_host::sync::lock;
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::limits::LATENCY_BUCKETS;
 use mneme_proto::traffic::{DirectReads, Flows, Operation, TableTraffic, TrafficPath};
@@ -56,10 +57,6 @@ impl Default for Traffic {
             ledger: Mutex::new(Ledger::new(now_ms())),
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Traffic {

@@ -4,10 +4,11 @@
 //! is set up in the background for later frames. Only the local socket is waited for. With any
 //! other choice a frame waits for that path. It takes QUIC if TCP or RDMA has worked and now fails.
 
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use mneme_host::clock;
+use mneme_host::sync::lock;
 use mneme_net::Connection;
 use mneme_proto::frame::FrameKind;
 use mneme_proto::rdma::Purpose;
@@ -18,14 +19,10 @@ use super::rdma_path::Call;
 use super::{Outgoing, socket};
 use crate::clock::now_ns;
 use crate::options::{PathChoice, Transport};
-use crate::paths::choice::{Chooser, PathEstimate};
+use crate::paths::choice::PathEstimate;
 use crate::paths::cost::SOCKET_COST;
 
 impl NodeLink {
-    fn chooser(&self) -> MutexGuard<'_, Chooser> {
-        self.chooser.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether the node is on this host, and its socket has not failed.
     pub(super) fn is_local(&self) -> bool {
         self.local.offer().is_some() && !self.local.breaker.has_failed()
@@ -97,7 +94,7 @@ impl NodeLink {
     /// The path that `auto` would choose now for a pull of this size.
     pub(crate) fn best_for_frames(&self, rows: u64, bytes: u64) -> Option<Transport> {
         let ways = self.estimate(false, rows, bytes);
-        self.chooser().best(&ways)
+        lock(&self.chooser).best(&ways)
     }
 
     /// Reserves a connection for a frame. Returns `None` if the frame should take QUIC.
@@ -132,7 +129,9 @@ impl NodeLink {
         let mut ways = self.estimate(is_control, send.rows, send.bytes);
         // A frame without a choice, and a second choice, leave the ranking as it is.
         let has_choice = ways.iter().flatten().count() > 1;
-        let mut best = has_choice.then(|| self.chooser().choose(&ways)).flatten();
+        let mut best = has_choice
+            .then(|| lock(&self.chooser).choose(&ways))
+            .flatten();
         loop {
             let reserved = match (best, &ways) {
                 (Some(Transport::Local), [Some(local), .., Some(quic)]) => {
@@ -148,7 +147,7 @@ impl NodeLink {
                 return Ok(reserved);
             }
             ways = ways.map(|way| way.filter(|way| Some(way.path) != best));
-            best = self.chooser().best(&ways);
+            best = lock(&self.chooser).best(&ways);
         }
     }
 

@@ -6,11 +6,12 @@
 //! both cases, later failures fall back to QUIC.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
 use mneme_host::clock;
+use mneme_host::sync::lock;
 use mneme_net::background::boxed;
 use mneme_net::rdma::{FramePair, Pair, ReadPair};
 use mneme_net::{Breaker, SingleFlight};
@@ -57,10 +58,6 @@ impl RdmaNode {
         }
     }
 
-    fn chooser(&self) -> MutexGuard<'_, Chooser> {
-        self.chooser.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether RDMA has ever worked to this node. Until then, calls that require RDMA do not fall
     /// back.
     pub(crate) fn has_worked(&self) -> bool {
@@ -98,13 +95,13 @@ impl NodeLink {
     /// Chooses whether a pull takes READs, or has them set up.
     pub(crate) fn chooses_reads(&self, rows: u64, bytes: u64) -> bool {
         let ways = self.estimate_reads(rows, bytes);
-        self.rdma.chooser().choose(&ways) == Some(Transport::Rdma)
+        lock(&self.rdma.chooser).choose(&ways) == Some(Transport::Rdma)
     }
 
     /// Like [`NodeLink::chooses_reads`] for one row, without changing any state.
     pub(crate) fn prefers_reads(&self, bytes: u64) -> bool {
         let ways = self.estimate_reads(1, bytes);
-        self.rdma.chooser().best(&ways) == Some(Transport::Rdma)
+        lock(&self.rdma.chooser).best(&ways) == Some(Transport::Rdma)
     }
 }
 

@@ -1,11 +1,12 @@
 //! Finds the routes to a node (pairs of a local and a remote RDMA port) that work, and remembers
 //! those that do not.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Instant;
 
 use futures::future::join_all;
 use mneme_host::clock;
+use mneme_host::sync::lock;
 use mneme_net::rdma::{Device, Pair, Route, current_cpu, next_routes, routes};
 use mneme_proto::rdma::{PortOffer, Purpose, RdmaRequest, RdmaResponse};
 use rustc_hash::FxHashMap;
@@ -40,7 +41,7 @@ fn names(route: &Route) -> (String, String) {
 
 impl FailedRoutes {
     fn lock(&self) -> MutexGuard<'_, FxHashMap<(String, String), Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// When the route has failed, unless that is long ago.

@@ -4,10 +4,11 @@
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use mneme_host::clock;
+use mneme_host::sync::lock;
 use mneme_memory::device::SharedDevice;
 use mneme_memory::sysfs::{DaxDevice, Sysfs};
 use mneme_proto::ids::PoolId;
@@ -29,7 +30,7 @@ impl Devices {
         pool: PoolId,
         paths: Option<&[PathBuf]>,
     ) -> Option<Arc<SharedDevice>> {
-        let mut known = self.known();
+        let mut known = lock(&self.0);
         known.retain(|_, found| {
             found
                 .as_ref()
@@ -44,17 +45,13 @@ impl Devices {
 
     /// Returns the device for a file descriptor that a node on this host has sent.
     pub(super) fn received(&self, pool: PoolId, file: OwnedFd) -> io::Result<Arc<SharedDevice>> {
-        let mut known = self.known();
+        let mut known = lock(&self.0);
         if let Some(Ok(device)) = known.get(&pool) {
             return Ok(Arc::clone(device));
         }
         let device = SharedDevice::received(file)?;
         known.insert(device.pool(), Ok(Arc::clone(&device)));
         Ok(device)
-    }
-
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

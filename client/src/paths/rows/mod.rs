@@ -20,9 +20,10 @@ mod session;
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use arc_swap::{ArcSwapOption, Guard};
+use mneme_host::sync::lock;
 use mneme_memory::device::SharedDevice;
 use mneme_net::{Breaker, SingleFlight};
 use mneme_proto::ids::RegionId;
@@ -44,7 +45,7 @@ pub(crate) struct MappedTables {
 impl MappedTables {
     /// The tables that are still open.
     fn tables(&self) -> MutexGuard<'_, Vec<Weak<MappedTable>>> {
-        let mut tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tables = lock(&self.tables);
         tables.retain(|table| table.strong_count() > 0);
         tables
     }
@@ -145,16 +146,12 @@ impl MappedTable {
     }
 
     fn chooser(&self) -> MutexGuard<'_, Chooser> {
-        self.chooser.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn replaced(&self) -> MutexGuard<'_, Vec<Weak<MappedShards>>> {
-        self.replaced.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.chooser)
     }
 
     /// Replaces the current set with the result of `change`, unless that is `None`.
     fn replace(&self, change: impl FnOnce(Option<&MappedShards>) -> Option<MappedShards>) {
-        let mut replaced = self.replaced();
+        let mut replaced = lock(&self.replaced);
         let current = self.mapped.load_full();
         if let Some(made) = change(current.as_deref()) {
             self.mapped.store(Some(Arc::new(made)));
@@ -168,7 +165,7 @@ impl MappedTable {
             let wanted = |region: RegionId| regions.contains(&region);
             self.replace(|current| current?.without(session, wanted));
             // Also invalidate replaced sets that map these regions and are still being read.
-            for set in self.replaced().iter().filter_map(Weak::upgrade) {
+            for set in lock(&self.replaced).iter().filter_map(Weak::upgrade) {
                 if set.lists(session, wanted) {
                     set.is_wanted_back.store(true, Ordering::Relaxed);
                 }
@@ -178,7 +175,7 @@ impl MappedTable {
 
     /// Whether no reader still uses a replaced set.
     fn is_free(&self) -> bool {
-        let mut replaced = self.replaced();
+        let mut replaced = lock(&self.replaced);
         replaced.retain(|set| set.strong_count() > 0);
         replaced.is_empty()
     }

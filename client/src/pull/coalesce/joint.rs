@@ -6,10 +6,11 @@
 
 use std::ops::Range;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::Instant;
 
+use mneme_host::sync::lock;
 use mneme_proto::frame::Status;
 use tokio::sync::Notify;
 use tokio::time::{Sleep, sleep_until};
@@ -75,7 +76,7 @@ impl JointFrame {
         now: Instant,
         waker: &Waker,
     ) -> JoinedPull {
-        let mut participants = self.participants();
+        let mut participants = lock(&self.participants);
         let first = participants.keys.len();
         participants.keys.extend(keys);
         let end = participants.keys.len();
@@ -100,7 +101,7 @@ impl JointFrame {
 
     /// Closes the frame to new pulls and returns its keys, or `None` if all callers have cancelled.
     pub(crate) fn close(&self) -> Option<JointKeys> {
-        let mut participants = self.participants();
+        let mut participants = lock(&self.participants);
         let keys = std::mem::take(&mut participants.keys);
         let mut start = 0;
         let mut wanted = Vec::new();
@@ -127,7 +128,7 @@ impl JointFrame {
 
     /// Marks the frame as slow, and wakes the callers so that each watches its own deadline.
     pub(crate) fn mark_slow(&self) {
-        let mut participants = self.participants();
+        let mut participants = lock(&self.participants);
         participants.slow = true;
         for waker in participants.callers.iter().filter_map(|c| c.waker.as_ref()) {
             waker.wake_by_ref();
@@ -139,16 +140,10 @@ impl JointFrame {
         if self.answer.set(answer).is_err() {
             return;
         }
-        let callers = std::mem::take(&mut self.participants().callers);
+        let callers = std::mem::take(&mut lock(&self.participants).callers);
         for waker in callers.into_iter().filter_map(|caller| caller.waker) {
             waker.wake();
         }
-    }
-
-    fn participants(&self) -> MutexGuard<'_, Participants> {
-        self.participants
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -194,7 +189,7 @@ impl Future for JoinedPull {
 
 impl JoinedPull {
     fn note(&mut self, waker: &Waker) {
-        let mut participants = self.frame.participants();
+        let mut participants = lock(&self.frame.participants);
         let slow = participants.slow;
         if let Some(caller) = participants.callers.get_mut(self.place) {
             match &mut caller.waker {
@@ -212,7 +207,7 @@ impl JoinedPull {
 impl Drop for JoinedPull {
     fn drop(&mut self) {
         if !self.done
-            && let Some(caller) = self.frame.participants().callers.get_mut(self.place)
+            && let Some(caller) = lock(&self.frame.participants).callers.get_mut(self.place)
         {
             caller.waker = None;
         }

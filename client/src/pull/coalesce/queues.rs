@@ -3,12 +3,13 @@
 //! A pull that is sent alone is driven by its caller. A joint frame is driven by a separate task,
 //! so that a caller that cancels does not cancel the other pulls in the frame.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use mneme_host::clock;
+use mneme_host::sync::{lock, read_lock, write_lock};
 use tokio::time::timeout;
 
 use super::joint::{JoinedPull, JointFrame, JointKeys, JointRows};
@@ -105,9 +106,9 @@ impl NodeQueues {
                 .find(|(of, _)| *of == options)
                 .map(|(_, queue)| queue.clone())
         };
-        let known = of(&self.0.read().unwrap_or_else(PoisonError::into_inner));
+        let known = of(&read_lock(&self.0));
         known.unwrap_or_else(|| {
-            let mut queues = self.0.write().unwrap_or_else(PoisonError::into_inner);
+            let mut queues = write_lock(&self.0);
             of(&queues).unwrap_or_else(|| {
                 let made = Arc::new(PullQueue::new());
                 queues.push((options, made.clone()));
@@ -126,7 +127,7 @@ impl PullQueue {
     }
 
     fn state(&self) -> MutexGuard<'_, QueueState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Admits a small pull that arrives at `now` and has this `deadline`. The task of `waker`

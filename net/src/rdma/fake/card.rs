@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
+use mneme_host::sync::lock;
 use mneme_proto::rdma::PairAddress;
 
 use super::wire::{CompletionQueue, QueuePair, Region, Wire};
@@ -24,7 +25,7 @@ pub(super) struct Hardware {
 
 impl Hardware {
     pub(super) fn wire(&self) -> MutexGuard<'_, Wire> {
-        self.wire.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.wire)
     }
 
     /// Applies a change and wakes the fabric's thread, because waiting work may have become ready.

@@ -4,8 +4,10 @@ use std::ffi::{CStr, c_char, c_int};
 use std::io;
 use std::net::Ipv6Addr;
 use std::os::fd::BorrowedFd;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::{Mutex, OnceLock};
 use std::time::Instant;
+
+use mneme_host::sync::lock;
 
 use super::abi::*;
 use super::library::Library;
@@ -151,7 +153,7 @@ impl Context {
 
     /// See [`crate::rdma::nic::Nic::events`].
     pub(super) fn events(&self) -> Option<u64> {
-        let mut events = self.events.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut events = lock(&self.events);
         let mut event = ibv_async_event::default();
         // SAFETY: the context is open, and its descriptor does not block.
         while unsafe { (self.library.ibv_get_async_event)(self.raw, &raw mut event) } == 0 {

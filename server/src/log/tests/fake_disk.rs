@@ -5,10 +5,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use mneme_host::sync::lock;
+
 use rand::Rng;
 
+use crate::log::LogError;
 use crate::log::disk::{Disk, DiskFile, Result};
-use crate::log::{LogError, lock};
 
 /// What a disk writes whole or not at all.
 const SECTOR_BYTES: usize = 512;

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::AtomicU64;
 
+use mneme_host::sync::lock;
 use mneme_proto::ids::LogIndex;
 
 use super::fake_disk::FakeDisk;
@@ -9,7 +10,7 @@ use super::rig::{Model, Rig, empty_shard};
 use super::{ROUNDS, restart, seeds, worked};
 use crate::log::checkpointer::Checkpointer;
 use crate::log::disk::Disk;
-use crate::log::{Log, checkpoint, lock};
+use crate::log::{Log, checkpoint};
 
 fn read(disk: &FakeDisk, name: &str) -> Option<Vec<u8>> {
     let file = disk.open(name).unwrap()?;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 
+use mneme_host::sync::lock;
 use mneme_memory::{Pool, PoolSpec};
 use mneme_proto::frame::{PushMode, PushPart};
 use mneme_proto::ids::TableId;
@@ -17,7 +18,7 @@ use crate::limits::SEGMENT_BYTES_MIN;
 use crate::log::checkpointer::Checkpointer;
 use crate::log::disk::{Disk, Result};
 use crate::log::writer::Writer;
-use crate::log::{JournalRecord, Log, Primary, lock};
+use crate::log::{JournalRecord, Log, Primary};
 use crate::shard::Shard;
 use crate::shard::rows::Rows;
 use crate::shard::rules::TableRules;

@@ -1,8 +1,9 @@
 //! What the node is busy with, for the next heartbeat.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use mneme_host::sync::lock;
 use mneme_proto::ids::{ShardId, TableId};
 use mneme_proto::moves::Activity;
 
@@ -39,7 +40,7 @@ impl Drop for CopyProgress {
 
 impl ActivityBoard {
     fn lock(&self) -> MutexGuard<'_, Board> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     pub(crate) fn copying(&self, shard: ShardId) -> CopyProgress {

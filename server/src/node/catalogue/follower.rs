@@ -4,9 +4,10 @@
 //! history went through that point. A catalogue that was started from an old copy of its directory
 //! thus gives the node no lease and no map, however far its revision has risen since (I-1, I-4).
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use mneme_host::sync::lock;
 use mneme_net::catalogue::{CatalogueError, CatalogueLink};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::health::NodeHealth;
@@ -78,13 +79,9 @@ impl Follower {
         })
     }
 
-    fn followed(&self) -> MutexGuard<'_, (ClusterId, Lineage)> {
-        self.followed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Sets the node's cluster, and forgets the history of any other.
     pub(super) fn enter(&self, cluster: ClusterId) {
-        let mut followed = self.followed();
+        let mut followed = lock(&self.followed);
         if followed.0 != cluster {
             *followed = (cluster, Lineage::default());
         }
@@ -92,27 +89,27 @@ impl Follower {
 
     /// Forgets a history that the node has only just met, and must not follow.
     pub(super) fn forget_history(&self) {
-        self.followed().1 = Lineage::default();
+        lock(&self.followed).1 = Lineage::default();
     }
 
     /// The history as far as the node has followed it.
     pub(crate) fn lineage(&self) -> Lineage {
-        self.followed().1.clone()
+        lock(&self.followed).1.clone()
     }
 
     /// How far the node has followed a history.
     pub(super) fn position(&self) -> Option<Position> {
-        self.followed().1.end()
+        lock(&self.followed).1.end()
     }
 
     /// Writes the history to the data directory, unless it is there. It blocks.
     pub(crate) fn store(&self) -> Result<(), DataError> {
-        let mut stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stored = lock(&self.stored);
         if self
             .position()
             .is_some_and(|position| Some(position) != *stored)
         {
-            let followed = self.followed().clone();
+            let followed = lock(&self.followed).clone();
             self.directory.put_lineage(&followed)?;
             *stored = followed.1.end();
         }
@@ -125,7 +122,7 @@ impl Follower {
         let folder = self.directory.copy_all_aside()?;
         let folder = folder.display();
         tracing::warn!("the node obeys this catalogue again; its former files are in {folder}");
-        self.followed().1 = lineage;
+        lock(&self.followed).1 = lineage;
         self.store()
     }
 
@@ -179,7 +176,7 @@ impl Follower {
     /// Follows the history of a catalogue that went through `sent`. Returns false if that does not
     /// show that it went through the node's present position too.
     fn advance(&self, sent: Option<Position>, told: &Lineage) -> bool {
-        let (_, own) = &mut *self.followed();
+        let (_, own) = &mut *lock(&self.followed);
         let leader = |lineage: &Lineage| lineage.end().map(|end| end.leader);
         if leader(told) == leader(own) {
             own.revision = own.revision.max(told.revision);
@@ -193,7 +190,7 @@ impl Follower {
     }
 
     fn adopt_rebuilt(&self, told: &Lineage) -> bool {
-        let (_, own) = &mut *self.followed();
+        let (_, own) = &mut *lock(&self.followed);
         let is_chosen = told.continues(own) || told.was_rebuilt_without(own);
         if is_chosen {
             own.clone_from(told);

@@ -1,10 +1,11 @@
 //! What the node says of its links to other nodes and of its files, for the next heartbeat.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Instant;
 
 use mneme_host::clock;
+use mneme_host::sync::lock;
 use mneme_proto::health::{NodeHealth, Sickness};
 use mneme_proto::ids::NodeId;
 use mneme_proto::map::NodeEntry;
@@ -27,18 +28,14 @@ struct Board {
 }
 
 impl HealthBoard {
-    fn lock(&self) -> MutexGuard<'_, Board> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Notes that a primary reaches none of these backups. They are probed until one answers.
     pub(crate) fn note_unreached(&self, backups: Vec<NodeId>) {
-        self.lock().unreached.extend(backups);
+        lock(&self.0).unreached.extend(backups);
     }
 
     /// Notes that a node has answered a probe.
     pub(crate) fn note_reached(&self, node: NodeId) {
-        let mut board = self.lock();
+        let mut board = lock(&self.0);
         board.reached.insert(node, clock::now());
         if board.unreached.contains(&node) {
             // Primaries that are still cut off say so again.
@@ -48,13 +45,13 @@ impl HealthBoard {
 
     /// The nodes to probe.
     pub(crate) fn probes(&self) -> Vec<NodeEntry> {
-        self.lock().probe.clone()
+        lock(&self.0).probe.clone()
     }
 
     /// Takes the answer to a heartbeat that named `unreached`. Those that are not to be probed are
     /// dead.
     pub(super) fn set_probes(&self, unreached: &[NodeId], probe: Vec<NodeEntry>) {
-        let mut board = self.lock();
+        let mut board = lock(&self.0);
         let is_probed = |node: &NodeId| probe.iter().any(|entry| entry.node == *node);
         (board.unreached).retain(|node| is_probed(node) || !unreached.contains(node));
         board.probe = probe;
@@ -63,14 +60,14 @@ impl HealthBoard {
     /// Sets or clears what an operator is told for this cause.
     pub(crate) fn set_problem(&self, cause: &'static str, what: Option<String>) {
         match what {
-            Some(what) => self.lock().problems.insert(cause, what),
-            None => self.lock().problems.remove(cause),
+            Some(what) => lock(&self.0).problems.insert(cause, what),
+            None => lock(&self.0).problems.remove(cause),
         };
     }
 
     /// The report for a heartbeat.
     pub(super) fn report(&self, disk: Option<Sickness>) -> NodeHealth {
-        let mut board = self.lock();
+        let mut board = lock(&self.0);
         board
             .reached
             .retain(|_, at| clock::since(*at) < PROBE_COUNTS_FOR);

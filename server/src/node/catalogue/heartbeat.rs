@@ -2,10 +2,11 @@
 //! has to happen before a renewal takes effect is in `lease_renewal`.
 
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 
 use mneme_host::blocking::block_in_place;
 use mneme_host::clock;
+use mneme_host::sync::lock;
 use mneme_net::cluster_versions;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::heartbeat::{Roster, TableCount, Vitals};
@@ -45,7 +46,7 @@ impl CatalogueConnection {
 
     /// The counts that the next heartbeat carries.
     pub(crate) fn counts(&self) -> MutexGuard<'_, Option<Vec<TableCount>>> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.counts)
     }
 
     /// Sends a heartbeat, and returns its answer. It needs no disk.

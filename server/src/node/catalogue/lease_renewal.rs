@@ -5,8 +5,9 @@
 //! node keeps. This module fetches nothing and creates no rows, so a renewal takes effect as soon
 //! as it arrives.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use mneme_host::sync::lock;
 use mneme_proto::heartbeat::{AssignedShard, Assignments};
 use mneme_proto::ids::{Revision, TableId};
 use rustc_hash::FxHashMap;
@@ -86,7 +87,7 @@ fn keep_only(table: &Table, kept: &[AssignedShard]) -> Option<Table> {
 
 impl Assigned {
     fn lock(&self) -> MutexGuard<'_, Heard> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Records that the process registered at `revision`. It serves no mutable rows by an older

@@ -3,8 +3,9 @@
 //! of tables therefore causes few entries.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use mneme_host::sync::lock;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, ShardReport};
 use mneme_proto::refusal::Refusal;
 use tokio::sync::{Notify, oneshot};
@@ -23,13 +24,9 @@ pub(super) struct Outbox {
 }
 
 impl Outbox {
-    fn waiting(&self) -> MutexGuard<'_, VecDeque<(Vec<ShardReport>, Sender)>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes the reports for the next message, with the channels that wait for its answer.
     fn take(&self) -> (Vec<ShardReport>, Vec<Sender>) {
-        let (mut waiting, mut shards, mut senders) = (self.waiting(), Vec::new(), Vec::new());
+        let (mut waiting, mut shards, mut senders) = (lock(&self.waiting), Vec::new(), Vec::new());
         while shards.len() < REPORTED_SHARDS_AT_ONCE
             && let Some((more, sender)) = waiting.pop_front()
         {
@@ -44,7 +41,7 @@ impl CatalogueConnection {
     /// Reports shards and waits for the catalogue's acknowledgement.
     pub(crate) async fn report(&self, shards: Vec<ShardReport>) -> Result<(), Refusal> {
         let (sender, answer) = oneshot::channel();
-        self.outbox.waiting().push_back((shards, sender));
+        lock(&self.outbox.waiting).push_back((shards, sender));
         self.outbox.more.notify_one();
         answer.await.map_err(internal)?
     }

@@ -5,9 +5,10 @@
 //! the catalogue knows that there are rows that can be lost.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use mneme_host::blocking::block_in_place;
+use mneme_host::sync::lock;
 use mneme_proto::ids::{NodeId, Revision, ShardIndex, TableGeneration};
 use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::records::TableRecord;
@@ -209,10 +210,7 @@ impl Holdings {
                 return Err(internal(error));
             }
             tracing::warn!("{error}: the record is written when the disk takes it");
-            let unwritten = self.unwritten.lock();
-            unwritten
-                .unwrap_or_else(PoisonError::into_inner)
-                .insert(map.table);
+            lock(&self.unwritten).insert(map.table);
         }
         held.record = Some(record);
         Ok(())
@@ -221,11 +219,7 @@ impl Holdings {
     /// Retries writing the table records that failed on a full disk. It stops at the first write
     /// that fails again.
     pub(crate) async fn write_pending_records(&self) {
-        let unwritten = || {
-            self.unwritten
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-        };
+        let unwritten = || lock(&self.unwritten);
         let mut tables = unwritten().clone();
         tables.retain(|_| !self.engine.disk_health.borrow().hangs());
         for table in tables {

@@ -19,9 +19,10 @@ mod sealed_copies;
 mod unexplained;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 use mneme_host::blocking::block_in_place;
+use mneme_host::sync::lock;
 use mneme_net::Endpoint;
 use mneme_proto::ids::{Revision, TableId};
 use mneme_proto::map::NodeEntry;
@@ -106,17 +107,17 @@ impl Holdings {
     }
 
     pub(super) fn table_cell(&self, table: TableId) -> TableCell {
-        let mut tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tables = lock(&self.tables);
         Arc::clone(tables.entry(table).or_default())
     }
 
     fn known_cell(&self, table: TableId) -> Option<TableCell> {
-        let tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
+        let tables = lock(&self.tables);
         tables.get(&table).cloned()
     }
 
     pub(super) fn table_ids(&self) -> Vec<TableId> {
-        let tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
+        let tables = lock(&self.tables);
         tables.keys().copied().collect()
     }
 

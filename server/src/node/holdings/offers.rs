@@ -9,12 +9,13 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Instant;
 
 use bytes::Bytes;
 use mneme_host::blocking::block_in_place;
 use mneme_host::clock;
+use mneme_host::sync::lock;
 use mneme_memory::{FileImage, SealedShard};
 use mneme_proto::codec;
 use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration, TableId};
@@ -98,7 +99,7 @@ pub(crate) struct Offers(Mutex<FxHashMap<OfferKey, (Instant, Offer)>>);
 
 impl Offers {
     fn lock(&self) -> MutexGuard<'_, FxHashMap<OfferKey, (Instant, Offer)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     fn get(&self, key: &OfferKey) -> Option<Offer> {

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mneme_host::sync::lock;
 use mneme_memory::{SealError, SealedBuilder};
 use mneme_net::{FairPermit, FairSemaphore, Party, Principal, Role};
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
@@ -44,10 +45,6 @@ pub(crate) struct OpenLoads {
     seals: Mutex<BTreeMap<LoadKey, Option<u64>>>,
     /// Loads that are being finished, and whether their loader gave them up meanwhile.
     finishing: Mutex<BTreeMap<LoadKey, bool>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl OpenLoad {

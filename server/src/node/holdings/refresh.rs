@@ -1,9 +1,10 @@
 //! Fetches a table's map on demand, because a request may be based on a newer map than the node's.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 
 use mneme_host::clock;
+use mneme_host::sync::lock;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
@@ -36,14 +37,14 @@ impl Lookup {
 impl Lookups {
     /// Forgets the latest lookup of a changed table, so that the next one need not wait.
     pub(super) fn forget(&self, table: TableId) {
-        let mut looks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut looks = lock(&self.0);
         looks.remove(&table);
     }
 
     /// The cell for a table's latest lookup. Old cells are dropped, so that requests for unknown
     /// ids leave nothing behind (I-12).
     fn at(&self, table: TableId) -> LookupCell {
-        let mut looks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut looks = lock(&self.0);
         looks.retain(|_, cell| {
             let recent = cell
                 .try_lock()

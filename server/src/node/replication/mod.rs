@@ -9,9 +9,10 @@ mod mover;
 mod sender;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use mneme_host::sync::lock;
 use mneme_net::Endpoint;
 use mneme_proto::ids::{NodeId, ShardIndex, TableId};
 use rustc_hash::FxHashMap;
@@ -120,7 +121,7 @@ impl Replication {
                 shards.push(index);
             }
         }
-        let mut running = self.running();
+        let mut running = lock(&self.running);
         let tasks = running.entry(table.id).or_default();
         let mut before = std::mem::take(&mut tasks.senders);
         for (node, (peer, shards)) in targets {
@@ -159,7 +160,7 @@ impl Replication {
 
     /// Ends the tasks of a table that the node has dropped.
     pub(super) fn forget(&self, table: TableId) {
-        self.running().remove(&table);
+        lock(&self.running).remove(&table);
     }
 
     /// Sends a sealed joiner's request to a node that has the shard, and returns the answer.
@@ -185,10 +186,6 @@ impl Replication {
     fn start(&self, table: TableId, peer: Peer, shards: Vec<ShardIndex>) -> (Arc<Sender>, Task) {
         let sender = Arc::new(Sender::new(Arc::clone(&self.shared), table, peer, shards));
         (Arc::clone(&sender), Task::spawn(sender.run()))
-    }
-
-    fn running(&self) -> MutexGuard<'_, FxHashMap<TableId, TableTasks>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

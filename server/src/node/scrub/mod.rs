@@ -11,11 +11,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mneme_host::blocking::{self, block_in_place};
 use mneme_host::clock;
+use mneme_host::sync::lock;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
@@ -153,7 +154,7 @@ impl Scrubber {
     /// Checks the files of a table that are due or known to be damaged.
     async fn scrub(&self, table: TableId, pass: Pass) -> Result<ScrubReport, LogError> {
         let (files, mut report) = (self.files_of(table).await, ScrubReport::default());
-        let mut known = self.damaged().get(&table).cloned().unwrap_or_default();
+        let mut known = lock(&self.damaged).get(&table).cloned().unwrap_or_default();
         known.extend(self.unloadable(table).await);
         known.retain(|path| {
             let is_listed = files.iter().any(|file| file.path == *path);
@@ -226,7 +227,7 @@ impl Scrubber {
 
     /// Records whether a file is damaged. Returns whether it was known to be.
     fn note(&self, table: TableId, path: &Path, is_damaged: bool) -> bool {
-        let mut damaged = self.damaged();
+        let mut damaged = lock(&self.damaged);
         match is_damaged {
             true => !damaged.entry(table).or_default().insert(path.to_owned()),
             false => damaged
@@ -245,13 +246,9 @@ impl Scrubber {
 
     /// The number of files that are still damaged.
     fn remaining(&self) -> usize {
-        let mut damaged = self.damaged();
+        let mut damaged = lock(&self.damaged);
         damaged.retain(|table, _| self.holdings.engine.tables.get(*table).is_some());
         damaged.values().map(BTreeSet::len).sum()
-    }
-
-    fn damaged(&self) -> MutexGuard<'_, BTreeMap<TableId, BTreeSet<PathBuf>>> {
-        self.damaged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

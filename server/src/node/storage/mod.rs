@@ -12,8 +12,9 @@ mod shard_maker;
 mod unverified;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
+use mneme_host::sync::lock;
 use mneme_proto::ids::{ClusterId, Revision, ShardId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::recovery::CopyPosition;
 use mneme_proto::refusal::Refusal;
@@ -208,8 +209,7 @@ impl Storage {
         has_run: bool,
         revision: Revision,
     ) -> Result<(), DataError> {
-        let copied = self.log_is_aside.lock();
-        let mut copied = copied.unwrap_or_else(PoisonError::into_inner);
+        let mut copied = lock(&self.log_is_aside);
         let is_old = has_run || copied.is_none_or(|copied| copied <= held.revision);
         if is_old && !held.journals().is_empty() {
             self.directory.copy_log_aside()?;

@@ -1,8 +1,9 @@
 //! Sealed shards that were taken over from a pool and are served before their digests are checked.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
+use mneme_host::sync::lock;
 use mneme_memory::SealedShard;
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use tokio::sync::Notify;
@@ -51,7 +52,7 @@ impl UnverifiedShard {
 
 impl Unverified {
     pub(crate) fn push(&self, kept: UnverifiedShard) {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = lock(&self.waiting);
         waiting.push_back(kept);
         self.more.notify_one();
     }
@@ -76,7 +77,7 @@ impl Unverified {
     }
 
     fn pop(&self) -> Option<UnverifiedShard> {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = lock(&self.waiting);
         waiting.pop_front()
     }
 }

@@ -9,12 +9,12 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, Weak};
 
+use mneme_host::sync::lock;
 use mneme_net::Certificate;
 use mneme_net::rdma::{Device, RdmaError, ReadTargets};
 use mneme_proto::grant::Level;
 use mneme_proto::ids::TableId;
 
-use super::lock;
 use super::windows::Windows;
 use crate::limits::{RDMA_DOMAIN_IDLE, RDMA_DOMAINS_MAX};
 use crate::tables::{Table, Tables, access};

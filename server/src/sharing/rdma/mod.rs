@@ -12,11 +12,12 @@ mod ports;
 mod sessions;
 mod windows;
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mneme_host::blocking::{block_in_place, spawn_blocking};
+use mneme_host::sync::lock;
 use mneme_memory::exposed::ExposedSlab;
 use mneme_net::rdma::{Device, Devices, FramePort, Rdma, RdmaError, ReadTargets};
 use mneme_net::{Certificate, FairSemaphore, Principal};
@@ -84,10 +85,6 @@ pub struct RdmaFigures {
     pub registered_bytes: u64,
     /// Sessions and registrations that failed.
     pub failures: u64,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Whether the table exists and `peer` may not READ it.

@@ -3,6 +3,7 @@
 use std::net::Ipv6Addr;
 use std::sync::Arc;
 
+use mneme_host::sync::lock;
 use mneme_net::rdma::{Device, RdmaError, Unconnected, port_toward};
 use mneme_net::{Certificate, FairPermit, Party};
 use mneme_proto::limits::RDMA_SESSION_PAIRS_MAX;
@@ -10,7 +11,7 @@ use mneme_proto::rdma::{PairAddress, Purpose, RdmaResponse};
 use mneme_proto::refusal::Refusal;
 
 use super::sessions::{Pairs, RdmaSession};
-use super::{RdmaSharing, check_count, lock};
+use super::{RdmaSharing, check_count};
 use crate::clock::now_ms;
 use crate::limits::{RDMA_PAIRS_MAX, RDMA_SPARE_PAIRS_BELOW};
 use crate::tables::Tables;

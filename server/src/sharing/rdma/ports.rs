@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mneme_host::sync::lock;
 use mneme_net::Certificate;
 use mneme_net::rdma::{
     Device, FramePair, FramePort, IncomingFrame, RdmaError, ReadTargets, RemoteMemory, Unconnected,
@@ -13,8 +14,6 @@ use mneme_proto::limits::RDMA_TEST_BYTES;
 use mneme_proto::rdma::{ExposedByte, Window};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::UnboundedSender;
-
-use super::lock;
 
 /// A serving thread.
 #[derive(Debug)]

@@ -4,13 +4,13 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
+use mneme_host::sync::lock;
 use mneme_memory::exposed::{ExposedSlab, SlotRun};
 use mneme_net::rdma::{Domain, RdmaError, RemoteMemory};
 use mneme_proto::ids::{RegionId, TableId};
 use mneme_proto::rdma::Window;
 use rustc_hash::FxHashMap;
 
-use super::lock;
 use crate::limits::{RDMA_GROWTH_SHARE, RDMA_SMALL_WINDOWS_MAX};
 
 /// The regions of one domain. Registering and deregistering block, for seconds if a shard is large,
