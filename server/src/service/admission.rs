@@ -8,11 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use mneme_net::{Certificate, ReceivePace, Role};
-use mneme_proto::control::{NodeRequest, NodeResponse};
-use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
-use mneme_proto::snapshot::{SnapshotRequest, SnapshotResponse};
 use rustc_hash::FxHashMap;
 
 use super::{Background, Caller, Service};
@@ -146,39 +143,5 @@ impl<B: Background> Service<B> {
             why: "this tenant's share of the node's log is in use: try again".into(),
         };
         tenant.log.place(bytes).await.map(Some).map_err(full)
-    }
-
-    /// Answers a control request in the background. Scans and the pieces of a snapshot are admitted
-    /// like pulls, and counted when their size is known.
-    pub(super) async fn control_with_rows(
-        &self,
-        asker: &Asker<'_>,
-        request: NodeRequest,
-    ) -> Result<NodeResponse, Refusal> {
-        let reads_rows = match &request {
-            NodeRequest::Snapshot { request, .. } => {
-                matches!(request, SnapshotRequest::Read { .. })
-            }
-            other => matches!(other, NodeRequest::Scan { .. }),
-        };
-        if !reads_rows {
-            return self.control_in_background(asker.caller, request).await;
-        }
-        let own = self.tenant_of(asker.caller.certificate);
-        // A snapshot that holds up the table's pushes must not also wait for its reader's rate.
-        let is_full = |table: &TableId| self.engine.lanes.is_full(*table);
-        if !matches!(&request, NodeRequest::Snapshot { table, .. } if is_full(table)) {
-            self.admit(asker, &own, [0, 0], 0).await?;
-        }
-        let answer = self.control_in_background(asker.caller, request).await?;
-        let taken = match &answer {
-            NodeResponse::Rows { keys, rows, .. } => [keys.len(), rows.len()],
-            NodeResponse::Snapshot(SnapshotResponse::Piece(Some(piece))) => {
-                [piece.rows.keys.len(), piece.rows.bytes()]
-            }
-            _ => [0, 0],
-        };
-        own.tenant.charge(taken.map(|amount| amount as u64));
-        Ok(answer)
     }
 }

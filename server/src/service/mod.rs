@@ -7,14 +7,15 @@ mod admission;
 mod background;
 mod backups;
 mod batch;
-mod engines;
+mod caches;
+mod control;
 mod local;
-mod named;
 mod quic;
 mod rdma;
 mod tcp;
 mod threads;
 mod traffic;
+mod views;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::os::fd::OwnedFd;
@@ -26,10 +27,10 @@ use bytes::Bytes;
 use mneme_net::local::LocalArrival;
 use mneme_net::tcp::{TcpArrival, TcpTickets};
 use mneme_net::{BusyPoll, Certificate, Endpoint, FairSemaphore, Principal, Role};
-use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::control::NodeResponse;
 use mneme_proto::frame::{FrameKind, LoadHeader, PullView, PushView};
 use mneme_proto::grant::Level;
-use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
+use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
@@ -45,14 +46,13 @@ use crate::limits::{
 };
 use crate::metrics::ThreadMetrics;
 use crate::resources::tcp_connections_max;
+use crate::sharing::Sharing;
 use crate::sharing::tickets::LocalPeer;
-use crate::sharing::{Reader, Sharing};
 use crate::tables::Table;
 use crate::tables::access;
 
 use admission::{Admissions, Asker};
 pub(crate) use background::Background;
-use named::{knows_map, shards_of};
 #[cfg(mneme_simulation)]
 pub(crate) use threads::on_this_thread;
 pub(crate) use threads::{Bound, Listen, Threads};
@@ -314,148 +314,12 @@ impl<B: Background> Service<B> {
         let rows = LoadHeader::ref_from_prefix(&body).map_or(0, |(head, _)| head.rows.get());
         // The frame is parsed later, so its count is not trusted beyond its size.
         let asked = [(rows as usize).min(body.len()), body.len()];
-        self.admit(
-            asker,
-            &self.tenant_of(asker.caller.certificate),
-            asked,
-            body.len(),
-        )
-        .await?;
+        let own = self.tenant_of(asker.caller.certificate);
+        self.admit(asker, &own, asked, body.len()).await?;
         let background = Arc::clone(&self.background);
         self.in_background(async move { background.load_rows(body).await })
             .await?;
         Ok(control_answer(&NodeResponse::Done))
-    }
-
-    async fn control(&self, asker: &Asker<'_>, body: &[u8]) -> Answered {
-        let caller = asker.caller;
-        let request = NodeRequest::from_bytes(body).map_err(malformed)?;
-        let Some((id, needs)) = request.needs() else {
-            return self.about_no_table(caller, request).await;
-        };
-        let known = self
-            .engine
-            .tables
-            .get(id)
-            .filter(|table| knows_map(table, &request));
-        let table = self.permitted(caller, id, known, needs).await?;
-        engines::check_not_cache(&table, &request)?;
-        let shards = shards_of(&request).into_iter();
-        self.engine.until_open(&table, shards).await;
-        let answer = match request {
-            NodeRequest::OpenSessions { shards, .. } => {
-                NodeResponse::Sessions(self.engine.open_sessions(&table, &shards).await?)
-            }
-            NodeRequest::VoidSequence {
-                shard,
-                session,
-                sequence,
-                ..
-            } => {
-                self.engine
-                    .void_sequence(&table, shard, session, sequence)
-                    .await?;
-                NodeResponse::Done
-            }
-            NodeRequest::ResolveSequence {
-                shard,
-                epoch,
-                session,
-                sequence,
-                ..
-            } => {
-                let resolving = self
-                    .engine
-                    .resolve_sequence(&table, shard, epoch, session, sequence);
-                resolving.await?
-            }
-            NodeRequest::RefreshTable { .. } => self.confirm_change(id).await?,
-            NodeRequest::Attach {
-                generation, shards, ..
-            } => {
-                let reader = Reader::Local(caller.local()?.session);
-                return self.attach(reader, table, generation, shards).await;
-            }
-            NodeRequest::PoolAttach {
-                session,
-                generation,
-                shards,
-                ..
-            } => {
-                let reader = Reader::Pool(self.sharing.pool_session(&caller.qualified(), session)?);
-                return self.attach(reader, table, generation, shards).await;
-            }
-            NodeRequest::Rdma(request) => {
-                NodeResponse::Rdma(self.about_rdma(caller, request, Some(table)).await?)
-            }
-            other => return self.other_control(asker, table, other).await,
-        };
-        Ok(control_answer(&answer))
-    }
-
-    async fn control_in_background(
-        &self,
-        caller: Caller<'_>,
-        request: NodeRequest,
-    ) -> Result<NodeResponse, Refusal> {
-        let (background, peer) = (Arc::clone(&self.background), caller.certificate.clone());
-        self.in_background(async move { background.control(&peer, request).await })
-            .await
-    }
-
-    /// Handles control requests that name no table: those about sessions, leases and repositories.
-    async fn about_no_table(&self, caller: Caller<'_>, request: NodeRequest) -> Answered {
-        let sharing = &self.sharing;
-        let renew = |session, applied| {
-            let may_read = |table| {
-                let table = self.engine.tables.get(table);
-                table.is_some_and(|table| access::may(caller.certificate, &table, Level::Read))
-            };
-            sharing.renew(session, applied, self.engine.lease_left_ms(), may_read)
-        };
-        let answer = match request {
-            NodeRequest::Rdma(request) => {
-                NodeResponse::Rdma(self.about_rdma(caller, request, None).await?)
-            }
-            NodeRequest::TcpTicket => self.tcp_ticket(caller)?,
-            NodeRequest::Holders { table, revoke } => {
-                self.view_holders(caller, table, revoke).await?
-            }
-            NodeRequest::RenewView { lease } => sharing.renew_view(caller.certificate, lease)?,
-            NodeRequest::CloseView { lease } => self.close_view(caller, lease).await?,
-            NodeRequest::Traffic(asked) => self.about_traffic(caller.certificate, asked).await?,
-            NodeRequest::Repository { .. } => self.control_in_background(caller, request).await?,
-            NodeRequest::LocalAccess => sharing.access(caller.certificate)?,
-            NodeRequest::Renew { applied } => renew(caller.local()?.session, applied),
-            NodeRequest::PoolAccess => sharing.pool_access(&caller.qualified())?,
-            NodeRequest::PoolRenew { session, applied } => {
-                renew(sharing.pool_session(&caller.qualified(), session)?, applied)
-            }
-            _ => {
-                return Err(Refusal::Malformed {
-                    why: "a hello belongs at the start of a local connection".into(),
-                });
-            }
-        };
-        Ok(control_answer(&answer))
-    }
-
-    async fn attach(
-        &self,
-        reader: Reader,
-        table: Arc<Table>,
-        generation: TableGeneration,
-        shards: Vec<ShardIndex>,
-    ) -> Answered {
-        let sharing = Arc::clone(&self.sharing);
-        let lease = Arc::clone(&self.engine.lease);
-        // Opening files takes microseconds each, and there may be hundreds.
-        let attaching = async move { sharing.attach(&lease, reader, &table, generation, &shards) };
-        let (answer, files) = self.in_background(attaching).await?;
-        Ok(Answer {
-            files,
-            ..control_answer(&answer)
-        })
     }
 
     /// Returns the table of a request if the peer has the access level `needs`. `known` is the
@@ -484,14 +348,6 @@ impl<B: Background> Service<B> {
         let background = Arc::clone(&self.background);
         self.in_background(async move { background.refresh(table).await })
             .await
-    }
-
-    /// Fetches a table's map and follows it. Without a lease the node may have answered from its
-    /// own record instead, so it confirms nothing then.
-    async fn confirm_change(&self, table: TableId) -> Result<NodeResponse, Refusal> {
-        self.newer(table).await?;
-        self.engine.lease.moment().check_lease()?;
-        Ok(NodeResponse::Done)
     }
 
     /// Runs slow work on the background runtime, and waits for its result.
@@ -550,7 +406,7 @@ fn control_answer(answer: &NodeResponse) -> Answer {
     Answer::new(FrameKind::Control, vec![answer.to_bytes()])
 }
 
-fn malformed(error: impl std::error::Error) -> Refusal {
+fn malformed(error: impl ToString) -> Refusal {
     Refusal::Malformed {
         why: error.to_string(),
     }

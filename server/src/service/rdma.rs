@@ -79,7 +79,13 @@ impl<B: Background> Service<B> {
         table: Option<Arc<Table>>,
     ) -> Result<RdmaResponse, Refusal> {
         let peer = Arc::new(caller.certificate.clone());
-        let open = |peer, wanted| {
+        let open = |peer, port, pairs, needed, purpose| {
+            let wanted = Wanted {
+                port,
+                pairs,
+                needed,
+                purpose,
+            };
             let engine = Arc::clone(&self.engine);
             self.in_device(DeviceWork::Pairs, move |rdma| {
                 rdma.connect(peer, wanted, &engine.tables)
@@ -96,36 +102,15 @@ impl<B: Background> Service<B> {
             }
             RdmaRequest::Connect { pairs, reads } => {
                 let purpose = reads.map_or(Purpose::Frames, Purpose::Reads);
-                let (port, needed) = (None, pairs.len());
-                open(
-                    peer,
-                    Wanted {
-                        port,
-                        pairs,
-                        needed,
-                        purpose,
-                    },
-                )
-                .await
+                let needed = pairs.len();
+                open(peer, None, pairs, needed, purpose).await
             }
             RdmaRequest::Open {
                 port,
                 pairs,
                 needed,
                 purpose,
-            } => {
-                let (port, needed) = (Some(port), needed.into());
-                open(
-                    peer,
-                    Wanted {
-                        port,
-                        pairs,
-                        needed,
-                        purpose,
-                    },
-                )
-                .await
-            }
+            } => open(peer, Some(port), pairs, needed.into(), purpose).await,
             RdmaRequest::Attach {
                 session,
                 generation,

@@ -1,0 +1,67 @@
+//! Handles the requests about caches of values: `Fill` frames and [`CacheRequest`]s.
+
+use mneme_proto::cache::{self, CacheRequest, CacheResponse, FillView};
+use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::grant::Level;
+use mneme_proto::ids::TableId;
+use mneme_proto::refusal::Refusal;
+
+use super::{Answered, Asker, Background, Service, control_answer, malformed};
+use crate::tables::Table;
+
+/// Refuses a request that would write or copy the pieces of a cache as if they were rows.
+pub(super) fn check_not_cache(table: &Table, request: &NodeRequest) -> Result<(), Refusal> {
+    let what = match request {
+        _ if table.rules.cache.is_none() => return Ok(()),
+        NodeRequest::OpenSessions { .. } => "a push",
+        NodeRequest::BeginLoad { .. } | NodeRequest::SealShards { .. } => "a sealed version",
+        NodeRequest::Scan { .. } => "a scan or an export",
+        NodeRequest::Snapshot { .. } => "a snapshot",
+        _ => return Ok(()),
+    };
+    Err(cache::not_for_caches(what, &table.spec.full_name()))
+}
+
+impl<B: Background> Service<B> {
+    pub(super) async fn fill(&self, asker: &Asker<'_>, body: &[u8]) -> Answered {
+        let view = FillView::parse(body).map_err(malformed)?;
+        let id = TableId(view.header.table.get());
+        let known = self.engine.tables.get(id).filter(|table| {
+            let mut parts = view.parts.iter();
+            parts.all(|part| table.knows_epoch(part.shard.get(), part.epoch.get()))
+        });
+        let table = self
+            .permitted(asker.caller, id, known, Level::Write)
+            .await?;
+        // A piece is a row, as it is when a get pulls it.
+        let pieces = body.len() / table.spec.row_bytes().max(1) as usize;
+        let asked = [pieces.max(view.parts.len()), body.len()];
+        let own = self.tenant_of(asker.caller.certificate);
+        self.admit(asker, &own, asked, body.len()).await?;
+        let filled = self.engine.fill(&table, &view)?;
+        self.count_fill(asker.caller.arrival, &table, &view);
+        Ok(control_answer(&NodeResponse::Cache(filled)))
+    }
+
+    /// Values that come with the answer count towards the tenant's rates, as pulled ones do.
+    pub(super) async fn about_cache(
+        &self,
+        asker: &Asker<'_>,
+        table: &Table,
+        request: &CacheRequest,
+    ) -> Result<CacheResponse, Refusal> {
+        if !matches!(request, CacheRequest::Fetch(_)) {
+            return self.engine.about_cache(table, request);
+        }
+        let own = self.tenant_of(asker.caller.certificate);
+        self.admit(asker, &own, [0, 0], 0).await?;
+        let answer = self.engine.about_cache(table, request)?;
+        if let CacheResponse::Fetched(found) = &answer
+            && let Some(sent) =
+                self.count_fetch(asker.caller.arrival, table, &request.shards(), found)
+        {
+            own.tenant.charge(sent);
+        }
+        Ok(answer)
+    }
+}

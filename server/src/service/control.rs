@@ -1,0 +1,268 @@
+//! Dispatches control requests. The one table of cases in [`Service::control`] has all that serving
+//! threads handle, and passes the slow remainder to [`Background::control`].
+
+use std::sync::Arc;
+
+use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::grant::Level;
+use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration, TableId};
+use mneme_proto::rdma::RdmaRequest;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::snapshot::{SnapshotRequest, SnapshotResponse};
+
+use super::caches::check_not_cache;
+use super::{Answer, Answered, Asker, Background, Caller, Service, control_answer, malformed};
+use crate::sharing::{Reader, Viewer};
+use crate::tables::{Table, access};
+
+/// Why a request that is about a table has one.
+const NAMED: &str = "`NodeRequest::needs` names the request's table";
+
+impl<B: Background> Service<B> {
+    pub(super) async fn control(&self, asker: &Asker<'_>, body: &[u8]) -> Answered {
+        let caller = asker.caller;
+        let peer = caller.certificate;
+        let sharing = &self.sharing;
+        let request = NodeRequest::from_bytes(body).map_err(malformed)?;
+        let named = self.table_of_control(caller, &request).await?;
+        let table = || named.as_ref().expect(NAMED);
+        let renew = |session, applied| {
+            let may_read = |table| {
+                let table = self.engine.tables.get(table);
+                table.is_some_and(|table| access::may(peer, &table, Level::Read))
+            };
+            sharing.renew(session, applied, self.engine.lease_left_ms(), may_read)
+        };
+        let answer = match request {
+            NodeRequest::OpenSessions { shards, .. } => {
+                NodeResponse::Sessions(self.engine.open_sessions(table(), &shards).await?)
+            }
+            NodeRequest::VoidSequence {
+                shard,
+                session,
+                sequence,
+                ..
+            } => {
+                self.engine
+                    .void_sequence(table(), shard, session, sequence)
+                    .await?;
+                NodeResponse::Done
+            }
+            NodeRequest::ResolveSequence {
+                shard,
+                epoch,
+                session,
+                sequence,
+                ..
+            } => {
+                let resolving =
+                    self.engine
+                        .resolve_sequence(table(), shard, epoch, session, sequence);
+                resolving.await?
+            }
+            NodeRequest::RefreshTable { table: id } => self.confirm_change(id).await?,
+            NodeRequest::Attach {
+                generation, shards, ..
+            } => {
+                let reader = Reader::Local(caller.local()?.session);
+                return self
+                    .attach(reader, named.expect(NAMED), generation, shards)
+                    .await;
+            }
+            NodeRequest::PoolAttach {
+                session,
+                generation,
+                shards,
+                ..
+            } => {
+                let reader = Reader::Pool(sharing.pool_session(&caller.qualified(), session)?);
+                return self
+                    .attach(reader, named.expect(NAMED), generation, shards)
+                    .await;
+            }
+            NodeRequest::LocalAccess => sharing.access(peer)?,
+            NodeRequest::Renew { applied } => renew(caller.local()?.session, applied),
+            NodeRequest::PoolAccess => sharing.pool_access(&caller.qualified())?,
+            NodeRequest::PoolRenew { session, applied } => {
+                renew(sharing.pool_session(&caller.qualified(), session)?, applied)
+            }
+            NodeRequest::View {
+                generation,
+                shards,
+                process,
+                ..
+            } => {
+                let viewer = Viewer::connected(caller.local()?, process);
+                return self.open_view(viewer, table(), generation, shards).await;
+            }
+            NodeRequest::LeaseView {
+                process,
+                lease,
+                generation,
+                shards,
+                ..
+            } => {
+                let viewer = Viewer::leasing(peer, lease, process, caller.local.is_some());
+                return self.open_view(viewer, table(), generation, shards).await;
+            }
+            NodeRequest::RenewView { lease } => sharing.renew_view(peer, lease)?,
+            NodeRequest::CloseView { lease } => self.close_view(caller, lease).await?,
+            NodeRequest::Holders { table, revoke } => {
+                self.view_holders(caller, table, revoke).await?
+            }
+            NodeRequest::Cache { request, .. } => {
+                NodeResponse::Cache(self.about_cache(asker, table(), &request).await?)
+            }
+            NodeRequest::Rdma(request) => {
+                NodeResponse::Rdma(self.about_rdma(caller, request, named).await?)
+            }
+            NodeRequest::TcpTicket => self.tcp_ticket(caller)?,
+            NodeRequest::Traffic(asked) => self.about_traffic(peer, asked).await?,
+            NodeRequest::LocalHello { .. } => {
+                return Err(malformed(
+                    "a hello belongs at the start of a local connection",
+                ));
+            }
+            NodeRequest::Scan { .. }
+            | NodeRequest::Snapshot {
+                request: SnapshotRequest::Read { .. },
+                ..
+            } => self.read_in_background(asker, request).await?,
+            _ => self.control_in_background(caller, request).await?,
+        };
+        Ok(control_answer(&answer))
+    }
+
+    /// Checks the caller's grant on the request's table, and waits until the request's shards are
+    /// open. Returns `None` if the request needs no grant on a table.
+    async fn table_of_control(
+        &self,
+        caller: Caller<'_>,
+        request: &NodeRequest,
+    ) -> Result<Option<Arc<Table>>, Refusal> {
+        let Some((id, needs)) = request.needs() else {
+            return Ok(None);
+        };
+        let known = self.engine.tables.get(id);
+        let known = known.filter(|table| knows_map(table, request));
+        let table = self.permitted(caller, id, known, needs).await?;
+        check_not_cache(&table, request)?;
+        let shards = shards_of(request).into_iter();
+        self.engine.until_open(&table, shards).await;
+        Ok(Some(table))
+    }
+
+    async fn control_in_background(
+        &self,
+        caller: Caller<'_>,
+        request: NodeRequest,
+    ) -> Result<NodeResponse, Refusal> {
+        let (background, peer) = (Arc::clone(&self.background), caller.certificate.clone());
+        self.in_background(async move { background.control(&peer, request).await })
+            .await
+    }
+
+    /// Answers a scan or a read of a snapshot in the background. Both are admitted like pulls, and
+    /// counted when their size is known.
+    async fn read_in_background(
+        &self,
+        asker: &Asker<'_>,
+        request: NodeRequest,
+    ) -> Result<NodeResponse, Refusal> {
+        let own = self.tenant_of(asker.caller.certificate);
+        // A snapshot that holds up the table's pushes must not also wait for its reader's rate.
+        let is_full = |table: &TableId| self.engine.lanes.is_full(*table);
+        if !matches!(&request, NodeRequest::Snapshot { table, .. } if is_full(table)) {
+            self.admit(asker, &own, [0, 0], 0).await?;
+        }
+        let answer = self.control_in_background(asker.caller, request).await?;
+        let taken = match &answer {
+            NodeResponse::Rows { keys, rows, .. } => [keys.len(), rows.len()],
+            NodeResponse::Snapshot(SnapshotResponse::Piece(Some(piece))) => {
+                [piece.rows.keys.len(), piece.rows.bytes()]
+            }
+            _ => [0, 0],
+        };
+        own.tenant.charge(taken.map(|amount| amount as u64));
+        Ok(answer)
+    }
+
+    async fn attach(
+        &self,
+        reader: Reader,
+        table: Arc<Table>,
+        generation: TableGeneration,
+        shards: Vec<ShardIndex>,
+    ) -> Answered {
+        let sharing = Arc::clone(&self.sharing);
+        let lease = Arc::clone(&self.engine.lease);
+        // Opening files takes microseconds each, and there may be hundreds.
+        let attaching = async move { sharing.attach(&lease, reader, &table, generation, &shards) };
+        let (answer, files) = self.in_background(attaching).await?;
+        Ok(Answer {
+            files,
+            ..control_answer(&answer)
+        })
+    }
+
+    /// Fetches a table's map and follows it. Without a lease the node may have answered from its
+    /// own record instead, so it confirms nothing then.
+    async fn confirm_change(&self, table: TableId) -> Result<NodeResponse, Refusal> {
+        self.newer(table).await?;
+        self.engine.lease.moment().check_lease()?;
+        Ok(NodeResponse::Done)
+    }
+}
+
+/// The shards whose rows or sessions a request is about.
+fn shards_of(request: &NodeRequest) -> Vec<u32> {
+    match request {
+        NodeRequest::VoidSequence { shard, .. }
+        | NodeRequest::ResolveSequence { shard, .. }
+        | NodeRequest::Scan { shard, .. } => vec![shard.0],
+        NodeRequest::Attach { shards, .. } | NodeRequest::PoolAttach { shards, .. } => {
+            shards.iter().map(|shard| shard.0).collect()
+        }
+        NodeRequest::OpenSessions { shards, .. }
+        | NodeRequest::Rdma(RdmaRequest::Attach { shards, .. }) => {
+            shards.iter().map(|(shard, _)| shard.0).collect()
+        }
+        NodeRequest::Snapshot { request, .. } => request.shards(),
+        _ => Vec::new(),
+    }
+}
+
+/// Whether the node knows the epochs and generation that a request names.
+fn knows_map(table: &Table, request: &NodeRequest) -> bool {
+    let knows_roles = || shards_of(request).into_iter().all(|s| table.knows_role(s));
+    match request {
+        NodeRequest::VoidSequence { .. } | NodeRequest::Scan { .. } => knows_roles(),
+        NodeRequest::Snapshot { request, .. } => {
+            let (read, shards) = (request.generation_read(), request.shards());
+            read.is_none_or(|generation| table.knows_generation(generation))
+                && shards.iter().all(|shard| table.knows_epoch(*shard, 0))
+                && knows_roles()
+        }
+        NodeRequest::OpenSessions { shards, .. } => shards
+            .iter()
+            .all(|(shard, epoch)| table.knows_epoch(shard.0, epoch.0)),
+        NodeRequest::ResolveSequence { shard, epoch, .. } => table.knows_epoch(shard.0, epoch.0),
+        NodeRequest::Cache { request, .. } => {
+            let mut shards = request.shards().into_iter();
+            shards.all(|at| table.knows_epoch(at.shard.0, at.epoch.0))
+        }
+        NodeRequest::Attach { generation, .. }
+        | NodeRequest::PoolAttach { generation, .. }
+        | NodeRequest::LeaseView { generation, .. }
+        | NodeRequest::View { generation, .. } => {
+            table.knows_generation(*generation) && knows_roles()
+        }
+        NodeRequest::Rdma(RdmaRequest::Attach {
+            generation, shards, ..
+        }) => {
+            let knows = |(shard, epoch): &(ShardIndex, Epoch)| table.knows_epoch(shard.0, epoch.0);
+            table.knows_generation(*generation) && (table.is_sealed() || shards.iter().all(knows))
+        }
+        _ => true,
+    }
+}
