@@ -251,16 +251,16 @@ pub fn ended<T>(answer: impl Future<Output = T>) -> T {
     runtime.expect("a runtime").block_on(answer)
 }
 
+fn known_table(engine: &Engine, id: u64) -> Result<Arc<Table>, Refusal> {
+    let table = id.to_string();
+    let found = engine.tables.get(TableId(id));
+    found.ok_or(Refusal::UnknownTable { table })
+}
+
 /// What the service does with a pull's body, without a network.
 pub fn pull(engine: &Engine, body: &[u8]) -> Result<Vec<u8>, Refusal> {
     let view = PullView::parse(body).map_err(|e| Refusal::Malformed { why: e.to_string() })?;
-    let unknown = || Refusal::UnknownTable {
-        table: view.header.table.to_string(),
-    };
-    let table = engine
-        .tables
-        .get(TableId(view.header.table.get()))
-        .ok_or_else(unknown)?;
+    let table = known_table(engine, view.header.table.get())?;
     let layout = crate::engine::pull::layout(&table, &view)?;
     let place = engine.replies.try_place(layout.bytes)?;
     let scratch = RefCell::default();
@@ -270,13 +270,7 @@ pub fn pull(engine: &Engine, body: &[u8]) -> Result<Vec<u8>, Refusal> {
 /// What the service does with a push's body, without a network.
 pub fn push(engine: &Engine, body: &[u8]) -> Result<Vec<u8>, Refusal> {
     let view = PushView::parse(body).map_err(|e| Refusal::Malformed { why: e.to_string() })?;
-    let unknown = || Refusal::UnknownTable {
-        table: view.header.table.to_string(),
-    };
-    let table = engine
-        .tables
-        .get(TableId(view.header.table.get()))
-        .ok_or_else(unknown)?;
+    let table = known_table(engine, view.header.table.get())?;
     Ok(ended(engine.push(&table, &view, &RefCell::default()))
         .expect("an answer")
         .concat())

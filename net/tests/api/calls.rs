@@ -11,17 +11,14 @@ use mneme_proto::frame::FrameKind;
 use mneme_proto::limits::FRAME_BODY_BYTES_MAX;
 
 use crate::support;
-use crate::support::{Authority, check, echo, in_ms, soon, until};
+use crate::support::{Authority, check, echo, in_ms, node_link, soon, until};
 
 /// A link to an echoing node.
 async fn pair(authority: &Authority, options: LinkOptions) -> (Link, Endpoint) {
     let node = authority.node_with(options);
     echo(&node);
     let dialer = authority.dialer();
-    let link = dialer
-        .connect(node.local_addr(), Role::Node, soon())
-        .await
-        .expect("a link");
+    let link = node_link(&dialer, node.local_addr()).await;
     (link, node)
 }
 
@@ -91,10 +88,7 @@ async fn it_works_without_segmentation_offload() {
     let node = authority.node_with(options.clone());
     echo(&node);
     let dialer = authority.dialer_with(options);
-    let link = dialer
-        .connect(node.local_addr(), Role::Node, soon())
-        .await
-        .expect("a link");
+    let link = node_link(&dialer, node.local_addr()).await;
     let body = Bytes::from(vec![9; 1 << 20]);
     let answer = link
         .call(FrameKind::Pull, 1, vec![body.clone()], soon())
@@ -206,10 +200,7 @@ async fn cancelled_calls_leave_nothing_behind() {
     let authority = Authority::new();
     let node = authority.node();
     let dialer = authority.dialer();
-    let link = dialer
-        .connect(node.local_addr(), Role::Node, soon())
-        .await
-        .expect("a link");
+    let link = node_link(&dialer, node.local_addr()).await;
     let theirs = node.accept().await.expect("a link");
     let serving = theirs.clone();
     tokio::spawn(async move {
@@ -250,10 +241,7 @@ async fn a_request_dropped_by_the_server_is_reported_at_once() {
     let authority = Authority::new();
     let node = authority.node();
     let dialer = authority.dialer();
-    let link = dialer
-        .connect(node.local_addr(), Role::Node, soon())
-        .await
-        .expect("a link");
+    let link = node_link(&dialer, node.local_addr()).await;
     let theirs = node.accept().await.expect("a link");
     tokio::spawn(async move { while theirs.next().await.is_some() {} });
     let error = link
@@ -268,10 +256,7 @@ async fn closing_tells_the_other_end_why() {
     let authority = Authority::new();
     let node = authority.node();
     let dialer = authority.dialer();
-    let link = dialer
-        .connect(node.local_addr(), Role::Node, soon())
-        .await
-        .expect("a link");
+    let link = node_link(&dialer, node.local_addr()).await;
     let theirs = node.accept().await.expect("a link");
     let call = {
         let link = link.clone();
@@ -344,10 +329,7 @@ async fn a_half_open_link_is_noticed() {
     let relay = relay_to(node.local_addr());
     for _ in 0..2 {
         relay.swallow.store(false, Ordering::Relaxed);
-        let link = dialer
-            .connect(relay.addr, Role::Node, soon())
-            .await
-            .expect("a link");
+        let link = node_link(&dialer, relay.addr).await;
         check(&link).await;
         relay.swallow.store(true, Ordering::Relaxed);
         let start = Instant::now();
@@ -389,10 +371,7 @@ async fn a_restarted_node_is_noticed_at_once() {
     });
     let addr = bound.await.unwrap();
     let dialer = authority.dialer();
-    let link = dialer
-        .connect(addr, Role::Node, soon())
-        .await
-        .expect("a link");
+    let link = node_link(&dialer, addr).await;
     check(&link).await;
     // Simulate a kill: the node's tasks stop, and it sends nothing more.
     first.shutdown_background();
@@ -420,8 +399,5 @@ async fn a_restarted_node_is_noticed_at_once() {
         "{:?}",
         start.elapsed()
     );
-    dialer
-        .connect(addr, Role::Node, soon())
-        .await
-        .expect("a new link");
+    node_link(&dialer, addr).await;
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use mneme_net::cert::issue_between;
 use mneme_net::{Endpoint, HandshakeFault, Identity, Link, LinkOptions, NetError, Role, issue};
 
-use crate::support::{Authority, check, echo, loopback, soon, until};
+use crate::support::{Authority, check, echo, loopback, node_link, soon, until};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -56,8 +56,7 @@ async fn a_link_ends_with_its_dialers_certificate() {
     let end = in_seconds(3);
     let identity = short_lived(&authority, Role::Client, "c1", end);
     let dialer = Endpoint::dialer(identity, LinkOptions::default()).unwrap();
-    let link = dialer.connect(node.local_addr(), Role::Node, soon());
-    let link = link.await.expect("a link");
+    let link = node_link(&dialer, node.local_addr()).await;
     check(&link).await;
     let why = link.closed_for().await;
     assert!(SystemTime::now() >= end, "not before its time");
@@ -79,8 +78,7 @@ async fn a_link_ends_with_its_nodes_certificate() {
     let node = Endpoint::bind(loopback(), identity, LinkOptions::default()).unwrap();
     echo(&node);
     let dialer = authority.dialer();
-    let link = dialer.connect(node.local_addr(), Role::Node, soon());
-    let link = link.await.expect("a link");
+    let link = node_link(&dialer, node.local_addr()).await;
     check(&link).await;
     assert_eq!(link.closed_for().await, "this end closed it");
 }
@@ -99,8 +97,7 @@ async fn calls_go_on_with_renewed_certificates() {
     echo(&node);
     let identity = short_lived(&authority, Role::Client, "c1", end);
     let dialer = Endpoint::dialer(identity, options).unwrap();
-    let link = dialer.connect(node.local_addr(), Role::Node, soon());
-    let link = link.await.expect("a link");
+    let link = node_link(&dialer, node.local_addr()).await;
     let stop = caller(&link);
     // Renew the dialer's certificate first. It must find the node's new one by itself.
     for (role, name) in [(Role::Client, "c1"), (Role::Node, "n1")] {
@@ -123,8 +120,7 @@ async fn an_authority_is_replaced_under_calls() {
     let (node, dialer) = (old.node(), old.dialer());
     echo(&node);
     let connect = async || {
-        let link = dialer.connect(node.local_addr(), Role::Node, soon());
-        let link = link.await.expect("a link");
+        let link = node_link(&dialer, node.local_addr()).await;
         check(&link).await;
         link
     };

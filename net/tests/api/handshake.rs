@@ -9,7 +9,7 @@ use mneme_net::{Endpoint, Expected, HandshakeFault, Identity, LinkOptions, NetEr
 use mneme_proto::version::ALPN;
 
 use crate::support;
-use crate::support::{Authority, check, echo, in_ms, loopback, raw, soon};
+use crate::support::{Authority, check, echo, in_ms, loopback, node_link, raw, soon};
 
 /// Dials, and expects a handshake fault within a second.
 async fn fault(dialer: &Endpoint, addr: SocketAddr, expect: impl Into<Expected>) -> HandshakeFault {
@@ -34,10 +34,7 @@ async fn the_right_ones_link_and_know_each_other() {
     let authority = Authority::new();
     let node = authority.node();
     let dialer = authority.dialer();
-    let link = dialer
-        .connect(node.local_addr(), Role::Node, soon())
-        .await
-        .expect("a link");
+    let link = node_link(&dialer, node.local_addr()).await;
     let theirs = node.accept().await.expect("a link");
     assert_eq!(link.peer().to_string(), "node 'n1'");
     assert_eq!(theirs.peer().to_string(), "client 'c1'");
@@ -82,21 +79,12 @@ async fn ipv6_works_alone_and_beside_ipv4() {
         echo(&node);
         let port = node.local_addr().port();
         let v6 = SocketAddr::from((Ipv6Addr::LOCALHOST, port));
-        let link = dialer
-            .connect(v6, Role::Node, soon())
-            .await
-            .expect("a link");
+        let link = node_link(&dialer, v6).await;
         assert_eq!(link.peer_addr().to_string(), format!("[::1]:{port}"));
         check(&link).await;
         if listen.is_unspecified() {
             let v4 = SocketAddr::from(([127, 0, 0, 1], port));
-            check(
-                &dialer
-                    .connect(v4, Role::Node, soon())
-                    .await
-                    .expect("a link"),
-            )
-            .await;
+            check(&node_link(&dialer, v4).await).await;
         }
     }
     // A node bound only to IPv4 reaches an IPv6 peer through its extra socket.
@@ -109,13 +97,7 @@ async fn ipv6_works_alone_and_beside_ipv4() {
     .expect("IPv6 on loopback");
     echo(&six);
     let four = authority.node();
-    check(
-        &four
-            .connect(six.local_addr(), Role::Node, soon())
-            .await
-            .expect("a link"),
-    )
-    .await;
+    check(&node_link(&four, six.local_addr()).await).await;
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use mneme_net::cert::{CertError, issue_between};
 use mneme_net::identity::{Reload, Reloader};
 use mneme_net::{Endpoint, HandshakeFault, Identity, LinkOptions, NetError, Role, issue};
 
-use crate::support::{Authority, check, echo, loopback, soon, until};
+use crate::support::{Authority, check, echo, loopback, node_link, soon, until};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -113,10 +113,7 @@ async fn a_running_endpoint_takes_new_files_and_keeps_old_links() {
         node.stats().reloads >= 1
     })
     .await;
-    let link = dialer
-        .connect(node.local_addr(), Role::Node, soon())
-        .await
-        .expect("a link");
+    let link = node_link(&dialer, node.local_addr()).await;
     check(&link).await;
 
     fs::write(dir.join("cert.pem"), "garbage").unwrap();
@@ -131,13 +128,7 @@ async fn a_running_endpoint_takes_new_files_and_keeps_old_links() {
         .as_secs();
     assert_eq!(in_use, expected, "the old certificate stays");
     check(&link).await;
-    check(
-        &dialer
-            .connect(node.local_addr(), Role::Node, soon())
-            .await
-            .expect("a link"),
-    )
-    .await;
+    check(&node_link(&dialer, node.local_addr()).await).await;
 }
 
 /// An authority is replaced: first the `ca.pem` bundles, then certificates. Links work throughout.
@@ -155,13 +146,7 @@ async fn an_authority_can_be_replaced() {
     place(&node_dir);
     place(&dialer_dir);
     assert!(node.reload().unwrap() && dialer.reload().unwrap());
-    check(
-        &dialer
-            .connect(node.local_addr(), Role::Node, soon())
-            .await
-            .expect("a link"),
-    )
-    .await;
+    check(&node_link(&dialer, node.local_addr()).await).await;
 
     let aside = new.dir_of(Role::Node, "n1");
     issue(&new.path(), Role::Node, "n1", &aside).unwrap();
@@ -170,13 +155,7 @@ async fn an_authority_can_be_replaced() {
     }
     assert!(node.reload().unwrap());
     assert!(!node.reload().unwrap(), "nothing changed since");
-    check(
-        &dialer
-            .connect(node.local_addr(), Role::Node, soon())
-            .await
-            .expect("a link"),
-    )
-    .await;
+    check(&node_link(&dialer, node.local_addr()).await).await;
 }
 
 #[test]

@@ -16,7 +16,7 @@ use mneme_proto::version::WIRE_VERSION;
 use mneme_proto::wire1::{self, Server};
 use zerocopy::IntoBytes;
 
-use crate::support::{Authority, loopback, raw, soon};
+use crate::support::{Authority, loopback, node_link, raw, soon};
 
 const TICKET: [u8; 32] = [1; 32];
 const SESSION: [u8; 32] = [2; 32];
@@ -157,10 +157,7 @@ async fn an_old_server_serves_clients_and_no_node() {
         asked
     });
     let dialer = authority.dialer();
-    let link = dialer
-        .connect(addr, Role::Node, soon())
-        .await
-        .expect("a link");
+    let link = node_link(&dialer, addr).await;
     assert_eq!(link.version(), wire1::VERSION);
     let refused = authority.node().connect(addr, Role::Node, soon()).await;
     let Err(NetError::Handshake { why, .. }) = refused else {

@@ -45,10 +45,7 @@ fn finish(generation: u64) -> NodeRequest {
 /// An import that runs into its deadline gives its load up while the node is still sealing it.
 #[test]
 fn a_load_given_up_while_it_is_sealed_leaves_nothing() {
-    let world = World::new();
-    let node = world.start();
-    world.create(spec(1, sgd(1.0)));
-    let client = world.client(&node);
+    let (world, node, client) = World::with_table(spec(1, sgd(1.0)));
     until("the table", || client.open(1).is_ok());
     let before = used(&node);
     let mut generation = 0;
@@ -73,10 +70,7 @@ fn a_load_given_up_while_it_is_sealed_leaves_nothing() {
 /// Nobody told the node, but the catalogue's map no longer names the load.
 #[test]
 fn a_load_that_the_catalogue_gave_up_is_dropped() {
-    let world = World::new();
-    let node = world.start();
-    world.create(spec(1, sgd(1.0)));
-    let client = world.client(&node);
+    let (world, node, client) = World::with_table(spec(1, sgd(1.0)));
     until("the table", || client.open(1).is_ok());
     let before = used(&node);
     for generation in [1, 2] {
@@ -96,10 +90,7 @@ fn a_load_that_the_catalogue_gave_up_is_dropped() {
 /// new one (I-3).
 #[test]
 fn rows_live_on_in_a_later_epoch() {
-    let world = World::new();
-    let node = world.start();
-    world.create(spec(1, sgd(1.0)));
-    let client = world.client(&node);
+    let (world, _node, client) = World::with_table(spec(1, sgd(1.0)));
     until("the table", || client.open(1).is_ok());
     let session = client.open(1).unwrap();
     let add = |epoch, sequence| {

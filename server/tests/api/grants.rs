@@ -158,10 +158,7 @@ const fn name_of(request: &NodeRequest) -> &'static str {
 /// I-13: no kind of frame passes below the level that it needs, and none is refused above it.
 #[test]
 fn every_frame_needs_its_level() {
-    let world = World::new();
-    let node = world.start();
-    world.create(spec(1, sgd(1.0)));
-    let owner = world.client(&node);
+    let (world, node, owner) = World::with_table(spec(1, sgd(1.0)));
     let session = owner.open(1).unwrap();
     let ann = world.peer(&node, Role::Client, "ann");
     let ann_here = ann.local();
@@ -203,10 +200,7 @@ fn every_frame_needs_its_level() {
 /// node has heard of it, even on open links and sessions.
 #[test]
 fn a_grant_comes_and_goes_under_a_link() {
-    let world = World::new();
-    let node = world.start();
-    world.create(spec(1, sgd(1.0)));
-    let owner = world.client(&node);
+    let (world, node, owner) = World::with_table(spec(1, sgd(1.0)));
     let session = owner.open(1).unwrap();
     let push = |client: &Client, sequence, value: f32| {
         let payload = bytes(&[value]);
@@ -257,10 +251,7 @@ fn a_grant_comes_and_goes_under_a_link() {
 /// I-9: a pull whose grant the node knows waits for no catalogue.
 #[test]
 fn a_known_grant_needs_no_catalogue() {
-    let world = World::new();
-    let node = world.start();
-    world.create(spec(1, sgd(1.0)));
-    let owner = world.client(&node);
+    let (world, _node, owner) = World::with_table(spec(1, sgd(1.0)));
     until("the shard", || world.reports_of(1, 0) == 1);
     owner.open(1).unwrap();
     world.script.lock().unwrap().silent = true;

@@ -57,9 +57,7 @@ fn filled(world: &World, client: &Client) -> (Client, mneme_proto::ids::SessionI
 
 #[test]
 fn both_doors_lead_to_the_same_rows() {
-    let world = World::new();
-    let node = world.start();
-    let client = world.client(&node);
+    let (world, node, client) = World::with_client();
     let (here, session) = filled(&world, &client);
     for door in [&client, &here] {
         let rows = door.pull(1, 0, Missing::Default, &[7, 8]).unwrap();
@@ -89,9 +87,7 @@ fn both_doors_lead_to_the_same_rows() {
 
 #[test]
 fn rows_are_read_in_place_as_they_change() {
-    let world = World::new();
-    let node = world.start();
-    let client = world.client(&node);
+    let (world, _node, client) = World::with_client();
     let (here, session) = filled(&world, &client);
     let ([mutable_ms, sealed_ms], _, detach) = here.renew(0);
     assert_eq!((sealed_ms, detach.len()), (2000, 0));
@@ -119,9 +115,7 @@ fn rows_are_read_in_place_as_they_change() {
 /// I-3: when the successor of a shard answers, nobody can read the old one in place any more.
 #[test]
 fn a_reset_closes_the_region_before_its_successor_serves() {
-    let world = World::new();
-    let node = world.start();
-    let client = world.client(&node);
+    let (world, _node, client) = World::with_client();
     let (here, _) = filled(&world, &client);
     here.renew(0);
     let attached = open(here.attach(0).unwrap());
@@ -140,9 +134,7 @@ fn a_reset_closes_the_region_before_its_successor_serves() {
 /// long as it is used; then it is free.
 #[test]
 fn a_dropped_region_waits_for_its_reader() {
-    let world = World::new();
-    let node = world.start();
-    let client = world.client(&node);
+    let (world, node, client) = World::with_client();
     for says_so in [true, false] {
         let (here, _) = filled(&world, &client);
         here.renew(0);
@@ -171,9 +163,7 @@ fn a_dropped_region_waits_for_its_reader() {
 /// it holds is never the new one's rows.
 #[test]
 fn a_superseded_generation_drains() {
-    let world = World::new();
-    let node = world.start();
-    let client = world.client(&node);
+    let (world, _node, client) = World::with_client();
     let (here, _) = filled(&world, &client);
     here.renew(0);
     let mutable = open(here.attach(0).unwrap());
@@ -226,9 +216,7 @@ fn a_superseded_generation_drains() {
 /// I-13: when a grant is revoked, the next renewal recalls the table's regions.
 #[test]
 fn without_a_grant_there_is_no_lease_on_its_regions() {
-    let world = World::new();
-    let node = world.start();
-    let client = world.client(&node);
+    let (world, _node, client) = World::with_client();
     let (here, _) = filled(&world, &client);
     here.renew(0);
     let (shard, _) = here.attach(0).unwrap();

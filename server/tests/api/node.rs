@@ -18,9 +18,7 @@ const SHARD: ShardIndex = ShardIndex(0);
 /// Pushes and pulls end to end: exactly once (I-2), missing keys, and optimizer state.
 #[test]
 fn pushes_are_applied_once_and_pulled() {
-    let world = World::new();
-    let node = world.start();
-    let client = world.client(&node);
+    let (world, node, client) = World::with_client();
     world.create(spec(
         2,
         Optimizer::Adagrad {
@@ -133,9 +131,7 @@ fn pushes_are_applied_once_and_pulled() {
 /// I-3: epochs; a reset empties the shard; the node looks at a newer map by itself.
 #[test]
 fn a_reset_begins_a_new_epoch() {
-    let world = World::new();
-    let node = world.start();
-    let client = world.client(&node);
+    let (world, _node, client) = World::with_client();
     world.create(spec(1, sgd(1.0)));
     let session = client.open(1).unwrap();
     client
@@ -174,9 +170,7 @@ fn a_reset_begins_a_new_epoch() {
 /// whether or not its watch delivers changes meanwhile.
 #[test]
 fn a_renewal_does_not_outlive_what_was_taken() {
-    let world = World::new();
-    let node = world.start();
-    let client = world.client(&node);
+    let (world, node, client) = World::with_client();
     world.create(spec(1, sgd(1.0)));
     let session = client.open(1).unwrap();
     let push = |sequence| client.push(1, session, sequence, PushMode::Assign, &[7], &bytes(&[1.0]));
@@ -257,10 +251,7 @@ fn initial_rows_are_inserted_by_a_pull() {
 /// Rows that were lost with an earlier process are never served as an empty shard.
 #[test]
 fn lost_rows_are_refused_until_a_reset() {
-    let world = World::new();
-    let node = world.start();
-    world.create(in_memory(spec(1, sgd(1.0))));
-    let client = world.client(&node);
+    let (world, node, client) = World::with_table(in_memory(spec(1, sgd(1.0))));
     let session = client.open(1).unwrap();
     client
         .push(1, session, 1, PushMode::Assign, &[7], &bytes(&[1.0]))
@@ -402,10 +393,7 @@ fn sealed_generations_are_published_kept_and_dropped() {
 /// A mutable table sealed in place: pushes wait, and go on if the seal is given up.
 #[test]
 fn a_mutable_table_is_sealed() {
-    let world = World::new();
-    let node = world.start();
-    world.create(spec(1, sgd(1.0)));
-    let client = world.client(&node);
+    let (world, _node, client) = World::with_table(spec(1, sgd(1.0)));
     let session = client.open(1).unwrap();
     let keys: Vec<u64> = (0..3000).collect();
     let values: Vec<f32> = keys.iter().map(|k| *k as f32).collect();
@@ -453,10 +441,7 @@ fn a_mutable_table_is_sealed() {
 /// dropped table is gone; a replaced process stops.
 #[test]
 fn a_lease_ends_and_a_stale_process_stops() {
-    let world = World::new();
-    let node = world.start();
-    world.create(spec(1, sgd(1.0)));
-    let client = world.client(&node);
+    let (world, node, client) = World::with_table(spec(1, sgd(1.0)));
     until("the table", || client.open(1).is_ok());
     world.script.lock().unwrap().silent = true;
     until("the end of the lease", || {
@@ -489,10 +474,7 @@ fn a_lease_ends_and_a_stale_process_stops() {
 /// I-12: bytes that are no request are refused, and the link goes on.
 #[test]
 fn hostile_requests_are_refused() {
-    let world = World::new();
-    let node = world.start();
-    world.create(spec(1, sgd(1.0)));
-    let client = world.client(&node);
+    let (world, node, client) = World::with_table(spec(1, sgd(1.0)));
     until("the table", || client.open(1).is_ok());
     let garbage: Vec<u8> = (0..5000u32).map(|i| ((i * 7919) >> 3) as u8).collect();
     let kinds = [
@@ -553,10 +535,7 @@ fn other_principals_are_denied() {
 /// The counter of non-finite pushes, and the node's health, over HTTP.
 #[test]
 fn http_tells_health_and_metrics() {
-    let world = World::new();
-    let node = world.start();
-    world.create(spec(1, sgd(1.0)));
-    let client = world.client(&node);
+    let (_world, node, client) = World::with_table(spec(1, sgd(1.0)));
     let session = client.open(1).unwrap();
     let nan = bytes(&[f32::NAN]);
     assert!(

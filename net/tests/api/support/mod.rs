@@ -104,6 +104,12 @@ async fn echo_request(mut request: Request) {
     }
 }
 
+/// Connects to the node at `addr`.
+pub async fn node_link(dialer: &Endpoint, addr: SocketAddr) -> Link {
+    let link = dialer.connect(addr, Role::Node, soon()).await;
+    link.expect("a link")
+}
+
 /// Makes one call and asserts that it is echoed.
 pub async fn check(link: &Link) {
     let body = Bytes::from_static(b"are you there");

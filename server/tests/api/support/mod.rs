@@ -90,6 +90,23 @@ impl World {
         }
     }
 
+    /// A new world with a running node and a client of it.
+    pub fn with_client() -> (Self, NodeHandle, Client) {
+        let world = Self::new();
+        let node = world.start();
+        let client = world.client(&node);
+        (world, node, client)
+    }
+
+    /// A new world with a running node, a table, and a client that connects afterwards.
+    pub fn with_table(spec: TableSpec) -> (Self, NodeHandle, Client) {
+        let world = Self::new();
+        let node = world.start();
+        world.create(spec);
+        let client = world.client(&node);
+        (world, node, client)
+    }
+
     pub fn start(&self) -> NodeHandle {
         self.start_with(true)
     }
