@@ -99,7 +99,7 @@ impl Guard {
 
     /// Closes links whose peer's certificate has expired. Returns the links to reconnect; the
     /// caller passes each to [`Guard::reschedule`] afterwards.
-    pub(crate) fn look(&self, now: SystemTime) -> Vec<Link> {
+    pub(crate) fn check_expiry(&self, now: SystemTime) -> Vec<Link> {
         let watched = &mut *lock(&self.watched);
         if watched.next.is_none_or(|next| next > now) {
             return Vec::new();

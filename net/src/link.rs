@@ -160,7 +160,7 @@ impl Link {
 
     /// On a link to or from a node: closes it if the peer is gone, and pings a quiet node while
     /// calls are waiting. Links to the catalogue rely on keep-alives instead.
-    pub(crate) fn look_for_silence(&self) {
+    pub(crate) fn check_silence(&self) {
         if self.0.wire.server != Server::Node || self.is_closed() {
             return;
         }
@@ -168,7 +168,7 @@ impl Link {
         let stats = connected.quic.stats();
         let mut silence = lock(&self.0.silence);
         let calls_wait = connected.own.is_some() && self.0.open.load(Ordering::Relaxed) > 0;
-        match silence.look(stats.udp_tx.datagrams, stats.udp_rx.datagrams) {
+        match silence.check(stats.udp_tx.datagrams, stats.udp_rx.datagrams) {
             Peer::Gone => {
                 self.0.fell_silent.store(true, Ordering::Relaxed);
                 self.close("its packets were not acknowledged");

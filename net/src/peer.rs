@@ -240,7 +240,7 @@ impl PeerLink {
             .ok()?
     }
 
-    /// See [`TcpLink::limit_reached`].
+    /// Describes the limit that has recently kept a TCP connection from being opened, if any.
     #[must_use]
     pub fn tcp_limit_reached(&self) -> Option<String> {
         self.0.pool.load().as_ref()?.limit_reached()

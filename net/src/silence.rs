@@ -30,7 +30,7 @@ pub(crate) struct Silence {
 
 impl Silence {
     /// Performs one check, given the total numbers of datagrams sent and received.
-    pub(crate) fn look(&mut self, sent: u64, received: u64) -> Peer {
+    pub(crate) fn check(&mut self, sent: u64, received: u64) -> Peer {
         if received != self.received {
             *self = Self {
                 sent,
@@ -56,20 +56,20 @@ mod tests {
     #[test]
     fn an_idle_link_is_not_given_up() {
         let mut silence = Silence::default();
-        assert_eq!(silence.look(5, 5), Peer::Heard);
+        assert_eq!(silence.check(5, 5), Peer::Heard);
         // A late acknowledgement, a long pause, then a keep-alive answered after the next check.
-        assert!((0..100).all(|_| silence.look(6, 5) == Peer::Quiet));
-        assert_eq!(silence.look(7, 5), Peer::Quiet);
-        assert_eq!(silence.look(7, 6), Peer::Heard);
-        assert!((0..100).all(|_| silence.look(7, 6) == Peer::Quiet));
+        assert!((0..100).all(|_| silence.check(6, 5) == Peer::Quiet));
+        assert_eq!(silence.check(7, 5), Peer::Quiet);
+        assert_eq!(silence.check(7, 6), Peer::Heard);
+        assert!((0..100).all(|_| silence.check(7, 6) == Peer::Quiet));
     }
 
     #[test]
     fn retransmissions_without_an_answer_end_it() {
         let mut silence = Silence::default();
-        silence.look(5, 5);
+        silence.check(5, 5);
         let backing_off = [12, 13, 14, 14, 15, 15, 15, 15];
-        let mut looks = backing_off.into_iter().map(|sent| silence.look(sent, 5));
+        let mut looks = backing_off.into_iter().map(|sent| silence.check(sent, 5));
         assert_eq!(looks.position(|peer| peer == Peer::Gone), Some(5));
     }
 }

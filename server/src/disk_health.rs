@@ -1,4 +1,4 @@
-//! Decides whether a node's disk hangs. It does no I/O, and counts time look by look, so that a
+//! Decides whether a node's disk hangs. It does no I/O, and counts time in checks, so that a
 //! process that was paused does not blame its disk.
 
 use std::time::Duration;
@@ -30,9 +30,9 @@ pub(crate) struct Stalls {
 }
 
 impl Stalls {
-    /// Counts one look. `probed` is the result of the last probe that ended. A disk that completes
-    /// any write of the log is slow, not hung.
-    pub(crate) fn look(
+    /// Counts one periodic check. `probed` is the result of the last probe that ended. A disk that
+    /// completes any write of the log is slow, not hung.
+    pub(crate) fn check(
         &mut self,
         (probe_waits, log_waits): (bool, bool),
         has_synced: bool,
@@ -61,7 +61,7 @@ mod tests {
     /// The health after `time` in which these writes wait.
     fn after(stalls: &mut Stalls, time: Duration, waits: (bool, bool)) -> DiskHealth {
         let looks = 0..time.as_millis() / DISK_LOOK_INTERVAL.as_millis();
-        let all = looks.map(|_| stalls.look(waits, false, None));
+        let all = looks.map(|_| stalls.check(waits, false, None));
         all.fold(DiskHealth::default(), |_, last| last)
     }
 
@@ -72,7 +72,7 @@ mod tests {
         let hung = after(stalls, DISK_LOOK_INTERVAL, both);
         assert!(hung.hangs() && !hung.gives_up);
         assert!(after(stalls, HUNG_BACKUP_WAIT, both).gives_up);
-        assert!(!stalls.look((false, false), false, None).hangs());
+        assert!(!stalls.check((false, false), false, None).hangs());
         assert!(after(stalls, LOG_HUNG_AFTER, (false, true)).hangs());
     }
 
@@ -81,7 +81,7 @@ mod tests {
         let stalls = &mut Stalls::default();
         for _ in 0..10 {
             assert!(!after(stalls, DISK_HUNG_AFTER / 2, (true, true)).hangs());
-            stalls.look((true, true), true, None);
+            stalls.check((true, true), true, None);
         }
     }
 }

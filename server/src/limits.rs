@@ -439,7 +439,7 @@ pub const TIME_LOGGED_EVERY_MS: [u64; 2] = [500, 60_000];
 /// The slots whose usages are read, and the rows that are removed, under one hold of a shard's
 /// lock. Each takes about as long as a push of as many rows.
 pub const SWEPT_SLOTS_AT_ONCE: u64 = 16_384;
-/// See [`SWEPT_SLOTS_AT_ONCE`].
+/// The rows that are removed under one hold of a shard's lock: see [`SWEPT_SLOTS_AT_ONCE`].
 pub const REMOVED_ROWS_AT_ONCE: u64 = 512;
 
 /// The removals that may wait for their commit in one shard.

@@ -329,7 +329,7 @@ async fn enter(
 
 impl Background for Node {
     async fn refresh(&self, table: TableId) -> Result<Arc<Table>, Refusal> {
-        self.holdings().refresh(table).await
+        self.local_copies().refresh(table).await
     }
 
     async fn record_first_push(
@@ -337,7 +337,7 @@ impl Background for Node {
         table: &Table,
         shards: Vec<ShardIndex>,
     ) -> Result<(), Refusal> {
-        self.holdings().record_first_push(table, shards).await
+        self.local_copies().record_first_push(table, shards).await
     }
 
     async fn load_rows(&self, body: Bytes) -> Result<(), Refusal> {
@@ -362,7 +362,7 @@ impl Background for Node {
         table: TableId,
         request: Bytes,
     ) -> Result<Vec<Bytes>, Refusal> {
-        self.holdings().read_file(joiner, table, &request).await
+        self.local_copies().read_file(joiner, table, &request).await
     }
 
     async fn stopped(&self) {

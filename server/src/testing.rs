@@ -262,7 +262,7 @@ pub fn pull(engine: &Engine, body: &[u8]) -> Result<Vec<u8>, Refusal> {
     let view = PullView::parse(body).map_err(|e| Refusal::Malformed { why: e.to_string() })?;
     let table = known_table(engine, view.header.table.get())?;
     let layout = crate::engine::pull::layout(&table, &view)?;
-    let place = engine.replies.try_place(layout.bytes)?;
+    let place = engine.replies.try_reserve(layout.bytes)?;
     let scratch = RefCell::default();
     Ok(ended(engine.pull(&table, &view, layout, place, &scratch)).concat())
 }

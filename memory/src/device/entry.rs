@@ -52,7 +52,7 @@ impl Entry {
     }
 
     /// The pool id and the entry number, by which readers find the region.
-    pub(crate) fn place(&self) -> PoolEntry {
+    pub(crate) fn pool_entry(&self) -> PoolEntry {
         PoolEntry {
             pool: self.device.id,
             entry: self.number,

@@ -14,7 +14,7 @@ use crate::limits::USAGES_PER_CHUNK;
 pub(super) struct UsageColumn(Vec<Box<[Usage; USAGES_PER_CHUNK]>>);
 
 impl UsageColumn {
-    const fn place(slot: u64) -> (usize, usize) {
+    const fn locate(slot: u64) -> (usize, usize) {
         (
             slot as usize / USAGES_PER_CHUNK,
             slot as usize % USAGES_PER_CHUNK,
@@ -23,13 +23,13 @@ impl UsageColumn {
 
     #[inline]
     fn get(&self, slot: u64) -> Usage {
-        let (chunk, at) = Self::place(slot);
+        let (chunk, at) = Self::locate(slot);
         self.0.get(chunk).map_or(Usage(0), |chunk| chunk[at])
     }
 
     #[inline]
     pub(super) fn set(&mut self, slot: u64, usage: Usage) {
-        let (chunk, at) = Self::place(slot);
+        let (chunk, at) = Self::locate(slot);
         if chunk >= self.0.len() {
             if usage == Usage(0) {
                 return;

@@ -239,7 +239,7 @@ impl Region {
     /// The region's pool id and entry number, if it is on a device.
     #[must_use]
     pub fn entry(&self) -> Option<PoolEntry> {
-        self.backing.entry().map(Entry::place)
+        self.backing.entry().map(Entry::pool_entry)
     }
 
     /// A read-only descriptor of the region's file, for a process of another user on this host:

@@ -51,11 +51,11 @@ pub(super) async fn maintain(endpoint: Weak<Inner>) {
                 warn(&identity);
             }
         }
-        for link in inner.guard.look(now) {
+        for link in inner.guard.check_expiry(now) {
             let endpoint = Endpoint(inner.clone());
             inner.background.spawn(endpoint.renew(link));
         }
-        inner.guard.links().iter().for_each(Link::look_for_silence);
+        inner.guard.links().iter().for_each(Link::check_silence);
         drop(inner);
         sleep(LINKS_TENDED_EVERY).await;
     }

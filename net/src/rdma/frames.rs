@@ -108,7 +108,7 @@ impl FramePort {
         });
         Ok(Self {
             port: port.clone(),
-            _poller: Poller::spawn(runtime, queue, busy_poll, move || port.look()),
+            _poller: Poller::spawn(runtime, queue, busy_poll, move || port.poll_completions()),
         })
     }
 
@@ -206,7 +206,7 @@ impl State {
 
 impl Port {
     /// Polls the completion queue once, and processes the completions.
-    fn look(self: &Arc<Self>) -> Polled {
+    fn poll_completions(self: &Arc<Self>) -> Polled {
         let mut state = lock(&self.state);
         self.completions.poll(&mut state.polled);
         if state.polled.is_empty() {
@@ -266,7 +266,7 @@ impl Port {
         });
         let stopped = stopped.await;
         sleep(RDMA_DRAIN).await;
-        self.look();
+        self.poll_completions();
         self.runtime.spawn_blocking(|| drop(stopped));
     }
 

@@ -134,7 +134,7 @@ impl Reader {
         });
         Ok(Self {
             port: port.clone(),
-            _poller: Poller::spawn(runtime, queue, busy_poll, move || port.look()),
+            _poller: Poller::spawn(runtime, queue, busy_poll, move || port.poll_completions()),
         })
     }
 
@@ -257,7 +257,7 @@ impl Reader {
 
 impl Port {
     /// Hands completed chains to their calls.
-    fn look(&self) -> Polled {
+    fn poll_completions(&self) -> Polled {
         let mut state = lock(&self.state);
         let State {
             pairs,
@@ -490,7 +490,7 @@ impl Drop for ChainGuard<'_> {
                 pair.port
                     .end(pair.id, "READs into a caller's buffer were late");
             }
-            pair.port.look();
+            pair.port.poll_completions();
             std::thread::yield_now();
         }
     }

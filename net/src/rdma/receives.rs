@@ -61,7 +61,7 @@ impl Receives {
         Ok(())
     }
 
-    fn place(&self, slot: usize) -> (&Registration, usize) {
+    fn locate(&self, slot: usize) -> (&Registration, usize) {
         let step = self.steps[slot / RDMA_RECEIVE_SLOTS].get();
         (
             step.expect("a slot is posted after its step is made"),
@@ -72,13 +72,13 @@ impl Receives {
     /// The first `bytes` bytes of a slot. They may be read only between its completion and
     /// [`Receives::post`].
     pub(super) fn segment(&self, slot: usize, bytes: usize) -> *mut [u8] {
-        let (memory, offset) = self.place(slot);
+        let (memory, offset) = self.locate(slot);
         memory.part(offset, bytes)
     }
 
-    /// Gives a slot to the device.
+    /// Posts a slot's buffer to the device, to receive one message.
     pub(super) fn post(&self, slot: usize) -> Result<(), RdmaError> {
-        let ((memory, offset), id) = (self.place(slot), RECEIVE | slot as u64);
+        let ((memory, offset), id) = (self.locate(slot), RECEIVE | slot as u64);
         let buffer = memory.buffer(offset, RDMA_SLOT_BYTES);
         // SAFETY: the queue keeps the slots alive, and nobody reads this one until its completion.
         let posted = unsafe { self.queue.nic().post_receive(self.queue.handle, id, buffer) };

@@ -67,7 +67,7 @@ impl Engine {
     ///
     /// # Errors
     /// As [`Engine::cache_shards`]; [`Refusal::Limit`] if the answer may be too large.
-    pub(crate) fn about_cache(
+    pub(crate) fn answer_cache(
         &self,
         table: &Table,
         request: &CacheRequest,

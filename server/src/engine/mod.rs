@@ -33,7 +33,7 @@ use zerocopy::FromBytes;
 
 use crate::clock::{Lease, Moment, now_ms};
 use crate::disk_health::DiskHealth;
-use crate::gate::Turns;
+use crate::gate::RequestScheduler;
 use crate::limits::{DISK_RESERVE_BYTES, OPENING_WAIT, ROOM_TRIES};
 use crate::log::Log;
 use crate::metrics::Metrics;
@@ -240,7 +240,7 @@ impl Engine {
             .await
     }
 
-    /// Like [`Engine::pull`]. With `turns` it reads the rows in pieces.
+    /// Like [`Engine::pull`]. With `scheduler` it reads the rows in pieces.
     pub(crate) async fn pull_in_turns(
         &self,
         table: &Table,
@@ -248,7 +248,7 @@ impl Engine {
         layout: Layout,
         place: ReplyPermit,
         scratch: &RefCell<Scratch>,
-        turns: Option<&Turns>,
+        scheduler: Option<&RequestScheduler>,
     ) -> Vec<Bytes> {
         let mut reply = scratch.borrow().replies.take(place);
         let bytes = reply.bytes_mut();
@@ -258,8 +258,8 @@ impl Engine {
             layout,
             moment: self.moment(),
         };
-        let pulled = match turns {
-            Some(turns) => self.read_in_pieces(ask(), bytes, scratch, turns).await,
+        let pulled = match scheduler {
+            Some(scheduler) => self.read_in_pieces(ask(), bytes, scratch, scheduler).await,
             None => None,
         };
         let mut pulled =
@@ -275,7 +275,7 @@ impl Engine {
             && tries.next().is_some()
         {
             let made = self.insert_missing(ask(), bytes, scratch).await;
-            turns.inspect(|turns| turns.charge(pulled.missing * layout.row_bytes));
+            scheduler.inspect(|scheduler| scheduler.charge(pulled.missing * layout.row_bytes));
             pulled = self.read(ask(), &made, bytes, &mut scratch.borrow_mut());
         }
         let refusals = refusals_archive(&pulled.refusals);
@@ -373,7 +373,7 @@ impl Engine {
     /// turns it orders its parts in pieces.
     pub(crate) async fn push_sent(
         &self,
-        sent: (Sent, Option<&Turns>),
+        sent: (Sent, Option<&RequestScheduler>),
         table: &Table,
         view: &PushView<'_>,
         scratch: &RefCell<Scratch>,
@@ -404,7 +404,7 @@ impl Engine {
     /// Orders and commits the parts of a push.
     async fn order_and_commit(
         &self,
-        (sent, turns): (Sent, Option<&Turns>),
+        (sent, scheduler): (Sent, Option<&RequestScheduler>),
         table: &Table,
         view: &PushView<'_>,
         scratch: &RefCell<Scratch>,
@@ -414,14 +414,14 @@ impl Engine {
             let admission = self.admitted(table, || push::admit(table, view)).await;
             let check = admission.as_ref().map(drop).map_err(Refusal::clone);
             let (moment, mut commit) = (self.moment(), Commit::default());
-            let mut latest = match (&check, turns) {
+            let mut latest = match (&check, scheduler) {
                 // No room yet, or a claim went unanswered. No sequence is used, so the client
                 // retries.
                 (Err(refusal), _) if refusal.is_transient() => {
                     vec![Err(refusal.clone()); view.parts.len()]
                 }
-                (_, Some(turns)) => {
-                    self.order_in_pieces((table, view), &check, &mut commit, scratch, turns)
+                (_, Some(scheduler)) => {
+                    self.order_in_pieces((table, view), &check, &mut commit, scratch, scheduler)
                         .await
                 }
                 (_, None) => {

@@ -8,7 +8,7 @@ use mneme_proto::refusal::Refusal;
 
 use super::pull::{self, PullContext, Pulled};
 use super::{Engine, Scratch, push};
-use crate::gate::Turns;
+use crate::gate::RequestScheduler;
 use crate::limits::{GATHER_COST_PART, GATHER_PIECE_BYTES, PIECE_BYTES};
 use crate::shard::session::Outcome;
 use crate::tables::{Commit, Table};
@@ -21,14 +21,14 @@ impl Engine {
         mut ask: PullContext<'_>,
         reply: &mut [u8],
         scratch: &RefCell<Scratch>,
-        turns: &Turns,
+        scheduler: &RequestScheduler,
     ) -> Option<Pulled> {
         let (keys, row_bytes) = (ask.view.keys.len(), ask.layout.row_bytes.max(1));
         let (mut pulled, step) = (Pulled::default(), GATHER_PIECE_BYTES.div_ceil(row_bytes));
         for from in (0..keys.max(1)).step_by(step) {
             let piece = from..keys.min(from + step);
             if from > 0 {
-                turns
+                scheduler
                     .resume(piece.len() * row_bytes / GATHER_COST_PART)
                     .await;
                 ask.moment = self.moment();
@@ -49,15 +49,15 @@ impl Engine {
         check: &Result<(), Refusal>,
         commit: &mut Commit<'t>,
         scratch: &RefCell<Scratch>,
-        turns: &Turns,
+        scheduler: &RequestScheduler,
     ) -> Vec<Result<Outcome, Refusal>> {
         let (mut rest, mut settled) = (*view, Vec::with_capacity(view.parts.len()));
         while !rest.parts.is_empty() {
             let piece = split_off_piece(&mut rest);
             let bytes = piece.payload.len() + size_of_val(piece.keys);
             match settled.is_empty() {
-                true => turns.charge(bytes.saturating_sub(PIECE_BYTES)),
-                false => turns.resume(bytes).await,
+                true => scheduler.charge(bytes.saturating_sub(PIECE_BYTES)),
+                false => scheduler.resume(bytes).await,
             }
             let (moment, scratch) = (self.moment(), &mut scratch.borrow_mut());
             settled.extend(push::order_parts(

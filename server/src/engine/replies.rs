@@ -64,7 +64,7 @@ pub struct Reply {
     buffer: Vec<u8>,
     len: usize,
     home: Arc<ReplyBuffers>,
-    _place: ReplyPermit,
+    _permit: ReplyPermit,
 }
 
 impl Default for Replies {
@@ -98,7 +98,7 @@ impl Replies {
     ///
     /// # Errors
     /// [`Refusal::Unavailable`] if not enough budget is released in time.
-    pub async fn place(self: &Arc<Self>, bytes: usize) -> Result<ReplyPermit, Refusal> {
+    pub async fn reserve(self: &Arc<Self>, bytes: usize) -> Result<ReplyPermit, Refusal> {
         // Sequentially consistent with a reservation's drop: either the drop sees this waiter, or
         // this waiter sees the released bytes.
         self.waiting.fetch_add(1, Ordering::SeqCst);
@@ -106,28 +106,38 @@ impl Replies {
         let wait = async {
             let _first = self.first.lock().await;
             loop {
-                match self.reserve(bytes) {
-                    Some(place) => return place,
+                match self.take_budget(bytes) {
+                    Some(permit) => return permit,
                     None => self.freed.notified().await,
                 }
             }
         };
-        let place = tokio::time::timeout(REPLY_WAIT, wait).await;
-        place.map_err(|_| self.full())
+        let permit = tokio::time::timeout(REPLY_WAIT, wait).await;
+        permit.map_err(|_| self.full())
     }
 
-    /// [`Replies::place`] without waiting.
+    #[doc(hidden)]
+    pub async fn place(self: &Arc<Self>, bytes: usize) -> Result<ReplyPermit, Refusal> {
+        self.reserve(bytes).await
+    }
+
+    /// [`Replies::reserve`] without waiting.
     ///
     /// # Errors
     /// [`Refusal::Unavailable`] if the budget is used up or other pulls are waiting.
-    pub fn try_place(self: &Arc<Self>, bytes: usize) -> Result<ReplyPermit, Refusal> {
+    pub fn try_reserve(self: &Arc<Self>, bytes: usize) -> Result<ReplyPermit, Refusal> {
         match self.waiting.load(Ordering::Relaxed) {
-            0 => self.reserve(bytes).ok_or_else(|| self.full()),
+            0 => self.take_budget(bytes).ok_or_else(|| self.full()),
             _ => Err(self.full()),
         }
     }
 
-    fn reserve(self: &Arc<Self>, bytes: usize) -> Option<ReplyPermit> {
+    #[doc(hidden)]
+    pub fn try_place(self: &Arc<Self>, bytes: usize) -> Result<ReplyPermit, Refusal> {
+        self.try_reserve(bytes)
+    }
+
+    fn take_budget(self: &Arc<Self>, bytes: usize) -> Option<ReplyPermit> {
         let counted = bytes.next_multiple_of(REPLY_UNIT_BYTES);
         let limit_bytes = self.limit_bytes.load(Ordering::Relaxed);
         // A small share still lets one reply of any size through.
@@ -176,8 +186,8 @@ impl Drop for ReplyPermit {
 impl ReplyBuffers {
     /// Returns a buffer of the reserved length, with arbitrary contents.
     #[must_use]
-    pub fn take(self: &Arc<Self>, place: ReplyPermit) -> Reply {
-        let len = place.bytes;
+    pub fn take(self: &Arc<Self>, permit: ReplyPermit) -> Reply {
+        let len = permit.bytes;
         let class = len.max(REPLY_UNIT_BYTES).next_power_of_two();
         let mut idle = lock(&self.idle);
         let reused = idle.by_size.get_mut(&class).and_then(Vec::pop);
@@ -190,7 +200,7 @@ impl ReplyBuffers {
             buffer,
             len,
             home: Arc::clone(self),
-            _place: place,
+            _permit: permit,
         }
     }
 }
@@ -227,30 +237,30 @@ mod tests {
     #[tokio::test]
     async fn a_large_answer_that_waits_is_not_passed() {
         let replies = Arc::new(Replies::with_limit(4 * REPLY_UNIT_BYTES));
-        let held = replies.try_place(1).expect("room");
-        let mut large = Box::pin(replies.place(4 * REPLY_UNIT_BYTES));
+        let held = replies.try_reserve(1).expect("room");
+        let mut large = Box::pin(replies.reserve(4 * REPLY_UNIT_BYTES));
         let at_once = std::time::Duration::ZERO;
         assert!(tokio::time::timeout(at_once, &mut large).await.is_err());
-        assert!(replies.try_place(1).is_err());
+        assert!(replies.try_reserve(1).is_err());
         std::thread::spawn(move || drop(held));
         drop(large.await.expect("the room that another thread made"));
-        assert!(replies.try_place(1).is_ok());
+        assert!(replies.try_reserve(1).is_ok());
     }
 
     #[test]
     fn memory_is_reused_and_the_cap_holds() {
         let replies = Arc::new(Replies::with_limit(4 * REPLY_UNIT_BYTES));
         let buffers = Arc::<ReplyBuffers>::default();
-        let reply = buffers.take(replies.try_place(3 * REPLY_UNIT_BYTES).expect("room"));
+        let reply = buffers.take(replies.try_reserve(3 * REPLY_UNIT_BYTES).expect("room"));
         let at = reply.as_ref().as_ptr();
         assert_eq!(replies.used_bytes(), 3 * REPLY_UNIT_BYTES);
-        assert!(replies.try_place(2 * REPLY_UNIT_BYTES).is_err());
+        assert!(replies.try_reserve(2 * REPLY_UNIT_BYTES).is_err());
         // Handed to a link: the bytes live until the peer has them.
         let sent = bytes::Bytes::from_owner(reply);
         assert_eq!(replies.used_bytes(), 3 * REPLY_UNIT_BYTES);
         drop(sent);
         assert_eq!(replies.used_bytes(), 0);
-        let again = buffers.take(replies.try_place(3 * REPLY_UNIT_BYTES - 1).expect("room"));
+        let again = buffers.take(replies.try_reserve(3 * REPLY_UNIT_BYTES - 1).expect("room"));
         assert_eq!(again.as_ref().as_ptr(), at);
         assert_eq!(again.as_ref().len(), 3 * REPLY_UNIT_BYTES - 1);
     }

@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout_at};
 use super::pieces::split_off_parts;
 use super::{Engine, InDoubt, Outcome, Scratch, Sent};
 use crate::clock::now_ms;
-use crate::gate::Turns;
+use crate::gate::RequestScheduler;
 use crate::limits::{RETENTION_INTERVAL, ROOM_TRIES};
 use crate::shard::work::Work;
 use crate::tables::eviction::evict_ahead;
@@ -33,7 +33,7 @@ impl Engine {
     /// Orders and commits each part before the next, which may then evict its rows.
     pub(super) async fn push_part_by_part(
         &self,
-        sent: (Sent, Option<&Turns>),
+        sent: (Sent, Option<&RequestScheduler>),
         table: &Table,
         view: &PushView<'_>,
         scratch: &RefCell<Scratch>,

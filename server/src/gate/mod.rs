@@ -26,7 +26,7 @@ use crate::limits::{GATE_ROUND_BYTES, GATE_YIELDS, TENANT_ACTIVE, UNSENT_RECENT}
 use deficits::{Deficits, Waiting};
 use unsent::Unsent;
 
-/// What all gates of a node share of one tenant.
+/// A tenant's weight and waiting time, shared by the gates of all serving threads.
 #[derive(Debug, Default)]
 pub(crate) struct Share {
     pub(crate) weight: AtomicU32,
@@ -55,9 +55,9 @@ pub(crate) struct Gate {
     wake: Arc<Notify>,
 }
 
-/// The means by which one request takes its turns.
+/// Schedules the pieces of one request: each waits for a turn in its tenant's queue at the gate.
 #[derive(Debug)]
-pub(crate) struct Turns {
+pub(crate) struct RequestScheduler {
     gate: Rc<Gate>,
     queue: Queue,
     /// Whether the request has had a turn to be received, and so has waited in line already.
@@ -72,7 +72,7 @@ impl Gate {
     }
 
     /// Notes a request of a tenant. Returns `None` if it bypasses the gate.
-    pub(crate) fn enter(self: &Rc<Self>, queue: &Queue) -> Option<Turns> {
+    pub(crate) fn enter(self: &Rc<Self>, queue: &Queue) -> Option<RequestScheduler> {
         let latest = self.latest.replace(Some(queue.index));
         if latest.is_some_and(|latest| latest != queue.index) {
             self.was_contended.set(true);
@@ -85,7 +85,7 @@ impl Gate {
         }
         let weight = queue.share.weight.load(Ordering::Relaxed);
         self.deficits.borrow_mut().set_weight(queue.index, weight);
-        Some(Turns {
+        Some(RequestScheduler {
             gate: Rc::clone(self),
             queue: queue.clone(),
             was_queued: Cell::new(false),
@@ -134,7 +134,7 @@ impl Gate {
     }
 }
 
-impl Turns {
+impl RequestScheduler {
     /// Waits for the turn to read a piece of the request.
     pub(crate) async fn receive(&self, bytes: usize) {
         self.wait(bytes, false, self.was_queued.replace(true)).await;

@@ -24,11 +24,11 @@ pub(crate) const GATE_ROUND_BYTES: usize = GATHER_PIECE_BYTES / GATHER_COST_PART
 /// takes one each to be received, answered and sent, and so waits for one piece only.
 pub(crate) const GATE_YIELDS: usize = 3;
 
-/// What a tenant of weight 1 gains in a round. It is less than a piece, so that little is left over
-/// when a round ends.
+/// The credit that a tenant of weight 1 gains in a round of the gate. It is less than a piece, so
+/// that little is left over when a round ends.
 pub(crate) const GATE_QUANTUM_BYTES: i64 = 16 << 10;
 
-/// What a tenant that does not wait may save up: some requests that pass without waiting.
+/// The credit that an idle tenant may save up, so that a few requests pass without waiting.
 pub(crate) const GATE_BURST_BYTES: i64 = 256 << 10;
 
 /// The most that a tenant owes at the gate: the largest frame.

@@ -13,7 +13,8 @@ pub const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// the catalogue's own delay, another copy takes over within 15 s.
 pub const DISK_HUNG_AFTER: Duration = Duration::from_secs(5);
 
-/// The same for a log that waits while probes complete. It may be preparing a large segment.
+/// A disk also hangs when the log has waited this long while probes complete. The log may be
+/// preparing a large segment.
 pub const LOG_HUNG_AFTER: Duration = Duration::from_secs(8);
 
 /// How much longer a backup on a hung disk lets its primary wait. A primary that shares the fault

@@ -233,7 +233,7 @@ pub(super) fn check(
     Ok(index)
 }
 
-/// What could be read of a checkpoint.
+/// The result of reading a checkpoint that may be damaged.
 #[derive(Debug, Default)]
 pub(super) struct Readable {
     /// The last entry that all rows reflect; 0 if the checkpoint's head is damaged.

@@ -16,7 +16,7 @@ pub enum LogError {
     File {
         /// The file or folder.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: Arc<io::Error>,
     },
     /// A file does not hold what was written to it.

@@ -80,7 +80,7 @@ pub struct Log {
     counters: Counters,
 }
 
-/// What the writer needs to know of the folder.
+/// The state of the log's folder when it was opened, from which the writer starts.
 #[derive(Debug)]
 struct Opened {
     manifest: Manifest,

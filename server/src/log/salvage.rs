@@ -25,7 +25,7 @@ const ENTRIES_SKIPPED: u64 = 1 << 32;
 
 type Take<'a> = dyn FnMut(&mut Work) -> Result<()> + 'a;
 
-/// What a journal lacks.
+/// The entries and rows that a shard's damaged journal has lost.
 #[derive(Debug, Default)]
 pub(crate) struct Losses {
     /// Acknowledged entries that are known to be missing, if they can be counted.

@@ -52,7 +52,7 @@ pub(super) struct Gap {
     pub(super) error: LogError,
 }
 
-/// What the log holds.
+/// The records and gaps that were found by reading the log's segments.
 #[derive(Debug, Default)]
 pub(super) struct Scan {
     /// The records of each journal, in their order.

@@ -10,7 +10,7 @@ use mneme_proto::ids::LogIndex;
 use super::segments::Cut;
 use super::{JournalId, Log};
 
-/// What is kept until [`Log::release_unclaimed`].
+/// Files that no journal has claimed. They are kept until [`Log::release_unclaimed`].
 #[derive(Debug)]
 pub(super) struct Unclaimed {
     pub(super) files: Vec<String>,

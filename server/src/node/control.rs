@@ -84,23 +84,23 @@ impl Node {
                 .await
             }
             NodeRequest::Describe { table } => self.describe(table).await,
-            NodeRequest::Replaced { table } => self.holdings.describe_replaced(table).await,
+            NodeRequest::Replaced { table } => self.local_copies.describe_replaced(table).await,
             NodeRequest::Inspect { table } => self.inspect(table).await,
             NodeRequest::Salvage { table, apply, only } => {
                 let salvaged = self.recovery.salvage(table, apply, only).await;
                 salvaged.map(NodeResponse::Salvaged)
             }
             NodeRequest::Digests { table } => self.digests(table).await,
-            NodeRequest::RemovedRows { table } => self.holdings.removed_rows(table).await,
+            NodeRequest::RemovedRows { table } => self.local_copies.removed_rows(table).await,
             NodeRequest::CountIdleRows { table, ms } => self.count_idle_rows(table, ms).await,
             NodeRequest::Scrub { table } => self.scrubber.answer(table).await,
-            NodeRequest::Persist { table } => self.holdings.persist(table).await,
+            NodeRequest::Persist { table } => self.local_copies.persist(table).await,
             NodeRequest::Snapshot { table, request } => {
                 let answer = self.snapshots.answer(peer, table, request).await;
                 answer.map(NodeResponse::Snapshot)
             }
             NodeRequest::Repository { name, request } => {
-                let answer = self.snapshots.answer_about(peer, &name, request).await;
+                let answer = self.snapshots.answer_repository(peer, &name, request).await;
                 answer.map(NodeResponse::Repository)
             }
             _ => Err(Refusal::Internal {
@@ -110,7 +110,7 @@ impl Node {
     }
 
     async fn describe(&self, table: TableId) -> Result<NodeResponse, Refusal> {
-        let table = self.holdings.table(table).await?;
+        let table = self.local_copies.table(table).await?;
         // The shards of a backup that is out of service are described by their primaries.
         let mut out = table.places.iter().filter(|place| place.outage.is_some());
         if !table.is_mutable() || out.any(LocalShard::is_primary) {
@@ -120,7 +120,7 @@ impl Node {
     }
 
     async fn inspect(&self, table: TableId) -> Result<NodeResponse, Refusal> {
-        let table = self.holdings.table(table).await?;
+        let table = self.local_copies.table(table).await?;
         if table.rules.retention.removes_rows() {
             // No request waits for removals, so they may be committed and not applied yet.
             table.primaries().for_each(|(_, shard)| shard.commit());

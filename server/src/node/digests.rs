@@ -18,7 +18,7 @@ use crate::tables::MutableShard;
 impl Node {
     /// Answers `NodeRequest::Digests`.
     pub(super) async fn digests(&self, table: TableId) -> Result<NodeResponse, Refusal> {
-        let table = self.holdings.refresh(table).await?;
+        let table = self.local_copies.refresh(table).await?;
         let of_shard = |(index, shard)| Ok(digest(table.id, index, shard));
         let shards = table.shards().map(|(index, shard)| (index, &**shard));
         let shards = Vec::from_iter(shards);

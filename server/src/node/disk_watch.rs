@@ -39,7 +39,7 @@ impl Node {
             let now = self.log().figures().syncs;
             has_synced = std::mem::replace(&mut syncs, now) != now;
             let waits = (probe.is_some(), self.log().waits_for_disk());
-            let health = stalls.look(waits, has_synced, probed.as_ref());
+            let health = stalls.check(waits, has_synced, probed.as_ref());
             let before = self.engine().disk_health.send_replace(health.clone());
             let kind = |fault: &Fault| fault.as_ref().map(|fault| fault.0);
             match health.fault {

@@ -45,7 +45,7 @@ pub enum NodeError {
     Http {
         /// The address.
         addr: SocketAddr,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
     /// The catalogue that the node waited for was rebuilt, and the node can be started again.

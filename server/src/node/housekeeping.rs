@@ -33,10 +33,10 @@ impl Node {
         loop {
             tokio::time::sleep(TICK_INTERVAL).await;
             for table in self.engine().tables.all() {
-                self.holdings.put_removed_away(table.id).await;
+                self.local_copies.put_removed_away(table.id).await;
                 let freed = match table.is_sealed() {
-                    true => self.holdings.move_replaced_to_disk(table.id).await,
-                    false => self.holdings.release_empty_shards(&table).await,
+                    true => self.local_copies.move_replaced_to_disk(table.id).await,
+                    false => self.local_copies.release_empty_shards(&table).await,
                 };
                 match freed {
                     Ok(()) => drop(failing.remove(&table.id)),
@@ -64,13 +64,13 @@ impl Node {
             self.loads.forget_idle_loads().await;
             self.catalogue
                 .activity
-                .set_loading(self.holdings.open_loads.tables());
+                .set_loading(self.local_copies.open_loads.tables());
             self.sharing().forget_idle();
-            self.holdings.offers.forget_idle();
+            self.local_copies.offers.forget_idle();
             self.engine().pieces.forget_old(now_ms());
             self.engine().lanes.forget_idle(now_ms());
-            self.holdings.write_pending_records().await;
-            self.holdings.release_unclaimed();
+            self.local_copies.write_pending_records().await;
+            self.local_copies.release_unclaimed();
             let tables = self.engine().tables.all();
             block_in_place(|| {
                 let engine = self.engine();
@@ -84,7 +84,7 @@ impl Node {
                 tables.iter().for_each(|table| maintain_memory(table));
             });
             for table in tables {
-                if let Err(refusal) = self.holdings.check_log(&table).await {
+                if let Err(refusal) = self.local_copies.check_log(&table).await {
                     let name = table.spec.full_name();
                     tracing::debug!(table = %name, %refusal, "not out of service yet");
                 }

@@ -1,13 +1,12 @@
 //! A storage node: the memory and the shards of one process, and its membership in a cluster.
 //!
-//! `storage` has the shards in memory and on disk, `holdings` keeps them as the catalogue's maps
-//! require, `replication` sends entries to backups, `loads` builds sealed versions, and `recovery`
-//! reads mutable shards after a start. All of them work in the background. Serving threads find the
-//! results in the engine, so that no pull waits for them.
+//! `storage` has the shards in memory and on disk, `local_copies` keeps them as the catalogue's
+//! maps require, `replication` sends entries to backups, `loads` builds sealed versions, and
+//! `recovery` reads mutable shards after a start. All of them work in the background. Serving
+//! threads find the results in the engine, so that no pull waits for them.
 //!
 //! ```text
-//! directory <- catalogue <- storage, replication <- holdings <- loads, recovery <- Node: watch,
-//! ...
+//! directory <- catalogue <- storage, replication <- local_copies <- loads, recovery <- Node
 //! ```
 
 mod audit;
@@ -18,9 +17,9 @@ mod digests;
 pub mod directory;
 mod disk_watch;
 mod error;
-mod holdings;
 mod housekeeping;
 mod loads;
+mod local_copies;
 mod parallel;
 mod positions;
 mod rebuild;
@@ -53,12 +52,12 @@ use crate::clock::{Lease, now_ms};
 use crate::engine::Engine;
 use crate::log::{Log, LogThreads};
 use crate::pools::Pools;
-use crate::sharing::Sharing;
+use crate::sharing::SharedRegions;
 use crate::sharing::rdma::RdmaSharing;
-use catalogue::{Applicant, CatalogueConnection, Follower, Ownership, Revoked};
+use catalogue::{CatalogueConnection, Follower, Ownership, Registrant, Revoked};
 use directory::{DataDir, StoredTable};
-use holdings::Holdings;
 use loads::Loads;
+use local_copies::LocalCopies;
 use positions::PositionReporter;
 use recovery::Recovery;
 use scrub::Scrubber;
@@ -77,7 +76,7 @@ pub struct Node {
     log_threads: LogThreads,
     catalogue: Arc<CatalogueConnection>,
     storage: Arc<Storage>,
-    holdings: Arc<Holdings>,
+    local_copies: Arc<LocalCopies>,
     loads: Loads,
     snapshots: Snapshots,
     recovery: Arc<Recovery>,
@@ -140,7 +139,7 @@ impl Node {
             .into_iter()
             .map(|t| (t.table, HeldTable::found(t, &log)));
         let tables: Vec<_> = tables.collect();
-        let applicant = Applicant {
+        let applicant = Registrant {
             name: process.name,
             address: process.address,
             domain: process.domain,
@@ -162,7 +161,7 @@ impl Node {
             registration,
             ownership,
         });
-        let sharing = Arc::new(Sharing::new(
+        let sharing = Arc::new(SharedRegions::new(
             process.socket,
             Arc::clone(&registered.pools),
             process.rdma,
@@ -173,17 +172,17 @@ impl Node {
         let catalogue = Arc::new(catalogue);
         let (cluster, pools) = (catalogue.registration.cluster, Arc::clone(&catalogue.pools));
         let storage = Arc::new(Storage::new(cluster, pools, directory, log, sharing));
-        let holdings = Holdings::new(catalogue, engine, storage, process.dialer, tables);
+        let local_copies = LocalCopies::new(catalogue, engine, storage, process.dialer, tables);
         Ok(Arc::new(Self {
             log_threads,
-            catalogue: Arc::clone(&holdings.catalogue),
-            storage: Arc::clone(&holdings.storage),
-            loads: Loads::new(&holdings),
-            snapshots: Snapshots::new(&holdings),
-            recovery: Arc::new(Recovery::new(&holdings)),
-            positions: Arc::new(PositionReporter::new(&holdings)),
-            scrubber: Arc::new(Scrubber::new(&holdings)),
-            holdings,
+            catalogue: Arc::clone(&local_copies.catalogue),
+            storage: Arc::clone(&local_copies.storage),
+            loads: Loads::new(&local_copies),
+            snapshots: Snapshots::new(&local_copies),
+            recovery: Arc::new(Recovery::new(&local_copies)),
+            positions: Arc::new(PositionReporter::new(&local_copies)),
+            scrubber: Arc::new(Scrubber::new(&local_copies)),
+            local_copies,
             pending,
         }))
     }
@@ -205,13 +204,13 @@ impl Node {
             Box::pin(Arc::clone(self).watch()),
             Box::pin(Arc::clone(self).watch_disk()),
             Box::pin(Arc::clone(self).keep_records()),
-            Box::pin(Arc::clone(&self.holdings).probe_peers()),
+            Box::pin(Arc::clone(&self.local_copies).probe_peers()),
             Box::pin(Arc::clone(&self.recovery).run()),
             Box::pin(Arc::clone(&self.positions).run()),
             Box::pin(Arc::clone(self).housekeeping()),
             Box::pin(Arc::clone(self).free_memory()),
             Box::pin(Arc::clone(self).remove_rows()),
-            Box::pin(Arc::clone(&self.holdings).relocate()),
+            Box::pin(Arc::clone(&self.local_copies).relocate()),
             Box::pin(Arc::clone(&self.scrubber).run(scrub_interval)),
             Box::pin(Arc::clone(self).watch_for_rebuild()),
         ];
@@ -223,13 +222,13 @@ impl Node {
             };
             tasks.spawn_on(task, background);
         }
-        tasks.spawn_on(verify_adopted(Arc::clone(&self.holdings)), background);
-        tasks.spawn_on(Arc::clone(&self.catalogue).tend_sessions(), background);
+        tasks.spawn_on(verify_adopted(Arc::clone(&self.local_copies)), background);
+        tasks.spawn_on(Arc::clone(&self.catalogue).maintain_sessions(), background);
         tasks.spawn_on(Arc::clone(self).watch_views(), background);
         tasks.spawn_on(Arc::clone(self).watch_devices(), background);
         let (sharing, engine) = (Arc::clone(self.sharing()), Arc::clone(self.engine()));
         tasks.spawn_on(
-            async move { sharing.rdma().tend(&engine.tables).await },
+            async move { sharing.rdma().maintain(&engine.tables).await },
             background,
         );
         let sharing = Arc::clone(self.sharing());
@@ -240,12 +239,12 @@ impl Node {
     /// The engine that answers requests.
     #[must_use]
     pub fn engine(&self) -> &Arc<Engine> {
-        &self.holdings.engine
+        &self.local_copies.engine
     }
 
     /// The regions and leases of clients that read this node's memory directly.
     #[must_use]
-    pub fn sharing(&self) -> &Arc<Sharing> {
+    pub fn sharing(&self) -> &Arc<SharedRegions> {
         &self.storage.sharing
     }
 
@@ -278,8 +277,8 @@ impl Node {
     }
 
     /// The node's tables, for requests that may wait for the catalogue or the disk.
-    pub(crate) fn holdings(&self) -> &Holdings {
-        &self.holdings
+    pub(crate) fn local_copies(&self) -> &LocalCopies {
+        &self.local_copies
     }
 
     /// The memory of the snapshots that are being taken.
@@ -295,8 +294,8 @@ impl Node {
     /// Whether all shards that belong here are made or recovered, and the lease is live.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        *self.holdings.followed.borrow()
-            && self.holdings.recovering.is_empty()
+        *self.local_copies.followed.borrow()
+            && self.local_copies.recovering.is_empty()
             && self.engine().moment().lease_live
     }
 

@@ -11,14 +11,14 @@ use rustc_hash::FxHashMap;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
-use super::holdings::Holdings;
+use super::local_copies::LocalCopies;
 use crate::limits::{CLOSE_WAIT, POSITIONS_INTERVAL, POSITIONS_INTERVAL_PER_NODE};
 use crate::log::JournalId;
 use crate::tables::MutableShard;
 
 /// Tells the catalogue the positions that have changed.
 pub(super) struct PositionReporter {
-    holdings: Arc<Holdings>,
+    local_copies: Arc<LocalCopies>,
     /// The catalogue's term, and the positions that it has acknowledged in that term. A rebuilt
     /// catalogue knows no positions.
     reported: Mutex<(u64, FxHashMap<ShardId, CopyPosition>)>,
@@ -40,9 +40,9 @@ pub(super) fn position_of(table: TableId, shard: ShardIndex, rows: &MutableShard
 }
 
 impl PositionReporter {
-    pub(super) fn new(holdings: &Arc<Holdings>) -> Self {
+    pub(super) fn new(local_copies: &Arc<LocalCopies>) -> Self {
         Self {
-            holdings: Arc::clone(holdings),
+            local_copies: Arc::clone(local_copies),
             reported: Mutex::default(),
         }
     }
@@ -50,7 +50,7 @@ impl PositionReporter {
     /// Reports at intervals until the node stops.
     pub(super) async fn run(self: Arc<Self>) {
         loop {
-            let nodes = self.holdings.catalogue.roster.lock().await.nodes.len() as u32;
+            let nodes = self.local_copies.catalogue.roster.lock().await.nodes.len() as u32;
             sleep(POSITIONS_INTERVAL.max(POSITIONS_INTERVAL_PER_NODE * nodes)).await;
             if let Err(refusal) = self.report(self.positions()).await {
                 tracing::debug!(%refusal, "log positions were not reported");
@@ -61,7 +61,7 @@ impl PositionReporter {
     /// Records the positions when the node stops. The copy in the data directory is used if the
     /// catalogue cannot be reached, and by `mneme server check`.
     pub(super) async fn record_final(&self) {
-        let (positions, storage) = (self.positions(), &self.holdings.storage);
+        let (positions, storage) = (self.positions(), &self.local_copies.storage);
         // Shards that are out of service keep the position that they had.
         let before = storage.directory.positions().unwrap_or_default();
         let mut journals: FxHashMap<_, _> = before.iter().copied().collect();
@@ -78,7 +78,7 @@ impl PositionReporter {
         {
             tracing::debug!(%error, "log positions were not written");
         }
-        if let Err(error) = block_in_place(|| self.holdings.catalogue.follower.store()) {
+        if let Err(error) = block_in_place(|| self.local_copies.catalogue.follower.store()) {
             tracing::debug!(%error, "the catalogue's history was not written");
         }
         if !matches!(
@@ -92,7 +92,7 @@ impl PositionReporter {
     /// The positions of all served shards that have rows to lose.
     fn positions(&self) -> Vec<CopyPosition> {
         let mut positions = Vec::new();
-        for table in self.holdings.engine.tables.all() {
+        for table in self.local_copies.engine.tables.all() {
             let touched = table.shards().filter(|(_, rows)| rows.is_touched());
             positions.extend(touched.map(|(shard, rows)| position_of(table.id, shard, rows)));
         }
@@ -101,7 +101,7 @@ impl PositionReporter {
     }
 
     async fn report(&self, positions: Vec<CopyPosition>) -> Result<(), Refusal> {
-        let catalogue = &self.holdings.catalogue;
+        let catalogue = &self.local_copies.catalogue;
         let mut reported = self.reported.lock().await;
         let term = catalogue.term();
         let is_known =

@@ -62,11 +62,11 @@ impl Node {
     }
 
     pub(super) async fn remembered(&self) -> RememberedTables {
-        let (mut tables, mut ids) = (Vec::new(), self.holdings.table_ids());
+        let (mut tables, mut ids) = (Vec::new(), self.local_copies.table_ids());
         // Sort the tables, so that the digest stays the same while nothing changes.
         ids.sort_unstable();
         for table in ids {
-            let cell = self.holdings.table_cell(table);
+            let cell = self.local_copies.table_cell(table);
             let held = cell.lock().await;
             tables.extend(held.remembered().map(|mut table| {
                 let id = table.record.table;

@@ -54,7 +54,7 @@ impl Node {
         table: TableId,
         ms: u64,
     ) -> Result<NodeResponse, Refusal> {
-        let table = self.holdings.refresh(table).await?;
+        let table = self.local_copies.refresh(table).await?;
         table.check_in_service()?;
         let count = |shard: &MutableShard| {
             let (mut rows, mut cursor) = (0, Some(0));
@@ -83,7 +83,7 @@ impl Node {
             .filter(|t| t.knows_generation(generation));
         let table = match known {
             Some(table) => table,
-            None => self.holdings.refresh(table).await?,
+            None => self.local_copies.refresh(table).await?,
         };
         let rules = &*table.rules;
         let state_bytes = if with_state && !table.is_sealed() {

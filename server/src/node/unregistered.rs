@@ -28,7 +28,7 @@ impl Node {
         // Collect the records before loading rows, which may take a long time.
         let remembered = self.remembered().await;
         let (mut loading, node) = (JoinSet::new(), Arc::clone(&self));
-        loading.spawn(async move { node.holdings.follow_records().await });
+        loading.spawn(async move { node.local_copies.follow_records().await });
         loop {
             match self.try_to_register(&pending, &remembered).await {
                 Ok(()) if self.catalogue.registration.is_registered() => return,

@@ -10,29 +10,29 @@ use mneme_host::blocking::block_in_place;
 use mneme_memory::SealedShard;
 use mneme_proto::refusal::Refusal;
 
-use super::holdings::Holdings;
+use super::local_copies::LocalCopies;
 use super::storage::UnverifiedShard;
 use crate::limits::RETRY_PAUSE;
 use crate::sharing::Dropped;
 use crate::tables::Table;
 
 /// Verifies the adopted shards one at a time, after the node has loaded all its tables.
-pub(super) async fn verify_adopted(holdings: Arc<Holdings>) {
-    let unverified = &holdings.storage.unverified;
+pub(super) async fn verify_adopted(local_copies: Arc<LocalCopies>) {
+    let unverified = &local_copies.storage.unverified;
     unverified.begun().await;
     loop {
         let kept = unverified.next().await;
         if let Some(sealed) = kept.sealed.upgrade()
             && !block_in_place(|| sealed.verify())
         {
-            replace_damaged(&holdings, kept, sealed).await;
+            replace_damaged(&local_copies, kept, sealed).await;
         }
     }
 }
 
 /// Takes a damaged shard out of use and loads it again.
 pub(super) async fn replace_damaged(
-    holdings: &Holdings,
+    local_copies: &LocalCopies,
     kept: UnverifiedShard,
     sealed: Arc<SealedShard>,
 ) {
@@ -49,7 +49,7 @@ pub(super) async fn replace_damaged(
         %table, %generation, %shard, %region,
         "a kept region is damaged and no longer served: its rows are loaded again"
     );
-    let cell = holdings.table_cell(table);
+    let cell = local_copies.table_cell(table);
     let mut held = cell.lock().await;
     let set = held.sealed.get_mut(&generation);
     let served = set.and_then(|set| {
@@ -63,20 +63,20 @@ pub(super) async fn replace_damaged(
     let files = held.files.entry(generation).or_default();
     files.insert(shard, file);
     // Release the damaged shard first: there may not be enough memory for both copies.
-    if let Some(known) = holdings.engine.tables.get(table) {
+    if let Some(known) = local_copies.engine.tables.get(table) {
         let mut without = Table::clone(&known);
         if let Some(set) = held.sealed.get(&generation) {
             without.sealed.insert(generation, Arc::new(set.clone()));
         }
-        holdings.engine.tables.put(Arc::new(without));
+        local_copies.engine.tables.put(Arc::new(without));
     }
     drop((sealed, held));
-    holdings
+    local_copies
         .storage
         .sharing
         .retire(table, Dropped::Sealed(served));
-    holdings.storage.sharing.until_drained().await;
-    while let Err(refusal) = holdings.refresh(table).await {
+    local_copies.storage.sharing.until_drained().await;
+    while let Err(refusal) = local_copies.refresh(table).await {
         if matches!(refusal, Refusal::UnknownTable { .. }) {
             return;
         }

@@ -68,31 +68,34 @@ impl Node {
 
     /// Drops the tables that are not in `maps`, and follows the tables that are.
     async fn follow_all(self: Arc<Self>, revision: Revision, maps: Maps) {
-        for table in self.holdings.table_ids() {
+        for table in self.local_copies.table_ids() {
             if !maps.contains_key(&table) {
                 // Only its map says whether the table has a better copy than the one here.
-                self.holdings.follow_table(table).await;
-                self.holdings.forget(table, revision).await;
+                self.local_copies.follow_table(table).await;
+                self.local_copies.forget(table, revision).await;
             }
         }
-        let (mut tasks, turns) = (JoinSet::new(), Arc::new(Semaphore::new(TABLES_AT_ONCE)));
+        let (mut tasks, scheduler) = (JoinSet::new(), Arc::new(Semaphore::new(TABLES_AT_ONCE)));
         for (table, map) in maps {
-            let (node, turn) = (Arc::clone(&self), Arc::clone(&turns).acquire_owned().await);
+            let (node, turn) = (
+                Arc::clone(&self),
+                Arc::clone(&scheduler).acquire_owned().await,
+            );
             tasks.spawn(async move {
                 let follow = async {
-                    node.holdings
+                    node.local_copies
                         .follow(TableMap::from_bytes(&map).map_err(internal)?)
                         .await
                 };
                 let failed = follow.await.is_err();
                 drop(turn);
                 if failed {
-                    node.holdings.follow_table(table).await;
+                    node.local_copies.follow_table(table).await;
                 }
             });
         }
         while tasks.join_next().await.is_some() {}
-        self.holdings.all_followed();
+        self.local_copies.all_followed();
     }
 
     /// Returns the next changes after `from`, or `None` if all tables must be followed again.
@@ -122,12 +125,12 @@ impl Node {
                 Change::Dropped(table) => (table, true),
                 Change::Table(_) | Change::Node(_) => continue,
             };
-            self.holdings.forget_lookup(table);
+            self.local_copies.forget_lookup(table);
             let (node, (running, ended)) = (Arc::clone(self), oneshot::channel::<()>());
             tasks.spawn(async move {
                 match dropped {
-                    true => node.holdings.forget(table, revision).await,
-                    false => node.holdings.follow_table(table).await,
+                    true => node.local_copies.forget(table, revision).await,
+                    false => node.local_copies.follow_table(table).await,
                 }
                 drop(running);
             });

@@ -210,13 +210,13 @@ pub struct Reply {
     pub shard: ShardIndex,
     /// The epoch of the message. The reply counts in no other.
     pub epoch: Epoch,
-    /// What the backup made of the message.
+    /// Whether the backup accepted the message, or why not.
     pub verdict: Verdict,
     /// How long the next rows must wait for the bandwidth limit of a joiner's node.
     pub pause_us: u64,
 }
 
-/// What a backup made of an [`Append`].
+/// Whether a backup accepted an [`Append`], or why not.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
 pub enum Verdict {
     /// The backup holds the primary's log as far as the message went.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use mneme_proto::ids::{Epoch, LogIndex, NodeId};
 use mneme_proto::refusal::Refusal;
 
-use super::progress::{Asking, Progress, Removal};
+use super::progress::{MemoryRequest, Progress, Removal};
 use super::{Append, CopyPart, LogStore, Replica, Reply, Role, Stage, Verdict};
 use crate::limits::{BACKUP_ROOM_QUOTA_PART, BACKUP_SHORTAGE_KEPT, BACKUP_SILENCE, CUT_OFF_WAIT};
 use crate::shard::entry::Entry;
@@ -133,7 +133,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     #[must_use]
     pub fn is_owed_by(&self, node: NodeId) -> bool {
         let is_owed = self.backup(node).is_some_and(|backup| {
-            self.held_by(backup) < self.shard.held().index || backup.asking != Asking::No
+            self.held_by(backup) < self.shard.held().index || backup.asking != MemoryRequest::No
         });
         // A successor that knows the commit point serves at once.
         is_owed || self.owes_head(node) || self.role == Role::Stopped && self.has_news_for(node)
@@ -178,8 +178,11 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         };
         append.write_with(shard.uncommitted_after(from), bytes_max, out);
         let copied = append.part.row_bytes();
-        if let Some(backup) = self.backup_mut(node).filter(|b| b.asking == Asking::Due) {
-            backup.asking = Asking::Sent;
+        if let Some(backup) = self
+            .backup_mut(node)
+            .filter(|b| b.asking == MemoryRequest::Due)
+        {
+            backup.asking = MemoryRequest::Sent;
         }
         copied
     }
@@ -207,18 +210,18 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
                 (backup.confirmed, backup.told) = (last, commit.max(backup.told));
                 backup.granted = granted;
                 backup.shortage = shortage.map(|refusal| (*refusal, now_ms));
-                if backup.asking == Asking::Sent {
-                    backup.asking = Asking::No;
+                if backup.asking == MemoryRequest::Sent {
+                    backup.asking = MemoryRequest::No;
                 }
                 backup.acquit();
             }
             Verdict::Empty => {}
             Verdict::Busy => {
-                backup.silence.hear();
+                backup.silence.note_alive();
                 backup.silence.is_busy = true;
             }
             // A recovery may take minutes. Only a primary that has not served yet waits for it.
-            Verdict::Recovering if is_starting => backup.silence.hear(),
+            Verdict::Recovering if is_starting => backup.silence.note_alive(),
             Verdict::Recovering => backup.silence.refusal = Some("its node has restarted".into()),
             Verdict::Unready(why) => backup.silence.refusal = Some(why),
             Verdict::Unfit(why) => backup.removal = Some(Removal::Unfit(why)),
@@ -233,10 +236,15 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     }
 
     /// Notes that `node` is alive while it works on a message.
-    pub fn hear(&mut self, node: NodeId) {
+    pub fn note_alive(&mut self, node: NodeId) {
         if let Some(backup) = self.backup_mut(node) {
-            backup.silence.hear();
+            backup.silence.note_alive();
         }
+    }
+
+    #[doc(hidden)]
+    pub fn hear(&mut self, node: NodeId) {
+        self.note_alive(node);
     }
 
     /// Checks on the backup on `node`; call it at every `BACKUP_LOOK_INTERVAL` while the backup
@@ -249,7 +257,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         let is_awaited = is_awaited || self.is_moving();
         let backup = self.backup_mut(node)?;
         match is_owed {
-            true => backup.look(now_ms, is_awaited, is_starting),
+            true => backup.check_silence(now_ms, is_awaited, is_starting),
             false => backup.acquit(),
         }
         if backup.is_joiner {
@@ -277,9 +285,9 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// Makes the backups that owe nothing answer, to see whether the primary is the one cut off.
     fn ask_idle_backups(&mut self) {
         let held = self.shard.held().index;
-        let is_idle = |b: &&mut Progress| b.confirmed >= held && b.asking == Asking::No;
+        let is_idle = |b: &&mut Progress| b.confirmed >= held && b.asking == MemoryRequest::No;
         for backup in self.backups.iter_mut().filter(is_idle) {
-            backup.asking = Asking::Due;
+            backup.asking = MemoryRequest::Due;
         }
     }
 
@@ -350,7 +358,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// Whether a backup is to be sent a message although it may hold all entries.
     #[must_use]
     pub fn is_asking(&self) -> bool {
-        self.backups.iter().any(|b| b.asking != Asking::No)
+        self.backups.iter().any(|b| b.asking != MemoryRequest::No)
     }
 
     /// The memory that backups are to reserve. Under a quota that is what waiting requests need,
@@ -404,7 +412,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             {
                 return Ok(Err(refusal.clone()));
             }
-            backup.asking = Asking::Due;
+            backup.asking = MemoryRequest::Due;
             let why = "the shard's backups are reserving memory for new rows".into();
             checked = Err(Refusal::Unavailable { why });
         }

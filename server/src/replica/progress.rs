@@ -44,7 +44,7 @@ impl Removal {
 
 /// The state of a request for more memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Asking {
+pub(super) enum MemoryRequest {
     #[default]
     No,
     Due,
@@ -65,7 +65,7 @@ pub(super) struct Progress {
     pub(super) granted: Room,
     /// Why the backup granted less than was wanted, and when.
     pub(super) shortage: Option<(Refusal, u64)>,
-    pub(super) asking: Asking,
+    pub(super) asking: MemoryRequest,
     /// Why the backup cannot answer according to the catalogue: it is gone, or its node is dead.
     pub(super) absence: Option<Removal>,
     /// Why the backup is overdue, as of the last look.
@@ -92,7 +92,7 @@ pub(super) struct Silence {
 
 impl Silence {
     /// Notes a sign of life that confirms nothing.
-    pub(super) const fn hear(&mut self) {
+    pub(super) const fn note_alive(&mut self) {
         (self.unheard, self.unheard_awaited) = (Duration::ZERO, Duration::ZERO);
     }
 
@@ -137,7 +137,7 @@ impl Progress {
     /// Counts the time for which the backup has owed an answer, and decides whether it is overdue.
     /// While no request waits, a copy is worth more than a prompt removal, so a node that is
     /// restarted in a quiet moment keeps its copies.
-    pub(super) fn look(&mut self, now_ms: u64, is_awaited: bool, is_starting: bool) {
+    pub(super) fn check_silence(&mut self, now_ms: u64, is_awaited: bool, is_starting: bool) {
         let silence = &mut self.silence;
         silence.add(now_ms, is_awaited);
         let may_be_starting = is_starting && silence.unheard < BACKUP_START_SILENCE;

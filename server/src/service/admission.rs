@@ -15,7 +15,7 @@ use rustc_hash::FxHashMap;
 use super::{Background, Caller, Service};
 use crate::engine::replies::ReplyPermit;
 use crate::engine::tenants::Tenant;
-use crate::gate::{Gate, Queue, Turns};
+use crate::gate::{Gate, Queue, RequestScheduler};
 use crate::limits::{RATE_HOLD_MIN, REQUEST_COST_BYTES};
 use crate::tables::Table;
 
@@ -33,17 +33,17 @@ pub(super) struct Admissions {
     tenants: RefCell<FxHashMap<String, Rc<ThreadTenant>>>,
 }
 
-/// A request's sender, and the request's turns once it has had to take one.
-pub(super) struct Asker<'a> {
+/// A request's sender, and its scheduler once the request has had to wait at the thread's gate.
+pub(super) struct RequestContext<'a> {
     pub(super) caller: Caller<'a>,
-    pub(super) turns: OnceCell<Turns>,
+    pub(super) scheduler: OnceCell<RequestScheduler>,
 }
 
 /// A request that is being read from a socket.
 pub(super) struct Incoming<'a, B> {
     service: &'a Service<B>,
     sender: &'a Certificate,
-    pub(super) turns: OnceCell<Turns>,
+    pub(super) scheduler: OnceCell<RequestScheduler>,
 }
 
 impl<B: Background> ReceivePace for Incoming<'_, B> {
@@ -52,17 +52,20 @@ impl<B: Background> ReceivePace for Incoming<'_, B> {
             return false;
         }
         let own = self.service.tenant_of(self.sender);
-        let Some(turns) = self.service.admissions.enter(&own) else {
+        let Some(scheduler) = self.service.admissions.enter(&own) else {
             return false;
         };
-        self.turns.get_or_init(|| turns).receive(bytes).await;
+        self.scheduler
+            .get_or_init(|| scheduler)
+            .receive(bytes)
+            .await;
         true
     }
 }
 
 impl Admissions {
     /// Returns `None` if the tenant's request bypasses the gate.
-    fn enter(&self, own: &ThreadTenant) -> Option<Turns> {
+    fn enter(&self, own: &ThreadTenant) -> Option<RequestScheduler> {
         self.is_fair.then(|| self.gate.enter(&own.queue))?
     }
 
@@ -83,7 +86,7 @@ impl<B: Background> Service<B> {
         Incoming {
             service: self,
             sender,
-            turns: OnceCell::new(),
+            scheduler: OnceCell::new(),
         }
     }
 
@@ -107,7 +110,7 @@ impl<B: Background> Service<B> {
     /// [`Refusal::OverQuota`], which says when to try again.
     pub(super) async fn admit(
         &self,
-        asker: &Asker<'_>,
+        context: &RequestContext<'_>,
         own: &ThreadTenant,
         asked: [usize; 2],
         cost_bytes: usize,
@@ -116,10 +119,10 @@ impl<B: Background> Service<B> {
         if hold >= RATE_HOLD_MIN {
             tokio::time::sleep(hold).await;
         }
-        if let Some(turns) = self.admissions.enter(own) {
-            // The items of a batch share the turns of the first.
-            let turns = asker.turns.get_or_init(|| turns);
-            turns.begin(REQUEST_COST_BYTES + cost_bytes).await;
+        if let Some(scheduler) = self.admissions.enter(own) {
+            // The items of a batch share the scheduler of the first.
+            let scheduler = context.scheduler.get_or_init(|| scheduler);
+            scheduler.begin(REQUEST_COST_BYTES + cost_bytes).await;
         }
         Ok(())
     }
@@ -142,6 +145,6 @@ impl<B: Background> Service<B> {
         let full = |_| Refusal::Unavailable {
             why: "this tenant's share of the node's log is in use: try again".into(),
         };
-        tenant.log.place(bytes).await.map(Some).map_err(full)
+        tenant.log.reserve(bytes).await.map(Some).map_err(full)
     }
 }

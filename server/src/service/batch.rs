@@ -9,19 +9,19 @@ use mneme_proto::frame::FrameKind;
 use mneme_proto::limits::BATCH_PULLED_BYTES_MAX;
 use mneme_proto::refusal::Refusal;
 
-use super::{Answer, Answered, Asker, Background, Service, malformed};
+use super::{Answer, Answered, Background, RequestContext, Service, malformed};
 use crate::engine::Sent;
 
 impl<B: Background> Service<B> {
-    pub(super) async fn batch(&self, asker: &Asker<'_>, body: &[u8]) -> Answered {
+    pub(super) async fn batch(&self, context: &RequestContext<'_>, body: &[u8]) -> Answered {
         let requests = batch::parse(body).map_err(malformed)?;
         let bytes_left = Cell::new(BATCH_PULLED_BYTES_MAX);
         let answer = async |request: Item<&[u8]>| {
             let answered = match request {
                 Some((FrameKind::Pull, body)) => {
-                    self.pull(asker, body, Some(&bytes_left)).await.map(Some)
+                    self.pull(context, body, Some(&bytes_left)).await.map(Some)
                 }
-                Some((FrameKind::Push, body)) => self.push(asker, body, Sent::InBatch).await,
+                Some((FrameKind::Push, body)) => self.push(context, body, Sent::InBatch).await,
                 _ => Err(Refusal::Malformed {
                     why: "a batch holds only pulls and pushes".into(),
                 }),

@@ -6,7 +6,7 @@ use mneme_proto::grant::Level;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 
-use super::{Answered, Asker, Background, Service, control_answer, malformed};
+use super::{Answered, Background, RequestContext, Service, control_answer, malformed};
 use crate::tables::Table;
 
 /// Refuses a request that would write or copy the pieces of a cache as if they were rows.
@@ -23,7 +23,7 @@ pub(super) fn check_not_cache(table: &Table, request: &NodeRequest) -> Result<()
 }
 
 impl<B: Background> Service<B> {
-    pub(super) async fn fill(&self, asker: &Asker<'_>, body: &[u8]) -> Answered {
+    pub(super) async fn fill(&self, context: &RequestContext<'_>, body: &[u8]) -> Answered {
         let view = FillView::parse(body).map_err(malformed)?;
         let id = TableId(view.header.table.get());
         let known = self.engine.tables.get(id).filter(|table| {
@@ -31,34 +31,34 @@ impl<B: Background> Service<B> {
             parts.all(|part| table.knows_epoch(part.shard.get(), part.epoch.get()))
         });
         let table = self
-            .permitted(asker.caller, id, known, Level::Write)
+            .permitted(context.caller, id, known, Level::Write)
             .await?;
         // A piece is a row, as it is when a get pulls it.
         let pieces = body.len() / table.spec.row_bytes().max(1) as usize;
         let asked = [pieces.max(view.parts.len()), body.len()];
-        let own = self.tenant_of(asker.caller.certificate);
-        self.admit(asker, &own, asked, body.len()).await?;
+        let own = self.tenant_of(context.caller.certificate);
+        self.admit(context, &own, asked, body.len()).await?;
         let filled = self.engine.fill(&table, &view)?;
-        self.count_fill(asker.caller.arrival, &table, &view);
+        self.count_fill(context.caller.arrival, &table, &view);
         Ok(control_answer(&NodeResponse::Cache(filled)))
     }
 
     /// Values that come with the answer count towards the tenant's rates, as pulled ones do.
-    pub(super) async fn about_cache(
+    pub(super) async fn answer_cache(
         &self,
-        asker: &Asker<'_>,
+        context: &RequestContext<'_>,
         table: &Table,
         request: &CacheRequest,
     ) -> Result<CacheResponse, Refusal> {
         if !matches!(request, CacheRequest::Fetch(_)) {
-            return self.engine.about_cache(table, request);
+            return self.engine.answer_cache(table, request);
         }
-        let own = self.tenant_of(asker.caller.certificate);
-        self.admit(asker, &own, [0, 0], 0).await?;
-        let answer = self.engine.about_cache(table, request)?;
+        let own = self.tenant_of(context.caller.certificate);
+        self.admit(context, &own, [0, 0], 0).await?;
+        let answer = self.engine.answer_cache(table, request)?;
         if let CacheResponse::Fetched(found) = &answer
             && let Some(sent) =
-                self.count_fetch(asker.caller.arrival, table, &request.shards(), found)
+                self.count_fetch(context.caller.arrival, table, &request.shards(), found)
         {
             own.tenant.charge(sent);
         }

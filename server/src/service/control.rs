@@ -11,7 +11,9 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{SnapshotRequest, SnapshotResponse};
 
 use super::caches::check_not_cache;
-use super::{Answer, Answered, Asker, Background, Caller, Service, control_answer, malformed};
+use super::{
+    Answer, Answered, Background, Caller, RequestContext, Service, control_answer, malformed,
+};
 use crate::sharing::{Reader, Viewer};
 use crate::tables::{Table, access};
 
@@ -19,8 +21,8 @@ use crate::tables::{Table, access};
 const NAMED: &str = "`NodeRequest::needs` names the request's table";
 
 impl<B: Background> Service<B> {
-    pub(super) async fn control(&self, asker: &Asker<'_>, body: &[u8]) -> Answered {
-        let caller = asker.caller;
+    pub(super) async fn control(&self, context: &RequestContext<'_>, body: &[u8]) -> Answered {
+        let caller = context.caller;
         let peer = caller.certificate;
         let sharing = &self.sharing;
         let request = NodeRequest::from_bytes(body).map_err(malformed)?;
@@ -111,13 +113,13 @@ impl<B: Background> Service<B> {
                 self.view_holders(caller, table, revoke).await?
             }
             NodeRequest::Cache { request, .. } => {
-                NodeResponse::Cache(self.about_cache(asker, table(), &request).await?)
+                NodeResponse::Cache(self.answer_cache(context, table(), &request).await?)
             }
             NodeRequest::Rdma(request) => {
-                NodeResponse::Rdma(self.about_rdma(caller, request, named).await?)
+                NodeResponse::Rdma(self.answer_rdma(caller, request, named).await?)
             }
             NodeRequest::TcpTicket => self.tcp_ticket(caller)?,
-            NodeRequest::Traffic(asked) => self.about_traffic(peer, asked).await?,
+            NodeRequest::Traffic(asked) => self.answer_traffic(peer, asked).await?,
             NodeRequest::LocalHello { .. } => {
                 return Err(malformed(
                     "a hello belongs at the start of a local connection",
@@ -127,7 +129,7 @@ impl<B: Background> Service<B> {
             | NodeRequest::Snapshot {
                 request: SnapshotRequest::Read { .. },
                 ..
-            } => self.read_in_background(asker, request).await?,
+            } => self.read_in_background(context, request).await?,
             _ => self.control_in_background(caller, request).await?,
         };
         Ok(control_answer(&answer))
@@ -166,16 +168,16 @@ impl<B: Background> Service<B> {
     /// counted when their size is known.
     async fn read_in_background(
         &self,
-        asker: &Asker<'_>,
+        context: &RequestContext<'_>,
         request: NodeRequest,
     ) -> Result<NodeResponse, Refusal> {
-        let own = self.tenant_of(asker.caller.certificate);
+        let own = self.tenant_of(context.caller.certificate);
         // A snapshot that holds up the table's pushes must not also wait for its reader's rate.
         let is_full = |table: &TableId| self.engine.lanes.is_full(*table);
         if !matches!(&request, NodeRequest::Snapshot { table, .. } if is_full(table)) {
-            self.admit(asker, &own, [0, 0], 0).await?;
+            self.admit(context, &own, [0, 0], 0).await?;
         }
-        let answer = self.control_in_background(asker.caller, request).await?;
+        let answer = self.control_in_background(context.caller, request).await?;
         let taken = match &answer {
             NodeResponse::Rows { keys, rows, .. } => [keys.len(), rows.len()],
             NodeResponse::Snapshot(SnapshotResponse::Piece(Some(piece))) => {

@@ -164,17 +164,17 @@ async fn serve_connection<B: Background>(
             arrival: Arrival::by(TrafficPath::Local),
             is_current: false,
         };
-        let answer = service.answer(caller, kind, body, incoming.turns).await;
+        let answer = service.answer(caller, kind, body, incoming.scheduler).await;
         service.engine.metrics.by_local.inc();
         // A connection carries one call at a time, so closing it ends only this one.
-        let Some((answer, turns)) = answer else {
+        let Some((answer, scheduler)) = answer else {
             return Ok(());
         };
         let Answer { kind, body, files } = answer;
-        let sent = match turns {
+        let sent = match scheduler {
             None => requests.answer(kind, body, &files).await,
-            Some(turns) => {
-                let pace = async |bytes| turns.resume(bytes).await;
+            Some(scheduler) => {
+                let pace = async |bytes| scheduler.resume(bytes).await;
                 let sending = requests.answer_in_pieces(kind, body, &files, PIECE_BYTES, pace);
                 sending.await
             }

@@ -39,19 +39,19 @@ use zerocopy::FromBytes;
 use crate::engine::pull;
 use crate::engine::push;
 use crate::engine::{Engine, Scratch, Sent, load_of};
-use crate::gate::Turns;
+use crate::gate::RequestScheduler;
 use crate::limits::{
     GATHER_COST_PART, GATHER_PIECE_BYTES, LOCAL_CONNECTIONS_MAX, LOCAL_STRANGERS_MAX,
     LOCAL_STRANGERS_WAITING_MAX, PIECE_BYTES, links_max,
 };
 use crate::metrics::ThreadMetrics;
 use crate::resources::tcp_connections_max;
-use crate::sharing::Sharing;
+use crate::sharing::SharedRegions;
 use crate::sharing::tickets::LocalPeer;
 use crate::tables::Table;
 use crate::tables::access;
 
-use admission::{Admissions, Asker};
+use admission::{Admissions, RequestContext};
 pub(crate) use background::Background;
 #[cfg(mneme_simulation)]
 pub(crate) use threads::on_this_thread;
@@ -61,7 +61,7 @@ use traffic::Arrival;
 /// The parts of a node that serving threads need to answer requests.
 pub(crate) struct Resources<B> {
     pub(crate) engine: Arc<Engine>,
-    pub(crate) sharing: Arc<Sharing>,
+    pub(crate) sharing: Arc<SharedRegions>,
     pub(crate) background: Arc<B>,
     /// The runtime for background work.
     pub(crate) runtime: Handle,
@@ -114,7 +114,7 @@ struct Listeners {
 /// The state that all tasks of a serving thread share.
 struct Service<B> {
     engine: Arc<Engine>,
-    sharing: Arc<Sharing>,
+    sharing: Arc<SharedRegions>,
     background: Arc<B>,
     runtime: Handle,
     /// Borrowed between awaits only.
@@ -176,27 +176,27 @@ impl<B: Background> Service<B> {
     /// Answers or refuses a request. `None` means that the request must end without an answer,
     /// because a push is in doubt.
     ///
-    /// `turns` are those that the request took while it arrived. The turns for sending the answer
-    /// are returned, unless it is small or bypasses the gate.
+    /// `scheduler` is set if the request waited at the gate while it arrived. The scheduler for
+    /// sending the answer is returned, unless the answer is small or bypasses the gate.
     async fn answer(
         &self,
         caller: Caller<'_>,
         kind: FrameKind,
         body: Bytes,
-        turns: OnceCell<Turns>,
-    ) -> Option<(Answer, Option<Turns>)> {
+        scheduler: OnceCell<RequestScheduler>,
+    ) -> Option<(Answer, Option<RequestScheduler>)> {
         self.busy.end();
         self.engine.metrics.requests.enter();
-        let mut asker = Asker { caller, turns };
-        let answered = self.work(&asker, kind, body).await;
+        let mut context = RequestContext { caller, scheduler };
+        let answered = self.work(&context, kind, body).await;
         self.engine.metrics.requests.leave();
         self.metrics.answered();
         let answer = answered.unwrap_or_else(|refusal| Some(self.refuse(&refusal)))?;
-        let mut turns = asker.turns.take();
-        if let Some(turns) = turns.take_if(|_| answer.bytes() <= PIECE_BYTES) {
-            turns.charge(answer.bytes());
+        let mut scheduler = context.scheduler.take();
+        if let Some(scheduler) = scheduler.take_if(|_| answer.bytes() <= PIECE_BYTES) {
+            scheduler.charge(answer.bytes());
         }
-        Some((answer, turns))
+        Some((answer, scheduler))
     }
 
     fn refuse(&self, refusal: &Refusal) -> Answer {
@@ -207,22 +207,22 @@ impl<B: Background> Service<B> {
     /// Every request of a client asks [`Service::permitted`] for its table before it does anything.
     async fn work(
         &self,
-        asker: &Asker<'_>,
+        context: &RequestContext<'_>,
         kind: FrameKind,
         body: Bytes,
     ) -> Result<Option<Answer>, Refusal> {
-        let peer = &asker.caller.certificate.principal;
+        let peer = &context.caller.certificate.principal;
         if (peer.role, kind) == (Role::Node, FrameKind::Member) {
             return self.replicate(&peer.name, &body).await.map(Some);
         }
         access::check_role(peer, kind_word(kind))?;
         let answered = match kind {
-            FrameKind::Pull => self.pull(asker, &body, None).await,
-            FrameKind::Push => return self.push(asker, &body, Sent::Alone).await,
-            FrameKind::Batch => self.batch(asker, &body).await,
-            FrameKind::Load => self.load(asker, body).await,
-            FrameKind::Fill => self.fill(asker, &body).await,
-            FrameKind::Control => self.control(asker, &body).await,
+            FrameKind::Pull => self.pull(context, &body, None).await,
+            FrameKind::Push => return self.push(context, &body, Sent::Alone).await,
+            FrameKind::Batch => self.batch(context, &body).await,
+            FrameKind::Load => self.load(context, body).await,
+            FrameKind::Fill => self.fill(context, &body).await,
+            FrameKind::Control => self.control(context, &body).await,
             FrameKind::Pulled | FrameKind::Pushed | FrameKind::Refused => Err(Refusal::Malformed {
                 why: format!("{kind:?} is an answer, not a request"),
             }),
@@ -236,7 +236,7 @@ impl<B: Background> Service<B> {
     /// `bytes_left` is the room in the answer of the pull's batch, if it came in one.
     async fn pull(
         &self,
-        asker: &Asker<'_>,
+        context: &RequestContext<'_>,
         body: &[u8],
         bytes_left: Option<&Cell<usize>>,
     ) -> Answered {
@@ -246,36 +246,36 @@ impl<B: Background> Service<B> {
             self.engine.table_of_pull(&view),
             Level::of_pull(view.missing),
         );
-        let table = self.permitted(asker.caller, id, known, needs).await?;
+        let table = self.permitted(context.caller, id, known, needs).await?;
         let layout = pull::layout(&table, &view)?;
         if let Some(bytes_left) = bytes_left {
             batch::reserve(bytes_left, layout.bytes)?;
         }
-        let own = self.tenant_of(asker.caller.certificate);
+        let own = self.tenant_of(context.caller.certificate);
         let rows = view.keys.len();
         let cost_bytes = layout.bytes.min(GATHER_PIECE_BYTES) / GATHER_COST_PART;
-        self.admit(asker, &own, [rows, rows * layout.row_bytes], cost_bytes)
+        self.admit(context, &own, [rows, rows * layout.row_bytes], cost_bytes)
             .await?;
         let shards = view.groups.iter().map(|group| group.shard.get());
         self.engine.until_open(&table, shards).await;
-        let place = match own.tenant.replies.try_place(layout.bytes) {
-            Ok(place) => place,
+        let permit = match own.tenant.replies.try_reserve(layout.bytes) {
+            Ok(permit) => permit,
             // A batch may itself hold the memory. The client repeats the pull alone.
             Err(full) if bytes_left.is_some() => return Err(full),
-            Err(_) => own.tenant.replies.place(layout.bytes).await?,
+            Err(_) => own.tenant.replies.reserve(layout.bytes).await?,
         };
-        let turns = asker.turns.get();
-        let pulling = self
-            .engine
-            .pull_in_turns(&table, &view, layout, place, &self.scratch, turns);
+        let scheduler = context.scheduler.get();
+        let pulling =
+            self.engine
+                .pull_in_turns(&table, &view, layout, permit, &self.scratch, scheduler);
         let body = pulling.await;
-        self.count_pull(asker.caller.arrival, &table, &view);
+        self.count_pull(context.caller.arrival, &table, &view);
         Ok(Answer::new(FrameKind::Pulled, body))
     }
 
     async fn push(
         &self,
-        asker: &Asker<'_>,
+        context: &RequestContext<'_>,
         body: &[u8],
         sent: Sent,
     ) -> Result<Option<Answer>, Refusal> {
@@ -283,12 +283,12 @@ impl<B: Background> Service<B> {
         let id = TableId(view.header.table.get());
         let known = self.engine.table_of_push(&view);
         let table = self
-            .permitted(asker.caller, id, known, Level::Write)
+            .permitted(context.caller, id, known, Level::Write)
             .await?;
-        let own = self.tenant_of(asker.caller.certificate);
+        let own = self.tenant_of(context.caller.certificate);
         let _in_log = self.share_of_log(&own.tenant, &table, body.len()).await?;
         let asked = [view.keys.len(), view.payload.len()];
-        self.admit(asker, &own, asked, body.len().min(PIECE_BYTES))
+        self.admit(context, &own, asked, body.len().min(PIECE_BYTES))
             .await?;
         let untouched = push::untouched(&table, &view);
         if !untouched.is_empty() {
@@ -300,22 +300,27 @@ impl<B: Background> Service<B> {
         self.engine.until_open(&table, shards).await;
         let body = self
             .engine
-            .push_sent((sent, asker.turns.get()), &table, &view, &self.scratch)
+            .push_sent(
+                (sent, context.scheduler.get()),
+                &table,
+                &view,
+                &self.scratch,
+            )
             .await;
-        self.count_push(asker.caller.arrival, &table, &view);
+        self.count_push(context.caller.arrival, &table, &view);
         Ok(body.map(|body| Answer::new(FrameKind::Pushed, body)))
     }
 
-    async fn load(&self, asker: &Asker<'_>, body: Bytes) -> Answered {
+    async fn load(&self, context: &RequestContext<'_>, body: Bytes) -> Answered {
         let id = load_of(&body)?.0;
         let known = self.engine.tables.get(id);
-        self.permitted(asker.caller, id, known, Level::Write)
+        self.permitted(context.caller, id, known, Level::Write)
             .await?;
         let rows = LoadHeader::ref_from_prefix(&body).map_or(0, |(head, _)| head.rows.get());
         // The frame is parsed later, so its count is not trusted beyond its size.
         let asked = [(rows as usize).min(body.len()), body.len()];
-        let own = self.tenant_of(asker.caller.certificate);
-        self.admit(asker, &own, asked, body.len()).await?;
+        let own = self.tenant_of(context.caller.certificate);
+        self.admit(context, &own, asked, body.len()).await?;
         let background = Arc::clone(&self.background);
         self.in_background(async move { background.load_rows(body).await })
             .await?;

@@ -75,13 +75,13 @@ async fn serve_request<B: Background>(
     let answered = service.answer(caller, kind, body, OnceCell::new()).await;
     service.engine.metrics.by_quic.inc();
     // Dropping the request resets its stream.
-    let Some((answer, turns)) = answered else {
+    let Some((answer, scheduler)) = answered else {
         return Ok(());
     };
-    let sent = match turns {
+    let sent = match scheduler {
         None => request.answer(answer.kind, answer.body).await,
-        Some(turns) => {
-            let pace = async |piece: &mut [Bytes]| turns.send(piece).await;
+        Some(scheduler) => {
+            let pace = async |piece: &mut [Bytes]| scheduler.send(piece).await;
             let sending = request.answer_in_pieces(answer.kind, answer.body, PIECE_BYTES, pace);
             sending.await
         }

@@ -58,8 +58,8 @@ async fn serve_request<B: Background>(
         is_current: false,
     };
     let answering = service.answer(caller, frame.kind, frame.body.clone(), OnceCell::new());
-    let answer = answering.await.map(|(answer, turns)| {
-        turns.inspect(|turns| turns.charge(answer.bytes()));
+    let answer = answering.await.map(|(answer, scheduler)| {
+        scheduler.inspect(|scheduler| scheduler.charge(answer.bytes()));
         answer
     });
     service.engine.metrics.by_rdma.inc();
@@ -72,7 +72,7 @@ async fn serve_request<B: Background>(
 impl<B: Background> Service<B> {
     /// Handles an RDMA control request. `table` is the table that it names, for which the caller's
     /// read access has been checked.
-    pub(super) async fn about_rdma(
+    pub(super) async fn answer_rdma(
         &self,
         caller: Caller<'_>,
         request: RdmaRequest,

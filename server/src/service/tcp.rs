@@ -90,16 +90,16 @@ async fn serve_connection<B: Background>(
             arrival: Arrival::by(path),
             is_current: false,
         };
-        let answer = service.answer(caller, kind, body, incoming.turns).await;
+        let answer = service.answer(caller, kind, body, incoming.scheduler).await;
         answered.inc();
         // A connection carries one call at a time, so closing it ends only this one.
-        let Some((answer, turns)) = answer else {
+        let Some((answer, scheduler)) = answer else {
             return Ok(());
         };
-        let sent = match turns {
+        let sent = match scheduler {
             None => requests.answer(answer.kind, answer.body).await,
-            Some(turns) => {
-                let pace = async |bytes| turns.resume(bytes).await;
+            Some(scheduler) => {
+                let pace = async |bytes| scheduler.resume(bytes).await;
                 let sending = requests.answer_in_pieces(answer.kind, answer.body, pace);
                 sending.await
             }

@@ -90,7 +90,7 @@ impl<B: Background> Service<B> {
     }
 
     /// Tables that the peer may not read are passed over, whether or not they exist (I-13).
-    pub(super) async fn about_traffic(
+    pub(super) async fn answer_traffic(
         &self,
         peer: &Certificate,
         request: TrafficRequest,

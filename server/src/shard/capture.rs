@@ -24,7 +24,7 @@ pub(crate) struct SavedRows {
     /// The batches of each shard that has any. All but the last are full.
     batches: Mutex<BTreeMap<u32, Vec<RowBatch>>>,
     bytes: AtomicUsize,
-    /// The same sum for all snapshots of the node.
+    /// The bytes of the saved rows of all snapshots of the node.
     node_bytes: Arc<AtomicUsize>,
     is_closed: AtomicBool,
     /// Whether the rows of the captures come with their usage.

@@ -65,7 +65,7 @@ struct NoteRecord {
     zero: [u8; 7],
 }
 
-/// What follows the `Head` in version 2.
+/// The shard's ages and counts of removals, which follow the `Head` in version 2.
 #[derive(Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 struct RetentionRecord {

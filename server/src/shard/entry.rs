@@ -133,7 +133,7 @@ struct Head {
     zero: [u8; 2],
 }
 
-/// What follows the header in version 3.
+/// The fields that follow an entry's header in version 3 of the format.
 #[derive(Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
 struct Extension {

@@ -30,7 +30,7 @@ impl Shard<MutableWriter> {
         self.rows.small_pages(most)
     }
 
-    /// As [`MutableWriter::rest`].
+    /// Finishes the growth of the index and makes huge pages. Call it when no push is waiting.
     ///
     /// # Errors
     /// [`PoolError::System`].

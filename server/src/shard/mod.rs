@@ -45,10 +45,10 @@ use zerocopy::little_endian::U64;
 use capture::Capture;
 use entry::{Body, Entry};
 use narrow::Salt;
-use retention::{Retained, Upkeep};
+use retention::{PrimaryRetention, Retained};
 use rows::Rows;
 use rules::TableRules;
-use session::{Outcome, Sessions, Settled, Standing};
+use session::{Outcome, SequenceState, Sessions, Settled};
 use time::ShardTime;
 use waiting::Waiting;
 use work::{PartData, ShardView, Work};
@@ -121,7 +121,7 @@ pub struct Shard<R> {
     /// moved, or the unchanged epoch if the shard was dropped or sealed.
     replaced: Option<Epoch>,
     time: ShardTime,
-    upkeep: Upkeep,
+    upkeep: PrimaryRetention,
     applied: Applied,
     waiting: Waiting,
     /// The snapshots that have yet to take some rows.
@@ -139,7 +139,7 @@ impl<R: Rows> Shard<R> {
             epoch,
             replaced: None,
             time: ShardTime::default(),
-            upkeep: Upkeep::default(),
+            upkeep: PrimaryRetention::default(),
             applied: Applied::default(),
             waiting: Waiting::default(),
             captures: Vec::new(),
@@ -516,11 +516,11 @@ impl<R: Rows> Shard<R> {
         }
         match self.applied.sessions.standing(session, sequence) {
             None => Err(Refusal::UnknownSession { shard }),
-            Some(Standing::Fresh) => Ok(None),
-            Some(Standing::Settled(settled)) => Ok(Some(Ordered::Settled(settled))),
-            Some(Standing::Forgotten) if sequence == 0 => refused("they start at 1".into()),
-            Some(Standing::Forgotten) => refused("its outcome is no longer kept".into()),
-            Some(Standing::Ahead(open)) => refused(format!(
+            Some(SequenceState::Fresh) => Ok(None),
+            Some(SequenceState::Settled(settled)) => Ok(Some(Ordered::Settled(settled))),
+            Some(SequenceState::Forgotten) if sequence == 0 => refused("they start at 1".into()),
+            Some(SequenceState::Forgotten) => refused("its outcome is no longer kept".into()),
+            Some(SequenceState::Ahead(open)) => refused(format!(
                 "sequence {open} was neither pushed nor given up yet"
             )),
         }

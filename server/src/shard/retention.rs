@@ -11,7 +11,7 @@ use super::entry::{Body, Entry};
 use super::rows::Rows;
 use super::rules::TableRules;
 use super::sketch::Sketch;
-use super::waiting::Earlier;
+use super::waiting::PendingEffect;
 use super::work::Work;
 use crate::limits::{
     AGEING_GAP_MS_MAX, EXPIRY_SWEEP_MS_MAX, EXPIRY_SWEEPS_PER_TTL, REMOVALS_WAITING_MAX,
@@ -43,9 +43,10 @@ impl Retained {
     }
 }
 
-/// What only the primary knows, and a new one starts without.
+/// The state of admission, expiry and eviction that is not replicated. A new primary starts without
+/// it.
 #[derive(Debug, Default)]
-pub(super) struct Upkeep {
+pub(super) struct PrimaryRetention {
     pub(super) sketch: Option<Sketch>,
     /// The stamp of the last push.
     pub(super) stamp: u64,
@@ -56,7 +57,7 @@ pub(super) struct Upkeep {
     eviction_cursor: u64,
 }
 
-impl Upkeep {
+impl PrimaryRetention {
     /// Adapts to a change of the table's options.
     pub(super) fn follow(&mut self, before: &TableRules, after: &TableRules) {
         let is_wanted = |sketch: &Sketch| {
@@ -232,7 +233,7 @@ impl<R: Rows> Shard<R> {
         self.waiting.map();
         let seed = self.held().index.0.wrapping_add(now << 16);
         self.rows.sample(rows, seed, |key, usage| {
-            if self.waiting.row(key) == Earlier::Untouched && !is_spared(key) {
+            if self.waiting.row(key) == PendingEffect::Untouched && !is_spared(key) {
                 ranks.push(policy.rank(usage, now));
             }
         });
@@ -276,7 +277,7 @@ impl<R: Rows> Shard<R> {
         effects.removes = true;
         self.rows
             .each_by_usage(cursor, SWEPT_SLOTS_AT_ONCE, is_victim, |key| {
-                if self.waiting.row(key) == Earlier::Untouched && !is_spared(key) {
+                if self.waiting.row(key) == PendingEffect::Untouched && !is_spared(key) {
                     effects.places.push(key);
                 }
                 (effects.places.len() as u64) < most

@@ -102,7 +102,7 @@ impl Settled {
 
 /// The state of a sequence in its session.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Standing {
+pub enum SequenceState {
     /// Not settled, within the window: it may be ordered.
     Fresh,
     /// Already settled, with this outcome.
@@ -112,6 +112,9 @@ pub enum Standing {
     /// Too far ahead of the lowest unsettled sequence, which the variant holds.
     Ahead(u64),
 }
+
+#[doc(hidden)]
+pub use self::SequenceState as Standing;
 
 /// One session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -257,24 +260,24 @@ impl Sessions {
 
     /// The state of `sequence`, or `None` if the session is unknown.
     #[must_use]
-    pub fn standing(&self, session: SessionId, sequence: u64) -> Option<Standing> {
+    pub fn standing(&self, session: SessionId, sequence: u64) -> Option<SequenceState> {
         let s = self.by_id.get(&session.0)?;
         let Some(below) = s.last.checked_sub(sequence) else {
             let lowest = s.lowest_open();
             return Some(match sequence - lowest {
-                0..SESSION_WINDOW => Standing::Fresh,
-                _ => Standing::Ahead(lowest),
+                0..SESSION_WINDOW => SequenceState::Fresh,
+                _ => SequenceState::Ahead(lowest),
             });
         };
         if below >= SESSION_WINDOW || sequence == 0 {
-            return Some(Standing::Forgotten);
+            return Some(SequenceState::Forgotten);
         }
         let note = || self.notes.get(&(session.0, sequence)).cloned();
         let settled = Settled::of(s.code(below), 0, Refused::without_reason);
         Some(match settled {
-            None => Standing::Fresh,
-            Some(settled @ Settled::Voided) => Standing::Settled(settled),
-            Some(settled) => Standing::Settled(note().unwrap_or(settled)),
+            None => SequenceState::Fresh,
+            Some(settled @ Settled::Voided) => SequenceState::Settled(settled),
+            Some(settled) => SequenceState::Settled(note().unwrap_or(settled)),
         })
     }
 

@@ -7,7 +7,7 @@ use mneme_proto::refusal::Refusal;
 use super::entry::{Body, Entry, EntryId};
 use super::rows::{Room, Rows};
 use super::sketch::is_admitted;
-use super::waiting::{Earlier, Waiting};
+use super::waiting::{PendingEffect, Waiting};
 use super::work::Work;
 use super::{Shard, Unfit, refusal_of};
 
@@ -79,8 +79,8 @@ impl<R: Rows> Shard<R> {
         let (mut slots, sketch) = (slots.into_iter(), self.upkeep.sketch.as_ref());
         places.retain(|place| {
             let is_new = match (self.waiting.row(*place), slots.next().flatten()) {
-                (Earlier::Untouched, slot) => slot.is_none(),
-                (earlier, _) => earlier == Earlier::Removed,
+                (PendingEffect::Untouched, slot) => slot.is_none(),
+                (earlier, _) => earlier == PendingEffect::Removed,
             };
             is_new && (!self.rules.filters(mode) || is_admitted(&self.rules, sketch, *place))
         });

@@ -11,9 +11,9 @@ use rustc_hash::FxHashMap;
 use super::entry::{Body, Entry};
 use super::rows::Room;
 
-/// What the waiting entries do to one row.
+/// The effect of the uncommitted entries on one row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Earlier {
+pub(super) enum PendingEffect {
     /// No waiting entry changes the row.
     Untouched,
     /// The last waiting entry that changes the row sets it.
@@ -161,19 +161,19 @@ impl Waiting {
         self.mapped = self.held.len();
     }
 
-    /// What the waiting entries do to the row at `place`.
-    pub(super) fn row(&self, place: u64) -> Earlier {
+    /// The effect of the uncommitted entries on the row at `place`.
+    pub(super) fn row(&self, place: u64) -> PendingEffect {
         match self.rows.get(&place) {
             Some(&(index, effect)) => match self.entry(index) {
-                Some(entry) if entry.effects.removes => Earlier::Removed,
-                Some(_) => Earlier::Set { index, effect },
-                None => Earlier::Untouched,
+                Some(entry) if entry.effects.removes => PendingEffect::Removed,
+                Some(_) => PendingEffect::Set { index, effect },
+                None => PendingEffect::Untouched,
             },
-            None => Earlier::Untouched,
+            None => PendingEffect::Untouched,
         }
     }
 
-    /// The row and state of [`Earlier::Set`].
+    /// The row and state of [`PendingEffect::Set`].
     pub(super) fn set_by(&self, index: u64, effect: u32) -> (&[u8], &[u8]) {
         let entry = self
             .entry(index)

@@ -14,7 +14,7 @@ use super::narrow::Salt;
 use super::rows::{Room, Rows};
 use super::rules::TableRules;
 use super::sketch::Sketch;
-use super::waiting::{Earlier, Waiting};
+use super::waiting::{PendingEffect, Waiting};
 use super::{Shard, refusal_of};
 use crate::limits::{EFFECTS_AHEAD, SPARE_ENTRIES_BYTES};
 use crate::optimizer::{add, all_finite, all_finite_le};
@@ -30,7 +30,7 @@ pub struct PartData<'a> {
     pub payload: &'a [u8],
     /// The step's number, where the caller counts them; else 0.
     pub step: u64,
-    /// What only some pushes have.
+    /// The optional fields of the push.
     pub extras: Extras<'a>,
 }
 
@@ -73,7 +73,7 @@ pub struct Work {
     /// Which key of the part each effect comes from.
     sources: Vec<u32>,
     /// What the uncommitted entries do to each row; empty if there are none.
-    earlier: Vec<Earlier>,
+    earlier: Vec<PendingEffect>,
     /// The keys that were dropped because they are not admitted yet.
     refused: Vec<u64>,
     /// One row as f32, and its state, while it is worked on.
@@ -220,9 +220,9 @@ impl Work {
     fn check_ids<R: Rows>(&self, view: &ShardView<'_, R>, ids: IdList<'_>) -> Result<(), Refusal> {
         for (at, (pushed, key)) in ids.zip(&self.entry.effects.places).enumerate() {
             let stored = match self.earlier.get(at) {
-                None | Some(Earlier::Untouched) => view.rows.ids().get(*key),
-                Some(Earlier::Removed) => None,
-                Some(Earlier::Set { index, effect }) => {
+                None | Some(PendingEffect::Untouched) => view.rows.ids().get(*key),
+                Some(PendingEffect::Removed) => None,
+                Some(PendingEffect::Set { index, effect }) => {
                     let entry = view.waiting.entry(*index);
                     entry.and_then(|entry| entry.effects.id(*effect as usize))
                 }
@@ -262,7 +262,7 @@ impl Work {
         let effects = &mut self.entry.effects;
         for (place, slot) in effects.places.iter().zip(&mut effects.slots) {
             let earlier = waiting.row(*place);
-            slot.take_if(|_| earlier == Earlier::Removed);
+            slot.take_if(|_| earlier == PendingEffect::Removed);
             self.earlier.push(earlier);
         }
     }
@@ -289,9 +289,9 @@ impl Work {
     /// Whether the row of effect `at` exists once all uncommitted entries are applied.
     fn has_row(&self, at: usize) -> bool {
         match self.earlier.get(at) {
-            None | Some(Earlier::Untouched) => self.entry.effects.slots[at].is_some(),
-            Some(Earlier::Set { .. }) => true,
-            Some(Earlier::Removed) => false,
+            None | Some(PendingEffect::Untouched) => self.entry.effects.slots[at].is_some(),
+            Some(PendingEffect::Set { .. }) => true,
+            Some(PendingEffect::Removed) => false,
         }
     }
 
@@ -491,7 +491,7 @@ impl Work {
         let effects = &self.entry.effects;
         let slots = effects.slots.iter().enumerate();
         let is_new = |(at, slot): &(usize, &Option<_>)| {
-            slot.is_none() && !matches!(self.earlier.get(*at), Some(Earlier::Set { .. }))
+            slot.is_none() && !matches!(self.earlier.get(*at), Some(PendingEffect::Set { .. }))
         };
         let inserts = slots.filter(is_new).count() as u64;
         if inserts == 0 || effects.removes {
@@ -514,9 +514,9 @@ impl Work {
             view.rows.prefetch(*slot);
         }
         let slot = match self.earlier.get(at) {
-            None | Some(Earlier::Untouched) => effects.slots[at],
-            Some(Earlier::Removed) => None,
-            Some(Earlier::Set { index, effect }) => {
+            None | Some(PendingEffect::Untouched) => effects.slots[at],
+            Some(PendingEffect::Removed) => None,
+            Some(PendingEffect::Set { index, effect }) => {
                 let (from_row, from_state) = view.waiting.set_by(*index, *effect);
                 let (row, state) = effects.get_mut(at);
                 row.copy_from_slice(from_row);

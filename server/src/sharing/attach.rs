@@ -9,7 +9,7 @@ use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration};
 use mneme_proto::limits::LOCAL_FILES_MAX;
 use mneme_proto::refusal::Refusal;
 
-use super::Sharing;
+use super::SharedRegions;
 use crate::clock::Lease;
 use crate::sharing::client_leases::SessionNumber;
 use crate::tables::{Source, Table};
@@ -23,7 +23,7 @@ pub enum Reader {
     Pool(SessionNumber),
 }
 
-impl Sharing {
+impl SharedRegions {
     /// Attaches shards of a table for a client whose read access has been checked. Mutable shards
     /// require the node's `lease`. Returns the answer, and a file descriptor for each of its shards
     /// that has one, in the same order.

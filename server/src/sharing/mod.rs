@@ -37,7 +37,7 @@ pub(crate) use views::{ViewId, Viewer};
 /// The state of everything that a node shares with clients. A dropped region that no client has
 /// attached is released at once.
 #[derive(Debug)]
-pub struct Sharing {
+pub struct SharedRegions {
     /// The abstract name of the node's socket.
     socket: Option<String>,
     pools: Arc<Pools>,
@@ -51,6 +51,9 @@ pub struct Sharing {
     /// The number of draining regions.
     draining: watch::Sender<usize>,
 }
+
+#[doc(hidden)]
+pub use self::SharedRegions as Sharing;
 
 #[derive(Debug, Default)]
 struct Regions {
@@ -86,7 +89,7 @@ fn token() -> Token {
     mneme_host::random()
 }
 
-impl Sharing {
+impl SharedRegions {
     /// Shares the regions of `pools`. `socket` names the local socket; `None` disables local
     /// access.
     #[must_use]
@@ -125,7 +128,7 @@ impl Sharing {
     }
 
     /// Authenticates a local connection by its ticket or session token. The connection is counted
-    /// until [`Sharing::leave`].
+    /// until [`SharedRegions::leave`].
     ///
     /// # Errors
     /// [`Refusal::PermissionDenied`] if the token is unknown, used or expired, or there are too

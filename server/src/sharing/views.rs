@@ -24,7 +24,7 @@ use mneme_proto::limits::LOCAL_FILES_MAX;
 use mneme_proto::refusal::Refusal;
 use tokio::sync::watch;
 
-use super::Sharing;
+use super::SharedRegions;
 use super::attach::file_of;
 use super::client_leases::SessionNumber;
 use super::tickets::{LocalPeer, Token};
@@ -149,7 +149,8 @@ impl View {
         self.shards.values().filter(|shard| is_retired(shard))
     }
 
-    /// See [`ViewHolder`] for `with_tenants`.
+    /// Describes the view. `with_tenants` puts the tenants before the names of table and principal,
+    /// which clients of wire 3 do not expect.
     pub(crate) fn holder(&self, with_tenants: bool) -> ViewHolder {
         let mut holder = ViewHolder::default();
         let (spec, certificate) = (&self.table.spec, &self.viewer.certificate);
@@ -232,7 +233,7 @@ fn check_room(views: &BTreeMap<ViewId, View>, id: &ViewId) -> Result<(), Refusal
     Ok(())
 }
 
-impl Sharing {
+impl SharedRegions {
     /// Adds shards to the view of `viewer`, whose read access has been checked. Returns the answer,
     /// and on this host a file descriptor for each shard that has rows.
     ///
@@ -386,7 +387,8 @@ impl Sharing {
         of_table.for_each(change);
     }
 
-    /// The views of the tables that `is_wanted`. See [`ViewHolder`] for `with_tenants`.
+    /// The views of the tables that `is_wanted`. Describes the view. `with_tenants` puts the
+    /// tenants before the names of table and principal, which clients of wire 3 do not expect.
     pub(crate) fn view_holders(
         &self,
         is_wanted: impl Fn(&Table) -> bool,

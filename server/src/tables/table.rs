@@ -269,7 +269,7 @@ impl Table {
         if asked.0 == 0 || !self.is_sealed() || (set.is_none() && asked != current) {
             return Err(Refusal::GenerationGone { asked, current });
         }
-        let place = self.place(shard)?;
+        let place = self.local_shard(shard)?;
         match set.and_then(|set| set.get(&ShardIndex(shard))) {
             Some(sealed) => Ok(Source::Sealed(sealed)),
             None if place.outage.is_some() && asked == current => {
@@ -302,7 +302,7 @@ impl Table {
     /// # Errors
     /// As [`Table::source`].
     pub fn mutable(&self, shard: u32, asked: Epoch) -> Result<&MutableShard, Refusal> {
-        let place = self.place(shard)?;
+        let place = self.local_shard(shard)?;
         let index = ShardIndex(shard);
         // Another copy may take over from a lost one, and the client then finds it in the map.
         if place.lost && (!self.is_replicated || self.is_lost) {
@@ -451,7 +451,7 @@ impl Table {
         held.filter_map(|(i, p)| p.mutable.as_ref().map(|m| (ShardIndex(i as u32), m)))
     }
 
-    fn place(&self, shard: u32) -> Result<&LocalShard, Refusal> {
+    fn local_shard(&self, shard: u32) -> Result<&LocalShard, Refusal> {
         self.places
             .get(shard as usize)
             .filter(|place| place.mine)

@@ -29,7 +29,7 @@ pub(super) struct Context {
     folder: Folder,
     /// The folder of its character device. The kernel removes it first.
     verbs_folder: Folder,
-    /// See [`Context::events`].
+    /// The number of changes of ports so far; `None` once the device has failed or is removed.
     events: Mutex<Option<u64>>,
     /// When the first object began to wait for the end of a removal.
     removal_seen: OnceLock<Instant>,
@@ -151,7 +151,8 @@ impl Context {
         Ok(context)
     }
 
-    /// See [`crate::rdma::nic::Nic::events`].
+    /// Reads the device's events, and returns the number of changes of its ports so far. `None`
+    /// after a fatal event or a removal.
     pub(super) fn events(&self) -> Option<u64> {
         let mut events = lock(&self.events);
         let mut event = ibv_async_event::default();
@@ -174,7 +175,7 @@ impl Context {
         events.filter(|_| self.verbs_folder.is_removed() != Some(true))
     }
 
-    /// See [`crate::rdma::nic::Nic::wait_for_removal`].
+    /// Waits until the kernel has destroyed a removed device's objects. False if that is not known.
     pub(super) fn wait_for_removal(&self) -> bool {
         // mlx5 also answers EIO if its firmware refuses a command.
         while self.verbs_folder.is_removed() == Some(true)

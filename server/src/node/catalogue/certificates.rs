@@ -51,7 +51,7 @@ impl CatalogueConnection {
     }
 
     /// Calls `end_sessions` periodically until the node stops.
-    pub(crate) async fn tend_sessions(self: Arc<Self>) {
+    pub(crate) async fn maintain_sessions(self: Arc<Self>) {
         loop {
             sleep(LINKS_TENDED_EVERY).await;
             self.end_sessions();

@@ -17,10 +17,10 @@ use crate::tables::{ShardRole, Table};
 
 /// The assignments from lease renewals, which may be newer than the maps that the node has applied.
 #[derive(Debug, Default)]
-pub(super) struct Assigned(Mutex<Heard>);
+pub(super) struct Assigned(Mutex<KnownAssignments>);
 
 #[derive(Debug, Default)]
-struct Heard {
+struct KnownAssignments {
     /// All assignments up to this revision are applied.
     revision: Revision,
     /// The revision of the last complete list of assignments.
@@ -31,7 +31,7 @@ struct Heard {
     served: FxHashMap<TableId, Revision>,
 }
 
-impl Heard {
+impl KnownAssignments {
     /// Applies the assignments to `table`. Returns `None` unless they are newer than its map and
     /// change it.
     fn cut(&self, table: &Table) -> Option<Arc<Table>> {
@@ -86,7 +86,7 @@ fn keep_only(table: &Table, kept: &[AssignedShard]) -> Option<Table> {
 }
 
 impl Assigned {
-    fn lock(&self) -> MutexGuard<'_, Heard> {
+    fn lock(&self) -> MutexGuard<'_, KnownAssignments> {
         lock(&self.0)
     }
 

@@ -1,6 +1,6 @@
 //! A node's connection to its catalogue: registration, heartbeats and the lease that they renew,
 //! numbers for new regions, and revoked certificates. The connection never creates or drops rows.
-//! `holdings` does that, according to the maps that the connection fetches.
+//! `local_copies` does that, according to the maps that the connection fetches.
 
 mod activity;
 mod certificates;
@@ -38,7 +38,7 @@ use super::error::{NodeError, Stop, internal};
 use crate::engine::Engine;
 use crate::limits::{CATALOGUE_DEADLINE, REPORTED_SHARDS_AT_ONCE};
 use crate::pools::Pools;
-use crate::sharing::Sharing;
+use crate::sharing::SharedRegions;
 use follower::AskError;
 use health::HealthBoard;
 use lease_renewal::Assigned;
@@ -50,7 +50,7 @@ pub(crate) use follower::Follower;
 pub(crate) use number_block::NumberBlock;
 pub(crate) use ownership::{OwnCatalogue, Ownership};
 pub(crate) use placement::peer;
-pub(crate) use registration::{Applicant, Registered, Registration, find_majority};
+pub(crate) use registration::{Registered, Registrant, Registration, find_majority};
 pub(crate) use remembered::{FoundCatalogue, RememberedTables, find_catalogue};
 
 /// A running node's connection to its catalogue.
@@ -81,7 +81,7 @@ pub(crate) struct CatalogueConnection {
     version: AtomicU32,
     pub(super) revoked: Revoked,
     /// Used to end sessions whose certificates have expired or were revoked.
-    sharing: Arc<Sharing>,
+    sharing: Arc<SharedRegions>,
     pub(super) stop: Stop,
 }
 
@@ -91,7 +91,7 @@ impl CatalogueConnection {
         revoked: Revoked,
         follower: Follower,
         engine: &Arc<Engine>,
-        sharing: &Arc<Sharing>,
+        sharing: &Arc<SharedRegions>,
         directory: &Arc<DataDir>,
     ) -> Self {
         let assigned = Assigned::default();

@@ -14,7 +14,7 @@ use crate::tables::{LocalShard, MoveRole, Peer, ShardRole};
 impl Registration {
     /// The map's shards as seen from this incarnation of the node. A map that names another
     /// incarnation does not apply, so it must cause no shard to be created or dropped.
-    pub(crate) fn places_of(&self, map: &TableMap) -> Result<Vec<LocalShard>, Refusal> {
+    pub(crate) fn local_shards_of(&self, map: &TableMap) -> Result<Vec<LocalShard>, Refusal> {
         let ours = self.incarnation();
         let own = |node: u32| {
             map.nodes
@@ -46,7 +46,7 @@ impl Registration {
         for entry in moves.filter(|entry| entry.generation == map.generation) {
             let at = entry.shard.0 as usize;
             if let (Some(place), Some(shard)) = (places.get_mut(at), map.shards.get(at)) {
-                self.take_part(place, map, shard, entry);
+                self.assign_move_role(place, map, shard, entry);
             }
         }
         for (shard, copy) in map.moves.kept.iter().filter(|_| map.generation.0 == 0) {
@@ -57,8 +57,8 @@ impl Registration {
         Ok(places)
     }
 
-    /// Gives this node its part in a shard's move.
-    fn take_part(
+    /// Records in `place` which role this node has in the shard's move, if any.
+    fn assign_move_role(
         &self,
         place: &mut LocalShard,
         map: &TableMap,

@@ -93,7 +93,7 @@ pub(crate) struct Registered {
 }
 
 /// A process that is about to register as a node.
-pub(crate) struct Applicant<'a> {
+pub(crate) struct Registrant<'a> {
     /// The node's name, as in its certificate.
     pub(crate) name: String,
     /// The address at which others reach the node.
@@ -113,7 +113,7 @@ pub(crate) struct Applicant<'a> {
     pub(crate) held: Vec<HeldShard>,
 }
 
-impl Applicant<'_> {
+impl Registrant<'_> {
     /// Registers with a new incarnation. If the catalogue is away, the process starts unregistered
     /// instead.
     ///

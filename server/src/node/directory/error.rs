@@ -13,7 +13,7 @@ pub enum DataError {
     File {
         /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The operating system's error.
         source: io::Error,
     },
     /// Another process has locked the directory.

@@ -56,7 +56,7 @@ pub use records::{IncarnationRecord, IncarnationRecord as Life, MutableRecord};
 pub use replaced::ReplacedFile;
 pub(crate) use tables::StoredTable;
 
-/// What a data directory holds.
+/// The names of the files and folders that belong in a data directory.
 const OWN_NAMES: [&str; 18] = [
     "lock",
     "id",
@@ -392,8 +392,8 @@ impl DataDir {
         remove_dir(&self.table_dir(table).join("joining"))
     }
 
-    /// Gives a complete file its place durably.
-    pub(crate) fn place_file(from: &Path, to: &Path) -> Result<(), DataError> {
+    /// Renames a complete file to its final path, and syncs the directory.
+    pub(crate) fn install_file(from: &Path, to: &Path) -> Result<(), DataError> {
         fs::rename(from, to).map_err(|e| DataError::file(to, e))?;
         sync_dir(to.parent().unwrap_or(to))
     }

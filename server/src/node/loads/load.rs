@@ -16,7 +16,7 @@ use mneme_proto::refusal::Refusal;
 
 use super::{FINISHED, Loads, conflict, seal_refused};
 use crate::engine::load_of;
-use crate::node::holdings::OpenLoad;
+use crate::node::local_copies::OpenLoad;
 use crate::node::parallel::parallel_map;
 use crate::shard::refusal_of;
 use crate::shard::rows::Room;
@@ -33,11 +33,11 @@ impl Loads {
         shards: Vec<(ShardIndex, u64)>,
     ) -> Result<NodeResponse, Refusal> {
         self.catalogue.check_allocates()?;
-        let mut table = self.holdings.table(table).await?;
+        let mut table = self.local_copies.table(table).await?;
         let is_here = |shard: &ShardIndex| table.knows_epoch(shard.0, 0);
         if !shards.iter().all(|(shard, _)| is_here(shard)) {
             // This node may just have been chosen to stand in for a dead one.
-            table = self.holdings.refresh(table.id).await?;
+            table = self.local_copies.refresh(table.id).await?;
         }
         self.check_resources(shards.len())?;
         self.check_load(&table, generation).await?;
@@ -82,7 +82,7 @@ impl Loads {
         let load = OpenLoad::new(table.rules.row_bytes as u32, shards, permit);
         *load.claimed.lock().await = room;
         self.open.insert((table.id, generation), load);
-        if self.holdings.engine.tables.get(table.id).is_none() {
+        if self.local_copies.engine.tables.get(table.id).is_none() {
             // The table was dropped during the allocation, so the load will never be finished.
             self.open.forget_table(table.id);
             return Err(Refusal::UnknownTable {
@@ -134,7 +134,7 @@ impl Loads {
         let view = LoadView::parse(&body, load.row_bytes()).map_err(|e| malformed(&e))?;
         let shard = ShardIndex(view.header.shard.get());
         let table = self
-            .holdings
+            .local_copies
             .table(TableId(view.header.table.get()))
             .await?;
         table.rules.check_ids(!view.ids.0.is_empty())?;
@@ -169,7 +169,7 @@ impl Loads {
         table: TableId,
         generation: TableGeneration,
     ) -> Result<NodeResponse, Refusal> {
-        let table = self.holdings.table(table).await?;
+        let table = self.local_copies.table(table).await?;
         let key = (table.id, generation);
         if let Some(again) = self.finished_replicas(&table, generation).await {
             return Ok(NodeResponse::Sealed(again));

@@ -12,25 +12,25 @@ use mneme_proto::ids::TableGeneration;
 use mneme_proto::refusal::Refusal;
 
 use super::catalogue::CatalogueConnection;
-use super::holdings::{Holdings, OpenLoads};
+use super::local_copies::{LocalCopies, OpenLoads};
 use super::storage::Storage;
 
 /// Builds sealed versions and stages them until the catalogue publishes them.
 pub(crate) struct Loads {
-    holdings: Arc<Holdings>,
+    local_copies: Arc<LocalCopies>,
     catalogue: Arc<CatalogueConnection>,
     storage: Arc<Storage>,
-    /// Shared with [`Holdings`], which ends the loads that a newer map does not list.
+    /// Shared with [`LocalCopies`], which ends the loads that a newer map does not list.
     open: Arc<OpenLoads>,
 }
 
 impl Loads {
-    pub(super) fn new(holdings: &Arc<Holdings>) -> Self {
+    pub(super) fn new(local_copies: &Arc<LocalCopies>) -> Self {
         Self {
-            holdings: Arc::clone(holdings),
-            catalogue: Arc::clone(&holdings.catalogue),
-            storage: Arc::clone(&holdings.storage),
-            open: Arc::clone(&holdings.open_loads),
+            local_copies: Arc::clone(local_copies),
+            catalogue: Arc::clone(&local_copies.catalogue),
+            storage: Arc::clone(&local_copies.storage),
+            open: Arc::clone(&local_copies.open_loads),
         }
     }
 }

@@ -42,7 +42,7 @@ impl Loads {
         table: TableId,
         generation: TableGeneration,
     ) -> Result<NodeResponse, Refusal> {
-        let table = self.holdings.table(table).await?;
+        let table = self.local_copies.table(table).await?;
         if let Some(again) = self.finished_replicas(&table, generation).await {
             return match self.open.renew_seal((table.id, generation), now_ms()) {
                 true => Ok(NodeResponse::Sealed(again)),

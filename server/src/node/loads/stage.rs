@@ -27,7 +27,7 @@ impl Loads {
         generation: TableGeneration,
         sealed: BTreeMap<ShardIndex, Arc<SealedShard>>,
     ) -> Result<NodeResponse, Refusal> {
-        let cell = self.holdings.table_cell(table.id);
+        let cell = self.local_copies.table_cell(table.id);
         let mut held = cell.lock().await;
         // An abort after this check waits for the table's lock, and then finds the staged
         // generation.
@@ -59,7 +59,7 @@ impl Loads {
             generation,
             status: ShardStatus::Serving(replica.region.clone()),
         };
-        self.holdings
+        self.local_copies
             .send_reports(replicas.iter().map(report).collect())
             .await?;
         Ok(NodeResponse::Sealed(replicas))
@@ -71,7 +71,7 @@ impl Loads {
         table: &Table,
         generation: TableGeneration,
     ) -> Option<Vec<SealedReplica>> {
-        let cell = self.holdings.table_cell(table.id);
+        let cell = self.local_copies.table_cell(table.id);
         let held = cell.lock().await;
         held.sealed.get(&generation).map(|set| self.replicas(set))
     }
@@ -97,8 +97,8 @@ impl Loads {
     ) -> Result<NodeResponse, Refusal> {
         let key = (table, generation);
         self.open.give_up(key);
-        let table = self.holdings.refresh(table).await?;
-        let cell = self.holdings.table_cell(table.id);
+        let table = self.local_copies.refresh(table).await?;
+        let cell = self.local_copies.table_cell(table.id);
         let mut held = cell.lock().await;
         if table.sealed.contains_key(&generation) {
             return Ok(NodeResponse::Done);
@@ -112,7 +112,7 @@ impl Loads {
                 generation,
                 status: ShardStatus::Failed("its load was given up".into()),
             };
-            self.holdings.send_reports(vec![report]).await?;
+            self.local_copies.send_reports(vec![report]).await?;
         }
         if held.staged.remove(&generation) {
             if let Some(set) = held.sealed.remove(&generation) {
@@ -128,7 +128,7 @@ impl Loads {
         if table.is_replicated {
             // The catalogue may go on with the load at the other copies. Pushes may resume only by
             // a map that does not list it, or the published version would lack them (I-1).
-            self.holdings.refresh(table.id).await?;
+            self.local_copies.refresh(table.id).await?;
         } else if was_sealing {
             let shards = table.shards().map(|(_, shard)| &**shard).collect();
             set_sealed(shards, generation, false).await?;
@@ -140,7 +140,7 @@ impl Loads {
     /// meanwhile are only removed from the list.
     pub(crate) async fn forget_idle_loads(&self) {
         // A copy also gets a seal from its primary, whose client may never have reached this node.
-        let tables = self.holdings.engine.tables.all();
+        let tables = self.local_copies.engine.tables.all();
         for table in tables.iter().filter(|table| table.is_replicated) {
             for load in table.shards().flat_map(|(_, s)| s.core().pending_seals()) {
                 self.open.time_seal((table.id, load), now_ms());
@@ -148,7 +148,7 @@ impl Loads {
         }
         for (table, generation) in self.open.idle(now_ms()) {
             let published = self
-                .holdings
+                .local_copies
                 .engine
                 .tables
                 .get(table)

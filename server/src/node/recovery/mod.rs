@@ -16,7 +16,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::holdings::Holdings;
+use super::local_copies::LocalCopies;
 use super::parallel::parallel_map;
 use super::retry::until_done;
 use super::storage::{CopyState, Storage};
@@ -33,7 +33,7 @@ type Recovered = Vec<(ShardIndex, JournalId, Result<Arc<MutableShard>, LogError>
 
 /// Reads mutable shards from their checkpoints and the log, and puts them into service.
 pub(crate) struct Recovery {
-    holdings: Arc<Holdings>,
+    local_copies: Arc<LocalCopies>,
     storage: Arc<Storage>,
     progress: Progress,
     /// Held while a table is salvaged, so that a repeated request waits for the first.
@@ -41,10 +41,10 @@ pub(crate) struct Recovery {
 }
 
 impl Recovery {
-    pub(super) fn new(holdings: &Arc<Holdings>) -> Self {
+    pub(super) fn new(local_copies: &Arc<LocalCopies>) -> Self {
         Self {
-            holdings: Arc::clone(holdings),
-            storage: Arc::clone(&holdings.storage),
+            local_copies: Arc::clone(local_copies),
+            storage: Arc::clone(&local_copies.storage),
             progress: Progress::new(),
             salvaging: Mutex::default(),
         }
@@ -54,7 +54,7 @@ impl Recovery {
     pub(super) async fn run(self: Arc<Self>) {
         let (done, recovered) = unbounded_channel();
         let (mut tasks, this) = (JoinSet::new(), Arc::clone(&self));
-        tasks.spawn(async move { this.progress.log(&this.holdings.recovering).await });
+        tasks.spawn(async move { this.progress.log(&this.local_copies.recovering).await });
         tasks.spawn(Arc::clone(&self).serve_recovered(recovered));
         until_done("fetching log positions", || self.fetch_positions()).await;
         for table in self.tables_to_recover().await {
@@ -73,10 +73,10 @@ impl Recovery {
             if serving.len() == TABLES_AT_ONCE {
                 serving.join_next().await;
             }
-            let holdings = Arc::clone(&self.holdings);
+            let local_copies = Arc::clone(&self.local_copies);
             serving.spawn(async move {
-                holdings.follow_table(table).await;
-                holdings.recovering.remove(table);
+                local_copies.follow_table(table).await;
+                local_copies.recovering.remove(table);
             });
         }
         while serving.join_next().await.is_some() {}
@@ -87,12 +87,12 @@ impl Recovery {
     async fn fetch_positions(&self) -> Result<(), Refusal> {
         let recorded = self.storage.directory.positions().unwrap_or_default();
         let mut acknowledged: FxHashMap<_, _> = recorded.into_iter().collect();
-        let tables = self.holdings.recovering.ids();
-        let copies = self.holdings.catalogue.positions().await?;
+        let tables = self.local_copies.recovering.ids();
+        let copies = self.local_copies.catalogue.positions().await?;
         let by_shard = || copies.iter().map(|copy| (copy.shard, *copy)).collect();
         self.storage.known_positions.get_or_init(by_shard);
         for copy in copies.iter().filter(|c| tables.contains(&c.shard.table)) {
-            let cell = self.holdings.table_cell(copy.shard.table);
+            let cell = self.local_copies.table_cell(copy.shard.table);
             let record = cell.lock().await.records.get(&copy.shard.shard).copied();
             if let Some(journal) = record
                 .filter(|r| r.began == copy.began)
@@ -109,9 +109,9 @@ impl Recovery {
     /// Waits until the log has been scanned. Returns the tables to recover, the smallest first.
     async fn tables_to_recover(&self) -> Vec<TableId> {
         self.storage.log.scanned().await;
-        let (tables, mut sized) = (self.holdings.recovering.ids(), Vec::new());
+        let (tables, mut sized) = (self.local_copies.recovering.ids(), Vec::new());
         for table in tables {
-            let journals = self.holdings.table_cell(table).lock().await.journals();
+            let journals = self.local_copies.table_cell(table).lock().await.journals();
             let bytes = journals
                 .iter()
                 .map(|(_, j)| self.storage.log.bytes_to_recover(j.id));
@@ -128,10 +128,10 @@ impl Recovery {
     /// # Errors
     /// The catalogue gave out no numbers for the shards' regions. Recovery has not started.
     async fn recover(&self, table: TableId) -> Result<Recovered, Refusal> {
-        let cell = self.holdings.table_cell(table);
+        let cell = self.local_copies.table_cell(table);
         if cell.lock().await.record.is_none() {
             // The record is missing or damaged; the map supplies it.
-            self.holdings.follow_change(table).await?;
+            self.local_copies.follow_change(table).await?;
         }
         let held = cell.lock().await;
         let Some(record) = &held.record else {
@@ -147,7 +147,7 @@ impl Recovery {
         let (wanted, pools) = (Vec::from_iter(wanted), held.pools.clone());
         drop(held);
         let mut numbers = self
-            .holdings
+            .local_copies
             .catalogue
             .numbers(2 * wanted.len() as u64)
             .await?;
@@ -171,8 +171,8 @@ impl Recovery {
     /// Holds the recovered shards that are still wanted; the next map that is followed serves them.
     async fn hold_recovered(&self, table: TableId, recovered: Recovered) {
         // Wait until clients can no longer be reading the previous process's rows in place (I-3).
-        sleep(self.holdings.engine.lease.begins_in(now_ms())).await;
-        let cell = self.holdings.table_cell(table);
+        sleep(self.local_copies.engine.lease.begins_in(now_ms())).await;
+        let cell = self.local_copies.table_cell(table);
         let mut held = cell.lock().await;
         for (index, journal, shard) in recovered {
             match shard {
@@ -182,7 +182,7 @@ impl Recovery {
                     // The client of an interrupted seal got no answer, so start the seal's idle
                     // timeout.
                     for seal in shard.core().seals() {
-                        drop(self.holdings.open_loads.copying((table, *seal)));
+                        drop(self.local_copies.open_loads.copying((table, *seal)));
                     }
                     held.copies.set(index, CopyState::Loaded(shard));
                 }

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::time::{Instant, timeout};
 
 use crate::limits::RECOVERY_PROGRESS_INTERVAL;
-use crate::node::holdings::RecoveringTables;
+use crate::node::local_copies::RecoveringTables;
 
 /// The target of progress lines: `mneme dev` shows them, though it is quiet otherwise.
 const PROGRESS: &str = "mneme::recovery";

@@ -53,8 +53,8 @@ impl Recovery {
         only: Option<Vec<ShardIndex>>,
     ) -> Result<Vec<Salvaged>, Refusal> {
         let _only_one = self.salvaging.lock().await;
-        let (holdings, catalogue) = (&self.holdings, &self.holdings.catalogue);
-        let table = holdings.refresh(table).await?;
+        let (local_copies, catalogue) = (&self.local_copies, &self.local_copies.catalogue);
+        let table = local_copies.refresh(table).await?;
         table.check_mutable()?;
         self.storage.log.scanned().await;
         self.storage.log.failure().map_or(Ok(()), Err)?;
@@ -85,7 +85,7 @@ impl Recovery {
         known: &[CopyPosition],
         only: Option<&[ShardIndex]>,
     ) -> Result<Vec<Wanted>, Refusal> {
-        let cell = self.holdings.table_cell(table.id);
+        let cell = self.local_copies.table_cell(table.id);
         let (held, mut wanted) = (cell.lock().await, Vec::new());
         let places = (0..).zip(&table.places);
         let places = places.filter(|(at, _)| only.is_none_or(|o| o.contains(&ShardIndex(*at))));
@@ -174,9 +174,9 @@ impl Recovery {
 
     /// Makes salvaged shards durable, and puts them into service.
     async fn serve(&self, table: &Table, shards: Shards) -> Result<(), Refusal> {
-        let (holdings, log) = (&self.holdings, &self.storage.log);
+        let (local_copies, log) = (&self.local_copies, &self.storage.log);
         // Wait until clients can no longer be reading the previous process's rows in place (I-3).
-        sleep(holdings.engine.lease.begins_in(now_ms())).await;
+        sleep(local_copies.engine.lease.begins_in(now_ms())).await;
         let on_disk = table.spec.durability == Durability::Disk;
         let begin = |(_, rows): &(_, Arc<MutableShard>)| on_disk.then(|| log.begin(rows.primary()));
         let journals: Vec<_> = shards.iter().map(begin).collect();
@@ -189,16 +189,16 @@ impl Recovery {
         }
         // The new positions tell the catalogue that lost shards are back. The report includes
         // shards of an earlier salvage that was interrupted before this step.
-        let table = holdings.refresh(table.id).await?;
+        let table = local_copies.refresh(table.id).await?;
         let touched = table.shards().filter(|(_, rows)| rows.is_touched());
         let positions = touched.map(|(shard, rows)| position_of(table.id, shard, rows));
-        holdings
+        local_copies
             .catalogue
             .report_positions(&Vec::from_iter(positions))
             .await?;
-        holdings.follow_change(table.id).await?;
+        local_copies.follow_change(table.id).await?;
         // The catalogue has ignored the regions of shards that it still took for lost.
-        holdings.report_again(table.id).await
+        local_copies.report_again(table.id).await
     }
 
     /// Waits for the checkpoints of the new journals, and records them in place of the old ones.
@@ -215,7 +215,7 @@ impl Recovery {
             log.admit().await?;
             log.flush().await?;
         }
-        let cell = self.holdings.table_cell(table.id);
+        let cell = self.local_copies.table_cell(table.id);
         let mut held = cell.lock().await;
         let (mut records, mut replaced) = (held.records.clone(), Vec::new());
         for ((shard, rows), &journal) in shards.iter().zip(journals) {

@@ -24,7 +24,7 @@ use super::catalogue::{CatalogueConnection, peer};
 use crate::engine::Engine;
 use crate::engine::backups::{FILE_REQUEST, PieceHeader};
 use crate::limits::{BACKUP_SILENCE, HEARTBEAT_INTERVAL};
-use crate::sharing::Sharing;
+use crate::sharing::SharedRegions;
 use crate::tables::{LocalShard, Peer, ShardRole, Table};
 use links::Links;
 use sender::Sender;
@@ -35,11 +35,11 @@ pub(crate) struct Replication {
     running: Mutex<FxHashMap<TableId, TableTasks>>,
 }
 
-/// What all senders use.
+/// The state that all tasks which send to backups share.
 struct Shared {
     engine: Arc<Engine>,
     catalogue: Arc<CatalogueConnection>,
-    sharing: Arc<Sharing>,
+    sharing: Arc<SharedRegions>,
     links: Links,
 }
 
@@ -90,7 +90,7 @@ impl Replication {
     pub(super) fn new(
         engine: Arc<Engine>,
         catalogue: Arc<CatalogueConnection>,
-        sharing: Arc<Sharing>,
+        sharing: Arc<SharedRegions>,
         dialer: Endpoint,
     ) -> Self {
         let links = Links::new(dialer);

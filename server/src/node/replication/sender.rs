@@ -38,7 +38,7 @@ pub(super) struct Sender {
     is_sending: AtomicBool,
 }
 
-/// What the next message has.
+/// The next replication message for a node, and facts about its content.
 #[derive(Default)]
 struct Message {
     bytes: Vec<u8>,
@@ -236,7 +236,7 @@ impl Sender {
             let answered: FxHashSet<_> = replies.iter().map(|reply| reply.shard).collect();
             self.each_shard(0, |index, shard| {
                 if !answered.contains(&index) {
-                    shard.core().hear(self.node());
+                    shard.core().note_alive(self.node());
                 }
             });
         }
@@ -265,7 +265,7 @@ impl Sender {
         // A message of ordinary entries ends a little behind the size at which it takes no more.
         for (piece, number) in message.chunks(2 * REPLICATION_FRAME_BYTES).zip(0..) {
             if number > 0 {
-                self.hear();
+                self.note_alive();
             }
             let header = header(
                 self.table,
@@ -288,13 +288,13 @@ impl Sender {
         loop {
             sleep(BACKUP_PROBE_AFTER).await;
             if self.shared.answers(&self.peer).await {
-                self.hear();
+                self.note_alive();
             }
         }
     }
 
-    fn hear(&self) {
-        self.each_shard(0, |_, shard| shard.core().hear(self.node()));
+    fn note_alive(&self) {
+        self.each_shard(0, |_, shard| shard.core().note_alive(self.node()));
     }
 
     /// Checks on the backups while they owe an answer, and has those removed that are overdue.

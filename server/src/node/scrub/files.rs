@@ -8,7 +8,7 @@ use mneme_proto::ids::{ShardId, ShardIndex, TableId};
 
 use super::{Pass, Scrubber};
 use crate::log::{JournalId, Log, LogError};
-use crate::node::holdings::{Part, ShardFile};
+use crate::node::local_copies::{Part, ShardFile};
 use crate::node::storage::{HeldTable, load_error};
 
 /// A file that the node should have.
@@ -32,13 +32,13 @@ pub(super) enum Kind {
 
 impl Scrubber {
     pub(super) async fn files_of(&self, table: TableId) -> Vec<OwnFile> {
-        let cell = self.holdings.table_cell(table);
+        let cell = self.local_copies.table_cell(table);
         self.list(table, &*cell.lock().await)
     }
 
     /// The files that a start has found damaged.
     pub(super) async fn unloadable(&self, table: TableId) -> Vec<PathBuf> {
-        let cell = self.holdings.table_cell(table);
+        let cell = self.local_copies.table_cell(table);
         let held = cell.lock().await;
         let damaged = held.unloaded.iter().filter(|(_, error)| error.is_damage());
         let files = damaged.filter_map(|((of, shard), _)| held.files.get(of)?.get(shard));
@@ -47,8 +47,8 @@ impl Scrubber {
 
     /// Lists a table's files, apart from those of copies that the catalogue has given up.
     pub(super) fn list(&self, id: TableId, held: &HeldTable) -> Vec<OwnFile> {
-        let (holdings, storage) = (&self.holdings, &self.holdings.storage);
-        let (Some(table), Some(record)) = (holdings.engine.tables.get(id), &held.record) else {
+        let (local_copies, storage) = (&self.local_copies, &self.local_copies.storage);
+        let (Some(table), Some(record)) = (local_copies.engine.tables.get(id), &held.record) else {
             return Vec::new();
         };
         let mut files = Vec::new();
@@ -71,7 +71,7 @@ impl Scrubber {
                 add_missing(Part::Replaced, storage.directory.replaced_path(id));
             }
             for file in versions {
-                add(Kind::Sealed(file), holdings.path_of(id, shard, file));
+                add(Kind::Sealed(file), local_copies.path_of(id, shard, file));
             }
             if let Some(file) = replaced {
                 let (began, rows) = (file.began, file.rows);
@@ -80,7 +80,7 @@ impl Scrubber {
                     true => Kind::Sealed(file),
                     false => Kind::Removed,
                 };
-                add(kind, holdings.path_of(id, shard, file));
+                add(kind, local_copies.path_of(id, shard, file));
             }
             if let Some(journal) = mutable.and_then(|record| record.journal)
                 && held.copies.outage(shard).is_none()
@@ -108,7 +108,7 @@ impl Scrubber {
             }
             Kind::Missing(_) => Err(LogError::invalid(path, "the file is missing")),
             Kind::Checkpoint(journal) => {
-                let log = &self.holdings.storage.log;
+                let log = &self.local_copies.storage.log;
                 log.scrub_checkpoint(journal, &mut between)
             }
         }
@@ -122,7 +122,8 @@ impl Scrubber {
         between: &dyn Fn(u64) -> Result<(), LogError>,
     ) -> Result<(), LogError> {
         let between = |bytes| between(bytes).map_err(io::Error::other);
-        let found = SealedShard::check_file(path, (self.holdings.storage.cluster, shard), &between);
+        let found =
+            SealedShard::check_file(path, (self.local_copies.storage.cluster, shard), &between);
         match found.map_err(|error| load_error(path, error))? == digest {
             true => Ok(()),
             false => Err(LogError::invalid(

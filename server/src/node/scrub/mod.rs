@@ -26,7 +26,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Node;
 use super::error::internal;
-use super::holdings::Holdings;
+use super::local_copies::LocalCopies;
 use crate::limits::{
     RETRY_PAUSE, SCRUB_BYTES_PER_S, SCRUB_PAUSE, SCRUB_REPAIR_WAIT, SCRUB_REQUESTED_BYTES_PER_S,
     SCRUB_STALL,
@@ -38,7 +38,7 @@ use files::OwnFile;
 
 /// Checks the files of a node, and remembers those that stay damaged.
 pub(super) struct Scrubber {
-    holdings: Arc<Holdings>,
+    local_copies: Arc<LocalCopies>,
     metrics: ScrubMetrics,
     damaged: Mutex<BTreeMap<TableId, BTreeSet<PathBuf>>>,
     /// Held by the requested scrub that has its turn.
@@ -76,9 +76,9 @@ impl Node {
 }
 
 impl Scrubber {
-    pub(super) fn new(holdings: &Arc<Holdings>) -> Self {
+    pub(super) fn new(local_copies: &Arc<LocalCopies>) -> Self {
         Self {
-            holdings: Arc::clone(holdings),
+            local_copies: Arc::clone(local_copies),
             metrics: ScrubMetrics::new(),
             damaged: Mutex::default(),
             turn: tokio::sync::Mutex::default(),
@@ -88,16 +88,16 @@ impl Scrubber {
 
     /// Checks each file once in `interval`.
     pub(super) async fn run(self: Arc<Self>, interval: Duration) {
-        let mut followed = self.holdings.followed.subscribe();
-        // The sender lives as long as the holdings.
+        let mut followed = self.local_copies.followed.subscribe();
+        // The sender lives as long as `LocalCopies`.
         let _ = followed.wait_for(|followed| *followed).await;
-        self.holdings.recovering.emptied().await;
+        self.local_copies.recovering.emptied().await;
         let pass = Pass {
             interval,
             bytes_per_s: SCRUB_BYTES_PER_S,
         };
         loop {
-            for table in self.holdings.table_ids() {
+            for table in self.local_copies.table_ids() {
                 // It fails only when the node stops.
                 let _ = self.scrub(table, pass).await;
             }
@@ -107,7 +107,7 @@ impl Scrubber {
 
     /// Answers `NodeRequest::Scrub`, however long that takes while it makes progress.
     pub(super) async fn answer(self: &Arc<Self>, table: TableId) -> Result<NodeResponse, Refusal> {
-        let log = &self.holdings.storage.log;
+        let log = &self.local_copies.storage.log;
         let progress = || self.steps.load(Ordering::Relaxed) + log.checkpoint_progress();
         // The work has a task of its own, because a hung disk blocks that task.
         let mut work = JoinSet::new();
@@ -129,9 +129,9 @@ impl Scrubber {
 
     async fn scrub_now(self: Arc<Self>, id: TableId) -> Result<ScrubReport, Refusal> {
         let _turn = self.turn.lock().await;
-        let table = || self.holdings.engine.tables.get(id);
+        let table = || self.local_copies.engine.tables.get(id);
         // This waits for the table's recovery. A node whose disk has failed may follow no map.
-        if let Err(refusal) = self.holdings.refresh(id).await {
+        if let Err(refusal) = self.local_copies.refresh(id).await {
             table().ok_or(refusal)?;
         }
         let began = clock::now();
@@ -173,7 +173,7 @@ impl Scrubber {
                 continue;
             }
             let checked = block_in_place(|| self.check(table, file, pass));
-            self.holdings.storage.log.check_open()?;
+            self.local_copies.storage.log.check_open()?;
             self.metrics.files.inc();
             report.files += 1;
             report.bytes += found.map_or(0, |found| found.len());
@@ -202,7 +202,7 @@ impl Scrubber {
         pass: Pass,
         report: &mut ScrubReport,
     ) {
-        let known = self.holdings.engine.tables.get(table);
+        let known = self.local_copies.engine.tables.get(table);
         let name = known.map_or_else(|| format!("#{table}"), |known| known.spec.full_name());
         let what = format!("shard {} of '{name}': {error}", file.shard);
         let rewritten = self.rewrite(table, file, pass).await;
@@ -241,13 +241,13 @@ impl Scrubber {
         self.steps.fetch_add(1, Ordering::Relaxed);
         let seconds = bytes as f64 / pass.bytes_per_s as f64;
         blocking::sleep(Duration::from_secs_f64(seconds));
-        self.holdings.storage.log.check_open()
+        self.local_copies.storage.log.check_open()
     }
 
     /// The number of files that are still damaged.
     fn remaining(&self) -> usize {
         let mut damaged = lock(&self.damaged);
-        damaged.retain(|table, _| self.holdings.engine.tables.get(*table).is_some());
+        damaged.retain(|table, _| self.local_copies.engine.tables.get(*table).is_some());
         damaged.values().map(BTreeSet::len).sum()
     }
 }

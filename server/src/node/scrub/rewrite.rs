@@ -17,7 +17,7 @@ use super::files::{Kind, OwnFile};
 use super::{Pass, Scrubber};
 use crate::limits::{COPY_PIECE_BYTES, SCRUB_SYNC_BYTES};
 use crate::node::directory::{DataDir, DataError, ReplacedFile, SealedFile};
-use crate::node::holdings::{Part, ShardFile, Temporary};
+use crate::node::local_copies::{Part, ShardFile, Temporary};
 use crate::node::storage::{HeldTable, UnverifiedShard};
 use crate::node::verify_sealed::replace_damaged;
 
@@ -36,7 +36,7 @@ impl Scrubber {
         file: &OwnFile,
         pass: Pass,
     ) -> Result<&'static str, String> {
-        let (holdings, shard) = (&self.holdings, file.shard);
+        let (local_copies, shard) = (&self.local_copies, file.shard);
         let (generation, digest) = match file.kind {
             Kind::Sealed(ShardFile::Version { generation, digest }) => (generation, digest),
             Kind::Sealed(ShardFile::Replaced { .. }) => {
@@ -45,11 +45,11 @@ impl Scrubber {
             Kind::Missing(part) => return self.fetch(table, file, part, pass).await,
             Kind::Removed => return Err("no other node has this removed copy".into()),
             Kind::Checkpoint(journal) => {
-                let log = &holdings.storage.log;
+                let log = &local_copies.storage.log;
                 return log.rewrite_checkpoint(journal).await.map(|()| FROM_MEMORY);
             }
         };
-        let cell = holdings.table_cell(table);
+        let cell = local_copies.table_cell(table);
         let in_memory = |held: &HeldTable| held.sealed.get(&generation)?.get(&shard).cloned();
         let Some(rows) = in_memory(&*cell.lock().await) else {
             return self
@@ -57,13 +57,13 @@ impl Scrubber {
                 .await;
         };
         if let Some(image) = block_in_place(|| rows.checked_image()) {
-            holdings.check_room(image.bytes(&rows)).map_err(line)?;
+            local_copies.check_room(image.bytes(&rows)).map_err(line)?;
             let temporary = self.temporary(table, file).await?;
             let saved = block_in_place(|| self.save(&image, &rows, &temporary.0, pass));
             saved.map_err(|error| format!("{}: {error}", temporary.0.display()))?;
             let new = ShardFile::Version { generation, digest };
             return self
-                .place(table, file, new, &temporary)
+                .install(table, file, new, &temporary)
                 .await
                 .map(|()| FROM_MEMORY);
         }
@@ -74,7 +74,7 @@ impl Scrubber {
         let path = file.path.clone();
         let stored = SealedFile { digest, path };
         let damaged = UnverifiedShard::new(table, generation, shard, stored, &rows);
-        replace_damaged(holdings, damaged, rows).await;
+        replace_damaged(local_copies, damaged, rows).await;
         fetched.map_err(|why| format!("its rows in memory are damaged too, and {why}"))
     }
 
@@ -124,10 +124,11 @@ impl Scrubber {
         let progress = |_| drop(self.pace(0, pass));
         let wanted = (table, file.shard, part);
         let fetching = self
-            .holdings
+            .local_copies
             .fetch_part(wanted, &temporary, &progress, &check);
-        self.place(table, file, fetching.await?, &temporary).await?;
-        if let Err(refusal) = self.holdings.refresh(table).await {
+        self.install(table, file, fetching.await?, &temporary)
+            .await?;
+        if let Err(refusal) = self.local_copies.refresh(table).await {
             tracing::debug!(%table, %refusal, "a fetched file is loaded with the next map");
         }
         Ok(FROM_A_COPY)
@@ -135,33 +136,33 @@ impl Scrubber {
 
     /// A name for the new file. The table's lock keeps its folder from being made after a drop.
     async fn temporary(&self, table: TableId, file: &OwnFile) -> Result<Temporary, String> {
-        let cell = self.holdings.table_cell(table);
+        let cell = self.local_copies.table_cell(table);
         let held = cell.lock().await;
         if !self.list(table, &held).contains(file) {
             return Err("the table has changed meanwhile: scrub it again".into());
         }
-        let folder = block_in_place(|| self.holdings.storage.directory.joining_folder(table));
+        let folder = block_in_place(|| self.local_copies.storage.directory.joining_folder(table));
         Ok(Temporary::in_folder(&folder.map_err(line)?))
     }
 
     /// Puts a checked file in the place of `old`, unless the table no longer needs that.
-    async fn place(
+    async fn install(
         &self,
         table: TableId,
         old: &OwnFile,
         new: ShardFile,
         temporary: &Temporary,
     ) -> Result<(), String> {
-        let cell = self.holdings.table_cell(table);
+        let cell = self.local_copies.table_cell(table);
         let mut held = cell.lock().await;
         if !self.list(table, &held).contains(old) {
             return Ok(());
         }
-        let (directory, shard) = (&self.holdings.storage.directory, old.shard);
+        let (directory, shard) = (&self.local_copies.storage.directory, old.shard);
         let placed = block_in_place(|| match new {
             ShardFile::Version { generation, digest } => {
                 let path = directory.sealed_path(table, generation, shard, digest)?;
-                DataDir::place_file(&temporary.0, &path)?;
+                DataDir::install_file(&temporary.0, &path)?;
                 let loaded = held.sealed.get(&generation);
                 if !loaded.is_some_and(|set| set.contains_key(&shard)) {
                     held.unloaded.remove(&(generation, shard));
@@ -178,7 +179,7 @@ impl Scrubber {
                     .unwrap_or(began);
                 let file = ReplacedFile { began, rows };
                 let path = directory.replaced_folder(table)?.join(file.name(shard));
-                DataDir::place_file(&temporary.0, &path)?;
+                DataDir::install_file(&temporary.0, &path)?;
                 let older = held
                     .replaced
                     .insert(shard, file)

@@ -38,7 +38,7 @@ pub(super) struct Granted<'a> {
 
 /// Why there is no memory for hashes.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Lack {
+pub(super) enum HashShortage {
     /// Other shards have memory, and will give it back.
     ForNow,
     ForGood,
@@ -69,11 +69,11 @@ impl Memory {
 
     /// Takes memory for hashes from their share. What is larger than the share is borrowed from a
     /// pool, for as long as all that is borrowed stays below what is left for new rows.
-    pub(super) fn for_hashes(&self, bytes: u64) -> Result<Granted<'_>, Lack> {
+    pub(super) fn for_hashes(&self, bytes: u64) -> Result<Granted<'_>, HashShortage> {
         let mut hashes = lock(&self.hashes);
         let borrowed = if bytes <= self.share_bytes {
             if hashes.own_bytes + bytes > self.share_bytes {
-                return Err(Lack::ForNow);
+                return Err(HashShortage::ForNow);
             }
             hashes.own_bytes += bytes;
             None
@@ -84,8 +84,8 @@ impl Memory {
             let mut roomy = self.lenders.iter().filter(|p| p.free_bytes() >= needed);
             let charge = roomy.find_map(|pool| Charge::new(pool, bytes).ok());
             let lack = match hashes.borrowed_bytes {
-                0 => Lack::ForGood,
-                _ => Lack::ForNow,
+                0 => HashShortage::ForGood,
+                _ => HashShortage::ForNow,
             };
             let charge = charge.ok_or(lack)?;
             hashes.borrowed_bytes += bytes;
@@ -121,7 +121,7 @@ mod tests {
         let pool = Pool::open(PoolSpec::dram(256 << 20)).unwrap();
         let memory = Memory::new(std::slice::from_ref(&pool), Path::new(""));
         let mib = |mib: u64| memory.for_hashes(mib << 20);
-        assert_eq!(mib(129).unwrap_err(), Lack::ForGood);
+        assert_eq!(mib(129).unwrap_err(), HashShortage::ForGood);
         let taken = [mib(10).unwrap(), mib(100).unwrap(), mib(28).unwrap()];
         assert_eq!(
             (memory.used_bytes(), pool.used_bytes()),
@@ -129,7 +129,7 @@ mod tests {
         );
         assert_eq!(
             [7, 17].map(|n| mib(n).unwrap_err()),
-            [Lack::ForNow, Lack::ForNow]
+            [HashShortage::ForNow, HashShortage::ForNow]
         );
         drop(taken);
         assert_eq!((memory.used_bytes(), pool.used_bytes()), (0, 0));

@@ -23,7 +23,7 @@ use tokio::sync::Semaphore;
 
 use super::catalogue::unexpected;
 use super::error::internal;
-use super::holdings::Holdings;
+use super::local_copies::LocalCopies;
 use crate::contention::lock;
 use crate::limits::{LANE_NICENESS, LANES_WORKING_MAX, REPOSITORY_READERS_MAX};
 use memory::Memory;
@@ -32,7 +32,7 @@ use writer::Writer;
 
 /// Answers the requests about snapshots and repositories.
 pub(crate) struct Snapshots {
-    holdings: Arc<Holdings>,
+    local_copies: Arc<LocalCopies>,
     /// The repositories that have been used, by name, so that S3 keeps its connections.
     opened: Mutex<FxHashMap<String, Arc<Opened>>>,
     /// Permits to read many rows from a repository.
@@ -45,17 +45,17 @@ struct Opened {
     url: String,
     store: Store,
     /// Permits to write a piece of a lane.
-    turns: Semaphore,
+    scheduler: Semaphore,
     /// The threads of its writers. They have a low priority, so that pulls come first.
     threads: NiceThreads,
 }
 
 impl Snapshots {
-    pub(super) fn new(holdings: &Arc<Holdings>) -> Self {
-        let storage = &holdings.storage;
+    pub(super) fn new(local_copies: &Arc<LocalCopies>) -> Self {
+        let storage = &local_copies.storage;
         let pools = Vec::from_iter(storage.pools.iter().cloned());
         Self {
-            holdings: Arc::clone(holdings),
+            local_copies: Arc::clone(local_copies),
             opened: Mutex::default(),
             readers: Semaphore::new(REPOSITORY_READERS_MAX),
             memory: Memory::new(&pools, storage.directory.root()).into(),
@@ -64,7 +64,7 @@ impl Snapshots {
 
     /// The memory of saved rows, hashes and the parts of uploads.
     pub(super) fn used_bytes(&self) -> u64 {
-        self.memory.used_bytes() + self.holdings.engine.lanes.saved_bytes() as u64
+        self.memory.used_bytes() + self.local_copies.engine.lanes.saved_bytes() as u64
     }
 
     /// Answers a request whose grant on the table has been checked.
@@ -74,7 +74,10 @@ impl Snapshots {
         table: TableId,
         request: SnapshotRequest,
     ) -> Result<SnapshotResponse, Refusal> {
-        let (engine, table) = (&self.holdings.engine, self.holdings.table(table).await?);
+        let (engine, table) = (
+            &self.local_copies.engine,
+            self.local_copies.table(table).await?,
+        );
         let owner = peer.qualified();
         let own = |lane| (&*table, &owner, lane);
         match request {
@@ -118,7 +121,7 @@ impl Snapshots {
                 Ok(SnapshotResponse::Done)
             }
             SnapshotRequest::RenewLoad { generation } => {
-                let load = self.holdings.open_loads.get((table.id, generation));
+                let load = self.local_copies.open_loads.get((table.id, generation));
                 load.map(|_| SnapshotResponse::Done)
             }
             SnapshotRequest::Digest {
@@ -136,7 +139,7 @@ impl Snapshots {
                 targets,
             } => {
                 let from = self.open(peer, &repository, Level::Read).await?;
-                let restore = Restore::new(&self.holdings, table, generation, targets).await?;
+                let restore = Restore::new(&self.local_copies, table, generation, targets).await?;
                 self.read(move || restore.run(&from.store, &source, shape, first_chunk))
                     .await
             }
@@ -144,7 +147,7 @@ impl Snapshots {
     }
 
     /// Executes a request about the snapshots in a repository.
-    pub(super) async fn answer_about(
+    pub(super) async fn answer_repository(
         &self,
         peer: &Certificate,
         repository: &str,
@@ -185,7 +188,7 @@ impl Snapshots {
 
     async fn check_writable(&self, name: &str) -> Result<(), Refusal> {
         match self
-            .holdings
+            .local_copies
             .catalogue
             .ask(CatalogueRequest::ListReadOnly)
             .await
@@ -219,7 +222,7 @@ impl Snapshots {
         name: &str,
         needs: Level,
     ) -> Result<Arc<Opened>, Refusal> {
-        let catalogue = &self.holdings.catalogue;
+        let catalogue = &self.local_copies.catalogue;
         let all = match catalogue.ask(CatalogueRequest::ListRepositories).await? {
             CatalogueResponse::Repositories(all) => all,
             other => return Err(unexpected(&other)),
@@ -259,7 +262,7 @@ impl Snapshots {
         Ok(Arc::new(Opened {
             url: url.to_owned(),
             store: block_in_place(|| Store::repository(name, url, buffers, is_server_known))?,
-            turns: Semaphore::new(LANES_WORKING_MAX),
+            scheduler: Semaphore::new(LANES_WORKING_MAX),
             threads: NiceThreads::start("mneme-snapshot", LANE_NICENESS).map_err(internal)?,
         }))
     }

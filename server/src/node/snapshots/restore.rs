@@ -18,8 +18,8 @@ use zerocopy::IntoBytes;
 use crate::engine::{Engine, Scratch};
 use crate::limits::RESTORED_CHUNKS_AT_ONCE;
 use crate::node::error::internal;
-use crate::node::holdings::Holdings;
 use crate::node::loads::Loads;
+use crate::node::local_copies::LocalCopies;
 use crate::tables::Table;
 
 /// Where the rows of a step go.
@@ -67,7 +67,7 @@ impl Restore {
     /// Prepares a step. For a mutable table it opens a push session on each target, so the step
     /// ends if the table is reset meanwhile.
     pub(super) async fn new(
-        holdings: &Arc<Holdings>,
+        local_copies: &Arc<LocalCopies>,
         table: Arc<Table>,
         generation: TableGeneration,
         targets: Vec<(ShardIndex, u64)>,
@@ -84,7 +84,7 @@ impl Restore {
             sequence: 0,
         };
         let mut targets: Vec<Target> = targets.into_iter().map(target).collect();
-        let engine = Arc::clone(&holdings.engine);
+        let engine = Arc::clone(&local_copies.engine);
         if generation.0 == 0 {
             let shards = Vec::from_iter(targets.iter().map(|t| (t.shard, t.epoch)));
             let sessions = engine.open_sessions(&table, &shards).await?;
@@ -97,12 +97,12 @@ impl Restore {
             };
             let new = Vec::from_iter(targets.iter().map(|target| target.shard).filter(is_new));
             if !new.is_empty() {
-                holdings.record_first_push(&table, new).await?;
+                local_copies.record_first_push(&table, new).await?;
             }
         }
         Ok(Self {
             engine,
-            loads: Loads::new(holdings),
+            loads: Loads::new(local_copies),
             table,
             generation,
             targets,

@@ -12,7 +12,7 @@ use mneme_proto::snapshot::{FileId, StoredShard, Written};
 use mneme_snapshot::LaneWriter;
 
 use super::Opened;
-use super::memory::{Granted, Lack, Memory};
+use super::memory::{Granted, HashShortage, Memory};
 use crate::engine::Engine;
 use crate::limits::LANE_MEMORY_PAUSE;
 use crate::snapshots::Lane;
@@ -36,7 +36,7 @@ impl Writer {
 
     /// Waits until this lane may hold a thread and a piece, and then calls `work`.
     async fn in_turn<T>(&self, work: impl FnOnce() -> T) -> T {
-        let _turn = self.repository.turns.acquire().await;
+        let _turn = self.repository.scheduler.acquire().await;
         block_in_place(work)
     }
 
@@ -84,9 +84,9 @@ impl Writer {
         loop {
             match self.memory.for_hashes(bytes) {
                 Ok(granted) => return Ok(Some(granted)),
-                Err(Lack::ForNow) if self.in_turn(|| self.step(to, false)).await? => {}
-                Err(Lack::ForNow) => tokio::time::sleep(LANE_MEMORY_PAUSE).await,
-                Err(Lack::ForGood) => break,
+                Err(HashShortage::ForNow) if self.in_turn(|| self.step(to, false)).await? => {}
+                Err(HashShortage::ForNow) => tokio::time::sleep(LANE_MEMORY_PAUSE).await,
+                Err(HashShortage::ForGood) => break,
             }
         }
         tracing::warn!(
@@ -100,12 +100,12 @@ impl Writer {
 
     /// After each read of the base it writes saved rows, and lets other lanes have their turns.
     async fn read_base(&self, shard: ShardIndex, to: &mut LaneWriter<'_>) -> Result<(), Refusal> {
-        let turns = &self.repository.turns;
-        let mut turn = turns.acquire().await.ok();
+        let scheduler = &self.repository.scheduler;
+        let mut turn = scheduler.acquire().await.ok();
         let between = |to: &mut LaneWriter<'_>| {
             while self.step(to, false)? {}
             drop(turn.take());
-            turn = block_on(turns.acquire()).ok();
+            turn = block_on(scheduler.acquire()).ok();
             Ok(())
         };
         block_in_place(|| to.read_base(shard, between))

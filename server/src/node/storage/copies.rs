@@ -125,7 +125,7 @@ pub(super) enum Rows {
 pub(super) enum Step {
     /// Refuse further requests, and keep the rows.
     Close,
-    /// The same, and have them written to the file of a removed copy.
+    /// Refuse further requests, and have the rows written to the file of a removed copy.
     Remove,
     /// Free the memory, and keep the files.
     TakeOut,

@@ -1,6 +1,6 @@
 //! The shards of a node in memory and on disk. [`Storage`] creates, loads and drops them as a
-//! table's map requires. It is synchronous and never asks the catalogue: `holdings` brings the maps
-//! and reports the results.
+//! table's map requires. It is synchronous and never asks the catalogue: `local_copies` brings the
+//! maps and reports the results.
 
 mod copies;
 mod held_table;
@@ -26,7 +26,7 @@ use super::error::internal;
 use crate::log::Log;
 use crate::pools::Pools;
 use crate::resources::{check_disk, check_files};
-use crate::sharing::Sharing;
+use crate::sharing::SharedRegions;
 use crate::tables::Table;
 
 pub(crate) use copies::CopyState;
@@ -45,7 +45,7 @@ pub(crate) struct Storage {
     pub(super) directory: Arc<DataDir>,
     pub(super) log: Arc<Log>,
     /// Keeps the memory of dropped shards until no client can be reading it.
-    pub(super) sharing: Arc<Sharing>,
+    pub(super) sharing: Arc<SharedRegions>,
     pub(super) unverified: Unverified,
     /// What the catalogue knew of the mutable copies when this process registered.
     pub(super) known_positions: OnceLock<FxHashMap<ShardId, CopyPosition>>,
@@ -59,7 +59,7 @@ impl Storage {
         pools: Arc<Pools>,
         directory: Arc<DataDir>,
         log: Arc<Log>,
-        sharing: Arc<Sharing>,
+        sharing: Arc<SharedRegions>,
     ) -> Self {
         let unverified = Unverified::default();
         Self {

@@ -142,7 +142,7 @@ fn a_silent_backup_is_removed_sooner_while_a_request_waits() {
     };
     let (silent, alive) = (
         |_: &mut Logged| {},
-        |primary: &mut Logged| primary.hear(OTHER),
+        |primary: &mut Logged| primary.note_alive(OTHER),
     );
     let after = |limit: std::time::Duration| Some(limit.as_millis());
     assert_eq!(patience(&mut owed(), true, silent), after(BACKUP_SILENCE));

@@ -23,7 +23,7 @@ fn refused(text: &str) -> Settled {
 #[test]
 fn sequence_zero_and_unknown_sessions_are_never_fresh() {
     let sessions = opened();
-    assert_eq!(sessions.standing(ID, 0), Some(Standing::Forgotten));
+    assert_eq!(sessions.standing(ID, 0), Some(SequenceState::Forgotten));
     assert_eq!(sessions.standing(SessionId(2), 1), None);
 }
 
@@ -31,19 +31,25 @@ fn sequence_zero_and_unknown_sessions_are_never_fresh() {
 fn the_window_stands_on_the_lowest_open_sequence() {
     let mut sessions = opened();
     let standing = |sessions: &Sessions, sequence| sessions.standing(ID, sequence).expect("open");
-    assert_eq!(standing(&sessions, SESSION_WINDOW), Standing::Fresh);
+    assert_eq!(standing(&sessions, SESSION_WINDOW), SequenceState::Fresh);
     let ahead = SESSION_WINDOW + 1;
-    assert_eq!(standing(&sessions, ahead), Standing::Ahead(1));
+    assert_eq!(standing(&sessions, ahead), SequenceState::Ahead(1));
     for sequence in 2..=SESSION_WINDOW {
         sessions.settle(ID, sequence, &APPLIED, 0);
     }
-    assert_eq!(standing(&sessions, ahead), Standing::Ahead(1));
+    assert_eq!(standing(&sessions, ahead), SequenceState::Ahead(1));
     sessions.settle(ID, 1, &Settled::Voided, 0);
-    assert_eq!(standing(&sessions, 2 * SESSION_WINDOW), Standing::Fresh);
-    assert_eq!(standing(&sessions, 1), Standing::Settled(Settled::Voided));
+    assert_eq!(
+        standing(&sessions, 2 * SESSION_WINDOW),
+        SequenceState::Fresh
+    );
+    assert_eq!(
+        standing(&sessions, 1),
+        SequenceState::Settled(Settled::Voided)
+    );
     sessions.settle(ID, ahead, &APPLIED, 0);
-    assert_eq!(standing(&sessions, 1), Standing::Forgotten);
-    assert_eq!(standing(&sessions, 2), Standing::Settled(APPLIED));
+    assert_eq!(standing(&sessions, 1), SequenceState::Forgotten);
+    assert_eq!(standing(&sessions, 2), SequenceState::Settled(APPLIED));
 }
 
 /// I-12: 40,000 clients have a session each, and more than fit are refused until some are idle.
@@ -91,9 +97,9 @@ fn refusals_beyond_their_room_are_kept_without_a_reason() {
     assert!(sessions.notes_bytes <= SESSION_NOTES_BYTES_MAX);
     let last = sessions.standing(SessionId(100), 1);
     let reasonless = Settled::Refused(Refused::without_reason());
-    assert_eq!(last, Some(Standing::Settled(reasonless)));
+    assert_eq!(last, Some(SequenceState::Settled(reasonless)));
     let first = sessions.standing(SessionId(1), 1);
-    assert_eq!(first, Some(Standing::Settled(refused(&long))));
+    assert_eq!(first, Some(SequenceState::Settled(refused(&long))));
     // As sessions advance, their old notes are released.
     for id in 1..=100 {
         for sequence in SESSION_WINDOW + 1..=2 * SESSION_WINDOW {
@@ -116,7 +122,7 @@ proptest! {
             let lowest = (1..).find(|s| !model.contains_key(s)).expect("endless");
             let highest = model.keys().next_back().copied().unwrap_or(0);
             match sessions.standing(ID, sequence).expect("open") {
-                Standing::Fresh => {
+                SequenceState::Fresh => {
                     prop_assert!(sequence >= 1 && sequence < lowest + SESSION_WINDOW);
                     let settled = match kind {
                         0 => Settled::Voided,
@@ -127,12 +133,12 @@ proptest! {
                     sessions.settle(ID, sequence, &settled, 0);
                     prop_assert!(model.insert(sequence, settled).is_none());
                 }
-                Standing::Settled(settled) => prop_assert_eq!(&settled, &model[&sequence]),
-                Standing::Forgotten => {
+                SequenceState::Settled(settled) => prop_assert_eq!(&settled, &model[&sequence]),
+                SequenceState::Forgotten => {
                     // Nobody repeats it: its sender has sent one that is a window above.
                     prop_assert!(sequence == 0 || sequence + SESSION_WINDOW <= highest);
                 }
-                Standing::Ahead(open) => {
+                SequenceState::Ahead(open) => {
                     prop_assert_eq!(open, lowest);
                     prop_assert!(sequence >= lowest + SESSION_WINDOW);
                 }

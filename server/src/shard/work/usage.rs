@@ -8,7 +8,7 @@ use mneme_proto::retention::Usage;
 use super::{PartData, ShardView, Work};
 use crate::shard::rows::Rows;
 use crate::shard::sketch::{Sketch, is_admitted};
-use crate::shard::waiting::Earlier;
+use crate::shard::waiting::PendingEffect;
 
 impl Work {
     /// Drops the keys without a row that were not pushed often enough. The sketch stays as it is,
@@ -88,7 +88,7 @@ impl Work {
     #[inline]
     fn usage<R: Rows>(&self, view: &ShardView<'_, R>, at: usize) -> Option<Usage> {
         match self.earlier.get(at) {
-            Some(Earlier::Set { index, effect }) => {
+            Some(PendingEffect::Set { index, effect }) => {
                 let usages = &view.waiting.entry(*index)?.effects.usages;
                 Some(usages.get(*effect as usize).copied().unwrap_or_default())
             }

@@ -163,7 +163,7 @@ impl Domains {
     /// Retires the domains of ended devices, and those that have had no reader for a long time
     /// except the last one. Returns the retired ones whose memory is deregistered, for the caller
     /// to drop where it may block.
-    pub(super) fn tend(&self, tables: &Tables, now_ms: u64) -> Vec<Arc<ReadDomain>> {
+    pub(super) fn maintain(&self, tables: &Tables, now_ms: u64) -> Vec<Arc<ReadDomain>> {
         let mut domains = lock(&self.0);
         let mut kept = domains.len();
         let mut dropped = Vec::new();

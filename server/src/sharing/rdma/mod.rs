@@ -55,7 +55,7 @@ pub struct RdmaSharing {
     ports: Ports,
     domains: Domains,
     /// Bounds the concurrent blocking calls of each [`DeviceWork`].
-    turns: [Semaphore; 2],
+    scheduler: [Semaphore; 2],
     failures: AtomicU64,
     /// Until this time, further failures are counted but not logged.
     quiet_ms: AtomicU64,
@@ -128,7 +128,7 @@ impl RdmaSharing {
             places: FairSemaphore::new(RDMA_PAIRS_MAX, 0),
             ports: Ports::default(),
             domains: Domains::default(),
-            turns: [RDMA_CALLS_AT_ONCE; 2].map(Semaphore::new),
+            scheduler: [RDMA_CALLS_AT_ONCE; 2].map(Semaphore::new),
             failures: AtomicU64::new(0),
             quiet_ms: AtomicU64::new(0),
         }
@@ -168,7 +168,7 @@ impl RdmaSharing {
 
     /// Waits for a permit to run one blocking device operation of this kind.
     pub async fn turn(&self, work: DeviceWork) -> SemaphorePermit<'_> {
-        self.turns[work as usize]
+        self.scheduler[work as usize]
             .acquire()
             .await
             .expect("nobody closes it")
@@ -295,14 +295,19 @@ impl RdmaSharing {
 
     /// Periodically closes expired sessions, those on lost ports and those that reach more than
     /// they may, and deregisters regions that may not be READ. Runs until the node stops.
-    pub async fn tend(&self, tables: &Tables) {
+    pub async fn maintain(&self, tables: &Tables) {
         while self.devices.is_ok() {
             tokio::time::sleep(RDMA_TENDED_EVERY).await;
-            block_in_place(|| self.tend_once(tables, now_ms()));
+            block_in_place(|| self.maintain_once(tables, now_ms()));
         }
     }
 
-    fn tend_once(&self, tables: &Tables, now_ms: u64) {
+    #[doc(hidden)]
+    pub async fn tend(&self, tables: &Tables) {
+        self.maintain(tables).await;
+    }
+
+    fn maintain_once(&self, tables: &Tables, now_ms: u64) {
         let forbidden = |peer: &Certificate, table| is_forbidden(tables, peer, table);
         let usable = self.usable().unwrap_or_default();
         drop(self.close_where(|session| {
@@ -317,7 +322,7 @@ impl RdmaSharing {
                 self.deregister_in(&domain, table, region);
             }
         }
-        drop(self.domains.tend(tables, now_ms));
+        drop(self.domains.maintain(tables, now_ms));
         self.ports.leave_ended();
     }
 

@@ -71,7 +71,7 @@ impl RdmaSharing {
         if let Err(why) = &self.devices {
             return unavailable(why.to_string());
         }
-        let places = match self.take_places(&certificate, &mut wanted) {
+        let places = match self.take_permits(&certificate, &mut wanted) {
             Ok(places) => places,
             Err(why) if wanted.needed == 0 => return unavailable(why.to_string()),
             Err(why) => return unavailable(self.failed(&why)),
@@ -95,7 +95,7 @@ impl RdmaSharing {
 
     /// Takes a permit for each pair. Where pairs are short, it leaves the spare ones out of
     /// `wanted`.
-    fn take_places(
+    fn take_permits(
         &self,
         certificate: &Certificate,
         wanted: &mut Wanted,

@@ -10,11 +10,11 @@ use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::moves::RemovedRows;
 use mneme_proto::refusal::Refusal;
 
-use super::Holdings;
+use super::LocalCopies;
 use crate::log::Log;
 use crate::node::error::internal;
 
-impl Holdings {
+impl LocalCopies {
     /// Writes the table's removed copies to their files. The table is not locked meanwhile. A copy
     /// that cannot be written is given up, because its journal would fill the disk further.
     pub(crate) async fn put_removed_away(&self, table: TableId) {
@@ -22,7 +22,7 @@ impl Holdings {
             return;
         };
         while cell.lock().await.copies.removed().next().is_some() {
-            let _alone = self.putting_away.lock().await;
+            let _alone = self.writing_removed.lock().await;
             let held = cell.lock().await;
             let Some((index, shard)) = held.copies.removed().next() else {
                 return;

@@ -5,11 +5,11 @@ use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::Descriptor;
 use mneme_proto::refusal::Refusal;
 
-use super::Holdings;
+use super::LocalCopies;
 use crate::node::storage::{Failures, HeldTable};
 use crate::tables::Table;
 
-impl Holdings {
+impl LocalCopies {
     /// Reports the table's shards if they have changed since the last report.
     pub(super) async fn report(
         &self,

@@ -18,7 +18,7 @@ use mneme_proto::readable::bytes;
 use mneme_proto::refusal::Refusal;
 use tokio::time::{sleep, sleep_until, timeout};
 
-use super::Holdings;
+use super::LocalCopies;
 use super::joining::without_rows;
 use crate::limits::{RETRY_PAUSE, TICK_INTERVAL};
 use crate::node::directory::SealedFile;
@@ -42,7 +42,7 @@ fn check_room(table: &Table, store: &MutableWriter, rows: u64) -> Result<(), Ref
     Err(Refusal::Unavailable { why })
 }
 
-impl Holdings {
+impl LocalCopies {
     /// Relocates the shards that need it, until the future is dropped.
     pub(crate) async fn relocate(self: Arc<Self>) {
         let mut problems = BTreeMap::new();

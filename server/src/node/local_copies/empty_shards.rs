@@ -10,13 +10,13 @@ use mneme_host::blocking::block_in_place;
 use mneme_proto::ids::ShardIndex;
 use mneme_proto::refusal::Refusal;
 
-use super::Holdings;
+use super::LocalCopies;
 use crate::node::storage::{CopyState, Failures};
 use crate::shard::refusal_of;
 use crate::sharing::Dropped;
 use crate::tables::Table;
 
-impl Holdings {
+impl LocalCopies {
     /// Releases the memory of a table's empty shards.
     ///
     /// # Errors

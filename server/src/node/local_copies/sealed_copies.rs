@@ -25,7 +25,7 @@ use mneme_proto::refusal::Refusal;
 use rkyv::{Archive, Deserialize, Serialize};
 use tokio::time::{sleep, sleep_until};
 
-use super::Holdings;
+use super::LocalCopies;
 use crate::limits::{COPY_PIECE_BYTES, DISK_RESERVE_BYTES, RETRY_PAUSE};
 use crate::log::{Log, LogError};
 use crate::node::catalogue::peer;
@@ -47,7 +47,7 @@ pub(crate) enum ShardFile {
     },
 }
 
-/// What a file holds, whichever copy it is of.
+/// The content of a shard's file: a sealed version, or the mutable rows that one has replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Part {
     Version(TableGeneration),
@@ -126,7 +126,7 @@ struct Fetch {
     obstacle: Option<Refusal>,
 }
 
-impl Holdings {
+impl LocalCopies {
     pub(crate) fn path_of(&self, table: TableId, shard: ShardIndex, file: ShardFile) -> PathBuf {
         let directory = &self.storage.directory;
         match file {
@@ -184,7 +184,7 @@ impl Holdings {
             tracing::warn!("no source of shard {shard} of '{name}' has an intact file of {part}");
         }
         let has_mutable = keeps_replaced && !fetch.wanted.contains(&Part::Replaced);
-        self.place_files(table.id, (shard, epoch), fetch.arrived, has_mutable)
+        self.install_files(table.id, (shard, epoch), fetch.arrived, has_mutable)
             .await
     }
 
@@ -414,8 +414,9 @@ impl Holdings {
         })
     }
 
-    /// Gives the files their places, so that a later process finds them if the copy is listed.
-    async fn place_files(
+    /// Renames the files to their final paths, so that a later process finds them if the map lists
+    /// this copy.
+    async fn install_files(
         &self,
         table: TableId,
         (shard, epoch): (ShardIndex, Epoch),
@@ -442,7 +443,7 @@ impl Holdings {
                         .map(|folder| folder.join(own.name(shard)))
                 }
             };
-            block_in_place(|| DataDir::place_file(&temporary.0, &path?)).map_err(internal)?;
+            block_in_place(|| DataDir::install_file(&temporary.0, &path?)).map_err(internal)?;
         }
         if has_mutable {
             let record = MutableRecord {

@@ -17,7 +17,7 @@ use mneme_proto::schema::{Durability, TierChoice};
 use tokio::task::yield_now;
 use tokio::time::sleep;
 
-use super::Holdings;
+use super::LocalCopies;
 use super::unexplained::loses_rows;
 use crate::clock::now_ms;
 use crate::node::directory::DataError;
@@ -28,7 +28,7 @@ use crate::tables::access::Grants;
 use crate::tables::row_limit::{Allowance, share};
 use crate::tables::{LocalShard, Outage, Table};
 
-impl Holdings {
+impl LocalCopies {
     /// Applies `map`, unless a newer one was applied already. Returns when its shards are created,
     /// reported and served.
     ///
@@ -121,7 +121,7 @@ impl Holdings {
     /// The table of a map, without rows yet.
     pub(super) fn table_of(&self, map: &TableMap) -> Result<Table, Refusal> {
         check_spec(&map.spec)?;
-        let places = self.catalogue.registration.places_of(map)?;
+        let places = self.catalogue.registration.local_shards_of(map)?;
         let before = self.engine.tables.get(map.table);
         let allowance = before.as_ref().map(|table| Arc::clone(&table.allowance));
         let quota = || self.engine.byte_quota(&map.spec.tenant);

@@ -14,7 +14,7 @@ use mneme_proto::schema::Durability;
 use mneme_proto::string_ids::KeyType;
 use mneme_proto::table_options::ReplacedShard;
 
-use super::Holdings;
+use super::LocalCopies;
 use crate::limits::DISK_RESERVE_BYTES;
 use crate::node::directory::ReplacedFile;
 use crate::node::storage::HeldTable;
@@ -30,7 +30,7 @@ fn next_closed(held: &HeldTable) -> Option<(ShardIndex, Arc<MutableShard>)> {
     closed.map(|(index, shard)| (index, Arc::clone(shard)))
 }
 
-impl Holdings {
+impl LocalCopies {
     /// Moves the replaced shards of a sealed table from memory to disk. The table is not locked
     /// while a file is written, so it follows other changes meanwhile.
     ///

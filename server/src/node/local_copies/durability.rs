@@ -7,13 +7,13 @@ use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
 use tokio::time::timeout;
 
-use super::Holdings;
+use super::LocalCopies;
 use crate::limits::PERSIST_WAIT;
 use crate::log::Primary;
 use crate::node::error::internal;
 use crate::tables::Table;
 
-impl Holdings {
+impl LocalCopies {
     /// Durably records that these shards accept pushes, before the first push is ordered. After a
     /// restart, the record tells the next process that rows were lost.
     ///

@@ -1,5 +1,5 @@
-//! The tables of a node. [`Holdings`] follows the catalogue's maps: it has [`Storage`] create and
-//! drop shards, reports them to the catalogue and hands them to the engine. It works in the
+//! The tables of a node. [`LocalCopies`] follows the catalogue's maps: it has [`Storage`] create
+//! and drop shards, reports them to the catalogue and hands them to the engine. It works in the
 //! background, and makes one change of a table at a time.
 
 mod durability;
@@ -44,8 +44,8 @@ pub(crate) use sealed_copies::{Part, ShardFile, Temporary};
 
 type TableCell = Arc<tokio::sync::Mutex<HeldTable>>;
 
-/// All tables of this node.
-pub(crate) struct Holdings {
+/// This node's copies of shards, by table.
+pub(crate) struct LocalCopies {
     /// For the tasks of joiners.
     this: Weak<Self>,
     pub(super) catalogue: Arc<CatalogueConnection>,
@@ -60,8 +60,8 @@ pub(crate) struct Holdings {
     /// Locked while the file of a replaced shard is written. It holds the tables whose last such
     /// write failed, with the reason.
     writing_replaced: tokio::sync::Mutex<FxHashMap<TableId, String>>,
-    /// Locked while a removed copy is put away, so that others wait without their tables' locks.
-    putting_away: tokio::sync::Mutex<()>,
+    /// Locked while a removed copy is written, so that others wait without their tables' locks.
+    writing_removed: tokio::sync::Mutex<()>,
     /// Whether all tables' maps were followed once.
     pub(super) followed: watch::Sender<bool>,
     /// Tables whose record a full disk has kept from being written.
@@ -70,8 +70,8 @@ pub(crate) struct Holdings {
     relocation_due: Notify,
 }
 
-impl Holdings {
-    /// The holdings of a process that found `tables` in its data directory.
+impl LocalCopies {
+    /// The copies of a process that found `tables` in its data directory.
     pub(super) fn new(
         catalogue: Arc<CatalogueConnection>,
         engine: Arc<Engine>,
@@ -100,7 +100,7 @@ impl Holdings {
             lookups: Lookups::default(),
             offers: Offers::default(),
             writing_replaced: tokio::sync::Mutex::default(),
-            putting_away: tokio::sync::Mutex::default(),
+            writing_removed: tokio::sync::Mutex::default(),
             followed: watch::Sender::new(false),
             unwritten: Mutex::default(),
         })

@@ -9,7 +9,7 @@ use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use rustc_hash::FxHashMap;
 
-use super::Holdings;
+use super::LocalCopies;
 use crate::limits::REFRESH_INTERVAL;
 use crate::node::retry::until_done;
 use crate::tables::Table;
@@ -55,7 +55,7 @@ impl Lookups {
     }
 }
 
-impl Holdings {
+impl LocalCopies {
     /// Fetches a table's map and follows it.
     async fn fetch(&self, table: TableId) -> Result<Arc<Table>, Refusal> {
         if !self.catalogue.registration.is_registered() {

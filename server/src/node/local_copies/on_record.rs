@@ -7,12 +7,12 @@ use mneme_host::blocking::block_in_place;
 use mneme_proto::ids::TableId;
 use tokio::task::yield_now;
 
-use super::Holdings;
+use super::LocalCopies;
 use crate::node::catalogue::NumberBlock;
 use crate::node::storage::Failures;
 use crate::tables::Table;
 
-impl Holdings {
+impl LocalCopies {
     /// Loads all sealed tables that are on record.
     pub(crate) async fn follow_records(&self) {
         for table in self.table_ids() {

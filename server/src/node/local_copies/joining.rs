@@ -13,7 +13,7 @@ use mneme_proto::moves::{FinishedMove, MoveEnd};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
 
-use super::Holdings;
+use super::LocalCopies;
 use crate::log::Primary;
 use crate::node::directory::MutableRecord;
 use crate::node::error::internal;
@@ -23,7 +23,7 @@ use crate::replica::Stage;
 use crate::shard::refusal_of;
 use crate::tables::{LocalShard, MutableShard, Table};
 
-impl Holdings {
+impl LocalCopies {
     /// Starts the joins that the table's map lists, and shows their shards to the engine.
     pub(super) fn begin_joins(&self, table: &mut Table, held: &mut HeldTable) {
         if held.revision.0 == 0

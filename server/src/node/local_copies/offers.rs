@@ -26,7 +26,7 @@ use rustc_hash::FxHashMap;
 use rustix::io::Errno;
 use tokio::time::timeout;
 
-use super::Holdings;
+use super::LocalCopies;
 use super::replaced::state_of;
 use super::sealed_copies::{FileList, FileRequest, MISSING_BYTES, ShardFile};
 use crate::limits::{OFFER_IDLE, OFFER_LOCK_WAIT};
@@ -116,7 +116,7 @@ impl Offers {
     }
 }
 
-impl Holdings {
+impl LocalCopies {
     /// Answers a [`FileRequest`] of the node `reader`.
     pub(crate) async fn read_file(
         &self,
@@ -152,7 +152,7 @@ impl Holdings {
     async fn make_offer(&self, key: &OfferKey) -> Result<FileList, Refusal> {
         let (id, shard, epoch, reader) = (key.0, key.1, key.2, &key.3);
         let map = self.catalogue.map_of(id).await?;
-        let places = self.catalogue.registration.places_of(&map)?;
+        let places = self.catalogue.registration.local_shards_of(&map)?;
         let place = places.get(shard.0 as usize).filter(|place| place.mine);
         let place = place.ok_or(Refusal::NotServed { shard })?;
         let joiner = place.joining_peer().filter(|_| place.epoch == epoch);
