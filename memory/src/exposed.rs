@@ -74,7 +74,8 @@ impl ExposedSlab {
     /// covered extent, which may have small pages, are a run of their own beside a long one.
     #[must_use]
     pub fn run(&self, first: u64, bytes_max: u64) -> Option<SlotRun> {
-        let (slab, stride) = (self.slab(), self.header().stride_bytes);
+        let slab = self.slab();
+        let stride = self.header().stride_bytes;
         let fit = first.saturating_add((bytes_max / stride).max(1));
         let slots = first..end_of_run(first..fit.min(slab.contiguous_end(first)), stride);
         while matches!(self, Self::Mutable(_))

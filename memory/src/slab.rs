@@ -293,7 +293,8 @@ fn populate(segments: &mut [Segment], bytes: u64, at_once: bool) -> Result<(), P
     let mut done: Vec<(usize, u64)> = Vec::new();
     for at in 0..segments.len() {
         let segment = &mut segments[at];
-        let (offset, from) = (segment.span.offset(), segment.populated_to);
+        let offset = segment.span.offset();
+        let from = segment.populated_to;
         let to = (offset + segment.span.bytes()).min(bytes);
         if from >= to {
             continue;

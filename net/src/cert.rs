@@ -223,7 +223,8 @@ pub fn is_authority(dir: &Path) -> bool {
 /// [`CertError::File`] if a file cannot be written.
 pub fn init_authority(dir: &Path) -> Result<(), CertError> {
     fs::create_dir_all(dir).map_err(|e| CertError::file(dir, e))?;
-    let (ca_path, key_path) = (dir.join(CA_FILE), dir.join(CA_KEY_FILE));
+    let ca_path = dir.join(CA_FILE);
+    let key_path = dir.join(CA_KEY_FILE);
     if ca_path.exists() || key_path.exists() {
         return Err(CertError::AuthorityExists(dir.to_owned()));
     }
@@ -282,7 +283,8 @@ pub fn issue_in_tenant(
     not_before: SystemTime,
     not_after: SystemTime,
 ) -> Result<(), CertError> {
-    let (role, dns_name) = (principal.role, principal.dns_name());
+    let role = principal.role;
+    let dns_name = principal.dns_name();
     if Principal::from_dns_name(&dns_name).as_ref() != Some(principal)
         || DnsName::try_from(dns_name.as_str()).is_err()
     {

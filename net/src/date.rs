@@ -8,9 +8,11 @@ const DAY_S: u64 = 86_400;
 #[must_use]
 pub fn utc(time: SystemTime) -> String {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
-    let (days, second) = (since.as_secs() / DAY_S, since.as_secs() % DAY_S);
+    let days = since.as_secs() / DAY_S;
+    let second = since.as_secs() % DAY_S;
     let (year, month, day) = civil(days);
-    let (hour, minute) = (second / 3600, second / 60 % 60);
+    let hour = second / 3600;
+    let minute = second / 60 % 60;
     format!(
         "{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{:02} UTC",
         second % 60
@@ -21,7 +23,8 @@ pub fn utc(time: SystemTime) -> String {
 /// counted from March, so that the leap day comes last.
 fn civil(days: u64) -> (u64, u64, u64) {
     let shifted = days + 719_468;
-    let (era, of_era) = (shifted / 146_097, shifted % 146_097);
+    let era = shifted / 146_097;
+    let of_era = shifted % 146_097;
     let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
     let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
     let march_month = (5 * of_year + 2) / 153;

@@ -138,7 +138,8 @@ impl Endpoint {
             source,
         };
         let bound = socket::bind(listen, threads, &options).map_err(unusable)?;
-        let (mut sockets, mut accepting) = (Vec::new(), Vec::new());
+        let mut sockets = Vec::new();
+        let mut accepting = Vec::new();
         for ((socket, steering), thread) in bound.into_iter().zip(threads) {
             let config = Some(serving.config());
             let socket =
@@ -299,7 +300,8 @@ impl Endpoint {
         };
         let known = self.0.peers.with(target, self.identity(), &self.0.guard);
         let known = known.map_err(other)?;
-        let (identity, verdict) = (&known.identity, &known.verdict);
+        let identity = &known.identity;
+        let verdict = &known.verdict;
         let mut config = quinn::ClientConfig::new(known.crypto.clone());
         config.transport_config(match target.1.role {
             Role::Catalogue => self.0.to_catalogue.towards(addr),
@@ -402,7 +404,8 @@ impl Inner {
 
     /// The socket whose address can reach `peer`.
     fn socket_towards(&self, peer: SocketAddr) -> Result<&quinn::Endpoint, NetError> {
-        let (local, peer_ip) = (self.local_addr.ip(), peer.ip().to_canonical());
+        let local = self.local_addr.ip();
+        let peer_ip = peer.ip().to_canonical();
         let family =
             local.is_ipv4() == peer_ip.is_ipv4() || (local.is_ipv6() && local.is_unspecified());
         let reach = !local.is_loopback() || peer_ip.is_loopback();

@@ -51,7 +51,8 @@ impl From<BadFrame> for ReadFault {
 pub(crate) async fn read_frame(
     recv: &mut RecvStream,
 ) -> Result<(FrameHeader, FrameKind, Body), ReadFault> {
-    let (mut body, mut small) = (Body::default(), BytesMut::new());
+    let mut body = Body::default();
+    let mut small = BytesMut::new();
     let mut head = None;
     loop {
         let mut chunks: [Bytes; CHUNKS_PER_READ] = [const { Bytes::new() }; CHUNKS_PER_READ];

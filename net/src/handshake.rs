@@ -50,7 +50,8 @@ pub(crate) async fn greet(
     sent.map_err(|e| e.to_string())?;
     greeting.finish().map_err(|e| e.to_string())?;
     if !welcome {
-        let (peer, addr) = (&peer.principal, connection.remote_address());
+        let peer = &peer.principal;
+        let addr = connection.remote_address();
         let remedy = "stop all nodes and members, and upgrade them together";
         tracing::warn!(%peer, %addr, "it runs release 0.2.0 or older: {remedy}");
         // The peer closes the link once it has read the greeting.

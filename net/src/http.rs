@@ -136,7 +136,8 @@ pub async fn serve(
     header_timeout: Duration,
     handshake: impl Fn(TcpStream) -> Handshake,
 ) -> Infallible {
-    let (mut tasks, mut open) = (JoinSet::new(), Vec::<(AbortHandle, Activity)>::new());
+    let mut tasks = JoinSet::new();
+    let mut open = Vec::<(AbortHandle, Activity)>::new();
     loop {
         let accepted = listener.accept().await;
         while tasks.try_join_next().is_some() {}

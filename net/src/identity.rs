@@ -51,8 +51,9 @@ impl Identity {
     pub fn load_at(dir: &Path, now: SystemTime) -> Result<Self, CertError> {
         // Take the stamp before reading, so that the next check sees a change made in between.
         let stamp = stamp_of(dir)?;
-        let (ca_path, cert_path, key_path) =
-            (dir.join(CA_FILE), dir.join(CERT_FILE), dir.join(KEY_FILE));
+        let ca_path = dir.join(CA_FILE);
+        let cert_path = dir.join(CERT_FILE);
+        let key_path = dir.join(KEY_FILE);
         let authorities = read_certs(&ca_path)?;
         let chain = read_certs(&cert_path)?;
         let key = PrivateKeyDer::from_pem_slice(read_text(&key_path)?.as_bytes())
@@ -162,7 +163,8 @@ impl Reloader {
             return Reload::Unchanged;
         }
         let loaded = Identity::load_at(&current.dir, wall).and_then(|new| {
-            let (next, own) = (new.certificate(), current.certificate());
+            let next = new.certificate();
+            let own = current.certificate();
             let why = if next.principal != own.principal {
                 format!(
                     "names {}, this process is {}",

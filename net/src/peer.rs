@@ -175,7 +175,8 @@ impl PeerLink {
         if let Some(link) = self.live() {
             return Ok(link);
         }
-        let (background, asked) = (self.0.endpoint.background(), clock::now());
+        let background = self.0.endpoint.background();
+        let asked = clock::now();
         let dial = || Arc::clone(&self.0).dial();
         match self.0.dialling.join(background, deadline, dial).await {
             Some(dialled) => dialled.and_then(|()| self.live().ok_or(NoLink::Closed)),
@@ -191,7 +192,8 @@ impl PeerLink {
 
     /// Begins a dial for later calls, unless one is under way.
     pub fn begin_dial(&self) {
-        let (background, dial) = (self.0.endpoint.background(), || Arc::clone(&self.0).dial());
+        let background = self.0.endpoint.background();
+        let dial = || Arc::clone(&self.0).dial();
         drop(self.0.dialling.begin(background, dial));
     }
 
@@ -223,7 +225,8 @@ impl PeerLink {
     /// # Errors
     /// [`NoLink`].
     pub async fn try_tcp(&self, deadline: Instant) -> Result<(), NoLink> {
-        let (background, open) = (self.untracked(), || self.clone().fill_pool());
+        let background = self.untracked();
+        let open = || self.clone().fill_pool();
         let opened = self.0.tcp.opening.join(&background, deadline, open).await;
         opened.unwrap_or(Err(NoLink::Deadline("a TCP connection")))
     }
@@ -270,7 +273,8 @@ impl PeerLink {
     /// Opens another connection beside the QUIC link. Returns `None` if there are enough.
     async fn open_tcp(self) -> Result<Option<TcpConnection>, NoLink> {
         let quic = self.get(clock::now() + self.0.timeout).await?;
-        let (tcp, pool) = (&self.0.tcp, self.0.pool_beside(&quic));
+        let tcp = &self.0.tcp;
+        let pool = self.0.pool_beside(&quic);
         let why = match pool.connect(clock::now() + self.0.timeout).await {
             // A limit is no failure of the path, so the open connections stay in use.
             Ok(None) => {
@@ -316,11 +320,13 @@ impl Inner {
         {
             return Err(why.clone());
         }
-        let (dialled, was_away) = (self.connect().await, last.is_some());
+        let dialled = self.connect().await;
+        let was_away = last.is_some();
         let failure = dialled.clone().err().map(|why| (clock::now(), why));
         self.failure.store(failure.map(Arc::new));
         // The catalogue reports nodes that are away, but nothing else reports its members.
-        let (address, is_member) = (&self.address, self.expected.role == Role::Catalogue);
+        let address = &self.address;
+        let is_member = self.expected.role == Role::Catalogue;
         match &dialled {
             Ok(_) if is_member && was_away => tracing::info!(%address, "a member is back"),
             Err(why) if is_member && !was_away => {
@@ -332,10 +338,8 @@ impl Inner {
     }
 
     async fn connect(&self) -> Result<Link, NoLink> {
-        let (until, target) = (
-            clock::now() + self.timeout,
-            self.address.parse::<HostPort>(),
-        );
+        let until = clock::now() + self.timeout;
+        let target = self.address.parse::<HostPort>();
         let target = target.map_err(|error| NoLink::Unreachable(error.to_string()))?;
         loop {
             let expected = self.expected.clone();

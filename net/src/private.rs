@@ -29,7 +29,8 @@ pub fn directory(path: &Path, own: impl Fn(&str) -> bool) -> io::Result<()> {
     if fs::metadata(path)?.mode() & OTHERS == 0 {
         return Ok(());
     }
-    let (mut mended, mut all_own) = (0, true);
+    let mut mended = 0;
+    let mut all_own = true;
     for entry in fs::read_dir(path)? {
         let entry = entry?;
         if own(&entry.file_name().to_string_lossy()) {

@@ -79,7 +79,8 @@ impl BatchSender {
     }
 
     fn can_append(&self, batch: &Batch, transmit: &Transmit<'_>) -> bool {
-        let (segment_bytes, bytes) = (batch.segment_bytes, transmit.contents.len());
+        let segment_bytes = batch.segment_bytes;
+        let bytes = transmit.contents.len();
         let has_same_segments = match transmit.segment_size {
             Some(size) => size == segment_bytes,
             None => bytes <= segment_bytes,

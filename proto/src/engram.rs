@@ -205,7 +205,8 @@ impl EngramSpec {
         let per_order = layer.primes.iter().map(Vec::len);
         if !per_order.eq(self.orders.iter().map(|_| self.heads as usize)) {
             let lengths: Vec<usize> = layer.primes.iter().map(Vec::len).collect();
-            let (heads, orders) = (self.heads, self.orders.len());
+            let heads = self.heads;
+            let orders = self.orders.len();
             let why =
                 format!("{lengths:?} of them; {heads} for each of {orders} orders are wanted");
             return wrong("primes", why);

@@ -187,7 +187,8 @@ impl FrameHeader {
             });
         }
         let kind = FrameKind::from_byte(header.kind).ok_or(FrameError::Kind(header.kind))?;
-        let (claimed, limit) = (header.body_bytes.get(), kind.body_bytes_max());
+        let claimed = header.body_bytes.get();
+        let limit = kind.body_bytes_max();
         if claimed > limit {
             return Err(FrameError::TooLarge {
                 kind,
@@ -203,7 +204,8 @@ impl FrameHeader {
     /// # Errors
     /// [`FrameError::Crc`].
     pub fn check_crc(&self, body: &[u8]) -> Result<(), FrameError> {
-        let (found, expected) = (crc32c::crc32c(body), self.body_crc.get());
+        let found = crc32c::crc32c(body);
+        let expected = self.body_crc.get();
         if found == expected {
             Ok(())
         } else {

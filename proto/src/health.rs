@@ -86,7 +86,8 @@ impl NodeProblem {
     /// A problem of `node`.
     #[must_use]
     pub fn new(node: &str, cause: &str, what: String) -> Self {
-        let (node, cause) = (node.into(), cause.into());
+        let node = node.into();
+        let cause = cause.into();
         Self { node, cause, what }
     }
 

@@ -67,7 +67,8 @@ impl std::str::FromStr for Initializer {
             ["zeros"] => Ok(Self::Zeros),
             ["constant", v] => Ok(Self::Constant(number("the constant", v)?)),
             ["uniform", a, b] => {
-                let (low, high) = (number("the lower bound", a)?, number("the upper bound", b)?);
+                let low = number("the lower bound", a)?;
+                let high = number("the upper bound", b)?;
                 if low < high {
                     return Ok(Self::Uniform { low, high });
                 }
@@ -75,7 +76,8 @@ impl std::str::FromStr for Initializer {
                 Err(bad(why))
             }
             ["normal", m, s] => {
-                let (mean, std) = (number("the mean", m)?, number("the deviation", s)?);
+                let mean = number("the mean", m)?;
+                let std = number("the deviation", s)?;
                 if std >= 0.0 {
                     return Ok(Self::Normal { mean, std });
                 }

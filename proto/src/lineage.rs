@@ -89,7 +89,8 @@ impl Lineage {
     /// The end of the history, if it has a leader.
     #[must_use]
     pub fn end(&self) -> Option<Position> {
-        let (leader, revision) = (self.leaders.last()?.id, self.revision);
+        let leader = self.leaders.last()?.id;
+        let revision = self.revision;
         Some(Position { leader, revision })
     }
 

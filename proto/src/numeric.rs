@@ -112,7 +112,8 @@ impl FloatFormat {
     /// The nearest value, ties to even.
     #[inline(always)]
     const fn nearest(self, bits: u32) -> u32 {
-        let (sign, magnitude) = (self.sign(bits), bits & 0x7FFF_FFFF);
+        let sign = self.sign(bits);
+        let magnitude = bits & 0x7FFF_FFFF;
         if magnitude > F32_INFINITY {
             return sign | self.nan(bits);
         }

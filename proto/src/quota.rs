@@ -61,7 +61,8 @@ impl QuotaCost {
         let page = pages.fold(HEADER_PAGE_BYTES, |page, m| page.max(m.page_bytes.into()));
         let has_state = !is_sealed && spec.state_bytes() > 0;
         let parts = 1 + u64::from(has_state) + u64::from(spec.kind == TableKind::Hashed);
-        let (copies, retention) = (u64::from(options.copies()), &options.retention);
+        let copies = u64::from(options.copies());
+        let retention = &options.retention;
         let sketch = match !is_sealed && retention.filters_keys() {
             true => retention.effective_sketch_bytes(),
             false => 0,

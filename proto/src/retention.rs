@@ -495,7 +495,8 @@ impl RetentionReport {
 impl std::iter::Sum for RetentionReport {
     fn sum<I: Iterator<Item = Self>>(reports: I) -> Self {
         reports.fold(Self::default(), |a, b| {
-            let (first, second) = (a.counts.named(), b.counts.named());
+            let first = a.counts.named();
+            let second = b.counts.named();
             Self {
                 counts: std::array::from_fn(|at| first[at].1.saturating_add(second[at].1)).into(),
                 sketch_bytes: a.sketch_bytes.saturating_add(b.sketch_bytes),

@@ -119,12 +119,14 @@ impl RowSchema {
     /// # Panics
     /// If `row` is not `row_bytes` long or `to` not `dim`.
     pub fn widen_row(&self, row: &[u8], to: &mut [f32]) {
-        let (mut row, mut to) = (row, to);
+        let mut row = row;
+        let mut to = to;
         for plane in &self.planes {
             let (bytes, row_rest) = row.split_at(plane.bytes());
             let (values, to_rest) = to.split_at_mut(plane.width as usize);
             crate::numeric::widen(plane.dtype, bytes, values);
-            (row, to) = (row_rest, to_rest);
+            row = row_rest;
+            to = to_rest;
         }
     }
 
@@ -133,12 +135,14 @@ impl RowSchema {
     /// # Panics
     /// As [`RowSchema::widen_row`].
     pub fn narrow_row(&self, from: &[f32], row: &mut [u8]) {
-        let (mut from, mut row) = (from, row);
+        let mut from = from;
+        let mut row = row;
         for plane in &self.planes {
             let (values, from_rest) = from.split_at(plane.width as usize);
             let (bytes, row_rest) = row.split_at_mut(plane.bytes());
             narrow(plane.dtype, values, bytes);
-            (from, row) = (from_rest, row_rest);
+            from = from_rest;
+            row = row_rest;
         }
     }
 }

@@ -123,7 +123,8 @@ impl TableOptions {
     /// # Errors
     /// [`SchemaError`] if there are too many, or if the minimum is above the full number.
     pub fn validate(&self) -> Result<(), SchemaError> {
-        let (copies, least) = (self.copies(), self.min_copies());
+        let copies = self.copies();
+        let least = self.min_copies();
         if copies > REPLICAS_MAX {
             let why = format!("{copies} is over the limit of {REPLICAS_MAX}");
             return Err(SchemaError::new(Self::REPLICAS, why));
@@ -143,7 +144,8 @@ impl TableOptions {
         if spec.schema.dtype() == Some(Dtype::U8) && spec.row_bytes() as usize > size_of::<u32>() {
             return Ok(());
         }
-        let (name, rows) = (spec.full_name(), spec.schema.words());
+        let name = spec.full_name();
+        let rows = spec.schema.words();
         let why = format!("it needs rows of more than 4 u8, and table '{name}' has {rows}");
         Err(SchemaError::new(Self::PADDED, why))
     }

@@ -61,7 +61,8 @@ impl TableSpec {
     #[must_use]
     pub fn with_name_split(self) -> Self {
         let (tenant, name) = split_name(&self.name, &self.tenant);
-        let (tenant, name) = (tenant.to_owned(), name.to_owned());
+        let tenant = tenant.to_owned();
+        let name = name.to_owned();
         Self {
             tenant,
             name,

@@ -134,13 +134,15 @@ impl Tally {
     /// `None` if there was no request.
     #[must_use]
     pub fn quantile_ns(&self, fraction: f64) -> Option<f64> {
-        let (mut left, mut from) = (fraction * self.requests(), 0.0);
+        let mut left = fraction * self.requests();
+        let mut from = 0.0;
         for (bucket, &count) in self.latencies.iter().enumerate().take(LATENCY_BUCKETS) {
             let to = latency_bound_ns(bucket) as f64;
             if count > 0.0 && left <= count {
                 return Some(from + (to - from) * left / count);
             }
-            (left, from) = (left - count, to);
+            left -= count;
+            from = to;
         }
         None
     }

@@ -103,7 +103,8 @@ impl Translation {
         body: Bytes,
     ) -> Result<Bytes, Refusal> {
         if is_unreleased(kind, &body) {
-            let (theirs, ours) = (self.version, WIRE_VERSION);
+            let theirs = self.version;
+            let ours = WIRE_VERSION;
             return Err(Refusal::Version { theirs, ours });
         }
         let Some(conversion) = self.of_request(server, kind) else {

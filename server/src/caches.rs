@@ -111,7 +111,8 @@ impl Directory {
         let pieces = self.free.drain(self.free.len() - count as usize..);
         let pieces: Box<[u32]> = pieces.rev().collect();
         self.counter += 1;
-        let (number, until_ms) = (self.counter, now_ms + RESERVATION_IDLE_MS);
+        let number = self.counter;
+        let until_ms = now_ms + RESERVATION_IDLE_MS;
         let entry = Entry {
             digest: wanted.digest,
             length: wanted.length,

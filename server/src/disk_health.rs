@@ -43,7 +43,8 @@ impl Stalls {
         }
         let probe = self.probe.checked_sub(DISK_HUNG_AFTER);
         let Some(hung_for) = probe.max(self.log.checked_sub(LOG_HUNG_AFTER)) else {
-            let (fault, gives_up) = (probed.cloned(), false);
+            let fault = probed.cloned();
+            let gives_up = false;
             return DiskHealth { fault, gives_up };
         };
         let what = "the disk under its --data hangs: it completes no write";

@@ -63,7 +63,8 @@ impl NodeProbe {
         if !self.names {
             // Their traffic is added up. Limits say nothing without a name.
             for figures in &mut tenants {
-                (figures.tenant, figures.quotas) = (String::new(), None);
+                figures.tenant = String::new();
+                figures.quotas = None;
             }
         }
         Figures {

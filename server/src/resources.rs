@@ -17,7 +17,8 @@ pub(crate) fn check_disk(folder: &Path) -> Result<(), String> {
     if free >= DISK_FREE_MIN_BYTES {
         return Ok(());
     }
-    let (free, least) = (free >> 20, DISK_FREE_MIN_BYTES >> 20);
+    let free = free >> 20;
+    let least = DISK_FREE_MIN_BYTES >> 20;
     Err(format!(
         "the disk under its --data is full: {free} MiB are free, {least} must be"
     ))

@@ -107,7 +107,8 @@ impl From<NodeOptions> for NodeSettings {
 impl NodeSettings {
     /// Opens the pools and the data directory, and says where to listen.
     fn open(&self) -> Result<(Vec<Arc<Pool>>, DataDir, Listen), NodeError> {
-        let (tcp, options) = (self.usable_tcp(), &self.options);
+        let tcp = self.usable_tcp();
+        let options = &self.options;
         options.validate()?;
         let pools = options.pools.iter().cloned().map(Pool::open);
         let pools = pools.collect::<Result<Vec<_>, _>>()?;
@@ -295,7 +296,8 @@ async fn enter(
         .map_err(NodeError::Options)?;
     let dialer = Endpoint::dialer(options.identity.clone(), options.links.clone())?;
     let guards = [endpoint.guard(), dialer.guard()];
-    let (starting, mut http) = (Arc::new(StartupProbe::default()), None);
+    let starting = Arc::new(StartupProbe::default());
+    let mut http = None;
     if let Some(addr) = options.http {
         let server = HttpServer::bind(addr, starting.clone()).await;
         http = Some(server.map_err(|source| NodeError::Http { addr, source })?);
@@ -440,7 +442,8 @@ impl NodeHandle {
         };
         self.log_finished.call_once(|| {
             self.node.close_log();
-            let ((done, recorded), node) = (mpsc::channel(), Arc::clone(&self.node));
+            let (done, recorded) = mpsc::channel();
+            let node = Arc::clone(&self.node);
             background.spawn(async move {
                 node.record_final_positions().await;
                 let _ = done.send(());

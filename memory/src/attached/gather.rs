@@ -213,7 +213,8 @@ impl<'a, P: BatchKeys + ?Sized> Batch<'a, P> {
     /// Copies the rows of a dense table, where the key is the slot number. Returns how many it
     /// found.
     fn dense<S: Slots>(&mut self) -> usize {
-        let (count, row_bytes) = (self.places.count(), self.shape.row_bytes as usize);
+        let count = self.places.count();
+        let row_bytes = self.shape.row_bytes as usize;
         let mut ring = [(std::ptr::null(), 0); PREFETCH_ROWS];
         let mut found = 0;
         for turn in 0..count + PREFETCH_ROWS {
@@ -247,7 +248,8 @@ impl<'a, P: BatchKeys + ?Sized> Batch<'a, P> {
     /// the row.
     fn hashed<S: Slots>(&mut self) -> usize {
         const RING: usize = 2 * PREFETCH_ROWS;
-        let (count, row_bytes) = (self.places.count(), self.shape.row_bytes as usize);
+        let count = self.places.count();
+        let row_bytes = self.shape.row_bytes as usize;
         let mut ring: [Option<PendingLookup<'a>>; RING] = [const { None }; RING];
         let mut found = 0;
         for turn in 0..count + RING {

@@ -201,7 +201,8 @@ impl Mappings {
         header: &RegionHeader,
         length: u64,
     ) -> Result<IndexView, AttachError> {
-        let (offset, bytes) = (header.index_offset, header.index_bytes);
+        let offset = header.index_offset;
+        let bytes = header.index_bytes;
         let grows = header.kind == LayoutKind::MutableHashed;
         let count = (bytes / BUCKET_BYTES).saturating_sub(1);
         let page = match source {

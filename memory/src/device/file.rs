@@ -29,7 +29,8 @@ pub(super) struct DeviceFile {
 impl DeviceFile {
     /// Opens a DAX device or a regular file, and rejects anything else. Errors include a remedy.
     pub(super) fn open(path: &Path, access: Access) -> Result<Self, String> {
-        let (sysfs, shown) = (Sysfs::default(), path.display());
+        let sysfs = Sysfs::default();
+        let shown = path.display();
         let about = path.metadata().map_err(|error| {
             // Only a device in mode devdax has a file.
             let mut devices = sysfs.dax_devices().into_iter();
@@ -75,9 +76,11 @@ pub(super) fn map_runs(
     range: &Range<u64>,
     access: Access,
 ) -> io::Result<bool> {
-    let (wanted, mut mapped) = (extents_of(range), 0);
+    let wanted = extents_of(range);
+    let mut mapped = 0;
     for run in runs.iter().filter_map(|run| run.within(&wanted)) {
-        let (at, offset) = (bytes_of(run.at) - origin, bytes_of(run.first));
+        let at = bytes_of(run.at) - origin;
+        let offset = bytes_of(run.first);
         window.overlay(at, file, offset, bytes_of(run.count), access)?;
         mapped += run.count as usize;
     }

@@ -121,7 +121,8 @@ impl RawSuperblock {
     }
 
     fn decode(&self) -> Contents {
-        let (pool, version) = (PoolId(self.pool.get()), self.version.get());
+        let pool = PoolId(self.pool.get());
+        let version = self.version.get();
         if version != VERSION {
             let why = format!("its format is {version}, this build reads {VERSION}");
             return Contents::Unreadable(pool, why);
@@ -229,10 +230,8 @@ impl Run {
 
     /// The part of the run that lies within `range`, in extents of the region.
     pub(super) fn within(self, range: &Range<u32>) -> Option<Self> {
-        let (at, end) = (
-            self.at.max(range.start),
-            self.in_region().end.min(range.end),
-        );
+        let at = self.at.max(range.start);
+        let end = self.in_region().end.min(range.end);
         (at < end).then(|| Self {
             at,
             first: self.first + (at - self.at),
@@ -328,7 +327,8 @@ impl Record {
         entry: u32,
     ) -> Result<Self, String> {
         let copy = |copy| {
-            let (offset, mut line) = (record_offset(entry, copy), BLANK);
+            let offset = record_offset(entry, copy);
+            let mut line = BLANK;
             directory.read(offset, &mut line);
             if line == BLANK {
                 return Some((0, Ok(Self::default())));
@@ -349,7 +349,8 @@ impl Record {
     }
 
     fn check(&self, geometry: Geometry) -> Result<(), String> {
-        let (data, mut end) = (geometry.data(), 0);
+        let data = geometry.data();
+        let mut end = 0;
         for &Run { at, first, count } in &self.runs {
             let inside = data.contains(&first) && (1..=data.end - first).contains(&count);
             let next = at.checked_add(count).filter(|_| inside && at >= end);

@@ -94,7 +94,8 @@ impl Device {
 
     /// Recovers the pool of `owner`, or formats a new one. Errors include a remedy.
     pub(crate) fn claim(&self, owner: &Owner) -> Result<Arc<OwnedDevice>, String> {
-        let (file, geometry) = (&self.file.file, self.geometry);
+        let file = &self.file.file;
+        let geometry = self.geometry;
         let refused = |error: io::Error| format!("cannot map it: {error}");
         // An earlier pool may have used the whole device, and so more entries than this one.
         let whole = Geometry {
@@ -121,7 +122,8 @@ impl Device {
                 Contents::Pool(found) => found.geometry.entries().min(whole.entries()),
                 _ => 0,
             };
-            let (pool, owner) = (PoolId(random()), owner.clone());
+            let pool = PoolId(random());
+            let owner = owner.clone();
             let superblock = Superblock {
                 pool,
                 geometry,
@@ -169,7 +171,8 @@ impl Device {
                 geometry,
                 owner: found,
             }) => {
-                let (name, cluster) = (&found.name, found.cluster);
+                let name = &found.name;
+                let cluster = found.cluster;
                 if cluster != owner.cluster {
                     let id = cluster.0;
                     format!("the pool of node '{name}' of another cluster ({id:016x}): {stop}")
@@ -250,10 +253,8 @@ fn geometry(bytes: u64, device_bytes: u64) -> Result<Geometry, String> {
             "{bytes} bytes are asked, the device has {device_bytes}"
         ));
     }
-    let (below, above) = (
-        bytes - bytes % EXTENT_BYTES,
-        bytes.next_multiple_of(EXTENT_BYTES),
-    );
+    let below = bytes - bytes % EXTENT_BYTES;
+    let above = bytes.next_multiple_of(EXTENT_BYTES);
     if below != above {
         return Err(format!(
             "{bytes} bytes are no multiple of 2 MiB: it needs {above} ({}), or give size={}",

@@ -65,7 +65,8 @@ impl SharedDevice {
             && let Contents::Pool(found) = Contents::read(&start)
             && bytes_of(found.geometry.extents) <= bytes
         {
-            let (pool, geometry) = (found.pool, found.geometry);
+            let pool = found.pool;
+            let geometry = found.geometry;
             return Ok(Arc::new(Self {
                 file,
                 pool,
@@ -143,7 +144,8 @@ impl SharedEntry {
 
     /// Maps a range of the region into a window that begins at `origin`.
     pub(crate) fn map(&self, window: &Mapping, origin: u64, range: &Range<u64>) -> io::Result<()> {
-        let (file, runs) = (&self.device.file, self.record()?.runs);
+        let file = &self.device.file;
+        let runs = self.record()?.runs;
         match map_runs(file, &runs, (window, origin), range, Access::Read)? {
             true => Ok(()),
             false => Err(io::Error::other(

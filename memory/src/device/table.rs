@@ -75,7 +75,8 @@ impl<D: Directory> ExtentTable<D> {
             }
             unused.push(entry);
         }
-        let (mut free, mut next) = (FreeList::default(), geometry.data().start);
+        let mut free = FreeList::default();
+        let mut next = geometry.data().start;
         for (run, _) in in_device_order(&records) {
             free.give(next..run.start);
             next = run.end;
@@ -151,7 +152,8 @@ impl<D: Directory> ExtentTable<D> {
         if new.is_empty() {
             return Ok(new);
         }
-        let (mut added, mut at) = (Vec::new(), new.start);
+        let mut added = Vec::new();
+        let mut at = new.start;
         while at < new.end
             && let Some(run) = self.next_run(entry, at..new.end, fit)
         {
@@ -161,7 +163,8 @@ impl<D: Directory> ExtentTable<D> {
         let runs = joined([&self.record(entry).runs[..], &added].concat());
         if at < new.end || runs.len() > RUNS_MAX {
             self.give(&added);
-            let (asked, free) = (new.len() as u32, self.free_extents());
+            let asked = new.len() as u32;
+            let free = self.free_extents();
             return Err(if at < new.end {
                 Shortage::Extents { asked, free }
             } else {
@@ -174,7 +177,8 @@ impl<D: Directory> ExtentTable<D> {
 
     /// Allocates a run for the first extents of `range`. Returns `None` if nothing is free.
     fn next_run(&mut self, entry: u32, range: Range<u32>, fit: Fit) -> Option<Run> {
-        let (at, needed) = (range.start, range.len() as u32);
+        let at = range.start;
+        let needed = range.len() as u32;
         let taken = match fit {
             Fit::Exact => self.take(needed, needed)?,
             Fit::Doubling => self
@@ -182,7 +186,8 @@ impl<D: Directory> ExtentTable<D> {
                 .remove(&entry)
                 .or_else(|| self.take(needed, needed.max(at)))?,
         };
-        let (first, count) = (taken.start, needed.min(taken.len() as u32));
+        let first = taken.start;
+        let count = needed.min(taken.len() as u32);
         if first + count < taken.end {
             self.spare.insert(entry, first + count..taken.end);
         }
@@ -302,7 +307,9 @@ fn in_device_order(records: &[Record]) -> Vec<(Range<u32>, u32)> {
 
 /// Finds entries that share an extent. The extent's owner is unknown, so all count as damaged.
 fn overlaps(records: &[Record]) -> Vec<(u32, String)> {
-    let (mut found, mut reached, mut by) = (Vec::new(), 0, 0);
+    let mut found = Vec::new();
+    let mut reached = 0;
+    let mut by = 0;
     for (run, entry) in in_device_order(records) {
         if run.start < reached {
             let why = |other| {
@@ -314,7 +321,8 @@ fn overlaps(records: &[Record]) -> Vec<(u32, String)> {
             found.extend([(entry, why(by)), (by, why(entry))]);
         }
         if run.end > reached {
-            (reached, by) = (run.end, entry);
+            reached = run.end;
+            by = entry;
         }
     }
     found

@@ -325,11 +325,13 @@ impl RegionHeader {
         if raw.magic.get() != MAGIC {
             return Err(HeaderError::Magic);
         }
-        let (found, known) = (raw.version.get(), LAYOUT_VERSION);
+        let found = raw.version.get();
+        let known = LAYOUT_VERSION;
         if found != known {
             return Err(HeaderError::Version { found, known });
         }
-        let (found, computed) = (raw.crc.get(), page_crc(page));
+        let found = raw.crc.get();
+        let computed = page_crc(page);
         if found != computed {
             return Err(HeaderError::Crc { found, computed });
         }

@@ -32,7 +32,8 @@ impl MutableWriter {
 
     /// Takes memory for `slots` slots and `more` keys, all of it or none.
     fn take(&mut self, slots: u64, more: u64) -> Result<(), PoolError> {
-        let (pool, shared) = (&self.pool, &self.shared);
+        let pool = &self.pool;
+        let shared = &self.shared;
         let for_rows = if slots > self.slots {
             shared.rows.bytes_needed(slots, pool)?
         } else {
@@ -100,7 +101,8 @@ impl MutableWriter {
     fn publish_header(&mut self) {
         let (index_offset, index_bytes) = self.index.extent();
         self.index_named = index_offset;
-        let (slots, rows) = (self.slots, self.len());
+        let slots = self.slots;
+        let rows = self.len();
         self.shared.update_header(|header| {
             header.slots = slots;
             header.rows = rows;

@@ -229,7 +229,8 @@ impl MutableWriter {
     #[must_use]
     pub fn is_intact(&self, slot: u64) -> Option<bool> {
         (slot < self.high).then(|| {
-            let (header, row) = (self.shared.slot(slot), self.row(Slot(slot)));
+            let header = self.shared.slot(slot);
+            let row = self.row(Slot(slot));
             header.crc() == slot_crc(header.key(), header.seq(), header.flags(), row)
         })
     }

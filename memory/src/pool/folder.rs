@@ -167,7 +167,8 @@ impl Folder {
                 "{limit} bytes are asked, its file system has {total}"
             ));
         }
-        let (kept, free) = (self.kept_bytes(), system.f_bavail * system.f_frsize);
+        let kept = self.kept_bytes();
+        let free = system.f_bavail * system.f_frsize;
         if kept > limit {
             return Err(format!(
                 "it holds {kept} bytes of sealed rows: give it at least as much"
@@ -258,7 +259,8 @@ fn read_sealed_header(file: &File) -> Result<Option<RegionHeader>, String> {
     if header.state != RegionState::Sealed || header.digest == 0 {
         return Ok(None);
     }
-    let (wanted, found) = (kept_bytes(&header, metadata.len()), metadata.blocks() * 512);
+    let wanted = kept_bytes(&header, metadata.len());
+    let found = metadata.blocks() * 512;
     if found < wanted {
         return Err(format!("it has {found} bytes of {wanted}"));
     }

@@ -120,7 +120,8 @@ impl Span {
             // For a file in memory, populating reports any shortage.
             return Ok(());
         }
-        let (offset, bytes) = (self.offset + from, to - from);
+        let offset = self.offset + from;
+        let bytes = to - from;
         rustix::fs::fallocate(&store.file, FallocateFlags::KEEP_SIZE, offset, bytes)
             .map_err(|e| self.populate_error(from, to, e))
     }
@@ -221,7 +222,8 @@ impl Span {
 
     /// Asks the system to gather the small pages of whole extents into huge ones.
     fn collapse(&self, from: u64, to: u64) {
-        let (address, bytes) = (self.base().wrapping_add(from as usize), to - from);
+        let address = self.base().wrapping_add(from as usize);
+        let bytes = to - from;
         // SAFETY: a range of this mapping; the call moves its bytes to other memory behind the same
         // addresses and changes none of them. A failure leaves them where they are.
         let _ = unsafe { libc::madvise(address.cast(), bytes as usize, libc::MADV_COLLAPSE) };
@@ -243,7 +245,8 @@ impl Span {
     /// Checks by a sample that the populated pages of `[from, to)` are on the pool's NUMA node, if
     /// it has one. A cpuset overrides the binding, and pinning moves pages out of a movable zone.
     pub(crate) fn check_placement(&self, from: u64, to: u64) -> Result<(), PoolError> {
-        let (pool, first) = (self.region.pool(), self.base().wrapping_add(from as usize));
+        let pool = self.region.pool();
+        let first = self.base().wrapping_add(from as usize);
         match pool
             .spec()
             .numa

@@ -195,7 +195,8 @@ impl SealedBuilder {
                 rows: self.inner.rows,
             });
         };
-        let (stride, keyed) = (self.inner.stride, self.inner.keyed);
+        let stride = self.inner.stride;
+        let keyed = self.inner.keyed;
         let content = &mut self.inner.content_mut()[first as usize * stride..];
         for (index, row) in rows.chunks_exact(row_bytes).enumerate() {
             let mut slot = &mut content[index * stride..][..stride];

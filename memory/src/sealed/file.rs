@@ -362,7 +362,8 @@ impl SealedShard {
             .chunks_mut(DIGEST_CHUNK_BYTES as usize);
         for (chunk, bytes) in chunks.enumerate() {
             file.read_exact(bytes).map_err(io_at("reading", path))?;
-            let (computed, expected) = (crc32c::crc32c(bytes), info.digests.chunks[chunk]);
+            let computed = crc32c::crc32c(bytes);
+            let expected = info.digests.chunks[chunk];
             if computed != expected {
                 return Err(SealedFileError::Chunk {
                     path: path.to_owned(),
@@ -430,7 +431,8 @@ impl SealedInfo {
         let mut ids = StringIds::new(pool);
         if let Some((list, crc)) = bytes.split_last_chunk() {
             if crc32c::crc32c(list) != u32::from_le_bytes(*crc) {
-                let (path, why) = (path.to_owned(), "its string ids are damaged".into());
+                let path = path.to_owned();
+                let why = "its string ids are damaged".into();
                 return Err(SealedFileError::Head { path, why });
             }
             ids.add(IdList(list))?;
@@ -484,7 +486,9 @@ fn read_head(
             known: VERSION,
         });
     }
-    let (rows, row_bytes, keyed) = (head.rows.get(), head.row_bytes.get(), head.keyed.get());
+    let rows = head.rows.get();
+    let row_bytes = head.row_bytes.get();
+    let keyed = head.keyed.get();
     let content = head.content_bytes.get();
     let stride = plan::sealed_stride(row_bytes, keyed == 1);
     let kind = if keyed == 1 {
@@ -529,7 +533,8 @@ fn read_digests(file: &mut File, path: &Path, head: Head) -> Result<Digests, Sea
     let mut rest = vec![0; (offset - HEADER_PAGE_BYTES - HEAD_BYTES) as usize];
     file.read_exact(&mut rest).map_err(io_at("reading", path))?;
     let digests = &rest[..head.chunks.get() as usize * 4];
-    let (found, computed) = (head.crc.get(), head_crc(head, digests));
+    let found = head.crc.get();
+    let computed = head_crc(head, digests);
     if found != computed {
         return Err(refuse(format!(
             "head or chunk digests are damaged: CRC32C is {found:08x}, bytes give {computed:08x}"

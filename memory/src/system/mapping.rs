@@ -55,7 +55,8 @@ impl Mapping {
         bytes: u64,
         access: Access,
     ) -> io::Result<Self> {
-        let (extent, bytes) = (EXTENT_BYTES as usize, length(bytes)?);
+        let extent = EXTENT_BYTES as usize;
+        let bytes = length(bytes)?;
         let flags = access.shared();
         if bytes < extent {
             // SAFETY: the system chooses addresses that are free.
@@ -76,7 +77,8 @@ impl Mapping {
 
     /// Reserves whole extents of addresses, for [`Mapping::overlay`].
     pub(crate) fn window(bytes: u64) -> io::Result<Self> {
-        let (extent, kept) = (EXTENT_BYTES as usize, length(bytes)?);
+        let extent = EXTENT_BYTES as usize;
+        let kept = length(bytes)?;
         let bytes = kept + extent;
         // SAFETY: the system chooses addresses that are free.
         let base =
@@ -98,15 +100,14 @@ impl Mapping {
         bytes: u64,
         access: Access,
     ) -> io::Result<()> {
-        let (at, bytes) = (length(at)?, length(bytes)?);
+        let at = length(at)?;
+        let bytes = length(bytes)?;
         assert!(
             at <= self.bytes && bytes <= self.bytes - at,
             "within the mapping"
         );
-        let (address, flags) = (
-            self.base.wrapping_add(at).cast(),
-            access.shared() | MapFlags::FIXED,
-        );
+        let address = self.base.wrapping_add(at).cast();
+        let flags = access.shared() | MapFlags::FIXED;
         // SAFETY: the addresses are this mapping's own and stay mapped; the advice is that of
         // `not_dumped`.
         unsafe {

@@ -10,8 +10,10 @@ use crate::system::mapping::Mapping;
 pub(crate) fn bind(map: &Mapping, bytes: u64, node: u32) -> io::Result<()> {
     let mut nodes = vec![0u64; node as usize / 64 + 1];
     nodes[node as usize / 64] = 1 << (node % 64);
-    let (mask, bits) = (nodes.as_ptr(), nodes.len() * 64 + 1);
-    let (base, policy) = (map.base(), libc::MPOL_BIND);
+    let mask = nodes.as_ptr();
+    let bits = nodes.len() * 64 + 1;
+    let base = map.base();
+    let policy = libc::MPOL_BIND;
     // SAFETY: a policy changes no byte; `nodes` outlives the call and has the bits that it reads.
     match unsafe { libc::syscall(libc::SYS_mbind, base, bytes, policy, mask, bits, 0) } {
         0 => Ok(()),
@@ -25,7 +27,9 @@ pub(crate) fn other_node(first: *const u8, bytes: u64, node: u32) -> Option<u32>
     let step = bytes.checked_sub(1)? as usize / (PLACEMENT_SAMPLES - 1);
     let pages: [_; PLACEMENT_SAMPLES] = std::array::from_fn(|at| first.wrapping_add(at * step));
     let mut found = [-1i32; PLACEMENT_SAMPLES];
-    let (count, asked, told) = (pages.len(), pages.as_ptr(), found.as_mut_ptr());
+    let count = pages.len();
+    let asked = pages.as_ptr();
+    let told = found.as_mut_ptr();
     // SAFETY: without target nodes the call moves nothing; both arrays have `count` elements.
     unsafe {
         libc::syscall(

@@ -70,7 +70,8 @@ impl Sysfs {
 
     /// The DAX device with this character device number, whatever its file is called.
     pub(crate) fn dax_device(&self, number: u64) -> Option<DaxDevice> {
-        let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
+        let major = rustix::fs::major(number);
+        let minor = rustix::fs::minor(number);
         let name = link_name(&self.0.join(format!("sys/dev/char/{major}:{minor}")))?;
         dax_device(&self.0.join("sys/bus/dax/devices").join(name))
     }
@@ -153,7 +154,9 @@ fn dax_device(folder: &Path) -> Option<DaxDevice> {
 
 /// Each zone starts with a line `Node 1, zone Movable` and has a line `managed PAGES`.
 fn movable_percent(zoneinfo: &str, node: u32) -> Option<u64> {
-    let (mut all, mut movable, head) = (0, 0, format!("{node}, zone"));
+    let mut all = 0;
+    let mut movable = 0;
+    let head = format!("{node}, zone");
     for zone in zoneinfo
         .split("Node ")
         .filter_map(|z| z.strip_prefix(&head))

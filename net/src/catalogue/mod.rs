@@ -273,7 +273,8 @@ impl CatalogueLink {
             let this = self.clone();
             async move { this.dial().await.map_err(DialError::from) }
         };
-        let (background, asked) = (self.inner.endpoint.background(), clock::now());
+        let background = self.inner.endpoint.background();
+        let asked = clock::now();
         match self.inner.dialling.join(background, deadline, dial).await {
             Some(Ok(())) => self
                 .live()
@@ -313,7 +314,8 @@ impl CatalogueLink {
             });
         }
         let mut fault = AttemptError::Member("no time was left to dial".into());
-        let (mut doubted, mut until) = (None, None);
+        let mut doubted = None;
+        let mut until = None;
         while let Some(greeted) = next_until(&mut dialling, until).await {
             let greeted = greeted.unwrap_or_else(|e| Err(AttemptError::Member(e.to_string())));
             match greeted.and_then(|greeted| self.known(greeted)) {

@@ -42,7 +42,8 @@ impl Certificate {
     /// The principal within its tenant, as grants and revocations are matched against it.
     #[must_use]
     pub fn grantee(&self) -> Grantee<'_> {
-        let (tenant, name) = (self.tenant_name(), &self.principal.name);
+        let tenant = self.tenant_name();
+        let name = &self.principal.name;
         Grantee::InTenant { tenant, name }
     }
 

@@ -62,7 +62,8 @@ pub(super) async fn maintain(endpoint: Weak<Inner>) {
 }
 
 fn warn(identity: &Identity) {
-    let (principal, dir) = (identity.principal(), identity.dir().display());
+    let principal = identity.principal();
+    let dir = identity.dir().display();
     tracing::warn!(
         "the certificate of {principal} expires on {}: run `mneme cert issue {} --role {} \
          --authority AUTHORITY --out {dir}`; this process takes it up without a restart",

@@ -29,7 +29,8 @@ impl SocketFile {
             }
         }
         // The socket gets its name when it listens, so that no other node takes it for abandoned.
-        let (hidden, path) = (directory.join(format!(".{name}")), directory.join(name));
+        let hidden = directory.join(format!(".{name}"));
+        let path = directory.join(name);
         let text = path.to_str().ok_or(io::ErrorKind::InvalidFilename)?;
         let socket = UnixListener::bind(&hidden)?;
         fs::set_permissions(&hidden, Permissions::from_mode(0o666))?;

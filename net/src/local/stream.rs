@@ -94,7 +94,9 @@ impl FrameStream {
 
     /// Sends a frame as `frame_parts` made it; files go with its first byte.
     pub(super) async fn send(&self, parts: &[Bytes], files: &[OwnedFd]) -> io::Result<()> {
-        let (mut rest, mut skip, mut files) = (parts, 0, files);
+        let mut rest = parts;
+        let mut skip = 0;
+        let mut files = files;
         while let [first, ..] = rest {
             let first = &first[skip..];
             let send = || send_some(&self.socket, first, &rest[1..], files);
@@ -207,7 +209,8 @@ fn cut_short(header: Option<FrameHeader>, arrived: usize) -> BadFrame {
             format!("the stream ended after {arrived} B of its header"),
         ),
         Some(header) => {
-            let (claimed, came) = (header.body_bytes, arrived - FRAME_HEADER_BYTES);
+            let claimed = header.body_bytes;
+            let came = arrived - FRAME_HEADER_BYTES;
             let why = format!("its header claims a body of {claimed} B, {came} B came");
             malformed(header.request.get(), why)
         }

@@ -83,7 +83,8 @@ impl Channel {
             return None;
         }
         slot[..CREDITS_BYTES].copy_from_slice(&self.owed.to_le_bytes());
-        (self.owed, self.probing) = (0, false);
+        self.owed = 0;
+        self.probing = false;
         Some(end)
     }
 

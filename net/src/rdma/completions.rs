@@ -103,9 +103,11 @@ async fn run(
     // SAFETY: `file` owns the descriptor, which stays the same and open for as long as `file`
     // lives.
     let interrupts = unsafe { AsyncFd::register_with_interest(file, Interest::READABLE) }?;
-    let (mut active, mut is_armed) = (Instant::now(), false);
+    let mut active = Instant::now();
+    let mut is_armed = false;
     loop {
-        let (posted, polled) = (queue.posted.swap(false, Ordering::Relaxed), look());
+        let posted = queue.posted.swap(false, Ordering::Relaxed);
+        let polled = look();
         let patience = match polled {
             Polled::Idle => busy_poll.min(RDMA_IDLE_POLL),
             Polled::Waiting | Polled::Completions => busy_poll,

@@ -133,7 +133,8 @@ impl Device {
     /// # Errors
     /// As [`Device::check_port`].
     pub fn offer(&self) -> Result<PortOffer, RdmaError> {
-        let (port, choice) = (self.port()?, self.choice());
+        let port = self.port()?;
+        let choice = self.choice();
         let is_foreign = choice.gid_of(&port)?.subnet_bits.is_none();
         let own = choice
             .gids_of(&port)
@@ -158,7 +159,8 @@ impl Device {
     pub(super) fn partition(&self) -> Result<u16, RdmaError> {
         self.port()?;
         let index = *lock(&self.0.partition);
-        let (name, key) = (self.name(), self.0.choice.partition_key.unwrap_or_default());
+        let name = self.name();
+        let key = self.0.choice.partition_key.unwrap_or_default();
         index.ok_or_else(|| {
             RdmaError::Port(format!("device {name} is not in the partition {key:#x}"))
         })
@@ -284,7 +286,8 @@ impl Object {
         if Errno::from_io_error(&error) == Some(Errno::IO) && self.nic().wait_for_removal() {
             return true;
         }
-        let (device, kind) = (self.device.name(), self.handle.0);
+        let device = self.device.name();
+        let kind = self.handle.0;
         tracing::error!(device, ?kind, %error, "the device keeps it: its memory is given up");
         std::mem::forget((needs, self.device.clone()));
         false

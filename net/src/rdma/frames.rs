@@ -143,7 +143,8 @@ impl FramePort {
     }
 
     fn make(&self, role: Role) -> Result<Unconnected<FramePair>, RdmaError> {
-        let (port, limit) = (self.port.clone(), RDMA_PORT_PAIRS as u64);
+        let port = self.port.clone();
+        let limit = RDMA_PORT_PAIRS as u64;
         let full = RdmaError::Limit {
             what: "queue pairs for frames on one thread",
             asked: limit + 1,
@@ -174,7 +175,8 @@ impl FramePort {
         // SAFETY: the pair holds both queues, which are of the domain's device.
         let queue = unsafe { QueuePair::new(&port.domain, &spec, needs) }?;
         Ok(queue.then(move |queue| {
-            let (id, health) = (queue.id, queue.health.clone());
+            let id = queue.id;
+            let health = queue.health.clone();
             let end = End {
                 queue,
                 channel: Channel::default(),
@@ -519,10 +521,8 @@ fn framed(
     request: u64,
     body: Vec<Bytes>,
 ) -> Result<Vec<Bytes>, RdmaError> {
-    let (asked, limit) = (
-        body.iter().map(|part| part.len() as u64).sum(),
-        kind.body_bytes_max().into(),
-    );
+    let asked = body.iter().map(|part| part.len() as u64).sum();
+    let limit = kind.body_bytes_max().into();
     frame_parts(version, kind, request, body).or(Err(RdmaError::Limit {
         what: "bytes in one frame",
         asked,

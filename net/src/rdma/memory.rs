@@ -141,8 +141,10 @@ pub(super) struct Registration {
 
 impl Registration {
     fn new(domain: &Domain, memory: Memory, access: Access) -> Result<Self, RdmaError> {
-        let (device, all) = (domain.device(), memory.extent.0);
-        let (asked, limit) = (all.len() as u64, device.limits().region_bytes_max);
+        let device = domain.device();
+        let all = memory.extent.0;
+        let asked = all.len() as u64;
+        let limit = device.limits().region_bytes_max;
         if asked > limit {
             let what = "bytes in one memory region (max_mr_size)";
             return Err(RdmaError::Limit { what, asked, limit });

@@ -96,7 +96,8 @@ impl<P> Unconnected<P> {
     /// # Errors
     /// `RdmaError::Verb` if the device refuses, on RoCE also if there is no route to the peer.
     pub fn connect(self, peer: &PairAddress) -> Result<P, RdmaError> {
-        let (object, mut own) = (&self.queue.object, self.queue.address);
+        let object = &self.queue.object;
+        let mut own = self.queue.address;
         own.mtu_bytes = own.mtu_bytes.min(peer.mtu_bytes);
         own.reads_max = own.reads_max.min(peer.reads_max);
         // SAFETY: the handle lives as long as its object.

@@ -116,10 +116,8 @@ impl Reader {
     /// # Errors
     /// `RdmaError` if the staging memory cannot be registered or the completion queue be created.
     pub fn new(domain: &Domain, runtime: &Handle, busy_poll: Duration) -> Result<Self, RdmaError> {
-        let (small, large) = (
-            Blocks::new(domain, RDMA_SMALL_BLOCKS)?,
-            Blocks::new(domain, RDMA_LARGE_BLOCKS)?,
-        );
+        let small = Blocks::new(domain, RDMA_SMALL_BLOCKS)?;
+        let large = Blocks::new(domain, RDMA_LARGE_BLOCKS)?;
         // A failed pair generates a completion for every request, and these may outlive the pair.
         let entries = 2 * (RDMA_SMALL_BLOCKS.0 + RDMA_LARGE_BLOCKS.0) * RDMA_CHAIN_MAX;
         let queue = Completions::new(domain.device(), entries)?;
@@ -168,7 +166,9 @@ impl Reader {
         // SAFETY: the pair holds the completion queue, which is of the domain's device.
         let queue = unsafe { QueuePair::new(&port.domain, &spec, port.completions.clone()) }?;
         Ok(queue.then(move |queue| {
-            let (id, health, chains) = (queue.id, queue.health.clone(), VecDeque::new());
+            let id = queue.id;
+            let health = queue.health.clone();
+            let chains = VecDeque::new();
             lock(&port.state)
                 .pairs
                 .insert(id, PairState { queue, chains });
@@ -372,7 +372,8 @@ impl ReadPair {
 
     /// Waits for room, posts one chain, and waits for its end. `None` if the pair has failed.
     async fn chain(&self, reads: &[Read], shape: &ReadLayout) -> Option<Block> {
-        let (port, count) = (&*self.port, reads.len() as u32);
+        let port = &*self.port;
+        let count = reads.len() as u32;
         let (blocks, large) = match reads.len() * shape.staged_bytes <= port.small.block_bytes {
             true => (&port.small, None),
             false => (

@@ -78,7 +78,8 @@ impl Receives {
 
     /// Posts a slot's buffer to the device, to receive one message.
     pub(super) fn post(&self, slot: usize) -> Result<(), RdmaError> {
-        let ((memory, offset), id) = (self.locate(slot), RECEIVE | slot as u64);
+        let (memory, offset) = self.locate(slot);
+        let id = RECEIVE | slot as u64;
         let buffer = memory.buffer(offset, RDMA_SLOT_BYTES);
         // SAFETY: the queue keeps the slots alive, and nobody reads this one until its completion.
         let posted = unsafe { self.queue.nic().post_receive(self.queue.handle, id, buffer) };

@@ -214,7 +214,8 @@ mod tests {
     #[test]
     fn clients_spread_over_the_fast_cards_and_begin_with_a_near_one() {
         let fabric = Fabric::new(0);
-        let (own, offers) = (hgx(&fabric), offers(&hgx(&fabric)));
+        let own = hgx(&fabric);
+        let offers = offers(&hgx(&fabric));
         let mut firsts = BTreeSet::new();
         for salt in 0..100 {
             let cpu = salt as u32 % 2;

@@ -84,7 +84,8 @@ fn is_link_local(address: Ipv6Addr) -> bool {
 impl Gid {
     /// The GID's rank (lower is better), and a description of the reason.
     fn merit(&self) -> (u8, &'static str) {
-        let (v4, link_local) = (self.address.to_ipv4_mapped(), is_link_local(self.address));
+        let v4 = self.address.to_ipv4_mapped();
+        let link_local = is_link_local(self.address);
         match self.kind {
             GidKind::InfiniBand => (0, "InfiniBand"),
             GidKind::RoceV2 if link_local => (3, "RoCE v2, link-local: it crosses no router"),

@@ -143,7 +143,8 @@ impl Inner {
     /// waiters are removed from the queue.
     fn called(&mut self) -> Vec<Waiting> {
         let mut called = Vec::new();
-        let (mut at, mut refused) = (0, None);
+        let mut at = 0;
+        let mut refused = None;
         while at < self.waiting.len() && self.shares.free() > 0 {
             let next = &self.waiting[at];
             let gone = next.turn.is_closed();

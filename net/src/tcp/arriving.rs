@@ -97,12 +97,14 @@ impl Arriving {
     /// request at a time.
     pub(super) fn into_frame(self, is_encrypted: bool) -> Result<Received, BadFrame> {
         let (header, kind) = self.head.expect("the frame is whole");
-        let (request, end) = (header.request.get(), self.frame_bytes());
+        let request = header.request.get();
+        let end = self.frame_bytes();
         if self.plain > end || self.received > self.opened {
             let why = "more bytes follow it before it is answered".into();
             return Err(malformed(request, why));
         }
-        let (found, expected) = (self.crc, header.body_crc.get());
+        let found = self.crc;
+        let expected = header.body_crc.get();
         let body = Bytes::from_owner(self.buffer).slice(FRAME_HEADER_BYTES..end);
         if is_encrypted {
             check_body(&header, kind, &body)?;
@@ -132,7 +134,8 @@ impl Arriving {
                 .into_iter()
                 .flatten()
                 .fold(self.crc, crc32c_append);
-            (self.plain, self.opened) = (self.received, self.received);
+            self.plain = self.received;
+            self.opened = self.received;
             return Ok(());
         };
         while let Some(opened) = records.open(&mut bytes[self.plain..], self.opened - self.plain)? {

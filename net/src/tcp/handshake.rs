@@ -26,7 +26,8 @@ pub(super) async fn dial(
 ) -> Result<(Box<Records>, Certificate), HandshakeFault> {
     let verdict = Verdict::default();
     let handshake = async {
-        let (identity, guard) = (endpoint.identity(), endpoint.guard());
+        let identity = endpoint.identity();
+        let guard = endpoint.guard();
         let config = tls::client_config(&identity, expect, guard, verdict.clone());
         let mut config = config.map_err(io::Error::other)?;
         config.enable_secret_extraction = true;
@@ -68,7 +69,8 @@ async fn complete(
         if received == 0 {
             return Err(io::Error::other("the other end closed the connection"));
         }
-        let (mut bytes, mut processed) = (&buffer[..received], Ok(()));
+        let mut bytes = &buffer[..received];
+        let mut processed = Ok(());
         while processed.is_ok() && !bytes.is_empty() && tls.read_tls(&mut bytes)? > 0 {
             processed = tls.process_new_packets().map(drop);
         }

@@ -158,7 +158,8 @@ impl TcpLink {
             self.0.idle().clear();
             return None;
         }
-        let (now, certificate) = (clock::now(), self.0.quic.certificate());
+        let now = clock::now();
+        let certificate = self.0.quic.certificate();
         let is_old = |open: &Open| now - open.used > TCP_IDLE_KEPT;
         let is_accepted = |shown: &Certificate| self.0.endpoint.guard().still_accepts(shown);
         loop {
@@ -194,7 +195,8 @@ impl TcpLink {
         let Ok(permit) = Arc::clone(&self.0.permits).try_acquire_owned() else {
             return Ok(None);
         };
-        let (beside, addr) = (self.0.quic.certificate(), self.0.quic.peer_addr());
+        let beside = self.0.quic.certificate();
+        let addr = self.0.quic.peer_addr();
         let waiting_for = "a TCP connection";
         let opened = timeout_at(deadline.into(), self.0.open(deadline)).await;
         let has_others = Arc::strong_count(&self.0.opened) > 1;
@@ -395,9 +397,11 @@ impl TcpConnection {
             Fault::Frame(bad) => bad.error.into(),
             fault => self.link.closed(fault.to_string()),
         })?;
-        let (body, wire) = (body.into(), self.link.0.quic.wire());
+        let body = body.into();
+        let wire = self.link.0.quic.wire();
         let answer = Answer { header, kind, body }.checked(request, wire)?;
-        (open.used, open.is_in_call) = (clock::now(), false);
+        open.used = clock::now();
+        open.is_in_call = false;
         self.open = Some(open);
         Ok(answer)
     }

@@ -126,7 +126,8 @@ impl Handshakes {
 
     async fn authenticate(&self, mut socket: TcpStream) -> io::Result<(FrameStream, Certificate)> {
         socket.set_nodelay(true)?;
-        let (mut first, buffers) = ([0], self.endpoint.buffers());
+        let mut first = [0];
+        let buffers = self.endpoint.buffers();
         socket.peek(&mut first).await?;
         if first[0] != FRAME_MAGIC[0] {
             let (records, certificate) = handshake::accept(&mut socket, &self.endpoint).await?;

@@ -127,7 +127,8 @@ impl FrameStream {
                 let record = &mut buffer.bytes_mut()[filled..][..content + OVERHEAD_BYTES];
                 source.copy_to(&mut record[HEADER_BYTES..][..content]);
                 records.seal(record)?;
-                (filled, left) = (filled + record.len(), left - content);
+                filled += record.len();
+                left -= content;
             }
             self.socket.write_all(&buffer.as_ref()[..filled]).await?;
         }
@@ -198,7 +199,8 @@ impl FrameStream {
         busy: &BusyPoll,
         until: Instant,
     ) -> Result<Received, Fault> {
-        let (mut arriving, mut is_pending) = (Arriving::new(self.buffers.take()), true);
+        let mut arriving = Arriving::new(self.buffers.take());
+        let mut is_pending = true;
         loop {
             let left = until.saturating_duration_since(clock::now());
             if is_pending && !left.is_zero() {
@@ -272,7 +274,8 @@ impl Parts<'_> {
             let (now, later) = self.0.split_at(bytes);
             let (filled, rest) = out.split_at_mut(now.len());
             filled.copy_from_slice(now);
-            (self.0, out) = (later, rest);
+            self.0 = later;
+            out = rest;
         }
     }
 }

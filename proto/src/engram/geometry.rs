@@ -169,7 +169,8 @@ impl EngramGeometry {
             );
         }
         if self.sizes.len() != self.orders.len() {
-            let (sizes, orders) = (self.sizes.len(), self.orders.len());
+            let sizes = self.sizes.len();
+            let orders = self.orders.len();
             return wrong("sizes", format!("{sizes} of them for {orders} orders"));
         }
         let heads = u64::from(self.heads) * (self.sizes.len() * self.layers.len()) as u64;

@@ -50,7 +50,8 @@ impl FloatFormat {
     /// keeps finite stays finite.
     #[inline(always)]
     fn stochastic_lane(self, bits: u32, noise: u64) -> u32 {
-        let (magnitude, overflow) = (bits & 0x7FFF_FFFF, self.overflow());
+        let magnitude = bits & 0x7FFF_FFFF;
+        let overflow = self.overflow();
         let (significand, drop, base) = self.split_lane(magnitude);
         let drop = drop.min(63);
         let rounded = (u64::from(significand) + (noise & ((1 << drop) - 1))) >> drop;
@@ -63,7 +64,8 @@ impl FloatFormat {
     #[inline(always)]
     fn widen_lane(self, bits: u32) -> f32 {
         let width = self.exponent + self.mantissa;
-        let (sign, magnitude) = (bits >> width << 31, bits & ((1 << width) - 1));
+        let sign = bits >> width << 31;
+        let magnitude = bits & ((1 << width) - 1);
         let shifted = magnitude << (F32_MANTISSA - self.mantissa);
         let rebias = F32_BIAS - self.bias();
         let normal = shifted + (rebias << F32_MANTISSA);

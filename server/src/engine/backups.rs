@@ -174,7 +174,8 @@ fn backup_for<'t>(
     sender: &str,
     append: &Append<'_>,
 ) -> Result<&'t MutableShard, Verdict> {
-    let (shard, epoch) = (append.shard.0, append.epoch);
+    let shard = append.shard.0;
+    let epoch = append.epoch;
     let place = table.and_then(|table| table.places.get(shard as usize));
     let no_backup = || Verdict::Unready(format!("it is no backup in epoch {epoch}"));
     if place.is_some_and(|place| matches!(place.outage, Some(Outage::Recovering))) {

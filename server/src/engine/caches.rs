@@ -43,9 +43,11 @@ impl CacheShard<'_> {
     /// Writes a part, one piece for each hold of the lock. The ticket is checked under each hold,
     /// so that no piece is written after it has got another owner (I-14).
     fn fill(self, part: &FillPart, bytes: &[u8], now_ms: u64) -> Result<Filled, Refusal> {
-        let (piece_bytes, mut filled) = (self.geometry.piece_bytes(), Filled::Gone);
+        let piece_bytes = self.geometry.piece_bytes();
+        let mut filled = Filled::Gone;
         for (position, row) in part.pieces(bytes, piece_bytes) {
-            let (piece, mut row) = ((position, row.len()), Cow::Borrowed(row));
+            let piece = (position, row.len());
+            let mut row = Cow::Borrowed(row);
             if row.len() < piece_bytes {
                 row.to_mut().resize(piece_bytes, 0);
             }
@@ -115,7 +117,8 @@ impl Engine {
         view: &FillView<'_>,
     ) -> Result<CacheResponse, Refusal> {
         let places = Vec::from_iter(view.parts.iter().map(FillPart::at));
-        let (shards, now_ms) = (self.cache_shards(table, &places)?, self.moment().now_ms);
+        let shards = self.cache_shards(table, &places)?;
+        let now_ms = self.moment().now_ms;
         let mut filled = Vec::new();
         for (shard, (part, bytes)) in shards.into_iter().zip(view.contents()) {
             filled.push(shard.map_or(Ok(Filled::Gone), |s| s.fill(part, bytes, now_ms))?);

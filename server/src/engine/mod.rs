@@ -121,7 +121,8 @@ impl Engine {
 
     /// Why the disk takes no writes, or is about to be full.
     pub(crate) fn disk_fault(&self) -> Option<(Sickness, String)> {
-        let (log, probed) = (self.log.as_ref()?, self.disk_health.borrow().fault.clone());
+        let log = self.log.as_ref()?;
+        let probed = self.disk_health.borrow().fault.clone();
         let sickness = match (log.failure(), &probed) {
             (Some(_), _) => Sickness::DiskFailed,
             (None, Some((sickness, _))) => *sickness,
@@ -136,7 +137,8 @@ impl Engine {
         let Some(log) = &self.log else {
             return DiskReport::default();
         };
-        let (figures, tables) = (log.figures(), self.tables.all());
+        let figures = log.figures();
+        let tables = self.tables.all();
         let outages = tables.iter().flat_map(|table| {
             let outages = table.places.iter().filter_map(|p| p.outage.as_ref());
             outages.map(move |outage| (table, outage))
@@ -302,7 +304,9 @@ impl Engine {
         reply: &[u8],
         scratch: &RefCell<Scratch>,
     ) -> Vec<Result<(), Refusal>> {
-        let (table, view, mut tries) = (ask.table, ask.view, 1);
+        let table = ask.table;
+        let view = ask.view;
+        let mut tries = 1;
         loop {
             let groups = view.groups.iter().map(|g| (g.shard.get(), g.keys.get()));
             let keys = keys_by_shard(groups, view.keys);
@@ -413,7 +417,8 @@ impl Engine {
         for _ in 0..ROOM_TRIES {
             let admission = self.admitted(table, || push::admit(table, view)).await;
             let check = admission.as_ref().map(drop).map_err(Refusal::clone);
-            let (moment, mut commit) = (self.moment(), Commit::default());
+            let moment = self.moment();
+            let mut commit = Commit::default();
             let mut latest = match (&check, scheduler) {
                 // No room yet, or a claim went unanswered. No sequence is used, so the client
                 // retries.
@@ -528,7 +533,8 @@ impl Engine {
             let why = format!("the node's log is {OUT_OF_SERVICE}: {fault}");
             return Err(Refusal::Unavailable { why });
         }
-        let (shard, mut commit) = (table.mutable(shard.0, epoch)?, Commit::default());
+        let shard = table.mutable(shard.0, epoch)?;
+        let mut commit = Commit::default();
         let settled = commit.order(shard, |core| core.void(session, sequence, moment.now_ms))?;
         commit.finish().await?;
         let (applied, missing) = match settled {

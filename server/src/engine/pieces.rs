@@ -23,8 +23,10 @@ impl Engine {
         scratch: &RefCell<Scratch>,
         scheduler: &RequestScheduler,
     ) -> Option<Pulled> {
-        let (keys, row_bytes) = (ask.view.keys.len(), ask.layout.row_bytes.max(1));
-        let (mut pulled, step) = (Pulled::default(), GATHER_PIECE_BYTES.div_ceil(row_bytes));
+        let keys = ask.view.keys.len();
+        let row_bytes = ask.layout.row_bytes.max(1);
+        let mut pulled = Pulled::default();
+        let step = GATHER_PIECE_BYTES.div_ceil(row_bytes);
         for from in (0..keys.max(1)).step_by(step) {
             let piece = from..keys.min(from + step);
             if from > 0 {
@@ -51,7 +53,8 @@ impl Engine {
         scratch: &RefCell<Scratch>,
         scheduler: &RequestScheduler,
     ) -> Vec<Result<Outcome, Refusal>> {
-        let (mut rest, mut settled) = (*view, Vec::with_capacity(view.parts.len()));
+        let mut rest = *view;
+        let mut settled = Vec::with_capacity(view.parts.len());
         while !rest.parts.is_empty() {
             let piece = split_off_piece(&mut rest);
             let bytes = piece.payload.len() + size_of_val(piece.keys);
@@ -59,7 +62,8 @@ impl Engine {
                 true => scheduler.charge(bytes.saturating_sub(PIECE_BYTES)),
                 false => scheduler.resume(bytes).await,
             }
-            let (moment, scratch) = (self.moment(), &mut scratch.borrow_mut());
+            let moment = self.moment();
+            let scratch = &mut scratch.borrow_mut();
             settled.extend(push::order_parts(
                 table, &piece, check, moment, commit, scratch,
             ));
@@ -72,20 +76,23 @@ impl Engine {
 /// that follow each other stay together, because the refusal of one applies to the next.
 fn split_off_piece<'a>(rest: &mut PushView<'a>) -> PushView<'a> {
     let value_bytes = rest.header.value_bytes.get() as usize;
-    let (mut parts, mut keys) = (0, 0);
+    let mut parts = 0;
+    let mut keys = 0;
     for run in rest.parts.chunk_by(|a, b| a.shard == b.shard) {
         let more: usize = run.iter().map(|part| part.keys.get() as usize).sum();
         if parts > 0 && (keys + more) * (value_bytes + size_of::<u64>()) > PIECE_BYTES {
             break;
         }
-        (parts, keys) = (parts + run.len(), keys + more);
+        parts += run.len();
+        keys += more;
     }
     split_off_parts(rest, parts)
 }
 
 /// Takes so many parts off the start of a push.
 pub(super) fn split_off_parts<'a>(rest: &mut PushView<'a>, parts: usize) -> PushView<'a> {
-    let (mut piece, value_bytes) = (*rest, rest.header.value_bytes.get() as usize);
+    let mut piece = *rest;
+    let value_bytes = rest.header.value_bytes.get() as usize;
     (piece.parts, rest.parts) = rest.parts.split_at(parts);
     let keys = piece
         .parts

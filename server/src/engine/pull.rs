@@ -119,7 +119,8 @@ pub fn answer(
     reply: &mut [u8],
     scratch: &mut Scratch,
 ) -> Pulled {
-    let (mut pulled, all) = (Pulled::default(), 0..ask.view.keys.len());
+    let mut pulled = Pulled::default();
+    let all = 0..ask.view.keys.len();
     answer_piece(ask, made, all, reply, scratch, &mut pulled);
     pulled
 }
@@ -148,7 +149,8 @@ pub(super) fn answer_piece(
     for (number, (group, slot)) in groups.enumerate() {
         let first = end;
         end += group.keys.get() as usize;
-        let (at, to) = (first.max(piece.start), end.min(piece.end));
+        let at = first.max(piece.start);
+        let to = end.min(piece.end);
         let mut outcome = GroupOutcome {
             shard: group.shard,
             refusal: 0.into(),
@@ -224,7 +226,8 @@ pub fn insert<'t>(
         }
         moment.check_lease()?;
         may_insert.as_ref().map_err(Refusal::clone)?;
-        let (shard, epoch) = (group.shard.get(), Epoch(group.epoch.get()));
+        let shard = group.shard.get();
+        let epoch = Epoch(group.epoch.get());
         commit.order(table.mutable(shard, epoch)?, |core| {
             core.init(epoch, &keys, moment.now_ms, &mut scratch.work)
         })
@@ -263,7 +266,8 @@ fn read_group(
         moment,
         ..
     } = ask;
-    let (shard, epoch) = (group.shard.get(), Epoch(group.epoch.get()));
+    let shard = group.shard.get();
+    let epoch = Epoch(group.epoch.get());
     let generation = TableGeneration(view.header.generation.get());
     let source = table.source(generation, shard, epoch)?;
     let rules = &*table.rules;

@@ -101,7 +101,8 @@ pub fn order_parts<'t>(
             },
         };
         at = to;
-        let (shard, epoch) = (part.shard.get(), Epoch(part.epoch.get()));
+        let shard = part.shard.get();
+        let epoch = Epoch(part.epoch.get());
         let settled = match &left_open {
             Some((of, refusal)) if *of == shard => Err(refusal.clone()),
             _ => Ok(()),

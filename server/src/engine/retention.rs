@@ -78,16 +78,19 @@ impl Engine {
 
     /// Removes expired rows and evicts rows ahead of need, for as long as the node runs.
     pub(crate) async fn remove_rows(&self) {
-        let (mut work, mut tick) = (Work::default(), Instant::now());
+        let mut work = Work::default();
+        let mut tick = Instant::now();
         // Sweeps for expired rows begin at a tick, and go on while any has rows left.
         let mut is_sweeping = false;
         loop {
             if Instant::now() >= tick {
-                (tick, is_sweeping) = (Instant::now() + RETENTION_INTERVAL, true);
+                tick = Instant::now() + RETENTION_INTERVAL;
+                is_sweeping = true;
             }
             let mut tables = self.tables.all();
             tables.retain(|table| table.rules.retention.keeps_usage() && table.is_mutable());
-            let (sweeps, mut is_evicting) = (std::mem::take(&mut is_sweeping), false);
+            let sweeps = std::mem::take(&mut is_sweeping);
+            let mut is_evicting = false;
             for table in tables.iter().filter(|table| self.takes_pushes(table)) {
                 block_in_place(|| {
                     is_sweeping |= sweeps && expire(table, &mut work);

@@ -27,7 +27,8 @@ pub(super) fn admit(table: &Table, sessions: usize) -> Result<(), Refusal> {
     let Some((quota, quota_bytes)) = table.allowance.limited_quota() else {
         return Ok(());
     };
-    let (asked, limit) = (sessions as u64 * SESSION_BYTES, budget(quota_bytes));
+    let asked = sessions as u64 * SESSION_BYTES;
+    let limit = budget(quota_bytes);
     let more = |used: u64| Some(used + asked).filter(|sum| *sum <= limit);
     let counted = (quota.session_bytes).fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
     counted.map(drop).map_err(|used| Refusal::Limit {
@@ -55,7 +56,8 @@ pub(crate) fn review(tables: &[Arc<Table>], now_ms: u64) {
         let primaries = || tables.iter().flat_map(|table| table.primaries());
         let mut keeps_notes = true;
         if let Some((quota, quota_bytes)) = tables[0].allowance.limited_quota() {
-            let (used, limit) = (primaries().map(bytes).sum(), budget(quota_bytes));
+            let used = primaries().map(bytes).sum();
+            let limit = budget(quota_bytes);
             quota.session_bytes.store(used, Ordering::Relaxed);
             keeps_notes = copies().map(notes).sum::<u64>() < limit;
             if used > limit - limit / SESSIONS_EXPIRED_PART as u64 {

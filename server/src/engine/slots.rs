@@ -12,10 +12,8 @@ use crate::tables::{Source, Table};
 /// time, so the client must validate what it reads from the slot.
 pub(super) fn hints(table: &Table, view: &PullView<'_>) -> Bytes {
     let mut hints = Vec::with_capacity(8 * (view.groups.len() + view.keys.len()));
-    let (asked, mut keys) = (
-        TableGeneration(view.header.generation.get()),
-        view.keys.iter(),
-    );
+    let asked = TableGeneration(view.header.generation.get());
+    let mut keys = view.keys.iter();
     for group in view.groups {
         let source = table.source(asked, group.shard.get(), Epoch(group.epoch.get()));
         let source = source.ok().filter(|_| table.rules.dense.is_none());

@@ -116,7 +116,8 @@ impl Tenant {
             rates.take(asked);
             return Ok(wait);
         }
-        let (quota, bucket) = (Quota::RATES[at], rates.buckets[at].as_mut());
+        let quota = Quota::RATES[at];
+        let bucket = rates.buckets[at].as_mut();
         let after = bucket.map_or(wait, |bucket| bucket.retry_after(asked[at], now));
         // The catalogue's figure is a heartbeat behind.
         let here = self.served[at].get().saturating_sub(rates.reported[at]);
@@ -215,7 +216,8 @@ impl Known {
         };
         let all: usize = self.tenants.values().map(|t| active_weight(t)).sum();
         for tenant in self.tenants.values() {
-            let (own, others) = (weight(tenant), all - active_weight(tenant));
+            let own = weight(tenant);
+            let others = all - active_weight(tenant);
             let part = |bytes: usize| bytes * own / (own + others);
             tenant.replies.set_limit(part(REPLY_BYTES_MAX));
             tenant.log.set_limit(part(LOG_SHARED_BYTES));
@@ -254,7 +256,8 @@ impl Engine {
             known.reported_at = Some(now);
             known.share_budgets(now);
         }
-        let (applied, traffic) = (known.applied, known.traffic.clone());
+        let applied = known.applied;
+        let traffic = known.traffic.clone();
         drop(known);
         let tables = self.tables.all();
         let counts = tables.iter().filter_map(|t| t.allowance.quota_count(t));

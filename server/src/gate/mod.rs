@@ -168,7 +168,8 @@ impl RequestScheduler {
     }
 
     async fn wait(&self, cost_bytes: usize, is_send: bool, has_begun: bool) {
-        let ((item, turn), since) = (oneshot::channel(), clock::now());
+        let (item, turn) = oneshot::channel();
+        let since = clock::now();
         let waiting = Waiting {
             cost_bytes,
             is_send,

@@ -76,7 +76,8 @@ impl Unsent {
     /// Whether the tenant of `queue` may send another piece. The pieces of a slow reader soon count
     /// against its own tenant only (I-13).
     pub(super) fn has_room(&self, queue: usize, now: Instant) -> bool {
-        let (mut recent, mut own) = (0, 0);
+        let mut recent = 0;
+        let mut own = 0;
         for piece in &self.0 {
             recent += usize::from(now < piece.since + UNSENT_RECENT) * piece.bytes;
             own += usize::from(piece.queue == queue) * piece.bytes;

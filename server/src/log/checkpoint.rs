@@ -97,7 +97,8 @@ fn copy(
         let shard = Some(lock(shard)).filter(|s| s.writes_to(journal) && region(s) == first_region);
         shard.ok_or(LogError::Interrupted)
     };
-    let (mut shard, mut head) = (locked()?, Vec::new());
+    let mut shard = locked()?;
+    let mut head = Vec::new();
     shard.commit(&mut Work::default());
     journal.state().begin_checkpoint();
     shard.copy_head(&mut head);
@@ -118,12 +119,16 @@ pub(super) fn write_copy<'a>(
     locked: impl Fn() -> Result<MutexGuard<'a, Primary>>,
     between: &mut Between<'_>,
 ) -> Result<u64> {
-    let (mut work, mut record, mut tail) = (Work::default(), head, tail.into_iter());
+    let mut work = Work::default();
+    let mut record = head;
+    let mut tail = tail.into_iter();
     let (rows, bytes) = locked().map(|shard| (shard.rows().len(), shard.copy_bytes()))?;
     let row_bytes = bytes / rows.max(1);
     let at_once = (CHECKPOINT_PIECE_BYTES / row_bytes.max(1)).clamp(1, FRAME_KEYS_MAX.into());
-    let (mut offset, mut synced) = (size_of::<Header>() as u64, 0);
-    let (mut cursor, mut rows) = ((rows > 0).then_some(0), 0);
+    let mut offset = size_of::<Header>() as u64;
+    let mut synced = 0;
+    let mut cursor = (rows > 0).then_some(0);
+    let mut rows = 0;
     loop {
         let length = (record.len() as u32).to_le_bytes();
         file.write(offset, &[&length, &record])?;
@@ -175,7 +180,8 @@ pub(super) fn read(
         offset: 0,
     };
     let header = reader.header(journal)?;
-    let (mut work, mut record) = (Work::default(), Vec::new());
+    let mut work = Work::default();
+    let mut record = Vec::new();
     reader.next(&mut record)?;
     shard.take_head(&record).map_err(|e| reader.damaged(e))?;
     let rows = header.rows.get().max(rows_after(shard.last()));
@@ -217,7 +223,9 @@ pub(super) fn check(
     if reader.header(journal)?.bytes != reader.bytes {
         return Err(reader.damaged("the checkpoint has another length than its header says"));
     }
-    let (mut work, mut record, mut evicted) = (Work::default(), Vec::new(), 0);
+    let mut work = Work::default();
+    let mut record = Vec::new();
+    let mut evicted = 0;
     reader.next(&mut record)?;
     let index = index_of_head(&record).map_err(|e| reader.damaged(e))?;
     while reader.offset < reader.bytes {
@@ -259,7 +267,9 @@ pub(super) fn read_intact(
         start: 0,
         offset: 0,
     };
-    let (mut readable, mut work, mut record) = (Readable::default(), Work::default(), Vec::new());
+    let mut readable = Readable::default();
+    let mut work = Work::default();
+    let mut record = Vec::new();
     let end = match reader.header(journal) {
         Ok(header) => header.bytes.get(),
         Err(error) => {

@@ -38,7 +38,8 @@ impl Checkpointer {
             if let Err(error) = &made {
                 tracing::warn!("a checkpoint was not made and is tried again: {error}");
             }
-            let (queue, rests) = (&self.log.queue, due.is_empty() || made.is_err());
+            let queue = &self.log.queue;
+            let rests = due.is_empty() || made.is_err();
             queue.announce(|state| state.no_checkpoint = made.err());
             if rests {
                 queue.checkpointer.wait(LOG_TICK);
@@ -50,12 +51,15 @@ impl Checkpointer {
     /// writer. Returns the plan and the journals that are due for a checkpoint.
     pub(super) fn plan(&mut self, now_ms: u64) -> (Plan, Vec<Arc<Journal>>) {
         self.remove_garbage();
-        let (log, counters) = (&self.log, &self.log.counters);
+        let log = &self.log;
+        let counters = &self.log.counters;
         // Read the log's end before the pins: a record that no pin covers yet then lies after
         // `end`.
         let end = log.queue.state().end;
         let journals = log.journals();
-        let (mut usages, mut checkpoints, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut usages = Vec::new();
+        let mut checkpoints = Vec::new();
+        let mut bytes = 0;
         for journal in &journals {
             let state = journal.state();
             let lacks_base = state.checkpointed < journal.base || state.is_rewrite_due;

@@ -38,7 +38,8 @@ pub(super) trait Disk: Debug + Send + Sync {
 
     /// Checks that a new file of `bytes` leaves `DISK_RESERVE_BYTES` free.
     fn check_room(&self, bytes: u64) -> Result<()> {
-        let (asked, free) = (bytes + DISK_RESERVE_BYTES, self.free_bytes()?);
+        let asked = bytes + DISK_RESERVE_BYTES;
+        let free = self.free_bytes()?;
         if asked <= free {
             return Ok(());
         }

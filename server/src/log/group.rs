@@ -128,7 +128,8 @@ impl Header {
     pub(super) fn records<'a>(&self, bytes: &'a [u8]) -> Option<Vec<Record<'a>>> {
         let end = HEADER_BYTES.checked_add(self.bytes.get().try_into().ok()?)?;
         let mut left = bytes.get(HEADER_BYTES..end)?;
-        let (mut records, mut crc) = (Vec::new(), 0);
+        let mut records = Vec::new();
+        let mut crc = 0;
         while !left.is_empty() {
             let (head, behind) = RecordHead::ref_from_prefix(left).ok()?;
             let (entry, rest) = behind.split_at_checked(head.entry_bytes.get().try_into().ok()?)?;

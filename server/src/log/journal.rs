@@ -149,6 +149,7 @@ impl State {
     pub(super) fn end_checkpoint(&mut self, index: LogIndex, bytes: u64) {
         self.pin = self.next_pin;
         self.is_rewrite_due = false;
-        (self.checkpointed, self.checkpoint_bytes) = (index, bytes);
+        self.checkpointed = index;
+        self.checkpoint_bytes = bytes;
     }
 }

@@ -156,7 +156,8 @@ impl Manifest {
         let mut manifest = stored.unwrap_or_else(Self::new);
         segments.sort_by_key(|segment| segment.first.is_none());
         if let Some((log, group)) = segments.first().and_then(|segment| segment.first) {
-            (manifest.log, manifest.first_group) = (log, group);
+            manifest.log = log;
+            manifest.first_group = group;
         }
         let files = segments.into_iter().map(|segment| segment.file);
         manifest.segments = files.filter(|file| file.bytes > PAGE_BYTES).collect();

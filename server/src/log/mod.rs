@@ -139,7 +139,8 @@ impl Log {
             queue: Arc::clone(&log.queue),
             threads: Mutex::default(),
         };
-        let (written, checkpointer) = (Arc::clone(&log), Checkpointer::new(&log, budget_bytes));
+        let written = Arc::clone(&log);
+        let checkpointer = Checkpointer::new(&log, budget_bytes);
         threads
             .spawn("mneme-log", move || Writer::run(&written, opened))
             .and_then(|()| threads.spawn("mneme-checkpoint", move || checkpointer.run()))
@@ -263,7 +264,8 @@ impl Log {
     /// process ends.
     pub fn begin(&self, shard: &Arc<Mutex<Primary>>) -> JournalRecord {
         let mut primary = lock(shard);
-        let (id, base) = (JournalId(mneme_host::random()), primary.last());
+        let id = JournalId(mneme_host::random());
+        let base = primary.last();
         let record = JournalRecord { id, base };
         let journal = Journal::new(record, &self.queue);
         journal.state().shard = Arc::downgrade(shard);

@@ -149,7 +149,8 @@ impl Log {
         let position =
             |record: &Located| found.starts[record.location.segment] + record.location.offset;
         let mut state = journal.state();
-        (state.pin, state.checkpointed) = (needed.first().map(position), checkpointed);
+        state.pin = needed.first().map(position);
+        state.checkpointed = checkpointed;
         for record in &records[after(primary.last())..] {
             state.found_uncommitted(record.index, position(record));
         }
@@ -178,7 +179,8 @@ impl Log {
         between: impl Fn(u64) -> Result<()>,
         mut take: impl FnMut(&mut Work) -> std::result::Result<(), Unfit>,
     ) -> Result<()> {
-        let (mut work, mut bytes) = (Work::default(), Vec::new());
+        let mut work = Work::default();
+        let mut bytes = Vec::new();
         for records in records.chunk_by(|a, b| a.location.segment == b.location.segment) {
             let segment = found.segments[records[0].location.segment];
             let file = self.disk.expect(&segment.name())?;

@@ -178,8 +178,10 @@ impl Log {
         records: &[Located],
         take: &mut Take<'_>,
     ) -> Result<(u64, Option<LogError>)> {
-        let (mut work, mut bytes) = (Work::default(), Vec::new());
-        let (mut intact, mut damage) = (0, None);
+        let mut work = Work::default();
+        let mut bytes = Vec::new();
+        let mut intact = 0;
+        let mut damage = None;
         for records in records.chunk_by(|a, b| a.location.segment == b.location.segment) {
             let segment = found.segments[records[0].location.segment];
             let file = self.disk.expect(&segment.name())?;

@@ -179,7 +179,8 @@ impl Scanner<'_> {
 
     /// Records that the log extends at least to this header.
     fn reach(&mut self, here: Location, header: &Header) {
-        let (expected, short) = (self.scan.next_group, self.short.take());
+        let expected = self.scan.next_group;
+        let short = self.short.take();
         let is_restart = here.offset == 0 && header.number.get().is_multiple_of(RESTART_STEP);
         if header.number > expected && (short.is_some() || !is_restart) {
             let lost = match self.marked && here.segment > self.scan.end.segment {

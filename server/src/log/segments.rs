@@ -266,7 +266,8 @@ impl Segments {
             .prepare(&*self.disk)
             .map_err(WriteFailure::Transient)?;
         Manifest::install(&*self.disk).map_err(WriteFailure::Fatal)?;
-        (self.manifest, self.must_store_manifest) = (manifest, false);
+        self.manifest = manifest;
+        self.must_store_manifest = false;
         Ok(())
     }
 }

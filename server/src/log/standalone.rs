@@ -26,7 +26,8 @@ impl Log {
         name: &str,
         shard: &Mutex<Primary>,
     ) -> Result<()> {
-        let (disk, mut head) = (Folder::at(folder.to_owned())?, Vec::new());
+        let disk = Folder::at(folder.to_owned())?;
+        let mut head = Vec::new();
         disk.check_room(lock(shard).copy_bytes())?;
         let closed = lock(shard);
         closed.copy_head_without_sessions(&mut head);

@@ -150,7 +150,8 @@ impl Writer {
 
     fn write_backlog(&mut self) -> std::result::Result<(), WriteFailure> {
         while let Some(first) = self.backlog.front() {
-            let (room, mut bytes) = (self.segments.free_bytes(), 0);
+            let room = self.segments.free_bytes();
+            let mut bytes = 0;
             let records = self.backlog.iter().map(|record| &record.bytes[..]);
             let fits = |record: &&[u8]| {
                 bytes += record.len() as u64;

@@ -419,7 +419,8 @@ impl Metrics {
 
     /// The counters of the serving thread with this number.
     pub(crate) fn of_thread(&self, thread: usize) -> ThreadMetrics {
-        let (all, label) = (&self.threads, &ThreadLabel { thread });
+        let all = &self.threads;
+        let label = &ThreadLabel { thread };
         ThreadMetrics {
             answered: all.answered.get_or_create_owned(label),
             lock_waits: all.lock_waits.get_or_create_owned(label),

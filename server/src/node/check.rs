@@ -94,7 +94,8 @@ impl DirectoryCheck {
             None => format!("#{}", table.table),
         };
         let tenant = table.and_then(|table| Some(table.record.as_ref()?.spec.tenant.clone()));
-        let (table, what) = (table.map(name), what.to_string());
+        let table = table.map(name);
+        let what = what.to_string();
         self.damage.push(Damage {
             table,
             tenant,

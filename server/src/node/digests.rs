@@ -31,7 +31,9 @@ impl Node {
 fn digest(table: TableId, index: ShardIndex, shard: &MutableShard) -> CopyDigest {
     shard.commit();
     let position = position_of(table, index, shard).position;
-    let (mut cursor, mut rows, mut sum) = (Some(0), 0, 0_u64);
+    let mut cursor = Some(0);
+    let mut rows = 0;
+    let mut sum = 0_u64;
     while let Some(from) = cursor {
         let core = shard.core();
         // Rows have other slots in another region.

@@ -22,7 +22,9 @@ type Fault = Option<(Sickness, String)>;
 impl Node {
     /// Keeps the engine's view of the disk current, until the node stops.
     pub(super) async fn watch_disk(self: Arc<Self>) {
-        let (mut stalls, mut probed, mut syncs) = (Stalls::default(), None, 0);
+        let mut stalls = Stalls::default();
+        let mut probed = None;
+        let mut syncs = 0;
         let (mut probe, mut due): (Option<JoinHandle<Fault>>, _) = (None, clock::now());
         let mut has_synced = false;
         loop {
@@ -55,7 +57,8 @@ impl Node {
     pub(super) async fn keep_records(self: Arc<Self>) {
         loop {
             (self.catalogue.health).set_problem(NodeProblem::DAMAGED_FILE, self.damage());
-            let (catalogue, storage) = (Arc::clone(&self.catalogue), Arc::clone(&self.storage));
+            let catalogue = Arc::clone(&self.catalogue);
+            let storage = Arc::clone(&self.storage);
             // A panic there has been printed already.
             let _ = spawn_blocking(move || keep(&catalogue, &storage.directory)).await;
             sleep(DISK_PROBE_INTERVAL).await;

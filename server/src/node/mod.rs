@@ -122,7 +122,8 @@ impl Node {
         let directory = Arc::new(process.directory);
         let revoked = Revoked::new(directory.revocations()?, process.guards);
         let began_ms = now_ms();
-        let (found, mut damage) = (directory.stored_tables()?, Vec::new());
+        let found = directory.stored_tables()?;
+        let mut damage = Vec::new();
         let ownership = Ownership::read(&directory, &found, &mut damage)?;
         let link = Follower::new(process.catalogue, &process.name, &directory, &mut damage)?;
         // Nothing is written until `find_catalogue` has confirmed that the directory belongs to
@@ -170,7 +171,8 @@ impl Node {
         let catalogue =
             CatalogueConnection::new(registered, revoked, link, &engine, &sharing, &directory);
         let catalogue = Arc::new(catalogue);
-        let (cluster, pools) = (catalogue.registration.cluster, Arc::clone(&catalogue.pools));
+        let cluster = catalogue.registration.cluster;
+        let pools = Arc::clone(&catalogue.pools);
         let storage = Arc::new(Storage::new(cluster, pools, directory, log, sharing));
         let local_copies = LocalCopies::new(catalogue, engine, storage, process.dialer, tables);
         Ok(Arc::new(Self {
@@ -226,7 +228,8 @@ impl Node {
         tasks.spawn_on(Arc::clone(&self.catalogue).maintain_sessions(), background);
         tasks.spawn_on(Arc::clone(self).watch_views(), background);
         tasks.spawn_on(Arc::clone(self).watch_devices(), background);
-        let (sharing, engine) = (Arc::clone(self.sharing()), Arc::clone(self.engine()));
+        let sharing = Arc::clone(self.sharing());
+        let engine = Arc::clone(self.engine());
         tasks.spawn_on(
             async move { sharing.rdma().maintain(&engine.tables).await },
             background,

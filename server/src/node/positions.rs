@@ -61,7 +61,8 @@ impl PositionReporter {
     /// Records the positions when the node stops. The copy in the data directory is used if the
     /// catalogue cannot be reached, and by `mneme server check`.
     pub(super) async fn record_final(&self) {
-        let (positions, storage) = (self.positions(), &self.local_copies.storage);
+        let positions = self.positions();
+        let storage = &self.local_copies.storage;
         // Shards that are out of service keep the position that they had.
         let before = storage.directory.positions().unwrap_or_default();
         let mut journals: FxHashMap<_, _> = before.iter().copied().collect();

@@ -62,7 +62,8 @@ impl Node {
     }
 
     pub(super) async fn remembered(&self) -> RememberedTables {
-        let (mut tables, mut ids) = (Vec::new(), self.local_copies.table_ids());
+        let mut tables = Vec::new();
+        let mut ids = self.local_copies.table_ids();
         // Sort the tables, so that the digest stays the same while nothing changes.
         ids.sort_unstable();
         for table in ids {
@@ -75,7 +76,8 @@ impl Node {
                 table
             }));
         }
-        let (term, pools) = (self.catalogue.term(), self.pools());
+        let term = self.catalogue.term();
+        let pools = self.pools();
         let revoked = self.catalogue.revoked.list().await;
         let roster = self.catalogue.roster.lock().await.clone();
         RememberedTables::new(

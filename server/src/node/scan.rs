@@ -57,10 +57,12 @@ impl Node {
         let table = self.local_copies.refresh(table).await?;
         table.check_in_service()?;
         let count = |shard: &MutableShard| {
-            let (mut rows, mut cursor) = (0, Some(0));
+            let mut rows = 0;
+            let mut cursor = Some(0);
             while let Some(from) = cursor {
                 let (more, next) = shard.core().unlogged().count_idle(from, ms, now_ms());
-                (rows, cursor) = (rows + more, next);
+                rows += more;
+                cursor = next;
             }
             rows
         };
@@ -103,8 +105,10 @@ impl Node {
                         rules,
                         shard,
                         mutable,
-                        (cursor, rows_max),
-                        (state_bytes, min_count),
+                        cursor,
+                        rows_max,
+                        state_bytes,
+                        min_count,
                     )
                 })?
             }
@@ -128,8 +132,10 @@ fn scan_mutable(
     rules: &TableRules,
     shard: ShardIndex,
     mutable: &MutableShard,
-    (cursor, rows_max): (u64, usize),
-    (state_bytes, min_count): (usize, u32),
+    cursor: u64,
+    rows_max: usize,
+    state_bytes: usize,
+    min_count: u32,
 ) -> Result<Page, Refusal> {
     // Hashed rows have other slots in another copy and after a recovery from disk, so a cursor also
     // identifies the region that it belongs to.

@@ -15,14 +15,16 @@ use crate::log::Primary;
 impl Node {
     /// Stops serving mutable rows for good, and tells the catalogue.
     pub(crate) async fn hand_over(&self) {
-        let (engine, registration) = (self.engine(), &self.catalogue.registration);
+        let engine = self.engine();
+        let registration = &self.catalogue.registration;
         let is_replicated = engine.tables.all().iter().any(|table| table.is_replicated);
         if !is_replicated || !registration.is_registered() {
             return;
         }
         // The lease comes first: without it no client attaches a shard that is served later.
         engine.lease.end();
-        let (tables, mut shards) = (engine.tables.all(), Vec::new());
+        let tables = engine.tables.all();
+        let mut shards = Vec::new();
         for table in &tables {
             for (_, shard) in table.shards() {
                 shard.change(Primary::stop_for_good);

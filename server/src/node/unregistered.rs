@@ -27,7 +27,8 @@ impl Node {
         tracing::warn!("this node's catalogue does not answer yet: only sealed rows are served");
         // Collect the records before loading rows, which may take a long time.
         let remembered = self.remembered().await;
-        let (mut loading, node) = (JoinSet::new(), Arc::clone(&self));
+        let mut loading = JoinSet::new();
+        let node = Arc::clone(&self);
         loading.spawn(async move { node.local_copies.follow_records().await });
         loop {
             match self.try_to_register(&pending, &remembered).await {
@@ -48,15 +49,14 @@ impl Node {
         let Some(found) = find_majority(&link, CATALOGUE_DEADLINE).await? else {
             return Ok(());
         };
-        let (own, awaits_rebuild) = (
-            self.catalogue.registration.cluster,
-            &self.catalogue.awaits_rebuild,
-        );
+        let own = self.catalogue.registration.cluster;
+        let awaits_rebuild = &self.catalogue.awaits_rebuild;
         if found.cluster == own {
             if awaits_rebuild.load(Ordering::Relaxed) {
                 return Err(NodeError::Rebuilt);
             }
-            let (registration, ownership) = (pending.registration.clone(), &pending.ownership);
+            let registration = pending.registration.clone();
+            let ownership = &pending.ownership;
             return self.catalogue.register_late(registration, ownership).await;
         }
         if !found.young {

@@ -15,7 +15,8 @@ use crate::tables::access::Grants;
 impl Node {
     /// Checks the access and the leases of all views periodically, until the node stops.
     pub(super) async fn watch_views(self: Arc<Self>) {
-        let (sharing, tables) = (self.sharing(), &self.engine().tables);
+        let sharing = self.sharing();
+        let tables = &self.engine().tables;
         loop {
             sleep(VIEWS_CHECKED_EVERY).await;
             let expired = sharing.expire_views();

@@ -44,7 +44,9 @@ impl Node {
 
     /// Fetches the maps of all tables on this node. No map is older than the returned revision.
     async fn all_maps(&self) -> Result<(Revision, Maps), Refusal> {
-        let (node, mut all, mut first) = (self.catalogue.registration.node, Maps::new(), None);
+        let node = self.catalogue.registration.node;
+        let mut all = Maps::new();
+        let mut first = None;
         loop {
             let after = all.keys().next_back().copied().unwrap_or_default();
             let answer = self
@@ -75,12 +77,11 @@ impl Node {
                 self.local_copies.forget(table, revision).await;
             }
         }
-        let (mut tasks, scheduler) = (JoinSet::new(), Arc::new(Semaphore::new(TABLES_AT_ONCE)));
+        let mut tasks = JoinSet::new();
+        let scheduler = Arc::new(Semaphore::new(TABLES_AT_ONCE));
         for (table, map) in maps {
-            let (node, turn) = (
-                Arc::clone(&self),
-                Arc::clone(&scheduler).acquire_owned().await,
-            );
+            let node = Arc::clone(&self);
+            let turn = Arc::clone(&scheduler).acquire_owned().await;
             tasks.spawn(async move {
                 let follow = async {
                     node.local_copies
@@ -126,7 +127,8 @@ impl Node {
                 Change::Table(_) | Change::Node(_) => continue,
             };
             self.local_copies.forget_lookup(table);
-            let (node, (running, ended)) = (Arc::clone(self), oneshot::channel::<()>());
+            let node = Arc::clone(self);
+            let (running, ended) = oneshot::channel::<()>();
             tasks.spawn(async move {
                 match dropped {
                     true => node.local_copies.forget(table, revision).await,

@@ -139,7 +139,9 @@ impl Adam {
 /// `base^exponent` using only multiplications, so that every machine gets the same bits. A libm's
 /// `pow` does not guarantee that.
 fn power(base: f64, exponent: u64) -> f64 {
-    let (mut base, mut exponent, mut result) = (base, exponent, 1.0);
+    let mut base = base;
+    let mut exponent = exponent;
+    let mut result = 1.0;
     while exponent > 0 {
         if exponent & 1 == 1 {
             result *= base;

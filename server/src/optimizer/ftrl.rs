@@ -78,7 +78,8 @@ impl Ftrl {
         let scale = f64::from(self.scale(n));
         let solved = -(f64::from(w) * scale) - f64::from(self.l1.copysign(w));
         let solved = solved as f32;
-        let (mut up, mut down) = (solved, solved);
+        let mut up = solved;
+        let mut down = solved;
         for _ in 0..NEIGHBOURS {
             for z in [up, down] {
                 if self.weight(n, z) == w {

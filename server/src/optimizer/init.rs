@@ -49,7 +49,8 @@ impl RowInit {
             Initializer::Zeros => 0.0,
             Initializer::Constant(value) => value,
             Initializer::Uniform { low, high } => {
-                let (a, b) = (f64::from(low), f64::from(high));
+                let a = f64::from(low);
+                let b = f64::from(high);
                 let value = (a + (b - a) * unit(stream, lane)) as f32;
                 // Rounding to f32 may reach the bound, which is not part of the interval.
                 if value < high {

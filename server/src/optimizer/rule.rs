@@ -70,7 +70,8 @@ impl From<&Optimizer> for Rule {
                 momentum,
                 weight_decay,
             } => {
-                let (lr, weight_decay) = (lr as f32, weight_decay as f32);
+                let lr = lr as f32;
+                let weight_decay = weight_decay as f32;
                 if momentum == 0.0 {
                     Self::Sgd { lr, weight_decay }
                 } else {
@@ -242,7 +243,8 @@ fn sum_of_squares(row: &[f32], gradient: Gradient<'_>, l2: f32) -> f32 {
             *sum += g * g;
         }
     };
-    let ((rows, row_rest), (gradients, rest)) = (row.as_chunks::<8>(), gradient.as_chunks::<8>());
+    let (rows, row_rest) = row.as_chunks::<8>();
+    let (gradients, rest) = gradient.as_chunks::<8>();
     for (row, gradient) in rows.iter().zip(gradients) {
         add(row, gradient);
     }

@@ -50,7 +50,8 @@ pub(super) fn medium(
     address: &str,
     host: Option<&str>,
 ) -> Result<Medium, PoolError> {
-    let (spec, load) = (pool.spec(), probe(pool, cluster)?);
+    let spec = pool.spec();
+    let load = probe(pool, cluster)?;
     // Rows sent in frames come from the same memory, so a slower tier adds to their cost.
     let cost = match spec.tier {
         Tier::Dram => QUIC_COST,

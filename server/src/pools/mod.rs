@@ -40,7 +40,8 @@ impl Pools {
         for pool in pools {
             pool.check_cluster(cluster)?;
             for damaged in pool.damaged() {
-                let (file, why) = (damaged.path.display(), &damaged.why);
+                let file = damaged.path.display();
+                let why = &damaged.why;
                 tracing::error!(%file, %why, "a kept region is damaged: its rows are loaded again");
             }
         }

@@ -41,7 +41,8 @@ impl Pools {
     /// records nothing.
     #[must_use]
     pub fn record(&self, before: &PoolRecord, shards: &ShardPools<'_>) -> PoolRecord {
-        let (pools, mut all) = (self.sizes(), before.0.clone());
+        let pools = self.sizes();
+        let mut all = before.0.clone();
         if pools.len() > 1 {
             let shards = shards
                 .iter()

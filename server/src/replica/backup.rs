@@ -44,7 +44,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// Takes a message from the node that the catalogue names as primary in the message's epoch.
     /// The verdict may be sent once the store holds all entries durably.
     pub fn accept(&mut self, append: &Append<'_>, work: &mut Work) -> Verdict {
-        let (is_backup, epoch) = (matches!(self.role, Role::Backup(_)), self.shard.epoch());
+        let is_backup = matches!(self.role, Role::Backup(_));
+        let epoch = self.shard.epoch();
         if !is_backup || append.epoch != epoch || self.shard.is_replaced() {
             return Verdict::Unready(format!("it is no backup in epoch {}", append.epoch));
         }
@@ -148,7 +149,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// Reserves the wanted memory, or else the largest of its half, its quarter and so on that
     /// fits. Returns what is reserved, and the refusal of the next larger amount.
     fn grant(&mut self, wanted: Room) -> (Room, Option<Refusal>) {
-        let (mut room, mut shortage) = (wanted, None);
+        let mut room = wanted;
+        let mut shortage = None;
         room.rows = room.rows.min(BACKUP_ROOM_ROWS_MAX);
         while room.rows > 0 {
             match self.shard.reserve_ahead(room) {

@@ -104,7 +104,8 @@ impl<'a> Append<'a> {
         bytes_max: usize,
         out: &mut Vec<u8>,
     ) {
-        let (start, mut count) = (out.len(), 0);
+        let start = out.len();
+        let mut count = 0;
         let (part, bytes, from, next) = match self.part {
             CopyPart::None => (0, &[][..], 0, None),
             CopyPart::Probe => (1, &[][..], 0, None),
@@ -152,7 +153,8 @@ impl<'a> Append<'a> {
             let (head, rest) = Head::ref_from_prefix(bytes).ok()?;
             let (piece, mut rest) =
                 rest.split_at_checked(head.part_bytes.get().try_into().ok()?)?;
-            let (from, next) = (head.from.get(), Some(head.next.get()));
+            let from = head.from.get();
+            let next = Some(head.next.get());
             let part = match head.part.get() {
                 0 => CopyPart::None,
                 1 => CopyPart::Probe,

@@ -316,7 +316,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         if self.has_stopped {
             return self.stop_serving();
         }
-        (self.role, self.is_starting) = (Role::Primary, false);
+        self.role = Role::Primary;
+        self.is_starting = false;
         self.shard.set_served(true);
     }
 

@@ -131,7 +131,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
 
     /// Takes a reply of the current epoch, if it is the joiner's.
     pub(super) fn confirm_joiner(&mut self, node: NodeId, verdict: &Verdict, now_ms: u64) {
-        let (is_serving, held) = (self.is_serving(), self.shard.held().index);
+        let is_serving = self.is_serving();
+        let held = self.shard.held().index;
         let Some(moving) = self.moving.as_mut().filter(|m| m.joiner == Some(node)) else {
             return;
         };
@@ -177,7 +178,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             self.give_up("it does not answer".into());
         }
         self.commit(&mut Work::default());
-        let (is_serving, is_quiet) = (self.is_serving(), self.is_quiet());
+        let is_serving = self.is_serving();
+        let is_quiet = self.is_quiet();
         let is_absent = (self.backups.iter()).any(|b| b.is_joiner && b.absence.is_some());
         let moving = self.moving.as_mut()?;
         let is_copied = match moving.phase {

@@ -45,7 +45,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         self.min_copies = min_copies as usize;
         self.list(members, is_new_epoch);
         self.moving.take_if(|_| is_new_epoch);
-        let (work, is_opening) = (&mut Work::default(), matches!(self.role, Role::Opening(_)));
+        let work = &mut Work::default();
+        let is_opening = matches!(self.role, Role::Opening(_));
         if !continues {
             self.open(now_ms, work);
         } else if self.is_serving() && self.is_starting || is_new_epoch && !is_opening {
@@ -166,7 +167,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             None => return 0,
         };
         let wanted = self.wanted_of_backups();
-        let (shard, moving) = (&self.shard, self.moving.as_mut());
+        let shard = &self.shard;
+        let moving = self.moving.as_mut();
         let append = Append {
             shard: shard.index(),
             epoch: shard.epoch(),
@@ -189,7 +191,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
 
     /// Takes a reply from `node`. Call [`Replica::commit`] afterwards.
     pub fn confirm(&mut self, node: NodeId, reply: Reply, now_ms: u64) {
-        let (epoch, held) = (self.shard.epoch(), self.shard.held().index);
+        let epoch = self.shard.epoch();
+        let held = self.shard.held().index;
         let is_starting = self.is_starting;
         if reply.epoch == epoch {
             self.confirm_joiner(node, &reply.verdict, now_ms);
@@ -252,7 +255,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// if the catalogue is to be asked to remove the backup. Entries still need the backup until
     /// [`Replica::lead`] is given a set without it.
     pub fn look(&mut self, node: NodeId, now_ms: u64, is_awaited: bool) -> Option<Removal> {
-        let (is_owed, is_starting) = (self.is_owed_by(node), self.is_starting);
+        let is_owed = self.is_owed_by(node);
+        let is_starting = self.is_starting;
         // A move cannot end while entries wait, so it counts as a request.
         let is_awaited = is_awaited || self.is_moving();
         let backup = self.backup_mut(node)?;
@@ -265,10 +269,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             return None;
         }
         let lost = backup.absence.clone().filter(Removal::is_final);
-        let (removal, is_too_long) = (
-            lost.or(backup.removal.clone()),
-            backup.silence.is_too_long(),
-        );
+        let removal = lost.or(backup.removal.clone());
+        let is_too_long = backup.silence.is_too_long();
         if is_awaited && backup.absence.is_none() && backup.silence.unreached_for().is_some() {
             self.ask_idle_backups();
         }
@@ -327,11 +329,13 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// Refuses to order a change of rows while the set has fewer working copies than the minimum.
     #[inline]
     pub(super) fn check_copies(&self) -> Result<(), Refusal> {
-        let (working, least) = (self.working_copies(), self.min_copies);
+        let working = self.working_copies();
+        let least = self.min_copies;
         if working >= least {
             return Ok(());
         }
-        let (table, shard) = (self.shard.table_name(), self.shard.index());
+        let table = self.shard.table_name();
+        let shard = self.shard.index();
         let remedy =
             format!("`mneme table set {table} --min-replicas {working}` lets pushes go on");
         if 1 + self.backups.iter().filter(|b| !b.is_joiner).count() >= least {

@@ -93,7 +93,8 @@ pub(super) struct Silence {
 impl Silence {
     /// Notes a sign of life that confirms nothing.
     pub(super) const fn note_alive(&mut self) {
-        (self.unheard, self.unheard_awaited) = (Duration::ZERO, Duration::ZERO);
+        self.unheard = Duration::ZERO;
+        self.unheard_awaited = Duration::ZERO;
     }
 
     /// Whether the backup has owed an answer for too long to be waited for in any case.

@@ -83,10 +83,12 @@ pub fn evict<R: Rows, S: LogStore<R>, G: DerefMut<Target = Replica<R, S>>>(
     now_ms: u64,
     work: &mut Work,
 ) -> u64 {
-    let (mut evicted, most) = (0, most.min(excess));
+    let mut evicted = 0;
+    let most = most.min(excess);
     while evicted < most {
         let sizes = Vec::from_iter((0..shards).map(|at| lock(at).rows().len()));
-        let (rows, mut ranks) = (sizes.iter().sum::<u64>().max(1), Vec::new());
+        let rows = sizes.iter().sum::<u64>().max(1);
+        let mut ranks = Vec::new();
         let sample = |(at, size): (usize, &u64)| {
             let (mut shard, own) = (lock(at), (EVICTION_SAMPLE_ROWS * size).div_ceil(rows));
             let is_open = shard.may_remove(work);
@@ -95,7 +97,7 @@ pub fn evict<R: Rows, S: LogStore<R>, G: DerefMut<Target = Replica<R, S>>>(
                     at,
                     shard
                         .shard
-                        .sample_ranks((policy, own), is_spared, now_ms, &mut ranks),
+                        .sample_ranks(policy, own, is_spared, now_ms, &mut ranks),
                     0,
                 )
             })

@@ -22,8 +22,10 @@ impl<B: Background> Service<B> {
         if let Ok((header, request)) = PieceHeader::ref_from_prefix(body)
             && header.kind == FILE_REQUEST
         {
-            let (table, request) = (TableId(header.table.get()), body.slice_ref(request));
-            let (background, sender) = (Arc::clone(&self.background), sender.to_owned());
+            let table = TableId(header.table.get());
+            let request = body.slice_ref(request);
+            let background = Arc::clone(&self.background);
+            let sender = sender.to_owned();
             let reading = async move { background.read_file(&sender, table, request).await };
             // The joiner tries another source. What is in memory is served before that.
             let hangs = async {
@@ -46,14 +48,16 @@ impl<B: Background> Service<B> {
             let mut appends = appends.iter();
             appends.all(|append| table.knows_set(append.shard.0, append.epoch))
         };
-        let (mut table, mut is_fetching) = (self.engine.tables.get(id), false);
+        let mut table = self.engine.tables.get(id);
+        let mut is_fetching = false;
         let gives_up = self.engine.disk_health.borrow().gives_up;
         if !table.as_deref().is_some_and(knows) && !gives_up {
             // The fetch goes on after the timeout, and the primary sends its message again.
             is_fetching = timeout(BACKUP_MAP_WAIT, self.newer(id)).await.is_err();
             table = self.engine.tables.get(id);
         }
-        let (engine, table) = (&self.engine, table.as_deref());
+        let engine = &self.engine;
+        let table = table.as_deref();
         let replicating = engine.replicate(table, is_fetching, sender, &appends, &self.scratch);
         let replies = tokio::select! {
             biased;

@@ -159,7 +159,8 @@ impl<B: Background> Service<B> {
         caller: Caller<'_>,
         request: NodeRequest,
     ) -> Result<NodeResponse, Refusal> {
-        let (background, peer) = (Arc::clone(&self.background), caller.certificate.clone());
+        let background = Arc::clone(&self.background);
+        let peer = caller.certificate.clone();
         self.in_background(async move { background.control(&peer, request).await })
             .await
     }
@@ -240,7 +241,8 @@ fn knows_map(table: &Table, request: &NodeRequest) -> bool {
     match request {
         NodeRequest::VoidSequence { .. } | NodeRequest::Scan { .. } => knows_roles(),
         NodeRequest::Snapshot { request, .. } => {
-            let (read, shards) = (request.generation_read(), request.shards());
+            let read = request.generation_read();
+            let shards = request.shards();
             read.is_none_or(|generation| table.knows_generation(generation))
                 && shards.iter().all(|shard| table.knows_epoch(*shard, 0))
                 && knows_roles()

@@ -242,10 +242,8 @@ impl<B: Background> Service<B> {
     ) -> Answered {
         let view = PullView::parse(body).map_err(malformed)?;
         let id = TableId(view.header.table.get());
-        let (known, needs) = (
-            self.engine.table_of_pull(&view),
-            Level::of_pull(view.missing),
-        );
+        let known = self.engine.table_of_pull(&view);
+        let needs = Level::of_pull(view.missing);
         let table = self.permitted(context.caller, id, known, needs).await?;
         let layout = pull::layout(&table, &view)?;
         if let Some(bytes_left) = bytes_left {
@@ -292,7 +290,8 @@ impl<B: Background> Service<B> {
             .await?;
         let untouched = push::untouched(&table, &view);
         if !untouched.is_empty() {
-            let (background, table) = (Arc::clone(&self.background), Arc::clone(&table));
+            let background = Arc::clone(&self.background);
+            let table = Arc::clone(&table);
             let record = async move { background.record_first_push(&table, untouched).await };
             self.in_background(record).await?;
         }

@@ -93,7 +93,8 @@ impl<B: Background> Service<B> {
         };
         match request {
             RdmaRequest::Renew { session } => {
-                let (rdma, engine) = (self.sharing.rdma(), &self.engine);
+                let rdma = self.sharing.rdma();
+                let engine = &self.engine;
                 Ok(rdma.renew((&peer.qualified(), session), &engine.tables, &engine.lease))
             }
             RdmaRequest::Ports => {

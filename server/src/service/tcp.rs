@@ -21,7 +21,8 @@ pub(super) async fn serve<B: Background>(
 ) {
     let buffers = TcpBuffers::default();
     while let Some(arrival) = arrivals.recv().await {
-        let (service, requests) = (Rc::clone(service), arrival.requests(&buffers));
+        let service = Rc::clone(service);
+        let requests = arrival.requests(&buffers);
         tokio::task::spawn_local(async move {
             match requests {
                 Ok(requests) => {

@@ -229,7 +229,8 @@ fn bind(
         _ => 1,
     };
     loop {
-        let (identity, options) = (listen.identity.clone(), listen.links.clone());
+        let identity = listen.identity.clone();
+        let options = listen.links.clone();
         let links = Some(links.clone());
         let endpoint = Endpoint::bind_threads(listen.addr, identity, options, runtimes, links)?;
         if listen.tcp == TcpMode::Off {
@@ -286,7 +287,8 @@ pub(crate) fn on_this_thread<B: Background>(
         let _open = (local, tcp);
         super::serve(listeners, resources).await;
     };
-    let (socket, tcp) = (None, TcpMode::Off);
+    let socket = None;
+    let tcp = TcpMode::Off;
     Ok((
         Bound {
             endpoint,

@@ -70,7 +70,9 @@ impl<B: Background> Service<B> {
         shards: &[ShardAt],
         found: &[Option<Fetched>],
     ) -> Option<[u64; 2]> {
-        let (mut groups, mut rows, mut bytes) = (Vec::new(), 0, 0);
+        let mut groups = Vec::new();
+        let mut rows = 0;
+        let mut bytes = 0;
         for (at, value) in shards.iter().zip(found) {
             if let Some(Fetched::Inline(value)) = value {
                 let pieces = value.len().div_ceil(table.rules.row_bytes);
@@ -95,7 +97,8 @@ impl<B: Background> Service<B> {
         peer: &Certificate,
         request: TrafficRequest,
     ) -> Result<NodeResponse, Refusal> {
-        let (engine, peer) = (Arc::clone(&self.engine), peer.clone());
+        let engine = Arc::clone(&self.engine);
+        let peer = peer.clone();
         self.in_background(async move {
             let may_read = |table: &Arc<Table>| access::may(&peer, table, Level::Read);
             let readable = |id| engine.tables.get(id).filter(may_read);

@@ -71,7 +71,8 @@ impl<B: Background> Service<B> {
             for view in &ended {
                 let mut holder = view.holder(true);
                 holder.split_names();
-                let (of, table) = (holder.listed_principal(), holder.full_name());
+                let of = holder.listed_principal();
+                let table = holder.full_name();
                 tracing::warn!(target: AUDIT_TARGET, "{by} ended a view of {of} on table {table}");
             }
             let sharing = Arc::clone(&self.sharing);

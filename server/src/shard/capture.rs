@@ -124,8 +124,10 @@ impl<R: Rows> Shard<R> {
     }
 
     fn save(&mut self, places: &[u64], slots: &[Option<Slot>]) {
-        let (rules, shard) = (&self.rules, self.shard);
-        let (mut row, mut state) = (vec![0; rules.row_bytes], vec![0; rules.state_bytes]);
+        let rules = &self.rules;
+        let shard = self.shard;
+        let mut row = vec![0; rules.row_bytes];
+        let mut state = vec![0; rules.state_bytes];
         for capture in &mut self.captures {
             let saved = Arc::clone(&capture.saved);
             let mut all = lock(&saved.batches);
@@ -142,7 +144,8 @@ impl<R: Rows> Shard<R> {
                     batches.push(RowBatch::default());
                 }
                 let batch = batches.last_mut().expect("one was just added");
-                let (before, id) = (batch.bytes(), self.rows.ids().get(*place));
+                let before = batch.bytes();
+                let id = self.rows.ids().get(*place);
                 self.rows.read(slot, &mut row, &mut state);
                 batch.push(rules.key_of(shard, *place), &row, &state, id);
                 if saved.with_usage {
@@ -173,14 +176,10 @@ impl Shard<MutableWriter> {
     pub(crate) fn walk(&mut self, saved: &Arc<SavedRows>, batch: &mut RowBatch) -> Option<bool> {
         let is_own = |capture: &Capture| Arc::ptr_eq(&capture.saved, saved);
         let at = self.captures.iter().position(is_own)?;
-        let (capture, until) = (
-            &mut self.captures[at],
-            batch.bytes() + CAPTURED_BYTES_AT_ONCE,
-        );
-        let (end, mut rows) = (
-            capture.skipped.len() * 64,
-            self.rows.iter_from(capture.cursor),
-        );
+        let capture = &mut self.captures[at];
+        let until = batch.bytes() + CAPTURED_BYTES_AT_ONCE;
+        let end = capture.skipped.len() * 64;
+        let mut rows = self.rows.iter_from(capture.cursor);
         for _ in 0..ROWS_PER_COPY {
             if batch.is_full() || batch.bytes() >= until {
                 break;

@@ -160,7 +160,8 @@ impl Applied {
         let mut retained = Retained::default();
         if head.prefix.version != VERSION_WITHOUT_RETENTION {
             let (record, more) = RetentionRecord::ref_from_prefix(rest).map_err(|_| short())?;
-            (retained, rest) = (record.into(), more);
+            retained = record.into();
+            rest = more;
         }
         // The slices are borrowed, not copied, so a false count allocates nothing (I-12).
         let (seals, rest) = <[U64]>::ref_from_prefix_with_elems(rest, head.seals.get() as usize)

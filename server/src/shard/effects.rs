@@ -76,7 +76,9 @@ impl Effects {
         self.ids.clear();
         self.id_starts.clear();
         self.usages.clear();
-        (self.admitted, self.refused, self.removes) = (0, 0, false);
+        self.admitted = 0;
+        self.refused = 0;
+        self.removes = false;
         self.row_bytes = row_bytes;
         self.state_bytes = state_bytes;
         self.row_words = row_bytes.div_ceil(4);
@@ -213,7 +215,8 @@ impl Effects {
             return;
         }
         self.make_words();
-        let (row_bytes, bytes_each) = (self.row_bytes, self.row_bytes + self.state_bytes);
+        let row_bytes = self.row_bytes;
+        let bytes_each = self.row_bytes + self.state_bytes;
         for (at, bytes) in rows.chunks_exact(bytes_each).enumerate() {
             let (row, state) = self.get_mut(at);
             row.copy_from_slice(&bytes[..row_bytes]);

@@ -164,13 +164,15 @@ impl Entry {
     /// The entry's epoch and index.
     #[must_use]
     pub const fn id(&self) -> EntryId {
-        let (epoch, index) = (self.epoch, self.index);
+        let epoch = self.epoch;
+        let index = self.index;
         EntryId { epoch, index }
     }
 
     /// Appends the encoded entry to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let (start, version) = (out.len(), self.version());
+        let start = out.len();
+        let version = self.version();
         let mut head = Head {
             prefix: Prefix::new(version, 0),
             epoch: self.epoch.0.into(),
@@ -212,8 +214,10 @@ impl Entry {
         let (extension, rest) =
             Extension::read(head.prefix.version.get(), rest).ok_or_else(short)?;
         self.committed = Some(LogIndex(extension.committed.get())).filter(|at| at.0 != u64::MAX);
-        let (text_bytes, rows) = (head.text_bytes.get() as usize, head.rows.get() as usize);
-        let (row_bytes, state_bytes) = (head.row_bytes.get(), head.state_bytes.get());
+        let text_bytes = head.text_bytes.get() as usize;
+        let rows = head.rows.get() as usize;
+        let row_bytes = head.row_bytes.get();
+        let state_bytes = head.state_bytes.get();
         if rows > FRAME_KEYS_MAX as usize || row_bytes > ROW_BYTES_MAX {
             return Err(damaged(
                 "it has more rows, or larger ones, than a push may have",

@@ -253,7 +253,8 @@ impl<R: Rows> Shard<R> {
         work: &mut Work,
     ) -> Result<Ordered, Refusal> {
         self.check_open(Epoch(part.epoch.get()))?;
-        let (session, sequence) = (SessionId(part.session.get()), part.sequence.get());
+        let session = SessionId(part.session.get());
+        let sequence = part.sequence.get();
         if let Some(repeat) = self.repeat(session, sequence)? {
             return Ok(repeat);
         }
@@ -419,7 +420,9 @@ impl<R: Rows> Shard<R> {
             sessions,
             retained,
         } = &mut self.applied;
-        (*epoch, *index, *time_ms) = (entry.epoch, entry.index, entry.time_ms);
+        *epoch = entry.epoch;
+        *index = entry.index;
+        *time_ms = entry.time_ms;
         retained.apply(entry);
         match &entry.body {
             Body::Init

@@ -70,12 +70,14 @@ impl Narrow {
     }
 
     fn round_up_or_down(&self, values: &[f32], row: &mut [u8], noise: Noise) {
-        let (mut first, mut row) = (0, row);
+        let mut first = 0;
+        let mut row = row;
         for plane in &self.schema.planes {
             let (bytes, rest) = row.split_at_mut(plane.bytes());
             let values = &values[first..][..plane.width as usize];
             narrow_stochastic(plane.dtype, values, bytes, noise, first);
-            (first, row) = (first + plane.width as usize, rest);
+            first += plane.width as usize;
+            row = rest;
         }
     }
 

@@ -31,7 +31,8 @@ pub(super) struct Retained {
 impl Retained {
     #[inline]
     pub(super) fn apply(&mut self, entry: &Entry) {
-        let (counts, effects) = (&mut self.counts, &entry.effects);
+        let counts = &mut self.counts;
+        let effects = &entry.effects;
         counts.admitted += u64::from(effects.admitted);
         counts.refused += u64::from(effects.refused);
         match entry.body {
@@ -65,7 +66,8 @@ impl PrimaryRetention {
         };
         self.sketch.take_if(|sketch| !is_wanted(sketch));
         if before.retention.ttl_ms != after.retention.ttl_ms {
-            (self.expiry_cursor, self.expiry_due_ms) = (None, 0);
+            self.expiry_cursor = None;
+            self.expiry_due_ms = 0;
         }
     }
 }
@@ -194,12 +196,14 @@ impl<R: Rows> Shard<R> {
         let time_ms = self.time_at(now_ms);
         if self.upkeep.expiry_cursor.is_none() && time_ms >= self.upkeep.expiry_due_ms {
             let pause_ms = (ttl_ms / EXPIRY_SWEEPS_PER_TTL).min(EXPIRY_SWEEP_MS_MAX);
-            (self.upkeep.expiry_cursor, self.upkeep.expiry_due_ms) = (Some(0), time_ms + pause_ms);
+            self.upkeep.expiry_cursor = Some(0);
+            self.upkeep.expiry_due_ms = time_ms + pause_ms;
         }
         let Some(cursor) = self.upkeep.expiry_cursor.filter(|_| self.takes_removals()) else {
             return Swept::NOTHING;
         };
-        let (clock, ttl) = (self.age_clock_at(now_ms), ttl_ms * Usage::STAMPS_PER_MS);
+        let clock = self.age_clock_at(now_ms);
+        let ttl = ttl_ms * Usage::STAMPS_PER_MS;
         let is_expired = |usage| clock.age(usage) >= ttl;
         let next = self.find_victims(cursor, u64::MAX, is_expired, &|_| false, work);
         self.upkeep.expiry_cursor = next;
@@ -209,7 +213,8 @@ impl<R: Rows> Shard<R> {
     /// Counts the rows in the next piece from `cursor` on that were not pushed to for `ms`. Returns
     /// them with the next cursor.
     pub(crate) fn count_idle(&mut self, cursor: u64, ms: u64, now_ms: u64) -> (u64, Option<u64>) {
-        let (clock, mut rows) = (self.age_clock_at(now_ms), 0);
+        let clock = self.age_clock_at(now_ms);
+        let mut rows = 0;
         let is_idle = |usage| clock.age(usage) / Usage::STAMPS_PER_MS >= ms;
         let next = self
             .rows
@@ -224,7 +229,8 @@ impl<R: Rows> Shard<R> {
     /// at which they have these ranks.
     pub(crate) fn sample_ranks(
         &mut self,
-        (policy, rows): (Eviction, u64),
+        policy: Eviction,
+        rows: u64,
         is_spared: &dyn Fn(u64) -> bool,
         now_ms: u64,
         ranks: &mut Vec<u64>,
@@ -273,7 +279,8 @@ impl<R: Rows> Shard<R> {
     ) -> Option<u64> {
         work.begin(&self.rules);
         self.waiting.map();
-        let (effects, most) = (&mut work.entry.effects, most.min(REMOVED_ROWS_AT_ONCE));
+        let effects = &mut work.entry.effects;
+        let most = most.min(REMOVED_ROWS_AT_ONCE);
         effects.removes = true;
         self.rows
             .each_by_usage(cursor, SWEPT_SLOTS_AT_ONCE, is_victim, |key| {

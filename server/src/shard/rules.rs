@@ -191,7 +191,8 @@ impl TableRules {
     /// As [`TableRules::check_ids`] and [`TableRules::check_push`].
     pub fn check_frame(&self, view: &PushView<'_>) -> Result<(), Refusal> {
         self.check_ids(!view.ids.0.is_empty())?;
-        let (value_bytes, step) = (view.header.value_bytes.get(), view.header.step.get());
+        let value_bytes = view.header.value_bytes.get();
+        let step = view.header.step.get();
         match view.assigned {
             Assigned::Rows => self.check_push(view.mode, value_bytes, step),
             Assigned::RowsAndState => {

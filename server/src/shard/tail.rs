@@ -14,7 +14,8 @@ use super::{Shard, Unfit, refusal_of};
 impl<R: Rows> Shard<R> {
     /// The last applied entry.
     pub fn applied(&self) -> EntryId {
-        let (epoch, index) = (self.applied.epoch, self.applied.index);
+        let epoch = self.applied.epoch;
+        let index = self.applied.index;
         EntryId { epoch, index }
     }
 
@@ -76,7 +77,8 @@ impl<R: Rows> Shard<R> {
         let mut slots = Vec::new();
         self.rows.locate_each(places, &mut slots);
         self.waiting.map();
-        let (mut slots, sketch) = (slots.into_iter(), self.upkeep.sketch.as_ref());
+        let mut slots = slots.into_iter();
+        let sketch = self.upkeep.sketch.as_ref();
         places.retain(|place| {
             let is_new = match (self.waiting.row(*place), slots.next().flatten()) {
                 (PendingEffect::Untouched, slot) => slot.is_none(),
@@ -112,7 +114,8 @@ impl<R: Rows> Shard<R> {
     /// # Errors
     /// [`Unfit`]; the entry is not appended.
     pub fn receive(&mut self, work: &mut Work) -> Result<bool, Unfit> {
-        let (found, epoch) = (work.entry.index, work.entry.epoch);
+        let found = work.entry.index;
+        let epoch = work.entry.epoch;
         if epoch > self.epoch {
             let current = self.epoch;
             return Err(Unfit::Epoch {
@@ -156,7 +159,8 @@ impl<R: Rows> Shard<R> {
     /// # Errors
     /// [`Unfit`]; no row is changed.
     pub fn replay(&mut self, work: &mut Work, committed: LogIndex) -> Result<(), Unfit> {
-        let (expected, found) = (self.next(), work.entry.index);
+        let expected = self.next();
+        let found = work.entry.index;
         if found != expected || work.entry.body == Body::Rows {
             return Err(Unfit::Order { expected, found });
         }

@@ -228,7 +228,8 @@ impl Work {
                 }
             };
             if let Some(stored) = stored.filter(|stored| *stored != pushed) {
-                let (stored, pushed) = (stored.into(), pushed.into());
+                let stored = stored.into();
+                let pushed = pushed.into();
                 return Err(Refusal::IdCollision { stored, pushed });
             }
         }

@@ -52,7 +52,8 @@ impl SharedRegions {
         let is_local = matches!(reader, Reader::Local(_));
         // Read this first, so that the client can detect a drain that starts during the attach.
         let drained = self.drained();
-        let (mut attached, mut files) = (Vec::new(), Vec::new());
+        let mut attached = Vec::new();
+        let mut files = Vec::new();
         for shard in shards {
             let place = table.places.get(shard.0 as usize);
             let epoch = place.map_or(Epoch(0), |place| place.epoch);

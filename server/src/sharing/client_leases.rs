@@ -113,7 +113,8 @@ impl ClientLeases {
         self.detached(session, applied);
         let revision = self.revision + 1;
         let state = self.sessions.entry(session).or_default();
-        let (mut detach, mut asked) = (Vec::new(), None);
+        let mut detach = Vec::new();
+        let mut asked = None;
         for ((table, region), wanted) in &mut state.attached {
             // Regions are ordered by table, so `may_read` is called once per table.
             let may = match asked {

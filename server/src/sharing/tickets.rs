@@ -67,7 +67,8 @@ impl Tickets {
     /// Issues `token` as a ticket for `certificate`. It can be used once, within `TICKET_LIFE`.
     pub fn issue(&mut self, certificate: &Certificate, token: Token, now_ms: u64) {
         self.unused.retain(|ticket| ticket.until_ms > now_ms);
-        let (own, principal) = (self.unused.iter().enumerate(), certificate.qualified());
+        let own = self.unused.iter().enumerate();
+        let principal = certificate.qualified();
         let mut own = own.filter(|(_, ticket)| ticket.certificate.qualified() == principal);
         let oldest = own.next().map(|(at, _)| at);
         if let Some(oldest) = oldest

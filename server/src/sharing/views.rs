@@ -153,12 +153,14 @@ impl View {
     /// which clients of wire 3 do not expect.
     pub(crate) fn holder(&self, with_tenants: bool) -> ViewHolder {
         let mut holder = ViewHolder::default();
-        let (spec, certificate) = (&self.table.spec, &self.viewer.certificate);
+        let spec = &self.table.spec;
+        let certificate = &self.viewer.certificate;
         (holder.table, holder.principal) = match with_tenants {
             true => (spec.full_name(), certificate.grantee().to_string()),
             false => (spec.name.clone(), certificate.principal.name.clone()),
         };
-        (holder.generation, holder.process) = (self.generation, self.viewer.process);
+        holder.generation = self.generation;
+        holder.process = self.viewer.process;
         holder.bytes = self.shards.values().map(|shard| shard.bytes()).sum();
         holder.is_retired = self.retired().next().is_some();
         holder
@@ -252,7 +254,9 @@ impl SharedRegions {
                 "a request has up to {LOCAL_FILES_MAX} shards"
             )));
         }
-        let (mut held, mut attached, mut files) = (SealedSet::new(), Vec::new(), Vec::new());
+        let mut held = SealedSet::new();
+        let mut attached = Vec::new();
+        let mut files = Vec::new();
         for &shard in shards {
             let Some(sealed) = viewed(&viewer, table, generation, shard)? else {
                 continue;
@@ -401,9 +405,12 @@ impl SharedRegions {
 
     /// What views hold of each version. A shard counts once, however many views it has.
     pub(crate) fn viewed(&self) -> Vec<Viewed> {
-        let (mut versions, mut counted) = (BTreeMap::new(), BTreeSet::new());
+        let mut versions = BTreeMap::new();
+        let mut counted = BTreeSet::new();
         for view in lock(&self.views.0).values() {
-            let (table, generation, spec) = (view.table.id, view.generation, &view.table.spec);
+            let table = view.table.id;
+            let generation = view.generation;
+            let spec = &view.table.spec;
             let version = versions.entry((table, generation));
             let version = version.or_insert_with(|| Viewed {
                 tenant: spec.tenant.clone(),

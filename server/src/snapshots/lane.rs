@@ -159,7 +159,8 @@ impl Lane {
             return Ok(None);
         };
         let piece = |shard, rows, kind| Ok(Some(Piece { shard, rows, kind }));
-        let (own, all) = (self.saved.bytes(), self.saved.node_bytes());
+        let own = self.saved.bytes();
+        let all = self.saved.node_bytes();
         let is_crowded = all >= SAVED_BYTES_MAX / 2 && own >= LANE_SAVED_BYTES_MIN / 2;
         let saved = match own >= LANE_SAVED_BYTES_MAX / 4 || is_crowded {
             true => self.saved.take(None),
@@ -183,7 +184,9 @@ impl Lane {
             })?;
             return piece(shard, rows, PieceKind::Walked);
         }
-        let (rows, log_index, clock) = (point.rows, point.log_index, point.clock);
+        let rows = point.rows;
+        let log_index = point.log_index;
+        let clock = point.clock;
         points.pop_front();
         piece(
             shard,
@@ -276,7 +279,8 @@ impl Lane {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        let (own, all) = (self.saved.bytes(), self.saved.node_bytes());
+        let own = self.saved.bytes();
+        let all = self.saved.node_bytes();
         own >= LANE_SAVED_BYTES_MAX || all >= SAVED_BYTES_MAX && own >= LANE_SAVED_BYTES_MIN
     }
 

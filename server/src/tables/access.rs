@@ -48,7 +48,8 @@ impl Grants {
     /// The access level of a client, if it or its tenant has a grant.
     #[must_use]
     pub fn level(&self, client: &Certificate) -> Option<Level> {
-        let (tenant, name) = (client.tenant_name(), client.principal.name.as_str());
+        let tenant = client.tenant_name();
+        let name = client.principal.name.as_str();
         let within = self.within.get(tenant).and_then(|names| names.get(name));
         let own = self.clients.get(name).max(within);
         own.max(self.tenants.get(tenant)).copied()

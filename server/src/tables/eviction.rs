@@ -63,10 +63,12 @@ pub(crate) fn evict_ahead(table: &Table, work: &mut Work) -> bool {
 /// that take no entries at present.
 pub(super) fn make_room(
     table: &Table,
-    (policy, rows): (Eviction, u64),
+    policy: Eviction,
+    rows: u64,
     keys: &FxHashSet<u64>,
 ) -> Result<(), Refusal> {
-    let (shards, work) = (serving(table), &mut Work::default());
+    let shards = serving(table);
+    let work = &mut Work::default();
     let (lock, is_own) = (|at: usize| shards[at].core(), |key| keys.contains(&key));
     let evicted = evict(
         (shards.len(), lock),

@@ -169,7 +169,8 @@ impl Allowance {
         keys: impl Iterator<Item = ShardKeys<'k>> + Clone,
         ids: IdList<'_>,
     ) -> Result<Admission<'_>, Refusal> {
-        let (max, quota) = (table.spec.rows_max(), self.limited_quota());
+        let max = table.spec.rows_max();
+        let quota = self.limited_quota();
         if table.rules.dense.is_some() || max.is_none() && quota.is_none() {
             return Ok(Admission::Free);
         }
@@ -220,7 +221,7 @@ impl Allowance {
                     .map(|key| key.get())
                     .collect()
             };
-            let evicted = evict_for(table, max, (rows, new), own)?;
+            let evicted = evict_for(table, max, rows, new, own)?;
             rows -= evicted.ok_or_else(|| max.refusal(&table.spec.name, new, rows, *alone))?;
         }
         let credit = spare.min(alone.saturating_sub(rows + new));
@@ -253,7 +254,8 @@ impl Allowance {
         new: &NewRows,
     ) -> Result<u64, Refusal> {
         (table.shards()).for_each(|(_, shard)| shard.core().has_quota = true);
-        let (after, rows) = (new.room_of_table(table), room_taken(table));
+        let after = new.room_of_table(table);
+        let rows = room_taken(table);
         let more = after.saturating_sub(rows);
         let granted = lock(&self.granted).under(limit).rows;
         if more == 0 || after <= granted {
@@ -401,19 +403,21 @@ impl Granted {
 fn evict_for(
     table: &Table,
     max: RowsMax,
-    (rows, new): (u64, u64),
+    rows: u64,
+    new: u64,
     own: impl FnOnce() -> FxHashSet<u64>,
 ) -> Result<Option<u64>, Refusal> {
     let Some(policy) = eviction::policy(table) else {
         return Ok(None);
     };
     // The allowance's share may be of a newer map than the shards whose rows were counted.
-    let (share, own) = (share(table, max), own());
+    let share = share(table, max);
+    let own = own();
     if own.len() as u64 > share {
         return Ok(None);
     }
     let excess = (rows + new).saturating_sub(share).min(new);
-    eviction::make_room(table, (policy, excess), &own).map(|()| Some(excess))
+    eviction::make_room(table, policy, excess, &own).map(|()| Some(excess))
 }
 
 /// Checks that a sealed generation of `rows` rows on this node keeps to the table's limit.

@@ -18,7 +18,8 @@ pub(super) fn text(ledger: &Ledger, tables: &[(TableId, (String, String))]) -> S
 
 fn labelled(flows: &Flows) -> impl Iterator<Item = (String, &Tally)> {
     flows.0.iter().map(|(operation, path, tally)| {
-        let (operation, path) = (operation.word(), path.word());
+        let operation = operation.word();
+        let path = path.word();
         (format!(r#"operation="{operation}",path="{path}""#), tally)
     })
 }

@@ -70,7 +70,8 @@ impl Ledger {
         let window = self.collected_ms.saturating_sub(TRAFFIC_WINDOW_MS)..self.collected_ms;
         let mut sums = FxHashMap::<TableId, (Flows, BTreeMap<ShardIndex, f64>)>::default();
         for Slice { during_ms, counts } in &self.recent {
-            let (from, to) = (during_ms.start, during_ms.end);
+            let from = during_ms.start;
+            let to = during_ms.end;
             let inside_ms = to.min(window.end).saturating_sub(from.max(window.start));
             if inside_ms == 0 || !shown(counts.table) {
                 continue;

@@ -68,7 +68,8 @@ impl Traffic {
         groups: impl Iterator<Item = (u32, u32)>,
     ) {
         let mut own = lock(&self.stripes[stripe()].0);
-        let (pending, mut rows) = (own.entry(table.id).or_default(), 0);
+        let pending = own.entry(table.id).or_default();
+        let mut rows = 0;
         pending.shards.resize(table.places.len(), 0);
         for (shard, keys) in groups {
             if let Some(count) = pending.shards.get_mut(shard as usize) {

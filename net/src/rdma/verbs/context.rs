@@ -64,7 +64,9 @@ impl Context {
         let library = Library::get()?;
         let mut why = "if the host has one, load its driver and pass /dev/infiniband to containers"
             .to_owned();
-        let (mut opened, mut count, mut unwanted) = (Vec::new(), 0, 0);
+        let mut opened = Vec::new();
+        let mut count = 0;
+        let mut unwanted = 0;
         // SAFETY: the list has `count` devices, which are valid until it is freed. Opened devices
         // stay valid after that. A kernel without RDMA returns no list.
         unsafe {
@@ -189,7 +191,8 @@ impl Context {
 
     /// Queries the device's ports, in order.
     pub(super) fn ports(&self) -> Result<Vec<PortFacts>, RdmaError> {
-        let (mut ports, mut entries) = (Vec::new(), 0);
+        let mut ports = Vec::new();
+        let mut entries = 0;
         for port in 1..=self.ports {
             let mut said = ibv_port_attr::default();
             // SAFETY: the context is open.

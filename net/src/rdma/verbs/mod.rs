@@ -43,7 +43,8 @@ pub(super) fn open(
     choice: &DeviceChoice,
     wanted: &dyn Fn(&str) -> bool,
 ) -> Result<Vec<Device>, RdmaError> {
-    let (mut devices, mut fault) = (Vec::new(), None);
+    let mut devices = Vec::new();
+    let mut fault = None;
     for context in Context::all(&|name| choice.names(name) && wanted(name))?
         .into_iter()
         .map(Arc::new)
@@ -206,7 +207,8 @@ impl Nic for Verbs {
 
     fn partition(&self, key: u16) -> Option<u16> {
         const FULL_MEMBER: u16 = 0x8000;
-        let (find, context) = (self.context.library.ibv_get_pkey_index, self.context.raw);
+        let find = self.context.library.ibv_get_pkey_index;
+        let context = self.context.raw;
         // SAFETY: the context is open.
         let index = |key: u16| u16::try_from(unsafe { find(context, self.port, key.to_be()) }).ok();
         index(key | FULL_MEMBER).or_else(|| index(key & !FULL_MEMBER))
@@ -223,7 +225,8 @@ impl Nic for Verbs {
     }
 
     fn create_completions(&self, entries: u32) -> io::Result<(Handle, OwnedFd)> {
-        let (library, context) = (self.context.library, self.context.raw);
+        let library = self.context.library;
+        let context = self.context.raw;
         let turn = self.next_vector.fetch_add(1, Ordering::Relaxed);
         // SAFETY: the context is open. The channel is destroyed with its queue, or here if the
         // queue cannot be created.
@@ -246,7 +249,8 @@ impl Nic for Verbs {
 
     unsafe fn create_receive_queue(&self, domain: Handle, entries: u32) -> io::Result<Handle> {
         let mut wanted = ibv_srq_init_attr::default();
-        (wanted.attr.max_wr, wanted.attr.max_sge) = (entries, 1);
+        wanted.attr.max_wr = entries;
+        wanted.attr.max_sge = 1;
         // SAFETY: the trait's contract.
         let queue = unsafe { (self.context.library.ibv_create_srq)(raw(domain), &raw mut wanted) };
         Ok(handle(Kind::ReceiveQueue, made(queue)?))
@@ -403,7 +407,8 @@ impl Nic for Verbs {
     }
 
     unsafe fn post_receive(&self, queue: Handle, id: u64, buffer: Buffer) -> io::Result<()> {
-        let (mut element, mut refused) = (element(buffer), null_mut());
+        let mut element = element(buffer);
+        let mut refused = null_mut();
         let mut request = ibv_recv_wr {
             wr_id: id,
             next: null_mut(),
@@ -437,8 +442,10 @@ impl Nic for Verbs {
     }
 
     unsafe fn arm(&self, queue: Handle) -> io::Result<()> {
-        let (library, queue) = (self.context.library, raw::<ibv_cq>(queue));
-        let (mut of, mut context) = (null_mut(), null_mut());
+        let library = self.context.library;
+        let queue = raw::<ibv_cq>(queue);
+        let mut of = null_mut();
+        let mut context = null_mut();
         // SAFETY: the trait's contract. The channel is this queue's alone, and does not block.
         unsafe {
             while (library.ibv_get_cq_event)((*queue).channel, &raw mut of, &raw mut context) == 0 {

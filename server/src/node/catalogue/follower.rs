@@ -209,7 +209,8 @@ impl Follower {
     }
 
     fn other_history(&self, seen: Position) -> AskError {
-        let (name, seen) = (&self.name, seen.revision);
+        let name = &self.name;
+        let seen = seen.revision;
         let why = format!(
             "the catalogue is older than this node, or has another history: it lacks changes that \
              the node saw up to revision {seen}. Start the catalogue over its newest --data, or \

@@ -76,7 +76,8 @@ impl CatalogueConnection {
     }
 
     async fn renew_lease(&self) {
-        let (sent_ms, assigned) = (now_ms(), self.assigned.revision());
+        let sent_ms = now_ms();
+        let assigned = self.assigned.revision();
         match self.beat(assigned).await {
             Ok(CatalogueResponse::Alive { revision, .. }) if revision < assigned => {
                 let root = self.directory.root().to_owned();
@@ -137,7 +138,8 @@ impl CatalogueConnection {
         if self.is_recorded.swap(true, Ordering::Relaxed) && !is_new {
             return;
         }
-        let (own, name) = (self.registration.record(term), &self.registration.name);
+        let own = self.registration.record(term);
+        let name = &self.registration.name;
         if let Err(error) = block_in_place(|| self.directory.put_identity(&own, name)) {
             self.is_recorded.store(false, Ordering::Relaxed);
             tracing::debug!(%error, "the node's record is not written yet");

@@ -77,7 +77,8 @@ fn keep_only(table: &Table, kept: &[AssignedShard]) -> Option<Table> {
             }
             continue;
         }
-        (place.lost, place.outage) = (false, None);
+        place.lost = false;
+        place.outage = None;
         if let Some(rows) = place.mutable.take() {
             rows.replace(place.epoch);
         }

@@ -189,7 +189,8 @@ impl CatalogueConnection {
 
     /// Reports the log positions of mutable copies to the catalogue.
     pub(super) async fn report_positions(&self, all: &[CopyPosition]) -> Result<(), Refusal> {
-        let (node, incarnation) = (self.registration.node, self.registration.incarnation());
+        let node = self.registration.node;
+        let incarnation = self.registration.incarnation();
         for positions in all.chunks(REPORTED_SHARDS_AT_ONCE).map(<[_]>::to_vec) {
             let request = CatalogueRequest::ReportPositions {
                 node,

@@ -97,7 +97,8 @@ impl CatalogueConnection {
             let ask = u32::try_from(count)
                 .map_err(internal)?
                 .max(GENERATIONS_PER_BLOCK);
-            let (node, incarnation) = (self.registration.node, self.registration.incarnation());
+            let node = self.registration.node;
+            let incarnation = self.registration.incarnation();
             let request = CatalogueRequest::TakeGenerations {
                 node,
                 incarnation,

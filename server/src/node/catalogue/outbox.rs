@@ -54,7 +54,8 @@ impl CatalogueConnection {
                 self.outbox.more.notified().await;
                 continue;
             }
-            let (node, incarnation) = (self.registration.node, self.registration.incarnation());
+            let node = self.registration.node;
+            let incarnation = self.registration.incarnation();
             let request = CatalogueRequest::Report {
                 node,
                 incarnation,

@@ -158,10 +158,8 @@ impl Ownership {
     /// Fetches what the catalogue knows of the node. A directory that has followed no history is
     /// compared by its numbers, before it adopts that of the catalogue.
     async fn node_state(&self, catalogue: &Follower, node: NodeId) -> Result<NodeState, AskError> {
-        let (request, has_history) = (
-            CatalogueRequest::NodeState { node },
-            catalogue.position().is_some(),
-        );
+        let request = CatalogueRequest::NodeState { node };
+        let has_history = catalogue.position().is_some();
         let deadline = clock::now() + REGISTER_DEADLINE;
         match catalogue.ask(request, deadline).await? {
             CatalogueResponse::NodeState(state) if !has_history && self.is_newer_than(&state) => {

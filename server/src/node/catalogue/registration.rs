@@ -270,7 +270,8 @@ pub(crate) async fn find_majority(
     let found = async {
         let found = find_catalogue(catalogue, by).await?;
         // Any member answers `Hello`, but only a leader answers a watch.
-        let (from, wait_ms) = (Revision(u64::MAX), 0);
+        let from = Revision(u64::MAX);
+        let wait_ms = 0;
         catalogue
             .ask(CatalogueRequest::Watch { from, wait_ms }, by)
             .await?;

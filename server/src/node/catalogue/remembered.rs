@@ -55,7 +55,8 @@ impl RememberedTables {
         revoked: Vec<Revocation>,
         roster: Roster,
     ) -> Self {
-        let (mut parts, mut bytes) = (vec![Vec::new()], 0);
+        let mut parts = vec![Vec::new()];
+        let mut bytes = 0;
         let mut digest = 0_u64;
         for table in tables {
             let encoded = codec::encode(&table);

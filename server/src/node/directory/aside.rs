@@ -18,10 +18,8 @@ impl DataDir {
     /// # Errors
     /// [`DataError::File`].
     pub fn set_aside(&self, table: TableId) -> Result<PathBuf, DataError> {
-        let (from, to) = (
-            self.table_dir(table),
-            self.free_name_aside(&table.to_string())?,
-        );
+        let from = self.table_dir(table);
+        let to = self.free_name_aside(&table.to_string())?;
         fs::rename(&from, &to).map_err(|e| DataError::file(&from, e))?;
         sync_dir(&self.root.join("aside"))?;
         Ok(to)

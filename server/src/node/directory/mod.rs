@@ -246,7 +246,9 @@ impl DataDir {
         name: &str,
     ) -> Result<(), DataError> {
         self.begin_life(own)?;
-        let (cluster, node, name) = (own.cluster, own.node, name.to_owned());
+        let cluster = own.cluster;
+        let node = own.node;
+        let name = name.to_owned();
         write_record(
             &self.root.join("owner"),
             &OwnerRecord {

@@ -165,7 +165,8 @@ pub(super) fn read_record_as<T>(
         let why = format!("it was made by format {format}, this version has {FORMAT}");
         return Err(DataError::record(path, why));
     }
-    let (found, expected) = (crc32c::crc32c(body), word(8));
+    let found = crc32c::crc32c(body);
+    let expected = word(8);
     if found != expected {
         let why = format!("it is damaged: CRC32C {found:08x}, expected {expected:08x}");
         return Err(DataError::record(path, why));

@@ -29,7 +29,8 @@ impl ReplacedFile {
     fn parse(name: &str) -> Option<(ShardIndex, Self)> {
         let (shard, rest) = name.split_once('.')?;
         let (began, rows) = rest.split_once('.')?;
-        let (began, rows) = (Epoch(began.parse().ok()?), rows.parse().ok()?);
+        let began = Epoch(began.parse().ok()?);
+        let rows = rows.parse().ok()?;
         Some((ShardIndex(shard.parse().ok()?), Self { began, rows }))
     }
 }

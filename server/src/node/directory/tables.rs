@@ -70,7 +70,9 @@ impl DataDir {
             if let Some(error) = stored.damage.into_iter().next() {
                 return Err(error);
             }
-            let (table, mutable, sealed) = (stored.table, stored.mutable, stored.sealed);
+            let table = stored.table;
+            let mutable = stored.mutable;
+            let sealed = stored.sealed;
             tables.extend(stored.record.map(|record| FoundTable {
                 table,
                 record,

@@ -147,7 +147,8 @@ fn copy_rows_by_key(
     row_bytes: usize,
     builder: &mut SealedBuilder,
 ) -> Result<(), Refusal> {
-    let (mut all, mut cursor) = (Vec::new(), Some(0));
+    let mut all = Vec::new();
+    let mut cursor = Some(0);
     while let Some(from) = cursor {
         let core = shard.core();
         let rows = core.rows();
@@ -155,7 +156,8 @@ fn copy_rows_by_key(
     }
     all.sort_unstable();
     for (keys, first) in all.chunks(ROWS_PER_COPY).zip((0..).step_by(ROWS_PER_COPY)) {
-        let (mut bytes, mut statuses) = (vec![0; keys.len() * row_bytes], vec![0; keys.len()]);
+        let mut bytes = vec![0; keys.len() * row_bytes];
+        let mut statuses = vec![0; keys.len()];
         let read = shard.reader.read_batch(keys, &mut bytes, &mut statuses);
         if !read.is_ok_and(|read| read.found == keys.len()) {
             return Err(Refusal::Conflict {
@@ -180,11 +182,13 @@ fn copy_rows(
     keyed: bool,
     builder: &mut SealedBuilder,
 ) -> Result<(), Refusal> {
-    let (mut cursor, mut first) = (0, 0);
+    let mut cursor = 0;
+    let mut first = 0;
     loop {
         let core = shard.core();
         let mut rows = core.rows().iter_from(cursor);
-        let (mut keys, mut bytes) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut bytes = Vec::new();
         for (key, row, _) in rows.by_ref().take(ROWS_PER_COPY) {
             keys.push(key);
             bytes.extend_from_slice(row);

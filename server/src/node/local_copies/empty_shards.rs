@@ -45,7 +45,8 @@ impl LocalCopies {
         let stores: Vec<_> = stores
             .collect::<Result<_, _>>()
             .map_err(|error| refusal_of(&error))?;
-        let (mut table, mut drained) = (Table::clone(&served), Vec::new());
+        let mut table = Table::clone(&served);
+        let mut drained = Vec::new();
         for (index, store) in stores {
             let Some(shard) = &mut table.places[index.0 as usize].mutable else {
                 continue;

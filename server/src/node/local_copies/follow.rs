@@ -167,15 +167,14 @@ impl LocalCopies {
         let lost = table.places.iter().filter(|p| p.lost && p.outage.is_none());
         let shards = lost.count();
         if shards > 0 && table.is_replicated && !table.is_lost {
-            let (folder, name) = (
-                self.storage.directory.table_dir(table.id),
-                &table.spec.full_name(),
-            );
+            let folder = self.storage.directory.table_dir(table.id);
+            let name = &table.spec.full_name();
             let folder = folder.display();
             tracing::warn!("{folder} lacks {shards} copies of '{name}'; other nodes serve them");
         } else if shards > 0 && (table.is_sealed() || table.spec.durability == Durability::Disk) {
             let folder = self.storage.directory.table_dir(table.id);
-            let (folder, lost) = (folder.display(), table.lost());
+            let folder = folder.display();
+            let lost = table.lost();
             tracing::error!("{folder} lacks {shards} shards, or is an older copy: {lost}");
         }
     }
@@ -189,7 +188,8 @@ impl LocalCopies {
         table: &Table,
         held: &mut HeldTable,
     ) -> Result<(), Refusal> {
-        let (record, directory) = (TableRecord::from(map), &self.storage.directory);
+        let record = TableRecord::from(map);
+        let directory = &self.storage.directory;
         // A later revision is one of another history, from before the node was taken back.
         let is_stored = |r: &TableRecord| r.says_the_same(&record) && r.revision <= record.revision;
         if held.record.as_ref().is_some_and(is_stored) {

@@ -107,7 +107,8 @@ impl LocalCopies {
         index: ShardIndex,
         shard: &MutableShard,
     ) -> Result<(), Refusal> {
-        let (cell, log) = (self.table_cell(table.id), &self.storage.log);
+        let cell = self.table_cell(table.id);
+        let log = &self.storage.log;
         let on_disk = table.spec.durability == Durability::Disk;
         let mut held = cell.lock().await;
         held.join(index, shard.began)?;

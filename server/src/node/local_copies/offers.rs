@@ -132,7 +132,8 @@ impl LocalCopies {
         if self.offers.get(&key).is_none() {
             self.make_offer(&key).await?;
         }
-        let (offer, pacer) = (self.offers.get(&key), &self.engine.pacer);
+        let offer = self.offers.get(&key);
+        let pacer = &self.engine.pacer;
         let mut files = offer.iter().flat_map(|offer| offer.iter());
         let bytes = files
             .find(|(offered, _)| *offered == file)
@@ -150,7 +151,10 @@ impl LocalCopies {
     /// Offers a shard's files, if the catalogue lists the reader as its joiner or as another of its
     /// copies (I-13).
     async fn make_offer(&self, key: &OfferKey) -> Result<FileList, Refusal> {
-        let (id, shard, epoch, reader) = (key.0, key.1, key.2, &key.3);
+        let id = key.0;
+        let shard = key.1;
+        let epoch = key.2;
+        let reader = &key.3;
         let map = self.catalogue.map_of(id).await?;
         let places = self.catalogue.registration.local_shards_of(&map)?;
         let place = places.get(shard.0 as usize).filter(|place| place.mine);

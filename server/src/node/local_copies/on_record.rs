@@ -40,7 +40,8 @@ impl LocalCopies {
             replica.incarnation = self.catalogue.registration.incarnation();
         }
         let mut table = self.table_of(&map).ok()?;
-        let (numbers, failures) = (&mut NumberBlock::of_nobody(), &mut Failures::new());
+        let numbers = &mut NumberBlock::of_nobody();
+        let failures = &mut Failures::new();
         block_in_place(|| {
             self.storage
                 .load_sealed(&mut table, &mut held, numbers, failures)

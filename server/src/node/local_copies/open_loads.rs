@@ -124,7 +124,8 @@ impl OpenLoads {
         let mut parties = vec![Party::Principal(loader.clone())];
         // The principals of `default` are no team, so each has a share of its own.
         if tenant != TENANT_DEFAULT {
-            let (role, name) = (Role::Client, format!("{TENANT_PREFIX}{tenant}"));
+            let role = Role::Client;
+            let name = format!("{TENANT_PREFIX}{tenant}");
             parties.push(Party::Principal(Principal { role, name }));
         }
         let place = self.places.try_take(parties);

@@ -33,11 +33,13 @@ use crate::tables::{MutableShard, Table};
 fn check_room(table: &Table, store: &MutableWriter, rows: u64) -> Result<(), Refusal> {
     let row_bytes = mutable_stride(table.spec.row_bytes()) + u64::from(table.spec.state_bytes());
     // A quarter more, for the index and for rows that arrive meanwhile.
-    let (needed, free) = (rows * row_bytes / 4 * 5, store.pool().free_bytes());
+    let needed = rows * row_bytes / 4 * 5;
+    let free = store.pool().free_bytes();
     if table.rules.dense.is_some() || needed <= free + store.bytes() {
         return Ok(());
     }
-    let (needed, free) = (bytes(needed), bytes(free));
+    let needed = bytes(needed);
+    let free = bytes(free);
     let why = format!("a second copy of a shard needs {needed}, and {free} are free: add memory");
     Err(Refusal::Unavailable { why })
 }
@@ -136,11 +138,10 @@ impl LocalCopies {
         index: ShardIndex,
         shard: &Arc<MutableShard>,
     ) -> Result<(), Refusal> {
-        let (cell, pacer) = (self.table_cell(table.id), &self.engine.pacer);
-        let (mut numbers, pools) = (
-            self.catalogue.numbers(2).await?,
-            cell.lock().await.pools.clone(),
-        );
+        let cell = self.table_cell(table.id);
+        let pacer = &self.engine.pacer;
+        let mut numbers = self.catalogue.numbers(2).await?;
+        let pools = cell.lock().await.pools.clone();
         let maker = self
             .storage
             .shard_maker(&table.spec, &table.rules)
@@ -156,12 +157,14 @@ impl LocalCopies {
             .copying(table.rules.shard_id(index.0));
         // A cache begins empty in its new region.
         let mut cursor = table.rules.cache.is_none().then_some(0);
-        let (mut copied, mut work) = (0, Work::default());
+        let mut copied = 0;
+        let mut work = Work::default();
         while let Some(from) = cursor {
             if !self.is_still_wanted(table, index, shard) {
                 return Ok(());
             }
-            let (began, piece_bytes) = (clock::now(), pacer.piece_bytes());
+            let began = clock::now();
+            let piece_bytes = pacer.piece_bytes();
             cursor = block_in_place(|| {
                 shard
                     .core()
@@ -211,7 +214,8 @@ impl LocalCopies {
         shard: &Arc<MutableShard>,
     ) -> Result<Option<Arc<Table>>, Refusal> {
         let is_held = held.copies.has(index, shard);
-        let (served, mut core) = (self.engine.tables.get(id), shard.core());
+        let served = self.engine.tables.get(id);
+        let mut core = shard.core();
         let is_walked = core.is_moving() || core.is_captured() || !core.pending_seals().is_empty();
         let Some(served) = served.filter(|_| is_held && !is_walked && !core.is_replaced()) else {
             return Ok(None);
@@ -222,7 +226,8 @@ impl LocalCopies {
         let region = shard.reader.header().region;
         block_in_place(|| self.storage.sharing.rdma().deregister(id, region));
         drop(core);
-        let (moved, mut table) = (Arc::new(moved), Table::clone(&served));
+        let moved = Arc::new(moved);
+        let mut table = Table::clone(&served);
         held.copies
             .set(index, CopyState::Loaded(Arc::clone(&moved)));
         table.places[index.0 as usize].mutable = Some(moved);
@@ -249,11 +254,10 @@ impl LocalCopies {
         table: &Table,
         (generation, index, digest): (TableGeneration, ShardIndex, u64),
     ) -> Result<(), Refusal> {
-        let (cell, began) = (self.table_cell(table.id), clock::now());
-        let (mut numbers, pools) = (
-            self.catalogue.numbers(1).await?,
-            cell.lock().await.pools.clone(),
-        );
+        let cell = self.table_cell(table.id);
+        let began = clock::now();
+        let mut numbers = self.catalogue.numbers(1).await?;
+        let pools = cell.lock().await.pools.clone();
         let maker = self
             .storage
             .shard_maker(&table.spec, &table.rules)
@@ -275,7 +279,8 @@ impl LocalCopies {
         let (Some(set), Some(served)) = (own, self.engine.tables.get(table.id)) else {
             return Err(Refusal::NotServed { shard: index });
         };
-        let (old, mut table) = (set.insert(index, loaded), Table::clone(&served));
+        let old = set.insert(index, loaded);
+        let mut table = Table::clone(&served);
         if let Some(readable) = table.sealed.get_mut(&generation) {
             *readable = Arc::new(set.clone());
         }

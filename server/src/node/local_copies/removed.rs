@@ -27,7 +27,8 @@ impl LocalCopies {
             let Some((index, shard)) = held.copies.removed().next() else {
                 return;
             };
-            let (shard, writing) = (Arc::clone(shard), self.writing_replaced.lock().await);
+            let shard = Arc::clone(shard);
+            let writing = self.writing_replaced.lock().await;
             drop(held);
             let written = self.write_closed(table, index, &shard).await;
             drop(writing);

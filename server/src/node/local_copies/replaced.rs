@@ -194,8 +194,8 @@ impl LocalCopies {
     /// if it could. A rollback without enough room would leave the table with neither.
     fn lacks_room(&self, table: &Table, held: &HeldTable) -> Option<String> {
         let rows: u64 = held.replaced.values().map(|file| file.rows).sum();
-        let (row_bytes, state_bytes) =
-            (table.spec.row_bytes(), u64::from(table.spec.state_bytes()));
+        let row_bytes = table.spec.row_bytes();
+        let state_bytes = u64::from(table.spec.state_bytes());
         let needed = rows * (mutable_stride(row_bytes) + state_bytes);
         let pools = self.storage.pools.choice(table.spec.tier);
         let free: u64 = pools.iter().map(|pool| pool.free_bytes()).sum();

@@ -103,7 +103,8 @@ fn is_news(now: &[ShardReport], before: &[ShardReport]) -> bool {
     let uncounted = |report: &ShardReport| {
         let mut report = report.clone();
         if let ShardStatus::Serving(Descriptor { rows, bytes, .. }) = &mut report.status {
-            (*rows, *bytes) = (0, 0);
+            *rows = 0;
+            *bytes = 0;
         }
         report
     };

@@ -184,7 +184,7 @@ impl LocalCopies {
             tracing::warn!("no source of shard {shard} of '{name}' has an intact file of {part}");
         }
         let has_mutable = keeps_replaced && !fetch.wanted.contains(&Part::Replaced);
-        self.install_files(table.id, (shard, epoch), fetch.arrived, has_mutable)
+        self.install_files(table.id, shard, epoch, fetch.arrived, has_mutable)
             .await
     }
 
@@ -235,7 +235,8 @@ impl LocalCopies {
         let all = files.iter().fold(0, |sum, file| file.1.saturating_add(sum));
         let folder = self.joining_folder(table.id, (shard, epoch), all).await?;
         let activity = &self.catalogue.activity;
-        let (progress, mut done) = (activity.copying(table.rules.shard_id(shard.0)), 0);
+        let progress = activity.copying(table.rules.shard_id(shard.0));
+        let mut done = 0;
         for (file, bytes) in files {
             let temporary = Temporary::in_folder(&folder);
             let show = |offset| progress.set(done + offset, all);
@@ -249,7 +250,8 @@ impl LocalCopies {
                     fetch.arrived.push((file, temporary, rows));
                 }
                 Err(error) if error.is_damage() => {
-                    let (node, part) = (&source.name, file.part());
+                    let node = &source.name;
+                    let part = file.part();
                     let why = format!("node '{node}' has a damaged file of {part}: {error}");
                     fetch.failure = Some(Refusal::Unavailable { why });
                 }
@@ -277,7 +279,8 @@ impl LocalCopies {
             .map(|copy| &map.nodes[copy.node as usize]);
         let others = nodes.filter(|node| node.node != self.catalogue.registration.node);
         let sources: Vec<_> = others.map(|node| peer(node, false)).collect();
-        let (set, mut failure) = ((shard, entry.epoch), "no other copy has it".to_owned());
+        let set = (shard, entry.epoch);
+        let mut failure = "no other copy has it".to_owned();
         for source in &sources {
             let fetched = async {
                 let mut files = self.list_of(id, set, source).await?.files.into_iter();
@@ -337,7 +340,8 @@ impl LocalCopies {
         let mut written = block_in_place(|| private::create(path)).map_err(failed)?;
         let mut offset = 0;
         while offset < bytes && bytes != MISSING_BYTES {
-            let (read, asked) = (Some((file, offset)), clock::now());
+            let read = Some((file, offset));
+            let asked = clock::now();
             let request = FileRequest { shard, epoch, read };
             let answer = self.ask_source(table, source, &request).await?;
             let piece = answer.split_first_chunk();
@@ -419,11 +423,13 @@ impl LocalCopies {
     async fn install_files(
         &self,
         table: TableId,
-        (shard, epoch): (ShardIndex, Epoch),
+        shard: ShardIndex,
+        epoch: Epoch,
         arrived: Vec<Arrived>,
         has_mutable: bool,
     ) -> Result<MoveEnd, Refusal> {
-        let (cell, directory) = (self.table_cell(table), &self.storage.directory);
+        let cell = self.table_cell(table);
+        let directory = &self.storage.directory;
         let (mut held, mut versions) = (cell.lock().await, Vec::new());
         held.join(shard, epoch)?;
         for (file, temporary, rows) in arrived {

@@ -53,7 +53,8 @@ impl Recovery {
     /// Recovers all tables. A table that waits for the catalogue does not delay the next one.
     pub(super) async fn run(self: Arc<Self>) {
         let (done, recovered) = unbounded_channel();
-        let (mut tasks, this) = (JoinSet::new(), Arc::clone(&self));
+        let mut tasks = JoinSet::new();
+        let this = Arc::clone(&self);
         tasks.spawn(async move { this.progress.log(&this.local_copies.recovering).await });
         tasks.spawn(Arc::clone(&self).serve_recovered(recovered));
         until_done("fetching log positions", || self.fetch_positions()).await;
@@ -109,7 +110,8 @@ impl Recovery {
     /// Waits until the log has been scanned. Returns the tables to recover, the smallest first.
     async fn tables_to_recover(&self) -> Vec<TableId> {
         self.storage.log.scanned().await;
-        let (tables, mut sized) = (self.local_copies.recovering.ids(), Vec::new());
+        let tables = self.local_copies.recovering.ids();
+        let mut sized = Vec::new();
         for table in tables {
             let journals = self.local_copies.table_cell(table).lock().await.journals();
             let bytes = journals
@@ -137,14 +139,16 @@ impl Recovery {
         let Some(record) = &held.record else {
             return Ok(Vec::new());
         };
-        let (mut spec, options) = (record.spec.clone(), record.options.clone());
+        let mut spec = record.spec.clone();
+        let options = record.options.clone();
         // The journals of a sealed table are those of the mutable table that it replaced.
         spec.kind = options.replaced.map_or(spec.kind, |replaced| replaced.kind);
         let wanted = held.copies.out().filter_map(|index| {
             let record = held.records.get(&index)?;
             Some((index, record.began, record.journal?.id))
         });
-        let (wanted, pools) = (Vec::from_iter(wanted), held.pools.clone());
+        let wanted = Vec::from_iter(wanted);
+        let pools = held.pools.clone();
         drop(held);
         let mut numbers = self
             .local_copies

@@ -36,7 +36,8 @@ impl Progress {
         let megabytes = |bytes: &AtomicU64| bytes.load(Ordering::Relaxed).div_ceil(1_000_000);
         while !tables.is_empty() {
             let _ = timeout(RECOVERY_PROGRESS_INTERVAL, tables.emptied()).await;
-            let (done, all) = (megabytes(&self.done_bytes), megabytes(&self.total_bytes));
+            let done = megabytes(&self.done_bytes);
+            let all = megabytes(&self.total_bytes);
             let seconds = self.began.elapsed().as_secs_f64();
             match tables.ids().len() {
                 0 => {

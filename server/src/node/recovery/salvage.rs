@@ -53,7 +53,8 @@ impl Recovery {
         only: Option<Vec<ShardIndex>>,
     ) -> Result<Vec<Salvaged>, Refusal> {
         let _only_one = self.salvaging.lock().await;
-        let (local_copies, catalogue) = (&self.local_copies, &self.local_copies.catalogue);
+        let local_copies = &self.local_copies;
+        let catalogue = &self.local_copies.catalogue;
         let table = local_copies.refresh(table).await?;
         table.check_mutable()?;
         self.storage.log.scanned().await;
@@ -174,7 +175,8 @@ impl Recovery {
 
     /// Makes salvaged shards durable, and puts them into service.
     async fn serve(&self, table: &Table, shards: Shards) -> Result<(), Refusal> {
-        let (local_copies, log) = (&self.local_copies, &self.storage.log);
+        let local_copies = &self.local_copies;
+        let log = &self.storage.log;
         // Wait until clients can no longer be reading the previous process's rows in place (I-3).
         sleep(local_copies.engine.lease.begins_in(now_ms())).await;
         let on_disk = table.spec.durability == Durability::Disk;
@@ -217,7 +219,8 @@ impl Recovery {
         }
         let cell = self.local_copies.table_cell(table.id);
         let mut held = cell.lock().await;
-        let (mut records, mut replaced) = (held.records.clone(), Vec::new());
+        let mut records = held.records.clone();
+        let mut replaced = Vec::new();
         for ((shard, rows), &journal) in shards.iter().zip(journals) {
             let current = held.record.as_ref().filter(|r| r.generation.0 == 0);
             if current.map(|r| r.shards[shard.0 as usize].began) != Some(rows.began) {
@@ -237,7 +240,8 @@ impl Recovery {
             block_in_place(|| self.storage.directory.put_mutable(table.id, &records))
                 .map_err(internal)?;
         }
-        (held.recorded, held.records) = (records.clone(), records);
+        held.recorded = records.clone();
+        held.records = records;
         replaced.iter().for_each(|old| log.discard(old.id));
         for (shard, rows) in shards {
             tracing::warn!(table = %table.spec.full_name(), %shard, "a shard was salvaged");

@@ -46,7 +46,8 @@ impl Links {
     /// Like [`Links::call`], but over TCP if a connection is ready. If that fails or is slow, the
     /// frame is sent again over QUIC, so the backup may receive it twice.
     pub(super) async fn call_by_tcp(&self, peer: &Peer, body: Vec<Bytes>) -> Result<Bytes, String> {
-        let (link, now) = (self.to(peer), clock::now());
+        let link = self.to(peer);
+        let now = clock::now();
         let Some(tcp) = link.ready_tcp().map(Connection::Tcp) else {
             return self.call(peer, body).await;
         };
@@ -69,7 +70,8 @@ impl Links {
         {
             return link.clone();
         }
-        let (role, name) = (Role::Node, Some(peer.name.clone()));
+        let role = Role::Node;
+        let name = Some(peer.name.clone());
         let expected = Expected { role, name };
         let tcp = TcpPath::new(TcpMode::Tls, Breaker::new(BACKUP_TCP_PAUSE));
         let link = PeerLink::with_tcp(&self.dialer, &peer.address, expected, BACKUP_DIAL, tcp);

@@ -56,7 +56,8 @@ fn advance(
     id: TableId,
     progress: &mut BTreeMap<ShardIndex, CopyProgress>,
 ) -> Vec<FinishedMove> {
-    let (mut before, mut ended) = (std::mem::take(progress), Vec::new());
+    let mut before = std::mem::take(progress);
+    let mut ended = Vec::new();
     let Some(table) = shared.engine.tables.get(id) else {
         return ended;
     };

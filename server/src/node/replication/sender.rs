@@ -110,12 +110,15 @@ impl Sender {
     }
 
     async fn send(&self) {
-        let (mut first, mut with_news, mut failures) = (0, false, 0);
+        let mut first = 0;
+        let mut with_news = false;
+        let mut failures = 0;
         // Joiners get their next rows, or are asked how far they are, from this time on.
         let mut copy_at = clock::now();
         let mut has_joiner = false;
         loop {
-            let (began, pacer) = (clock::now(), &self.shared.engine.pacer);
+            let began = clock::now();
+            let pacer = &self.shared.engine.pacer;
             // A repair neither pauses nor begins pauses, which would then never end.
             let gives_way = has_joiner && !self.is_repairing();
             let due = match gives_way {
@@ -193,10 +196,12 @@ impl Sender {
     /// `with_news`, but it joins a message that is sent anyway. With `piece_bytes`, all joiners get
     /// a message, and the first ones about that many bytes of rows.
     fn next_message(&self, first: usize, with_news: bool, piece_bytes: Option<usize>) -> Message {
-        let (node, mut message) = (self.node(), Message::default());
+        let node = self.node();
+        let mut message = Message::default();
         self.each_shard(first, |_, shard| {
             let mut core = shard.core();
-            let (has_news, bytes) = (core.has_news_for(node), &mut message.bytes);
+            let has_news = core.has_news_for(node);
+            let bytes = &mut message.bytes;
             let is_needed = core.is_owed_by(node) || has_news && (with_news || !bytes.is_empty());
             let is_due = is_needed || core.copies_to(node) && piece_bytes.is_some();
             let has_room = bytes.len() < REPLICATION_FRAME_BYTES;
@@ -240,7 +245,8 @@ impl Sender {
                 }
             });
         }
-        let (now_ms, mut confirmed) = (now_ms(), None);
+        let now_ms = now_ms();
+        let mut confirmed = None;
         for reply in replies {
             let place = table.places.get(reply.shard.0 as usize);
             let Some(shard) = place.and_then(|place| place.mutable.as_ref()) else {
@@ -300,15 +306,20 @@ impl Sender {
     /// Checks on the backups while they owe an answer, and has those removed that are overdue.
     async fn watch(&self) {
         loop {
-            let (node, now_ms) = (self.node(), now_ms());
-            let (mut removals, mut is_owed, mut is_idle) = (Vec::new(), false, false);
-            let (catalogue, mut unreached) = (&self.shared.catalogue, Vec::new());
+            let node = self.node();
+            let now_ms = now_ms();
+            let mut removals = Vec::new();
+            let mut is_owed = false;
+            let mut is_idle = false;
+            let catalogue = &self.shared.catalogue;
+            let mut unreached = Vec::new();
             let can_be_deposed = catalogue.has_second_version();
             self.each_shard(0, |index, shard| {
                 let is_awaited = shard.is_awaited();
                 let asks_others = shard.change(|core| {
                     is_owed |= core.is_owed_by(node);
-                    let (shard, epoch) = (index, core.epoch());
+                    let shard = index;
+                    let epoch = core.epoch();
                     let why = core.look(node, now_ms, is_awaited);
                     let why = why.filter(|_| !(can_be_deposed && core.awaits_verdict(node)));
                     removals.extend(why.map(|why| (CopyRemoval { shard, epoch, node }, why)));
@@ -340,9 +351,11 @@ impl Sender {
         let Some(table) = self.shared.engine.tables.get(self.table) else {
             return;
         };
-        let (name, count) = (table.spec.full_name(), copies.len());
+        let name = table.spec.full_name();
+        let count = copies.len();
         drop(table);
-        let (node, catalogue) = (&self.peer.name, &self.shared.catalogue);
+        let node = &self.peer.name;
+        let catalogue = &self.shared.catalogue;
         match catalogue.remove_copies(self.table, copies).await {
             Ok(()) => tracing::warn!(
                 "{count} copies of '{name}' on node '{node}' are removed from their sets: {why}"

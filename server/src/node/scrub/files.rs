@@ -47,7 +47,8 @@ impl Scrubber {
 
     /// Lists a table's files, apart from those of copies that the catalogue has given up.
     pub(super) fn list(&self, id: TableId, held: &HeldTable) -> Vec<OwnFile> {
-        let (local_copies, storage) = (&self.local_copies, &self.local_copies.storage);
+        let local_copies = &self.local_copies;
+        let storage = &self.local_copies.storage;
         let (Some(table), Some(record)) = (local_copies.engine.tables.get(id), &held.record) else {
             return Vec::new();
         };
@@ -63,7 +64,8 @@ impl Scrubber {
             if record.previous.0 != 0 && !versions.iter().any(|file| file.part() == previous) {
                 add_missing(previous, storage.directory.sealed_dir(id, record.previous));
             }
-            let (mutable, replaced) = (held.records.get(&shard), held.replaced.get(&shard));
+            let mutable = held.records.get(&shard);
+            let replaced = held.replaced.get(&shard);
             let needs_file = mutable.is_some_and(|r| r.touched && r.journal.is_none())
                 && held.keeps_replaced()
                 && held.copies.rows(shard).is_none();
@@ -74,7 +76,8 @@ impl Scrubber {
                 add(Kind::Sealed(file), local_copies.path_of(id, shard, file));
             }
             if let Some(file) = replaced {
-                let (began, rows) = (file.began, file.rows);
+                let began = file.began;
+                let rows = file.rows;
                 let file = ShardFile::Replaced { began, rows };
                 let kind = match held.keeps_replaced() && began == place.began {
                     true => Kind::Sealed(file),
@@ -94,7 +97,8 @@ impl Scrubber {
 
     /// Reads all of a file from the disk.
     pub(super) fn check(&self, table: TableId, file: &OwnFile, pass: Pass) -> Result<(), LogError> {
-        let (path, shard) = (&file.path, file.shard);
+        let path = &file.path;
+        let shard = file.shard;
         let mut between = |bytes| {
             self.metrics.bytes.inc_by(bytes);
             self.pace(bytes, pass)

@@ -153,7 +153,8 @@ impl Scrubber {
 
     /// Checks the files of a table that are due or known to be damaged.
     async fn scrub(&self, table: TableId, pass: Pass) -> Result<ScrubReport, LogError> {
-        let (files, mut report) = (self.files_of(table).await, ScrubReport::default());
+        let files = self.files_of(table).await;
+        let mut report = ScrubReport::default();
         let mut known = lock(&self.damaged).get(&table).cloned().unwrap_or_default();
         known.extend(self.unloadable(table).await);
         known.retain(|path| {

@@ -36,7 +36,8 @@ impl Scrubber {
         file: &OwnFile,
         pass: Pass,
     ) -> Result<&'static str, String> {
-        let (local_copies, shard) = (&self.local_copies, file.shard);
+        let local_copies = &self.local_copies;
+        let shard = file.shard;
         let (generation, digest) = match file.kind {
             Kind::Sealed(ShardFile::Version { generation, digest }) => (generation, digest),
             Kind::Sealed(ShardFile::Replaced { .. }) => {
@@ -86,7 +87,9 @@ impl Scrubber {
         path: &Path,
         pass: Pass,
     ) -> io::Result<()> {
-        let (mut file, mut offset, mut synced) = (private::create(path)?, 0, 0);
+        let mut file = private::create(path)?;
+        let mut offset = 0;
+        let mut synced = 0;
         while offset < image.bytes(rows) {
             let piece = image.piece(rows, offset, COPY_PIECE_BYTES as usize);
             file.write_all(piece)?;
@@ -117,7 +120,8 @@ impl Scrubber {
                 Kind::Sealed(ShardFile::Version { .. }) => file.kind,
                 _ => Kind::Sealed(offered),
             };
-            let (shard, path) = (file.shard, temporary.0.clone());
+            let shard = file.shard;
+            let path = temporary.0.clone();
             self.check(table, &OwnFile { shard, kind, path }, pass)
         };
         // The limit on copying paces the transfer.
@@ -158,7 +162,8 @@ impl Scrubber {
         if !self.list(table, &held).contains(old) {
             return Ok(());
         }
-        let (directory, shard) = (&self.local_copies.storage.directory, old.shard);
+        let directory = &self.local_copies.storage.directory;
+        let shard = old.shard;
         let placed = block_in_place(|| match new {
             ShardFile::Version { generation, digest } => {
                 let path = directory.sealed_path(table, generation, shard, digest)?;

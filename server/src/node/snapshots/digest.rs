@@ -31,13 +31,15 @@ pub(super) fn of_shards(
                 .iter()
                 .for_each(|(place, row)| add(&mut sum, place, row, &[])),
             Source::Mutable(mutable) => {
-                let (mut cursor, mut region) = (Some(0), None);
+                let mut cursor = Some(0);
+                let mut region = None;
                 while let Some(mut from) = cursor {
                     let core = mutable.core();
                     let current = core.rows().header().generation;
                     // Rows that have moved to a new region have other slots.
                     if region.replace(current) != Some(current) {
-                        (sum, from) = (0, 0);
+                        sum = 0;
+                        from = 0;
                     }
                     let mut each =
                         |place: u64, row: &[u8], state: &[u8]| add(&mut sum, place, row, state);

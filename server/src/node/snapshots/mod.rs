@@ -74,10 +74,8 @@ impl Snapshots {
         table: TableId,
         request: SnapshotRequest,
     ) -> Result<SnapshotResponse, Refusal> {
-        let (engine, table) = (
-            &self.local_copies.engine,
-            self.local_copies.table(table).await?,
-        );
+        let engine = &self.local_copies.engine;
+        let table = self.local_copies.table(table).await?;
         let owner = peer.qualified();
         let own = |lane| (&*table, &owner, lane);
         match request {

@@ -133,7 +133,8 @@ impl Restore {
             let why = "its rows have another size than those of the table".into();
             return Err(Refusal::Snapshot { why });
         }
-        let (files, scratch) = (Refusing(store), RefCell::default());
+        let files = Refusing(store);
+        let scratch = RefCell::default();
         let index = Index::read(&files, source)?;
         let end = first_chunk.saturating_add(RESTORED_CHUNKS_AT_ONCE);
         read_rows(&files, &index, shape, first_chunk..end, |rows| {
@@ -183,7 +184,8 @@ impl Restore {
         rows: &[Row<'_>],
         scratch: &RefCell<Scratch>,
     ) -> Result<(), Refusal> {
-        let (keys, value_bytes) = (rows.len() as u32, rows[0].record.len());
+        let keys = rows.len() as u32;
+        let value_bytes = rows[0].record.len();
         let header = PushHeader {
             table: self.table.id.0.into(),
             step: 0.into(),

@@ -41,7 +41,8 @@ impl Writer {
     }
 
     async fn write(&self, file: FileId, bases: Vec<StoredShard>) -> Result<Written, Refusal> {
-        let (lane, store) = (&self.lane, &self.repository.store);
+        let lane = &self.lane;
+        let store = &self.repository.store;
         let begin = || LaneWriter::new(store, file, (lane.shape, lane.rows), bases);
         let mut to = self.in_turn(begin).await?;
         let walked = self.walk(&mut to).await;

@@ -105,7 +105,8 @@ impl HeldTable {
 
     /// A table as an earlier process left it.
     pub(crate) fn found(found: StoredTable, log: &Log) -> Self {
-        let (mut records, mut copies) = (found.mutable, Copies::default());
+        let mut records = found.mutable;
+        let mut copies = Copies::default();
         for (shard, record) in &mut records {
             record.journal = record.journal.filter(|journal| log.holds(journal.id));
             if record.journal.is_some() {

@@ -27,11 +27,13 @@ impl Storage {
         numbers: &mut NumberBlock,
         failures: &mut Failures,
     ) {
-        let (spec, rules) = (Arc::clone(&table.spec), Arc::clone(&table.rules));
+        let spec = Arc::clone(&table.spec);
+        let rules = Arc::clone(&table.rules);
         let maker = self.shard_maker(&spec, &rules).by_record(&held.pools);
         for index in (0..table.places.len() as u32).map(ShardIndex) {
             let place = &table.places[index.0 as usize];
-            let (copy, is_lost) = (place.began, place.lost);
+            let copy = place.began;
+            let is_lost = place.lost;
             let wanted = match table.is_mutable() {
                 true if place.mine => Wanted::Listed { copy, is_lost },
                 // `follow_membership` has seen to it.
@@ -49,7 +51,8 @@ impl Storage {
                 }
             }
             if table.is_mutable() {
-                let (place, rows) = (&mut table.places[index.0 as usize], held.copies.rows(index));
+                let place = &mut table.places[index.0 as usize];
+                let rows = held.copies.rows(index);
                 place.outage = outage.or_else(|| held.copies.outage(index).cloned());
                 place.mutable = rows.cloned();
                 rows.inspect(|rows| rows.core().unlogged().set_rules(Arc::clone(&rules)));

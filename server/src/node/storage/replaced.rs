@@ -28,7 +28,8 @@ impl Storage {
         if !shard.has_changed() {
             return Ok(None);
         }
-        let (began, rows) = (shard.began, shard.core().rows().len());
+        let began = shard.began;
+        let rows = shard.core().rows().len();
         let file = ReplacedFile { began, rows };
         let folder = self.directory.replaced_folder(table).map_err(internal)?;
         self.log
@@ -54,7 +55,8 @@ impl Storage {
                 .remove_replaced(table, &older.name(index))
                 .map_err(internal)?;
         }
-        let (mut records, mut journal) = (held.records.clone(), None);
+        let mut records = held.records.clone();
+        let mut journal = None;
         if let Some(record) = records.get_mut(&index) {
             (journal, record.touched) = (record.journal.take(), file.is_some());
         }

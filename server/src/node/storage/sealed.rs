@@ -146,7 +146,8 @@ pub(crate) fn load_error(path: &Path, error: SealedFileError) -> LogError {
         SealedFileError::Pool(error) => LogError::Memory(refusal_of(&error)),
         SealedFileError::Io { source, .. } => LogError::file(path, source),
         damage => {
-            let (line, named) = (damage.to_string(), format!("{}: ", path.display()));
+            let line = damage.to_string();
+            let named = format!("{}: ", path.display());
             LogError::invalid(path, line.strip_prefix(&named).unwrap_or(&line))
         }
     }

@@ -164,7 +164,8 @@ impl ShardMaker<'_> {
             let recorded = self.recorded_pool((generation, shard), &parts);
             recorded.map_or_else(|| self.choice.for_parts(&parts), Ok)
         };
-        let (mut pool, mut tries) = (choose()?, self.choice.count());
+        let mut pool = choose()?;
+        let mut tries = self.choice.count();
         loop {
             let loaded = SealedShard::load(&file.path, pool, &load);
             tries -= 1;

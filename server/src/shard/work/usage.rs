@@ -52,7 +52,8 @@ impl Work {
 
     /// Gives each row that is set its new usage. `part` is `None` for initial rows of a pull.
     pub(super) fn stamp<R: Rows>(&mut self, view: &ShardView<'_, R>, part: Option<PartData<'_>>) {
-        let (rules, now) = (view.rules, view.stamp);
+        let rules = view.rules;
+        let now = view.stamp;
         // Rows that have usages keep them current, because an option may be switched on again.
         let has_usages = rules.retention.keeps_usage() || view.rows.usage_bytes() > 0;
         if !has_usages || self.entry.effects.removes {

@@ -104,7 +104,8 @@ impl Domains {
         tables: &Tables,
         now_ms: u64,
     ) -> Result<Reader, RdmaError> {
-        let (all, certificate) = (tables.all(), Arc::new(certificate.clone()));
+        let all = tables.all();
+        let certificate = Arc::new(certificate.clone());
         let is_alike = |other: &Arc<Certificate>| {
             all.iter()
                 .all(|table| may_read(other, table) == may_read(&certificate, table))
@@ -126,10 +127,8 @@ impl Domains {
         // Those in use come first, so that readers with the same grants end up together.
         domains.sort_by_cached_key(|domain| lock(&domain.members).readers().is_empty());
         let of_port = || domains.iter().filter(|domain| domain.device() == device);
-        let (found, count) = (
-            of_port().find(|domain| enter(domain)).cloned(),
-            of_port().count(),
-        );
+        let found = of_port().find(|domain| enter(domain)).cloned();
+        let count = of_port().count();
         let domain = match found {
             Some(domain) => domain,
             None if count >= RDMA_DOMAINS_MAX => {

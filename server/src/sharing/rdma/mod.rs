@@ -206,7 +206,8 @@ impl RdmaSharing {
         let ReadDomain {
             targets, windows, ..
         } = &*reader.domain;
-        let (mut shards, mut fault) = (Vec::new(), None);
+        let mut shards = Vec::new();
+        let mut fault = None;
         for &(shard, epoch) in wanted {
             let slab = match table.source(generation, shard.0, epoch)? {
                 Source::Mutable(mutable) => ExposedSlab::Mutable(mutable.reader.clone()),

@@ -80,7 +80,8 @@ impl RdmaSharing {
             Ok(made) => made,
             Err(why) => return unavailable(self.failed(&why)),
         };
-        let (session, pairs) = (mneme_host::random(), wanted.pairs);
+        let session = mneme_host::random();
+        let pairs = wanted.pairs;
         let response = match &made.pairs {
             Pairs::Test { window, .. } => RdmaResponse::Testing {
                 session,
@@ -106,7 +107,8 @@ impl RdmaSharing {
                 (0..count).map(|_| self.places.try_take(party())).collect();
             places.filter(|places| !places.is_empty())
         };
-        let (all, taken) = (wanted.pairs.len(), self.places.taken());
+        let all = wanted.pairs.len();
+        let taken = self.places.taken();
         let with_spares = (taken + all <= RDMA_SPARE_PAIRS_BELOW)
             .then(|| take(all))
             .flatten();
@@ -141,7 +143,8 @@ impl RdmaSharing {
         places: Vec<FairPermit>,
         tables: &Tables,
     ) -> Result<RdmaSession, RdmaError> {
-        let (device, addresses) = (self.port_for(wanted)?, &mut wanted.pairs);
+        let device = self.port_for(wanted)?;
+        let addresses = &mut wanted.pairs;
         let (pairs, table) = match wanted.purpose {
             Purpose::Reads(table) => {
                 let reader = self.domains.join(&device, &certificate, tables, now_ms())?;

@@ -83,10 +83,8 @@ impl Ports {
             }
         }
         let (thread, ports) = &threads[at];
-        let (requests, port) = (
-            thread.requests.clone(),
-            on_device(ports).expect("it was made"),
-        );
+        let requests = thread.requests.clone();
+        let port = on_device(ports).expect("it was made");
         drop(threads);
         // The send fails only when the node is stopping.
         port.serving_pair(move |frame| drop(requests.send((Arc::clone(&peer), frame))))

@@ -49,7 +49,8 @@ impl Pinned {
     }
 
     fn extend(&mut self, domain: &Domain, slab: &ExposedSlab) -> Result<(), RdmaError> {
-        let (slots, bytes_max) = (slab.slots(), domain.device().limits().region_bytes_max);
+        let slots = slab.slots();
+        let bytes_max = domain.device().limits().region_bytes_max;
         if !self.follows(slots) {
             return Ok(());
         }
@@ -97,7 +98,8 @@ impl Windows {
         let Some(pinned) = pinned.as_mut().filter(|_| region.slab.is_served()) else {
             return (Vec::new(), Ok(()));
         };
-        let (before, extended) = (pinned.windows.len(), pinned.extend(domain, &region.slab));
+        let before = pinned.windows.len();
+        let extended = pinned.extend(domain, &region.slab);
         self.count
             .fetch_add((pinned.windows.len() - before) as u64, Ordering::Relaxed);
         (
