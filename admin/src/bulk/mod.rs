@@ -51,16 +51,18 @@ impl RowSource<ImportError> for RowFile {
     }
 }
 
-/// Passes all rows of `source` to `sink`. `progress` is called before each batch, and may stop the
-/// copy.
+/// Passes all rows of `source` to `sink`. `progress` is called between reading and storing each
+/// batch, and may stop the copy.
 pub(crate) fn copy(
     source: &mut dyn RowSource<ImportError>,
     sink: RowSink<'_, ImportError>,
     progress: OnProgress<'_>,
 ) -> Result<(), ImportError> {
-    copy_counted(source, sink, |now| match now.done_rows < now.total_rows {
-        true => report(progress, now, ImportError::Interrupted),
-        false => Ok(()),
+    let mut now = Progress::new(0, source.total_rows());
+    source.send_to(&mut |batch| {
+        report(progress, now, ImportError::Interrupted)?;
+        now.done_rows += batch.keys.len() as u64;
+        sink(batch)
     })
 }
 
@@ -80,34 +82,47 @@ pub(crate) fn write_file<E: From<FileError>>(
     writer: &mut RowWriter,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<(), E> {
-    let mut sink = |batch: &Batch<'_>| {
+    let mut now = Progress::new(0, source.total_rows());
+    source.send_to(&mut |batch| {
         let keys = match &batch.keys {
             _ if batch.rows.is_empty() => return Ok(()),
             Keys::Range(_) => RowKeys::default(),
             Keys::Integers(keys) => keys.clone().into(),
             Keys::Strings(ids) => RowKeys::of_strings(ids.iter().map(|&id| id.into()).collect()),
         };
-        Ok(writer.write(&keys, &batch.rows)?)
-    };
-    copy_counted(source, &mut sink, |now| {
-        if now.done_rows > 0 {
-            progress(now);
-        }
+        writer.write(&keys, &batch.rows)?;
+        now.done_rows += batch.keys.len() as u64;
+        progress(now);
         Ok(())
     })
 }
 
-/// The copy loop. It calls `progress` at the start and after each batch.
-fn copy_counted<E>(
-    source: &mut dyn RowSource<E>,
-    sink: RowSink<'_, E>,
-    mut progress: impl FnMut(Progress) -> Result<(), E>,
-) -> Result<(), E> {
-    let mut now = Progress::new(0, source.total_rows());
-    progress(now)?;
-    source.send_to(&mut |batch| {
-        sink(batch)?;
-        now.done_rows += batch.keys.len() as u64;
-        progress(now)
-    })
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::ops::ControlFlow;
+
+    use super::*;
+
+    /// One row, during whose reading the user interrupts.
+    struct Interrupting<'a>(&'a Cell<ControlFlow<()>>);
+
+    impl RowSource<ImportError> for Interrupting<'_> {
+        fn total_rows(&self) -> u64 {
+            1
+        }
+
+        fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
+            self.0.set(ControlFlow::Break(()));
+            sink(&Batch::new(Keys::Range(0..1), vec![0_u8; 4]))
+        }
+    }
+
+    #[test]
+    fn an_interrupt_while_the_last_batch_is_read_stops_the_copy() {
+        let signal = Cell::new(ControlFlow::Continue(()));
+        let mut source = Interrupting(&signal);
+        let copied = copy(&mut source, &mut |_| Ok(()), &mut |_| signal.get());
+        assert!(matches!(copied, Err(ImportError::Interrupted)));
+    }
 }
