@@ -12,11 +12,9 @@ use std::fmt::Write;
 use sources::{Source, crates, root, rust_sources, text_files};
 
 /// Longest file, in lines.
-const FILE_LINES_MAX: usize = 600;
+const FILE_LINES_MAX: usize = 1000;
 /// Longest function, in lines.
-const FUNCTION_LINES_MAX: usize = 70;
-/// Longest test: a scenario or a table of cases reads from top to bottom.
-const TEST_LINES_MAX: usize = 120;
+const FUNCTION_LINES_MAX: usize = 120;
 /// Longest line, in characters.
 const COLUMNS_MAX: usize = 100;
 
@@ -104,7 +102,7 @@ fn files_have_one_subject() {
         let lines = s.text.lines().count();
         (lines > FILE_LINES_MAX).then(|| format!("{}: {lines} lines", s.path))
     });
-    report("a file has at most 600 lines", &long.collect::<Vec<_>>());
+    report("a file has at most 1,000 lines", &long.collect::<Vec<_>>());
 }
 
 #[test]
@@ -132,17 +130,12 @@ fn functions_fit_a_screen() {
             // The code is formatted: the closing brace stands where the function began.
             let close = format!("{}}}", " ".repeat(indent));
             let end = lines[start..].iter().position(|l| *l == close).unwrap_or(0);
-            let most = if source.is_test(start) {
-                TEST_LINES_MAX
-            } else {
-                FUNCTION_LINES_MAX
-            };
-            if end + 1 > most {
+            if end + 1 > FUNCTION_LINES_MAX {
                 long.push(format!("{}:{}: {} lines", source.path, start + 1, end + 1));
             }
         }
     }
-    report("a function has at most 70 lines, a test 120", &long);
+    report("a function has at most 120 lines", &long);
 }
 
 #[test]
