@@ -123,7 +123,7 @@ impl Elections {
             };
         }
         // Refuse the vote if Raft has stopped or the log cannot be read.
-        Reply::Votes(match (self.heard().await, self.log.end()) {
+        Reply::Votes(match (self.last_contact().await, self.log.end()) {
             (Some(heard), Ok(mine)) => would_vote(heard, mine, candidate),
             _ => false,
         })
@@ -152,7 +152,7 @@ impl Elections {
     }
 
     /// Checks the disk for free space and records the result. Returns whether there is enough.
-    fn look_at_disk(&self) -> bool {
+    fn check_disk(&self) -> bool {
         let room = self.log.has_room();
         let mut full = self.full.lock().unwrap_or_else(PoisonError::into_inner);
         match &room {
@@ -167,7 +167,7 @@ impl Elections {
     }
 
     /// This member's last contact, or `None` if Raft has stopped.
-    async fn heard(&self) -> Option<LastContact> {
+    async fn last_contact(&self) -> Option<LastContact> {
         let started = self.started;
         let heard = self.raft.with_raft_state(move |state| LastContact {
             quiet: state.vote_last_modified().unwrap_or(started).elapsed(),
@@ -187,7 +187,9 @@ impl Elections {
         let me = self.transport.me().0;
         let mut asked = JoinSet::new();
         for (id, node) in membership.nodes().filter(|(id, _)| **id != me) {
-            let (transport, id, node) = (self.transport.clone(), *id, node.clone());
+            let transport = self.transport.clone();
+            let id = *id;
+            let node = node.clone();
             let ask = Content::Election(end);
             asked.spawn(async move { (id, transport.send(id, &node, ask, ELECTION_ASK).await) });
         }
@@ -205,13 +207,13 @@ impl Elections {
 
     /// Starts an election if this member is a voter, its election timeout has expired, and it wins
     /// the pre-vote. Returns the time until the next check, or `None` if Raft has stopped.
-    async fn look(&self, patience: &mut ElectionTimeout) -> Option<Duration> {
+    async fn elect_if_due(&self, patience: &mut ElectionTimeout) -> Option<Duration> {
         let group = {
             let metrics = self.raft.metrics().borrow().clone();
             metrics.running_state.ok()?;
             metrics.membership_config.membership().clone()
         };
-        let has_room = self.look_at_disk();
+        let has_room = self.check_disk();
         let alone = group.voter_ids().count() == 1;
         self.raft
             .runtime_config()
@@ -224,7 +226,7 @@ impl Elections {
         {
             return Some(patience.now);
         }
-        let quiet = self.heard().await?.quiet;
+        let quiet = self.last_contact().await?.quiet;
         let unheard = quiet.as_millis() as u64 >= LEAD_DOUBT_MS;
         self.alone.store(unheard, Ordering::Relaxed);
         if !has_vote(&group, me, node.disk) {
@@ -237,7 +239,7 @@ impl Elections {
             return Some(patience.now);
         }
         // Check again: a leader may have been elected during the pre-vote.
-        if self.is_wanted(quiet).await && self.heard().await?.quiet >= quiet {
+        if self.is_wanted(quiet).await && self.last_contact().await?.quiet >= quiet {
             self.raft.trigger().elect().await.ok()?;
         }
         patience.draw();
@@ -249,7 +251,7 @@ impl Elections {
 async fn run(elections: Weak<Elections>, disk: DiskId) {
     let mut patience = ElectionTimeout::new(disk);
     while let Some(member) = elections.upgrade() {
-        let Some(wait) = member.look(&mut patience).await else {
+        let Some(wait) = member.elect_if_due(&mut patience).await else {
             return;
         };
         drop(member);

@@ -124,7 +124,8 @@ impl Transport {
         content: Content,
         within: Duration,
     ) -> Result<Reply, TransportError> {
-        let (address, disk) = (self.address_of(to, node), node.disk);
+        let address = self.address_of(to, node);
+        let disk = node.disk;
         self.send_at(to, MemberNode { address, disk }, content, within)
             .await
     }

@@ -36,7 +36,8 @@ impl<'a> Planner<'a> {
         }
         let open = || self.nodes.0.values().filter(|node| node.is_open());
         let sum = |of: fn(&Node<'_>) -> u64| open().map(|node| of(node) as f64).sum::<f64>();
-        let (mean, mut moved) = (sum(|n| n.bytes) / sum(|n| n.capacity), BTreeSet::new());
+        let mean = sum(|n| n.bytes) / sum(|n| n.capacity);
+        let mut moved = BTreeSet::new();
         while moved.len() < REBALANCE_MOVES_MAX {
             let by_load = |a: &NodeId, b: &NodeId| self.load(*a).total_cmp(&self.load(*b));
             let Some(from) = held.keys().copied().max_by(by_load) else {
@@ -66,7 +67,8 @@ impl<'a> Planner<'a> {
         (shards, moved): (&[Shard<'a>], &BTreeSet<ShardId>),
         mean: f64,
     ) -> Option<(Shard<'a>, NodeId)> {
-        let (full, smallest) = (&self.nodes.0[&from], shards.last()?.bytes);
+        let full = &self.nodes.0[&from];
+        let smallest = shards.last()?.bytes;
         let is_even = |node: &Node<'_>| (node.load() - mean).abs() <= BALANCE_TOLERANCE * mean;
         // The margin keeps a shard from going back and forth while its table grows.
         let helps = |bytes: u64, empty: &Node<'_>| {

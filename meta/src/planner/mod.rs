@@ -104,7 +104,8 @@ struct Shard<'a> {
 
 impl<'a> Shard<'a> {
     const fn id(&self) -> ShardId {
-        let (table, shard) = (self.table.id, self.index);
+        let table = self.table.id;
+        let shard = self.index;
         ShardId { table, shard }
     }
 
@@ -215,7 +216,8 @@ impl<'a> Planner<'a> {
         let drops_backup = plan.leaver.is_some_and(|leaver| leaver != primary.node);
         let hangs = matches!(node.facts.sickness, Some((Sickness::DiskHung, _)));
         let is_risky = hangs || drops_backup && plan.cause != MoveCause::Repair;
-        let (fault, name) = (node.facts.fault.as_ref()?, &node.record.entry.name);
+        let fault = node.facts.fault.as_ref()?;
+        let name = &node.record.entry.name;
         is_risky.then(|| format!("its primary is on node '{name}': {fault}"))
     }
 
@@ -270,7 +272,8 @@ pub fn startable(tasks: &[Task]) -> Vec<(ShardId, Epoch, MovePlan)> {
         }
         for node in nodes() {
             let (moves, bytes) = busy.entry(node).or_default();
-            (*moves, *bytes) = (*moves + 1, *bytes + task.bytes);
+            *moves += 1;
+            *bytes += task.bytes;
         }
     }
     started

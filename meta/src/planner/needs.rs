@@ -16,10 +16,8 @@ use crate::state::record::ReplicaRecord;
 impl<'a> Planner<'a> {
     /// Adds the tasks of a shard that has no move.
     pub(super) fn plan_shard(&mut self, shard: Shard<'a>) {
-        let (live, copies) = (
-            shard.live(self.state).count(),
-            shard.table.options.copies() as usize,
-        );
+        let live = shard.live(self.state).count();
+        let copies = shard.table.options.copies() as usize;
         let mut failed = shard.set.members().filter(|copy| !self.state.is_live(copy));
         if shard.table.is_cache() && live == 0 {
             self.repair_cache(shard);
@@ -101,7 +99,8 @@ impl<'a> Planner<'a> {
     }
 
     fn wait_line(&self, node: NodeId, left: Duration) -> String {
-        let (name, left_s) = (&self.nodes.0[&node].record.entry.name, left.as_secs() + 1);
+        let name = &self.nodes.0[&node].record.entry.name;
+        let left_s = left.as_secs() + 1;
         format!(
             "node '{name}' may come back for {left_s} s more; `mneme node drain {name}` ends the \
              wait"
@@ -161,7 +160,8 @@ impl<'a> Planner<'a> {
     /// Moves a copy off a node that is drained, is given up or lacks the table's tier, and lists
     /// the copies that get new regions on their nodes.
     fn move_misplaced(&mut self, shard: Shard<'a>) {
-        let (table, mut leaving) = (shard.table, None);
+        let table = shard.table;
+        let mut leaving = None;
         for copy in shard.set.members() {
             let Some(node) = self.nodes.0.get(&copy.node) else {
                 continue;
@@ -181,7 +181,8 @@ impl<'a> Planner<'a> {
                 (false, true) if is_old => MoveCause::Relocate,
                 (false, true) => continue,
             };
-            let (is_live, name) = (self.state.is_live(copy), node.record.entry.name.as_str());
+            let is_live = self.state.is_live(copy);
+            let name = node.record.entry.name.as_str();
             let is_local = cause == MoveCause::Relocate || cause == MoveCause::Tier && has_tier;
             let state = match (is_live, is_local) {
                 (true, true) => TaskState::Local,

@@ -178,7 +178,8 @@ impl<'a> Nodes<'a> {
             let name = &node.record.entry.name;
             return format!("a copy to node '{name}' has just failed: see the catalogue's log");
         }
-        let (tier, needed) = (shard.table.spec.tier, bytes(shard.bytes));
+        let tier = shard.table.spec.tier;
+        let needed = bytes(shard.bytes);
         match (others().next(), others().find_map(|node| node.free(shard))) {
             (None, _) => "no other node can take a copy: add a node, or undrain one".into(),
             (Some(_), None) => format!("no other node has memory of tier {tier}: add one"),

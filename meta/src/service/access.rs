@@ -259,7 +259,7 @@ pub(super) fn may_read(peer: &Caller, table: &TableRecord, state: &State) -> boo
 
 /// Whether a principal is told of a change. A dropped table has no grants left, so clients learn of
 /// the drop from its nodes when they ask for its rows.
-pub(super) fn may_hear(peer: &Caller, change: &Change, state: &State) -> bool {
+pub(super) fn may_watch(peer: &Caller, change: &Change, state: &State) -> bool {
     match change {
         Change::Table(id) => {
             let table = state.table(&TableRef::Id(*id));
@@ -288,7 +288,8 @@ pub(super) fn check(
         Rule::Creators(tenant) => return may_create(peer, tenant, state),
         Rule::Writers(tenant, _) if may_create(peer, tenant, state).is_ok() => true,
         Rule::Writers(tenant, name) => {
-            let (tenant, name) = (tenant.into(), name.into());
+            let tenant = tenant.into();
+            let name = name.into();
             let table = TableRef::Name { tenant, name };
             return permitted(peer, &table, Level::Write, action, state).map(drop);
         }

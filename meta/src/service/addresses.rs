@@ -54,7 +54,8 @@ impl Member {
         for (&id, node) in stored.nodes().filter(|(id, _)| **id != self.id) {
             let seeds = seeds.iter().map(ToString::to_string);
             for address in seeds.chain([self.transport.address_of(id, node)]) {
-                let (transport, disk) = (self.transport.clone(), node.disk);
+                let transport = self.transport.clone();
+                let disk = node.disk;
                 messages.spawn(async move {
                     let at = MemberNode { address, disk };
                     // A failed ping is repeated in the next round.
@@ -71,7 +72,8 @@ impl Member {
         let _one = self.changing.lock().await;
         let mut moved = BTreeMap::new();
         for (&id, node) in self.membership().nodes() {
-            let (address, disk) = (self.transport.address_of(id, node), node.disk);
+            let address = self.transport.address_of(id, node);
+            let disk = node.disk;
             if address != node.address && self.transport.ping(id, node, PING_WAIT).await {
                 moved.insert(id, MemberNode { address, disk });
             }

@@ -8,23 +8,20 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use mneme_net::{Principal, Role};
-use mneme_proto::control::{
-    CatalogueRequest, CatalogueResponse, ClusterStatus, CopyRemoval, NodeStatus, TableRef,
-};
-use mneme_proto::ids::{NodeId, TableId};
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
+use mneme_proto::ids::TableId;
+use mneme_proto::lineage::Lineage;
 use mneme_proto::refusal::Refusal;
 use ring::digest::{Context, SHA256};
 
 use crate::raft::{DiskId, MemberNode};
 use crate::service::caller::Caller;
-use crate::service::maintenance::is_maintenance;
 use crate::service::member::{Declined, Member};
 use crate::service::membership::Change;
-use crate::service::rebuild::is_about_history;
-use crate::service::{access, audit, tenants};
+use crate::service::{access, audit};
 use crate::state::State;
 use crate::state::command::{Command, Outcome};
-use crate::state::record::{NodeRecord, TableRecord};
+use crate::state::record::TableRecord;
 
 pub(super) type Answer = Result<CatalogueResponse, Declined>;
 
@@ -56,14 +53,14 @@ pub(super) fn done(outcome: Outcome) -> Answer {
 
 /// A request's sender and identity. The identity is the same in every retry and differs from that
 /// of any other request.
-pub(super) struct Asked<'a> {
+pub(super) struct RequestOrigin<'a> {
     pub(super) peer: &'a Caller,
     pub(super) identity: u64,
     /// The sender as the state records it; empty unless the request is deduplicated.
     recorded: String,
 }
 
-impl Asked<'_> {
+impl RequestOrigin<'_> {
     /// Wraps a command so that a retry of this request does not apply it again.
     pub(super) fn once(&self, command: Command) -> Command {
         Command::Once {
@@ -224,15 +221,12 @@ impl Member {
         let answer = match done_before {
             Some(revision) => Ok(CatalogueResponse::Done { revision }),
             None => {
-                self.decide(
-                    &Asked {
-                        peer,
-                        identity,
-                        recorded,
-                    },
-                    request,
-                )
-                .await
+                let origin = RequestOrigin {
+                    peer,
+                    identity,
+                    recorded,
+                };
+                self.decide(&origin, request).await
             }
         };
         if let Some(what) = audited {
@@ -241,9 +235,13 @@ impl Member {
         answer
     }
 
-    async fn decide(self: &Arc<Self>, asked: &Asked<'_>, request: CatalogueRequest) -> Answer {
+    async fn decide(
+        self: &Arc<Self>,
+        origin: &RequestOrigin<'_>,
+        request: CatalogueRequest,
+    ) -> Answer {
         use CatalogueRequest as Ask;
-        let peer = asked.peer;
+        let peer = origin.peer;
         match request {
             Ask::Hello => self.hello(),
             Ask::Answering => self.member_list(false).await,
@@ -302,28 +300,45 @@ impl Member {
             Ask::AddMember { member } => self.change(Change::Add(member)).await,
             Ask::RemoveMember { member } => self.change(Change::Remove(member)).await,
             Ask::Members => self.member_list(true).await,
-            request if is_about_history(&request) => self.about_history(asked, request).await,
-            Ask::Revoke(revocation) => self.revoke(asked, revocation).await,
-            Ask::Unrevoke { name } => self.unrevoke(asked, name).await,
+            Ask::Remember(records) => self.remember(records, Lineage::default()),
+            Ask::RememberWithLineage(told) => self.remember(told.0, told.1),
+            Ask::Rebuild { dry_run, sure } => self.rebuild(origin, (dry_run, sure), None).await,
+            Ask::RebuildFrom {
+                dry_run,
+                sure,
+                backup,
+            } => self.rebuild(origin, (dry_run, sure), Some(*backup)).await,
+            Ask::Backup => self.backup(),
+            Ask::Refuses { name, position } => self.note_refusal(name, position).await,
+            Ask::RejoinNode { name } => self.rejoin_node(origin, name).await,
+            Ask::Revoke(revocation) => self.revoke(origin, revocation).await,
+            Ask::Unrevoke { name } => self.unrevoke(origin, name).await,
             Ask::Revocations => Ok(self.revocations()),
-            Ask::Tenant(request) => self.about_tenants(asked, request).await,
-            request if is_maintenance(&request) => self.maintain(asked, request).await,
-            change => self.change_table(asked, change).await,
+            Ask::Tenant(request) => self.answer_tenant_request(origin, request).await,
+            Ask::FinishMoves { .. }
+            | Ask::NodeStops { .. }
+            | Ask::AnnounceMember { .. }
+            | Ask::Maintain(_)
+            | Ask::ListMoves { .. }
+            | Ask::Stoppable { .. }
+            | Ask::ListRemovedCopies { .. }
+            | Ask::RestoreRemovedCopies { .. } => self.maintain(origin, request).await,
+            change => self.change_table(origin, change).await,
         }
     }
 
     /// Executes a client's change. It takes effect once, however often it is retried.
-    async fn change_table(&self, asked: &Asked<'_>, request: CatalogueRequest) -> Answer {
+    async fn change_table(&self, origin: &RequestOrigin<'_>, request: CatalogueRequest) -> Answer {
         let turn = self.check_growth(&request).await?;
-        let outcome = self.write(asked.once(self.command_of(request)?)).await?;
+        let outcome = self.write(origin.once(self.command_of(request)?)).await?;
         drop(turn);
         match outcome {
-            Outcome::Table { table, .. } => self.until_served(asked.peer, table, false).await,
+            Outcome::Table { table, .. } => self.until_served(origin.peer, table, false).await,
             Outcome::Load {
                 table, generation, ..
             } => Ok(CatalogueResponse::Load {
                 generation,
-                map: self.encoded_map(asked.peer, &TableRef::Id(table))?,
+                map: self.encoded_map(origin.peer, &TableRef::Id(table))?,
             }),
             outcome => done(outcome),
         }
@@ -387,61 +402,6 @@ impl Member {
         })
     }
 
-    /// Records a node's report, or its removal of copies. A repeat changes nothing.
-    async fn report(&self, request: CatalogueRequest) -> Answer {
-        let command = match request {
-            CatalogueRequest::Report {
-                node,
-                incarnation,
-                shards,
-            } => Command::Report {
-                node,
-                incarnation,
-                shards,
-            },
-            CatalogueRequest::ReportPositions {
-                node,
-                incarnation,
-                positions,
-            } => Command::ReportPositions {
-                node,
-                incarnation,
-                positions,
-            },
-            CatalogueRequest::RemoveCopies {
-                node,
-                incarnation,
-                table,
-                mut copies,
-            } => {
-                let (leases, now) = self.leases();
-                let may_remove = |state: &State, copy: &CopyRemoval| {
-                    leases.may_remove(state, (node, table), copy, now)
-                };
-                self.view
-                    .read(|s| copies.retain(|copy| may_remove(s, copy)));
-                if copies.is_empty() {
-                    let why = "the primary's own disk is sick".into();
-                    let what = "the removal of copies".into();
-                    return Err(Refusal::Conflict { what, why }.into());
-                }
-                let by = (node, incarnation);
-                Command::RemoveCopies { by, table, copies }
-            }
-            other => {
-                let why = format!("{} is no report", access::word(&other));
-                return Err(Refusal::Internal { why }.into());
-            }
-        };
-        let outcome = self.write(command).await?;
-        self.hasten_promotions();
-        done(outcome)
-    }
-
-    fn node_state(&self, node: NodeId) -> CatalogueResponse {
-        CatalogueResponse::NodeState(self.view.read(|state| state.node_state(node)))
-    }
-
     fn list_copies(&self, peer: &Caller) -> CatalogueResponse {
         CatalogueResponse::Copies(self.view.read(|state| {
             let shown = |t: &&TableRecord| t.is_replicated() && access::may_read(peer, t, state);
@@ -467,7 +427,7 @@ impl Member {
             .read(|s| (s.cluster(), s.revision(), s.term(), s.is_young()));
         let cluster = cluster.ok_or_else(|| Refusal::Unavailable {
             why: match self.members().is_empty() {
-                true => super::founding::NOT_FOUNDED.into(),
+                true => super::bootstrap::NOT_FOUNDED.into(),
                 false => "the member has not applied its log yet".into(),
             },
         })?;
@@ -512,46 +472,5 @@ impl Member {
             let record = state.table(table)?;
             Ok(map_for(state, record, peer))
         })
-    }
-
-    /// The cluster's status. Every principal sees the members and the nodes, but only the tables
-    /// that it may read.
-    fn status(&self, peer: &Caller) -> Answer {
-        let waiting = self.rebuild_records().waiting();
-        let certs = self.transport.cert_ends();
-        let (leases, now) = self.leases();
-        let status = self.view.read(|state| {
-            let node_status = |node: &NodeRecord| {
-                let id = node.entry.node;
-                NodeStatus {
-                    entry: node.entry.clone(),
-                    alive: !node.entry.dead && leases.is_alive(id, now),
-                    silent_ms: leases.silent(id, now).as_millis() as u64,
-                    pools: leases.pools(node).to_vec(),
-                    shards: node.shards,
-                    disk: leases.disk(id).cloned(),
-                    cert_not_after_s: certs.nodes.get(&node.entry.name).copied(),
-                }
-            };
-            let mut nodes: Vec<_> = state.nodes().map(node_status).collect();
-            tenants::hide_others(peer, state, &mut nodes);
-            let members = self.members();
-            ClusterStatus {
-                cluster: state.cluster().unwrap_or_default(),
-                revision: state.revision(),
-                leader: self.leader().map_or(0, |(id, _)| id),
-                member_certs_not_after_s: members
-                    .iter()
-                    .map(|(_, at)| certs.of_member(at))
-                    .collect(),
-                members,
-                nodes,
-                tables: leases
-                    .counts
-                    .summaries(state, |table| access::may_read(peer, table, state)),
-                waiting,
-            }
-        });
-        Ok(CatalogueResponse::Status(status))
     }
 }

@@ -82,7 +82,8 @@ pub(super) fn describe(request: &CatalogueRequest, state: &State) -> Option<Stri
         } => {
             let mut line = granted(*level, &named(table), principal);
             if let Ok(record) = state.table(table) {
-                let (grantee, owner) = (Grantee::of(principal), &record.spec.tenant);
+                let grantee = Grantee::of(principal);
+                let owner = &record.spec.tenant;
                 for (held, had) in record.grants.iter().filter(|(held, _)| *held != principal) {
                     if grantee.replaces(*level, owner, (Grantee::of(held), *had)) {
                         line += &format!(", and none to {held}");

@@ -4,16 +4,19 @@ use std::collections::BTreeMap;
 
 use mneme_host::clock;
 use mneme_net::catalogue::{CatalogueError, CatalogueLink};
-use mneme_net::{Endpoint, HostPort, cluster_versions};
+use mneme_net::{Endpoint, HostPort, Role, cluster_versions};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
+use mneme_proto::frame::FrameKind;
 use mneme_proto::ids::ClusterId;
 use mneme_proto::mix64::mix64;
+use mneme_proto::refusal::Refusal;
 use mneme_proto::version::CLUSTER_VERSION_FIRST;
 use openraft::ServerState;
 use tokio::time::{sleep, timeout};
 
 use crate::limits::{CATCH_UP_WAIT, OFFER_INTERVAL, READY_POLL_INTERVAL, SEEDS_WAIT};
 use crate::service::member::{Declined, Member};
+use crate::service::{Catalogue, CatalogueOpenError};
 use crate::state::command::Command;
 use crate::state::history::HistoryChange;
 
@@ -144,7 +147,7 @@ impl Member {
 
     /// Sends join requests to the members at `seeds` until one is accepted. Returns only if the
     /// request is rejected for good, with the reason; after a success it stays pending.
-    pub(super) async fn ask_in(&self, endpoint: &Endpoint, seeds: Vec<HostPort>) -> String {
+    pub(super) async fn join_via(&self, endpoint: &Endpoint, seeds: Vec<HostPort>) -> String {
         let catalogue = CatalogueLink::new(endpoint.clone(), seeds);
         let (member, node) = self.transport.me();
         let mut said = String::new();
@@ -178,4 +181,68 @@ pub(super) fn was_removed(member: u64) -> String {
         "member {member} was taken out of the catalogue: to join again it needs an empty data \
          directory"
     )
+}
+
+/// How a member that has never been in a Raft group refuses `Hello`.
+pub(super) const NOT_FOUNDED: &str = "the catalogue is not founded yet";
+
+impl Catalogue {
+    /// Like [`Catalogue::ready`], but founds a cluster if this member belongs to none and all
+    /// members that it was told to join say the same of themselves. Only one member of a group may
+    /// call this.
+    ///
+    /// This is for members that are always started with the same command. A first member that has
+    /// lost its disk never founds a second cluster, because the others still belong to the first.
+    ///
+    /// # Errors
+    /// As [`Catalogue::ready`].
+    pub async fn ready_or_found(&self) -> Result<(), CatalogueOpenError> {
+        tokio::select! {
+            ready = self.ready() => ready,
+            why = self.found_among_new(), if !self.belongs => {
+                let path = self.path.clone();
+                Err(CatalogueOpenError::Raft { path, why })
+            }
+        }
+    }
+
+    /// Returns only if Raft cannot be initialised, with the reason.
+    async fn found_among_new(&self) -> String {
+        while !self.are_all_new().await {
+            sleep(OFFER_INTERVAL).await;
+        }
+        tracing::info!("no other member belongs to a cluster, so this one founds it");
+        match self.member.found(true).await {
+            Ok(_) => std::future::pending().await,
+            Err(why) => why,
+        }
+    }
+
+    async fn are_all_new(&self) -> bool {
+        for other in &self.join {
+            if is_new(&self.endpoint, other).await != Some(true) {
+                return false;
+            }
+        }
+        true
+    }
+}
+
+/// Whether a member has never been in a group; `None` if it does not answer.
+async fn is_new(endpoint: &Endpoint, member: &HostPort) -> Option<bool> {
+    let deadline = clock::now() + 2 * SEEDS_WAIT;
+    let link = endpoint.connect_host(member, Role::Catalogue, deadline);
+    let link = link.await.ok()?;
+    let hello = vec![CatalogueRequest::Hello.to_bytes()];
+    let answer = link.call(FrameKind::Control, 0, hello, deadline).await;
+    link.close("it was only asked for its cluster");
+    let answer = answer.ok()?;
+    let kind = answer.kind;
+    let body = answer.body.into_contiguous();
+    let answer = match kind {
+        FrameKind::Refused => CatalogueResponse::Refused(Refusal::from_bytes(&body).ok()?),
+        _ => CatalogueResponse::from_bytes(&body).ok()?,
+    };
+    let why = NOT_FOUNDED.into();
+    Some(answer == CatalogueResponse::Refused(Refusal::Unavailable { why }))
 }

@@ -46,7 +46,8 @@ impl Caller {
 
     /// The caller within its tenant, as grants are matched against it.
     pub(super) fn grantee(&self) -> Grantee<'_> {
-        let (tenant, name) = (self.tenant_name(), &self.principal.name);
+        let tenant = self.tenant_name();
+        let name = &self.principal.name;
         Grantee::InTenant { tenant, name }
     }
 

@@ -115,7 +115,8 @@ fn next_expiry(state: &State, leases: &Leases, now: Duration) -> Duration {
 /// It runs when a lease ends or a copy can be promoted, and otherwise every [`CONTROL_INTERVAL`].
 pub(super) fn control(member: Weak<Member>, woken: Arc<Notify>) {
     tokio::spawn(async move {
-        let (mut pause, mut ran) = (CONTROL_INTERVAL, Instant::now());
+        let mut pause = CONTROL_INTERVAL;
+        let mut ran = Instant::now();
         loop {
             let _ = timeout(pause, woken.notified()).await;
             let Some(member) = member.upgrade() else {
@@ -135,8 +136,8 @@ pub(super) fn control(member: Weak<Member>, woken: Arc<Notify>) {
 }
 
 impl Member {
-    /// Has the controller look at once whether a copy can be promoted.
-    pub(super) fn hasten_promotions(&self) {
+    /// Wakes the controller to check at once whether a copy can be promoted.
+    pub(super) fn wake_for_promotions(&self) {
         self.controller.notify_one();
     }
 
@@ -228,7 +229,7 @@ impl Member {
             Err(declined) => tracing::debug!(%node, ?declined, "not declared dead"),
         }
         self.leases().0.acquit(term, node);
-        self.hasten_promotions();
+        self.wake_for_promotions();
     }
 }
 
@@ -317,9 +318,9 @@ mod tests {
             report_shards(&mut state, NodeId(node), 4);
         }
         let heard = START + 2 * NODE_LEASE;
-        leases.hear(NODE, Incarnation(1), heard, vec![]);
+        leases.record_heartbeat(NODE, Incarnation(1), heard, vec![]);
         register(&mut state, "n1", Some(Incarnation(1)));
-        leases.hear(NODE, Incarnation(4), heard, vec![]);
+        leases.record_heartbeat(NODE, Incarnation(4), heard, vec![]);
         let over = heard + NODE_LEASE;
         let chosen = |leases: &Leases, now| -> Vec<u64> {
             let promotions = promotions(&state, leases, now);
@@ -330,19 +331,19 @@ mod tests {
         };
         assert!(chosen(&leases, over).is_empty());
         let almost = over - Duration::from_millis(1);
-        leases.hear(NodeId(2), Incarnation(2), almost, vec![]);
+        leases.record_heartbeat(NodeId(2), Incarnation(2), almost, vec![]);
         assert!(chosen(&leases, almost).is_empty());
         assert_eq!(chosen(&leases, over), [2; 4]);
-        leases.hear(NodeId(3), Incarnation(3), almost, vec![]);
+        leases.record_heartbeat(NodeId(3), Incarnation(3), almost, vec![]);
         assert_eq!(chosen(&leases, over), [2, 3, 2, 3]);
         let full = DiskReport {
             fault: Some("full".into()),
             unwritable: true,
             ..DiskReport::default()
         };
-        leases.hear_disk(NodeId(2), full.clone());
+        leases.record_disk(NodeId(2), full.clone());
         assert_eq!(chosen(&leases, over), [3; 4]);
-        leases.hear_disk(NodeId(3), full);
+        leases.record_disk(NodeId(3), full);
         assert_eq!(chosen(&leases, over), [2, 3, 2, 3]);
     }
 
@@ -379,7 +380,7 @@ mod tests {
     fn a_newer_life_is_not_taken_for_the_old_one() {
         let (mut state, mut leases) = (State::default(), Leases::new(START));
         register(&mut state);
-        leases.hear(NODE, Incarnation(2), START, vec![]);
+        leases.record_heartbeat(NODE, Incarnation(2), START, vec![]);
         let over = START + 2 * NODE_LEASE;
         assert_eq!(died(&state, &mut leases, over), []);
     }

@@ -16,7 +16,7 @@ use crate::state::record::TableRecord;
 pub(super) struct Counts(BTreeMap<NodeId, Vec<TableCount>>);
 
 impl Counts {
-    pub(super) fn hear(&mut self, node: NodeId, mut counts: Vec<TableCount>) {
+    pub(super) fn record(&mut self, node: NodeId, mut counts: Vec<TableCount>) {
         counts.truncate(TABLES_MAX);
         counts.sort_unstable_by_key(|count| count.table);
         self.0.insert(node, counts);
@@ -46,7 +46,8 @@ impl Counts {
     /// A table's rows and bytes. For a node that has sent no count yet, its last shard report is
     /// used.
     pub(super) fn sum(&self, state: &State, table: &TableRecord) -> (u64, u64) {
-        let (mut rows, mut bytes) = (0_u64, 0_u64);
+        let mut rows = 0_u64;
+        let mut bytes = 0_u64;
         let shards = (0..).zip(&table.shards);
         for (index, primary) in shards.filter_map(|(at, s)| Some((at, s.replicas.first()?))) {
             // The count of a dead node includes shards that other nodes have taken over since.
@@ -59,7 +60,8 @@ impl Counts {
                 (None, Some(region)) => (region.rows, region.bytes),
                 _ => continue,
             };
-            (rows, bytes) = (rows.saturating_add(more.0), bytes.saturating_add(more.1));
+            rows = rows.saturating_add(more.0);
+            bytes = bytes.saturating_add(more.1);
         }
         (rows, bytes)
     }

@@ -1,17 +1,24 @@
-//! The report on nodes and tables that need an operator's attention.
+//! What operators see: the cluster's status, its metrics, and the nodes and tables that need
+//! attention.
 
 use std::time::Duration;
 
-use mneme_proto::control::CatalogueResponse;
+use mneme_net::EndpointStats;
+use mneme_proto::control::{CatalogueResponse, ClusterStatus, NodeStatus};
 use mneme_proto::health::{ClusterHealth, NodeProblem, Sickness, TableNotes};
+use mneme_proto::map::TableState;
+use openraft::ServerState;
 
-use crate::limits::COUNT_CURRENT_FOR;
-use crate::service::access;
+use crate::limits::{COUNT_CURRENT_FOR, VOTER_ANSWERS_WITHIN};
+use crate::metrics::Gauges;
+use crate::raft::MemberId;
+use crate::service::answer::Answer;
 use crate::service::caller::Caller;
 use crate::service::leases::Leases;
 use crate::service::member::Member;
+use crate::service::{access, tenants};
 use crate::state::State;
-use crate::state::record::TableRecord;
+use crate::state::record::{NodeRecord, TableRecord};
 
 impl Member {
     /// Answers `Health`.
@@ -38,6 +45,96 @@ impl Member {
         });
         CatalogueResponse::Health(health)
     }
+
+    /// The cluster's status. Every principal sees the members and the nodes, but only the tables
+    /// that it may read.
+    pub(super) fn status(&self, peer: &Caller) -> Answer {
+        let waiting = self.rebuild_records().waiting();
+        let certs = self.transport.cert_ends();
+        let (leases, now) = self.leases();
+        let status = self.view.read(|state| {
+            let node_status = |node: &NodeRecord| {
+                let id = node.entry.node;
+                NodeStatus {
+                    entry: node.entry.clone(),
+                    alive: !node.entry.dead && leases.is_alive(id, now),
+                    silent_ms: leases.silent(id, now).as_millis() as u64,
+                    pools: leases.pools(node).to_vec(),
+                    shards: node.shards,
+                    disk: leases.disk(id).cloned(),
+                    cert_not_after_s: certs.nodes.get(&node.entry.name).copied(),
+                }
+            };
+            let mut nodes: Vec<_> = state.nodes().map(node_status).collect();
+            tenants::hide_others(peer, state, &mut nodes);
+            let members = self.members();
+            ClusterStatus {
+                cluster: state.cluster().unwrap_or_default(),
+                revision: state.revision(),
+                leader: self.leader().map_or(0, |(id, _)| id),
+                member_certs_not_after_s: members
+                    .iter()
+                    .map(|(_, at)| certs.of_member(at))
+                    .collect(),
+                members,
+                nodes,
+                tables: leases
+                    .counts
+                    .summaries(state, |table| access::may_read(peer, table, state)),
+                waiting,
+            }
+        });
+        Ok(CatalogueResponse::Status(status))
+    }
+
+    pub(super) fn metrics_text(&self, endpoint: EndpointStats) -> String {
+        let _turn = self.metrics.begin_scrape();
+        let raft = self.raft.metrics().borrow().clone();
+        let states = [
+            TableState::Creating,
+            TableState::Mutable,
+            TableState::Sealed,
+            TableState::Lost,
+            TableState::Loading,
+        ];
+        let (leases, now) = self.leases();
+        let (revision, alive, nodes, tables) = self.view.read(|state| {
+            let alive = state
+                .nodes()
+                .filter(|n| leases.is_alive(n.entry.node, now))
+                .count();
+            let count = |wanted| state.tables().filter(|t| t.state() == wanted).count();
+            let tables = states.map(|wanted| (wanted.word(), count(wanted)));
+            (state.revision(), alive, state.nodes().count(), tables)
+        });
+        let problems = self.view.read(|state| node_problems(state, &leases, now));
+        self.metrics
+            .set_problems(problems.iter().filter(|_| self.leads()));
+        drop(leases);
+        self.sample_snapshots();
+        let voters = Vec::from_iter(raft.membership_config.voter_ids());
+        let answers = |id: &&MemberId| self.transport.has_answered(**id, VOTER_ANSWERS_WITHIN);
+        let answering = self.leads().then(|| voters.iter().filter(answers).count());
+        self.metrics.set_voters(voters.len(), answering);
+        let (under_replicated_shards, shards_without_primary) = self.view.read(|state| {
+            let replicated = || state.tables().filter(|table| table.is_replicated());
+            let short = replicated().map(|table| state.copies(table).under_replicated_shards);
+            let mutable = replicated().filter(|table| table.takes_pushes());
+            (short.sum(), mutable.map(|table| table.tally.vacant).sum())
+        });
+        self.metrics.text(&Gauges {
+            revision: revision.0,
+            leads: raft.state == ServerState::Leader,
+            term: raft.current_term,
+            applied_index: raft.last_applied.map_or(0, |id| id.index),
+            log_index: raft.last_log_index.unwrap_or(0),
+            endpoint,
+            nodes: (alive, nodes - alive),
+            tables: tables.to_vec(),
+            under_replicated_shards,
+            shards_without_primary,
+        })
+    }
 }
 
 /// The problems of all nodes. Every principal may read them, so they name no table (I-13).
@@ -52,7 +149,8 @@ pub(super) fn node_problems(state: &State, leases: &Leases, now: Duration) -> Ve
         problems.push(NodeProblem::new(name, NodeProblem::REFUSES_CATALOGUE, what));
     }
     for entry in state.nodes().map(|n| &n.entry).filter(|entry| !entry.dead) {
-        let (node, health) = (entry.node, leases.health_of(entry.node));
+        let node = entry.node;
+        let health = leases.health_of(entry.node);
         let reported = health.and_then(|health| health.disk);
         if let Some(sickness) = reported.or(state.sickness(node)) {
             let is_wrong = leases

@@ -8,7 +8,7 @@ use mneme_proto::lineage::{NodeCall, NodeReply, Position};
 use tokio::time::timeout;
 
 use crate::limits::{NODES_MAX, WRITE_WAIT};
-use crate::service::answer::{Answer, Asked, done};
+use crate::service::answer::{Answer, RequestOrigin, done};
 use crate::service::caller::Caller;
 use crate::service::member::{Declined, Member};
 use crate::state::State;
@@ -61,7 +61,8 @@ impl Member {
             // A catalogue with a full disk still renews leases.
             let _ = timeout(WRITE_WAIT, self.record_leader()).await;
         }
-        let (mut probe, mut response) = (Vec::new(), None);
+        let mut probe = Vec::new();
+        let mut response = None;
         if is_known {
             let beat = match &request {
                 CatalogueRequest::Heartbeat {
@@ -81,7 +82,7 @@ impl Member {
             }
             if let Some(((process, assigned), health)) = beat.zip(call.health) {
                 let (mut leases, now) = self.leases();
-                leases.hear_health(process, assigned, health, now);
+                leases.record_health(process, assigned, health, now);
                 probe = self.view.read(|state| leases.probes(state, process.0));
             }
             response = Some(answer.to_bytes().into());
@@ -115,11 +116,11 @@ impl Member {
     }
 
     /// Takes back a node that refuses the catalogue.
-    pub(super) async fn rejoin_node(&self, asked: &Asked<'_>, name: String) -> Answer {
+    pub(super) async fn rejoin_node(&self, origin: &RequestOrigin<'_>, name: String) -> Answer {
         self.view.read(|s| s.check_second_version("node rejoin"))?;
         let command = Command::History(HistoryChange::TakeBack(name));
-        let outcome = self.write(asked.once(command)).await?;
-        self.hasten_promotions();
+        let outcome = self.write(origin.once(command)).await?;
+        self.wake_for_promotions();
         done(outcome)
     }
 }

@@ -21,7 +21,7 @@ use crate::state::State;
 use crate::state::record::NodeRecord;
 
 #[derive(Debug)]
-struct Heard {
+struct LastHeartbeat {
     incarnation: Incarnation,
     at: Duration,
     pools: Vec<PoolReport>,
@@ -33,8 +33,8 @@ struct Heard {
 pub struct Leases {
     term: u64,
     since: Duration,
-    heard: BTreeMap<NodeId, Heard>,
-    /// When the leases of processes end that a later incarnation has replaced.
+    heard: BTreeMap<NodeId, LastHeartbeat>,
+    /// When the lease of each replaced incarnation expires.
     replaced: BTreeMap<Incarnation, Duration>,
     /// Nodes that are being declared dead.
     condemned: BTreeSet<NodeId>,
@@ -42,7 +42,7 @@ pub struct Leases {
     pub(super) moves: MoveReports,
     pub(super) quotas: Quotas,
     pub(super) health: HealthReports,
-    /// Whether the history has an id of this term.
+    /// Whether this leader has written its id into the catalogue's history in this term.
     pub(super) is_recorded: bool,
 }
 
@@ -76,14 +76,14 @@ impl Leases {
     }
 
     /// Records a sign that the node is alive, with the current usage of its pools.
-    pub fn hear(
+    pub fn record_heartbeat(
         &mut self,
         node: NodeId,
         incarnation: Incarnation,
         now: Duration,
         pools: Vec<PoolReport>,
     ) {
-        let heard = Heard {
+        let heard = LastHeartbeat {
             incarnation,
             at: now,
             pools,
@@ -118,11 +118,21 @@ impl Leases {
     }
 
     /// Records the disk report of a node that was just heard from.
-    pub fn hear_disk(&mut self, node: NodeId, mut disk: DiskReport) {
+    pub fn record_disk(&mut self, node: NodeId, mut disk: DiskReport) {
         if let Some(fault) = &mut disk.fault {
             *fault = fault.chars().take(FAILURE_BYTES_MAX).collect();
         }
         self.heard.entry(node).and_modify(|h| h.disk = Some(disk));
+    }
+
+    #[doc(hidden)]
+    pub fn hear(&mut self, id: NodeId, process: Incarnation, at: Duration, pools: Vec<PoolReport>) {
+        self.record_heartbeat(id, process, at, pools);
+    }
+
+    #[doc(hidden)]
+    pub fn hear_disk(&mut self, node: NodeId, disk: DiskReport) {
+        self.record_disk(node, disk);
     }
 
     /// The node's latest disk report.
@@ -150,7 +160,8 @@ impl Leases {
                 if heard.incarnation < incarnation {
                     self.replaced
                         .insert(heard.incarnation, heard.at + NODE_LEASE);
-                    (heard.incarnation, heard.at) = (incarnation, now);
+                    heard.incarnation = incarnation;
+                    heard.at = now;
                 }
                 false
             }
@@ -247,7 +258,7 @@ mod tests {
         assert!(leases.is_alive(NODE, START));
         assert!(!leases.is_alive(NODE, START + NODE_LEASE));
         let later = START + Duration::from_secs(50);
-        leases.hear(NODE, Incarnation(1), later, vec![]);
+        leases.record_heartbeat(NODE, Incarnation(1), later, vec![]);
         assert!(leases.is_alive(NODE, later + NODE_LEASE / 2));
         assert!(!leases.is_alive(NODE, later + NODE_LEASE));
         assert_eq!(leases.silent(NODE, later), Duration::ZERO);
@@ -265,9 +276,9 @@ mod tests {
         let (mut leases, old) = (Leases::new(START), Incarnation(1));
         assert!(!leases.has_ended(NODE, old, START + NODE_LEASE / 2));
         let heard = START + 2 * NODE_LEASE;
-        leases.hear(NODE, old, heard, vec![]);
+        leases.record_heartbeat(NODE, old, heard, vec![]);
         for later in [2, 3] {
-            leases.hear(NODE, Incarnation(later), heard + NODE_LEASE / 2, vec![]);
+            leases.record_heartbeat(NODE, Incarnation(later), heard + NODE_LEASE / 2, vec![]);
             assert!(!leases.has_ended(NODE, old, heard + NODE_LEASE / 2));
             assert!(leases.has_ended(NODE, old, heard + NODE_LEASE));
         }
@@ -280,7 +291,7 @@ mod tests {
     #[test]
     fn a_new_life_is_not_condemned_for_the_silence_of_the_old_one() {
         let mut leases = Leases::new(START);
-        leases.hear(NODE, Incarnation(2), START, vec![]);
+        leases.record_heartbeat(NODE, Incarnation(2), START, vec![]);
         let later = START + 2 * NODE_LEASE;
         assert!(!leases.condemn(NODE, Incarnation(1), later));
         assert!(!leases.condemn(NODE, Incarnation(3), later));

@@ -135,9 +135,9 @@ fn primary_nodes(table: &TableRecord) -> BTreeSet<NodeId> {
 }
 
 impl Ledger {
-    /// Takes in the counts of a heartbeat, and forgets those that are outdated. A table with a
+    /// Records the counts of a heartbeat, and forgets those that are outdated. A table with a
     /// quota keeps its count, since a heartbeat has none during a claim.
-    pub(super) fn hear(&mut self, state: &State, process: Process, counts: &[RowCount]) {
+    pub(super) fn record(&mut self, state: &State, process: Process, counts: &[RowCount]) {
         counts.iter().for_each(|count| self.count(process, *count));
         let table = |id: &TableId| state.table(&TableRef::Id(*id)).ok();
         if let Some(rows) = self.rows.get_mut(&process.0) {
@@ -149,8 +149,8 @@ impl Ledger {
             .retain(|(id, version), _| table(id).is_some_and(|t| t.loads.contains(version)));
     }
 
-    /// Takes in what a heartbeat says of a node's views.
-    pub(super) fn hear_views(&mut self, node: NodeId, viewed: Vec<Viewed>) {
+    /// Records what a heartbeat says of a node's views.
+    pub(super) fn record_views(&mut self, node: NodeId, viewed: Vec<Viewed>) {
         self.viewed.insert(node, viewed);
         self.viewed.retain(|_, viewed| !viewed.is_empty());
     }
@@ -241,7 +241,8 @@ impl Ledger {
                     .saturating_sub(previous.unwrap_or(0))
             }
             (CatalogueRequest::SetTable { options, .. }, _) => {
-                let (mut spec, mut settings) = (table.spec.clone(), table.options.clone());
+                let mut spec = table.spec.clone();
+                let mut settings = table.options.clone();
                 // The command refuses what is not valid.
                 for (name, value) in options {
                     match name.as_str() {

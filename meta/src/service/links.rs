@@ -20,10 +20,8 @@ use crate::service::member::Member;
 /// limit, which clients cannot exhaust.
 pub(super) async fn serve(member: Arc<Member>, endpoint: Endpoint) {
     let mut links = JoinSet::new();
-    let (servers, clients) = (
-        FairSemaphore::new(SERVER_LINKS_MAX, 0),
-        FairSemaphore::new(CLIENT_LINKS_MAX, 0),
-    );
+    let servers = FairSemaphore::new(SERVER_LINKS_MAX, 0);
+    let clients = FairSemaphore::new(CLIENT_LINKS_MAX, 0);
     loop {
         tokio::select! {
             link = endpoint.accept() => match link {

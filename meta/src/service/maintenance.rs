@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use crate::limits::{MOVES_INTERVAL, MOVES_INTERVAL_MIN, PROMOTED_HEARD_WITHIN, WRITE_WAIT};
 use crate::planner::{self, Task, TaskState};
 use crate::service::access;
-use crate::service::answer::{Answer, Asked, done};
+use crate::service::answer::{Answer, RequestOrigin, done};
 use crate::service::caller::Caller;
 use crate::service::member::Member;
 use crate::state::State;
@@ -33,29 +33,17 @@ struct Progress {
     bytes_per_s: u64,
 }
 
-/// Whether [`Member::maintain`] answers this request.
-pub(super) const fn is_maintenance(request: &CatalogueRequest) -> bool {
-    use CatalogueRequest as Ask;
-    matches!(
-        request,
-        Ask::FinishMoves { .. }
-            | Ask::NodeStops { .. }
-            | Ask::AnnounceMember { .. }
-            | Ask::Maintain(_)
-            | Ask::ListMoves { .. }
-            | Ask::Stoppable { .. }
-            | Ask::ListRemovedCopies { .. }
-            | Ask::RestoreRemovedCopies { .. }
-    )
-}
-
 impl Member {
     /// Answers the requests of this module.
-    pub(super) async fn maintain(&self, asked: &Asked<'_>, request: CatalogueRequest) -> Answer {
+    pub(super) async fn maintain(
+        &self,
+        origin: &RequestOrigin<'_>,
+        request: CatalogueRequest,
+    ) -> Answer {
         use CatalogueRequest as Ask;
         let command = match request {
             Ask::ListMoves { with_rebalance } => {
-                return Ok(self.moves_status(asked.peer, with_rebalance));
+                return Ok(self.moves_status(origin.peer, with_rebalance));
             }
             Ask::Stoppable { node } => {
                 let silent = self.silent_nodes().await;
@@ -63,7 +51,7 @@ impl Member {
                     .view
                     .read(|state| state.stop_obstacles(&node, &silent))?;
                 for obstacle in &mut obstacles {
-                    obstacle.table = asked.peer.table_name(&obstacle.table);
+                    obstacle.table = origin.peer.table_name(&obstacle.table);
                 }
                 return Ok(CatalogueResponse::StopObstacles(obstacles));
             }
@@ -71,19 +59,19 @@ impl Member {
                 let list = |state: &State| state.table(&table).map(|t| state.removed_copies(t));
                 let mut copies = self.view.read(list)?;
                 // A client of release 0.3.0 fails unless every listed node answers.
-                copies.retain(|copy| !(asked.peer.is_released && copy.node.dead));
+                copies.retain(|copy| !(origin.peer.is_released && copy.node.dead));
                 return Ok(CatalogueResponse::RemovedCopies(copies));
             }
             Ask::Maintain(change) => {
-                tracing::info!(by = %asked.peer, ?change, "an operator's change");
+                tracing::info!(by = %origin.peer, ?change, "an operator's change");
                 let members = self.members().into_iter().map(|(id, _)| id).collect();
-                self.write(asked.once(Command::Maintain { change, members }))
+                self.write(origin.once(Command::Maintain { change, members }))
                     .await?;
                 self.mover.notify_one();
-                return Ok(self.moves_status(asked.peer, false));
+                return Ok(self.moves_status(origin.peer, false));
             }
             Ask::RestoreRemovedCopies { table, copies } => {
-                asked.once(Command::RestoreRemoved { table, copies })
+                origin.once(Command::RestoreRemoved { table, copies })
             }
             Ask::FinishMoves {
                 node,
@@ -106,7 +94,7 @@ impl Member {
             }
         };
         let outcome = self.write(command).await?;
-        self.hasten_promotions();
+        self.wake_for_promotions();
         self.mover.notify_one();
         done(outcome)
     }
@@ -153,7 +141,8 @@ impl Member {
     }
 
     fn progress(&self) -> Progress {
-        let ((leases, now), mut progress) = (self.leases(), Progress::default());
+        let (leases, now) = self.leases();
+        let mut progress = Progress::default();
         let reports = leases.moves.activity.iter();
         for (node, activity) in reports.filter(|(node, _)| leases.is_alive(**node, now)) {
             progress.copied.extend(activity.copying.iter().copied());
@@ -170,13 +159,15 @@ impl Member {
     fn moves_status(&self, peer: &Caller, with_rebalance: bool) -> CatalogueResponse {
         let ((state, observed), progress, members) =
             (self.observe(), self.progress(), self.members());
-        let (upkeep, mut status) = (state.upkeep(), MaintenanceStatus::default());
+        let upkeep = state.upkeep();
+        let mut status = MaintenanceStatus::default();
         let tasks = planner::plan(&state, &observed, with_rebalance || upkeep.is_rebalancing);
         status.moves = groups(&state, peer, tasks, &progress);
         if peer.role != Role::Client || !status.moves.is_empty() {
             status.copied_bytes_per_s = progress.bytes_per_s;
         }
-        (status.settings, status.version) = (upkeep.settings, upkeep.version);
+        status.settings = upkeep.settings;
+        status.version = upkeep.version;
         status.is_rebalancing = upkeep.is_rebalancing;
         for node in state.nodes() {
             let name = &node.entry.name;
@@ -192,7 +183,8 @@ impl Member {
 
     /// Tells the catalogue this member's versions, and again after a rebuild. It never returns.
     pub(super) async fn announce_versions(self: Arc<Self>, endpoint: Endpoint) {
-        let (member, versions) = (self.id, cluster_versions());
+        let member = self.id;
+        let versions = cluster_versions();
         loop {
             let is_due = |s: &State| s.cluster().is_some() && s.upkeep().member(member) != versions;
             if self.view.read(is_due) {
@@ -222,7 +214,8 @@ fn groups(state: &State, peer: &Caller, tasks: Vec<Task>, progress: &Progress) -
     let name = |node: Option<NodeId>| Some(state.node(node?)?.entry.name.clone());
     let mut groups = BTreeMap::new();
     for task in tasks {
-        let (plan, id) = (task.plan, task.shard.table);
+        let plan = task.plan;
+        let id = task.shard.table;
         let table = state.table(&TableRef::Id(id)).ok();
         let Some(table) = table.filter(|table| access::may_read(peer, table, state)) else {
             continue;
@@ -240,7 +233,8 @@ fn groups(state: &State, peer: &Caller, tasks: Vec<Task>, progress: &Progress) -
         let key = (plan.cause, id, from, waits_for.clone());
         let group = groups.entry(key).or_insert_with(|| {
             let mut group = MoveGroup::new(peer.table_name(&table.spec.full_name()), plan.cause);
-            (group.from, group.waits_for) = (name(from), waits_for);
+            group.from = name(from);
+            group.waits_for = waits_for;
             group
         });
         let copied = progress.copied.get(&task.shard).filter(|_| is_running);

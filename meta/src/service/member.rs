@@ -3,9 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mneme_net::EndpointStats;
 use mneme_proto::control::CatalogueResponse;
-use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{Config, ServerState};
@@ -13,20 +11,19 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::elections::Elections;
-use crate::limits::{LEAD_DOUBT_MS, VOTER_ANSWERS_WITHIN, WRITE_WAIT};
+use crate::limits::{LEAD_DOUBT_MS, WRITE_WAIT};
 use crate::log_store::LogStore;
 use crate::log_store::database::CatalogueStore;
 use crate::log_store::format::FormatError;
-use crate::metrics::{Gauges, Metrics};
+use crate::metrics::Metrics;
 use crate::network::transport::Transport;
 use crate::network::{Peers, Wire};
 use crate::raft::{DiskId, MemberId, MemberNode, Raft};
 use crate::service::clock::Clock;
 use crate::service::controller::control;
-use crate::service::health::node_problems;
 use crate::service::inbox::Inbox;
 use crate::service::leases::Leases;
-use crate::service::membership::{Offers, tend};
+use crate::service::membership::{Offers, maintain_membership};
 use crate::service::mover::move_copies;
 use crate::service::rebuild::RebuildRecords;
 use crate::service::rounds::Rounds;
@@ -119,7 +116,8 @@ impl Member {
         let transport = Transport::new(setup.id, node, wire);
         let machine = StateMachine::open(setup.store.clone()).map_err(|e| e.to_string())?;
         let view = machine.view();
-        let (peers, log) = (Peers(transport.clone()), LogStore::new(setup.store.clone()));
+        let peers = Peers(transport.clone());
+        let log = LogStore::new(setup.store.clone());
         log.resign(setup.id).map_err(|e| e.to_string())?;
         let raft = Raft::new(setup.id, setup.config, peers, log.clone(), machine)
             .await
@@ -150,7 +148,7 @@ impl Member {
             raft,
         });
         retire(&member);
-        tend(Arc::downgrade(&member));
+        maintain_membership(Arc::downgrade(&member));
         control(Arc::downgrade(&member), member.controller.clone());
         move_copies(Arc::downgrade(&member), member.mover.clone());
         Ok(member)
@@ -256,7 +254,7 @@ impl Member {
         match declined {
             // A catalogue that awaits a rebuild cannot know yet whether the table exists.
             Declined::Refused(Refusal::UnknownTable { .. } | Refusal::NotPermitted { .. })
-                if let Err(awaits) = self.check_remembered() =>
+                if let Err(awaits) = self.check_no_rebuild_pending() =>
             {
                 CatalogueResponse::Refused(awaits)
             }
@@ -316,61 +314,13 @@ impl Member {
         }
         Ok(())
     }
-
-    pub(super) fn metrics_text(&self, endpoint: EndpointStats) -> String {
-        let _turn = self.metrics.begin_scrape();
-        let raft = self.raft.metrics().borrow().clone();
-        let states = [
-            TableState::Creating,
-            TableState::Mutable,
-            TableState::Sealed,
-            TableState::Lost,
-            TableState::Loading,
-        ];
-        let (leases, now) = self.leases();
-        let (revision, alive, nodes, tables) = self.view.read(|state| {
-            let alive = state
-                .nodes()
-                .filter(|n| leases.is_alive(n.entry.node, now))
-                .count();
-            let count = |wanted| state.tables().filter(|t| t.state() == wanted).count();
-            let tables = states.map(|wanted| (wanted.word(), count(wanted)));
-            (state.revision(), alive, state.nodes().count(), tables)
-        });
-        let problems = self.view.read(|state| node_problems(state, &leases, now));
-        self.metrics
-            .set_problems(problems.iter().filter(|_| self.leads()));
-        drop(leases);
-        self.sample_snapshots();
-        let voters = Vec::from_iter(raft.membership_config.voter_ids());
-        let answers = |id: &&MemberId| self.transport.has_answered(**id, VOTER_ANSWERS_WITHIN);
-        let answering = self.leads().then(|| voters.iter().filter(answers).count());
-        self.metrics.set_voters(voters.len(), answering);
-        let (under_replicated_shards, shards_without_primary) = self.view.read(|state| {
-            let replicated = || state.tables().filter(|table| table.is_replicated());
-            let short = replicated().map(|table| state.copies(table).under_replicated_shards);
-            let mutable = replicated().filter(|table| table.takes_pushes());
-            (short.sum(), mutable.map(|table| table.tally.vacant).sum())
-        });
-        self.metrics.text(&Gauges {
-            revision: revision.0,
-            leads: raft.state == ServerState::Leader,
-            term: raft.current_term,
-            applied_index: raft.last_applied.map_or(0, |id| id.index),
-            log_index: raft.last_log_index.unwrap_or(0),
-            endpoint,
-            nodes: (alive, nodes - alive),
-            tables: tables.to_vec(),
-            under_replicated_shards,
-            shards_without_primary,
-        })
-    }
 }
 
 /// Spawns a task that records this member's removal on disk before it signals `removed`, so that
 /// the member does not rejoin by itself after a restart.
 fn retire(member: &Arc<Member>) {
-    let (mut dismissed, member) = (member.transport.dismissed(), Arc::downgrade(member));
+    let mut dismissed = member.transport.dismissed();
+    let member = Arc::downgrade(member);
     tokio::spawn(async move {
         if dismissed.wait_for(|dismissed| *dismissed).await.is_err() {
             return;

@@ -59,7 +59,7 @@ pub(super) enum Change {
 /// Spawns the membership maintenance task, which ends when the member is dropped. On the leader it
 /// finishes interrupted changes and promotes standbys that did not answer when they joined. On a
 /// standby it detects that the member has been removed.
-pub(super) fn tend(member: Weak<Member>) {
+pub(super) fn maintain_membership(member: Weak<Member>) {
     tokio::spawn(async move {
         loop {
             sleep(TEND_INTERVAL).await;
@@ -304,7 +304,9 @@ impl Member {
     async fn answering(&self, membership: &Membership<MemberId, MemberNode>) -> BTreeSet<MemberId> {
         let mut asked = JoinSet::new();
         for (id, node) in membership.nodes() {
-            let (transport, id, node) = (self.transport.clone(), *id, node.clone());
+            let transport = self.transport.clone();
+            let id = *id;
+            let node = node.clone();
             asked.spawn(async move { transport.ping(id, &node, PING_WAIT).await.then_some(id) });
         }
         asked.join_all().await.into_iter().flatten().collect()

@@ -9,7 +9,6 @@ mod caller;
 mod clock;
 mod controller;
 mod counts;
-mod founding;
 mod health;
 mod history;
 mod inbox;
@@ -206,7 +205,8 @@ impl Catalogue {
                 return Err(not_initialised());
             }
             if belongs && options.join.is_empty() && !member.is_known().await.map_err(failed)? {
-                let (path, member) = (path.clone(), options.id);
+                let path = path.clone();
+                let member = options.id;
                 return Err(StoreOpenError::Removed { path, member }.into());
             }
             let Some(addr) = options.http else {
@@ -259,7 +259,7 @@ impl Catalogue {
             }
             tokio::select! {
                 ready = self.member.until_ready() => ready?,
-                why = self.member.ask_in(&self.endpoint, self.join.clone()) => return Err(why),
+                why = self.member.join_via(&self.endpoint, self.join.clone()) => return Err(why),
             }
             self.member.until_votes_are_given().await;
             Ok(())

@@ -75,7 +75,8 @@ impl MoveReports {
     fn loading(&mut self, state: &State, now: Duration) -> BTreeSet<TableId> {
         let reported = self.activity.iter().filter(|(n, _)| !state.is_dead(**n));
         let reported: BTreeSet<_> = reported.flat_map(|(_, a)| &a.loading).copied().collect();
-        let (before, mut loading) = (std::mem::take(&mut self.loads), BTreeSet::new());
+        let before = std::mem::take(&mut self.loads);
+        let mut loading = BTreeSet::new();
         for table in state.tables().filter(|table| !table.loads.is_empty()) {
             let known = before.get(&table.id).filter(|(g, _)| *g == table.allocated);
             let since = known.map_or(now, |(_, since)| *since);
@@ -94,7 +95,8 @@ impl MoveReports {
 impl Leases {
     /// What the planner needs to know beside the state.
     pub fn observe(&mut self, state: &State, now: Duration) -> Observed {
-        let (loading, failing) = (self.moves.loading(state, now), self.moves.failing(now));
+        let loading = self.moves.loading(state, now);
+        let failing = self.moves.failing(now);
         let facts = |node: &NodeRecord| {
             let id = node.entry.node;
             let failed_at = self.moves.failed_nodes.get(&id);
@@ -197,7 +199,8 @@ impl Member {
             && !tasks.iter().any(is_busy)
             && observed.nodes.values().all(is_settled)
         {
-            let (change, members) = (Maintenance::Rebalance { runs: false }, Vec::new());
+            let change = Maintenance::Rebalance { runs: false };
+            let members = Vec::new();
             self.write(Command::Maintain { change, members }).await?;
             tracing::info!("the cluster is balanced");
         }

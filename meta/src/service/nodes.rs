@@ -1,12 +1,15 @@
-//! The requests by which a node enters the cluster, keeps its lease and finds its tables.
+//! The requests by which a node registers, renews its lease, finds its tables and reports on them.
 
-use mneme_proto::control::{CatalogueResponse, DiskReport, NodeRegistration, PoolReport};
+use mneme_proto::control::{
+    CatalogueRequest, CatalogueResponse, CopyRemoval, DiskReport, NodeRegistration, PoolReport,
+};
 use mneme_proto::heartbeat::Vitals;
 use mneme_proto::ids::{Incarnation, NodeId, TableId};
 use mneme_proto::refusal::Refusal;
 
 use crate::limits::MAPS_BYTES;
-use crate::service::answer::{Answer, unexpected};
+use crate::service::access;
+use crate::service::answer::{Answer, done, unexpected};
 use crate::service::member::{Declined, Member};
 use crate::state::State;
 use crate::state::command::{Command, Outcome};
@@ -15,8 +18,9 @@ use crate::state::nodes::check_pools;
 
 impl Member {
     pub(super) async fn register(&self, registration: NodeRegistration) -> Answer {
-        self.check_remembered()?;
-        let (name, pools) = (registration.name.clone(), registration.pools.clone());
+        self.check_no_rebuild_pending()?;
+        let name = registration.name.clone();
+        let pools = registration.pools.clone();
         let outcome = self.write(Command::Register(registration)).await?;
         let Outcome::Registered {
             node,
@@ -29,7 +33,7 @@ impl Member {
         };
         tracing::info!(%name, %node, %incarnation, "a node registered");
         let (mut leases, now) = self.leases();
-        leases.hear(node, incarnation, now, pools);
+        leases.record_heartbeat(node, incarnation, now, pools);
         Ok(CatalogueResponse::Registered {
             cluster: self.view.read(|s| s.cluster()).unwrap_or_default(),
             term: self.view.read(State::term),
@@ -72,7 +76,8 @@ impl Member {
         vitals: Vitals,
     ) -> Answer {
         check_pools(&pools)?;
-        let (assigned, roster) = (vitals.assigned, vitals.roster);
+        let assigned = vitals.assigned;
+        let roster = vitals.roster;
         let (dead, is_announced) = {
             // Check and record under one lock, so that the next registration sees this renewal.
             let (mut leases, now) = self.leases();
@@ -84,16 +89,17 @@ impl Member {
                 let why = "the node's lease was over: it is being declared dead".into();
                 return Err(Refusal::Unavailable { why }.into());
             }
-            leases.hear(node, incarnation, now, pools);
-            leases.hear_disk(node, disk);
+            leases.record_heartbeat(node, incarnation, now, pools);
+            leases.record_disk(node, disk);
             if let Some(counts) = vitals.counts {
-                leases.counts.hear(node, counts);
+                leases.counts.record(node, counts);
             }
             leases.moves.activity.insert(node, vitals.activity);
             known
         };
         if !is_announced {
-            let (who, versions) = (Announcer::Node(node, incarnation), vitals.versions);
+            let who = Announcer::Node(node, incarnation);
+            let versions = vitals.versions;
             // A catalogue with a full disk still renews leases.
             if let Err(Declined::Refused(refusal @ Refusal::Conflict { .. })) =
                 self.write(Command::Announce { who, versions }).await
@@ -143,5 +149,60 @@ impl Member {
                 maps: maps.take_while(fits).collect(),
             }
         })
+    }
+
+    /// Records a node's report, or its removal of copies. A repeat changes nothing.
+    pub(super) async fn report(&self, request: CatalogueRequest) -> Answer {
+        let command = match request {
+            CatalogueRequest::Report {
+                node,
+                incarnation,
+                shards,
+            } => Command::Report {
+                node,
+                incarnation,
+                shards,
+            },
+            CatalogueRequest::ReportPositions {
+                node,
+                incarnation,
+                positions,
+            } => Command::ReportPositions {
+                node,
+                incarnation,
+                positions,
+            },
+            CatalogueRequest::RemoveCopies {
+                node,
+                incarnation,
+                table,
+                mut copies,
+            } => {
+                let (leases, now) = self.leases();
+                let may_remove = |state: &State, copy: &CopyRemoval| {
+                    leases.may_remove(state, (node, table), copy, now)
+                };
+                self.view
+                    .read(|s| copies.retain(|copy| may_remove(s, copy)));
+                if copies.is_empty() {
+                    let why = "the primary's own disk is sick".into();
+                    let what = "the removal of copies".into();
+                    return Err(Refusal::Conflict { what, why }.into());
+                }
+                let by = (node, incarnation);
+                Command::RemoveCopies { by, table, copies }
+            }
+            other => {
+                let why = format!("{} is no report", access::word(&other));
+                return Err(Refusal::Internal { why }.into());
+            }
+        };
+        let outcome = self.write(command).await?;
+        self.wake_for_promotions();
+        done(outcome)
+    }
+
+    pub(super) fn node_state(&self, node: NodeId) -> CatalogueResponse {
+        CatalogueResponse::NodeState(self.view.read(|state| state.node_state(node)))
     }
 }

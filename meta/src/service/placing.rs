@@ -37,7 +37,7 @@ impl Member {
         loading: bool,
         expected_rows: Option<u64>,
     ) -> Answer {
-        self.check_remembered()?;
+        self.check_no_rebuild_pending()?;
         spec.validate().map_err(Refusal::from)?;
         options.validate().map_err(Refusal::from)?;
         if options.padded {
@@ -46,8 +46,10 @@ impl Member {
         // A member of the release before could not store it. The client warns if it is dropped.
         options.pad_ends_text &= self.view.read(|state| state.has_second_version());
         let name = (spec.tenant.clone(), spec.name.clone());
-        let (tier, copies) = (spec.tier, options.copies());
-        (options.replaced, options.was_replicated) = (None, false);
+        let tier = spec.tier;
+        let copies = options.copies();
+        options.replaced = None;
+        options.was_replicated = false;
         options.row_seed.get_or_insert(RowSeed::of_new_table(&spec));
         let turn = self.placing.lock().await;
         let placed = {
@@ -206,7 +208,8 @@ impl Member {
                 state.staying(shard).map(|copy| copy.node).collect()
             };
             let before: Vec<_> = table.shards.iter().map(staying).collect();
-            let (mut sets, targets) = (before.clone(), leases.targets(state, table.spec.tier, now));
+            let mut sets = before.clone();
+            let targets = leases.targets(state, table.spec.tier, now);
             // The table may have had more nodes before copies were removed.
             let all_copies = table.shards.len() * table.options.copies() as usize;
             let nodes = table.nodes().len().max(all_copies.min(UNSIZED_NODES_MAX));

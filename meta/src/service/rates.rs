@@ -15,7 +15,7 @@ pub(super) struct Rates(BTreeMap<String, BTreeMap<NodeId, Traffic>>);
 
 impl Rates {
     /// Replaces a node's report.
-    pub(super) fn hear(&mut self, node: NodeId, traffic: Vec<(String, Traffic)>) {
+    pub(super) fn record(&mut self, node: NodeId, traffic: Vec<(String, Traffic)>) {
         self.0.retain(|_, nodes| {
             nodes.remove(&node);
             !nodes.is_empty()
@@ -66,7 +66,8 @@ impl Rates {
 /// What the nodes want is met by max-min fairness. The rest goes to the nodes that have throttled
 /// requests, or else to all. The shares of all nodes add up to `limit`.
 fn divide(limit: f64, nodes: usize, all: &[RateUse], own: RateUse) -> f64 {
-    let (equal, mut left) = (limit / nodes as f64, limit * (1.0 - RATE_FLOOR_PART));
+    let equal = limit / nodes as f64;
+    let mut left = limit * (1.0 - RATE_FLOOR_PART);
     let wanted = |rate: &RateUse| match rate.is_throttled {
         true => (rate.wanted as f64).max(equal * RATE_THROTTLED_PART),
         false => rate.wanted as f64,
@@ -77,7 +78,8 @@ fn divide(limit: f64, nodes: usize, all: &[RateUse], own: RateUse) -> f64 {
     for (at, demand) in demands.iter().enumerate() {
         let fair = left / (demands.len() - at) as f64;
         if *demand > fair {
-            (most, left) = (fair, 0.0);
+            most = fair;
+            left = 0.0;
             break;
         }
         left -= demand;

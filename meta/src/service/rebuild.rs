@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mneme_proto::backup::CatalogueBackup;
-use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
+use mneme_proto::control::CatalogueResponse;
 use mneme_proto::ids::NodeId;
 use mneme_proto::lineage::{self, Leader, Lineage};
 use mneme_proto::records::{NodeRecords, RebuildPlan, RememberedTable};
@@ -17,8 +17,7 @@ use mneme_proto::version::CLUSTER_VERSION_FIRST;
 use tokio::time::{sleep, timeout};
 
 use crate::limits::{READY_POLL_INTERVAL, REMEMBER_PARTS_MAX, REMEMBERED_WITHIN, RETURN_WAIT};
-use crate::service::access;
-use crate::service::answer::{Answer, Asked, unexpected};
+use crate::service::answer::{Answer, RequestOrigin, unexpected};
 use crate::service::member::Member;
 use crate::state::State;
 use crate::state::backup::{self, Restoration};
@@ -54,9 +53,10 @@ pub(super) struct RebuildRecords {
 impl RebuildRecords {
     /// Stores one part of a node's records and returns the next missing part. If two processes use
     /// one name, the newer incarnation wins.
-    fn hear(&mut self, mut records: NodeRecords, lineage: Lineage, now: Duration) -> Option<u32> {
+    fn record(&mut self, mut records: NodeRecords, lineage: Lineage, now: Duration) -> Option<u32> {
         let name = records.entry.name.clone();
-        let (part, tables) = (records.part.take(), std::mem::take(&mut records.tables));
+        let part = records.part.take();
+        let tables = std::mem::take(&mut records.tables);
         let known = self.told.get(&name).map(|told| &told.records);
         let known = known.map(|known| (known.entry.incarnation, known.digest));
         if known.is_some_and(|(life, _)| life > records.entry.incarnation) {
@@ -71,7 +71,8 @@ impl RebuildRecords {
             heard: now,
             parts: BTreeMap::new(),
         });
-        (told.lineage, told.heard) = (lineage, now);
+        told.lineage = lineage;
+        told.heard = now;
         if let Some(part) = part.filter(|part| *part < told.records.parts) {
             told.parts.insert(part, tables);
         }
@@ -131,21 +132,6 @@ impl RebuildRecords {
     }
 }
 
-/// Whether [`Member::about_history`] answers this request.
-pub(super) const fn is_about_history(request: &CatalogueRequest) -> bool {
-    use CatalogueRequest as Ask;
-    matches!(
-        request,
-        Ask::Remember(_)
-            | Ask::RememberWithLineage(_)
-            | Ask::Rebuild { .. }
-            | Ask::RebuildFrom { .. }
-            | Ask::Backup
-            | Ask::Refuses { .. }
-            | Ask::RejoinNode { .. }
-    )
-}
-
 /// Takes the admins out of a backup whom a newer record of a table of their tenant no longer lists
 /// (I-13).
 fn drop_former_admins(backup: &mut CatalogueBackup, records: &[NodeRecords]) {
@@ -163,38 +149,15 @@ fn drop_former_admins(backup: &mut CatalogueBackup, records: &[NodeRecords]) {
 }
 
 impl Member {
-    /// Answers the requests about rebuilds, backups and nodes that refuse the catalogue.
-    pub(super) async fn about_history(
-        &self,
-        asked: &Asked<'_>,
-        request: CatalogueRequest,
-    ) -> Answer {
-        use CatalogueRequest as Ask;
-        match request {
-            Ask::Remember(records) => self.remember(records, Lineage::default()),
-            Ask::RememberWithLineage(told) => self.remember(told.0, told.1),
-            Ask::Rebuild { dry_run, sure } => self.rebuild(asked, (dry_run, sure), None).await,
-            Ask::RebuildFrom {
-                dry_run,
-                sure,
-                backup,
-            } => self.rebuild(asked, (dry_run, sure), Some(*backup)).await,
-            Ask::Backup => {
-                self.check_remembered()?;
-                let backup = self.view.read(State::backup);
-                Ok(CatalogueResponse::Backup(Box::new(backup)))
-            }
-            Ask::Refuses { name, position } => self.note_refusal(name, position).await,
-            Ask::RejoinNode { name } => self.rejoin_node(asked, name).await,
-            other => {
-                let why = format!("{} is not about the history", access::word(&other));
-                Err(Refusal::Internal { why }.into())
-            }
-        }
+    /// A backup of what the nodes do not record.
+    pub(super) fn backup(&self) -> Answer {
+        self.check_no_rebuild_pending()?;
+        let backup = self.view.read(State::backup);
+        Ok(CatalogueResponse::Backup(Box::new(backup)))
     }
 
     /// Refuses to allocate anything while nodes remember a catalogue that was lost.
-    pub(super) fn check_remembered(&self) -> Result<(), Refusal> {
+    pub(super) fn check_no_rebuild_pending(&self) -> Result<(), Refusal> {
         let young = self.view.read(State::is_young);
         let rebuild_records = self.rebuild_records();
         let Some((name, _)) = rebuild_records.told.first_key_value().filter(|_| young) else {
@@ -208,7 +171,7 @@ impl Member {
     }
 
     /// Handles the records of a node whose cluster id differs from this catalogue's.
-    fn remember(&self, records: NodeRecords, lineage: Lineage) -> Answer {
+    pub(super) fn remember(&self, records: NodeRecords, lineage: Lineage) -> Answer {
         let (young, own) = self.view.read(|state| (state.is_young(), state.cluster()));
         if own == Some(records.cluster) {
             // The catalogue has just been rebuilt.
@@ -235,19 +198,19 @@ impl Member {
             .into());
         }
         let now = self.leases().1;
-        let missing = self.rebuild_records().hear(records, lineage, now);
+        let missing = self.rebuild_records().record(records, lineage, now);
         Ok(CatalogueResponse::Remembered { missing })
     }
 
     /// Rebuilds the catalogue from the nodes' records, or with `dry_run` only returns the plan. If
     /// a known node has not sent its records, the rebuild happens only when `sure` is set.
-    async fn rebuild(
+    pub(super) async fn rebuild(
         &self,
-        asked: &Asked<'_>,
+        origin: &RequestOrigin<'_>,
         (dry_run, sure): (bool, bool),
         backup: Option<CatalogueBackup>,
     ) -> Answer {
-        let identity = asked.identity;
+        let identity = origin.identity;
         if let Some((_, done)) = self
             .rebuild_records()
             .done
@@ -290,7 +253,7 @@ impl Member {
             let (mut leases, now) = self.leases();
             for node in records.into_iter().filter(|node| !node.entry.dead) {
                 // The node has one full lease in which to come back.
-                leases.hear(node.entry.node, node.entry.incarnation, now, node.pools);
+                leases.record_heartbeat(node.entry.node, node.entry.incarnation, now, node.pools);
             }
             now
         };
@@ -300,7 +263,7 @@ impl Member {
             rebuild_records.done = Some((identity, plan.clone()));
         }
         // Slower nodes do not delay the answer: clients that need their rows wait for them.
-        let _ = timeout(RETURN_WAIT, self.until_back(&nodes, rebuilt_at)).await;
+        let _ = timeout(RETURN_WAIT, self.wait_for_nodes(&nodes, rebuilt_at)).await;
         Ok(CatalogueResponse::Rebuilt(plan))
     }
 
@@ -353,7 +316,8 @@ impl Member {
         self.view.read(|s| s.check_second_version("--from"))?;
         backup::check(&backup)?;
         if !dry_run {
-            let (rebuilt, backup) = (None, Some(backup));
+            let rebuilt = None;
+            let backup = Some(backup);
             let restoration = Box::new(Restoration { rebuilt, backup });
             self.write(Command::Restore(restoration)).await?;
         }
@@ -369,7 +333,7 @@ impl Member {
     }
 
     /// Waits until `nodes` have renewed their leases and serve all shards that they still hold.
-    async fn until_back(&self, nodes: &BTreeSet<NodeId>, since: Duration) {
+    async fn wait_for_nodes(&self, nodes: &BTreeSet<NodeId>, since: Duration) {
         let is_back = || {
             let (leases, now) = self.leases();
             let renewed = |node| leases.silent(node, now) < now.saturating_sub(since);

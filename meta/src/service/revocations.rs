@@ -14,7 +14,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::revocation::Revocation;
 
 use crate::limits::REVOCATION_AHEAD_MAX;
-use crate::service::answer::{Answer, Asked, done};
+use crate::service::answer::{Answer, RequestOrigin, done};
 use crate::service::member::Member;
 use crate::state::command::Command;
 use crate::state_machine::StateView;
@@ -55,7 +55,11 @@ fn check(revocation: &Revocation, now: SystemTime) -> Result<(), Refusal> {
 }
 
 impl Member {
-    pub(super) async fn revoke(&self, asked: &Asked<'_>, revocation: Revocation) -> Answer {
+    pub(super) async fn revoke(
+        &self,
+        origin: &RequestOrigin<'_>,
+        revocation: Revocation,
+    ) -> Answer {
         let now = clock::wall();
         check(&revocation, now)?;
         let grantee = Grantee::of(&revocation.name);
@@ -65,11 +69,11 @@ impl Member {
             revocation,
             now_ms: since.as_millis() as u64,
         };
-        done(self.write(asked.once(command)).await?)
+        done(self.write(origin.once(command)).await?)
     }
 
-    pub(super) async fn unrevoke(&self, asked: &Asked<'_>, name: String) -> Answer {
-        done(self.write(asked.once(Command::Unrevoke { name })).await?)
+    pub(super) async fn unrevoke(&self, origin: &RequestOrigin<'_>, name: String) -> Answer {
+        done(self.write(origin.once(Command::Unrevoke { name })).await?)
     }
 
     pub(super) fn revocations(&self) -> CatalogueResponse {

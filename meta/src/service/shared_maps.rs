@@ -9,10 +9,10 @@ use mneme_proto::ids::{Revision, TableId};
 
 /// Encoded answers of the newest revision.
 #[derive(Debug, Default)]
-pub(super) struct SharedMaps(Mutex<Kept>);
+pub(super) struct SharedMaps(Mutex<EncodedMaps>);
 
 #[derive(Debug, Default)]
-struct Kept {
+struct EncodedMaps {
     revision: Revision,
     maps: BTreeMap<TableId, Bytes>,
 }
@@ -23,7 +23,7 @@ impl SharedMaps {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if kept.revision != revision {
             let maps = BTreeMap::new();
-            *kept = Kept { revision, maps };
+            *kept = EncodedMaps { revision, maps };
         }
         kept.maps.entry(table).or_insert_with(encode).clone()
     }

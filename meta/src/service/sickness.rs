@@ -27,16 +27,16 @@ use crate::state::sickness::Diagnosis;
 /// What the leader has heard of the nodes' health in its term.
 #[derive(Debug, Default)]
 pub(super) struct HealthReports {
-    nodes: BTreeMap<NodeId, Watched>,
+    nodes: BTreeMap<NodeId, HealthHistory>,
     /// The nodes that each node is to probe.
     probes: BTreeMap<NodeId, BTreeSet<NodeId>>,
     /// The revision and the time at which the leader first saw each vacancy that names a lease.
     vacancies: BTreeMap<(ShardId, Epoch), (Revision, Duration)>,
 }
 
-/// One node.
+/// One node's latest health report, and the times of its faults.
 #[derive(Debug, Default)]
-struct Watched {
+struct HealthHistory {
     incarnation: Incarnation,
     health: NodeHealth,
     /// The node has stopped serving what was taken from it up to this revision.
@@ -51,9 +51,9 @@ struct Watched {
     relapses: u32,
 }
 
-impl Watched {
+impl HealthHistory {
     /// Returns what the state is to record, given what is `wrong` now and what it has `recorded`.
-    fn judge(
+    fn next_sickness(
         &mut self,
         wrong: Option<Sickness>,
         recorded: Option<Sickness>,
@@ -83,7 +83,8 @@ fn led_sets(state: &State) -> impl Iterator<Item = (ShardId, &ShardRecord, NodeI
     let tables = tables.filter(|table| table.is_replicated() && table.takes_pushes());
     tables.flat_map(|table| {
         (0..).zip(&table.shards).filter_map(|(index, set)| {
-            let (table, shard) = (table.id, ShardIndex(index));
+            let table = table.id;
+            let shard = ShardIndex(index);
             Some((ShardId { table, shard }, set, set.primary()?.node))
         })
     })
@@ -98,9 +99,11 @@ pub fn diagnose(state: &State, leases: &mut Leases, now: Duration) -> Vec<Comman
     }
     let mut deposed = leases.cut_off_primaries(state, now);
     let cut_off: BTreeSet<_> = deposed.iter().map(|(_, _, node)| *node).collect();
-    let (mut found, mut failing) = (Vec::new(), BTreeSet::new());
+    let mut found = Vec::new();
+    let mut failing = BTreeSet::new();
     for record in state.nodes().filter(|node| !node.entry.dead) {
-        let (node, recorded) = (record.entry.node, record.sickness);
+        let node = record.entry.node;
+        let recorded = record.sickness;
         let watched = leases.health.nodes.get_mut(&node);
         let Some(watched) = watched.filter(|w| w.incarnation == record.entry.incarnation) else {
             continue;
@@ -109,7 +112,7 @@ pub fn diagnose(state: &State, leases: &mut Leases, now: Duration) -> Vec<Comman
             recorded == Some(Sickness::CutOff) && !watched.health.unreached.is_empty();
         let is_cut_off = stays_cut_off || cut_off.contains(&node);
         let disk = watched.health.disk;
-        let sickness = watched.judge(
+        let sickness = watched.next_sickness(
             disk.or(is_cut_off.then_some(Sickness::CutOff)),
             recorded,
             now,
@@ -135,7 +138,7 @@ pub fn diagnose(state: &State, leases: &mut Leases, now: Duration) -> Vec<Comman
 impl Leases {
     /// Records the health in a node's heartbeat, and the revision up to which the node has applied
     /// its assignments.
-    pub fn hear_health(
+    pub fn record_health(
         &mut self,
         (node, incarnation): (NodeId, Incarnation),
         assigned: Revision,
@@ -152,12 +155,18 @@ impl Leases {
         {
             *text = text.chars().take(FAILURE_BYTES_MAX).collect();
         }
-        let watched = self.health.nodes.entry(node).or_insert_with(|| Watched {
-            well_since: now,
-            ..Watched::default()
-        });
+        let watched = self
+            .health
+            .nodes
+            .entry(node)
+            .or_insert_with(|| HealthHistory {
+                well_since: now,
+                ..HealthHistory::default()
+            });
         watched.disk_fault_at = health.disk.map(|_| now).or(watched.disk_fault_at);
-        (watched.incarnation, watched.health, watched.assigned) = (incarnation, health, assigned);
+        watched.incarnation = incarnation;
+        watched.health = health;
+        watched.assigned = assigned;
     }
 
     /// What a node has last said of its health.
@@ -276,7 +285,8 @@ impl Leases {
     /// The sets whose primary reaches none of its backups while two of these reach each other.
     /// Backups are asked to find that out.
     fn cut_off_primaries(&mut self, state: &State, now: Duration) -> Vec<(ShardId, Epoch, NodeId)> {
-        let (mut found, mut probes) = (Vec::new(), BTreeMap::<_, BTreeSet<_>>::new());
+        let mut found = Vec::new();
+        let mut probes = BTreeMap::<_, BTreeSet<_>>::new();
         let mut reports = self.health.nodes.iter();
         let is_any = reports.any(|(n, w)| !w.health.unreached.is_empty() && !state.is_dead(*n));
         for (id, set, primary) in led_sets(state).take_while(|_| is_any) {
@@ -288,7 +298,8 @@ impl Leases {
             let backups = Vec::from_iter(self.successors(state, set, now).map(|copy| copy.node));
             let mut are_linked = false;
             for (at, node) in backups.iter().enumerate() {
-                let (others, health) = (&backups[at + 1..], self.health_of(*node));
+                let others = &backups[at + 1..];
+                let health = self.health_of(*node);
                 probes.entry(*node).or_default().extend(others);
                 are_linked |= health.is_some_and(|h| others.iter().any(|o| h.reached.contains(o)));
             }

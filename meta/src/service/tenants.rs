@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::limits::{NODE_LEASE, TENANT_CHANGE_LOOK, TENANT_CHANGE_WAIT, TENANT_USAGE_KEPT};
 use crate::service::access;
-use crate::service::answer::{Answer, Asked, done};
+use crate::service::answer::{Answer, RequestOrigin, done};
 use crate::service::caller::Caller;
 use crate::service::leases::Leases;
 use crate::service::ledger::{self, Costs, Ledger, Process, Stored, max_bytes};
@@ -68,7 +68,8 @@ impl Leases {
 
     fn usage(&self, tenant: &str, stored: Stored, live: &[NodeId]) -> TenantUsage {
         let mut usage = TenantUsage::default();
-        (usage.bytes, usage.tables) = (stored.bytes, stored.tables);
+        usage.bytes = stored.bytes;
+        usage.tables = stored.tables;
         self.quotas.rates.add_usage(tenant, live, &mut usage);
         usage
     }
@@ -92,9 +93,9 @@ impl Leases {
     ) -> TenantShares {
         let node = process.0;
         self.quotas.applied.insert(node, report.applied);
-        self.quotas.rates.hear(node, report.traffic);
-        self.quotas.ledger.hear(state, process, &report.counts);
-        self.quotas.ledger.hear_views(node, report.viewed);
+        self.quotas.rates.record(node, report.traffic);
+        self.quotas.ledger.record(state, process, &report.counts);
+        self.quotas.ledger.record_views(node, report.viewed);
         let mut shares = TenantShares {
             revision: state.revision(),
             ..TenantShares::default()
@@ -165,22 +166,29 @@ pub(super) fn hide_others(peer: &Caller, state: &State, nodes: &mut [NodeStatus]
         let (shards, mut bytes) = own.get(&node.entry.node).copied().unwrap_or_default();
         node.shards = shards;
         for pool in &mut node.pools {
-            (pool.used_bytes, pool.damaged_regions) = (pool.used_bytes.min(bytes), 0);
+            pool.used_bytes = pool.used_bytes.min(bytes);
+            pool.damaged_regions = 0;
             bytes -= pool.used_bytes;
         }
         if let Some(disk) = &mut node.disk {
-            (disk.log_bytes, disk.checkpoint_bytes) = (0, 0);
-            (disk.free_bytes, disk.recovering_shards) = (0, 0);
+            disk.log_bytes = 0;
+            disk.checkpoint_bytes = 0;
+            disk.free_bytes = 0;
+            disk.recovering_shards = 0;
         }
     }
 }
 
 impl Member {
     /// Answers a request whose access has been checked.
-    pub(super) async fn about_tenants(&self, asked: &Asked<'_>, request: TenantRequest) -> Answer {
+    pub(super) async fn answer_tenant_request(
+        &self,
+        origin: &RequestOrigin<'_>,
+        request: TenantRequest,
+    ) -> Answer {
         match request {
-            TenantRequest::Edit(edit) => self.edit_tenant(asked, edit).await,
-            TenantRequest::List => Ok(CatalogueResponse::Tenants(self.list_tenants(asked.peer))),
+            TenantRequest::Edit(edit) => self.edit_tenant(origin, edit).await,
+            TenantRequest::List => Ok(CatalogueResponse::Tenants(self.list_tenants(origin.peer))),
             TenantRequest::CheckRoom { tenant, bytes, .. } => {
                 self.check_room(&tenant, bytes)?;
                 let revision = self.view.revision();
@@ -204,12 +212,12 @@ impl Member {
     }
 
     /// Stores a change, and waits until the live nodes have it and have reported the tenant's rows.
-    async fn edit_tenant(&self, asked: &Asked<'_>, edit: TenantEdit) -> Answer {
+    async fn edit_tenant(&self, origin: &RequestOrigin<'_>, edit: TenantEdit) -> Answer {
         let concerns_nodes = match &edit {
             TenantEdit::Create { change, .. } => *change != TenantChange::default(),
             TenantEdit::Set { .. } | TenantEdit::Drop { .. } => true,
         };
-        let outcome = self.write(asked.once(Command::EditTenant(edit))).await?;
+        let outcome = self.write(origin.once(Command::EditTenant(edit))).await?;
         self.leases().0.quotas.recent.clear();
         if let (true, Outcome::Done { revision }) = (concerns_nodes, &outcome) {
             let until = Instant::now() + TENANT_CHANGE_WAIT;
@@ -234,8 +242,10 @@ impl Member {
             let status = |name: &str| {
                 let record = state.tenant(name).cloned().unwrap_or_default();
                 let mut status = TenantStatus::default();
-                (status.name, status.is_open) = (name.into(), !record.is_closed);
-                (status.admins, status.limits) = (record.admins, record.limits);
+                status.name = name.into();
+                status.is_open = !record.is_closed;
+                status.admins = record.admins;
+                status.limits = record.limits;
                 status.usage = leases.usage(name, leases.stored(state, name), &live);
                 status
             };
@@ -249,7 +259,8 @@ impl Member {
         self.view.read(|state| {
             state.check_incarnation(process.0, process.1)?;
             leases.check_heard(state, now)?;
-            let (ledger, known) = (&mut leases.quotas.ledger, (state, &leases.counts));
+            let ledger = &mut leases.quotas.ledger;
+            let known = (state, &leases.counts);
             match claim {
                 Claim::Rows { count, more } => ledger.claim_rows(known, process, count, more),
                 Claim::Version {
@@ -320,13 +331,15 @@ impl Member {
         loading: bool,
         placed: &[NodeId],
     ) -> Result<(), Refusal> {
-        let (tenant, name) = (spec.tenant.clone(), spec.name.clone());
+        let tenant = spec.tenant.clone();
+        let name = spec.name.clone();
         let table = TableRef::Name { tenant, name };
         // The request is a retry, or it is refused because the name is taken.
         if self.view.read(|state| state.table(&table).is_ok()) {
             return Ok(());
         }
-        let (mut spec, nodes) = (spec.clone(), placed.iter().copied().collect());
+        let mut spec = spec.clone();
+        let nodes = placed.iter().copied().collect();
         spec.shards = (spec.shards).max(placed.len() as u32 / options.copies());
         let costs = self.view.read(|s| Costs::on(s, (&spec, options), &nodes));
         let bytes = match spec.kind {

@@ -143,7 +143,7 @@ impl Member {
                 let mut since =
                     node.map_or_else(|| state.since(from), |node| state.since_on(node, from));
                 if let Since::Changes(changes) = &mut since {
-                    changes.retain(|change| access::may_hear(peer, change, state));
+                    changes.retain(|change| access::may_watch(peer, change, state));
                 }
                 (since, state.revision())
             });

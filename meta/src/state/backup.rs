@@ -100,7 +100,8 @@ impl State {
         match restoration.rebuilt {
             Some((rebuilt, version, leaders)) => {
                 self.rebuild(rebuilt)?;
-                (self.upkeep.version, self.history.leaders) = (version, leaders);
+                self.upkeep.version = version;
+                self.history.leaders = leaders;
             }
             None => drop(self.advance()),
         }

@@ -29,7 +29,7 @@ impl State {
     ///
     /// The old node serves until it hears of this. That breaks no promise of a cache: tickets name
     /// their region, and a client reads only the region that its map names (I-14).
-    pub(super) fn begun_on(&self, shard: &ShardRecord, node: NodeId) -> Option<ShardRecord> {
+    pub(super) fn empty_set_on(&self, shard: &ShardRecord, node: NodeId) -> Option<ShardRecord> {
         let incarnation = self.node(node).filter(|n| !n.entry.dead)?.entry.incarnation;
         let mut set = ShardRecord {
             epoch: shard.epoch,

@@ -124,7 +124,8 @@ impl State {
         }
         self.reshape(id, |table| {
             for (index, mut copy) in arrivals {
-                (copy.stand_in, copy.gone) = (true, true);
+                copy.stand_in = true;
+                copy.gone = true;
                 let replicas = &mut table.shards[index].replicas;
                 replicas.retain(|replica| !replica.stand_in);
                 replicas.push(copy);

@@ -110,7 +110,8 @@ impl State {
 
     /// The set after a promotion, unless anything that the promotion names is over (I-3).
     fn promoted(&self, promotion: &Promotion) -> Option<ShardRecord> {
-        let (node, incarnation) = (promotion.node, promotion.incarnation);
+        let node = promotion.node;
+        let incarnation = promotion.incarnation;
         let table = self.tables.get(&promotion.shard.table)?;
         let shard = table.shards.get(promotion.shard.shard.0 as usize)?;
         let copy = shard.replica(node)?;
@@ -167,7 +168,7 @@ impl State {
     }
 
     /// Tells the nodes that share a replica set with `node` that its entry in their maps changed.
-    pub(super) fn tell_peers(&mut self, node: NodeId) {
+    pub(super) fn notify_peers(&mut self, node: NodeId) {
         for table in self.tables.values().filter(|table| table.is_replicated()) {
             let sets = table.shards.iter().filter(|s| s.replica(node).is_some());
             let members = sets.flat_map(ShardRecord::members).map(|copy| copy.node);

@@ -44,7 +44,8 @@ impl State {
         let grantee = Grantee::of(principal);
         self.check_grantee(grantee, level.is_some())?;
         let record = self.table(table)?;
-        let (mut grants, owner) = (record.grants.clone(), &record.spec.tenant);
+        let mut grants = record.grants.clone();
+        let owner = &record.spec.tenant;
         grants.retain(|held, had| !grantee.replaces(level, owner, (Grantee::of(held), *had)));
         grants.extend(level.map(|level| (principal.to_owned(), level)));
         if grants == record.grants {

@@ -20,7 +20,8 @@ use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct History {
     pub(super) leaders: Vec<Leader>,
-    /// By name, because the catalogue may not know the node.
+    /// The nodes that have followed another history and so refuse this catalogue. They are listed
+    /// by name, because the catalogue may not know the node.
     pub(super) refusing: BTreeMap<String, Refusing>,
 }
 
@@ -142,7 +143,8 @@ impl State {
             }
             _ if !self.has_second_version() => {}
             HistoryChange::Leads(id) => {
-                let (from, term) = (self.revision, self.term);
+                let from = self.revision;
+                let term = self.term;
                 lineage::append(&mut self.history.leaders, Leader { id, from, term });
             }
             HistoryChange::Refuses(name, position) => self.note_refusal(name, position),
@@ -158,7 +160,8 @@ impl State {
 
     /// Records a refusal, and ends the primaries of the node's sets, which may have old rows.
     fn note_refusal(&mut self, name: String, position: Position) {
-        let (node, is_taken_back) = (self.node_named(&name).map(|n| n.entry.node), false);
+        let node = self.node_named(&name).map(|n| n.entry.node);
+        let is_taken_back = false;
         let refusing = Refusing {
             position,
             is_taken_back,

@@ -14,7 +14,7 @@ use crate::state::State;
 use crate::state::command::Outcome;
 use crate::state::record::{ReplicaRecord, TableRecord};
 
-/// The state of the cluster's upkeep.
+/// The cluster's settings and version, and the maintenance that operators have asked for.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Upkeep {
     /// The cluster's settings.
@@ -56,7 +56,7 @@ impl Upkeep {
 }
 
 impl State {
-    /// The state of the cluster's upkeep.
+    /// The cluster's settings and version, and the maintenance that operators have asked for.
     #[must_use]
     pub const fn upkeep(&self) -> &Upkeep {
         &self.upkeep
@@ -77,8 +77,8 @@ impl State {
                 repair_after_ms,
                 copy_bytes_per_s,
             } => {
-                let (settings, least) =
-                    (&mut upkeep.settings, ClusterSettings::COPY_BYTES_PER_S_MIN);
+                let settings = &mut upkeep.settings;
+                let least = ClusterSettings::COPY_BYTES_PER_S_MIN;
                 if copy_bytes_per_s.is_some_and(|rate| rate < least) {
                     return Err(Refusal::Schema {
                         field: "copy-bandwidth".into(),
@@ -178,7 +178,8 @@ impl State {
                     && copy.region(table.generation).is_some()
             };
             let least = table.options.min_copies() as usize;
-            let (mut unserved_shards, mut shards_below_min_replicas) = (0, 0);
+            let mut unserved_shards = 0;
+            let mut shards_below_min_replicas = 0;
             for shard in &table.shards {
                 if shard.replica(node).is_some_and(|copy| !copy.gone) {
                     match shard.members().filter(stays).count() {

@@ -60,7 +60,7 @@ use crate::state::tenants::TenantRecord;
 
 /// The last number given out of each kind (I-6).
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-struct Given {
+struct LastIds {
     node: NodeId,
     incarnation: Incarnation,
     table: TableId,
@@ -89,7 +89,7 @@ struct Answered {
 pub struct State {
     cluster: Option<ClusterId>,
     revision: Revision,
-    given: Given,
+    given: LastIds,
     nodes: BTreeMap<NodeId, NodeRecord>,
     tables: BTreeMap<TableId, Shared<TableRecord>>,
     /// Tables by tenant and name.
@@ -172,11 +172,16 @@ impl State {
             Command::AbandonTable { table } => self.abandon_table(table),
             Command::DropTable { table } => self.drop_table(&table),
             Command::ResetTable { table, moves } => self.reset_table(&table, &moves),
-            Command::BeginLoad { .. }
-            | Command::Publish { .. }
-            | Command::RestoreMutable { .. }
-            | Command::ReleaseMutable { .. }
-            | Command::ReleasePrevious { .. } => self.decide_for_version(command),
+            Command::BeginLoad { table, stand_ins } => self.begin_load(&table, &stand_ins),
+            Command::Publish {
+                table,
+                generation,
+                replicas,
+                keep_mutable,
+            } => self.publish(table, generation, replicas, keep_mutable),
+            Command::RestoreMutable { table } => self.restore_mutable(&table),
+            Command::ReleaseMutable { table } => self.release_mutable(&table),
+            Command::ReleasePrevious { table } => self.release_previous(&table),
             Command::SetTable { table, options } => self.set_table(&table, &options),
             Command::Grant {
                 table,
@@ -208,39 +213,6 @@ impl State {
             Command::History(change) => self.change_history(change),
             Command::Restore(restoration) => self.restore(*restoration),
             Command::NoteSnapshot(noted) => Ok(self.note_snapshot(noted)),
-            Command::RegisterV3(_)
-            | Command::Register(_)
-            | Command::ReportPositions { .. }
-            | Command::TakeGenerations { .. }
-            | Command::Report { .. }
-            | Command::RemoveNode { .. }
-            | Command::RenameNode { .. }
-            | Command::Diagnose(_)
-            | Command::NodeDied { .. }
-            | Command::NodeReturned { .. } => self.decide_for_node(command),
-        }
-    }
-
-    /// Applies a command about the versions of a table.
-    fn decide_for_version(&mut self, command: Command) -> Result<Outcome, Refusal> {
-        match command {
-            Command::BeginLoad { table, stand_ins } => self.begin_load(&table, &stand_ins),
-            Command::Publish {
-                table,
-                generation,
-                replicas,
-                keep_mutable,
-            } => self.publish(table, generation, replicas, keep_mutable),
-            Command::RestoreMutable { table } => self.restore_mutable(&table),
-            Command::ReleaseMutable { table } => self.release_mutable(&table),
-            Command::ReleasePrevious { table } => self.release_previous(&table),
-            other => self.decide(other),
-        }
-    }
-
-    /// Applies a command about a node or its process.
-    fn decide_for_node(&mut self, command: Command) -> Result<Outcome, Refusal> {
-        match command {
             Command::RegisterV3(registration) => self.register(registration, false),
             Command::Register(registration) => self.register(registration, true),
             Command::ReportPositions {
@@ -267,7 +239,6 @@ impl State {
                 Ok(removed)
             }
             Command::Diagnose(diagnosis) => self.diagnose(diagnosis),
-            other => self.decide(other),
         }
     }
 
@@ -318,7 +289,7 @@ impl State {
             Change::Table(id) | Change::Dropped(id) => self.tables.get(&id).map(|t| t.followers()),
             Change::Node(node) => {
                 self.feeds.restart(node, self.revision);
-                self.tell_peers(node);
+                self.notify_peers(node);
                 None
             }
         };

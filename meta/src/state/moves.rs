@@ -107,7 +107,8 @@ impl TableRecord {
         &mut self,
         can_do_without: impl Fn(&ShardRecord) -> bool,
     ) {
-        let (shards, copies) = (&self.shards, self.options.copies() as usize);
+        let shards = &self.shards;
+        let copies = self.options.copies() as usize;
         let moves = &mut self.changes.moves;
         moves.retain(|index, running| shards[index.0 as usize].epoch == running.epoch);
         self.changes.removed.retain(|index, removed| {
@@ -170,7 +171,7 @@ impl State {
         mut plan: MovePlan,
     ) -> Option<(ShardRecord, Option<ShardMove>)> {
         if table.is_cache() {
-            return Some((self.begun_on(shard, plan.joiner?)?, None));
+            return Some((self.empty_set_on(shard, plan.joiner?)?, None));
         }
         let has_primary = shard.primary().is_some_and(|copy| self.is_live(copy));
         let is_settled = table.state() != TableState::Creating
@@ -262,7 +263,8 @@ impl State {
         moves: &[FinishedMove],
     ) -> Result<Outcome, Refusal> {
         self.check_incarnation(node, incarnation)?;
-        let (table, mut changed) = (self.table(&TableRef::Id(id))?, Changed::new());
+        let table = self.table(&TableRef::Id(id))?;
+        let mut changed = Changed::new();
         for FinishedMove { shard, epoch, end } in moves {
             let Some(running) = table.move_of(*shard).filter(|m| m.epoch == *epoch) else {
                 continue;
@@ -285,7 +287,7 @@ impl State {
         Ok(self.change_sets(changed))
     }
 
-    /// The set after a move, unless something that it relies on has changed.
+    /// The replica set after a move, or `None` if the move's preconditions no longer hold.
     fn finished(
         &self,
         table: &TableRecord,
@@ -296,7 +298,8 @@ impl State {
         if !self.can_finish(table, running) {
             return None;
         }
-        let (copy, incarnation) = (CopyId(running.epoch.0), running.incarnation);
+        let copy = CopyId(running.epoch.0);
+        let incarnation = running.incarnation;
         let joined = running.plan.joiner.map(|node| {
             let mut joined = match end {
                 MoveEnd::Copied {
@@ -330,10 +333,8 @@ impl State {
             if table.changes.moves.get(&id.shard).map(|m| m.epoch) != Some(*epoch) {
                 continue;
             }
-            let (sets, set) = (
-                changed.entry(id.table).or_default(),
-                &table.shards[id.shard.0 as usize],
-            );
+            let sets = changed.entry(id.table).or_default();
+            let set = &table.shards[id.shard.0 as usize];
             if set.epoch == *epoch {
                 sets.insert(id.shard, (set.next_epoch(), None));
             }

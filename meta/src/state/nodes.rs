@@ -46,7 +46,8 @@ impl State {
                 address: entry.address.clone(),
             });
         }
-        let (known, shards) = (last.map(|n| n.entry.node), last.map_or(0, |n| n.shards));
+        let known = last.map(|n| n.entry.node);
+        let shards = last.map_or(0, |n| n.shards);
         let is_draining = last.is_some_and(|n| n.is_draining);
         if known.is_none() && self.nodes.len() == NODES_MAX {
             return Err(Refusal::Limit {
@@ -93,7 +94,7 @@ impl State {
         })
     }
 
-    /// Takes a node's new process into all tables that have shards on it.
+    /// Records a node's new incarnation in every replica set that lists the node.
     fn rejoin_tables(
         &mut self,
         id: NodeId,
@@ -104,7 +105,8 @@ impl State {
         let mut without_previous = Vec::new();
         let has_second_version = self.has_second_version();
         for table in self.tables.values_mut().filter(|t| t.is_on(id)) {
-            let (previous, mut unused) = (table.previous, table.unused_sets(id));
+            let previous = table.previous;
+            let mut unused = table.unused_sets(id);
             // Release 0.3.0 begins no set anew, and all members must decide alike.
             unused.retain(|_| has_second_version);
             if !table.rejoin(id, incarnation, held) && !keeps_previous {
@@ -123,7 +125,8 @@ impl State {
     /// their sets are short. `table recover` then finds them. A set that has been reset since has
     /// only ids of the present term.
     fn note_forgotten_copies(&mut self, node: NodeId, held: &HeldByShard) {
-        let (term, mut found) = (self.term, BTreeMap::<_, Vec<_>>::new());
+        let term = self.term;
+        let mut found = BTreeMap::<_, Vec<_>>::new();
         let is_earlier = |copy: CopyId| Revision(copy.0).term() < term;
         for (id, held) in held {
             let table = self.tables.get(&id.table).filter(|t| t.is_replicated());
@@ -205,7 +208,8 @@ impl State {
         let is_affected =
             |table: &TableRecord| (dead || table.is_replicated()) && table.is_on(node);
         for table in self.tables.values_mut().filter(|table| is_affected(table)) {
-            let (takes_pushes, allocated) = (table.takes_pushes(), table.allocated);
+            let takes_pushes = table.takes_pushes();
+            let allocated = table.allocated;
             for shard in &mut table.shards {
                 if dead && shard.is_led_by(node) {
                     // A process that stops soon after its start does not end the lease of the
@@ -269,8 +273,11 @@ impl TableRecord {
     /// Where the old process was the primary, a new epoch fences its unfinished work (I-3). Returns
     /// whether the node holds its part of the previous version.
     fn rejoin(&mut self, node: NodeId, incarnation: Incarnation, held: &HeldByShard) -> bool {
-        let (table, current, previous) = (self.id, self.generation, self.previous);
-        let (takes_pushes, is_replicated) = (self.takes_pushes(), self.is_replicated());
+        let table = self.id;
+        let current = self.generation;
+        let previous = self.previous;
+        let takes_pushes = self.takes_pushes();
+        let is_replicated = self.is_replicated();
         let rules = RowRules {
             may_return: self.spec.durability == Durability::Disk,
             is_touched: is_replicated && takes_pushes,
@@ -278,7 +285,8 @@ impl TableRecord {
         };
         let mut previous_held = true;
         for (index, shard) in self.shards.iter_mut().enumerate() {
-            let (led, next) = (shard.is_led_by(node), Epoch(shard.epoch.0 + 1));
+            let led = shard.is_led_by(node);
+            let next = Epoch(shard.epoch.0 + 1);
             let Some(replica) = shard.replica_mut(node) else {
                 continue;
             };
@@ -338,7 +346,7 @@ impl TableRecord {
             .collect()
     }
 
-    /// Begins those of the `unused` sets anew of which a copy is gone.
+    /// Restarts each of the `unused` replica sets with empty copies if it has lost a copy.
     fn begin_short_sets(&mut self, unused: &[usize]) {
         for index in unused {
             let set = &mut self.shards[*index];
@@ -377,7 +385,8 @@ impl ReplicaRecord {
             let untouched = held.contains(&Held::Untouched) && self.position.index.0 == 0;
             self.gone |= rules.is_touched || had_rows && !untouched && !rules.is_cache;
             if !(self.gone && rules.may_return) {
-                (self.copy, self.position) = (next, LogPosition::default());
+                self.copy = next;
+                self.position = LogPosition::default();
             }
         } else if self.gone && rules.may_return {
             self.restore();

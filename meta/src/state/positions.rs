@@ -82,7 +82,8 @@ impl State {
 impl ShardRecord {
     /// Records the position of a node's copy. Returns whether that changed the set.
     fn advance_copy(&mut self, node: NodeId, copy: &CopyPosition) -> bool {
-        let (is_alone, is_last) = (!self.has_several_copies(), !self.has_copy_beside(node));
+        let is_alone = !self.has_several_copies();
+        let is_last = !self.has_copy_beside(node);
         let is_reported = |r: &&mut ReplicaRecord| r.copy.0 == copy.began.0 && !r.stand_in;
         let Some(replica) = self.replica_mut(node).filter(is_reported) else {
             return false;

@@ -236,7 +236,8 @@ impl TableRecord {
         spec.validate()?;
         let layout = spec.dense_layout().expect("the table is dense");
         for replica in named.values() {
-            let (found, wanted) = (replica.region.rows, layout.rows_of_shard(replica.shard.0));
+            let found = replica.region.rows;
+            let wanted = layout.rows_of_shard(replica.shard.0);
             if found != wanted {
                 return Err(Refusal::Shape {
                     what: format!("shard {} of a version of {rows} rows", replica.shard),
@@ -272,7 +273,8 @@ impl TableRecord {
         self.generation = generation;
         self.loading = false;
         self.loads.remove(&generation);
-        let (previous, loads) = (self.previous, self.loads.clone());
+        let previous = self.previous;
+        let loads = self.loads.clone();
         for ((shard, node), sealed) in named {
             let shard = &mut self.shards[shard.0 as usize];
             let replica = shard
@@ -307,7 +309,8 @@ impl ReplicaRecord {
         named: &SealedReplica,
     ) -> Result<(), String> {
         if named.incarnation != self.incarnation {
-            let (now, asked) = (self.incarnation, named.incarnation);
+            let now = self.incarnation;
+            let asked = named.incarnation;
             return Err(format!("its node is in incarnation {now}, not {asked}"));
         }
         if named.region.state != RegionState::Sealed {
@@ -317,16 +320,19 @@ impl ReplicaRecord {
             return Ok(());
         };
         if known.digest != named.region.digest {
-            let (found, asked) = (known.digest, named.region.digest);
+            let found = known.digest;
+            let asked = named.region.digest;
             return Err(format!("its digest is {found:016x}, not {asked:016x}"));
         }
         match &known.region {
             Some(region) if region.generation != named.region.generation => {
-                let (found, asked) = (region.generation, named.region.generation);
+                let found = region.generation;
+                let asked = named.region.generation;
                 Err(format!("its region is of generation {found}, not {asked}"))
             }
             Some(region) if region.rows != named.region.rows => {
-                let (found, asked) = (region.rows, named.region.rows);
+                let found = region.rows;
+                let asked = named.region.rows;
                 Err(format!("its region has {found} rows, not {asked}"))
             }
             _ => Ok(()),

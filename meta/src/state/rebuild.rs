@@ -38,7 +38,7 @@ use crate::state::record::{
     Contents, MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord, Tally, Vacancy,
 };
 use crate::state::revocations::merged;
-use crate::state::{Given, State};
+use crate::state::{LastIds, State};
 
 /// What a rebuild puts into the catalogue.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -91,7 +91,7 @@ impl State {
             snapshot_times: Default::default(),
             cluster: Some(rebuilt.cluster),
             revision,
-            given: Given {
+            given: LastIds {
                 node: NodeId(base),
                 incarnation: Incarnation(base),
                 table: TableId(base),
@@ -166,11 +166,13 @@ pub fn plan_from(
     let terms = records.iter().map(|node| node.term);
     let term = 1 + terms.fold(backup.map_or(0, |b| b.lineage.revision.term()), u64::max);
     let mut sources = Sources::new(records, term);
-    let (mut tables, mut planned) = (Vec::new(), Vec::new());
+    let mut tables = Vec::new();
+    let mut planned = Vec::new();
     let mut names = BTreeSet::new();
     // The newest of several tables of one name keeps it: the others were dropped before.
     for record in sources.newest_tables().into_iter().rev() {
-        let (tenant, name) = (record.spec.tenant.clone(), record.spec.name.clone());
+        let tenant = record.spec.tenant.clone();
+        let name = record.spec.name.clone();
         let mut line = PlannedTable {
             tenant: tenant.clone(),
             name: name.clone(),
@@ -227,7 +229,8 @@ struct Sources<'a> {
 impl<'a> Sources<'a> {
     fn new(records: &'a [NodeRecords], term: u64) -> Self {
         let mut held = BTreeMap::<_, Vec<_>>::new();
-        let (mut positions, mut by_table) = (BTreeMap::new(), BTreeMap::new());
+        let mut positions = BTreeMap::new();
+        let mut by_table = BTreeMap::new();
         for node in records {
             for table in &node.tables {
                 by_table.insert((table.record.table, node.entry.node), &table.record);
@@ -334,7 +337,8 @@ impl<'a> Sources<'a> {
                 rebuilt.stand_in = !record.options.is_replicated() && at > 0 && replica.lost;
                 for &load in &loads {
                     let digest = self.digest(node.node, record.table, index, load);
-                    let (region, digest) = (None, digest.unwrap_or_default());
+                    let region = None;
+                    let digest = digest.unwrap_or_default();
                     rebuilt.contents.insert(load, Contents { region, digest });
                 }
                 rebuilt
@@ -382,10 +386,8 @@ impl<'a> Sources<'a> {
         let holders = (table.id, NodeId(0))..=(table.id, NodeId(u64::MAX));
         for &(_, node) in self.records.range(holders).map(|(key, _)| key) {
             for (shard, index) in (0..).map(ShardIndex).zip(0..table.shards.len()) {
-                let (set, held) = (
-                    &table.shards[index],
-                    self.held.get(&(node, table.id, shard)),
-                );
+                let set = &table.shards[index];
+                let held = self.held.get(&(node, table.id, shard));
                 let is_here = |c: &&ReplicaRecord| !c.gone && self.answered.contains_key(&c.node);
                 if let Some(copy) = held.and_then(|held| mutable_copy(held.iter().copied()))
                     && table.is_replicated()

@@ -249,7 +249,8 @@ impl ReplicaRecord {
     /// A copy that has mutable rows, which its node has not reported yet.
     pub(super) fn with_rows(node: NodeId, incarnation: Incarnation, copy: CopyId) -> Self {
         let mut replica = Self::new(node, incarnation, copy);
-        let (region, digest) = (None, 0);
+        let region = None;
+        let digest = 0;
         replica
             .contents
             .insert(MUTABLE, Contents { region, digest });
@@ -327,7 +328,8 @@ impl Tally {
             tally.failed += u32::from(replica.failed.is_some());
         }
         if let Some(region) = shard.members().find_map(|r| r.region(generation)) {
-            (tally.rows, tally.bytes) = (region.rows, region.bytes);
+            tally.rows = region.rows;
+            tally.bytes = region.bytes;
         }
         tally
     }

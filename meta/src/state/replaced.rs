@@ -24,7 +24,8 @@ impl State {
             });
         };
         record.check_replaceable()?;
-        let (id, mut spec) = (record.id, record.spec.clone());
+        let id = record.id;
+        let mut spec = record.spec.clone();
         spec.kind = replaced.kind;
         spec.validate()?;
         let mut dead = record.nodes();
@@ -83,7 +84,8 @@ impl TableRecord {
             let has_whole = shard.members().any(|copy| has_rows(copy) && !copy.gone);
             for replica in shard.replicas.iter_mut().filter(|r| !r.stand_in) {
                 // The copy has rows from here on: a node that restarts without them has lost them.
-                let (region, digest) = (None, 0);
+                let region = None;
+                let digest = 0;
                 replica
                     .contents
                     .insert(MUTABLE, Contents { region, digest });

@@ -127,7 +127,8 @@ impl State {
     /// Changes one set: a compare-and-swap on its epoch and on the
     /// incarnations that the change names.
     pub(super) fn change_set(&mut self, change: SetChange) -> Result<Outcome, Refusal> {
-        let (id, index) = (change.shard, change.shard.shard.0 as usize);
+        let id = change.shard;
+        let index = change.shard.shard.0 as usize;
         let table = self.table(&TableRef::Id(id.table))?;
         let shard = table.shards.get(index);
         let shard = shard.ok_or(Refusal::NotServed { shard: id.shard })?;

@@ -90,7 +90,8 @@ impl TableRecord {
     }
 
     fn accept(&mut self, node: NodeId, report: ShardReport, is_dead: IsDead<'_>) -> Effect {
-        let (index, generation) = (report.shard.shard.0 as usize, self.generation);
+        let index = report.shard.shard.0 as usize;
+        let generation = self.generation;
         let tally = |shards: &[ShardRecord]| {
             let shard = shards.get(index);
             shard.map_or_else(Tally::default, |shard| Tally::of(shard, generation))
@@ -104,7 +105,8 @@ impl TableRecord {
     fn record(&mut self, node: NodeId, report: ShardReport, is_dead: IsDead<'_>) -> Effect {
         let generation = report.generation;
         let is_load = self.loads.contains(&generation);
-        let (current, previous) = (self.generation, self.previous);
+        let current = self.generation;
+        let previous = self.previous;
         let being_made = !self.made && current == MUTABLE;
         let is_replicated = self.is_replicated();
         let Some(shard) = self.shards.get_mut(report.shard.shard.0 as usize) else {
@@ -232,7 +234,8 @@ impl ReplicaRecord {
                 return self.lose(generation);
             }
         }
-        let (was_gone, had_failed) = (self.gone, self.failed.take().is_some());
+        let was_gone = self.gone;
+        let had_failed = self.failed.take().is_some();
         self.gone = false;
         let digest = if generation == MUTABLE {
             0
@@ -287,7 +290,8 @@ impl ReplicaRecord {
 
 /// Whether two descriptors differ at most in counts of rows and bytes.
 fn same_but_for_figures(a: &Descriptor, b: &Descriptor) -> bool {
-    let (rows, bytes) = (a.rows, a.bytes);
+    let rows = a.rows;
+    let bytes = a.bytes;
     *a == Descriptor { rows, bytes, ..*b }
 }
 

@@ -82,7 +82,8 @@ impl State {
     /// healthy copy holds all that they hold.
     pub(super) fn leave_out_sick_copies(&mut self, id: TableId) {
         let table = &self.tables[&id];
-        let (keeps_mutable, mut leaving) = (table.options.replaced.is_some(), Vec::new());
+        let keeps_mutable = table.options.replaced.is_some();
+        let mut leaving = Vec::new();
         for (index, set) in table.shards.iter().enumerate() {
             let replaces = |other: &ReplicaRecord, copy: &ReplicaRecord| {
                 let holds = |generation| other.region(generation).is_some();

@@ -227,8 +227,10 @@ impl State {
             for (index, set) in sets {
                 record.shards[index].replicas = set;
             }
-            (record.made, record.loading) = (false, false);
-            (record.generation, record.previous) = (MUTABLE, MUTABLE);
+            record.made = false;
+            record.loading = false;
+            record.generation = MUTABLE;
+            record.previous = MUTABLE;
             record.loads.clear();
             record.options.replaced = None;
             record.changes.removed.clear();
@@ -245,8 +247,10 @@ impl State {
         options: &[(String, String)],
     ) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
-        let (mut spec, mut settings) = (record.spec.clone(), record.options.clone());
-        let (mut regions_from, mut is_confirmed) = (record.changes.regions_from, false);
+        let mut spec = record.spec.clone();
+        let mut settings = record.options.clone();
+        let mut regions_from = record.changes.regions_from;
+        let mut is_confirmed = false;
         for (name, value) in options {
             let flag = || mneme_proto::words::parse(name, &value.to_lowercase(), &[true, false]);
             match name.as_str() {
@@ -287,7 +291,8 @@ impl State {
             }
             self.advance();
             self.reshape(id, |record| {
-                (record.spec, record.options) = (spec, settings);
+                record.spec = spec;
+                record.options = settings;
                 record.changes.regions_from = regions_from;
                 if ends_moves {
                     record.end_moves();
@@ -358,7 +363,8 @@ impl TableRecord {
         settings: &mut TableOptions,
         is_confirmed: bool,
     ) -> Result<(), SchemaError> {
-        let (before, after) = (&self.options.retention, &settings.retention);
+        let before = &self.options.retention;
+        let after = &settings.retention;
         after.validate(spec)?;
         let may_remove = Tightening::of((&self.spec, before), (spec, after)).is_some();
         let begins_ttl = after.ttl_ms.is_some() && before.ttl_ms.is_none();

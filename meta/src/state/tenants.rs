@@ -38,7 +38,8 @@ impl TenantRecord {
 }
 
 fn refused(name: &str, why: impl Into<String>) -> Refusal {
-    let (field, why) = (format!("tenant '{name}'"), why.into());
+    let field = format!("tenant '{name}'");
+    let why = why.into();
     Refusal::Schema { field, why }
 }
 

@@ -121,7 +121,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         while self.store.has_room().is_err() {
             sleep(DISK_FULL_PAUSE).await;
         }
-        let (meta, state) = (self.meta.clone(), self.state.clone());
+        let meta = self.meta.clone();
+        let state = self.state.clone();
         let written = self
             .store
             .blocking(move |store| {

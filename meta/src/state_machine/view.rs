@@ -23,9 +23,9 @@ impl StateView {
         }
     }
 
-    /// Calls `look` with the state. Keep it short: commands cannot be applied meanwhile.
-    pub fn read<T>(&self, look: impl FnOnce(&State) -> T) -> T {
-        look(
+    /// Calls `reader` with the state. Keep it short: commands cannot be applied meanwhile.
+    pub fn read<T>(&self, reader: impl FnOnce(&State) -> T) -> T {
+        reader(
             &self
                 .state
                 .read()

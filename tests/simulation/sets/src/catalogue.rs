@@ -137,7 +137,8 @@ impl Catalogue {
         let Outcome::Registered { incarnation, .. } = registered else {
             return None;
         };
-        self.leases.hear(node, incarnation, now(world), pools());
+        self.leases
+            .record_heartbeat(node, incarnation, now(world), pools());
         if succeeds.is_some() {
             self.after_restart(world, node, incarnation);
         }
@@ -367,7 +368,7 @@ impl Catalogue {
                     sent_ms,
                 },
             ) if self.renew(world, node, incarnation) => {
-                (self.leases).hear_health((node, incarnation), assigned, health, now(world));
+                (self.leases).record_health((node, incarnation), assigned, health, now(world));
                 let probes = self.leases.probes(&self.state, node).into_iter();
                 Message::Alive {
                     incarnation,
@@ -397,7 +398,8 @@ impl Catalogue {
                 return false;
             }
         }
-        self.leases.hear(node, incarnation, now(world), pools());
+        self.leases
+            .record_heartbeat(node, incarnation, now(world), pools());
         true
     }
 }
