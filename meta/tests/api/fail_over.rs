@@ -504,7 +504,7 @@ fn a_primary_on_a_sick_disk_drops_only_a_copy_that_cannot_take_over() {
                 disk,
                 ..NodeHealth::default()
             };
-            leases.hear_health(process, 0.into(), health, now);
+            leases.record_health(process, 0.into(), health, now);
         }
         leases.may_remove(&set.cluster.state, (primary.0, set.table), &copy, now)
     };

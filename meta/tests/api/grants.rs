@@ -10,7 +10,7 @@ use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 
 use crate::fixture::{Cluster, refusal_of, spec, table_of};
-use crate::site::{Caller, Site, TestNode, named};
+use crate::site::{Caller, Site, TestNode, create_request, give, named};
 
 fn grant(principal: &str, level: Level) -> Grant {
     Grant {
@@ -104,14 +104,6 @@ fn a_creator_is_admin_of_what_it_made() {
     assert_eq!(grants(&cluster, table), [grant("ann", Level::Admin)]);
 }
 
-fn give(table: &str, principal: &str, level: Option<Level>) -> CatalogueRequest {
-    CatalogueRequest::Grant {
-        table: named(table),
-        principal: principal.into(),
-        level,
-    }
-}
-
 async fn listed(caller: &Caller) -> Vec<String> {
     match caller.ask(CatalogueRequest::ListTables).await {
         CatalogueResponse::Tables(tables) => tables.into_iter().map(|t| t.spec.name).collect(),
@@ -137,15 +129,7 @@ async fn what_is_not_granted_is_not_there() {
     tokio::spawn(node.run(false));
     let ann = site.dial(&catalogue, Role::Client, "ann").await;
     let bob = site.dial(&catalogue, Role::Client, "bob").await;
-    let map = ann
-        .map(CatalogueRequest::CreateTable {
-            request: 1,
-            spec: spec("t"),
-            loading: false,
-            expected_rows: None,
-            options: Default::default(),
-        })
-        .await;
+    let map = ann.map(create_request(1, "t")).await;
     assert_eq!(map.grants, [], "a client is not told who else there is");
 
     assert_eq!(
@@ -212,14 +196,7 @@ async fn grants_survive_and_admins_need_none() {
     let node = TestNode::enter(&site, &catalogue, "n1").await;
     tokio::spawn(node.run(false));
     let ops = site.dial(&catalogue, Role::Admin, "ops").await;
-    ops.map(CatalogueRequest::CreateTable {
-        request: 1,
-        spec: spec("t"),
-        loading: false,
-        expected_rows: None,
-        options: Default::default(),
-    })
-    .await;
+    ops.map(create_request(1, "t")).await;
     done(&ops, give("t", "ann", Some(Level::Read))).await;
     catalogue.shutdown().await;
 

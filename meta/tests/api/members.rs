@@ -11,8 +11,8 @@ use mneme_proto::control::{CatalogueRequest, CatalogueResponse, MemberRole, Memb
 use mneme_proto::ids::{Generation, Incarnation, NodeId};
 use mneme_proto::refusal::Refusal;
 
-use crate::fixture::{registration, spec, until};
-use crate::site::{PATIENCE, Site};
+use crate::fixture::{registration, until};
+use crate::site::{PATIENCE, Site, create_request};
 
 async fn ask(way: &CatalogueLink, request: CatalogueRequest) -> CatalogueResponse {
     let asked = way.ask(request, Instant::now() + PATIENCE).await;
@@ -250,13 +250,7 @@ async fn a_minority_says_that_it_is_one() {
     ask(&way, CatalogueRequest::ListTables).await;
     group.pop().unwrap().shutdown().await;
     group.pop().unwrap().shutdown().await;
-    let create = CatalogueRequest::CreateTable {
-        request: 1,
-        spec: spec("t"),
-        loading: false,
-        expected_rows: None,
-        options: Default::default(),
-    };
+    let create = create_request(1, "t");
     let asked = Instant::now();
     let deadline = asked + std::time::Duration::from_secs(3);
     let error = way.ask(create, deadline).await.unwrap_err().to_string();

@@ -1,13 +1,13 @@
 //! Log positions only grow, and outlast a start over the wrong directory (I-1).
 
 use mneme_meta::state::command::Command;
-use mneme_proto::control::{Held, HeldShard, TableRef};
-use mneme_proto::ids::{LogIndex, ShardId, ShardIndex, TableId};
+use mneme_proto::control::{Held, HeldShard};
+use mneme_proto::ids::{LogIndex, ShardId, TableId};
 use mneme_proto::map::TableState;
 use mneme_proto::recovery::{CopyPosition, LogPosition};
 use mneme_proto::schema::TableSpec;
 
-use crate::fixture::{Cluster, Process, spec};
+use crate::fixture::{Cluster, Process, reset_command, shard_id, spec};
 
 fn one_shard() -> (Cluster, TableId, Process) {
     let mut cluster = Cluster::new();
@@ -24,10 +24,7 @@ fn one_shard() -> (Cluster, TableId, Process) {
 }
 
 fn shard(table: TableId) -> ShardId {
-    ShardId {
-        table,
-        shard: ShardIndex(0),
-    }
+    shard_id(table, 0)
 }
 
 fn report(cluster: &mut Cluster, table: TableId, process: &Process, index: u64) {
@@ -74,10 +71,7 @@ fn a_position_goes_back_only_with_a_reset() {
     );
     assert_eq!(cluster.table_state(table), TableState::Mutable);
     assert_eq!(known(&cluster, &last), [9]);
-    cluster.state.apply(Command::ResetTable {
-        table: TableRef::Id(table),
-        moves: vec![],
-    });
+    cluster.state.apply(reset_command(table));
     assert!(known(&cluster, &last).is_empty());
 }
 

@@ -12,7 +12,7 @@ use mneme_proto::ids::{NodeId, TableId};
 use mneme_proto::map::TableState;
 use proptest::prelude::*;
 
-use crate::fixture::{Cluster, Process, spec};
+use crate::fixture::{Cluster, Process, reset_command, spec};
 
 #[derive(Debug, Clone)]
 enum Step {
@@ -202,10 +202,7 @@ impl World {
             }
             Step::Reset { table } => {
                 if let Some(table) = self.table(table) {
-                    self.apply(Command::ResetTable {
-                        table: TableRef::Id(table),
-                        moves: vec![],
-                    });
+                    self.apply(reset_command(table));
                 }
             }
             Step::Serve {

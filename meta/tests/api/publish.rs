@@ -7,16 +7,13 @@ use mneme_proto::ids::{Epoch, Generation, ShardId, ShardIndex, TableGeneration};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 
-use crate::fixture::{Cluster, Process, refusal_of, spec};
+use crate::fixture::{Cluster, Process, refusal_of, shard_id, spec};
 
 /// I-8: one command, every replica as named, or nothing.
 #[test]
 fn publish_fails_whole_if_one_replica_is_not_as_named() {
     let mut cluster = Cluster::new();
-    let mut nodes = [
-        cluster.register("n1", vec![]),
-        cluster.register("n2", vec![]),
-    ];
+    let mut nodes = cluster.register_all(["n1", "n2"]);
     let table = cluster.served_table(spec("t"), &mut nodes);
     let generation = cluster.begin_load(table);
     let named = cluster.sealed(table, &mut nodes);
@@ -93,10 +90,7 @@ fn a_load_with_a_withdrawn_shard_cannot_be_published() {
     let generation = cluster.begin_load(table);
     let named = cluster.sealed(table, &mut nodes);
     let withdrawn = ShardReport {
-        shard: ShardId {
-            table,
-            shard: ShardIndex(0),
-        },
+        shard: shard_id(table, 0),
         epoch: Epoch(1),
         generation,
         status: ShardStatus::Failed("disk full".into()),

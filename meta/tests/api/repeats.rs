@@ -9,8 +9,7 @@ use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::grant::Level;
 use mneme_proto::refusal::Refusal;
 
-use crate::fixture::spec;
-use crate::site::{Site, TestNode, named};
+use crate::site::{Site, TestNode, create_request, give, named};
 
 /// One principal that numbers its requests as it likes.
 struct Peer {
@@ -32,7 +31,7 @@ impl Peer {
     }
 
     async fn create(&self, name: &str) {
-        let made = self.ask(1, create(name)).await;
+        let made = self.ask(1, create_request(1, name)).await;
         assert!(matches!(made, CatalogueResponse::Map(_)), "{made:?}");
     }
 
@@ -53,24 +52,6 @@ impl Peer {
             )
         );
         assert!(denied, "{request:?}: {answer:?}");
-    }
-}
-
-fn create(name: &str) -> CatalogueRequest {
-    CatalogueRequest::CreateTable {
-        request: 1,
-        spec: spec(name),
-        loading: false,
-        expected_rows: None,
-        options: Default::default(),
-    }
-}
-
-fn give(table: &str, principal: &str, level: Option<Level>) -> CatalogueRequest {
-    CatalogueRequest::Grant {
-        table: named(table),
-        principal: principal.into(),
-        level,
     }
 }
 
@@ -140,13 +121,13 @@ async fn a_repeat_shows_nothing_new() {
     let resign = give("t", "ann", None);
     ann.done(4, resign.clone()).await;
     ann.done(4, resign).await;
-    for (number, request) in [(2, reset), (3, begin), (1, create("t"))] {
+    for (number, request) in [(2, reset), (3, begin), (1, create_request(1, "t"))] {
         ann.denied(number, request).await;
     }
 
     let bob = Peer::new(&catalogue, "bob");
     bob.create("u").await;
-    let other = bob.ask(1, create("v")).await;
+    let other = bob.ask(1, create_request(1, "v")).await;
     assert!(
         matches!(&other, CatalogueResponse::Refused(Refusal::Conflict { .. })),
         "{other:?}"

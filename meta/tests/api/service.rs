@@ -16,18 +16,7 @@ use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use openraft::storage::RaftLogStorage;
 
-use crate::fixture::spec;
-use crate::site::{PATIENCE, Site, TestNode, named};
-
-fn create(request: u64, name: &str) -> CatalogueRequest {
-    CatalogueRequest::CreateTable {
-        request,
-        spec: spec(name),
-        loading: false,
-        expected_rows: None,
-        options: Default::default(),
-    }
-}
+use crate::site::{PATIENCE, Site, TestNode, create_request, named};
 
 /// The whole way of a table: made by its nodes, loaded, published, dropped.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -35,20 +24,20 @@ async fn a_table_from_creation_to_drop() {
     let site = Site::new();
     let catalogue = site.open(true).await;
     let client = site.dial(&catalogue, Role::Admin, "c").await;
-    let none = client.refused(create(1, "t")).await;
+    let none = client.refused(create_request(1, "t")).await;
     assert_eq!(none, Refusal::NoNodes);
 
     for name in ["n1", "n2"] {
         let node = TestNode::enter(&site, &catalogue, name).await;
         tokio::spawn(node.run(false));
     }
-    let map = client.map(create(2, "t")).await;
+    let map = client.map(create_request(2, "t")).await;
     assert_eq!(map.state, TableState::Mutable);
     assert_eq!((map.nodes.len(), map.shards.len()), (2, 4));
     assert_eq!(map.cluster, catalogue.cluster());
     // The client's retry gets the same table, another creator is refused.
-    assert_eq!(client.map(create(2, "t")).await.table, map.table);
-    let taken = client.refused(create(3, "t")).await;
+    assert_eq!(client.map(create_request(2, "t")).await.table, map.table);
+    let taken = client.refused(create_request(3, "t")).await;
     assert_eq!(taken, Refusal::TableExists { table: "t".into() });
 
     let begun = CatalogueRequest::BeginLoad {
@@ -91,7 +80,7 @@ async fn a_table_that_does_not_fit_is_refused_and_leaves_no_trace() {
     let client = site.dial(&catalogue, Role::Admin, "c").await;
     let node = TestNode::enter(&site, &catalogue, "n1").await;
     tokio::spawn(node.run(true));
-    let refused = client.refused(create(1, "t")).await;
+    let refused = client.refused(create_request(1, "t")).await;
     assert!(matches!(refused, Refusal::ShardFailed { .. }), "{refused}");
     assert!(
         refused.to_string().contains("pool dram:1MiB is full"),
@@ -114,7 +103,7 @@ async fn a_killed_member_comes_back_with_what_it_answered() {
     let node = TestNode::enter(&site, &catalogue, "n1").await;
     let (id, incarnation) = (node.node, node.incarnation);
     tokio::spawn(node.run(false));
-    let before = client.map(create(1, "t")).await;
+    let before = client.map(create_request(1, "t")).await;
     let revision = client.revision().await;
 
     let copy = site.path.join("copy");
@@ -129,7 +118,7 @@ async fn a_killed_member_comes_back_with_what_it_answered() {
     assert_eq!(after, before);
 
     // A retry of the creation and the node's next incarnation continue from the stored state (I-6).
-    assert_eq!(client.map(create(1, "t")).await.table, before.table);
+    assert_eq!(client.map(create_request(1, "t")).await.table, before.table);
     let again = TestNode::enter(&site, &back, "n1").await;
     assert_eq!(again.node, id);
     assert!(again.incarnation > incarnation);
@@ -234,7 +223,7 @@ async fn nobody_speaks_for_another_node() {
             "{refused}"
         );
     }
-    let refused = n2.caller.refused(create(1, "t")).await;
+    let refused = n2.caller.refused(create_request(1, "t")).await;
     assert!(
         matches!(refused, Refusal::PermissionDenied { .. }),
         "{refused}"
@@ -273,7 +262,7 @@ async fn a_silent_node_is_suspect_and_gets_no_shards() {
 
     let (n1_id, n2_id) = (n1.node, n2.node);
     tokio::spawn(n1.run(false));
-    let map = client.map(create(1, "t")).await;
+    let map = client.map(create_request(1, "t")).await;
     assert!(map.nodes.iter().all(|n| n.node == n1_id && n.node != n2_id));
 }
 

@@ -8,13 +8,13 @@ use mneme_meta::state::command::{Command, Outcome};
 use mneme_meta::state::record::{ReplicaRecord, ShardRecord, TableRecord};
 use mneme_meta::state::replica_set::{SetChange, SetStep};
 use mneme_proto::control::{Held, HeldShard, TableRef};
-use mneme_proto::ids::{CopyId, Epoch, Incarnation, NodeId, ShardId, ShardIndex, TableId};
+use mneme_proto::ids::{CopyId, Epoch, Incarnation, NodeId, ShardId, TableId};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
 use proptest::prelude::*;
 
-use crate::fixture::{Cluster, Process, refusal_of, spec};
+use crate::fixture::{Cluster, Process, refusal_of, shard_id, spec};
 
 const NODES: u8 = 4;
 
@@ -57,10 +57,7 @@ impl Sets {
     }
 
     fn id(&self) -> ShardId {
-        ShardId {
-            table: self.table,
-            shard: ShardIndex(0),
-        }
+        shard_id(self.table, 0)
     }
 
     fn record(&self) -> &TableRecord {

@@ -7,13 +7,13 @@ use mneme_meta::state::events::Since;
 use mneme_proto::control::{
     Change, Held, HeldShard, NodeRegistration, ShardReport, ShardStatus, TableRef,
 };
-use mneme_proto::ids::{
-    ClusterId, Epoch, Incarnation, Revision, ShardId, ShardIndex, TableGeneration,
-};
+use mneme_proto::ids::{ClusterId, Epoch, Incarnation, Revision, TableGeneration};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 
-use crate::fixture::{Cluster, refusal_of, region, registration, spec, table_of};
+use crate::fixture::{
+    Cluster, refusal_of, region, registration, reset_command, shard_id, spec, table_of,
+};
 
 #[test]
 fn the_first_cluster_id_stays() {
@@ -105,10 +105,7 @@ fn bad_registrations_and_blocks_are_refused() {
 #[test]
 fn a_table_is_mutable_once_every_shard_serves() {
     let mut cluster = Cluster::new();
-    let mut nodes = [
-        cluster.register("n1", vec![]),
-        cluster.register("n2", vec![]),
-    ];
+    let mut nodes = cluster.register_all(["n1", "n2"]);
     let table = table_of(&cluster.create(1, spec("t")));
     assert_eq!(cluster.table_state(table), TableState::Creating);
     cluster.serve(table, &mut nodes[0]);
@@ -203,10 +200,7 @@ fn a_table_that_a_node_cannot_make_is_abandoned_whole() {
     let node = cluster.register("n1", vec![]);
     let table = table_of(&cluster.create(1, spec("t")));
     let report = ShardReport {
-        shard: ShardId {
-            table,
-            shard: ShardIndex(2),
-        },
+        shard: shard_id(table, 2),
         epoch: Epoch(1),
         generation: TableGeneration(0),
         status: ShardStatus::Failed("pool dram is full".into()),
@@ -259,10 +253,7 @@ fn a_table_to_load_is_made_mutable_by_a_reset() {
     let mut cluster = Cluster::new();
     let mut nodes = [cluster.register("n1", vec![])];
     let table = table_of(&cluster.create_as(1, spec("t"), true));
-    let reset = Command::ResetTable {
-        table: TableRef::Id(table),
-        moves: vec![],
-    };
+    let reset = reset_command(table);
     cluster.state.apply(reset);
     assert_eq!(cluster.table_state(table), TableState::Creating);
     cluster.serve(table, &mut nodes[0]);
@@ -273,10 +264,7 @@ fn a_table_to_load_is_made_mutable_by_a_reset() {
 #[test]
 fn mutable_rows_are_lost_with_their_process_until_reset() {
     let mut cluster = Cluster::new();
-    let mut nodes = [
-        cluster.register("n1", vec![]),
-        cluster.register("n2", vec![]),
-    ];
+    let mut nodes = cluster.register_all(["n1", "n2"]);
     let table = cluster.served_table(spec("t"), &mut nodes);
     let epochs: Vec<_> = cluster.map(table).shards.iter().map(|s| s.epoch).collect();
     nodes[0] = cluster.register("n1", vec![]);
@@ -293,19 +281,13 @@ fn mutable_rows_are_lost_with_their_process_until_reset() {
     cluster.serve(table, &mut nodes[0]);
     assert_eq!(cluster.table_state(table), TableState::Lost);
 
-    cluster.state.apply(Command::ResetTable {
-        table: TableRef::Id(table),
-        moves: vec![],
-    });
+    cluster.state.apply(reset_command(table));
     assert_eq!(cluster.table_state(table), TableState::Creating);
     cluster.serve(table, &mut nodes[0]);
     // A retry of the reset, while the nodes are recreating their shards, does not make them start
     // over.
     let before = cluster.state.clone();
-    cluster.state.apply(Command::ResetTable {
-        table: TableRef::Id(table),
-        moves: vec![],
-    });
+    cluster.state.apply(reset_command(table));
     assert_eq!(cluster.state, before);
     cluster.serve(table, &mut nodes[1]);
     assert_eq!(cluster.table_state(table), TableState::Mutable);
@@ -317,10 +299,7 @@ fn shards_that_were_never_written_are_not_lost() {
     let mut nodes = [cluster.register("n1", vec![])];
     let table = cluster.served_table(spec("t"), &mut nodes);
     let untouched = (0..4).map(|shard| HeldShard {
-        shard: ShardId {
-            table,
-            shard: ShardIndex(shard),
-        },
+        shard: shard_id(table, shard),
         held: Held::Untouched,
     });
     nodes[0] = cluster.register("n1", untouched.collect());
@@ -380,10 +359,7 @@ fn a_sealed_table_is_not_reset_and_a_lost_one_is_imported_again() {
     let mut nodes = [cluster.register("n1", vec![])];
     let table = cluster.served_table(spec("t"), &mut nodes);
     cluster.import(table, &mut nodes);
-    let refused = refusal_of(cluster.state.apply(Command::ResetTable {
-        table: TableRef::Id(table),
-        moves: vec![],
-    }));
+    let refused = refusal_of(cluster.state.apply(reset_command(table)));
     assert!(matches!(refused, Refusal::TableState { .. }));
 
     nodes[0] = cluster.register("n1", vec![]);
@@ -461,10 +437,7 @@ fn watchers_see_what_happened_and_a_future_revision_is_a_reload() {
 #[test]
 fn a_snapshot_of_the_state_is_the_state() {
     let mut cluster = Cluster::new();
-    let mut nodes = [
-        cluster.register("n1", vec![]),
-        cluster.register("n2", vec![]),
-    ];
+    let mut nodes = cluster.register_all(["n1", "n2"]);
     let table = cluster.served_table(spec("t"), &mut nodes);
     cluster.import(table, &mut nodes);
     let bytes = postcard::to_stdvec(&cluster.state).unwrap();

@@ -14,14 +14,13 @@ use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, NodeRegistration, ShardReport, ShardStatus, TableRef,
 };
 use mneme_proto::frame::FrameKind;
-use mneme_proto::ids::{
-    Generation, Incarnation, NodeId, Revision, ShardId, ShardIndex, TableGeneration, TableId,
-};
+use mneme_proto::grant::Level;
+use mneme_proto::ids::{Generation, Incarnation, NodeId, Revision, TableGeneration, TableId};
 use mneme_proto::map::TableMap;
 use mneme_proto::refusal::Refusal;
 use tempfile::TempDir;
 
-use crate::fixture::{region, registration};
+use crate::fixture::{region, registration, shard_id, spec};
 
 /// Longer than anything here takes.
 pub const PATIENCE: Duration = Duration::from_secs(20);
@@ -245,10 +244,7 @@ impl TestNode {
                     ShardStatus::Serving(region(Generation(self.next - 1), 0))
                 };
                 shards.push(ShardReport {
-                    shard: ShardId {
-                        table: map.table,
-                        shard: ShardIndex(index),
-                    },
+                    shard: shard_id(map.table, index),
                     epoch: shard.epoch,
                     generation: TableGeneration(0),
                     status,
@@ -292,5 +288,23 @@ impl TestNode {
             disk: Default::default(),
             vitals: Default::default(),
         }
+    }
+}
+
+pub fn give(table: &str, principal: &str, level: Option<Level>) -> CatalogueRequest {
+    CatalogueRequest::Grant {
+        table: named(table),
+        principal: principal.into(),
+        level,
+    }
+}
+
+pub fn create_request(request: u64, name: &str) -> CatalogueRequest {
+    CatalogueRequest::CreateTable {
+        request,
+        spec: spec(name),
+        loading: false,
+        expected_rows: None,
+        options: Default::default(),
     }
 }
