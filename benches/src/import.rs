@@ -67,7 +67,7 @@ pub fn run(bytes: u64, rounds: u32) -> Result<Vec<Moved>> {
             command.ok(&["import", "rows", path, "--create", "--seal"]);
             Ok(())
         })?;
-        command.ok(&["table", "drop", "rows"]);
+        command.ok("table drop rows");
     }
     Ok(moved.into())
 }

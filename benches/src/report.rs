@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::Result;
+
 use crate::cpu_time::cpu_time;
 use crate::limits::{CALLS_KEPT_MAX, WARM_UP};
 
@@ -120,6 +122,24 @@ impl Figure {
     pub fn rows_per_server_s(&self) -> Option<f64> {
         Some(self.rows_per_s / self.server_cores?)
     }
+}
+
+/// The total rows per second of concurrent clients.
+pub fn together(clients: u64, run: impl Fn(u64) -> Result<Figure> + Sync) -> Result<f64> {
+    std::thread::scope(|scope| {
+        let run = &run;
+        let threads: Vec<_> = (0..clients)
+            .map(|at| scope.spawn(move || run(at)))
+            .collect();
+        let figures = threads.into_iter().map(|t| t.join().expect("no panic"));
+        figures.map(|figure| Ok(figure?.rows_per_s)).sum()
+    })
+}
+
+/// The median of at least one value. Of two middle values it returns the larger.
+pub fn median_value(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values[values.len() / 2]
 }
 
 /// The median round by `rate`. Of two middle rounds it returns the faster.

@@ -11,6 +11,42 @@ use crate::limits::COMMAND;
 use crate::process;
 use crate::wait::wait_for;
 
+/// The arguments of a command: a line that is split at white space, or a list of single arguments.
+pub trait Arguments {
+    /// The arguments one by one.
+    fn words(&self) -> Vec<&OsStr>;
+}
+
+impl Arguments for str {
+    fn words(&self) -> Vec<&OsStr> {
+        self.split_whitespace().map(OsStr::new).collect()
+    }
+}
+
+impl Arguments for String {
+    fn words(&self) -> Vec<&OsStr> {
+        self.as_str().words()
+    }
+}
+
+impl<S: AsRef<OsStr>> Arguments for [S] {
+    fn words(&self) -> Vec<&OsStr> {
+        self.iter().map(AsRef::as_ref).collect()
+    }
+}
+
+impl<S: AsRef<OsStr>, const N: usize> Arguments for [S; N] {
+    fn words(&self) -> Vec<&OsStr> {
+        self.as_slice().words()
+    }
+}
+
+impl<S: AsRef<OsStr>> Arguments for Vec<S> {
+    fn words(&self) -> Vec<&OsStr> {
+        self.as_slice().words()
+    }
+}
+
 /// Runs commands, against a cluster where one is named.
 #[derive(Debug, Clone, Default)]
 pub struct Mneme {
@@ -66,7 +102,7 @@ impl Mneme {
     ///
     /// # Panics
     /// If it does not end.
-    pub fn run<S: AsRef<OsStr>>(&self, args: &[S]) -> Output {
+    pub fn run(&self, args: &(impl Arguments + ?Sized)) -> Output {
         let home = TempDir::new().expect("a temporary directory");
         let (out, err) = (home.path().join("stdout"), home.path().join("stderr"));
         let mut command = match &self.namespace {
@@ -79,10 +115,8 @@ impl Mneme {
         if let Some(folder) = &self.folder {
             command.current_dir(folder);
         }
-        let words: Vec<String> = args
-            .iter()
-            .map(|a| a.as_ref().to_string_lossy().into_owned())
-            .collect();
+        let args = args.words();
+        let words = Vec::from_iter(args.iter().map(|word| word.to_string_lossy()));
         let line = format!("mneme {}", words.join(" "));
         let mut child = command
             .args(args)
@@ -107,7 +141,7 @@ impl Mneme {
     ///
     /// # Panics
     /// If it does not, with what it said.
-    pub fn ok<S: AsRef<OsStr>>(&self, args: &[S]) -> Output {
+    pub fn ok(&self, args: &(impl Arguments + ?Sized)) -> Output {
         let output = self.run(args);
         assert_eq!(output.code, 0, "{output:#?}");
         output
@@ -117,10 +151,22 @@ impl Mneme {
     ///
     /// # Panics
     /// If it fails or prints anything but JSON.
-    pub fn json<S: AsRef<OsStr>>(&self, args: &[S]) -> Value {
-        let mut all: Vec<&OsStr> = args.iter().map(AsRef::as_ref).collect();
+    pub fn json(&self, args: &(impl Arguments + ?Sized)) -> Value {
+        let mut all = args.words();
         all.push(OsStr::new("--json"));
         self.ok(&all).json()
+    }
+
+    /// The state of a table, as `table list` shows it.
+    ///
+    /// # Panics
+    /// If the table is not listed.
+    #[must_use]
+    pub fn table_state(&self, name: &str) -> String {
+        let list = self.json("table list");
+        let mut tables = list["tables"].as_array().expect("a list").iter();
+        let table = tables.find(|t| t["name"] == name).expect("it is listed");
+        table["state"].as_str().expect("a word").to_owned()
     }
 
     /// Runs a command that must be refused with `code`: one line on stderr that holds every one
@@ -128,7 +174,7 @@ impl Mneme {
     ///
     /// # Panics
     /// If the command is not refused in that way.
-    pub fn refused<S: AsRef<OsStr>>(&self, code: i32, args: &[S], words: &[&str]) -> Output {
+    pub fn refused(&self, code: i32, args: &(impl Arguments + ?Sized), words: &[&str]) -> Output {
         let output = self.run(args);
         assert_eq!(output.code, code, "{output:#?}");
         assert_eq!(output.stdout, "", "{output:#?}");

@@ -6,14 +6,12 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use mneme_client::blocking::Client;
-use mneme_client::{
-    LoadAt, LoadRows, Optimizer, PathChoice, PushMode, TableSpec, Tokens, View, Vocabulary,
-};
+use mneme_client::{LoadAt, LoadRows, Optimizer, PathChoice, PushMode, Tokens, View, Vocabulary};
 use serde_json::{Value, json};
 
 use crate::files::{Tensor, f32_bytes, write_npy, write_safetensors};
 use crate::limits::SOON;
-use crate::rows::{Rows, dense, hashed};
+use crate::rows::{Rows, dense, hashed, with_shards};
 use crate::{Dev, Mneme, http, wait_until};
 
 /// Rows of the tables that [`import`] makes.
@@ -149,17 +147,13 @@ pub fn survives_kills(device: &Path) {
     }
     // All memory that the metrics report as free can really be allocated.
     let rows = (metric(&mut dev, "pool_limit_bytes") - sealed_bytes) / 4096 - 1;
-    let rest =
-        dev.client()
-            .create_table_to_load(one_shard(dense("rest", rows, 1024, Optimizer::None)));
+    let rest = dev
+        .client()
+        .create_table_to_load(with_shards(1, dense("rest", rows, 1024, Optimizer::None)));
     let loader = rest.and_then(|table| table.load(LoadRows::Dense, Some(SOON)));
     assert!(loader.is_ok(), "{loader:?}");
     assert_eq!(metric(&mut dev, "pool_resident_bytes"), 30 << 20);
     loads_equal_frames(&mut dev);
-}
-
-fn one_shard(spec: TableSpec) -> TableSpec {
-    TableSpec { shards: 1, ..spec }
 }
 
 fn loads_equal_frames(dev: &mut Dev) {
@@ -205,7 +199,10 @@ fn kill_in_an_import(dev: &mut Dev) {
 fn kill_in_a_release(dev: &mut Dev) {
     let client = dev.client_by(PathChoice::Local);
     wait_until(SOON, "a release waits for its reader", || {
-        let rows = Rows::create(&client, one_shard(dense("gone", 100, 1, Optimizer::None)));
+        let rows = Rows::create(
+            &client,
+            with_shards(1, dense("gone", 100, 1, Optimizer::None)),
+        );
         rows.table.seal(None).expect("room");
         assert_eq!(rows.lane(5), 0.0);
         let used = metric(dev, "pool_used_bytes");
@@ -232,7 +229,7 @@ fn kill_while_growing(dev: &mut Dev) {
     };
     let rows = Rows::create(
         &dev.client(),
-        one_shard(hashed("grows", WIDE as u32, Optimizer::None)),
+        with_shards(1, hashed("grows", WIDE as u32, Optimizer::None)),
     );
     let acknowledged = AtomicU64::new(0);
     std::thread::scope(|scope| {

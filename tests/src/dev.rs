@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use mneme_client::PathChoice;
 use mneme_client::blocking::Client;
-use mneme_client::{ClientConfig, PathChoice};
 use tempfile::TempDir;
 
 use crate::command::Mneme;
@@ -156,9 +156,10 @@ impl Dev {
     /// If it cannot connect.
     #[must_use]
     pub fn client_by(&self, path: PathChoice) -> Client {
-        let mut config = ClientConfig::load(&self.config).expect("dev wrote a valid client.toml");
-        (config.path, config.deadline) = (path, limits::SOON);
-        Client::connect(config).expect("dev is ready")
+        crate::connect_with(&self.config, |config| {
+            config.path = path;
+            config.deadline = limits::SOON;
+        })
     }
 
     /// Ports that answer `/healthz`, ascending.

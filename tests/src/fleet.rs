@@ -1,14 +1,13 @@
 //! One or three catalogue members and any number of nodes, each with its own memory, disk and
 //! limits. It uses the command line only, so it runs with the binary of any release.
 
+use std::ops::Deref;
 use std::path::{Path, PathBuf};
 
-use mneme_client::blocking::Client;
-use mneme_client::{ClientConfig, PathChoice};
 use serde_json::Value;
-use tempfile::TempDir;
 
 use crate::command::{Mneme, Output};
+use crate::folder::ClusterFolder;
 use crate::limits::SOON;
 use crate::ports::free_port;
 use crate::process::{Process, Signal, binary};
@@ -33,6 +32,17 @@ pub struct NodeSetup {
     pub host: Option<(String, String)>,
 }
 
+impl NodeSetup {
+    /// A node with a pool of `mib` MiB, and defaults otherwise.
+    #[must_use]
+    pub fn with_mib(mib: u64) -> Self {
+        Self {
+            mib,
+            ..Self::default()
+        }
+    }
+}
+
 /// `mneme meta`, and `mneme server` as `n0`, `n1` and so on.
 pub struct Fleet {
     /// The member.
@@ -42,18 +52,7 @@ pub struct Fleet {
     /// The nodes.
     pub nodes: Vec<Process>,
     setups: Vec<(NodeSetup, u16)>,
-    /// The addresses of the members.
-    catalogue: Vec<String>,
-    folder: TempDir,
-}
-
-fn words(line: &str) -> Vec<&str> {
-    line.split_whitespace().collect()
-}
-
-fn issue(folder: &Path, role: &str, name: &str) {
-    let line = format!("cert issue {name} --authority ca --role {role} --out certs/{name}");
-    Mneme::new().in_folder(folder).ok(&words(&line));
+    files: ClusterFolder,
 }
 
 /// Starts the member at index `at` of `addresses`. `before` is a shell command.
@@ -68,9 +67,15 @@ fn member(folder: &Path, addresses: &[String], at: usize, before: &str) -> Proce
          --cert '{folder}/certs/m1' {start} --http 127.0.0.1:0",
         binary().display()
     );
-    let mut member = Process::of(Path::new("sh"), "mneme meta", ["-c", &line]);
-    member.line("ready");
-    member
+    Process::of(Path::new("sh"), "mneme meta", ["-c", &line]).ready()
+}
+
+impl Deref for Fleet {
+    type Target = ClusterFolder;
+
+    fn deref(&self) -> &ClusterFolder {
+        &self.files
+    }
 }
 
 impl Fleet {
@@ -96,32 +101,19 @@ impl Fleet {
     }
 
     fn start_with(address: &str, members: usize, pools_mib: &[u64]) -> Self {
-        let folder = TempDir::new().expect("a temporary directory");
-        Mneme::new()
-            .in_folder(folder.path())
-            .ok(&["cert", "init", "ca"]);
-        issue(folder.path(), "catalogue", "m1");
-        issue(folder.path(), "admin", "admin");
-        let catalogue = Vec::from_iter((0..members).map(|_| format!("{address}:{}", free_port())));
-        let config = format!("catalogue = {catalogue:?}\nidentity = \"certs/admin\"\n");
-        std::fs::write(folder.path().join("client.toml"), config).expect("writable");
-        let start = |at| member(folder.path(), &catalogue, at, "true");
+        let addresses = (0..members).map(|_| format!("{address}:{}", free_port()));
+        let files = ClusterFolder::new(addresses.collect());
+        let start = |at| member(files.folder(), &files.addresses, at, "true");
         let (meta, other_members) = (start(0), (1..members).map(start).collect());
         let mut fleet = Self {
             meta,
             other_members,
             nodes: Vec::new(),
             setups: Vec::new(),
-            catalogue,
-            folder,
+            files,
         };
         for &mib in pools_mib {
-            fleet
-                .add(NodeSetup {
-                    mib,
-                    ..NodeSetup::default()
-                })
-                .line("ready");
+            fleet.add(NodeSetup::with_mib(mib)).line("ready");
         }
         fleet
     }
@@ -129,7 +121,7 @@ impl Fleet {
     /// Starts one more node, without waiting for it.
     pub fn add(&mut self, setup: NodeSetup) -> &mut Process {
         let node = self.nodes.len();
-        issue(self.folder.path(), "node", &format!("n{node}"));
+        self.issue("node", &format!("n{node}"));
         self.setups.push((setup, free_port()));
         self.nodes.push(self.launch(node));
         &mut self.nodes[node]
@@ -158,25 +150,6 @@ impl Fleet {
         &mut self.setups[node].0
     }
 
-    /// Issues the certificate of a node, for [`NodeSetup::cert`].
-    pub fn issue(&self, name: &str) {
-        issue(self.folder.path(), "node", name);
-    }
-
-    /// A new client with the certificate `admin`.
-    #[must_use]
-    pub fn client(&self) -> Client {
-        self.client_by(PathChoice::Auto)
-    }
-
-    /// A new client with the certificate `admin` that uses this path.
-    #[must_use]
-    pub fn client_by(&self, path: PathChoice) -> Client {
-        let mut config = ClientConfig::load(&self.path("client.toml")).expect("a configuration");
-        config.path = path;
-        Client::connect(config).expect("a client")
-    }
-
     /// Starts the member again after it has ended.
     pub fn start_meta(&mut self) {
         self.start_member(0, "true");
@@ -192,7 +165,7 @@ impl Fleet {
 
     /// Starts a member that has ended, after the shell command `before`.
     pub fn start_member(&mut self, at: usize, before: &str) {
-        *self.member(at) = member(self.folder.path(), &self.catalogue, at, before);
+        *self.member(at) = member(self.folder(), &self.addresses, at, before);
     }
 
     /// Kills the member and starts it again.
@@ -212,7 +185,7 @@ impl Fleet {
              --memory dram:{}MiB {} {} --data '{}' --cert '{}' --http 127.0.0.1:0",
             setup.before.as_deref().unwrap_or("true"),
             binary().display(),
-            self.catalogue.join(","),
+            self.addresses.join(","),
             setup.mib,
             setup.pools.join(" "),
             setup.options,
@@ -230,31 +203,32 @@ impl Fleet {
         wait_until(SOON, "a dead node", || self.node(node)["state"] == "dead");
     }
 
+    /// The problems that the catalogue reports of nodes, each as `NODE CAUSE`.
+    #[must_use]
+    pub fn problems(&self) -> Vec<String> {
+        let nodes = self.client().health().expect("a report").nodes;
+        Vec::from_iter(nodes.iter().map(|p| format!("{} {}", p.node, p.cause)))
+    }
+
     /// A node's line of `node list`.
     #[must_use]
     pub fn node(&self, node: usize) -> Value {
         self.ok("node list")["nodes"][node].clone()
     }
 
-    /// A file of the folder in which commands run.
-    #[must_use]
-    pub fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
-    }
-
     /// Runs commands as the client `admin`.
     #[must_use]
     pub fn mneme(&self) -> Mneme {
-        Mneme::on(self.path("client.toml")).in_folder(self.folder.path())
+        Mneme::on(self.config()).in_folder(self.folder())
     }
 
     /// Runs a command that must succeed, and parses what it prints with `--json`.
     pub fn ok(&self, line: &str) -> Value {
-        self.mneme().json(&words(line))
+        self.mneme().json(line)
     }
 
     /// Runs a command that must be refused with a line that has all of `parts`.
     pub fn refused(&self, line: &str, parts: &[&str]) -> Output {
-        self.mneme().refused(1, &words(line), parts)
+        self.mneme().refused(1, line, parts)
     }
 }

@@ -1,17 +1,15 @@
 //! A manually started cluster of three catalogue members and one node, each in its own process.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::ops::Deref;
 
-use mneme_client::ClientConfig;
-use mneme_client::blocking::Client;
 use serde_json::Value;
-use tempfile::TempDir;
 
 use crate::command::Mneme;
+use crate::folder::ClusterFolder;
 use crate::hosts::{Hosts, SmallDisk};
 use crate::limits::READY;
-use crate::ports::free_port;
+use crate::ports::free_address;
 use crate::process::Process;
 use crate::trio::alive;
 use crate::wait::{wait_for, wait_until};
@@ -39,26 +37,21 @@ pub struct Group {
     pub server: Process,
     /// The hosts and the disk that the processes use.
     pub topology: Topology,
-    addresses: Vec<String>,
-    config: PathBuf,
-    folder: TempDir,
-}
-
-fn issue(mneme: &Mneme, role: &str, name: &str) {
-    let out = format!("certs/{name}");
-    let issue = ["cert", "issue", name, "--authority", "ca", "--role", role];
-    mneme.ok(&[&issue[..], &["--out", &out]].concat());
-}
-
-fn write_client(config: &Path, addresses: &[String]) {
-    let text = format!("catalogue = {addresses:?}\nidentity = \"certs/admin\"\n");
-    std::fs::write(config, text).expect("writable");
+    files: ClusterFolder,
 }
 
 impl Topology {
     fn namespace(&self, host: u32) -> Option<String> {
         let hosts = self.hosts.as_ref()?;
         Some(hosts.namespace(host))
+    }
+}
+
+impl Deref for Group {
+    type Target = ClusterFolder;
+
+    fn deref(&self) -> &ClusterFolder {
+        &self.files
     }
 }
 
@@ -78,93 +71,50 @@ impl Group {
     /// If anything of it fails.
     #[must_use]
     pub fn start_at(topology: Topology) -> Self {
-        let folder = TempDir::new().expect("a temporary directory");
-        let mneme = Mneme::new().in_folder(folder.path());
-        mneme.ok(&["cert", "init", "ca"]);
-        let members = ["m1", "m2", "m3"].map(|name| ("catalogue", name));
-        for (role, name) in members
-            .into_iter()
-            .chain([("node", "n1"), ("admin", "admin")])
-        {
-            issue(&mneme, role, name);
-        }
         let address = |host| match &topology.hosts {
             Some(hosts) => format!("{}:7400", hosts.address(host)),
-            None => format!("127.0.0.1:{}", free_port()),
+            None => free_address(),
         };
-        let addresses: Vec<_> = (1..=3).map(address).collect();
-        let config = folder.path().join("client.toml");
-        write_client(&config, &addresses);
-        let path = |name: &str| folder.path().join(name).display().to_string();
-        let catalogue = addresses.join(",");
-        let node = [
-            "server",
-            "--listen",
-            &address(NODE_HOST),
-            "--memory",
-            "dram:256MiB",
-            "--catalogue",
-            &catalogue,
-            "--data",
-            &path("n1"),
-            "--cert",
-            &path("certs/n1"),
-        ]
-        .map(String::from);
-        let mut members = BTreeMap::new();
-        for id in 1..=3 {
-            let mut member = Self::launch(&folder, &topology, &addresses, id, id > 1);
-            member.line("ready");
-            members.insert(id, member);
-        }
+        let files = ClusterFolder::new((1..=3).map(address).collect());
+        files.issue("catalogue", "m2");
+        files.issue("catalogue", "m3");
+        files.issue("node", "n1");
+        let start = |id| (id, Self::launch(&files, &topology, id, id > 1).ready());
+        let members = (1..=3).map(start).collect();
+        let (listen, catalogue) = (address(NODE_HOST), files.addresses.join(","));
+        let line = format!("server --listen {listen} --memory dram:256MiB --catalogue {catalogue}");
+        let node = files.arguments(&line, "n1", "n1");
         let host = topology.namespace(NODE_HOST);
-        let mut server = Process::start_in(host.as_deref(), "mneme server", node);
-        server.line("ready");
+        let server = Process::start_in(host.as_deref(), "mneme server", node).ready();
         let group = Self {
             members,
             server,
             topology,
-            addresses,
-            config,
-            folder,
+            files,
         };
         wait_until(READY, "three votes and a node", || {
-            let status = group.mneme().run(&["status", "--json"]);
+            let status = group.mneme().run("status --json");
             status.code == 0 && alive(&status.json()) == 1 && group.list().len() == 3
         });
         group
     }
 
     /// Starts a member's process, which prints `ready` once it has been admitted.
-    fn launch(
-        folder: &TempDir,
-        topology: &Topology,
-        addresses: &[String],
-        id: u64,
-        joins: bool,
-    ) -> Process {
-        let path = |name: String| folder.path().join(name).display().to_string();
-        let (number, listen) = (id.to_string(), &addresses[id as usize - 1]);
+    fn launch(files: &ClusterFolder, topology: &Topology, id: u64, joins: bool) -> Process {
+        let mut others = files.addresses.clone();
+        let listen = others.remove(id as usize - 1);
         let data = match &topology.disk {
             Some(disk) if id == 2 => disk.path().join("data").display().to_string(),
-            _ => path(format!("d{id}")),
+            _ => format!("d{id}"),
         };
-        let cert = path(format!("certs/m{id}"));
-        let base = [
-            "meta", "--id", &number, "--listen", listen, "--data", &data, "--cert", &cert,
-        ];
-        let others: Vec<_> = addresses.iter().filter(|other| *other != listen).collect();
-        let others = others
-            .iter()
-            .map(|other| other.as_str())
-            .collect::<Vec<_>>()
-            .join(",");
-        let begin: &[&str] = match joins {
-            false => &["--init"],
-            true => &["--join", &others],
+        let begin = match joins {
+            false => "--init".into(),
+            true => format!("--join {}", others.join(",")),
         };
+        let line = format!("meta --id {id} --listen {listen} {begin}");
+        let args = files.arguments(&line, &data, &format!("m{id}"));
         let (host, name) = (topology.namespace(id as u32), format!("mneme meta {id}"));
-        Process::start_in(host.as_deref(), &name, [&base, begin].concat())
+        Process::start_in(host.as_deref(), &name, args)
     }
 
     /// Starts a member again.
@@ -177,8 +127,8 @@ impl Group {
 
     /// Gives a member another address for its next start. Commands know it; the node does not.
     pub fn readdress(&mut self, id: u64) {
-        self.addresses[id as usize - 1] = format!("127.0.0.1:{}", free_port());
-        write_client(&self.config, &self.addresses);
+        self.files.addresses[id as usize - 1] = free_address();
+        self.write_config("client", "admin", &self.addresses);
     }
 
     /// Restarts a member without `--join`, and does not wait for it.
@@ -197,7 +147,7 @@ impl Group {
     }
 
     fn begin_as(&mut self, id: u64, joins: bool) -> &mut Process {
-        let process = Self::launch(&self.folder, &self.topology, &self.addresses, id, joins);
+        let process = Self::launch(&self.files, &self.topology, id, joins);
         self.members.insert(id, process);
         self.member(id)
     }
@@ -205,15 +155,10 @@ impl Group {
     /// Starts another process with a member's number, over a disk of its own.
     #[must_use]
     pub fn second(&self, id: u64) -> Process {
-        let path = |name: String| self.folder.path().join(name).display().to_string();
-        let (number, listen) = (id.to_string(), format!("127.0.0.1:{}", free_port()));
-        let (data, cert) = (path(format!("second{id}")), path(format!("certs/m{id}")));
-        let join = self.addresses.join(",");
-        let process = [
-            "meta", "--id", &number, "--listen", &listen, "--data", &data, "--cert", &cert,
-            "--join", &join,
-        ];
-        Process::start_in(None, "another member", process)
+        let (listen, join) = (free_address(), self.addresses.join(","));
+        let line = format!("meta --id {id} --listen {listen} --join {join}");
+        let args = self.arguments(&line, &format!("second{id}"), &format!("m{id}"));
+        Process::start("another member", args)
     }
 
     /// Starts a further member after the first three. It is not put on a host of its own.
@@ -221,11 +166,10 @@ impl Group {
     /// # Panics
     /// If it does not become ready.
     pub fn join(&mut self) {
-        self.addresses.push(format!("127.0.0.1:{}", free_port()));
+        self.files.addresses.push(free_address());
         let id = self.addresses.len() as u64;
-        let mneme = Mneme::new().in_folder(self.folder.path());
-        issue(&mneme, "catalogue", &format!("m{id}"));
-        write_client(&self.config, &self.addresses);
+        self.issue("catalogue", &format!("m{id}"));
+        self.write_config("client", "admin", &self.addresses);
         self.restart(id);
     }
 
@@ -242,7 +186,7 @@ impl Group {
     /// # Panics
     /// If the member has no data directory.
     pub fn wipe(&self, id: u64) {
-        let disk = self.folder.path().join(format!("d{id}"));
+        let disk = self.folder().join(format!("d{id}"));
         std::fs::remove_dir_all(disk).expect("its disk");
     }
 
@@ -254,15 +198,13 @@ impl Group {
     pub fn mneme_of(&self, members: &[u64]) -> Mneme {
         let address = |id: &u64| self.addresses[*id as usize - 1].clone();
         let addresses: Vec<_> = members.iter().map(address).collect();
-        let config = self.folder.path().join("some.toml");
-        write_client(&config, &addresses);
-        Mneme::on(config)
+        Mneme::on(self.write_config("some", "admin", &addresses))
     }
 
     /// The members as `meta list` shows them; none while nobody answers.
     #[must_use]
     pub fn list(&self) -> Vec<Value> {
-        let list = self.mneme().run(&["meta", "list", "--json"]);
+        let list = self.mneme().run("meta list --json");
         match list.code {
             0 => list.json()["members"]
                 .as_array()
@@ -294,20 +236,10 @@ impl Group {
     /// Runs commands as the client `admin` on `host`.
     #[must_use]
     pub fn mneme_at(&self, host: u32) -> Mneme {
-        let mneme = Mneme::on(&self.config);
+        let mneme = Mneme::on(self.config());
         match self.topology.namespace(host) {
             Some(namespace) => mneme.in_namespace(namespace),
             None => mneme,
         }
-    }
-
-    /// A new client.
-    ///
-    /// # Panics
-    /// If it cannot connect.
-    #[must_use]
-    pub fn client(&self) -> Client {
-        let config = ClientConfig::load(&self.config).expect("a valid client.toml");
-        Client::connect(config).expect("the catalogue answers")
     }
 }

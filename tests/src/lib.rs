@@ -3,6 +3,7 @@
 //!
 //! * [`process`]: one child process, its output kept for failures, and signals to it.
 //! * [`dev`]: a `mneme dev` with free ports over a directory of its own.
+//! * [`folder`]: the certificates, configuration and clients of the next three.
 //! * [`trio`]: a catalogue, two nodes and certificates, started by hand as the README shows.
 //! * [`group`]: a catalogue of three members, and a node.
 //! * [`fleet`]: one member, and any number of nodes that differ.
@@ -27,6 +28,7 @@ pub mod cxl;
 pub mod dev;
 pub mod files;
 pub mod fleet;
+pub mod folder;
 pub mod group;
 pub mod guest;
 pub mod hosts;
@@ -41,6 +43,7 @@ pub mod wait;
 
 pub use command::{Mneme, Output};
 pub use dev::Dev;
+pub use folder::{connect, connect_with};
 pub use process::{Process, Signal};
 pub use trio::Trio;
 pub use wait::wait_until;

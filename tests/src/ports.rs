@@ -29,6 +29,11 @@ pub fn free_port() -> u16 {
     }
 }
 
+/// A loopback address with a [`free_port`].
+pub(crate) fn free_address() -> String {
+    format!("127.0.0.1:{}", free_port())
+}
+
 /// A block belongs to the process that has bound its name, until that process ends.
 fn claim_block() -> Range<u16> {
     let claim = |first: u16| {

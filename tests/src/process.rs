@@ -114,11 +114,7 @@ impl Process {
     ///
     /// # Panics
     /// If the binary is not built or does not start.
-    pub fn start<I, S>(name: &str, args: I) -> Self
-    where
-        I: IntoIterator<Item = S>,
-        S: AsRef<OsStr>,
-    {
+    pub fn start(name: &str, args: impl IntoIterator<Item: AsRef<OsStr>>) -> Self {
         Self::launch(&binary(), None, name, args)
     }
 
@@ -126,11 +122,11 @@ impl Process {
     ///
     /// # Panics
     /// As [`Process::start`].
-    pub fn start_in<I, S>(namespace: Option<&str>, name: &str, args: I) -> Self
-    where
-        I: IntoIterator<Item = S>,
-        S: AsRef<OsStr>,
-    {
+    pub fn start_in(
+        namespace: Option<&str>,
+        name: &str,
+        args: impl IntoIterator<Item: AsRef<OsStr>>,
+    ) -> Self {
         Self::launch(&binary(), namespace, name, args)
     }
 
@@ -138,19 +134,16 @@ impl Process {
     ///
     /// # Panics
     /// If it does not start.
-    pub fn of<I, S>(program: &Path, name: &str, args: I) -> Self
-    where
-        I: IntoIterator<Item = S>,
-        S: AsRef<OsStr>,
-    {
+    pub fn of(program: &Path, name: &str, args: impl IntoIterator<Item: AsRef<OsStr>>) -> Self {
         Self::launch(program, None, name, args)
     }
 
-    fn launch<I, S>(program: &Path, namespace: Option<&str>, name: &str, args: I) -> Self
-    where
-        I: IntoIterator<Item = S>,
-        S: AsRef<OsStr>,
-    {
+    fn launch(
+        program: &Path,
+        namespace: Option<&str>,
+        name: &str,
+        args: impl IntoIterator<Item: AsRef<OsStr>>,
+    ) -> Self {
         let home = TempDir::new().expect("a temporary directory");
         let (out, err) = (home.path().join("stdout"), home.path().join("stderr"));
         let child = command_of(program, namespace, home.path())
@@ -205,6 +198,12 @@ impl Process {
             }
             found.map(str::to_owned)
         })
+    }
+
+    /// Waits for the line `ready`, as [`Process::line`] does.
+    pub(crate) fn ready(mut self) -> Self {
+        self.line("ready");
+        self
     }
 
     /// The exit status, if it has ended.
@@ -270,6 +269,13 @@ impl Process {
         let pages = self.tcp_ports().into_iter();
         let pages = pages.filter_map(|port| http::get(port, "/metrics"));
         pages.map(|page| page.body).collect()
+    }
+
+    /// The HTTP status with which the process answers a GET of `path`, if it does.
+    #[must_use]
+    pub fn probe(&self, path: &str) -> Option<u16> {
+        let mut ports = self.tcp_ports().into_iter();
+        Some(ports.find_map(|port| http::get(port, path))?.status)
     }
 
     /// TCP ports on which it listens, ascending.

@@ -1,5 +1,7 @@
 //! Helpers for test tables: small specs, and rows as plain vectors of f32.
 
+use std::time::Duration;
+
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, CreateOptions, PullOptions, PushOptions, PushReport};
 use mneme_proto::frame::{Missing, PushMode, Status};
@@ -32,6 +34,30 @@ pub fn in_memory(spec: TableSpec) -> TableSpec {
     TableSpec {
         durability: Durability::Memory,
         ..spec
+    }
+}
+
+/// Sets a spec's number of shards.
+#[must_use]
+pub fn with_shards(shards: u32, spec: TableSpec) -> TableSpec {
+    TableSpec { shards, ..spec }
+}
+
+/// The default options of a pull, with this deadline.
+#[must_use]
+pub fn pull_within(deadline: Duration) -> PullOptions {
+    PullOptions {
+        deadline: Some(deadline),
+        ..PullOptions::default()
+    }
+}
+
+/// The default options of a push, with this deadline.
+#[must_use]
+pub fn push_within(deadline: Duration) -> PushOptions {
+    PushOptions {
+        deadline: Some(deadline),
+        ..PushOptions::default()
     }
 }
 

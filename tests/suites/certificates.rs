@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use mneme_client::blocking::Client;
-use mneme_client::{ClientConfig, PathChoice, PullOptions};
+use mneme_client::{PathChoice, PullOptions};
 use mneme_net::cert::issue_between;
 use mneme_net::{Endpoint, HandshakeFault, Identity, LinkOptions, NetError, Role};
 use mneme_tests::rows::{Rows, hashed, sgd};
@@ -20,9 +20,7 @@ fn issue_until(trio: &Trio, end: SystemTime) {
 }
 
 fn client(trio: &Trio, path: PathChoice) -> Client {
-    let mut config = ClientConfig::load(&trio.folder().join("ann.toml")).expect("its file");
-    config.path = path;
-    Client::connect(config).expect("the catalogue answers")
+    mneme_tests::connect_with(&trio.path("ann.toml"), |config| config.path = path)
 }
 
 /// No pull or push fails while a certificate is renewed and the old one expires. If it is not
@@ -34,7 +32,7 @@ fn calls_end_with_a_certificate_that_is_not_renewed() {
     let all = Rows::create(&admin, hashed("emb", 1, sgd(1.0)));
     all.assign(&[0, 1, 2, 3], &[0.0; 4]);
     let _config = trio.principal("ann");
-    trio.mneme().ok(&["grant", "emb", "ann", "write"]);
+    trio.mneme().ok("grant emb ann write");
 
     let first = SystemTime::now() + Duration::from_secs(10);
     issue_until(&trio, first);
@@ -136,27 +134,20 @@ fn a_revoked_certificate_is_refused_everywhere() {
     let bob = Mneme::on(trio.principal("bob"));
     let rows = Rows::create(&trio.client(), hashed("emb", 1, sgd(1.0)));
     rows.assign(&[7], &[1.0]);
-    admin.ok(&["grant", "emb", "ann", "read"]);
+    admin.ok("grant emb ann read");
     let standing = [PathChoice::Auto, PathChoice::Quic].map(|path| client(&trio, path));
     for client in &standing {
         assert_eq!(Rows::open(client, "emb").pull(&[7]), [1.0]);
     }
     let (old, other) = (Dialer::new(&trio, "ann"), Dialer::new(&trio, "bob"));
 
-    bob.refused(
-        1,
-        &["cert", "revoke", "ann"],
-        &["permission denied", "client 'bob'"],
-    );
-    let revoked = admin.json(&["cert", "revoke", "ann"]);
+    bob.refused(1, "cert revoke ann", &["permission denied", "client 'bob'"]);
+    let revoked = admin.json("cert revoke ann");
     assert_eq!(
         (&revoked["name"], &revoked["role"]),
         (&json!("ann"), &json!(null))
     );
-    assert_eq!(
-        admin.json(&["cert", "revoked"])["revoked"],
-        json!([revoked])
-    );
+    assert_eq!(admin.json("cert revoked")["revoked"], json!([revoked]));
     let servers = [
         (Role::Catalogue, trio.catalogue().to_owned()),
         (Role::Node, trio.address(0).to_owned()),
@@ -172,7 +163,7 @@ fn a_revoked_certificate_is_refused_everywhere() {
         let table = client.table("emb");
         assert!(table.is_err(), "the catalogue closed its link");
     }
-    ann.refused(1, &["status"], &["this end's certificate was revoked"]);
+    ann.refused(1, "status", &["this end's certificate was revoked"]);
 
     // The node remembers it without the catalogue.
     trio.meta.kill();
@@ -192,16 +183,16 @@ fn a_revoked_certificate_is_refused_everywhere() {
     );
 
     let again = Mneme::on(trio.principal("ann"));
-    let tables = again.json(&["table", "list"]);
+    let tables = again.json("table list");
     assert_eq!(tables["tables"][0]["name"], "emb");
-    admin.ok(&["cert", "unrevoke", "ann"]);
-    assert_eq!(admin.json(&["cert", "revoked"])["revoked"], json!([]));
+    admin.ok("cert unrevoke ann");
+    assert_eq!(admin.json("cert revoked")["revoked"], json!([]));
     for (role, at) in &servers {
         wait_until(limits::SOON, "the old certificate again", || {
             old.is_let_in(*role, at) == Some(true)
         });
     }
-    admin.refused(1, &["cert", "unrevoke", "ann"], &["'ann'", "not revoked"]);
+    admin.refused(1, "cert unrevoke ann", &["'ann'", "not revoked"]);
 }
 
 /// `status` tells when the certificates of nodes and members end.
@@ -210,12 +201,12 @@ fn status_shows_when_certificates_end() {
     let trio = Trio::start();
     let year = |end: &serde_json::Value| end.as_str().map(|text| text.ends_with(" UTC"));
     wait_until(limits::SOON, "all ends", || {
-        let status = trio.mneme().json(&["status"]);
+        let status = trio.mneme().json("status");
         let all = ["members", "nodes"].map(|kind| status[kind].as_array().cloned());
         let mut all = all.into_iter().flatten().flatten();
         all.all(|one| year(&one["certificate_expires"]) == Some(true))
     });
-    assert!(!trio.mneme().ok(&["status"]).stdout.contains("expires"));
+    assert!(!trio.mneme().ok("status").stdout.contains("expires"));
     // A node whose certificate is over in a day or so says so at its start, and `status` too.
     let (ca, out) = (trio.folder().join("ca"), trio.folder().join("certs/n1"));
     let end = SystemTime::now() + Duration::from_secs(100_000);
@@ -234,7 +225,7 @@ fn status_shows_when_certificates_end() {
             .contains("the certificate of node 'n1' expires on")
     });
     wait_until(limits::SOON, "the warning in the status", || {
-        let status = trio.mneme().ok(&["status"]).stdout;
+        let status = trio.mneme().ok("status").stdout;
         status.contains("the certificate of node n1 expires on")
     });
 }

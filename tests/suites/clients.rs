@@ -1,10 +1,10 @@
 //! Clients that stop reading, or die in the middle of a call: they cost others nothing.
 
-use mneme_proto::schema::{Optimizer, TableSpec};
+use mneme_proto::schema::Optimizer;
 use mneme_tests::dev::Dev;
 use mneme_tests::limits::SOON;
 use mneme_tests::process::{Process, program};
-use mneme_tests::rows::{Rows, hashed};
+use mneme_tests::rows::{Rows, hashed, with_shards};
 use mneme_tests::wait::wait_until;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -55,10 +55,7 @@ fn killed_clients_leave_no_half_push() {
     println!("seed {seed}");
     let mut random = StdRng::seed_from_u64(seed);
     let mut dev = Dev::start_with(&["--nodes", "1", "--memory", "dram:256MiB"]);
-    let one_shard = TableSpec {
-        shards: 1,
-        ..hashed("whole", 64, Optimizer::None)
-    };
+    let one_shard = with_shards(1, hashed("whole", 64, Optimizer::None));
     let rows = Rows::create(&dev.client(), one_shard);
     let keys: Vec<u64> = (0..KEYS).collect();
     rows.assign(&keys, &vec![0.0; keys.len() * 64]);

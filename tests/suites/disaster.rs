@@ -8,7 +8,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
 use mneme_tests::command::Output;
 use mneme_tests::files::{f32_bytes, write_npy};
-use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd};
+use mneme_tests::rows::{Rows, dense, hashed, in_memory, pull_within, sgd, with_shards};
 use mneme_tests::{Mneme, Trio, limits, wait_until};
 use serde_json::{Value, json};
 
@@ -18,7 +18,7 @@ const CREATE: [&str; 9] = [
 
 /// Names of the nodes that wait for a rebuild.
 fn waiting(mneme: &Mneme) -> Vec<Value> {
-    let status = mneme.run(&["status", "--json"]);
+    let status = mneme.run("status --json");
     if status.code != 0 {
         return vec![];
     }
@@ -38,10 +38,7 @@ fn fate(plan: &Output, name: &str) -> String {
 
 /// A dense table on both nodes.
 fn spread(name: &str) -> TableSpec {
-    TableSpec {
-        shards: 32,
-        ..dense(name, 1 << 20, 4, sgd(1.0))
-    }
+    with_shards(32, dense(name, 1 << 20, 4, sgd(1.0)))
 }
 
 /// Three tables with rows of 1, 2 and 3 at ids over both nodes; ann may read the first.
@@ -55,8 +52,8 @@ fn tables(trio: &Trio) -> [Rows; 2] {
     sealed.assign(&KEYS, &[1.0; 16]);
     mutable.assign(&KEYS, &[2.0; 16]);
     let mneme = trio.mneme();
-    mneme.ok(&["table", "seal", "sealed"]);
-    mneme.ok(&["grant", "sealed", "ann", "read"]);
+    mneme.ok("table seal sealed");
+    mneme.ok("grant sealed ann read");
     assert_eq!(sealed.pull(&KEYS), [1.0; 16]);
     [sealed, mutable]
 }
@@ -80,22 +77,18 @@ fn a_catalogue_without_its_disks_is_rebuilt_by_living_nodes() {
     });
     // Nothing is allocated, nothing is said to be absent, and sealed rows are served.
     mneme.refused(1, &CREATE, &["mneme catalogue rebuild"]);
-    mneme.refused(
-        1,
-        &["pull", "sealed", "--keys", "1"],
-        &["mneme catalogue rebuild"],
-    );
+    mneme.refused(1, "pull sealed --keys 1", &["mneme catalogue rebuild"]);
     assert_eq!(sealed.pull(&KEYS), [1.0; 16]);
     mutable
         .push(PushMode::Assign, &KEYS, &[9.0; 16])
         .expect_err("the lease is over");
 
-    let plan = mneme.ok(&["catalogue", "rebuild", "--dry-run", "--json"]);
+    let plan = mneme.ok("catalogue rebuild --dry-run --json");
     assert_eq!(plan.json()["done"], false);
     for table in ["sealed", "mutable", "versions"] {
         assert_eq!(fate(&plan, table), "whole");
     }
-    let rebuilt = mneme.ok(&["catalogue", "rebuild"]);
+    let rebuilt = mneme.ok("catalogue rebuild");
     assert!(rebuilt.stdout.ends_with("rebuilt\n"), "{rebuilt:#?}");
 
     // Old and new clients find everything at once, without any restart.
@@ -106,19 +99,19 @@ fn a_catalogue_without_its_disks_is_rebuilt_by_living_nodes() {
     // A staged version stays staged.
     let versions = Rows::open(&client, "versions");
     assert_eq!(versions.pull(&[8]), [1.0]);
-    mneme.ok(&["table", "publish", "versions"]);
+    mneme.ok("table publish versions");
     assert_eq!(Rows::open(&trio.client(), "versions").pull(&[8]), [2.0]);
     mutable
         .push(PushMode::Add, &KEYS, &[1.0; 16])
         .expect("a push");
     assert_eq!(Rows::open(&client, "mutable").pull(&KEYS), [3.0; 16]);
     assert_eq!(Rows::open(&client, "sealed").pull(&KEYS), [1.0; 16]);
-    let grants = mneme.json(&["table", "describe", "sealed"])["grants"].clone();
+    let grants = mneme.json("table describe sealed")["grants"].clone();
     assert_eq!(grants, json!({"ann": "read"}));
     let new = Rows::create(&client, hashed("new", 1, sgd(1.0)));
     new.assign(&[7], &[7.0]);
     assert_eq!(new.pull(&[7]), [7.0]);
-    mneme.refused(1, &["catalogue", "rebuild"], &["nothing to rebuild"]);
+    mneme.refused(1, "catalogue rebuild", &["nothing to rebuild"]);
 
     // The catalogue and its nodes start again as ever.
     trio.restart_meta();
@@ -141,18 +134,14 @@ fn nodes_that_started_again_are_awaited_and_missed_by_name() {
     trio.servers[0].kill();
     trio.servers[1].kill();
     trio.lose_catalogue();
-    let refused = mneme.run(&["catalogue", "rebuild"]);
+    let refused = mneme.run("catalogue rebuild");
     assert!(refused.stderr.contains("no node remembers"), "{refused:#?}");
     trio.servers[0] = trio.launch(0);
     wait_until(limits::SOON, "n1 waits", || {
         waiting(&mneme) == [json!("n1")]
     });
-    mneme.refused(
-        1,
-        &["catalogue", "rebuild"],
-        &["no answer yet from n2", "--yes"],
-    );
-    let plan = mneme.ok(&["catalogue", "rebuild", "--dry-run", "--json"]);
+    mneme.refused(1, "catalogue rebuild", &["no answer yet from n2", "--yes"]);
+    let plan = mneme.ok("catalogue rebuild --dry-run --json");
     assert_eq!(fate(&plan, "sealed"), "partly");
     trio.servers[1] = trio.launch(1);
     wait_until(limits::SOON, "both wait", || waiting(&mneme).len() == 2);
@@ -164,7 +153,7 @@ fn nodes_that_started_again_are_awaited_and_missed_by_name() {
             .pull_f32(&KEYS, &mut rows, &PullOptions::default());
         pulled.is_ok() && rows == [1.0; 16]
     });
-    let plan = mneme.ok(&["catalogue", "rebuild", "--json"]);
+    let plan = mneme.ok("catalogue rebuild --json");
     assert_eq!(fate(&plan, "sealed"), "whole");
     assert_eq!(fate(&plan, "mutable"), "lost");
     assert_eq!(fate(&plan, "on-disk"), "whole");
@@ -180,7 +169,7 @@ fn nodes_that_started_again_are_awaited_and_missed_by_name() {
         "{error}"
     );
     assert_eq!(Rows::open(&trio.client(), "on-disk").pull(&KEYS), [3.0; 16]);
-    mneme.ok(&["table", "reset", "mutable"]);
+    mneme.ok("table reset mutable");
     assert_eq!(Rows::open(&trio.client(), "mutable").pull(&KEYS), [0.0; 16]);
 }
 
@@ -215,7 +204,7 @@ fn a_dead_node_is_named_and_returns_with_its_rows() {
     let key = *KEYS.iter().find(on_n2).expect("a row on n2");
     let mneme = trio.mneme();
     let state = |name: &str| {
-        let list = mneme.json(&["node", "list"]);
+        let list = mneme.json("node list");
         let nodes = list["nodes"].as_array().expect("a list").clone();
         let node = nodes.into_iter().find(|node| node["name"] == name);
         node.expect("it is listed")["state"].clone()
@@ -223,15 +212,12 @@ fn a_dead_node_is_named_and_returns_with_its_rows() {
     trio.servers[1].pause();
     wait_until(limits::SOON, "n2 is dead", || state("n2") == "dead");
     assert_eq!(state("n1"), "alive");
-    let described = mneme.json(&["table", "describe", "t"]);
+    let described = mneme.json("table describe t");
     assert_eq!(described["unavailable"], json!(["n2"]));
     // A partial pull does not wait for it, whatever the deadline, and names it.
     wait_until(limits::SOON, "a map that says so", || {
         let (start, mut row) = (Instant::now(), [0; 16]);
-        let within = |ms| PullOptions {
-            deadline: Some(Duration::from_millis(ms)),
-            ..PullOptions::default()
-        };
+        let within = |ms| pull_within(Duration::from_millis(ms));
         let partial = rows.table.pull_partial(&[key], &mut row, &within(20_000));
         assert_eq!(partial.expect("no row").unavailable[0].node, "n2");
         let error = rows.table.pull(&[key], &mut row, &within(50));
@@ -261,10 +247,7 @@ fn a_dead_node_is_named_and_returns_with_its_rows() {
 fn a_table_with_a_dead_node_does_not_look_healthy() {
     let mut trio = Trio::start();
     let (client, mneme) = (trio.client(), trio.mneme());
-    let spec = |name: &str, shards| TableSpec {
-        shards,
-        ..hashed(name, 1, sgd(1.0))
-    };
+    let spec = |name: &str, shards| with_shards(shards, hashed(name, 1, sgd(1.0)));
     let keys: Vec<u64> = (0..100).collect();
     Rows::create(&client, spec("a", 8)).assign(&keys, &[1.0; 100]);
     wait_until(limits::SOON, "heartbeats with all rows", || {
@@ -308,5 +291,5 @@ fn a_node_that_shares_no_table_is_missed_too() {
     trio.lose_catalogue();
     let mneme = trio.mneme();
     wait_until(limits::SOON, "the other node", || waiting(&mneme) == ["n2"]);
-    mneme.refused(1, &["catalogue", "rebuild"], &["n1", "--yes"]);
+    mneme.refused(1, "catalogue rebuild", &["n1", "--yes"]);
 }

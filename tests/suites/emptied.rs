@@ -1,8 +1,8 @@
 //! A shard whose rows were all deleted gives its memory back, and goes on serving.
 
-use mneme_client::{Optimizer, PathChoice, PushMode, TableSpec};
+use mneme_client::{Optimizer, PathChoice, PushMode};
 use mneme_tests::limits::SOON;
-use mneme_tests::rows::{Rows, hashed};
+use mneme_tests::rows::{Rows, hashed, with_shards};
 use mneme_tests::{Dev, wait_until};
 
 /// I-1, I-6: a reader that had the old region mapped sees the rows of the new one.
@@ -10,10 +10,7 @@ use mneme_tests::{Dev, wait_until};
 fn another_table_gets_the_memory_of_deleted_rows() {
     let mut dev = Dev::start_with(&["--memory", "dram:16MiB"]);
     let client = dev.client();
-    let spec = |name| TableSpec {
-        shards: 2,
-        ..hashed(name, 256, Optimizer::None)
-    };
+    let spec = |name| with_shards(2, hashed(name, 256, Optimizer::None));
     let (first, second) = (
         Rows::create(&client, spec("a")),
         Rows::create(&client, spec("b")),

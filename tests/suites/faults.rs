@@ -7,17 +7,6 @@ use mneme_tests::rows::{Rows, bits, dense, hashed, in_memory, sgd};
 use mneme_tests::{Dev, Trio, limits, wait_until};
 use serde_json::{Value, json};
 
-/// The state of a table in `table list --json`.
-fn state(dev: &Dev, name: &str) -> String {
-    let list = dev.mneme().json(&["table", "list"]);
-    let tables = list["tables"].as_array().expect("a list");
-    let table = tables
-        .iter()
-        .find(|t| t["name"] == name)
-        .expect("the table is there");
-    table["state"].as_str().expect("a word").to_owned()
-}
-
 /// Tables, schemas and sealed rows survive; rows of durability `memory` are lost, and said to be.
 #[test]
 fn kill_dev_and_start_again() {
@@ -33,42 +22,42 @@ fn kill_dev_and_start_again() {
         let pushed = Rows::create(&client, in_memory(hashed("pushed", 2, sgd(0.25))));
         let _ = Rows::create(&client, in_memory(hashed("untouched", 2, sgd(0.25))));
         pushed.gradient(&[1, 2], &[1.0; 4]);
-        schema(&mneme.json(&["table", "describe", "pushed"]))
+        schema(&mneme.json("table describe pushed"))
     };
     dev.process().kill();
     dev.restart();
 
     let ids: Vec<u64> = (0..1000).collect();
     let client = dev.client();
-    assert_eq!(state(&dev, "sealed"), "sealed");
+    assert_eq!(dev.mneme().table_state("sealed"), "sealed");
     assert!(
         bits(&Rows::open(&client, "sealed").pull(&ids)) == bits(&values),
         "sealed rows"
     );
 
-    assert_eq!(state(&dev, "pushed"), "lost");
+    assert_eq!(dev.mneme().table_state("pushed"), "lost");
     let mneme = dev.mneme();
-    let described = mneme.json(&["table", "describe", "pushed"]);
+    let described = mneme.json("table describe pushed");
     assert_eq!(schema(&described), before);
     // Only the shards of the two keys are lost. The others never took a push.
     assert_eq!(described["lost_shards"], json!([7, 22]));
     mneme.refused(
         1,
-        &["pull", "pushed", "--keys", "1"],
+        "pull pushed --keys 1",
         &["lost", "import", "table reset"],
     );
     let push = [
         "push", "pushed", "--mode", "gradient", "--keys", "1", "--values", "[[1,1]]",
     ];
     mneme.refused(1, &push, &["lost", "import", "table reset"]);
-    mneme.ok(&["table", "reset", "pushed"]);
+    mneme.ok("table reset pushed");
     mneme.ok(&push);
-    let pull = || mneme.json(&["pull", "pushed", "--keys", "1,2"]);
+    let pull = || mneme.json("pull pushed --keys 1,2");
     assert_eq!(pull()["rows"][0]["values"][0], -0.25);
     assert_eq!(pull()["rows"][1]["status"], "default");
 
     // Nothing could be lost of a table that never took a push.
-    assert_eq!(state(&dev, "untouched"), "mutable");
+    assert_eq!(dev.mneme().table_state("untouched"), "mutable");
     let untouched = Rows::open(&client, "untouched");
     untouched.gradient(&[1], &[1.0; 2]);
     assert_eq!(untouched.pull(&[1]), [-0.25; 2]);
@@ -122,7 +111,7 @@ fn lost_rows_can_be_imported_again() {
     dev.mneme().ok(&["import", "t", &file]);
     dev.process().kill();
     dev.restart();
-    assert_eq!(state(&dev, "t"), "lost");
+    assert_eq!(dev.mneme().table_state("t"), "lost");
     dev.mneme().ok(&["import", "t", &file]);
     assert_eq!(Rows::open(&dev.client(), "t").pull(&[9]), [18.0, 19.0]);
 }
@@ -150,7 +139,7 @@ fn a_load_cut_short_leaves_the_old_version() {
         dev.process().kill();
         let published = loading.join().expect("no panic").code == 0;
         dev.restart();
-        assert_eq!(state(&dev, "t"), "sealed");
+        assert_eq!(dev.mneme().table_state("t"), "sealed");
         let ids: Vec<u64> = (0..20_000).collect();
         let rows = Rows::open(&dev.client(), "t").pull(&ids);
         assert!(
@@ -170,7 +159,7 @@ fn killed_again_and_again_it_starts_again() {
     let _ = Rows::create(&dev.client(), in_memory(hashed("t", 1, sgd(1.0))));
     for _ in 0..5 {
         let client = dev.client();
-        if state(&dev, "t") == "lost" {
+        if dev.mneme().table_state("t") == "lost" {
             client.reset_table("t").expect("a reset");
         }
         let rows = Rows::open(&client, "t");
@@ -194,7 +183,7 @@ fn after_a_clean_end_mutable_rows_are_lost_too() {
     Rows::create(&dev.client(), in_memory(hashed("t", 1, sgd(1.0)))).gradient(&[1], &[-1.0]);
     dev.stop();
     dev.restart();
-    assert_eq!(state(&dev, "t"), "lost");
+    assert_eq!(dev.mneme().table_state("t"), "lost");
 }
 
 /// I-3: a certificate identifies one node. A second process with it is refused while the first
@@ -218,7 +207,7 @@ fn a_nodes_place_is_taken_when_it_is_free() {
     trio.servers[0].kill();
     let mut next = trio.launch_twin(0, "next");
     next.line("ready");
-    let list = trio.mneme().json(&["table", "list"]);
+    let list = trio.mneme().json("table list");
     assert_eq!(list["tables"][0]["state"], "lost");
     // The old disk comes too late.
     let mut late = trio.launch(0);

@@ -53,13 +53,6 @@ fn swap_catalogue(fleet: &mut Fleet, from: Option<&str>) {
     fleet.start_meta();
 }
 
-fn problems(fleet: &Fleet) -> Vec<String> {
-    let problems = fleet.client().health().unwrap().nodes.into_iter();
-    problems
-        .map(|p| format!("{} {}", p.node, p.cause))
-        .collect()
-}
-
 fn until_awaited(fleet: &Fleet, nodes: usize) {
     wait_until(SOON, "nodes that await a rebuild", || {
         fleet.client().status().unwrap().waiting.len() == nodes
@@ -106,7 +99,7 @@ fn an_old_catalogue_serves_no_old_rows_however_far_it_has_caught_up() {
     catch_up(&fleet);
     until_refused(&mut fleet, 1);
     fleet.start_again(0).line("ready");
-    assert_eq!(problems(&fleet), ["n1 refuses_catalogue"]);
+    assert_eq!(fleet.problems(), ["n1 refuses_catalogue"]);
     fleet.refused("pull t --keys 1 --deadline 5s", &[]);
 
     // `n0` has now followed the wrong catalogue, and keeps running under the right one.
@@ -114,12 +107,12 @@ fn an_old_catalogue_serves_no_old_rows_however_far_it_has_caught_up() {
     fleet.start_again(1).line("ready");
     assert_eq!(count(&fleet, "t"), 2.0);
     wait_until(SOON, "a refusal", || {
-        problems(&fleet) == ["n0 refuses_catalogue"]
+        fleet.problems() == ["n0 refuses_catalogue"]
     });
     fleet.refused("node rejoin n1", &["node 'n1'", "has not refused"]);
     fleet.ok("node rejoin n0");
     wait_until(SOON, "its return", || {
-        problems(&fleet) == ["n0 files_aside"]
+        fleet.problems() == ["n0 files_aside"]
     });
     assert!(fleet.path("n0/aside/data/tables/1/table").exists());
     fleet.ok("cluster wait");
@@ -141,7 +134,7 @@ fn a_running_node_keeps_its_memory_until_its_catalogue_is_back() {
     swap_catalogue(&mut fleet, Some("old"));
     catch_up(&fleet);
     wait_until(SOON, "a refusal", || {
-        problems(&fleet) == ["n0 refuses_catalogue"]
+        fleet.problems() == ["n0 refuses_catalogue"]
     });
     swap_catalogue(&mut fleet, Some("new"));
     assert_eq!(count(&fleet, "m"), 1.0);
@@ -159,7 +152,7 @@ fn an_old_catalogue_gives_out_no_replaced_version_and_replaces_no_backup() {
     fleet.ok("table publish s --from t");
     fleet.ok("catalogue backup file");
     swap_catalogue(&mut fleet, Some("old"));
-    wait_until(SOON, "two refusals", || problems(&fleet).len() == 2);
+    wait_until(SOON, "two refusals", || fleet.problems().len() == 2);
     fleet.refused("pull s --keys 1", &["'default/s' refuse this catalogue"]);
     catch_up(&fleet);
     fleet.refused("catalogue backup file", &["not replaced", "old copy"]);
@@ -251,7 +244,7 @@ fn a_rebuild_takes_from_a_backup_what_nodes_do_not_record() {
     let shown = |what| fleet.mneme().ok(&[what, "list"]).stdout;
     assert!(shown("repository").contains("shelf") && shown("tenant").contains("red"));
     wait_until(SOON, "files aside", || {
-        problems(&fleet) == ["n0 files_aside"]
+        fleet.problems() == ["n0 files_aside"]
     });
 }
 
@@ -312,7 +305,7 @@ fn a_node_keeps_an_old_copy_of_a_shard_that_has_no_live_one() {
     fleet.lose(1);
     fleet.start_again(0).line("ready");
     wait_until(SOON, "files aside", || {
-        problems(&fleet) == ["n0 files_aside"]
+        fleet.problems() == ["n0 files_aside"]
     });
     assert!(fleet.path("n0/aside/1/mutable").exists() && fleet.path("n0/aside/wal").exists());
 }
@@ -336,7 +329,7 @@ fn a_node_that_was_away_keeps_such_a_copy_too() {
     fleet.nodes[0].resume();
     wait_until(SOON, "both tables aside", || {
         let is_aside = |table| fleet.path(&format!("n0/aside/{table}")).exists();
-        is_aside(1) && is_aside(2) && problems(&fleet) == ["n0 files_aside"]
+        is_aside(1) && is_aside(2) && fleet.problems() == ["n0 files_aside"]
     });
     let names = fs::read_dir(fleet.path("n0/aside")).unwrap().flatten();
     let logs = names.filter(|entry| entry.file_name().to_string_lossy().starts_with("wal"));

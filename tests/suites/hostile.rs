@@ -141,7 +141,7 @@ fn strangers_are_turned_away() {
         target.trio.catalogue()
     );
     std::fs::write(&stranger, text).expect("writable");
-    Mneme::on(stranger).refused(1, &["table", "list"], &["certificate"]);
+    Mneme::on(stranger).refused(1, "table list", &["certificate"]);
     target.is_unharmed("strangers");
 }
 

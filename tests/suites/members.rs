@@ -3,9 +3,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use mneme_client::PullOptions;
 use mneme_tests::group::Group;
-use mneme_tests::rows::{Rows, dense, hashed, sgd};
+use mneme_tests::rows::{Rows, dense, hashed, pull_within, sgd};
 use mneme_tests::{Dev, Signal, limits, wait_until};
 
 /// The goal for the longest time without a successful command. Only `make soak`, on an idle
@@ -78,7 +77,7 @@ fn commands_go_on_when_members_are_killed_or_restarted() {
         maker.join().expect("every command succeeds")
     });
     // None lost, none twice.
-    let list = group.mneme().json(&["table", "list"]);
+    let list = group.mneme().json("table list");
     let tables = list["tables"].as_array().expect("a list").len() as u64;
     assert_eq!(tables, made.load(Ordering::Relaxed) + 1);
     check_outage(longest);
@@ -119,7 +118,7 @@ fn a_minority_answers_no_command() {
     let sealed = Rows::create(&client, dense("sealed", 1000, 4, sgd(1.0)));
     mutable.assign(&[1], &[2.0; 4]);
     sealed.assign(&[1], &[3.0; 4]);
-    group.mneme().ok(&["table", "seal", "sealed"]);
+    group.mneme().ok("table seal sealed");
     assert!(sealed.pull(&[1]) == [3.0; 4] && mutable.pull(&[1]) == [2.0; 4]);
     for id in [1, 2] {
         group.members.get_mut(&id).expect("it runs").kill();
@@ -141,10 +140,7 @@ fn a_minority_answers_no_command() {
     assert!(there.len() == 1 && there[0]["id"] == 3, "{list:?}");
     let remove = ["meta", "remove", "1"];
     group.mneme().refused(1, &remove, &["1 of 3 members"]);
-    let options = PullOptions {
-        deadline: Some(Duration::from_millis(200)),
-        ..Default::default()
-    };
+    let options = pull_within(Duration::from_millis(200));
     wait_until(limits::SOON, "the end of the node's lease", || {
         let mut row = [0.0; 4];
         mutable.table.pull_f32(&[1], &mut row, &options).is_err()
@@ -162,7 +158,7 @@ fn a_minority_answers_no_command() {
 fn dev_has_three_members() {
     let mut dev = Dev::start_with(&["--members", "3", "--memory", "dram:256MiB"]);
     let votes = |dev: &Dev| {
-        let list = dev.mneme().json(&["meta", "list"]);
+        let list = dev.mneme().json("meta list");
         let members = list["members"].as_array().expect("a list").clone();
         members
             .iter()
@@ -175,7 +171,7 @@ fn dev_has_three_members() {
     dev.restart();
     assert_eq!(votes(&dev), 3);
     dev.client().table("t").expect("it is there");
-    let last = dev.mneme().json(&["meta", "remove", "3"]);
+    let last = dev.mneme().json("meta remove 3");
     assert_eq!(last["members"].as_array().expect("a list").len(), 2);
 }
 
@@ -192,7 +188,7 @@ fn a_cluster_in_one_process_outlives_members_that_were_taken_out() {
         dev.process().kill();
         dev.restart_with(&["--memory", "dram:64MiB"]);
         let members = |dev: &Dev| {
-            let list = dev.mneme().json(&["meta", "list"])["members"].clone();
+            let list = dev.mneme().json("meta list")["members"].clone();
             let members = list.as_array().expect("a list").clone();
             assert!(members.iter().all(|m| m["answers"] == true), "{list:#}");
             members.len()

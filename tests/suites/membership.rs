@@ -5,9 +5,8 @@ use std::time::{Duration, Instant};
 
 use mneme_net::{CatalogueLink, Endpoint, Identity, LinkOptions};
 use mneme_proto::control::{CatalogueRequest, TableRef};
-use mneme_proto::schema::TableSpec;
 use mneme_tests::group::Group;
-use mneme_tests::rows::{hashed, sgd};
+use mneme_tests::rows::{hashed, sgd, with_shards};
 use mneme_tests::{Mneme, limits, wait_until};
 
 /// Commands after which a member that was away needs a snapshot: one is taken every 2000.
@@ -84,10 +83,7 @@ fn leaves(group: &mut Group, id: u64) {
 #[test]
 fn votes_follow_changes_and_disks() {
     let mut group = Group::start();
-    let small = TableSpec {
-        shards: 1,
-        ..hashed("t", 1, sgd(1.0))
-    };
+    let small = with_shards(1, hashed("t", 1, sgd(1.0)));
     group.client().create_table(small).expect("a table");
     group.join();
     group.join();
@@ -144,7 +140,7 @@ fn wiped(group: &mut Group) {
     group.restart(5);
     goes_on(&group.mneme(), "3 and 5");
     wait_until(limits::SOON, "an offer of 4", || somebody_waits(group));
-    group.mneme().ok(&["meta", "add", "4"]);
+    group.mneme().ok("meta add 4");
     group.member(4).line("ready");
     for _ in 0..2 {
         group.member(4).kill();
@@ -197,10 +193,10 @@ fn who_founds_anew_misleads_nobody() {
     group.wipe(1);
     group.restart(1);
     for _ in 0..3 {
-        let tables = group.mneme().json(&["table", "list"]);
+        let tables = group.mneme().json("table list");
         assert!(tables.to_string().contains("\"t\""), "{tables}");
     }
-    let alone = group.mneme_of(&[1]).json(&["table", "list"]);
+    let alone = group.mneme_of(&[1]).json("table list");
     assert!(!alone.to_string().contains("\"t\""), "{alone}");
 
     group.member(1).kill();

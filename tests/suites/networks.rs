@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use mneme_client::{ClientError, PathChoice, PullOptions};
+use mneme_client::{ClientError, PathChoice};
 use mneme_tests::hosts::Hosts;
 use mneme_tests::limits::SOON;
-use mneme_tests::rows::{Rows, dense, sgd};
+use mneme_tests::rows::{Rows, dense, pull_within, sgd};
 use mneme_tests::{Dev, wait_until};
 
 /// The host of a whole cluster.
@@ -60,10 +60,7 @@ impl Far {
 fn pull_all(rows: &Rows, within: Duration) -> Result<Vec<f32>, ClientError> {
     let keys: Vec<u64> = (0..ROWS).collect();
     let mut out = vec![0.0; (ROWS * u64::from(DIM)) as usize];
-    let options = PullOptions {
-        deadline: Some(within),
-        ..PullOptions::default()
-    };
+    let options = pull_within(within);
     rows.table.pull_f32(&keys, &mut out, &options)?;
     Ok(out)
 }
@@ -137,7 +134,7 @@ fn silent(far: &Far, rows: &Rows) {
     far.hosts.cut(&[CLIENT], &[CLUSTER], true);
     let status = far.dev.mneme().in_namespace(far.hosts.namespace(CLIENT));
     let begun = Instant::now();
-    status.refused(1, &["status"], &["UDP to 10.77.1.2:", "unanswered"]);
+    status.refused(1, "status", &["UDP to 10.77.1.2:", "unanswered"]);
     assert!(
         begun.elapsed() < Duration::from_secs(6),
         "{:?}",

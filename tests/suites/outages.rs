@@ -15,7 +15,7 @@ fn create(name: &str) -> [&str; 11] {
 }
 
 fn tables(mneme: &Mneme) -> Vec<String> {
-    let list = mneme.json(&["table", "list"]);
+    let list = mneme.json("table list");
     let tables = list["tables"].as_array().expect("a list");
     let name = |table: &serde_json::Value| table["name"].as_str().expect("a name").to_owned();
     tables.iter().map(name).collect()
@@ -47,7 +47,7 @@ fn a_leader_without_its_majority_says_nothing() {
     cut_off.refused(1, &list, &["catalogue"]);
     // A command of the majority: its new leader has an entry of its own.
     wait_until(limits::SOON, "a command of the majority", || {
-        group.mneme().run(&["table", "drop", "before"]).code == 0
+        group.mneme().run("table drop before").code == 0
     });
     cut_off.refused(1, &list, &["catalogue"]);
     // I-3: without a lease no mutable row is served.
@@ -104,7 +104,7 @@ fn commands_say_that_the_disk_is_full() {
     let disk = SmallDisk::new(64);
     let folder = TempDir::new().expect("a temporary directory");
     let mneme = Mneme::new().in_folder(folder.path());
-    mneme.ok(&["cert", "init", "ca"]);
+    mneme.ok("cert init ca");
     for (role, name) in [("catalogue", "m1"), ("admin", "admin")] {
         let issue = ["cert", "issue", name, "--authority", "ca", "--role", role];
         mneme.ok(&[&issue[..], &["--out", name]].concat());

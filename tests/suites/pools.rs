@@ -98,8 +98,8 @@ fn sealed_rows_stay_where_they_are() {
     kept.check_rows("hashed");
     assert_eq!(kept.damaged(), 0.0);
     // A dropped table's memory goes with it.
-    kept.dev.mneme().ok(&["table", "drop", "dense"]);
-    kept.dev.mneme().ok(&["table", "drop", "hashed"]);
+    kept.dev.mneme().ok("table drop dense");
+    kept.dev.mneme().ok("table drop hashed");
     wait_until(SOON, "the regions are gone", || kept.regions().is_empty());
 }
 
@@ -144,7 +144,7 @@ fn a_damaged_region_is_not_served() {
     kept.check_rows("dense");
     kept.check_rows("hashed");
     let said = || {
-        let status = kept.dev.mneme().json(&["status"]);
+        let status = kept.dev.mneme().json("status");
         let nodes = status["nodes"].as_array().expect("nodes").iter();
         let seen = nodes.filter_map(|node| node["pools"][0]["damaged_regions"].as_u64());
         seen.sum::<u64>()
@@ -164,18 +164,9 @@ fn a_damaged_region_is_not_served() {
     }
     kept.dev.restart();
     let mneme = kept.dev.mneme();
-    let lost = |name: &str| state(&mneme, name) == "lost";
+    let lost = |name: &str| mneme.table_state(name) == "lost";
     wait_until(SOON, "both are lost", || lost("dense") && lost("hashed"));
-    mneme.refused(1, &["pull", "dense", "--keys", "1"], &["lost", "import"]);
-}
-
-fn state(mneme: &Mneme, name: &str) -> String {
-    let list = mneme.json(&["table", "list"]);
-    let mut tables = list["tables"].as_array().expect("a list").iter();
-    let table = tables
-        .find(|table| table["name"] == name)
-        .expect("it is there");
-    table["state"].as_str().expect("a word").to_owned()
+    mneme.refused(1, "pull dense --keys 1", &["lost", "import"]);
 }
 
 /// All sealed files under a folder.

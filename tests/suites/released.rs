@@ -261,8 +261,7 @@ fn names_within_tenants_wait_for_cluster_version_2() {
         &["--memory", "dram:256MiB"],
     );
     let admin = dev.mneme();
-    let run = |line: &'static str| Vec::from_iter(line.split(' '));
-    admin.ok(&run("tenant create green"));
+    admin.ok("tenant create green");
     let gil = Mneme::on(crate::grants::tenants::member(&dev, "gil", Some("green")));
     let grants_of = |name| {
         let create = [
@@ -281,13 +280,13 @@ fn names_within_tenants_wait_for_cluster_version_2() {
         "cert revoke green/ann",
     ];
     for line in new {
-        admin.refused(1, &run(line), &["mneme cluster finalize"]);
+        admin.refused(1, line, &["mneme cluster finalize"]);
     }
     mneme_tests::wait_until(mneme_tests::limits::SOON, "cluster version 2", || {
-        admin.run(&run("cluster finalize")).code == 0
+        admin.run("cluster finalize").code == 0
     });
     for line in new {
-        admin.ok(&run(line));
+        admin.ok(line);
     }
     assert_eq!(
         grants_of("new"),
@@ -309,11 +308,11 @@ fn the_end_of_text_rule_waits_for_cluster_version_2() {
             "engram create {name} --model qwen4-exp --vocab 9 --heads 1 --sizes 9,9 --layers 1 \
              --pad 2 --dtype f32 --dim 1 --shards 1"
         );
-        admin.run(&Vec::from_iter(line.split(' '))).stderr
+        admin.run(&line).stderr
     };
     assert!(create("old").contains("mneme cluster finalize"));
     mneme_tests::wait_until(mneme_tests::limits::SOON, "cluster version 2", || {
-        admin.run(&["cluster", "finalize"]).code == 0
+        admin.run("cluster finalize").code == 0
     });
     assert!(!create("new").contains("mneme cluster finalize"));
     let has_rule = |name| admin.json(&["table", "describe", name])["pad_ends_text"] == true;
@@ -386,7 +385,7 @@ fn configurations_of_releases_are_read() {
     "#;
     for added in ["", added_until_0_3_0] {
         std::fs::write(&config, keys.join("\n") + added).expect("writable");
-        Mneme::on(&config).ok(&["status"]);
+        Mneme::on(&config).ok("status");
     }
 }
 
@@ -448,7 +447,7 @@ async fn ask_in(
 #[test]
 fn recorded_requests_are_answered_in_their_version() {
     let dev = Dev::start();
-    let status = dev.mneme().json(&["status"]);
+    let status = dev.mneme().json("status");
     let written = std::fs::read_to_string(dev.config()).expect("dev wrote it");
     let catalogue = written.split('"').nth(1).expect("an address");
     let node = status["nodes"][0]["address"].as_str().expect("an address");

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use mneme_client::{Initializer, Optimizer, PushMode, TableSpec};
 use mneme_tests::limits::SOON;
-use mneme_tests::rows::{Rows, bits, dense, hashed, in_memory, optimizer};
+use mneme_tests::rows::{Rows, bits, dense, hashed, in_memory, optimizer, with_shards};
 use mneme_tests::{Dev, wait_until};
 
 const KEYS: [u64; 3] = [0, 1, 2];
@@ -76,9 +76,8 @@ fn a_rollback_restores_rows_and_state() {
         let rows = Rows::open(&dev.client(), name);
         assert_eq!(KEYS.map(|key| rows.row_and_state(key)), expected, "{name}");
     }
-    assert_eq!(dev.mneme().json(&["table", "describe", "dense"])["rows"], 5);
-    dev.mneme()
-        .refused(1, &["pull", "memory", "--keys", "1"], &["lost"]);
+    assert_eq!(dev.mneme().json("table describe dense")["rows"], 5);
+    dev.mneme().refused(1, "pull memory --keys 1", &["lost"]);
 }
 
 /// I-1. The first kill comes before the rows are written, the second one after.
@@ -104,16 +103,16 @@ fn replaced_rows_outlive_kills_and_later_versions() {
     dev.process().kill();
     dev.restart();
     let (mneme, pull) = (dev.mneme(), || Rows::open(&dev.client(), "t").pull(&KEYS));
-    mneme.ok(&["table", "rollback", "t"]);
+    mneme.ok("table rollback t");
     assert_eq!(pull(), [8.0; 3]);
-    mneme.ok(&["table", "rollback", "t", "--to-mutable"]);
+    mneme.ok("table rollback t --to-mutable");
     assert_eq!(pull(), expected);
-    mneme.ok(&["table", "publish", "t"]);
+    mneme.ok("table publish t");
     assert_eq!(pull(), [8.0; 3]);
-    mneme.ok(&["table", "rollback", "t"]);
+    mneme.ok("table rollback t");
     assert_eq!(pull(), expected);
-    mneme.ok(&["table", "release", "t", "--staged"]);
-    mneme.refused(1, &["table", "publish", "t"], &["no version"]);
+    mneme.ok("table release t --staged");
+    mneme.refused(1, "table publish t", &["no version"]);
 }
 
 #[test]
@@ -122,28 +121,21 @@ fn a_rollback_needs_rows_to_go_back_to() {
     dev.client().create_table(adagrad("empty")).unwrap();
     assert!(!import(&dev, "empty", 3, 9.0).contains("replaced"));
     dev.mneme()
-        .refused(1, &["table", "rollback", "empty"], &["no version"]);
+        .refused(1, "table rollback empty", &["no version"]);
 
     trained(&dev, adagrad("released"));
-    dev.mneme().ok(&["table", "seal", "released"]);
+    dev.mneme().ok("table seal released");
     wait_until(SOON, "rows are kept", || {
         !files(&dev, "replaced").is_empty()
     });
-    dev.mneme()
-        .ok(&["table", "release", "released", "--mutable"]);
+    dev.mneme().ok("table release released --mutable");
     wait_until(SOON, "rows are deleted", || {
         files(&dev, "replaced").is_empty()
     });
     let rollback = ["table", "rollback", "released", "--to-mutable"];
     dev.mneme().refused(1, &rollback, &["released"]);
 
-    trained(
-        &dev,
-        TableSpec {
-            shards: 1,
-            ..in_memory(adagrad("removed"))
-        },
-    );
+    trained(&dev, with_shards(1, in_memory(adagrad("removed"))));
     import(&dev, "removed", 3, 9.0);
     let is_whole = |file: &PathBuf| file.extension().is_some_and(|end| end != "tmp");
     wait_until(SOON, "rows are kept", || {
@@ -152,11 +144,8 @@ fn a_rollback_needs_rows_to_go_back_to() {
     dev.stop();
     std::fs::remove_file(&files(&dev, "replaced")[0]).unwrap();
     dev.restart();
-    dev.mneme().refused(
-        1,
-        &["table", "rollback", "removed"],
-        &["cannot be restored"],
-    );
+    dev.mneme()
+        .refused(1, "table rollback removed", &["cannot be restored"]);
     assert_eq!(Rows::open(&dev.client(), "removed").pull(&KEYS), [9.0; 3]);
 }
 
@@ -164,26 +153,20 @@ fn a_rollback_needs_rows_to_go_back_to() {
 #[test]
 fn a_rollback_needs_memory_for_the_rows() {
     let dev = Dev::start_with(&["--memory", "dram:16MiB"]);
-    let spec = |name| TableSpec {
-        shards: 1,
-        ..hashed(name, 256, Optimizer::None)
-    };
+    let spec = |name| with_shards(1, hashed(name, 256, Optimizer::None));
     let (keys, values): (Vec<u64>, _) = ((0..5700).collect(), vec![1.0; 5700 * 256]);
     let (table, other) = (
         Rows::create(&dev.client(), spec("t")),
         Rows::create(&dev.client(), spec("other")),
     );
     table.assign(&keys, &values);
-    dev.mneme().ok(&["table", "seal", "t"]);
+    dev.mneme().ok("table seal t");
     wait_until(SOON, "another table takes the memory", || {
         other.push(PushMode::Assign, &keys, &values).is_ok()
     });
     dev.mneme()
-        .refused(1, &["table", "rollback", "t"], &["of memory", "--memory"]);
-    assert_eq!(
-        dev.mneme().json(&["table", "describe", "t"])["state"],
-        "sealed"
-    );
+        .refused(1, "table rollback t", &["of memory", "--memory"]);
+    assert_eq!(dev.mneme().json("table describe t")["state"], "sealed");
 }
 
 #[test]
@@ -194,8 +177,8 @@ fn a_protected_table_keeps_its_rows() {
     std::fs::write(&file, "id,value\n1,0.5\n").unwrap();
     let import = ["import", "t", file.to_str().unwrap(), "--seal"];
     mneme.ok(&[&import[..], &["--no-publish"]].concat());
-    mneme.ok(&["table", "set", "t", "--protect"]);
-    assert_eq!(mneme.json(&["table", "describe", "t"])["protected"], true);
+    mneme.ok("table set t --protect");
+    assert_eq!(mneme.json("table describe t")["protected"], true);
     let words = ["protected", "mneme table set default/t --no-protect"];
     for command in ["drop", "reset", "seal", "publish"] {
         mneme.refused(1, &["table", command, "t"], &words);
@@ -204,8 +187,8 @@ fn a_protected_table_keeps_its_rows() {
     mneme.refused(1, &[&import[..], &["--dry-run"]].concat(), &words);
     rows.assign(&[7], &[7.0]);
     assert_eq!(rows.count(), 4);
-    mneme.ok(&["table", "set", "t", "--no-protect"]);
-    mneme.ok(&["table", "drop", "t"]);
+    mneme.ok("table set t --no-protect");
+    mneme.ok("table drop t");
 }
 
 /// I-10.
@@ -237,13 +220,7 @@ fn initial_rows_depend_on_seed_and_name_alone() {
 #[test]
 fn a_directory_with_sealed_and_replaced_shards_is_checked() {
     let mut dev = Dev::start_with(&[]);
-    trained(
-        &dev,
-        TableSpec {
-            shards: 1,
-            ..adagrad("t")
-        },
-    );
+    trained(&dev, with_shards(1, adagrad("t")));
     import(&dev, "t", 3, 9.0);
     dev.stop();
     let (mneme, data) = (dev.mneme(), dev.data().join("nodes/node-1"));

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use mneme_client::{PathChoice, PullOptions};
 use mneme_tests::process::binary;
-use mneme_tests::rows::{Rows, dense, hashed, sgd};
+use mneme_tests::rows::{Rows, dense, hashed, pull_within, sgd};
 use mneme_tests::{Dev, Process, Signal, Trio, http, limits, wait_until};
 use tempfile::TempDir;
 
@@ -17,16 +17,13 @@ const KEYS: [u64; 16] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15];
 const FOUND_WITHIN: Duration = Duration::from_secs(5);
 
 fn within(ms: u64) -> PullOptions {
-    PullOptions {
-        deadline: Some(Duration::from_millis(ms)),
-        ..PullOptions::default()
-    }
+    pull_within(Duration::from_millis(ms))
 }
 
 fn sealed(trio: &Trio) -> Rows {
     let rows = Rows::create(&trio.client_by(PathChoice::Quic), hashed("t", 1, sgd(1.0)));
     rows.assign(&KEYS, &[3.0; 16]);
-    trio.mneme().ok(&["table", "seal", "t"]);
+    trio.mneme().ok("table seal t");
     assert_eq!(rows.pull(&KEYS), [3.0; 16]);
     rows
 }
@@ -181,10 +178,6 @@ fn a_full_disk_of_logs_stops_nobody() {
     let mut dev = Process::of("/bin/sh".as_ref(), "mneme dev", args);
     let config = dev.line("ready config=");
     let mneme = mneme_tests::Mneme::on(config);
-    mneme.ok(&[
-        "table", "create", "t", "--kind", "hashed", "--dtype", "f32", "--dim", "1",
-    ]);
-    mneme.ok(&[
-        "push", "t", "--mode", "assign", "--keys", "1", "--values", "[[1]]",
-    ]);
+    mneme.ok("table create t --kind hashed --dtype f32 --dim 1");
+    mneme.ok("push t --mode assign --keys 1 --values [[1]]");
 }

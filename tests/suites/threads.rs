@@ -98,19 +98,8 @@ fn links_go_to_the_threads_in_turn() {
 #[test]
 fn a_limit_of_rows_is_exact() {
     let dev = node();
-    dev.mneme().ok(&[
-        "table",
-        "create",
-        "t",
-        "--kind",
-        "hashed",
-        "--dtype",
-        "f32",
-        "--dim",
-        "1",
-        "--max-rows",
-        "1000",
-    ]);
+    dev.mneme()
+        .ok("table create t --kind hashed --dtype f32 --dim 1 --max-rows 1000");
     side_by_side(8, |number| {
         let own = Rows::open(&dev.client_by(PathChoice::Quic), "t");
         let refusal = (number << 32..)

@@ -7,11 +7,10 @@ use mneme_client::{LoadAt, LoadRows, NodeFault, PullOptions, Refusal};
 use mneme_proto::control::NodeRequest;
 use mneme_proto::frame::PushMode;
 use mneme_proto::ids::TableGeneration;
-use mneme_proto::schema::TableSpec;
 use mneme_tests::dev::Dev;
 use mneme_tests::files::{f32_bytes, write_npy};
 use mneme_tests::limits::SOON;
-use mneme_tests::rows::{Rows, dense, hashed, sgd};
+use mneme_tests::rows::{Rows, dense, hashed, sgd, with_shards};
 use mneme_tests::{Mneme, wait_until};
 
 const ROWS: u64 = 20_000;
@@ -125,10 +124,7 @@ fn no_push_is_lost_to_a_seal() {
     let dev = Dev::start();
     let client = dev.client();
     for round in 0..30 {
-        let spec = TableSpec {
-            shards: 1,
-            ..hashed(&format!("t{round}"), 1, sgd(1.0))
-        };
+        let spec = with_shards(1, hashed(&format!("t{round}"), 1, sgd(1.0)));
         let rows = Rows::create(&client, spec);
         rows.assign(&[1], &[0.0]);
         let acknowledged = AtomicU64::new(0);
@@ -161,23 +157,19 @@ fn by_the_command_line() {
         path.to_str().expect("UTF-8").to_owned()
     };
     let (one, two) = (file("one.npy", 1.0), file("two.npy", 2.0));
-    let value = || mneme.json(&["pull", "t", "--keys", "99"])["rows"][0]["values"][0].clone();
+    let value = || mneme.json("pull t --keys 99")["rows"][0]["values"][0].clone();
     mneme.ok(&["import", "t", &one, "--create", "--seal"]);
-    mneme.refused(
-        1,
-        &["table", "rollback", "t"],
-        &["no version to go back to"],
-    );
+    mneme.refused(1, "table rollback t", &["no version to go back to"]);
     mneme.ok(&["import", "t", &two, "--seal", "--no-publish"]);
     dev.stop();
     dev.restart();
     assert_eq!(value(), 1.0);
-    mneme.ok(&["table", "publish", "t"]);
+    mneme.ok("table publish t");
     assert_eq!(value(), 2.0);
-    mneme.refused(1, &["table", "publish", "t"], &["no version to publish"]);
-    mneme.ok(&["table", "rollback", "t"]);
+    mneme.refused(1, "table publish t", &["no version to publish"]);
+    mneme.ok("table rollback t");
     assert_eq!(value(), 1.0);
-    mneme.ok(&["table", "rollback", "t"]);
+    mneme.ok("table rollback t");
     assert_eq!(value(), 2.0);
     mneme.refused(2, &["import", "t", &two, "--no-publish"], &["--seal"]);
 }
@@ -199,21 +191,21 @@ fn a_table_made_to_be_loaded() {
     );
     let file = path.to_str().expect("UTF-8");
     mneme.ok(&["import", "t", file, "--create", "--seal", "--no-publish"]);
-    let state = |mneme: &Mneme| mneme.json(&["table", "list"])["tables"][0]["state"].clone();
+    let state = |mneme: &Mneme| mneme.json("table list")["tables"][0]["state"].clone();
     assert_eq!(state(&mneme), "loading");
     let why = ["'default/t' is loading", "table reset"];
-    mneme.refused(1, &["pull", "t", "--keys", "9"], &why);
+    mneme.refused(1, "pull t --keys 9", &why);
     let row = serde_json::to_string(&[vec![1.0; dim]]).expect("JSON");
     let push = ["push", "t", "--mode", "assign", "--keys", "9", "--values"];
     mneme.refused(1, &[&push[..], &[&row]].concat(), &why);
-    mneme.ok(&["table", "publish", "t"]);
+    mneme.ok("table publish t");
     assert_eq!(state(&mneme), "sealed");
-    let pulled = mneme.json(&["pull", "t", "--keys", "20479"]);
+    let pulled = mneme.json("pull t --keys 20479");
     assert_eq!(pulled["rows"][0]["values"][dim - 1], 3.0);
 
-    mneme.ok(&["table", "drop", "t"]);
+    mneme.ok("table drop t");
     wait_until(SOON, "the memory of a dropped table to be free", || {
-        let nodes = mneme.json(&["status"])["nodes"].clone();
+        let nodes = mneme.json("status")["nodes"].clone();
         let mut nodes = nodes.as_array().expect("nodes").iter();
         nodes.all(|node| node["pools"][0]["used_bytes"] == 0)
     });
@@ -222,9 +214,9 @@ fn a_table_made_to_be_loaded() {
     dev.restart();
     let mneme = dev.mneme();
     assert_eq!(state(&mneme), "loading");
-    mneme.ok(&["table", "reset", "t"]);
+    mneme.ok("table reset t");
     assert_eq!(state(&mneme), "mutable");
-    let pulled = mneme.json(&["pull", "t", "--keys", "20479"]);
+    let pulled = mneme.json("pull t --keys 20479");
     assert_eq!(pulled["rows"][0]["values"][dim - 1], 0.0);
 }
 

@@ -11,7 +11,7 @@ use mneme_tests::files::{Tensor, write_safetensors};
 use mneme_tests::guest::{Guest, python, shell};
 use mneme_tests::limits::SOON;
 use mneme_tests::process::{binary, program};
-use mneme_tests::rows::{Rows, adagrad, bits, dense, hashed, in_memory, sgd};
+use mneme_tests::rows::{Rows, adagrad, bits, dense, hashed, in_memory, sgd, with_shards};
 use mneme_tests::{Dev, Mneme, Process, http, wait_until};
 
 const NODE: [&str; 5] = ["--no-local", "--memory", "dram:512MiB", "--threads", "1"];
@@ -94,7 +94,7 @@ fn sealed_rows_come_by_read(dev: &mut Dev) {
     assert!(Rows::open(&client, "words").pull(&keys) == by_quic);
     assert_eq!(client.rdma_stats().rows_read, ROWS);
     assert_eq!(metric(dev.process(), "mneme_pulls_total"), frames);
-    let paths = Mneme::on(&config).json(&["where", "words", "1"])["paths"].clone();
+    let paths = Mneme::on(&config).json("where words 1")["paths"].clone();
     assert!(
         paths[0]["name"] == "rdma" && paths[0]["why"] == "by READ",
         "{paths}"
@@ -127,10 +127,7 @@ fn training_goes_by_frames(dev: &mut Dev) {
 /// I-4, I-5: rows of 4 KiB whose elements are all the same, and only ever grow.
 fn torn_rows_are_rejected(dev: &Dev) {
     let [writer, reader] = [(); 2].map(|()| client(dev.config(), PathChoice::Rdma, "auto"));
-    let spec = in_memory(TableSpec {
-        shards: 1,
-        ..hashed("hot", 1024, sgd(1.0))
-    });
+    let spec = in_memory(with_shards(1, hashed("hot", 1024, sgd(1.0))));
     let (written, keys) = (Rows::create(&writer, spec), Vec::from_iter(0..4));
     let (read, done) = (Rows::open(&reader, "hot"), AtomicBool::new(false));
     std::thread::scope(|scope| {
@@ -395,10 +392,7 @@ fn cxl_memory_is_read_where_it_stays_in_place() {
             let mut dev = Dev::start_with(&["--no-local", "--memory", pool]);
             let client = client(dev.config(), PathChoice::Rdma, "auto");
             // More than one extent.
-            let spec = TableSpec {
-                shards: 1,
-                ..dense("t", 600, 1024, Optimizer::None)
-            };
+            let spec = with_shards(1, dense("t", 600, 1024, Optimizer::None));
             let table = Rows::create(&client, in_memory(spec));
             table.assign(&[0, 599], &[7.0; 2048]);
             assert_eq!(table.pull(&[0, 599]), [7.0; 2048]);

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use clap::{Parser, ValueEnum};
 use mneme_benches::peers::mneme::{PUSH_ROWS, start};
 use mneme_benches::peers::redis::Redis;
-use mneme_benches::report::{Figure, measure};
+use mneme_benches::report::{measure, median_value, together};
 use mneme_benches::workload::Keys;
 use mneme_client::{PathChoice, PullOptions};
 use mneme_proto::frame::PushMode;
@@ -62,11 +62,6 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
-}
-
 /// Gives rows `0..count` one gradient each.
 fn fill(rows: &Rows, count: u64) {
     let values = vec![0.5; 16 * BATCH * DIM];
@@ -74,18 +69,6 @@ fn fill(rows: &Rows, count: u64) {
         let keys: Vec<u64> = (first..count).take(16 * BATCH).collect();
         rows.gradient(&keys, &values[..keys.len() * DIM]);
     }
-}
-
-/// The total rows per second of `clients` concurrent clients.
-fn together(clients: u64, run: impl Fn(u64) -> Result<Figure> + Sync) -> Result<f64> {
-    std::thread::scope(|scope| {
-        let run = &run;
-        let threads: Vec<_> = (0..clients)
-            .map(|at| scope.spawn(move || run(at)))
-            .collect();
-        let figures = threads.into_iter().map(|t| t.join().expect("no panic"));
-        figures.map(|figure| Ok(figure?.rows_per_s)).sum()
-    })
 }
 
 fn mneme_pushes(durability: Durability, clients: u64, seconds: f64) -> Result<f64> {
@@ -145,7 +128,8 @@ fn pushes(args: &Args) -> Result<()> {
                 bare_writes(clients, args.seconds)?,
             ]);
         }
-        let column = |at: usize| median(rounds.iter().map(|r| r[at] / BATCH as f64).collect());
+        let column =
+            |at: usize| median_value(rounds.iter().map(|r| r[at] / BATCH as f64).collect());
         let cells: Vec<_> = (0..5).map(|at| format!("{:.0}", column(at))).collect();
         println!("| {clients} | {} |", cells.join(" | "));
     }
@@ -221,15 +205,8 @@ fn pulls(args: &Args) -> Result<()> {
     let set = |durability: Durability| {
         // The short deadline makes the command return while the checkpoints are still running.
         let to = durability.word();
-        dev.mneme().run(&[
-            "table",
-            "set",
-            "t",
-            "--durability",
-            to,
-            "--deadline",
-            "500ms",
-        ]);
+        dev.mneme()
+            .run(&format!("table set t --durability {to} --deadline 500ms"));
         mneme_tests::wait_until(Duration::from_secs(30), "the change", || {
             written.exists() == (durability == Durability::Disk)
         });
@@ -249,7 +226,7 @@ fn pulls(args: &Args) -> Result<()> {
                 p99.push(figure?.p99_us);
             }
         }
-        let [alone, beside] = p99.map(median);
+        let [alone, beside] = p99.map(median_value);
         println!("| {batch} | {alone:.0} us | {beside:.0} us |");
     }
     Ok(())

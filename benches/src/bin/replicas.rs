@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use mneme_benches::cores;
 use mneme_benches::peers::redis::Redis;
-use mneme_benches::report::{Figure, measure};
+use mneme_benches::report::{Figure, measure, median_value, together};
 use mneme_benches::workload::Keys;
 use mneme_client::{CreateOptions, PathChoice};
 use mneme_proto::frame::PushMode;
@@ -135,23 +135,6 @@ impl Valkey {
     }
 }
 
-/// The total rows per second of concurrent clients.
-fn together(clients: u64, run: impl Fn(u64) -> Result<Figure> + Sync) -> Result<f64> {
-    std::thread::scope(|scope| {
-        let run = &run;
-        let threads: Vec<_> = (0..clients)
-            .map(|at| scope.spawn(move || run(at)))
-            .collect();
-        let figures = threads.into_iter().map(|t| t.join().expect("no panic"));
-        figures.map(|figure| Ok(figure?.rows_per_s)).sum()
-    })
-}
-
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
-}
-
 /// Prints the lines of one durability and one number of copies.
 fn compare(args: &Args, durability: Durability, copies: u32) -> Result<()> {
     let mneme = Mneme::start(copies, durability)?;
@@ -164,7 +147,7 @@ fn compare(args: &Args, durability: Durability, copies: u32) -> Result<()> {
                 other.push(together(clients, |at| valkey.run(at, batch, args.seconds))?);
             }
             mneme.check()?;
-            let [own, other] = [own, other].map(|rows| median(rows) / batch as f64);
+            let [own, other] = [own, other].map(|rows| median_value(rows) / batch as f64);
             let ratio = own / other;
             println!(
                 "| {durability} | {copies} | {batch} | {clients} | {own:.0} | {other:.0} | \

@@ -9,7 +9,6 @@ mod restarts;
 
 use mneme_tests::files::{f32_bytes, write_npy};
 use mneme_tests::fleet::Fleet;
-use mneme_tests::{Process, http};
 
 /// The rest of `table create NAME`.
 const HASHED: &str = "--kind hashed --dtype f32 --dim 1";
@@ -37,10 +36,4 @@ fn assert_rows(fleet: &Fleet, table: &str, value: f32) {
         !rows.is_empty() && rows.iter().all(|row| row["values"][0] == value),
         "{pulled}"
     );
-}
-
-/// The status of a page of a process, once it listens.
-fn probe(process: &Process, path: &str) -> Option<u16> {
-    let mut ports = process.tcp_ports().into_iter();
-    Some(ports.find_map(|port| http::get(port, path))?.status)
 }

@@ -1,21 +1,12 @@
 //! Pushes, `set` and `grant` while a node is paused, and after it has returned.
 
-use std::time::Duration;
-
 use mneme_client::{Level, PathChoice, PushMode, PushOptions, Refusal};
-use mneme_tests::rows::{Rows, hashed, sgd};
+use mneme_tests::rows::{Rows, hashed, push_within, sgd};
 use mneme_tests::{Trio, limits};
 use serde_json::json;
 
 /// Enough keys to have rows on both nodes.
 const KEYS: [u64; 16] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15];
-
-fn within(deadline: Duration) -> PushOptions {
-    PushOptions {
-        deadline: Some(deadline),
-        ..PushOptions::default()
-    }
-}
 
 fn zeros(trio: &Trio) -> Rows {
     let rows = Rows::create(&trio.client_by(PathChoice::Quic), hashed("t", 1, sgd(1.0)));
@@ -34,8 +25,7 @@ fn the_next_push_follows_a_new_rate_or_grant() {
         rows.gradient(&KEYS, &[-1.0; 16]);
         assert_eq!(rows.pull(&KEYS), [f32::from(rate); 16]);
     }
-    let config = mneme_client::ClientConfig::load(&trio.principal("ann")).expect("readable");
-    let ann = mneme_client::blocking::Client::connect(config).expect("connected");
+    let ann = mneme_tests::connect(&trio.principal("ann"));
     for _ in 0..5 {
         admin
             .grant("t", "ann", Some(Level::Write))
@@ -78,7 +68,7 @@ fn commands_name_the_node_and_the_keys_that_they_did_not_reach() {
     let set = |deadline| ["table", "set", "t", "--opt", "lr=3", "--deadline", deadline];
     mneme.refused(1, &set("500ms"), &[&paused, "the change is stored"]);
     assert_eq!(mneme.json(&set("30s"))["unreached"], json!([paused]));
-    let granted = mneme.ok(&["grant", "t", "ann", "read"]).stdout;
+    let granted = mneme.ok("grant t ann read").stdout;
     assert!(
         granted.contains(&format!("not reached: dead node {paused}")),
         "{granted}"
@@ -105,9 +95,12 @@ fn commands_name_the_node_and_the_keys_that_they_did_not_reach() {
 
     // The node must not apply a push with the learning rate that it had when it was paused.
     trio.servers[index].resume();
-    let pushed = rows
-        .table
-        .push(PushMode::Gradient, &[0], &[-1.0], &within(limits::SOON));
+    let pushed = rows.table.push(
+        PushMode::Gradient,
+        &[0],
+        &[-1.0],
+        &push_within(limits::SOON),
+    );
     pushed.expect("the node returns");
     assert_eq!(rows.pull(&[0]), [3.0]);
 }

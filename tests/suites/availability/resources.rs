@@ -6,16 +6,9 @@ use mneme_tests::limits::SOON;
 use mneme_tests::wait_until;
 use serde_json::json;
 
-use super::{HASHED, probe, write_rows};
+use super::{HASHED, write_rows};
 
 const WIDE: &str = "--dtype f32 --dim 256";
-
-fn node(mib: u64) -> NodeSetup {
-    NodeSetup {
-        mib,
-        ..NodeSetup::default()
-    }
-}
 
 fn until_used(fleet: &Fleet, mib: u64) {
     wait_until(SOON, "a heartbeat", || {
@@ -30,7 +23,7 @@ fn rows_go_where_there_is_room_or_nowhere() {
     fleet.ok(&format!(
         "table create filler --kind dense --rows 55000 {WIDE} --shards 1"
     ));
-    fleet.add(node(64)).line("ready");
+    fleet.add(NodeSetup::with_mib(64)).line("ready");
     until_used(&fleet, 50);
     write_rows(&fleet, "rows", [24_000, 256], 1.0);
     fleet.refused(
@@ -79,20 +72,25 @@ fn a_node_with_a_full_disk_is_named_and_passed_over() {
     let disk = SmallDisk::new(64);
     let mut fleet = Fleet::start(&[]);
     let data = Some(disk.path().join("data"));
-    fleet.add(NodeSetup { data, ..node(64) }).line("ready");
+    fleet
+        .add(NodeSetup {
+            data,
+            ..NodeSetup::with_mib(64)
+        })
+        .line("ready");
     let (filler, create) = (disk.fill(), format!("table create t {HASHED}"));
     fleet.refused(&create, &["'n0'", "full"]);
     assert_eq!(fleet.ok("table list")["tables"], json!([]));
     wait_until(SOON, "a heartbeat", || fleet.node(0)["fault"].is_string());
     fleet.refused(&create, &["'n0'", "full"]);
-    assert_eq!(probe(&fleet.nodes[0], "/readyz"), Some(503));
-    assert_eq!(probe(&fleet.nodes[0], "/livez"), Some(200));
-    fleet.add(node(64)).line("ready");
+    assert_eq!(fleet.nodes[0].probe("/readyz"), Some(503));
+    assert_eq!(fleet.nodes[0].probe("/livez"), Some(200));
+    fleet.add(NodeSetup::with_mib(64)).line("ready");
     fleet.ok(&create);
     assert_eq!(fleet.node(0)["shards"], 0);
     std::fs::remove_file(filler).expect("it is there");
     wait_until(SOON, "a ready node", || {
-        probe(&fleet.nodes[0], "/readyz") == Some(200)
+        fleet.nodes[0].probe("/readyz") == Some(200)
     });
 }
 
@@ -100,7 +98,12 @@ fn a_node_with_a_full_disk_is_named_and_passed_over() {
 fn a_table_is_not_made_without_files_for_its_shards() {
     let mut fleet = Fleet::start(&[]);
     let before = Some("ulimit -n 256".into());
-    fleet.add(NodeSetup { before, ..node(64) }).line("ready");
+    fleet
+        .add(NodeSetup {
+            before,
+            ..NodeSetup::with_mib(64)
+        })
+        .line("ready");
     fleet.refused(
         &format!("table create t {HASHED} --shards 256"),
         &["'n0'", "open files"],
@@ -118,7 +121,7 @@ fn a_pool_keeps_to_its_cgroup() {
     fleet
         .add(NodeSetup {
             before,
-            ..node(512)
+            ..NodeSetup::with_mib(512)
         })
         .line("ready");
     let log = fleet.nodes[0].stderr();

@@ -1,14 +1,13 @@
 //! What a restart costs the processes that keep running.
 
-use mneme_client::blocking::Client;
-use mneme_client::{ClientConfig, Missing};
+use mneme_client::Missing;
 use mneme_tests::fleet::{Fleet, NodeSetup};
 use mneme_tests::group::Group;
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
 use mneme_tests::{Process, http, wait_until};
 
-use super::{HASHED, assert_rows, probe, write_rows};
+use super::{HASHED, assert_rows, write_rows};
 
 #[test]
 fn members_find_each_other_at_new_addresses() {
@@ -85,18 +84,14 @@ fn a_node_serves_sealed_rows_before_it_can_register() {
         fleet.ok(&format!("import t rows.npy --seal {how}"));
     }
     fleet.ok("import mutable rows.npy --create");
-    let config = ClientConfig::load(&fleet.path("client.toml")).expect("a valid client.toml");
-    let client = Client::connect(config).expect("the catalogue answers");
+    let client = fleet.client();
     let (sealed, mutable) = (Rows::open(&client, "t"), Rows::open(&client, "mutable"));
     fleet.meta.kill();
     fleet.restart(0);
-    fleet.add(NodeSetup {
-        mib: 64,
-        ..NodeSetup::default()
-    });
+    fleet.add(NodeSetup::with_mib(64));
     for node in &fleet.nodes {
-        wait_until(SOON, "HTTP", || probe(node, "/livez") == Some(200));
-        assert_eq!(probe(node, "/readyz"), Some(503));
+        wait_until(SOON, "HTTP", || node.probe("/livez") == Some(200));
+        assert_eq!(node.probe("/readyz"), Some(503));
     }
     wait_until(SOON, "sealed rows", || {
         sealed.pull_with(&[7], Missing::Error).is_ok()
@@ -108,7 +103,7 @@ fn a_node_serves_sealed_rows_before_it_can_register() {
     fleet.restart_meta();
     wait_until(SOON, "a ready node", || {
         assert_eq!(sealed.lane(7), 1.0);
-        probe(&fleet.nodes[0], "/readyz") == Some(200)
+        fleet.nodes[0].probe("/readyz") == Some(200)
     });
     assert_rows(&fleet, "mutable", 2.0);
     // The node's record did not include the staged version.
@@ -137,5 +132,5 @@ fn a_table_that_loads_slowly_holds_no_other_up() {
     fleet.restart(0);
     fleet.ok("import new rows.npy --create --deadline 20s");
     assert_rows(&fleet, "new", 1.0);
-    assert_eq!(probe(&fleet.nodes[0], "/readyz"), Some(503));
+    assert_eq!(fleet.nodes[0].probe("/readyz"), Some(503));
 }

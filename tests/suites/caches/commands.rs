@@ -19,13 +19,13 @@ fn a_value_of_the_command_line_is_read_by_the_library() {
     let got = cache.get(&["block"], &mut [&mut buffers[..]], None);
     assert_eq!(got.unwrap(), [Some(200_000)]);
     assert!([first, second].concat()[..200_000] == value);
-    let described = mneme.json(&["cache", "describe", "kv"]);
+    let described = mneme.json("cache describe kv");
     assert_eq!(described["values"], 1, "{described}");
-    let touched = mneme.json(&["cache", "touch", "kv", "block", "none"]);
+    let touched = mneme.json("cache touch kv block none");
     assert_eq!(touched["touched"], serde_json::json!([true, false]));
-    assert_eq!(mneme.json(&["cache", "describe", "kv"]), described);
+    assert_eq!(mneme.json("cache describe kv"), described);
 
-    mneme.ok(&["cache", "clear", "kv"]);
+    mneme.ok("cache clear kv");
     assert_eq!(cache.exists(&["block"], None).unwrap(), [false]);
 }
 

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use mneme_client::{Initializer, PullOptions};
+use mneme_client::Initializer;
 use mneme_proto::frame::Status;
-use mneme_tests::rows::{Rows, dense, sgd};
+use mneme_tests::rows::{Rows, dense, pull_within, sgd};
 use mneme_tests::{Trio, limits, wait_until};
 use serde_json::json;
 
@@ -12,32 +12,9 @@ use serde_json::json;
 fn three_processes_serve_one_table() {
     let trio = Trio::start();
     let mneme = trio.mneme();
-    mneme.ok(&[
-        "table",
-        "create",
-        "emb",
-        "--kind",
-        "hashed",
-        "--dtype",
-        "f32",
-        "--dim",
-        "2",
-        "--optimizer",
-        "sgd",
-        "--opt",
-        "lr=0.5",
-    ]);
-    mneme.ok(&[
-        "push",
-        "emb",
-        "--mode",
-        "gradient",
-        "--keys",
-        "7,8",
-        "--values",
-        "[[1,2],[3,4]]",
-    ]);
-    let rows = mneme.json(&["pull", "emb", "--keys", "8,7,9"]);
+    mneme.ok("table create emb --kind hashed --dtype f32 --dim 2 --optimizer sgd --opt lr=0.5");
+    mneme.ok("push emb --mode gradient --keys 7,8 --values [[1,2],[3,4]]");
+    let rows = mneme.json("pull emb --keys 8,7,9");
     assert_eq!(rows["rows"][0]["values"], json!([-1.5, -2.0]));
     assert_eq!(rows["rows"][1]["values"], json!([-0.5, -1.0]));
     assert_eq!(rows["rows"][2]["status"], "default");
@@ -72,10 +49,7 @@ fn a_dead_node_is_not_an_absent_key() {
     trio.servers[1].kill();
     let mut out = vec![0; 2 * 256];
     let deadline = Duration::from_secs(1);
-    let options = PullOptions {
-        deadline: Some(deadline),
-        ..PullOptions::default()
-    };
+    let options = pull_within(deadline);
     let start = Instant::now();
     let partial = rows
         .table
@@ -108,7 +82,7 @@ fn warm_pulls_do_not_need_the_catalogue() {
     mutable.assign(&[1, 999], &[2.0; 8]);
     let sealed = Rows::create(&client, dense("sealed", 1000, 4, sgd(1.0)));
     sealed.assign(&[1, 999], &[3.0; 8]);
-    trio.mneme().ok(&["table", "seal", "sealed"]);
+    trio.mneme().ok("table seal sealed");
     let sealed_rows = || sealed.pull(&[1, 999]) == [3.0; 8];
     assert!(sealed_rows() && mutable.pull(&[1]) == [2.0; 4]);
 
@@ -123,10 +97,7 @@ fn warm_pulls_do_not_need_the_catalogue() {
         "{:?}",
         start.elapsed()
     );
-    let options = PullOptions {
-        deadline: Some(Duration::from_millis(200)),
-        ..Default::default()
-    };
+    let options = pull_within(Duration::from_millis(200));
     let mut row = [0.0; 4];
     wait_until(limits::SOON, "the end of the node's lease", || {
         mutable.table.pull_f32(&[1], &mut row, &options).is_err()
@@ -158,13 +129,10 @@ fn the_catalogue_comes_back_with_its_tables() {
     trio.restart_meta();
     let mneme = trio.mneme();
     wait_until(limits::READY, "both nodes are heard of again", || {
-        let output = mneme.run(&["status", "--json"]);
+        let output = mneme.run("status --json");
         output.code == 0 && mneme_tests::trio::alive(&output.json()) == 2
     });
-    assert_eq!(
-        mneme.json(&["pull", "t", "--keys", "5"])["rows"][0]["values"][0],
-        1.0
-    );
+    assert_eq!(mneme.json("pull t --keys 5")["rows"][0]["values"][0], 1.0);
     let new = Rows::create(&trio.client(), dense("new", 10, 4, sgd(1.0)));
     assert_eq!(new.pull(&[9]), [0.0; 4]);
 }

@@ -82,7 +82,7 @@ fn the_console_of_dev_wants_its_token_and_keeps_ids_as_text() {
 
     let (mneme, id) = (dev.mneme(), "<script>\"&");
     let line = "table create t --kind hashed --dtype f32 --dim 1 --key-type string";
-    let table = mneme.json(&Vec::from_iter(line.split(' ')))["id"].clone();
+    let table = mneme.json(line)["id"].clone();
     mneme.ok(&["push", "t", "--mode=assign", "--keys", id, "--values=[[2]]"]);
     let keys = page.json(&format!("/api/tables/{table}/keys?"));
     assert_eq!(keys["keys"], json!([id]));
@@ -91,10 +91,10 @@ fn the_console_of_dev_wants_its_token_and_keeps_ids_as_text() {
     // Looking a key up creates no row.
     let absent = page.json(&format!("/api/tables/{table}/row?key=x&"));
     assert_eq!(absent["status"], "default");
-    assert_eq!(mneme.json(&["table", "describe", "t"])["rows"], 1);
+    assert_eq!(mneme.json("table describe t")["rows"], 1);
 
-    mneme.refused(1, &["console", "--listen", "0.0.0.0:0"], &["--tls-cert"]);
-    mneme.refused(2, &["console", "--tls-cert", "x"], &["--tls-key"]);
+    mneme.refused(1, "console --listen 0.0.0.0:0", &["--tls-cert"]);
+    mneme.refused(2, "console --tls-cert x", &["--tls-key"]);
     let taken = format!("127.0.0.1:{}", page.0);
     mneme.refused(1, &["console", "--listen", &taken], &[&taken, "in use"]);
 }
@@ -106,13 +106,13 @@ fn a_cache_is_shown_with_its_fill_hits_and_evictions() {
     let mut options = CacheOptions::new(2 << 20);
     options.shards = Some(1);
     let [cache, _] = ["kv", "secret"].map(|name| client.create_cache(name, &options).unwrap());
-    trio.mneme().ok(&["grant", "kv", "ann", "read"]);
+    trio.mneme().ok("grant kv ann read");
     for name in 0..40_u8 {
         assert!(cache.put(&[[name]], &[&[b"value"]], None).unwrap()[0]);
     }
     cache.exists(&[[0_u8], [37], [38], [39]], None).unwrap();
 
-    let top = Mneme::on(&ann).ok(&["top", "--once"]).stdout;
+    let top = Mneme::on(&ann).ok("top --once").stdout;
     let words = Vec::from_iter(top.split_whitespace()).join(" ");
     assert!(words.contains("kv 100.0% 75.0% 32 1 3 40 8"), "{top}");
     assert!(!top.contains("secret"), "{top}");
@@ -123,7 +123,7 @@ fn a_cache_is_shown_with_its_fill_hits_and_evictions() {
     });
     assert_eq!(shown["kind"], "cache");
     assert_eq!(shown["cache"]["evictions"], 8);
-    assert_eq!(shown["cache"], Mneme::on(&ann).json(&["top"])["caches"][0]);
+    assert_eq!(shown["cache"], Mneme::on(&ann).json("top")["caches"][0]);
 }
 
 /// I-13: neither the console nor `top` shows a client anything of a table without a grant.
@@ -136,12 +136,12 @@ fn a_client_sees_its_tables_and_their_reads_in_place() {
     let keys: Vec<u64> = (0..100).collect();
     shown.assign(&keys, &[1.0; 200]);
     secret.assign(&keys, &[2.0; 200]);
-    trio.mneme().ok(&["grant", "shown", "ann", "read"]);
+    trio.mneme().ok("grant shown ann read");
     let (_console, page) = Page::of(&ann);
     let top = wait_for(SOON, "reads in place", || {
         assert_eq!(shown.pull(&keys), [1.0; 200]);
         assert_eq!(secret.pull(&keys), [2.0; 200]);
-        let top = Mneme::on(&ann).json(&["top"]);
+        let top = Mneme::on(&ann).json("top");
         (top["paths"][0]["name"] == "in-place").then_some(top)
     });
     let [table] = &top["tables"].as_array().unwrap()[..] else {
@@ -175,37 +175,30 @@ fn a_client_sees_its_tables_and_their_reads_in_place() {
     });
 }
 
-/// The status of a node's route, once the node listens.
-fn probe(node: &Process, path: &str) -> Option<u16> {
-    let mut ports = node.tcp_ports().into_iter();
-    Some(ports.find_map(|port| http::get(port, path))?.status)
-}
-
 #[test]
 fn a_node_is_ready_for_the_next_restart_when_its_copies_are_back() {
     let mut fleet = Fleet::start(&[64]);
     let sockets = fleet.path("sockets");
     let setup = NodeSetup {
-        mib: 64,
         before: Some(format!("export MNEME_SOCKET_DIR='{}'", sockets.display())),
-        ..NodeSetup::default()
+        ..NodeSetup::with_mib(64)
     };
     fleet.add(setup).line("ready");
     fleet.ok(
         "table create t --kind dense --rows 16384 --dtype f32 --dim 64 --shards 2 --replicas 2",
     );
-    assert_eq!(probe(&fleet.nodes[1], "/readyz/copies"), Some(200));
+    assert_eq!(fleet.nodes[1].probe("/readyz/copies"), Some(200));
     fleet.ok("cluster set --copy-bandwidth 64KiB");
     fleet.lose(1);
     let keys: Vec<u64> = (0..16384).step_by(127).collect();
     let ones = vec![1.0; 64 * keys.len()];
     Rows::open(&fleet.client(), "t").assign(&keys, &ones);
     fleet.start_again(1).line("ready");
-    assert_eq!(probe(&fleet.nodes[1], "/readyz"), Some(200));
-    assert_eq!(probe(&fleet.nodes[1], "/readyz/copies"), Some(503));
+    assert_eq!(fleet.nodes[1].probe("/readyz"), Some(200));
+    assert_eq!(fleet.nodes[1].probe("/readyz/copies"), Some(503));
     fleet.ok("cluster set --copy-bandwidth 1GiB");
     wait_until(SOON, "the node's copies", || {
-        probe(&fleet.nodes[1], "/readyz/copies") == Some(200)
+        fleet.nodes[1].probe("/readyz/copies") == Some(200)
     });
     fleet.stop(0);
     // The killed process has left a socket, which its successor has deleted.
@@ -221,8 +214,8 @@ fn members_with_one_command_found_one_cluster_once() {
         Mneme::new().in_folder(folder.path()),
         folder.path().display(),
     );
-    mneme.ok(&["cert", "init", "."]);
-    mneme.ok(&["cert", "issue", "meta", "--out", "meta"]);
+    mneme.ok("cert init .");
+    mneme.ok("cert issue meta --out meta");
     let all = [(); 3].map(|()| format!("127.0.0.1:{}", free_port()));
     let start = |id: usize, data: &str| {
         let (own, all) = (&all[id - 1], all.join(","));
@@ -262,7 +255,7 @@ fn completions_and_man_pages_need_no_cluster() {
         let script = mneme.ok(&["completions", shell]).stdout;
         assert!(script.contains("token-file"), "{shell}");
     }
-    mneme.ok(&["man", "pages"]);
+    mneme.ok("man pages");
     let page = std::fs::read_to_string(folder.path().join("pages/mneme-node-drain.1"));
     assert!(page.unwrap().contains("Move all copies off a node"));
 }

@@ -56,9 +56,9 @@ fn every_dtype_in_one_row() {
     assert_eq!(row["values"], bits);
     push(&mneme, "assign", &format!("[{bits}]"), &[]);
     assert_eq!(pull(&mneme, &["--bits"])["values"], bits);
-    let scanned = mneme.json(&["table", "scan", "t"]);
+    let scanned = mneme.json("table scan t");
     assert_eq!(scanned["rows"][0]["values"][5], -128);
-    let described = mneme.json(&["table", "describe", "t"]);
+    let described = mneme.json("table describe t");
     assert_eq!(
         described["planes"][3],
         json!({"name": "d", "dtype": "f8e4m3", "width": 1})
@@ -86,7 +86,7 @@ fn state_and_options_are_shown() {
         "--dtype bf16 --dim 2 --optimizer adamw --opt weight_decay=.1 eps_form=torch_sparse \
          --master f32 --rounding stochastic",
     );
-    let described = mneme.json(&["table", "describe", "t"]);
+    let described = mneme.json("table describe t");
     let wanted = json!({"name": "adamw", "options": {
         "lr": 0.01, "beta1": 0.9, "beta2": 0.999, "eps": 1e-8, "weight_decay": 0.1,
         "step": "row", "eps_form": "torch_sparse",

@@ -45,7 +45,7 @@ fn dense_safetensors_there_and_back() {
         "--create",
         "--seal",
     ]);
-    let shown = mneme.json(&["table", "describe", "t"]);
+    let shown = mneme.json("table describe t");
     assert_eq!(
         (&shown["rows"], &shown["state"]),
         (&1000.into(), &"sealed".into()),
@@ -70,7 +70,7 @@ fn dense_npy_there_and_back() {
     let bytes = f32_bytes(&sample(500, 6));
     write_npy(&from, "<f4", &[500, 6], &bytes);
     mneme.ok(&["import", "t", &from_text, "--create"]);
-    assert_eq!(mneme.json(&["table", "describe", "t"])["state"], "mutable");
+    assert_eq!(mneme.json("table describe t")["state"], "mutable");
     let (to, to_text) = path(&dev, "out.npy");
     export(&mneme, "t", &to_text);
     let (header, back) = read_npy(&to);
@@ -117,7 +117,7 @@ fn hashed_tables_there_and_back() {
         "import", "t", &from_text, "--keys", &key_text, "--create", "--seal",
     ];
     mneme.ok(&import);
-    assert_eq!(mneme.json(&["table", "describe", "t"])["kind"], "hashed");
+    assert_eq!(mneme.json("table describe t")["kind"], "hashed");
     let (to, to_text) = path(&dev, "out.safetensors");
     export(&mneme, "t", &to_text);
     let mut back = exported_rows(&to, 3);
@@ -159,18 +159,15 @@ fn duplicate_keys_in_a_file() {
         "import", "t", &from_text, "--keys", &key_text, "--create", "--seal",
     ];
     mneme.refused(1, &import, &["key 1", "0", "2"]);
-    assert_eq!(
-        mneme.json(&["table", "list"])["tables"],
-        Value::Array(vec![])
-    );
+    assert_eq!(mneme.json("table list")["tables"], Value::Array(vec![]));
     for (policy, wanted) in [("first", 10.0), ("last", 30.0)] {
         mneme.ok(&[&import[..], &["--on-duplicate", policy]].concat());
-        let rows = mneme.json(&["pull", "t", "--keys", "1,2"]);
+        let rows = mneme.json("pull t --keys 1,2");
         assert_eq!(
             (&rows["rows"][0]["values"][0], &rows["rows"][1]["values"][0]),
             (&wanted.into(), &20.0.into())
         );
-        mneme.ok(&["table", "drop", "t"]);
+        mneme.ok("table drop t");
     }
 }
 
@@ -186,7 +183,7 @@ fn a_new_version_replaces_the_old_one() {
     mneme.refused(1, &[&import[..], &["--create"]].concat(), &["'default/t'"]);
     write_npy(&file, "<f4", &[4, 2], &f32_bytes(&[2.0; 8]));
     mneme.ok(&import);
-    let pull = || mneme.json(&["pull", "t", "--keys", "0,3"])["rows"][1]["values"][1].clone();
+    let pull = || mneme.json("pull t --keys 0,3")["rows"][1]["values"][1].clone();
     assert_eq!(pull(), 2.0);
     for shape in [[4, 3], [5, 1], [0, 2]] {
         write_npy(
@@ -209,17 +206,10 @@ fn what_does_not_fit_is_refused_first() {
     let rows = 40_000;
     write_npy(&file, "<f4", &[rows, 256], &vec![0; rows * 1024]);
     mneme.refused(1, &["import", "t", &text, "--create", "--seal"], &[]);
-    assert_eq!(
-        mneme.json(&["table", "list"])["tables"],
-        Value::Array(vec![])
-    );
-    let status = mneme.json(&["status"]);
+    assert_eq!(mneme.json("table list")["tables"], Value::Array(vec![]));
+    let status = mneme.json("status");
     let used = status.to_string();
     assert!(used.contains("used_bytes"), "{status:#}");
-    mneme.ok(&[
-        "table", "create", "s", "--kind", "hashed", "--dtype", "f32", "--dim", "2",
-    ]);
-    mneme.ok(&[
-        "push", "s", "--mode", "assign", "--keys", "1", "--values", "[[1,2]]",
-    ]);
+    mneme.ok("table create s --kind hashed --dtype f32 --dim 2");
+    mneme.ok("push s --mode assign --keys 1 --values [[1,2]]");
 }

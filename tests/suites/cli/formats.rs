@@ -14,7 +14,7 @@ fn refused(mneme: &Mneme, what: &str, file: &str) {
         "{what}"
     );
     assert_eq!(
-        mneme.json(&["table", "list"])["tables"],
+        mneme.json("table list")["tables"],
         Value::Array(vec![]),
         "{what}"
     );
@@ -154,9 +154,9 @@ fn npy_variants_hold_the_same_rows() {
     ];
     let check = |what: &str| {
         mneme.ok(&["import", "t", file, "--create", "--seal"]);
-        let row = &mneme.json(&["pull", "t", "--keys", "1"])["rows"][0]["values"];
+        let row = &mneme.json("pull t --keys 1")["rows"][0]["values"];
         assert_eq!(*row, serde_json::json!([4.0, 5.0, 6.0, 7.0]), "{what}");
-        mneme.ok(&["table", "drop", "t"]);
+        mneme.ok("table drop t");
     };
     for (what, dictionary, data) in variants {
         write_npy_raw(&path, dictionary, &data);

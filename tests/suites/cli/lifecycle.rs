@@ -11,12 +11,8 @@ use tempfile::TempDir;
 fn signals_end_it_cleanly() {
     let mut dev = Dev::start();
     let mneme = dev.mneme();
-    mneme.ok(&[
-        "table", "create", "t", "--kind", "hashed", "--dtype", "f32", "--dim", "2",
-    ]);
-    mneme.ok(&[
-        "push", "t", "--mode", "assign", "--keys", "1", "--values", "[[1,2]]",
-    ]);
+    mneme.ok("table create t --kind hashed --dtype f32 --dim 2");
+    mneme.ok("push t --mode assign --keys 1 --values [[1,2]]");
     dev.stop();
     dev.restart();
     dev.process().signal(Signal::INT);
@@ -62,7 +58,7 @@ fn the_ready_line_names_the_configuration() {
     let line = format!("ready config={}", dev.config().display());
     assert_eq!(dev.process().stdout().lines().last(), Some(line.as_str()));
     assert_eq!(dev.config(), dev.data().join("client.toml"));
-    dev.mneme().ok(&["status"]);
+    dev.mneme().ok("status");
     let config = dev.config().to_str().expect("UTF-8").to_owned();
     Mneme::new().ok(&["--config", &config, "status"]);
 }
@@ -74,7 +70,7 @@ fn a_second_dev_on_the_directory_is_refused() {
     let arguments = Dev::arguments(dev.data(), &[]);
     let data = dev.data().to_str().expect("UTF-8");
     Mneme::new().refused(1, &arguments, &[data, "in use", "--data"]);
-    dev.mneme().ok(&["status"]);
+    dev.mneme().ok("status");
 }
 
 /// IPv6 in brackets serves a whole push and pull; bare IPv6 is refused as ambiguous.
@@ -84,16 +80,9 @@ fn ipv6_in_brackets_works() {
     let config = std::fs::read_to_string(dev.config()).expect("a client.toml");
     assert!(config.contains("[::1]:"), "{config}");
     let mneme = dev.mneme();
-    mneme.ok(&[
-        "table", "create", "t", "--kind", "hashed", "--dtype", "f32", "--dim", "1",
-    ]);
-    mneme.ok(&[
-        "push", "t", "--mode", "assign", "--keys", "1", "--values", "[[7]]",
-    ]);
-    assert_eq!(
-        mneme.json(&["pull", "t", "--keys", "1"])["rows"][0]["values"][0],
-        7.0
-    );
+    mneme.ok("table create t --kind hashed --dtype f32 --dim 1");
+    mneme.ok("push t --mode assign --keys 1 --values [[7]]");
+    assert_eq!(mneme.json("pull t --keys 1")["rows"][0]["values"][0], 7.0);
     let elsewhere = tempfile::tempdir().expect("a temporary directory");
     let data = elsewhere.path().to_str().expect("UTF-8");
     let bare = Mneme::new().run(&["dev", "--data", data, "--listen", "::1:7400"]);
@@ -130,16 +119,16 @@ fn without_a_cluster_the_error_names_the_address() {
         .expect("the catalogue's address")
         .to_owned();
     dev.process().kill();
-    mneme.refused(1, &["--deadline", "1s", "table", "list"], &[&address]);
-    Mneme::on("/nowhere/client.toml").refused(1, &["table", "list"], &["/nowhere/client.toml"]);
+    mneme.refused(1, "--deadline 1s table list", &[&address]);
+    Mneme::on("/nowhere/client.toml").refused(1, "table list", &["/nowhere/client.toml"]);
 }
 
 /// `--help` and `--version` print on stdout and succeed; no command is wrong usage.
 #[test]
 fn help_and_usage() {
     let mneme = Mneme::new();
-    assert!(mneme.ok(&["--help"]).stdout.contains("Usage"));
-    assert!(mneme.ok(&["--version"]).stdout.starts_with("mneme "));
+    assert!(mneme.ok("--help").stdout.contains("Usage"));
+    assert!(mneme.ok("--version").stdout.starts_with("mneme "));
     for wrong in [
         &["frobnicate"][..],
         &["table", "create"],

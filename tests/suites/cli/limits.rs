@@ -32,7 +32,7 @@ fn what_goes_over_a_limit_changes_nothing() {
         "table", "create", "t", "--kind", "hashed", "--dtype", "f32", "--dim", "1",
     ];
     mneme.ok(&[&create[..], &["--max-rows", "4"]].concat());
-    let shown = mneme.json(&["table", "describe", "t"]);
+    let shown = mneme.json("table describe t");
     assert_eq!(
         (&shown["max_rows"], &shown["max_bytes"]),
         (&4.into(), &().into())
@@ -54,7 +54,7 @@ fn what_goes_over_a_limit_changes_nothing() {
         .map(str::to_owned)
     };
     mneme.refused(1, &push("assign", "1,2,3,4,5"), &full);
-    assert_eq!(mneme.json(&["table", "describe", "t"])["rows"], 0);
+    assert_eq!(mneme.json("table describe t")["rows"], 0);
     mneme.ok(&push("assign", "1,2,3,4"));
     // A full table still takes what changes rows that are there, but no new one beside them.
     mneme.ok(&push("add", "1,2"));
@@ -63,26 +63,22 @@ fn what_goes_over_a_limit_changes_nothing() {
         &push("add", "1,2,9"),
         &[&full[..], &["4 used", "1 more"]].concat(),
     );
-    mneme.refused(
-        1,
-        &["pull", "t", "--keys", "1,9", "--missing", "init"],
-        &full,
-    );
-    let rows = mneme.json(&["pull", "t", "--keys", "1,9"])["rows"].clone();
+    mneme.refused(1, "pull t --keys 1,9 --missing init", &full);
+    let rows = mneme.json("pull t --keys 1,9")["rows"].clone();
     assert_eq!(
         (&rows[0]["values"][0], &rows[1]["status"]),
         (&2.0.into(), &"default".into())
     );
-    mneme.ok(&["pull", "t", "--keys", "1,2", "--missing", "init"]);
-    mneme.ok(&["push", "t", "--mode", "delete", "--keys", "4"]);
-    mneme.ok(&["pull", "t", "--keys", "9", "--missing", "init"]);
+    mneme.ok("pull t --keys 1,2 --missing init");
+    mneme.ok("push t --mode delete --keys 4");
+    mneme.ok("pull t --keys 9 --missing init");
 
-    mneme.ok(&["table", "set", "t", "--max-rows", "5"]);
+    mneme.ok("table set t --max-rows 5");
     wait_until(SOON, "the node to follow the new limit", || {
         mneme.run(&push("assign", "10")).code == 0
     });
     mneme.refused(1, &push("assign", "11"), &["max-rows is 5"]);
-    mneme.refused(2, &["table", "set", "t"], &["--opt"]);
+    mneme.refused(2, "table set t", &["--opt"]);
 }
 
 /// The keys of a file are compared with those that are there, so that the same file comes again.

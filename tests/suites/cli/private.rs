@@ -60,7 +60,7 @@ fn other_users_cannot_read_a_cluster() {
         assert_eq!(others_may(&path), 0, "{}", path.display());
     }
     assert!(dev.process().stderr().contains("other users could read"));
-    dev.mneme().ok(&["pull", "words", "--keys", "1"]);
+    dev.mneme().ok("pull words --keys 1");
 }
 
 /// I-13: `cert issue` does not give the role node to a name that merely begins with `node`, and
@@ -69,7 +69,7 @@ fn other_users_cannot_read_a_cluster() {
 fn a_certificate_says_its_role_and_its_end() {
     let folder = tempfile::tempdir().expect("a folder");
     let mneme = Mneme::new().in_folder(folder.path());
-    mneme.ok(&["cert", "init", "ca"]);
+    mneme.ok("cert init ca");
     let issue = |name: &str, more: &[&str]| {
         let out = format!("certs/{name}");
         let words = [
@@ -85,11 +85,7 @@ fn a_certificate_says_its_role_and_its_end() {
     let (week, year) = (issue("ann", &["--days", "7"]), issue("bob", &[]));
     let end = |made: &serde_json::Value| made["expires"].as_str().expect("a date").to_owned();
     assert!(end(&week) < end(&year), "{week} {year}");
-    mneme.refused(
-        2,
-        &["cert", "issue", "x", "--out", "x", "--days", "0"],
-        &["--days"],
-    );
+    mneme.refused(2, "cert issue x --out x --days 0", &["--days"]);
 }
 
 /// A private key that others can read is named, with the remedy; the command goes on.
@@ -98,7 +94,7 @@ fn an_open_private_key_is_named() {
     let dev = Dev::start();
     let key = dev.data().join("certs/client/key.pem");
     fs::set_permissions(&key, Permissions::from_mode(0o644)).expect("changed");
-    let output = dev.mneme().ok(&["status"]);
+    let output = dev.mneme().ok("status");
     let remedy = format!("chmod 600 {}", key.display());
     assert!(output.stderr.contains(&remedy), "{}", output.stderr);
 }
@@ -108,7 +104,7 @@ fn an_open_private_key_is_named() {
 fn metrics_can_leave_names_out() {
     let dev = Dev::start_with(&["--no-metrics-names", "--memory", "dram:256MiB"]);
     let create = "table create secret-plans --kind hashed --dtype f32 --dim 2";
-    dev.mneme().ok(&create.split(' ').collect::<Vec<_>>());
+    dev.mneme().ok(create);
     let pages = dev.http_ports().into_iter();
     let pages = pages.map(|port| http::get(port, "/metrics").expect("an answer").body);
     let text: String = pages.collect();

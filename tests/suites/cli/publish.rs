@@ -7,10 +7,6 @@ use mneme_admin::{Export, Import, ImportError, Progress, Publish};
 use mneme_tests::Dev;
 use mneme_tests::rows::{Rows, dense, hashed, sgd};
 
-fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
-}
-
 #[test]
 fn versions_are_published_while_training_goes_on() {
     let dev = Dev::start_with(&["--nodes", "2"]);
@@ -28,7 +24,7 @@ fn versions_are_published_while_training_goes_on() {
                     train.gradient(&keys, &[-1.0; 2000]);
                 }
             });
-            let published = mneme.json(&words(&line));
+            let published = mneme.json(&line);
             is_over.store(true, Ordering::Relaxed);
             published
         });
@@ -40,7 +36,7 @@ fn versions_are_published_while_training_goes_on() {
                 .all(|row| row[0] >= 1.0 && row == [row[0]; 4])
         );
 
-        let second = mneme.json(&words(&line));
+        let second = mneme.json(&line);
         assert!(second["generation"].as_u64() > first["generation"].as_u64());
         assert_eq!(served(), train.pull(&keys));
     }
@@ -52,11 +48,11 @@ fn a_publication_that_does_not_fit_changes_nothing() {
     let (client, mneme) = (dev.client(), dev.mneme());
     let train = Rows::create(&client, hashed("train", 1, sgd(1.0)));
     let refused = |line: &str, said: &str| {
-        mneme.refused(1, &words(&format!("table publish {line}")), &[said]);
+        mneme.refused(1, &format!("table publish {line}"), &[said]);
     };
     refused("serve --from train", "has no rows");
     train.assign(&[7], &[1.0]);
-    mneme.ok(&words("table publish serve --from train --cast f16"));
+    mneme.ok("table publish serve --from train --cast f16");
     train.assign(&[8], &[1e6]);
     refused("serve --from train --cast f16", "key 8");
     refused("other --from train --cast f16", "key 8");
@@ -75,7 +71,7 @@ fn a_target_that_would_answer_otherwise_is_refused() {
     let dev = Dev::start();
     let create = |line: &str| {
         let line = format!("table create {line} --kind hashed");
-        dev.mneme().ok(&words(&line));
+        dev.mneme().ok(&line);
     };
     let planes = "--plane a:f32:1 --plane b:f32:1";
     create(&format!("train {planes}"));
@@ -88,7 +84,7 @@ fn a_target_that_would_answer_otherwise_is_refused() {
         ("swapped", "the planes b, a"),
     ] {
         let line = format!("table publish {name} --from train");
-        dev.mneme().refused(1, &words(&line), &[said]);
+        dev.mneme().refused(1, &line, &[said]);
     }
 }
 
@@ -169,19 +165,14 @@ fn progress_comes_before_each_stored_batch_and_after_each_exported_one() {
 fn a_table_that_exists_is_accepted_if_it_is_the_same() {
     let dev = Dev::start();
     let create = "table create t --kind hashed --dtype f32 --optimizer adagrad --exist-ok";
-    let made = dev.mneme().json(&words(&format!("{create} --dim 4")));
-    let again = dev
-        .mneme()
-        .json(&words(&format!("{create} --dim 4 --opt lr=0.5")));
+    let made = dev.mneme().json(&format!("{create} --dim 4"));
+    let again = dev.mneme().json(&format!("{create} --dim 4 --opt lr=0.5"));
     assert_eq!(
         (&made["id"], &made["optimizer"]),
         (&again["id"], &again["optimizer"])
     );
     for (other, said) in [("--dim 8", "f32:4"), ("--dim 4 --opt eps=0.1", "eps=0.1")] {
-        dev.mneme().refused(
-            1,
-            &words(&format!("{create} {other}")),
-            &["exists with", said],
-        );
+        dev.mneme()
+            .refused(1, &format!("{create} {other}"), &["exists with", said]);
     }
 }

@@ -82,7 +82,7 @@ fn a_member_starts_from_a_file_alone() {
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/meta.toml");
     // The start gets as far as the certificate, which this machine does not have.
     Mneme::new().refused(1, &["meta", "--config", file], &["/etc/mneme/certs/m1"]);
-    Mneme::new().refused(2, &["meta", "--id", "1"], &["--listen"]);
+    Mneme::new().refused(2, "meta --id 1", &["--listen"]);
 }
 
 /// The example files of `deploy/` hold only keys that are options of their command.
@@ -108,7 +108,7 @@ fn every_key_of_the_deployment_exists() {
 fn a_rust_program_finds_the_named_cluster_or_else_the_last_dev() {
     let dev = Dev::start();
     let create = "table create items --kind hashed --dtype f32 --dim 4 --optimizer sgd";
-    dev.mneme().ok(&create.split(' ').collect::<Vec<_>>());
+    dev.mneme().ok(create);
     let state = tempfile::tempdir().expect("a folder");
     let run = |named: Option<&Path>| {
         let mut command = Command::new(example("quickstart"));

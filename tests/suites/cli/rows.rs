@@ -21,16 +21,10 @@ fn pull_json_is_as_promised() {
     let dev = Dev::start();
     let mneme = dev.mneme();
     create(&mneme, "t", &["--default", "0.5"]);
-    mneme.ok(&[
-        "push",
-        "t",
-        "--mode",
-        "assign",
-        "--keys",
-        "18446744073709551615,9007199254740993",
-        "--values",
-        "[[1.5,-0.0],[0.1,3e38]]",
-    ]);
+    mneme.ok(
+        "push t --mode assign --keys 18446744073709551615,9007199254740993 --values \
+         [[1.5,-0.0],[0.1,3e38]]",
+    );
     let keys = format!("9007199254740993,{MAX},5,{MAX},9007199254740992");
     let answer = mneme.json(&["pull", "t", "--keys", &keys]);
     let row = |key: &str, status: &str, values: Value| {
@@ -77,13 +71,13 @@ fn odd_values_survive_json() {
         "--values",
         r#"[["NaN","Infinity"],["-Infinity",1e-45],[-0.0,0.30000001]]"#,
     ]);
-    let rows = mneme.json(&["pull", "t", "--keys", "1,2,3"]);
+    let rows = mneme.json("pull t --keys 1,2,3");
     assert_eq!(rows["rows"][0]["values"], json!(["NaN", "Infinity"]));
     assert_eq!(rows["rows"][1]["values"][0], "-Infinity");
     assert_eq!(as_f32(&rows["rows"][1]["values"][1]).to_bits(), 1);
     assert_eq!(as_f32(&rows["rows"][2]["values"][0]).to_bits(), 0x8000_0000);
     assert_eq!(as_f32(&rows["rows"][2]["values"][1]), 0.3);
-    let bits = mneme.json(&["pull", "t", "--keys", "3", "--bits"]);
+    let bits = mneme.json("pull t --keys 3 --bits");
     let hex = bits["rows"][0]["values"].to_string().to_lowercase();
     assert!(
         hex.contains("80000000") && hex.contains("3e99999a"),
@@ -115,18 +109,15 @@ fn modes_do_what_they_say() {
     };
     push("assign", "5", "[[1,1]]");
     push("gradient", "5,5", "[[1,0],[2,0]]");
-    let row = &mneme.json(&["pull", "t", "--keys", "5", "--state"])["rows"][0];
+    let row = &mneme.json("pull t --keys 5 --state")["rows"][0];
     assert!((as_f32(&row["values"][0]) - 0.925).abs() < 1e-6, "{row}");
     assert_eq!(row["values"][1], 1.0);
     assert_eq!(row["state"], json!({"acc": [16.0, 7.0]}));
     push("add", "5", "[[0,1]]");
+    assert_eq!(mneme.json("pull t --keys 5")["rows"][0]["values"][1], 2.0);
+    mneme.ok("push t --mode delete --keys 5");
     assert_eq!(
-        mneme.json(&["pull", "t", "--keys", "5"])["rows"][0]["values"][1],
-        2.0
-    );
-    mneme.ok(&["push", "t", "--mode", "delete", "--keys", "5"]);
-    assert_eq!(
-        mneme.json(&["pull", "t", "--keys", "5"])["rows"][0]["status"],
+        mneme.json("pull t --keys 5")["rows"][0]["status"],
         "default"
     );
 }
@@ -137,9 +128,7 @@ fn missing_keys_are_named() {
     let dev = Dev::start();
     let mneme = dev.mneme();
     create(&mneme, "t", &["--init", "constant:3"]);
-    mneme.ok(&[
-        "push", "t", "--mode", "assign", "--keys", "1", "--values", "[[1,1]]",
-    ]);
+    mneme.ok("push t --mode assign --keys 1 --values [[1,1]]");
     let pull = |keys: &str, missing: &'static str| {
         ["pull", "t", "--keys", keys, "--missing", missing].map(str::to_owned)
     };
@@ -157,7 +146,7 @@ fn missing_keys_are_named() {
     assert!(!refused.stderr.contains("1010"), "{refused:#?}");
     let found = mneme.ok(&pull("999", "init"));
     assert!(found.stdout.contains("found"), "{found:#?}");
-    assert_eq!(mneme.json(&["table", "describe", "t"])["rows"], 2);
+    assert_eq!(mneme.json("table describe t")["rows"], 2);
 }
 
 /// Errors leave stdout empty, with `--json` too unless it is JSON, and say what is wrong.
@@ -184,10 +173,10 @@ fn wrong_rows_are_refused() {
     push("1.5", "[[1,2]]");
     let not_finite = push("7", r#"[[1,"NaN"]]"#);
     assert!(not_finite.contains("key 7"), "{not_finite}");
-    let json = mneme.run(&["pull", "nowhere", "--keys", "1", "--json"]);
+    let json = mneme.run("pull nowhere --keys 1 --json");
     assert_eq!(json.code, 1);
     assert!(json.stdout.is_empty() || serde_json::from_str::<Value>(&json.stdout).is_ok());
-    assert_eq!(mneme.json(&["table", "describe", "t"])["rows"], 0);
+    assert_eq!(mneme.json("table describe t")["rows"], 0);
 }
 
 /// Byte tables show numbers, and take only bytes.
@@ -195,20 +184,9 @@ fn wrong_rows_are_refused() {
 fn byte_rows_are_numbers() {
     let dev = Dev::start();
     let mneme = dev.mneme();
-    mneme.ok(&[
-        "table", "create", "b", "--kind", "dense", "--rows", "4", "--dtype", "u8", "--dim", "3",
-    ]);
-    mneme.ok(&[
-        "push",
-        "b",
-        "--mode",
-        "assign",
-        "--keys",
-        "3",
-        "--values",
-        "[[0,128,255]]",
-    ]);
-    let rows = mneme.json(&["pull", "b", "--keys", "3,0"]);
+    mneme.ok("table create b --kind dense --rows 4 --dtype u8 --dim 3");
+    mneme.ok("push b --mode assign --keys 3 --values [[0,128,255]]");
+    let rows = mneme.json("pull b --keys 3,0");
     assert_eq!(rows["rows"][0]["values"], json!([0, 128, 255]));
     assert_eq!(
         rows["rows"][1],
@@ -220,7 +198,7 @@ fn byte_rows_are_numbers() {
         ]);
         assert!(matches!(output.code, 1 | 2), "{output:#?}");
     }
-    mneme.refused(1, &["pull", "b", "--keys", "4"], &["4", "4 rows"]);
+    mneme.refused(1, "pull b --keys 4", &["4", "4 rows"]);
 }
 
 /// `where --json` has all its fields, and exactly one path is chosen.
@@ -228,10 +206,8 @@ fn byte_rows_are_numbers() {
 fn where_tells_the_place_and_the_paths() {
     let dev = Dev::start();
     let mneme = dev.mneme();
-    mneme.ok(&[
-        "table", "create", "d", "--kind", "dense", "--rows", "100", "--dtype", "f32", "--dim", "8",
-    ]);
-    let place = mneme.json(&["where", "d", "42"]);
+    mneme.ok("table create d --kind dense --rows 100 --dtype f32 --dim 8");
+    let place = mneme.json("where d 42");
     for field in [
         "table",
         "key",
@@ -261,8 +237,8 @@ fn where_tells_the_place_and_the_paths() {
         paths.iter().all(|p| p["predicted_us"].is_number()),
         "{place:#}"
     );
-    mneme.refused(1, &["where", "d", "100"], &["100"]);
-    assert!(mneme.ok(&["where", "d", "42"]).stdout.contains("quic"));
+    mneme.refused(1, "where d 100", &["100"]);
+    assert!(mneme.ok("where d 42").stdout.contains("quic"));
 }
 
 /// A push from a file is the push of its keys and values.
@@ -271,37 +247,16 @@ fn batches_come_from_files() {
     let dev = Dev::start();
     let mneme = dev.mneme();
     for name in ["a", "b"] {
-        mneme.ok(&[
-            "table",
-            "create",
-            name,
-            "--kind",
-            "hashed",
-            "--dtype",
-            "f32",
-            "--dim",
-            "2",
-            "--optimizer",
-            "sgd",
-            "--opt",
-            "lr=1",
-        ]);
+        mneme.ok(&format!(
+            "table create {name} --kind hashed --dtype f32 --dim 2 --optimizer sgd --opt lr=1"
+        ));
     }
-    mneme.ok(&[
-        "push",
-        "a",
-        "--mode",
-        "assign",
-        "--keys",
-        "3,9",
-        "--values",
-        "[[1,2],[3,4]]",
-    ]);
+    mneme.ok("push a --mode assign --keys 3,9 --values [[1,2],[3,4]]");
     let file = dev.data().join("batch.npz");
     let file = file.to_str().expect("UTF-8");
     mneme.ok(&["export", "a", file]);
     let values = || {
-        let rows = mneme.json(&["pull", "b", "--keys", "3,9"])["rows"].clone();
+        let rows = mneme.json("pull b --keys 3,9")["rows"].clone();
         [rows[0]["values"].clone(), rows[1]["values"].clone()]
     };
     let json = |rows: [[f64; 2]; 2]| rows.map(|row| serde_json::json!(row));
@@ -310,7 +265,7 @@ fn batches_come_from_files() {
     mneme.ok(&["push", "b", "--mode", "gradient", "--file", file]);
     assert_eq!(values(), json([[0.0, 0.0], [0.0, 0.0]]));
     mneme.ok(&["push", "b", "--mode", "delete", "--file", file]);
-    let gone = mneme.json(&["pull", "b", "--keys", "3"]);
+    let gone = mneme.json("pull b --keys 3");
     assert_eq!(gone["rows"][0]["status"], "default");
 
     // A delete needs no values, in whichever format its keys come.
@@ -332,7 +287,7 @@ fn batches_come_from_files() {
         let keys = named(name);
         let keys = keys.to_str().expect("UTF-8");
         mneme.ok(&["push", "b", "--mode", "delete", "--file", keys]);
-        let gone = mneme.json(&["pull", "b", "--keys", "3,9"]);
+        let gone = mneme.json("pull b --keys 3,9");
         let default = |row: usize| gone["rows"][row]["status"] == "default";
         assert!(default(0) && default(1), "{name}: {gone:#}");
     }
@@ -341,10 +296,6 @@ fn batches_come_from_files() {
         &["push", "b", "--mode", "add", "--file", file, "--keys", "1"],
         &["--keys"],
     );
-    mneme.refused(2, &["push", "b", "--mode", "add"], &["--keys"]);
-    mneme.refused(
-        1,
-        &["push", "b", "--mode", "add", "--file", "absent.npz"],
-        &["absent.npz"],
-    );
+    mneme.refused(2, "push b --mode add", &["--keys"]);
+    mneme.refused(1, "push b --mode add --file absent.npz", &["absent.npz"]);
 }

@@ -11,7 +11,7 @@ fn hashed(mneme: &Mneme, name: &str) {
 
 /// The entry of a table in the list.
 fn listed(mneme: &Mneme, name: &str) -> Option<Value> {
-    let list = mneme.json(&["table", "list"]);
+    let list = mneme.json("table list");
     let tables = list["tables"].as_array().expect("a list").clone();
     tables.into_iter().find(|t| t["name"] == name)
 }
@@ -20,14 +20,9 @@ fn listed(mneme: &Mneme, name: &str) -> Option<Value> {
 fn tables_come_and_go() {
     let dev = Dev::start();
     let mneme = dev.mneme();
-    assert_eq!(
-        mneme.json(&["table", "list"])["tables"],
-        Value::Array(vec![])
-    );
+    assert_eq!(mneme.json("table list")["tables"], Value::Array(vec![]));
     hashed(&mneme, "a");
-    mneme.ok(&[
-        "table", "create", "b", "--kind", "dense", "--rows", "10", "--dtype", "u8", "--dim", "3",
-    ]);
+    mneme.ok("table create b --kind dense --rows 10 --dtype u8 --dim 3");
     let (a, b) = (
         listed(&mneme, "a").expect("a"),
         listed(&mneme, "b").expect("b"),
@@ -42,19 +37,17 @@ fn tables_come_and_go() {
     );
     mneme.refused(
         1,
-        &[
-            "table", "create", "a", "--kind", "hashed", "--dtype", "f32", "--dim", "4",
-        ],
+        "table create a --kind hashed --dtype f32 --dim 4",
         &["'default/a'", "exists"],
     );
-    mneme.ok(&["table", "drop", "a"]);
+    mneme.ok("table drop a");
     assert!(listed(&mneme, "a").is_none());
-    mneme.refused(1, &["table", "drop", "a"], &["'a'"]);
-    mneme.refused(1, &["table", "describe", "a"], &["'a'"]);
-    mneme.refused(1, &["pull", "a", "--keys", "1"], &["'a'"]);
+    mneme.refused(1, "table drop a", &["'a'"]);
+    mneme.refused(1, "table describe a", &["'a'"]);
+    mneme.refused(1, "pull a --keys 1", &["'a'"]);
     // The name is free again, and the new table is not the old one.
     hashed(&mneme, "a");
-    assert_eq!(mneme.json(&["table", "describe", "a"])["rows"], 0);
+    assert_eq!(mneme.json("table describe a")["rows"], 0);
 }
 
 /// Everything effective is shown, defaults included.
@@ -62,22 +55,11 @@ fn tables_come_and_go() {
 fn describe_shows_what_is_effective() {
     let dev = Dev::start();
     let mneme = dev.mneme();
-    mneme.ok(&[
-        "table",
-        "create",
-        "t",
-        "--kind",
-        "hashed",
-        "--dtype",
-        "f32",
-        "--dim",
-        "8",
-        "--optimizer",
-        "adagrad",
-        "--init",
-        "uniform:-0.05:0.05",
-    ]);
-    let shown = mneme.json(&["table", "describe", "t"]);
+    mneme.ok(
+        "table create t --kind hashed --dtype f32 --dim 8 --optimizer adagrad --init \
+         uniform:-0.05:0.05",
+    );
+    let shown = mneme.json("table describe t");
     let text = shown.to_string();
     for word in [
         "adagrad",
@@ -92,7 +74,7 @@ fn describe_shows_what_is_effective() {
     }
     assert_eq!(shown["rows"], 0);
     assert!(shown["bytes"].is_u64(), "{shown:#}");
-    let human = mneme.ok(&["table", "describe", "t"]).stdout;
+    let human = mneme.ok("table describe t").stdout;
     for word in ["adagrad", "lr=0.01", "eps=1e-10", "acc0=0"] {
         assert!(human.contains(word), "'{word}' is not in {human}");
     }
@@ -136,10 +118,7 @@ fn bad_schemas_are_refused_by_name() {
         let output = mneme.run(&args);
         assert!(matches!(output.code, 1 | 2), "{output:#?}");
     }
-    assert_eq!(
-        mneme.json(&["table", "list"])["tables"],
-        Value::Array(vec![])
-    );
+    assert_eq!(mneme.json("table list")["tables"], Value::Array(vec![]));
 }
 
 #[test]
@@ -158,16 +137,16 @@ fn seal_makes_rows_immutable() {
         "[[1,2,3,4],[5,6,7,8]]",
     ];
     mneme.ok(&push);
-    mneme.ok(&["table", "seal", "t"]);
+    mneme.ok("table seal t");
     assert_eq!(listed(&mneme, "t").expect("t")["state"], "sealed");
     mneme.refused(1, &push, &["sealed"]);
-    let rows = mneme.json(&["pull", "t", "--keys", "2,3"]);
+    let rows = mneme.json("pull t --keys 2,3");
     assert_eq!(
         rows["rows"][0]["values"],
         serde_json::json!([5.0, 6.0, 7.0, 8.0])
     );
     assert_eq!(rows["rows"][1]["status"], "default");
-    assert_eq!(mneme.json(&["table", "describe", "t"])["rows"], 2);
+    assert_eq!(mneme.json("table describe t")["rows"], 2);
 }
 
 #[test]
@@ -175,20 +154,11 @@ fn reset_empties_a_table() {
     let dev = Dev::start();
     let mneme = dev.mneme();
     hashed(&mneme, "t");
-    mneme.ok(&[
-        "push",
-        "t",
-        "--mode",
-        "assign",
-        "--keys",
-        "1",
-        "--values",
-        "[[1,2,3,4]]",
-    ]);
-    mneme.ok(&["table", "reset", "t"]);
-    assert_eq!(mneme.json(&["table", "describe", "t"])["rows"], 0);
+    mneme.ok("push t --mode assign --keys 1 --values [[1,2,3,4]]");
+    mneme.ok("table reset t");
+    assert_eq!(mneme.json("table describe t")["rows"], 0);
     assert_eq!(
-        mneme.json(&["pull", "t", "--keys", "1"])["rows"][0]["status"],
+        mneme.json("pull t --keys 1")["rows"][0]["status"],
         "default"
     );
 }
@@ -199,14 +169,14 @@ fn status_shows_the_cluster() {
     let dev = Dev::start();
     let mneme = dev.mneme();
     hashed(&mneme, "t");
-    let status = mneme.json(&["status"]);
+    let status = mneme.json("status");
     assert_eq!(mneme_tests::trio::alive(&status), 2, "{status:#}");
     assert_eq!(
         status["tables"].as_array().map(Vec::len),
         Some(1),
         "{status:#}"
     );
-    assert!(mneme.ok(&["status"]).stdout.contains("alive"));
+    assert!(mneme.ok("status").stdout.contains("alive"));
 }
 
 /// The learning rate changes under pushes, without a restart; nothing else does.
@@ -214,21 +184,7 @@ fn status_shows_the_cluster() {
 fn set_changes_the_learning_rate() {
     let dev = Dev::start();
     let mneme = dev.mneme();
-    mneme.ok(&[
-        "table",
-        "create",
-        "t",
-        "--kind",
-        "hashed",
-        "--dtype",
-        "f32",
-        "--dim",
-        "1",
-        "--optimizer",
-        "sgd",
-        "--opt",
-        "lr=0.5",
-    ]);
+    mneme.ok("table create t --kind hashed --dtype f32 --dim 1 --optimizer sgd --opt lr=0.5");
     let mut key = 0;
     let mut step = || {
         key += 1;
@@ -241,9 +197,9 @@ fn set_changes_the_learning_rate() {
         pulled["rows"][0]["values"][0].as_f64().expect("a number")
     };
     assert_eq!(step(), 0.5);
-    mneme.ok(&["table", "set", "t", "--opt", "lr=2"]);
+    mneme.ok("table set t --opt lr=2");
     wait_until(limits::SOON, "the nodes follow", || step() == 2.0);
-    let described = mneme.json(&["table", "describe", "t"]);
+    let described = mneme.json("table describe t");
     assert_eq!(described["optimizer"]["options"]["lr"], 2.0);
     for (option, says) in [
         ("momentum=0.5", "only lr can be changed"),
@@ -254,5 +210,5 @@ fn set_changes_the_learning_rate() {
         mneme.refused(1, &["table", "set", "t", "--opt", option], &[says]);
     }
     assert_eq!(step(), 2.0);
-    mneme.refused(1, &["table", "set", "absent", "--opt", "lr=1"], &["absent"]);
+    mneme.refused(1, "table set absent --opt lr=1", &["absent"]);
 }

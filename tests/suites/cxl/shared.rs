@@ -4,12 +4,12 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use mneme_client::ClientConfig;
 use mneme_client::blocking::Client;
-use mneme_client::{ClientConfig, PullOptions};
 use mneme_tests::cxl::{import, import_engram, look_up_engram, metric, run, version};
 use mneme_tests::limits::SOON;
 use mneme_tests::ports::free_port;
-use mneme_tests::rows::{Rows, dense, sgd};
+use mneme_tests::rows::{Rows, dense, pull_within, sgd};
 use mneme_tests::{Dev, Mneme, wait_until};
 use tempfile::NamedTempFile;
 
@@ -40,9 +40,7 @@ impl Shared {
     }
 
     fn client(&self, change: impl FnOnce(&mut ClientConfig)) -> Client {
-        let mut config = ClientConfig::load(&self.config).unwrap();
-        change(&mut config);
-        Client::connect(config).unwrap()
+        mneme_tests::connect_with(&self.config, change)
     }
 
     /// Whether `read` sends no pull frame.
@@ -54,10 +52,7 @@ impl Shared {
 }
 
 fn answers(rows: &Rows) -> bool {
-    let options = PullOptions {
-        deadline: Some(Duration::from_millis(300)),
-        ..PullOptions::default()
-    };
+    let options = pull_within(Duration::from_millis(300));
     rows.table.pull(&[7], &mut [0; 32], &options).is_ok()
 }
 

@@ -28,9 +28,8 @@ fn placement_keeps_to_the_tier_over_a_restart() {
     }
     fleet
         .add(NodeSetup {
-            mib: 32,
             pools: vec![pool(&device, "")],
-            ..NodeSetup::default()
+            ..NodeSetup::with_mib(32)
         })
         .line("ready");
     for tier in ["cxl", "dram", "auto"] {
@@ -57,9 +56,8 @@ fn a_restart_puts_shards_back_into_their_pools() {
     let pools = vec!["numa:0,size=64MiB".into()];
     fleet
         .add(NodeSetup {
-            mib: 32,
             pools,
-            ..NodeSetup::default()
+            ..NodeSetup::with_mib(32)
         })
         .line("ready");
     let create = |name: &str, tier: &str, rows: u32| {
@@ -95,12 +93,12 @@ fn a_table_of_tier_dram_leaves_a_device_that_becomes_shared() {
         device(32 << 20),
     );
     let create = "table create t --tier dram --kind dense --rows 9 --dtype f32 --dim 1";
-    dev.mneme().ok(&Vec::from_iter(create.split(' ')));
-    dev.mneme().ok(&["table", "seal", "t"]);
+    dev.mneme().ok(create);
+    dev.mneme().ok("table seal t");
     let mut tier_with = |options: &[&str]| {
         dev.stop();
         dev.restart_with(options);
-        dev.mneme().json(&["where", "t", "1"])["tier"].clone()
+        dev.mneme().json("where t 1")["tier"].clone()
     };
     assert_eq!(tier_with(&["--memory", &pool(&device, "")]), "cxl");
     let shared = pool(&device, ",trust=shared");
@@ -114,7 +112,7 @@ fn dev_takes_a_pool_of_each_tier() {
     for tier in ["dram", "cxl"] {
         let create =
             format!("table create {tier} --tier {tier} --kind dense --rows 9 --dtype f32 --dim 1");
-        dev.mneme().ok(&Vec::from_iter(create.split(' ')));
+        dev.mneme().ok(&create);
         assert_eq!(dev.mneme().json(&["where", tier, "1"])["tier"], tier);
     }
 }
@@ -126,9 +124,8 @@ fn a_table_larger_than_one_pool_takes_its_size_once() {
     let pools = vec!["numa:0,size=32MiB".into()];
     fleet
         .add(NodeSetup {
-            mib: 32,
             pools,
-            ..NodeSetup::default()
+            ..NodeSetup::with_mib(32)
         })
         .line("ready");
     let create = "table create t --kind dense --rows 12288 --dtype f32 --dim 1000 \
@@ -152,9 +149,8 @@ fn a_table_moves_between_tiers() {
     fleet.ok("table seal sealed");
     fleet.refused("table set mutable --tier cxl", &["tier cxl"]);
     let setup = NodeSetup {
-        mib: 64,
         pools: vec![pool(&device, "")],
-        ..NodeSetup::default()
+        ..NodeSetup::with_mib(64)
     };
     fleet.add(setup).line("ready");
     for tier in ["cxl", "dram", "cxl"] {

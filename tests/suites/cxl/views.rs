@@ -84,10 +84,7 @@ fn a_drop_waits_for_a_view_unless_it_is_forced() {
     for host in [OWN_HOST, OTHER_HOST] {
         let owner = Owner::start(SHARED, host);
         let view = owner.view();
-        let waited = owner
-            .dev
-            .mneme()
-            .run(&["table", "drop", "dense", "--deadline", "1s"]);
+        let waited = owner.dev.mneme().run("table drop dense --deadline 1s");
         assert!(waited.stderr.contains("held by views"), "{}", waited.stderr);
         assert_eq!(viewed_version(&view), 1);
         owner.run("table drop dense --force");
@@ -177,10 +174,9 @@ fn a_view_takes_the_copies_on_the_devices_that_it_has() {
     let (mut fleet, devices) = (Fleet::start(&[]), [device(64 << 20), device(64 << 20)]);
     for device in &devices {
         let setup = NodeSetup {
-            mib: 16,
             pools: vec![pool(device, SHARED)],
             options: "--no-local",
-            ..NodeSetup::default()
+            ..NodeSetup::with_mib(16)
         };
         fleet.add(setup).line("ready");
     }
@@ -216,10 +212,9 @@ fn a_copy_on_this_host_that_has_no_views_gives_way_to_a_shared_one() {
     let devices = [device(32 << 20), device(32 << 20)];
     for (device, (trust, options)) in devices.iter().zip([("", ""), (SHARED, "--no-local")]) {
         let setup = NodeSetup {
-            mib: 16,
             pools: vec![pool(device, trust)],
             options,
-            ..NodeSetup::default()
+            ..NodeSetup::with_mib(16)
         };
         fleet.add(setup).line("ready");
     }

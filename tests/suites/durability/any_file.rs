@@ -6,10 +6,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use mneme_proto::schema::TableSpec;
 use mneme_tests::fleet::{Fleet, NodeSetup};
 use mneme_tests::limits::SOON;
-use mneme_tests::rows::{Rows, hashed, sgd};
+use mneme_tests::rows::{Rows, hashed, sgd, with_shards};
 use mneme_tests::wait_until;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -43,21 +42,13 @@ impl Rig {
         let options = "--checkpoint-after 1MiB";
         fleet
             .add(NodeSetup {
-                mib: 64,
                 options,
-                ..NodeSetup::default()
+                ..NodeSetup::with_mib(64)
             })
             .line("ready");
         let client = fleet.client();
-        let create = |name| {
-            Rows::create(
-                &client,
-                TableSpec {
-                    shards: 2,
-                    ..hashed(name, DIM as u32, sgd(1.0))
-                },
-            )
-        };
+        let create =
+            |name| Rows::create(&client, with_shards(2, hashed(name, DIM as u32, sgd(1.0))));
         let push = |rows: &Rows, value| rows.assign(&keys, &vec![value as f32; keys.len() * DIM]);
         let (mutable, sealed) = (create("t"), create("s"));
         // The reset makes the earlier record of `t` differ.

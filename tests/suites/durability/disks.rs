@@ -5,15 +5,14 @@ use std::time::Duration;
 
 use mneme_client::{ClientError, PushOptions};
 use mneme_proto::frame::PushMode;
-use mneme_proto::schema::TableSpec;
 use mneme_tests::hosts::SmallDisk;
-use mneme_tests::rows::{Rows, adagrad, hashed, in_memory, sgd};
+use mneme_tests::rows::{Rows, adagrad, hashed, in_memory, sgd, with_shards};
 use mneme_tests::{Dev, limits, wait_until};
 use tempfile::TempDir;
 
 fn wait_for_fault(dev: &Dev, words: &str) {
     wait_until(limits::SOON, "the fault in `status`", || {
-        dev.mneme().ok(&["status"]).stdout.contains(words)
+        dev.mneme().ok("status").stdout.contains(words)
     });
 }
 
@@ -67,10 +66,7 @@ fn a_full_disk_refuses_pushes_and_loses_nothing() {
 fn a_pool_that_was_full_holds_its_rows_again() {
     for log in ["1GiB", "1MiB"] {
         let mut dev = Dev::start_with(&["--memory", "dram:24MiB", "--checkpoint-after", log]);
-        let spec = TableSpec {
-            shards: 16,
-            ..hashed("t", 8, adagrad(0.1, 1e-10, 0.0))
-        };
+        let spec = with_shards(16, hashed("t", 8, adagrad(0.1, 1e-10, 0.0)));
         let rows = Rows::create(&dev.client(), spec);
         let is_refused = |batch: &u64| {
             let keys: Vec<u64> = (batch << 32..).take(10_000).collect();
@@ -89,15 +85,11 @@ fn a_pool_that_was_full_holds_its_rows_again() {
 #[test]
 fn a_shard_that_cannot_be_recovered_says_why() {
     let mut dev = Dev::start_with(&[]);
-    let one_shard = |name, dim| TableSpec {
-        shards: 1,
-        ..hashed(name, dim, sgd(1.0))
-    };
+    let one_shard = |name, dim| with_shards(1, hashed(name, dim, sgd(1.0)));
     let keys: Vec<u64> = (0..5000).collect();
     Rows::create(&dev.client(), in_memory(one_shard("t", 1024)))
         .assign(&keys, &vec![1.0; 5000 * 1024]);
-    dev.mneme()
-        .ok(&["table", "set", "t", "--durability", "disk"]);
+    dev.mneme().ok("table set t --durability disk");
     Rows::create(&dev.client(), one_shard("other", 1)).assign(&[1], &[2.0]);
     dev.stop();
     let pull = ["pull", "t", "--keys", "1"];
@@ -121,6 +113,6 @@ fn a_shard_that_cannot_be_recovered_says_why() {
         .refused(1, &["export", "t", export.to_str().expect("UTF-8")], &words);
     wait_for_fault(&dev, words[0]);
     assert_eq!(Rows::open(&dev.client(), "other").lane(1), 2.0);
-    dev.mneme().ok(&["table", "reset", "t"]);
+    dev.mneme().ok("table reset t");
     assert_eq!(Rows::open(&dev.client(), "t").count(), 0);
 }

@@ -3,11 +3,10 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use mneme_client::{PathChoice, PullOptions, PushOptions};
+use mneme_client::{PathChoice, PullOptions};
 use mneme_proto::frame::PushMode;
 use mneme_proto::mix64::mix64;
-use mneme_proto::schema::TableSpec;
-use mneme_tests::rows::{Rows, adagrad, bits, hashed, in_memory, sgd};
+use mneme_tests::rows::{Rows, adagrad, bits, hashed, in_memory, push_within, sgd, with_shards};
 use mneme_tests::{Dev, Trio, limits, wait_until};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -45,13 +44,6 @@ impl Push {
     }
 }
 
-fn within(deadline: Duration) -> PushOptions {
-    PushOptions {
-        deadline: Some(deadline),
-        ..PushOptions::default()
-    }
-}
-
 /// Has all clients push until the cluster is killed. Answers their pushes, each one's in order.
 fn push_until_killed(dev: &mut Dev, rng: &mut StdRng) -> Vec<Push> {
     let (done, killed) = (&AtomicU64::new(0), &AtomicBool::new(false));
@@ -60,7 +52,7 @@ fn push_until_killed(dev: &mut Dev, rng: &mut StdRng) -> Vec<Push> {
             let path = [PathChoice::Quic, PathChoice::Local][client as usize % 2];
             let (rows, mut rng) = (Rows::open(&dev.client_by(path), "t"), StdRng::from_rng(rng));
             scope.spawn(move || {
-                let (mut pushes, options) = (Vec::new(), within(Duration::from_secs(1)));
+                let (mut pushes, options) = (Vec::new(), push_within(Duration::from_secs(1)));
                 while !killed.load(Ordering::Relaxed) && pushes.len() < 10_000 {
                     let mut push = Push::draw(client, &mut rng);
                     let (keys, values) = (&push.keys, &push.values);
@@ -104,10 +96,10 @@ fn every_acknowledged_push_is_there_once() {
         Dev::start_with(&["--checkpoint-after", "1MiB"]),
         Dev::start(),
     );
-    let spec = TableSpec {
-        shards: 1 << SHARD_BITS,
-        ..hashed("t", DIM as u32, adagrad(1.0, 1e-10, 0.0))
-    };
+    let spec = with_shards(
+        1 << SHARD_BITS,
+        hashed("t", DIM as u32, adagrad(1.0, 1e-10, 0.0)),
+    );
     let reference = Rows::create(&other.client(), in_memory(spec.clone()));
     let _ = Rows::create(&dev.client(), spec);
     let mut keys: Vec<u64> = (0..CLIENTS * KEYS_EACH).collect();
@@ -150,7 +142,7 @@ fn a_patient_client_pushes_through_a_restart() {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while count() < last.load(Ordering::Relaxed) {
-                let options = within(limits::SOON);
+                let options = push_within(limits::SOON);
                 let pushed = rows.table.push(PushMode::Add, &keys, &[1.0; 256], &options);
                 pushed.expect("no push fails");
                 done.fetch_add(1, Ordering::Relaxed);

@@ -12,8 +12,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mneme_client::{ClientError, PullOptions};
+use mneme_client::ClientError;
 use mneme_tests::fleet::Fleet;
+use mneme_tests::rows::pull_within;
 
 /// The contents of all files below a folder, by their paths in it.
 type Contents = BTreeMap<PathBuf, Vec<u8>>;
@@ -48,10 +49,7 @@ fn replace(root: &Path, contents: &Contents) {
 fn values(fleet: &Fleet, table: &str, keys: &[u64]) -> Result<Vec<f32>, ClientError> {
     let table = fleet.client().table(table)?;
     let dim = table.spec().schema.dim() as usize;
-    let options = PullOptions {
-        deadline: Some(Duration::from_secs(2)),
-        ..PullOptions::default()
-    };
+    let options = pull_within(Duration::from_secs(2));
     let mut rows = vec![f32::NAN; keys.len() * dim];
     table.pull_f32(keys, &mut rows, &options)?;
     Ok(rows.into_iter().step_by(dim).collect())

@@ -3,10 +3,9 @@
 use std::fs;
 
 use mneme_proto::frame::PushMode;
-use mneme_proto::schema::TableSpec;
 use mneme_tests::fleet::Fleet;
 use mneme_tests::limits::SOON;
-use mneme_tests::rows::{Rows, adagrad, hashed, in_memory, sgd};
+use mneme_tests::rows::{Rows, adagrad, hashed, in_memory, sgd, with_shards};
 use mneme_tests::wait_until;
 use serde_json::json;
 
@@ -34,10 +33,7 @@ fn damage_row(fleet: &Fleet, value: f32) {
 #[test]
 fn one_damaged_entry_is_found_shown_and_given_up() {
     let mut fleet = Fleet::start(&[32]);
-    let spec = TableSpec {
-        shards: 4,
-        ..hashed("t", DIM as u32, adagrad(1.0, 0.0, 0.0))
-    };
+    let spec = with_shards(4, hashed("t", DIM as u32, adagrad(1.0, 0.0, 0.0)));
     let rows = Rows::create(&fleet.client(), spec);
     rows.gradient(&keys(0..100), &[2.0; 100 * DIM]);
     rows.assign(&[1000], &[7.0; DIM]);
@@ -48,10 +44,7 @@ fn one_damaged_entry_is_found_shown_and_given_up() {
     fleet.refused("server check --data certs", &["not the data directory"]);
     damage_row(&fleet, 7.0);
     let before = contents(&fleet.path("n0"));
-    let checked = fleet
-        .mneme()
-        .run(&["server", "check", "--data", "n0", "--json"])
-        .json();
+    let checked = fleet.mneme().run("server check --data n0 --json").json();
     assert!(
         contents(&fleet.path("n0")) == before,
         "a check changes nothing"
@@ -89,7 +82,7 @@ fn one_damaged_entry_is_found_shown_and_given_up() {
     let saved = Rows::open(&fleet.client(), "copy").row_and_state(trained.expect("a key"));
     assert_eq!(saved, (vec![-1.0; DIM], vec![4.0; DIM]));
 
-    let plan = fleet.mneme().run(&["table", "recover", "t", "--json"]);
+    let plan = fleet.mneme().run("table recover t --json");
     assert!(
         plan.stderr.contains("nothing was changed"),
         "{}",
@@ -125,9 +118,9 @@ fn rows_are_recovered_without_their_record() {
     Rows::create(&fleet.client(), hashed("t", 1, sgd(1.0))).assign(&keys(0..50), &[1.0; 50]);
     fleet.stop(0);
     fs::remove_file(fleet.path("n0/tables/1/mutable")).expect("it is there");
-    let checked = fleet.mneme().run(&["server", "check", "--data", "n0"]);
+    let checked = fleet.mneme().run("server check --data n0");
     assert!(checked.stdout.contains("mutable"), "{}", checked.stdout);
-    let listed = (fleet.mneme()).run(&["--json", "server", "check", "--data", "n0"]);
+    let listed = (fleet.mneme()).run("--json server check --data n0");
     assert_eq!(listed.json()["damage"][0]["tenant"], "default");
     fleet.start_again(0).line("ready");
     fleet.refused("pull t --keys 1", &["lost", "table recover default/t"]);
@@ -141,10 +134,7 @@ fn rows_are_recovered_without_their_record() {
 #[test]
 fn lost_shards_begin_empty_and_the_others_keep_their_rows() {
     let mut fleet = Fleet::start(&[32, 32, 32]);
-    let spec = TableSpec {
-        shards: 4,
-        ..in_memory(hashed("t", 1, sgd(1.0)))
-    };
+    let spec = with_shards(4, in_memory(hashed("t", 1, sgd(1.0))));
     Rows::create(&fleet.client(), spec).assign(&keys(0..90), &[1.0; 90]);
     let placement = fleet.ok("table describe t")["placement"].clone();
     let shards = placement.as_array().expect("a list").iter();
@@ -152,9 +142,7 @@ fn lost_shards_begin_empty_and_the_others_keep_their_rows() {
     let kept: u64 = kept.filter_map(|shard| shard["rows"].as_u64()).sum();
     fleet.restart(1).line("ready");
     fleet.lose(2);
-    let partly = fleet
-        .mneme()
-        .run(&["table", "recover", "t", "--accept-loss"]);
+    let partly = fleet.mneme().run("table recover t --accept-loss");
     assert!(partly.stdout.contains(" recovered"), "{partly:?}");
     assert!(partly.code == 1 && partly.stderr.contains("mneme node remove n2"));
     fleet.ok("node remove n2");
@@ -171,10 +159,7 @@ fn lost_shards_begin_empty_and_the_others_keep_their_rows() {
 #[test]
 fn describe_says_disk_when_the_rows_are_there() {
     let fleet = Fleet::start(&[32]);
-    let spec = TableSpec {
-        shards: 1,
-        ..in_memory(hashed("t", 1, sgd(1.0)))
-    };
+    let spec = with_shards(1, in_memory(hashed("t", 1, sgd(1.0))));
     Rows::create(&fleet.client(), spec).assign(&[1], &[1.0]);
     // No checkpoint can be written while a folder has the name of its temporary file.
     let obstacle = fleet.path("n0/wal/checkpoint.tmp");

@@ -3,11 +3,10 @@
 use std::fs;
 
 use mneme_proto::frame::PushMode;
-use mneme_proto::schema::TableSpec;
 use mneme_tests::fleet::{Fleet, NodeSetup};
 use mneme_tests::hosts::SmallDisk;
 use mneme_tests::limits::SOON;
-use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd};
+use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd, with_shards};
 use mneme_tests::{Process, wait_until};
 
 use super::{contents, replace, values};
@@ -18,13 +17,7 @@ fn fill(fleet: &Fleet, name: &str, value: f32) {
     let client = fleet.client();
     let rows = match client.table(name) {
         Ok(_) => Rows::open(&client, name),
-        Err(_) => Rows::create(
-            &client,
-            TableSpec {
-                shards: 2,
-                ..hashed(name, 1, sgd(1.0))
-            },
-        ),
+        Err(_) => Rows::create(&client, with_shards(2, hashed(name, 1, sgd(1.0)))),
     };
     rows.assign(&KEYS, &[value; 8]);
 }
@@ -45,7 +38,7 @@ fn a_directory_is_refused_to_another_node_until_it_is_renamed() {
     fill(&fleet, "t", 1.0);
     fleet.refused("node rename n0 other", &["not dead"]);
     fleet.stop(0);
-    fleet.issue("other");
+    fleet.issue("node", "other");
     fleet.setup(0).cert = Some("other");
     let folder = fleet.path("n0");
     let words = ["of node 'n0'", "mneme node rename n0 other"];
@@ -212,9 +205,8 @@ fn a_node_starts_on_a_disk_that_is_full_to_the_last_byte() {
     let disk = SmallDisk::new(32);
     let (mut fleet, data) = (Fleet::start(&[]), disk.path().join("n0"));
     let setup = NodeSetup {
-        mib: 32,
         data: Some(data.clone()),
-        ..NodeSetup::default()
+        ..NodeSetup::with_mib(32)
     };
     fleet.add(setup).line("ready");
     fill(&fleet, "t", 1.0);

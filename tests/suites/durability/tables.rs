@@ -1,7 +1,5 @@
 //! What the commands on tables mean after a restart.
 
-use mneme_client::ClientConfig;
-use mneme_client::blocking::Client;
 use mneme_proto::frame::{Missing, PushMode};
 use mneme_tests::fleet::Fleet;
 use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd};
@@ -24,10 +22,10 @@ fn tables_come_back_as_they_were_left() {
     changed.pull_with(&[8, 9], Missing::Init).expect("new rows");
     make(dense("dense", 1000, 1, sgd(1.0)));
     let reset = make(table("reset"));
-    mneme.ok(&["table", "reset", "reset"]);
+    mneme.ok("table reset reset");
     reset.assign(&[2], &[5.0]);
     make(table("sealed"));
-    mneme.ok(&["table", "seal", "sealed"]);
+    mneme.ok("table seal sealed");
     make(table("to-memory"));
     set("to-memory", "memory");
     let back = make(table("back"));
@@ -43,7 +41,7 @@ fn tables_come_back_as_they_were_left() {
     dev.restart();
 
     let (client, mneme) = (dev.client(), dev.mneme());
-    mneme.refused(1, &["pull", "to-memory", "--keys", "1"], &["lost"]);
+    mneme.refused(1, "pull to-memory --keys 1", &["lost"]);
     assert_eq!(Rows::open(&client, "changed").count(), 3);
     for (name, rows) in [
         ("changed", [0.0, 2.0]),
@@ -74,8 +72,7 @@ fn rows_are_back_after_a_start_over_the_wrong_directory() {
     trio.servers[0].kill();
     let mut wrong = trio.launch_twin(0, "empty");
     wrong.line("ready");
-    trio.mneme()
-        .refused(1, &["pull", "t", "--keys", "1"], &["lost"]);
+    trio.mneme().refused(1, "pull t --keys 1", &["lost"]);
     wrong.kill();
     trio.servers[0] = trio.server(0);
     assert_eq!(Rows::open(&trio.client(), "t").pull(&keys), [3.0; 256]);
@@ -86,8 +83,7 @@ fn rows_are_back_after_a_start_over_the_wrong_directory() {
 fn a_scan_does_not_go_on_over_a_restart() {
     let mut fleet = Fleet::start(&[32]);
     fleet.ok("table create t --kind hashed --dtype f32 --dim 1 --shards 1");
-    let config = ClientConfig::load(&fleet.path("client.toml")).expect("a configuration");
-    let rows = Rows::open(&Client::connect(config).expect("a client"), "t");
+    let rows = Rows::open(&fleet.client(), "t");
     rows.assign(&[1, 2, 3], &[0.0; 3]);
     let mut scan = rows.table.scan(None).expect("a scan");
     assert_eq!(scan.next(1).expect("a page").expect("a row").keys, [1]);

@@ -14,10 +14,6 @@ use super::files::halves;
 
 const PARAMETERS: &str = "--model qwen4-exp --vocab 256 --heads 2 --sizes 100,100 --pad 10";
 
-fn words(line: &str) -> Vec<&str> {
-    line.split_whitespace().collect()
-}
-
 fn module(layer: usize) -> String {
     format!("model.layers.{layer}.ple.ple_embedding")
 }
@@ -92,7 +88,7 @@ fn shards_are_joined_without_their_padding() {
     let import = |name: &str, options: &str| {
         let report = dev
             .mneme()
-            .json(&words(&format!("engram import {name} {folder} {options}")));
+            .json(&format!("engram import {name} {folder} {options}"));
         check_rows(&dev, name);
         report["state"].clone()
     };
@@ -100,7 +96,7 @@ fn shards_are_joined_without_their_padding() {
     assert_eq!(import("served", ""), "sealed");
     assert_eq!(import("trained", "--optimizer sgd --opt lr=1"), "mutable");
     let again = format!("engram import trained {folder} --optimizer sgd");
-    dev.mneme().refused(1, &words(&again), &["exists already"]);
+    dev.mneme().refused(1, &again, &["exists already"]);
     let sealed = dev.mneme().json(&["engram", "import", "trained", &folder]);
     assert_eq!(sealed["replaced_rows"], 928);
 
@@ -166,7 +162,7 @@ fn a_checkpoint_that_does_not_fit_changes_nothing() {
         module(2),
         module(10)
     );
-    mneme.refused(1, &words(&named), &["layer_multipliers"]);
+    mneme.refused(1, &named, &["layer_multipliers"]);
 
     let import = EngramImport::new("t", save(&dev, &config(), &all));
     for optimizer in [None, Some(Optimizer::from_options("sgd", &[]).unwrap())] {
@@ -174,7 +170,7 @@ fn a_checkpoint_that_does_not_fit_changes_nothing() {
         let stopped = import.run_with(&dev.client(), &mut |_| ControlFlow::Break(()));
         assert!(matches!(stopped, Err(ImportError::Interrupted)));
     }
-    assert_eq!(mneme.json(&["table", "list"])["tables"], json!([]));
+    assert_eq!(mneme.json("table list")["tables"], json!([]));
 
     import.run(&dev.client()).unwrap();
     refused(json!({"seed": 0}), &all, "from table 't' in its seed");
@@ -186,7 +182,7 @@ fn a_table_keeps_its_rule_and_hands_it_to_its_copies() {
     let mut dev = Dev::start();
     let folder = save(&dev, &config(), &shards());
     let mneme = dev.mneme();
-    let run = |line: &str| mneme.json(&words(line));
+    let run = |line: &str| mneme.json(line);
     let warns = |line: &str| run(line)["warnings"].to_string().contains("keeps its rule");
     assert!(!warns(&format!("engram import new {folder}")));
     let client = dev.client();

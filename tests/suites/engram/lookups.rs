@@ -20,7 +20,7 @@ fn parameters_make_the_numbers_of_the_reference() {
     let row = ["--dtype", "f32", "--dim", "2"];
     let create = words(&["engram", "create", "t"], &row);
     let made = mneme.json(&words(&create, &parameters("1,15")));
-    let shown = mneme.json(&["table", "describe", "t"]);
+    let shown = mneme.json("table describe t");
     let golden = golden("demo");
     for numbers in [&made, &shown["engram"]] {
         for field in ["vocab", "orders", "heads", "pad", "seed"] {
@@ -87,11 +87,7 @@ fn rows_come_by_token_and_head() {
     assert_eq!(layer["values"], json!(values));
     let text = mneme.ok(&lookup).stdout;
     assert!(text.contains("374") && text.contains("374.5"), "{text}");
-    mneme.refused(
-        1,
-        &["engram", "lookup", "t", "--tokens", "5", "--layer", "2"],
-        &["layer 2"],
-    );
+    mneme.refused(1, "engram lookup t --tokens 5 --layer 2", &["layer 2"]);
 }
 
 /// Codes and scales of two layers in four tensors become rows of 264 B, as two planes or as one.
@@ -193,11 +189,7 @@ fn a_made_table_is_loaded_and_loaded_again() {
             "{found:#}"
         );
     }
-    mneme.refused(
-        1,
-        &["engram", "import", "t", "x.npy", "--create"],
-        &["'default/t' exists"],
-    );
+    mneme.refused(1, "engram import t x.npy --create", &["'default/t' exists"]);
 }
 
 /// A tokenizer's ids are looked up by the map that the table was made with, and no other.

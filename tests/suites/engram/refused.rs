@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::files::{golden, halves, parameters, write};
 
 fn no_tables(mneme: &Mneme) {
-    assert_eq!(mneme.json(&["table", "list"])["tables"], json!([]));
+    assert_eq!(mneme.json("table list")["tables"], json!([]));
 }
 
 fn without(layer: &mut Value, field: &str) {
@@ -55,7 +55,7 @@ fn missing_and_wrong_numbers_are_refused_by_name() {
 
     // With `--raw-index` the rows are imported as a plain table, and pulled by row id.
     mneme.ok(&[&import[..], &["--raw-index"]].concat());
-    let rows = mneme.json(&["pull", "t", "--keys", "419"]);
+    let rows = mneme.json("pull t --keys 419");
     assert_eq!(rows["rows"][0]["values"], json!([419.0, 419.5]));
     let lookup = ["engram", "lookup", "t", "--tokens", "5"];
     mneme.refused(1, &lookup, &["no multipliers, primes and offsets"]);
@@ -90,9 +90,9 @@ fn what_finds_no_room_is_refused_with_both_numbers() {
 
     let file = write(&dev, "rows.safetensors", &[halves("emb", 0, 420)]);
     mneme.ok(&[&["engram", "import", "t", &file][..], &parameters("1")].concat());
-    let last = mneme.json(&["pull", "t", "--keys", "419"]);
+    let last = mneme.json("pull t --keys 419");
     assert_eq!(last["rows"][0]["values"], json!([419.0, 419.5]));
-    mneme.refused(1, &["pull", "t", "--keys", "420"], &["420"]);
+    mneme.refused(1, "pull t --keys 420", &["420"]);
 }
 
 /// The error names the parameter that is missing or inconsistent.

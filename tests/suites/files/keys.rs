@@ -60,10 +60,7 @@ fn a_column_of_ids_makes_a_table_hashed() {
     assert_eq!(site.values("t", "3"), [json!([30.0])]);
     site.drop_table("t");
     site.mneme.ok(&[&import[..], &["--no-keys"]].concat());
-    assert_eq!(
-        site.mneme.json(&["table", "describe", "t"])["kind"],
-        "dense"
-    );
+    assert_eq!(site.mneme.json("table describe t")["kind"], "dense");
 }
 
 /// What could be meant in two ways, or has no key for a row, is refused.
@@ -88,9 +85,8 @@ fn unclear_keys_are_refused() {
 #[test]
 fn keys_are_row_ids_of_a_dense_table() {
     let site = Site::start();
-    site.mneme.ok(&[
-        "table", "create", "t", "--kind", "dense", "--rows", "4", "--dtype", "f32", "--dim", "1",
-    ]);
+    site.mneme
+        .ok("table create t --kind dense --rows 4 --dtype f32 --dim 1");
     let values = || {
         let rows = site.values("t", "0,1,2,3");
         rows.iter()

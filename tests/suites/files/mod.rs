@@ -65,8 +65,7 @@ impl Site {
 
     /// Runs a command line without quoting in the folder of the files, and returns what it printed.
     fn line(&self, line: &str) -> String {
-        let words: Vec<&str> = line.split(' ').collect();
-        self.dev.mneme().in_folder(self.path("")).ok(&words).stdout
+        self.dev.mneme().in_folder(self.path("")).ok(line).stdout
     }
 
     fn drop_table(&self, table: &str) {
@@ -78,7 +77,7 @@ impl Site {
     fn refused(&self, file: &str, more: &[&str], words: &[&str]) {
         let import = [&["import", "bad", file, "--create", "--seal"], more].concat();
         self.mneme.refused(1, &import, words);
-        let tables = &self.mneme.json(&["table", "list"])["tables"];
+        let tables = &self.mneme.json("table list")["tables"];
         let named = |table: &Value| table["name"] == "bad";
         let tables = tables.as_array().expect("a list");
         assert!(!tables.iter().any(named), "{file} left a table: {tables:?}");

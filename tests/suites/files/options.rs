@@ -10,11 +10,10 @@ const HASHED: &str = "--kind hashed --dtype f32 --dim 1";
 impl Site {
     /// Runs a command line that must be refused with these words.
     fn refuses(&self, line: &str, says: &[&str]) {
-        let words: Vec<&str> = line.split(' ').collect();
         self.dev
             .mneme()
             .in_folder(self.path(""))
-            .refused(1, &words, says);
+            .refused(1, line, says);
     }
 
     fn rows(&self, table: &str) -> serde_json::Value {
@@ -41,7 +40,7 @@ fn a_dry_run_says_what_would_be_taken_and_stores_nothing() {
         said.contains("9.5 0.5") && said.contains("nothing was stored"),
         "{said}"
     );
-    assert_eq!(site.mneme.json(&["table", "list"])["tables"], json!([]));
+    assert_eq!(site.mneme.json("table list")["tables"], json!([]));
     let said = site.line("import t x.csv --create");
     assert!(
         said.contains("values from 'e0', 'e1': dim 2 (2 x f32), 1 file"),
@@ -50,10 +49,7 @@ fn a_dry_run_says_what_would_be_taken_and_stores_nothing() {
     assert!(said.contains("NaN or infinity in 1 row"), "{said}");
     let said = site.line("import t x.csv --seal --replace-previous --dry-run");
     assert!(said.contains("ends its pushes"), "{said}");
-    assert_eq!(
-        site.mneme.json(&["table", "describe", "t"])["state"],
-        "mutable"
-    );
+    assert_eq!(site.mneme.json("table describe t")["state"], "mutable");
 }
 
 #[test]

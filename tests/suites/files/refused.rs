@@ -73,9 +73,8 @@ fn dtypes_that_do_not_fit() {
         let output = site.mneme.refused(1, &import, &[dtype]);
         assert!(output.stderr.len() < 300, "{output:#?}");
     }
-    site.mneme.ok(&[
-        "table", "create", "t", "--kind", "dense", "--rows", "2", "--dtype", "bf16", "--dim", "2",
-    ]);
+    site.mneme
+        .ok("table create t --kind dense --rows 2 --dtype bf16 --dim 2");
     for (dtype, word, bytes) in [("F32", "f32", 16), ("F16", "f16", 8), ("U8", "u8", 4)] {
         write_safetensors(&site.path("x.safetensors"), &[tensor(dtype, bytes)]);
         for seal in [&[][..], &["--seal"]] {
@@ -107,7 +106,7 @@ fn tables_stay_as_they_were() {
     write_keys(&[1, 2, 3]);
     let import = ["import", "t", &rows_text, "--keys", &keys_text];
     site.mneme.ok(&[&import[..], &["--create"]].concat());
-    let before = site.mneme.json(&["table", "describe", "t"]);
+    let before = site.mneme.json("table describe t");
     write_npy(&rows, "<f4", &[3, 1], &f32_bytes(&[11.0, 21.0, 31.0]));
     // A duplicate key, two keys for three rows, and rows without keys.
     write_keys(&[1, 2, 1]);
@@ -119,7 +118,7 @@ fn tables_stay_as_they_were() {
     write_keys(&[1, 2]);
     site.mneme.refused(1, &import, &["2 keys", "3 rows"]);
     site.mneme.refused(1, &import[..3], &["--keys"]);
-    assert_eq!(site.mneme.json(&["table", "describe", "t"]), before);
+    assert_eq!(site.mneme.json("table describe t"), before);
     assert_eq!(
         site.values("t", "1,2,3"),
         [json!([10.0]), json!([20.0]), json!([30.0])]

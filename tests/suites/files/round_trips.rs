@@ -103,19 +103,10 @@ fn mutable_tables_of_every_dtype_through_every_format() {
 #[test]
 fn planes_through_every_format_with_names() {
     let site = Site::start();
-    site.mneme.ok(&[
-        "table",
-        "create",
-        "t",
-        "--kind",
-        "hashed",
-        "--plane",
-        "codes:f8e4m3:16",
-        "--plane",
-        "scale:bf16:2",
-        "--plane",
-        "bias:f32:1",
-    ]);
+    site.mneme.ok(
+        "table create t --kind hashed --plane codes:f8e4m3:16 --plane scale:bf16:2 \
+         --plane bias:f32:1",
+    );
     let tensors = [
         tensor("bias", "F32", &[ROWS, 1], noise(ROWS * 4)),
         tensor("codes", "F8_E4M3", &[ROWS, 16], noise(ROWS * 16)),
@@ -180,11 +171,11 @@ fn dense_tables_without_rows() {
     }
     site.mneme
         .ok(&["import", "t", &site.text("out.npy"), "--create"]);
-    let described = site.mneme.json(&["table", "describe", "t"]);
+    let described = site.mneme.json("table describe t");
     assert_eq!(described["rows"], 0);
     let none = ["row 0 is out of range", "has 0 rows"];
-    site.mneme.refused(1, &["pull", "t", "--keys", "0"], &none);
-    site.mneme.refused(1, &["bench", "pull", "t"], &["no rows"]);
+    site.mneme.refused(1, "pull t --keys 0", &none);
+    site.mneme.refused(1, "bench pull t", &["no rows"]);
 }
 
 /// Exports name what they wrote; one row is not "1 rows".

@@ -31,11 +31,8 @@ fn ids_come_back_from_files_and_after_restarts() {
     site.line(r#"push t --mode add --keys ü,"a,b",gone,ü --values [[1],[2],[3],[4]]"#);
     site.line("push t --mode delete --keys gone");
     site.line("pull t --keys new,ü --missing init");
-    site.mneme.refused(
-        1,
-        &["pull", "t", "--keys", "gone", "--missing", "error"],
-        &["gone"],
-    );
+    site.mneme
+        .refused(1, "pull t --keys gone --missing error", &["gone"]);
     for format in ["npz", "safetensors", "parquet"] {
         site.line(&format!("export t t.{format}"));
         site.line(&format!("import {format} t.{format} --create --seal"));

@@ -4,16 +4,13 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-use mneme_client::blocking::Client;
-use mneme_client::{ClientConfig, Optimizer, View};
+use mneme_client::{Optimizer, View};
 use mneme_net::cert::issue_in_tenant;
 use mneme_net::{Principal, Role};
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::{Rows, dense};
 use mneme_tests::{Dev, Mneme, wait_until};
 use serde_json::{Value, json};
-
-use super::tenants::words;
 
 const CREATE: &str = "table create t --kind dense --rows 5 --dtype f32 --dim 1";
 
@@ -65,7 +62,7 @@ fn two_trainers(options: &[&str]) -> (Dev, [Mneme; 3]) {
 
 /// Runs a command, and checks that its output has these parts.
 fn says(mneme: &Mneme, line: &str, parts: &[&str]) {
-    let output = mneme.ok(&words(line));
+    let output = mneme.ok(line);
     let text = output.stdout + &output.stderr;
     assert!(
         parts.iter().all(|part| text.contains(part)),
@@ -86,21 +83,21 @@ fn access(admin: &Mneme, table: &str) -> Value {
 fn two_tenants_each_have_a_trainer() {
     let (mut dev, [admin, red, blue]) = two_trainers(&["--nodes", "1"]);
     let (pull, push) = (
-        words("pull red/t --keys 1"),
-        words("push red/t --mode assign --keys 1 --values [[1]]"),
+        "pull red/t --keys 1",
+        "push red/t --mode assign --keys 1 --values [[1]]",
     );
-    red.ok(&words(CREATE));
-    blue.refused(1, &pull, &["`mneme grant red/t blue/trainer read`"]);
-    blue.refused(1, &words("table drop red/t"), &["no table"]);
-    red.refused(1, &words("grant t bleu/trainer read"), &["tenant 'bleu'"]);
-    red.ok(&words("grant t blue/trainer read"));
-    blue.ok(&pull);
-    blue.refused(1, &push, &["`mneme grant red/t blue/trainer write`"]);
-    blue.refused(1, &words("table access red/t"), &["not administer"]);
+    red.ok(CREATE);
+    blue.refused(1, pull, &["`mneme grant red/t blue/trainer read`"]);
+    blue.refused(1, "table drop red/t", &["no table"]);
+    red.refused(1, "grant t bleu/trainer read", &["tenant 'bleu'"]);
+    red.ok("grant t blue/trainer read");
+    blue.ok(pull);
+    blue.refused(1, push, &["`mneme grant red/t blue/trainer write`"]);
+    blue.refused(1, "table access red/t", &["not administer"]);
 
-    admin.ok(&words("tenant set red --admin blue/trainer"));
-    admin.ok(&words("grant red/t tenant:blue read"));
-    blue.ok(&push);
+    admin.ok("tenant set red --admin blue/trainer");
+    admin.ok("grant red/t tenant:blue read");
+    blue.ok(push);
     let all = json!([
         ["blue/trainer", "admin", "tenant_admin"],
         ["blue/trainer", "read", "grant"],
@@ -118,7 +115,7 @@ fn two_tenants_each_have_a_trainer() {
         "tenant set red --remove-admin trainer",
         &remains[1..],
     );
-    blue.refused(1, &push, &["not write it"]);
+    blue.refused(1, push, &["not write it"]);
 
     // A bare name means every client of that name, also the creator.
     says(
@@ -126,25 +123,25 @@ fn two_tenants_each_have_a_trainer() {
         "grant red/t trainer read",
         &["'red/trainer' is removed"],
     );
-    red.refused(1, &push, &["not write it"]);
-    admin.ok(&words("grant red/t red/trainer write"));
+    red.refused(1, push, &["not write it"]);
+    admin.ok("grant red/t red/trainer write");
     says(
         &admin,
         "grant red/t trainer none",
         &["if 'trainer' is of tenant 'blue'"],
     );
-    red.refused(1, &pull, &["no table"]);
+    red.refused(1, pull, &["no table"]);
 
     // A later tenant of the same name inherits nothing.
-    admin.ok(&words("grant red/t blue/trainer write"));
-    admin.ok(&words("tenant set red --admin blue/trainer"));
+    admin.ok("grant red/t blue/trainer write");
+    admin.ok("tenant set red --admin blue/trainer");
     says(&admin, "tenant drop blue", &["remains: its certificates"]);
-    admin.ok(&words("tenant create blue"));
+    admin.ok("tenant create blue");
     assert_eq!(access(&admin, "red/t"), json!([]));
 
-    admin.ok(&words("grant red/t trainer read"));
+    admin.ok("grant red/t trainer read");
     says(&admin, "cert revoke bleu/trainer", &["no tenant 'bleu'"]);
-    admin.ok(&words("cert revoke blue/trainer"));
+    admin.ok("cert revoke blue/trainer");
     dev.stop();
     dev.restart();
     let [red, blue] = ["red", "blue"].map(|tenant| {
@@ -154,9 +151,9 @@ fn two_tenants_each_have_a_trainer() {
         std::fs::write(&config, own).unwrap();
         Mneme::on(config)
     });
-    red.ok(&pull);
-    blue.refused(1, &pull, &["revoked"]);
-    dev.mneme().ok(&words("cert revoke trainer"));
+    red.ok(pull);
+    blue.refused(1, pull, &["revoked"]);
+    dev.mneme().ok("cert revoke trainer");
     says(
         &dev.mneme(),
         "cert unrevoke blue/trainer",
@@ -182,7 +179,7 @@ fn assert_modes(place: &Path, folders: u32, files: u32) {
 fn snapshots_are_private_and_every_change_is_logged() {
     let (mut dev, [admin, red, blue]) =
         two_trainers(&["--nodes", "1", "--log", "warn,mneme::audit=info"]);
-    red.ok(&words(CREATE));
+    red.ok(CREATE);
     let client = dev.client();
     for number in 0..20 {
         let level = Some(mneme_client::Level::Read);
@@ -192,62 +189,53 @@ fn snapshots_are_private_and_every_change_is_logged() {
     }
     let (own, shared) = (dev.data().join("own"), dev.data().join("shared"));
     let group = dev.data().metadata().unwrap().gid();
-    red.ok(&words("snapshot create t --to ./own"));
+    red.ok("snapshot create t --to ./own");
     assert_modes(&own, 0o700, 0o600);
     red.refused(
         1,
-        &words("snapshot create t --to ./own --group no-such"),
+        "snapshot create t --to ./own --group no-such",
         &["no group"],
     );
     red.refused(
         1,
-        &words(&format!("snapshot create t --to . --group {group}")),
+        &format!("snapshot create t --to . --group {group}"),
         &["also holds"],
     );
-    red.ok(&words(&format!(
-        "snapshot create t --to ./own --group {group}"
-    )));
-    red.ok(&words("snapshot create t --to ./own"));
+    red.ok(&format!("snapshot create t --to ./own --group {group}"));
+    red.ok("snapshot create t --to ./own");
     assert_modes(&own, 0o2770, 0o640);
-    red.ok(&words("snapshot create t --to ./own/inner"));
+    red.ok("snapshot create t --to ./own/inner");
     assert_modes(&own.join("inner"), 0o2770, 0o640);
 
     // The directory of a project, which everybody may enter.
     std::fs::create_dir(&shared).unwrap();
     std::fs::set_permissions(&shared, std::fs::Permissions::from_mode(0o2775)).unwrap();
     let inner = shared.join("inner");
-    red.ok(&words(&format!(
-        "snapshot create t --to {}",
-        inner.display()
-    )));
+    red.ok(&format!("snapshot create t --to {}", inner.display()));
     assert_eq!(inner.metadata().unwrap().permissions().mode() & 0o77, 0);
     std::fs::remove_dir_all(inner).unwrap();
-    admin.ok(&words(&format!(
+    admin.ok(&format!(
         "repository add r {} --group {group}",
         shared.display()
-    )));
-    admin.refused(
-        1,
-        &words("repository grant r tenant:rde read"),
-        &["tenant 'rde'"],
-    );
-    admin.ok(&words("repository grant r red/trainer admin"));
-    red.ok(&words("snapshot create t --to r --name first"));
+    ));
+    admin.refused(1, "repository grant r tenant:rde read", &["tenant 'rde'"]);
+    admin.ok("repository grant r red/trainer admin");
+    red.ok("snapshot create t --to r --name first");
     assert_modes(&shared, 0o2770, 0o640);
     red.refused(
         1,
-        &words("snapshot create t --to r --group 1"),
+        "snapshot create t --to r --group 1",
         &["permission denied"],
     );
-    blue.refused(1, &words("snapshot list r"), &["no repository"]);
-    admin.ok(&words("repository grant r tenant:blue read"));
-    blue.ok(&words("snapshot verify r"));
+    blue.refused(1, "snapshot list r", &["no repository"]);
+    admin.ok("repository grant r tenant:blue read");
+    blue.ok("snapshot verify r");
     blue.refused(
         1,
-        &words("snapshot delete r@first"),
+        "snapshot delete r@first",
         &["grant r blue/trainer admin"],
     );
-    red.ok(&words("snapshot delete r@first"));
+    red.ok("snapshot delete r@first");
     says(
         &admin,
         "repository grant r blue/trainer none",
@@ -256,13 +244,13 @@ fn snapshots_are_private_and_every_change_is_logged() {
 
     let mistyped = |name| CREATE.replace(" t ", name);
     says(&admin, &mistyped(" rde/a "), &["`mneme tenant create rde`"]);
-    assert_eq!(admin.ok(&words(&mistyped(" rde/b "))).stderr, "");
-    assert_eq!(admin.ok(&words(&mistyped(" blue/a "))).stderr, "");
-    red.ok(&words("export t t.npy"));
-    admin.ok(&words("tenant set red --max-tables 7"));
-    admin.ok(&words("cluster set --repair-after 9s"));
-    red.ok(&words("table drop t"));
-    admin.ok(&words("cert revoke red/trainer"));
+    assert_eq!(admin.ok(&mistyped(" rde/b ")).stderr, "");
+    assert_eq!(admin.ok(&mistyped(" blue/a ")).stderr, "");
+    red.ok("export t t.npy");
+    admin.ok("tenant set red --max-tables 7");
+    admin.ok("cluster set --repair-after 9s");
+    red.ok("table drop t");
+    admin.ok("cert revoke red/trainer");
     let lines = [
         "client 'red/trainer' started a snapshot of shards",
         "client 'red/trainer' wrote snapshot first of red/t into repository r",
@@ -302,8 +290,7 @@ fn a_view_is_invalid_once_its_access_has_ended() {
     let (long, short) = (Duration::from_secs(3600), Duration::from_secs(4));
     // Each view outlives its client.
     let view = |name: &str, lasts| {
-        let config = ClientConfig::load(&issue(&dev, name, lasts)).unwrap();
-        let client = Client::connect(config).unwrap();
+        let client = mneme_tests::connect(&issue(&dev, name, lasts));
         let view = client.table("default/t").unwrap().view().unwrap();
         client.close();
         view
@@ -331,7 +318,7 @@ fn a_view_is_invalid_once_its_access_has_ended() {
     assert!(renewed.is_valid() && red.read(0, &mut row) && row == 7_f32.to_le_bytes());
 
     let views = || {
-        admin.json(&words("table views t"))["views"]
+        admin.json("table views t")["views"]
             .as_array()
             .unwrap()
             .clone()
@@ -360,7 +347,7 @@ fn a_view_is_invalid_once_its_access_has_ended() {
     admin.ok(&["node", "drain", node]);
     wait_until(SOON, "a moved shard", || views()[0]["is_retired"] == true);
     assert!(red.is_valid());
-    admin.ok(&words("grant t trainer none"));
+    admin.ok("grant t trainer none");
     ends(&red);
     dev.stop();
     assert!(renewed.is_valid());

@@ -1,13 +1,10 @@
 //! `mneme grant` as people use it, and what others then can and cannot do.
 
-use std::path::Path;
-
-use mneme_client::blocking::Client;
-use mneme_client::{ClientConfig, Level, Missing, PullOptions, PushMode, PushOptions};
+use mneme_client::{Level, Missing, PullOptions, PushMode, PushOptions};
 use mneme_proto::refusal::Refusal;
 use mneme_tests::files::{Tensor, write_safetensors};
 use mneme_tests::rows::{Rows, hashed, sgd};
-use mneme_tests::{Dev, Mneme, Trio, limits, wait_until};
+use mneme_tests::{Dev, Mneme, Trio, connect, limits, wait_until};
 use serde_json::json;
 
 /// I-13: read reads, write writes, and each refusal is one line that names who, what and the
@@ -41,16 +38,16 @@ fn a_level_allows_what_it_says() {
             ],
         );
     }
-    assert_eq!(ann.json(&["table", "list"])["tables"], json!([]));
-    assert_eq!(ann.json(&["status"])["tables"], json!([]));
+    assert_eq!(ann.json("table list")["tables"], json!([]));
+    assert_eq!(ann.json("status")["tables"], json!([]));
 
-    let granted = admin.json(&["grant", "emb", "ann", "read"]);
+    let granted = admin.json("grant emb ann read");
     assert_eq!(
         granted,
         json!({"table": "emb", "principal": "ann", "level": "read"})
     );
     assert_eq!(ann.json(&pull)["rows"][0]["values"], json!([1.0, 2.0]));
-    assert_eq!(ann.json(&["table", "list"])["tables"][0]["name"], "emb");
+    assert_eq!(ann.json("table list")["tables"][0]["name"], "emb");
     let init = ["pull", "emb", "--keys", "8", "--missing", "init"];
     for command in [&push[..], &init] {
         ann.refused(
@@ -72,28 +69,24 @@ fn a_level_allows_what_it_says() {
         ann.refused(1, command, &["may read table 'default/emb', not"]);
     }
 
-    admin.ok(&["grant", "emb", "ann", "write"]);
+    admin.ok("grant emb ann write");
     ann.ok(&push);
     ann.ok(&init);
     assert_eq!(ann.json(&pull)["rows"][0]["values"], json!([3.0, 4.0]));
     ann.refused(
         1,
-        &["table", "seal", "emb"],
+        "table seal emb",
         &["may write table 'default/emb', not administer it"],
     );
-    assert!(
-        ann.json(&["table", "describe", "emb"])
-            .get("grants")
-            .is_none()
-    );
-    let described = admin.json(&["table", "describe", "emb"]);
+    assert!(ann.json("table describe emb").get("grants").is_none());
+    let described = admin.json("table describe emb");
     assert_eq!(described["grants"], json!({"ann": "write"}));
 
     // A table's own admin needs nobody else, and may do all.
-    admin.ok(&["grant", "emb", "ann", "admin"]);
-    ann.ok(&["grant", "emb", "bob", "read"]);
-    ann.ok(&["table", "drop", "emb"]);
-    admin.refused(2, &["grant", "emb", "ann", "all"], &["all"]);
+    admin.ok("grant emb ann admin");
+    ann.ok("grant emb bob read");
+    ann.ok("table drop emb");
+    admin.refused(2, "grant emb ann all", &["all"]);
 }
 
 /// A client with the write grant may import versions. A table's first version ends everybody's
@@ -116,7 +109,7 @@ fn a_writer_ends_nobodys_pushes() {
     write_safetensors(&file, &[keys, values]);
     let file = file.to_str().expect("UTF-8");
     let import = ["import", "emb", file, "--seal"];
-    admin.ok(&["grant", "emb", "ann", "write"]);
+    admin.ok("grant emb ann write");
     for extra in [&[][..], &["--no-publish"]] {
         ann.refused(
             1,
@@ -131,10 +124,10 @@ fn a_writer_ends_nobodys_pushes() {
 
     admin.ok(&import);
     ann.ok(&import);
-    ann.ok(&["table", "rollback", "emb"]);
+    ann.ok("table rollback emb");
     let made = ["import", "hers", file, "--seal", "--create"];
     admin.ok(&made);
-    admin.ok(&["grant", "hers", "ann", "write"]);
+    admin.ok("grant hers ann write");
     ann.ok(&["import", "hers", file, "--seal"]);
 }
 
@@ -157,11 +150,6 @@ fn tables_of_all_tenants_are_counted_apart() {
         let counted: Vec<_> = counted.collect();
         assert_eq!(counted, [json!(["default", 1]), json!(["red", 3])]);
     }
-}
-
-fn connect(config: &Path) -> Client {
-    let config = ClientConfig::load(config).expect("a valid client.toml");
-    Client::connect(config).expect("the catalogue answers")
 }
 
 /// What a client makes is its own; a grant lives through a restart of the catalogue and ends for
@@ -245,9 +233,9 @@ fn the_client_of_dev_is_admin() {
     let ann = Mneme::on(config);
     let pull = ["pull", "emb", "--keys", "7"];
     ann.refused(1, &pull, &["permission denied"]);
-    dev.mneme().ok(&["grant", "emb", "ann", "read"]);
+    dev.mneme().ok("grant emb ann read");
     assert_eq!(ann.json(&pull)["rows"][0]["values"], json!([1.0, 2.0]));
-    dev.mneme().ok(&["grant", "emb", "ann", "none"]);
+    dev.mneme().ok("grant emb ann none");
     wait_until(limits::SOON, "pulls of ann to be refused", || {
         ann.run(&pull).code == 1
     });

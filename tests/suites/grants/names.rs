@@ -4,7 +4,7 @@ use mneme_client::{Refusal, StopObstacle};
 use mneme_tests::fleet::Fleet;
 use mneme_tests::{Dev, Mneme};
 
-use super::tenants::{connect, member, words};
+use super::tenants::{connect, member};
 
 const NEW: &str = "--kind hashed --dtype f32 --dim 1";
 
@@ -25,14 +25,14 @@ fn the_remedy_for_a_lost_table_does_not_name_its_namesake() {
 fn suggested_commands_mean_the_same_table_to_everybody() {
     let dev = Dev::start_with(&["--nodes", "1"]);
     let admin = dev.mneme();
-    admin.ok(&words("tenant create red"));
+    admin.ok("tenant create red");
     let config = member(&dev, "ann", Some("red"));
     let ann = Mneme::on(&config);
-    admin.ok(&words(&format!("table create items {NEW}")));
-    admin.ok(&words("grant items ann read"));
+    admin.ok(&format!("table create items {NEW}"));
+    admin.ok("grant items ann read");
     let create = format!("table create items {NEW} --max-rows 1 --protect");
-    ann.ok(&words(&create));
-    ann.ok(&words("push items --mode assign --keys 1 --values [[1]]"));
+    ann.ok(&create);
+    ann.ok("push items --mode assign --keys 1 --values [[1]]");
     let push = "--mode assign --keys 2 --values [[1]]";
     for (who, line, remedy) in [
         (
@@ -66,9 +66,9 @@ fn suggested_commands_mean_the_same_table_to_everybody() {
             "'red/items' is protected",
         ),
     ] {
-        who.refused(1, &words(&line), &[remedy]);
+        who.refused(1, &line, &[remedy]);
     }
-    let list = ann.ok(&words("table list")).stdout;
+    let list = ann.ok("table list").stdout;
     assert!(list.contains("red/items") && list.contains("default/items"));
     // A program finds the name of its own table in a refusal as it has given it.
     let error = connect(&config).reset_table("items").unwrap_err();
@@ -94,7 +94,7 @@ fn moves_and_obstacles_tell_tables_of_one_name_apart() {
     );
     let moves = &fleet.ok(&format!("node drain {node}"))["moves"];
     assert_eq!([&moves[1]["tenant"], &moves[1]["table"]], ["red", "items"]);
-    let shown = fleet.mneme().ok(&words("cluster show")).stdout;
+    let shown = fleet.mneme().ok("cluster show").stdout;
     assert!(shown.contains("red/items"), "{shown}");
     // A wait for a table of another tenant sees that table's moves.
     fleet.refused("table compact red/items --wait", &["'red/items' waits"]);
@@ -112,21 +112,21 @@ fn a_restore_keeps_the_tenant_if_the_caller_may_create_tables_there() {
         "snapshot create plain red/items --to ./s".into(),
         "table drop red/items".into(),
     ] {
-        admin.ok(&words(&line));
+        admin.ok(&line);
     }
-    let list = admin.ok(&words("snapshot list ./s")).stdout;
+    let list = admin.ok("snapshot list ./s").stdout;
     assert!(list.contains("plain, red/items"), "{list}");
-    let restore = words("snapshot restore ./s --table items");
-    assert_eq!(admin.json(&restore)["tables"][0]["tenant"], "red");
-    admin.ok(&words("snapshot restore ./s --table items --replace"));
-    admin.refused(1, &words("table describe items"), &["no table"]);
+    let restore = "snapshot restore ./s --table items";
+    assert_eq!(admin.json(restore)["tables"][0]["tenant"], "red");
+    admin.ok("snapshot restore ./s --table items --replace");
+    admin.refused(1, "table describe items", &["no table"]);
 
     let bob = Mneme::on(member(&dev, "bob", Some("blue"))).in_folder(dev.data());
-    let said = bob.ok(&restore).stdout;
+    let said = bob.ok(restore).stdout;
     assert!(
         said.contains("'red/items' was restored as 'blue/items'"),
         "{said}"
     );
-    let replace = words("snapshot restore ./s --table items --replace");
-    bob.refused(1, &replace, &["of another tenant"]);
+    let replace = "snapshot restore ./s --table items --replace";
+    bob.refused(1, replace, &["of another tenant"]);
 }

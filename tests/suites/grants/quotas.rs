@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-use super::tenants::{connect, member, words};
+use super::tenants::{connect, member};
 
 const QUOTA: u64 = 3 << 20;
 
@@ -22,7 +22,7 @@ struct Red {
 impl Red {
     fn new() -> Self {
         let dev = Dev::start_with(&["--nodes", "2"]);
-        (dev.mneme()).ok(&words(&format!("tenant create red --max-bytes {QUOTA}")));
+        (dev.mneme()).ok(&format!("tenant create red --max-bytes {QUOTA}"));
         let config = member(&dev, "ann", Some("red"));
         let (client, ann) = (connect(&config), Mneme::on(&config));
         Self { dev, client, ann }
@@ -78,7 +78,7 @@ impl Red {
 
     /// Runs a command that nothing but the quota may refuse. Returns whether it succeeded.
     fn attempt(&self, line: &str) -> bool {
-        let said = self.ann.run(&words(line));
+        let said = self.ann.run(line);
         assert!(
             said.code == 0 || said.stderr.contains("max-bytes"),
             "{said:?}"
@@ -168,11 +168,11 @@ fn random_tables_stay_within_their_quota() {
 fn backups_keep_little_memory_ready() {
     let mut red = Red::new();
     let create = "table create t --kind hashed --dtype f32 --dim 250 --shards 1 --replicas 2";
-    red.ann.ok(&words(create));
+    red.ann.ok(create);
     red.push(("t", 0), PushMode::Assign, 0..1400).unwrap();
     assert!(red.memory() <= QUOTA + QUOTA / 4, "{}", red.memory());
     red.push(("t", 0), PushMode::Delete, 1..1400).unwrap();
-    red.ann.ok(&words("table compact t --wait"));
+    red.ann.ok("table compact t --wait");
     red.push(("t", 0), PushMode::Assign, 0..2).unwrap();
     wait_until(SOON, "two small shards", || red.memory() < QUOTA / 16);
 }
@@ -181,9 +181,9 @@ fn backups_keep_little_memory_ready() {
 #[test]
 fn a_change_of_settings_keeps_no_emptied_shard_in_memory() {
     let mut red = Red::new();
-    (red.ann).ok(&words("table create t --kind hashed --dtype f32 --dim 250"));
+    (red.ann).ok("table create t --kind hashed --dtype f32 --dim 250");
     red.push(("t", 0), PushMode::Assign, 0..2000).unwrap();
-    red.ann.ok(&words("table set t --max-rows 9000"));
+    red.ann.ok("table set t --max-rows 9000");
     red.push(("t", 0), PushMode::Delete, 0..2000).unwrap();
     wait_until(SOON, "empty pools", || red.memory() == 0);
 }
@@ -192,10 +192,9 @@ fn a_change_of_settings_keeps_no_emptied_shard_in_memory() {
 fn a_refused_push_evicts_nothing() {
     let red = Red::new();
     let create = "table create t --kind hashed --dtype f32 --dim 1 --key-type string --shards 1";
-    red.ann
-        .ok(&words(&format!("{create} --max-rows 20 --evict lru")));
+    red.ann.ok(&format!("{create} --max-rows 20 --evict lru"));
     red.push(("t", 8), PushMode::Assign, 0..10).unwrap();
-    (red.dev.mneme()).ok(&words("tenant set red --max-bytes 1"));
+    (red.dev.mneme()).ok("tenant set red --max-bytes 1");
     let refused = red
         .push(("t", 900), PushMode::Assign, 100..120)
         .unwrap_err();
@@ -208,7 +207,7 @@ fn a_rollback_needs_room_for_its_string_ids() {
     let red = Red::new();
     let create = "--kind hashed --dtype f32 --dim 1 --key-type string --shards 2";
     for name in ["a", "b"] {
-        red.ann.ok(&words(&format!("table create {name} {create}")));
+        red.ann.ok(&format!("table create {name} {create}"));
         red.push((name, 1000), PushMode::Assign, 0..2000).unwrap();
         let table = red.client.table(name).unwrap();
         let mut loader = table
@@ -229,27 +228,24 @@ fn a_dry_run_shows_what_a_table_counts() {
         wait_until(SOON, "the plan is the use", || *bytes == red.counted());
     };
     let admitting = format!("{create} --admit-after 2 --sketch-bytes 1MiB");
-    let plan = red
-        .ann
-        .json(&words(&format!("{admitting} --rows 200 --dry-run")));
+    let plan = red.ann.json(&format!("{admitting} --rows 200 --dry-run"));
     let large = format!("{create} --admit-after 2 --sketch-bytes 120MiB");
     assert!(!red.attempt(&large) && !red.attempt(&format!("{create} --shards 1024")));
-    red.ann.ok(&words(&admitting));
+    red.ann.ok(&admitting);
     assert!(!red.attempt("table set t --sketch-bytes 120MiB"));
     red.push(("t", 0), PushMode::Assign, 0..200).unwrap();
     counts(&red, &plan["quota_bytes"]);
     assert!(red.memory() <= plan["shards"].as_u64().unwrap() * (16 << 10));
-    red.ann.ok(&words("table seal t"));
+    red.ann.ok("table seal t");
     counts(&red, &plan["sealed_quota_bytes"]);
 
     // The mutable rows are on disk now. They come back only where there is room for them.
-    red.ann.ok(&words(
-        "table create other --kind hashed --dtype f32 --dim 100",
-    ));
+    red.ann
+        .ok("table create other --kind hashed --dtype f32 --dim 100");
     red.fill(("other", 0), 0);
     assert!(!red.attempt("table rollback t"));
     red.client.drop_table("other").unwrap();
-    red.ann.ok(&words("table rollback t"));
+    red.ann.ok("table rollback t");
 }
 
 #[test]
@@ -257,28 +253,26 @@ fn deleted_rows_count_until_they_are_compacted() {
     let red = Red::new();
     let (ids, other) = (("t", 300), ("other", 0));
     let create = "--kind hashed --dtype f32 --dim 1 --shards 2";
-    (red.ann).ok(&words(&format!(
-        "table create t {create} --key-type string"
-    )));
-    red.ann.ok(&words(&format!("table create other {create}")));
+    (red.ann).ok(&format!("table create t {create} --key-type string"));
+    red.ann.ok(&format!("table create other {create}"));
     let end = red.fill(ids, 0);
     assert!(end < QUOTA / 300, "{end}");
     red.push(ids, PushMode::Delete, 100..end).unwrap();
     // The same happens to a tenant whose quota an upgrade makes too small.
     let admin = red.dev.mneme();
-    admin.ok(&words("tenant set red --max-bytes 1MiB"));
+    admin.ok("tenant set red --max-bytes 1MiB");
     assert!(red.counted() > QUOTA * 3 / 4);
     red.push(ids, PushMode::Add, 0..100).unwrap();
     red.push(ids, PushMode::Assign, end..end + 1000).unwrap();
     let refused = red.push(other, PushMode::Assign, 0..1).unwrap_err();
     assert!(refused.to_string().contains("compact"), "{refused}");
 
-    admin.ok(&words("tenant set red --max-bytes none"));
+    admin.ok("tenant set red --max-bytes none");
     wait_until(SOON, "it counts without a quota too", || {
         red.counted() > QUOTA * 3 / 4
     });
-    admin.ok(&words("tenant set red --max-bytes 1MiB"));
-    red.ann.ok(&words("table compact t --wait"));
+    admin.ok("tenant set red --max-bytes 1MiB");
+    red.ann.ok("table compact t --wait");
     wait_until(SOON, "the room is free", || red.counted() < 1 << 20);
     red.push(other, PushMode::Assign, 0..1000).unwrap();
 }
@@ -287,7 +281,7 @@ fn deleted_rows_count_until_they_are_compacted() {
 fn the_string_ids_of_a_version_count_as_they_arrive() {
     let mut red = Red::new();
     let create = "table create t --kind hashed --dtype f32 --dim 1 --key-type string --shards 2";
-    red.ann.ok(&words(create));
+    red.ann.ok(create);
     let table = red.client.table("t").unwrap();
     let load = |rows: usize| {
         let ids = Vec::from_iter((0..rows).map(|key| format!("{key:01000}")));
@@ -310,7 +304,7 @@ fn the_string_ids_of_a_version_count_as_they_arrive() {
 fn a_load_that_outgrows_the_quota_says_so_and_frees_its_room() {
     let red = Red::new();
     let create = "table create t --kind hashed --dtype f32 --dim 1 --key-type string --shards 2";
-    red.ann.ok(&words(create));
+    red.ann.ok(create);
     let table = red.client.table("t").unwrap();
     let ids = Vec::from_iter((0..5000).map(|key| format!("{key:01000}")));
     let keys = Vec::from_iter(ids.iter().map(|id| string_key(id)));

@@ -20,15 +20,11 @@ const ROW_BYTES: u64 = 16 + 48;
 /// What the shards of such a table count on the two nodes of `mneme dev`.
 const SHARDS_BYTES: u64 = 32 * (12 << 10);
 
-pub(super) fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
-}
-
 /// Issues a client's certificate, and returns its configuration. That keeps `tenant = "default"`.
 pub fn member(dev: &Dev, name: &str, tenant: Option<&str>) -> PathBuf {
     let option = tenant.map_or_else(String::new, |tenant| format!(" --tenant {tenant}"));
     let issue = format!("cert issue {name} --authority certs/authority --out certs/{name}{option}");
-    dev.mneme().in_folder(dev.data()).ok(&words(&issue));
+    dev.mneme().in_folder(dev.data()).ok(&issue);
     let text = std::fs::read_to_string(dev.config()).unwrap();
     let config = dev.data().join(format!("{name}.toml"));
     std::fs::write(
@@ -68,11 +64,11 @@ fn quota_of(error: &ClientError) -> (Quota, u64, u64) {
 fn two_teams_share_one_table_and_nothing_else() {
     let mut dev = Dev::start_with(&["--nodes", "2", "--log", "mneme::audit=info"]);
     let admin = dev.mneme().in_folder(dev.data());
-    admin.ok(&words("tenant create red"));
-    admin.ok(&words("tenant create blue"));
-    admin.refused(1, &words("tenant create red"), &["exists already"]);
+    admin.ok("tenant create red");
+    admin.ok("tenant create blue");
+    admin.refused(1, "tenant create red", &["exists already"]);
     let node = "cert issue n9 --role node --tenant red --authority certs/authority --out n9";
-    admin.refused(1, &words(node), &["clients only"]);
+    admin.refused(1, node, &["clients only"]);
     let team = [
         ("ann", Some("red")),
         ("bob", Some("blue")),
@@ -82,7 +78,7 @@ fn two_teams_share_one_table_and_nothing_else() {
     let [ann, bob, eve, tim] = team.map(|(name, tenant)| Mneme::on(member(&dev, name, tenant)));
     let create = |name: &str| format!("table create {name} --kind hashed --dtype f32 --dim 1");
     let seen = || {
-        let (status, tenants) = (bob.json(&["status"]), bob.json(&words("tenant list")));
+        let (status, tenants) = (bob.json("status"), bob.json("tenant list"));
         let nodes = status["nodes"].as_array().unwrap().iter();
         let nodes = Vec::from_iter(nodes.map(|n| json!([n["shards"], n["pools"], n["disk"]])));
         let errors = [
@@ -92,61 +88,49 @@ fn two_teams_share_one_table_and_nothing_else() {
             "tenant describe red".into(),
             create("red/items"),
         ];
-        let errors = errors.map(|line| bob.refused(1, &words(&line), &[]).stderr);
+        let errors = errors.map(|line| bob.refused(1, &line, &[]).stderr);
         json!([status["tables"], status["tenants"], tenants, nodes, errors])
     };
     let before = seen();
-    assert_eq!(ann.json(&words(&create("items")))["tenant"], "red");
-    ann.ok(&words("push items --mode assign --keys 7 --values [[5]]"));
+    assert_eq!(ann.json(&create("items"))["tenant"], "red");
+    ann.ok("push items --mode assign --keys 7 --values [[5]]");
     assert_eq!(seen(), before);
     eve.refused(
         1,
-        &words(&create("red/more")),
+        &create("red/more"),
         &["may not create tables in tenant 'red'"],
     );
-    ann.refused(1, &words(&create("default/more")), &["is of tenant 'red'"]);
-    tim.refused(1, &words(&create("more")), &["mneme tenant create rde"]);
-    ann.refused(
-        1,
-        &words("tenant set red --weight 9"),
-        &["permission denied"],
-    );
-    eve.ok(&words(&create("items")));
+    ann.refused(1, &create("default/more"), &["is of tenant 'red'"]);
+    tim.refused(1, &create("more"), &["mneme tenant create rde"]);
+    ann.refused(1, "tenant set red --weight 9", &["permission denied"]);
+    eve.ok(&create("items"));
 
-    let pull = words("pull red/items --keys 7");
-    ann.refused(
-        1,
-        &words("grant items tenant:bleu read"),
-        &["tenant 'bleu'"],
-    );
-    ann.ok(&words("grant items tenant:blue read"));
-    assert_eq!(bob.json(&pull)["rows"][0]["values"], json!([5.0]));
-    assert!(bob.ok(&words("table list")).stdout.contains("red/items"));
-    assert!(
-        bob.ok(&words("where red/items 7"))
-            .stdout
-            .contains("red/items")
-    );
-    let push = words("push red/items --mode assign --keys 7 --values [[6]]");
-    bob.refused(1, &push, &["may read table 'red/items', not write it"]);
+    let pull = "pull red/items --keys 7";
+    ann.refused(1, "grant items tenant:bleu read", &["tenant 'bleu'"]);
+    ann.ok("grant items tenant:blue read");
+    assert_eq!(bob.json(pull)["rows"][0]["values"], json!([5.0]));
+    assert!(bob.ok("table list").stdout.contains("red/items"));
+    assert!(bob.ok("where red/items 7").stdout.contains("red/items"));
+    let push = "push red/items --mode assign --keys 7 --values [[6]]";
+    bob.refused(1, push, &["may read table 'red/items', not write it"]);
 
     // An admin of the tenant needs no grant, until it is taken off the list.
-    admin.ok(&words("tenant set red --admin eve --max-tables 2"));
-    eve.ok(&push);
-    eve.ok(&words(&create("red/more")));
+    admin.ok("tenant set red --admin eve --max-tables 2");
+    eve.ok(push);
+    eve.ok(&create("red/more"));
     ann.refused(
         1,
-        &words(&create("third")),
+        &create("third"),
         &["2 used, 1 more asked, max-tables is 2"],
     );
-    admin.ok(&words("tenant set red --remove-admin eve"));
-    eve.refused(1, &push, &["permission denied"]);
+    admin.ok("tenant set red --remove-admin eve");
+    eve.refused(1, push, &["permission denied"]);
 
-    admin.refused(1, &words("tenant drop red"), &["drop its tables first"]);
-    admin.ok(&words("tenant drop blue"));
-    admin.ok(&words("tenant create blue"));
-    bob.refused(1, &pull, &["no table 'red/items'"]);
-    admin.ok(&words("grant red/items ann read"));
+    admin.refused(1, "tenant drop red", &["drop its tables first"]);
+    admin.ok("tenant drop blue");
+    admin.ok("tenant create blue");
+    bob.refused(1, pull, &["no table 'red/items'"]);
+    admin.ok("grant red/items ann read");
     let log = dev.process().stderr();
     for line in [
         "granted read on table red/items to ann, and none to red/ann",
@@ -158,7 +142,7 @@ fn two_teams_share_one_table_and_nothing_else() {
     }
     dev.stop();
     dev.restart();
-    let red = dev.mneme().json(&words("tenant describe red"));
+    let red = dev.mneme().json("tenant describe red");
     assert_eq!(
         [&red["limits"]["max_tables"], &red["used"]["tables"]],
         [2, 2]
@@ -213,7 +197,7 @@ fn nothing_grows_at_the_byte_quota() {
     };
     let tensors = [keys, Tensor::f32("values", &[2, 4], [9.0; 8])];
     write_safetensors(&dev.data().join("rows.safetensors"), &tensors);
-    ann.ok(&words("snapshot create t --to ./saved"));
+    ann.ok("snapshot create t --to ./saved");
     for line in [
         "table create new --kind hashed --dtype f32 --dim 4",
         "table set t --replicas 2",
@@ -223,17 +207,15 @@ fn nothing_grows_at_the_byte_quota() {
         "snapshot restore ./saved --as new",
     ] {
         let figures = format!("{used} used");
-        ann.refused(1, &words(line), &["tenant 'red' is at its quota", &figures]);
+        ann.refused(1, line, &["tenant 'red' is at its quota", &figures]);
     }
     assert_eq!((rows.count(), rows.lane(7)), (count, 1.0));
     assert_eq!(client.tenant("red").unwrap().usage.tables, 2);
 
     client.drop_table("t").unwrap();
     assign(&other, 0..1000).unwrap();
-    ann.ok(&words("import red/new rows.safetensors --create --seal"));
-    ann.ok(&words(
-        "table create two --kind dense --rows 100 --dtype f32 --dim 4 --replicas 2",
-    ));
+    ann.ok("import red/new rows.safetensors --create --seal");
+    ann.ok("table create two --kind dense --rows 100 --dtype f32 --dim 4 --replicas 2");
     let shards = |name| u64::from(client.table(name).unwrap().spec().shards);
     let hashed = 1002 * ROW_BYTES + SHARDS_BYTES + shards("new") * (12 << 10);
     let dense = 2 * (100 * (16 + 24) + shards("two") * (8 << 10));
@@ -274,10 +256,10 @@ fn a_rate_holds_over_two_nodes() {
     assert_eq!(http::series(&metrics, limit), Some(4000.0));
 
     assert_eq!(rows.pull(&Vec::from_iter(0..60_000))[0], 1.0);
-    let pull = words("pull default/t --keys 1 --deadline 1s");
+    let pull = "pull default/t --keys 1 --deadline 1s";
     Mneme::on(config).refused(
         1,
-        &pull,
+        pull,
         &["tenant 'blue'", "rows-per-s is 4000", "try again in"],
     );
     let lifted = TenantChange::default().no_limit(Quota::RowsPerS);
@@ -334,19 +316,19 @@ fn take_turns(path: PathChoice, tcp: TcpMode) {
 fn a_cache_is_its_tenants_like_a_table() {
     let mut dev = Dev::start();
     let admin = dev.mneme().in_folder(dev.data());
-    admin.ok(&words("tenant create red --max-bytes 12MiB"));
-    admin.ok(&words("tenant create blue"));
+    admin.ok("tenant create red --max-bytes 12MiB");
+    admin.ok("tenant create blue");
     let [ann, bob] = [("ann", "red"), ("bob", "blue")]
         .map(|(name, tenant)| Mneme::on(member(&dev, name, Some(tenant))).in_folder(dev.data()));
-    admin.ok(&words("cache create red/kv --bytes 8MiB"));
-    ann.refused(1, &words("cache create more --bytes 8MiB"), &["max-bytes"]);
+    admin.ok("cache create red/kv --bytes 8MiB");
+    ann.refused(1, "cache create more --bytes 8MiB", &["max-bytes"]);
     std::fs::write(dev.data().join("value"), vec![7; 200_000]).unwrap();
-    let put = words("cache put red/kv first value");
-    bob.refused(1, &put, &["no table 'red/kv'"]);
-    admin.ok(&words("grant red/kv tenant:blue write"));
-    admin.ok(&words("tenant set blue --bytes-per-s 1MiB"));
-    bob.ok(&put);
-    assert!(bob.ok(&words("cache list")).stdout.contains("red/kv"));
+    let put = "cache put red/kv first value";
+    bob.refused(1, put, &["no table 'red/kv'"]);
+    admin.ok("grant red/kv tenant:blue write");
+    admin.ok("tenant set blue --bytes-per-s 1MiB");
+    bob.ok(put);
+    assert!(bob.ok("cache list").stdout.contains("red/kv"));
     let (metrics, served) = (
         dev.process().metrics(),
         "mneme_tenant_bytes_total{tenant=\"blue\"}",
@@ -357,12 +339,12 @@ fn a_cache_is_its_tenants_like_a_table() {
     assert!(of_nodes.any(|bytes| bytes >= 200_000.0), "{metrics}");
     // A small value comes with the answer to its lookup.
     std::fs::write(dev.data().join("value"), [7; 1234]).unwrap();
-    bob.ok(&words("cache put red/kv small value"));
-    admin.ok(&words("grant red/kv red/ann read"));
-    ann.ok(&words("cache get kv small value"));
+    bob.ok("cache put red/kv small value");
+    admin.ok("grant red/kv red/ann read");
+    ann.ok("cache get kv small value");
     let (metrics, served) = (dev.process().metrics(), served.replace("blue", "red"));
     let of_nodes = metrics.lines().filter_map(|l| http::series(l, &served));
     assert_eq!(of_nodes.sum::<f64>(), 1234.0, "{metrics}");
-    admin.ok(&words("cache drop red/kv"));
-    ann.ok(&words("cache create more --bytes 8MiB"));
+    admin.ok("cache drop red/kv");
+    ann.ok("cache create more --bytes 8MiB");
 }

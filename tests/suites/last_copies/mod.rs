@@ -5,7 +5,3 @@
 
 mod removed;
 mod replacements;
-
-fn words(line: &str) -> Vec<&str> {
-    line.split(' ').collect()
-}

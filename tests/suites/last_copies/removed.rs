@@ -6,8 +6,6 @@ use mneme_tests::rows::Rows;
 use mneme_tests::wait_until;
 use serde_json::json;
 
-use super::words;
-
 const KEYS: [u64; 16] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15];
 
 /// A table whose rows are 2 on `n1`, and 1 in the removed copies of `n0`, which is stopped.
@@ -41,7 +39,7 @@ fn the_plan_of_a_recovery_names_a_stopped_node_that_keeps_a_copy() {
     assert_eq!(removed["lost"], json!(["t"]));
     assert_eq!(removed["lost_tables"], json!(["red/t"]));
     assert_eq!(removed["earlier_copies_on"], json!(["n0"]));
-    let plan = fleet.mneme().run(&words("table recover red/t"));
+    let plan = fleet.mneme().run("table recover red/t");
     assert!(plan.stdout.contains("all rows; the copy on n0"), "{plan:?}");
     assert!(
         plan.code == 1 && plan.stderr.contains("start n0"),
@@ -56,9 +54,7 @@ fn an_accepted_loss_names_the_copies_that_it_gives_up() {
     stop(&mut fleet, 1);
     std::fs::remove_dir_all(fleet.path("n1")).unwrap();
     fleet.start_again(1).line("ready");
-    let said = fleet
-        .mneme()
-        .ok(&words("table recover red/t --accept-loss"));
+    let said = fleet.mneme().ok("table recover red/t --accept-loss");
     let line = "table 'red/t': 2 shards recovered; their copies on n0 are given up";
     assert!(said.stdout.contains(line), "{said:?}");
 }
@@ -67,7 +63,7 @@ fn an_accepted_loss_names_the_copies_that_it_gives_up() {
 fn the_removal_of_a_node_names_the_earlier_copies_that_it_kept() {
     let mut fleet = with_removed_copies();
     stop(&mut fleet, 1);
-    let said = fleet.mneme().ok(&words("node remove n0")).stdout;
+    let said = fleet.mneme().ok("node remove n0").stdout;
     assert!(said.contains("may have been the last, of: red/t"), "{said}");
 }
 
@@ -88,7 +84,7 @@ fn fewer_replicas_are_refused_while_the_only_listed_copy_is_silent() {
     let mut fleet = with_removed_copies();
     fleet.nodes[1].kill();
     // Once it is known to be dead, cluster version 2 accepts the change and keeps the copies.
-    let set = fleet.mneme().run(&words("table set red/t --replicas 1"));
+    let set = fleet.mneme().run("table set red/t --replicas 1");
     assert!(
         set.code == 0 || set.stderr.contains("may be the last"),
         "{set:?}"
@@ -102,7 +98,7 @@ fn fewer_replicas_are_refused_while_the_only_listed_copy_is_silent() {
 fn a_full_set_keeps_its_removed_copies_until_a_listed_one_is_live() {
     let mut fleet = with_removed_copies();
     wait_until(SOON, "cluster version 2", || {
-        fleet.mneme().run(&words("cluster finalize")).code == 0
+        fleet.mneme().run("cluster finalize").code == 0
     });
     stop(&mut fleet, 1);
     fleet.ok("table set red/t --replicas 1");

@@ -11,7 +11,6 @@ use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
 use mneme_tests::{Dev, Mneme, wait_until};
 
-use super::words;
 use crate::grants::tenants::member;
 
 const HASHED: &str = "--kind hashed --dtype f32 --dim 256";
@@ -30,8 +29,8 @@ fn write_rows(path: &Path, rows: usize, value: f32) {
 /// and `large.npy` 12 MiB.
 fn two_tenants() -> (Dev, Mneme) {
     let dev = Dev::start_with(&["--nodes", "1", "--memory", "dram:32MiB"]);
-    dev.mneme().ok(&words("tenant create red"));
-    dev.mneme().ok(&words("tenant create blue"));
+    dev.mneme().ok("tenant create red");
+    dev.mneme().ok("tenant create blue");
     write_rows(&dev.data().join("small.npy"), 10, 1.0);
     write_rows(&dev.data().join("large.npy"), 12 << 10, 2.0);
     let ann = Mneme::on(member(&dev, "ann", Some("red"))).in_folder(dev.data());
@@ -50,34 +49,34 @@ fn a_tenant_keeps_its_rows_when_a_neighbour_has_filled_the_node() {
         "import s small.npy --create --seal",
         "import s small.npy --seal",
     ] {
-        ann.ok(&words(line));
+        ann.ok(line);
     }
     let fill = "table create blue/b --kind dense --rows 24000 --dtype f32 --dim 256";
     wait_until(SOON, "room for the neighbour", || {
-        dev.mneme().run(&words(fill)).code == 0
+        dev.mneme().run(fill).code == 0
     });
     for line in [
         "import t large.npy --no-keys --replace",
         "snapshot restore ./saved --replace",
         "import s large.npy --seal --replace-previous",
     ] {
-        let said = ann.refused(1, &words(line), &["other tables leave less"]);
+        let said = ann.refused(1, line, &["other tables leave less"]);
         assert!(!said.stderr.contains("free"), "{said:?}");
     }
     assert_eq!(Rows::open(&dev.client(), "red/t").lane(5), 1.0);
-    ann.ok(&words("table rollback s"));
+    ann.ok("table rollback s");
 }
 
 #[test]
 fn no_rollback_is_given_up_for_a_version_beyond_the_quota() {
     let (dev, ann) = two_tenants();
-    dev.mneme().ok(&words("tenant set red --max-bytes 400KiB"));
-    ann.ok(&words("import s small.npy --create --seal"));
-    ann.ok(&words("import s small.npy --seal"));
-    let large = words("import s large.npy --seal --replace-previous");
-    ann.refused(1, &large, &["max-bytes"]);
-    ann.ok(&words("table rollback s"));
-    ann.ok(&words("import s small.npy --seal --replace-previous"));
+    dev.mneme().ok("tenant set red --max-bytes 400KiB");
+    ann.ok("import s small.npy --create --seal");
+    ann.ok("import s small.npy --seal");
+    let large = "import s large.npy --seal --replace-previous";
+    ann.refused(1, large, &["max-bytes"]);
+    ann.ok("table rollback s");
+    ann.ok("import s small.npy --seal --replace-previous");
 }
 
 #[test]
@@ -216,12 +215,9 @@ fn tables_that_fit_their_node_only_one_by_one_are_not_replaced() {
     for table in ["a", "b"] {
         fleet.ok(&format!("import {table} small.npy --no-keys --replace"));
     }
-    let fill = words("table create c --kind dense --rows 40000 --dtype f32 --dim 256");
-    wait_until(SOON, "room for c", || fleet.mneme().run(&fill).code == 0);
-    let empty = NodeSetup {
-        mib: 256,
-        ..NodeSetup::default()
-    };
+    let fill = "table create c --kind dense --rows 40000 --dtype f32 --dim 256";
+    wait_until(SOON, "room for c", || fleet.mneme().run(fill).code == 0);
+    let empty = NodeSetup::with_mib(256);
     fleet.add(empty).line("ready");
     fleet.refused("snapshot restore ./saved --replace", &["its tables", "n0"]);
     assert_eq!(Rows::open(&fleet.client(), "a").lane(5), 1.0);

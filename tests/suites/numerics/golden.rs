@@ -4,7 +4,7 @@
 use mneme_proto::frame::PushMode;
 use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableSpec};
 use mneme_tests::Dev;
-use mneme_tests::rows::{Rows, hashed, optimizer, within_ulps};
+use mneme_tests::rows::{Rows, hashed, optimizer, with_shards, within_ulps};
 use serde_json::Value;
 
 /// Reference steps: made by numpy in f32, one lane.
@@ -168,10 +168,7 @@ fn every_format_is_rounded_as_the_reference_rounds() {
 #[test]
 fn keys_are_placed_as_the_reference_places_them() {
     let dev = Dev::start();
-    let spec = TableSpec {
-        shards: 16,
-        ..hashed("t", 1, optimizer("sgd", "lr=1"))
-    };
+    let spec = with_shards(16, hashed("t", 1, optimizer("sgd", "lr=1")));
     let rows = Rows::create(&dev.client(), spec);
     for case in read(MIX64).as_array().expect("a list") {
         let key: u64 = case["key"].as_str().expect("text").parse().expect("a key");

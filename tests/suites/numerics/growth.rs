@@ -71,22 +71,10 @@ fn a_table_grows_under_readers_by_what_was_planned() {
     assert_eq!(rows.count(), ROWS);
 
     let bytes = || rows.table.describe().expect("a description").bytes;
-    let plan = dev.mneme().json(&[
-        "table",
-        "create",
-        "plan",
-        "--kind",
-        "hashed",
-        "--dtype",
-        "f32",
-        "--dim",
-        "16",
-        "--optimizer",
-        "adagrad",
-        "--rows",
-        &ROWS.to_string(),
-        "--dry-run",
-    ]);
+    let plan = dev.mneme().json(&format!(
+        "table create plan --kind hashed --dtype f32 --dim 16 --optimizer adagrad \
+         --rows {ROWS} --dry-run"
+    ));
     let planned = plan["mutable_bytes"].as_u64().expect("a number");
     let grown = bytes();
     assert!(

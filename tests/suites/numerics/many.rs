@@ -142,6 +142,6 @@ fn a_push_has_its_own_learning_rate() {
         assert_ne!(own.pull(&[1]), fixed.pull(&[1]), "{word}");
     }
     let line = "push sgd-own --mode gradient --keys 9 --values [[1,2]] --lr 0.25";
-    dev.mneme().ok(&Vec::from_iter(line.split(' ')));
+    dev.mneme().ok(line);
     assert_eq!(Rows::open(&client, "sgd-own").pull(&[9]), [-0.25, -0.5]);
 }

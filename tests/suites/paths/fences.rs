@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-use mneme_client::{ClientError, PullOptions, blocking::Client};
+use mneme_client::{ClientError, blocking::Client};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Initializer, Optimizer, TableSpec};
 use mneme_tests::process::{Process, program};
-use mneme_tests::rows::{Rows, dense, sgd};
+use mneme_tests::rows::{Rows, dense, pull_within, sgd};
 use mneme_tests::{Dev, Trio, limits, wait_until};
 
 use super::PATHS;
@@ -107,10 +107,7 @@ fn warm_pulls_outlive_the_catalogue() {
         "{:?}",
         start.elapsed()
     );
-    let options = PullOptions {
-        deadline: Some(Duration::from_millis(200)),
-        ..PullOptions::default()
-    };
+    let options = pull_within(Duration::from_millis(200));
     for (path, sealed, mutable) in &readers {
         let mut said = String::new();
         wait_until(limits::SOON, "the end of the node's lease", || {

@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use mneme_client::blocking::Client;
-use mneme_client::{ClientSettings, Missing, PathChoice, PullOptions, TcpMode, Transport};
+use mneme_client::{ClientSettings, Missing, PathChoice, TcpMode, Transport};
 use mneme_proto::frame::Status;
 use mneme_tests::hosts::Hosts;
 use mneme_tests::limits::SOON;
-use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd};
+use mneme_tests::rows::{Rows, dense, hashed, in_memory, pull_within, sgd};
 use mneme_tests::{Dev, Trio, http, wait_until};
 use tracing_subscriber::fmt::format::FmtSpan;
 
@@ -43,10 +43,7 @@ fn step(rows: &Rows, steps: &mut f32) {
 }
 
 fn refusal(rows: &Rows, within: Duration) -> String {
-    let options = PullOptions {
-        deadline: Some(within),
-        ..PullOptions::default()
-    };
+    let options = pull_within(within);
     let pulled = rows.table.pull_f32(&[1], &mut [0.0], &options);
     pulled.unwrap_err().to_string()
 }
@@ -78,13 +75,13 @@ fn rows_travel_in_the_clear_only_if_both_ends_allow_it() {
             );
             assert_eq!(chosen(&rows), Some(expected));
         }
-        assert_eq!(dev.mneme().json(&["status"])["nodes"][0]["tcp"], node);
-        let status = dev.mneme().ok(&["status"]).stdout;
+        assert_eq!(dev.mneme().json("status")["nodes"][0]["tcp"], node);
+        let status = dev.mneme().ok("status").stdout;
         assert_eq!(status.contains("tcp clear"), node == "clear", "{status}");
 
         let text = std::fs::read_to_string(dev.config()).unwrap();
         std::fs::write(dev.config(), text + "tcp = 'clear'\n").unwrap();
-        let place = dev.mneme().json(&["where", "t", "1"]);
+        let place = dev.mneme().json("where t 1");
         assert_eq!(place["paths"][1]["name"], cases[1].1.word(), "{place:#}");
         assert!(place["paths"][1]["observed_us"].is_number(), "{place:#}");
     }
@@ -205,10 +202,7 @@ fn only_small_pulls_with_time_to_spare_skip_the_runtime_and_they_have_spans() {
             .with_span_events(FmtSpan::NEW)
             .with_ansi(false)
             .with_writer(std::fs::File::create(&log).unwrap());
-        let options = PullOptions {
-            deadline: Some(Duration::from_millis(deadline_ms)),
-            ..PullOptions::default()
-        };
+        let options = pull_within(Duration::from_millis(deadline_ms));
         let _default = tracing::subscriber::set_default(subscriber.finish());
         // A busy machine may miss the short deadline.
         let _ = (rows.table).pull_f32(&vec![1; keys], &mut vec![0.0; keys], &options);
@@ -232,7 +226,7 @@ fn a_client_with_only_warm_pulls_follows_the_map() {
     let before = rows.table.map().revision;
     std::thread::scope(|scope| {
         let mneme = dev.mneme();
-        scope.spawn(move || mneme.ok(&["table", "set", "t", "--max-rows", "1000"]));
+        scope.spawn(move || mneme.ok("table set t --max-rows 1000"));
         let until = Instant::now() + SOON;
         while rows.table.map().revision == before {
             assert_eq!(rows.lane(1), 5.0);
@@ -250,7 +244,7 @@ fn a_taken_port_costs_only_speed() {
     trio.servers[0] = trio.server(0);
     wait_until(SOON, "the warning and the status", || {
         trio.servers[0].stderr().contains("cannot use TCP at")
-            && trio.mneme().ok(&["status"]).stdout.contains("tcp off")
+            && trio.mneme().ok("status").stdout.contains("tcp off")
     });
 }
 

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use mneme_client::{Optimizer, PathChoice, PullOptions, PushMode, PushOptions, TableSpec};
+use mneme_client::{Optimizer, PathChoice, PullOptions, PushMode, PushOptions};
 use mneme_net::limits::{RDMA_BULK_READS, RDMA_PAIR_LARGE_BLOCKS, RDMA_RECEIVE_SLOTS};
 use mneme_net::rdma::fake::Faults;
 use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse};
-use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd};
+use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd, with_shards};
 use mneme_tests::wait_until;
 
 use super::rig::{PATIENCE, Rig, scattered, values};
@@ -61,14 +61,7 @@ fn a_silent_node_leaves_staging_memory_for_the_others() {
     // Each row takes a large block.
     const DIM: u32 = 10_000;
     let rig = Rig::new(2);
-    rig.fill(
-        TableSpec {
-            shards: 2,
-            ..hashed("t", DIM, Optimizer::None)
-        },
-        100,
-        true,
-    );
+    rig.fill(with_shards(2, hashed("t", DIM, Optimizer::None)), 100, true);
     let table = &Rows::open(&rig.client(PathChoice::Rdma), "t");
     rig.read(table, &Vec::from_iter(0..100));
     let node = |key: u64| table.table.where_key(key).unwrap().node;

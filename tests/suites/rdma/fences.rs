@@ -7,16 +7,13 @@ use mneme_client::{
 };
 use mneme_net::rdma::fake::Faults;
 use mneme_proto::rdma::{PairAddress, RdmaRequest, RdmaResponse, Window};
-use mneme_tests::rows::{Rows, dense};
+use mneme_tests::rows::{Rows, dense, with_shards};
 use mneme_tests::wait_until;
 
 use super::rig::{PATIENCE, Rig, values};
 
 fn small(name: &str) -> TableSpec {
-    TableSpec {
-        shards: 1,
-        ..dense(name, 100, 4, Optimizer::None)
-    }
+    with_shards(1, dense(name, 100, 4, Optimizer::None))
 }
 
 /// Pulls key 1, and delays its READ while `meanwhile` runs.

@@ -1,7 +1,7 @@
 //! READs of a replicated table while its primaries change.
 
-use mneme_client::{CreateOptions, PathChoice, TableSpec};
-use mneme_tests::rows::{Rows, hashed, sgd};
+use mneme_client::{CreateOptions, PathChoice};
+use mneme_tests::rows::{Rows, hashed, sgd, with_shards};
 
 use super::rig::Rig;
 use crate::replicas::workload::{self, KEYS};
@@ -10,10 +10,7 @@ use crate::replicas::workload::{self, KEYS};
 #[test]
 fn reads_follow_a_fail_over() {
     let mut rig = Rig::new(3);
-    let spec = TableSpec {
-        shards: 8,
-        ..hashed("t", 1, sgd(1.0))
-    };
+    let spec = with_shards(8, hashed("t", 1, sgd(1.0)));
     let (client, options) = (rig.client(PathChoice::Quic), CreateOptions::default());
     client.create_table_with(spec, options.replicas(2)).unwrap();
     let pushers = [PathChoice::Quic, PathChoice::Rdma].map(|p| Rows::open(&rig.client(p), "t"));

@@ -5,7 +5,7 @@ use mneme_client::{
     ClientConfig, Missing, Optimizer, PathChoice, PathKind, PullOptions, PushMode, PushOptions,
     Rdma, TableSpec, Values,
 };
-use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd};
+use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd, with_shards};
 
 use super::rig::{Rig, scattered, values};
 
@@ -73,10 +73,7 @@ fn a_hint_follows_pushes_deletes_and_growth() {
     let client = rig.client(PathChoice::Rdma);
     let table = Rows::create(
         &client,
-        in_memory(TableSpec {
-            shards: 1,
-            ..hashed("t", 4096, sgd(1.0))
-        }),
+        in_memory(with_shards(1, hashed("t", 4096, sgd(1.0)))),
     );
     assert_eq!(table.lane(7), 0.0);
     for step in 1..=50u8 {
@@ -139,10 +136,7 @@ fn a_shard_over_max_mr_size_has_several_windows() {
     rig.limits.region_bytes_max = 2 << 20;
     rig.start_node();
     rig.fill(
-        TableSpec {
-            shards: 1,
-            ..dense("t", 20_000, 66, Optimizer::None)
-        },
+        with_shards(1, dense("t", 20_000, 66, Optimizer::None)),
         20_000,
         true,
     );

@@ -14,9 +14,8 @@ fn copies_are_placed_counted_and_refused() {
     let mut fleet = Fleet::start(&[]);
     for options in ["--domain a", "--domain a", "--domain b"] {
         let setup = NodeSetup {
-            mib: 256,
             options,
-            ..NodeSetup::default()
+            ..NodeSetup::with_mib(256)
         };
         fleet.add(setup).line("ready");
     }
@@ -134,10 +133,7 @@ fn an_import_does_not_empty_a_table_that_it_cannot_fill() {
     fleet.refused("import t t.npz --replace", &["--min-replicas"]);
     fleet.ok("table set t --min-replicas 1");
     rows.assign(&[0], &[1.0; 256]);
-    let small = NodeSetup {
-        mib: 8,
-        ..NodeSetup::default()
-    };
+    let small = NodeSetup::with_mib(8);
     fleet.add(small).line("ready");
     fleet.refused("import t t.npz --replace", &["memory", "n2"]);
     assert_eq!(rows.count(), 8192);

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use mneme_client::{ClientError, PushOptions, Refusal};
+use mneme_client::{ClientError, Refusal};
 use mneme_proto::frame::PushMode;
 use mneme_tests::fleet::{Fleet, NodeSetup};
 use mneme_tests::hosts::Hosts;
 use mneme_tests::limits::SOON;
-use mneme_tests::rows::Rows;
+use mneme_tests::rows::{Rows, push_within};
 use mneme_tests::wait_until;
 
 use super::workload::{self, DEADLINE, Progress};
@@ -15,7 +15,7 @@ use super::{create, equal_copies, heal, revive, rounds, three_nodes, under_load}
 
 /// Runs `fault` under 8 pushers, a reader by frame and a reader in place, on a new table `t`.
 fn round(fleet: &mut Fleet, options: &str, fault: impl FnOnce(&mut Fleet, &Progress)) -> Duration {
-    fleet.mneme().run(&["table", "drop", "t"]);
+    fleet.mneme().run("table drop t");
     create(fleet, "t", options);
     let held_up = under_load(fleet, fault);
     equal_copies(fleet, "t");
@@ -102,9 +102,8 @@ fn a_primary_goes_on_without_a_backup_that_is_cut_off() {
         let mut fleet = Fleet::start_at(&hosts.address(4), &[]);
         for host in 1..=3 {
             let setup = NodeSetup {
-                mib: 256,
                 host: Some((hosts.namespace(host), hosts.address(host))),
-                ..NodeSetup::default()
+                ..NodeSetup::with_mib(256)
             };
             fleet.add(setup).line("ready");
         }
@@ -121,10 +120,7 @@ fn a_primary_goes_on_without_a_backup_that_is_cut_off() {
 }
 
 fn push(rows: &Rows, keys: &[u64], deadline: Duration) -> Result<(), ClientError> {
-    let options = PushOptions {
-        deadline: Some(deadline),
-        ..PushOptions::default()
-    };
+    let options = push_within(deadline);
     let gradients = vec![-1.0; keys.len()];
     let pushed = rows
         .table
@@ -158,10 +154,7 @@ fn a_very_large_push_reaches_every_copy() {
     let table = "--kind hashed --dtype f32 --dim 1024 --optimizer adam --shards 1";
     fleet.ok(&format!("table create t {table} --replicas 3"));
     let (rows, keys) = (Rows::open(&fleet.client(), "t"), Vec::from_iter(0..2200));
-    let options = PushOptions {
-        deadline: Some(SOON),
-        ..PushOptions::default()
-    };
+    let options = push_within(SOON);
     let gradients = vec![1.0; keys.len() * 1024];
     let pushed = rows
         .table
@@ -197,10 +190,7 @@ fn copies_have_the_same_state_and_string_ids() {
     let mut fleet = three_nodes();
     let table = "--kind hashed --key-type string --dtype f32 --dim 2 --optimizer adam --shards 4";
     let ids: Vec<String> = (0..200).map(|n| format!("user/{n}")).collect();
-    let options = PushOptions {
-        deadline: Some(DEADLINE),
-        ..PushOptions::default()
-    };
+    let options = push_within(DEADLINE);
     let step = |rows: &Rows| {
         let pushed = rows
             .table

@@ -14,9 +14,8 @@ fn entries_go_by_tcp_to_the_backups_that_accept_it() {
     let mut fleet = Fleet::start(&[]);
     for options in ["", "--tcp off"] {
         let setup = NodeSetup {
-            mib: 256,
             options,
-            ..NodeSetup::default()
+            ..NodeSetup::with_mib(256)
         };
         fleet.add(setup).line("ready");
     }

@@ -9,14 +9,6 @@ use mneme_tests::wait_until;
 
 use super::{create, equal_copies, heal, three_nodes, under_load, workload};
 
-fn add_node(fleet: &mut Fleet) {
-    let setup = NodeSetup {
-        mib: 256,
-        ..NodeSetup::default()
-    };
-    fleet.add(setup).line("ready");
-}
-
 fn shards(fleet: &Fleet) -> Vec<u64> {
     let of = |node| fleet.node(node)["shards"].as_u64().unwrap();
     (0..fleet.nodes.len()).map(of).collect()
@@ -79,7 +71,7 @@ fn everything_that_a_rollback_needs_moves_with_a_table() {
     };
     import(&fleet, 1.0, "");
     import(&fleet, 2.0, "--no-publish");
-    add_node(&mut fleet);
+    fleet.add(NodeSetup::with_mib(256)).line("ready");
     let blocked = fleet.ok("node drain n0");
     assert!(
         blocked["moves"][0]["waits_for"]
@@ -116,13 +108,13 @@ fn a_drain_shows_its_progress_keeps_its_limit_and_is_cancelled() {
         "table create u --kind hashed --dtype f32 --dim 1",
         &["node"],
     );
-    add_node(&mut fleet);
+    fleet.add(NodeSetup::with_mib(256)).line("ready");
     wait_until(SOON, "an estimate", || {
         let status = fleet.ok("status");
         let is_slow = status["copied_bytes_per_s"].as_u64() < Some(100 << 10);
         is_slow && status["seconds_left"].as_u64() > Some(20)
     });
-    let shown = fleet.mneme().ok(&["status"]).stdout;
+    let shown = fleet.mneme().ok("status").stdout;
     assert!(
         shown.contains("draining") && shown.contains("left to copy, about"),
         "{shown}"

@@ -71,7 +71,7 @@ fn a_node_that_stays_away_is_replaced_after_the_wait() {
     create(&fleet, "ids", string_ids);
     fleet.ok("push ids --mode assign --keys a,b,c,d,e,f --values [[1],[2],[3],[4],[5],[6]]");
     fleet.lose(0);
-    let shown = fleet.mneme().ok(&["status"]).stdout;
+    let shown = fleet.mneme().ok("status").stdout;
     assert!(shown.contains("node 'n0' may come back for 29"), "{shown}");
     assert_ne!(fleet.node(0)["shards"], 0);
 
@@ -131,12 +131,10 @@ fn a_removed_copy_is_kept_and_is_the_last_resort() {
     fleet.restart(0).line("ready");
 
     // The node with the listed copies may come back, until an operator says that it will not.
-    let early = fleet
-        .mneme()
-        .run(&["table", "recover", "t", "--accept-loss"]);
+    let early = fleet.mneme().run("table recover t --accept-loss");
     assert!(early.stderr.contains("dead node 'n1'"), "{early:?}");
     fleet.ok("node remove n1");
-    let planned = fleet.mneme().run(&["table", "recover", "t"]);
+    let planned = fleet.mneme().run("table recover t");
     assert_eq!(planned.code, 1);
     assert!(
         planned.stdout.contains("removed before"),

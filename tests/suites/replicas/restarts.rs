@@ -106,7 +106,7 @@ fn a_node_is_stoppable_only_if_every_shard_goes_on() {
     create(&fleet, "copied", "--replicas 2");
     assert_eq!(fleet.ok("node stoppable n0")["stoppable"], true);
     let obstacle = |fleet: &Fleet, field: &str| {
-        let refused = fleet.mneme().run(&["node", "stoppable", "n0", "--json"]);
+        let refused = fleet.mneme().run("node stoppable n0 --json");
         assert_eq!(refused.code, 1);
         refused.json()["tables"][0][field].clone()
     };

@@ -95,7 +95,7 @@ fn scrub(fleet: &Fleet, count: usize, origin: &str) {
 
 /// Checks that a scrub of `t` fails with these words.
 fn fails(fleet: &Fleet, words: &str) {
-    let output = fleet.mneme().run(&["table", "scrub", "t"]);
+    let output = fleet.mneme().run("table scrub t");
     assert!(
         output.code == 1 && output.stderr.contains(words),
         "{output:?}"
@@ -106,14 +106,6 @@ fn fails(fleet: &Fleet, words: &str) {
 fn check_stopped(fleet: &mut Fleet, node: usize) {
     fleet.stop(node);
     fleet.ok(&format!("server check --data n{node}"));
-}
-
-fn add_node(fleet: &mut Fleet) {
-    let setup = NodeSetup {
-        mib: 256,
-        ..NodeSetup::default()
-    };
-    fleet.add(setup).line("ready");
 }
 
 #[test]
@@ -234,7 +226,7 @@ fn a_repair_needs_no_file_of_a_version() {
             let bad = files(&fleet.path("n0"), word);
             bad.iter().for_each(|file| damage(file));
         }
-        add_node(&mut fleet);
+        fleet.add(NodeSetup::with_mib(256)).line("ready");
         fleet.lose(1);
         fleet.ok("node drain n1 --wait");
         fleet.lose(0);
@@ -249,7 +241,7 @@ fn a_joiner_takes_replaced_rows_from_the_copy_that_has_them_intact() {
     let mut fleet = Fleet::start(&[256; 2]);
     create(&fleet, "--replicas 2");
     remove(&seal(&fleet, 2)[0]);
-    add_node(&mut fleet);
+    fleet.add(NodeSetup::with_mib(256)).line("ready");
     fleet.ok("node drain n0 --wait");
     fleet.lose(1);
     fleet.ok("table rollback t");
@@ -263,9 +255,8 @@ fn a_joiner_waits_for_the_source_that_does_not_answer() {
     hosts.at(4, || {
         let mut fleet = Fleet::start_at(&hosts.address(4), &[]);
         let on = |host| NodeSetup {
-            mib: 256,
             host: Some((hosts.namespace(host), hosts.address(host))),
-            ..NodeSetup::default()
+            ..NodeSetup::with_mib(256)
         };
         fleet.add(on(1)).line("ready");
         fleet.add(on(2)).line("ready");
@@ -289,7 +280,7 @@ fn a_move_waits_for_a_file_that_cannot_be_opened_at_present() {
     let (file, aside) = (seal(&fleet, 1).remove(0), fleet.path("file"));
     fs::rename(&file, &aside).unwrap();
     std::os::unix::fs::symlink(&file, &file).unwrap();
-    add_node(&mut fleet);
+    fleet.add(NodeSetup::with_mib(256)).line("ready");
     fleet.refused("node drain n0 --wait", &["cannot be read"]);
     fs::rename(aside, file).unwrap();
     wait_until(SOON, "an empty node", || fleet.node(0)["shards"] == 0);
@@ -306,7 +297,7 @@ fn a_previous_version_that_is_not_in_memory_moves_too() {
     fleet.ok("table drop from");
     fleet.setup(0).mib = 40;
     fleet.restart(0).line("ready");
-    add_node(&mut fleet);
+    fleet.add(NodeSetup::with_mib(256)).line("ready");
     fleet.ok("node drain n0 --wait");
     fleet.ok("table rollback t");
 }
@@ -322,7 +313,7 @@ fn a_shard_moves_off_a_node_whose_writes_hang() {
     let pipe = replaced.parent().unwrap().with_file_name("table.tmp");
     let made = std::process::Command::new("mkfifo").arg(pipe).status();
     assert!(made.unwrap().success());
-    add_node(&mut fleet);
+    fleet.add(NodeSetup::with_mib(256)).line("ready");
     fleet.ok("node drain n0 --wait");
     fleet.lose(0);
     check_rows(&fleet);

@@ -3,12 +3,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use mneme_client::PushOptions;
 use mneme_proto::frame::PushMode;
 use mneme_tests::fleet::{Fleet, NodeSetup};
 use mneme_tests::hosts::{LoopDisk, SmallDisk};
 use mneme_tests::limits::SOON;
-use mneme_tests::rows::Rows;
+use mneme_tests::rows::{Rows, push_within};
 use mneme_tests::{http, wait_until};
 
 use super::{create, equal_copies, heal, sealed, workload};
@@ -23,9 +22,8 @@ fn fleet_on(disk: &Path) -> Fleet {
     let mut fleet = Fleet::start(&[]);
     for data in [Some(disk.join("data")), None, None] {
         let setup = NodeSetup {
-            mib: 256,
             data,
-            ..NodeSetup::default()
+            ..NodeSetup::with_mib(256)
         };
         fleet.add(setup).line("ready");
     }
@@ -34,23 +32,13 @@ fn fleet_on(disk: &Path) -> Fleet {
 
 /// Adds 1 to keys of all shards, and returns the count that they all have then.
 fn count(rows: &Rows) -> f32 {
-    let options = PushOptions {
-        deadline: Some(TAKEN_OVER),
-        ..PushOptions::default()
-    };
+    let options = push_within(TAKEN_OVER);
     let keys = Vec::from_iter(0..KEYS as u64);
     let pushed = (rows.table).push(PushMode::Gradient, &keys, &[-1.0; KEYS], &options);
     pushed.unwrap_or_else(|error| panic!("no copy took over: {error}"));
     let counts = workload::pull(rows, &keys);
     assert_eq!(counts, [counts[0]; KEYS]);
     counts[0]
-}
-
-fn causes(fleet: &Fleet) -> Vec<String> {
-    let problems = fleet.client().health().unwrap().nodes.into_iter();
-    problems
-        .map(|p| format!("{} {}", p.node, p.cause))
-        .collect()
 }
 
 fn leads(fleet: &Fleet, table: &str) -> bool {
@@ -73,7 +61,7 @@ fn a_primary_on_a_hung_disk_is_replaced_and_comes_back() {
 
     let frozen = disk.freeze();
     assert_eq!([count(&twice), count(&alone)], [2.0; 2]);
-    assert_eq!(causes(&fleet), ["n0 disk_hung"]);
+    assert_eq!(fleet.problems(), ["n0 disk_hung"]);
     let series = "mneme_catalogue_node_problems{node=\"n0\",cause=\"disk_hung\"}";
     assert_eq!(http::series(&fleet.meta.metrics(), series), Some(1.0));
     let shards = fleet.node(0)["shards"].as_u64();
@@ -84,7 +72,7 @@ fn a_primary_on_a_hung_disk_is_replaced_and_comes_back() {
     fleet.ok("node undrain n0");
 
     drop(frozen);
-    wait_until(SOON, "a recovery", || causes(&fleet).is_empty());
+    wait_until(SOON, "a recovery", || fleet.problems().is_empty());
     heal(&fleet);
     assert_eq!(count(&twice), 3.0);
     assert_eq!(equal_copies(&fleet, "twice"), (2, 2));
@@ -95,9 +83,8 @@ fn copies_in_one_failure_domain_are_reported_until_they_can_move_apart() {
     let mut fleet = Fleet::start(&[]);
     for options in ["--domain a", "--domain a", "--domain b"] {
         let setup = NodeSetup {
-            mib: 256,
             options,
-            ..NodeSetup::default()
+            ..NodeSetup::with_mib(256)
         };
         fleet.add(setup).line("ready");
     }
@@ -123,7 +110,7 @@ fn a_node_with_a_full_disk_gives_way_and_can_be_drained() {
     let _filler = disk.fill();
     wait_until(TAKEN_OVER, "other primaries", || !leads(&fleet, "t"));
     assert_eq!(count(&rows), 2.0);
-    assert_eq!(causes(&fleet), ["n0 disk_full"]);
+    assert_eq!(fleet.problems(), ["n0 disk_full"]);
     fleet.ok("node drain n0 --wait");
     heal(&fleet);
     assert_eq!(count(&rows), 3.0);
@@ -142,7 +129,7 @@ fn all_copies_on_a_failed_disk_are_made_again_at_once() {
     let (keys, values) = sealed::import(&fleet);
     disk.fail();
     wait_until(2 * SOON, "an empty node", || fleet.node(0)["shards"] == 0);
-    assert_eq!(causes(&fleet), ["n0 disk_failed"]);
+    assert_eq!(fleet.problems(), ["n0 disk_failed"]);
     assert_eq!([count(&alone), count(&twice)], [2.0; 2]);
     assert_eq!(
         workload::pull(&Rows::open(&fleet.client(), "t"), &keys),

@@ -7,11 +7,11 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use mneme_client::{ClientError, PullOptions, PushOptions};
+use mneme_client::ClientError;
 use mneme_proto::frame::PushMode;
 use mneme_proto::mix64::mix64;
 use mneme_tests::limits::SOON;
-use mneme_tests::rows::Rows;
+use mneme_tests::rows::{Rows, pull_within, push_within};
 use mneme_tests::wait_until;
 
 pub const KEYS: u64 = 10_000;
@@ -64,10 +64,7 @@ const fn shard_of(key: u64) -> u64 {
 }
 
 fn push_all_shards(rows: &Rows, client: usize, progress: &Progress) -> Vec<Push> {
-    let options = PushOptions {
-        deadline: Some(DEADLINE),
-        ..PushOptions::default()
-    };
+    let options = push_within(DEADLINE);
     let mut pushes = Vec::new();
     while progress.goes_on(client) {
         let is_in_shard = |key: &u64| shard_of(*key) == pushes.len() as u64 % (1 << SHARD_BITS);
@@ -89,10 +86,7 @@ fn push_all_shards(rows: &Rows, client: usize, progress: &Progress) -> Vec<Push>
 }
 
 pub fn pull(rows: &Rows, keys: &[u64]) -> Vec<f32> {
-    let options = PullOptions {
-        deadline: Some(DEADLINE),
-        ..PullOptions::default()
-    };
+    let options = pull_within(DEADLINE);
     let mut counts = vec![f32::NAN; keys.len()];
     let pulled = rows.table.pull_f32(keys, &mut counts, &options);
     pulled.unwrap_or_else(|error| panic!("a pull failed: {error}"));

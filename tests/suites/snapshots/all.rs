@@ -18,10 +18,6 @@ use super::*;
 
 const SMALL: &str = "--kind hashed --dtype f32 --dim 2 --optimizer adagrad --shards 1";
 
-fn words(line: &str) -> Vec<&str> {
-    line.split_whitespace().collect()
-}
-
 fn names(fleet: &Fleet) -> Vec<String> {
     let listed = fleet.ok("snapshot list shared");
     let name = |info: &Value| info["name"].as_str().unwrap().to_owned();
@@ -75,7 +71,7 @@ fn a_series_goes_on_while_tables_come_go_and_fall_sick() {
     fleet.ok("table set new --opt restoring=true");
     for name in ["c", "d", "e"] {
         let line = nightly(name);
-        let failed = fleet.mneme().run(&words(&line));
+        let failed = fleet.mneme().run(&line);
         assert!(
             failed.code == 1 && failed.stderr.contains("it lacks default/new"),
             "{failed:?}"
@@ -218,9 +214,7 @@ fn the_next_leader_knows_the_ages_and_who_is_missing() {
     fleet.restart(0).line("ready");
     let (first, before) = leader(&mut fleet, &[0, 1, 2], 3.0);
     assert!(!before.contains("_age_seconds{"), "{before}");
-    let failed = fleet
-        .mneme()
-        .run(&words("snapshot create --all --to ./all --json"));
+    let failed = fleet.mneme().run("snapshot create --all --to ./all --json");
     assert_eq!(failed.code, 1, "{failed:?}");
     assert_eq!(failed.json()["left_out"][0]["table"], "default/lost");
     let taken = fleet.ok("table describe t")["last_snapshot_ms"].clone();
@@ -283,11 +277,9 @@ fn a_client_takes_what_it_may_read_and_never_the_catalogue() {
         "repository grant shared ann admin",
         "snapshot create --all --to shared --name whole",
     ] {
-        admin.ok(&words(line));
+        admin.ok(line);
     }
-    let own = ann.json(&words(
-        "snapshot create --all --to shared --since latest --keep 1",
-    ));
+    let own = ann.json("snapshot create --all --to shared --since latest --keep 1");
     assert_eq!(
         (&own["tables"], &own["catalogue"]),
         (&json!(["t"]), &json!(false))
@@ -296,7 +288,7 @@ fn a_client_takes_what_it_may_read_and_never_the_catalogue() {
         (&own["since"], &own["pruned"]["removed"]),
         (&Value::Null, &json!([]))
     );
-    ann.ok(&words("snapshot verify shared@whole"));
+    ann.ok("snapshot verify shared@whole");
 
     let backup = files(&folder, "catalogue").remove(0);
     let id = SnapshotId::parse(&backup.file_name().unwrap().to_str().unwrap()[..16]).unwrap();
@@ -319,9 +311,5 @@ fn a_client_takes_what_it_may_read_and_never_the_catalogue() {
         );
     }
     std::fs::write(&backup, "damaged").unwrap();
-    admin.refused(
-        1,
-        &words("snapshot verify shared@whole"),
-        &["catalogue is damaged"],
-    );
+    admin.refused(1, "snapshot verify shared@whole", &["catalogue is damaged"]);
 }

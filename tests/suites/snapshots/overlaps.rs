@@ -164,7 +164,7 @@ fn a_half_restored_table_takes_only_assigns_and_is_marked() {
     push(PushMode::Assign, row).unwrap();
     fleet.refused("import t t.npz", &["being restored"]);
     assert_eq!(fleet.ok("table list")["tables"][0]["restoring"], true);
-    let status = fleet.mneme().ok(&["status"]).stdout;
+    let status = fleet.mneme().ok("status").stdout;
     assert!(status.contains("restore incomplete"), "{status}");
     fleet.ok("snapshot restore shared@a --replace");
     assert!(tables.iter().all(|table| pull(table).is_ok()));

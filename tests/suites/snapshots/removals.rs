@@ -5,7 +5,7 @@ use super::*;
 const NEW: &str = "--kind hashed --dtype f32 --dim 1 --optimizer sgd --shards 4";
 
 fn said(fleet: &Fleet, line: &str) -> String {
-    fleet.mneme().ok(&Vec::from_iter(line.split(' '))).stdout
+    fleet.mneme().ok(line).stdout
 }
 
 #[test]

@@ -4,10 +4,6 @@ use mneme_tests::{Mneme, Trio};
 
 use super::*;
 
-fn words(line: &str) -> Vec<&str> {
-    line.split_whitespace().collect()
-}
-
 /// I-13
 #[test]
 fn each_level_allows_its_commands() {
@@ -16,7 +12,7 @@ fn each_level_allows_its_commands() {
     let folder = trio.folder().join("shared");
     std::fs::create_dir(&folder).unwrap();
     let add = format!("repository add shared {}", folder.display());
-    ann.refused(1, &words(&add), &["permission denied"]);
+    ann.refused(1, &add, &["permission denied"]);
     for line in [
         &add,
         &format!("table create t {}", KINDS[0].1),
@@ -24,7 +20,7 @@ fn each_level_allows_its_commands() {
         "grant t ann write",
         "snapshot create t --to shared --name first",
     ] {
-        admin.ok(&words(line));
+        admin.ok(line);
     }
     let commands = [
         "snapshot restore shared@first --as own-LEVEL",
@@ -33,31 +29,27 @@ fn each_level_allows_its_commands() {
     ];
     for (allowed, level) in ["none", "read", "write", "admin"].into_iter().enumerate() {
         admin.ok(&["repository", "grant", "shared", "ann", level]);
-        let listed = ann.json(&["repository", "list"]);
+        let listed = ann.json("repository list");
         assert_eq!(listed.as_array().unwrap().len(), allowed.min(1));
         for (at, command) in commands.iter().enumerate() {
             let line = command.replace("LEVEL", level);
             match at < allowed {
-                true => ann.ok(&words(&line)),
-                false => ann.refused(1, &words(&line), &["repository 'shared'"]),
+                true => ann.ok(&line),
+                false => ann.refused(1, &line, &["repository 'shared'"]),
             };
         }
     }
     ann.refused(
         1,
-        &words("snapshot create secret --to shared"),
+        "snapshot create secret --to shared",
         &["permission denied"],
     );
     ann.refused(
         1,
-        &words("snapshot restore shared --replace"),
+        "snapshot restore shared --replace",
         &["not administer it"],
     );
-    ann.refused(
-        1,
-        &words("repository remove shared"),
-        &["permission denied"],
-    );
+    ann.refused(1, "repository remove shared", &["permission denied"]);
 }
 
 #[test]
@@ -136,7 +128,7 @@ fn a_directory_that_the_nodes_do_not_share_gives_no_snapshot() {
 fn a_url_never_becomes_a_local_folder() {
     let trio = Trio::start();
     let mneme = trio.mneme();
-    mneme.ok(&words(&format!("table create t {}", KINDS[0].1)));
+    mneme.ok(&format!("table create t {}", KINDS[0].1));
     for (code, line) in [
         (2, "dev --data s3://bucket/data"),
         (2, "dev --memory file:s3://bucket/pool,size=4MiB"),
@@ -148,6 +140,6 @@ fn a_url_never_becomes_a_local_folder() {
         (1, "export t gs://localhost/rows.npy"),
         (1, "import t s3:/bucket/rows.npy"),
     ] {
-        mneme.refused(code, &words(line), &["URL"]);
+        mneme.refused(code, line, &["URL"]);
     }
 }
