@@ -2,6 +2,7 @@
 
 mod by_hand;
 mod console;
+mod deadlines;
 mod dtypes;
 mod examples;
 mod files;
