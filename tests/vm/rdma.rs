@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use mneme_client::blocking::Client;
-use mneme_client::{ClientConfig, Optimizer, PathChoice, TableSpec};
+use mneme_client::{ClientConfig, Optimizer, PathChoice};
 use mneme_tests::files::{Tensor, write_safetensors};
 use mneme_tests::guest::{Guest, python, shell};
 use mneme_tests::limits::SOON;
