@@ -23,7 +23,8 @@ static void pull_words(const char *raw, const char *f32) {
     OK(mneme_pull_async(words, keys, KEYS, values, sizeof values, NULL,
                         WITH(pull_options, .flags = MNEME_PULL_F32),
                         WITH(completion, .word = &word), NULL));
-    CHECK(wait_for(&word) == MNEME_DONE && equals(f32, values, sizeof values));
+    CHECK(wait_for(&word) == MNEME_DONE);
+    CHECK(equals(f32, values, sizeof values));
 }
 
 void pulls(void) {
