@@ -56,7 +56,10 @@ pub enum ImportError {
         cause: Box<ClientError>,
     },
     /// The caller's progress function stopped the import.
-    #[error("interrupted before all rows were stored")]
+    #[error(
+        "interrupted before all rows were stored: run it again, because a mutable table that it \
+         was filling or replacing may be incomplete"
+    )]
     Interrupted,
 }
 

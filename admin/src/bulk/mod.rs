@@ -124,5 +124,6 @@ mod tests {
         let mut source = Interrupting(&signal);
         let copied = copy(&mut source, &mut |_| Ok(()), &mut |_| signal.get());
         assert!(matches!(copied, Err(ImportError::Interrupted)));
+        assert!(copied.unwrap_err().to_string().contains("run it again"));
     }
 }
