@@ -78,10 +78,10 @@ impl Node {
             }
         }
         let mut tasks = JoinSet::new();
-        let scheduler = Arc::new(Semaphore::new(TABLES_AT_ONCE));
+        let permits = Arc::new(Semaphore::new(TABLES_AT_ONCE));
         for (table, map) in maps {
             let node = Arc::clone(&self);
-            let turn = Arc::clone(&scheduler).acquire_owned().await;
+            let turn = Arc::clone(&permits).acquire_owned().await;
             tasks.spawn(async move {
                 let follow = async {
                     node.local_copies

@@ -137,12 +137,12 @@ const fn next(row: u64, rows: u64) -> u64 {
 
 /// The time per turn in the faster of two runs, since one may be interrupted. Each run starts with
 /// cold caches, because all memory looks alike once it is cached.
-fn per_turn_ns(shard: &SealedShard, scheduler: usize, mut run: impl FnMut()) -> u32 {
+fn per_turn_ns(shard: &SealedShard, turns: usize, mut run: impl FnMut()) -> u32 {
     let once = |_| {
         shard.evict();
         let start = clock::now();
         run();
-        clock::since(start).as_nanos() as u64 / scheduler as u64
+        clock::since(start).as_nanos() as u64 / turns as u64
     };
     let best = (0..2).map(once).min();
     best.and_then(|ns| u32::try_from(ns).ok())

@@ -130,7 +130,11 @@ impl<B: Background> Service<B> {
                 request: SnapshotRequest::Read { .. },
                 ..
             } => self.read_in_background(context, request).await?,
-            _ => self.control_in_background(caller, request).await?,
+            _ if named.is_some() || matches!(request, NodeRequest::Repository { .. }) => {
+                self.control_in_background(caller, request).await?
+            }
+            // No grant was checked, so a new request without a table needs a case of its own.
+            _ => return Err(malformed("the request names no table")),
         };
         Ok(control_answer(&answer))
     }

@@ -45,7 +45,7 @@ struct Opened {
     url: String,
     store: Store,
     /// Permits to write a piece of a lane.
-    scheduler: Semaphore,
+    permits: Semaphore,
     /// The threads of its writers. They have a low priority, so that pulls come first.
     threads: NiceThreads,
 }
@@ -260,7 +260,7 @@ impl Snapshots {
         Ok(Arc::new(Opened {
             url: url.to_owned(),
             store: block_in_place(|| Store::repository(name, url, buffers, is_server_known))?,
-            scheduler: Semaphore::new(LANES_WORKING_MAX),
+            permits: Semaphore::new(LANES_WORKING_MAX),
             threads: NiceThreads::start("mneme-snapshot", LANE_NICENESS).map_err(internal)?,
         }))
     }

@@ -36,7 +36,7 @@ impl Writer {
 
     /// Waits until this lane may hold a thread and a piece, and then calls `work`.
     async fn in_turn<T>(&self, work: impl FnOnce() -> T) -> T {
-        let _turn = self.repository.scheduler.acquire().await;
+        let _turn = self.repository.permits.acquire().await;
         block_in_place(work)
     }
 
@@ -101,12 +101,12 @@ impl Writer {
 
     /// After each read of the base it writes saved rows, and lets other lanes have their turns.
     async fn read_base(&self, shard: ShardIndex, to: &mut LaneWriter<'_>) -> Result<(), Refusal> {
-        let scheduler = &self.repository.scheduler;
-        let mut turn = scheduler.acquire().await.ok();
+        let permits = &self.repository.permits;
+        let mut turn = permits.acquire().await.ok();
         let between = |to: &mut LaneWriter<'_>| {
             while self.step(to, false)? {}
             drop(turn.take());
-            turn = block_on(scheduler.acquire()).ok();
+            turn = block_on(permits.acquire()).ok();
             Ok(())
         };
         block_in_place(|| to.read_base(shard, between))

@@ -55,7 +55,7 @@ pub struct RdmaSharing {
     ports: Ports,
     domains: Domains,
     /// Bounds the concurrent blocking calls of each [`DeviceWork`].
-    scheduler: [Semaphore; 2],
+    permits: [Semaphore; 2],
     failures: AtomicU64,
     /// Until this time, further failures are counted but not logged.
     quiet_ms: AtomicU64,
@@ -128,7 +128,7 @@ impl RdmaSharing {
             places: FairSemaphore::new(RDMA_PAIRS_MAX, 0),
             ports: Ports::default(),
             domains: Domains::default(),
-            scheduler: [RDMA_CALLS_AT_ONCE; 2].map(Semaphore::new),
+            permits: [RDMA_CALLS_AT_ONCE; 2].map(Semaphore::new),
             failures: AtomicU64::new(0),
             quiet_ms: AtomicU64::new(0),
         }
@@ -168,7 +168,7 @@ impl RdmaSharing {
 
     /// Waits for a permit to run one blocking device operation of this kind.
     pub async fn turn(&self, work: DeviceWork) -> SemaphorePermit<'_> {
-        self.scheduler[work as usize]
+        self.permits[work as usize]
             .acquire()
             .await
             .expect("nobody closes it")
