@@ -78,5 +78,6 @@ def test_the_unit_takes_the_drop_in_of_the_page(tmp_path: pathlib.Path) -> None:
 
 def test_the_tarball_unpacks_into_usr_local(packages: pathlib.Path, tmp_path: pathlib.Path) -> None:
     unpack = f"tar -xf {packages}/*.tar.gz -C /usr/local --strip-components 1 --no-overwrite-dir\n"
+    unpack += "test -f /usr/local/share/doc/mneme/examples/c/engram.cpp\n"
     lines = in_overlays(tmp_path, f"prefix=/usr/local\n{unpack}ldconfig\n{CHECKS}")
     assert lines == [run(MNEME, "--version").strip(), "describe"]
