@@ -8,6 +8,7 @@ use futures::future::try_join_all;
 use mneme_host::clock;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::ShardIndex;
+use mneme_proto::map::TableMap;
 use mneme_proto::recovery::{CopyDigest, LogPosition};
 
 use super::Table;
@@ -156,9 +157,10 @@ impl Table {
             !node.dead && !copy.lost && (!is_sealed || copy.region.is_some())
         });
         nodes.retain(|(route, _)| !route.dead);
+        let sealed = is_sealed.then(|| router.map());
         let mut asking = Vec::new();
         for (route, _) in &nodes {
-            let digests = self.digests(route, is_sealed, until);
+            let digests = self.digests(route, sealed.as_ref(), until);
             asking.push(self.cached().while_alive(route, digests));
         }
         let mut copies = BTreeMap::<_, Vec<_>>::new();
@@ -178,14 +180,23 @@ impl Table {
         Ok(copies)
     }
 
+    /// `sealed` is the map of a sealed table.
     async fn digests(
         &self,
         route: &Arc<NodeRoute>,
-        is_sealed: bool,
+        sealed: Option<&TableMap>,
         until: Instant,
     ) -> Result<Vec<CopyDigest>, ClientError> {
-        if is_sealed {
+        if let Some(map) = sealed {
             let served = self.inspect(route, until).await?.served.into_iter();
+            // Around a publish or a rollback, a node may serve another version than the map's.
+            let served = served.filter(|(shard, region)| {
+                let sets = map.shards.get(shard.0 as usize).into_iter();
+                let mut listed = sets
+                    .flat_map(|set| &set.replicas)
+                    .flat_map(|copy| &copy.region);
+                listed.any(|listed| listed.generation == region.generation)
+            });
             return Ok(Vec::from_iter(served.map(|(shard, region)| CopyDigest {
                 shard,
                 position: LogPosition::default(),

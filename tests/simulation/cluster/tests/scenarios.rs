@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mneme_client::{
-    ClientError, CreateOptions, Dtype, Initializer, LoadRows, PullOptions, PushMode, PushOptions,
-    RowSchema, Table, TableKind, TableSpec,
+    ClientError, CreateOptions, Dtype, Initializer, LoadAt, LoadRows, PullOptions, PushMode,
+    PushOptions, RowSchema, Table, TableKind, TableSpec,
 };
 use mneme_cluster_simulation::{Fault, Scene, play, play_with_shared_pools};
 use mneme_proto::maintenance::Maintenance;
@@ -326,5 +326,21 @@ fn sealed_rows_come_from_all_near_copies_and_from_a_far_one_in_need() {
         }
         let are_spread = async || reads_from(&NODES).await;
         scene.within(30, "all copies", are_spread).await;
+    });
+}
+
+#[test]
+fn a_node_that_has_yet_to_hear_of_a_publish_has_no_different_copies() {
+    play(1, 3, async |scene| {
+        let table = create(scene, "t", 3, 1).await;
+        scene.strike("node3", Fault::Distance).await;
+        let keys = keys();
+        for version in 1..3 {
+            let mut loader = table.load(LoadRows::Keys(&keys), None).await.unwrap();
+            let rows = [version; 4 * KEYS];
+            loader.put(LoadAt::Keys(&keys), &rows).await.unwrap();
+            loader.publish().await.unwrap();
+            assert!(table.verify(None).await.unwrap().is_equal());
+        }
     });
 }
