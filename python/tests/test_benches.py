@@ -1,4 +1,4 @@
-"""The runner behind `make bench`, with scripts in place of the built programs."""
+"""The runner behind `make bench`, with scripts in place of the built programs, and `map_scale`."""
 
 from __future__ import annotations
 
@@ -41,3 +41,10 @@ def test_every_program_has_a_section(tmp_path: Path) -> None:
     }
     programs |= {path.stem for path in BENCHES.glob("src/bin/*")}
     assert programs <= set(run(tmp_path, "--list").stdout.split())
+
+
+def test_the_simulated_nodes_of_map_scale_fit_the_catalogue_and_the_client() -> None:
+    target = BENCHES.parent / os.environ.get("CARGO_TARGET_DIR", "target")
+    command = [target / "debug/map_scale", "--nodes", "4", "--tables", "1", "--keys", "10"]
+    printed = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
+    assert "one change reaches a client" in printed.stdout, printed.stderr

@@ -22,6 +22,7 @@ use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, NodeRegistration, PoolReport, ShardReport, ShardStatus,
     TableRef,
 };
+use mneme_proto::heartbeat::Vitals;
 use mneme_proto::ids::{
     Epoch, Generation, Incarnation, NodeId, RegionId, ShardId, ShardIndex, TableGeneration, TableId,
 };
@@ -103,7 +104,7 @@ async fn run(options: Options) -> Result<()> {
     let config = config(folder.path(), &catalogue)?;
     let client = Client::connect(config.clone()).await?;
     let tables = cluster.time_reload(&client, options.tables).await?;
-    cluster.time_change(&client, &tables[0]).await?;
+    cluster.time_change(&tables[0]).await?;
     let start = Instant::now();
     for key in 0..options.keys {
         let table = &tables[(key % tables.len() as u64) as usize];
@@ -253,16 +254,24 @@ impl Cluster {
 
     /// Renews a node's lease until the run ends. A refused heartbeat is only reported.
     async fn renew(mut self, node: Registered) {
+        let mut vitals = Vitals::default();
         while timeout(RENEWAL, self.stopped.changed()).await.is_err() {
             let heartbeat = CatalogueRequest::Heartbeat {
                 node: node.node,
                 incarnation: node.incarnation,
                 pools: vec![pool()],
                 disk: Default::default(),
-                vitals: Default::default(),
+                vitals: vitals.clone(),
             };
-            if let Err(error) = self.ask(&node.peer, heartbeat).await {
-                eprintln!("{}: {error}", node.peer);
+            match self.ask(&node.peer, heartbeat).await {
+                // Like a real node, it then asks only for what has changed.
+                Ok(CatalogueResponse::Alive {
+                    revision, roster, ..
+                }) => {
+                    vitals.assigned = revision;
+                    vitals.roster = roster.map_or(vitals.roster, |roster| roster.digest);
+                }
+                other => eprintln!("{}: {other:?}", node.peer),
             }
         }
     }
@@ -407,12 +416,16 @@ impl Cluster {
     }
 
     /// Times a change of one table, until a watching client has the new map.
-    async fn time_change(&self, client: &Client, table: &Table) -> Result<()> {
+    async fn time_change(&self, table: &Table) -> Result<()> {
         let from = self.member.view().revision();
         let spec = table.spec();
         let start = Instant::now();
-        let rows_max = [("max-rows".to_owned(), "1000000000".to_owned())];
-        client.set_table(&spec.name, &rows_max).await?;
+        // A client's `set_table` would ask the simulated nodes to confirm.
+        let change = CatalogueRequest::SetTable {
+            table: table_ref(0),
+            options: vec![("max-rows".into(), "1000000000".into())],
+        };
+        self.ask(&self.admin, change).await?;
         while table.spec() == spec {
             tokio::task::yield_now().await;
         }
@@ -436,8 +449,9 @@ fn table_ref(table: u32) -> TableRef {
     }
 }
 
+/// Nothing dials it. It is on loopback, so that no mistake reaches another host.
 fn address(node: u32) -> String {
-    format!("10.0.{}.{}:7401", node / 250, node % 250)
+    format!("127.1.{}.{}:7401", node / 250, node % 250)
 }
 
 fn pool() -> PoolReport {
