@@ -4,6 +4,7 @@
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
 
+use mneme_macros::serializable;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::grant::Grant;
@@ -15,18 +16,8 @@ use crate::revocation::Revocation;
 use crate::tenant::TenantLimits;
 
 /// The contents of a backup.
-#[derive(
-    Debug,
-    Clone,
-    Default,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CatalogueBackup {
     /// The cluster.
@@ -53,17 +44,8 @@ pub struct CatalogueBackup {
 }
 
 /// A tenant in a backup.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TenantBackup {
     /// The tenant's name.
     pub name: String,
@@ -76,17 +58,8 @@ pub struct TenantBackup {
 }
 
 /// A table in a backup.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TableBackup {
     /// The table's id; none if it has yet to be created.
     pub id: Option<TableId>,
@@ -110,17 +83,8 @@ pub struct SnapshotNote {
 }
 
 /// How far a snapshot of all tables has come.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BackupStage {
     /// It has begun. A job that never succeeds is overdue from its first attempt.
     Begun,

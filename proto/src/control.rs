@@ -6,6 +6,7 @@
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
 
+use mneme_macros::serializable;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::backup::{CatalogueBackup, LastSnapshot, SnapshotNote};
@@ -37,17 +38,8 @@ pub use crate::status::{
 };
 
 /// A table by name (with its tenant) or by id.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TableRef {
     /// By name, in a tenant.
     Name { tenant: String, name: String },
@@ -65,17 +57,8 @@ impl std::fmt::Display for TableRef {
 }
 
 /// What a starting node still holds of a shard, from its data directory.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Held {
     /// A sealed generation, whole, with this digest.
     Sealed {
@@ -91,17 +74,8 @@ pub enum Held {
 }
 
 /// What a starting node holds.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HeldShard {
     /// The shard.
     pub shard: ShardId,
@@ -110,17 +84,8 @@ pub struct HeldShard {
 }
 
 /// A node introduces itself; the answer gives it an incarnation.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeRegistration {
     /// The node's name, as in its certificate.
     pub name: String,
@@ -140,17 +105,8 @@ pub struct NodeRegistration {
 }
 
 /// The status of a shard on a node.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ShardStatus {
     /// The shard is served from this region, as the node describes it.
     Serving(Descriptor),
@@ -159,17 +115,8 @@ pub enum ShardStatus {
 }
 
 /// A node's report on one shard.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardReport {
     /// The shard.
     pub shard: ShardId,
@@ -182,17 +129,8 @@ pub struct ShardReport {
 }
 
 /// One replica's sealed contents, as `publish` must find them (I-8).
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SealedReplica {
     /// Which shard.
     pub shard: ShardIndex,
@@ -205,18 +143,8 @@ pub struct SealedReplica {
 }
 
 /// A copy that is taken out of its replica set, or was.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CopyRemoval {
     /// The shard.
     pub shard: ShardIndex,
@@ -452,17 +380,8 @@ pub struct SealedVersion {
 }
 
 /// What changed.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
     /// A table was made, or its map changed.
     Table(TableId),

@@ -1,23 +1,12 @@
 //! Element types of planes.
 
-use rkyv::{Archive, Deserialize, Serialize};
+use mneme_macros::{Word, serializable};
 
 use crate::schema_error::SchemaError;
 
 /// Element type of a plane.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Hash,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Word)]
 #[serde(rename_all = "lowercase")]
 pub enum Dtype {
     /// IEEE 754 binary32: the arithmetic type.
@@ -58,20 +47,6 @@ impl Dtype {
             Self::F32 => 4,
             Self::F16 | Self::Bf16 => 2,
             Self::F8e4m3 | Self::F8e5m2 | Self::I8 | Self::U8 => 1,
-        }
-    }
-
-    /// The type's name on the command line and in JSON.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::F32 => "f32",
-            Self::F16 => "f16",
-            Self::Bf16 => "bf16",
-            Self::F8e4m3 => "f8e4m3",
-            Self::F8e5m2 => "f8e5m2",
-            Self::I8 => "i8",
-            Self::U8 => "u8",
         }
     }
 

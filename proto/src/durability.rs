@@ -3,24 +3,13 @@
 use std::fmt;
 use std::str::FromStr;
 
-use rkyv::{Archive, Deserialize, Serialize};
+use mneme_macros::{Word, serializable};
 
 use crate::schema_error::SchemaError;
 
 /// Where a table's mutable rows are when a push is acknowledged. Sealed rows are always on disk.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    Default,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Word)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Durability {
@@ -34,15 +23,6 @@ pub enum Durability {
 impl Durability {
     /// The name of the table option that sets the durability.
     pub const OPTION: &str = "durability";
-
-    /// The value's name on the command line and in JSON.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::Memory => "memory",
-            Self::Disk => "disk",
-        }
-    }
 
     /// The `(name, value)` option that sets a table to this durability.
     #[must_use]

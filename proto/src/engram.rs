@@ -28,7 +28,7 @@
 mod geometry;
 mod pcg64;
 
-use rkyv::{Archive, Deserialize, Serialize};
+use mneme_macros::serializable;
 
 pub use geometry::{EngramGeometry, EngramModel};
 
@@ -37,17 +37,8 @@ use crate::mix64::mix64;
 use crate::schema_error::SchemaError;
 
 /// How token ids become row ids of a table. Its JSON form is that of `golden/engram.json`.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngramSpec {
     /// The exclusive upper bound of hashed ids (after compression, if there is a vocabulary map).
     pub vocab: u64,
@@ -66,17 +57,8 @@ pub struct EngramSpec {
 }
 
 /// The hash parameters of one layer.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EngramLayer {
     /// The layer's number in the model.
     pub layer: u32,
@@ -91,18 +73,8 @@ pub struct EngramLayer {
 }
 
 /// Identifies the vocabulary map that a table was made with.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VocabularyDigest {
     /// Ids of the tokenizer: the map's length.
     pub tokens: u64,

@@ -16,6 +16,7 @@
 //! control  = one rkyv archive (see `control`), CRC32C in the frame header
 //! ```
 
+use mneme_macros::Word;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
@@ -215,7 +216,7 @@ impl FrameHeader {
 }
 
 /// What a pull does with a key that has no row.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Word)]
 #[repr(u8)]
 pub enum Missing {
     /// Answer the table's default row, status `default`; store nothing.
@@ -228,16 +229,6 @@ pub enum Missing {
 }
 
 impl Missing {
-    /// The policy's name on the command line.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::Default => "default",
-            Self::Error => "error",
-            Self::Init => "init",
-        }
-    }
-
     /// The policy of a wire byte.
     #[must_use]
     pub const fn from_byte(byte: u8) -> Option<Self> {
@@ -251,7 +242,7 @@ impl Missing {
 }
 
 /// What a pull says of one key. No variant will be added: programs may match all of them.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Word)]
 #[repr(u8)]
 pub enum Status {
     /// The key's own row.
@@ -273,20 +264,10 @@ impl Status {
             _ => None,
         }
     }
-
-    /// The status's name in JSON and in printed tables.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::Found => "found",
-            Self::Default => "default",
-            Self::Missing => "missing",
-        }
-    }
 }
 
 /// What a push does with its payload.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Word)]
 #[repr(u8)]
 pub enum PushMode {
     /// One optimizer step per key. Payload: f32 x dim per key.
@@ -309,17 +290,6 @@ impl PushMode {
             3 => Some(Self::Assign),
             4 => Some(Self::Delete),
             _ => None,
-        }
-    }
-
-    /// The mode's name on the command line.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::Gradient => "gradient",
-            Self::Add => "add",
-            Self::Assign => "assign",
-            Self::Delete => "delete",
         }
     }
 }

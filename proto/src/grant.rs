@@ -4,7 +4,7 @@
 //! them on every request. A principal without a grant learns nothing about the table, not even
 //! whether it exists (I-13).
 
-use rkyv::{Archive, Deserialize, Serialize};
+use mneme_macros::{Word, serializable};
 
 use crate::control::NodeRequest;
 use crate::frame::Missing;
@@ -15,21 +15,8 @@ use crate::rdma::{Purpose, RdmaRequest};
 pub const AUDIT_TARGET: &str = "mneme::audit";
 
 /// What a grant allows. Each level includes those below it.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Word)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
     /// Read the table's map, rows and statistics.
@@ -43,16 +30,6 @@ pub enum Level {
 impl Level {
     /// All of them, the lowest first.
     pub const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Admin];
-
-    /// The level's name on the command line and in JSON.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::Read => "read",
-            Self::Write => "write",
-            Self::Admin => "admin",
-        }
-    }
 
     /// What it lets a principal do, as a verb.
     #[must_use]
@@ -75,17 +52,8 @@ impl Level {
 }
 
 /// What one client principal may do with a table.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Grant {
     /// The name in the client's certificate, `TENANT/NAME` for that name in one tenant only, or
     /// `tenant:NAME` for all clients of a tenant.

@@ -1,22 +1,13 @@
 //! What is wrong with nodes that run, and with tables that are served.
 
+use mneme_macros::serializable;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::ids::{NodeId, TableId};
 
 /// Why a node that renews its lease cannot do its work.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Sickness {
     /// Its disk completes no write.

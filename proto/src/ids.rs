@@ -3,15 +3,13 @@
 //! All are plain integers with stable little-endian encodings. `Generation` and `Incarnation`
 //! are never reused (I-6); `Epoch`, `Revision` and `LogIndex` only grow.
 
-use rkyv::{Archive, Deserialize, Serialize};
+use mneme_macros::serializable;
 
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident($inner:ty)) => {
         $(#[$doc])*
-        #[derive(
-            Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default,
-            Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
-        )]
+        #[serializable]
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
         #[serde(transparent)]
         pub struct $name(pub $inner);
 
@@ -93,21 +91,8 @@ id! {
 }
 
 /// A shard of a table: the unit of placement.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId {
     /// The table.
     pub table: TableId,

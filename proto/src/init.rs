@@ -3,22 +3,13 @@
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
 
-use rkyv::{Archive, Deserialize, Serialize};
+use mneme_macros::serializable;
 
 use crate::schema_error::SchemaError;
 
 /// The initial value of a new row: a pure function of the seed, the table id and the key.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq)]
 #[serde(rename_all = "lowercase")]
 pub enum Initializer {
     /// All zeros.

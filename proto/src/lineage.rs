@@ -3,6 +3,7 @@
 //! A catalogue that is started from an old copy of its directory gives out revisions a second time.
 //! Its leaders have other ids, however, so a node can tell that it is not the one that it followed.
 
+use mneme_macros::serializable;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::health::NodeHealth;
@@ -11,18 +12,8 @@ use crate::limits::LEADERS_KEPT;
 use crate::map::NodeEntry;
 
 /// One leader in a [`Lineage`].
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Leader {
     /// Drawn at random by the leader.
     pub id: u64,
@@ -33,18 +24,8 @@ pub struct Leader {
 }
 
 /// A point in a catalogue's history.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Position {
     /// The id of the leader.
     pub leader: u64,
@@ -53,18 +34,8 @@ pub struct Position {
 }
 
 /// A catalogue's history up to a revision. It has no leaders before cluster version 2.
-#[derive(
-    Debug,
-    Clone,
-    Default,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Lineage {
     /// The last [`LEADERS_KEPT`] leaders, oldest first.
     pub leaders: Vec<Leader>,

@@ -4,22 +4,14 @@
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
 
+use mneme_macros::{Word, serializable};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::version::CLUSTER_VERSION_FIRST;
 
 /// An operator's change. Each is answered with the [`MaintenanceStatus`] after it.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Maintenance {
     /// Move all copies off a node and give it no new ones, or end that.
     Drain { node: String, drains: bool },
@@ -35,18 +27,8 @@ pub enum Maintenance {
 }
 
 /// The settings of a whole cluster.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ClusterSettings {
     /// How long a node may be away before its copies are made again on other nodes.
@@ -72,17 +54,8 @@ impl Default for ClusterSettings {
 }
 
 /// The cluster versions that a process speaks.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Versions {
     /// The lowest.
@@ -129,20 +102,8 @@ impl Default for Versions {
 }
 
 /// Why copies move.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Word)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum MoveCause {
@@ -158,21 +119,6 @@ pub enum MoveCause {
     Relocate,
     /// The cluster is being rebalanced.
     Rebalance,
-}
-
-impl MoveCause {
-    /// The cause's name in JSON and in printed tables.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::Repair => "repair",
-            Self::Trim => "trim",
-            Self::Drain => "drain",
-            Self::Tier => "tier",
-            Self::Relocate => "relocate",
-            Self::Rebalance => "rebalance",
-        }
-    }
 }
 
 /// The moves of one table that have the same cause, origin and state.

@@ -5,7 +5,7 @@
 //! its table's [`Layout`](crate::layout::Layout). Because a cluster can have a million shards,
 //! facts that many regions share are stored once, and long lists are [`Packed`].
 
-use rkyv::{Archive, Deserialize, Serialize};
+use mneme_macros::{Word, serializable};
 
 use crate::grant::Grant;
 use crate::ids::{
@@ -23,19 +23,8 @@ pub use crate::medium::{
 };
 
 /// The state of a table.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Hash,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Word)]
 #[serde(rename_all = "lowercase")]
 pub enum TableState {
     /// The table's nodes are making its shards.
@@ -54,34 +43,9 @@ pub enum TableState {
 pub const LOADING_REMEDY: &str =
     "nothing is published yet: load it (import --seal), or make it mutable (table reset)";
 
-impl TableState {
-    /// The state's name in JSON and in printed tables.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::Creating => "creating",
-            Self::Mutable => "mutable",
-            Self::Sealed => "sealed",
-            Self::Lost => "lost",
-            Self::Loading => "loading",
-        }
-    }
-}
-
 /// State of a region, as in its header page.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Hash,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[serde(rename_all = "lowercase")]
 pub enum RegionState {
     /// Rows are being loaded; not readable.
@@ -99,17 +63,8 @@ pub enum RegionState {
 /// The catalogue's description of a region. The kind of memory and the paths to it are in the
 /// [`Medium`] of the node's pool. The layout of the slots follows from the table:
 /// [`Layout::of`](crate::layout::Layout::of).
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Descriptor {
     /// The region.
     pub region: RegionId,
@@ -128,17 +83,8 @@ pub struct Descriptor {
 }
 
 /// A storage node as a map names it.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeEntry {
     /// The node.
     pub node: NodeId,
@@ -157,19 +103,8 @@ pub struct NodeEntry {
 }
 
 /// The role of a member of a replica set.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Hash,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[serde(rename_all = "lowercase")]
 pub enum ReplicaRole {
     /// Orders pushes and serves reads.
@@ -179,17 +114,8 @@ pub enum ReplicaRole {
 }
 
 /// A replica of a shard.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaEntry {
     /// Index into [`TableMap::nodes`].
     pub node: u32,
@@ -209,17 +135,8 @@ pub struct ReplicaEntry {
 }
 
 /// A shard with its replicas.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardEntry {
     /// Epoch of the replica set (I-3).
     pub epoch: Epoch,
@@ -242,9 +159,8 @@ impl ShardEntry {
 }
 
 /// Everything that a client needs to reach a table's rows.
-#[derive(
-    Debug, Clone, PartialEq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq)]
 pub struct TableMap {
     /// The cluster.
     pub cluster: ClusterId,

@@ -1,23 +1,13 @@
 //! Kinds of memory and the paths to it. They are described once per pool, not per region.
 
+use mneme_macros::{Word, serializable};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::ids::PoolId;
 
 /// A kind of memory.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Hash,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[serde(rename_all = "lowercase")]
 pub enum Tier {
     /// The host's own DRAM.
@@ -74,40 +64,21 @@ impl TierChoice {
 }
 
 /// Which hosts see each other's stores.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Hash,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Word)]
 #[serde(rename_all = "kebab-case")]
 pub enum Coherence {
     /// Threads and processes of one host.
     Host,
     /// All hosts on the pool.
+    #[word = "multi-host"]
     MultiHost,
     /// None between hosts: only sealed regions may be shared.
+    #[word = "sealed-only"]
     SealedOnly,
 }
 
 impl Coherence {
-    /// The value's name in a pool's description.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::Host => "host",
-            Self::MultiHost => "multi-host",
-            Self::SealedOnly => "sealed-only",
-        }
-    }
-
     /// Whether other hosts may map a region, given whether it is `sealed`.
     #[must_use]
     pub const fn reaches_hosts(self, sealed: bool) -> bool {
@@ -119,19 +90,8 @@ impl Coherence {
 }
 
 /// A way to reach rows.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Hash,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Word)]
 #[serde(rename_all = "lowercase")]
 pub enum PathKind {
     /// Load/store on mapped memory.
@@ -142,32 +102,9 @@ pub enum PathKind {
     Quic,
 }
 
-impl PathKind {
-    /// The path's name on the command line.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::Local => "local",
-            Self::Rdma => "rdma",
-            Self::Quic => "quic",
-        }
-    }
-}
-
 /// Where a cost figure comes from.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Hash,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[serde(rename_all = "lowercase")]
 pub enum CostOrigin {
     /// Set by an operator or a default.
@@ -179,19 +116,8 @@ pub enum CostOrigin {
 }
 
 /// What a path costs: `setup_us` once, then `fixed_ns + rows * row_ns + KiB * kib_ns` a call.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Hash,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct PathCost {
     /// Per call.
     pub fixed_ns: u32,
@@ -214,17 +140,8 @@ impl PathCost {
 }
 
 /// One path to a region.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PathEntry {
     /// Which path.
     pub kind: PathKind,
@@ -288,17 +205,8 @@ impl PathEntry {
 
 /// The properties that all regions of a node's pool share: the kind of memory, and every path to it
 /// with its cost.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Medium {
     /// Kind of memory.
     pub tier: Tier,

@@ -3,10 +3,11 @@
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
 
+use mneme_macros::Word;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The role of a member in the catalogue's Raft group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize, Word)]
 pub enum MemberRole {
     /// The member votes and is the leader.
     Leader,
@@ -16,19 +17,6 @@ pub enum MemberRole {
     Standby,
     /// The member waits to be admitted. Its disk is not the one that its member number had before.
     Waiting,
-}
-
-impl MemberRole {
-    /// The role's name.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::Leader => "leader",
-            Self::Voter => "voter",
-            Self::Standby => "standby",
-            Self::Waiting => "waiting",
-        }
-    }
 }
 
 /// A member of the catalogue.

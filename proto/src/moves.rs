@@ -7,6 +7,7 @@
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
 
+use mneme_macros::serializable;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::ids::{
@@ -48,17 +49,8 @@ pub struct MoveEntry {
 }
 
 /// How a move has ended at a node.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MoveEnd {
     /// From the primary: the joiner holds every committed entry, and no entry is committed without
     /// it. If the primary hands over, it has stopped serving.
@@ -74,17 +66,8 @@ pub enum MoveEnd {
 }
 
 /// A node's request to end a move.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FinishedMove {
     /// The shard.
     pub shard: ShardIndex,

@@ -6,61 +6,46 @@
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
 
-use rkyv::{Archive, Deserialize, Serialize};
+use mneme_macros::serializable;
 
 use crate::schema_error::SchemaError;
 
-/// Adds the derives that all types in a table's spec share.
-macro_rules! described {
-    ($($(#[$meta:meta])* pub enum $name:ident { $($body:tt)* })*) => {$(
-        $(#[$meta])*
-        #[derive(
-            Debug, Clone, Copy, PartialEq, Archive, Serialize, Deserialize,
-            serde::Serialize, serde::Deserialize,
-        )]
-        #[serde(rename_all = "snake_case")]
-        pub enum $name { $($body)* }
-    )*};
+/// The source of Adam's step number.
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq)]
+#[serde(rename_all = "snake_case")]
+pub enum StepBy {
+    /// Each row counts its own steps, in its state.
+    Row,
+    /// The caller sends the step number with each push.
+    Caller,
 }
 
-described! {
-    /// The source of Adam's step number.
-    pub enum StepBy {
-        /// Each row counts its own steps, in its state.
-        Row,
-        /// The caller sends the step number with each push.
-        Caller,
-    }
+/// The position of eps in Adam's formula.
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq)]
+#[serde(rename_all = "snake_case")]
+pub enum EpsForm {
+    /// `lr * m^ / (sqrt(v^) + eps)`.
+    Standard,
+    /// `lr * sqrt(c2) / c1 * m / (sqrt(v) + eps)`, as in torch.optim.SparseAdam.
+    TorchSparse,
+}
 
-    /// The position of eps in Adam's formula.
-    pub enum EpsForm {
-        /// `lr * m^ / (sqrt(v^) + eps)`.
-        Standard,
-        /// `lr * sqrt(c2) / c1 * m / (sqrt(v) + eps)`, as in torch.optim.SparseAdam.
-        TorchSparse,
-    }
-
-    /// What weight decay acts on.
-    pub enum Decay {
-        /// The gradient: `g += weight_decay * w`.
-        L2,
-        /// The row: `w *= 1 - lr * weight_decay`.
-        Decoupled,
-    }
+/// What weight decay acts on.
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq)]
+#[serde(rename_all = "snake_case")]
+pub enum Decay {
+    /// The gradient: `g += weight_decay * w`.
+    L2,
+    /// The row: `w *= 1 - lr * weight_decay`.
+    Decoupled,
 }
 
 /// Options of adam and adamw.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Adam {
     /// Learning rate.
     pub lr: f64,
@@ -79,17 +64,8 @@ pub struct Adam {
 }
 
 /// The optimizer that a node runs on pushed gradients. Its arithmetic is f32.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq)]
 #[serde(rename_all = "snake_case", tag = "name")]
 pub enum Optimizer {
     /// None: assign, add and delete only; a gradient is refused.

@@ -4,6 +4,7 @@
 //! A node keeps a [`TableRecord`] beside the rows of each of its tables, and sends all of them in
 //! [`NodeRecords`] to a catalogue that is still empty.
 
+use mneme_macros::{Word, serializable};
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::control::{Held, PoolReport};
@@ -22,17 +23,8 @@ use crate::schema::TableSpec;
 use crate::table_options::TableOptions;
 
 /// A replica in a record.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReplicaRecord {
     /// Index into [`TableRecord::nodes`].
     pub node: u32,
@@ -47,17 +39,8 @@ pub struct ReplicaRecord {
 }
 
 /// A shard in a record.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardRecord {
     /// Epoch of the replica set.
     pub epoch: Epoch,
@@ -234,7 +217,7 @@ pub struct PlannedNode {
 }
 
 /// The outcome of a rebuild for one table.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize, Word)]
 pub enum Fate {
     /// All of its rows are there.
     Whole,
@@ -245,19 +228,6 @@ pub enum Fate {
     /// One of the table's nodes answered and has no record of it: the table was dropped, or never
     /// created.
     Dropped,
-}
-
-impl Fate {
-    /// The name shown on the command line.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::Whole => "whole",
-            Self::Partly => "partly",
-            Self::Lost => "lost",
-            Self::Dropped => "dropped",
-        }
-    }
 }
 
 /// A table in a plan.

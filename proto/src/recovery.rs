@@ -1,5 +1,6 @@
 //! What the catalogue knows of a node's disk, and what a node says of shards that it cannot serve.
 
+use mneme_macros::serializable;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::ids::{Epoch, LogIndex, Revision, ShardId, ShardIndex, TableGeneration, TableId};
@@ -7,19 +8,8 @@ use crate::map::Descriptor;
 use crate::retention::RetentionReport;
 
 /// How far a copy of a mutable shard has come.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    Default,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LogPosition {
     /// The copy's last committed entry. With durability `disk` that entry is fsynced.
     pub index: LogIndex,
@@ -28,18 +18,8 @@ pub struct LogPosition {
 }
 
 /// The position of one copy on a node.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CopyPosition {
     /// The shard.
     pub shard: ShardId,

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use rkyv::{Archive, Deserialize, Serialize};
+use mneme_macros::serializable;
 
 use crate::grant::Level;
 use crate::ids::{Epoch, ShardIndex, TableGeneration};
@@ -17,17 +17,8 @@ use crate::table_limits::MAX_BYTES;
 use crate::tenant::{Quota, over_quota_line, split_name};
 
 /// Why a request was refused. A refused request, or refused part of one, changed nothing.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-    thiserror::Error,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refusal {
     /// The peers' protocol versions differ.

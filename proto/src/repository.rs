@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use rkyv::{Archive, Deserialize, Serialize};
+use mneme_macros::serializable;
 
 use crate::grant::{Grant, Level};
 use crate::grantee::Grantee;
@@ -19,17 +19,8 @@ pub const S3_SCHEME: &str = "s3://";
 const URL_BYTES_MAX: usize = 1024;
 
 /// A place for snapshots that the nodes read and write.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Repository {
     /// The name by which callers choose it.
     pub name: String,
@@ -51,17 +42,8 @@ impl Repository {
 }
 
 /// A change of the catalogue's list of repositories.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RepositoryChange {
     /// Add a repository. It has no effect if the name has this URL already.
     Add { name: String, url: String },

@@ -4,7 +4,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use rkyv::{Archive, Deserialize, Serialize};
+use mneme_macros::{Word, serializable};
 
 use crate::limits::{
     ADMIT_AFTER_MAX, EVICTED_AHEAD_ONE_IN, EVICTED_AHEAD_ROWS_MAX, SKETCH_BYTES,
@@ -12,104 +12,88 @@ use crate::limits::{
 };
 use crate::schema::{SchemaError, TableKind, TableSpec};
 
-/// Derives what a value needs to be sent in messages and stored in records.
-macro_rules! stored {
-    ($($item:item)*) => {$(
-        #[derive(
-            Debug, Clone, Copy, PartialEq, Eq,
-            Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
-        )]
-        $item
-    )*};
+/// Which rows a table removes at its limit.
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Word)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Eviction {
+    /// Those whose last push is longest ago.
+    Lru,
+    /// Those with the fewest pushes, and among these the oldest.
+    Lfu,
 }
 
-stored! {
-    /// Which rows a table removes at its limit.
-    #[serde(rename_all = "lowercase")]
-    #[non_exhaustive]
-    pub enum Eviction {
-        /// Those whose last push is longest ago.
-        Lru,
-        /// Those with the fewest pushes, and among these the oldest.
-        Lfu,
-    }
+/// A table's rules for admitting and removing rows. By default it admits every key and removes
+/// no row.
+///
+/// ```
+/// use std::time::Duration;
+/// use mneme_proto::retention::{Eviction, Retention};
+///
+/// let retention = Retention::default()
+///     .with_admit_after(3)
+///     .with_ttl(Duration::from_secs(7 * 86_400))
+///     .with_eviction(Eviction::Lru);
+/// assert!(retention.removes_rows());
+/// ```
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct Retention {
+    /// The gradient or add push at which a key gets its row; 0 means the first.
+    pub admit_after: u32,
+    /// The memory for counting the pushes of keys without a row, for all shards together; 0
+    /// means [`SKETCH_BYTES_DEFAULT`].
+    pub sketch_bytes: u64,
+    /// The time without a push after which a row is removed.
+    pub ttl_ms: Option<u64>,
+    /// Which rows are removed at the table's limit. Without it, new rows are refused there.
+    pub evict: Option<Eviction>,
+}
 
-    /// A table's rules for admitting and removing rows. By default it admits every key and removes
-    /// no row.
-    ///
-    /// ```
-    /// use std::time::Duration;
-    /// use mneme_proto::retention::{Eviction, Retention};
-    ///
-    /// let retention = Retention::default()
-    ///     .with_admit_after(3)
-    ///     .with_ttl(Duration::from_secs(7 * 86_400))
-    ///     .with_eviction(Eviction::Lru);
-    /// assert!(retention.removes_rows());
-    /// ```
-    #[derive(Default)]
-    #[non_exhaustive]
-    pub struct Retention {
-        /// The gradient or add push at which a key gets its row; 0 means the first.
-        pub admit_after: u32,
-        /// The memory for counting the pushes of keys without a row, for all shards together; 0
-        /// means [`SKETCH_BYTES_DEFAULT`].
-        pub sketch_bytes: u64,
-        /// The time without a push after which a row is removed.
-        pub ttl_ms: Option<u64>,
-        /// Which rows are removed at the table's limit. Without it, new rows are refused there.
-        pub evict: Option<Eviction>,
-    }
+/// The time of a shard, by which the stamps of its rows become ages.
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct AgeClock {
+    /// The stamp of the present.
+    pub now: u64,
+    /// No row counts as older than this stamp: an option was switched on then. 0 if the shard
+    /// has had its options from the start.
+    pub since: u64,
+}
 
-    /// The time of a shard, by which the stamps of its rows become ages.
-    #[derive(Default)]
-    pub struct AgeClock {
-        /// The stamp of the present.
-        pub now: u64,
-        /// No row counts as older than this stamp: an option was switched on then. 0 if the shard
-        /// has had its options from the start.
-        pub since: u64,
-    }
+/// What the rules have done to a table or shard since it was created or reset.
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct RetentionCounts {
+    /// Rows that keys got by being pushed often enough.
+    pub admitted: u64,
+    /// Gradients and values to add that were dropped, because their key had no row yet.
+    pub refused: u64,
+    /// Rows that were removed for their age.
+    pub expired: u64,
+    /// Rows that were removed at the limit.
+    pub evicted: u64,
+}
 
-    /// What the rules have done to a table or shard since it was created or reset.
-    #[derive(Default)]
-    #[non_exhaustive]
-    pub struct RetentionCounts {
-        /// Rows that keys got by being pushed often enough.
-        pub admitted: u64,
-        /// Gradients and values to add that were dropped, because their key had no row yet.
-        pub refused: u64,
-        /// Rows that were removed for their age.
-        pub expired: u64,
-        /// Rows that were removed at the limit.
-        pub evicted: u64,
-    }
-
-    /// The counts and the memory of the primaries of a table, on one node or on all.
-    #[derive(Default)]
-    #[non_exhaustive]
-    pub struct RetentionReport {
-        /// What the rules have done.
-        pub counts: RetentionCounts,
-        /// The memory of the sketches. A shard makes its sketch when it first counts a key.
-        pub sketch_bytes: u64,
-        /// The keys whose pushes the sketches are counting.
-        pub sketch_keys: u64,
-        /// The memory of ages and counts, which lies outside the pools.
-        pub usage_bytes: u64,
-    }
+/// The counts and the memory of the primaries of a table, on one node or on all.
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct RetentionReport {
+    /// What the rules have done.
+    pub counts: RetentionCounts,
+    /// The memory of the sketches. A shard makes its sketch when it first counts a key.
+    pub sketch_bytes: u64,
+    /// The keys whose pushes the sketches are counting.
+    pub sketch_keys: u64,
+    /// The memory of ages and counts, which lies outside the pools.
+    pub usage_bytes: u64,
 }
 
 impl Eviction {
-    /// The name on the command line and in JSON.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::Lru => "lru",
-            Self::Lfu => "lfu",
-        }
-    }
-
     /// The rank of a row at the stamp `now`. Rows of lower ranks are evicted first. Ranks of
     /// different shards can be compared.
     #[inline]

@@ -1,21 +1,12 @@
 //! Revoked certificates, as the catalogue and the nodes store them.
 
-use rkyv::{Archive, Deserialize, Serialize};
+use mneme_macros::serializable;
 
 use crate::ids::Revision;
 
 /// Revokes the certificates of one name that were issued up to a given time. Later ones stay valid.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Revocation {
     /// The name in the certificates, or `TENANT/NAME` for those of one tenant only.
     pub name: String,
@@ -26,18 +17,8 @@ pub struct Revocation {
 }
 
 /// All certificates that are revoked.
-#[derive(
-    Debug,
-    Clone,
-    Default,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Revocations {
     /// The catalogue's revision when the list was last changed; 0 if it never was.
     pub changed: Revision,

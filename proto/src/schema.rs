@@ -6,7 +6,7 @@
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
 
-use rkyv::{Archive, Deserialize, Serialize};
+use mneme_macros::{Word, serializable};
 
 use crate::dense::DenseLayout;
 pub use crate::dtype::Dtype;
@@ -22,17 +22,8 @@ pub use crate::string_ids::KeyType;
 use crate::table_limits::TableLimits;
 
 /// One column group of a row.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plane {
     /// The plane's name; `values` for a table made with `--dtype` and `--dim`.
     pub name: String,
@@ -43,17 +34,8 @@ pub struct Plane {
 }
 
 /// The columns of a row.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RowSchema {
     /// At least one plane; values are concatenated in this order.
     pub planes: Vec<Plane>,
@@ -156,18 +138,8 @@ impl Plane {
 }
 
 /// How keys map to rows.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[serde(rename_all = "lowercase")]
 pub enum TableKind {
     /// Any u64 key, rows made on demand.
@@ -180,19 +152,8 @@ pub enum TableKind {
 }
 
 /// How the results of gradients and sums are rounded to a dtype narrower than f32.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Default,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Word)]
 #[serde(rename_all = "lowercase")]
 pub enum Rounding {
     /// To nearest, ties to even. Updates of less than half a unit in the last place are lost.
@@ -203,21 +164,9 @@ pub enum Rounding {
     Stochastic,
 }
 
-impl Rounding {
-    /// The mode's name on the command line and in JSON.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::Nearest => "nearest",
-            Self::Stochastic => "stochastic",
-        }
-    }
-}
-
 /// The definition of a table, with all effective settings.
-#[derive(
-    Debug, Clone, PartialEq, Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq)]
 pub struct TableSpec {
     /// The table's name, unique within the tenant.
     pub name: String,

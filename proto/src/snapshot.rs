@@ -8,6 +8,7 @@
 
 use std::fmt;
 
+use mneme_macros::serializable;
 use rkyv::{Archive, Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -26,17 +27,6 @@ pub const PUSHES_WAITED: &str = "while pushes were waiting for it";
 /// As [`TAKE_AGAIN`], for a lane that the node does not know.
 pub const LANE_FORGOTTEN: &str =
     "the node has restarted, or has not heard of this client for too long";
-
-/// Derives what a value needs to be sent in messages and stored in files.
-macro_rules! stored {
-    ($($item:item)*) => {$(
-        #[derive(
-            Debug, Clone, PartialEq, Eq,
-            Archive, Serialize, Deserialize, serde::Serialize, serde::Deserialize,
-        )]
-        $item
-    )*};
-}
 
 /// A snapshot's random id, which is part of the names of its files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
@@ -70,94 +60,101 @@ impl<'de> serde::Deserialize<'de> for SnapshotId {
     }
 }
 
-stored! {
-    /// The pair of files that one lane of a snapshot has written.
-    #[derive(Copy)]
-    pub struct FileId {
-        pub snapshot: SnapshotId,
-        pub lane: u32,
-    }
+/// The pair of files that one lane of a snapshot has written.
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq, Copy)]
+pub struct FileId {
+    pub snapshot: SnapshotId,
+    pub lane: u32,
+}
 
-    /// The position and the checksum of a chunk in a file.
-    #[derive(Copy)]
-    pub struct ChunkRef {
-        pub offset: u64,
-        pub bytes: u32,
-        pub checksum: u32,
-    }
+/// The position and the checksum of a chunk in a file.
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq, Copy)]
+pub struct ChunkRef {
+    pub offset: u64,
+    pub bytes: u32,
+    pub checksum: u32,
+}
 
-    /// One shard of a snapshot, as the manifest lists it.
-    pub struct StoredShard {
-        pub shard: ShardIndex,
-        /// The rows that the shard had.
-        pub rows: u64,
-        /// Those of them that this snapshot wrote. The others are in files of earlier snapshots.
-        pub written_rows: u64,
-        /// The size of all string ids, as a list.
-        pub id_bytes: u64,
-        /// The last entry of the shard's log that the rows reflect; 0 for a sealed shard (I-11).
-        pub log_index: LogIndex,
-        /// The file that holds the shard's index, and the index's chunk in it.
-        pub file: FileId,
-        pub index: ChunkRef,
-        /// The shard's time at its point, if the rows have their usage.
-        #[serde(default)]
-        pub clock: AgeClock,
-    }
+/// One shard of a snapshot, as the manifest lists it.
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoredShard {
+    pub shard: ShardIndex,
+    /// The rows that the shard had.
+    pub rows: u64,
+    /// Those of them that this snapshot wrote. The others are in files of earlier snapshots.
+    pub written_rows: u64,
+    /// The size of all string ids, as a list.
+    pub id_bytes: u64,
+    /// The last entry of the shard's log that the rows reflect; 0 for a sealed shard (I-11).
+    pub log_index: LogIndex,
+    /// The file that holds the shard's index, and the index's chunk in it.
+    pub file: FileId,
+    pub index: ChunkRef,
+    /// The shard's time at its point, if the rows have their usage.
+    #[serde(default)]
+    pub clock: AgeClock,
+}
 
-    /// The sizes of the parts of a snapshot's rows.
-    #[derive(Copy)]
-    pub struct RowShape {
-        pub row_bytes: u32,
-        pub state_bytes: u32,
-        /// Whether each row has a string id.
-        pub has_ids: bool,
-        /// Whether each record ends with the row's [`Usage`].
-        pub has_usage: bool,
-    }
+/// The sizes of the parts of a snapshot's rows.
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq, Copy)]
+pub struct RowShape {
+    pub row_bytes: u32,
+    pub state_bytes: u32,
+    /// Whether each row has a string id.
+    pub has_ids: bool,
+    /// Whether each record ends with the row's [`Usage`].
+    pub has_usage: bool,
+}
 
-    /// A snapshot as a list shows it.
-    pub struct SnapshotInfo {
-        pub name: String,
-        pub state: SnapshotState,
-        /// When it was begun, in milliseconds since 1970; 0 if that is unknown.
-        pub created_ms: u64,
-        /// The name of the snapshot whose unchanged rows it shares.
-        pub since: Option<String>,
-        /// The tenant of its tables. A snapshot of all tables lists those of other tenants as
-        /// `TENANT/TABLE`.
-        pub tenant: String,
-        pub tables: Vec<String>,
-        /// The rows of all tables.
-        pub rows: u64,
-        /// The size of the files that it wrote.
-        pub written_bytes: u64,
-        /// What is wrong with a damaged snapshot.
-        pub fault: Option<String>,
-    }
+/// A snapshot as a list shows it.
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SnapshotInfo {
+    pub name: String,
+    pub state: SnapshotState,
+    /// When it was begun, in milliseconds since 1970; 0 if that is unknown.
+    pub created_ms: u64,
+    /// The name of the snapshot whose unchanged rows it shares.
+    pub since: Option<String>,
+    /// The tenant of its tables. A snapshot of all tables lists those of other tenants as
+    /// `TENANT/TABLE`.
+    pub tenant: String,
+    pub tables: Vec<String>,
+    /// The rows of all tables.
+    pub rows: u64,
+    /// The size of the files that it wrote.
+    pub written_bytes: u64,
+    /// What is wrong with a damaged snapshot.
+    pub fault: Option<String>,
+}
 
-    /// Whether a snapshot can be restored.
-    #[derive(Copy)]
-    #[serde(rename_all = "lowercase")]
-    pub enum SnapshotState {
-        /// Its manifest is complete.
-        Complete,
-        /// It is being written, or its writer has died.
-        Unfinished,
-        /// Its manifest cannot be read.
-        Damaged,
-    }
+/// Whether a snapshot can be restored.
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq, Copy)]
+#[serde(rename_all = "lowercase")]
+pub enum SnapshotState {
+    /// Its manifest is complete.
+    Complete,
+    /// It is being written, or its writer has died.
+    Unfinished,
+    /// Its manifest cannot be read.
+    Damaged,
+}
 
-    /// What a deletion removed.
-    #[derive(Default)]
-    pub struct Removed {
-        /// The names of the snapshots.
-        pub removed: Vec<String>,
-        /// The size of the files that no other snapshot needed.
-        pub freed_bytes: u64,
-        /// Why no files were freed, if something prevented that.
-        pub warning: Option<String>,
-    }
+/// What a deletion removed.
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Removed {
+    /// The names of the snapshots.
+    pub removed: Vec<String>,
+    /// The size of the files that no other snapshot needed.
+    pub freed_bytes: u64,
+    /// Why no files were freed, if something prevented that.
+    pub warning: Option<String>,
 }
 
 impl RowShape {

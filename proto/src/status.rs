@@ -1,5 +1,6 @@
 //! The cluster's status as the catalogue reports it.
 
+use mneme_macros::serializable;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::ids::{ClusterId, Revision, TableGeneration, TableId};
@@ -8,17 +9,8 @@ use crate::schema::TableSpec;
 use crate::table_options::TableOptions;
 
 /// A pool as its node reports it.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PoolReport {
     /// As given on the command line.
     pub spec: String,

@@ -3,25 +3,14 @@
 //! The hash is frozen by `golden/string_ids.json`. Frames, log entries and sealed files hold a list
 //! of ids in one form: for each a little-endian u16 with its length, then its bytes.
 
-use rkyv::{Archive, Deserialize, Serialize};
+use mneme_macros::{Word, serializable};
 
 use crate::limits::ID_BYTES_MAX;
 use crate::refusal::Refusal;
 
 /// The type of the keys by which callers address the rows of a hashed table.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Default,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Word)]
 #[serde(rename_all = "lowercase")]
 pub enum KeyType {
     /// Integers of 64 bits.
@@ -45,15 +34,6 @@ impl KeyType {
             found: format!("{given} keys"),
             wanted: format!("{self} keys"),
         })
-    }
-
-    /// The type's name on the command line and in JSON.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::U64 => "u64",
-            Self::String => "string",
-        }
     }
 }
 

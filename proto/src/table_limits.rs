@@ -7,7 +7,7 @@
 //! refuses a row while the table is below its limit, and the table exceeds it by at most that
 //! margin.
 
-use rkyv::{Archive, Deserialize, Serialize};
+use mneme_macros::serializable;
 
 use crate::limits::{
     DENSE_ROW_OVERHEAD_BYTES, HASHED_ROW_OVERHEAD_BYTES, SHARDS_MAX, SHARE_DEVIATIONS,
@@ -16,19 +16,8 @@ use crate::refusal::Refusal;
 use crate::schema::{SchemaError, TableKind, TableSpec};
 
 /// The limits on a table's size. `None` means no limit.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Default,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct TableLimits {
     /// The maximum number of rows.
     pub max_rows: Option<u64>,

@@ -6,6 +6,7 @@
 
 use std::fmt;
 
+use mneme_macros::serializable;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::capacity::MemoryNeed;
@@ -72,18 +73,8 @@ impl TableSpec {
 }
 
 /// What a tenant's limit is about.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Quota {
     /// The bytes of the tenant's own tables, with all replicas and versions.
@@ -116,18 +107,8 @@ impl Quota {
 }
 
 /// A tenant's limits. `None` means no limit.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TenantLimits {
     /// The limit of [`Quota::Bytes`].
@@ -174,18 +155,8 @@ impl TenantLimits {
 ///
 /// let change = TenantChange::default().limit(Quota::Bytes, 8 << 30).weight(3).admin("ann");
 /// ```
-#[derive(
-    Debug,
-    Clone,
-    Default,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[must_use]
 pub struct TenantChange {
     limits: Vec<(Quota, Option<u64>)>,
@@ -345,17 +316,8 @@ pub struct TenantStatus {
 }
 
 /// A change of the catalogue's list of tenants.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TenantEdit {
     /// Create a tenant. Tables that have its name as their tenant become its tables.
     Create { name: String, change: TenantChange },

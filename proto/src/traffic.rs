@@ -1,6 +1,7 @@
 //! Counts of pulls and pushes by table, path and shard: what clients report of the reads that no
 //! node sees, and what nodes answer about their last seconds.
 
+use mneme_macros::Word;
 use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::ids::{ShardIndex, TableId};
@@ -10,12 +11,16 @@ use crate::limits::LATENCY_BUCKETS;
 const FIRST_BOUND_LOG2: u32 = 6;
 
 /// How rows have travelled.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize, Word,
+)]
 #[non_exhaustive]
 pub enum TrafficPath {
     /// The client read them from mapped memory.
+    #[word = "in-place"]
     InPlace,
     /// The client fetched them by one-sided RDMA.
+    #[word = "rdma-read"]
     RdmaRead,
     /// Frames over the node's Unix socket.
     Local,
@@ -24,45 +29,21 @@ pub enum TrafficPath {
     /// Frames over TCP with TLS.
     Tcp,
     /// Frames over TCP without encryption.
+    #[word = "tcp-clear"]
     TcpClear,
     /// Frames over QUIC.
     Quic,
 }
 
-impl TrafficPath {
-    /// The path's name in reports and metrics.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::InPlace => "in-place",
-            Self::RdmaRead => "rdma-read",
-            Self::Local => "local",
-            Self::Rdma => "rdma",
-            Self::Tcp => "tcp",
-            Self::TcpClear => "tcp-clear",
-            Self::Quic => "quic",
-        }
-    }
-}
-
 /// Whether rows were read or written.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize, Word,
+)]
 pub enum Operation {
     /// They were read.
     Pull,
     /// They were written or deleted.
     Push,
-}
-
-impl Operation {
-    /// The operation's name in metrics.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::Pull => "pull",
-            Self::Push => "push",
-        }
-    }
 }
 
 /// The histogram bucket of a latency. Each power of two has two buckets.

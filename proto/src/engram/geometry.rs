@@ -6,12 +6,13 @@ use super::pcg64::Pcg64;
 use super::{EngramLayer, EngramSpec, VocabularyDigest};
 use crate::limits::{DENSE_ROWS_MAX, ENGRAM_HEADS_MAX, ENGRAM_ORDER_MAX, ENGRAM_VOCAB_MAX};
 use crate::schema_error::SchemaError;
+use mneme_macros::Word;
 
 /// Seeds of two layers are this far apart.
 const LAYER_SEEDS: u128 = 10_007;
 
 /// A family of models. They differ in how they draw their multipliers, and in what ends a text.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Word)]
 #[non_exhaustive]
 pub enum EngramModel {
     /// DeepSeek's: from numpy's PCG64, which is seeded with the layer's number.
@@ -19,19 +20,11 @@ pub enum EngramModel {
     DeepSeek,
     /// Qwen4-Exp: from SplitMix64, which is seeded with the layer's rank among the Engram layers.
     /// Its n-grams begin anew after the pad id.
+    #[word = "qwen4-exp"]
     Qwen4Exp,
 }
 
 impl EngramModel {
-    /// The model's name on the command line and in JSON.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::DeepSeek => "deepseek",
-            Self::Qwen4Exp => "qwen4-exp",
-        }
-    }
-
     /// The seed of a model whose configuration has none.
     #[must_use]
     pub const fn default_seed(self) -> u64 {
