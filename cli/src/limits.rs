@@ -17,7 +17,7 @@ use mneme_net::limits::{AUTHORITY_VALIDITY, CERT_VALIDITY};
 pub const OPEN_FILES_WANTED: u64 = 16_384;
 
 /// How long a command cleans up after Ctrl-C before it says how to end it at once.
-pub const CLEAN_UP_NOTED_AFTER: Duration = Duration::from_secs(2);
+pub(crate) const CLEAN_UP_NOTED_AFTER: Duration = Duration::from_secs(2);
 
 /// `doctor` warns if the limit of memory mappings is below this. It is the kernel's default, and
 /// slab segments are sized for it.

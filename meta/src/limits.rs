@@ -106,7 +106,7 @@ pub(crate) const VOTES_WAIT: Duration = Duration::from_secs(5);
 
 /// The metrics count a voter as answering for this long after its last reply to the leader, which
 /// is many heartbeats.
-pub const VOTER_ANSWERS_WITHIN: Duration = Duration::from_secs(3);
+pub(crate) const VOTER_ANSWERS_WITHIN: Duration = Duration::from_secs(3);
 
 /// The timeout of a ping to another member.
 pub const PING_WAIT: Duration = Duration::from_millis(500);
@@ -179,7 +179,7 @@ pub const REPOSITORIES_MAX: usize = 32;
 pub const REVOCATIONS_MAX: usize = 4096;
 
 /// The rebuilds that a backup may count. Half of all terms stay for the rebuilds that follow it.
-pub const BACKUP_TERM_MAX: u64 = u64::MAX >> TERM_NUMBERS_BITS >> 1;
+pub(crate) const BACKUP_TERM_MAX: u64 = u64::MAX >> TERM_NUMBERS_BITS >> 1;
 
 /// How long a revocation is kept: no certificate that `mneme cert issue` makes lives longer.
 pub const REVOCATION_KEPT: Duration = mneme_net::limits::AUTHORITY_VALIDITY;
@@ -274,7 +274,7 @@ pub const CONTROL_INTERVAL_MIN: Duration = Duration::from_millis(5);
 pub const PROMOTION_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Lists call the rows of a node uncounted once it has been silent for longer: four heartbeats.
-pub const COUNT_CURRENT_FOR: Duration = Duration::from_secs(2);
+pub(crate) const COUNT_CURRENT_FOR: Duration = Duration::from_secs(2);
 
 /// A copy is promoted only if its node was heard from this recently: two heartbeats.
 pub const PROMOTED_HEARD_WITHIN: Duration = Duration::from_secs(1);
@@ -287,7 +287,7 @@ pub const MOVES_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often the leader plans while there is nothing to do and the state does not change. The wait
 /// for a sick node may be over by then, or a node in another failure domain may have room.
-pub const MOVES_IDLE: Duration = Duration::from_secs(10);
+pub(crate) const MOVES_IDLE: Duration = Duration::from_secs(10);
 
 /// The shortest pause between two plans, in which finished moves gather.
 pub const MOVES_INTERVAL_MIN: Duration = Duration::from_millis(20);
@@ -365,22 +365,22 @@ pub const RATE_FLOOR_PART: f64 = 0.01;
 pub const RATE_THROTTLED_PART: f64 = 0.25;
 
 /// A node that waits for a rebuild sends its records every second. After this time it has stopped.
-pub const REMEMBERED_WITHIN: Duration = Duration::from_secs(4);
+pub(crate) const REMEMBERED_WITHIN: Duration = Duration::from_secs(4);
 
 /// How long a node must report a fault of its disk before it is sick. Nodes that share the fault
 /// notice it within this time of each other.
-pub const SICK_AFTER: Duration = Duration::from_secs(2);
+pub(crate) const SICK_AFTER: Duration = Duration::from_secs(2);
 
 /// How long a sick node must be well before it is used again: the first time, and at most. The time
 /// doubles with each relapse, so that a disk that keeps stalling does not keep getting copies.
-pub const RECOVERED_AFTER: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(60)];
+pub(crate) const RECOVERED_AFTER: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(60)];
 
 /// How long a node must be well for its relapses to be forgotten.
-pub const RELAPSES_FORGOTTEN: Duration = Duration::from_secs(300);
+pub(crate) const RELAPSES_FORGOTTEN: Duration = Duration::from_secs(300);
 
 /// The problems that one node may report beside those of its disk and its links.
-pub const NODE_PROBLEMS_MAX: usize = 8;
+pub(crate) const NODE_PROBLEMS_MAX: usize = 8;
 
 /// A copy moves to another failure domain only while that leaves its new node at most this full.
 /// A small domain would otherwise fill up, and refuse the pushes of all its tables.
-pub const SPREAD_LOAD_MAX: f64 = 0.75;
+pub(crate) const SPREAD_LOAD_MAX: f64 = 0.75;

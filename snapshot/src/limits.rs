@@ -14,7 +14,7 @@ pub const MANIFEST_BYTES_MAX: usize = CONTROL_BODY_BYTES_MAX as usize - (64 << 1
 pub const ROWS_CHUNK_BYTES_MAX: u32 = 4 << 20;
 
 /// The largest index of a shard. It has a bit for each row, and some bytes for each chunk.
-pub const INDEX_BYTES_MAX: u32 = 1 << 30;
+pub(crate) const INDEX_BYTES_MAX: u32 = 1 << 30;
 
 /// The most rows of a snapshot. The sum of their sizes still fits 64 bits.
 pub const ROWS_MAX: u64 = 1 << 44;
@@ -23,11 +23,11 @@ pub const ROWS_MAX: u64 = 1 << 44;
 pub const HASHES_PER_CHUNK: usize = 1 << 16;
 
 /// The size up to which chunks of hashes are read at once. It bounds the memory of a verification.
-pub const HASHES_READ_BYTES: u64 = 4 << 20;
+pub(crate) const HASHES_READ_BYTES: u64 = 4 << 20;
 
 /// The most bytes between two chunks that are read at once. The shards of a lane take turns in its
 /// files, and reading this much takes less time than another request to S3.
-pub const GAP_BYTES_MAX: u64 = 2 << 20;
+pub(crate) const GAP_BYTES_MAX: u64 = 2 << 20;
 
 /// The memory for each row of an earlier snapshot's shard while the rows are compared with it: its
 /// hashes, one and a half slots of a table of positions, a flag and the index's bits.
@@ -45,40 +45,40 @@ pub const UNFINISHED_KEPT: Duration = Duration::from_secs(24 * 3600);
 
 /// The threads with which `prune` reads a snapshot that it keeps. Several let reading and hashing
 /// overlap.
-pub const PRUNE_THREADS: usize = 4;
+pub(crate) const PRUNE_THREADS: usize = 4;
 
 /// The least size of the parts of an upload to S3, and the size of reads from it. Smaller requests
 /// would spend most of their time waiting for the first byte.
 pub const S3_PART_BYTES: u64 = 8 << 20;
 
 /// The free space that parts in temporary files leave on their disk, for the node's log.
-pub const DISK_SPARED_BYTES: u64 = 128 << 20;
+pub(crate) const DISK_SPARED_BYTES: u64 = 128 << 20;
 
 /// The most parts that S3 takes for one object.
-pub const S3_PARTS_MAX: u64 = 10_000;
+pub(crate) const S3_PARTS_MAX: u64 = 10_000;
 
 /// The parts or ranges that an export or an import has under way. One connection to Amazon's S3
 /// carries less than 100 MB/s.
-pub const S3_PARTS_AT_ONCE: usize = 8;
+pub(crate) const S3_PARTS_AT_ONCE: usize = 8;
 
 /// The time after which a failed request to S3 is not repeated. It outlasts a server that is away
 /// for a minute, and it is well below the 15 minutes for which a signature holds.
 pub const S3_RETRIED_FOR: Duration = Duration::from_secs(120);
 
 /// The same for a server that has never answered, whose address is more likely wrong.
-pub const S3_FIRST_RETRIED_FOR: Duration = Duration::from_secs(10);
+pub(crate) const S3_FIRST_RETRIED_FOR: Duration = Duration::from_secs(10);
 
 /// The first and the longest pause before a request to S3 is repeated.
-pub const S3_PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
+pub(crate) const S3_PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
 
 /// How long a request to S3 fails before the log says so.
-pub const S3_WARNED_AFTER: Duration = Duration::from_secs(5);
+pub(crate) const S3_WARNED_AFTER: Duration = Duration::from_secs(5);
 
 /// How long a failed upload waits for S3 to drop its parts, before its error is reported.
-pub const S3_ABORT_WAIT: Duration = Duration::from_secs(2);
+pub(crate) const S3_ABORT_WAIT: Duration = Duration::from_secs(2);
 
 /// How often an export begins an upload that the server forgets, as some do when they restart.
-pub const S3_UPLOAD_ATTEMPTS: usize = 3;
+pub(crate) const S3_UPLOAD_ATTEMPTS: usize = 3;
 
 const _: () = assert!(
     SNAPSHOT_CHUNK_BYTES + 2 * PUSH_VALUE_BYTES_MAX as usize <= ROWS_CHUNK_BYTES_MAX as usize

@@ -71,15 +71,15 @@ pub(super) enum Polled {
 pub(super) struct Poller(AbortHandle);
 
 impl Poller {
-    /// Calls `look` whenever `queue` may have completions, and polls for up to `busy_poll`.
+    /// Calls `poll` whenever `queue` may have completions, and polls for up to `busy_poll`.
     pub(super) fn spawn(
         runtime: &Handle,
         (queue, file): (Arc<Completions>, OwnedFd),
         busy_poll: Duration,
-        look: impl FnMut() -> Polled + Send + 'static,
+        poll: impl FnMut() -> Polled + Send + 'static,
     ) -> Self {
         let task = runtime.spawn(boxed(async move {
-            if let Err(error) = run(&queue, file, busy_poll, look).await {
+            if let Err(error) = run(&queue, file, busy_poll, poll).await {
                 // The queue's pairs will stall, and their calls fall back to QUIC.
                 tracing::debug!(%error, "a completion queue cannot be waited for");
             }
@@ -98,7 +98,7 @@ async fn run(
     queue: &Completions,
     file: OwnedFd,
     busy_poll: Duration,
-    mut look: impl FnMut() -> Polled,
+    mut poll: impl FnMut() -> Polled,
 ) -> io::Result<()> {
     // SAFETY: `file` owns the descriptor, which stays the same and open for as long as `file`
     // lives.
@@ -107,7 +107,7 @@ async fn run(
     let mut is_armed = false;
     loop {
         let posted = queue.posted.swap(false, Ordering::Relaxed);
-        let polled = look();
+        let polled = poll();
         let patience = match polled {
             Polled::Idle => busy_poll.min(RDMA_IDLE_POLL),
             Polled::Waiting | Polled::Completions => busy_poll,
