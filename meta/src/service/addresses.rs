@@ -13,9 +13,10 @@ use tokio::time::sleep;
 use crate::limits::{ADDRESS_INTERVAL, PING_WAIT};
 use crate::network::message::Content;
 use crate::raft::{MemberId, MemberNode};
-use crate::service::member::{Declined, Member};
+use crate::service::member::Declined;
+use crate::service::membership::RaftGroup;
 
-impl Member {
+impl RaftGroup {
     /// Keeps the addresses in the membership up to date until the future is dropped. `seeds` are
     /// further addresses at which other members may be found.
     pub(super) async fn keep_addresses(self: Arc<Self>, seeds: Vec<HostPort>) {

@@ -18,6 +18,7 @@ use crate::raft::{DiskId, MemberNode};
 use crate::service::caller::Caller;
 use crate::service::member::{Declined, Member};
 use crate::service::membership::Change;
+use crate::service::repositories::{list_read_only, list_repositories};
 use crate::service::{access, audit};
 use crate::state::State;
 use crate::state::command::{Command, Outcome};
@@ -112,7 +113,7 @@ impl Member {
                 match CatalogueRequest::from_bytes(&call.request) {
                     Ok(request) => {
                         word = access::word(&request);
-                        self.answer_node((peer, number), call, request).await
+                        self.answer_node(peer, number, call, request).await
                     }
                     Err(error) => Err(Refusal::Malformed {
                         why: error.to_string(),
@@ -188,7 +189,7 @@ impl Member {
         let mut request = CatalogueRequest::Answering;
         self.view
             .read(|state| access::check(peer, &mut request, state))?;
-        self.member_list(false).await
+        self.group.member_list(false).await
     }
 
     /// Answers a request after a quorum round, so that the access check and the answer use a state
@@ -244,7 +245,7 @@ impl Member {
         let peer = origin.peer;
         match request {
             Ask::Hello => self.hello(),
-            Ask::Answering => self.member_list(false).await,
+            Ask::Answering => self.group.member_list(false).await,
             Ask::Register(registration) => self.register(registration).await,
             Ask::Heartbeat {
                 node,
@@ -275,8 +276,8 @@ impl Member {
             }
             Ask::ListTables => Ok(self.list_tables(peer)),
             Ask::ListCopies => Ok(self.list_copies(peer)),
-            Ask::ListRepositories => Ok(self.list_repositories(peer)),
-            Ask::ListReadOnly => Ok(self.list_read_only(peer)),
+            Ask::ListRepositories => Ok(self.view.read(|state| list_repositories(state, peer))),
+            Ask::ListReadOnly => Ok(self.view.read(|state| list_read_only(state, peer))),
             Ask::Versions { table } => self.versions(&table),
             Ask::GetMap { table } => Ok(CatalogueResponse::Map(self.encoded_map(peer, &table)?)),
             Ask::Watch { from, wait_ms } => self.watch(peer, from, wait_ms).await,
@@ -295,19 +296,19 @@ impl Member {
             } => {
                 let disk = DiskId(disk);
                 let join = Change::Join(member, MemberNode { address, disk });
-                self.change(join).await
+                self.group.change(join).await
             }
-            Ask::AddMember { member } => self.change(Change::Add(member)).await,
-            Ask::RemoveMember { member } => self.change(Change::Remove(member)).await,
-            Ask::Members => self.member_list(true).await,
+            Ask::AddMember { member } => self.group.change(Change::Add(member)).await,
+            Ask::RemoveMember { member } => self.group.change(Change::Remove(member)).await,
+            Ask::Members => self.group.member_list(true).await,
             Ask::Remember(records) => self.remember(records, Lineage::default()),
             Ask::RememberWithLineage(told) => self.remember(told.0, told.1),
-            Ask::Rebuild { dry_run, sure } => self.rebuild(origin, (dry_run, sure), None).await,
+            Ask::Rebuild { dry_run, sure } => self.rebuild(origin, dry_run, sure, None).await,
             Ask::RebuildFrom {
                 dry_run,
                 sure,
                 backup,
-            } => self.rebuild(origin, (dry_run, sure), Some(*backup)).await,
+            } => self.rebuild(origin, dry_run, sure, Some(*backup)).await,
             Ask::Backup => self.backup(),
             Ask::Refuses { name, position } => self.note_refusal(name, position).await,
             Ask::RejoinNode { name } => self.rejoin_node(origin, name).await,
@@ -426,7 +427,7 @@ impl Member {
             .view
             .read(|s| (s.cluster(), s.revision(), s.term(), s.is_young()));
         let cluster = cluster.ok_or_else(|| Refusal::Unavailable {
-            why: match self.members().is_empty() {
+            why: match self.group.members().is_empty() {
                 true => super::bootstrap::NOT_FOUNDED.into(),
                 false => "the member has not applied its log yet".into(),
             },
@@ -434,8 +435,8 @@ impl Member {
         Ok(CatalogueResponse::Hello {
             cluster,
             revision,
-            leader: self.leader(),
-            members: self.members().into_iter().map(|(_, at)| at).collect(),
+            leader: self.group.leader(),
+            members: self.group.members().into_iter().map(|(_, at)| at).collect(),
             term,
             young,
         })

@@ -73,7 +73,7 @@ impl Member {
             if *removed.borrow() {
                 return Err(was_removed(self.id));
             }
-            let is_stored = !self.has_moved();
+            let is_stored = !self.group.has_moved();
             if is_stored && state == ServerState::Leader && self.name_cluster().await? {
                 return Ok(());
             }

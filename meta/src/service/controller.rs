@@ -123,7 +123,7 @@ pub(super) fn control(member: Weak<Member>, woken: Arc<Notify>) {
                 return;
             };
             pause = CONTROL_INTERVAL;
-            if !member.leads() {
+            if !member.group.leads() {
                 continue;
             }
             if ran.elapsed() >= CONTROL_INTERVAL || member.has_work() {

@@ -67,11 +67,11 @@ impl Member {
             };
             let mut nodes: Vec<_> = state.nodes().map(node_status).collect();
             tenants::hide_others(peer, state, &mut nodes);
-            let members = self.members();
+            let members = self.group.members();
             ClusterStatus {
                 cluster: state.cluster().unwrap_or_default(),
                 revision: state.revision(),
-                leader: self.leader().map_or(0, |(id, _)| id),
+                leader: self.group.leader().map_or(0, |(id, _)| id),
                 member_certs_not_after_s: members
                     .iter()
                     .map(|(_, at)| certs.of_member(at))
@@ -109,12 +109,15 @@ impl Member {
         });
         let problems = self.view.read(|state| node_problems(state, &leases, now));
         self.metrics
-            .set_problems(problems.iter().filter(|_| self.leads()));
+            .set_problems(problems.iter().filter(|_| self.group.leads()));
         drop(leases);
         self.sample_snapshots();
         let voters = Vec::from_iter(raft.membership_config.voter_ids());
         let answers = |id: &&MemberId| self.transport.has_answered(**id, VOTER_ANSWERS_WITHIN);
-        let answering = self.leads().then(|| voters.iter().filter(answers).count());
+        let answering = self
+            .group
+            .leads()
+            .then(|| voters.iter().filter(answers).count());
         self.metrics.set_voters(voters.len(), answering);
         let (under_replicated_shards, shards_without_primary) = self.view.read(|state| {
             let replicated = || state.tables().filter(|table| table.is_replicated());

@@ -44,7 +44,8 @@ impl Member {
     /// Answers the `request` in a node's call.
     pub(super) async fn answer_node(
         self: &Arc<Self>,
-        (peer, number): (&Caller, u64),
+        peer: &Caller,
+        number: u64,
         call: NodeCall,
         request: CatalogueRequest,
     ) -> Answer {

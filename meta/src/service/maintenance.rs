@@ -64,7 +64,7 @@ impl Member {
             }
             Ask::Maintain(change) => {
                 tracing::info!(by = %origin.peer, ?change, "an operator's change");
-                let members = self.members().into_iter().map(|(id, _)| id).collect();
+                let members = self.group.members().into_iter().map(|(id, _)| id).collect();
                 self.write(origin.once(Command::Maintain { change, members }))
                     .await?;
                 self.mover.notify_one();
@@ -158,7 +158,7 @@ impl Member {
 
     fn moves_status(&self, peer: &Caller, with_rebalance: bool) -> CatalogueResponse {
         let ((state, observed), progress, members) =
-            (self.observe(), self.progress(), self.members());
+            (self.observe(), self.progress(), self.group.members());
         let upkeep = state.upkeep();
         let mut status = MaintenanceStatus::default();
         let tasks = planner::plan(&state, &observed, with_rebalance || upkeep.is_rebalancing);
@@ -190,10 +190,11 @@ impl Member {
             if self.view.read(is_due) {
                 let versions = versions.clone();
                 // A failed attempt is repeated in the next round.
-                if self.leads() {
+                if self.group.leads() {
                     let who = Announcer::Member(member);
                     let _ = self.write(Command::Announce { who, versions }).await;
-                } else if let Some(leader) = self.leader().and_then(|(_, at)| at.parse().ok()) {
+                } else if let Some(leader) = self.group.leader().and_then(|(_, at)| at.parse().ok())
+                {
                     let catalogue = CatalogueLink::new(endpoint.clone(), vec![leader]);
                     let request = CatalogueRequest::AnnounceMember { member, versions };
                     let _ = catalogue.ask(request, clock::now() + WRITE_WAIT).await;

@@ -8,10 +8,10 @@ use mneme_proto::refusal::Refusal;
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{Config, ServerState};
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::elections::Elections;
-use crate::limits::{LEAD_DOUBT_MS, WRITE_WAIT};
+use crate::limits::WRITE_WAIT;
 use crate::log_store::LogStore;
 use crate::log_store::database::CatalogueStore;
 use crate::log_store::format::FormatError;
@@ -23,7 +23,7 @@ use crate::service::clock::Clock;
 use crate::service::controller::control;
 use crate::service::inbox::Inbox;
 use crate::service::leases::Leases;
-use crate::service::membership::{Offers, maintain_membership};
+use crate::service::membership::{RaftGroup, maintain_membership};
 use crate::service::mover::move_copies;
 use crate::service::rebuild::RebuildRecords;
 use crate::service::rounds::Rounds;
@@ -55,13 +55,11 @@ pub struct Member {
     pub(super) transport: Transport,
     pub(super) metrics: Metrics,
     pub(super) maps: SharedMaps,
-    /// Serialises membership changes.
-    pub(super) changing: tokio::sync::Mutex<()>,
+    pub(super) group: Arc<RaftGroup>,
     /// Serialises table creation, so that each placement takes the previous table into account.
     pub(super) placing: tokio::sync::Mutex<()>,
     /// Serialises the recording of the leader's id.
     pub(super) recording: tokio::sync::Mutex<()>,
-    pub(super) offers: Mutex<Offers>,
     /// True once the member has been removed from its group and has recorded that on disk.
     pub(super) removed: watch::Sender<bool>,
     /// Wakes the control loop.
@@ -75,7 +73,6 @@ pub struct Member {
     leases: Mutex<Leases>,
     rebuild_records: Mutex<RebuildRecords>,
     rounds: Rounds,
-    leads: watch::Receiver<bool>,
 }
 
 /// Why a request was not carried out.
@@ -130,15 +127,13 @@ impl Member {
             elections,
             store: setup.store,
             rounds: Rounds::new(raft.clone()),
-            leads: follow_lead(&raft),
+            group: Arc::new(RaftGroup::new(raft.clone(), transport.clone())),
             view,
             transport,
             metrics: Metrics::default(),
             maps: SharedMaps::default(),
-            changing: tokio::sync::Mutex::default(),
             placing: tokio::sync::Mutex::default(),
             recording: tokio::sync::Mutex::default(),
-            offers: Mutex::default(),
             removed: watch::Sender::new(false),
             controller: Arc::default(),
             mover: Arc::default(),
@@ -148,7 +143,7 @@ impl Member {
             raft,
         });
         retire(&member);
-        maintain_membership(Arc::downgrade(&member));
+        maintain_membership(Arc::downgrade(&member.group));
         control(Arc::downgrade(&member), member.controller.clone());
         move_copies(Arc::downgrade(&member), member.mover.clone());
         Ok(member)
@@ -229,25 +224,13 @@ impl Member {
     /// every change that was acknowledged before the call.
     pub(super) async fn linearizable(&self) -> Result<(), Declined> {
         // This leader is stepping down, and followers would take a quorum round for a heartbeat.
-        if self.elections.gives_way() && self.members().len() > 1 {
+        if self.elections.gives_way() && self.group.members().len() > 1 {
             return Err(Declined::NotLeader(None));
         }
         let term = self.rounds.next().await?;
         let (mut leases, now) = self.leases();
         leases.lead(term, now);
         Ok(())
-    }
-
-    /// Whether this member leads, as far as it can tell.
-    pub(super) fn leads(&self) -> bool {
-        *self.leads.borrow()
-    }
-
-    /// Resolves when this member leads no more, as far as it can tell.
-    pub(super) async fn deposed(&self) -> Declined {
-        // An error means that Raft has stopped, so this member does not lead either.
-        let _ = self.leads.clone().wait_for(|leads| !leads).await;
-        Declined::NotLeader(self.leader().map(|(id, _)| id))
     }
 
     pub(super) fn response(&self, declined: Declined) -> CatalogueResponse {
@@ -261,31 +244,10 @@ impl Member {
             Declined::Refused(refusal) => CatalogueResponse::Refused(refusal),
             Declined::NotLeader(leader) => {
                 let other = leader.filter(|id| *id != self.id);
-                let leader = other.and_then(|id| Some((id, self.address(id)?)));
+                let leader = other.and_then(|id| Some((id, self.group.address(id)?)));
                 CatalogueResponse::NotLeader { leader }
             }
         }
-    }
-
-    fn address(&self, member: MemberId) -> Option<String> {
-        let membership = self.raft.metrics().borrow().membership_config.clone();
-        let node = membership.membership().get_node(&member)?;
-        Some(self.transport.address_of(member, node))
-    }
-
-    /// The leader as this member knows it: id and address.
-    pub(super) fn leader(&self) -> Option<(MemberId, String)> {
-        let leader = self.raft.metrics().borrow().current_leader?;
-        Some((leader, self.address(leader).unwrap_or_default()))
-    }
-
-    /// All members: id and address.
-    pub(super) fn members(&self) -> Vec<(MemberId, String)> {
-        let membership = self.raft.metrics().borrow().membership_config.clone();
-        let nodes = membership.membership().nodes();
-        nodes
-            .map(|(id, node)| (*id, self.transport.address_of(*id, node)))
-            .collect()
     }
 
     /// The liveness check: fails with the reason if Raft has stopped. Only a restart helps then.
@@ -305,7 +267,7 @@ impl Member {
         if leader.is_none() || self.elections.hears_nobody() {
             return Err("no leader is known".into());
         }
-        if state == ServerState::Leader && !*self.leads.borrow() {
+        if state == ServerState::Leader && !self.group.leads() {
             return Err("it leads, but no majority of the members answers it".into());
         }
         self.store.has_room()?;
@@ -333,34 +295,6 @@ fn retire(member: &Arc<Member>) {
         }
         member.removed.send_replace(true);
     });
-}
-
-/// Returns a channel that says whether this member leads and has recently heard from a quorum. One
-/// task follows Raft's metrics on behalf of thousands of watchers.
-fn follow_lead(raft: &Raft) -> watch::Receiver<bool> {
-    let (sender, leads) = watch::channel(false);
-    let mut metrics = raft.metrics();
-    tokio::spawn(async move {
-        let mut elected = None;
-        loop {
-            let now = {
-                let metrics = metrics.borrow_and_update();
-                let alone = metrics.membership_config.voter_ids().count() < 2;
-                let is_leader = metrics.state == ServerState::Leader;
-                elected = is_leader.then(|| elected.unwrap_or_else(Instant::now));
-                // A new leader may lose its followers before they have confirmed anything.
-                let since_election_ms = elected.map_or(0, |at| at.elapsed().as_millis() as u64);
-                let unheard_ms = metrics.millis_since_quorum_ack.unwrap_or(since_election_ms);
-                is_leader && (alone || unheard_ms < LEAD_DOUBT_MS)
-            };
-            sender.send_if_modified(|leads| std::mem::replace(leads, now) != now);
-            let changed = timeout(Duration::from_millis(LEAD_DOUBT_MS), metrics.changed());
-            if matches!(changed.await, Ok(Err(_))) || sender.is_closed() {
-                return;
-            }
-        }
-    });
-    leads
 }
 
 /// The refusal of a member whose Raft instance has stopped after a storage or internal fault.

@@ -7,24 +7,28 @@
 //! disk has lost its votes, so an operator must confirm that the old disk is gone.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
 
 use mneme_proto::control::{CatalogueResponse, MemberRole, MemberStatus};
 use mneme_proto::refusal::Refusal;
 use openraft::error::{ClientWriteError, RaftError};
-use openraft::{ChangeMembers, Membership};
+use openraft::{ChangeMembers, Membership, ServerState};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::limits::{
-    CATCH_UP_WAIT, LEAVE_PAUSE, OFFER_KEPT, PING_WAIT, TEND_INTERVAL, VOTES_MAX, VOTES_WAIT,
+    CATCH_UP_WAIT, LEAD_DOUBT_MS, LEAVE_PAUSE, OFFER_KEPT, PING_WAIT, TEND_INTERVAL, VOTES_MAX,
+    VOTES_WAIT,
 };
 use crate::network::message::Content;
-use crate::raft::{MemberId, MemberNode};
-use crate::service::member::{Declined, Member, stopped};
+use crate::network::transport::Transport;
+use crate::raft::{MemberId, MemberNode, Raft};
+use crate::service::member::{Declined, stopped};
 
 /// Join requests from known member ids on new disks, each with the time when it was last made.
-pub(super) type Offers = BTreeMap<MemberId, (MemberNode, Instant)>;
+type Offers = BTreeMap<MemberId, (MemberNode, Instant)>;
 
 type Answer = Result<CatalogueResponse, Declined>;
 
@@ -53,29 +57,85 @@ pub(super) enum Change {
     /// An operator removes a member permanently.
     Remove(MemberId),
     /// The leader's periodic check, which promotes standbys where possible.
-    Tend,
+    PromoteStandbys,
 }
 
 /// Spawns the membership maintenance task, which ends when the member is dropped. On the leader it
 /// finishes interrupted changes and promotes standbys that did not answer when they joined. On a
 /// standby it detects that the member has been removed.
-pub(super) fn maintain_membership(member: Weak<Member>) {
+pub(super) fn maintain_membership(group: Weak<RaftGroup>) {
     tokio::spawn(async move {
         loop {
             sleep(TEND_INTERVAL).await;
-            let Some(member) = member.upgrade() else {
+            let Some(group) = group.upgrade() else {
                 return;
             };
-            if member.leads() && member.wants_change() {
+            if group.leads() && group.wants_change() {
                 // A failed change is retried in the next round.
-                let _ = member.change(Change::Tend).await;
+                let _ = group.change(Change::PromoteStandbys).await;
             }
-            member.ask_if_member().await;
+            group.ask_if_member().await;
         }
     });
 }
 
-impl Member {
+/// The Raft group as one member sees it: its members, their addresses and its leader.
+pub(super) struct RaftGroup {
+    /// The id of this member.
+    pub(super) id: MemberId,
+    pub(super) transport: Transport,
+    /// Serialises membership changes.
+    pub(super) changing: tokio::sync::Mutex<()>,
+    raft: Raft,
+    offers: Mutex<Offers>,
+    leads: watch::Receiver<bool>,
+}
+
+impl RaftGroup {
+    pub(super) fn new(raft: Raft, transport: Transport) -> Self {
+        Self {
+            id: transport.me().0,
+            transport,
+            changing: tokio::sync::Mutex::default(),
+            offers: Mutex::default(),
+            leads: follow_lead(&raft),
+            raft,
+        }
+    }
+
+    /// Whether this member leads, as far as it can tell.
+    pub(super) fn leads(&self) -> bool {
+        *self.leads.borrow()
+    }
+
+    /// Resolves when this member leads no more, as far as it can tell.
+    pub(super) async fn deposed(&self) -> Declined {
+        // An error means that Raft has stopped, so this member does not lead either.
+        let _ = self.leads.clone().wait_for(|leads| !leads).await;
+        Declined::NotLeader(self.leader().map(|(id, _)| id))
+    }
+
+    pub(super) fn address(&self, member: MemberId) -> Option<String> {
+        let membership = self.raft.metrics().borrow().membership_config.clone();
+        let node = membership.membership().get_node(&member)?;
+        Some(self.transport.address_of(member, node))
+    }
+
+    /// The leader as this member knows it: id and address.
+    pub(super) fn leader(&self) -> Option<(MemberId, String)> {
+        let leader = self.raft.metrics().borrow().current_leader?;
+        Some((leader, self.address(leader).unwrap_or_default()))
+    }
+
+    /// All members: id and address.
+    pub(super) fn members(&self) -> Vec<(MemberId, String)> {
+        let membership = self.raft.metrics().borrow().membership_config.clone();
+        let nodes = membership.membership().nodes();
+        nodes
+            .map(|(id, node)| (*id, self.transport.address_of(*id, node)))
+            .collect()
+    }
+
     fn wants_change(&self) -> bool {
         let membership = self.membership();
         let voters = membership.voter_ids().count();
@@ -105,22 +165,22 @@ impl Member {
     /// Finishes any interrupted membership change, then applies `change`. The work runs in its own
     /// task, so it completes even if the caller stops waiting.
     pub(super) async fn change(self: &Arc<Self>, change: Change) -> Answer {
-        let member = Arc::clone(self);
+        let group = Arc::clone(self);
         let changed = tokio::spawn(async move {
-            let _one = member.changing.lock().await;
-            member.finish_change().await?;
-            let leaves = matches!(change, Change::Remove(id) if id == member.id);
+            let _one = group.changing.lock().await;
+            group.finish_change().await?;
+            let leaves = matches!(change, Change::Remove(id) if id == group.id);
             match change {
-                Change::Join(id, node) => member.join(id, node).await?,
-                Change::Add(id) => member.add(id).await?,
-                Change::Remove(id) => member.remove(id).await?,
-                Change::Tend => member.give_votes().await?,
+                Change::Join(id, node) => group.join(id, node).await?,
+                Change::Add(id) => group.add(id).await?,
+                Change::Remove(id) => group.remove(id).await?,
+                Change::PromoteStandbys => group.give_votes().await?,
             }
-            let list = member.member_list(true).await;
+            let list = group.member_list(true).await;
             if leaves {
                 // Send the answer before leaving: a retry at another member would be refused,
                 // because this one is not a member any more.
-                let transport = member.transport.clone();
+                let transport = group.transport.clone();
                 tokio::spawn(async move {
                     sleep(LEAVE_PAUSE).await;
                     transport.leave();
@@ -317,6 +377,34 @@ impl Member {
         let (node, at) = offers.remove(&id)?;
         is_fresh(at).then_some(node)
     }
+}
+
+/// Returns a channel that says whether this member leads and has recently heard from a quorum. One
+/// task follows Raft's metrics on behalf of thousands of watchers.
+fn follow_lead(raft: &Raft) -> watch::Receiver<bool> {
+    let (sender, leads) = watch::channel(false);
+    let mut metrics = raft.metrics();
+    tokio::spawn(async move {
+        let mut elected = None;
+        loop {
+            let now = {
+                let metrics = metrics.borrow_and_update();
+                let alone = metrics.membership_config.voter_ids().count() < 2;
+                let is_leader = metrics.state == ServerState::Leader;
+                elected = is_leader.then(|| elected.unwrap_or_else(Instant::now));
+                // A new leader may lose its followers before they have confirmed anything.
+                let since_election_ms = elected.map_or(0, |at| at.elapsed().as_millis() as u64);
+                let unheard_ms = metrics.millis_since_quorum_ack.unwrap_or(since_election_ms);
+                is_leader && (alone || unheard_ms < LEAD_DOUBT_MS)
+            };
+            sender.send_if_modified(|leads| std::mem::replace(leads, now) != now);
+            let changed = timeout(Duration::from_millis(LEAD_DOUBT_MS), metrics.changed());
+            if matches!(changed.await, Ok(Err(_))) || sender.is_closed() {
+                return;
+            }
+        }
+    });
+    leads
 }
 
 fn is_fresh(offered: Instant) -> bool {

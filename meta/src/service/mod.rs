@@ -229,7 +229,7 @@ impl Catalogue {
             }
         };
         let mut serving = JoinSet::new();
-        serving.spawn(member.clone().keep_addresses(options.join.clone()));
+        serving.spawn(member.group.clone().keep_addresses(options.join.clone()));
         serving.spawn(member.clone().announce_versions(endpoint.clone()));
         serving.spawn(links::serve(member.clone(), endpoint.clone()));
         serving.spawn(revocations::enforce(member.view.clone(), endpoint.guard()));
@@ -261,7 +261,7 @@ impl Catalogue {
                 ready = self.member.until_ready() => ready?,
                 why = self.member.join_via(&self.endpoint, self.join.clone()) => return Err(why),
             }
-            self.member.until_votes_are_given().await;
+            self.member.group.until_votes_are_given().await;
             Ok(())
         };
         ready.await.map_err(|why| CatalogueOpenError::Raft {

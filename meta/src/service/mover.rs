@@ -145,7 +145,7 @@ pub(super) fn move_copies(member: Weak<Member>, woken: Arc<Notify>) {
             let revision = member.view.revision();
             let is_idle =
                 |(at, since): (_, Instant)| at == revision && since.elapsed() < MOVES_IDLE;
-            if !member.leads() || idle.is_some_and(is_idle) {
+            if !member.group.leads() || idle.is_some_and(is_idle) {
                 continue;
             }
             match member.move_once().await {

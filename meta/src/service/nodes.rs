@@ -113,7 +113,7 @@ impl Member {
             tracing::info!(%node, %incarnation, "a dead node is back");
         }
         let tenants = self.tenant_shares((node, incarnation), vitals.tenants);
-        let members = self.members().into_iter().map(|(_, at)| at).collect();
+        let members = self.group.members().into_iter().map(|(_, at)| at).collect();
         let alive = self.view.read(|state| {
             state.check_incarnation(node, incarnation)?;
             Ok::<_, Refusal>(CatalogueResponse::Alive {

@@ -207,7 +207,8 @@ impl Member {
     pub(super) async fn rebuild(
         &self,
         origin: &RequestOrigin<'_>,
-        (dry_run, sure): (bool, bool),
+        dry_run: bool,
+        sure: bool,
         backup: Option<CatalogueBackup>,
     ) -> Answer {
         let identity = origin.identity;

@@ -76,7 +76,7 @@ impl Member {
     /// Sets the metrics about snapshots. Only the leader has them, since there is a series for each
     /// table.
     pub(super) fn sample_snapshots(&self) {
-        if !self.leads() {
+        if !self.group.leads() {
             return self.metrics.set_snapshots(None, &[]);
         }
         let now_ms = now_ms();

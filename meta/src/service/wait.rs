@@ -76,7 +76,7 @@ impl Member {
         tokio::select! {
             biased;
             served = self.served(table, created) => served,
-            deposed = self.deposed() => Err(deposed),
+            deposed = self.group.deposed() => Err(deposed),
         }
     }
 
@@ -125,7 +125,7 @@ impl Member {
         tokio::select! {
             biased;
             changes = self.changes(peer, from, wait_ms) => Ok(changes),
-            deposed = self.deposed() => Err(deposed),
+            deposed = self.group.deposed() => Err(deposed),
         }
     }
 

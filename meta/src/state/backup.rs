@@ -1,12 +1,11 @@
 //! Backups of what nodes do not record, and their use in a new catalogue.
 
-use mneme_proto::backup::{CatalogueBackup, TableBackup, TenantBackup};
+use mneme_proto::backup::{CatalogueBackup, TableBackup};
 use mneme_proto::grant::Grant;
 use mneme_proto::limits::{LEADERS_KEPT, TENANTS_MAX};
 use mneme_proto::lineage::Leader;
 use mneme_proto::maintenance::ClusterSettings;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::repository::Repository;
 use mneme_proto::revocation::Revocations;
 use mneme_proto::tenant::TenantChange;
 use serde::{Deserialize, Serialize};
@@ -18,7 +17,6 @@ use crate::state::State;
 use crate::state::command::Outcome;
 use crate::state::rebuild::Rebuilt;
 use crate::state::revocations::merged;
-use crate::state::tenants::TenantRecord;
 
 /// What a new catalogue is filled with.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -61,12 +59,6 @@ impl State {
     /// What nodes do not record, and the grants of all tables.
     #[must_use]
     pub fn backup(&self) -> CatalogueBackup {
-        let tenant = |(name, record): (&String, &TenantRecord)| TenantBackup {
-            name: name.clone(),
-            is_closed: record.is_closed,
-            limits: record.limits,
-            admins: record.admins.clone(),
-        };
         let table = |id, (tenant, name): &(String, String), grants| TableBackup {
             id,
             tenant: tenant.clone(),
@@ -84,8 +76,8 @@ impl State {
         backup.lineage = self.lineage(None);
         backup.settings = self.upkeep.settings;
         backup.draining = draining.map(|node| node.entry.name.clone()).collect();
-        backup.tenants = self.tenants().map(tenant).collect();
-        backup.repositories.clone_from(&self.repositories);
+        backup.tenants = self.tenants.backup();
+        backup.repositories = self.repositories().to_vec();
         backup.read_only = self.read_only.iter().cloned().collect();
         backup.revocations.clone_from(&self.revocations.list);
         backup.tables = existing.chain(awaited).collect();
@@ -115,15 +107,10 @@ impl State {
     /// takes no drains, because its nodes are others.
     fn take_backup(&mut self, backup: CatalogueBackup, is_new_cluster: bool) {
         self.upkeep.settings = backup.settings;
-        for tenant in backup.tenants {
-            let record = TenantRecord {
-                is_closed: tenant.is_closed,
-                limits: tenant.limits,
-                admins: tenant.admins,
-            };
-            self.tenants.insert(tenant.name, record);
-        }
-        self.take_repositories(&backup.repositories, &backup.read_only);
+        self.tenants.merge_backup(backup.tenants);
+        let mut added = self.repositories.merge_backup(&backup.repositories);
+        added.retain(|name| backup.read_only.contains(name));
+        self.read_only.extend(added);
         if is_new_cluster {
             // An earlier attempt may have taken another backup.
             self.awaited_grants.clear();
@@ -146,28 +133,6 @@ impl State {
         }
     }
 
-    /// The operator has just said where the snapshots are, and what to call the place. So a
-    /// repository that exists stays as it is, and gets the grants of the one with its URL, or else
-    /// of the one with its name.
-    fn take_repositories(&mut self, old: &[Repository], read_only: &[String]) {
-        for own in &mut self.repositories {
-            let same = old.iter().find(|old| old.url == own.url);
-            if let Some(same) = same.or(old.iter().find(|old| old.name == own.name)) {
-                own.grants.clone_from(&same.grants);
-            }
-        }
-        for old in old {
-            let all = &mut self.repositories;
-            if all
-                .iter()
-                .all(|own| own.name != old.name && own.url != old.url)
-            {
-                all.insert(all.partition_point(|own| own.name < old.name), old.clone());
-                (self.read_only).extend(read_only.contains(&old.name).then(|| old.name.clone()));
-            }
-        }
-    }
-
     /// Takes the grants that a backup has left for the first table of this name. They stay until
     /// a restore has ended, because one that fails drops its tables and is repeated.
     pub(super) fn take_awaited_grants(
@@ -185,12 +150,12 @@ impl State {
 #[cfg(test)]
 mod tests {
     use mneme_proto::grant::Level;
+    use mneme_proto::repository::Repository;
     use mneme_proto::tenant::TenantEdit;
 
     use super::*;
     use crate::state::command::Command;
 
-    /// I-12: the term after the last one would give out the numbers of the first again.
     #[test]
     fn grants_follow_the_place_and_go_with_their_tenant() {
         let repository = |name: &str, url: &str, principals: &[&str]| Repository {
@@ -205,7 +170,7 @@ mod tests {
                 .collect(),
         };
         let (mut state, mut backup) = (State::default(), CatalogueBackup::default());
-        state.repositories = vec![repository("backups", "/all", &[])];
+        state.repositories.add("backups".into(), "/all").unwrap();
         backup.repositories = vec![
             repository("all", "/all", &["ann"]),
             repository("backups", "/red", &["bob"]),
@@ -218,15 +183,18 @@ mod tests {
         awaited(&mut state);
         state.take_backup(backup, true);
         assert_eq!(
-            state.repositories,
+            state.repositories(),
             [repository("backups", "/all", &["ann"])]
         );
         assert!(awaited(&mut state).is_none());
-        state.tenants.insert("red".into(), TenantRecord::default());
+        let name = "red".into();
+        let change = TenantChange::default();
+        state.apply(Command::EditTenant(TenantEdit::Create { name, change }));
         state.apply(Command::EditTenant(TenantEdit::Drop { name: "red".into() }));
         assert!(state.awaited_grants.is_empty());
     }
 
+    /// I-12: the term after the last one would give out the numbers of the first again.
     #[test]
     fn a_backup_with_impossible_counts_is_refused() {
         let is_taken = |change: fn(&mut CatalogueBackup)| {

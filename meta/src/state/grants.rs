@@ -7,8 +7,8 @@ use mneme_proto::grantee::Grantee;
 use mneme_proto::refusal::Refusal;
 
 use crate::limits::GRANTS_MAX;
-use crate::state::State;
 use crate::state::command::Outcome;
+use crate::state::{State, limit_reached};
 
 impl State {
     /// Checks whom a grant is for. A grant is given only within a tenant that exists, and can be
@@ -52,12 +52,8 @@ impl State {
             return Ok(self.done());
         }
         if grants.len() > GRANTS_MAX.max(record.grants.len()) {
-            return Err(Refusal::Limit {
-                what: format!("grants of table '{}'", record.spec.full_name()),
-                asked: 1,
-                used: GRANTS_MAX as u64,
-                limit: GRANTS_MAX as u64,
-            });
+            let what = format!("grants of table '{}'", record.spec.full_name());
+            return Err(limit_reached(&what, GRANTS_MAX, GRANTS_MAX));
         }
         let id = record.id;
         self.advance();

@@ -30,7 +30,7 @@ impl State {
             map.nodes.push(self.nodes[&node].entry.clone());
         }
         TableMap {
-            grants: self.enforced_grants(table),
+            grants: self.tenants.enforced_grants(table),
             loads: table.loads.iter().copied().collect(),
             moves: self.moves_on(table, node),
             ..map

@@ -6,6 +6,7 @@
 //! apart. Numbers of nodes, tables, incarnations and generations only grow: none is ever given
 //! twice (I-6).
 
+mod answers;
 pub mod backup;
 mod caches;
 pub mod command;
@@ -43,11 +44,10 @@ use mneme_proto::control::{Change, TableRef};
 use mneme_proto::grant::Grant;
 use mneme_proto::ids::{ClusterId, Generation, Incarnation, NodeId, Revision, TableId};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::repository::Repository;
 use mneme_proto::revocation::Revocations;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::ANSWERS_KEPT;
+use crate::state::answers::Answers;
 use crate::state::command::{Command, Outcome};
 use crate::state::compact::Shared;
 use crate::state::events::{Events, Since};
@@ -55,8 +55,9 @@ use crate::state::feeds::Feeds;
 use crate::state::history::History;
 use crate::state::maintenance::Upkeep;
 use crate::state::record::{NodeRecord, TableRecord};
+use crate::state::repositories::Repositories;
 use crate::state::snapshots::SnapshotTimes;
-use crate::state::tenants::TenantRecord;
+use crate::state::tenants::Tenants;
 
 /// The last number given out of each kind (I-6).
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -76,14 +77,6 @@ struct Creation {
     table: TableId,
 }
 
-/// The outcome of a command that its caller may repeat.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-struct Answered {
-    caller: String,
-    number: u64,
-    outcome: Outcome,
-}
-
 /// Everything that the catalogue knows.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct State {
@@ -96,19 +89,18 @@ pub struct State {
     names: BTreeMap<(String, String), TableId>,
     /// The newest creations, oldest first.
     creates: VecDeque<Creation>,
-    /// The newest outcomes of commands that may be repeated, oldest first.
-    answered: VecDeque<Answered>,
+    answered: Answers,
     events: Events,
     /// How often the catalogue was rebuilt. Numbers given out since are above all earlier ones.
     term: u64,
     #[serde(deserialize_with = "mneme_proto::since::version::<2, _, _>")]
     revocations: Revocations,
     #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
-    repositories: Vec<Repository>,
+    repositories: Repositories,
     #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
     upkeep: Upkeep,
     #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
-    tenants: BTreeMap<String, TenantRecord>,
+    tenants: Tenants,
     #[serde(
         deserialize_with = "mneme_proto::since::version::<5, _, _>",
         skip_serializing_if = "mneme_proto::since::omits::<5, _>"
@@ -249,23 +241,14 @@ impl State {
             return Ok(outcome.clone());
         }
         let outcome = self.decide(command)?;
-        if self.answered.len() == ANSWERS_KEPT {
-            self.answered.pop_front();
-        }
-        self.answered.push_back(Answered {
-            caller,
-            number,
-            outcome: outcome.clone(),
-        });
+        self.answered.push(caller, number, outcome.clone());
         Ok(outcome)
     }
 
     /// The outcome of a caller's command, if it was done already.
     #[must_use]
     pub fn answered(&self, caller: &str, number: u64) -> Option<&Outcome> {
-        let mut newest_first = self.answered.iter().rev();
-        let found = newest_first.find(|a| a.number == number && a.caller == caller);
-        found.map(|answered| &answered.outcome)
+        self.answered.get(caller, number)
     }
 
     fn found(&mut self, cluster: ClusterId) -> Outcome {
@@ -416,5 +399,15 @@ impl State {
             return Since::Compacted;
         }
         self.events.since(from)
+    }
+}
+
+/// The refusal of one more of `what`, of which there are `used` already (I-12).
+fn limit_reached(what: &str, used: usize, limit: usize) -> Refusal {
+    Refusal::Limit {
+        what: what.into(),
+        asked: 1,
+        used: used as u64,
+        limit: limit as u64,
     }
 }

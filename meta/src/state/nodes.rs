@@ -15,9 +15,9 @@ use crate::limits::{
     GENERATIONS_AT_REGISTRATION, GENERATIONS_BLOCK_MAX, NODES_MAX, PATHS_MAX, POOLS_MAX,
     TEXT_BYTES_MAX,
 };
-use crate::state::State;
 use crate::state::command::{GenerationBlock, Outcome};
 use crate::state::record::{MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord, Vacancy};
+use crate::state::{State, limit_reached};
 
 /// What a node reports holding, by shard. A sealed shard may be held in several generations.
 type HeldByShard = BTreeMap<ShardId, Vec<Held>>;
@@ -50,12 +50,7 @@ impl State {
         let shards = last.map_or(0, |n| n.shards);
         let is_draining = last.is_some_and(|n| n.is_draining);
         if known.is_none() && self.nodes.len() == NODES_MAX {
-            return Err(Refusal::Limit {
-                what: "nodes".into(),
-                asked: 1,
-                used: NODES_MAX as u64,
-                limit: NODES_MAX as u64,
-            });
+            return Err(limit_reached("nodes", NODES_MAX, NODES_MAX));
         }
         let revision = self.advance();
         let id = known.unwrap_or_else(|| {

@@ -5,26 +5,15 @@ use mneme_proto::grantee::Grantee;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::repository::{Repository, RepositoryChange, normal_url};
 use mneme_proto::schema::validate_name;
+use serde::{Deserialize, Serialize};
 
 use crate::limits::{GRANTS_MAX, REPOSITORIES_MAX};
-use crate::state::State;
 use crate::state::command::Outcome;
+use crate::state::{State, limit_reached};
 
 fn refused(name: &str, why: String) -> Refusal {
     let field = format!("repository '{name}'");
     Refusal::Schema { field, why }
-}
-
-fn check_room(what: &str, used: usize, limit: usize) -> Result<(), Refusal> {
-    if used < limit {
-        return Ok(());
-    }
-    Err(Refusal::Limit {
-        what: what.into(),
-        asked: 1,
-        used: used as u64,
-        limit: limit as u64,
-    })
 }
 
 fn grant(to: &mut Repository, principal: String, level: Option<Level>) -> Result<(), Refusal> {
@@ -34,18 +23,84 @@ fn grant(to: &mut Repository, principal: String, level: Option<Level>) -> Result
         None => !grantee.removes(Grantee::of(&grant.principal)),
     });
     if let Some(level) = level {
-        check_room("grants of the repository", to.grants.len(), GRANTS_MAX)?;
+        if to.grants.len() >= GRANTS_MAX {
+            return Err(limit_reached(
+                "grants of the repository",
+                to.grants.len(),
+                GRANTS_MAX,
+            ));
+        }
         to.grants.push(Grant { principal, level });
         to.grants.sort_by(|a, b| a.principal.cmp(&b.principal));
     }
     Ok(())
 }
 
+/// The repositories, ordered by name. No two have the same name or URL.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(super) struct Repositories(Vec<Repository>);
+
+impl Repositories {
+    fn position_of(&self, name: &str) -> Result<usize, Refusal> {
+        let why = "there is none of this name: see `mneme repository list`";
+        let found = self.0.iter().position(|r| r.name == name);
+        found.ok_or_else(|| refused(name, why.into()))
+    }
+
+    pub(super) fn add(&mut self, name: String, url: &str) -> Result<(), Refusal> {
+        validate_name("repository", &name)?;
+        let url = normal_url(url)?;
+        if let Some(other) = self.0.iter().find(|r| (r.name == name) != (r.url == url)) {
+            let why = format!("it is {} already: remove it first", other.url);
+            return Err(refused(&other.name, why));
+        }
+        if let Err(at) = self.0.binary_search_by(|found| found.name.cmp(&name)) {
+            if self.0.len() >= REPOSITORIES_MAX {
+                return Err(limit_reached(
+                    "repositories",
+                    self.0.len(),
+                    REPOSITORIES_MAX,
+                ));
+            }
+            let grants = Vec::new();
+            self.0.insert(at, Repository { name, url, grants });
+        }
+        Ok(())
+    }
+
+    pub(super) fn grants_mut(&mut self) -> impl Iterator<Item = &mut Vec<Grant>> {
+        self.0.iter_mut().map(|repository| &mut repository.grants)
+    }
+
+    /// Adds the repositories of a backup, and returns the names of those that are new. One that
+    /// exists keeps the name and the URL that the operator has just given it. It gets the grants of
+    /// the backup's repository with its URL, or else of the one with its name.
+    pub(super) fn merge_backup(&mut self, old: &[Repository]) -> Vec<String> {
+        for own in &mut self.0 {
+            let same = old.iter().find(|old| old.url == own.url);
+            if let Some(same) = same.or(old.iter().find(|old| old.name == own.name)) {
+                own.grants.clone_from(&same.grants);
+            }
+        }
+        let mut added = Vec::new();
+        for old in old {
+            let differs = |own: &Repository| own.name != old.name && own.url != old.url;
+            if self.0.iter().all(differs) {
+                let at = self.0.partition_point(|own| own.name < old.name);
+                self.0.insert(at, old.clone());
+                added.push(old.name.clone());
+            }
+        }
+        added
+    }
+}
+
 impl State {
     /// All repositories, ordered by name.
     #[must_use]
     pub fn repositories(&self) -> &[Repository] {
-        &self.repositories
+        &self.repositories.0
     }
 
     /// Whether the nodes must not change the repository's files.
@@ -59,7 +114,7 @@ impl State {
         name: String,
         read_only: bool,
     ) -> Result<Outcome, Refusal> {
-        self.position_of(&name)?;
+        self.repositories.position_of(&name)?;
         let has_changed = match read_only {
             true => self.read_only.insert(name),
             false => self.read_only.remove(&name),
@@ -70,34 +125,15 @@ impl State {
         Ok(self.done())
     }
 
-    fn position_of(&self, name: &str) -> Result<usize, Refusal> {
-        let why = "there is none of this name: see `mneme repository list`";
-        let found = self.repositories.iter().position(|r| r.name == name);
-        found.ok_or_else(|| refused(name, why.into()))
-    }
-
     pub(super) fn change_repository(
         &mut self,
         change: RepositoryChange,
     ) -> Result<Outcome, Refusal> {
         let mut all = self.repositories.clone();
-        let find = |name: &str| all.binary_search_by(|found| found.name.as_str().cmp(name));
         match change {
-            RepositoryChange::Add { name, url } => {
-                validate_name("repository", &name)?;
-                let url = normal_url(&url)?;
-                if let Some(other) = all.iter().find(|r| (r.name == name) != (r.url == url)) {
-                    let why = format!("it is {} already: remove it first", other.url);
-                    return Err(refused(&other.name, why));
-                }
-                if let Err(at) = find(&name) {
-                    check_room("repositories", all.len(), REPOSITORIES_MAX)?;
-                    let grants = Vec::new();
-                    all.insert(at, Repository { name, url, grants });
-                }
-            }
+            RepositoryChange::Add { name, url } => all.add(name, &url)?,
             RepositoryChange::Remove { name } => {
-                all.remove(self.position_of(&name)?);
+                all.0.remove(self.repositories.position_of(&name)?);
                 self.read_only.remove(&name);
             }
             RepositoryChange::Grant {
@@ -105,13 +141,13 @@ impl State {
                 principal,
                 level,
             } => {
-                let at = self.position_of(&name)?;
+                let at = self.repositories.position_of(&name)?;
                 let grantee = Grantee::of(&principal);
                 if let Grantee::Tenant(_) = grantee {
                     self.check_second_version("a repository's grant to a tenant")?;
                 }
                 self.check_grantee(grantee, level.is_some())?;
-                grant(&mut all[at], principal, level)?;
+                grant(&mut all.0[at], principal, level)?;
             }
         }
         if all != self.repositories {

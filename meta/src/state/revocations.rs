@@ -7,8 +7,8 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::revocation::Revocation;
 
 use crate::limits::{REVOCATION_KEPT, REVOCATIONS_MAX};
-use crate::state::State;
 use crate::state::command::Outcome;
+use crate::state::{State, limit_reached};
 
 /// Whether every certificate that the revocation covers has expired anyway.
 fn is_over(revocation: &Revocation, now_ms: u64) -> bool {
@@ -46,12 +46,7 @@ impl State {
                 *until_ms = new.issued_until_ms.max(*until_ms);
             }
             Err(_) if list.len() >= REVOCATIONS_MAX => {
-                return Err(Refusal::Limit {
-                    what: "revoked names".into(),
-                    asked: 1,
-                    used: list.len() as u64,
-                    limit: REVOCATIONS_MAX as u64,
-                });
+                return Err(limit_reached("revoked names", list.len(), REVOCATIONS_MAX));
             }
             Err(at) => list.insert(at, new),
         }

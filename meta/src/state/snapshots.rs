@@ -1,5 +1,5 @@
 //! When each table had its last snapshot, and the cluster its last backup. The catalogue only
-//! repeats what clients have told it: it never looks at a place.
+//! repeats what clients have told it: it never reads a snapshot.
 
 use std::collections::BTreeMap;
 
@@ -32,6 +32,30 @@ pub struct SnapshotTimes {
     pub left_out: Vec<TableId>,
 }
 
+impl SnapshotTimes {
+    /// Times only grow, so a note that is repeated or late hides no newer snapshot.
+    fn note(&mut self, noted: NotedSnapshot, exists: impl Fn(&TableId) -> bool) {
+        for &table in &noted.tables {
+            let last_ms = self.tables.entry(table).or_default();
+            *last_ms = noted.begun_ms.max(*last_ms);
+        }
+        match noted.backup {
+            Some(BackupStage::Begun) => self.backup_ms = self.backup_ms.or(Some(noted.begun_ms)),
+            Some(BackupStage::Complete(left_out)) => {
+                self.backup_ms = self.backup_ms.max(Some(noted.begun_ms));
+                self.left_out.extend(left_out);
+                self.left_out.sort_unstable();
+                self.left_out.dedup();
+            }
+            None => {}
+        }
+        self.tables.retain(|id, _| exists(id));
+        let backup_ms = self.backup_ms;
+        let is_lacking = |id: &TableId| exists(id) && self.tables.get(id).copied() < backup_ms;
+        self.left_out.retain(is_lacking);
+    }
+}
+
 impl State {
     /// The times of the newest snapshots.
     #[must_use]
@@ -39,29 +63,9 @@ impl State {
         &self.snapshot_times
     }
 
-    /// Times only grow, so a note that is repeated or late hides no newer snapshot.
     pub(super) fn note_snapshot(&mut self, noted: NotedSnapshot) -> Outcome {
         let mut times = self.snapshot_times.clone();
-        for &table in &noted.tables {
-            let last_ms = times.tables.entry(table).or_default();
-            *last_ms = noted.begun_ms.max(*last_ms);
-        }
-        match noted.backup {
-            Some(BackupStage::Begun) => times.backup_ms = times.backup_ms.or(Some(noted.begun_ms)),
-            Some(BackupStage::Complete(left_out)) => {
-                times.backup_ms = times.backup_ms.max(Some(noted.begun_ms));
-                times.left_out.extend(left_out);
-                times.left_out.sort_unstable();
-                times.left_out.dedup();
-            }
-            None => {}
-        }
-        times.tables.retain(|id, _| self.tables.contains_key(id));
-        let backup_ms = times.backup_ms;
-        let is_lacking = |id: &TableId| {
-            self.tables.contains_key(id) && times.tables.get(id).copied() < backup_ms
-        };
-        times.left_out.retain(is_lacking);
+        times.note(noted, |id| self.tables.contains_key(id));
         if times != self.snapshot_times {
             self.advance();
             self.snapshot_times = times;

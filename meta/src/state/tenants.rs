@@ -1,6 +1,9 @@
 //! Tenants in the catalogue's state: their limits and their admins. A tenant without a record has
 //! no limits, and is only a name that tables carry.
 
+use std::collections::BTreeMap;
+
+use mneme_proto::backup::TenantBackup;
 use mneme_proto::control::Change;
 use mneme_proto::grant::{Grant, Level};
 use mneme_proto::grantee::Grantee;
@@ -13,9 +16,9 @@ use mneme_proto::tenant::{
 use serde::{Deserialize, Serialize};
 
 use crate::limits::GRANTS_MAX;
-use crate::state::State;
 use crate::state::command::Outcome;
 use crate::state::record::TableRecord;
+use crate::state::{State, limit_reached};
 
 /// A tenant.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,33 +46,63 @@ fn refused(name: &str, why: impl Into<String>) -> Refusal {
     Refusal::Schema { field, why }
 }
 
-fn unknown(name: &str) -> Refusal {
-    let why = format!("there is none: an admin can run `mneme tenant create {name}`");
-    refused(name, why)
-}
+/// The tenants that have a record, by name.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(super) struct Tenants(BTreeMap<String, TenantRecord>);
 
-fn check_count(what: &str, count: usize, limit: usize) -> Result<(), Refusal> {
-    if count <= limit {
-        return Ok(());
+impl Tenants {
+    fn check_known(&self, name: &str) -> Result<(), Refusal> {
+        if name == TENANT_DEFAULT || self.0.contains_key(name) {
+            return Ok(());
+        }
+        let why = format!("there is none: an admin can run `mneme tenant create {name}`");
+        Err(refused(name, why))
     }
-    Err(Refusal::Limit {
-        what: what.into(),
-        asked: 1,
-        used: limit as u64,
-        limit: limit as u64,
-    })
+
+    /// The grants that a table's nodes enforce: its own, and one for each admin of its tenant.
+    pub(super) fn enforced_grants(&self, table: &TableRecord) -> Vec<Grant> {
+        let tenant = self.0.get(&table.spec.tenant);
+        let admins = tenant.into_iter().flat_map(|tenant| &tenant.admins);
+        let admins = admins.map(|admin| Grant {
+            principal: format!("{ADMIN_PREFIX}{admin}"),
+            level: Level::Admin,
+        });
+        table.grants().into_iter().chain(admins).collect()
+    }
+
+    pub(super) fn backup(&self) -> Vec<TenantBackup> {
+        let tenant = |(name, record): (&String, &TenantRecord)| TenantBackup {
+            name: name.clone(),
+            is_closed: record.is_closed,
+            limits: record.limits,
+            admins: record.admins.clone(),
+        };
+        self.0.iter().map(tenant).collect()
+    }
+
+    pub(super) fn merge_backup(&mut self, tenants: Vec<TenantBackup>) {
+        for tenant in tenants {
+            let record = TenantRecord {
+                is_closed: tenant.is_closed,
+                limits: tenant.limits,
+                admins: tenant.admins,
+            };
+            self.0.insert(tenant.name, record);
+        }
+    }
 }
 
 impl State {
     /// The tenants that have a record, ordered by name.
     pub fn tenants(&self) -> impl Iterator<Item = (&String, &TenantRecord)> {
-        self.tenants.iter()
+        self.tenants.0.iter()
     }
 
     /// A tenant's record, if it has one.
     #[must_use]
     pub fn tenant(&self, name: &str) -> Option<&TenantRecord> {
-        self.tenants.get(name)
+        self.tenants.0.get(name)
     }
 
     /// The tables of a tenant, ordered by name.
@@ -85,21 +118,7 @@ impl State {
     /// # Errors
     /// [`Refusal::Schema`] unless the tenant has a record or is `default`.
     pub fn check_tenant(&self, name: &str) -> Result<(), Refusal> {
-        match name == TENANT_DEFAULT || self.tenants.contains_key(name) {
-            true => Ok(()),
-            false => Err(unknown(name)),
-        }
-    }
-
-    /// The grants that a table's nodes enforce: its own, and one for each admin of its tenant.
-    pub(super) fn enforced_grants(&self, table: &TableRecord) -> Vec<Grant> {
-        let tenant = self.tenant(&table.spec.tenant);
-        let admins = tenant.into_iter().flat_map(|tenant| &tenant.admins);
-        let admins = admins.map(|admin| Grant {
-            principal: format!("{ADMIN_PREFIX}{admin}"),
-            level: Level::Admin,
-        });
-        table.grants().into_iter().chain(admins).collect()
+        self.tenants.check_known(name)
     }
 
     /// Refuses another table of a tenant that has as many as it may (I-12).
@@ -156,9 +175,13 @@ impl State {
             let other = admin.tenant().filter(|tenant| *tenant != name);
             other.map_or(Ok(()), |tenant| self.check_tenant(tenant))?;
         }
-        check_count("admins of a tenant", record.admins.len(), GRANTS_MAX)?;
-        let tenants = self.tenants.len() + usize::from(before.is_none());
-        check_count("tenants", tenants, TENANTS_MAX)?;
+        if record.admins.len() > GRANTS_MAX {
+            return Err(limit_reached("admins of a tenant", GRANTS_MAX, GRANTS_MAX));
+        }
+        let tenants = self.tenants.0.len() + usize::from(before.is_none());
+        if tenants > TENANTS_MAX {
+            return Err(limit_reached("tenants", TENANTS_MAX, TENANTS_MAX));
+        }
         if before.as_ref() == Some(&record) {
             return Ok(self.done());
         }
@@ -169,7 +192,7 @@ impl State {
                 self.note(Change::Table(table));
             }
         }
-        self.tenants.insert(name, record);
+        self.tenants.0.insert(name, record);
         Ok(self.done())
     }
 
@@ -180,7 +203,7 @@ impl State {
             let why = format!("drop its tables first, it has {tables}: see `mneme table list`");
             return Err(refused(name, why));
         }
-        if self.tenants.remove(name).is_none() {
+        if self.tenants.0.remove(name).is_none() {
             return Err(refused(name, "none was created: see `mneme tenant list`"));
         }
         self.advance();
@@ -195,11 +218,11 @@ impl State {
             table.grants.retain(|grantee, _| !is_gone(grantee));
             self.note(Change::Table(id));
         }
-        for tenant in self.tenants.values_mut() {
+        for tenant in self.tenants.0.values_mut() {
             tenant.admins.retain(|admin| !is_gone(admin));
         }
         self.awaited_grants.retain(|(tenant, _), _| tenant != name);
-        let of_repositories = self.repositories.iter_mut().map(|r| &mut r.grants);
+        let of_repositories = self.repositories.grants_mut();
         for grants in of_repositories.chain(self.awaited_grants.values_mut()) {
             grants.retain(|grant| !is_gone(&grant.principal));
         }
