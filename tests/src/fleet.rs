@@ -1,5 +1,8 @@
-//! One or three catalogue members and any number of nodes, each with its own memory, disk and
-//! limits. It uses the command line only, so it runs with the binary of any release.
+//! A cluster of separate processes: catalogue members and nodes, each with its own memory, disk and
+//! limits. It is started by the command line only, so it runs with the binary of any release.
+//!
+//! Methods take a member's id, which starts at 1, and a node's index, which starts at 0. All of
+//! them panic on failure.
 
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
@@ -8,10 +11,11 @@ use serde_json::Value;
 
 use crate::command::{Mneme, Output};
 use crate::folder::ClusterFolder;
-use crate::limits::SOON;
-use crate::ports::free_port;
+use crate::hosts::{Hosts, SmallDisk};
+use crate::limits::{READY, SOON};
+use crate::ports::{free_address, free_port};
 use crate::process::{Process, Signal, binary};
-use crate::wait::wait_until;
+use crate::wait::{wait_for, wait_until};
 
 /// How a node is started.
 #[derive(Debug, Clone, Default)]
@@ -41,33 +45,159 @@ impl NodeSetup {
             ..Self::default()
         }
     }
+
+    /// Adds a pool.
+    #[must_use]
+    pub fn pool(mut self, pool: String) -> Self {
+        self.pools.push(pool);
+        self
+    }
+
+    /// Sets further options of `mneme server`.
+    #[must_use]
+    pub fn options(mut self, options: &'static str) -> Self {
+        self.options = options;
+        self
+    }
+
+    /// Puts the node on one of `hosts`.
+    #[must_use]
+    pub fn on_host(mut self, hosts: &Hosts, host: u32) -> Self {
+        self.host = Some((hosts.namespace(host), hosts.address(host)));
+        self
+    }
 }
 
-/// `mneme meta`, and `mneme server` as `n0`, `n1` and so on.
+/// The host of commands and clients, if the fleet has hosts. Member N runs on host N.
+pub const CLIENT_HOST: u32 = 4;
+
+/// The host of a [`Group`]'s node.
+pub const NODE_HOST: u32 = 5;
+
+/// Where a fleet's processes run. By default all use the test's own host and disk.
+#[derive(Debug, Default)]
+pub struct Topology {
+    /// One host for each process, and any others that the test needs.
+    pub hosts: Option<Hosts>,
+    /// The disk for the data of member 2.
+    pub disk: Option<SmallDisk>,
+    /// Whether the processes are started without `--http`.
+    pub without_http: bool,
+}
+
+impl Topology {
+    fn namespace(&self, host: u32) -> Option<String> {
+        Some(self.hosts.as_ref()?.namespace(host))
+    }
+
+    fn http_option(&self) -> &str {
+        if self.without_http {
+            ""
+        } else {
+            "--http 127.0.0.1:0"
+        }
+    }
+
+    fn launch_member(&self, files: &ClusterFolder, id: u64, start: Start, before: &str) -> Process {
+        let name = format!("m{id}");
+        let mut others = files.addresses.clone();
+        let listen = others.remove(id as usize - 1);
+        let data = match &self.disk {
+            Some(disk) if id == 2 => disk.path().join("data"),
+            _ => files.path(&name),
+        };
+        let start = match (start, id) {
+            (Start::Init, _) | (Start::AsAtFirst, 1) => "--init".into(),
+            (Start::Join | Start::AsAtFirst, _) => format!("--join {}", others.join(",")),
+            (Start::FromDisk, _) => String::new(),
+        };
+        let paths = files.path_options(&data, &name);
+        let http = self.http_option();
+        let line = format!("meta --id {id} --listen {listen} {start} {paths} {http}");
+        spawn(&name, before, self.namespace(id as u32).as_deref(), &line)
+    }
+}
+
+/// How a member is told of its cluster.
+#[derive(Debug, Clone, Copy)]
+pub enum Start {
+    /// Member 1 gets `--init`, and the others get `--join`.
+    AsAtFirst,
+    /// `--init`.
+    Init,
+    /// `--join` with the addresses of all other members.
+    Join,
+    /// Neither option: its data directory has a cluster.
+    FromDisk,
+}
+
+/// The fleet of the README: one member, and the nodes `n1` and `n2`.
+pub struct Trio;
+
+impl Trio {
+    /// Starts it, and waits until both nodes are alive.
+    #[must_use]
+    pub fn start() -> Fleet {
+        let fleet = Fleet::of_members(vec![free_address()], Topology::default());
+        fleet.with_nodes_from_n1(2, &NodeSetup::with_mib(256))
+    }
+}
+
+/// The fleet for tests of the catalogue: three members, and the node `n1`.
+pub struct Group;
+
+impl Group {
+    /// Starts it on the test's own host.
+    #[must_use]
+    pub fn start() -> Fleet {
+        Self::start_at(Topology::default())
+    }
+
+    /// Starts it on the given hosts and disk, without HTTP.
+    #[must_use]
+    pub fn start_at(mut topology: Topology) -> Fleet {
+        topology.without_http = true;
+        let mut node = NodeSetup::with_mib(256);
+        let addresses = match &topology.hosts {
+            Some(hosts) => {
+                node = node.on_host(hosts, NODE_HOST);
+                [1, 2, 3].map(|id| format!("{}:7400", hosts.address(id)))
+            }
+            None => [(); 3].map(|()| free_address()),
+        };
+        let fleet = Fleet::of_members(addresses.into(), topology).with_nodes_from_n1(1, &node);
+        wait_until(READY, "three members", || fleet.members().len() == 3);
+        fleet
+    }
+}
+
+/// `mneme meta` as `m1`, `m2` and so on, and `mneme server` as `n0`, `n1` and so on.
 pub struct Fleet {
-    /// The member.
+    /// Member 1.
     pub meta: Process,
-    /// Members 2 and 3, if the fleet has them.
-    pub other_members: Vec<Process>,
+    other_members: Vec<Process>,
     /// The nodes.
     pub nodes: Vec<Process>,
+    /// The hosts and the disk that the processes use.
+    pub topology: Topology,
+    /// The number in the name of the first node.
+    first_node: usize,
     setups: Vec<(NodeSetup, u16)>,
     files: ClusterFolder,
 }
 
-/// Starts the member at index `at` of `addresses`. `before` is a shell command.
-fn member(folder: &Path, addresses: &[String], at: usize, before: &str) -> Process {
-    let (id, listen, folder) = (at + 1, &addresses[at], folder.display());
-    let start = match at {
-        0 => "--init".into(),
-        _ => format!("--join {}", addresses[0]),
-    };
-    let line = format!(
-        "{before} && exec '{}' meta --id {id} --listen {listen} --data '{folder}/m{id}' \
-         --cert '{folder}/certs/m1' {start} --http 127.0.0.1:0",
-        binary().display()
-    );
-    Process::of(Path::new("sh"), "mneme meta", ["-c", &line]).ready()
+/// Runs `mneme` with the arguments in `line`, after the shell command `before`.
+fn spawn(name: &str, before: &str, namespace: Option<&str>, line: &str) -> Process {
+    let enter = namespace.map_or_else(String::new, |name| format!("ip netns exec {name}"));
+    let line = format!("{before} && exec {enter} '{}' {line}", binary().display());
+    Process::of(Path::new("sh"), name, ["-c", &line])
+}
+
+/// Nodes that `status --json` calls alive.
+#[must_use]
+pub fn alive(status: &serde_json::Value) -> usize {
+    let nodes = status["nodes"].as_array().map_or(&[][..], Vec::as_slice);
+    nodes.iter().filter(|node| node["alive"] == true).count()
 }
 
 impl Deref for Fleet {
@@ -80,9 +210,6 @@ impl Deref for Fleet {
 
 impl Fleet {
     /// Starts the member, and nodes with pools of so many MiB.
-    ///
-    /// # Panics
-    /// If any step fails. All other methods also panic on failure.
     #[must_use]
     pub fn start(pools_mib: &[u64]) -> Self {
         Self::start_at("127.0.0.1", pools_mib)
@@ -102,26 +229,53 @@ impl Fleet {
 
     fn start_with(address: &str, members: usize, pools_mib: &[u64]) -> Self {
         let addresses = (0..members).map(|_| format!("{address}:{}", free_port()));
-        let files = ClusterFolder::new(addresses.collect());
-        let start = |at| member(files.folder(), &files.addresses, at, "true");
-        let (meta, other_members) = (start(0), (1..members).map(start).collect());
-        let mut fleet = Self {
-            meta,
-            other_members,
-            nodes: Vec::new(),
-            setups: Vec::new(),
-            files,
-        };
+        let mut fleet = Self::of_members(addresses.collect(), Topology::default());
         for &mib in pools_mib {
-            fleet.add(NodeSetup::with_mib(mib)).line("ready");
+            fleet.add_ready(NodeSetup::with_mib(mib));
         }
         fleet
+    }
+
+    fn of_members(addresses: Vec<String>, topology: Topology) -> Self {
+        let files = ClusterFolder::new(addresses);
+        let start = |id| {
+            files.issue("catalogue", &format!("m{id}"));
+            topology
+                .launch_member(&files, id, Start::AsAtFirst, "true")
+                .ready()
+        };
+        Self {
+            meta: start(1),
+            other_members: (2..=files.addresses.len() as u64).map(start).collect(),
+            nodes: Vec::new(),
+            topology,
+            first_node: 0,
+            setups: Vec::new(),
+            files,
+        }
+    }
+
+    fn with_nodes_from_n1(mut self, count: usize, setup: &NodeSetup) -> Self {
+        self.first_node = 1;
+        for _ in 0..count {
+            self.add_ready(setup.clone());
+        }
+        wait_until(READY, "nodes that are alive", || {
+            let status = self.mneme().run("status --json");
+            status.code == 0 && alive(&status.json()) == count
+        });
+        self
+    }
+
+    /// Starts one more node, and waits until it serves.
+    pub fn add_ready(&mut self, setup: NodeSetup) {
+        self.add(setup).line("ready");
     }
 
     /// Starts one more node, without waiting for it.
     pub fn add(&mut self, setup: NodeSetup) -> &mut Process {
         let node = self.nodes.len();
-        self.issue("node", &format!("n{node}"));
+        self.issue("node", &self.name(node));
         self.setups.push((setup, free_port()));
         self.nodes.push(self.launch(node));
         &mut self.nodes[node]
@@ -150,51 +304,47 @@ impl Fleet {
         &mut self.setups[node].0
     }
 
-    /// Starts the member again after it has ended.
-    pub fn start_meta(&mut self) {
-        self.start_member(0, "true");
+    /// Starts a process for a node that has ended, and leaves it to the caller.
+    #[must_use]
+    pub fn launch(&self, node: usize) -> Process {
+        let data = self.setups[node].0.data.clone();
+        let data = data.unwrap_or_else(|| self.path(&self.name(node)));
+        self.launch_over(node, &data, &self.address(node))
     }
 
-    /// The process of the member with the id `at + 1`.
-    pub fn member(&mut self, at: usize) -> &mut Process {
-        match at {
-            0 => &mut self.meta,
-            _ => &mut self.other_members[at - 1],
-        }
+    /// Starts a second process with a node's certificate, on another directory and port.
+    #[must_use]
+    pub fn launch_twin(&self, node: usize, data: &str) -> Process {
+        self.launch_over(node, &self.path(data), &free_address())
     }
 
-    /// Starts a member that has ended, after the shell command `before`.
-    pub fn start_member(&mut self, at: usize, before: &str) {
-        *self.member(at) = member(self.folder(), &self.addresses, at, before);
-    }
-
-    /// Kills the member and starts it again.
-    pub fn restart_meta(&mut self) {
-        self.meta.kill();
-        self.start_meta();
-    }
-
-    fn launch(&self, node: usize) -> Process {
-        let ((setup, port), name) = (&self.setups[node], format!("n{node}"));
-        let (enter, address) = match &setup.host {
-            Some((namespace, address)) => (format!("ip netns exec {namespace}"), address.as_str()),
-            None => (String::new(), "127.0.0.1"),
-        };
+    fn launch_over(&self, node: usize, data: &Path, listen: &str) -> Process {
+        let setup = &self.setups[node].0;
+        let name = self.name(node);
         let line = format!(
-            "{} && exec {enter} '{}' server --catalogue {} --listen {address}:{port} \
-             --memory dram:{}MiB {} {} --data '{}' --cert '{}' --http 127.0.0.1:0",
-            setup.before.as_deref().unwrap_or("true"),
-            binary().display(),
+            "server --catalogue {} --listen {listen} --memory dram:{}MiB {} {} {} {}",
             self.addresses.join(","),
             setup.mib,
             setup.pools.join(" "),
             setup.options,
-            setup.data.as_ref().unwrap_or(&self.path(&name)).display(),
-            self.path("certs")
-                .join(setup.cert.unwrap_or(&name))
-                .display(),
+            self.path_options(data, setup.cert.unwrap_or(&name)),
+            self.topology.http_option()
         );
-        Process::of(Path::new("sh"), &name, ["-c", &line])
+        let before = setup.before.as_deref().unwrap_or("true");
+        let namespace = setup.host.as_ref().map(|(namespace, _)| namespace.as_str());
+        spawn(&name, before, namespace, &line)
+    }
+
+    fn name(&self, node: usize) -> String {
+        format!("n{}", self.first_node + node)
+    }
+
+    /// The address at which a node listens.
+    #[must_use]
+    pub fn address(&self, node: usize) -> String {
+        let (setup, port) = &self.setups[node];
+        let host = setup.host.as_ref().map_or("127.0.0.1", |(_, ip)| ip);
+        format!("{host}:{port}")
     }
 
     /// Kills a node, and waits until the catalogue has declared it dead.
@@ -219,7 +369,25 @@ impl Fleet {
     /// Runs commands as the client `admin`.
     #[must_use]
     pub fn mneme(&self) -> Mneme {
-        Mneme::on(self.config()).in_folder(self.folder())
+        self.mneme_at(CLIENT_HOST)
+    }
+
+    /// Runs commands as the client `admin` on `host`.
+    #[must_use]
+    pub fn mneme_at(&self, host: u32) -> Mneme {
+        let mneme = Mneme::on(self.config()).in_folder(self.folder());
+        match self.topology.namespace(host) {
+            Some(namespace) => mneme.in_namespace(namespace),
+            None => mneme,
+        }
+    }
+
+    /// Runs commands that know only these members' addresses.
+    #[must_use]
+    pub fn mneme_of(&self, members: &[u64]) -> Mneme {
+        let address = |id: &u64| self.addresses[*id as usize - 1].clone();
+        let addresses: Vec<_> = members.iter().map(address).collect();
+        Mneme::on(self.write_config("some", "admin", &addresses))
     }
 
     /// Runs a command that must succeed, and parses what it prints with `--json`.
@@ -230,5 +398,111 @@ impl Fleet {
     /// Runs a command that must be refused with a line that has all of `parts`.
     pub fn refused(&self, line: &str, parts: &[&str]) -> Output {
         self.mneme().refused(1, line, parts)
+    }
+}
+
+/// The catalogue's members.
+impl Fleet {
+    /// The address of member 1.
+    #[must_use]
+    pub fn catalogue(&self) -> &str {
+        &self.addresses[0]
+    }
+
+    /// A member's process.
+    pub fn member(&mut self, id: u64) -> &mut Process {
+        match id {
+            1 => &mut self.meta,
+            _ => &mut self.other_members[id as usize - 2],
+        }
+    }
+
+    /// Starts a member that has ended, without waiting until it is admitted.
+    pub fn launch_member(&mut self, id: u64, start: Start) -> &mut Process {
+        *self.member(id) = self.topology.launch_member(self, id, start, "true");
+        self.member(id)
+    }
+
+    /// Starts a member that has ended, and waits until it is admitted.
+    pub fn start_member(&mut self, id: u64) {
+        self.start_member_after(id, "true");
+    }
+
+    /// Like [`Fleet::start_member`], after the shell command `before`.
+    pub fn start_member_after(&mut self, id: u64, before: &str) {
+        let start = Start::AsAtFirst;
+        *self.member(id) = self.topology.launch_member(self, id, start, before).ready();
+    }
+
+    /// Starts member 1 again after it has ended.
+    pub fn start_meta(&mut self) {
+        self.start_member(1);
+    }
+
+    /// Kills member 1 and starts it again.
+    pub fn restart_meta(&mut self) {
+        self.meta.kill();
+        self.launch_member(1, Start::FromDisk).line("ready");
+    }
+
+    /// Kills member 1, deletes its data, and founds a new catalogue in its place.
+    pub fn lose_catalogue(&mut self) {
+        self.meta.kill();
+        self.wipe_member(1);
+        self.start_meta();
+    }
+
+    /// Deletes the data directory of a member that has ended.
+    pub fn wipe_member(&self, id: u64) {
+        std::fs::remove_dir_all(self.path(&format!("m{id}"))).expect("its disk");
+    }
+
+    /// Starts one more member, on the test's own host.
+    pub fn add_member(&mut self) {
+        self.files.addresses.push(free_address());
+        let id = self.addresses.len() as u64;
+        self.issue("catalogue", &format!("m{id}"));
+        self.write_config("client", "admin", &self.addresses);
+        let member = self.topology.launch_member(self, id, Start::Join, "true");
+        self.other_members.push(member.ready());
+    }
+
+    /// Gives a member another address for its next start. Commands know it; running nodes do not.
+    pub fn readdress(&mut self, id: u64) {
+        self.files.addresses[id as usize - 1] = free_address();
+        self.write_config("client", "admin", &self.addresses);
+    }
+
+    /// Starts a second process with a member's id, on another directory and port.
+    #[must_use]
+    pub fn launch_member_twin(&self, id: u64) -> Process {
+        let listen = free_address();
+        let join = self.addresses.join(",");
+        let paths = self.path_options(&self.path(&format!("twin{id}")), &format!("m{id}"));
+        let line = format!("meta --id {id} --listen {listen} --join {join} {paths}");
+        spawn("another member", "true", None, &line)
+    }
+
+    /// The members as `meta list` shows them; none while nobody answers.
+    #[must_use]
+    pub fn members(&self) -> Vec<Value> {
+        let list = self.mneme().run("meta list --json");
+        match list.code {
+            0 => list.json()["members"]
+                .as_array()
+                .cloned()
+                .unwrap_or_default(),
+            _ => vec![],
+        }
+    }
+
+    /// Waits for a leader and returns its number.
+    #[must_use]
+    pub fn leader(&self) -> u64 {
+        wait_for(READY, "a leader", || {
+            let list = self.members();
+            let leader = list.iter().find(|member| member["role"] == "leader")?;
+            leader["id"].as_u64()
+        })
     }
 }

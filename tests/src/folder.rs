@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use crate::command::Mneme;
 
-/// The files of one cluster. `Trio`, `Group` and `Fleet` add processes, and dereference to this.
+/// The files of one cluster. `Fleet` adds the processes, and dereferences to this.
 pub struct ClusterFolder {
     /// The addresses of the catalogue's members.
     pub(crate) addresses: Vec<String>,
@@ -18,7 +18,7 @@ pub struct ClusterFolder {
 }
 
 impl ClusterFolder {
-    /// Makes the authority, the certificates `m1` and `admin`, and the `client.toml`.
+    /// Makes the authority, the certificate `admin`, and the `client.toml`.
     pub(crate) fn new(addresses: Vec<String>) -> Self {
         let folder = TempDir::new().expect("a temporary directory");
         Mneme::new().in_folder(folder.path()).ok("cert init ca");
@@ -28,7 +28,6 @@ impl ClusterFolder {
             config,
             folder,
         };
-        files.issue("catalogue", "m1");
         files.issue("admin", "admin");
         files.write_config("client", "admin", &files.addresses);
         files
@@ -55,15 +54,10 @@ impl ClusterFolder {
         self.write_config(name, name, &self.addresses)
     }
 
-    /// The words of `line`, followed by `--data` and `--cert` with absolute paths.
-    pub(crate) fn arguments(&self, line: &str, data: &str, cert: &str) -> Vec<String> {
-        let data = self.path(data).display().to_string();
-        let cert = self.path("certs").join(cert).display().to_string();
-        let paths = ["--data", &data, "--cert", &cert];
-        line.split_whitespace()
-            .chain(paths)
-            .map(String::from)
-            .collect()
+    /// `--data` and `--cert` with absolute paths, quoted for a shell.
+    pub(crate) fn path_options(&self, data: &Path, cert: &str) -> String {
+        let cert = self.path("certs").join(cert);
+        format!("--data '{}' --cert '{}'", data.display(), cert.display())
     }
 
     /// The folder itself; `certs/NAME` and `ca` are in it.

@@ -3,10 +3,8 @@
 //!
 //! * [`process`]: one child process, its output kept for failures, and signals to it.
 //! * [`dev`]: a `mneme dev` with free ports over a directory of its own.
-//! * [`folder`]: the certificates, configuration and clients of the next three.
-//! * [`trio`]: a catalogue, two nodes and certificates, started by hand as the README shows.
-//! * [`group`]: a catalogue of three members, and a node.
-//! * [`fleet`]: one member, and any number of nodes that differ.
+//! * [`folder`]: the certificates, configuration and clients of a fleet.
+//! * [`fleet`]: members and nodes as separate processes. [`Trio`] and [`Group`] are two presets.
 //! * [`hosts`]: hosts that can be partitioned from each other, and disks that fill up.
 //! * [`guest`]: emulated machines with RDMA and CXL devices, for the tests in `vm/`.
 //! * [`command`]: `mneme` commands that end: exit code, stdout (JSON), stderr.
@@ -29,7 +27,6 @@ pub mod dev;
 pub mod files;
 pub mod fleet;
 pub mod folder;
-pub mod group;
 pub mod guest;
 pub mod hosts;
 pub mod http;
@@ -38,12 +35,11 @@ pub mod ports;
 pub mod process;
 pub mod raw;
 pub mod rows;
-pub mod trio;
 pub mod wait;
 
 pub use command::{Mneme, Output};
 pub use dev::Dev;
+pub use fleet::{Fleet, Group, Trio};
 pub use folder::{connect, connect_with};
 pub use process::{Process, Signal};
-pub use trio::Trio;
 pub use wait::wait_until;

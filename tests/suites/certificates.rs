@@ -9,17 +9,17 @@ use mneme_client::{PathChoice, PullOptions};
 use mneme_net::cert::issue_between;
 use mneme_net::{Endpoint, HandshakeFault, Identity, LinkOptions, NetError, Role};
 use mneme_tests::rows::{Rows, hashed, sgd};
-use mneme_tests::{Mneme, Trio, limits, wait_until};
+use mneme_tests::{Fleet, Mneme, Trio, limits, wait_until};
 use serde_json::json;
 
 /// Gives client `ann` a certificate that is over at `end`.
-fn issue_until(trio: &Trio, end: SystemTime) {
-    let (ca, out) = (trio.folder().join("ca"), trio.folder().join("certs/ann"));
+fn issue_until(trio: &Fleet, end: SystemTime) {
+    let (ca, out) = (trio.path("ca"), trio.path("certs/ann"));
     let begin = end - Duration::from_secs(3600);
     issue_between(&ca, Role::Client, "ann", &out, begin, end).expect("a certificate");
 }
 
-fn client(trio: &Trio, path: PathChoice) -> Client {
+fn client(trio: &Fleet, path: PathChoice) -> Client {
     mneme_tests::connect_with(&trio.path("ann.toml"), |config| config.path = path)
 }
 
@@ -96,9 +96,9 @@ struct Dialer {
 }
 
 impl Dialer {
-    fn new(trio: &Trio, name: &str) -> Self {
+    fn new(trio: &Fleet, name: &str) -> Self {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-        let identity = Identity::load(&trio.folder().join("certs").join(name)).expect("its files");
+        let identity = Identity::load(&trio.path("certs").join(name)).expect("its files");
         let inside = runtime.enter();
         let endpoint = Endpoint::dialer(identity, LinkOptions::default()).expect("a socket");
         drop(inside);
@@ -150,8 +150,8 @@ fn a_revoked_certificate_is_refused_everywhere() {
     assert_eq!(admin.json("cert revoked")["revoked"], json!([revoked]));
     let servers = [
         (Role::Catalogue, trio.catalogue().to_owned()),
-        (Role::Node, trio.address(0).to_owned()),
-        (Role::Node, trio.address(1).to_owned()),
+        (Role::Node, trio.address(0)),
+        (Role::Node, trio.address(1)),
     ];
     for (role, at) in &servers {
         wait_until(limits::SOON, "a refusal", || {
@@ -167,8 +167,7 @@ fn a_revoked_certificate_is_refused_everywhere() {
 
     // The node remembers it without the catalogue.
     trio.meta.kill();
-    trio.servers[0].kill();
-    trio.servers[0] = trio.launch(0);
+    trio.restart(0);
     let (_, at) = &servers[1];
     wait_until(limits::READY, "an answer of the node", || {
         old.is_let_in(Role::Node, at).is_some()
@@ -176,7 +175,7 @@ fn a_revoked_certificate_is_refused_everywhere() {
     assert_eq!(old.is_let_in(Role::Node, at), Some(false));
     assert_eq!(other.is_let_in(Role::Node, at), Some(true));
     trio.restart_meta();
-    trio.servers[0].line("ready");
+    trio.nodes[0].line("ready");
     assert_eq!(
         old.is_let_in(Role::Catalogue, trio.catalogue()),
         Some(false)
@@ -208,7 +207,7 @@ fn status_shows_when_certificates_end() {
     });
     assert!(!trio.mneme().ok("status").stdout.contains("expires"));
     // A node whose certificate is over in a day or so says so at its start, and `status` too.
-    let (ca, out) = (trio.folder().join("ca"), trio.folder().join("certs/n1"));
+    let (ca, out) = (trio.path("ca"), trio.path("certs/n1"));
     let end = SystemTime::now() + Duration::from_secs(100_000);
     issue_between(
         &ca,
@@ -220,7 +219,7 @@ fn status_shows_when_certificates_end() {
     )
     .unwrap();
     wait_until(limits::SOON, "the node's warning", || {
-        trio.servers[0]
+        trio.nodes[0]
             .stderr()
             .contains("the certificate of node 'n1' expires on")
     });

@@ -9,7 +9,7 @@ use mneme_proto::schema::TableSpec;
 use mneme_tests::command::Output;
 use mneme_tests::files::{f32_bytes, write_npy};
 use mneme_tests::rows::{Rows, dense, hashed, in_memory, pull_within, sgd, with_shards};
-use mneme_tests::{Mneme, Trio, limits, wait_until};
+use mneme_tests::{Fleet, Mneme, Trio, limits, wait_until};
 use serde_json::{Value, json};
 
 const CREATE: [&str; 9] = [
@@ -42,7 +42,7 @@ fn spread(name: &str) -> TableSpec {
 }
 
 /// Three tables with rows of 1, 2 and 3 at ids over both nodes; ann may read the first.
-fn tables(trio: &Trio) -> [Rows; 2] {
+fn tables(trio: &Fleet) -> [Rows; 2] {
     let client = trio.client();
     let [sealed, mutable] = ["sealed", "mutable"].map(|name| {
         let spec = in_memory(spread(name));
@@ -66,7 +66,7 @@ fn a_catalogue_without_its_disks_is_rebuilt_by_living_nodes() {
     let [sealed, mutable] = tables(&trio);
     let mneme = trio.mneme();
     for (stamp, more) in [(1.0, "--create"), (2.0, "--no-publish")] {
-        let path = trio.folder().join("rows.npy");
+        let path = trio.path("rows.npy");
         write_npy(&path, "<f4", &[9, 1], &f32_bytes(&[stamp; 9]));
         let path = path.to_str().expect("UTF-8");
         mneme.ok(&["import", "versions", path, "--seal", more]);
@@ -115,8 +115,7 @@ fn a_catalogue_without_its_disks_is_rebuilt_by_living_nodes() {
 
     // The catalogue and its nodes start again as ever.
     trio.restart_meta();
-    trio.servers[0].kill();
-    trio.servers[0] = trio.server(0);
+    trio.restart(0).line("ready");
     wait_until(limits::SOON, "sealed rows of a new process", || {
         let mut row = [0.0; 16];
         let pulled = sealed
@@ -131,19 +130,19 @@ fn nodes_that_started_again_are_awaited_and_missed_by_name() {
     let mut trio = Trio::start();
     let [sealed, mutable] = tables(&trio);
     let mneme = trio.mneme();
-    trio.servers[0].kill();
-    trio.servers[1].kill();
+    trio.nodes[0].kill();
+    trio.nodes[1].kill();
     trio.lose_catalogue();
     let refused = mneme.run("catalogue rebuild");
     assert!(refused.stderr.contains("no node remembers"), "{refused:#?}");
-    trio.servers[0] = trio.launch(0);
+    trio.start_again(0);
     wait_until(limits::SOON, "n1 waits", || {
         waiting(&mneme) == [json!("n1")]
     });
     mneme.refused(1, "catalogue rebuild", &["no answer yet from n2", "--yes"]);
     let plan = mneme.ok("catalogue rebuild --dry-run --json");
     assert_eq!(fate(&plan, "sealed"), "partly");
-    trio.servers[1] = trio.launch(1);
+    trio.start_again(1);
     wait_until(limits::SOON, "both wait", || waiting(&mneme).len() == 2);
     // A client that has the sealed table's map can read it, although its nodes are not registered.
     wait_until(limits::SOON, "sealed rows of waiting nodes", || {
@@ -157,7 +156,7 @@ fn nodes_that_started_again_are_awaited_and_missed_by_name() {
     assert_eq!(fate(&plan, "sealed"), "whole");
     assert_eq!(fate(&plan, "mutable"), "lost");
     assert_eq!(fate(&plan, "on-disk"), "whole");
-    for server in &mut trio.servers {
+    for server in &mut trio.nodes {
         server.line("ready");
     }
     assert_eq!(sealed.pull(&KEYS), [1.0; 16]);
@@ -178,11 +177,11 @@ fn nodes_that_started_again_are_awaited_and_missed_by_name() {
 fn a_node_at_the_wrong_catalogue_is_refused() {
     let mut trio = Trio::start();
     let _tables = tables(&trio);
-    trio.servers[0].kill();
-    trio.servers[1].kill();
+    trio.nodes[0].kill();
+    trio.nodes[1].kill();
     trio.lose_catalogue();
-    std::fs::remove_dir_all(trio.folder().join("n2")).expect("its directory is there");
-    trio.servers[1] = trio.server(1);
+    std::fs::remove_dir_all(trio.path("n2")).expect("its directory is there");
+    trio.start_again(1).line("ready");
     let _table = Rows::create(&trio.client(), hashed("other", 1, sgd(1.0)));
     let mut lost = trio.launch(0);
     assert!(!lost.wait(limits::SOON).success());
@@ -209,7 +208,7 @@ fn a_dead_node_is_named_and_returns_with_its_rows() {
         let node = nodes.into_iter().find(|node| node["name"] == name);
         node.expect("it is listed")["state"].clone()
     };
-    trio.servers[1].pause();
+    trio.nodes[1].pause();
     wait_until(limits::SOON, "n2 is dead", || state("n2") == "dead");
     assert_eq!(state("n1"), "alive");
     let described = mneme.json("table describe t");
@@ -235,7 +234,7 @@ fn a_dead_node_is_named_and_returns_with_its_rows() {
     let shards = new.table.describe().expect("described").shards;
     assert!(shards.iter().all(|shard| shard.node_name == "n1"));
 
-    trio.servers[1].resume();
+    trio.nodes[1].resume();
     wait_until(limits::SOON, "its rows are back", || {
         rows.push(PushMode::Add, &[key], &[1.0; 4]).is_ok()
     });
@@ -253,7 +252,7 @@ fn a_table_with_a_dead_node_does_not_look_healthy() {
     wait_until(limits::SOON, "heartbeats with all rows", || {
         client.list_tables().expect("a list")[0].rows == 100
     });
-    trio.servers[1].kill();
+    trio.nodes[1].kill();
     wait_until(limits::SOON, "n2 is dead", || {
         let nodes = client.status().expect("a status").nodes;
         nodes.iter().any(|node| node.entry.dead)
@@ -287,7 +286,7 @@ fn a_table_with_a_dead_node_does_not_look_healthy() {
 fn a_node_that_shares_no_table_is_missed_too() {
     let mut trio = Trio::start();
     let _table = Rows::create(&trio.client(), dense("t", 10, 1, sgd(1.0)));
-    trio.servers[0].kill();
+    trio.nodes[0].kill();
     trio.lose_catalogue();
     let mneme = trio.mneme();
     wait_until(limits::SOON, "the other node", || waiting(&mneme) == ["n2"]);

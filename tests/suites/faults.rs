@@ -89,8 +89,7 @@ fn tables_made_while_a_node_starts_take_pushes() {
     let client = trio.client();
     let keys: Vec<u64> = (0..64).collect();
     for round in 0..3 {
-        trio.servers[0].kill();
-        trio.servers[0] = trio.launch(0);
+        trio.restart(0);
         let table = Rows::create(&client, hashed(&format!("t{round}"), 1, sgd(1.0)));
         table.gradient(&keys, &[-1.0; 64]);
         assert_eq!(table.pull(&keys), [1.0; 64], "round {round}");
@@ -204,7 +203,7 @@ fn a_nodes_place_is_taken_when_it_is_free() {
     );
     assert_eq!(table.pull(&keys), [5.0; 16]);
 
-    trio.servers[0].kill();
+    trio.nodes[0].kill();
     let mut next = trio.launch_twin(0, "next");
     next.line("ready");
     let list = trio.mneme().json("table list");

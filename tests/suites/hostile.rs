@@ -10,7 +10,7 @@ use mneme_proto::schema::Optimizer;
 use mneme_proto::version::ALPN;
 use mneme_tests::raw::{self, Exchange};
 use mneme_tests::rows::{Rows, hashed};
-use mneme_tests::{Mneme, Trio};
+use mneme_tests::{Fleet, Mneme, Trio};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -19,7 +19,7 @@ const GROWTH_BYTES_MAX: u64 = 16 << 20;
 
 /// A cluster under attack, with a table that must go on being served.
 struct Target {
-    trio: Trio,
+    trio: Fleet,
     rows: Rows,
     before: Vec<u64>,
 }
@@ -44,16 +44,16 @@ impl Target {
 
     /// Addresses under attack: the catalogue and a node.
     fn addresses(&self) -> [SocketAddr; 2] {
-        [self.trio.catalogue(), self.trio.address(0)].map(|a| a.parse().expect("an address"))
+        [self.trio.catalogue(), &self.trio.address(0)].map(|a| a.parse().expect("an address"))
     }
 
     /// The identity of an honest client.
     fn identity(&self) -> PathBuf {
-        self.trio.folder().join("certs/admin")
+        self.trio.path("certs/admin")
     }
 
     fn resident(&self) -> Vec<u64> {
-        let servers = self.trio.servers.iter().map(|p| p.resident_bytes());
+        let servers = self.trio.nodes.iter().map(|p| p.resident_bytes());
         std::iter::once(self.trio.meta.resident_bytes())
             .chain(servers)
             .collect()
@@ -71,7 +71,7 @@ impl Target {
         assert_eq!(fresh.pull(&[1]), [0.5; 4]);
         assert!(self.trio.meta.ended().is_none(), "the catalogue ended");
         assert!(
-            self.trio.servers.iter_mut().all(|s| s.ended().is_none()),
+            self.trio.nodes.iter_mut().all(|s| s.ended().is_none()),
             "a node ended"
         );
         let after = self.resident();
@@ -100,7 +100,7 @@ fn runtime() -> tokio::runtime::Runtime {
 #[test]
 fn strangers_are_turned_away() {
     let mut target = Target::new();
-    let other = target.trio.folder().join("other");
+    let other = target.trio.path("other");
     init_authority(&other.join("ca")).expect("another authority");
     issue(
         &other.join("ca"),
@@ -135,7 +135,7 @@ fn strangers_are_turned_away() {
         }
     });
     // The client says which of it was the matter, within its time.
-    let stranger = target.trio.folder().join("stranger.toml");
+    let stranger = target.trio.path("stranger.toml");
     let text = format!(
         "catalogue = [\"{}\"]\nidentity = \"other/admin\"\n",
         target.trio.catalogue()
@@ -286,7 +286,7 @@ fn claims_without_bytes_hold_no_memory() {
 #[test]
 fn callers_that_vanish_leave_nothing_behind() {
     let mut target = Target::new();
-    let before = target.trio.servers[0].descriptors();
+    let before = target.trio.nodes[0].descriptors();
     let identity = target.identity();
     runtime().block_on(async {
         let server = target.addresses()[1];
@@ -299,7 +299,7 @@ fn callers_that_vanish_leave_nothing_behind() {
         }
     });
     target.is_unharmed("vanished");
-    let after = target.trio.servers[0].descriptors();
+    let after = target.trio.nodes[0].descriptors();
     assert!(
         after <= before + 4,
         "{before} descriptors before, {after} after"

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use mneme_tests::group::Group;
+use mneme_tests::fleet::Group;
 use mneme_tests::rows::{Rows, dense, hashed, pull_within, sgd};
 use mneme_tests::{Dev, Signal, limits, wait_until};
 
@@ -56,11 +56,11 @@ fn commands_go_on_when_members_are_killed_or_restarted() {
         for _ in 0..soak_kills().unwrap_or(3) {
             let leader = group.leader();
             let before = made.load(Ordering::Relaxed);
-            group.members.get_mut(&leader).expect("it runs").kill();
+            group.member(leader).kill();
             wait_until(limits::SOON, "new tables", || {
                 maker.is_finished() || made.load(Ordering::Relaxed) > before + 2
             });
-            group.restart(leader);
+            group.start_member(leader);
         }
         // Restart all three cleanly in turn, as in an upgrade.
         for id in 1..=3 {
@@ -71,7 +71,7 @@ fn commands_go_on_when_members_are_killed_or_restarted() {
             wait_until(limits::SOON, "new tables", || {
                 maker.is_finished() || made.load(Ordering::Relaxed) > before + 2
             });
-            group.restart(id);
+            group.start_member(id);
         }
         over.store(true, Ordering::Relaxed);
         maker.join().expect("every command succeeds")
@@ -86,19 +86,19 @@ fn commands_go_on_when_members_are_killed_or_restarted() {
 /// A leader that is paused for three election timeouts gives no stale answers when it wakes.
 #[test]
 fn a_leader_that_slept_does_not_speak_for_the_others() {
-    let group = Group::start();
+    let mut group = Group::start();
     let client = group.client();
     let rows = Rows::create(&client, dense("t", 1000, 4, sgd(1.0)));
     rows.assign(&[1], &[1.0; 4]);
     let leader = group.leader();
-    group.members[&leader].pause();
+    group.member(leader).pause();
     let stopped = Instant::now();
     let _ = Rows::create(&client, hashed("meanwhile", 1, sgd(1.0)));
     check_outage(stopped.elapsed());
     wait_until(limits::SOON, "three elections", || {
         stopped.elapsed() > Duration::from_millis(2400)
     });
-    group.members[&leader].resume();
+    group.member(leader).resume();
     // The answer is current whichever member is asked, including the old leader.
     for _ in 0..20 {
         let client = group.client();
@@ -121,7 +121,7 @@ fn a_minority_answers_no_command() {
     group.mneme().ok("table seal sealed");
     assert!(sealed.pull(&[1]) == [3.0; 4] && mutable.pull(&[1]) == [2.0; 4]);
     for id in [1, 2] {
-        group.members.get_mut(&id).expect("it runs").kill();
+        group.member(id).kill();
     }
     let start = Instant::now();
     let create = [
@@ -135,7 +135,7 @@ fn a_minority_answers_no_command() {
         start.elapsed()
     );
     // The remaining member reports which ones are down, and refuses a change that needs them.
-    let list = group.list();
+    let list = group.members();
     let there: Vec<_> = list.iter().filter(|m| m["answers"] == true).collect();
     assert!(there.len() == 1 && there[0]["id"] == 3, "{list:?}");
     let remove = ["meta", "remove", "1"];
@@ -146,7 +146,7 @@ fn a_minority_answers_no_command() {
         mutable.table.pull_f32(&[1], &mut row, &options).is_err()
     });
     assert_eq!(sealed.pull(&[1]), [3.0; 4]);
-    group.restart(2);
+    group.start_member(2);
     wait_until(limits::SOON, "mutable rows again", || {
         let mut row = [0.0; 4];
         mutable.table.pull_f32(&[1], &mut row, &options).is_ok()

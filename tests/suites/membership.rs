@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use mneme_net::{CatalogueLink, Endpoint, Identity, LinkOptions};
 use mneme_proto::control::{CatalogueRequest, TableRef};
-use mneme_tests::group::Group;
+use mneme_tests::fleet::{Group, Start};
 use mneme_tests::rows::{hashed, sgd, with_shards};
-use mneme_tests::{Mneme, limits, wait_until};
+use mneme_tests::{Fleet, Mneme, limits, wait_until};
 
 /// Commands after which a member that was away needs a snapshot: one is taken every 2000.
 const COMMANDS: usize = 2_100;
@@ -16,8 +16,8 @@ const COMMANDS: usize = 2_100;
 const CALLERS: usize = 8;
 
 /// Members with a vote, ascending; none while nobody leads.
-fn votes(group: &Group) -> Vec<u64> {
-    let list = group.list();
+fn votes(group: &Fleet) -> Vec<u64> {
+    let list = group.members();
     if list.iter().all(|member| member["role"] != "leader") {
         return vec![];
     }
@@ -28,7 +28,7 @@ fn votes(group: &Group) -> Vec<u64> {
 }
 
 /// Sends the commands to the catalogue alone: `set_table` would also wait for the nodes each time.
-fn fill_log(group: &Group) {
+fn fill_log(group: &Fleet) {
     let config = group.client().config().clone();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let _entered = runtime.enter();
@@ -66,13 +66,13 @@ fn is_stuck(mneme: &Mneme) {
     mneme.refused(1, &list, &["catalogue"]);
 }
 
-fn somebody_waits(group: &Group) -> bool {
-    let members = group.list();
+fn somebody_waits(group: &Fleet) -> bool {
+    let members = group.members();
     members.iter().any(|member| member["role"] == "waiting")
 }
 
 /// A member's process ends by itself: it was taken out.
-fn leaves(group: &mut Group, id: u64) {
+fn leaves(group: &mut Fleet, id: u64) {
     let ended = group.member(id).wait(limits::SOON);
     assert_eq!(ended.code(), Some(1), "member {id}");
     assert!(group.member(id).stderr().contains("taken out"));
@@ -85,11 +85,11 @@ fn votes_follow_changes_and_disks() {
     let mut group = Group::start();
     let small = with_shards(1, hashed("t", 1, sgd(1.0)));
     group.client().create_table(small).expect("a table");
-    group.join();
-    group.join();
+    group.add_member();
+    group.add_member();
     assert_eq!(votes(&group), [1, 2, 3, 4, 5]);
     for (stage, name) in [
-        (replaced_while_one_is_away as fn(&mut Group), "replaced"),
+        (replaced_while_one_is_away as fn(&mut Fleet), "replaced"),
         (wiped, "wiped"),
         (cut_short, "cut short"),
         (doubled, "doubled"),
@@ -101,14 +101,14 @@ fn votes_follow_changes_and_disks() {
 }
 
 /// The members change from {1, 2, 3} to {3, 4, 5}, and member 3 learns this only from a snapshot.
-fn replaced_while_one_is_away(group: &mut Group) {
+fn replaced_while_one_is_away(group: &mut Fleet) {
     group.member(3).kill();
     for id in [1, 2] {
         group.mneme().ok(&["meta", "remove", &id.to_string()]);
         leaves(group, id);
     }
     fill_log(group);
-    group.restart(3);
+    group.start_member(3);
     assert_eq!(votes(group), [3, 4, 5]);
     group.member(5).kill();
     goes_on(&group.mneme(), "the vote of 3");
@@ -118,7 +118,7 @@ fn replaced_while_one_is_away(group: &mut Group) {
         group.member(id).pause();
     }
     for id in [1, 2] {
-        group.begin(id);
+        group.launch_member(id, Start::AsAtFirst);
     }
     is_stuck(&group.mneme_of(&[1, 2]));
     for id in [1, 2] {
@@ -132,28 +132,28 @@ fn replaced_while_one_is_away(group: &mut Group) {
 
 /// Member 4 loses its disk while 5 is down. Its replacement has no vote until an operator adds it.
 /// It then receives a snapshot, and keeps its vote across its own restarts.
-fn wiped(group: &mut Group) {
+fn wiped(group: &mut Fleet) {
     group.member(4).kill();
-    group.wipe(4);
-    group.begin(4);
+    group.wipe_member(4);
+    group.launch_member(4, Start::AsAtFirst);
     is_stuck(&group.mneme());
-    group.restart(5);
+    group.start_member(5);
     goes_on(&group.mneme(), "3 and 5");
     wait_until(limits::SOON, "an offer of 4", || somebody_waits(group));
     group.mneme().ok("meta add 4");
     group.member(4).line("ready");
     for _ in 0..2 {
         group.member(4).kill();
-        group.restart(4);
+        group.start_member(4);
     }
     assert_eq!(votes(group), [3, 4, 5]);
     group.member(5).kill();
     goes_on(&group.mneme(), "the vote of the new 4");
-    group.restart(5);
+    group.start_member(5);
 }
 
 /// A membership change can be finished no matter when the leader is killed during it.
-fn cut_short(group: &mut Group) {
+fn cut_short(group: &mut Fleet) {
     for after_ms in [5, 15, 45] {
         let leader = group.leader();
         let gone = [3, 4, 5].into_iter().find(|id| *id != leader);
@@ -167,14 +167,14 @@ fn cut_short(group: &mut Group) {
             // Whether it was made before, after or not at all does not matter.
             let _ = removing.join().expect("no panic");
         });
-        group.restart(leader);
+        group.start_member(leader);
         wait_until(limits::SOON, "the change", || {
             let _ = group.mneme().run(&remove);
             votes(group).len() == 2 && !votes(group).contains(&gone)
         });
         leaves(group, gone);
-        group.wipe(gone);
-        group.restart(gone);
+        group.wipe_member(gone);
+        group.start_member(gone);
         wait_until(limits::SOON, "three votes again", || {
             votes(group) == [3, 4, 5]
         });
@@ -190,8 +190,8 @@ fn who_founds_anew_misleads_nobody() {
     let spec = hashed("t", 1, sgd(1.0));
     group.client().create_table(spec).expect("a table");
     group.member(1).kill();
-    group.wipe(1);
-    group.restart(1);
+    group.wipe_member(1);
+    group.start_member(1);
     for _ in 0..3 {
         let tables = group.mneme().json("table list");
         assert!(tables.to_string().contains("\"t\""), "{tables}");
@@ -200,18 +200,18 @@ fn who_founds_anew_misleads_nobody() {
     assert!(!alone.to_string().contains("\"t\""), "{alone}");
 
     group.member(1).kill();
-    let ended = group.begin_joining(1).wait(limits::SOON);
+    let ended = group.launch_member(1, Start::Join).wait(limits::SOON);
     assert_eq!(ended.code(), Some(1));
     let why = group.member(1).stderr();
     assert!(why.contains("it is of another cluster"), "{why}");
-    group.wipe(1);
-    group.begin_joining(1);
+    group.wipe_member(1);
+    group.launch_member(1, Start::Join);
     wait_until(limits::SOON, "an offer of 1", || somebody_waits(&group));
 }
 
 /// An operator cannot replace a member that still answers.
-fn doubled(group: &mut Group) {
-    let _second = group.second(4);
+fn doubled(group: &mut Fleet) {
+    let _second = group.launch_member_twin(4);
     wait_until(limits::SOON, "an offer of another 4", || {
         somebody_waits(group)
     });

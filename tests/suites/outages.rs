@@ -1,6 +1,6 @@
 //! How a catalogue behaves in a network partition and on a full disk.
 
-use mneme_tests::group::{CLIENT_HOST, Group, NODE_HOST, Topology};
+use mneme_tests::fleet::{CLIENT_HOST, Group, NODE_HOST, Topology};
 use mneme_tests::hosts::{Hosts, SmallDisk};
 use mneme_tests::{Mneme, Process, limits, wait_until};
 use tempfile::TempDir;
@@ -63,7 +63,12 @@ fn a_leader_without_its_majority_says_nothing() {
         assert_eq!(tables(&group.mneme_at(host)), ["after"]);
     }
     wait_until(limits::SOON, "three members that answer", || {
-        group.list().iter().filter(|m| m["answers"] == true).count() == 3
+        group
+            .members()
+            .iter()
+            .filter(|m| m["answers"] == true)
+            .count()
+            == 3
     });
 }
 
@@ -86,11 +91,7 @@ fn a_member_with_a_full_disk_waits_for_room() {
     std::fs::remove_file(filler).expect("it is there");
     // From now on every command needs the vote of the member whose disk was full.
     let other = [1, 3].into_iter().find(|id| *id != group.leader());
-    group
-        .members
-        .get_mut(&other.expect("one follows"))
-        .expect("it runs")
-        .kill();
+    group.member(other.expect("one follows")).kill();
     wait_until(limits::SOON, "a command with the member's vote", || {
         group.mneme().run(&create("after")).code == 0
     });

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use mneme_client::{PathChoice, PullOptions};
 use mneme_tests::process::binary;
 use mneme_tests::rows::{Rows, dense, hashed, pull_within, sgd};
-use mneme_tests::{Dev, Process, Signal, Trio, http, limits, wait_until};
+use mneme_tests::{Dev, Fleet, Process, Signal, Trio, http, limits, wait_until};
 use tempfile::TempDir;
 
 /// Enough keys to have rows on both nodes.
@@ -20,7 +20,7 @@ fn within(ms: u64) -> PullOptions {
     pull_within(Duration::from_millis(ms))
 }
 
-fn sealed(trio: &Trio) -> Rows {
+fn sealed(trio: &Fleet) -> Rows {
     let rows = Rows::create(&trio.client_by(PathChoice::Quic), hashed("t", 1, sgd(1.0)));
     rows.assign(&KEYS, &[3.0; 16]);
     trio.mneme().ok("table seal t");
@@ -36,12 +36,13 @@ fn an_outage_is_no_storm_and_ends_soon() {
     a_long_outage_is_logged_briefly(&mut trio, &rows);
 
     // Finally everything is down, and the client finds the cluster again at its old addresses.
-    trio.servers[0].kill();
+    trio.nodes[0].kill();
     rows.table
         .pull_f32(&KEYS, &mut [0.0; 16], &within(100))
         .expect_err("nobody is there");
     trio.restart_meta();
-    trio.servers = vec![trio.server(0), trio.server(1)];
+    trio.start_again(0).line("ready");
+    trio.start_again(1).line("ready");
     let back = Instant::now();
     wait_until(limits::SOON, "rows of both nodes", || {
         let mut out = [0.0; 16];
@@ -75,9 +76,9 @@ fn a_rolling_restart_fails_no_read() {
             })
         });
         for index in 0..2 {
-            trio.servers[index].signal(Signal::TERM);
-            trio.servers[index].wait(limits::CLEAN_END);
-            trio.servers[index] = trio.server(index);
+            trio.nodes[index].signal(Signal::TERM);
+            trio.nodes[index].wait(limits::CLEAN_END);
+            trio.start_again(index).line("ready");
         }
         over.store(true, Ordering::Relaxed);
         for reader in readers {
@@ -88,15 +89,15 @@ fn a_rolling_restart_fails_no_read() {
 
 /// Calls that need a dead node cause at most 50 % more requests, counting those to the live node
 /// and to the catalogue.
-fn a_dead_node_costs_the_others_little(trio: &mut Trio, rows: &Rows) {
+fn a_dead_node_costs_the_others_little(trio: &mut Fleet, rows: &Rows) {
     const CALLS: u32 = 200;
-    let requests = |trio: &Trio| {
+    let requests = |trio: &Fleet| {
         let maps = "mneme_catalogue_requests_total{request=\"get_map\",outcome=\"ok\"}";
         let maps = http::series(&trio.meta.metrics(), maps);
-        let pulls = http::total(&trio.servers[0].metrics(), "mneme_pulls_total");
+        let pulls = http::total(&trio.nodes[0].metrics(), "mneme_pulls_total");
         pulls + maps.expect("maps were asked for")
     };
-    trio.servers[1].kill();
+    trio.nodes[1].kill();
     let before = requests(trio);
     for _ in 0..CALLS {
         let pulled = rows.table.pull_f32(&KEYS, &mut [0.0; 16], &within(25));
@@ -109,8 +110,8 @@ fn a_dead_node_costs_the_others_little(trio: &mut Trio, rows: &Rows) {
 
 /// A node without its catalogue logs that, but not twice a second for the whole outage. Only `make
 /// soak` waits until lines are suppressed; otherwise the log's unit test covers this.
-fn a_long_outage_is_logged_briefly(trio: &mut Trio, rows: &Rows) {
-    let lines = |trio: &Trio| trio.servers[0].stderr().lines().count();
+fn a_long_outage_is_logged_briefly(trio: &mut Fleet, rows: &Rows) {
+    let lines = |trio: &Fleet| trio.nodes[0].stderr().lines().count();
     trio.meta.kill();
     if std::env::var_os("MNEME_KILLS").is_none() {
         return;
@@ -123,7 +124,7 @@ fn a_long_outage_is_logged_briefly(trio: &mut Trio, rows: &Rows) {
             pulled.is_ok()
         };
         assert!(KEYS.iter().any(has), "the node lives");
-        trio.servers[0].stderr().contains("suppressed")
+        trio.nodes[0].stderr().contains("suppressed")
     });
     let more = lines(trio) - before;
     println!("{more} lines");

@@ -2,13 +2,13 @@
 
 use mneme_client::{Level, PathChoice, PushMode, PushOptions, Refusal};
 use mneme_tests::rows::{Rows, hashed, push_within, sgd};
-use mneme_tests::{Trio, limits};
+use mneme_tests::{Fleet, Trio, limits};
 use serde_json::json;
 
 /// Enough keys to have rows on both nodes.
 const KEYS: [u64; 16] = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15];
 
-fn zeros(trio: &Trio) -> Rows {
+fn zeros(trio: &Fleet) -> Rows {
     let rows = Rows::create(&trio.client_by(PathChoice::Quic), hashed("t", 1, sgd(1.0)));
     rows.assign(&KEYS, &[0.0; 16]);
     rows
@@ -63,7 +63,7 @@ fn commands_name_the_node_and_the_keys_that_they_did_not_reach() {
         .into_iter()
         .find(|node| node.name == paused);
     let index = usize::from(address.expect("in the map").address == trio.address(1));
-    trio.servers[index].pause();
+    trio.nodes[index].pause();
 
     let set = |deadline| ["table", "set", "t", "--opt", "lr=3", "--deadline", deadline];
     mneme.refused(1, &set("500ms"), &[&paused, "the change is stored"]);
@@ -94,7 +94,7 @@ fn commands_name_the_node_and_the_keys_that_they_did_not_reach() {
     assert_eq!(named, keys);
 
     // The node must not apply a push with the learning rate that it had when it was paused.
-    trio.servers[index].resume();
+    trio.nodes[index].resume();
     let pushed = rows.table.push(
         PushMode::Gradient,
         &[0],

@@ -23,7 +23,7 @@ fn rows_go_where_there_is_room_or_nowhere() {
     fleet.ok(&format!(
         "table create filler --kind dense --rows 55000 {WIDE} --shards 1"
     ));
-    fleet.add(NodeSetup::with_mib(64)).line("ready");
+    fleet.add_ready(NodeSetup::with_mib(64));
     until_used(&fleet, 50);
     write_rows(&fleet, "rows", [24_000, 256], 1.0);
     fleet.refused(
@@ -72,12 +72,10 @@ fn a_node_with_a_full_disk_is_named_and_passed_over() {
     let disk = SmallDisk::new(64);
     let mut fleet = Fleet::start(&[]);
     let data = Some(disk.path().join("data"));
-    fleet
-        .add(NodeSetup {
-            data,
-            ..NodeSetup::with_mib(64)
-        })
-        .line("ready");
+    fleet.add_ready(NodeSetup {
+        data,
+        ..NodeSetup::with_mib(64)
+    });
     let (filler, create) = (disk.fill(), format!("table create t {HASHED}"));
     fleet.refused(&create, &["'n0'", "full"]);
     assert_eq!(fleet.ok("table list")["tables"], json!([]));
@@ -85,7 +83,7 @@ fn a_node_with_a_full_disk_is_named_and_passed_over() {
     fleet.refused(&create, &["'n0'", "full"]);
     assert_eq!(fleet.nodes[0].probe("/readyz"), Some(503));
     assert_eq!(fleet.nodes[0].probe("/livez"), Some(200));
-    fleet.add(NodeSetup::with_mib(64)).line("ready");
+    fleet.add_ready(NodeSetup::with_mib(64));
     fleet.ok(&create);
     assert_eq!(fleet.node(0)["shards"], 0);
     std::fs::remove_file(filler).expect("it is there");
@@ -98,12 +96,10 @@ fn a_node_with_a_full_disk_is_named_and_passed_over() {
 fn a_table_is_not_made_without_files_for_its_shards() {
     let mut fleet = Fleet::start(&[]);
     let before = Some("ulimit -n 256".into());
-    fleet
-        .add(NodeSetup {
-            before,
-            ..NodeSetup::with_mib(64)
-        })
-        .line("ready");
+    fleet.add_ready(NodeSetup {
+        before,
+        ..NodeSetup::with_mib(64)
+    });
     fleet.refused(
         &format!("table create t {HASHED} --shards 256"),
         &["'n0'", "open files"],
@@ -118,12 +114,10 @@ fn a_pool_keeps_to_its_cgroup() {
     let cgroup = SmallCgroup::new(192);
     let mut fleet = Fleet::start(&[]);
     let before = Some(cgroup.enter());
-    fleet
-        .add(NodeSetup {
-            before,
-            ..NodeSetup::with_mib(512)
-        })
-        .line("ready");
+    fleet.add_ready(NodeSetup {
+        before,
+        ..NodeSetup::with_mib(512)
+    });
     let log = fleet.nodes[0].stderr();
     let warnings: Vec<_> = log.lines().filter(|line| line.contains("cgroup")).collect();
     assert!(

@@ -1,8 +1,8 @@
 //! What a restart costs the processes that keep running.
 
 use mneme_client::Missing;
-use mneme_tests::fleet::{Fleet, NodeSetup};
-use mneme_tests::group::Group;
+use mneme_tests::fleet::Group;
+use mneme_tests::fleet::{Fleet, NodeSetup, Start};
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
 use mneme_tests::{Process, http, wait_until};
@@ -12,15 +12,20 @@ use super::{HASHED, assert_rows, write_rows};
 #[test]
 fn members_find_each_other_at_new_addresses() {
     let mut group = Group::start();
-    let whole = |group: &Group| {
+    let whole = |group: &Fleet| {
         wait_until(SOON, "three members that answer", || {
-            group.list().iter().filter(|m| m["answers"] == true).count() == 3
+            group
+                .members()
+                .iter()
+                .filter(|m| m["answers"] == true)
+                .count()
+                == 3
         });
     };
     for id in 1..=3 {
         group.member(id).kill();
         group.readdress(id);
-        group.begin_alone(id).line("ready");
+        group.launch_member(id, Start::Init).line("ready");
         whole(&group);
         // The node follows, though it was told the first addresses only.
         let create = format!("table create t{id} {HASHED} --deadline 20s");
@@ -33,7 +38,7 @@ fn members_find_each_other_at_new_addresses() {
         group.readdress(id);
     }
     for id in 1..=3 {
-        group.begin_joining(id);
+        group.launch_member(id, Start::Join);
     }
     whole(&group);
 }

@@ -6,7 +6,7 @@ use mneme_tests::Trio;
 #[test]
 fn a_value_of_the_command_line_is_read_by_the_library() {
     let trio = Trio::start();
-    let (mneme, file) = (trio.mneme(), trio.folder().join("value"));
+    let (mneme, file) = (trio.mneme(), trio.path("value"));
     let value = Vec::from_iter((0..200_000_u32).map(|n| (n % 251) as u8));
     std::fs::write(&file, &value).unwrap();
     let client = trio.client();

@@ -46,7 +46,7 @@ fn a_dead_node_is_not_an_absent_key() {
         .find(|k| node_of(**k) == "n2")
         .expect("a row on n2");
     rows.assign(&[on_n1, on_n2], &[3.0; 128]);
-    trio.servers[1].kill();
+    trio.nodes[1].kill();
     let mut out = vec![0; 2 * 256];
     let deadline = Duration::from_secs(1);
     let options = pull_within(deadline);
@@ -130,7 +130,7 @@ fn the_catalogue_comes_back_with_its_tables() {
     let mneme = trio.mneme();
     wait_until(limits::READY, "both nodes are heard of again", || {
         let output = mneme.run("status --json");
-        output.code == 0 && mneme_tests::trio::alive(&output.json()) == 2
+        output.code == 0 && mneme_tests::fleet::alive(&output.json()) == 2
     });
     assert_eq!(mneme.json("pull t --keys 5")["rows"][0]["values"][0], 1.0);
     let new = Rows::create(&trio.client(), dense("new", 10, 4, sgd(1.0)));

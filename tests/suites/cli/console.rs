@@ -168,7 +168,7 @@ fn a_client_sees_its_tables_and_their_reads_in_place() {
         assert!(!own.body.contains("\"ann\"") && !other.body.contains("secret"));
     }
 
-    trio.servers[0].kill();
+    trio.nodes[0].kill();
     wait_until(SOON, "the news", || {
         let problems = page.json("/api/overview?")["problems"].to_string();
         problems.contains("is dead") && problems.contains("Table shown has")
@@ -179,11 +179,10 @@ fn a_client_sees_its_tables_and_their_reads_in_place() {
 fn a_node_is_ready_for_the_next_restart_when_its_copies_are_back() {
     let mut fleet = Fleet::start(&[64]);
     let sockets = fleet.path("sockets");
-    let setup = NodeSetup {
+    fleet.add_ready(NodeSetup {
         before: Some(format!("export MNEME_SOCKET_DIR='{}'", sockets.display())),
         ..NodeSetup::with_mib(64)
-    };
-    fleet.add(setup).line("ready");
+    });
     fleet.ok(
         "table create t --kind dense --rows 16384 --dtype f32 --dim 64 --shards 2 --replicas 2",
     );

@@ -170,7 +170,7 @@ fn status_shows_the_cluster() {
     let mneme = dev.mneme();
     hashed(&mneme, "t");
     let status = mneme.json("status");
-    assert_eq!(mneme_tests::trio::alive(&status), 2, "{status:#}");
+    assert_eq!(mneme_tests::fleet::alive(&status), 2, "{status:#}");
     assert_eq!(
         status["tables"].as_array().map(Vec::len),
         Some(1),

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use mneme_net::limits::HTTP_CONNECTIONS_MAX;
-use mneme_tests::group::Group;
+use mneme_tests::fleet::Group;
 use mneme_tests::rows::{Rows, hashed, sgd};
 use mneme_tests::{Dev, http};
 
@@ -41,14 +41,9 @@ fn metrics_count_what_happens() {
 /// Processes that are started by hand serve HTTP only if `--http` is given.
 #[test]
 fn without_the_option_nothing_listens() {
-    let group = Group::start();
-    assert!(
-        group
-            .members
-            .values()
-            .all(|member| member.tcp_ports().is_empty())
-    );
-    let [for_rows] = group.server.tcp_ports()[..] else {
+    let mut group = Group::start();
+    assert!((1..=3).all(|id| group.member(id).tcp_ports().is_empty()));
+    let [for_rows] = group.nodes[0].tcp_ports()[..] else {
         panic!("a node has one TCP port");
     };
     assert!(http::get(for_rows, "/livez").is_none());

@@ -26,12 +26,7 @@ fn placement_keeps_to_the_tier_over_a_restart() {
     for more in ["", " --dry-run"] {
         fleet.refused(&(create("cxl") + more), &["tier cxl", "--memory dax:"]);
     }
-    fleet
-        .add(NodeSetup {
-            pools: vec![pool(&device, "")],
-            ..NodeSetup::with_mib(32)
-        })
-        .line("ready");
+    fleet.add_ready(NodeSetup::with_mib(32).pool(pool(&device, "")));
     for tier in ["cxl", "dram", "auto"] {
         assert_eq!(fleet.ok(&create(tier))["tier"], tier);
     }
@@ -53,13 +48,8 @@ fn placement_keeps_to_the_tier_over_a_restart() {
 #[test]
 fn a_restart_puts_shards_back_into_their_pools() {
     let mut fleet = Fleet::start(&[]);
-    let pools = vec!["numa:0,size=64MiB".into()];
-    fleet
-        .add(NodeSetup {
-            pools,
-            ..NodeSetup::with_mib(32)
-        })
-        .line("ready");
+    let numa = "numa:0,size=64MiB".into();
+    fleet.add_ready(NodeSetup::with_mib(32).pool(numa));
     let create = |name: &str, tier: &str, rows: u32| {
         fleet.ok(&format!(
             "table create {name} --tier {tier} --kind dense --rows {rows} --dtype f32 --dim 1000 \
@@ -121,13 +111,8 @@ fn dev_takes_a_pool_of_each_tier() {
 #[test]
 fn a_table_larger_than_one_pool_takes_its_size_once() {
     let mut fleet = Fleet::start(&[]);
-    let pools = vec!["numa:0,size=32MiB".into()];
-    fleet
-        .add(NodeSetup {
-            pools,
-            ..NodeSetup::with_mib(32)
-        })
-        .line("ready");
+    let numa = "numa:0,size=32MiB".into();
+    fleet.add_ready(NodeSetup::with_mib(32).pool(numa));
     let create = "table create t --kind dense --rows 12288 --dtype f32 --dim 1000 \
                   --shards 8 --durability memory";
     let bytes = fleet.ok(create)["bytes"].as_f64().unwrap();
@@ -148,11 +133,7 @@ fn a_table_moves_between_tiers() {
     }
     fleet.ok("table seal sealed");
     fleet.refused("table set mutable --tier cxl", &["tier cxl"]);
-    let setup = NodeSetup {
-        pools: vec![pool(&device, "")],
-        ..NodeSetup::with_mib(64)
-    };
-    fleet.add(setup).line("ready");
+    fleet.add_ready(NodeSetup::with_mib(64).pool(pool(&device, "")));
     for tier in ["cxl", "dram", "cxl"] {
         for table in ["mutable", "sealed"] {
             let before = fleet.ok(&format!("pull {table} --keys 7,8"))["rows"].clone();

@@ -173,12 +173,11 @@ fn a_refusal_names_what_is_missing() {
 fn a_view_takes_the_copies_on_the_devices_that_it_has() {
     let (mut fleet, devices) = (Fleet::start(&[]), [device(64 << 20), device(64 << 20)]);
     for device in &devices {
-        let setup = NodeSetup {
-            pools: vec![pool(device, SHARED)],
-            options: "--no-local",
-            ..NodeSetup::with_mib(16)
-        };
-        fleet.add(setup).line("ready");
+        fleet.add_ready(
+            NodeSetup::with_mib(16)
+                .pool(pool(device, SHARED))
+                .options("--no-local"),
+        );
     }
     // 512 rows fill a block, so each shard has rows.
     let rows = Vec::from_iter((0..2048_u32).map(|row| row.to_le_bytes().repeat(520)));
@@ -211,12 +210,11 @@ fn a_copy_on_this_host_that_has_no_views_gives_way_to_a_shared_one() {
     let mut fleet = Fleet::start(&[]);
     let devices = [device(32 << 20), device(32 << 20)];
     for (device, (trust, options)) in devices.iter().zip([("", ""), (SHARED, "--no-local")]) {
-        let setup = NodeSetup {
-            pools: vec![pool(device, trust)],
-            options,
-            ..NodeSetup::with_mib(16)
-        };
-        fleet.add(setup).line("ready");
+        fleet.add_ready(
+            NodeSetup::with_mib(16)
+                .pool(pool(device, trust))
+                .options(options),
+        );
     }
     let file = fleet.path("rows.npy");
     write_npy(&file, "|u1", &[1, 8], &[7; 8]);

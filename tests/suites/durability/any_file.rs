@@ -40,12 +40,7 @@ impl Rig {
     fn stopped() -> Self {
         let (mut fleet, keys) = (Fleet::start(&[]), Vec::from_iter(0..KEYS));
         let options = "--checkpoint-after 1MiB";
-        fleet
-            .add(NodeSetup {
-                options,
-                ..NodeSetup::with_mib(64)
-            })
-            .line("ready");
+        fleet.add_ready(NodeSetup::with_mib(64).options(options));
         let client = fleet.client();
         let create =
             |name| Rows::create(&client, with_shards(2, hashed(name, DIM as u32, sgd(1.0))));

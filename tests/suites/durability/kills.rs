@@ -151,8 +151,7 @@ fn a_patient_client_pushes_through_a_restart() {
         for node in 0..2 {
             let before = count();
             wait_until(limits::SOON, "pushes", || count() > before + 20);
-            trio.servers[node].kill();
-            trio.servers[node] = trio.server(node);
+            trio.restart(node).line("ready");
         }
         last.store(count() + 20, Ordering::Relaxed);
     });

@@ -204,11 +204,10 @@ fn an_older_catalogue_is_not_followed() {
 fn a_node_starts_on_a_disk_that_is_full_to_the_last_byte() {
     let disk = SmallDisk::new(32);
     let (mut fleet, data) = (Fleet::start(&[]), disk.path().join("n0"));
-    let setup = NodeSetup {
+    fleet.add_ready(NodeSetup {
         data: Some(data.clone()),
         ..NodeSetup::with_mib(32)
-    };
-    fleet.add(setup).line("ready");
+    });
     fill(&fleet, "t", 1.0);
     fill(&fleet, "s", 2.0);
     fleet.ok("table seal s");

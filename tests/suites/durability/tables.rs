@@ -69,12 +69,12 @@ fn rows_are_back_after_a_start_over_the_wrong_directory() {
     let mut trio = Trio::start();
     let keys: Vec<u64> = (0..256).collect();
     Rows::create(&trio.client(), hashed("t", 1, sgd(1.0))).assign(&keys, &[3.0; 256]);
-    trio.servers[0].kill();
+    trio.nodes[0].kill();
     let mut wrong = trio.launch_twin(0, "empty");
     wrong.line("ready");
     trio.mneme().refused(1, "pull t --keys 1", &["lost"]);
     wrong.kill();
-    trio.servers[0] = trio.server(0);
+    trio.start_again(0).line("ready");
     assert_eq!(Rows::open(&trio.client(), "t").pull(&keys), [3.0; 256]);
 }
 

@@ -98,7 +98,7 @@ fn a_writer_ends_nobodys_pushes() {
     let rows = Rows::create(&trio.client(), hashed("emb", 2, sgd(1.0)));
     rows.assign(&[7], &[1.0, 2.0]);
     let ann = Mneme::on(trio.principal("ann"));
-    let file = trio.folder().join("rows.safetensors");
+    let file = trio.path("rows.safetensors");
     let keys = Tensor {
         name: "keys".into(),
         dtype: "U64".into(),

@@ -15,8 +15,8 @@ use mneme_proto::frame::FrameKind;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
-use mneme_tests::Trio;
 use mneme_tests::rows::{Rows, hashed, sgd};
+use mneme_tests::{Fleet, Trio};
 
 use super::samples::{Target, catalogue_requests, frames};
 
@@ -61,13 +61,13 @@ struct Ann {
 }
 
 impl Ann {
-    fn new(trio: &Trio) -> Self {
+    fn new(trio: &Fleet) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()
             .build()
             .expect("a runtime");
-        let identity = Identity::load(&trio.folder().join("certs/ann")).expect("a certificate");
+        let identity = Identity::load(&trio.path("certs/ann")).expect("a certificate");
         let _inside = runtime.enter();
         let endpoint = Endpoint::dialer(identity, LinkOptions::default()).expect("a socket");
         let seeds = vec![trio.catalogue().parse().expect("an address")];
@@ -89,7 +89,7 @@ impl Ann {
         }
     }
 
-    fn node(&self, trio: &Trio, index: usize) -> Link {
+    fn node(&self, trio: &Fleet, index: usize) -> Link {
         let addr = trio.address(index).parse().expect("an address");
         let deadline = Instant::now() + PATIENCE;
         let link = self.endpoint.connect(addr, Role::Node, deadline);

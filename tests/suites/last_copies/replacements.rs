@@ -174,7 +174,7 @@ fn each_node_is_checked_also_while_another_is_dead() {
     fleet.ok("import t small.npy --no-keys");
     let mut large = fleet.setup(1).clone();
     large.mib = 256;
-    fleet.add(large).line("ready");
+    fleet.add_ready(large);
     fleet.lose(1);
     let refusal = ["would take on node 'n0'"];
     fleet.refused("import t large.npy --no-keys --replace", &refusal);
@@ -218,7 +218,7 @@ fn tables_that_fit_their_node_only_one_by_one_are_not_replaced() {
     let fill = "table create c --kind dense --rows 40000 --dtype f32 --dim 256";
     wait_until(SOON, "room for c", || fleet.mneme().run(fill).code == 0);
     let empty = NodeSetup::with_mib(256);
-    fleet.add(empty).line("ready");
+    fleet.add_ready(empty);
     fleet.refused("snapshot restore ./saved --replace", &["its tables", "n0"]);
     assert_eq!(Rows::open(&fleet.client(), "a").lane(5), 1.0);
 }

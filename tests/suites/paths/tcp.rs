@@ -132,11 +132,11 @@ fn a_killed_node_is_reached_by_tcp_again() {
     let mut steps = 0.0;
     step(&rows, &mut steps);
     for node in 0..2 {
-        trio.servers[node].kill();
+        trio.nodes[node].kill();
     }
     refusal(&rows, Duration::from_millis(300));
     for node in 0..2 {
-        trio.servers[node] = trio.server(node);
+        trio.start_again(node).line("ready");
     }
     wait_until(SOON, "the node", || {
         rows.pull_with(&[1], Default::default()).is_ok()
@@ -239,11 +239,11 @@ fn a_client_with_only_warm_pulls_follows_the_map() {
 #[test]
 fn a_taken_port_costs_only_speed() {
     let mut trio = Trio::start();
-    trio.servers[0].kill();
+    trio.nodes[0].kill();
     let _other = std::net::TcpListener::bind(trio.address(0)).unwrap();
-    trio.servers[0] = trio.server(0);
+    trio.start_again(0).line("ready");
     wait_until(SOON, "the warning and the status", || {
-        trio.servers[0].stderr().contains("cannot use TCP at")
+        trio.nodes[0].stderr().contains("cannot use TCP at")
             && trio.mneme().ok("status").stdout.contains("tcp off")
     });
 }

@@ -13,11 +13,7 @@ const ROW: &str = "--kind dense --rows 1000000 --dtype f32 --dim 4 --shards 4";
 fn copies_are_placed_counted_and_refused() {
     let mut fleet = Fleet::start(&[]);
     for options in ["--domain a", "--domain a", "--domain b"] {
-        let setup = NodeSetup {
-            options,
-            ..NodeSetup::with_mib(256)
-        };
-        fleet.add(setup).line("ready");
+        fleet.add_ready(NodeSetup::with_mib(256).options(options));
     }
     for (options, why) in [
         ("--replicas 4", "4 copies need 4 nodes, and only 3"),
@@ -134,7 +130,7 @@ fn an_import_does_not_empty_a_table_that_it_cannot_fill() {
     fleet.ok("table set t --min-replicas 1");
     rows.assign(&[0], &[1.0; 256]);
     let small = NodeSetup::with_mib(8);
-    fleet.add(small).line("ready");
+    fleet.add_ready(small);
     fleet.refused("import t t.npz --replace", &["memory", "n2"]);
     assert_eq!(rows.count(), 8192);
 }

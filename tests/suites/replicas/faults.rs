@@ -101,11 +101,7 @@ fn a_primary_goes_on_without_a_backup_that_is_cut_off() {
     hosts.at(4, || {
         let mut fleet = Fleet::start_at(&hosts.address(4), &[]);
         for host in 1..=3 {
-            let setup = NodeSetup {
-                host: Some((hosts.namespace(host), hosts.address(host))),
-                ..NodeSetup::with_mib(256)
-            };
-            fleet.add(setup).line("ready");
+            fleet.add_ready(NodeSetup::with_mib(256).on_host(&hosts, host));
         }
         for at in 0..rounds(1) {
             round(&mut fleet, &replicas(at + 1), |fleet, progress| {
@@ -230,9 +226,7 @@ fn a_rebuilt_catalogue_leaves_removed_copies_out() {
     rows.gradient(&keys, &[-1.0; 100]);
     fleet.nodes[0].kill();
     push(&rows, &keys, DEADLINE).unwrap();
-    fleet.meta.kill();
-    std::fs::remove_dir_all(fleet.path("m1")).unwrap();
-    fleet.start_meta();
+    fleet.lose_catalogue();
     fleet.start_again(0);
     wait_until(SOON, "three nodes that wait", || {
         let waiting = &fleet.ok("status")["awaiting_rebuild"];

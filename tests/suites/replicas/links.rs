@@ -13,11 +13,7 @@ use super::{create, equal_copies};
 fn entries_go_by_tcp_to_the_backups_that_accept_it() {
     let mut fleet = Fleet::start(&[]);
     for options in ["", "--tcp off"] {
-        let setup = NodeSetup {
-            options,
-            ..NodeSetup::with_mib(256)
-        };
-        fleet.add(setup).line("ready");
+        fleet.add_ready(NodeSetup::with_mib(256).options(options));
     }
     create(&fleet, "t", "--replicas 2");
     let rows = Rows::open(&fleet.client_by(PathChoice::Quic), "t");

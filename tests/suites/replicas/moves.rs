@@ -71,7 +71,7 @@ fn everything_that_a_rollback_needs_moves_with_a_table() {
     };
     import(&fleet, 1.0, "");
     import(&fleet, 2.0, "--no-publish");
-    fleet.add(NodeSetup::with_mib(256)).line("ready");
+    fleet.add_ready(NodeSetup::with_mib(256));
     let blocked = fleet.ok("node drain n0");
     assert!(
         blocked["moves"][0]["waits_for"]
@@ -108,7 +108,7 @@ fn a_drain_shows_its_progress_keeps_its_limit_and_is_cancelled() {
         "table create u --kind hashed --dtype f32 --dim 1",
         &["node"],
     );
-    fleet.add(NodeSetup::with_mib(256)).line("ready");
+    fleet.add_ready(NodeSetup::with_mib(256));
     wait_until(SOON, "an estimate", || {
         let status = fleet.ok("status");
         let is_slow = status["copied_bytes_per_s"].as_u64() < Some(100 << 10);

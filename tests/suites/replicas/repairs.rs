@@ -42,9 +42,9 @@ fn one_table_outlasts_kills_during_its_repairs() {
             match (running_copy(fleet), round % 3) {
                 (None, _) => {}
                 (Some(_), 2) => {
-                    let leader = fleet.ok("status")["leader"].as_u64().unwrap() as usize - 1;
+                    let leader = fleet.ok("status")["leader"].as_u64().unwrap();
                     fleet.member(leader).kill();
-                    fleet.start_member(leader, "true");
+                    fleet.start_member(leader);
                     interrupted += 1;
                 }
                 (Some(ends), end) => {
@@ -166,9 +166,7 @@ fn a_repaired_table_is_sealed_rolled_back_and_rebuilt_with_all_copies() {
     fleet.ok("table rollback t");
     assert_eq!(fleet.ok("cluster show")["moves"], serde_json::json!([]));
 
-    fleet.meta.kill();
-    std::fs::remove_dir_all(fleet.path("m1")).unwrap();
-    fleet.start_meta();
+    fleet.lose_catalogue();
     wait_until(SOON, "two nodes that wait", || {
         fleet.ok("status")["awaiting_rebuild"].get(1).is_some()
     });

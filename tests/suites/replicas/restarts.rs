@@ -23,10 +23,10 @@ fn restart_node(fleet: &mut Fleet, node: usize, before: &str) {
     revive(fleet, node);
 }
 
-fn restart_member(fleet: &mut Fleet, at: usize, before: &str) {
-    fleet.member(at).signal(Signal::TERM);
-    assert!(fleet.member(at).wait(SOON).success());
-    fleet.start_member(at, before);
+fn restart_member(fleet: &mut Fleet, id: u64, before: &str) {
+    fleet.member(id).signal(Signal::TERM);
+    assert!(fleet.member(id).wait(SOON).success());
+    fleet.start_member_after(id, before);
 }
 
 /// I-1 to I-4. The table is in memory only, so every restart ends copies.
@@ -41,7 +41,7 @@ fn all_processes_are_upgraded_one_by_one_under_load() {
     );
     let version = |fleet: &Fleet, name: &str| fleet.ok("status")[name].clone();
     let slowest = under_load(&mut fleet, |fleet, _| {
-        (0..3).for_each(|at| restart_member(fleet, at, NEWER));
+        (1..=3).for_each(|id| restart_member(fleet, id, NEWER));
         (0..3).for_each(|node| restart_node(fleet, node, NEWER));
         wait_until(SOON, "all versions", || {
             version(fleet, "finalizable_version") == 3

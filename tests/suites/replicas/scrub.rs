@@ -226,7 +226,7 @@ fn a_repair_needs_no_file_of_a_version() {
             let bad = files(&fleet.path("n0"), word);
             bad.iter().for_each(|file| damage(file));
         }
-        fleet.add(NodeSetup::with_mib(256)).line("ready");
+        fleet.add_ready(NodeSetup::with_mib(256));
         fleet.lose(1);
         fleet.ok("node drain n1 --wait");
         fleet.lose(0);
@@ -241,7 +241,7 @@ fn a_joiner_takes_replaced_rows_from_the_copy_that_has_them_intact() {
     let mut fleet = Fleet::start(&[256; 2]);
     create(&fleet, "--replicas 2");
     remove(&seal(&fleet, 2)[0]);
-    fleet.add(NodeSetup::with_mib(256)).line("ready");
+    fleet.add_ready(NodeSetup::with_mib(256));
     fleet.ok("node drain n0 --wait");
     fleet.lose(1);
     fleet.ok("table rollback t");
@@ -254,16 +254,13 @@ fn a_joiner_waits_for_the_source_that_does_not_answer() {
     let hosts = Hosts::new(4);
     hosts.at(4, || {
         let mut fleet = Fleet::start_at(&hosts.address(4), &[]);
-        let on = |host| NodeSetup {
-            host: Some((hosts.namespace(host), hosts.address(host))),
-            ..NodeSetup::with_mib(256)
-        };
-        fleet.add(on(1)).line("ready");
-        fleet.add(on(2)).line("ready");
+        let on = |host| NodeSetup::with_mib(256).on_host(&hosts, host);
+        fleet.add_ready(on(1));
+        fleet.add_ready(on(2));
         create(&fleet, "--replicas 2");
         remove(&seal(&fleet, 2)[0]);
         hosts.cut(&[2], &[3], true);
-        fleet.add(on(3)).line("ready");
+        fleet.add_ready(on(3));
         fleet.refused("node drain n0 --wait", &["n1"]);
         hosts.cut(&[2], &[3], false);
         wait_until(SOON, "an empty node", || fleet.node(0)["shards"] == 0);
@@ -280,7 +277,7 @@ fn a_move_waits_for_a_file_that_cannot_be_opened_at_present() {
     let (file, aside) = (seal(&fleet, 1).remove(0), fleet.path("file"));
     fs::rename(&file, &aside).unwrap();
     std::os::unix::fs::symlink(&file, &file).unwrap();
-    fleet.add(NodeSetup::with_mib(256)).line("ready");
+    fleet.add_ready(NodeSetup::with_mib(256));
     fleet.refused("node drain n0 --wait", &["cannot be read"]);
     fs::rename(aside, file).unwrap();
     wait_until(SOON, "an empty node", || fleet.node(0)["shards"] == 0);
@@ -297,7 +294,7 @@ fn a_previous_version_that_is_not_in_memory_moves_too() {
     fleet.ok("table drop from");
     fleet.setup(0).mib = 40;
     fleet.restart(0).line("ready");
-    fleet.add(NodeSetup::with_mib(256)).line("ready");
+    fleet.add_ready(NodeSetup::with_mib(256));
     fleet.ok("node drain n0 --wait");
     fleet.ok("table rollback t");
 }
@@ -313,7 +310,7 @@ fn a_shard_moves_off_a_node_whose_writes_hang() {
     let pipe = replaced.parent().unwrap().with_file_name("table.tmp");
     let made = std::process::Command::new("mkfifo").arg(pipe).status();
     assert!(made.unwrap().success());
-    fleet.add(NodeSetup::with_mib(256)).line("ready");
+    fleet.add_ready(NodeSetup::with_mib(256));
     fleet.ok("node drain n0 --wait");
     fleet.lose(0);
     check_rows(&fleet);

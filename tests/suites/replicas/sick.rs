@@ -21,11 +21,10 @@ const KEYS: usize = 64;
 fn fleet_on(disk: &Path) -> Fleet {
     let mut fleet = Fleet::start(&[]);
     for data in [Some(disk.join("data")), None, None] {
-        let setup = NodeSetup {
+        fleet.add_ready(NodeSetup {
             data,
             ..NodeSetup::with_mib(256)
-        };
-        fleet.add(setup).line("ready");
+        });
     }
     fleet
 }
@@ -82,11 +81,7 @@ fn a_primary_on_a_hung_disk_is_replaced_and_comes_back() {
 fn copies_in_one_failure_domain_are_reported_until_they_can_move_apart() {
     let mut fleet = Fleet::start(&[]);
     for options in ["--domain a", "--domain a", "--domain b"] {
-        let setup = NodeSetup {
-            options,
-            ..NodeSetup::with_mib(256)
-        };
-        fleet.add(setup).line("ready");
+        fleet.add_ready(NodeSetup::with_mib(256).options(options));
     }
     fleet.lose(2);
     create(&fleet, "t", "--replicas 2");

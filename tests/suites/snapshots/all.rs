@@ -197,10 +197,10 @@ fn a_node_that_dies_meanwhile_costs_only_the_tables_that_it_had_alone() {
     assert_eq!(fleet.ok("snapshot verify shared")["rows"], 100);
 }
 
-/// The metrics of the member that leads and hears this many voters, and its index.
-fn leader(fleet: &mut Fleet, members: &[usize], answering: f64) -> (usize, String) {
+/// The metrics of the member that leads and hears this many voters, and its id.
+fn leader(fleet: &mut Fleet, members: &[u64], answering: f64) -> (u64, String) {
     wait_for(Duration::from_secs(30), "a leader", || {
-        let mut all = members.iter().map(|&at| (at, fleet.member(at).metrics()));
+        let mut all = members.iter().map(|&id| (id, fleet.member(id).metrics()));
         all.find(|(_, text)| total(text, "mneme_catalogue_voters_answering") == answering)
     })
 }
@@ -212,7 +212,7 @@ fn the_next_leader_knows_the_ages_and_who_is_missing() {
     fleet.ok(&format!("table create t {SMALL}"));
     train(&fleet.client(), "lost", 0..3, 1);
     fleet.restart(0).line("ready");
-    let (first, before) = leader(&mut fleet, &[0, 1, 2], 3.0);
+    let (first, before) = leader(&mut fleet, &[1, 2, 3], 3.0);
     assert!(!before.contains("_age_seconds{"), "{before}");
     let failed = fleet.mneme().run("snapshot create --all --to ./all --json");
     assert_eq!(failed.code, 1, "{failed:?}");
@@ -220,7 +220,7 @@ fn the_next_leader_knows_the_ages_and_who_is_missing() {
     let taken = fleet.ok("table describe t")["last_snapshot_ms"].clone();
 
     fleet.member(first).kill();
-    let (_, after) = leader(&mut fleet, &[(first + 1) % 3, (first + 2) % 3], 2.0);
+    let (_, after) = leader(&mut fleet, &[first % 3 + 1, (first + 1) % 3 + 1], 2.0);
     let of = |metric, table| {
         let name = format!(r#"mneme_catalogue_{metric}{{tenant="default",table="{table}"}}"#);
         series(&after, &name).is_some()
@@ -267,7 +267,7 @@ fn a_client_takes_what_it_may_read_and_never_the_catalogue() {
     let trio = Trio::start();
     let config = trio.principal("ann");
     let (admin, ann) = (trio.mneme(), Mneme::on(&config));
-    let folder = trio.folder().join("shared");
+    let folder = trio.path("shared");
     std::fs::create_dir(&folder).unwrap();
     for line in [
         &format!("repository add shared {}", folder.display()),

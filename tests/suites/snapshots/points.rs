@@ -85,12 +85,7 @@ fn a_snapshot_under_pushes_is_one_point_of_each_shard() {
         stop.store(true, Ordering::SeqCst);
     });
     let (one, client) = (Fleet::start(&[256]), fleet.client());
-    fleet
-        .add(mneme_tests::fleet::NodeSetup {
-            mib: 256,
-            ..Default::default()
-        })
-        .line("ready");
+    fleet.add_ready(mneme_tests::fleet::NodeSetup::with_mib(256));
     for (at, (snapshot, before)) in taken.iter().enumerate() {
         fleet.ok(&format!(
             "snapshot restore {snapshot} --as r{at} --shards {}",

@@ -9,7 +9,7 @@ use super::*;
 fn each_level_allows_its_commands() {
     let trio = Trio::start();
     let (admin, ann) = (trio.mneme(), Mneme::on(trio.principal("ann")));
-    let folder = trio.folder().join("shared");
+    let folder = trio.path("shared");
     std::fs::create_dir(&folder).unwrap();
     let add = format!("repository add shared {}", folder.display());
     ann.refused(1, &add, &["permission denied"]);
@@ -108,7 +108,7 @@ fn a_directory_that_the_nodes_do_not_share_gives_no_snapshot() {
             before: Some(format!("cd {}", fleet.path(node).display())),
             ..Default::default()
         };
-        fleet.add(setup).line("ready");
+        fleet.add_ready(setup);
     }
     let added = fleet.ok("repository add own /proc/self/cwd");
     assert!(
