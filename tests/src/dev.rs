@@ -162,6 +162,16 @@ impl Dev {
         })
     }
 
+    /// The metrics of the catalogue and of all nodes.
+    ///
+    /// # Panics
+    /// If one of them does not serve its metrics.
+    #[must_use]
+    pub fn metrics(&self) -> String {
+        let page = |port| http::get(port, "/metrics").expect("an answer").body;
+        self.http_ports().into_iter().map(page).collect()
+    }
+
     /// Ports that answer `/healthz`, ascending.
     ///
     /// # Panics

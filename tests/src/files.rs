@@ -1,7 +1,7 @@
 //! Writes and reads safetensors and npy files without the product's code, as an independent check
 //! of the formats.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value, json};
 
@@ -19,16 +19,22 @@ pub struct Tensor {
 }
 
 impl Tensor {
+    /// A tensor of any dtype.
+    #[must_use]
+    pub fn new(name: &str, dtype: &str, shape: &[usize], bytes: Vec<u8>) -> Self {
+        Self {
+            name: name.into(),
+            dtype: dtype.into(),
+            shape: shape.to_vec(),
+            bytes,
+        }
+    }
+
     /// A tensor of f32 by their bits.
     #[must_use]
     pub fn f32(name: &str, shape: &[usize], values: impl IntoIterator<Item = f32>) -> Self {
         let bytes: Vec<u8> = values.into_iter().flat_map(f32::to_le_bytes).collect();
-        Self {
-            name: name.into(),
-            dtype: "F32".into(),
-            shape: shape.to_vec(),
-            bytes,
-        }
+        Self::new(name, "F32", shape, bytes)
     }
 }
 
@@ -128,4 +134,28 @@ pub fn read_npy(path: &Path) -> (String, Vec<u8>) {
 #[must_use]
 pub fn f32_bytes(values: &[f32]) -> Vec<u8> {
     values.iter().flat_map(|v| v.to_le_bytes()).collect()
+}
+
+/// Writes an npy file of f32.
+pub fn write_f32_npy(path: &Path, shape: &[usize], values: &[f32]) {
+    write_npy(path, "<f4", shape, &f32_bytes(values));
+}
+
+/// Writes an npy file of f32 in which every element is `value`.
+pub fn write_filled_npy(path: &Path, shape: &[usize], value: f32) {
+    let bytes = value.to_le_bytes().repeat(shape.iter().product());
+    write_npy(path, "<f4", shape, &bytes);
+}
+
+/// All files below `folder`, sorted. A folder that does not exist has none.
+#[must_use]
+pub fn files_below(folder: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(folder).into_iter().flatten().flatten() {
+        let path = entry.path();
+        found.extend(files_below(&path));
+        found.extend(path.is_file().then_some(path));
+    }
+    found.sort();
+    found
 }

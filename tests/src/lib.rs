@@ -21,6 +21,7 @@
 
 #![forbid(unsafe_code)]
 
+mod assertions;
 pub mod command;
 pub mod cxl;
 pub mod dev;
@@ -35,6 +36,7 @@ pub mod ports;
 pub mod process;
 pub mod raw;
 pub mod rows;
+mod tls_client;
 pub mod wait;
 
 pub use command::{Mneme, Output};

@@ -157,7 +157,7 @@ impl Rows {
     /// Rows and statuses, with a policy for absent keys.
     ///
     /// # Errors
-    /// The push's error.
+    /// The pull's error.
     pub fn pull_with(
         &self,
         keys: &[u64],
@@ -170,6 +170,17 @@ impl Rows {
         };
         let statuses = self.table.pull_f32(keys, &mut out, &options)?;
         Ok((out, statuses))
+    }
+
+    /// Like [`Rows::pull`], with a deadline.
+    ///
+    /// # Errors
+    /// The pull's error.
+    pub fn pull_within(&self, keys: &[u64], deadline: Duration) -> Result<Vec<f32>, ClientError> {
+        let mut out = vec![f32::NAN; keys.len() * self.dim];
+        let options = pull_within(deadline);
+        self.table.pull_f32(keys, &mut out, &options)?;
+        Ok(out)
     }
 
     /// One row and its optimizer state.

@@ -2,19 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use mneme_client::{ClientError, PullOptions};
-use mneme_proto::frame::PushMode;
+use mneme_client::ClientError;
+use mneme_proto::frame::{Missing, PushMode};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
 use mneme_tests::command::Output;
-use mneme_tests::files::{f32_bytes, write_npy};
+use mneme_tests::files::write_f32_npy;
 use mneme_tests::rows::{Rows, dense, hashed, in_memory, pull_within, sgd, with_shards};
 use mneme_tests::{Fleet, Mneme, Trio, limits, wait_until};
 use serde_json::{Value, json};
 
-const CREATE: [&str; 9] = [
-    "table", "create", "new", "--kind", "hashed", "--dtype", "f32", "--dim", "1",
-];
+const CREATE: &str = "table create new --kind hashed --dtype f32 --dim 1";
 
 /// Names of the nodes that wait for a rebuild.
 fn waiting(mneme: &Mneme) -> Vec<Value> {
@@ -67,7 +65,7 @@ fn a_catalogue_without_its_disks_is_rebuilt_by_living_nodes() {
     let mneme = trio.mneme();
     for (stamp, more) in [(1.0, "--create"), (2.0, "--no-publish")] {
         let path = trio.path("rows.npy");
-        write_npy(&path, "<f4", &[9, 1], &f32_bytes(&[stamp; 9]));
+        write_f32_npy(&path, &[9, 1], &[stamp; 9]);
         let path = path.to_str().expect("UTF-8");
         mneme.ok(&["import", "versions", path, "--seal", more]);
     }
@@ -76,7 +74,7 @@ fn a_catalogue_without_its_disks_is_rebuilt_by_living_nodes() {
         waiting(&mneme).len() == 2
     });
     // Nothing is allocated, nothing is said to be absent, and sealed rows are served.
-    mneme.refused(1, &CREATE, &["mneme catalogue rebuild"]);
+    mneme.refused(1, CREATE, &["mneme catalogue rebuild"]);
     mneme.refused(1, "pull sealed --keys 1", &["mneme catalogue rebuild"]);
     assert_eq!(sealed.pull(&KEYS), [1.0; 16]);
     mutable
@@ -117,11 +115,8 @@ fn a_catalogue_without_its_disks_is_rebuilt_by_living_nodes() {
     trio.restart_meta();
     trio.restart(0).line("ready");
     wait_until(limits::SOON, "sealed rows of a new process", || {
-        let mut row = [0.0; 16];
-        let pulled = sealed
-            .table
-            .pull_f32(&KEYS, &mut row, &PullOptions::default());
-        pulled.is_ok() && row == [1.0; 16]
+        let pulled = sealed.pull_with(&KEYS, Missing::Default);
+        pulled.is_ok_and(|(rows, _)| rows == [1.0; 16])
     });
 }
 
@@ -146,11 +141,8 @@ fn nodes_that_started_again_are_awaited_and_missed_by_name() {
     wait_until(limits::SOON, "both wait", || waiting(&mneme).len() == 2);
     // A client that has the sealed table's map can read it, although its nodes are not registered.
     wait_until(limits::SOON, "sealed rows of waiting nodes", || {
-        let mut rows = [0.0; 16];
-        let pulled = sealed
-            .table
-            .pull_f32(&KEYS, &mut rows, &PullOptions::default());
-        pulled.is_ok() && rows == [1.0; 16]
+        let pulled = sealed.pull_with(&KEYS, Missing::Default);
+        pulled.is_ok_and(|(rows, _)| rows == [1.0; 16])
     });
     let plan = mneme.ok("catalogue rebuild --json");
     assert_eq!(fate(&plan, "sealed"), "whole");
@@ -163,10 +155,7 @@ fn nodes_that_started_again_are_awaited_and_missed_by_name() {
     let error = mutable
         .push(PushMode::Add, &KEYS, &[1.0; 16])
         .expect_err("lost");
-    assert!(
-        matches!(error, ClientError::Refused(Refusal::TableLost { .. })),
-        "{error}"
-    );
+    assert_matches!(error, ClientError::Refused(Refusal::TableLost { .. }));
     assert_eq!(Rows::open(&trio.client(), "on-disk").pull(&KEYS), [3.0; 16]);
     mneme.ok("table reset mutable");
     assert_eq!(Rows::open(&trio.client(), "mutable").pull(&KEYS), [0.0; 16]);
@@ -185,11 +174,7 @@ fn a_node_at_the_wrong_catalogue_is_refused() {
     let _table = Rows::create(&trio.client(), hashed("other", 1, sgd(1.0)));
     let mut lost = trio.launch(0);
     assert!(!lost.wait(limits::SOON).success());
-    assert!(
-        lost.stderr().contains("has tables of cluster"),
-        "{}",
-        lost.stderr()
-    );
+    assert_contains!(lost.stderr(), "has tables of cluster");
 }
 
 /// A silent node is declared dead within its lease plus a second, and returns with its rows.
@@ -221,7 +206,7 @@ fn a_dead_node_is_named_and_returns_with_its_rows() {
         assert_eq!(partial.expect("no row").unavailable[0].node, "n2");
         let error = rows.table.pull(&[key], &mut row, &within(50));
         let error = error.expect_err("it is dead").to_string();
-        assert!(error.contains("'n2'"), "{error}");
+        assert_contains!(error, "'n2'");
         // Nobody knows yet whether its process ended.
         assert!(
             !error.contains("dead") || error.contains("with its process"),
@@ -271,13 +256,13 @@ fn a_table_with_a_dead_node_does_not_look_healthy() {
             assert_eq!(tables[0]["shards_unavailable"], 4);
             assert_eq!(tables[1].get("unavailable"), None);
             let text = mneme.ok(command).stdout;
-            assert!(text.contains(&format!("{state} on n2")), "{text}");
+            assert_contains!(text, &format!("{state} on n2"));
         }
     }
-    let describe = ["table", "describe", "a"];
-    assert_eq!(mneme.json(&describe)["shards_unavailable"], 4);
-    let text = mneme.ok(&describe).stdout;
-    assert!(text.contains(state), "{text}");
+    let describe = "table describe a";
+    assert_eq!(mneme.json(describe)["shards_unavailable"], 4);
+    let text = mneme.ok(describe).stdout;
+    assert_contains!(text, state);
     assert_eq!(text.matches("on live nodes").count(), 2, "{text}");
 }
 

@@ -20,7 +20,7 @@ fn another_table_gets_the_memory_of_deleted_rows() {
     let in_place = Rows::open(&dev.client_by(PathChoice::Local), "a");
     assert_eq!(in_place.lane(5), 1.0);
     let refused = second.push(PushMode::Assign, &keys, &values).unwrap_err();
-    assert!(refused.to_string().contains("empty a table"), "{refused}");
+    assert_contains!(refused, "empty a table");
 
     first.push(PushMode::Delete, &keys, &[]).unwrap();
     wait_until(SOON, "the other table has room", || {

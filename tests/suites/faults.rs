@@ -46,12 +46,10 @@ fn kill_dev_and_start_again() {
         "pull pushed --keys 1",
         &["lost", "import", "table reset"],
     );
-    let push = [
-        "push", "pushed", "--mode", "gradient", "--keys", "1", "--values", "[[1,1]]",
-    ];
-    mneme.refused(1, &push, &["lost", "import", "table reset"]);
+    let push = "push pushed --mode gradient --keys 1 --values [[1,1]]";
+    mneme.refused(1, push, &["lost", "import", "table reset"]);
     mneme.ok("table reset pushed");
-    mneme.ok(&push);
+    mneme.ok(push);
     let pull = || mneme.json("pull pushed --keys 1,2");
     assert_eq!(pull()["rows"][0]["values"][0], -0.25);
     assert_eq!(pull()["rows"][1]["status"], "default");
@@ -171,7 +169,7 @@ fn killed_again_and_again_it_starts_again() {
         let error = rows
             .push(PushMode::Gradient, &[1], &[-1.0])
             .expect_err("the rows are lost");
-        assert!(matches!(error, ClientError::Refused(_)), "{error}");
+        assert_matches!(error, ClientError::Refused(_));
     }
 }
 
@@ -197,10 +195,7 @@ fn a_nodes_place_is_taken_when_it_is_free() {
     assert!(!twin.wait(limits::SOON).success());
     let said = twin.stderr();
     let runs = format!("node 'n1' runs at {}", trio.address(0));
-    assert!(
-        said.contains(&runs) && said.contains("cert issue"),
-        "{said}"
-    );
+    assert_contains!(said, &runs, "cert issue");
     assert_eq!(table.pull(&keys), [5.0; 16]);
 
     trio.nodes[0].kill();
@@ -211,9 +206,5 @@ fn a_nodes_place_is_taken_when_it_is_free() {
     // The old disk comes too late.
     let mut late = trio.launch(0);
     assert!(!late.wait(limits::SOON).success());
-    assert!(
-        late.stderr().contains("node 'n1' runs at"),
-        "{}",
-        late.stderr()
-    );
+    assert_contains!(late.stderr(), "node 'n1' runs at");
 }

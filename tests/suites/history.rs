@@ -63,10 +63,7 @@ fn until_refused(fleet: &mut Fleet, node: usize) {
     let process = fleet.start_again(node);
     assert!(!process.wait(SOON).success());
     let said = process.stderr();
-    assert!(
-        said.contains("the catalogue is older than this node"),
-        "{said}"
-    );
+    assert_contains!(said, "the catalogue is older than this node");
 }
 
 /// A pair of which `n0` has stopped with one push, and `n1` with two. The folder `old` has the
@@ -187,9 +184,9 @@ fn a_rebuild_does_not_compare_two_histories() {
     until_awaited(&fleet, 2);
     fleet.refused("catalogue rebuild --yes", &["n0", "n1", "followed another"]);
     fleet.nodes[0].kill();
-    let rebuild = ["catalogue", "rebuild", "--yes"];
+    let rebuild = "catalogue rebuild --yes";
     wait_until(SOON, "a rebuild", || {
-        fleet.mneme().run(&rebuild).stdout.contains("rebuilt")
+        fleet.mneme().run(rebuild).stdout.contains("rebuilt")
     });
     assert_eq!(count(&fleet, "t"), 2.0);
     until_refused(&mut fleet, 0);

@@ -249,10 +249,7 @@ fn assert_refusal(answer: &[u8]) {
         .split_first_chunk::<FRAME_HEADER_BYTES>()
         .expect("a whole header");
     let (_, kind) = FrameHeader::parse(head).expect("a frame");
-    assert!(
-        matches!(kind, FrameKind::Refused | FrameKind::Control),
-        "{kind:?}"
-    );
+    assert_matches!(kind, FrameKind::Refused | FrameKind::Control);
 }
 
 #[test]

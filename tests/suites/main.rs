@@ -5,6 +5,9 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, reason = "a panic is a failed test")]
 
+#[macro_use]
+extern crate mneme_tests;
+
 mod availability;
 mod caches;
 mod certificates;

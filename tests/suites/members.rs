@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use mneme_tests::fleet::Group;
-use mneme_tests::rows::{Rows, dense, hashed, pull_within, sgd};
+use mneme_tests::rows::{Rows, dense, hashed, sgd};
 use mneme_tests::{Dev, Signal, limits, wait_until};
 
 /// The goal for the longest time without a successful command. Only `make soak`, on an idle
@@ -124,32 +124,23 @@ fn a_minority_answers_no_command() {
         group.member(id).kill();
     }
     let start = Instant::now();
-    let create = [
-        "table", "create", "x", "--kind", "hashed", "--dtype", "f32", "--dim", "1",
-    ];
-    let refused = [&create[..], &["--deadline", "2s"]].concat();
-    group.mneme().refused(1, &refused, &["catalogue"]);
-    assert!(
-        start.elapsed() < Duration::from_secs(6),
-        "{:?}",
-        start.elapsed()
-    );
+    let create = "table create x --kind hashed --dtype f32 --dim 1 --deadline 2s";
+    group.mneme().refused(1, create, &["catalogue"]);
+    assert_elapsed!(start, ..Duration::from_secs(6));
     // The remaining member reports which ones are down, and refuses a change that needs them.
     let list = group.members();
     let there: Vec<_> = list.iter().filter(|m| m["answers"] == true).collect();
     assert!(there.len() == 1 && there[0]["id"] == 3, "{list:?}");
-    let remove = ["meta", "remove", "1"];
-    group.mneme().refused(1, &remove, &["1 of 3 members"]);
-    let options = pull_within(Duration::from_millis(200));
+    let remove = "meta remove 1";
+    group.mneme().refused(1, remove, &["1 of 3 members"]);
+    let deadline = Duration::from_millis(200);
     wait_until(limits::SOON, "the end of the node's lease", || {
-        let mut row = [0.0; 4];
-        mutable.table.pull_f32(&[1], &mut row, &options).is_err()
+        mutable.pull_within(&[1], deadline).is_err()
     });
     assert_eq!(sealed.pull(&[1]), [3.0; 4]);
     group.start_member(2);
     wait_until(limits::SOON, "mutable rows again", || {
-        let mut row = [0.0; 4];
-        mutable.table.pull_f32(&[1], &mut row, &options).is_ok()
+        mutable.pull_within(&[1], deadline).is_ok()
     });
 }
 

@@ -55,15 +55,15 @@ fn fill_log(group: &Fleet) {
 
 /// A command succeeds, after an election if need be.
 fn goes_on(mneme: &Mneme, with: &str) {
-    let set = ["table", "set", "t", "--opt", "lr=0.5", "--deadline", "3s"];
+    let set = "table set t --opt lr=0.5 --deadline 3s";
     wait_until(limits::SOON, &format!("a command with {with}"), || {
-        mneme.run(&set).code == 0
+        mneme.run(set).code == 0
     });
 }
 
 fn is_stuck(mneme: &Mneme) {
-    let list = ["table", "list", "--deadline", "1500ms"];
-    mneme.refused(1, &list, &["catalogue"]);
+    let list = "table list --deadline 1500ms";
+    mneme.refused(1, list, &["catalogue"]);
 }
 
 fn somebody_waits(group: &Fleet) -> bool {
@@ -194,7 +194,7 @@ fn who_founds_anew_misleads_nobody() {
     group.start_member(1);
     for _ in 0..3 {
         let tables = group.mneme().json("table list");
-        assert!(tables.to_string().contains("\"t\""), "{tables}");
+        assert_contains!(tables, "\"t\"");
     }
     let alone = group.mneme_of(&[1]).json("table list");
     assert!(!alone.to_string().contains("\"t\""), "{alone}");
@@ -203,7 +203,7 @@ fn who_founds_anew_misleads_nobody() {
     let ended = group.launch_member(1, Start::Join).wait(limits::SOON);
     assert_eq!(ended.code(), Some(1));
     let why = group.member(1).stderr();
-    assert!(why.contains("it is of another cluster"), "{why}");
+    assert_contains!(why, "it is of another cluster");
     group.wipe_member(1);
     group.launch_member(1, Start::Join);
     wait_until(limits::SOON, "an offer of 1", || somebody_waits(&group));
@@ -215,7 +215,7 @@ fn doubled(group: &mut Fleet) {
     wait_until(limits::SOON, "an offer of another 4", || {
         somebody_waits(group)
     });
-    let add = ["meta", "add", "4"];
-    group.mneme().refused(1, &add, &["it answers"]);
+    let add = "meta add 4";
+    group.mneme().refused(1, add, &["it answers"]);
     assert_eq!(votes(group), [3, 4, 5]);
 }

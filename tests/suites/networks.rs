@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use mneme_client::{ClientError, PathChoice};
 use mneme_tests::hosts::Hosts;
 use mneme_tests::limits::SOON;
-use mneme_tests::rows::{Rows, dense, pull_within, sgd};
+use mneme_tests::rows::{Rows, dense, sgd};
 use mneme_tests::{Dev, wait_until};
 
 /// The host of a whole cluster.
@@ -58,11 +58,7 @@ impl Far {
 }
 
 fn pull_all(rows: &Rows, within: Duration) -> Result<Vec<f32>, ClientError> {
-    let keys: Vec<u64> = (0..ROWS).collect();
-    let mut out = vec![0.0; (ROWS * u64::from(DIM)) as usize];
-    let options = pull_within(within);
-    rows.table.pull_f32(&keys, &mut out, &options)?;
-    Ok(out)
+    rows.pull_within(&Vec::from_iter(0..ROWS), within)
 }
 
 fn arrives(rows: &Rows, network: &str) {
@@ -135,10 +131,6 @@ fn silent(far: &Far, rows: &Rows) {
     let status = far.dev.mneme().in_namespace(far.hosts.namespace(CLIENT));
     let begun = Instant::now();
     status.refused(1, "status", &["UDP to 10.77.1.2:", "unanswered"]);
-    assert!(
-        begun.elapsed() < Duration::from_secs(6),
-        "{:?}",
-        begun.elapsed()
-    );
+    assert_elapsed!(begun, ..Duration::from_secs(6));
     far.hosts.cut(&[CLIENT], &[CLUSTER], false);
 }

@@ -38,21 +38,21 @@ fn a_leader_without_its_majority_says_nothing() {
     let others = (1..=3).filter(|id| *id != leader as u32);
     let majority: Vec<u32> = others.chain([CLIENT_HOST]).collect();
     let cut_off = group.mneme_at(OTHER_CLIENT);
-    let pull = ["pull", "before", "--keys", "1", "--deadline", "1s"];
-    cut_off.ok(&pull);
+    let pull = "pull before --keys 1 --deadline 1s";
+    cut_off.ok(pull);
 
     let hosts = group.topology.hosts.as_ref().expect("it has hosts");
     hosts.cut(&minority, &majority, true);
-    let list = ["table", "list", "--deadline", "2s"];
-    cut_off.refused(1, &list, &["catalogue"]);
+    let list = "table list --deadline 2s";
+    cut_off.refused(1, list, &["catalogue"]);
     // A command of the majority: its new leader has an entry of its own.
     wait_until(limits::SOON, "a command of the majority", || {
         group.mneme().run("table drop before").code == 0
     });
-    cut_off.refused(1, &list, &["catalogue"]);
+    cut_off.refused(1, list, &["catalogue"]);
     // I-3: without a lease no mutable row is served.
     wait_until(limits::SOON, "the end of the node's lease", || {
-        cut_off.run(&pull).code != 0
+        cut_off.run(pull).code != 0
     });
 
     hosts.cut(&minority, &majority, false);

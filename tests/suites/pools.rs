@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use mneme_tests::files::{Tensor, write_npy, write_safetensors};
+use mneme_tests::files::{Tensor, files_below, write_npy, write_safetensors};
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::{Rows, bits};
 use mneme_tests::{Dev, Mneme, http, wait_until};
@@ -68,14 +68,7 @@ impl Kept {
 
     /// Damaged regions, as all nodes' metrics say.
     fn damaged(&self) -> f64 {
-        let texts = self
-            .dev
-            .http_ports()
-            .into_iter()
-            .filter_map(|port| http::get(port, "/metrics").map(|response| response.body));
-        texts
-            .map(|text| http::total(&text, "mneme_pool_damaged_regions"))
-            .sum()
+        http::total(&self.dev.metrics(), "mneme_pool_damaged_regions")
     }
 }
 
@@ -171,19 +164,8 @@ fn a_damaged_region_is_not_served() {
 
 /// All sealed files under a folder.
 fn copies(folder: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(folder).expect("a folder") {
-        let path = entry.expect("an entry").path();
-        if path.is_dir() {
-            found.extend(copies(&path));
-        } else if path
-            .parent()
-            .and_then(Path::parent)
-            .is_some_and(|p| p.ends_with("sealed"))
-        {
-            found.push(path);
-        }
-    }
+    let mut found = files_below(folder);
+    found.retain(|file| file.iter().nth_back(2) == Some("sealed".as_ref()));
     found
 }
 

@@ -151,16 +151,6 @@ fn ask_again(version: &str, record: &str, dev: &Dev) -> Vec<String> {
     found
 }
 
-/// The names of all metrics with their types, and every label, that any part of the cluster shows.
-fn metrics(dev: &Dev) -> String {
-    let text = |port| {
-        http::get(port, "/metrics")
-            .expect("the route is there")
-            .body
-    };
-    dev.http_ports().into_iter().map(text).collect()
-}
-
 fn missing_metrics(recorded: &Value, text: &str) -> Vec<String> {
     let parts: BTreeMap<String, BTreeMap<String, Vec<String>>> =
         serde_json::from_value(recorded.clone()).expect("names");
@@ -217,7 +207,7 @@ fn check_release(version: &str) {
         }
     }
     let mut found = ask_again(version, "answers.json", &dev);
-    found.extend(missing_metrics(&names["metrics"], &metrics(&dev)));
+    found.extend(missing_metrics(&names["metrics"], &dev.metrics()));
     found.extend(missing_options(&names));
     assert!(found.is_empty(), "{found:#?}");
 }
@@ -248,7 +238,7 @@ fn a_shared_cluster_of_version_0_3_0() {
     );
     let mut found = ask_again("0.3.0", SHARED, &dev);
     let names = recorded("0.3.0", "names.json");
-    found.extend(missing_metrics(&names["shared_metrics"], &metrics(&dev)));
+    found.extend(missing_metrics(&names["shared_metrics"], &dev.metrics()));
     assert!(found.is_empty(), "{found:#?}");
 }
 
@@ -264,9 +254,7 @@ fn names_within_tenants_wait_for_cluster_version_2() {
     admin.ok("tenant create green");
     let gil = Mneme::on(crate::grants::tenants::member(&dev, "gil", Some("green")));
     let grants_of = |name| {
-        let create = [
-            "table", "create", name, "--kind", "hashed", "--dtype", "f32", "--dim", "1",
-        ];
+        let create = format!("table create {name} --kind hashed --dtype f32 --dim 1");
         gil.ok(&create);
         gil.json(&["table", "describe", name])["grants"].clone()
     };

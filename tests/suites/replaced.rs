@@ -59,7 +59,7 @@ fn a_rollback_restores_rows_and_state() {
     let before = specs.map(|spec| trained(&dev, spec));
     for (name, rows) in names.iter().zip(&before) {
         let printed = import(&dev, name, 4, 9.0);
-        assert!(printed.contains("replaced a mutable table of"), "{printed}");
+        assert_contains!(printed, "replaced a mutable table of");
         assert_eq!(Rows::open(&dev.client(), name).pull(&KEYS), [9.0; 3]);
         dev.mneme().ok(&["table", "rollback", name]);
         // This client still holds a push session from before the table was replaced.
@@ -132,8 +132,8 @@ fn a_rollback_needs_rows_to_go_back_to() {
     wait_until(SOON, "rows are deleted", || {
         files(&dev, "replaced").is_empty()
     });
-    let rollback = ["table", "rollback", "released", "--to-mutable"];
-    dev.mneme().refused(1, &rollback, &["released"]);
+    let rollback = "table rollback released --to-mutable";
+    dev.mneme().refused(1, rollback, &["released"]);
 
     trained(&dev, with_shards(1, in_memory(adagrad("removed"))));
     import(&dev, "removed", 3, 9.0);

@@ -136,11 +136,6 @@ fn a_long_outage_is_logged_briefly(trio: &mut Fleet, rows: &Rows) {
 fn a_bad_certificate_is_counted_and_not_used() {
     let dev = Dev::start_with(&["--nodes", "1", "--memory", "dram:64MiB"]);
     let _ = Rows::create(&dev.client(), dense("t", 10, 1, sgd(1.0)));
-    let metrics = || {
-        let ports = dev.http_ports().into_iter();
-        let pages = ports.filter_map(|port| http::get(port, "/metrics"));
-        pages.map(|page| page.body).collect::<String>()
-    };
     let ends = |text: &str| {
         [
             "mneme_cert_not_after_seconds",
@@ -148,13 +143,13 @@ fn a_bad_certificate_is_counted_and_not_used() {
         ]
         .map(|name| http::series(text, name).expect(name))
     };
-    let before = ends(&metrics());
+    let before = ends(&dev.metrics());
     let certs = dev.data().join("certs");
     for part in ["catalogue", "node-1"] {
         std::fs::write(certs.join(part).join("cert.pem"), "half a ").expect("writable");
     }
     wait_until(limits::SOON, "two files that are counted", || {
-        let text = metrics();
+        let text = dev.metrics();
         let refused = [
             "mneme_cert_reloads_refused_total",
             "mneme_catalogue_cert_reloads_refused_total",
@@ -163,7 +158,7 @@ fn a_bad_certificate_is_counted_and_not_used() {
             .iter()
             .all(|name| http::series(&text, name) == Some(1.0))
     });
-    assert_eq!(ends(&metrics()), before);
+    assert_eq!(ends(&dev.metrics()), before);
     assert_eq!(Rows::open(&dev.client(), "t").pull(&[1]), [0.0]);
 }
 

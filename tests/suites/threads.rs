@@ -17,12 +17,7 @@ fn node() -> Dev {
 
 /// A series of the node's metrics.
 fn metric(dev: &Dev, name: &str) -> f64 {
-    let mut pages = dev
-        .http_ports()
-        .into_iter()
-        .filter_map(|port| http::get(port, "/metrics"));
-    let page = pages.find(|page| page.body.contains("mneme_pulls"));
-    http::series(&page.expect("a node").body, name).expect(name)
+    http::series(&dev.metrics(), name).expect(name)
 }
 
 fn answered(dev: &Dev) -> [f64; THREADS] {
@@ -109,7 +104,7 @@ fn a_limit_of_rows_is_exact() {
                 _ => own.pull_with(&[key], Missing::Init).err(),
             });
         let refusal = refusal.expect("the limit").to_string();
-        assert!(refusal.contains("max-rows"), "{refusal}");
+        assert_contains!(refusal, "max-rows");
     });
     assert_eq!(Rows::open(&dev.client(), "t").count(), 1000);
 }

@@ -8,7 +8,7 @@ use mneme_proto::control::NodeRequest;
 use mneme_proto::frame::PushMode;
 use mneme_proto::ids::TableGeneration;
 use mneme_tests::dev::Dev;
-use mneme_tests::files::{f32_bytes, write_npy};
+use mneme_tests::files::{f32_bytes, write_f32_npy};
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::{Rows, dense, hashed, sgd, with_shards};
 use mneme_tests::{Mneme, wait_until};
@@ -93,12 +93,12 @@ fn staged_versions_wait_and_replace_each_other() {
     let client = dev.client();
     let table = Rows::create(&client, dense("t", ROWS, DIM as u32, sgd(1.0))).table;
     let error = table.publish(None).expect_err("nothing waits").to_string();
-    assert!(error.contains("it has no version to publish"), "{error}");
+    assert_contains!(error, "it has no version to publish");
     let error = table
         .rollback(None)
         .expect_err("nothing before")
         .to_string();
-    assert!(error.contains("it has no version to go back to"), "{error}");
+    assert_contains!(error, "it has no version to go back to");
 
     let first = stage(&table, 1.0);
     let second = stage(&table, 2.0);
@@ -115,7 +115,7 @@ fn staged_versions_wait_and_replace_each_other() {
         .rollback(None)
         .expect_err("mutable rows are gone")
         .to_string();
-    assert!(error.contains("it has no version to go back to"), "{error}");
+    assert_contains!(error, "it has no version to go back to");
 }
 
 /// I-2, I-8: a push that was acknowledged during a seal is contained in the sealed rows.
@@ -153,7 +153,7 @@ fn by_the_command_line() {
     let mneme = dev.mneme();
     let file = |name: &str, stamp: f32| {
         let path = dev.data().join(name);
-        write_npy(&path, "<f4", &[100, 2], &f32_bytes(&[stamp; 200]));
+        write_f32_npy(&path, &[100, 2], &[stamp; 200]);
         path.to_str().expect("UTF-8").to_owned()
     };
     let (one, two) = (file("one.npy", 1.0), file("two.npy", 2.0));
@@ -183,12 +183,7 @@ fn a_table_made_to_be_loaded() {
     // 80 MiB: twice that is more than the nodes have.
     let (rows, dim) = (20 << 10, 1 << 10);
     let path = dev.data().join("rows.npy");
-    write_npy(
-        &path,
-        "<f4",
-        &[rows, dim],
-        &f32_bytes(&vec![3.0; rows * dim]),
-    );
+    write_f32_npy(&path, &[rows, dim], &vec![3.0; rows * dim]);
     let file = path.to_str().expect("UTF-8");
     mneme.ok(&["import", "t", file, "--create", "--seal", "--no-publish"]);
     let state = |mneme: &Mneme| mneme.json("table list")["tables"][0]["state"].clone();

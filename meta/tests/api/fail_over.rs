@@ -377,7 +377,7 @@ fn a_version_needs_equal_copies_on_all_nodes_that_were_there() {
     different[2].region.digest += 1;
     for wrong in [different, sealed[..2].to_vec()] {
         let refused = refusal_of(set.cluster.publish(table, generation, wrong));
-        assert!(matches!(refused, Refusal::Conflict { .. }), "{refused}");
+        assert_matches!(refused, Refusal::Conflict { .. });
     }
     set.die(0);
     set.restart(1, &[ROWS]);

@@ -26,9 +26,7 @@ fn grants(cluster: &Cluster, table: TableId) -> Vec<Grant> {
 
 #[test]
 fn a_grant_is_given_replaced_and_taken_away() {
-    let mut cluster = Cluster::new();
-    let mut nodes = [cluster.register("n1", vec![])];
-    let table = cluster.served_table(spec("t"), &mut nodes);
+    let (mut cluster, mut nodes, table) = Cluster::with_table(["n1"]);
     let other = cluster.served_table(spec("other"), &mut nodes);
     let before = cluster.state.revision();
     for (level, kept) in [
@@ -57,15 +55,13 @@ fn a_grant_is_given_replaced_and_taken_away() {
 
 #[test]
 fn grants_are_bounded_and_go_with_their_table() {
-    let mut cluster = Cluster::new();
-    let mut nodes = [cluster.register("n1", vec![])];
-    let table = cluster.served_table(spec("t"), &mut nodes);
+    let (mut cluster, mut nodes, table) = Cluster::with_table(["n1"]);
     for n in 0..GRANTS_MAX {
         let granted = cluster.grant(table, &format!("c{n}"), Some(Level::Read));
-        assert!(matches!(granted, Outcome::Done { .. }), "{granted:?}");
+        assert_matches!(granted, Outcome::Done { .. });
     }
     let one_more = refusal_of(cluster.grant(table, "ann", Some(Level::Read)));
-    assert!(matches!(one_more, Refusal::Limit { .. }), "{one_more}");
+    assert_matches!(one_more, Refusal::Limit { .. });
     // At the limit, an existing grant can still be changed, and removing one makes room.
     cluster.grant(table, "c7", Some(Level::Write));
     cluster.grant(table, "c8", None);
@@ -113,10 +109,7 @@ async fn listed(caller: &Caller) -> Vec<String> {
 
 async fn done(caller: &Caller, request: CatalogueRequest) {
     let answer = caller.ask(request).await;
-    assert!(
-        matches!(answer, CatalogueResponse::Done { .. }),
-        "{answer:?}"
-    );
+    assert_matches!(answer, CatalogueResponse::Done { .. });
 }
 
 /// I-13: what is not granted is answered as what is not there, in lists, maps and watches alike.

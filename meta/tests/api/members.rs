@@ -199,9 +199,9 @@ async fn members_leave_for_ever() {
     let group = three(&site).await;
     let way = site.catalogue(&group.iter().collect::<Vec<_>>(), Role::Admin, "a");
     let none = refused(&way, CatalogueRequest::RemoveMember { member: 9 }).await;
-    assert!(none.to_string().contains("meta list"), "{none}");
+    assert_contains!(none, "meta list");
     let none = refused(&way, CatalogueRequest::AddMember { member: 9 }).await;
-    assert!(none.to_string().contains("--join"), "{none}");
+    assert_contains!(none, "--join");
 
     let gone = group[2].failed();
     ask(&way, CatalogueRequest::RemoveMember { member: 3 }).await;
@@ -213,7 +213,7 @@ async fn members_leave_for_ever() {
     assert!(gone.await.contains("taken out"));
     assert_eq!(roles(&members(&way).await), [(2, MemberRole::Leader)]);
     let last = refused(&way, CatalogueRequest::RemoveMember { member: 2 }).await;
-    assert!(last.to_string().contains("it is the last one"), "{last}");
+    assert_contains!(last, "it is the last one");
 }
 
 /// A member that was removed while it was down learns so when it restarts, and stays out even with
@@ -232,11 +232,11 @@ async fn members_taken_out_while_away_stay_out() {
             .await
             .unwrap();
         let why = back.failed().await;
-        assert!(why.contains("taken out"), "{why}");
+        assert_contains!(why, "taken out");
         back.shutdown().await;
         let again = Catalogue::start(site.member(id, &[&group[0]])).await;
         let why = again.unwrap_err().to_string();
-        assert!(why.contains("was taken out"), "{why}");
+        assert_contains!(why, "was taken out");
     }
     assert_eq!(members(&way).await.len(), 2);
 }
@@ -254,6 +254,6 @@ async fn a_minority_says_that_it_is_one() {
     let asked = Instant::now();
     let deadline = asked + std::time::Duration::from_secs(3);
     let error = way.ask(create, deadline).await.unwrap_err().to_string();
-    assert!(error.contains("more than half of its members"), "{error}");
+    assert_contains!(error, "more than half of its members");
     assert!(asked.elapsed() < std::time::Duration::from_millis(3500));
 }

@@ -288,10 +288,10 @@ impl World {
             replicas: replicas.clone(),
         });
         if damage.is_some() {
-            assert!(matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
+            assert_matches!(outcome, Outcome::Refused(_));
             return;
         }
-        assert!(matches!(outcome, Outcome::Done { .. }), "{outcome:?}");
+        assert_matches!(outcome, Outcome::Done { .. });
         let map = self.cluster.map(table);
         assert_eq!(
             (map.state, map.generation),

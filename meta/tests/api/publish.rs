@@ -7,14 +7,12 @@ use mneme_proto::ids::{Epoch, Generation, ShardId, ShardIndex, TableGeneration};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 
-use crate::fixture::{Cluster, Process, refusal_of, shard_id, spec};
+use crate::fixture::{Cluster, Process, refusal_of, shard_id};
 
 /// I-8: one command, every replica as named, or nothing.
 #[test]
 fn publish_fails_whole_if_one_replica_is_not_as_named() {
-    let mut cluster = Cluster::new();
-    let mut nodes = cluster.register_all(["n1", "n2"]);
-    let table = cluster.served_table(spec("t"), &mut nodes);
+    let (mut cluster, mut nodes, table) = Cluster::with_table(["n1", "n2"]);
     let generation = cluster.begin_load(table);
     let named = cluster.sealed(table, &mut nodes);
     let report: Vec<_> = named
@@ -72,9 +70,7 @@ fn publish_fails_whole_if_one_replica_is_not_as_named() {
 
 #[test]
 fn a_restart_between_load_and_publish_is_noticed() {
-    let mut cluster = Cluster::new();
-    let mut nodes = [cluster.register("n1", vec![])];
-    let table = cluster.served_table(spec("t"), &mut nodes);
+    let (mut cluster, mut nodes, table) = Cluster::with_table(["n1"]);
     let generation = cluster.begin_load(table);
     let named = cluster.sealed(table, &mut nodes);
     cluster.register("n1", vec![]);
@@ -84,9 +80,7 @@ fn a_restart_between_load_and_publish_is_noticed() {
 
 #[test]
 fn a_load_with_a_withdrawn_shard_cannot_be_published() {
-    let mut cluster = Cluster::new();
-    let mut nodes = [cluster.register("n1", vec![])];
-    let table = cluster.served_table(spec("t"), &mut nodes);
+    let (mut cluster, mut nodes, table) = Cluster::with_table(["n1"]);
     let generation = cluster.begin_load(table);
     let named = cluster.sealed(table, &mut nodes);
     let withdrawn = ShardReport {
@@ -104,9 +98,7 @@ fn a_load_with_a_withdrawn_shard_cannot_be_published() {
 
 #[test]
 fn the_generation_before_can_be_published_again() {
-    let mut cluster = Cluster::new();
-    let mut nodes = [cluster.register("n1", vec![])];
-    let table = cluster.served_table(spec("t"), &mut nodes);
+    let (mut cluster, mut nodes, table) = Cluster::with_table(["n1"]);
     let first = cluster.import(table, &mut nodes);
     let named = |cluster: &Cluster, node: &Process| -> Vec<_> {
         let map = cluster.map(table);
@@ -145,14 +137,12 @@ fn the_generation_before_can_be_published_again() {
 
 #[test]
 fn open_loads_are_bounded_and_the_oldest_gives_way() {
-    let mut cluster = Cluster::new();
-    let mut nodes = [cluster.register("n1", vec![])];
-    let table = cluster.served_table(spec("t"), &mut nodes);
+    let (mut cluster, mut nodes, table) = Cluster::with_table(["n1"]);
     let first = cluster.begin_load(table);
     for _ in 0..LOADS_OPEN_MAX {
         cluster.begin_load(table);
     }
     let named = cluster.sealed(table, &mut nodes);
     let refused = refusal_of(cluster.publish(table, first, named));
-    assert!(refused.to_string().contains("load it again"), "{refused}");
+    assert_contains!(refused, "load it again");
 }

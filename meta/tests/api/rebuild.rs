@@ -93,7 +93,7 @@ fn rebuild(records: &[NodeRecords]) -> (Cluster, RebuildPlan) {
     state.apply(Command::Found { cluster });
     let (rebuilt, plan) = plan(records).unwrap();
     let outcome = state.apply(Command::Rebuild(rebuilt));
-    assert!(matches!(outcome, Outcome::Done { .. }), "{outcome:?}");
+    assert_matches!(outcome, Outcome::Done { .. });
     (Cluster { state }, plan)
 }
 
@@ -190,7 +190,7 @@ fn versions_that_wait_are_remembered_by_those_who_hold_them() {
     refusal_of(cluster.publish(lost.sealed, load, staged.clone()));
     staged[0].region.digest = other;
     let published = cluster.publish(lost.sealed, load, staged);
-    assert!(matches!(published, Outcome::Done { .. }), "{published:?}");
+    assert_matches!(published, Outcome::Done { .. });
 }
 
 /// I-6: no id is reused, although no node knows the last ones that were given out.
@@ -291,9 +291,9 @@ fn only_a_new_catalogue_is_rebuilt_and_of_one_cluster() {
     let [mine, mut other] = records;
     other.cluster = ClusterId(6);
     let refused = plan(&[mine, other]).unwrap_err().to_string();
-    assert!(refused.contains("'n1' and 'n2'"), "{refused}");
+    assert_contains!(refused, "'n1' and 'n2'");
     let nobody = plan(&[]).unwrap_err().to_string();
-    assert!(nobody.contains("no node remembers"), "{nobody}");
+    assert_contains!(nobody, "no node remembers");
 }
 
 /// A dead node's rows are kept for its process, at an epoch that old maps do not name.

@@ -32,15 +32,12 @@ impl Peer {
 
     async fn create(&self, name: &str) {
         let made = self.ask(1, create_request(1, name)).await;
-        assert!(matches!(made, CatalogueResponse::Map(_)), "{made:?}");
+        assert_matches!(made, CatalogueResponse::Map(_));
     }
 
     async fn done(&self, number: u64, request: CatalogueRequest) {
         let answer = self.ask(number, request).await;
-        assert!(
-            matches!(answer, CatalogueResponse::Done { .. }),
-            "{answer:?}"
-        );
+        assert_matches!(answer, CatalogueResponse::Done { .. });
     }
 
     async fn denied(&self, number: u64, request: CatalogueRequest) {
@@ -110,13 +107,13 @@ async fn a_repeat_shows_nothing_new() {
     ann.create("t").await;
     let reset = CatalogueRequest::ResetTable { table: named("t") };
     let answer = ann.ask(2, reset.clone()).await;
-    assert!(matches!(answer, CatalogueResponse::Map(_)), "{answer:?}");
+    assert_matches!(answer, CatalogueResponse::Map(_));
     let begin = CatalogueRequest::BeginLoad {
         table: named("t"),
         stand_ins: false,
     };
     let first = ann.ask(3, begin.clone()).await;
-    assert!(matches!(first, CatalogueResponse::Load { .. }), "{first:?}");
+    assert_matches!(first, CatalogueResponse::Load { .. });
     assert_eq!(ann.ask(3, begin.clone()).await, first);
     let resign = give("t", "ann", None);
     ann.done(4, resign.clone()).await;
@@ -128,10 +125,7 @@ async fn a_repeat_shows_nothing_new() {
     let bob = Peer::new(&catalogue, "bob");
     bob.create("u").await;
     let other = bob.ask(1, create_request(1, "v")).await;
-    assert!(
-        matches!(&other, CatalogueResponse::Refused(Refusal::Conflict { .. })),
-        "{other:?}"
-    );
+    assert_matches!(&other, CatalogueResponse::Refused(Refusal::Conflict { .. }));
     let gone = CatalogueRequest::DropTable { table: named("u") };
     bob.done(5, gone.clone()).await;
     bob.done(5, gone).await;

@@ -81,11 +81,8 @@ async fn a_table_that_does_not_fit_is_refused_and_leaves_no_trace() {
     let node = TestNode::enter(&site, &catalogue, "n1").await;
     tokio::spawn(node.run(true));
     let refused = client.refused(create_request(1, "t")).await;
-    assert!(matches!(refused, Refusal::ShardFailed { .. }), "{refused}");
-    assert!(
-        refused.to_string().contains("pool dram:1MiB is full"),
-        "{refused}"
-    );
+    assert_matches!(refused, Refusal::ShardFailed { .. });
+    assert_contains!(refused, "pool dram:1MiB is full");
     let gone = client
         .refused(CatalogueRequest::GetMap { table: named("t") })
         .await;
@@ -166,25 +163,19 @@ async fn directories_are_founded_once_and_used_by_one() {
         .await
         .unwrap_err();
     assert!(matches!(empty, CatalogueOpenError::NotInitialised { .. }));
-    assert!(empty.to_string().contains("--init"), "{empty}");
+    assert_contains!(empty, "--init");
 
     let catalogue = site.open(true).await;
     let cluster = catalogue.cluster();
     let second = Catalogue::open(site.options(&site.data(), true))
         .await
         .unwrap_err();
-    assert!(
-        second.to_string().contains("in use by another process"),
-        "{second}"
-    );
+    assert_contains!(second, "in use by another process");
     let mut other = site.options(&site.data(), true);
     catalogue.shutdown().await;
     other.id = 2;
     let other = Catalogue::open(other).await.unwrap_err();
-    assert!(
-        other.to_string().contains("belongs to catalogue member 1"),
-        "{other}"
-    );
+    assert_contains!(other, "belongs to catalogue member 1");
     let catalogue = site.open(true).await;
     assert_eq!(catalogue.cluster(), cluster);
 }
@@ -218,16 +209,10 @@ async fn nobody_speaks_for_another_node() {
     let client = site.dial(&catalogue, Role::Client, "c").await;
     for caller in [&n2.caller, &client] {
         let refused = caller.refused(n1.heartbeat()).await;
-        assert!(
-            matches!(refused, Refusal::PermissionDenied { .. }),
-            "{refused}"
-        );
+        assert_matches!(refused, Refusal::PermissionDenied { .. });
     }
     let refused = n2.caller.refused(create_request(1, "t")).await;
-    assert!(
-        matches!(refused, Refusal::PermissionDenied { .. }),
-        "{refused}"
-    );
+    assert_matches!(refused, Refusal::PermissionDenied { .. });
     assert!(matches!(
         n1.caller.ask(n1.heartbeat()).await,
         CatalogueResponse::Alive { .. }
@@ -313,7 +298,7 @@ async fn what_is_no_control_request_is_refused() {
         let answer = client.link.call(kind, 1, body, deadline).await.unwrap();
         assert_eq!(answer.kind, FrameKind::Refused);
         let refusal: Refusal = codec::decode(&answer.body.into_contiguous()).unwrap();
-        assert!(matches!(refusal, Refusal::Malformed { .. }), "{refusal}");
+        assert_matches!(refusal, Refusal::Malformed { .. });
     }
     client.revision().await;
 }

@@ -50,7 +50,7 @@ impl Sets {
         let mut sets = Self::new();
         for node in 1..copies {
             let outcome = sets.apply(sets.change(sets.add(node)));
-            assert!(matches!(outcome, Outcome::Done { .. }), "{outcome:?}");
+            assert_matches!(outcome, Outcome::Done { .. });
         }
         sets.serve();
         sets
@@ -220,7 +220,7 @@ fn the_next_primary_is_a_copy_that_is_there() {
     sets.restart(1, &[]);
     for gone in [0, 1] {
         let refused = sets.refusal(sets.change(sets.promote(gone)));
-        assert!(matches!(refused, Refusal::Conflict { .. }), "{refused}");
+        assert_matches!(refused, Refusal::Conflict { .. });
     }
     // A primary that has lost its copy cannot add or remove others.
     sets.refusal(sets.change(sets.remove(2)));
@@ -247,7 +247,7 @@ fn a_change_is_refused_when_anything_that_it_names_is_over() {
     sets.apply(joins);
     for late in [joins, leaves] {
         let refused = sets.refusal(late);
-        assert!(matches!(refused, Refusal::WrongEpoch { .. }), "{refused}");
+        assert_matches!(refused, Refusal::WrongEpoch { .. });
     }
     let late = sets.change(sets.add(3));
     sets.restart(3, &[]);
@@ -285,7 +285,7 @@ fn sealed_rows_are_lost_with_their_last_copy() {
     sets.cluster.import(table, &mut nodes);
     sets.nodes = nodes;
     let refused = sets.refusal(sets.change(sets.add(2)));
-    assert!(matches!(refused, Refusal::TableState { .. }), "{refused}");
+    assert_matches!(refused, Refusal::TableState { .. });
     sets.restart(0, &[]);
     assert_eq!(sets.state(), TableState::Sealed);
     sets.restart(1, &[]);

@@ -74,7 +74,7 @@ fn only_what_ended_or_died_is_replaced() {
     cluster.state.apply(Command::NodeDied { node, incarnation });
     let [stranger, _] = strangers;
     let outcome = cluster.state.apply(Command::Register(stranger));
-    assert!(matches!(outcome, Outcome::Registered { .. }), "{outcome:?}");
+    assert_matches!(outcome, Outcome::Registered { .. });
     // Too late.
     let returned = Command::NodeReturned { node, incarnation };
     let refused = refusal_of(cluster.state.apply(returned));
@@ -216,9 +216,7 @@ fn a_table_that_a_node_cannot_make_is_abandoned_whole() {
 
 #[test]
 fn abandoning_spares_a_table_that_serves() {
-    let mut cluster = Cluster::new();
-    let mut nodes = [cluster.register("n1", vec![])];
-    let table = cluster.served_table(spec("t"), &mut nodes);
+    let (mut cluster, _, table) = Cluster::with_table(["n1"]);
     cluster.state.apply(Command::AbandonTable { table });
     assert_eq!(cluster.table_state(table), TableState::Mutable);
 }
@@ -263,9 +261,7 @@ fn a_table_to_load_is_made_mutable_by_a_reset() {
 /// Rows of a mutable table went with the old process: shown, never served as if empty.
 #[test]
 fn mutable_rows_are_lost_with_their_process_until_reset() {
-    let mut cluster = Cluster::new();
-    let mut nodes = cluster.register_all(["n1", "n2"]);
-    let table = cluster.served_table(spec("t"), &mut nodes);
+    let (mut cluster, mut nodes, table) = Cluster::with_table(["n1", "n2"]);
     let epochs: Vec<_> = cluster.map(table).shards.iter().map(|s| s.epoch).collect();
     nodes[0] = cluster.register("n1", vec![]);
     assert_eq!(cluster.table_state(table), TableState::Lost);
@@ -295,9 +291,7 @@ fn mutable_rows_are_lost_with_their_process_until_reset() {
 
 #[test]
 fn shards_that_were_never_written_are_not_lost() {
-    let mut cluster = Cluster::new();
-    let mut nodes = [cluster.register("n1", vec![])];
-    let table = cluster.served_table(spec("t"), &mut nodes);
+    let (mut cluster, mut nodes, table) = Cluster::with_table(["n1"]);
     let untouched = (0..4).map(|shard| HeldShard {
         shard: shard_id(table, shard),
         held: Held::Untouched,
@@ -311,9 +305,7 @@ fn shards_that_were_never_written_are_not_lost() {
 
 #[test]
 fn sealed_rows_come_back_with_their_digest_only() {
-    let mut cluster = Cluster::new();
-    let mut nodes = [cluster.register("n1", vec![])];
-    let table = cluster.served_table(spec("t"), &mut nodes);
+    let (mut cluster, mut nodes, table) = Cluster::with_table(["n1"]);
     let generation = cluster.import(table, &mut nodes);
     assert_eq!(cluster.table_state(table), TableState::Sealed);
 
@@ -341,9 +333,7 @@ fn sealed_rows_come_back_with_their_digest_only() {
 /// I-8: a sealed region that comes back with other contents is not served.
 #[test]
 fn a_report_with_another_digest_makes_the_shard_lost() {
-    let mut cluster = Cluster::new();
-    let mut nodes = [cluster.register("n1", vec![])];
-    let table = cluster.served_table(spec("t"), &mut nodes);
+    let (mut cluster, mut nodes, table) = Cluster::with_table(["n1"]);
     cluster.import(table, &mut nodes);
     let mut shards = cluster.serving_report(table, &mut nodes[0]);
     shards.truncate(1);
@@ -355,9 +345,7 @@ fn a_report_with_another_digest_makes_the_shard_lost() {
 
 #[test]
 fn a_sealed_table_is_not_reset_and_a_lost_one_is_imported_again() {
-    let mut cluster = Cluster::new();
-    let mut nodes = [cluster.register("n1", vec![])];
-    let table = cluster.served_table(spec("t"), &mut nodes);
+    let (mut cluster, mut nodes, table) = Cluster::with_table(["n1"]);
     cluster.import(table, &mut nodes);
     let refused = refusal_of(cluster.state.apply(reset_command(table)));
     assert!(matches!(refused, Refusal::TableState { .. }));
@@ -436,9 +424,7 @@ fn watchers_see_what_happened_and_a_future_revision_is_a_reload() {
 
 #[test]
 fn a_snapshot_of_the_state_is_the_state() {
-    let mut cluster = Cluster::new();
-    let mut nodes = cluster.register_all(["n1", "n2"]);
-    let table = cluster.served_table(spec("t"), &mut nodes);
+    let (mut cluster, mut nodes, table) = Cluster::with_table(["n1", "n2"]);
     cluster.import(table, &mut nodes);
     let bytes = postcard::to_stdvec(&cluster.state).unwrap();
     let back: State = postcard::from_bytes(&bytes).unwrap();

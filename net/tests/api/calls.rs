@@ -11,7 +11,7 @@ use mneme_proto::frame::FrameKind;
 use mneme_proto::limits::FRAME_BODY_BYTES_MAX;
 
 use crate::support;
-use crate::support::{Authority, check, echo, in_ms, node_link, soon, until};
+use crate::support::{Authority, check, echo, failed_call, in_ms, node_link, soon, until};
 
 /// A link to an echoing node.
 async fn pair(authority: &Authority, options: LinkOptions) -> (Link, Endpoint) {
@@ -65,15 +65,12 @@ async fn bodies_of_all_sizes_come_back_whole() {
         .call(FrameKind::Pull, 1, too_large, soon())
         .await
         .expect_err("too large");
-    assert!(
-        matches!(
-            error,
-            NetError::TooLarge {
-                bytes: 16_777_217,
-                ..
-            }
-        ),
-        "{error}"
+    assert_matches!(
+        error,
+        NetError::TooLarge {
+            bytes: 16_777_217,
+            ..
+        }
     );
     check(&link).await;
 }
@@ -102,10 +99,7 @@ async fn a_call_that_is_not_answered_ends_at_its_deadline() {
     let authority = Authority::new();
     let (link, _node) = pair(&authority, LinkOptions::default()).await;
     let start = Instant::now();
-    let error = link
-        .call(FrameKind::Push, 1, vec![], in_ms(200))
-        .await
-        .expect_err("pushes are held");
+    let error = failed_call(&link, FrameKind::Push, in_ms(200)).await;
     assert!(
         (200..1500).contains(&start.elapsed().as_millis()),
         "{:?}",
@@ -135,10 +129,7 @@ async fn waiting_for_a_slot_obeys_the_deadline() {
         .collect();
     until("both slots are taken", || link.stats().open == 2).await;
     let start = Instant::now();
-    let error = link
-        .call(FrameKind::Pull, 3, vec![], in_ms(200))
-        .await
-        .expect_err("no slot");
+    let error = failed_call(&link, FrameKind::Pull, in_ms(200)).await;
     assert!(
         (200..1500).contains(&start.elapsed().as_millis()),
         "{:?}",
@@ -244,11 +235,8 @@ async fn a_request_dropped_by_the_server_is_reported_at_once() {
     let link = node_link(&dialer, node.local_addr()).await;
     let theirs = node.accept().await.expect("a link");
     tokio::spawn(async move { while theirs.next().await.is_some() {} });
-    let error = link
-        .call(FrameKind::Pull, 1, vec![], soon())
-        .await
-        .expect_err("dropped");
-    assert!(matches!(error, NetError::Abandoned), "{error}");
+    let error = failed_call(&link, FrameKind::Pull, soon()).await;
+    assert_matches!(error, NetError::Abandoned);
 }
 
 #[tokio::test]
@@ -333,11 +321,8 @@ async fn a_half_open_link_is_noticed() {
         check(&link).await;
         relay.swallow.store(true, Ordering::Relaxed);
         let start = Instant::now();
-        let error = link
-            .call(FrameKind::Pull, 1, vec![], in_ms(500))
-            .await
-            .expect_err("silence");
-        assert!(matches!(error, NetError::Deadline { .. }), "{error}");
+        let error = failed_call(&link, FrameKind::Pull, in_ms(500)).await;
+        assert_matches!(error, NetError::Deadline { .. });
         assert!(
             (500..1500).contains(&start.elapsed().as_millis()),
             "{:?}",
@@ -345,11 +330,7 @@ async fn a_half_open_link_is_noticed() {
         );
         let why = link.closed_for().await;
         assert_eq!(why, "nothing was heard from it for too long");
-        assert!(
-            start.elapsed() < Duration::from_secs(8),
-            "{:?}",
-            start.elapsed()
-        );
+        assert_elapsed!(start, ..Duration::from_secs(8));
     }
 }
 
@@ -386,18 +367,11 @@ async fn a_restarted_node_is_noticed_at_once() {
         tokio::task::yield_now().await;
     };
     let start = Instant::now();
-    let error = link
-        .call(FrameKind::Pull, 1, vec![], soon())
-        .await
-        .expect_err("restarted");
+    let error = failed_call(&link, FrameKind::Pull, soon()).await;
     assert!(
         error.to_string().ends_with("is closed: it was restarted"),
         "{error}"
     );
-    assert!(
-        start.elapsed() < Duration::from_secs(2),
-        "{:?}",
-        start.elapsed()
-    );
+    assert_elapsed!(start, ..Duration::from_secs(2));
     node_link(&dialer, addr).await;
 }

@@ -60,15 +60,12 @@ async fn a_link_ends_with_its_dialers_certificate() {
     check(&link).await;
     let why = link.closed_for().await;
     assert!(SystemTime::now() >= end, "not before its time");
-    assert!(
-        why.contains("the certificate of client 'c1' expired on 20"),
-        "{why}"
-    );
+    assert_contains!(why, "the certificate of client 'c1' expired on 20");
     let again = dialer.connect(node.local_addr(), Role::Node, soon()).await;
     let Err(NetError::Handshake { why, .. }) = again else {
         panic!("{again:?}");
     };
-    assert!(matches!(why, HandshakeFault::Expired { .. }), "{why}");
+    assert_matches!(why, HandshakeFault::Expired { .. });
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use mneme_net::{Endpoint, Expected, HandshakeFault, Identity, LinkOptions, NetEr
 use mneme_proto::version::ALPN;
 
 use crate::support;
-use crate::support::{Authority, check, echo, in_ms, loopback, node_link, raw, soon};
+use crate::support::{Authority, bind, check, echo, in_ms, loopback, node_link, raw, soon};
 
 /// Dials, and expects a handshake fault within a second.
 async fn fault(dialer: &Endpoint, addr: SocketAddr, expect: impl Into<Expected>) -> HandshakeFault {
@@ -53,12 +53,7 @@ async fn the_right_ones_link_and_know_each_other() {
 #[tokio::test]
 async fn a_node_dials_a_catalogue_from_its_own_port() {
     let authority = Authority::new();
-    let catalogue = Endpoint::bind(
-        loopback(),
-        authority.identity(Role::Catalogue, "1"),
-        LinkOptions::default(),
-    )
-    .expect("a free port");
+    let catalogue = bind(loopback(), authority.identity(Role::Catalogue, "1"));
     let node = authority.node();
     node.connect(catalogue.local_addr(), Role::Catalogue, soon())
         .await
@@ -74,8 +69,7 @@ async fn ipv6_works_alone_and_beside_ipv4() {
     let dialer = authority.dialer();
     for listen in [Ipv6Addr::LOCALHOST, Ipv6Addr::UNSPECIFIED] {
         let identity = authority.identity(Role::Node, "n1");
-        let node = Endpoint::bind((listen, 0).into(), identity, LinkOptions::default())
-            .expect("IPv6 on loopback");
+        let node = bind((listen, 0).into(), identity);
         echo(&node);
         let port = node.local_addr().port();
         let v6 = SocketAddr::from((Ipv6Addr::LOCALHOST, port));
@@ -89,12 +83,7 @@ async fn ipv6_works_alone_and_beside_ipv4() {
     }
     // A node bound only to IPv4 reaches an IPv6 peer through its extra socket.
     let identity = authority.identity(Role::Node, "n2");
-    let six = Endpoint::bind(
-        (Ipv6Addr::LOCALHOST, 0).into(),
-        identity,
-        LinkOptions::default(),
-    )
-    .expect("IPv6 on loopback");
+    let six = bind((Ipv6Addr::LOCALHOST, 0).into(), identity);
     echo(&six);
     let four = authority.node();
     check(&node_link(&four, six.local_addr()).await).await;
@@ -142,15 +131,12 @@ async fn a_client_cannot_pose_as_a_server() {
     let identity = authority.identity(Role::Client, "mallory");
     let error = Endpoint::bind(loopback(), identity, LinkOptions::default())
         .expect_err("a client's certificate must not serve");
-    assert!(
-        error.to_string().contains("client 'mallory' may not serve"),
-        "{error}"
-    );
+    assert_contains!(error, "client 'mallory' may not serve");
 
     let server = raw::server(&authority.dir_of(Role::Client, "mallory"), ALPN);
     let addr = server.local_addr().unwrap();
     let found = fault(&authority.dialer(), addr, Role::Node).await;
-    assert!(matches!(found, HandshakeFault::Other(_)), "{found:?}");
+    assert_matches!(found, HandshakeFault::Other(_));
 }
 
 #[tokio::test]
@@ -215,20 +201,10 @@ async fn an_expired_certificate_is_named_with_its_date() {
         let (from, until) = (year_2001 - hour, year_2001 + hour);
         issue_between(&authority.path(), role, name, &out, from, until).expect("a certificate");
         let error = Identity::load(&out).expect_err("expired");
-        assert!(
-            error
-                .to_string()
-                .contains("expired on 2001-09-09 02:46:40 UTC"),
-            "{error}"
-        );
+        assert_contains!(error, "expired on 2001-09-09 02:46:40 UTC");
         Identity::load_at(&out, year_2001).expect("valid then")
     };
-    let node = Endpoint::bind(
-        loopback(),
-        expired(Role::Node, "old"),
-        LinkOptions::default(),
-    )
-    .expect("a free port");
+    let node = bind(loopback(), expired(Role::Node, "old"));
     let found = fault(&authority.dialer(), node.local_addr(), Role::Node).await;
     let expected = "the peer's certificate expired on 2001-09-09 02:46:40 UTC: issue a new one";
     assert_eq!(found.to_string(), expected);
@@ -258,17 +234,11 @@ async fn a_certificate_that_is_not_yet_valid_points_at_the_clock() {
     };
     let options = LinkOptions::default;
     let node = Endpoint::bind(loopback(), early(Role::Node, "new"), options()).expect("a port");
-    check(
-        fault(&authority.dialer(), node.local_addr(), Role::Node)
-            .await
-            .to_string(),
-    );
+    let found = fault(&authority.dialer(), node.local_addr(), Role::Node).await;
+    check(found.to_string());
     let dialer = Endpoint::dialer(early(Role::Client, "new"), options()).expect("a port");
-    check(
-        fault(&dialer, authority.node().local_addr(), Role::Node)
-            .await
-            .to_string(),
-    );
+    let found = fault(&dialer, authority.node().local_addr(), Role::Node).await;
+    check(found.to_string());
 }
 
 /// If nobody answers, the caller gets an error at its deadline.

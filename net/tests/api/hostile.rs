@@ -126,12 +126,7 @@ async fn what_is_no_frame_is_refused_by_what_is_wrong() {
     }
     let long = [header(FrameKind::Pull, 4).as_bytes(), &[0; 5]].concat();
     let (_, refusal) = hostile.refusal(&long).await;
-    assert!(
-        refusal
-            .to_string()
-            .contains("claims a body of 4 B, 5 B came"),
-        "{refusal}"
-    );
+    assert_contains!(refusal, "claims a body of 4 B, 5 B came");
     hostile.node_is_well().await;
 }
 
@@ -178,7 +173,7 @@ async fn random_bytes_never_get_an_answer_and_never_harm() {
             bytes[..FRAME_HEADER_BYTES].copy_from_slice(header(FrameKind::Control, 99).as_bytes());
         }
         let (_, refusal) = hostile.refusal(&bytes).await;
-        assert!(matches!(refusal, Refusal::Malformed { .. }), "{refusal}");
+        assert_matches!(refusal, Refusal::Malformed { .. });
     }
     hostile.node_is_well().await;
 }

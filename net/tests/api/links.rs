@@ -103,7 +103,7 @@ async fn a_call_outlasts_a_slow_node_but_not_a_frozen_one() {
     let ended = tokio::time::timeout(KEEP_ALIVE - Duration::from_secs(2), doomed).await;
     other.shutdown_background();
     let error = ended.expect("before any keep-alive").unwrap().unwrap_err();
-    assert!(error.to_string().contains("nothing was heard"), "{error}");
+    assert_contains!(error, "nothing was heard");
     assert!(!patient.is_finished());
     assert_eq!(idle.stats().sent_packets, sent, "an idle link is quiet");
     check(&idle).await;

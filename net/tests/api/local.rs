@@ -137,7 +137,7 @@ async fn bodies_of_all_sizes_come_back_whole() {
     let too_large = vec![pattern.clone(), Bytes::from_static(b"!")];
     let error = link.call(FrameKind::Pull, 1, too_large, soon()).await;
     let error = error.expect_err("too large");
-    assert!(matches!(error, NetError::TooLarge { .. }), "{error}");
+    assert_matches!(error, NetError::TooLarge { .. });
     let connections = node.connections.load(Ordering::Relaxed);
     assert_eq!(
         connections, 1,
@@ -169,7 +169,7 @@ async fn a_ticket_is_good_once_and_its_session_as_often_as_needed() {
     let (link, node, name) = link().await;
     let again = LocalLink::connect(&name, TICKET, soon()).await;
     let error = again.expect_err("it was used").to_string();
-    assert!(error.contains("the ticket is not known"), "{error}");
+    assert_contains!(error, "the ticket is not known");
     let side_by_side: Vec<_> = (0..5)
         .map(|i| {
             let link = link.clone();
@@ -200,7 +200,7 @@ async fn calls_end_at_their_deadline_or_when_they_are_dropped() {
     let deadline = start + Duration::from_millis(100);
     let late = link.call(FrameKind::Push, 1, vec![], deadline).await;
     let late = late.expect_err("pushes are held");
-    assert!(matches!(late, NetError::Deadline { .. }), "{late}");
+    assert_matches!(late, NetError::Deadline { .. });
     assert!(start.elapsed() >= Duration::from_millis(100));
     let given_up = tokio::time::timeout(
         Duration::from_millis(50),

@@ -46,5 +46,5 @@ async fn a_peer_of_another_role_is_rejected() {
     let authority = Authority::new();
     let node = authority.node();
     let refused = peer(&authority, &node, Role::Catalogue).get(soon()).await;
-    assert!(matches!(refused, Err(NoLink::Rejected(_))), "{refused:?}");
+    assert_matches!(refused, Err(NoLink::Rejected(_)));
 }

@@ -29,10 +29,7 @@ fn files_are_looked_at_when_due_and_reported_once() {
     let early = reloader.poll(&current, start + SECOND, wall);
     assert!(matches!(early, Reload::Unchanged), "not due yet: {early:?}");
     let half = reloader.poll(&current, start + 2 * SECOND, wall);
-    assert!(
-        matches!(half, Reload::Refused(CertError::Mismatch(_))),
-        "{half:?}"
-    );
+    assert_matches!(half, Reload::Refused(CertError::Mismatch(_)));
     let again = reloader.poll(&current, start + 4 * SECOND, wall);
     assert!(
         matches!(again, Reload::Unchanged),
@@ -42,16 +39,10 @@ fn files_are_looked_at_when_due_and_reported_once() {
     // A garbled file and a missing file are each reported as a new error.
     fs::write(dir.join("cert.pem"), "-----BEGIN GARBAGE").unwrap();
     let garbage = reloader.poll(&current, start + 6 * SECOND, wall);
-    assert!(
-        matches!(garbage, Reload::Refused(CertError::Content { .. })),
-        "{garbage:?}"
-    );
+    assert_matches!(garbage, Reload::Refused(CertError::Content { .. }));
     fs::remove_file(dir.join("cert.pem")).unwrap();
     let gone = reloader.poll(&current, start + 8 * SECOND, wall);
-    assert!(
-        matches!(gone, Reload::Refused(CertError::File { .. })),
-        "{gone:?}"
-    );
+    assert_matches!(gone, Reload::Refused(CertError::File { .. }));
 
     // The pair is complete at last.
     fs::copy(aside.join("cert.pem"), dir.join("cert.pem")).unwrap();
@@ -61,7 +52,7 @@ fn files_are_looked_at_when_due_and_reported_once() {
     assert_eq!(new.principal(), current.principal());
     assert_ne!(fs::read(dir.join("key.pem")).unwrap(), key);
     let settled = reloader.poll(&new, start + 12 * SECOND, wall);
-    assert!(matches!(settled, Reload::Unchanged), "{settled:?}");
+    assert_matches!(settled, Reload::Unchanged);
 
     // A valid certificate of another principal is refused too.
     issue(&authority.path(), Role::Node, "n2", &dir).unwrap();
@@ -69,12 +60,7 @@ fn files_are_looked_at_when_due_and_reported_once() {
     let Reload::Refused(error) = other else {
         panic!("another principal was taken: {other:?}");
     };
-    assert!(
-        error
-            .to_string()
-            .contains("names node 'n2', this process is node 'n1'"),
-        "{error}"
-    );
+    assert_contains!(error, "names node 'n2', this process is node 'n1'");
 }
 
 #[tokio::test]
@@ -163,7 +149,7 @@ fn an_authority_is_never_overwritten_and_keys_are_private() {
     use std::os::unix::fs::PermissionsExt;
     let authority = Authority::new();
     let error = mneme_net::init_authority(&authority.path()).expect_err("it is there");
-    assert!(matches!(error, CertError::AuthorityExists(_)), "{error}");
+    assert_matches!(error, CertError::AuthorityExists(_));
     authority.identity(Role::Client, "a.b-c");
     let dir = authority.dir_of(Role::Client, "a.b-c");
     for key in [authority.path().join("ca.key"), dir.join("key.pem")] {
@@ -177,5 +163,5 @@ fn an_authority_is_never_overwritten_and_keys_are_private() {
     let other = Authority::new();
     fs::copy(other.path().join("ca.pem"), dir.join("ca.pem")).unwrap();
     let error = Identity::load(&dir).expect_err("another authority's");
-    assert!(matches!(error, CertError::OtherAuthority(_)), "{error}");
+    assert_matches!(error, CertError::OtherAuthority(_));
 }

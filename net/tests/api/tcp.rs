@@ -23,7 +23,7 @@ use mneme_proto::revocation::Revocation;
 use mneme_proto::version::ALPN;
 use zerocopy::IntoBytes;
 
-use crate::support::{Authority, Turns, in_ms, raw, soon, until};
+use crate::support::{Authority, PieceCounter, in_ms, raw, soon, until};
 
 /// A node that echoes pulls over TCP and holds other requests there. Over QUIC it answers every
 /// request with a ticket.
@@ -247,7 +247,7 @@ async fn calls_that_wait_or_are_cancelled_hold_no_other_up() {
             () = check(&link, pattern(10)) => {}
         }
         let late = link.call(FrameKind::Push, 3, vec![], in_ms(20)).await;
-        assert!(matches!(late, Err(NetError::Deadline { .. })), "{late:?}");
+        assert_matches!(late, Err(NetError::Deadline { .. }));
         check(&link, pattern(10)).await;
         assert!(link.connect(soon()).await.unwrap().is_some());
     }
@@ -280,7 +280,7 @@ async fn a_call_ends_with_its_quic_link() {
     let connection = link.connect(soon()).await.unwrap().unwrap();
     let unanswered = connection.call_while_linked(FrameKind::Push, 1, vec![], soon());
     let (called, ()) = tokio::join!(unanswered, async { link.quic().close("done") });
-    assert!(matches!(called, Err(NetError::Closed { .. })), "{called:?}");
+    assert_matches!(called, Err(NetError::Closed { .. }));
 }
 
 /// I-12, I-13: nobody gets a greeting without a certificate of the cluster or an unused ticket.
@@ -344,7 +344,7 @@ async fn bad_frames_end_their_connection() {
                 assert_eq!(read_frame(&mut tls), Some((FrameKind::Control, vec![])));
                 tls.write_all(&bytes).unwrap();
                 let refusal: Refusal = codec::decode(&read_frame(&mut tls).unwrap().1).unwrap();
-                assert!(refusal.to_string().contains(said), "{refusal}");
+                assert_contains!(refusal, said);
                 assert_eq!(read_frame(&mut tls), None);
             }
         })
@@ -379,7 +379,7 @@ async fn connections_end_with_their_certificate() {
     until("the expiry", || SystemTime::now() >= ends).await;
     for (connection, link) in held {
         let called = connection.call(FrameKind::Pull, 1, vec![], soon()).await;
-        assert!(matches!(called, Err(NetError::Closed { .. })), "{called:?}");
+        assert_matches!(called, Err(NetError::Closed { .. }));
         let again = link.call(FrameKind::Pull, 1, vec![], soon()).await;
         assert!(again.unwrap_err().is_link_lost());
     }
@@ -408,7 +408,7 @@ async fn another_node_at_the_tcp_port_is_refused() {
     let Err(NetError::Handshake { why, .. }) = refused else {
         panic!("{refused:?}");
     };
-    assert!(matches!(why, HandshakeFault::Name { .. }), "{why}");
+    assert_matches!(why, HandshakeFault::Name { .. });
 }
 
 #[tokio::test]
@@ -448,7 +448,7 @@ async fn large_frames_take_a_turn_for_each_piece() {
             let arrival = arrivals.recv().await.unwrap();
             let mut requests = arrival.requests(&TcpBuffers::default()).unwrap();
             requests.greet().await.unwrap();
-            let turns = Turns::default();
+            let turns = PieceCounter::default();
             let (_, body) = requests.next_in_pieces(&turns).await.unwrap().unwrap();
             assert_eq!(turns.0.take(), 16);
             let pace = async |_| turns.0.update(|turns| turns + 1);

@@ -7,7 +7,7 @@ mod paused_nodes;
 mod resources;
 mod restarts;
 
-use mneme_tests::files::{f32_bytes, write_npy};
+use mneme_tests::files::{write_filled_npy, write_npy};
 use mneme_tests::fleet::Fleet;
 
 /// The rest of `table create NAME`.
@@ -15,13 +15,7 @@ const HASHED: &str = "--kind hashed --dtype f32 --dim 1";
 
 /// Writes `NAME.npy`, whose every element is `value`, and its keys from 0 on as `keys.npy`.
 fn write_rows(fleet: &Fleet, name: &str, [rows, dim]: [usize; 2], value: f32) {
-    let bytes = f32_bytes(&[value]).repeat(rows * dim);
-    write_npy(
-        &fleet.path(&format!("{name}.npy")),
-        "<f4",
-        &[rows, dim],
-        &bytes,
-    );
+    write_filled_npy(&fleet.path(&format!("{name}.npy")), &[rows, dim], value);
     let keys: Vec<u8> = (0..rows as u64).flat_map(u64::to_le_bytes).collect();
     write_npy(&fleet.path("keys.npy"), "<u8", &[rows], &keys);
 }

@@ -69,10 +69,7 @@ fn commands_name_the_node_and_the_keys_that_they_did_not_reach() {
     mneme.refused(1, &set("500ms"), &[&paused, "the change is stored"]);
     assert_eq!(mneme.json(&set("30s"))["unreached"], json!([paused]));
     let granted = mneme.ok("grant t ann read").stdout;
-    assert!(
-        granted.contains(&format!("not reached: dead node {paused}")),
-        "{granted}"
-    );
+    assert_contains!(granted, &format!("not reached: dead node {paused}"));
 
     let (all, ones) = (
         KEYS.map(|key| key.to_string()).join(","),
@@ -82,11 +79,7 @@ fn commands_name_the_node_and_the_keys_that_they_did_not_reach() {
         "push", "t", "--mode", "add", "--keys", &all, "--values", &ones,
     ];
     let failed = mneme.run(&[&push[..], &["--deadline", "500ms", "--json"]].concat());
-    assert!(
-        failed.stderr.contains("push only these again"),
-        "{}",
-        failed.stderr
-    );
+    assert_contains!(failed.stderr, "push only these again");
     let mut named: Vec<String> =
         serde_json::from_value(failed.json()["not_applied"].take()).expect("keys");
     named.sort();

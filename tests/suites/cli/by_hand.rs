@@ -92,11 +92,7 @@ fn warm_pulls_do_not_need_the_catalogue() {
         assert_eq!(mutable.pull(&[1, 999]), [2.0; 8]);
         assert!(sealed_rows());
     }
-    assert!(
-        start.elapsed() < Duration::from_secs(1),
-        "{:?}",
-        start.elapsed()
-    );
+    assert_elapsed!(start, ..Duration::from_secs(1));
     let options = pull_within(Duration::from_millis(200));
     let mut row = [0.0; 4];
     wait_until(limits::SOON, "the end of the node's lease", || {
@@ -106,11 +102,7 @@ fn warm_pulls_do_not_need_the_catalogue() {
     for _ in 0..100 {
         assert!(sealed_rows());
     }
-    assert!(
-        start.elapsed() < Duration::from_secs(1),
-        "{:?}",
-        start.elapsed()
-    );
+    assert_elapsed!(start, ..Duration::from_secs(1));
 
     trio.meta.resume();
     wait_until(limits::SOON, "mutable rows again", || {

@@ -5,9 +5,7 @@ use serde_json::{Value, json};
 
 /// `create t` and these words.
 fn create(mneme: &Mneme, words: &str) {
-    let base = ["table", "create", "t", "--kind", "hashed"];
-    let words: Vec<&str> = base.into_iter().chain(words.split_whitespace()).collect();
-    mneme.ok(&words);
+    mneme.ok(&format!("table create t --kind hashed {words}"));
 }
 
 fn push(mneme: &Mneme, mode: &str, values: &str, more: &[&str]) {
@@ -63,17 +61,8 @@ fn every_dtype_in_one_row() {
         described["planes"][3],
         json!({"name": "d", "dtype": "f8e4m3", "width": 1})
     );
-    let add = [
-        "push",
-        "t",
-        "--mode",
-        "add",
-        "--keys",
-        "1",
-        "--values",
-        "[[1,1,1,1,1,1,1]]",
-    ];
-    mneme.refused(1, &add, &["add", "f:i8:1 g:u8:1"]);
+    let add = "push t --mode add --keys 1 --values [[1,1,1,1,1,1,1]]";
+    mneme.refused(1, add, &["add", "f:i8:1 g:u8:1"]);
 }
 
 /// `--state` names what the optimizer keeps; options and words are shown as they are effective.
@@ -116,15 +105,11 @@ fn steps_by_the_caller() {
         &mneme,
         "--dtype f32 --dim 1 --optimizer adam --opt step=caller",
     );
-    let gradient = [
-        "push", "t", "--mode", "gradient", "--keys", "1", "--values", "[[1]]",
-    ];
-    mneme.refused(1, &gradient, &["--step N"]);
+    let gradient = "push t --mode gradient --keys 1 --values [[1]]";
+    mneme.refused(1, gradient, &["--step N"]);
     push(&mneme, "gradient", "[[1]]", &["--step", "1"]);
-    let add = [
-        "push", "t", "--mode", "add", "--keys", "1", "--values", "[[1]]", "--step", "2",
-    ];
-    mneme.refused(1, &add, &["step 2"]);
+    let add = "push t --mode add --keys 1 --values [[1]] --step 2";
+    mneme.refused(1, add, &["step 2"]);
     let value = pull(&mneme, &["--state"]);
     assert!((value["values"][0].as_f64().expect("a number") + 0.01).abs() < 1e-8);
     assert!(value["state"]["step"].is_null());

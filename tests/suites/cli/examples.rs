@@ -32,10 +32,7 @@ fn examples_run() {
     mneme.ok("table create items --kind hashed --dtype f32 --dim 2");
     mneme.ok("push items --mode assign --keys 7 --values [[1,2]]");
     let pulled = run(&dev, "pull", &["items", "7", "8"]);
-    assert!(
-        pulled.contains("found") && pulled.contains("default"),
-        "{pulled}"
-    );
+    assert_contains!(pulled, "found", "default");
 }
 
 #[test]
@@ -44,7 +41,7 @@ fn a_program_imports_a_file_with_the_admin_library() {
     let file = dev.data().join("items.csv");
     std::fs::write(&file, "id,e0,e1\n7,0.5,2\n").expect("written");
     let said = run(&dev, "import", &["items", file.to_str().expect("UTF-8")]);
-    assert!(said.contains("keys from 'id'"), "{said}");
+    assert_contains!(said, "keys from 'id'");
     let pulled = dev.mneme().json("pull items --keys 7");
     assert_eq!(pulled["rows"][0]["values"], serde_json::json!([0.5, 2.0]));
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use mneme_tests::files::{
-    Tensor, f32_bytes, read_npy, read_safetensors, write_npy, write_safetensors,
+    Tensor, f32_bytes, read_npy, read_safetensors, write_f32_npy, write_npy, write_safetensors,
 };
 use mneme_tests::{Dev, Mneme};
 use serde_json::Value;
@@ -74,10 +74,7 @@ fn dense_npy_there_and_back() {
     let (to, to_text) = path(&dev, "out.npy");
     export(&mneme, "t", &to_text);
     let (header, back) = read_npy(&to);
-    assert!(
-        header.contains("'<f4'") && header.contains("(500, 6)"),
-        "{header}"
-    );
+    assert_contains!(header, "'<f4'", "(500, 6)");
     assert!(back == bytes, "bytes differ");
 }
 
@@ -110,7 +107,7 @@ fn hashed_tables_there_and_back() {
     let values = sample(400, 3);
     let (from, from_text) = path(&dev, "rows.npy");
     let (key_file, key_text) = path(&dev, "keys.npy");
-    write_npy(&from, "<f4", &[400, 3], &f32_bytes(&values));
+    write_f32_npy(&from, &[400, 3], &values);
     let key_bytes: Vec<u8> = keys.iter().flat_map(|k| k.to_le_bytes()).collect();
     write_npy(&key_file, "<u8", &[400], &key_bytes);
     let import = [
@@ -152,7 +149,7 @@ fn duplicate_keys_in_a_file() {
     let mneme = dev.mneme();
     let (from, from_text) = path(&dev, "rows.npy");
     let (key_file, key_text) = path(&dev, "keys.npy");
-    write_npy(&from, "<f4", &[3, 1], &f32_bytes(&[10.0, 20.0, 30.0]));
+    write_f32_npy(&from, &[3, 1], &[10.0, 20.0, 30.0]);
     let keys: Vec<u8> = [1_u64, 2, 1].iter().flat_map(|k| k.to_le_bytes()).collect();
     write_npy(&key_file, "<u8", &[3], &keys);
     let import = [
@@ -178,10 +175,10 @@ fn a_new_version_replaces_the_old_one() {
     let mneme = dev.mneme();
     let (file, text) = path(&dev, "t.npy");
     let import = ["import", "t", &text, "--seal"];
-    write_npy(&file, "<f4", &[4, 2], &f32_bytes(&[1.0; 8]));
+    write_f32_npy(&file, &[4, 2], &[1.0; 8]);
     mneme.ok(&[&import[..], &["--create"]].concat());
     mneme.refused(1, &[&import[..], &["--create"]].concat(), &["'default/t'"]);
-    write_npy(&file, "<f4", &[4, 2], &f32_bytes(&[2.0; 8]));
+    write_f32_npy(&file, &[4, 2], &[2.0; 8]);
     mneme.ok(&import);
     let pull = || mneme.json("pull t --keys 0,3")["rows"][1]["values"][1].clone();
     assert_eq!(pull(), 2.0);

@@ -78,7 +78,7 @@ fn a_second_dev_on_the_directory_is_refused() {
 fn ipv6_in_brackets_works() {
     let dev = Dev::start_with(&["--listen", "[::1]:0", "--memory", "dram:256MiB"]);
     let config = std::fs::read_to_string(dev.config()).expect("a client.toml");
-    assert!(config.contains("[::1]:"), "{config}");
+    assert_contains!(config, "[::1]:");
     let mneme = dev.mneme();
     mneme.ok("table create t --kind hashed --dtype f32 --dim 1");
     mneme.ok("push t --mode assign --keys 1 --values [[7]]");

@@ -9,7 +9,7 @@ use mneme_proto::frame::PushMode;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Optimizer, TableSpec};
 use mneme_proto::table_limits::TableLimits;
-use mneme_tests::files::{f32_bytes, write_npy};
+use mneme_tests::files::{write_f32_npy, write_npy};
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::{Rows, hashed};
 use mneme_tests::{Dev, wait_until};
@@ -28,10 +28,7 @@ fn limited(name: &str, max_rows: u64) -> TableSpec {
 fn what_goes_over_a_limit_changes_nothing() {
     let dev = Dev::start_with(&["--nodes", "1", "--memory", "dram:256MiB"]);
     let mneme = dev.mneme();
-    let create = [
-        "table", "create", "t", "--kind", "hashed", "--dtype", "f32", "--dim", "1",
-    ];
-    mneme.ok(&[&create[..], &["--max-rows", "4"]].concat());
+    mneme.ok("table create t --kind hashed --dtype f32 --dim 1 --max-rows 4");
     let shown = mneme.json("table describe t");
     assert_eq!(
         (&shown["max_rows"], &shown["max_bytes"]),
@@ -93,12 +90,7 @@ fn an_import_over_a_limit_is_refused_before_its_first_row() {
         };
         let (rows, keys) = (path("rows"), path("keys"));
         let count = count as usize;
-        write_npy(
-            rows.as_ref(),
-            "<f4",
-            &[count, 1],
-            &f32_bytes(&vec![1.0; count]),
-        );
+        write_f32_npy(rows.as_ref(), &[count, 1], &vec![1.0; count]);
         let ids: Vec<u8> = (0..count as u64).flat_map(u64::to_le_bytes).collect();
         write_npy(keys.as_ref(), "<u8", &[count], &ids);
         ["import", "t", &rows, "--keys", &keys].map(str::to_owned)
@@ -122,7 +114,7 @@ fn an_import_in_rust_names_its_own_table_without_the_tenant() {
     let dev = Dev::start_with(&["--nodes", "1"]);
     let (client, path) = (dev.client(), dev.data().join("rows.npy"));
     client.create_table(limited("t", 1)).unwrap();
-    write_npy(&path, "<f4", &[2, 1], &f32_bytes(&[1.0; 2]));
+    write_f32_npy(&path, &[2, 1], &[1.0; 2]);
     let refused = Import::new("t", path)
         .no_keys(true)
         .run(&client)
@@ -184,6 +176,6 @@ fn several_nodes_share_a_limit() {
     let keys: Vec<u64> = (0..200_000).collect();
     let error = rows.push(PushMode::Assign, &keys, &vec![1.0; keys.len()]);
     let error = error.expect_err("over the limit").to_string();
-    assert!(error.contains("0 used, 200000 more asked"), "{error}");
+    assert_contains!(error, "0 used, 200000 more asked");
     assert_eq!(rows.count(), 0);
 }

@@ -4,7 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use mneme_tests::{Dev, Mneme, http};
+use mneme_tests::{Dev, Mneme};
 
 /// A directory and everything inside.
 fn all_of(path: &Path) -> Vec<PathBuf> {
@@ -96,7 +96,7 @@ fn an_open_private_key_is_named() {
     fs::set_permissions(&key, Permissions::from_mode(0o644)).expect("changed");
     let output = dev.mneme().ok("status");
     let remedy = format!("chmod 600 {}", key.display());
-    assert!(output.stderr.contains(&remedy), "{}", output.stderr);
+    assert_contains!(output.stderr, &remedy);
 }
 
 /// I-13: whoever may scrape a node need not learn what its tables are called.
@@ -105,9 +105,7 @@ fn metrics_can_leave_names_out() {
     let dev = Dev::start_with(&["--no-metrics-names", "--memory", "dram:256MiB"]);
     let create = "table create secret-plans --kind hashed --dtype f32 --dim 2";
     dev.mneme().ok(create);
-    let pages = dev.http_ports().into_iter();
-    let pages = pages.map(|port| http::get(port, "/metrics").expect("an answer").body);
-    let text: String = pages.collect();
+    let text = dev.metrics();
     assert!(!text.contains("secret-plans"), "{text}");
-    assert!(text.contains("table=\"#"), "{text}");
+    assert_contains!(text, "table=\"#");
 }

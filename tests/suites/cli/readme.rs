@@ -122,7 +122,7 @@ fn a_rust_program_finds_the_named_cluster_or_else_the_last_dev() {
         output.status.success().then_some(()).ok_or(error)
     };
     let error = run(None).expect_err("no cluster is known");
-    assert!(error.contains("NotFound"), "{error}");
+    assert_contains!(error, "NotFound");
     run(Some(dev.config())).expect("the variable names the cluster");
 
     let folder = state.path().join("mneme");
@@ -131,5 +131,5 @@ fn a_rust_program_finds_the_named_cluster_or_else_the_last_dev() {
     std::fs::write(folder.join("last-dev"), record).expect("written");
     run(None).expect("the last `mneme dev` is found");
     let error = run(Some(&folder.join("typo.toml"))).expect_err("the variable comes first");
-    assert!(error.contains("typo.toml"), "{error}");
+    assert_contains!(error, "typo.toml");
 }

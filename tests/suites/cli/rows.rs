@@ -8,11 +8,9 @@ use serde_json::{Value, json};
 
 const MAX: &str = "18446744073709551615";
 
-fn create(mneme: &Mneme, name: &str, extra: &[&str]) {
-    let base = [
-        "table", "create", name, "--kind", "hashed", "--dtype", "f32", "--dim", "2",
-    ];
-    mneme.ok(&[&base, extra].concat());
+fn create(mneme: &Mneme, name: &str, options: &str) {
+    let row = "--kind hashed --dtype f32 --dim 2";
+    mneme.ok(&format!("table create {name} {row} {options}"));
 }
 
 /// The contract of `pull --json`, to the letter.
@@ -20,7 +18,7 @@ fn create(mneme: &Mneme, name: &str, extra: &[&str]) {
 fn pull_json_is_as_promised() {
     let dev = Dev::start();
     let mneme = dev.mneme();
-    create(&mneme, "t", &["--default", "0.5"]);
+    create(&mneme, "t", "--default 0.5");
     mneme.ok(
         "push t --mode assign --keys 18446744073709551615,9007199254740993 --values \
          [[1.5,-0.0],[0.1,3e38]]",
@@ -60,17 +58,10 @@ fn as_f32(value: &Value) -> f32 {
 fn odd_values_survive_json() {
     let dev = Dev::start();
     let mneme = dev.mneme();
-    create(&mneme, "t", &[]);
-    mneme.ok(&[
-        "push",
-        "t",
-        "--mode",
-        "assign",
-        "--keys",
-        "1,2,3",
-        "--values",
-        r#"[["NaN","Infinity"],["-Infinity",1e-45],[-0.0,0.30000001]]"#,
-    ]);
+    create(&mneme, "t", "");
+    let values = r#"[["NaN","Infinity"],["-Infinity",1e-45],[-0.0,0.30000001]]"#;
+    let push = "push t --mode assign --keys 1,2,3 --values";
+    mneme.ok(&format!("{push} {values}"));
     let rows = mneme.json("pull t --keys 1,2,3");
     assert_eq!(rows["rows"][0]["values"], json!(["NaN", "Infinity"]));
     assert_eq!(rows["rows"][1]["values"][0], "-Infinity");
@@ -79,10 +70,7 @@ fn odd_values_survive_json() {
     assert_eq!(as_f32(&rows["rows"][2]["values"][1]), 0.3);
     let bits = mneme.json("pull t --keys 3 --bits");
     let hex = bits["rows"][0]["values"].to_string().to_lowercase();
-    assert!(
-        hex.contains("80000000") && hex.contains("3e99999a"),
-        "{hex}"
-    );
+    assert_contains!(hex, "80000000", "3e99999a");
 }
 
 /// Every mode, with the optimizer's state beside the row.
@@ -90,18 +78,7 @@ fn odd_values_survive_json() {
 fn modes_do_what_they_say() {
     let dev = Dev::start();
     let mneme = dev.mneme();
-    create(
-        &mneme,
-        "t",
-        &[
-            "--optimizer",
-            "adagrad",
-            "--opt",
-            "lr=0.1",
-            "--opt",
-            "acc0=7",
-        ],
-    );
+    create(&mneme, "t", "--optimizer adagrad --opt lr=0.1 --opt acc0=7");
     let push = |mode: &str, keys: &str, values: &str| {
         mneme.ok(&[
             "push", "t", "--mode", mode, "--keys", keys, "--values", values,
@@ -127,7 +104,7 @@ fn modes_do_what_they_say() {
 fn missing_keys_are_named() {
     let dev = Dev::start();
     let mneme = dev.mneme();
-    create(&mneme, "t", &["--init", "constant:3"]);
+    create(&mneme, "t", "--init constant:3");
     mneme.ok("push t --mode assign --keys 1 --values [[1,1]]");
     let pull = |keys: &str, missing: &'static str| {
         ["pull", "t", "--keys", keys, "--missing", missing].map(str::to_owned)
@@ -154,7 +131,7 @@ fn missing_keys_are_named() {
 fn wrong_rows_are_refused() {
     let dev = Dev::start();
     let mneme = dev.mneme();
-    create(&mneme, "t", &["--optimizer", "sgd"]);
+    create(&mneme, "t", "--optimizer sgd");
     let push = |keys: &str, values: &str| {
         let args = [
             "push", "t", "--mode", "gradient", "--keys", keys, "--values", values,
@@ -172,7 +149,7 @@ fn wrong_rows_are_refused() {
     push("18446744073709551616", "[[1,2]]");
     push("1.5", "[[1,2]]");
     let not_finite = push("7", r#"[[1,"NaN"]]"#);
-    assert!(not_finite.contains("key 7"), "{not_finite}");
+    assert_contains!(not_finite, "key 7");
     let json = mneme.run("pull nowhere --keys 1 --json");
     assert_eq!(json.code, 1);
     assert!(json.stdout.is_empty() || serde_json::from_str::<Value>(&json.stdout).is_ok());
@@ -272,12 +249,7 @@ fn batches_come_from_files() {
     let keys: Vec<u8> = [3_u64, 9].into_iter().flat_map(u64::to_le_bytes).collect();
     let named = |name: &str| dev.data().join(name);
     write_npy(&named("keys.npy"), "<u8", &[2], &keys);
-    let tensor = Tensor {
-        name: "keys".into(),
-        dtype: "U64".into(),
-        shape: vec![2],
-        bytes: keys,
-    };
+    let tensor = Tensor::new("keys", "U64", &[2], keys);
     write_safetensors(&named("keys.safetensors"), &[tensor]);
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus");
     std::fs::copy(corpus.join("npz/keys"), named("keys.npz")).expect("a file of the corpus");

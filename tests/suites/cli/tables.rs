@@ -126,20 +126,11 @@ fn seal_makes_rows_immutable() {
     let dev = Dev::start();
     let mneme = dev.mneme();
     hashed(&mneme, "t");
-    let push = [
-        "push",
-        "t",
-        "--mode",
-        "assign",
-        "--keys",
-        "1,2",
-        "--values",
-        "[[1,2,3,4],[5,6,7,8]]",
-    ];
-    mneme.ok(&push);
+    let push = "push t --mode assign --keys 1,2 --values [[1,2,3,4],[5,6,7,8]]";
+    mneme.ok(push);
     mneme.ok("table seal t");
     assert_eq!(listed(&mneme, "t").expect("t")["state"], "sealed");
-    mneme.refused(1, &push, &["sealed"]);
+    mneme.refused(1, push, &["sealed"]);
     let rows = mneme.json("pull t --keys 2,3");
     assert_eq!(
         rows["rows"][0]["values"],
@@ -189,9 +180,7 @@ fn set_changes_the_learning_rate() {
     let mut step = || {
         key += 1;
         let text = key.to_string();
-        let gradient = [
-            "push", "t", "--mode", "gradient", "--keys", &text, "--values", "[[-1]]",
-        ];
+        let gradient = format!("push t --mode gradient --keys {text} --values [[-1]]");
         mneme.ok(&gradient);
         let pulled = mneme.json(&["pull", "t", "--keys", &text]);
         pulled["rows"][0]["values"][0].as_f64().expect("a number")

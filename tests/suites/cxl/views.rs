@@ -85,7 +85,7 @@ fn a_drop_waits_for_a_view_unless_it_is_forced() {
         let owner = Owner::start(SHARED, host);
         let view = owner.view();
         let waited = owner.dev.mneme().run("table drop dense --deadline 1s");
-        assert!(waited.stderr.contains("held by views"), "{}", waited.stderr);
+        assert_contains!(waited.stderr, "held by views");
         assert_eq!(viewed_version(&view), 1);
         owner.run("table drop dense --force");
         assert!(!view.is_valid());
@@ -162,7 +162,7 @@ fn a_refusal_names_what_is_missing() {
         let table = owner.table("dense", |config| config.devices = Some(Vec::new()));
         for refused in [table.view(), table.partial_view()] {
             let line = refused.unwrap_err().to_string();
-            assert!(line.contains(missing), "{line}");
+            assert_contains!(line, missing);
         }
         assert!(holders(&owner.dev).is_empty());
     }

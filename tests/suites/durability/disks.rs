@@ -47,8 +47,8 @@ fn a_full_disk_refuses_pushes_and_loses_nothing() {
     for _ in 0..3 {
         // A push waits for room until its deadline.
         let error = push_within(Some(Duration::from_secs(1))).expect_err("it stays full");
-        assert!(matches!(error, ClientError::Refused(_)), "{error}");
-        assert!(error.to_string().contains("wal is full"), "{error}");
+        assert_matches!(error, ClientError::Refused(_));
+        assert_contains!(error, "wal is full");
     }
     wait_for_fault(&dev, "wal is full");
     other.assign(&[1], &[2.0]);
@@ -92,10 +92,10 @@ fn a_shard_that_cannot_be_recovered_says_why() {
     dev.mneme().ok("table set t --durability disk");
     Rows::create(&dev.client(), one_shard("other", 1)).assign(&[1], &[2.0]);
     dev.stop();
-    let pull = ["pull", "t", "--keys", "1"];
+    let pull = "pull t --keys 1";
     dev.restart_with(&["--memory", "dram:16MiB"]);
     dev.mneme()
-        .refused(1, &pull, &["shard 0 of 'default/t'", "more --memory"]);
+        .refused(1, pull, &["shard 0 of 'default/t'", "more --memory"]);
     dev.stop();
     dev.restart_with(&[]);
     assert_eq!(Rows::open(&dev.client(), "t").lane(4999), 1.0);
@@ -107,7 +107,7 @@ fn a_shard_that_cannot_be_recovered_says_why() {
     fs::write(path, bytes).expect("it is ours");
     dev.restart();
     let words = [path.to_str().expect("UTF-8"), "record at byte", "reset"];
-    dev.mneme().refused(1, &pull, &words);
+    dev.mneme().refused(1, pull, &words);
     let export = dev.data().join("t.npz");
     dev.mneme()
         .refused(1, &["export", "t", export.to_str().expect("UTF-8")], &words);

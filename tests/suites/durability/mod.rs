@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mneme_client::ClientError;
+use mneme_tests::files::files_below;
 use mneme_tests::fleet::Fleet;
 use mneme_tests::rows::pull_within;
 
@@ -20,19 +21,11 @@ use mneme_tests::rows::pull_within;
 type Contents = BTreeMap<PathBuf, Vec<u8>>;
 
 fn contents(root: &Path) -> Contents {
-    let (mut contents, mut folders) = (Contents::new(), vec![root.to_owned()]);
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).expect("a folder") {
-            let path = entry.expect("an entry").path();
-            if path.is_dir() {
-                folders.push(path);
-            } else {
-                let within = path.strip_prefix(root).expect("it is below").to_owned();
-                contents.insert(within, fs::read(&path).expect("a file"));
-            }
-        }
-    }
-    contents
+    let read = |path: PathBuf| {
+        let within = path.strip_prefix(root).expect("it is below").to_owned();
+        (within, fs::read(&path).expect("a file"))
+    };
+    files_below(root).into_iter().map(read).collect()
 }
 
 /// Makes a folder hold these files and no others.

@@ -83,11 +83,7 @@ fn one_damaged_entry_is_found_shown_and_given_up() {
     assert_eq!(saved, (vec![-1.0; DIM], vec![4.0; DIM]));
 
     let plan = fleet.mneme().run("table recover t --json");
-    assert!(
-        plan.stderr.contains("nothing was changed"),
-        "{}",
-        plan.stderr
-    );
+    assert_contains!(plan.stderr, "nothing was changed");
     assert_eq!(plan.json()["shards"][0]["entries_lost"], 1);
     fleet.refused("table scan t", &["1 of 4 shards"]);
     assert_eq!(
@@ -119,7 +115,7 @@ fn rows_are_recovered_without_their_record() {
     fleet.stop(0);
     fs::remove_file(fleet.path("n0/tables/1/mutable")).expect("it is there");
     let checked = fleet.mneme().run("server check --data n0");
-    assert!(checked.stdout.contains("mutable"), "{}", checked.stdout);
+    assert_contains!(checked.stdout, "mutable");
     let listed = (fleet.mneme()).run("--json server check --data n0");
     assert_eq!(listed.json()["damage"][0]["tenant"], "default");
     fleet.start_again(0).line("ready");

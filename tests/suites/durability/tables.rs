@@ -35,8 +35,8 @@ fn tables_come_back_as_they_were_left() {
     let to_disk = make(in_memory(table("to-disk")));
     set("to-disk", "disk");
     to_disk.assign(&[2], &[7.0]);
-    let wrong = ["table", "set", "back", "--durability", "tape"];
-    mneme.refused(2, &wrong, &["neither memory nor disk"]);
+    let wrong = "table set back --durability tape";
+    mneme.refused(2, wrong, &["neither memory nor disk"]);
     dev.process().kill();
     dev.restart();
 

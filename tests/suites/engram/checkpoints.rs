@@ -4,10 +4,11 @@ use std::ops::ControlFlow;
 use std::path::Path;
 
 use mneme_admin::{EngramImport, ImportError};
-use mneme_client::{CreateOptions, PullOptions};
+use mneme_client::CreateOptions;
 use mneme_proto::schema::{Optimizer, TableSpec};
 use mneme_tests::Dev;
 use mneme_tests::files::{Tensor, write_safetensors};
+use mneme_tests::rows::Rows;
 use serde_json::{Map, Value, json};
 
 use super::files::halves;
@@ -54,16 +55,9 @@ fn save(dev: &Dev, config: &Value, tensors: &[Tensor]) -> String {
 }
 
 fn check_rows(dev: &Dev, name: &str) {
-    let mut rows = vec![0.0; 2 * 928];
-    let table = dev.client().table(name).expect("a table");
-    table
-        .pull_f32(&Vec::from_iter(0..928), &mut rows, &PullOptions::default())
-        .expect("rows");
-    assert_eq!(
-        rows,
-        Vec::from_iter((0..2 * 928_u16).map(|i| f32::from(i) / 2.0)),
-        "{name}"
-    );
+    let rows = Rows::open(&dev.client(), name).pull(&Vec::from_iter(0..928));
+    let expected = Vec::from_iter((0..2 * 928_u16).map(|i| f32::from(i) / 2.0));
+    assert_eq!(rows, expected, "{name}");
 }
 
 /// Whether the token after the end of a text has the rows of a first token.

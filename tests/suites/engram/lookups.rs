@@ -61,8 +61,8 @@ fn parameters_make_the_numbers_of_the_reference() {
     }
     assert_eq!(parted[0]["row_ids"][1], json!([94, 195, 248, 419]));
     // An id outside the vocabulary is refused: its hashes would lead to other ids' rows.
-    let strange = ["engram", "lookup", "t", "--tokens", "5,999,1000"];
-    mneme.refused(1, &strange, &["token 2", "id 1000", "ids below 1000"]);
+    let strange = "engram lookup t --tokens 5,999,1000";
+    mneme.refused(1, strange, &["token 2", "id 1000", "ids below 1000"]);
 }
 
 /// Rows are ordered by token and head, and equal those of the file.
@@ -73,8 +73,8 @@ fn rows_come_by_token_and_head() {
     let file = write(&dev, "rows.safetensors", &[halves("emb", 0, 420)]);
     let import = words(&["engram", "import", "t", &file], &parameters("1"));
     assert_eq!(mneme.json(&import)["state"], "sealed");
-    let lookup = ["engram", "lookup", "t", "--tokens", "5,9,2", "--layer", "1"];
-    let found = mneme.json(&lookup);
+    let lookup = "engram lookup t --tokens 5,9,2 --layer 1";
+    let found = mneme.json(lookup);
     let layer = &found["layers"][0];
     assert_eq!(layer["shape"], json!([3, 4, 2]));
     let ids = [
@@ -85,8 +85,8 @@ fn rows_come_by_token_and_head() {
     assert_eq!(layer["row_ids"], json!(ids));
     let values = ids.map(|t| t.map(|id| [f64::from(id), f64::from(id) + 0.5]));
     assert_eq!(layer["values"], json!(values));
-    let text = mneme.ok(&lookup).stdout;
-    assert!(text.contains("374") && text.contains("374.5"), "{text}");
+    let text = mneme.ok(lookup).stdout;
+    assert_contains!(text, "374", "374.5");
     mneme.refused(1, "engram lookup t --tokens 5 --layer 2", &["layer 2"]);
 }
 
@@ -179,8 +179,8 @@ fn a_made_table_is_loaded_and_loaded_again() {
         ];
         let file = write(&dev, &format!("v{salt}.safetensors"), &tensors);
         mneme.ok(&["engram", "import", "t", &file, "--metadata", numbers]);
-        let lookup = ["engram", "lookup", "t", "--tokens", "7", "--bits"];
-        let found = mneme.json(&lookup);
+        let lookup = "engram lookup t --tokens 7 --bits";
+        let found = mneme.json(lookup);
         // Head 0 of token 7 is row 12.
         let last = &found["layers"][0]["values"][0][0][16];
         assert_eq!(

@@ -57,8 +57,8 @@ fn missing_and_wrong_numbers_are_refused_by_name() {
     mneme.ok(&[&import[..], &["--raw-index"]].concat());
     let rows = mneme.json("pull t --keys 419");
     assert_eq!(rows["rows"][0]["values"], json!([419.0, 419.5]));
-    let lookup = ["engram", "lookup", "t", "--tokens", "5"];
-    mneme.refused(1, &lookup, &["no multipliers, primes and offsets"]);
+    let lookup = "engram lookup t --tokens 5";
+    mneme.refused(1, lookup, &["no multipliers, primes and offsets"]);
     // A table without hash parameters cannot be given them later.
     mneme.refused(
         1,

@@ -42,10 +42,7 @@ fn a_column_of_ids_makes_a_table_hashed() {
     let file = write(&site, &columns);
     let import = ["import", "t", &file, "--create"];
     let said = site.mneme.ok(&import).stdout;
-    assert!(
-        said.contains("keys from 'item_id', left out: 'year'"),
-        "{said}"
-    );
+    assert_contains!(said, "keys from 'item_id', left out: 'year'");
     assert_eq!(
         site.values("t", "2,18446744073709551615"),
         [json!([30.0]), json!([20.0])]

@@ -36,19 +36,13 @@ fn a_dry_run_says_what_would_be_taken_and_stores_nothing() {
     });
     assert_eq!(said, wanted);
     let said = site.line("import t x.csv --create --dry-run --values price,e0");
-    assert!(
-        said.contains("9.5 0.5") && said.contains("nothing was stored"),
-        "{said}"
-    );
+    assert_contains!(said, "9.5 0.5", "nothing was stored");
     assert_eq!(site.mneme.json("table list")["tables"], json!([]));
     let said = site.line("import t x.csv --create");
-    assert!(
-        said.contains("values from 'e0', 'e1': dim 2 (2 x f32), 1 file"),
-        "{said}"
-    );
-    assert!(said.contains("NaN or infinity in 1 row"), "{said}");
+    assert_contains!(said, "values from 'e0', 'e1': dim 2 (2 x f32), 1 file");
+    assert_contains!(said, "NaN or infinity in 1 row");
     let said = site.line("import t x.csv --seal --replace-previous --dry-run");
-    assert!(said.contains("ends its pushes"), "{said}");
+    assert_contains!(said, "ends its pushes");
     assert_eq!(site.mneme.json("table describe t")["state"], "mutable");
 }
 
@@ -62,7 +56,7 @@ fn skipped_rows_leave_the_ids_of_the_others_alone() {
         &["line 3", "'x'", "--skip-bad-rows"],
     );
     let said = site.line("import t x.csv --create --skip-bad-rows");
-    assert!(said.contains("skipped 1 bad row"), "{said}");
+    assert_contains!(said, "skipped 1 bad row");
     site.line("import u x.csv --create --skip-bad-rows --keys keys");
     assert_eq!(
         [site.values("t", "2"), site.values("u", "9")],

@@ -1,7 +1,7 @@
 //! Files that are not what they claim, or not what the table takes: each refused in one line, with
 //! nothing stored.
 
-use mneme_tests::files::{Tensor, f32_bytes, write_npy, write_safetensors};
+use mneme_tests::files::{Tensor, f32_bytes, write_f32_npy, write_npy, write_safetensors};
 use serde_json::json;
 
 use super::{Site, kept};
@@ -60,12 +60,7 @@ fn names_that_are_no_files_of_rows() {
 #[test]
 fn dtypes_that_do_not_fit() {
     let site = Site::start();
-    let tensor = |dtype: &str, bytes: usize| Tensor {
-        name: "w".into(),
-        dtype: dtype.into(),
-        shape: vec![2, 2],
-        bytes: vec![0; bytes],
-    };
+    let tensor = |dtype: &str, bytes: usize| Tensor::new("w", dtype, &[2, 2], vec![0; bytes]);
     let file = site.text("x.safetensors");
     for (dtype, bytes) in [("F64", 32), ("F13", 16), ("I32", 16)] {
         write_safetensors(&site.path("x.safetensors"), &[tensor(dtype, bytes)]);
@@ -102,12 +97,12 @@ fn tables_stay_as_they_were() {
         let bytes: Vec<u8> = list.iter().flat_map(|key| key.to_le_bytes()).collect();
         write_npy(&keys, "<u8", &[list.len()], &bytes);
     };
-    write_npy(&rows, "<f4", &[3, 1], &f32_bytes(&[10.0, 20.0, 30.0]));
+    write_f32_npy(&rows, &[3, 1], &[10.0, 20.0, 30.0]);
     write_keys(&[1, 2, 3]);
     let import = ["import", "t", &rows_text, "--keys", &keys_text];
     site.mneme.ok(&[&import[..], &["--create"]].concat());
     let before = site.mneme.json("table describe t");
-    write_npy(&rows, "<f4", &[3, 1], &f32_bytes(&[11.0, 21.0, 31.0]));
+    write_f32_npy(&rows, &[3, 1], &[11.0, 21.0, 31.0]);
     // A duplicate key, two keys for three rows, and rows without keys.
     write_keys(&[1, 2, 1]);
     site.mneme.refused(

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use mneme_client::{ClientError, PathChoice, PullOptions, Refusal, blocking::Table};
-use mneme_tests::files::{f32_bytes, write_npy};
+use mneme_tests::files::write_filled_npy;
 use serde_json::json;
 
 use super::Site;
@@ -13,8 +13,7 @@ const DIM: usize = 4096;
 
 /// Publishes a version in which every element is the version's number of rows.
 fn publish(site: &Site, rows: usize, more: &[&str]) {
-    let bytes = f32_bytes(&[rows as f32]).repeat(rows * DIM);
-    write_npy(&site.path("v.npy"), "<f4", &[rows, DIM], &bytes);
+    write_filled_npy(&site.path("v.npy"), &[rows, DIM], rows as f32);
     site.mneme
         .ok(&[&["import", "t", &site.text("v.npy"), "--seal"], more].concat());
 }

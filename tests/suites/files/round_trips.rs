@@ -31,15 +31,6 @@ fn noise(bytes: usize) -> Vec<u8> {
     std::iter::repeat_with(next).take(bytes).collect()
 }
 
-fn tensor(name: &str, dtype: &str, shape: &[usize], bytes: Vec<u8>) -> Tensor {
-    Tensor {
-        name: name.into(),
-        dtype: dtype.into(),
-        shape: shape.to_vec(),
-        bytes,
-    }
-}
-
 fn keys_tensor() -> Tensor {
     // Ascending, as exports have them; the first and the last of all keys among them.
     let mut keys: Vec<u64> = (0..ROWS as u64 - 1)
@@ -47,7 +38,7 @@ fn keys_tensor() -> Tensor {
         .collect();
     keys.push(u64::MAX);
     let bytes = keys.iter().flat_map(|key| key.to_le_bytes()).collect();
-    tensor("keys", "U64", &[ROWS], bytes)
+    Tensor::new("keys", "U64", &[ROWS], bytes)
 }
 
 /// Takes a file through a table to each format in turn, and back to the first.
@@ -72,7 +63,7 @@ fn chain(site: &Site, first: &str, formats: &[&str], words: &[&str]) {
 
 fn every_dtype(site: &Site, keyed: bool, seal: &[&str]) {
     for (dtype, word, bytes) in DTYPES {
-        let rows = tensor("values", word, &[ROWS, DIM], noise(ROWS * DIM * bytes));
+        let rows = Tensor::new("values", word, &[ROWS, DIM], noise(ROWS * DIM * bytes));
         let keys = keyed.then(keys_tensor);
         let tensors: Vec<Tensor> = keys.into_iter().chain([rows]).collect();
         write_safetensors(&site.path("in.safetensors"), &tensors);
@@ -108,10 +99,10 @@ fn planes_through_every_format_with_names() {
          --plane bias:f32:1",
     );
     let tensors = [
-        tensor("bias", "F32", &[ROWS, 1], noise(ROWS * 4)),
-        tensor("codes", "F8_E4M3", &[ROWS, 16], noise(ROWS * 16)),
+        Tensor::new("bias", "F32", &[ROWS, 1], noise(ROWS * 4)),
+        Tensor::new("codes", "F8_E4M3", &[ROWS, 16], noise(ROWS * 16)),
         keys_tensor(),
-        tensor("scale", "BF16", &[ROWS, 2], noise(ROWS * 4)),
+        Tensor::new("scale", "BF16", &[ROWS, 2], noise(ROWS * 4)),
     ];
     write_safetensors(&site.path("in.safetensors"), &tensors);
     let formats = ["npz", "parquet", "safetensors"];
@@ -144,8 +135,8 @@ fn planes_through_every_format_with_names() {
 fn tables_without_rows() {
     let site = Site::start();
     let tensors = [
-        tensor("keys", "U64", &[0], Vec::new()),
-        tensor("values", "F32", &[0, 16], Vec::new()),
+        Tensor::new("keys", "U64", &[0], Vec::new()),
+        Tensor::new("values", "F32", &[0, 16], Vec::new()),
     ];
     write_safetensors(&site.path("in.safetensors"), &tensors);
     let formats = ["npy", "npz", "parquet", "safetensors"];
@@ -162,7 +153,7 @@ fn tables_without_rows() {
 #[test]
 fn dense_tables_without_rows() {
     let site = Site::start();
-    let tensors = [tensor("values", "F32", &[0, 16], Vec::new())];
+    let tensors = [Tensor::new("values", "F32", &[0, 16], Vec::new())];
     write_safetensors(&site.path("in.safetensors"), &tensors);
     let formats = ["npy", "npz", "parquet", "safetensors"];
     for words in [&["--create", "--seal"][..], &["--create"]] {
@@ -184,11 +175,11 @@ fn exports_say_what_they_wrote() {
     let site = Site::start();
     write_safetensors(
         &site.path("in.safetensors"),
-        &[tensor("w", "F32", &[1, 2], noise(8))],
+        &[Tensor::new("w", "F32", &[1, 2], noise(8))],
     );
     let import = ["import", "t", &site.text("in.safetensors"), "--create"];
     let said = site.mneme.ok(&import).stdout;
-    assert!(said.contains("1 row,"), "{said}");
+    assert_contains!(said, "1 row,");
     let npy = site.text("out.npy");
     let exported = site.mneme.json(&["export", "t", &npy]);
     assert_eq!(

@@ -134,7 +134,7 @@ fn no_row_is_made_without_its_id() {
     ];
     for (error, says) in refused {
         let line = error.expect("refused").to_string();
-        assert!(line.contains(says), "{line}");
+        assert_contains!(line, says);
     }
     assert_eq!(table.describe().expect("served").rows, 0);
 }
@@ -147,7 +147,7 @@ fn keys_come_from_a_file_and_rows_go_through_a_link() {
     std::os::unix::fs::symlink("behind.npz", site.path("link.npz")).expect("a link");
     site.line("import words w.vec --create --seal");
     let said = site.line("pull words --keys-file keys --out link.npz");
-    assert!(said.contains("the default row for 1 key"), "{said}");
+    assert_contains!(said, "the default row for 1 key");
     assert!(site.path("link.npz").is_symlink());
     site.line(CREATE);
     site.line("push t --mode assign --file behind.npz");

@@ -16,17 +16,10 @@ fn a_level_allows_what_it_says() {
     let rows = Rows::create(&trio.client(), hashed("emb", 2, sgd(1.0)));
     rows.assign(&[7], &[1.0, 2.0]);
     let ann = Mneme::on(trio.principal("ann"));
-    let pull = ["pull", "emb", "--keys", "7"];
-    let push = [
-        "push", "emb", "--mode", "assign", "--keys", "7", "--values", "[[3,4]]",
-    ];
+    let pull = "pull emb --keys 7";
+    let push = "push emb --mode assign --keys 7 --values [[3,4]]";
 
-    for command in [
-        &pull[..],
-        &push,
-        &["table", "describe", "emb"],
-        &["table", "drop", "emb"],
-    ] {
+    for command in [pull, push, "table describe emb", "table drop emb"] {
         ann.refused(
             1,
             command,
@@ -46,10 +39,10 @@ fn a_level_allows_what_it_says() {
         granted,
         json!({"table": "emb", "principal": "ann", "level": "read"})
     );
-    assert_eq!(ann.json(&pull)["rows"][0]["values"], json!([1.0, 2.0]));
+    assert_eq!(ann.json(pull)["rows"][0]["values"], json!([1.0, 2.0]));
     assert_eq!(ann.json("table list")["tables"][0]["name"], "emb");
-    let init = ["pull", "emb", "--keys", "8", "--missing", "init"];
-    for command in [&push[..], &init] {
+    let init = "pull emb --keys 8 --missing init";
+    for command in [push, init] {
         ann.refused(
             1,
             command,
@@ -60,19 +53,19 @@ fn a_level_allows_what_it_says() {
         );
     }
     for command in [
-        &["table", "seal", "emb"][..],
-        &["table", "set", "emb", "--opt", "lr=0.5"],
-        &["table", "reset", "emb"],
-        &["table", "drop", "emb"],
-        &["grant", "emb", "ann", "admin"],
+        "table seal emb",
+        "table set emb --opt lr=0.5",
+        "table reset emb",
+        "table drop emb",
+        "grant emb ann admin",
     ] {
         ann.refused(1, command, &["may read table 'default/emb', not"]);
     }
 
     admin.ok("grant emb ann write");
-    ann.ok(&push);
-    ann.ok(&init);
-    assert_eq!(ann.json(&pull)["rows"][0]["values"], json!([3.0, 4.0]));
+    ann.ok(push);
+    ann.ok(init);
+    assert_eq!(ann.json(pull)["rows"][0]["values"], json!([3.0, 4.0]));
     ann.refused(
         1,
         "table seal emb",
@@ -99,12 +92,7 @@ fn a_writer_ends_nobodys_pushes() {
     rows.assign(&[7], &[1.0, 2.0]);
     let ann = Mneme::on(trio.principal("ann"));
     let file = trio.path("rows.safetensors");
-    let keys = Tensor {
-        name: "keys".into(),
-        dtype: "U64".into(),
-        shape: vec![1],
-        bytes: 7u64.to_le_bytes().to_vec(),
-    };
+    let keys = Tensor::new("keys", "U64", &[1], 7u64.to_le_bytes().to_vec());
     let values = Tensor::f32("values", &[1, 2], [3.0, 4.0]);
     write_safetensors(&file, &[keys, values]);
     let file = file.to_str().expect("UTF-8");
@@ -207,7 +195,7 @@ fn grants_outlive_the_catalogue_and_end_under_a_warm_client() {
         line.starts_with("permission denied: there is no table 'bobs' that client 'ann' may read"),
         "{line}"
     );
-    assert!(line.contains("`mneme grant bobs ann read`"), "{line}");
+    assert_contains!(line, "`mneme grant bobs ann read`");
     assert_eq!(rows.pull(&[7]), [5.0, 6.0]);
 }
 
@@ -231,12 +219,12 @@ fn the_client_of_dev_is_admin() {
     let text = std::fs::read_to_string(dev.config()).expect("a file");
     std::fs::write(&config, text.replace("certs/client", "certs/ann")).expect("writable");
     let ann = Mneme::on(config);
-    let pull = ["pull", "emb", "--keys", "7"];
-    ann.refused(1, &pull, &["permission denied"]);
+    let pull = "pull emb --keys 7";
+    ann.refused(1, pull, &["permission denied"]);
     dev.mneme().ok("grant emb ann read");
-    assert_eq!(ann.json(&pull)["rows"][0]["values"], json!([1.0, 2.0]));
+    assert_eq!(ann.json(pull)["rows"][0]["values"], json!([1.0, 2.0]));
     dev.mneme().ok("grant emb ann none");
     wait_until(limits::SOON, "pulls of ann to be refused", || {
-        ann.run(&pull).code == 1
+        ann.run(pull).code == 1
     });
 }

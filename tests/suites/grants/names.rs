@@ -95,7 +95,7 @@ fn moves_and_obstacles_tell_tables_of_one_name_apart() {
     let moves = &fleet.ok(&format!("node drain {node}"))["moves"];
     assert_eq!([&moves[1]["tenant"], &moves[1]["table"]], ["red", "items"]);
     let shown = fleet.mneme().ok("cluster show").stdout;
-    assert!(shown.contains("red/items"), "{shown}");
+    assert_contains!(shown, "red/items");
     // A wait for a table of another tenant sees that table's moves.
     fleet.refused("table compact red/items --wait", &["'red/items' waits"]);
 }
@@ -115,7 +115,7 @@ fn a_restore_keeps_the_tenant_if_the_caller_may_create_tables_there() {
         admin.ok(&line);
     }
     let list = admin.ok("snapshot list ./s").stdout;
-    assert!(list.contains("plain, red/items"), "{list}");
+    assert_contains!(list, "plain, red/items");
     let restore = "snapshot restore ./s --table items";
     assert_eq!(admin.json(restore)["tables"][0]["tenant"], "red");
     admin.ok("snapshot restore ./s --table items --replace");
@@ -123,10 +123,7 @@ fn a_restore_keeps_the_tenant_if_the_caller_may_create_tables_there() {
 
     let bob = Mneme::on(member(&dev, "bob", Some("blue"))).in_folder(dev.data());
     let said = bob.ok(restore).stdout;
-    assert!(
-        said.contains("'red/items' was restored as 'blue/items'"),
-        "{said}"
-    );
+    assert_contains!(said, "'red/items' was restored as 'blue/items'");
     let replace = "snapshot restore ./s --table items --replace";
     bob.refused(1, replace, &["of another tenant"]);
 }

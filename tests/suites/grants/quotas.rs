@@ -265,7 +265,7 @@ fn deleted_rows_count_until_they_are_compacted() {
     red.push(ids, PushMode::Add, 0..100).unwrap();
     red.push(ids, PushMode::Assign, end..end + 1000).unwrap();
     let refused = red.push(other, PushMode::Assign, 0..1).unwrap_err();
-    assert!(refused.to_string().contains("compact"), "{refused}");
+    assert_contains!(refused, "compact");
 
     admin.ok("tenant set red --max-bytes none");
     wait_until(SOON, "it counts without a quota too", || {

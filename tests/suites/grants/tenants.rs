@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use mneme_client::blocking::Client;
 use mneme_client::{
     ClientConfig, ClientError, ClientSettings, Level, Missing, Optimizer, PathChoice, PushMode,
-    PushOptions, Quota, Refusal, TcpMode, TenantChange,
+    Quota, Refusal, TcpMode, TenantChange,
 };
 use mneme_tests::files::{Tensor, write_safetensors};
 use mneme_tests::rows::{Rows, dense, hashed, in_memory};
@@ -43,11 +43,8 @@ pub(super) fn connect(config: &std::path::Path) -> Client {
 
 fn assign(rows: &Rows, keys: impl IntoIterator<Item = u64>) -> Result<(), ClientError> {
     let keys = Vec::from_iter(keys);
-    let (values, options) = (vec![1.0; keys.len() * 4], PushOptions::default());
-    let pushed = rows
-        .table
-        .push(PushMode::Assign, &keys, &values[..], &options);
-    pushed.map(drop)
+    let values = vec![1.0; keys.len() * 4];
+    rows.push(PushMode::Assign, &keys, &values).map(drop)
 }
 
 fn quota_of(error: &ClientError) -> (Quota, u64, u64) {

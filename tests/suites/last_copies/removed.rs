@@ -64,7 +64,7 @@ fn the_removal_of_a_node_names_the_earlier_copies_that_it_kept() {
     let mut fleet = with_removed_copies();
     stop(&mut fleet, 1);
     let said = fleet.mneme().ok("node remove n0").stdout;
-    assert!(said.contains("may have been the last, of: red/t"), "{said}");
+    assert_contains!(said, "may have been the last, of: red/t");
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 
 use mneme_admin::Import;
-use mneme_tests::files::{f32_bytes, write_npy};
+use mneme_tests::files::write_filled_npy;
 use mneme_tests::fleet::{Fleet, NodeSetup};
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
@@ -17,12 +17,7 @@ const HASHED: &str = "--kind hashed --dtype f32 --dim 256";
 
 /// Writes rows of 1 KiB.
 fn write_rows(path: &Path, rows: usize, value: f32) {
-    write_npy(
-        path,
-        "<f4",
-        &[rows, 256],
-        &f32_bytes(&[value]).repeat(rows * 256),
-    );
+    write_filled_npy(path, &[rows, 256], value);
 }
 
 /// A node of 32 MiB with two tenants, and the commands of `ann` in `red`. `small.npy` has 10 rows,

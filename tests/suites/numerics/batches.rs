@@ -54,8 +54,8 @@ fn shapes_that_do_not_fit_are_refused() {
         let error = rows
             .push(PushMode::Gradient, &[1, 2], &values)
             .expect_err("a wrong shape");
-        assert!(matches!(error, ClientError::Refused(_)), "{error}");
-        assert!(error.to_string().contains("wants"), "{error}");
+        assert_matches!(error, ClientError::Refused(_));
+        assert_contains!(error, "wants");
         let mut out = vec![0.0; wrong];
         rows.table
             .pull_f32(&[1, 2], &mut out, &PullOptions::default())
@@ -101,7 +101,7 @@ fn byte_tables_take_assign_and_delete_only() {
     let error = client
         .create_table(spec)
         .expect_err("an optimizer on bytes");
-    assert!(error.to_string().contains("optimizer"), "{error}");
+    assert_contains!(error, "optimizer");
 }
 
 /// Sealed rows are served bit for bit: subnormals, signed zero, NaN payloads.

@@ -102,10 +102,7 @@ fn results_that_do_not_fit_are_refused() {
             let sign = if mode == PushMode::Add { 1.0 } else { -1.0 };
             let error = rows.push(mode, &[7], &[sign * largest * 0.1]);
             let error = error.expect_err("an overflow").to_string();
-            assert!(
-                error.contains("not finite") && error.contains("key 7"),
-                "{error}"
-            );
+            assert_contains!(error, "not finite", "key 7");
             assert_eq!(rows.lane(7), largest, "{dtype}");
         }
         // An assign stores even a value that is not finite.
@@ -133,7 +130,7 @@ fn values_of_another_dtype_name_both_sides() {
         (Values::Rows(&[0; 16]), "16 B", "2 x 4 B"),
     ] {
         let error = push(values);
-        assert!(error.contains(found) && error.contains(wanted), "{error}");
+        assert_contains!(error, found, wanted);
     }
     assert_eq!(rows.pull(&[1, 2]), [1.0; 4]);
     let bits = [0x00, 0x40, 0x01, 0xFE, 0x01, 0x00, 0x00, 0x80];
@@ -169,14 +166,14 @@ fn bytes_take_no_arithmetic() {
     assert_eq!(rows.pull(&[1]), [-128.0, 0.0, 127.0]);
     for mode in [PushMode::Add, PushMode::Gradient, PushMode::Assign] {
         let error = rows.push(mode, &[1], &[1.0; 3]).expect_err("f32");
-        assert!(error.to_string().contains("i8"), "{error}");
+        assert_contains!(error, "i8");
     }
     let refused = narrow("sgd", Dtype::I8, 3, optimizer("adam", ""));
     let error = dev
         .client()
         .create_table(refused)
         .expect_err("no optimizer");
-    assert!(error.to_string().contains("values:i8:3"), "{error}");
+    assert_contains!(error, "values:i8:3");
 }
 
 /// Optimizer state is f32 whatever the row's dtype: the rows of a narrow table are those of an

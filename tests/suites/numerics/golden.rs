@@ -157,7 +157,7 @@ fn every_format_is_rounded_as_the_reference_rounds() {
                 );
             } else {
                 let error = pushed.expect_err("an overflow").to_string();
-                assert!(error.contains("not finite"), "{error}");
+                assert_contains!(error, "not finite");
                 assert!(error.contains(&fresh.to_string()), "{error}");
             }
         }

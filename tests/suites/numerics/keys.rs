@@ -40,11 +40,7 @@ fn few_keys_and_patterns_spread_over_eight_nodes() {
     let start = Instant::now();
     one.gradient(&[1], &[1.0]);
     assert_eq!(one.pull(&[1, 1, 1]), [-1.0; 3]);
-    assert!(
-        start.elapsed() < Duration::from_secs(1),
-        "{:?}",
-        start.elapsed()
-    );
+    assert_elapsed!(start, ..Duration::from_secs(1));
 
     type Pattern = fn(u64) -> u64;
     let patterns: [(&str, Pattern); 3] = [

@@ -19,8 +19,7 @@ fn create(client: &Client, count: usize) -> Vec<Table> {
 
 /// The frames that the node has answered over TCP, and its fsyncs.
 fn counts(dev: &Dev) -> [u64; 2] {
-    let page = |port| http::get(port, "/metrics").unwrap().body;
-    let text: String = dev.http_ports().into_iter().map(page).collect();
+    let text = dev.metrics();
     [
         r#"mneme_answered_total{path="tcp"}"#,
         "mneme_log_syncs_total",

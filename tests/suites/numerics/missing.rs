@@ -131,7 +131,7 @@ fn dense_ids_out_of_range_are_an_error() {
         let error = rows
             .push(PushMode::Gradient, &[0, id], &[1.0; 4])
             .expect_err("out of range");
-        assert!(matches!(error, ClientError::Refused(_)), "{error}");
+        assert_matches!(error, ClientError::Refused(_));
     }
     assert_eq!(rows.pull(&[0]), [2.0, 2.0]);
 }

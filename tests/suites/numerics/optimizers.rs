@@ -173,7 +173,7 @@ fn bad_hyper_parameters_are_refused_by_name() {
             .create_table(hashed("t", 1, optimizer))
             .expect_err(field)
             .to_string();
-        assert!(error.contains(field), "{error}");
+        assert_contains!(error, field);
     }
     let rows = Rows::create(&client, hashed("t", 1, sgd(0.0)));
     rows.assign(&[1], &[3.0]);
@@ -225,11 +225,7 @@ fn results_that_are_not_finite_change_nothing() {
         .push(PushMode::Gradient, &[1], &[1e20])
         .expect_err("acc would be infinite");
     assert_eq!(squares.row_and_state(1), (vec![1.0], vec![0.0]));
-    let ports = dev.http_ports();
-    let metrics = ports.iter().filter_map(|&port| http::get(port, "/metrics"));
-    let counted: f64 = metrics
-        .map(|m| http::total(&m.body, "mneme_push_rejected_nonfinite_total"))
-        .sum();
+    let counted = http::total(&dev.metrics(), "mneme_push_rejected_nonfinite_total");
     assert_eq!(counted, 2.0);
 }
 
@@ -276,7 +272,7 @@ fn without_an_optimizer_gradients_are_refused() {
     let error = rows
         .push(PushMode::Gradient, &[1], &[1.0, 1.0])
         .expect_err("no optimizer");
-    assert!(error.to_string().contains("gradient"), "{error}");
+    assert_contains!(error, "gradient");
     rows.assign(&[1], &[1.0, 2.0]);
     rows.push(PushMode::Add, &[1, 1], &[0.5, 0.5, 0.25, 0.25])
         .expect("add");

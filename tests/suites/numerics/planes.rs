@@ -77,7 +77,7 @@ fn gradients_run_over_all_planes() {
     let error = rows
         .push(PushMode::Gradient, &[5], &[1.0; 5])
         .expect_err("a wrong dim");
-    assert!(error.to_string().contains("1 x 6 numbers"), "{error}");
+    assert_contains!(error, "1 x 6 numbers");
     // An absent key answers the default row of the same planes.
     let mut bytes = [0xFF; 15];
     let options = PullOptions::default();

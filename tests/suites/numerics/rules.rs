@@ -120,7 +120,7 @@ fn adam_steps_by_the_caller() {
     let error = rows
         .push(PushMode::Gradient, &[1], &[1.0])
         .expect_err("no step");
-    assert!(error.to_string().contains("step"), "{error}");
+    assert_contains!(error, "step");
     assert_eq!(rows.lane(1), 1.0);
     rows.gradient_at(1, &[1], &[1.0]);
     let (row, state) = rows.row_and_state(1);
@@ -227,7 +227,7 @@ fn bad_options_are_refused_by_name() {
         let error = client
             .create_table(hashed("t", 1, bad))
             .expect_err("refused");
-        assert!(error.to_string().contains(&format!("{name}: ")), "{error}");
+        assert_contains!(error, &format!("{name}: "));
     }
     assert!(client.list_tables().expect("a list").is_empty());
     let padded = TableSpec {
@@ -239,8 +239,5 @@ fn bad_options_are_refused_by_name() {
         .create_table(padded)
         .expect_err("refused")
         .to_string();
-    assert!(
-        error.contains("padding-key: 4") && error.contains("4 of them, from 0 on"),
-        "{error}"
-    );
+    assert_contains!(error, "padding-key: 4", "4 of them, from 0 on");
 }

@@ -111,7 +111,7 @@ fn dense_tables_answer_the_same_by_all_paths() {
             let table = dev.client_by(path).table(name).expect("there");
             for keys in [&[5, ROWS][..], &[ROWS, 5, u64::MAX]] {
                 let error = pull(&table, keys, PullOptions::default()).expect_err("out of range");
-                assert!(error.contains("row 100000 is out of range"), "{error}");
+                assert_contains!(error, "row 100000 is out of range");
             }
         }
     }
@@ -125,7 +125,7 @@ fn a_forced_path_is_taken_or_refused() {
     rows.assign(&[1], &[2.0]);
     let forced = dev.client_by(PathChoice::Local).table("t").expect("there");
     let error = pull(&forced, &[1], PullOptions::default()).expect_err("no such path");
-    assert!(error.contains("no `local` path"), "{error}");
+    assert_contains!(error, "no `local` path");
     let options = PullOptions {
         path: Some(PathChoice::Quic),
         ..PullOptions::default()

@@ -32,17 +32,17 @@ fn a_bench_takes_the_path_that_is_asked_for() {
             assert!(figures["rows_per_s"].as_f64() > Some(0.0), "{figures:#}");
         }
     }
-    let args = ["bench", "pull", "t", "--path", "udp"];
+    let args = "bench pull t --path udp";
     dev.mneme()
-        .refused(2, &args, &["udp", "auto, local, rdma, tcp, quic"]);
+        .refused(2, args, &["udp", "auto, local, rdma, tcp, quic"]);
 }
 
 /// Set-up is paid once per client and node, not per table.
 #[test]
 fn connecting_is_paid_once() {
     let dev = Dev::start();
-    let args = ["bench", "connect", "--clients", "3", "--tables", "4"];
-    let report = dev.mneme().json(&args);
+    let args = "bench connect --clients 3 --tables 4";
+    let report = dev.mneme().json(args);
     let calls = |step: &str| {
         let steps = report["steps"].as_array().expect("a list");
         let found = steps.iter().find(|s| s["step"] == step);

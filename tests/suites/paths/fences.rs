@@ -102,11 +102,7 @@ fn warm_pulls_outlive_the_catalogue() {
     for (path, sealed, mutable) in &readers {
         assert!((0..100).all(|_| good(sealed) && good(mutable)), "{path:?}");
     }
-    assert!(
-        start.elapsed() < Duration::from_secs(1),
-        "{:?}",
-        start.elapsed()
-    );
+    assert_elapsed!(start, ..Duration::from_secs(1));
     let options = pull_within(Duration::from_millis(200));
     for (path, sealed, mutable) in &readers {
         let mut said = String::new();

@@ -43,9 +43,7 @@ fn step(rows: &Rows, steps: &mut f32) {
 }
 
 fn refusal(rows: &Rows, within: Duration) -> String {
-    let options = pull_within(within);
-    let pulled = rows.table.pull_f32(&[1], &mut [0.0], &options);
-    pulled.unwrap_err().to_string()
+    rows.pull_within(&[1], within).unwrap_err().to_string()
 }
 
 #[test]
@@ -118,10 +116,7 @@ fn a_client_moves_to_tcp_by_itself_unless_an_end_forbids_it() {
     let dev = far("off");
     let _ = Rows::create(&dev.client(), hashed("t", 1, sgd(1.0)));
     let said = refusal(&Rows::open(&dev.client_by(PathChoice::Tcp), "t"), SOON);
-    assert!(
-        said.contains("no `tcp` path: the node does not offer it"),
-        "{said}"
-    );
+    assert_contains!(said, "no `tcp` path: the node does not offer it");
 }
 
 /// I-1, I-2: a client that requires TCP outlives its node's processes, and returns to TCP.
@@ -175,7 +170,7 @@ fn warm_pulls_have_their_own_rows_also_after_a_late_answer() {
                 assert_eq!((row, status), own.unwrap_or((0.0, Status::Default)));
             }
             let missing = rows.pull_with(&keys, Missing::Error).unwrap_err();
-            assert!(missing.to_string().contains("42"), "{missing}");
+            assert_contains!(missing, "42");
         };
         (0..100).for_each(check);
         dev.process().pause();

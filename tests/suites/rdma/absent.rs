@@ -31,16 +31,12 @@ fn a_node_without_a_device_says_so_once_and_serves() {
     assert_eq!(table.pull(&[1]), [0.0]);
     let said = dev.process().stderr();
     assert_eq!(said.matches("RDMA device").count(), 1, "{said}");
-    let metrics = dev
-        .http_ports()
-        .into_iter()
-        .filter_map(|port| http::get(port, "/metrics"));
-    let metrics: String = metrics.map(|page| page.body).collect();
+    let metrics = dev.metrics();
     assert_eq!(
         http::series(&metrics, "mneme_transport{transport=\"quic\"}"),
         Some(1.0)
     );
-    let bench = ["bench", "pull", "t", "--seconds", "1", "--path", "rdma"];
+    let bench = "bench pull t --seconds 1 --path rdma";
     dev.mneme()
-        .refused(1, &bench, &["no `rdma` path", "RDMA device"]);
+        .refused(1, bench, &["no `rdma` path", "RDMA device"]);
 }

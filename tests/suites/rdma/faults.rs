@@ -205,10 +205,7 @@ fn a_port_that_goes_down_fails_no_call_and_is_used_again() {
         .pull_with(&keys, Default::default())
         .unwrap_err()
         .to_string();
-    assert!(
-        said.contains("is down") && said.contains("mneme doctor"),
-        "{said}"
-    );
+    assert_contains!(said, "is down", "mneme doctor");
     rig.fabric.set(Faults::default());
     for table in tables.iter().chain([&newcomer]) {
         assert_eq!(rig.read(table, &keys), values(&keys, 4));
@@ -236,7 +233,7 @@ fn rows_that_cannot_be_registered_come_by_frame() {
         .pull_with(&[1], Default::default())
         .unwrap_err()
         .to_string();
-    assert!(said.contains("no `rdma` path: at the node"), "{said}");
+    assert_contains!(said, "no `rdma` path: at the node");
     for (table, chosen) in [(&table, 1), (&insisting, 0)] {
         wait_until(PATIENCE, "`where` says so too", || {
             table.table.where_key(1).unwrap().paths[0]

@@ -93,12 +93,9 @@ fn a_read_that_is_delayed_past_deregistration_finds_no_other_rows() {
         let after = window(rig, &other);
         assert!(after.rkey == before.rkey && after.address >= before.address + before.bytes);
     });
-    assert!(
-        matches!(
-            pulled,
-            Err(ClientError::Refused(Refusal::UnknownTable { .. }))
-        ),
-        "{pulled:?}"
+    assert_matches!(
+        pulled,
+        Err(ClientError::Refused(Refusal::UnknownTable { .. }))
     );
 }
 
@@ -188,10 +185,7 @@ fn a_lost_grant_and_a_tables_ban_end_reads() {
         rig.fabric.usage().pairs == 0
     });
     let refused = ann.pull_with(&[1], Missing::Default).unwrap_err();
-    assert!(
-        matches!(refused, ClientError::Refused(Refusal::NotPermitted { .. })),
-        "{refused}"
-    );
+    assert_matches!(refused, ClientError::Refused(Refusal::NotPermitted { .. }));
 
     let table = Rows::open(&admin, "t");
     rig.read(&table, &[1]);

@@ -76,7 +76,7 @@ fn missing_copies_are_shown_and_a_reset_replaces_them() {
         &["table", "describe", "t"],
     ] {
         let shown = fleet.mneme().ok(command).stdout;
-        assert!(shown.contains(&shortage), "{shown}");
+        assert_contains!(shown, &shortage);
     }
     let metric = format!("mneme_catalogue_under_replicated_shards {on_it}\n");
     assert!(fleet.meta.metrics().contains(&metric));

@@ -133,7 +133,7 @@ fn pushes_stop_below_min_replicas_and_reads_go_on() {
     fleet.lose(0);
     assert_eq!(workload::pull(&rows, &keys), [1.0; 100]);
     let refused = push(&rows, &keys, Duration::from_secs(1)).unwrap_err();
-    assert!(refused.to_string().contains("min-replicas"), "{refused}");
+    assert_contains!(refused, "min-replicas");
     assert_eq!(
         fleet.ok("table list")["tables"][0]["shards_below_min_replicas"],
         8

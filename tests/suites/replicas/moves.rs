@@ -1,7 +1,7 @@
 //! Drains, rebalancing, new regions and other numbers of copies, while the table serves.
 
 use mneme_client::{PathChoice, PushMode};
-use mneme_tests::files::{f32_bytes, write_npy};
+use mneme_tests::files::write_f32_npy;
 use mneme_tests::fleet::{Fleet, NodeSetup};
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
@@ -61,12 +61,7 @@ fn everything_that_a_rollback_needs_moves_with_a_table() {
     Rows::open(&fleet.client(), "t").gradient(&keys, &[1.0; 64]);
     let mutable = Rows::open(&fleet.client(), "t").row_and_state(7);
     let import = |fleet: &Fleet, value: f32, more: &str| {
-        write_npy(
-            &fleet.path("v.npy"),
-            "<f4",
-            &[64, 1],
-            &f32_bytes(&[value; 64]),
-        );
+        write_f32_npy(&fleet.path("v.npy"), &[64, 1], &[value; 64]);
         fleet.ok(&format!("import t v.npy --seal {more}"));
     };
     import(&fleet, 1.0, "");
@@ -115,10 +110,7 @@ fn a_drain_shows_its_progress_keeps_its_limit_and_is_cancelled() {
         is_slow && status["seconds_left"].as_u64() > Some(20)
     });
     let shown = fleet.mneme().ok("status").stdout;
-    assert!(
-        shown.contains("draining") && shown.contains("left to copy, about"),
-        "{shown}"
-    );
+    assert_contains!(shown, "draining", "left to copy, about");
     fleet.ok("node undrain n0");
     heal(&fleet);
     wait_until(SOON, "the joiner's end", || {
@@ -172,12 +164,7 @@ fn a_compaction_gives_back_the_memory_of_deleted_rows() {
 fn a_hard_revocation_empties_the_regions_that_a_reader_has_mapped() {
     let fleet = Fleet::start(&[256]);
     let marked = f32::from_le_bytes(*b"mark");
-    write_npy(
-        &fleet.path("v.npy"),
-        "<f4",
-        &[64, 4],
-        &f32_bytes(&[marked; 256]),
-    );
+    write_f32_npy(&fleet.path("v.npy"), &[64, 4], &[marked; 256]);
     fleet.ok("import sealed v.npy --create --seal --shards 1");
     fleet.ok("import mutable v.npy --create --shards 1");
     let has_rows = |file: &std::fs::File| {

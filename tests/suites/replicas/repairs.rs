@@ -72,7 +72,7 @@ fn a_node_that_stays_away_is_replaced_after_the_wait() {
     fleet.ok("push ids --mode assign --keys a,b,c,d,e,f --values [[1],[2],[3],[4],[5],[6]]");
     fleet.lose(0);
     let shown = fleet.mneme().ok("status").stdout;
-    assert!(shown.contains("node 'n0' may come back for 29"), "{shown}");
+    assert_contains!(shown, "node 'n0' may come back for 29");
     assert_ne!(fleet.node(0)["shards"], 0);
 
     fleet.ok("cluster set --repair-after 1s");
@@ -136,11 +136,7 @@ fn a_removed_copy_is_kept_and_is_the_last_resort() {
     fleet.ok("node remove n1");
     let planned = fleet.mneme().run("table recover t");
     assert_eq!(planned.code, 1);
-    assert!(
-        planned.stdout.contains("removed before"),
-        "{}",
-        planned.stdout
-    );
+    assert_contains!(planned.stdout, "removed before");
     let recovered = fleet.ok("table recover t --accept-loss");
     let shards = recovered["shards"].as_array().unwrap();
     assert!(shards.iter().all(|s| s["entries_lost"] != 0), "{shards:?}");

@@ -62,11 +62,7 @@ fn all_processes_are_upgraded_one_by_one_under_load() {
     fleet.setup(0).before = None;
     let older = fleet.start_again(0);
     assert!(!older.wait(SOON).success());
-    assert!(
-        older.stderr().contains("start the newer release again"),
-        "{}",
-        older.stderr()
-    );
+    assert_contains!(older.stderr(), "start the newer release again");
 }
 
 #[test]
@@ -85,11 +81,7 @@ fn all_nodes_stop_at_once_and_keep_their_copies() {
             .iter()
             .for_each(|node| node.signal(Signal::TERM));
         assert!(fleet.nodes.iter_mut().all(|node| node.wait(SOON).success()));
-        assert!(
-            began.elapsed() < Duration::from_secs(5),
-            "{:?}",
-            began.elapsed()
-        );
+        assert_elapsed!(began, ..Duration::from_secs(5));
         fleet.meta.resume();
         for node in 0..3 {
             fleet.start_again(node);

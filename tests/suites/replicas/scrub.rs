@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use mneme_tests::files::files_below;
 use mneme_tests::fleet::{Fleet, NodeSetup};
 use mneme_tests::hosts::Hosts;
 use mneme_tests::http::total;
@@ -43,16 +44,9 @@ fn remove(file: &Path) {
 
 /// The files below `folder` whose paths contain `word`, in order.
 fn files(folder: &Path, word: &str) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
-        let path = entry.path();
-        found.extend(files(&path, word));
-        let name = path.to_string_lossy();
-        if path.is_file() && name.contains(word) && !name.ends_with(".tmp") {
-            found.push(path);
-        }
-    }
-    found.sort();
+    let is_wanted = |name: &str| name.contains(word) && !name.ends_with(".tmp");
+    let mut found = files_below(folder);
+    found.retain(|file| is_wanted(&file.to_string_lossy()));
     found
 }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use mneme_client::{LoadRows, PathChoice, string_key};
-use mneme_tests::files::{f32_bytes, write_npy};
+use mneme_tests::files::{f32_bytes, write_f32_npy, write_npy};
 use mneme_tests::fleet::Fleet;
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
@@ -17,12 +17,7 @@ const ROWS: usize = 4096;
 pub(super) fn import(fleet: &Fleet) -> (Vec<u64>, Vec<f32>) {
     let keys: Vec<u64> = (0..ROWS as u64).collect();
     let values: Vec<f32> = keys.iter().map(|key| *key as f32).collect();
-    write_npy(
-        &fleet.path("rows.npy"),
-        "<f4",
-        &[ROWS as _, 1],
-        &f32_bytes(&values),
-    );
+    write_f32_npy(&fleet.path("rows.npy"), &[ROWS as _, 1], &values);
     let lines: String = keys.iter().map(|key| format!("{key}\n")).collect();
     std::fs::write(fleet.path("keys.txt"), lines).unwrap();
     let file = "rows.npy --keys keys.txt --key-type u64";
@@ -54,11 +49,7 @@ fn no_read_fails_while_a_node_is_killed_or_stopped() {
         for rows in warm.iter().chain([&cold]) {
             let began = Instant::now();
             (0..20).for_each(|_| assert_eq!(rows.pull(&keys), values));
-            assert!(
-                began.elapsed() < Duration::from_secs(2),
-                "{:?}",
-                began.elapsed()
-            );
+            assert_elapsed!(began, ..Duration::from_secs(2));
         }
         while let Some(rows) = scan.next(100).unwrap() {
             found.extend(rows.keys);

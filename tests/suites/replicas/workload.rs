@@ -11,7 +11,7 @@ use mneme_client::ClientError;
 use mneme_proto::frame::PushMode;
 use mneme_proto::mix64::mix64;
 use mneme_tests::limits::SOON;
-use mneme_tests::rows::{Rows, pull_within, push_within};
+use mneme_tests::rows::{Rows, push_within};
 use mneme_tests::wait_until;
 
 pub const KEYS: u64 = 10_000;
@@ -86,11 +86,7 @@ fn push_all_shards(rows: &Rows, client: usize, progress: &Progress) -> Vec<Push>
 }
 
 pub fn pull(rows: &Rows, keys: &[u64]) -> Vec<f32> {
-    let options = pull_within(DEADLINE);
-    let mut counts = vec![f32::NAN; keys.len()];
-    let pulled = rows.table.pull_f32(keys, &mut counts, &options);
-    pulled.unwrap_or_else(|error| panic!("a pull failed: {error}"));
-    counts
+    rows.pull_within(keys, DEADLINE).expect("a pull")
 }
 
 /// I-4, I-7: no count goes back, whichever copy serves it.

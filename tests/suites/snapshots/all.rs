@@ -51,7 +51,7 @@ fn a_series_goes_on_while_tables_come_go_and_fall_sick() {
     );
     fleet.ok("snapshot create gone --to shared --name by-hand");
     let last = client.table("gone").unwrap().last_snapshot().unwrap();
-    assert!(matches!(last, LastSnapshot::Taken { .. }), "{last:?}");
+    assert_matches!(last, LastSnapshot::Taken { .. });
     let first = fleet.ok(&nightly("a"));
     assert_eq!(first["tables"], json!(["gone", "t", "red/t"]));
     assert_eq!(first["caches"], json!(["default/hot"]));
@@ -227,10 +227,7 @@ fn the_next_leader_knows_the_ages_and_who_is_missing() {
     };
     assert!(of("snapshot_age_seconds", "t") && !of("snapshot_age_seconds", "lost"));
     assert!(of("backup_left_out", "lost") && !of("backup_left_out", "t"));
-    assert!(
-        after.contains("\nmneme_catalogue_backup_age_seconds"),
-        "{after}"
-    );
+    assert_contains!(after, "\nmneme_catalogue_backup_age_seconds");
     assert_eq!(series(&after, "mneme_catalogue_voters"), Some(3.0));
     assert!(taken.is_u64() && fleet.ok("table describe t")["last_snapshot_ms"] == taken);
     assert_eq!(

@@ -73,10 +73,7 @@ fn a_fail_over_aborts_a_snapshot_that_was_begun() {
     let pending = snapshot.begin(&client).unwrap();
     fleet.nodes[primary].pause();
     let line = pending.wait().unwrap_err().to_string();
-    assert!(
-        line.contains("was aborted") && line.contains(&format!("node 'n{primary}'")),
-        "{line}"
-    );
+    assert_contains!(line, "was aborted", &format!("node 'n{primary}'"));
     assert_eq!(
         fleet.ok("snapshot list ./local").as_array().unwrap().len(),
         0

@@ -115,10 +115,7 @@ fn a_hand_over_aborts_a_snapshot_and_a_new_copy_does_not() {
     let mut lane = Lane::begin(&client);
     fleet.ok(&format!("node drain {} --wait", lane.node.name()));
     let line = lane.read().unwrap_err();
-    assert!(
-        line.contains("shard 0 has changed its primary or moved"),
-        "{line}"
-    );
+    assert_contains!(line, "shard 0 has changed its primary or moved");
     assert_eq!(fleet.ok("snapshot create t --to shared")["rows"], 1000);
 }
 

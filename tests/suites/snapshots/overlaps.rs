@@ -165,7 +165,7 @@ fn a_half_restored_table_takes_only_assigns_and_is_marked() {
     fleet.refused("import t t.npz", &["being restored"]);
     assert_eq!(fleet.ok("table list")["tables"][0]["restoring"], true);
     let status = fleet.mneme().ok("status").stdout;
-    assert!(status.contains("restore incomplete"), "{status}");
+    assert_contains!(status, "restore incomplete");
     fleet.ok("snapshot restore shared@a --replace");
     assert!(tables.iter().all(|table| pull(table).is_ok()));
     train(&client, "t", 0..100, 2);

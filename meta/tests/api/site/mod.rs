@@ -257,10 +257,7 @@ impl TestNode {
             shards,
         };
         let answer = self.caller.ask(request).await;
-        assert!(
-            matches!(answer, CatalogueResponse::Done { .. }),
-            "{answer:?}"
-        );
+        assert_matches!(answer, CatalogueResponse::Done { .. });
     }
 
     /// Follows the catalogue for ever, as a node does.

@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use mneme_net::{Endpoint, Identity, Link, LinkOptions, Request, Role, init_authority, issue};
+use mneme_net::{
+    Endpoint, Identity, Link, LinkOptions, NetError, Request, Role, init_authority, issue,
+};
 use mneme_proto::frame::FrameKind;
 use tempfile::TempDir;
 
@@ -52,6 +54,11 @@ impl Authority {
     pub fn dialer_with(&self, options: LinkOptions) -> Endpoint {
         Endpoint::dialer(self.identity(Role::Client, "c1"), options).expect("a free port")
     }
+}
+
+/// A server's endpoint with default options.
+pub fn bind(addr: SocketAddr, identity: Identity) -> Endpoint {
+    Endpoint::bind(addr, identity, LinkOptions::default()).expect("a free port")
 }
 
 pub fn loopback() -> SocketAddr {
@@ -110,6 +117,12 @@ pub async fn node_link(dialer: &Endpoint, addr: SocketAddr) -> Link {
     link.expect("a link")
 }
 
+/// Makes a call without a body that must fail, and returns its error.
+pub async fn failed_call(link: &Link, kind: FrameKind, deadline: Instant) -> NetError {
+    let answer = link.call(kind, 1, vec![], deadline).await;
+    answer.expect_err("a failed call")
+}
+
 /// Makes one call and asserts that it is echoed.
 pub async fn check(link: &Link) {
     let body = Bytes::from_static(b"are you there");
@@ -126,86 +139,11 @@ pub mod raw {
     use std::path::Path;
     use std::sync::Arc;
 
-    use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
-    use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-    use rustls::crypto::{CryptoProvider, ring};
-    use rustls::pki_types::pem::PemObject;
-    use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
-    use rustls::{DigitallySignedStruct, SignatureScheme};
+    use quinn::crypto::rustls::QuicServerConfig;
+    use rustls::crypto::ring;
 
-    type Pair = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
-
-    fn pair(dir: &Path) -> Pair {
-        let cert = CertificateDer::from_pem_file(dir.join("cert.pem")).expect("a certificate");
-        let key = PrivateKeyDer::from_pem_file(dir.join("key.pem")).expect("a key");
-        (vec![cert], key)
-    }
-
-    /// Trusts any server: what the mneme server does is under test, not this client.
-    #[derive(Debug)]
-    struct AnyServer;
-
-    impl ServerCertVerifier for AnyServer {
-        fn verify_server_cert(
-            &self,
-            _: &CertificateDer<'_>,
-            _: &[CertificateDer<'_>],
-            _: &ServerName<'_>,
-            _: &[u8],
-            _: UnixTime,
-        ) -> Result<ServerCertVerified, rustls::Error> {
-            Ok(ServerCertVerified::assertion())
-        }
-
-        fn verify_tls12_signature(
-            &self,
-            _: &[u8],
-            _: &CertificateDer<'_>,
-            _: &DigitallySignedStruct,
-        ) -> Result<HandshakeSignatureValid, rustls::Error> {
-            Ok(HandshakeSignatureValid::assertion())
-        }
-
-        fn verify_tls13_signature(
-            &self,
-            _: &[u8],
-            _: &CertificateDer<'_>,
-            _: &DigitallySignedStruct,
-        ) -> Result<HandshakeSignatureValid, rustls::Error> {
-            Ok(HandshakeSignatureValid::assertion())
-        }
-
-        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            ring::default_provider()
-                .signature_verification_algorithms
-                .supported_schemes()
-        }
-    }
-
-    pub fn tls_client(
-        dir: Option<&Path>,
-        alpn: &[u8],
-        provider: CryptoProvider,
-    ) -> rustls::ClientConfig {
-        let builder = rustls::ClientConfig::builder_with_provider(Arc::new(provider))
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .expect("TLS 1.3 is there")
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(AnyServer));
-        let mut config = match dir.map(pair) {
-            Some((chain, key)) => builder.with_client_auth_cert(chain, key).expect("a pair"),
-            None => builder.with_no_client_auth(),
-        };
-        config.alpn_protocols = vec![alpn.to_vec()];
-        config
-    }
-
-    pub fn client(dir: Option<&Path>, alpn: &[u8]) -> quinn::ClientConfig {
-        let config = tls_client(dir, alpn, ring::default_provider());
-        quinn::ClientConfig::new(Arc::new(
-            QuicClientConfig::try_from(config).expect("AES-128 is there"),
-        ))
-    }
+    use crate::tls_client::pair;
+    pub use crate::tls_client::{client, tls_client};
 
     /// A server that shows the certificate of `dir` and asks for none.
     pub fn listener(dir: &Path, alpn: &[u8]) -> quinn::Endpoint {
@@ -246,13 +184,13 @@ pub mod raw {
     }
 }
 
-/// Counts the turns that the pieces of frames take.
+/// Counts the pieces in which frames are received.
 #[derive(Default)]
-pub struct Turns(pub std::cell::Cell<usize>);
+pub struct PieceCounter(pub std::cell::Cell<usize>);
 
-impl mneme_net::ReceivePace for Turns {
+impl mneme_net::ReceivePace for PieceCounter {
     async fn next_piece(&self, _: usize) -> bool {
-        self.0.update(|turns| turns + 1);
+        self.0.update(|pieces| pieces + 1);
         true
     }
 }

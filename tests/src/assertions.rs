@@ -1,0 +1,32 @@
+//! Assertions that print what they found. The tests of `net` and `meta` include this file by its
+//! path, because they cannot depend on this crate.
+
+/// Asserts that a text, or an error's message, contains each of the parts.
+#[macro_export]
+macro_rules! assert_contains {
+    ($text:expr, $($part:expr),+ $(,)?) => {{
+        let text = $text.to_string();
+        $(assert!(text.contains($part), "{:?} is not in: {text}", $part);)+
+    }};
+}
+
+/// Asserts that a value matches a pattern.
+#[macro_export]
+macro_rules! assert_matches {
+    ($value:expr, $pattern:pat $(if $guard:expr)? $(,)?) => {
+        match $value {
+            $pattern $(if $guard)? => {}
+            ref other => panic!("{other:?} does not match {}", stringify!($pattern $(if $guard)?)),
+        }
+    };
+}
+
+/// Asserts that the time since an `Instant` is in a range of durations.
+#[macro_export]
+macro_rules! assert_elapsed {
+    ($since:expr, $range:expr $(,)?) => {{
+        let elapsed = $since.elapsed();
+        let range = $range;
+        assert!(range.contains(&elapsed), "{elapsed:?} is not in {range:?}");
+    }};
+}
