@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::{Result, ensure};
 use mneme_memory::attached::{AttachSpec, Attached, BatchKeys, gather};
-use mneme_memory::{MutableKind, MutableWriter, SealedBuilder, SealedShard, SealedSpec};
+use mneme_memory::{MutableKind, MutableWriter, SealedShard};
 use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId, ShardIndex};
 
-use crate::engine::{TABLE, mutable_spec, pool};
+use crate::engine::{TABLE, mutable_spec, pool, sealed_shard};
 use crate::report::{Figure, measure};
 use crate::workload::{Keys, fill_row, is_row};
 
@@ -69,26 +69,8 @@ pub fn sealed(rows: u64, row_bytes: usize) -> Result<Table<SealedShard>> {
     let pool = pool(rows * row_bytes as u64)?;
     let local_rows = rows.div_ceil(SHARDS);
     let (mut owners, mut attached) = (Vec::new(), Vec::new());
-    let mut row = vec![0; row_bytes];
     for shard in 0..SHARDS {
-        let spec = SealedSpec {
-            cluster: ClusterId(1),
-            shard: shard_at(shard),
-            region: RegionId(1),
-            generation: Generation(1),
-            row_bytes: row_bytes as u32,
-            rows: local_rows,
-            keyed: false,
-            seed: 1,
-            planes: vec![],
-        };
-        let mut builder = SealedBuilder::new(&pool, &spec)?;
-        let no_keys: &[u64] = &[];
-        for local in 0..local_rows {
-            fill_row(local * SHARDS + shard, &mut row);
-            builder.put(local, no_keys, &row)?;
-        }
-        let owner = builder.finish()?;
+        let owner = sealed_shard(&pool, shard_at(shard), SHARDS, local_rows, row_bytes)?;
         attached.push(attach(owner.share()?, shard, row_bytes)?);
         owners.push(owner);
     }

@@ -20,7 +20,7 @@ const DIM: usize = 66;
 
 /// The results of a run.
 #[derive(Debug)]
-pub struct Seen {
+pub struct Measurement {
     /// Rows per second read in place, excluding the time spent checking them.
     pub pulled_per_s: f64,
     /// Rows per second that were pushed meanwhile.
@@ -38,7 +38,7 @@ pub struct Seen {
 ///
 /// # Errors
 /// If a row is torn or missing, or the cluster refuses a request.
-pub fn run(rows: u64, seconds: f64) -> Result<Seen> {
+pub fn run(rows: u64, seconds: f64) -> Result<Measurement> {
     let flat = bare_gather::make_rows(rows, DIM * 4);
     let bare = || bare_gather::run(&flat, DIM * 4, BESIDE_BATCH, 2.0).rows_per_s;
     let bare_alone_per_s = bare();
@@ -55,7 +55,7 @@ pub fn run(rows: u64, seconds: f64) -> Result<Seen> {
             done.store(true, Ordering::Release);
             outcome
         });
-        let seen = pull(&table, rows, seconds, &done, &pushed).map(|seen| Seen {
+        let seen = pull(&table, rows, seconds, &done, &pushed).map(|seen| Measurement {
             bare_alone_per_s,
             bare_beside_per_s: bare(),
             ..seen
@@ -100,7 +100,7 @@ fn pull(
     seconds: f64,
     done: &AtomicBool,
     pushed: &AtomicU64,
-) -> Result<Seen> {
+) -> Result<Measurement> {
     let options = PullOptions {
         path: Some(PathChoice::Local),
         ..PullOptions::default()
@@ -121,7 +121,7 @@ fn pull(
             && from.elapsed().as_secs_f64() >= seconds
         {
             let during = pushed.load(Ordering::Relaxed) - before;
-            return Ok(Seen {
+            return Ok(Measurement {
                 pulled_per_s: checked as f64 / pulling.as_secs_f64(),
                 pushed_per_s: during as f64 / from.elapsed().as_secs_f64(),
                 checked,

@@ -45,9 +45,21 @@ pub(crate) fn pool(bytes: u64) -> Result<Arc<Pool>> {
 /// # Errors
 /// If the memory for the shard cannot be allocated.
 pub fn sealed(rows: u64, row_bytes: usize) -> Result<SealedShard> {
+    let pool = pool(rows * row_bytes as u64)?;
+    sealed_shard(&pool, SHARD, 1, rows, row_bytes)
+}
+
+/// One of `shards` sealed shards of `rows` rows each, to which keys are assigned round-robin.
+pub(crate) fn sealed_shard(
+    pool: &Arc<Pool>,
+    shard: ShardId,
+    shards: u64,
+    rows: u64,
+    row_bytes: usize,
+) -> Result<SealedShard> {
     let spec = SealedSpec {
         cluster: ClusterId(1),
-        shard: SHARD,
+        shard,
         region: RegionId(1),
         generation: Generation(1),
         row_bytes: row_bytes as u32,
@@ -56,12 +68,12 @@ pub fn sealed(rows: u64, row_bytes: usize) -> Result<SealedShard> {
         seed: 1,
         planes: vec![],
     };
-    let mut builder = SealedBuilder::new(&pool(rows * row_bytes as u64)?, &spec)?;
+    let mut builder = SealedBuilder::new(pool, &spec)?;
     let mut row = vec![0; row_bytes];
     let no_keys: &[u64] = &[];
-    for key in 0..rows {
-        fill_row(key, &mut row);
-        builder.put(key, no_keys, &row)?;
+    for local in 0..rows {
+        fill_row(local * shards + u64::from(shard.shard.0), &mut row);
+        builder.put(local, no_keys, &row)?;
     }
     Ok(builder.finish()?)
 }

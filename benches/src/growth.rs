@@ -69,19 +69,19 @@ pub fn run(rows: u64, dim: u32, readers: Readers) -> Result<Vec<Step>> {
         pusher: Pusher::new(Shard::new(rules, 0, engine::EPOCH, writer))?,
         spec,
     };
-    // Readers pull keys of `standing.0..standing.1`.
-    let standing = [AtomicU64::new(0), AtomicU64::new(0)];
+    // Readers pull keys of `live_keys[0]..live_keys[1]`.
+    let live_keys = [AtomicU64::new(0), AtomicU64::new(0)];
     let (reads, stop) = (AtomicU64::new(0), AtomicU64::new(0));
     std::thread::scope(|scope| {
         let reading: Vec<_> = (0..readers.threads)
             .map(|seed| {
-                let (standing, reads, stop) = (&standing, &reads, &stop);
+                let (live_keys, reads, stop) = (&live_keys, &reads, &stop);
                 let reading = Reading {
                     reader: reader.clone(),
                     every: readers.every,
                     seed,
                 };
-                scope.spawn(move || reading.run(standing, reads, stop))
+                scope.spawn(move || reading.run(live_keys, reads, stop))
             })
             .collect();
         let half = rows / 2;
@@ -91,7 +91,7 @@ pub fn run(rows: u64, dim: u32, readers: Readers) -> Result<Vec<Step>> {
             ("insert half", PushMode::Assign, rows..rows + half),
         ]
         .into_iter()
-        .map(|(name, mode, keys)| growth.step(name, mode, keys, &standing, &reads))
+        .map(|(name, mode, keys)| growth.step(name, mode, keys, &live_keys, &reads))
         .collect();
         stop.store(1, Ordering::Release);
         for reader in reading {
@@ -112,13 +112,13 @@ impl Growth {
         name: &'static str,
         mode: PushMode,
         keys: std::ops::Range<u64>,
-        standing: &[AtomicU64; 2],
+        live_keys: &[AtomicU64; 2],
         reads: &AtomicU64,
     ) -> Result<Step> {
         let row_bytes = self.spec.row_bytes() as usize;
         let before = reads.load(Ordering::Relaxed);
         if mode == PushMode::Delete {
-            standing[0].store(keys.end, Ordering::SeqCst);
+            live_keys[0].store(keys.end, Ordering::SeqCst);
         }
         let (mut took, mut values) = (Vec::new(), Vec::new());
         let mut longest_work = Duration::ZERO;
@@ -138,7 +138,7 @@ impl Growth {
             took.push(pushed.elapsed());
             longest_work = longest_work.max(thread_time() - worked);
             if mode == PushMode::Assign {
-                standing[1].store(first + batch.len() as u64, Ordering::Release);
+                live_keys[1].store(first + batch.len() as u64, Ordering::Release);
             }
         }
         let elapsed = start.elapsed();
@@ -180,14 +180,14 @@ struct Reading {
 
 impl Reading {
     /// Pulls and verifies existing keys until `stop` is set.
-    fn run(self, standing: &[AtomicU64; 2], reads: &AtomicU64, stop: &AtomicU64) -> Result<()> {
+    fn run(self, live_keys: &[AtomicU64; 2], reads: &AtomicU64, stop: &AtomicU64) -> Result<()> {
         let row_bytes = self.reader.row_bytes();
         let mut keys = vec![0; GROWTH_BATCH];
         let (mut out, mut status) = (vec![0; GROWTH_BATCH * row_bytes], vec![0; GROWTH_BATCH]);
         let mut draws = Keys::new(u64::MAX, self.seed);
         while stop.load(Ordering::Acquire) == 0 {
             let begun = Instant::now();
-            let [from, to] = standing.each_ref().map(|s| s.load(Ordering::SeqCst));
+            let [from, to] = live_keys.each_ref().map(|s| s.load(Ordering::SeqCst));
             if from == to {
                 std::thread::yield_now();
                 continue;
@@ -197,7 +197,7 @@ impl Reading {
                 .for_each(|key| *key = from + *key % (to - from));
             let outcome = self.reader.read_batch(&keys, &mut out, &mut status)?;
             // A delete that started meanwhile may have removed these keys.
-            if standing[0].load(Ordering::SeqCst) != from {
+            if live_keys[0].load(Ordering::SeqCst) != from {
                 continue;
             }
             ensure!(

@@ -79,8 +79,8 @@ pub const NODE_HOST: u32 = 5;
 pub struct Topology {
     /// One host for each process, and any others that the test needs.
     pub hosts: Option<Hosts>,
-    /// The disk for the data of member 2.
-    pub disk: Option<SmallDisk>,
+    /// The id of a member, and the disk for its data.
+    pub disk: Option<(u64, SmallDisk)>,
     /// Whether the processes are started without `--http`.
     pub without_http: bool,
 }
@@ -103,7 +103,7 @@ impl Topology {
         let mut others = files.addresses.clone();
         let listen = others.remove(id as usize - 1);
         let data = match &self.disk {
-            Some(disk) if id == 2 => disk.path().join("data"),
+            Some((member, disk)) if *member == id => disk.path().join("data"),
             _ => files.path(&name),
         };
         let start = match (start, id) {
@@ -236,7 +236,9 @@ impl Fleet {
         fleet
     }
 
-    fn of_members(addresses: Vec<String>, topology: Topology) -> Self {
+    /// Starts members at these addresses, and no node.
+    #[must_use]
+    pub fn of_members(addresses: Vec<String>, topology: Topology) -> Self {
         let files = ClusterFolder::new(addresses);
         let start = |id| {
             files.issue("catalogue", &format!("m{id}"));

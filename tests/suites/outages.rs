@@ -2,8 +2,8 @@
 
 use mneme_tests::fleet::{CLIENT_HOST, Group, NODE_HOST, Topology};
 use mneme_tests::hosts::{Hosts, SmallDisk};
-use mneme_tests::{Mneme, Process, limits, wait_until};
-use tempfile::TempDir;
+use mneme_tests::ports::free_address;
+use mneme_tests::{Fleet, Mneme, limits, wait_until};
 
 /// The host of a client that is cut off with the leader.
 const OTHER_CLIENT: u32 = 6;
@@ -78,12 +78,12 @@ fn a_leader_without_its_majority_says_nothing() {
 fn a_member_with_a_full_disk_waits_for_room() {
     let disk = SmallDisk::new(64);
     let topology = Topology {
-        disk: Some(disk),
+        disk: Some((2, disk)),
         ..Topology::default()
     };
     let mut group = Group::start_at(topology);
     group.mneme().ok(&create("before"));
-    let disk = group.topology.disk.as_ref().expect("it has a small disk");
+    let (_, disk) = group.topology.disk.as_ref().expect("it has a small disk");
     let filler = disk.fill();
     for name in ["full1", "full2", "full3"] {
         group.mneme().ok(&create(name));
@@ -103,32 +103,13 @@ fn a_member_with_a_full_disk_waits_for_room() {
 #[ignore = "needs mounts"]
 fn commands_say_that_the_disk_is_full() {
     let disk = SmallDisk::new(64);
-    let folder = TempDir::new().expect("a temporary directory");
-    let mneme = Mneme::new().in_folder(folder.path());
-    mneme.ok("cert init ca");
-    for (role, name) in [("catalogue", "m1"), ("admin", "admin")] {
-        let issue = ["cert", "issue", name, "--authority", "ca", "--role", role];
-        mneme.ok(&[&issue[..], &["--out", name]].concat());
-    }
-    let path = |path: &std::path::Path| path.display().to_string();
-    let (data, cert) = (
-        path(&disk.path().join("data")),
-        path(&folder.path().join("m1")),
-    );
-    let start = |listen: &str| {
-        let member = [
-            "meta", "--id", "1", "--listen", listen, "--data", &data, "--cert", &cert,
-        ];
-        let mut process = Process::start("mneme meta", [&member[..], &["--init"]].concat());
-        let ready = process.line("ready");
-        (process, ready)
+    let topology = Topology {
+        disk: Some((1, disk)),
+        ..Topology::default()
     };
-    let (mut member, ready) = start("127.0.0.1:0");
-    let address = ready.split("listen=").last().expect("an address").trim();
-    let config = folder.path().join("client.toml");
-    let text = format!("catalogue = [\"{address}\"]\nidentity = \"admin\"\n");
-    std::fs::write(&config, text).expect("writable");
-    let mneme = Mneme::on(config);
+    let mut fleet = Fleet::of_members(vec![free_address()], topology);
+    let (_, disk) = fleet.topology.disk.as_ref().expect("it has a small disk");
+    let mneme = fleet.mneme();
     let create = [&create("t")[..], &["--deadline", "1s"]].concat();
     mneme.refused(1, &create, &["node"]);
 
@@ -137,7 +118,7 @@ fn commands_say_that_the_disk_is_full() {
     assert!(tables(&mneme).is_empty());
     std::fs::remove_file(filler).expect("it is there");
     mneme.refused(1, &create, &["node"]);
-    member.kill();
-    let (_member, _) = start(address);
+    fleet.meta.kill();
+    fleet.start_meta();
     mneme.refused(1, &create, &["node"]);
 }

@@ -204,7 +204,7 @@ impl Member {
         self.propose(command).await
     }
 
-    /// Like `commit`, even if the history has no id of this leader yet.
+    /// Like `commit`, but does not first record this leader in the catalogue's history.
     pub(super) async fn propose(&self, command: Command) -> Result<Outcome, Declined> {
         let full = |why| Refusal::Unavailable { why };
         self.store.has_room().map_err(full)?;

@@ -143,8 +143,8 @@ impl RaftGroup {
         membership.get_joint_config().len() > 1 || new_votes(voters, standbys) > 0
     }
 
-    /// Waits for the votes that become due when this member joins. Until the third member and the
-    /// second have theirs, the group cannot lose its first. The wait is bounded, because a standby
+    /// Waits until no standby is due for promotion after this member has joined. Before that, a
+    /// group of three fails with member 1. The wait is bounded, because a standby
     /// that does not answer gets no vote.
     pub(super) async fn until_votes_are_given(&self) {
         let mut metrics = self.raft.metrics();

@@ -56,7 +56,7 @@ pub fn check(backup: &CatalogueBackup) -> Result<(), Refusal> {
 }
 
 impl State {
-    /// What nodes do not record, and the grants of all tables.
+    /// A backup of the settings, tenants, repositories, revocations and grants.
     #[must_use]
     pub fn backup(&self) -> CatalogueBackup {
         let table = |id, (tenant, name): &(String, String), grants| TableBackup {

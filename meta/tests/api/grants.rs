@@ -215,8 +215,6 @@ async fn grants_survive_and_admins_need_none() {
     ));
     let node = TestNode::enter(&site, &catalogue, "n1").await;
     assert_eq!(node.maps().await[0].grants, [grant("ann", Level::Read)]);
-    assert!(matches!(
-        node.caller.refused(asked).await,
-        Refusal::PermissionDenied { .. }
-    ));
+    let refusal = node.caller.refused(asked).await;
+    assert_matches!(refusal, Refusal::PermissionDenied { .. });
 }

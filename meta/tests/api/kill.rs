@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use mneme_meta::Catalogue;
-use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
+use mneme_proto::control::CatalogueResponse;
 use mneme_proto::ids::Generation;
 
 use crate::site::{Site, TestNode};
@@ -34,11 +34,7 @@ async fn member_process() {
     let node = TestNode::enter(&site, &catalogue, "n1").await;
     let mut out = std::io::stdout();
     loop {
-        let take = CatalogueRequest::TakeGenerations {
-            node: node.node,
-            incarnation: node.incarnation,
-            count: 1,
-        };
+        let take = node.take_generation();
         let CatalogueResponse::Generations { first, .. } = node.caller.ask(take).await else {
             panic!("no generations");
         };

@@ -3,7 +3,7 @@
 use mneme_meta::limits::LOADS_OPEN_MAX;
 use mneme_meta::state::command::Outcome;
 use mneme_proto::control::{SealedReplica, ShardReport, ShardStatus, TableRef};
-use mneme_proto::ids::{Epoch, Generation, ShardId, ShardIndex, TableGeneration};
+use mneme_proto::ids::{Epoch, Generation, ShardIndex, TableGeneration};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 
@@ -19,10 +19,7 @@ fn publish_fails_whole_if_one_replica_is_not_as_named() {
         .iter()
         .filter(|r| r.node == nodes[0].node)
         .map(|r| ShardReport {
-            shard: ShardId {
-                table,
-                shard: r.shard,
-            },
+            shard: shard_id(table, r.shard.0),
             epoch: Epoch(1),
             generation,
             status: ShardStatus::Serving(r.region.clone()),
@@ -55,16 +52,12 @@ fn publish_fails_whole_if_one_replica_is_not_as_named() {
     refusal_of(cluster.publish(table, never_begun, named.clone()));
     assert_eq!(cluster.state, before);
 
-    assert!(matches!(
-        cluster.publish(table, generation, named.clone()),
-        Outcome::Done { .. }
-    ));
+    let answer = cluster.publish(table, generation, named.clone());
+    assert_matches!(answer, Outcome::Done { .. });
     let published = cluster.state.clone();
     // A retry of the publish is answered and changes nothing.
-    assert!(matches!(
-        cluster.publish(table, generation, named),
-        Outcome::Done { .. }
-    ));
+    let answer = cluster.publish(table, generation, named);
+    assert_matches!(answer, Outcome::Done { .. });
     assert_eq!(cluster.state, published);
 }
 
@@ -90,10 +83,8 @@ fn a_load_with_a_withdrawn_shard_cannot_be_published() {
         status: ShardStatus::Failed("disk full".into()),
     };
     cluster.report(&nodes[0].clone(), vec![withdrawn]);
-    assert!(matches!(
-        refusal_of(cluster.publish(table, generation, named)),
-        Refusal::Conflict { .. }
-    ));
+    let refusal = refusal_of(cluster.publish(table, generation, named));
+    assert_matches!(refusal, Refusal::Conflict { .. });
 }
 
 #[test]

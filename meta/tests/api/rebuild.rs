@@ -1,7 +1,5 @@
 //! Rebuilding a catalogue that lost its disks from the nodes' records.
 
-// A panic in the making of the cluster is a failed test.
-
 use mneme_meta::state::State;
 use mneme_meta::state::command::{Command, Outcome};
 use mneme_meta::state::events::Since;

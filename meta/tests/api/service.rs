@@ -53,10 +53,8 @@ async fn a_table_from_creation_to_drop() {
         generation,
         replicas: vec![],
     };
-    assert!(matches!(
-        client.refused(hollow).await,
-        Refusal::Conflict { .. }
-    ));
+    let refusal = client.refused(hollow).await;
+    assert_matches!(refusal, Refusal::Conflict { .. });
 
     let CatalogueResponse::Tables(tables) = client.ask(CatalogueRequest::ListTables).await else {
         panic!("no list");
@@ -133,11 +131,7 @@ async fn the_log_is_cut_behind_snapshots_and_nothing_is_lost() {
     let last = SNAPSHOT_EVERY_ENTRIES + 100;
     let mut newest = Generation(0);
     for _ in 0..last {
-        let take = CatalogueRequest::TakeGenerations {
-            node: node.node,
-            incarnation: node.incarnation,
-            count: 1,
-        };
+        let take = node.take_generation();
         match node.caller.ask(take).await {
             CatalogueResponse::Generations { first, .. } if first > newest => newest = first,
             other => panic!("{other:?} after {newest}"),
@@ -213,10 +207,8 @@ async fn nobody_speaks_for_another_node() {
     }
     let refused = n2.caller.refused(create_request(1, "t")).await;
     assert_matches!(refused, Refusal::PermissionDenied { .. });
-    assert!(matches!(
-        n1.caller.ask(n1.heartbeat()).await,
-        CatalogueResponse::Alive { .. }
-    ));
+    let answer = n1.caller.ask(n1.heartbeat()).await;
+    assert_matches!(answer, CatalogueResponse::Alive { .. });
     // I-6: an old incarnation is told to stop.
     let _newer = TestNode::enter(&site, &catalogue, "n1").await;
     let refused = n1.caller.refused(n1.heartbeat()).await;
@@ -267,10 +259,8 @@ async fn watchers_wait_and_are_woken() {
         }
     );
     let ahead = Revision(from.0 + 100);
-    assert!(matches!(
-        client.ask(watch(ahead, 1)).await,
-        CatalogueResponse::Compacted { .. }
-    ));
+    let answer = client.ask(watch(ahead, 1)).await;
+    assert_matches!(answer, CatalogueResponse::Compacted { .. });
     let (woken, node) = tokio::join!(
         client.ask(watch(from, 10_000)),
         TestNode::enter(&site, &catalogue, "n1")

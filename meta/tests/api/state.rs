@@ -152,10 +152,8 @@ fn creating_is_once_per_name_and_repeatable_per_request() {
     cluster.state.apply(Command::DropTable {
         table: TableRef::Id(table),
     });
-    assert!(matches!(
-        refusal_of(cluster.create(1, spec("t"))),
-        Refusal::UnknownTable { .. }
-    ));
+    let refusal = refusal_of(cluster.create(1, spec("t")));
+    assert_matches!(refusal, Refusal::UnknownTable { .. });
     // A new creation takes the name and a new id (I-6).
     assert!(table_of(&cluster.create(3, spec("t"))) > table);
 }
@@ -171,10 +169,8 @@ fn remembered_creations_are_bounded() {
         table_of(&cluster.create(n, one.clone()));
     }
     one.name = "t0".into();
-    assert!(matches!(
-        refusal_of(cluster.create(0, one.clone())),
-        Refusal::TableExists { .. }
-    ));
+    let refusal = refusal_of(cluster.create(0, one.clone()));
+    assert_matches!(refusal, Refusal::TableExists { .. });
     one.name = "t1".into();
     table_of(&cluster.create(1, one));
 }
@@ -187,10 +183,8 @@ fn nothing_is_created_without_nodes_or_with_a_bad_schema() {
     let before = cluster.state.clone();
     let mut bad = spec("t");
     bad.shards = 3;
-    assert!(matches!(
-        refusal_of(cluster.create(1, bad)),
-        Refusal::Schema { field, .. } if field == "shards"
-    ));
+    let refusal = refusal_of(cluster.create(1, bad));
+    assert_matches!(refusal, Refusal::Schema { field, .. } if field == "shards");
     assert_eq!(cluster.state, before);
 }
 

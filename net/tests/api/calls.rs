@@ -13,6 +13,9 @@ use mneme_proto::limits::FRAME_BODY_BYTES_MAX;
 use crate::support;
 use crate::support::{Authority, check, echo, failed_call, in_ms, node_link, soon, until};
 
+/// By then a call with a short deadline has ended, even on a busy machine.
+const TOO_LATE: Duration = Duration::from_millis(1500);
+
 /// A link to an echoing node.
 async fn pair(authority: &Authority, options: LinkOptions) -> (Link, Endpoint) {
     let node = authority.node_with(options);
@@ -100,11 +103,7 @@ async fn a_call_that_is_not_answered_ends_at_its_deadline() {
     let (link, _node) = pair(&authority, LinkOptions::default()).await;
     let start = Instant::now();
     let error = failed_call(&link, FrameKind::Push, in_ms(200)).await;
-    assert!(
-        (200..1500).contains(&start.elapsed().as_millis()),
-        "{:?}",
-        start.elapsed()
-    );
+    assert_elapsed!(start, Duration::from_millis(200)..TOO_LATE);
     assert_eq!(
         error.to_string(),
         "deadline exceeded while waiting for the answer"
@@ -130,11 +129,7 @@ async fn waiting_for_a_slot_obeys_the_deadline() {
     until("both slots are taken", || link.stats().open == 2).await;
     let start = Instant::now();
     let error = failed_call(&link, FrameKind::Pull, in_ms(200)).await;
-    assert!(
-        (200..1500).contains(&start.elapsed().as_millis()),
-        "{:?}",
-        start.elapsed()
-    );
+    assert_elapsed!(start, Duration::from_millis(200)..TOO_LATE);
     assert_eq!(
         error.to_string(),
         "deadline exceeded while waiting for a stream slot"
@@ -323,11 +318,7 @@ async fn a_half_open_link_is_noticed() {
         let start = Instant::now();
         let error = failed_call(&link, FrameKind::Pull, in_ms(500)).await;
         assert_matches!(error, NetError::Deadline { .. });
-        assert!(
-            (500..1500).contains(&start.elapsed().as_millis()),
-            "{:?}",
-            start.elapsed()
-        );
+        assert_elapsed!(start, Duration::from_millis(500)..TOO_LATE);
         let why = link.closed_for().await;
         assert_eq!(why, "nothing was heard from it for too long");
         assert_elapsed!(start, ..Duration::from_secs(8));

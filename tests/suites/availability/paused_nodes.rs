@@ -1,6 +1,6 @@
 //! Pushes, `set` and `grant` while a node is paused, and after it has returned.
 
-use mneme_client::{Level, PathChoice, PushMode, PushOptions, Refusal};
+use mneme_client::{Level, PathChoice, PushMode, Refusal};
 use mneme_tests::rows::{Rows, hashed, push_within, sgd};
 use mneme_tests::{Fleet, Trio, limits};
 use serde_json::json;
@@ -33,9 +33,7 @@ fn the_next_push_follows_a_new_rate_or_grant() {
         let rows = Rows::open(&ann, "t");
         rows.assign(&KEYS, &[0.0; 16]);
         admin.grant("t", "ann", None).expect("taken back");
-        let pushed = rows
-            .table
-            .push(PushMode::Add, &KEYS, &[1.0; 16], &PushOptions::default());
+        let pushed = rows.push(PushMode::Add, &KEYS, &[1.0; 16]);
         let error = pushed.expect_err("no node takes it");
         assert!(
             matches!(error.refusal(), Some(Refusal::NotPermitted { .. })),

@@ -55,11 +55,7 @@ fn a_dead_node_is_not_an_absent_key() {
         .table
         .pull_partial(&[on_n1, on_n2], &mut out, &options)
         .expect("a part");
-    assert!(
-        start.elapsed() < deadline + Duration::from_millis(500),
-        "{:?}",
-        start.elapsed()
-    );
+    assert_elapsed!(start, ..deadline + Duration::from_millis(500));
     assert_eq!(partial.statuses, [Some(Status::Found), None]);
     assert_eq!(partial.unavailable.len(), 1);
     assert_eq!(partial.unavailable[0].node, "n2");

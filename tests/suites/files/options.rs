@@ -95,10 +95,7 @@ fn replace_empties_the_table_only_after_all_checks() {
     site.refuses("import t new.csv --replace", &["protected"]);
     assert_eq!(site.rows("t"), 2);
     site.line("table set t --no-protect");
-    assert!(
-        site.line("import t new.csv --replace")
-            .contains("emptied first")
-    );
+    assert_contains!(site.line("import t new.csv --replace"), "emptied first");
     assert_eq!(
         (site.rows("t"), site.values("t", "3")),
         (json!(1), vec![json!([2.5])])

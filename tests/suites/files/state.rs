@@ -43,9 +43,9 @@ fn the_step_after_an_import_and_a_restart_is_the_same() {
             );
         }
     }
-    assert!(
-        site.line("export ftrl bare.npz")
-            .contains("optimizer state is left out")
+    assert_contains!(
+        site.line("export ftrl bare.npz"),
+        "optimizer state is left out"
     );
     site.line("import rows ftrl.npz --create");
     for (file, says) in [

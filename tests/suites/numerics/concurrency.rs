@@ -117,13 +117,11 @@ fn first_touch_by_many_makes_one_row() {
         mean: 0.0,
         std: 1.0,
     };
-    let rows = Rows::create(
-        &dev.client(),
-        TableSpec {
-            init,
-            ..hashed("t", 4, Optimizer::None)
-        },
-    );
+    let spec = TableSpec {
+        init,
+        ..hashed("t", 4, Optimizer::None)
+    };
+    let rows = Rows::create(&dev.client(), spec);
     let keys: Vec<u64> = (0..1000).map(|i| i * 7919).collect();
     let seen: Vec<Vec<u32>> = std::thread::scope(|scope| {
         let pull = || {
@@ -153,13 +151,11 @@ fn first_touch_by_pushes_loses_no_step() {
     const THREADS: usize = 16;
     let dev = Dev::start();
     let init = Initializer::Constant(5.0);
-    let rows = Rows::create(
-        &dev.client(),
-        TableSpec {
-            init,
-            ..hashed("t", 1, sgd(1.0))
-        },
-    );
+    let spec = TableSpec {
+        init,
+        ..hashed("t", 1, sgd(1.0))
+    };
+    let rows = Rows::create(&dev.client(), spec);
     let keys: Vec<u64> = (0..1000).collect();
     std::thread::scope(|scope| {
         for _ in 0..THREADS {

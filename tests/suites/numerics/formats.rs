@@ -20,13 +20,11 @@ fn small_updates_are_lost_without_a_master_copy() {
     let dev = Dev::start();
     let client = dev.client();
     let nearest = Rows::create(&client, narrow("nearest", Dtype::Bf16, 1, sgd(1.0)));
-    let master = Rows::create(
-        &client,
-        TableSpec {
-            master: true,
-            ..narrow("master", Dtype::Bf16, 1, sgd(1.0))
-        },
-    );
+    let spec = TableSpec {
+        master: true,
+        ..narrow("master", Dtype::Bf16, 1, sgd(1.0))
+    };
+    let master = Rows::create(&client, spec);
     for rows in [&nearest, &master] {
         rows.assign(&[1], &[1.0]);
         for _ in 0..100 {
@@ -58,13 +56,11 @@ fn small_updates_are_lost_without_a_master_copy() {
 fn stochastic_rounding_is_right_on_average() {
     const ROWS: u64 = 8192;
     let dev = Dev::start();
-    let rows = Rows::create(
-        &dev.client(),
-        TableSpec {
-            rounding: Rounding::Stochastic,
-            ..narrow("t", Dtype::Bf16, 8, sgd(1.0))
-        },
-    );
+    let spec = TableSpec {
+        rounding: Rounding::Stochastic,
+        ..narrow("t", Dtype::Bf16, 8, sgd(1.0))
+    };
+    let rows = Rows::create(&dev.client(), spec);
     let keys: Vec<u64> = (0..ROWS).collect();
     let lanes = keys.len() * 8;
     rows.assign(&keys, &vec![1.0; lanes]);
@@ -146,12 +142,7 @@ fn values_of_another_dtype_name_both_sides() {
     let pulled = rows
         .table
         .pull_f32(&[1, 2], &mut short, &PullOptions::default());
-    assert!(
-        pulled
-            .expect_err("refused")
-            .to_string()
-            .contains("3 numbers")
-    );
+    assert_contains!(pulled.expect_err("refused"), "3 numbers");
 }
 
 /// i8 and u8 rows can be assigned and served as f32, but take no arithmetic.

@@ -125,13 +125,11 @@ fn every_format_is_rounded_as_the_reference_rounds() {
         .map(|c| f32::from_bits(bits(c, "f32")))
         .collect();
     for dtype in [Dtype::F16, Dtype::Bf16, Dtype::F8e4m3, Dtype::F8e5m2] {
-        let rows = Rows::create(
-            &client,
-            TableSpec {
-                schema: RowSchema::single(dtype, 1),
-                ..hashed(dtype.word(), 1, optimizer("sgd", "lr=1"))
-            },
-        );
+        let spec = TableSpec {
+            schema: RowSchema::single(dtype, 1),
+            ..hashed(dtype.word(), 1, optimizer("sgd", "lr=1"))
+        };
+        let rows = Rows::create(&client, spec);
         let size = dtype.bytes() as usize;
         let wanted: Vec<u8> = cases
             .iter()

@@ -113,13 +113,11 @@ fn zeros_that_are_there_are_found() {
 fn dense_ids_out_of_range_are_an_error() {
     let dev = Dev::start();
     let init = Initializer::Constant(2.0);
-    let rows = Rows::create(
-        &dev.client(),
-        TableSpec {
-            init,
-            ..dense("t", 100, 2, sgd(1.0))
-        },
-    );
+    let spec = TableSpec {
+        init,
+        ..dense("t", 100, 2, sgd(1.0))
+    };
+    let rows = Rows::create(&dev.client(), spec);
     let (values, statuses) = rows.pull_with(&[0, 99], Missing::Error).expect("a pull");
     assert_eq!((values, statuses), (vec![2.0; 4], vec![Status::Found; 2]));
     for id in [100, 101, u64::MAX, 1 << 32] {

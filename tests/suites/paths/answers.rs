@@ -1,5 +1,6 @@
 //! What a pull answers does not depend on its path.
 
+use mneme_client::blocking::Client;
 use mneme_client::{ClientError, PathChoice, PullOptions, blocking::Table};
 use mneme_proto::frame::{Missing, Status};
 use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableSpec};
@@ -68,11 +69,7 @@ fn hashed_tables_answer_the_same_by_all_paths() {
         let values: Vec<f32> = (0..keys.len() * 5).map(|i| i as f32).collect();
         rows.gradient(&keys, &values);
     }
-    client
-        .table("sealed")
-        .expect("there")
-        .seal(None)
-        .expect("sealed");
+    seal(&client, "sealed");
     for name in ["mutable", "sealed"] {
         compare(&dev, name, |rng| rng.random_range(0..12_000));
         compare(&dev, name, |rng| 3 * rng.random_range(0..4000));
@@ -99,11 +96,7 @@ fn dense_tables_answer_the_same_by_all_paths() {
         let mode = mneme_client::PushMode::Assign;
         table.push(mode, &keys, &rows, &options).expect("pushed");
     }
-    client
-        .table("sealed")
-        .expect("there")
-        .seal(None)
-        .expect("sealed");
+    seal(&client, "sealed");
     for name in ["mutable", "sealed"] {
         compare(&dev, name, |rng| rng.random_range(0..ROWS));
         compare(&dev, name, |rng| 7 * rng.random_range(0..ROWS / 7));
@@ -132,4 +125,9 @@ fn a_forced_path_is_taken_or_refused() {
     };
     let row = pull(&forced, &[1], options).expect("the call's own word counts");
     assert_eq!(row.0, 2f32.to_le_bytes());
+}
+
+fn seal(client: &Client, name: &str) {
+    let table = client.table(name).expect("a table");
+    table.seal(None).expect("sealed");
 }

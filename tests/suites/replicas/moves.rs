@@ -68,11 +68,7 @@ fn everything_that_a_rollback_needs_moves_with_a_table() {
     import(&fleet, 2.0, "--no-publish");
     fleet.add_ready(NodeSetup::with_mib(256));
     let blocked = fleet.ok("node drain n0");
-    assert!(
-        blocked["moves"][0]["waits_for"]
-            .to_string()
-            .contains("staged")
-    );
+    assert_contains!(blocked["moves"][0]["waits_for"], "staged");
 
     fleet.ok("table publish t");
     let reader = Rows::open(&fleet.client(), "t");

@@ -68,12 +68,7 @@ fn a_repository_is_checked_and_kept() {
     fleet.ok("snapshot create t --to shared --name first");
     // Not even root can make a file there.
     let added = fleet.ok("repository add fixed /proc/sys");
-    assert!(
-        added["warnings"]
-            .to_string()
-            .contains("is read-only, because node"),
-        "{added}"
-    );
+    assert_contains!(added["warnings"], "is read-only, because node");
     let add = format!("repository add shared {}", fleet.path("shared").display());
     fleet.ok(&format!("{add} --read-only"));
     fleet.restart_meta();
@@ -111,12 +106,7 @@ fn a_directory_that_the_nodes_do_not_share_gives_no_snapshot() {
         fleet.add_ready(setup);
     }
     let added = fleet.ok("repository add own /proc/self/cwd");
-    assert!(
-        added["warnings"]
-            .to_string()
-            .contains("does not see the files of node"),
-        "{added}"
-    );
+    assert_contains!(added["warnings"], "does not see the files of node");
     fleet.ok(&format!("table create t {} --shards 4", KINDS[0].1));
     fleet.refused(
         "snapshot create t --to own",

@@ -115,7 +115,7 @@ impl Site {
         }
     }
 
-    /// What nodes and clients use: it finds the leader by itself.
+    /// A link of the kind that nodes and clients use, which finds the leader by itself.
     pub fn catalogue(&self, members: &[&Catalogue], role: Role, name: &str) -> CatalogueLink {
         let endpoint = Endpoint::dialer(self.identity(role, name), LinkOptions::default());
         let seeds = members.iter().map(|m| m.local_addr().into()).collect();
@@ -274,6 +274,14 @@ impl TestNode {
                 other => panic!("not a watch's answer: {other:?}"),
             }
             self.work(fail).await;
+        }
+    }
+
+    pub fn take_generation(&self) -> CatalogueRequest {
+        CatalogueRequest::TakeGenerations {
+            node: self.node,
+            incarnation: self.incarnation,
+            count: 1,
         }
     }
 
