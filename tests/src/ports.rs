@@ -30,7 +30,8 @@ pub fn free_port() -> u16 {
 }
 
 /// A loopback address with a [`free_port`].
-pub(crate) fn free_address() -> String {
+#[must_use]
+pub fn free_address() -> String {
     format!("127.0.0.1:{}", free_port())
 }
 

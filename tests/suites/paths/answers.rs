@@ -1,7 +1,7 @@
 //! What a pull answers does not depend on its path.
 
-use mneme_client::blocking::Client;
-use mneme_client::{ClientError, PathChoice, PullOptions, blocking::Table};
+use mneme_client::blocking::{Client, Table};
+use mneme_client::{ClientError, PathChoice, PullOptions};
 use mneme_proto::frame::{Missing, Status};
 use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableSpec};
 use mneme_tests::Dev;
