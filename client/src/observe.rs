@@ -8,7 +8,7 @@ use mneme_host::clock;
 use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, MemberStatus, NodeRequest, NodeResponse, NodeStatus,
 };
-use mneme_proto::traffic::{TableTraffic, TrafficRequest};
+use mneme_proto::traffic::{ClientTraffic, TableTraffic, TrafficRequest};
 
 use crate::client::Client;
 use crate::cluster::unexpected;
@@ -39,17 +39,45 @@ impl Client {
         nodes: &[NodeStatus],
         within: Duration,
     ) -> Vec<Option<Vec<TableTraffic>>> {
-        let request = &NodeRequest::Traffic(TrafficRequest::Rates);
+        let answers = self.ask_traffic(nodes, TrafficRequest::Rates, within).await;
+        Vec::from_iter(answers.into_iter().map(|answer| match answer {
+            Some(NodeResponse::Traffic(tables)) => Some(tables),
+            _ => None,
+        }))
+    }
+
+    /// Asks `nodes` for their clients. A node's result is `None` if it has not answered `within`
+    /// this time, or is of release 0.3.0 or older.
+    #[blocking(hidden)]
+    pub(crate) async fn clients_of(
+        &self,
+        nodes: &[NodeStatus],
+        within: Duration,
+    ) -> Vec<Option<Vec<ClientTraffic>>> {
+        let answers = self
+            .ask_traffic(nodes, TrafficRequest::Clients, within)
+            .await;
+        Vec::from_iter(answers.into_iter().map(|answer| match answer {
+            Some(NodeResponse::Clients(clients)) => Some(clients),
+            _ => None,
+        }))
+    }
+
+    async fn ask_traffic(
+        &self,
+        nodes: &[NodeStatus],
+        request: TrafficRequest,
+        within: Duration,
+    ) -> Vec<Option<NodeResponse>> {
+        let request = &NodeRequest::Traffic(request);
         let deadline = clock::now() + within;
         let mut asking = Vec::new();
         for NodeStatus { entry, .. } in nodes {
             let route = Arc::new(NodeRoute::of(entry, entry.media.first(), Vec::new()));
             let link = (!entry.dead).then(|| self.cluster().nodes.to(&route));
             asking.push(async move {
-                match control(&link?, PathChoice::Quic, request, deadline).await {
-                    Ok(NodeResponse::Traffic(tables)) => Some(tables),
-                    _ => None,
-                }
+                let answer = control(&link?, PathChoice::Quic, request, deadline).await;
+                answer.ok()
             });
         }
         join_all(asking).await

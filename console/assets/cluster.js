@@ -2,6 +2,7 @@
 
 import { choose, link, use } from "./api.js";
 import { chart } from "./chart.js";
+import { nodeLink } from "./clients.js";
 import { h } from "./dom.js";
 import { bytes, clock, count, duration, listed, of, rate } from "./format.js";
 import {
@@ -139,7 +140,7 @@ function nodes({ nodes, unanswered }, showsAll) {
   const needsAttention = (node) => Number(node.state !== "alive" || node.disk.fault !== null);
   const sorted = [...nodes].sort((a, b) => needsAttention(b) - needsAttention(a));
   const columns = [
-    { title: "Node", cell: (node) => [h("b", node.name), h("div.faint.minor", node.address)] },
+    { title: "Node", cell: (node) => [nodeLink(node), h("div.faint.minor", node.address)] },
     { title: "State", cell: nodeState },
     { title: "Domain", cell: (node) => node.domain, class: "minor" },
     {
@@ -212,7 +213,7 @@ function events({ events }) {
   const list = h("ul.events", { tabindex: 0, "aria-label": "Events" }, events.map(event));
   return card(
     "Events",
-    null,
+    events.length > 1 && "newest first",
     events.length ? list : note("Nothing has changed while the console has been watching."),
   );
 }

@@ -35,6 +35,9 @@ pub const PROBLEMS_OF_A_KIND_MAX: usize = 5;
 /// Tables on one page of the list.
 pub const TABLES_PER_PAGE: usize = 50;
 
+/// Clients that the page lists. The others are counted.
+pub(crate) const CLIENTS_LISTED_MAX: usize = 100;
+
 /// A node that has missed three heartbeats is shown as silent, a second before it is dead.
 pub const SILENT_AFTER_MS: u64 = 1500;
 

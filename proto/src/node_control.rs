@@ -18,7 +18,7 @@ use crate::refusal::Refusal;
 use crate::scrub::ScrubReport;
 use crate::snapshot::{PlaceRequest, PlaceResponse, SnapshotRequest, SnapshotResponse};
 use crate::table_options::ReplacedShard;
-use crate::traffic::{TableTraffic, TrafficRequest};
+use crate::traffic::{ClientTraffic, TableTraffic, TrafficRequest};
 
 /// A request to a node. Pulls, pushes and loads travel in data frames instead.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
@@ -256,4 +256,6 @@ pub enum NodeResponse {
     Scrubbed(ScrubReport),
     /// The answer to `RenewView`: how long the shards are held, counted from its sending.
     ViewLease { ms: u32 },
+    /// The answer to `TrafficRequest::Clients`, the busiest client first.
+    Clients(Vec<ClientTraffic>),
 }

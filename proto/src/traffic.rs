@@ -163,6 +163,13 @@ impl Flows {
         &mut self.0[at].2
     }
 
+    /// The rows of an operation on all paths.
+    #[must_use]
+    pub fn rows(&self, operation: Operation) -> f64 {
+        let flows = self.0.iter().filter(|flow| flow.0 == operation);
+        flows.fold(0.0, |rows, flow| rows + flow.2.rows)
+    }
+
     /// Adds `weight` times other flows.
     pub fn add(&mut self, other: &Self, weight: f64) {
         for (operation, path, tally) in &other.0 {
@@ -180,6 +187,23 @@ pub struct TableTraffic {
     pub flows: Flows,
     /// The rows of each shard that had any.
     pub shards: Vec<(ShardIndex, f64)>,
+}
+
+/// The links and the traffic at one node of all processes whose certificates have one name.
+#[derive(Debug, Clone, Default, PartialEq, Archive, Serialize, Deserialize)]
+pub struct ClientTraffic {
+    /// The name in the certificate, as `TENANT/NAME` if it has a tenant.
+    pub name: String,
+    /// The role in the certificate.
+    pub role: String,
+    /// The number of open links. It is 0 if the principal that asked may not know it.
+    pub links: u32,
+    /// The first IP addresses that these links come from.
+    pub hosts: Vec<String>,
+    /// The requests.
+    pub flows: Flows,
+    /// The busiest tables, each with the rows pulled and the rows pushed.
+    pub tables: Vec<(TableId, f64, f64)>,
 }
 
 /// What a client has read of one table at one node without a request.
@@ -204,6 +228,8 @@ pub enum TrafficRequest {
     Report(Vec<DirectReads>),
     /// The recent traffic of each table that had any, in a second. The answer is `Traffic`.
     Rates,
+    /// The connected clients and their recent traffic in a second. The answer is `Clients`.
+    Clients,
 }
 
 #[cfg(test)]

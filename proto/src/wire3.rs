@@ -16,6 +16,7 @@ use crate::refusal::Refusal;
 use crate::snapshot::{PlaceRequest, StoredFile};
 use crate::table_options::TableOptions;
 use crate::tenant::TenantRequest;
+use crate::traffic::TrafficRequest;
 use crate::translation::Server;
 use crate::version::WIRE_VERSION;
 
@@ -72,6 +73,7 @@ pub fn check_request(server: Server, kind: FrameKind, body: &[Bytes]) -> Result<
         (FrameKind::Control, Server::Node) => matches!(
             NodeRequest::from_bytes(&body.concat()),
             Ok(NodeRequest::Scrub { .. }
+                | NodeRequest::Traffic(TrafficRequest::Clients)
                 | NodeRequest::Cache {
                     request: CacheRequest::Fetch(_) | CacheRequest::Touch(_),
                     ..

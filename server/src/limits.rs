@@ -532,6 +532,16 @@ pub const TRAFFIC_SLICES_MAX: usize = 1 << 16;
 /// Tables in one answer about traffic, so that it fits a control frame.
 pub const TRAFFIC_TABLES_MAX: usize = 2048;
 
+/// Clients of one table that a thread tells apart between two collections of its counts. The
+/// requests of further clients count only for the table.
+pub(crate) const TRAFFIC_CLIENTS_COUNTED_MAX: usize = 1024;
+
+/// Clients in one answer about traffic, so that it fits a control frame.
+pub(crate) const TRAFFIC_CLIENTS_MAX: usize = 256;
+
+/// The tables, and the hosts, that such an answer lists for one client.
+pub(crate) const TRAFFIC_CLIENT_DETAILS_MAX: usize = 8;
+
 /// The machine's memory as `mneme server check` assumes it where the system does not say. The
 /// command loads one sealed shard at a time on each thread, into a pool of half that size.
 pub const CHECK_POOL_BYTES: u64 = 1 << 44;

@@ -81,6 +81,7 @@ def test_every_page_shows_the_cluster(page: Page, shop: Shop) -> None:
         ("table", f"tables/{items}", ["backups@step-1000", "trainer", "adagrad", "in-place"]),
         ("traffic", "traffic?by=path", ["in-place", "quic", "tcp"]),
         ("tenants", "tenants", ["search", "1 of 4", "of 1 MiB"]),
+        ("clients", "clients", ["admin", "items", "node-4", "in-place"]),
         ("key", f"key/{items}?key=7", ["found", "chosen", "primary"]),
     ):
         page.goto(f"{shop.url}#/{address}")
@@ -183,6 +184,7 @@ def test_top_shows_reads_in_place_and_gives_the_terminal_back(shop: Shop, cache:
             ("3", "in-place"),
             ("2", "node-4 +alive"),
             ("5", r"kv +100.0% +75.0% +32 +1 +3 +40 +8"),
+            ("6", r"items.* at node-\d"),
             ("q", "ended with 0"),
         ):
             run(*tmux, "send-keys", key)

@@ -30,5 +30,5 @@ pub use scrub::Scrub;
 pub use status::{Status, state_word};
 pub use tables::{TableLine, kind_word, list_text};
 pub use tenants::{TenantLine, tenants_text};
-pub use traffic::{NamedRates, Rates, TableRates, Traffic};
+pub use traffic::{ClientRates, ClientTable, NamedRates, Rates, TableRates, Traffic};
 pub use whereabouts::Whereabouts;

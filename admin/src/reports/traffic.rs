@@ -1,12 +1,13 @@
 //! The cluster's pulls and pushes of the last seconds, as `mneme top --once` prints them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::resume_unwind;
 use std::time::Duration;
 
 use mneme_client::blocking::Client;
-use mneme_client::{ClientError, ClusterStatus, TableId, TableTraffic};
+use mneme_client::{ClientError, ClusterStatus, TableId, TableSpec, TableTraffic};
 use mneme_proto::tenant::{TENANT_DEFAULT, listed_name};
-use mneme_proto::traffic::{Flows, Operation, Tally, TrafficPath};
+use mneme_proto::traffic::{ClientTraffic, Flows, Operation, Tally, TrafficPath};
 use serde::Serialize;
 
 use super::CacheLine;
@@ -54,7 +55,6 @@ impl Rates {
                 Operation::Push => pushes.add(tally, 1.0),
             }
         }
-        let round = |value: f64| (value * 1000.0).round() / 1000.0;
         let us = |tally: &Tally, fraction| Some(round(tally.quantile_ns(fraction)? / 1000.0));
         Self {
             pulled_rows_per_s: round(pulls.rows),
@@ -122,6 +122,88 @@ pub struct TableRates {
     pub shards: BTreeMap<u32, f64>,
 }
 
+/// The links and rates of all processes whose certificates have one name and role.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct ClientRates {
+    /// The name in the certificate, as `TENANT/NAME` if it has a tenant.
+    pub name: String,
+    /// `client` or `admin`.
+    pub role: String,
+    /// Its open links to all nodes. It is 0 unless an admin or the client itself has asked.
+    pub links: u32,
+    /// The IP addresses that these links come from. Each node names at most 8.
+    pub hosts: BTreeSet<String>,
+    /// Its rates at all nodes.
+    #[serde(flatten)]
+    pub rates: Rates,
+    /// Its rates at each node that it is connected to or has used.
+    pub nodes: Vec<NamedRates>,
+    /// Its rates on each path.
+    pub paths: Vec<NamedRates>,
+    /// Its busiest tables. Each node names at most 8.
+    pub tables: Vec<ClientTable>,
+}
+
+/// What one client pulls from one table and pushes to it.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[non_exhaustive]
+pub struct ClientTable {
+    /// The table's id.
+    pub id: TableId,
+    /// The table's name, as `TENANT/TABLE` outside the default tenant.
+    pub name: String,
+    /// Keys pulled in a second.
+    pub pulled_rows_per_s: f64,
+    /// Keys pushed in a second.
+    pub pushed_rows_per_s: f64,
+}
+
+impl ClientRates {
+    /// Sums up what nodes have answered about one client. Each answer comes with its node's name.
+    fn sum(answers: &[(&str, &ClientTraffic)], specs: &BTreeMap<TableId, &TableSpec>) -> Self {
+        let mut client = Self::default();
+        let mut flows = Flows::default();
+        let mut tables = BTreeMap::<TableId, ClientTable>::new();
+        for (_, answer) in answers {
+            client.name.clone_from(&answer.name);
+            client.role.clone_from(&answer.role);
+            client.links += answer.links;
+            client.hosts.extend(answer.hosts.iter().cloned());
+            flows.add(&answer.flows, 1.0);
+            for &(id, pulled, pushed) in &answer.tables {
+                let Some(spec) = specs.get(&id) else {
+                    continue;
+                };
+                let table = tables.entry(id).or_default();
+                table.id = id;
+                table.name = listed_name(&spec.tenant, &spec.name, TENANT_DEFAULT);
+                table.pulled_rows_per_s = round(table.pulled_rows_per_s + pulled);
+                table.pushed_rows_per_s = round(table.pushed_rows_per_s + pushed);
+            }
+        }
+        let rows = |table: &ClientTable| table.pulled_rows_per_s + table.pushed_rows_per_s;
+        client.tables = tables.into_values().collect();
+        client.tables.sort_by(|a, b| rows(b).total_cmp(&rows(a)));
+        client.rates = Rates::of(&flows, None);
+        client.paths = by_path(&flows);
+        let nodes = answers.iter();
+        client.nodes = busiest_first(nodes.map(|(node, at)| (*node, Rates::of(&at.flows, None))));
+        client
+    }
+
+    /// Its busiest tables and nodes, such as `items, users at n1, n2`.
+    #[must_use]
+    pub fn uses(&self) -> String {
+        let tables = mneme_files::listed(self.tables.iter().map(|table| table.name.as_str()));
+        let nodes = mneme_files::listed(self.nodes.iter().map(|node| node.name.as_str()));
+        match self.tables.is_empty() {
+            true => format!("idle at {nodes}"),
+            false => format!("{tables} at {nodes}"),
+        }
+    }
+}
+
 /// The traffic of the tables that a client may read. Each list has what was not idle, the busiest
 /// first.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
@@ -141,6 +223,15 @@ pub struct Traffic {
     pub unanswered: Vec<String>,
     /// All caches, also idle ones. Their pieces count as rows in the other lists.
     pub caches: Vec<CacheLine>,
+    /// By client, also idle ones that are connected. Each node names its 256 busiest. Without the
+    /// role `admin`, other clients appear only with their use of the tables that one administers.
+    pub clients: Vec<ClientRates>,
+    /// The nodes that have told their traffic but not their clients, as those of release 0.3.0 do.
+    pub clients_unknown_at: Vec<String>,
+}
+
+fn round(value: f64) -> f64 {
+    (value * 1000.0).round() / 1000.0
 }
 
 fn busiest_first<'a>(all: impl Iterator<Item = (&'a str, Rates)>) -> Vec<NamedRates> {
@@ -183,14 +274,18 @@ impl Traffic {
         status: &ClusterStatus,
         time: Duration,
     ) -> Result<Self, ClientError> {
-        // Both wait for a node that has just died.
-        let (answers, caches) = std::thread::scope(|scope| {
+        // All three wait for a node that has just died.
+        let (answers, caches, clients) = std::thread::scope(|scope| {
             let caches = scope.spawn(|| client.cache_reports(&status.tables, time));
-            (client.traffic(&status.nodes, time), caches.join())
+            let clients = scope.spawn(|| client.clients_of(&status.nodes, time));
+            let answers = client.traffic(&status.nodes, time);
+            (answers, caches.join(), clients.join())
         });
-        let caches = caches.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        let caches = caches.unwrap_or_else(|panic| resume_unwind(panic))?;
+        let clients = clients.unwrap_or_else(|panic| resume_unwind(panic))?;
         let mut traffic = Self::sum(status, &answers?);
         traffic.caches = caches.into_iter().map(CacheLine::new).collect();
+        traffic.add_clients(status, &clients);
         Ok(traffic)
     }
 
@@ -236,8 +331,26 @@ impl Traffic {
             tenants: by_name(&tenants),
             nodes: by_name(&nodes),
             unanswered,
-            caches: Vec::new(),
+            ..Self::default()
         }
+    }
+
+    /// Adds the clients that the nodes of `status` have named. `answers` is in the nodes' order.
+    fn add_clients(&mut self, status: &ClusterStatus, answers: &[Option<Vec<ClientTraffic>>]) {
+        let specs = status.tables.iter().map(|t| (t.table, &t.spec)).collect();
+        let mut clients = BTreeMap::<_, Vec<_>>::new();
+        for (node, answer) in status.nodes.iter().map(|node| &node.entry).zip(answers) {
+            if answer.is_none() && !node.dead && !self.unanswered.contains(&node.name) {
+                self.clients_unknown_at.push(node.name.clone());
+            }
+            for client in answer.iter().flatten() {
+                let at_nodes = clients.entry((&client.name, &client.role)).or_default();
+                at_nodes.push((node.name.as_str(), client));
+            }
+        }
+        self.clients = Vec::from_iter(clients.values().map(|all| ClientRates::sum(all, &specs)));
+        self.clients
+            .sort_by(|a, b| b.rates.rows_per_s().total_cmp(&a.rates.rows_per_s()));
     }
 
     /// The report as human-readable text.
@@ -278,6 +391,26 @@ impl Traffic {
         for (title, all) in groups.into_iter().filter(|(_, all)| !all.is_empty()) {
             let lines = all.iter().map(|line| (line.name.clone(), &line.rates));
             parts.push(list(title, lines.collect()));
+        }
+        if !self.clients.is_empty() {
+            let line = |client: &ClientRates| {
+                let [pulled, pushed, moved, ..] = client.rates.cells();
+                let hosts = mneme_files::listed(client.hosts.iter().map(String::as_str));
+                [
+                    client.name.clone(),
+                    pulled,
+                    pushed,
+                    moved,
+                    hosts,
+                    client.uses(),
+                ]
+            };
+            let header = ["client", "pulled/s", "pushed/s", "bytes/s", "from", "uses"];
+            parts.push(columns(&header, self.clients.iter().map(line)));
+        }
+        if !self.clients_unknown_at.is_empty() {
+            let names = mneme_files::listed(self.clients_unknown_at.iter().map(String::as_str));
+            parts.push(format!("these nodes did not list their clients: {names}"));
         }
         if !self.unanswered.is_empty() {
             let names = mneme_files::listed(self.unanswered.iter().map(String::as_str));

@@ -56,7 +56,7 @@ fn press(screen: &mut Screen, key: KeyCode) {
     match key {
         KeyCode::Tab | KeyCode::Right => screen.list = (list + 1) % LISTS.len(),
         KeyCode::BackTab | KeyCode::Left => screen.list = (list + LISTS.len() - 1) % LISTS.len(),
-        KeyCode::Char(digit @ '1'..='5') => screen.list = digit as usize - '1' as usize,
+        KeyCode::Char(digit @ '1'..='6') => screen.list = digit as usize - '1' as usize,
         KeyCode::Char('s') => screen.order = (screen.order + 1) % ORDERS.len(),
         KeyCode::Down | KeyCode::Char('j') => screen.first = first.saturating_add(1),
         KeyCode::Up | KeyCode::Char('k') => screen.first = first.saturating_sub(1),

@@ -12,7 +12,7 @@ use ratatui::widgets::{Paragraph, Row, Sparkline, Table, Wrap};
 use crate::state::{self, Chart, Overview, Severity};
 
 /// The lists, by what a line stands for.
-pub(super) const LISTS: [&str; 5] = ["table", "node", "path", "tenant", "cache"];
+pub(super) const LISTS: [&str; 6] = ["table", "node", "path", "tenant", "cache", "client"];
 
 /// What the lines can be sorted by.
 pub(super) const ORDERS: [&str; 4] = ["rows/s", "p99", "memory", "name"];
@@ -92,6 +92,10 @@ fn entries(overview: &Overview, list: usize) -> Vec<Entry<'_>> {
             let (state, used) = (n.state.to_owned(), Some(n.used_bytes));
             entry(n.name.as_str(), state, n.state != "alive", used, n.rates)
         })),
+        "client" => Vec::from_iter(
+            (overview.traffic.clients.iter())
+                .map(|c| entry(&c.name, c.uses(), false, None, c.rates)),
+        ),
         "path" => Vec::from_iter(
             (overview.paths.iter()).map(|p| entry(&p.name, String::new(), false, None, p.rates)),
         ),
@@ -210,6 +214,11 @@ impl Screen {
         self.page_lines = area.height.saturating_sub(1).into();
         self.first = (self.first).min(entries.len().saturating_sub(self.page_lines));
         let fitting = usize::from(area.width.saturating_sub(28) / (FIGURE_WIDTH + 1));
+        // A client's tables and nodes take the room of all figures but its rows.
+        let (fitting, state_width) = match LISTS[self.list] {
+            "client" => (fitting.min(2), Constraint::Fill(3)),
+            _ => (fitting, Constraint::Length(12)),
+        };
         let mut shown: Vec<_> = FIGURES_BY_USE.into_iter().take(fitting.max(1)).collect();
         shown.sort_unstable();
         let row = |name: &str, state: &str, figures: Vec<String>| {
@@ -235,7 +244,7 @@ impl Screen {
         };
         let titles = titles.into_iter().chain(["memory"]);
         let header = row(LISTS[self.list], "", titles.map(String::from).collect()).bold();
-        let widths = [Constraint::Fill(1), Constraint::Length(12)].into_iter();
+        let widths = [Constraint::Fill(1), state_width].into_iter();
         let widths = widths.chain(shown.iter().map(|_| Constraint::Length(FIGURE_WIDTH)));
         let lines = entries.iter().skip(self.first).take(self.page_lines);
         frame.render_widget(Table::new(lines.map(line), widths).header(header), area);

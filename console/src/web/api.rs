@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::details::{self, Failure};
-use crate::limits::{NEXT_SAMPLE_WAIT, SAMPLE_FRESH_MS, TABLES_PER_PAGE};
+use crate::limits::{CLIENTS_LISTED_MAX, NEXT_SAMPLE_WAIT, SAMPLE_FRESH_MS, TABLES_PER_PAGE};
 use crate::monitor::{Monitor, now_ms};
 use crate::state::{Grouping, Overview, Table};
 
@@ -24,6 +24,7 @@ pub(super) fn routes(monitor: Arc<Monitor>) -> Router {
     Router::new()
         .route("/api/overview", get(overview))
         .route("/api/history", get(history))
+        .route("/api/clients", get(clients))
         .route("/api/tables", get(tables))
         .route("/api/tables/{id}/{part}", get(table))
         .with_state(monitor)
@@ -40,6 +41,8 @@ struct Asked {
     /// A part of the names of tables.
     filter: String,
     tenant: Option<String>,
+    /// Only the clients of this node, with their rates there.
+    node: Option<String>,
     sort: Order,
     page: usize,
     key: String,
@@ -77,6 +80,23 @@ async fn overview(State(monitor): Shared, Query(asked): Query<Asked>) -> Respons
 async fn history(State(monitor): Shared, Query(asked): Query<Asked>) -> Response {
     let grouping = asked.table.map(Grouping::PathOf).or(asked.by);
     Json(monitor.chart(grouping.unwrap_or(Grouping::Total))).into_response()
+}
+
+async fn clients(State(monitor): Shared, Query(asked): Query<Asked>) -> Json<Value> {
+    let overview = fresh(&monitor, 0).await;
+    let mut clients = overview.traffic.clients.clone();
+    if let Some(node) = &asked.node {
+        clients.retain_mut(|client| {
+            client.nodes.retain(|at| at.name == *node);
+            client.rates = client.nodes.first().map(|at| at.rates).unwrap_or_default();
+            !client.nodes.is_empty()
+        });
+        clients.sort_by(|a, b| b.rates.rows_per_s().total_cmp(&a.rates.rows_per_s()));
+    }
+    let matching = clients.len();
+    clients.truncate(CLIENTS_LISTED_MAX);
+    let unknown_at = &overview.traffic.clients_unknown_at;
+    Json(json!({ "clients": clients, "matching": matching, "unknown_at": unknown_at }))
 }
 
 async fn tables(State(monitor): Shared, Query(asked): Query<Asked>) -> Json<Value> {

@@ -15,6 +15,7 @@ const PAGE: &str = include_str!("../../assets/index.html");
 const PARTS: &[(&str, &str)] = &files![
     "api.js",
     "chart.js",
+    "clients.js",
     "cluster.js",
     "dom.js",
     "format.js",

@@ -19,7 +19,7 @@ const TIME_BYTES: usize = 6;
 const SERIAL_BYTES: usize = 19;
 
 /// The fields of a certificate that links use.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Certificate {
     /// The principal that the certificate names.
     pub principal: Principal,

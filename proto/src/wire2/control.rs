@@ -223,7 +223,7 @@ frozen! {
         Today::Inspected(_) | Today::Salvaged(_) | Today::Digests(_) => None,
         Today::RemovedRows(_) | Today::IdleRows(_) | Today::Traffic(_) => None,
         Today::Cache(_) | Today::Holders(_) | Today::ViewLease { .. } => None,
-        Today::TcpTicket { .. } | Today::Scrubbed(_) => None,
+        Today::TcpTicket { .. } | Today::Scrubbed(_) | Today::Clients(_) => None,
         Today::Snapshot(_) | Today::Repository(_) => None,
     }
     struct AttachedShard = control::AttachedShard {

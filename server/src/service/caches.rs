@@ -39,7 +39,7 @@ impl<B: Background> Service<B> {
         let own = self.tenant_of(context.caller.certificate);
         self.admit(context, &own, asked, body.len()).await?;
         let filled = self.engine.fill(&table, &view)?;
-        self.count_fill(context.caller.arrival, &table, &view);
+        self.count_fill(context.caller, &table, &view);
         Ok(control_answer(&NodeResponse::Cache(filled)))
     }
 
@@ -57,8 +57,7 @@ impl<B: Background> Service<B> {
         self.admit(context, &own, [0, 0], 0).await?;
         let answer = self.engine.answer_cache(table, request)?;
         if let CacheResponse::Fetched(found) = &answer
-            && let Some(sent) =
-                self.count_fetch(context.caller.arrival, table, &request.shards(), found)
+            && let Some(sent) = self.count_fetch(context.caller, table, &request.shards(), found)
         {
             own.tenant.charge(sent);
         }

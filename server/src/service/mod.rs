@@ -267,7 +267,7 @@ impl<B: Background> Service<B> {
             self.engine
                 .pull_in_turns(&table, &view, layout, permit, &self.scratch, scheduler);
         let body = pulling.await;
-        self.count_pull(context.caller.arrival, &table, &view);
+        self.count_pull(context.caller, &table, &view);
         Ok(Answer::new(FrameKind::Pulled, body))
     }
 
@@ -306,7 +306,7 @@ impl<B: Background> Service<B> {
                 &self.scratch,
             )
             .await;
-        self.count_push(context.caller.arrival, &table, &view);
+        self.count_push(context.caller, &table, &view);
         Ok(body.map(|body| Answer::new(FrameKind::Pushed, body)))
     }
 

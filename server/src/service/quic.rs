@@ -22,10 +22,9 @@ pub(super) async fn serve<B: Background>(
     thread: usize,
 ) {
     while let Some(link) = endpoint.accept_on(thread).await {
-        let parties = vec![
-            Party::at(link.peer_addr().ip()),
-            Party::Principal(link.certificate().qualified()),
-        ];
+        let host = link.peer_addr().ip();
+        let peer = link.certificate().qualified();
+        let parties = vec![Party::at(host), Party::Principal(peer.clone())];
         let Some(place) = service.limits.links.try_take(parties) else {
             link.close("the node serves as many links of this client as it may: try again later");
             continue;
@@ -33,7 +32,9 @@ pub(super) async fn serve<B: Background>(
         let service = Rc::clone(service);
         tokio::task::spawn_local(async move {
             service.engine.metrics.links.inc();
+            service.engine.traffic.links.opened(&peer, host);
             serve_link(&service, &link).await;
+            service.engine.traffic.links.closed(peer, host);
             service.engine.metrics.links.dec();
             drop(place);
         });

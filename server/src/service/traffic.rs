@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use mneme_host::clock;
-use mneme_net::Certificate;
+use mneme_net::{Certificate, Principal, Role};
 use mneme_proto::cache::{Fetched, FillPart, FillView, ShardAt};
 use mneme_proto::control::NodeResponse;
 use mneme_proto::frame::{PullView, PushView};
@@ -12,7 +12,7 @@ use mneme_proto::grant::Level;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::traffic::{Operation, TrafficPath, TrafficRequest};
 
-use super::{Background, Service};
+use super::{Background, Caller, Service};
 use crate::tables::{Table, access};
 use crate::traffic::Served;
 
@@ -28,34 +28,37 @@ impl Arrival {
         let at = clock::now();
         Self { path, at }
     }
+}
 
-    fn served(self, operation: Operation, bytes: usize) -> Served {
+impl<'a> Caller<'a> {
+    fn served(self, operation: Operation, bytes: usize) -> Served<'a> {
         Served {
+            client: self.certificate,
             operation,
-            path: self.path,
+            path: self.arrival.path,
             bytes,
-            took_ns: clock::since(self.at).as_nanos() as u64,
+            took_ns: clock::since(self.arrival.at).as_nanos() as u64,
         }
     }
 }
 
 impl<B: Background> Service<B> {
-    pub(super) fn count_pull(&self, arrival: Arrival, table: &Table, view: &PullView<'_>) {
-        let served = arrival.served(Operation::Pull, view.keys.len() * table.rules.row_bytes);
+    pub(super) fn count_pull(&self, caller: Caller<'_>, table: &Table, view: &PullView<'_>) {
+        let served = caller.served(Operation::Pull, view.keys.len() * table.rules.row_bytes);
         let groups = view.groups.iter().map(|g| (g.shard.get(), g.keys.get()));
         self.engine.traffic.count(table, served, groups);
     }
 
-    pub(super) fn count_push(&self, arrival: Arrival, table: &Table, view: &PushView<'_>) {
-        let served = arrival.served(Operation::Push, view.payload.len());
+    pub(super) fn count_push(&self, caller: Caller<'_>, table: &Table, view: &PushView<'_>) {
+        let served = caller.served(Operation::Push, view.payload.len());
         let parts = view.parts.iter().map(|p| (p.shard.get(), p.keys.get()));
         self.engine.traffic.count(table, served, parts);
     }
 
     /// The pieces of a cache's values count as pushed rows.
-    pub(super) fn count_fill(&self, arrival: Arrival, table: &Table, view: &FillView<'_>) {
+    pub(super) fn count_fill(&self, caller: Caller<'_>, table: &Table, view: &FillView<'_>) {
         let bytes = |part: &FillPart| part.bytes.get() as usize;
-        let served = arrival.served(Operation::Push, view.parts.iter().map(bytes).sum());
+        let served = caller.served(Operation::Push, view.parts.iter().map(bytes).sum());
         let pieces = |part| bytes(part).div_ceil(table.rules.row_bytes) as u32;
         let parts = view.parts.iter().map(|p| (p.shard.get(), pieces(p)));
         self.engine.traffic.count(table, served, parts);
@@ -65,7 +68,7 @@ impl<B: Background> Service<B> {
     /// their bytes, if there are any.
     pub(super) fn count_fetch(
         &self,
-        arrival: Arrival,
+        caller: Caller<'_>,
         table: &Table,
         shards: &[ShardAt],
         found: &[Option<Fetched>],
@@ -84,7 +87,7 @@ impl<B: Background> Service<B> {
         if rows == 0 {
             return None;
         }
-        let served = arrival.served(Operation::Pull, bytes);
+        let served = caller.served(Operation::Pull, bytes);
         self.engine.traffic.count(table, served, groups.into_iter());
         self.engine.metrics.pulled_rows.inc_by(rows);
         self.engine.metrics.pulled_bytes.inc_by(bytes as u64);
@@ -92,6 +95,8 @@ impl<B: Background> Service<B> {
     }
 
     /// Tables that the peer may not read are passed over, whether or not they exist (I-13).
+    /// It learns of another client only through the tables whose grants it may list, and of that
+    /// client's links only if it has the role `admin`.
     pub(super) async fn answer_traffic(
         &self,
         peer: &Certificate,
@@ -100,18 +105,36 @@ impl<B: Background> Service<B> {
         let engine = Arc::clone(&self.engine);
         let peer = peer.clone();
         self.in_background(async move {
-            let may_read = |table: &Arc<Table>| access::may(&peer, table, Level::Read);
-            let readable = |id| engine.tables.get(id).filter(may_read);
-            let TrafficRequest::Report(all) = request else {
-                let rates = engine.traffic.rates(|id| readable(id).is_some());
-                return Ok(NodeResponse::Traffic(rates));
+            let granted = |id, level| {
+                engine
+                    .tables
+                    .get(id)
+                    .filter(|table| access::may(&peer, table, level))
             };
-            for reads in &all {
-                if let Some(table) = readable(reads.table) {
-                    engine.traffic.report(&table, reads);
+            let own = peer.qualified();
+            Ok(match request {
+                TrafficRequest::Report(all) => {
+                    for reads in &all {
+                        if let Some(table) = granted(reads.table, Level::Read) {
+                            engine.traffic.report(&table, &own, reads);
+                        }
+                    }
+                    NodeResponse::Done
                 }
-            }
-            Ok(NodeResponse::Done)
+                TrafficRequest::Rates => {
+                    let is_shown = |id| granted(id, Level::Read).is_some();
+                    NodeResponse::Traffic(engine.traffic.rates(is_shown))
+                }
+                TrafficRequest::Clients => {
+                    let shows_links =
+                        |client: &Principal| own.role == Role::Admin || *client == own;
+                    let shows_rates = |client: &Principal, id| match *client == own {
+                        true => granted(id, Level::Read).is_some(),
+                        false => granted(id, Level::Admin).is_some(),
+                    };
+                    NodeResponse::Clients(engine.traffic.clients(shows_links, shows_rates))
+                }
+            })
         })
         .await
     }

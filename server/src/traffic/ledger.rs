@@ -3,18 +3,27 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use mneme_net::Principal;
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::limits::{READS_REPORTED_EVERY_MS, TRAFFIC_WINDOW_MS};
 use mneme_proto::traffic::{Flows, TableTraffic};
 use rustc_hash::FxHashMap;
 
+use super::clients::ClientRates;
 use crate::limits::{TRAFFIC_SLICES_MAX, TRAFFIC_TABLES_MAX};
+
+/// The traffic of one table, and each client's part of it.
+#[derive(Debug)]
+pub(super) struct Counts {
+    pub(super) total: TableTraffic,
+    pub(super) clients: Vec<(Principal, Flows)>,
+}
 
 /// Counts that are taken to be spread evenly over a time.
 #[derive(Debug)]
 struct Slice {
     during_ms: Range<u64>,
-    counts: TableTraffic,
+    counts: Counts,
 }
 
 /// A node's traffic since its start, and in slices for the time over which rates are taken.
@@ -35,7 +44,7 @@ impl Ledger {
     }
 
     /// Adds what the node has served since the last call.
-    pub(super) fn add_served(&mut self, all: Vec<TableTraffic>, now_ms: u64) {
+    pub(super) fn add_served(&mut self, all: Vec<Counts>, now_ms: u64) {
         let since_ms = self.collected_ms.min(now_ms.saturating_sub(1));
         self.collected_ms = now_ms;
         (self.recent).retain(|slice| slice.during_ms.end + TRAFFIC_WINDOW_MS > now_ms);
@@ -46,14 +55,14 @@ impl Ledger {
 
     /// Adds a client's report. It is spread over the time until the next report, so that a steady
     /// reader has a steady rate whenever it is asked for.
-    pub(super) fn add_reported(&mut self, counts: TableTraffic, now_ms: u64) {
+    pub(super) fn add_reported(&mut self, counts: Counts, now_ms: u64) {
         self.add(counts, now_ms..now_ms + READS_REPORTED_EVERY_MS);
     }
 
-    fn add(&mut self, counts: TableTraffic, during_ms: Range<u64>) {
-        self.of_node.add(&counts.flows, 1.0);
-        let total = self.of_tables.entry(counts.table).or_default();
-        total.add(&counts.flows, 1.0);
+    fn add(&mut self, counts: Counts, during_ms: Range<u64>) {
+        self.of_node.add(&counts.total.flows, 1.0);
+        let total = self.of_tables.entry(counts.total.table).or_default();
+        total.add(&counts.total.flows, 1.0);
         if self.recent.len() < TRAFFIC_SLICES_MAX {
             self.recent.push(Slice { during_ms, counts });
         }
@@ -64,22 +73,41 @@ impl Ledger {
         self.of_tables.retain(|table, _| keeps(*table));
     }
 
+    /// The counts in the window that ends with the last collection. Each comes with the factor that
+    /// turns it into its part of a rate per second.
+    fn window(&self) -> impl Iterator<Item = (&Counts, f64)> {
+        let window = self.collected_ms.saturating_sub(TRAFFIC_WINDOW_MS)..self.collected_ms;
+        self.recent.iter().filter_map(move |slice| {
+            let Range { start, end } = slice.during_ms;
+            let inside_ms = end.min(window.end).saturating_sub(start.max(window.start));
+            let weight = inside_ms as f64 * 1000.0 / ((end - start) * TRAFFIC_WINDOW_MS) as f64;
+            (inside_ms > 0).then_some((&slice.counts, weight))
+        })
+    }
+
+    /// The recent traffic in a second of each client at each table, as far as it is `shown`.
+    pub(super) fn client_rates(&self, shown: impl Fn(&Principal, TableId) -> bool) -> ClientRates {
+        let mut rates = ClientRates::default();
+        for (Counts { total, clients }, weight) in self.window() {
+            for (client, flows) in clients.iter().filter(|(of, _)| shown(of, total.table)) {
+                let sum = rates.entry((client.clone(), total.table)).or_default();
+                sum.add(flows, weight);
+            }
+        }
+        rates
+    }
+
     /// The traffic in a second of the window that ends with the last collection. Of too many tables
     /// the busiest are returned.
     pub(super) fn rates(&self, shown: impl Fn(TableId) -> bool) -> Vec<TableTraffic> {
-        let window = self.collected_ms.saturating_sub(TRAFFIC_WINDOW_MS)..self.collected_ms;
         let mut sums = FxHashMap::<TableId, (Flows, BTreeMap<ShardIndex, f64>)>::default();
-        for Slice { during_ms, counts } in &self.recent {
-            let from = during_ms.start;
-            let to = during_ms.end;
-            let inside_ms = to.min(window.end).saturating_sub(from.max(window.start));
-            if inside_ms == 0 || !shown(counts.table) {
-                continue;
-            }
-            let weight = inside_ms as f64 * 1000.0 / ((to - from) * TRAFFIC_WINDOW_MS) as f64;
-            let (flows, shards) = sums.entry(counts.table).or_default();
-            flows.add(&counts.flows, weight);
-            for (shard, rows) in &counts.shards {
+        for (counts, weight) in self
+            .window()
+            .filter(|(counts, _)| shown(counts.total.table))
+        {
+            let (flows, shards) = sums.entry(counts.total.table).or_default();
+            flows.add(&counts.total.flows, weight);
+            for (shard, rows) in &counts.total.shards {
                 *shards.entry(*shard).or_default() += weight * rows;
             }
         }
@@ -107,14 +135,16 @@ mod tests {
 
     const START_MS: u64 = 50_000;
 
-    fn counts(table: u64, rows: usize) -> TableTraffic {
+    fn counts(table: u64, rows: usize) -> Counts {
         let mut flows = Flows::default();
         (flows.of(Operation::Pull, TrafficPath::Tcp)).count(rows, 8 * rows, 1000);
-        TableTraffic {
+        let total = TableTraffic {
             table: TableId(table),
             flows,
             shards: vec![(ShardIndex(3), rows as f64)],
-        }
+        };
+        let clients = Vec::new();
+        Counts { total, clients }
     }
 
     fn rate(ledger: &Ledger) -> u64 {

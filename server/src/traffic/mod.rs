@@ -1,29 +1,35 @@
-//! The node's counts of pulls and pushes by table, path and shard.
+//! The node's counts of pulls and pushes by table, path, shard and client.
 //!
 //! Each serving thread counts under a lock that it shares with no other. These counts are collected
 //! into a [`Ledger`] at every tick and whenever somebody asks. Clients report the rows that they
 //! read in place or by READ, which the node never sees.
 
+mod clients;
 mod exposition;
 mod ledger;
 
 use std::sync::{Mutex, MutexGuard};
 
 use mneme_host::sync::lock;
+use mneme_net::{Certificate, Principal};
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::limits::LATENCY_BUCKETS;
-use mneme_proto::traffic::{DirectReads, Flows, Operation, TableTraffic, TrafficPath};
+use mneme_proto::traffic::{
+    ClientTraffic, DirectReads, Flows, Operation, TableTraffic, TrafficPath,
+};
 use rustc_hash::FxHashMap;
 
 use crate::clock::now_ms;
 use crate::contention::stripe;
-use crate::limits::COUNTER_STRIPES;
+use crate::limits::{COUNTER_STRIPES, TRAFFIC_CLIENTS_COUNTED_MAX};
 use crate::tables::Table;
-use ledger::Ledger;
+use clients::ClientLinks;
+use ledger::{Counts, Ledger};
 
 /// A pull or push that was answered.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Served {
+pub(crate) struct Served<'a> {
+    pub(crate) client: &'a Certificate,
     pub(crate) operation: Operation,
     pub(crate) path: TrafficPath,
     pub(crate) bytes: usize,
@@ -36,6 +42,7 @@ struct Pending {
     flows: Flows,
     /// Rows by shard index.
     shards: Vec<u64>,
+    clients: FxHashMap<Certificate, Flows>,
 }
 
 /// One thread's counts, in cache lines of their own.
@@ -48,6 +55,7 @@ struct Stripe(Mutex<FxHashMap<TableId, Pending>>);
 pub(crate) struct Traffic {
     stripes: Box<[Stripe]>,
     ledger: Mutex<Ledger>,
+    pub(crate) links: ClientLinks,
 }
 
 impl Default for Traffic {
@@ -55,6 +63,7 @@ impl Default for Traffic {
         Self {
             stripes: (0..COUNTER_STRIPES).map(|_| Stripe::default()).collect(),
             ledger: Mutex::new(Ledger::new(now_ms())),
+            links: ClientLinks::default(),
         }
     }
 }
@@ -64,7 +73,7 @@ impl Traffic {
     pub(crate) fn count(
         &self,
         table: &Table,
-        served: Served,
+        served: Served<'_>,
         groups: impl Iterator<Item = (u32, u32)>,
     ) {
         let mut own = lock(&self.stripes[stripe()].0);
@@ -77,15 +86,23 @@ impl Traffic {
                 rows += keys as usize;
             }
         }
-        let tally = pending.flows.of(served.operation, served.path);
-        tally.count(rows, served.bytes, served.took_ns);
+        let count_in = |flows: &mut Flows| {
+            let tally = flows.of(served.operation, served.path);
+            tally.count(rows, served.bytes, served.took_ns);
+        };
+        count_in(&mut pending.flows);
+        if let Some(flows) = pending.clients.get_mut(served.client) {
+            count_in(flows);
+        } else if pending.clients.len() < TRAFFIC_CLIENTS_COUNTED_MAX {
+            count_in(pending.clients.entry(served.client.clone()).or_default());
+        }
     }
 
     /// Counts what a client says that it has read of a table.
-    pub(crate) fn report(&self, table: &Table, reads: &DirectReads) {
+    pub(crate) fn report(&self, table: &Table, client: &Principal, reads: &DirectReads) {
         let exists = |(shard, _): &&(ShardIndex, u64)| (shard.0 as usize) < table.places.len();
         let shards = reads.shards.iter().take(table.places.len()).filter(exists);
-        let mut counts = TableTraffic {
+        let mut total = TableTraffic {
             table: table.id,
             flows: Flows::default(),
             shards: shards.map(|(at, rows)| (*at, *rows as f64)).collect(),
@@ -94,13 +111,14 @@ impl Traffic {
             true => TrafficPath::RdmaRead,
             false => TrafficPath::InPlace,
         };
-        let tally = counts.flows.of(Operation::Pull, path);
-        tally.rows = counts.shards.iter().map(|(_, rows)| rows).sum();
+        let tally = total.flows.of(Operation::Pull, path);
+        tally.rows = total.shards.iter().map(|(_, rows)| rows).sum();
         tally.bytes = tally.rows * table.rules.row_bytes as f64;
         tally.seconds = reads.total_ns as f64 * 1e-9;
         let latencies = reads.latencies.iter().take(LATENCY_BUCKETS);
         tally.latencies = latencies.map(|count| *count as f64).collect();
-        lock(&self.ledger).add_reported(counts, now_ms());
+        let clients = vec![(client.clone(), total.flows.clone())];
+        lock(&self.ledger).add_reported(Counts { total, clients }, now_ms());
     }
 
     /// Moves the threads' counts into the ledger, and returns that.
@@ -110,11 +128,14 @@ impl Traffic {
             let taken = std::mem::take(&mut *lock(&stripe.0));
             all.extend(taken.into_iter().map(|(table, pending)| {
                 let used = (0..).zip(pending.shards).filter(|(_, rows)| *rows > 0);
-                TableTraffic {
+                let total = TableTraffic {
                     table,
                     flows: pending.flows,
                     shards: (used.map(|(at, rows)| (ShardIndex(at), rows as f64))).collect(),
-                }
+                };
+                let clients = pending.clients.into_iter();
+                let clients = clients.map(|(of, flows)| (of.qualified(), flows)).collect();
+                Counts { total, clients }
             }));
         }
         ledger.add_served(all, now_ms());
@@ -129,6 +150,17 @@ impl Traffic {
     /// The recent traffic in a second, of the tables that are `shown`.
     pub(crate) fn rates(&self, shown: impl Fn(TableId) -> bool) -> Vec<TableTraffic> {
         self.collect().rates(shown)
+    }
+
+    /// The busiest clients. The two functions say whose links may be shown, and whose traffic at
+    /// which table.
+    pub(crate) fn clients(
+        &self,
+        shows_links: impl Fn(&Principal) -> bool,
+        shows_rates: impl Fn(&Principal, TableId) -> bool,
+    ) -> Vec<ClientTraffic> {
+        let rates = self.collect().client_rates(shows_rates);
+        self.links.list(rates, shows_links)
     }
 
     /// The totals as Prometheus text. `tables` get series of their own, with the labels tenant and

@@ -168,6 +168,34 @@ fn a_client_sees_its_tables_and_their_reads_in_place() {
         assert!(!own.body.contains("\"ann\"") && !other.body.contains("secret"));
     }
 
+    // Who uses a table is told only to its admins, and from where only to those of the cluster.
+    let [own] = &top["clients"].as_array().unwrap()[..] else {
+        panic!("{top}");
+    };
+    assert_eq!(own["name"], "ann");
+    assert_eq!(own["hosts"], json!(["127.0.0.1"]));
+    assert_eq!(own["tables"], json!([]));
+    trio.mneme().ok("grant shown ann admin");
+    let busiest = |report: &dyn Fn() -> Value| {
+        wait_for(SOON, "the busiest client", || {
+            shown.assign(&keys, &[1.0; 200]);
+            secret.assign(&keys, &[2.0; 200]);
+            assert_eq!(shown.pull(&keys), [1.0; 200]);
+            let client = report()["clients"][0].clone();
+            let pushes = client["pushed_rows_per_s"].as_f64() > Some(0.0);
+            (pushes && client["paths"].to_string().contains("in-place")).then_some(client)
+        })
+    };
+    let for_ann = busiest(&|| page.json("/api/clients?"));
+    assert_eq!(for_ann["tables"][0]["name"], "shown");
+    let pushed = |of: &Value| of["pushed_rows_per_s"].as_f64().unwrap();
+    assert!((pushed(&for_ann) - pushed(&for_ann["tables"][0])).abs() < 0.1);
+    assert_eq!(for_ann["hosts"], json!([]));
+    let for_admin = busiest(&|| trio.mneme().json("top"));
+    assert!(for_admin["tables"].to_string().contains("secret"));
+    assert_eq!(for_admin["hosts"], json!(["127.0.0.1"]));
+    assert_eq!(page.json("/api/clients?node=none&")["matching"], 0);
+
     trio.servers[0].kill();
     wait_until(SOON, "the news", || {
         let problems = page.json("/api/overview?")["problems"].to_string();

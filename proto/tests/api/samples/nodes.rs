@@ -203,6 +203,7 @@ pub fn node_responses() -> Vec<NodeResponse> {
         NodeResponse::IdleRows(79),
         NodeResponse::Scrubbed(Default::default()),
         NodeResponse::ViewLease { ms: 83 },
+        NodeResponse::Clients(vec![Default::default()]),
     ]
 }
 
