@@ -6,8 +6,8 @@ use std::sync::{Arc, OnceLock};
 
 use ::mneme_client::{ClientError, ClientSettings, PathChoice, Refusal, blocking};
 
-use crate::background::{Background, RUNS_CALLBACKS};
-use crate::error::{Error, MNEME_ERROR_NO_TABLE, MNEME_ERROR_OTHER, Result};
+use crate::background::{Callbacks, InFlight, RUNS_CALLBACKS, no_thread};
+use crate::error::{Error, MNEME_ERROR_NO_TABLE, Result};
 use crate::foreign;
 use crate::handle::{self, Handle};
 use crate::push_queue::PushQueue;
@@ -87,7 +87,7 @@ fn settings(file: Option<&str>, text: Option<&str>, path: u32) -> Result<ClientS
         MNEME_PATH_RDMA => PathChoice::Rdma,
         other => return Err(Error::unknown("path", other, "MNEME_PATH_")),
     };
-    // The background's client reads the certificate later, and a daemon changes its directory.
+    // The certificate may be read again later, and a daemon changes its directory.
     if let Ok(identity) = std::path::absolute(&settings.config.identity) {
         settings.config.identity = identity;
     }
@@ -99,31 +99,29 @@ fn settings(file: Option<&str>, text: Option<&str>, path: u32) -> Result<ClientS
 pub struct Connection {
     pub client: blocking::Client,
     pub pushes: PushQueue,
-    settings: ClientSettings,
-    background: OnceLock<Background>,
+    /// The background pulls.
+    pub jobs: Arc<InFlight>,
+    callbacks: OnceLock<Callbacks>,
 }
 
 impl Connection {
     fn open(settings: ClientSettings) -> Result<Arc<Self>> {
         handle::watch_forks()?;
         Ok(Arc::new(Self {
-            client: blocking::Client::connect_with_settings(settings.clone())?,
+            client: blocking::Client::connect_with_settings(settings)?,
             pushes: PushQueue::default(),
-            settings,
-            background: OnceLock::new(),
+            jobs: Arc::default(),
+            callbacks: OnceLock::new(),
         }))
     }
 
-    /// Starts the background's threads at the first call.
-    pub fn background(&self) -> Result<&Background> {
-        if let Some(background) = self.background.get() {
-            return Ok(background);
+    /// Starts the thread for callbacks at the first call.
+    pub fn callbacks(&self) -> Result<&Callbacks> {
+        if let Some(callbacks) = self.callbacks.get() {
+            return Ok(callbacks);
         }
-        let started =
-            Background::start(self.settings.clone(), self.client.push_order()).map_err(|why| {
-                Error::new(MNEME_ERROR_OTHER, format!("cannot start a thread: {why}"))
-            })?;
-        Ok(self.background.get_or_init(|| started))
+        let started = Callbacks::start().map_err(no_thread)?;
+        Ok(self.callbacks.get_or_init(|| started))
     }
 
     /// The error of opening a "table" or a "cache". It names the tenant in which there was none.
@@ -131,7 +129,7 @@ impl Connection {
         let Some(Refusal::UnknownTable { table }) = error.refusal() else {
             return error.into();
         };
-        let own = (&*self.settings.config.tenant, &**table);
+        let own = (&*self.client.config().tenant, &**table);
         let (tenant, name) = table.split_once('/').unwrap_or(own);
         let message = format!("no {kind} '{name}' in tenant '{tenant}': see `mneme {kind} list`");
         Error::new(MNEME_ERROR_NO_TABLE, message)
@@ -141,7 +139,8 @@ impl Connection {
 impl Drop for Connection {
     fn drop(&mut self) {
         while self.pushes.flush().is_some() {}
-        let callback_thread = self.background.take().map(Background::close);
+        self.jobs.wait_for_earlier();
+        let callback_thread = self.callbacks.take().map(|callbacks| callbacks.thread);
         self.client.clone().close();
         if let Some(thread) = callback_thread.filter(|_| !RUNS_CALLBACKS.get()) {
             let _ = thread.join();

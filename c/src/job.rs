@@ -8,9 +8,10 @@ use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 
+use mneme_host::sync::lock;
 use tokio::sync::Notify;
 
-use crate::background::{RUNS_CALLBACKS, catch_panic, drop_on_new_thread, lock, wait_until};
+use crate::background::{RUNS_CALLBACKS, catch_panic, drop_on_new_thread, no_thread, wait_until};
 use crate::client::Connection;
 use crate::error::{Error, MNEME_ERROR_CANCELLED, Result, boundary, code_of};
 use crate::foreign;
@@ -226,9 +227,9 @@ pub fn start(
             "give `job`, a word or a callback, to learn of the pull's end",
         ));
     }
-    let background = table.connection.background()?;
-    let permit = background.jobs.acquire(JOBS_MAX);
-    let opening = background.open(&table.inner, &table.twin, pull.options.deadline);
+    let spawn = table.connection.client.spawner().map_err(no_thread)?;
+    let callbacks = table.connection.callbacks()?.queue.clone();
+    let permit = table.connection.jobs.acquire(JOBS_MAX);
     let progress = Arc::<Progress>::default();
     if let Some(slot) = slot {
         slot.set(Job {
@@ -238,12 +239,9 @@ pub fn start(
     }
     completion.set_word(0);
     let format = Arc::clone(&table.format);
-    let pulling = async move {
-        let (table, time_left) = opening.await?;
-        pull.run_async(&table, &format, &keys, time_left).await
-    };
-    let callbacks = background.callbacks.clone();
-    background.runtime.spawn(async move {
+    let inner = table.inner.to_async();
+    spawn(Box::pin(async move {
+        let pulling = pull.run_async(&inner, &format, &keys);
         let outcome = catch_panic(unless_cancelled(&progress.cancel, pulling))
             .await
             .flatten();
@@ -261,7 +259,7 @@ pub fn start(
             }));
         }
         drop(permit);
-    });
+    }));
     Ok(())
 }
 

@@ -16,7 +16,7 @@
 //! * `error`, `client`, `table`, `pull`, `job`, `push`, `engram`, `view`, `cache`: the sections of
 //!   the header.
 //! * `foreign`: checks pointers and turns them into references. `handle`: handles, and forks.
-//! * `background`, `push_queue`: the threads and the client of background calls, in safe code.
+//! * `background`, `push_queue`: callbacks and background pushes, in safe code.
 
 #![allow(non_camel_case_types, reason = "exported types have their names in C")]
 

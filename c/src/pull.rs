@@ -3,7 +3,6 @@
 use std::cell::RefCell;
 use std::ffi::{c_int, c_void};
 use std::ptr::NonNull;
-use std::time::Duration;
 
 use mneme_client::{Missing, PartialPull, PullOptions, Status, TablePull};
 use zerocopy::FromBytes;
@@ -307,11 +306,8 @@ impl Pull {
     }
 
     fn run_in(&mut self, table: &Table, keys: &[u64], scratch: &mut Scratch) -> Result {
-        let Self {
-            options,
-            is_partial,
-            ..
-        } = *self;
+        let options = self.options;
+        let is_partial = self.is_partial;
         let (rows, statuses) = self.buffers(&table.format, scratch);
         let mut partial = None;
         match is_partial {
@@ -322,20 +318,15 @@ impl Pull {
         Ok(())
     }
 
-    /// Pulls through the background's client.
+    /// Pulls within a job.
     pub async fn run_async(
         mut self,
         table: &mneme_client::Table,
         format: &RowFormat,
         keys: &[u64],
-        time_left: Duration,
     ) -> Result {
-        self.options.deadline = Some(time_left);
-        let Self {
-            options,
-            is_partial,
-            ..
-        } = self;
+        let options = self.options;
+        let is_partial = self.is_partial;
         let mut scratch = Scratch::new();
         let (rows, statuses) = self.buffers(format, &mut scratch);
         let mut partial = None;

@@ -67,13 +67,8 @@ pub unsafe extern "C" fn mneme_push(
         let table = handle::get("table", table)?;
         let keys = foreign::slice("keys", keys, count)?;
         let bytes = foreign::slice("values", values.cast(), values_bytes)?;
-        let push = check(
-            &table.format,
-            mode,
-            keys,
-            bytes,
-            &foreign::options("options", options)?,
-        )?;
+        let options = foreign::options("options", options)?;
+        let push = check(&table.format, mode, keys, bytes, &options)?;
         table.pushes.wait_for_earlier();
         let values = (push.values)(bytes);
         let pushed = table
@@ -86,8 +81,7 @@ pub unsafe extern "C" fn mneme_push(
 /// Copies a push and applies it in the background. Pushes of a client to one key keep their order.
 /// `mneme_flush` tells the result. If this call fails, nothing was queued.
 ///
-/// It waits for room, and up to the deadline for the catalogue if the handle has not warmed up.
-/// The push then has its whole deadline.
+/// It waits for room. The push then has its whole deadline.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn mneme_push_async(
     table: *const mneme_table,
@@ -103,13 +97,8 @@ pub unsafe extern "C" fn mneme_push_async(
         let table = handle::get("table", table)?;
         let keys = foreign::slice("keys", keys, count)?;
         let bytes = foreign::slice("values", values.cast(), values_bytes)?;
-        let push = check(
-            &table.format,
-            mode,
-            keys,
-            bytes,
-            &foreign::options("options", options)?,
-        )?;
+        let options = foreign::options("options", options)?;
+        let push = check(&table.format, mode, keys, bytes, &options)?;
         table.connection.pushes.submit(table, &push)
     })
 }

@@ -3,14 +3,12 @@
 #![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, VecDeque};
-use std::pin::pin;
 use std::sync::{Arc, Mutex};
-use std::task::Poll;
 
 use mneme_client::{ClientError, PushFailure, PushMode, PushSettings, TableId, Values};
-use tokio::sync::oneshot;
+use mneme_host::sync::lock;
 
-use crate::background::{InFlight, catch_panic, lock};
+use crate::background::{InFlight, catch_panic, no_thread};
 use crate::error::{Error, MNEME_ERROR_LIMIT, Result};
 use crate::limits::{PUSH_FAILURES_MAX, PUSHES_MAX};
 use crate::table::Table;
@@ -56,8 +54,6 @@ pub struct PushQueue {
     /// Each table has its own limit, so that a stalled one does not hold up the others.
     tables: Mutex<BTreeMap<TableId, Arc<InFlight>>>,
     failures: Arc<Mutex<VecDeque<Failure>>>,
-    /// Closes when the newest push has begun.
-    newest: Mutex<Option<oneshot::Receiver<()>>>,
 }
 
 impl PushQueue {
@@ -68,17 +64,14 @@ impl PushQueue {
         Arc::clone(tables.entry(id).or_default())
     }
 
-    /// Opens the table first, while the caller still has the values: only a push that has begun
-    /// can be resumed.
+    /// Waits for room, copies the push and starts it.
     pub fn submit(&self, table: &Table, push: &Push<'_>) -> Result {
         let failed = lock(&self.failures).len();
         if failed >= PUSH_FAILURES_MAX {
             let message = format!("{failed} background pushes have failed: call mneme_flush");
             return Err(Error::new(MNEME_ERROR_LIMIT, message));
         }
-        let background = table.connection.background()?;
-        let opening = background.open(&table.inner, &table.twin, push.settings.options.deadline);
-        let (twin, _) = background.runtime.block_on(opening)?;
+        let spawn = table.connection.client.spawner().map_err(no_thread)?;
         let permits = (
             table.pushes.acquire(PUSHES_MAX),
             self.in_flight.acquire(usize::MAX),
@@ -87,25 +80,14 @@ impl PushQueue {
         let settings = push.settings.clone();
         let keys = push.keys.to_vec();
         let bytes = push.bytes.to_vec();
-        let (beginning, begun) = oneshot::channel();
-        let previous = lock(&self.newest).replace(begun);
+        let inner = table.inner.to_async();
         let pushing = async move {
-            if let Some(previous) = previous {
-                let _ = previous.await;
-            }
-            let mut call = pin!(twin.push_with_settings(mode, &keys, values(&bytes), &settings));
-            // The first poll puts the push into the client's order, and starts its deadline.
-            let first = futures::poll!(call.as_mut());
-            drop(beginning);
-            let pushed = match first {
-                Poll::Ready(pushed) => pushed,
-                Poll::Pending => call.await,
-            };
-            pushed.map_err(Failure::from)
+            let call = inner.push_with_settings(mode, &keys, values(&bytes), &settings);
+            call.await.map_err(Failure::from)
         };
         let failures = Arc::clone(&self.failures);
         let name = Arc::clone(&table.name);
-        background.runtime.spawn(async move {
+        spawn(Box::pin(async move {
             if let Err(mut failure) = catch_panic(pushing).await.map_err(Failure::from).flatten() {
                 // The errors of resumable pushes name their table already.
                 if failure.resumable.is_none() {
@@ -114,7 +96,7 @@ impl PushQueue {
                 lock(&failures).push_back(failure);
             }
             drop(permits);
-        });
+        }));
         Ok(())
     }
 

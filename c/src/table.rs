@@ -4,7 +4,6 @@ use std::ffi::{CString, c_char, c_int};
 use std::sync::Arc;
 
 use ::mneme_client::{Dtype, RowSchema, TableKind, TableState, blocking, string_key};
-use tokio::sync::OnceCell;
 
 use crate::background::InFlight;
 use crate::client::{Connection, mneme_client};
@@ -132,8 +131,6 @@ pub unsafe extern "C" fn mneme_string_key(
 
 pub struct Table {
     pub inner: blocking::Table,
-    /// The same table in the background's client.
-    pub twin: Arc<OnceCell<::mneme_client::Table>>,
     /// The background pushes through all handles of this table.
     pub pushes: Arc<InFlight>,
     /// As errors give it.
@@ -160,7 +157,6 @@ impl Table {
             pushes: connection.pushes.of_table(inner.id()),
             name: connection.client.name_in_errors(&inner.spec()).into(),
             inner,
-            twin: Arc::default(),
             plane_names: names.map(Result::unwrap_or_default).collect(),
             format: Arc::new(RowFormat {
                 row_bytes: schema.row_bytes() as usize,

@@ -76,12 +76,11 @@ void queued_push(void) {
     ask("resume");
 }
 
+/* The first background call needs no map of its own, so a silent catalogue does not refuse it. */
 void cold_push(void) {
     ask("pause");
-    FAILS(UNAVAILABLE, "catalogue", push_async(items, BRIEF_US));
-    OK(mneme_flush(client, NULL));
-    ask("resume");
     OK(push_async(items, 0));
+    ask("resume");
     OK(mneme_flush(client, NULL));
 }
 

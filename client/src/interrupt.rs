@@ -1,12 +1,11 @@
 //! Lets the thread that waits in a blocking call cancel that call, for example on Ctrl-C.
 
 use std::fmt;
-use std::future::poll_fn;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::Poll;
 
-use tokio::time::{Instant, interval_at};
+use tokio::runtime::Runtime;
+use tokio::time::timeout;
 
 use crate::config::ClientConfig;
 use crate::error::ClientError;
@@ -80,36 +79,42 @@ impl Interrupts {
     fn shall_end(&self) -> bool {
         self.0.is_some_and(|plain| plain.0()) || self.1.as_ref().is_some_and(|shared| shared.0())
     }
-}
 
-/// Runs `call`, and cancels it as soon as `interrupt` fires. Only calls that have to wait poll the
-/// interrupt, so a call that completes at once needs no timer.
-///
-/// # Errors
-/// [`ClientError::Interrupted`], and the call's own.
-pub(crate) async fn interruptible<T>(
-    interrupt: &Interrupts,
-    call: impl Future<Output = Result<T, ClientError>>,
-) -> Result<T, ClientError> {
-    if matches!(interrupt, Interrupts(None, None)) {
-        return call.await;
-    }
-    let mut call = pin!(call);
-    let mut ticks = None;
-    poll_fn(|cx| {
-        if let Poll::Ready(done) = call.as_mut().poll(cx) {
-            return Poll::Ready(done);
+    /// Runs `call` until it ends or an interrupt fires. Interrupts are polled outside the runtime,
+    /// so a signal handler of Python may wait for background calls, or make calls of its own.
+    ///
+    /// # Errors
+    /// [`ClientError::Interrupted`], and the call's own.
+    pub(crate) fn block_on<T>(
+        &self,
+        runtime: &Runtime,
+        call: impl Future<Output = Result<T, ClientError>>,
+    ) -> Result<T, ClientError> {
+        if matches!(self, Self(None, None)) {
+            return block_on(runtime, call);
         }
-        let ticks = ticks
-            .get_or_insert_with(|| interval_at(Instant::now() + INTERRUPT_EVERY, INTERRUPT_EVERY));
-        while ticks.poll_tick(cx).is_ready() {
-            if interrupt.shall_end() {
-                return Poll::Ready(Err(ClientError::Interrupted));
+        // A call that is dropped may spawn tasks.
+        let _within = runtime.enter();
+        let mut call = pin!(call);
+        loop {
+            match block_on(runtime, timeout(INTERRUPT_EVERY, call.as_mut())) {
+                Ok(output) => return output,
+                Err(_) if self.shall_end() => return Err(ClientError::Interrupted),
+                Err(_) => {}
             }
         }
-        Poll::Pending
-    })
-    .await
+    }
+}
+
+/// Like [`Runtime::block_on`], but the scheduler is compiled once instead of once for each call.
+pub(crate) fn block_on<T>(runtime: &Runtime, future: impl Future<Output = T>) -> T {
+    let mut output = None;
+    {
+        let running: Pin<&mut dyn Future<Output = ()>> =
+            pin!(async { output = Some(future.await) });
+        runtime.block_on(running);
+    }
+    output.expect("the future has ended")
 }
 
 #[cfg(test)]
@@ -120,40 +125,35 @@ mod tests {
     use super::*;
 
     /// A call that never completes is cancelled when the interrupt is polled for the third time.
-    #[tokio::test]
-    async fn a_call_that_waits_is_ended_when_asked() {
+    #[test]
+    fn a_call_that_waits_is_ended_when_asked() {
         static ASKED: AtomicU32 = AtomicU32::new(0);
         let third = Interrupt(|| ASKED.fetch_add(1, Ordering::Relaxed) == 2);
-        let begun = Instant::now();
-        let ended = interruptible::<()>(&Interrupts(Some(third), None), pending()).await;
+        let begun = std::time::Instant::now();
+        let ended =
+            Interrupts(Some(third), None).block_on::<()>(&Runtime::new().unwrap(), pending());
         assert!(matches!(ended, Err(ClientError::Interrupted)));
         assert!(begun.elapsed() >= 3 * INTERRUPT_EVERY);
     }
 
-    #[tokio::test]
-    async fn an_interrupt_holds_state() {
+    #[test]
+    fn an_interrupt_holds_state() {
         let asked = Arc::new(AtomicU32::new(0));
         let counted = Arc::clone(&asked);
         let second = SharedInterrupt::new(move || counted.fetch_add(1, Ordering::Relaxed) == 1);
-        let ended = interruptible::<()>(&Interrupts(None, Some(second)), pending()).await;
+        let ended =
+            Interrupts(None, Some(second)).block_on::<()>(&Runtime::new().unwrap(), pending());
         assert!(matches!(ended, Err(ClientError::Interrupted)));
         assert_eq!(asked.load(Ordering::Relaxed), 2);
     }
 
-    #[tokio::test]
-    async fn a_call_that_is_done_is_not_asked_about() {
+    #[test]
+    fn a_call_that_is_done_is_not_asked_about() {
         let never = Interrupt(|| unreachable!("the call is done"));
-        assert_eq!(
-            interruptible(&Interrupts(Some(never), None), ready(Ok(5)))
-                .await
-                .ok(),
-            Some(5)
-        );
-        assert_eq!(
-            interruptible(&Interrupts(None, None), ready(Ok(6)))
-                .await
-                .ok(),
-            Some(6)
-        );
+        for interrupt in [Some(never), None] {
+            let ended =
+                Interrupts(interrupt, None).block_on(&Runtime::new().unwrap(), ready(Ok(5)));
+            assert_eq!(ended.ok(), Some(5));
+        }
     }
 }

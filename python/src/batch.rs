@@ -231,7 +231,7 @@ impl Batch {
                 pulls.push(TablePull::f32(opened.table(py)?, keys.lend(), out).options(options));
                 origins.push(opened);
             }
-            let client = &first.links(py)?.client;
+            let client = first.live.own(py)?;
             for (pulled, opened) in py.detach(|| client.pull_many(pulls)).iter().zip(origins) {
                 let Err(error) = pulled else { continue };
                 let exception = opened.origin().exception(py, error);

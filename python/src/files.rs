@@ -77,10 +77,8 @@ pub fn import_file(
     let import = options.import(&name, path);
     let import = import.map_err(|line| errors::plain(py, "InvalidError", line))?;
     let live = link.live(py)?;
-    let Some(links) = live.links() else {
-        return Err(errors::plain(py, "MnemeError", "the process was forked"));
-    };
-    let imported = py.detach(|| import.deadline(deadline).run(&links.client));
+    let client = live.own(py)?;
+    let imported = py.detach(|| import.deadline(deadline).run(client));
     json(
         py,
         &imported.map_err(|error| import_error(py, &name, error))?,
@@ -147,10 +145,8 @@ pub fn import_engram(
         .map_err(|error| errors::plain(py, "InvalidError", error))?
         .deadline(deadline_of(py, deadline)?);
     let live = link.live(py)?;
-    let Some(links) = live.links() else {
-        return Err(errors::plain(py, "MnemeError", "the process was forked"));
-    };
-    let imported = py.detach(|| import.run(&links.client));
+    let client = live.own(py)?;
+    let imported = py.detach(|| import.run(client));
     json(
         py,
         &imported.map_err(|error| import_error(py, name, error))?,
@@ -171,11 +167,9 @@ pub fn export_file(
 ) -> PyResult<String> {
     let deadline = deadline_of(py, deadline)?;
     let live = link.live(py)?;
-    let Some(links) = live.links() else {
-        return Err(errors::plain(py, "MnemeError", "the process was forked"));
-    };
+    let client = live.own(py)?;
     let exported = py.detach(|| {
-        let table = links.client.table(name)?;
+        let table = client.table(name)?;
         Export::new(path)
             .state(state)
             .min_count(min_count)
@@ -207,10 +201,8 @@ pub fn publish_from(
         .replace_previous(replace_previous);
     let publish = publish.deadline(deadline_of(py, deadline)?);
     let live = link.live(py)?;
-    let Some(links) = live.links() else {
-        return Err(errors::plain(py, "MnemeError", "the process was forked"));
-    };
-    let published = py.detach(|| publish.run(&links.client));
+    let client = live.own(py)?;
+    let published = py.detach(|| publish.run(client));
     json(
         py,
         &published.map_err(|error| import_error(py, name, error))?,

@@ -7,6 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use pyo3::exceptions::PyOSError;
 use pyo3::prelude::*;
 
+use crate::errors;
+
 /// Forks between the process that loaded the module and this one.
 static FORKS: AtomicU64 = AtomicU64::new(0);
 
@@ -60,6 +62,12 @@ impl<T> ProcessLocal<T> {
     /// The value, unless this process inherited it.
     pub fn get(&self) -> Option<&T> {
         self.value.as_ref().filter(|_| self.is_own())
+    }
+
+    /// The value, or a `MnemeError` if this process inherited it.
+    pub fn own(&self, py: Python<'_>) -> PyResult<&T> {
+        let forked = || errors::plain(py, "MnemeError", "the process was forked in this call");
+        self.get().ok_or_else(forked)
     }
 
     fn is_own(&self) -> bool {

@@ -1,22 +1,21 @@
 //! One client of a cluster: its configuration, and the links that this process has made with it.
 
-use std::collections::HashMap;
 use std::ffi::OsString;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mneme_admin::limits::LONG_STEP_DEADLINE;
 use mneme_admin::reports::{Description, Recovery, Scrub, Status, TableLine, Verification};
 use mneme_client::{CONFIG_VARIABLE, ClientError, ClientSettings, Level, TENANT_DEFAULT, blocking};
-use mneme_proto::ids::{TableGeneration, TableId};
+use mneme_host::sync::lock;
+use mneme_proto::ids::TableGeneration;
 use numpy::PyUntypedArray;
 use pyo3::prelude::*;
 use serde::Serialize;
 
 use crate::errors::{self, SIGNALS};
 use crate::fork::ProcessLocal;
-use crate::jobs::{Background, BackgroundTable};
 use crate::registered::Registration;
 use crate::spec::Wanted;
 use crate::table::deadline_of;
@@ -40,78 +39,28 @@ enum Connection {
     Closed,
 }
 
-/// A client's links, bound to the process that made them.
-#[derive(Debug)]
-pub struct Live(ProcessLocal<Links>);
-
-#[derive(Debug)]
-pub struct Links {
-    pub client: blocking::Client,
-    settings: ClientSettings,
-    background: OnceLock<Background>,
-    /// The background tables that have a handle or a call in flight.
-    background_tables: Mutex<HashMap<TableId, Weak<BackgroundTable>>>,
-}
-
-impl Links {
-    /// The client of background calls, which has links of its own: they go on between calls.
-    ///
-    /// # Errors
-    /// The operating system cannot start the background thread.
-    pub fn background(&self) -> std::io::Result<&Background> {
-        if let Some(there) = self.background.get() {
-            return Ok(there);
-        }
-        let made = Background::new(self.settings.clone(), self.client.push_order())?;
-        Ok(self.background.get_or_init(|| made))
-    }
-
-    /// The background state of a table. All its handles share it, so that their pushes stay in
-    /// order.
-    pub fn background_table(&self, id: TableId) -> Arc<BackgroundTable> {
-        let mut all = self
-            .background_tables
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        all.get(&id).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let table = Arc::default();
-            all.retain(|_, table| table.strong_count() > 0);
-            all.insert(id, Arc::downgrade(&table));
-            table
-        })
-    }
-}
-
-impl Live {
-    /// The links, unless they are those of a parent process.
-    pub fn links(&self) -> Option<&Links> {
-        self.0.get()
-    }
-}
+/// A connected client, bound to the process that connected it.
+pub type Live = ProcessLocal<blocking::Client>;
 
 impl Link {
-    fn lock(&self) -> MutexGuard<'_, Connection> {
-        self.live.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The links of this process; a forked child makes its own at the first call.
     ///
     /// # Errors
     /// The client is closed, or connecting fails.
     pub fn live(&self, py: Python<'_>) -> PyResult<Arc<Live>> {
-        let connection = self.lock().clone();
+        let connection = lock(&self.live).clone();
         match connection {
-            Connection::Made(live) if live.links().is_some() => return Ok(live),
+            Connection::Made(live) if live.get().is_some() => return Ok(live),
             Connection::Closed => {
                 return Err(errors::plain(py, "MnemeError", "the client is closed"));
             }
             Connection::Made(_) | Connection::Later => (),
         }
         let made = connect(py, &self.settings)?;
-        let mut connection = self.lock();
+        let mut connection = lock(&self.live);
         match &*connection {
             // Another thread has connected meanwhile.
-            Connection::Made(theirs) if theirs.links().is_some() => Ok(theirs.clone()),
+            Connection::Made(theirs) if theirs.get().is_some() => Ok(theirs.clone()),
             _ => {
                 *connection = Connection::Made(made.clone());
                 Ok(made)
@@ -121,8 +70,8 @@ impl Link {
 
     /// Whether these are still the client's links.
     pub fn is_live(&self, live: &Arc<Live>) -> bool {
-        let own = matches!(&*self.lock(), Connection::Made(own) if Arc::ptr_eq(own, live));
-        own && live.links().is_some()
+        let own = matches!(&*lock(&self.live), Connection::Made(own) if Arc::ptr_eq(own, live));
+        own && live.get().is_some()
     }
 
     /// Makes a call of the client without the GIL.
@@ -133,11 +82,9 @@ impl Link {
         call: impl FnOnce(&blocking::Client) -> Result<T, ClientError> + Send,
     ) -> PyResult<T> {
         let live = self.live(py)?;
-        let Some(links) = live.links() else {
-            return Err(errors::plain(py, "MnemeError", "the process was forked"));
-        };
-        let done = py.detach(|| call(&links.client));
-        done.map_err(|error| errors::of_lookup(py, &links.client, table, &error))
+        let client = live.own(py)?;
+        let done = py.detach(|| call(client));
+        done.map_err(|error| errors::of_lookup(py, client, table, &error))
     }
 
     /// Has a table serve another version, and returns its number.
@@ -159,12 +106,7 @@ impl Link {
 fn connect(py: Python<'_>, settings: &ClientSettings) -> PyResult<Arc<Live>> {
     let connected = py.detach(|| blocking::Client::connect_with_settings(settings.clone()));
     let client = connected.map_err(|error| errors::of_client(py, None, &error))?;
-    Ok(Arc::new(Live(ProcessLocal::new(Links {
-        client,
-        settings: settings.clone(),
-        background: OnceLock::new(),
-        background_tables: Mutex::default(),
-    }))))
+    Ok(Arc::new(ProcessLocal::new(client)))
 }
 
 /// A report as the command line prints it with `--json`.
@@ -212,7 +154,7 @@ impl Link {
         if self.settings.config.tenant != TENANT_DEFAULT {
             about += &format!(", tenant '{}'", self.settings.config.tenant);
         }
-        if matches!(*self.lock(), Connection::Closed) {
+        if matches!(*lock(&self.live), Connection::Closed) {
             about += ", closed";
         }
         about
@@ -220,18 +162,12 @@ impl Link {
 
     /// Closes the links, if this process made them, and tells the peers.
     fn close(&self, py: Python<'_>) {
-        let connection = std::mem::replace(&mut *self.lock(), Connection::Closed);
+        let connection = std::mem::replace(&mut *lock(&self.live), Connection::Closed);
         let Connection::Made(live) = connection else {
             return;
         };
-        if let Some(links) = live.links() {
-            py.detach(|| {
-                let background = links.background.get().map(Background::close);
-                links.client.clone().close();
-                if let Some(wait) = background {
-                    wait();
-                }
-            });
+        if let Some(client) = live.get() {
+            py.detach(|| client.clone().close());
         }
     }
 

@@ -7,7 +7,7 @@ use pyo3::prelude::*;
 
 use crate::arrays::{Plain, Shape};
 use crate::errors;
-use crate::jobs::{Call, Job};
+use crate::jobs::{Call, Job, begin};
 use crate::keys::Keys;
 use crate::link::Link;
 use crate::table::{Opened, Pushed, Table, pull_options, push_mode, push_settings};
@@ -134,7 +134,7 @@ pub fn pull_many<'py>(
         };
         lent.push(pull.options(*options));
     }
-    let client = &first.links(py)?.client;
+    let client = first.live.own(py)?;
     let pulled = py.detach(|| client.pull_many(lent));
     let results = all.into_iter().zip(pulls).zip(pulled);
     let results = results.map(|(((target, _, out), arguments), pulled)| match pulled {
@@ -175,32 +175,18 @@ pub fn push_many<'py>(
     let Some(first) = pushes.first() else {
         return Ok(Vec::new());
     };
-    let pushed = if pushes
-        .iter()
-        .any(|push| push.target.opened.has_background_pushes())
-    {
-        let jobs = begin(py, &pushes)?;
-        jobs.iter()
-            .map(|job| job.report(py))
-            .collect::<PyResult<_>>()?
-    } else {
-        let mut lent = Vec::with_capacity(pushes.len());
-        for Push {
-            target,
-            mode,
-            values,
-            settings,
-        } in &pushes
-        {
-            let table = target.opened.table(py)?;
-            let values = target.opened.rows.lend(values.as_ref());
-            lent.push(
-                TablePush::new(table, *mode, target.keys.lend(), values).settings(settings.clone()),
-            );
-        }
-        let client = &first.target.opened.links(py)?.client;
-        py.detach(|| client.push_many(lent))
-    };
+    let mut lent = Vec::with_capacity(pushes.len());
+    for push in &pushes {
+        let Target { opened, keys, .. } = &push.target;
+        let values = opened.rows.lend(push.values.as_ref());
+        let one = TablePush::new(opened.table(py)?, push.mode, keys.lend(), values);
+        lent.push(one.settings(push.settings.clone()));
+    }
+    let client = first.target.opened.live.own(py)?;
+    let pushed = py.detach(|| {
+        client.wait_for_jobs_to_begin();
+        client.push_many(lent)
+    });
     let results = pushes
         .iter()
         .zip(pushed)
@@ -220,31 +206,16 @@ pub fn begin_pulls(
     pulls: Vec<PullArguments<'_>>,
     deadline: Option<f64>,
 ) -> PyResult<Vec<(Job, Vec<usize>)>> {
-    let mut requests = Vec::new();
+    let mut calls = Vec::new();
     let mut shapes = Vec::new();
-    let mut last = None;
     for arguments in pulls {
-        let Pull(
-            Target {
-                opened,
-                keys,
-                shape,
-            },
-            options,
-        ) = Pull::new(link, &arguments, deadline)?;
-        shapes.push(shape.of_rows(opened.rows.dim).sizes().to_vec());
-        requests.push(opened.request(py, Call::Pull { keys, options })?);
-        last = Some(opened);
+        let Pull(target, options) = Pull::new(link, &arguments, deadline)?;
+        let shape = target.shape.of_rows(target.opened.rows.dim);
+        shapes.push(shape.sizes().to_vec());
+        let keys = target.keys;
+        calls.push((target.opened, Call::Pull { keys, options }));
     }
-    let Some(opened) = last else {
-        return Ok(Vec::new());
-    };
-    Ok(opened
-        .background(py)?
-        .begin(requests)
-        .into_iter()
-        .zip(shapes)
-        .collect())
+    Ok(begin(py, calls)?.into_iter().zip(shapes).collect())
 }
 
 /// Begins pushes in the background. Returns the job of each.
@@ -256,23 +227,16 @@ pub fn begin_pushes(
     pushes: Vec<PushArguments<'_>>,
     deadline: Option<f64>,
 ) -> PyResult<Vec<Job>> {
-    begin(py, &Push::all(link, pushes, deadline)?)
-}
-
-fn begin(py: Python<'_>, pushes: &[Push<'_>]) -> PyResult<Vec<Job>> {
-    let Some(first) = pushes.first() else {
-        return Ok(Vec::new());
-    };
-    let request = |push: &Push<'_>| {
-        let Target { opened, keys, .. } = &push.target;
+    let mut calls = Vec::new();
+    for push in Push::all(link, pushes, deadline)? {
+        let Target { opened, keys, .. } = push.target;
         let call = Call::Push {
             mode: push.mode,
-            keys: keys.clone(),
+            keys,
             values: opened.rows.lend(push.values.as_ref()).into(),
-            settings: push.settings.clone(),
+            settings: push.settings,
         };
-        opened.request(py, call)
-    };
-    let requests = pushes.iter().map(request).collect::<PyResult<_>>()?;
-    Ok(first.target.opened.background(py)?.begin(requests))
+        calls.push((opened, call));
+    }
+    begin(py, calls)
 }

@@ -71,12 +71,12 @@ pub struct FailedPush {
 impl FailedPush {
     /// See `MnemeError.resume`.
     fn resume(&self, py: Python<'_>, deadline: Option<f64>) -> PyResult<Pushed> {
-        let Some((failure, links)) = self.failure.get().zip(self.live.links()) else {
+        let Some((failure, client)) = self.failure.get().zip(self.live.get()) else {
             let line = "only the process that made a push can resume it, and this is a fork of it";
             return Err(errors::plain(py, "MnemeError", line));
         };
         let deadline = deadline_of(py, deadline)?;
-        let resumed = py.detach(|| links.client.resume(failure, deadline));
+        let resumed = py.detach(|| client.resume(failure, deadline));
         resumed
             .map(Pushed::from)
             .map_err(|error| self.origin.exception(py, &error))

@@ -46,9 +46,7 @@ fn call<T: Send>(
     work: impl FnOnce(&Client, OnProgress<'_>) -> Result<T, SnapshotError> + Send,
 ) -> PyResult<T> {
     let live = link.live(py)?;
-    let Some(links) = live.links() else {
-        return Err(errors::plain(py, "MnemeError", "the process was forked"));
-    };
+    let client = live.own(py)?;
     let (done, raised) = py.detach(|| {
         let raised = RefCell::new(None);
         let mut check = |_| match Python::try_attach(|py| py.check_signals()) {
@@ -58,7 +56,7 @@ fn call<T: Send>(
             }
             _ => ControlFlow::Continue(()),
         };
-        (work(&links.client, &mut check), raised.take())
+        (work(client, &mut check), raised.take())
     });
     match raised {
         Some(raised) => Err(raised),

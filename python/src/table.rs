@@ -1,13 +1,14 @@
 //! A table: pulls and pushes of numpy arrays.
 
 use std::cell::Cell;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mneme_admin::import::elements;
 use mneme_client::{
     ClientError, PullOptions, PushMode, PushOptions, PushReport, PushSettings, Status, blocking,
 };
+use mneme_host::sync::lock;
 use mneme_proto::schema::{KeyType, TableKind};
 use numpy::PyArrayDescr;
 use pyo3::prelude::*;
@@ -16,10 +17,10 @@ use pyo3::types::PyList;
 use crate::arrays::{Plain, Shape, read_keys, status_array};
 use crate::errors;
 use crate::fork::ProcessLocal;
-use crate::jobs::{Background, BackgroundTable, Call, Job, Request};
+use crate::jobs::{Call, Job, begin};
 use crate::keys::Keys;
 use crate::limits::{DEADLINE_MAX_S, KEYS_KEPT};
-use crate::link::{Link, Links, Live};
+use crate::link::{Link, Live};
 use crate::resume::Origin;
 use crate::rows::RowType;
 use crate::scan::Scan;
@@ -61,7 +62,7 @@ pub struct Table {
 #[derive(Debug)]
 pub struct Opened {
     pub live: Arc<Live>,
-    own: ProcessLocal<(blocking::Table, Arc<BackgroundTable>)>,
+    table: ProcessLocal<blocking::Table>,
     pub rows: RowType,
     pub key_type: KeyType,
 }
@@ -69,48 +70,24 @@ pub struct Opened {
 impl Opened {
     fn new(py: Python<'_>, link: &Link, name: &str) -> PyResult<Arc<Self>> {
         let live = link.live(py)?;
-        let links = of_this_process(py, live.links())?;
-        let found = py.detach(|| links.client.table(name));
-        let table =
-            found.map_err(|error| errors::of_lookup(py, &links.client, Some(name), &error))?;
+        let client = live.own(py)?;
+        let found = py.detach(|| client.table(name));
+        let table = found.map_err(|error| errors::of_lookup(py, client, Some(name), &error))?;
         let rows = RowType::new(py, &table.spec())?;
-        let background = links.background_table(table.id());
         Ok(Arc::new(Self {
             key_type: table.spec().key_type,
-            own: ProcessLocal::new((table, background)),
+            table: ProcessLocal::new(table),
             live,
             rows,
         }))
     }
 
     pub fn table(&self, py: Python<'_>) -> PyResult<&blocking::Table> {
-        of_this_process(py, self.own.get()).map(|(table, _)| table)
+        self.table.own(py)
     }
 
     pub const fn rows(&self) -> &RowType {
         &self.rows
-    }
-
-    /// Whether background pushes are in flight. A new push must then queue behind them.
-    pub fn has_background_pushes(&self) -> bool {
-        self.own.get().is_some_and(|(_, table)| table.has_pushes())
-    }
-
-    pub fn links(&self, py: Python<'_>) -> PyResult<&Links> {
-        of_this_process(py, self.live.links())
-    }
-
-    pub fn background(&self, py: Python<'_>) -> PyResult<&Background> {
-        self.links(py)?.background().map_err(|error| {
-            let line = format!("no thread for background calls: {error}");
-            errors::plain(py, "UnavailableError", line)
-        })
-    }
-
-    /// A background call on this table.
-    pub fn request(&self, py: Python<'_>, call: Call) -> PyResult<Request> {
-        let (own, table) = of_this_process(py, self.own.get())?;
-        Ok(Request::new(self.origin(), own, table, call))
     }
 
     pub fn origin(&self) -> Origin {
@@ -120,11 +97,6 @@ impl Opened {
             key_type: self.key_type,
         }
     }
-}
-
-/// Unwraps a process-bound value. It cannot be missing, because no fork happens within a call.
-fn of_this_process<T>(py: Python<'_>, found: Option<T>) -> PyResult<T> {
-    found.ok_or_else(|| errors::plain(py, "MnemeError", "the process was forked in this call"))
 }
 
 /// What a push did.
@@ -162,22 +134,18 @@ impl Pushed {
 }
 
 impl Table {
-    fn lock(&self) -> MutexGuard<'_, Option<Arc<Opened>>> {
-        self.opened.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the open table. It is opened on first use, and again in a forked child.
     ///
     /// # Errors
     /// The client is closed, or the table cannot be opened.
     pub fn opened(&self, py: Python<'_>) -> PyResult<Arc<Opened>> {
         let link = self.link.get();
-        let found = self.lock().clone();
+        let found = lock(&self.opened).clone();
         if let Some(opened) = found.filter(|opened| link.is_live(&opened.live)) {
             return Ok(opened);
         }
         let made = Opened::new(py, link, &self.name)?;
-        *self.lock() = Some(made.clone());
+        *lock(&self.opened) = Some(made.clone());
         Ok(made)
     }
 
@@ -206,14 +174,6 @@ impl Table {
             self.name
         );
         Err(errors::plain(py, "InvalidError", line))
-    }
-
-    /// Begins a background call.
-    fn begin(py: Python<'_>, opened: &Opened, call: Call) -> PyResult<Job> {
-        let mut jobs = opened
-            .background(py)?
-            .begin(vec![opened.request(py, call)?]);
-        Ok(jobs.remove(0))
     }
 }
 
@@ -282,9 +242,9 @@ impl Table {
 
     /// What is known of it without a call.
     fn __repr__(&self) -> String {
-        let opened = self.lock().clone();
-        let own = opened.as_ref().and_then(|opened| opened.own.get());
-        let rows = own.map_or_else(String::new, |(table, _)| {
+        let opened = lock(&self.opened).clone();
+        let own = opened.as_ref().and_then(|opened| opened.table.get());
+        let rows = own.map_or_else(String::new, |table| {
             let spec = table.spec();
             let kind = match spec.kind {
                 TableKind::Dense { rows } => format!("dense, {rows} rows"),
@@ -428,16 +388,11 @@ impl Table {
         let plain = plain.transpose()?;
         let keys = &buffers.keys;
         let lent = opened.rows.lend(plain.as_ref());
-        if opened.has_background_pushes() {
-            let call = Call::Push {
-                mode,
-                keys: keys.clone(),
-                values: lent.into(),
-                settings,
-            };
-            return Self::begin(py, &opened, call)?.pushed(py);
-        }
-        let done = py.detach(|| keys.push(table, mode, lent, &settings));
+        let client = opened.live.own(py)?;
+        let done = py.detach(|| {
+            client.wait_for_jobs_to_begin();
+            keys.push(table, mode, lent, &settings)
+        });
         buffers.give_back();
         done.map(Pushed::from)
             .map_err(|error| opened.origin().exception(py, &error))
@@ -459,7 +414,8 @@ impl Table {
             keys: copied,
             options,
         };
-        Ok((Self::begin(py, &opened, call)?, shape.sizes().to_vec()))
+        let job = begin(py, vec![(opened, call)])?.remove(0);
+        Ok((job, shape.sizes().to_vec()))
     }
 
     /// Begins a push in the background.
@@ -486,7 +442,7 @@ impl Table {
             values: opened.rows.lend(plain.as_ref()).into(),
             settings: push_settings(py, step, lr, deadline)?,
         };
-        Self::begin(py, &opened, call)
+        Ok(begin(py, vec![(opened, call)])?.remove(0))
     }
 
     /// Begins a scan.

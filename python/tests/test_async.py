@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import pathlib
 import signal
 
@@ -112,6 +113,26 @@ def test_a_flush_that_times_out_forgets_no_push(own_cluster: mneme.Embedded) -> 
     finally:
         own_cluster._process.send_signal(signal.SIGCONT)
     table.flush()
+    assert table.pull([1]).tolist() == [[5]]
+
+
+def test_a_signal_handler_can_flush_during_a_blocking_call(own_cluster: mneme.Embedded) -> None:
+    table = own_cluster.create_table("t", dim=1)
+
+    def push_and_flush(*_: object) -> None:
+        own_cluster._process.send_signal(signal.SIGCONT)
+        table.push_async([1], [[5.0]], mode="assign")
+        table.flush(timeout=20)
+
+    before = signal.signal(signal.SIGALRM, push_and_flush)
+    own_cluster._process.send_signal(signal.SIGSTOP)
+    os.waitpid(own_cluster._process.pid, os.WUNTRACED)
+    try:
+        signal.setitimer(signal.ITIMER_REAL, 0.1)
+        table.pull([2], deadline=30)
+    finally:
+        signal.signal(signal.SIGALRM, before)
+        own_cluster._process.send_signal(signal.SIGCONT)
     assert table.pull([1]).tolist() == [[5]]
 
 

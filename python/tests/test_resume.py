@@ -98,7 +98,7 @@ def test_set_and_grant_return_when_the_nodes_follow(cluster: mneme.Embedded, nam
     assert cluster.grant(name, "ann", "read") == []
 
 
-def test_a_background_call_of_many_tables_tries_to_connect_once(
+def test_a_background_call_of_many_tables_fails_within_one_deadline(
     own_cluster: mneme.Embedded,
 ) -> None:
     own_cluster.create_table("t", dim=1)

@@ -6,22 +6,24 @@
 //! while, so that links survive a slow training step, and stops when the next call comes.
 
 use std::fmt;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread;
 use std::time::Duration;
 
+use futures::FutureExt;
 use mneme_net::BusyPoll;
 use mneme_net::background::Background;
 use tokio::runtime::Runtime;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
+use super::jobs::Jobs;
 use crate::clock::now_ns;
 use crate::cluster::ClusterLinks;
 use crate::error::ClientError;
-use crate::interrupt::{Interrupts, interruptible};
+use crate::interrupt::{Interrupts, block_on};
 use crate::limits::{BACKGROUND_DRIVES_AFTER, TENDED_EVERY, TENDED_TURNS};
 
 type Ended = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -33,6 +35,7 @@ pub(crate) struct Driver {
     background: Background,
     pub(super) runtime: Arc<Runtime>,
     pub(super) busy: Arc<BusyPoll>,
+    pub(super) jobs: Jobs,
     /// When [`Driver::maintain`] next runs the runtime.
     maintain_at_ns: AtomicU64,
     thread: Sender<Ended>,
@@ -73,17 +76,6 @@ impl fmt::Debug for Driver {
     }
 }
 
-/// Like [`Runtime::block_on`], but the scheduler is compiled once instead of once for each call.
-pub(super) fn block_on<T>(runtime: &Runtime, future: impl Future<Output = T>) -> T {
-    let mut output = None;
-    {
-        let running: Pin<&mut dyn Future<Output = ()>> =
-            pin!(async { output = Some(future.await) });
-        runtime.block_on(running);
-    }
-    output.expect("the future has ended")
-}
-
 impl Driver {
     pub(super) fn new(runtime: Runtime, cluster: &ClusterLinks) -> Self {
         let busy = BusyPoll::new(Duration::from_micros(cluster.config.busy_poll_us));
@@ -94,6 +86,7 @@ impl Driver {
             thread: start(Arc::clone(&runtime), Arc::clone(&pause)),
             runtime,
             busy,
+            jobs: Jobs::default(),
             maintain_at_ns: AtomicU64::new(0),
             interrupts: Interrupts::of(&cluster.config),
             background: cluster.endpoint.background().clone(),
@@ -120,12 +113,17 @@ impl Driver {
         call: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
         self.pause.end();
-        let output = block_on(&self.runtime, interruptible(&self.interrupts, call));
+        let output = self.interrupts.block_on(&self.runtime, call);
+        self.hand_over_tasks();
+        output
+    }
+
+    /// Has the background thread drive the tasks that a call has left unfinished.
+    pub(super) fn hand_over_tasks(&self) {
         if !self.background.is_idle() {
             let background = self.background.clone();
             self.drive_in_background(async move { background.idle().await });
         }
-        output
     }
 
     /// Drives a call to its end, whatever the interrupts say.
@@ -133,8 +131,13 @@ impl Driver {
         block_on(&self.runtime, call)
     }
 
+    /// Has the background thread drive the runtime until the sender of `channel` is dropped.
+    pub(super) fn drive_until_closed(&self, channel: oneshot::Receiver<()>) {
+        self.drive_in_background(channel.map(drop));
+    }
+
     /// Has the background thread drive the runtime until `ended` completes.
-    pub(super) fn drive_in_background(&self, ended: impl Future<Output = ()> + Send + 'static) {
+    fn drive_in_background(&self, ended: impl Future<Output = ()> + Send + 'static) {
         self.pause.end();
         // If there is no background thread, the work continues during the next call.
         let _ = self.thread.send(Box::pin(ended));

@@ -18,6 +18,7 @@
 mod convert;
 mod driver;
 mod internal;
+mod jobs;
 mod many;
 mod pull;
 
@@ -28,14 +29,14 @@ use tokio::runtime::Builder;
 use crate::config::{ClientConfig, ConfigError};
 use crate::engram::Tokens;
 use crate::error::ClientError;
-use crate::interrupt::{Interrupts, interruptible};
+use crate::interrupt::Interrupts;
 use crate::settings::ClientSettings;
 use crate::table::scan::ScanRows;
 
 #[doc(hidden)] // for `mneme_admin`
 pub use crate::snapshots::Node;
 pub(crate) use convert::IntoBlocking;
-use driver::{Driver, block_on};
+use driver::Driver;
 
 /// A client of one cluster: [`crate::Client`] for blocking callers.
 #[derive(Debug, Clone)]
@@ -113,7 +114,7 @@ impl Client {
             })?;
         let interrupts = Interrupts::of(&settings.config);
         let connecting = crate::Client::connect_with_settings(settings);
-        let inner = block_on(&runtime, interruptible(&interrupts, connecting))?;
+        let inner = interrupts.block_on(&runtime, connecting)?;
         let driver = Arc::new(Driver::new(runtime, inner.cluster()));
         Ok(Self { inner, driver })
     }
@@ -171,10 +172,7 @@ impl Engram {
             self.inner.prefetch(texts, layer)?
         };
         if let Some(ended) = inner.take_ended() {
-            self.driver.drive_in_background(async {
-                // The channel carries no value. It closes when the fetch has ended.
-                let _ = ended.await;
-            });
+            self.driver.drive_until_closed(ended);
         }
         let driver = self.driver.clone();
         Ok(Ticket { inner, driver })

@@ -154,33 +154,33 @@ async fn a_forgotten_outcome_is_not_resumed() {
     );
 }
 
-/// Neither a new handle of the table nor the second client of a binding gets past a part in doubt.
+/// Neither a new handle of the table nor a job gets past a part in doubt.
 #[test]
 fn a_push_in_doubt_holds_back_other_handles() {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let cluster = runtime.block_on(Cluster::start(1));
     cluster.table(TableKind::Hashed, 1, 1);
-    let first = blocking::Client::connect(cluster.config()).expect("connected");
-    let second = runtime.block_on(cluster.client());
-    second.share_push_order(&first.push_order());
-    let assign = |by_second: bool, value: f32, deadline| {
-        let (values, options) = ([value], within(deadline));
-        match by_second {
-            false => first
-                .table("t")?
-                .push(PushMode::Assign, &[7], &values, &options),
-            true => runtime.block_on(async {
-                let table = second.table("t").await?;
-                table.push(PushMode::Assign, &[7], &values, &options).await
-            }),
+    let client = blocking::Client::connect(cluster.config()).expect("connected");
+    let assign = |by_job: bool, value: f32, deadline| {
+        let table = client.table("t")?;
+        let options = within(deadline);
+        if !by_job {
+            return table.push(PushMode::Assign, &[7], &[value], &options);
         }
+        let table = table.to_async();
+        let (sender, outcome) = std::sync::mpsc::channel();
+        client.spawner().expect("a thread")(Box::pin(async move {
+            let pushed = table.push(PushMode::Assign, &[7], &[value], &options).await;
+            sender.send(pushed).expect("awaited");
+        }));
+        outcome.recv().expect("the job ends")
     };
     let (node, long) = (&cluster.nodes[0], Duration::from_secs(30));
-    for by_second in [false, true] {
-        let table = (first.table("t"), runtime.block_on(second.table("t")));
-        assign(by_second, 0.0, long).expect("a session");
+    for by_job in [false, true] {
+        let table = client.table("t");
+        assign(by_job, 0.0, long).expect("a session");
         fall_silent(node, Fault::Silence);
-        let error = assign(by_second, 1.0, SHORT).expect_err("silent");
+        let error = assign(by_job, 1.0, SHORT).expect_err("silent");
         assert!(matches!(error, ClientError::InDoubt(_)), "{error}");
         drop((table, error));
         lock(&node.state.faults).clear();
@@ -189,7 +189,7 @@ fn a_push_in_doubt_holds_back_other_handles() {
             assert!(error.to_string().contains("an earlier push"), "{error}");
         }
         recover(node);
-        assign(!by_second, 3.0, long).expect("applied");
+        assign(!by_job, 3.0, long).expect("applied");
         assert_eq!(node.row(7), Some(vec![3.0]));
     }
 }

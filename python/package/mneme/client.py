@@ -149,17 +149,11 @@ class Client(Caches):
         return self._link.register(array)
 
     def rdma_stats(self) -> dict[str, int]:
-        """Counts `rows_read`, `rows_rejected`, `frames` and `fallbacks` of this process's calls.
-
-        Background calls, such as `pull_async`, are not counted.
-        """
+        """Counts `rows_read`, `rows_rejected`, `frames` and `fallbacks` of this process's calls."""
         return dict(json.loads(self._link.rdma_stats()))
 
     def cache_stats(self) -> dict[str, int]:
-        """Counts `hits` and `misses` of the cache of hot rows, and the `bytes` it may fill.
-
-        Background calls, such as `pull_async`, have a cache of their own and are not counted.
-        """
+        """Counts `hits` and `misses` of the cache of hot rows, and the `bytes` it may fill."""
         return dict(json.loads(self._link.cache_stats()))
 
     def table(self, name: str) -> Table:

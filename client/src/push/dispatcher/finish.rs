@@ -56,7 +56,6 @@ impl Dispatcher {
         if let Stage::InFlight(_) = stage {
             part.doubt.get_or_insert(NodeFault::Deadline(awaited));
         }
-        shard.voiding += 1;
         part.is_voiding = true;
         part.backoff = Backoff::default();
         part.deadline = cx.now + VOID_WITHIN;
@@ -72,7 +71,6 @@ impl Dispatcher {
         let part = self.parts.remove(&number).expect("the part is unfinished");
         let shard = part.part.shard();
         let state = self.shards.entry(shard).or_default();
-        state.voiding -= usize::from(part.is_voiding);
         if let (Some((session, window)), Some(sequence)) = (&mut state.session, part.sequence)
             && *session == sequence.session
             && window.release(sequence.number)

@@ -213,7 +213,6 @@ impl Dispatcher {
                 fault: Some(doubt.clone()),
                 ..PartState::new(Part { push, index }, id, deadline)
             };
-            self.shards.entry(part.part.shard()).or_default().voiding += 1;
             self.parts.insert(number, part);
             slot.number = Some(number);
         }
@@ -305,19 +304,6 @@ impl Dispatcher {
     /// Whether no part is unfinished.
     pub(super) fn is_idle(&self) -> bool {
         self.parts.is_empty()
-    }
-
-    /// Whether a sequence is being voided on a shard of `push`, which another dispatcher is to
-    /// send. Such voids are then retried until `deadline`.
-    pub(super) fn hasten_voids(&mut self, push: &Push, deadline: Instant) -> bool {
-        let mut is_voiding = false;
-        for shard in push.merged.parts.iter().map(|part| part.shard) {
-            if self.shards.get(&shard).is_some_and(|s| s.voiding > 0) {
-                self.need_shard(shard, deadline);
-                is_voiding = true;
-            }
-        }
-        is_voiding
     }
 
     /// Has the voids of a shard retried until `deadline`, because a push may depend on them.

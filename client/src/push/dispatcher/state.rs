@@ -86,8 +86,6 @@ pub(super) struct Slot {
 pub(super) struct ShardState {
     pub(super) session: Option<(SessionId, Window)>,
     pub(super) is_opening: bool,
-    /// How many of its parts are voiding.
-    pub(super) voiding: usize,
     pub(super) parked: Vec<u64>,
     /// The latest deadline of a push to this shard. Voids are retried at least until then.
     pub(super) needed_until: Option<Instant>,
