@@ -1,7 +1,7 @@
 //! The client: connects, opens tables, and creates, changes and drops them.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mneme_host::clock;
 use mneme_proto::control::{
@@ -14,7 +14,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, TableKind, TableSpec};
 use mneme_proto::tenant::split_name;
 
-use crate::cluster::{ClusterLinks, unexpected};
+use crate::cluster::{ClusterLinks, done, unexpected};
 use crate::config::ClientConfig;
 use crate::create_options::CreateOptions;
 use crate::error::ClientError;
@@ -285,24 +285,13 @@ impl Client {
             options: self.confirmed(name, options).await?,
         };
         let deadline = self.0.cluster.deadline(None);
-        self.store_change(request, deadline).await?;
+        done(self.0.cluster.ask(request, deadline).await?)?;
         let table = self.table(name).await?;
         let report = table.cached().confirm(deadline).await?;
         if options.contains(&Durability::Disk.option()) {
             table.persisted(deadline).await?;
         }
         Ok(report)
-    }
-
-    async fn store_change(
-        &self,
-        request: CatalogueRequest,
-        deadline: Instant,
-    ) -> Result<(), ClientError> {
-        match self.0.cluster.ask(request, deadline).await? {
-            CatalogueResponse::Done { .. } => Ok(()),
-            other => Err(unexpected(&other)),
-        }
     }
 
     /// Sets another client's access level for a table. `principal` is the name in that client's
@@ -347,7 +336,7 @@ impl Client {
             level,
         };
         let deadline = self.0.cluster.deadline(None);
-        self.store_change(request, deadline).await?;
+        done(self.0.cluster.ask(request, deadline).await?)?;
         let table = self
             .table(name)
             .await

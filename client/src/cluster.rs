@@ -186,6 +186,14 @@ fn named_table(request: &CatalogueRequest) -> Option<(&str, &str)> {
     }
 }
 
+/// Checks that the catalogue has answered a command with `Done`.
+pub(crate) fn done(answer: CatalogueResponse) -> Result<(), ClientError> {
+    match answer {
+        CatalogueResponse::Done { .. } => Ok(()),
+        other => Err(unexpected(&other)),
+    }
+}
+
 /// The error for a catalogue response that does not match the request.
 pub(crate) fn unexpected(answer: &CatalogueResponse) -> ClientError {
     ClientError::unexpected("the catalogue".into(), answer)

@@ -65,8 +65,8 @@ pub const RENEWAL_WITHIN: Duration = Duration::from_millis(200);
 /// replace it; an answer that takes longer leaves little of the lease.
 pub(crate) const POOL_RENEWAL_WITHIN: Duration = Duration::from_secs(1);
 
-/// Bytes of a pool without coherence whose flush a pull waits for: milliseconds. Larger tables are
-/// flushed beside pulls, which use frames until then.
+/// A pull waits for the flush of a table in a pool without coherence up to this size, which takes
+/// milliseconds. A larger table is flushed in the background, and pulls use frames until then.
 pub(crate) const FLUSH_WAITED_BYTES: u64 = 64 << 20;
 
 /// Least time between two searches for a shared pool that this host does not have.
@@ -163,7 +163,7 @@ pub const BUSY_POLL_US_DEFAULT: u64 = 1000;
 /// copy of all its rows.
 pub const COALESCE_KEYS_MAX: usize = 256;
 
-/// A joint frame of this many keys is full.
+/// The number of keys at which a coalesced frame takes no further pull.
 pub const COALESCED_FRAME_KEYS: usize = 2048;
 
 /// The most coalesced frames in flight to one node. Further pulls wait until one ends. Values from
@@ -183,13 +183,13 @@ pub const FRAME_ROWS_BYTES: usize = 1 << 20;
 /// Frames of one pull or push in flight to one node, and of a load. More would only queue.
 pub const FRAMES_IN_FLIGHT: usize = 8;
 
-/// Kept free in an answer's frame for the text of refusals.
+/// The bytes that an answer's frame keeps free for the text of refusals.
 pub const REFUSALS_BYTES: usize = 512 << 10;
 
 /// Keys of one call: positions are 32-bit.
 pub const CALL_KEYS_MAX: usize = u32::MAX as usize;
 
-/// Plans kept for the next call; beyond that they are freed.
+/// The number of pull plans whose memory is kept for later pulls.
 pub const PLANS_KEPT: usize = 16;
 
 /// A plan that has grown beyond this many keys is freed, not kept.

@@ -93,11 +93,9 @@ impl ClientSettings {
         let tcp = keys.remove("tcp");
         let cache_bytes = keys.remove("cache_bytes");
         let settings = Self {
-            config: keys.try_into().map_err(invalid)?,
             tcp: tcp.map_or(Ok(TcpMode::default()), parse_tcp)?,
             cache_bytes: cache_bytes.map_or(Ok(0), parse_cache_bytes)?,
-            full_names: false,
-            connect_deadline: None,
+            ..Self::from(keys.try_into::<ClientConfig>().map_err(invalid)?)
         };
         settings.validate()?;
         Ok(settings)

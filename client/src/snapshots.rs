@@ -13,10 +13,10 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::repository::{Repository, RepositoryChange};
 
 use crate::client::Client;
-use crate::cluster::{ClusterLinks, unexpected};
+use crate::cluster::{ClusterLinks, done, unexpected};
 use crate::error::{ClientError, NodeFault};
 use crate::limits::NODE_CHECKED_EVERY;
-use crate::paths::frames::control::{ControlFault, control};
+use crate::paths::frames::control::control;
 use crate::retry::Backoff;
 use crate::router::{NodeRoute, Router};
 use crate::table::Table;
@@ -75,10 +75,7 @@ impl Client {
     /// [`Refusal::Schema`]; [`ClientError::Catalogue`].
     pub async fn change_repository(&self, change: RepositoryChange) -> Result<(), ClientError> {
         let request = CatalogueRequest::ChangeRepository(change);
-        match self.ask_catalogue(request).await? {
-            CatalogueResponse::Done { .. } => Ok(()),
-            other => Err(unexpected(&other)),
-        }
+        done(self.ask_catalogue(request).await?)
     }
 
     /// The nodes that are alive.
@@ -138,7 +135,7 @@ impl Table {
         for shard in 0..router.shards() {
             let route = router.primary(shard)?;
             if route.dead {
-                return Err(cached.node_error(route, NodeFault::Dead.into()));
+                return Err(cached.node_error(route, NodeFault::Dead));
             }
         }
         let nodes = router.shards_by_node().into_iter();
@@ -222,8 +219,8 @@ impl Node {
             let until = clock::now() + timeout;
             let refusal = match control(&link, cluster.config.path, request, until).await {
                 Ok(answer) => return Ok(answer),
-                Err(ControlFault::Node(fault)) => return Err(fault),
-                Err(ControlFault::Refused(refusal)) => refusal,
+                Err(NodeFault::Refused(refusal)) => refusal,
+                Err(fault) => return Err(fault),
             };
             let passes = refusal.is_transient() || matches!(refusal, Refusal::WrongEpoch { .. });
             let deadline = *retried_until.get_or_insert_with(|| cluster.deadline(None));

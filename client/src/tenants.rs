@@ -7,7 +7,7 @@ use mneme_proto::schema::TableSpec;
 use mneme_proto::tenant::{TenantChange, TenantEdit, TenantRequest, TenantStatus, split_name};
 
 use crate::client::Client;
-use crate::cluster::unexpected;
+use crate::cluster::{done, unexpected};
 use crate::error::ClientError;
 
 #[mneme_macros::blocking]
@@ -127,10 +127,7 @@ impl Client {
     }
 
     async fn edit_tenant(&self, edit: TenantEdit) -> Result<(), ClientError> {
-        match self.ask_about_tenants(TenantRequest::Edit(edit)).await? {
-            CatalogueResponse::Done { .. } => Ok(()),
-            other => Err(unexpected(&other)),
-        }
+        done(self.ask_about_tenants(TenantRequest::Edit(edit)).await?)
     }
 
     async fn ask_about_tenants(

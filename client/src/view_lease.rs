@@ -23,7 +23,7 @@ use crate::config::ClientConfig;
 use crate::error::NodeFault;
 use crate::limits::{VIEW_CLOSED_WITHIN, VIEW_RENEWED_EVERY};
 use crate::options::{PathChoice, Transport};
-use crate::paths::frames::control::{ControlFault, control};
+use crate::paths::frames::control::control;
 use crate::paths::frames::io_threads::IoEndpoint;
 use crate::paths::frames::links::{NodeLink, NodeLinks};
 use crate::router::NodeRoute;
@@ -60,11 +60,11 @@ impl Term {
     }
 }
 
-fn cannot_renew(why: impl Display) -> ControlFault {
-    ControlFault::Node(NodeFault::NoPath {
+fn cannot_renew(why: impl Display) -> NodeFault {
+    NodeFault::NoPath {
         path: Transport::Quic.word(),
         why: format!("this process cannot renew the lease of a view: {why}"),
-    })
+    }
 }
 
 impl ViewLease {
@@ -73,7 +73,7 @@ impl ViewLease {
         cluster: &ClusterLinks,
         route: &Arc<NodeRoute>,
         lease: u64,
-    ) -> Result<Self, ControlFault> {
+    ) -> Result<Self, NodeFault> {
         let term = Arc::new(Term(InheritedWord::new().map_err(cannot_renew)?));
         let renewer = Renewer {
             config: ClientConfig {
@@ -114,7 +114,7 @@ struct Renewer {
 impl Renewer {
     async fn run(
         self,
-        started: oneshot::Sender<Result<(), ControlFault>>,
+        started: oneshot::Sender<Result<(), NodeFault>>,
         stopped: oneshot::Receiver<()>,
     ) {
         let (endpoint, link) = match self.link() {
@@ -143,7 +143,7 @@ impl Renewer {
     }
 
     /// Makes a link to the node that the current runtime drives.
-    fn link(&self) -> Result<(Endpoint, Arc<NodeLink>), ControlFault> {
+    fn link(&self) -> Result<(Endpoint, Arc<NodeLink>), NodeFault> {
         let options = LinkOptions {
             segmentation_offload: self.config.segmentation_offload,
             ..LinkOptions::default()
@@ -169,17 +169,16 @@ impl Renewer {
                     self.term.extend(until_ns);
                     None
                 }
-                Err(ControlFault::Node(NodeFault::Rejected(why))) => return why,
-                Err(ControlFault::Refused(why)) if !why.is_transient() => return why.to_string(),
-                Err(ControlFault::Refused(why)) => Some(why.to_string()),
-                Err(ControlFault::Node(why)) => Some(why.to_string()),
+                Err(NodeFault::Rejected(why)) => return why,
+                Err(NodeFault::Refused(why)) if !why.is_transient() => return why.to_string(),
+                Err(why) => Some(why.to_string()),
             };
         }
     }
 
     /// Returns the lease's new end. It counts from the request and is a tenth early, so that it
     /// comes before the node's.
-    async fn renew(&self, link: &Arc<NodeLink>, deadline: Instant) -> Result<u64, ControlFault> {
+    async fn renew(&self, link: &Arc<NodeLink>, deadline: Instant) -> Result<u64, NodeFault> {
         let request = NodeRequest::RenewView { lease: self.lease };
         let sent_ns = now_ns();
         match control(link, PathChoice::Quic, &request, deadline).await? {

@@ -27,7 +27,7 @@ use crate::error::{ClientError, NodeFault};
 use crate::limits::{HOLDERS_LISTED_WITHIN, TRIES_MAX, VIEWS_REVOKED_WITHIN};
 use crate::maps::nodes::unexpected;
 use crate::options::PathChoice;
-use crate::paths::frames::control::{ControlFault, control};
+use crate::paths::frames::control::control;
 use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::socket::SocketSession;
 use crate::router::{NodeRoute, Router};
@@ -374,8 +374,8 @@ impl ViewedNode<'_> {
         Ok(())
     }
 
-    fn failed(&self, fault: impl Into<ControlFault>) -> ClientError {
-        self.table.cached().node_error(&self.route, fault.into())
+    fn failed(&self, fault: NodeFault) -> ClientError {
+        self.table.cached().node_error(&self.route, fault)
     }
 }
 
@@ -443,12 +443,10 @@ impl Client {
         let deadline = clock::now() + within;
         let mut holders = match control(&link, PathChoice::Quic, &request, deadline).await {
             Ok(NodeResponse::Holders(holders)) => holders,
-            Err(ControlFault::Node(why)) => return Err(why),
-            Err(ControlFault::Refused(why)) if why.is_transient() => {
-                return Err(NodeFault::Refused(why));
-            }
             // A node of an earlier release has no views.
-            _ => Vec::new(),
+            Err(NodeFault::Refused(why)) if !why.is_transient() => Vec::new(),
+            Ok(_) => Vec::new(),
+            Err(why) => return Err(why),
         };
         for holder in &mut holders {
             holder.node = route.name.to_string();

@@ -14,10 +14,11 @@ pub mod protocol;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use mneme_host::sync::lock;
 use mneme_net::CatalogueError;
 use mneme_proto::cache::{CacheGeometry, CacheRequest, CacheResponse, CacheUsage, ShardAt};
 use mneme_proto::ids::{Epoch, ShardIndex};
@@ -348,9 +349,8 @@ impl Cache {
 
     /// The regions of the current map.
     fn regions(&self) -> Arc<Regions> {
-        let known = self.shared.regions.lock();
         let map = self.table.cached();
-        let mut known = known.unwrap_or_else(PoisonError::into_inner);
+        let mut known = lock(&self.shared.regions);
         if !map.is_current(&known.router) {
             *known = Arc::new(Regions::of(map.router()));
         }

@@ -19,7 +19,7 @@ use super::protocol::{Fault, Peer};
 use crate::error::{ClientError, NodeFault, Unavailable, UnavailableKeys};
 use crate::limits::{CACHE_READ_BYTES, PUSH_FRAME_BYTES};
 use crate::options::PullOptions;
-use crate::paths::frames::control::{ControlFault, control, response};
+use crate::paths::frames::control::{control, response};
 use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::{Outgoing, exchange_within_rate};
 use crate::router::Router;
@@ -98,12 +98,11 @@ impl NodePeer<'_> {
         }
     }
 
-    fn answer(&self, answer: Result<NodeResponse, ControlFault>) -> Result<CacheResponse, Fault> {
+    fn answer(&self, answer: Result<NodeResponse, NodeFault>) -> Result<CacheResponse, Fault> {
         Err(self.fault(match answer {
             Ok(NodeResponse::Cache(answer)) => return Ok(answer),
             Ok(other) => NodeFault::Malformed(format!("it answered '{}'", kind_of(&other))),
-            Err(ControlFault::Refused(refusal)) => NodeFault::Refused(refusal),
-            Err(ControlFault::Node(why)) => why,
+            Err(why) => why,
         }))
     }
 }

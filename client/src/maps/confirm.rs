@@ -13,7 +13,7 @@ use mneme_proto::refusal::Refusal;
 use super::CachedMap;
 use crate::error::{ClientError, NodeFault, Unavailable, UnavailableKeys};
 use crate::options::{ChangeReport, PathChoice};
-use crate::paths::frames::control::{ControlFault, control};
+use crate::paths::frames::control::control;
 use crate::retry::{Backoff, Retry, fault_to_report, retry_at};
 use crate::router::NodeRoute;
 
@@ -71,11 +71,10 @@ impl CachedMap {
             let fault = match control(&link, PathChoice::Quic, &request, try_deadline).await {
                 Ok(_) => return Ok(()),
                 // A node refuses in these ways only after it has asked the catalogue.
-                Err(ControlFault::Refused(
+                Err(NodeFault::Refused(
                     Refusal::NotPermitted { .. } | Refusal::UnknownTable { .. },
                 )) => return Ok(()),
-                Err(ControlFault::Refused(refusal)) => NodeFault::Refused(refusal),
-                Err(ControlFault::Node(fault)) => fault,
+                Err(fault) => fault,
             };
             let retries = backoff.failed(Retry::of(&fault)) && !cluster.is_closed();
             let fault = fault_to_report(cause, fault);

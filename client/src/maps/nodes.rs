@@ -3,13 +3,12 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
+use futures::future::join_all;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 
 use super::CachedMap;
-use crate::error::{ClientError, Unavailable, UnavailableKeys};
-use crate::paths::frames::control::{ControlFault, control};
+use crate::error::{ClientError, NodeFault, Unavailable, UnavailableKeys};
+use crate::paths::frames::control::control;
 use crate::retry::Backoff;
 use crate::router::NodeRoute;
 
@@ -26,10 +25,10 @@ impl CachedMap {
         answer.map_err(|fault| self.node_error(route, fault))
     }
 
-    pub(crate) fn node_error(&self, route: &NodeRoute, fault: ControlFault) -> ClientError {
+    pub(crate) fn node_error(&self, route: &NodeRoute, fault: NodeFault) -> ClientError {
         match fault {
-            ControlFault::Refused(refusal) => refusal.of_table(&self.router().name).into(),
-            ControlFault::Node(why) => ClientError::Unavailable(Unavailable::new(
+            NodeFault::Refused(refusal) => refusal.of_table(&self.router().name).into(),
+            why => ClientError::Unavailable(Unavailable::new(
                 self.router().name.clone(),
                 vec![UnavailableKeys {
                     node: route.name.to_string(),
@@ -41,35 +40,23 @@ impl CachedMap {
         }
     }
 
-    /// Asks several nodes at once, and waits for all of them; one that fails fails the whole.
+    /// Sends one request to several nodes, waits for all of them, and returns the first error.
     pub(crate) async fn ask_nodes(
         &self,
-        requests: Vec<(Arc<NodeRoute>, NodeRequest)>,
+        routes: &[Arc<NodeRoute>],
+        request: &NodeRequest,
         until: Instant,
-    ) -> Result<Vec<(Arc<NodeRoute>, NodeResponse)>, ClientError> {
-        let mut asking: FuturesUnordered<_> = requests
-            .into_iter()
-            .map(|(route, request)| async move {
-                let answer = self.ask_node_with_retries(&route, &request, until).await;
-                (route, answer)
-            })
-            .collect();
-        let mut answers = Vec::new();
-        let mut failed = None;
-        while let Some((route, answer)) = asking.next().await {
-            match answer {
-                Ok(answer) => answers.push((route, answer)),
-                Err(error) => failed = failed.or(Some(error)),
-            }
+    ) -> Result<(), ClientError> {
+        let mut asking = Vec::new();
+        for route in routes {
+            asking.push(self.ask_node_with_retries(route, request, until));
         }
-        match failed {
-            Some(error) => Err(error),
-            None => Ok(answers),
-        }
+        let mut answers = join_all(asking).await.into_iter();
+        answers.try_for_each(|answer| answer.map(drop))
     }
 
     /// Like `ask_node`, with retries. The request must be idempotent at the node.
-    async fn ask_node_with_retries(
+    pub(crate) async fn ask_node_with_retries(
         &self,
         route: &Arc<NodeRoute>,
         request: &NodeRequest,

@@ -20,7 +20,7 @@ use crate::error::{ClientError, NodeFault};
 use crate::maps::CachedMap;
 use crate::options::PathChoice;
 use crate::paths::frames::batch::Sending;
-use crate::paths::frames::control::{ControlFault, control};
+use crate::paths::frames::control::control;
 use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::{Exchanged, Outgoing};
 use crate::router::Router;
@@ -44,10 +44,7 @@ async fn finish(call: Call<'_>, operation: &Operation, frame: Option<Sending>) -
         true => Box::pin(call.make_at_primary(operation, frame)).await,
         false => call.make(operation, frame).await,
     };
-    reply.unwrap_or_else(|fault| match fault {
-        ControlFault::Refused(refusal) => Reply::Failed(NodeFault::Refused(refusal)),
-        ControlFault::Node(fault) => Reply::Failed(fault),
-    })
+    reply.unwrap_or_else(Reply::Failed)
 }
 
 /// The map and the timeout of one request.
@@ -67,11 +64,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    async fn make(
-        self,
-        operation: &Operation,
-        frame: Option<Sending>,
-    ) -> Result<Reply, ControlFault> {
+    async fn make(self, operation: &Operation, frame: Option<Sending>) -> Result<Reply, NodeFault> {
         match operation {
             Operation::Push(parts) => self.push(parts, frame).await,
             // These are rare. Boxes keep their state out of the task of every frame.
@@ -87,7 +80,7 @@ impl<'a> Call<'a> {
         self,
         operation: &Operation,
         frame: Option<Sending>,
-    ) -> Result<Reply, ControlFault> {
+    ) -> Result<Reply, NodeFault> {
         let shards: Vec<u32> = match operation {
             Operation::Push(parts) => parts.iter().map(|(part, _)| part.shard()).collect(),
             Operation::OpenSessions(shards, _) => shards.clone(),
@@ -100,12 +93,12 @@ impl<'a> Call<'a> {
         (made.await).unwrap_or_else(|fault| Ok(Reply::Unanswered(fault)))
     }
 
-    fn node(self, shard: u32) -> Result<Arc<NodeLink>, ControlFault> {
-        let route = self.router.primary(shard).map_err(ControlFault::Refused)?;
+    fn node(self, shard: u32) -> Result<Arc<NodeLink>, NodeFault> {
+        let route = self.router.primary(shard).map_err(NodeFault::Refused)?;
         Ok(self.map.cluster.nodes.to(route))
     }
 
-    fn begin_push(self, parts: &[(Part, Sequence)]) -> Result<Sending, ControlFault> {
+    fn begin_push(self, parts: &[(Part, Sequence)]) -> Result<Sending, NodeFault> {
         let first = &parts[0].0;
         let node = self.node(first.shard())?;
         let frame = encode(self.router, parts);
@@ -116,7 +109,7 @@ impl<'a> Call<'a> {
         self,
         parts: &[(Part, Sequence)],
         frame: Option<Sending>,
-    ) -> Result<Reply, ControlFault> {
+    ) -> Result<Reply, NodeFault> {
         let frame = frame.map_or_else(|| self.begin_push(parts), Ok)?;
         Ok(match frame.outcome().await {
             Exchanged::Answered(body) => match decode(body, parts) {
@@ -129,7 +122,7 @@ impl<'a> Call<'a> {
         })
     }
 
-    async fn open(self, shards: &[u32], path: PathChoice) -> Result<Reply, ControlFault> {
+    async fn open(self, shards: &[u32], path: PathChoice) -> Result<Reply, NodeFault> {
         let with_epoch = |&shard: &u32| (ShardIndex(shard), Epoch(self.router.epoch(shard)));
         let request = NodeRequest::OpenSessions {
             table: self.router.table,
@@ -141,7 +134,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    async fn void(self, part: &Part, sequence: Sequence) -> Result<Reply, ControlFault> {
+    async fn void(self, part: &Part, sequence: Sequence) -> Result<Reply, NodeFault> {
         let node = self.node(part.shard())?;
         let path = self.map.cluster.config.path;
         let table = self.router.table;
@@ -159,11 +152,11 @@ impl<'a> Call<'a> {
                 Ok(Reply::Voided(applied))
             }
             Ok(_) => Err(malformed("it did not tell the outcome of a sequence")),
-            Err(ControlFault::Refused(Refusal::Sequence { .. })) => {
+            Err(NodeFault::Refused(Refusal::Sequence { .. })) => {
                 Ok(Reply::Failed(NodeFault::Forgotten))
             }
             // A node of an earlier release voids a sequence without telling its outcome.
-            Err(ControlFault::Refused(Refusal::Version { .. })) => {
+            Err(NodeFault::Refused(Refusal::Version { .. })) => {
                 let request = NodeRequest::VoidSequence {
                     table,
                     shard,
@@ -194,11 +187,11 @@ impl<'a> Call<'a> {
     }
 
     /// Fails if the catalogue says that the table takes no pushes, and no retry changes that.
-    async fn refresh_map(self) -> Result<Reply, ControlFault> {
+    async fn refresh_map(self) -> Result<Reply, NodeFault> {
         match self.map.refresh(self.router, self.timeout).await {
-            Ok(fresh) => fresh.check_pushable().map_err(ControlFault::Refused)?,
+            Ok(fresh) => fresh.check_pushable().map_err(NodeFault::Refused)?,
             Err(ClientError::Refused(refusal)) if !refusal.is_transient() => {
-                return Err(ControlFault::Refused(refusal));
+                return Err(NodeFault::Refused(refusal));
             }
             Err(error) => tracing::debug!(table = %self.router.spec.name, %error, "no newer map"),
         }
@@ -206,8 +199,8 @@ impl<'a> Call<'a> {
     }
 }
 
-fn malformed(why: &str) -> ControlFault {
-    ControlFault::Node(NodeFault::Malformed(why.into()))
+fn malformed(why: &str) -> NodeFault {
+    NodeFault::Malformed(why.into())
 }
 
 /// The frame of these parts. Only its head is written; keys and values are not copied.

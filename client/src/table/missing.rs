@@ -138,7 +138,7 @@ impl Table {
         let found = cached.while_routed(router, &numbers, asked).await;
         let mut found = found.unwrap_or_else(|fault| {
             cached.avoid(&route, &fault);
-            Err(cached.node_error(&route, fault.into()))
+            Err(cached.node_error(&route, fault))
         })?;
         let is_asked = |shard: &ShardIndex| shards.binary_search(shard).is_ok();
         found.served.retain(|(shard, _)| is_asked(shard));

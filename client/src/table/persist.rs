@@ -19,9 +19,10 @@ impl Table {
         }
         let table = router.table;
         let nodes = router.live_copies().into_iter();
-        let requests = nodes.map(|(route, _)| (route, NodeRequest::Persist { table }));
-        let answers = cached.ask_nodes(requests.collect(), deadline).await;
-        answers.map(drop).map_err(|error| {
+        let nodes = Vec::from_iter(nodes.map(|(route, _)| route));
+        let request = NodeRequest::Persist { table };
+        let answers = cached.ask_nodes(&nodes, &request, deadline).await;
+        answers.map_err(|error| {
             ClientError::Refused(Refusal::TableState {
                 table: router.name.clone(),
                 state: "set to disk, but not all its rows are there yet".into(),

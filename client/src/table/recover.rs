@@ -127,7 +127,10 @@ impl Table {
             other => return Err(crate::cluster::unexpected(&other)),
         };
         let is_listed = |name: &str| nodes.iter().any(|node| node.entry.name == name);
-        let removed = self.list_removed(&router, until).await?;
+        let removed = match router.is_replicated {
+            true => self.list_removed(until).await?,
+            false => Vec::new(),
+        };
         let dead_copies = dead_copies(&router, &removed, is_listed);
         let removed = self.read_removed(removed, until).await?;
         let restored = self
@@ -212,14 +215,11 @@ impl Table {
         Ok(restored)
     }
 
-    async fn list_removed(
+    /// The copies that have left their replica sets, and that their nodes still keep.
+    pub(super) async fn list_removed(
         &self,
-        router: &Router,
         until: Instant,
     ) -> Result<Vec<RemovedCopy>, ClientError> {
-        if !router.is_replicated {
-            return Ok(Vec::new());
-        }
         let request = CatalogueRequest::ListRemovedCopies {
             table: TableRef::Id(self.id()),
         };

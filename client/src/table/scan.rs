@@ -19,7 +19,7 @@ use super::missing::MissingShard;
 use crate::error::{ClientError, NodeFault};
 use crate::limits::{SCAN_BYTES, SCAN_MOVE_PAUSE};
 use crate::maps::nodes::unexpected;
-use crate::paths::frames::control::{ControlFault, control};
+use crate::paths::frames::control::control;
 use crate::retry::{Backoff, Retry, retry_at};
 use crate::router::{NodeRoute, Router};
 
@@ -318,14 +318,12 @@ impl Scan {
                     let asked = control(&link, cluster.config.path, request, try_deadline);
                     let fault = match cached.while_routed(&router, &[shard], asked).await {
                         Ok(Ok(answer)) => return Step::of(route, answer).map(Some),
-                        Ok(Err(ControlFault::Refused(refusal))) => NodeFault::Refused(refusal),
-                        Ok(Err(ControlFault::Node(_))) | Err(_) if router.is_dead(route) => {
-                            NodeFault::Dead
-                        }
-                        Ok(Err(ControlFault::Node(fault))) | Err(fault) => fault,
+                        Ok(Err(NodeFault::Refused(refusal))) => NodeFault::Refused(refusal),
+                        Ok(Err(_)) | Err(_) if router.is_dead(route) => NodeFault::Dead,
+                        Ok(Err(fault)) | Err(fault) => fault,
                     };
                     cached.avoid(route, &fault);
-                    (fault.clone(), cached.node_error(route, fault.into()))
+                    (fault.clone(), cached.node_error(route, fault))
                 }
             };
             let is_final = matches!(

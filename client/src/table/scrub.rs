@@ -5,9 +5,7 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use mneme_host::clock;
-use mneme_proto::control::{
-    CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse, TableRef,
-};
+use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::refusal::Refusal;
 
 use super::Table;
@@ -69,12 +67,7 @@ impl Table {
         let router = cached.fetch(until).await?;
         let listed = router.copies_by_node(|_, _| true).into_iter();
         let mut routes: Vec<_> = listed.map(|(route, _)| route).collect();
-        let table = TableRef::Id(self.id());
-        let request = CatalogueRequest::ListRemovedCopies { table };
-        let removed = match cached.ask(request, until).await? {
-            CatalogueResponse::RemovedCopies(removed) => removed,
-            other => return Err(crate::cluster::unexpected(&other)),
-        };
+        let removed = self.list_removed(until).await?;
         for copy in removed.iter().filter(|copy| !copy.node.dead) {
             routes.push(Arc::new(NodeRoute::of(&copy.node, None, Vec::new())));
         }
@@ -140,9 +133,10 @@ impl Table {
         route: &Arc<NodeRoute>,
         deadline: Option<Duration>,
     ) -> Result<(), ClientError> {
-        let request = (Arc::clone(route), NodeRequest::Inspect { table: self.id() });
+        let request = NodeRequest::Inspect { table: self.id() };
         let until = self.cluster().deadline(deadline);
-        match self.cached().ask_nodes(vec![request], until).await {
+        let asked = self.cached().ask_node_with_retries(route, &request, until);
+        match asked.await {
             Ok(_) | Err(ClientError::Refused(_)) => Ok(()),
             Err(error) => Err(error),
         }

@@ -86,7 +86,7 @@ impl Participants {
             node.is_left_out.store(true, Ordering::SeqCst);
             let is_lost = |shard: &ShardIndex| self.of_shard(shard.0).next().is_none();
             if node.shards.iter().any(is_lost) {
-                return Err(self.map.node_error(&node.route, NodeFault::Dead.into()));
+                return Err(self.map.node_error(&node.route, NodeFault::Dead));
             }
         }
         Ok(answer)
@@ -99,10 +99,9 @@ impl Participants {
         request: NodeRequest,
         until: Instant,
     ) -> Result<Vec<(Arc<NodeRoute>, NodeResponse)>, ClientError> {
-        let asked = self
-            .map
-            .ask_nodes(vec![(node.route.clone(), request)], until);
-        Ok(self.run(node, asked).await?.unwrap_or_default())
+        let asked = self.map.ask_node_with_retries(&node.route, &request, until);
+        let answer = self.run(node, asked).await?;
+        Ok(Vec::from_iter(answer.map(|own| (node.route.clone(), own))))
     }
 
     /// Sends a request to each node, side by side, and waits for all of them.

@@ -14,7 +14,7 @@ use zerocopy::IntoBytes;
 use zerocopy::little_endian::U64;
 
 use super::copies::Participants;
-use crate::error::ClientError;
+use crate::error::{ClientError, NodeFault};
 use crate::maps::nodes::unexpected;
 use crate::paths::frames::control::response;
 use crate::paths::frames::{Outgoing, exchange_within_rate};
@@ -91,8 +91,12 @@ async fn send_to(
             Ok(other) => return Err(unexpected(route, &other)),
             Err(fault) => fault,
         };
+        let may_pass = match &fault {
+            NodeFault::Refused(refusal) => refusal.is_transient() || refusal.wants_new_map(),
+            other => !matches!(other, NodeFault::Malformed(_)),
+        };
         match cluster.retry_pause(&mut backoff, until) {
-            Some(pause) if fault.may_pass() => tokio::time::sleep(pause).await,
+            Some(pause) if may_pass => tokio::time::sleep(pause).await,
             _ => return Err(table.cached().node_error(route, fault)),
         }
     }

@@ -372,7 +372,7 @@ impl Loader {
         if !self.over {
             self.sending.shutdown().await;
             self.table
-                .abandon(&self.nodes.routes(), self.router.table, self.generation)
+                .abandon(&self.nodes.routes(), self.generation)
                 .await;
             self.over = true;
         }
@@ -499,7 +499,7 @@ impl Drop for Loader {
         let nodes = self.nodes.routes();
         let generation = self.generation;
         self.table.cluster().runtime.spawn(boxed(async move {
-            table.abandon(&nodes, table.id(), generation).await;
+            table.abandon(&nodes, generation).await;
         }));
     }
 }

@@ -17,7 +17,7 @@ use mneme_proto::control::{
 use mneme_proto::ids::TableGeneration;
 use mneme_proto::refusal::Refusal;
 
-use crate::cluster::unexpected;
+use crate::cluster::{done, unexpected};
 use crate::error::ClientError;
 use crate::table::Table;
 
@@ -108,14 +108,8 @@ impl Table {
     pub async fn release_previous(&self) -> Result<(), ClientError> {
         let table = TableRef::Id(self.id());
         let request = CatalogueRequest::ReleasePrevious { table };
-        match self
-            .cached()
-            .ask(request, self.cluster().deadline(None))
-            .await?
-        {
-            CatalogueResponse::Done { .. } => Ok(()),
-            other => Err(unexpected(&other)),
-        }
+        let until = self.cluster().deadline(None);
+        done(self.cached().ask(request, until).await?)
     }
 
     /// Deletes the versions that are loaded and not published, and frees their memory.
@@ -154,7 +148,7 @@ impl Table {
     async fn forget_versions(&self, versions: Vec<SealedVersion>) {
         let nodes = self.cached().router().nodes.clone();
         for version in versions {
-            self.abandon(&nodes, self.id(), version.generation).await;
+            self.abandon(&nodes, version.generation).await;
         }
     }
 }

@@ -5,15 +5,13 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use mneme_host::clock;
-use mneme_proto::control::{
-    CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse, TableRef,
-};
+use mneme_proto::control::{CatalogueRequest, NodeRequest, NodeResponse, TableRef};
 use mneme_proto::map::{ShardEntry, TableState};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::table_options::ReplacedShard;
 
 use super::copies::{Participant, Participants};
-use crate::cluster::unexpected;
+use crate::cluster::done;
 use crate::error::ClientError;
 use crate::limits::{REPLACED_POLL_INTERVAL, made_within};
 use crate::maps;
@@ -53,10 +51,7 @@ impl Table {
         let table = TableRef::Id(self.id());
         let request = CatalogueRequest::ReleaseMutable { table };
         let until = self.cluster().deadline(None);
-        match self.cached().ask(request, until).await? {
-            CatalogueResponse::Done { .. } => Ok(()),
-            other => Err(unexpected(&other)),
-        }
+        done(self.cached().ask(request, until).await?)
     }
 
     /// Returns how many rows a rollback would restore, once all nodes have written them; `None` if

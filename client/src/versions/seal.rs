@@ -10,11 +10,11 @@ use mneme_host::clock;
 use mneme_proto::control::{
     CatalogueRequest, CatalogueResponse, NodeRequest, NodeResponse, SealedReplica, TableRef,
 };
-use mneme_proto::ids::{TableGeneration, TableId};
+use mneme_proto::ids::TableGeneration;
 use mneme_proto::refusal::Refusal;
 
 use super::copies::Participants;
-use crate::cluster::unexpected;
+use crate::cluster::{done, unexpected};
 use crate::error::ClientError;
 use crate::limits::{SEAL_RENEWED_EVERY, made_within};
 use crate::maps;
@@ -59,7 +59,7 @@ impl Table {
             Err(error) => (Err(error), true),
         };
         if forget {
-            self.abandon(&nodes.routes(), table, generation).await;
+            self.abandon(&nodes.routes(), generation).await;
         }
         published.map(|()| generation)
     }
@@ -72,10 +72,8 @@ impl Table {
         request: &NodeRequest,
         until: Instant,
     ) -> Result<Vec<(Arc<NodeRoute>, NodeResponse)>, ClientError> {
-        let renew = |node: Arc<NodeRoute>| {
-            self.cached()
-                .ask_nodes(vec![(node, request.clone())], until)
-        };
+        let cached = self.cached();
+        let renew = |node| async move { cached.ask_nodes(&[node], request, until).await };
         let mut sealing = FuturesUnordered::new();
         for node in nodes.all() {
             sealing.push(nodes.ask(node, request.clone(), until));
@@ -137,10 +135,7 @@ impl Table {
             generation,
             replicas,
         };
-        let answer = cached.ask(request, until).await?;
-        let CatalogueResponse::Done { .. } = answer else {
-            return Err(unexpected(&answer));
-        };
+        done(cached.ask(request, until).await?)?;
         // Refresh the map, so that this client reads what it published. Other clients learn of the
         // change through their catalogue watch.
         if let Err(error) = cached.fetch(until).await {
@@ -149,24 +144,13 @@ impl Table {
         Ok(())
     }
 
-    pub(crate) async fn abandon(
-        &self,
-        nodes: &[Arc<NodeRoute>],
-        table: TableId,
-        generation: TableGeneration,
-    ) {
+    pub(crate) async fn abandon(&self, nodes: &[Arc<NodeRoute>], generation: TableGeneration) {
         let until = clock::now() + self.cluster().config.deadline;
-        let forget =
-            |node: &Arc<NodeRoute>| (node.clone(), NodeRequest::AbandonLoad { table, generation });
+        let table = self.id();
+        let request = NodeRequest::AbandonLoad { table, generation };
+        let live = Vec::from_iter(nodes.iter().filter(|node| !node.dead).cloned());
         // A node that cannot be reached discards the load by itself after a while.
-        if let Err(error) = self
-            .cached()
-            .ask_nodes(
-                nodes.iter().filter(|node| !node.dead).map(forget).collect(),
-                until,
-            )
-            .await
-        {
+        if let Err(error) = self.cached().ask_nodes(&live, &request, until).await {
             tracing::debug!(%error, "a load was not abandoned on every node");
         }
     }

@@ -11,7 +11,7 @@ use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::map::PathCost;
 use mneme_proto::refusal::Refusal;
 
-use super::control::{ControlFault, control};
+use super::control::control;
 use super::links::NodeLink;
 use crate::error::NodeFault;
 use crate::options::PathChoice;
@@ -40,7 +40,7 @@ impl PoolSession {
     pub(crate) async fn open(
         to: &Arc<NodeLink>,
         deadline: Instant,
-    ) -> Result<Arc<Self>, ControlFault> {
+    ) -> Result<Arc<Self>, NodeFault> {
         let current = &to.local.pool.session;
         if let Some(session) = current.load_full().filter(|session| session.is_open()) {
             return Ok(session);
@@ -48,7 +48,7 @@ impl PoolSession {
         let answer = control(to, PathChoice::Quic, &NodeRequest::PoolAccess, deadline).await?;
         let NodeResponse::PoolSession { session: number } = answer else {
             let why = "it answered something else than was asked".into();
-            return Err(ControlFault::Node(NodeFault::Malformed(why)));
+            return Err(NodeFault::Malformed(why));
         };
         let session = Arc::new(Self {
             number,
@@ -69,9 +69,13 @@ impl PoolSession {
         to: &Arc<NodeLink>,
         request: &NodeRequest,
         deadline: Instant,
-    ) -> Result<NodeResponse, ControlFault> {
+    ) -> Result<NodeResponse, NodeFault> {
         let answer = control(to, PathChoice::Quic, request, deadline).await;
-        if let Err(ControlFault::Node(_) | ControlFault::Refused(Refusal::Mode { .. })) = answer {
+        let is_over = |fault: &NodeFault| match fault {
+            NodeFault::Refused(refusal) => matches!(refusal, Refusal::Mode { .. }),
+            _ => true,
+        };
+        if answer.as_ref().is_err_and(is_over) {
             self.closed.store(true, Ordering::Relaxed);
         }
         answer

@@ -14,7 +14,7 @@ use mneme_proto::limits::RDMA_SESSION_PAIRS_MAX;
 use mneme_proto::rdma::{PairAddress, Purpose, RdmaRequest, RdmaResponse, Window};
 use tokio::time::timeout;
 
-use super::control::{ControlFault, response};
+use super::control::response;
 use super::links::NodeLink;
 use super::{Outgoing, quic};
 use crate::error::NodeFault;
@@ -54,11 +54,9 @@ pub(crate) async fn ask(
     deadline: Instant,
 ) -> Result<RdmaResponse, NodeFault> {
     let send = Outgoing::control(&NodeRequest::Rdma(request));
-    match response(quic::exchange(to, send, deadline).await) {
-        Ok(NodeResponse::Rdma(response)) => Ok(response),
-        Ok(_) => Err(unexpected()),
-        Err(ControlFault::Refused(refusal)) => Err(NodeFault::Refused(refusal)),
-        Err(ControlFault::Node(fault)) => Err(fault),
+    match response(quic::exchange(to, send, deadline).await)? {
+        NodeResponse::Rdma(response) => Ok(response),
+        _ => Err(unexpected()),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Finds the routes to a node (pairs of a local and a remote RDMA port) that work, and remembers
 //! those that do not.
 
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 
 use futures::future::join_all;
@@ -40,13 +40,9 @@ fn names(route: &Route) -> (String, String) {
 }
 
 impl FailedRoutes {
-    fn lock(&self) -> MutexGuard<'_, FxHashMap<(String, String), Instant>> {
-        lock(&self.0)
-    }
-
     /// When the route has failed, unless that is long ago.
     fn since(&self, route: &Route) -> Option<Instant> {
-        let since = self.lock().get(&names(route)).copied();
+        let since = lock(&self.0).get(&names(route)).copied();
         since.filter(|since| clock::since(*since) < RDMA_FAILED_ROUTE_KEPT)
     }
 }
@@ -113,14 +109,14 @@ impl Ports {
             for (route, opened) in round.iter().zip(opened) {
                 match opened {
                     Ok(rail) => {
-                        failed_routes.lock().remove(&names(route));
+                        lock(&failed_routes.0).remove(&names(route));
                         rails.push(rail);
                     }
                     Err(why @ NodeFault::NoPath { .. }) => {
                         let node = &to.route.name;
                         let ports = route.names();
                         tracing::debug!(%node, ?ports, %why, "a route fails");
-                        failed_routes.lock().insert(names(route), clock::now());
+                        lock(&failed_routes.0).insert(names(route), clock::now());
                         fault = fault.or(Some(why));
                     }
                     // The node does not answer or refuses, so other routes would not help.
@@ -139,7 +135,7 @@ impl Ports {
 }
 
 /// Returns when a session is to be opened anew: either end has other ports, or a route that has
-/// failed and would be used works. It holds the session only while it looks.
+/// failed and would be used works. It keeps the session alive only during a check.
 pub(super) async fn outdated<P: Pair>(
     node: Weak<NodeLink>,
     session: Weak<RdmaSession<P>>,
@@ -158,19 +154,19 @@ pub(super) async fn outdated<P: Pair>(
             .await
             .is_ok_and(|ports| ports != session.ports)
         {
-            return failed_routes.lock().clear();
+            return lock(&failed_routes.0).clear();
         }
-        if failed_routes.lock().is_empty() || clock::since(probed) < pause {
+        if lock(&failed_routes.0).is_empty() || clock::since(probed) < pause {
             continue;
         }
         let mut missed = session.ports.routes(&to).await.unwrap_or_default();
         missed.retain(|route| {
-            route.is_as_good_as(first) && failed_routes.lock().contains_key(&names(route))
+            route.is_as_good_as(first) && lock(&failed_routes.0).contains_key(&names(route))
         });
         for route in missed.into_iter().take(RDMA_ROUTE_ROUNDS) {
             let names = names(&route);
             if let Ok(rail) = Rail::open(&to, usage, route, true).await {
-                failed_routes.lock().remove(&names);
+                lock(&failed_routes.0).remove(&names);
                 return rail.close(&to).await;
             }
         }

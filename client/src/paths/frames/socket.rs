@@ -12,7 +12,7 @@ use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::map::PathCost;
 
 use super::chosen::{ChosenPath, Reserved};
-use super::control::{ControlFault, response};
+use super::control::response;
 use super::links::NodeLink;
 use super::pool::PoolNode;
 use super::{Outgoing, classify, quic};
@@ -140,8 +140,8 @@ async fn open(to: &Arc<NodeLink>, until: Instant) -> Result<LocalLink, NodeFault
             connected.map_err(|e| no_path(format!("the node's socket cannot be used: {e}")))
         }
         Ok(_) => Err(no_path("the node answered something else than was asked")),
-        Err(ControlFault::Refused(refusal)) => Err(no_path(refusal.to_string())),
-        Err(ControlFault::Node(fault)) => Err(fault),
+        Err(NodeFault::Refused(refusal)) => Err(no_path(refusal.to_string())),
+        Err(fault) => Err(fault),
     }
 }
 
@@ -169,7 +169,7 @@ impl SocketSession {
         to: &NodeLink,
         request: &NodeRequest,
         deadline: Instant,
-    ) -> Result<(NodeResponse, Vec<std::os::fd::OwnedFd>), ControlFault> {
+    ) -> Result<(NodeResponse, Vec<std::os::fd::OwnedFd>), NodeFault> {
         let send = Outgoing::control(request);
         let number = to.next_request();
         let called = self
@@ -177,7 +177,7 @@ impl SocketSession {
             .call_with_files(send.kind, number, send.body, deadline);
         match called.await {
             Ok((answer, files)) => Ok((response(classify(answer, send.want))?, files)),
-            Err(error) => Err(ControlFault::Node(NodeFault::Lost(error.to_string()))),
+            Err(error) => Err(NodeFault::Lost(error.to_string())),
         }
     }
 }

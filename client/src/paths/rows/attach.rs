@@ -16,9 +16,9 @@ use super::MappedTable;
 use super::mapped::MappedShards;
 use super::session::ReadSession;
 use crate::clock::now_ns;
+use crate::error::NodeFault;
 use crate::limits::CONNECT_TIMEOUT;
 use crate::options::PathChoice;
-use crate::paths::frames::control::ControlFault;
 use crate::paths::frames::links::{NodeLink, NodeLinks};
 use crate::router::{NodeRoute, Router};
 
@@ -132,7 +132,7 @@ impl MappedTable {
         session: &ReadSession,
         at: u32,
         shards: &[ShardIndex],
-    ) -> Result<Vec<Fresh>, ControlFault> {
+    ) -> Result<Vec<Fresh>, NodeFault> {
         let deadline = clock::now() + CONNECT_TIMEOUT;
         let (response, files) = session
             .attach(node, router, shards.to_vec(), deadline)

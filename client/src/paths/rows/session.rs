@@ -7,7 +7,7 @@ use std::time::Instant;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::ShardIndex;
 
-use crate::paths::frames::control::ControlFault;
+use crate::error::NodeFault;
 use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::pool::PoolSession;
 use crate::paths::frames::socket::{SocketSession, open_session};
@@ -31,12 +31,9 @@ impl PartialEq for ReadSession {
 
 impl ReadSession {
     /// Returns the open session with the node, or opens one.
-    pub(super) async fn open(to: &Arc<NodeLink>, deadline: Instant) -> Result<Self, ControlFault> {
+    pub(super) async fn open(to: &Arc<NodeLink>, deadline: Instant) -> Result<Self, NodeFault> {
         match to.local.offer() {
-            Some(_) => open_session(to, deadline)
-                .await
-                .map(Self::Socket)
-                .map_err(ControlFault::Node),
+            Some(_) => open_session(to, deadline).await.map(Self::Socket),
             None => PoolSession::open(to, deadline).await.map(Self::Pool),
         }
     }
@@ -61,7 +58,7 @@ impl ReadSession {
         to: &Arc<NodeLink>,
         applied: u64,
         deadline: Instant,
-    ) -> Result<NodeResponse, ControlFault> {
+    ) -> Result<NodeResponse, NodeFault> {
         match self {
             Self::Socket(socket) => Ok(socket
                 .control(to, &NodeRequest::Renew { applied }, deadline)
@@ -81,7 +78,7 @@ impl ReadSession {
         router: &Router,
         shards: Vec<ShardIndex>,
         deadline: Instant,
-    ) -> Result<(NodeResponse, Vec<OwnedFd>), ControlFault> {
+    ) -> Result<(NodeResponse, Vec<OwnedFd>), NodeFault> {
         let table = router.table;
         let generation = router.generation;
         match self {
