@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use mneme_admin::reports::Traffic;
 use mneme_client::blocking::Client;
 use mneme_client::{ClientError, ClientSettings, ClusterStatus, Refusal, TableId};
+use mneme_host::sync::lock;
 use mneme_net::{Identity, Role};
 use mneme_proto::tenant::TENANT_DEFAULT;
 use tokio::sync::watch;
@@ -43,10 +44,6 @@ impl Drop for Running {
         *lock(&self.0.demand) = Demand::Stopped;
         self.0.changed.notify_all();
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Milliseconds since 1970.

@@ -47,12 +47,12 @@ struct Group {
     target: Rc<Target>,
     stages: Vec<Stage>,
     /// The last use of each key. It stays empty while all keys are in one call.
-    last: HashMap<u64, Place>,
+    last: HashMap<u64, Position>,
 }
 
-/// A key's call, and its position there.
+/// The call that has a key, and the key's index in it.
 #[derive(Debug, Clone, Copy)]
-struct Place {
+struct Position {
     stage: usize,
     kind: Kind,
     at: usize,
@@ -69,8 +69,8 @@ struct Checked {
 #[derive(Debug)]
 struct Queued {
     command: RowCommand,
-    /// Its part of [`Batch::places`].
-    places: Range<usize>,
+    /// Its part of [`Batch::positions`].
+    positions: Range<usize>,
     /// Where its reply belongs among those of the commands that are answered at once.
     reply_at: usize,
 }
@@ -78,8 +78,8 @@ struct Queued {
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
     commands: Vec<Queued>,
-    /// The group and place of each key. A key beyond a dense table has no place.
-    places: Vec<(usize, Option<Place>)>,
+    /// The group and position of each key. A key beyond a dense table has no position.
+    positions: Vec<(usize, Option<Position>)>,
     groups: Vec<Group>,
     checked: Vec<Checked>,
     /// The bytes of all keys and rows.
@@ -98,7 +98,7 @@ impl Batch {
     /// The memory that an empty batch keeps.
     pub(crate) fn held_bytes(&self) -> usize {
         let calls = self.spare.iter().flatten().map(Call::held_bytes);
-        calls.sum::<usize>() + self.places.capacity() * KEY_BYTES
+        calls.sum::<usize>() + self.positions.capacity() * KEY_BYTES
     }
 
     /// Adds a command, whole or not at all. Its reply will follow those that `replies` has.
@@ -110,7 +110,7 @@ impl Batch {
         replies: &Replies,
     ) -> Result<(), Invalid> {
         let groups = self.groups.len();
-        let first = self.places.len();
+        let first = self.positions.len();
         let checked = self.check(command, request, tables).await;
         self.bytes += checked.inspect_err(|_| self.groups.truncate(groups))?;
         // Each row is in its call, and in a reply or a frame.
@@ -125,18 +125,18 @@ impl Batch {
                 .then(|| arguments.next())
                 .flatten();
             let group = &mut self.groups[checked.group];
-            let place = group.add(
+            let position = group.add(
                 command.kind(),
                 checked.key,
                 rest,
                 value,
                 self.commands.len(),
             );
-            self.places.push((checked.group, place));
+            self.positions.push((checked.group, position));
         }
         self.commands.push(Queued {
             command,
-            places: first..self.places.len(),
+            positions: first..self.positions.len(),
             reply_at: replies.bytes.len(),
         });
         Ok(())
@@ -226,17 +226,17 @@ impl Batch {
             // Growing step by step would take more than the budget has counted.
             replies
                 .bytes
-                .reserve_exact(self.bytes + self.places.len() * KEY_BYTES);
+                .reserve_exact(self.bytes + self.positions.len() * KEY_BYTES);
         }
         for queued in &self.commands {
             let to = queued.reply_at - first;
             replies.bytes.extend_from_slice(&between[from..to]);
             from = to;
-            let places = &self.places[queued.places.clone()];
+            let positions = &self.positions[queued.positions.clone()];
             let before = replies.bytes.len();
             let answered = match queued.command.is_read() {
-                true => answer_read(queued.command, places, &self.groups, replies),
-                false => answer_write(queued.command, places, &self.groups, replies),
+                true => answer_read(queued.command, positions, &self.groups, replies),
+                false => answer_write(queued.command, positions, &self.groups, replies),
             };
             if let Err(failure) = answered {
                 replies.bytes.truncate(before);
@@ -248,7 +248,7 @@ impl Batch {
     }
 
     fn clear(&mut self) {
-        if self.bytes + self.places.len() * KEY_BYTES > KEPT_BUFFER_BYTES {
+        if self.bytes + self.positions.len() * KEY_BYTES > KEPT_BUFFER_BYTES {
             *self = Self::default();
             return;
         }
@@ -259,7 +259,7 @@ impl Batch {
             self.spare = stages;
         }
         self.commands.clear();
-        self.places.clear();
+        self.positions.clear();
         self.bytes = 0;
     }
 }
@@ -274,7 +274,7 @@ impl Group {
         id: &[u8],
         value: Option<&[u8]>,
         number: usize,
-    ) -> Option<Place> {
+    ) -> Option<Position> {
         if kind == Kind::Pull && self.target.is_beyond(key) {
             return None;
         }
@@ -303,11 +303,11 @@ impl Group {
             target.append_row(value, &mut call.rows);
             call.writers.push((number, false));
         }
-        let place = Place { stage, kind, at };
+        let position = Position { stage, kind, at };
         if is_mixed {
-            self.last.insert(key, place);
+            self.last.insert(key, position);
         }
-        Some(place)
+        Some(position)
     }
 
     /// Whether the group has keys of another kind than `next`. Then `last` has all its keys.
@@ -317,7 +317,7 @@ impl Group {
             let calls = Kind::ALL.into_iter().zip(self.stages.iter().flatten());
             for (kind, call) in calls.filter(|(kind, _)| *kind != next) {
                 for (at, key) in call.keys.iter().enumerate() {
-                    self.last.insert(*key, Place { stage: 0, kind, at });
+                    self.last.insert(*key, Position { stage: 0, kind, at });
                 }
             }
         }
@@ -353,23 +353,23 @@ impl Group {
     }
 
     #[inline]
-    fn call(&self, place: Place) -> &Call {
-        &self.stages[place.stage][place.kind as usize]
+    fn call(&self, position: Position) -> &Call {
+        &self.stages[position.stage][position.kind as usize]
     }
 }
 
 fn answer_write(
     command: RowCommand,
-    places: &[(usize, Option<Place>)],
+    positions: &[(usize, Option<Position>)],
     groups: &[Group],
     replies: &mut Replies,
 ) -> Result<(), Failure> {
     let mut deleted = 0;
-    for (group, place) in places {
-        let place = place.expect("every key that is written has a place");
-        let call = groups[*group].call(place);
-        call.check(place.at)?;
-        deleted += u64::from(command == RowCommand::Delete && call.had_row(place.at));
+    for (group, position) in positions {
+        let position = position.expect("every key that is written has a position");
+        let call = groups[*group].call(position);
+        call.check(position.at)?;
+        deleted += u64::from(command == RowCommand::Delete && call.had_row(position.at));
     }
     match command {
         RowCommand::Delete => replies.integer(deleted),
@@ -380,21 +380,23 @@ fn answer_write(
 
 fn answer_read(
     command: RowCommand,
-    places: &[(usize, Option<Place>)],
+    positions: &[(usize, Option<Position>)],
     groups: &[Group],
     replies: &mut Replies,
 ) -> Result<(), Failure> {
     if command == RowCommand::MultiGet {
-        replies.array(places.len());
+        replies.array(positions.len());
     }
     let mut found = 0;
-    for (group, place) in places {
+    for (group, position) in positions {
         let group = &groups[*group];
         let target = &group.target;
-        let row = match *place {
-            Some(place) => group
-                .call(place)
-                .row(place.kind, place.at, target.row_bytes)?,
+        let row = match *position {
+            Some(position) => {
+                group
+                    .call(position)
+                    .row(position.kind, position.at, target.row_bytes)?
+            }
             None => None,
         };
         found += u64::from(row.is_some());
@@ -408,6 +410,6 @@ fn answer_read(
     replies.counters.add(Count::Hits, found);
     replies
         .counters
-        .add(Count::Misses, places.len() as u64 - found);
+        .add(Count::Misses, positions.len() as u64 - found);
     Ok(())
 }

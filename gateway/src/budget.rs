@@ -6,9 +6,10 @@
 //! connection are outside the budget, so small commands never wait.
 
 use std::cell::Cell;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
+use mneme_host::sync::lock;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
@@ -40,12 +41,8 @@ impl Budget {
         }
     }
 
-    fn account(&self) -> MutexGuard<'_, Account> {
-        self.account.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn used(&self) -> usize {
-        let account = self.account();
+        let account = lock(&self.account);
         account.used + account.overdraft
     }
 
@@ -143,7 +140,7 @@ impl<'a> Share<'a> {
         let before = charge(self.held.get());
         let after = charge(held);
         if before != after {
-            let mut account = self.budget.account();
+            let mut account = lock(&self.budget.account);
             let had_overdraft = self.has_overdraft.get();
             let others = account.used - if had_overdraft { 0 } else { before };
             let fits = after == 0 || others + after <= self.budget.limit;

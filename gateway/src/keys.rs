@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::str::FromStr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use mneme_client::{TableId, TableSpec};
 use mneme_proto::schema::validate_name;
@@ -93,10 +93,7 @@ impl Keys {
 
     /// Returns true once for each table.
     pub(crate) fn should_record(&self, table: TableId) -> bool {
-        let recorded = self.recorded.lock();
-        recorded
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(table)
+        lock(&self.recorded).insert(table)
     }
 
     /// The prefixes of a table's keys, for a gateway of this tenant.

@@ -33,16 +33,16 @@ pub const READ_BYTES: usize = 16 << 10;
 pub const KEPT_BUFFER_BYTES: usize = 4 << 20;
 
 /// The default memory for the buffers of all connections: two of the largest commands at once.
-pub const BUFFER_BYTES_DEFAULT: usize = 256 << 20;
+pub(crate) const BUFFER_BYTES_DEFAULT: usize = 256 << 20;
 
 /// The memory that each connection may take beside the budget that all share.
-pub const OWN_BYTES: usize = 64 << 10;
+pub(crate) const OWN_BYTES: usize = 64 << 10;
 
 /// The memory that a key of a batch takes beside its row: its positions, and its reply's framing.
-pub const KEY_BYTES: usize = 128;
+pub(crate) const KEY_BYTES: usize = 128;
 
 /// How long a connection may hold memory for a slow client before it is closed for one that waits.
-pub const SLOW_CLIENT_GRACE: Duration = Duration::from_secs(3);
+pub(crate) const SLOW_CLIENT_GRACE: Duration = Duration::from_secs(3);
 
 /// A client that sends or reads at least this fast is not slow, however long it takes.
 pub(crate) const SLOW_CLIENT_BYTES_PER_S: u64 = 1 << 20;
@@ -52,42 +52,42 @@ pub(crate) const STAGES_MAX: usize = 64;
 
 /// The rows that a `SCAN` without `COUNT` looks at. Each call takes round trips to a node, so it is
 /// more than in Redis.
-pub const SCAN_COUNT_DEFAULT: usize = 100;
+pub(crate) const SCAN_COUNT_DEFAULT: usize = 100;
 
 /// The most rows that one `SCAN` looks at.
-pub const SCAN_COUNT_MAX: usize = 10_000;
+pub(crate) const SCAN_COUNT_MAX: usize = 10_000;
 
 /// The most shards that one `SCAN` asks.
-pub const SCAN_STEPS_MAX: usize = 256;
+pub(crate) const SCAN_STEPS_MAX: usize = 256;
 
 /// The bytes of a pattern. A match takes up to their product with the bytes of the key.
-pub const PATTERN_BYTES_MAX: usize = 256;
+pub(crate) const PATTERN_BYTES_MAX: usize = 256;
 
 /// The tables whose rows `DBSIZE` counts at the same time.
-pub const DESCRIBED_AT_ONCE: usize = 16;
+pub(crate) const DESCRIBED_AT_ONCE: usize = 16;
 
 /// How long `INFO` waits for the number of keys. Clients send it to learn that a server is ready.
-pub const INFO_KEYS_WITHIN: Duration = Duration::from_millis(250);
+pub(crate) const INFO_KEYS_WITHIN: Duration = Duration::from_millis(250);
 
 /// How long `INFO` repeats the same number of keys.
-pub const INFO_KEYS_KEPT: Duration = Duration::from_secs(1);
+pub(crate) const INFO_KEYS_KEPT: Duration = Duration::from_secs(1);
 
 /// How often the files of the password and the certificate are read.
-pub const RELOAD_EVERY: Duration = Duration::from_millis(500);
+pub(crate) const RELOAD_EVERY: Duration = Duration::from_millis(500);
 
 /// A gateway that drains closes a connection that has been idle for this long.
-pub const DRAIN_QUIET: Duration = Duration::from_millis(100);
+pub(crate) const DRAIN_QUIET: Duration = Duration::from_millis(100);
 
 /// After draining for this long, a gateway also closes a busy connection, between two commands.
-pub const DRAIN_BUSY: Duration = Duration::from_secs(1);
+pub(crate) const DRAIN_BUSY: Duration = Duration::from_secs(1);
 
 /// After draining for this long, a gateway closes all connections. The time is longer than a call's
 /// default deadline, and shorter than the 30 s that Kubernetes allows.
-pub const DRAIN_MAX: Duration = Duration::from_secs(15);
+pub(crate) const DRAIN_MAX: Duration = Duration::from_secs(15);
 
 /// The silence after which TCP probes a client. Load balancers forget a connection after 4 minutes
 /// or more.
-pub const KEEPALIVE_AFTER: Duration = Duration::from_secs(120);
+pub(crate) const KEEPALIVE_AFTER: Duration = Duration::from_secs(120);
 
 /// The tables that one command or batch names.
 pub const TABLES_AT_ONCE: usize = 256;

@@ -15,7 +15,6 @@ pub fn table_access(py: Python<'_>, link: &Link, name: &str) -> PyResult<String>
 /// What remains beyond `level`, which a change has accepted. `name` is that of a `table`, a
 /// `repository` or a `tenant`, as `kind` says. Without a principal, the tenant was dropped.
 #[pyfunction]
-#[pyo3(signature = (link, kind, name, principal, level))]
 pub fn remaining_access(
     py: Python<'_>,
     link: &Link,

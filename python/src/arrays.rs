@@ -283,3 +283,18 @@ pub fn status_array<'py>(
 pub fn byte_array(py: Python<'_>, bytes: Vec<u8>) -> Bound<'_, numpy::PyArray1<u8>> {
     numpy::PyArray1::from_vec(py, bytes)
 }
+
+/// Raises `InvalidError` with `line` if two arrays that one call writes share memory.
+pub fn check_disjoint<'a, 'py: 'a>(
+    py: Python<'py>,
+    arrays: impl Iterator<Item = &'a Plain<'py>>,
+    line: &str,
+) -> PyResult<()> {
+    let mut ranges: Vec<_> = arrays.map(|array| array.bytes().as_ptr_range()).collect();
+    ranges.retain(|range| !range.is_empty());
+    ranges.sort_unstable_by_key(|range| range.start);
+    match ranges.windows(2).any(|pair| pair[0].end > pair[1].start) {
+        true => Err(errors::plain(py, "InvalidError", line)),
+        false => Ok(()),
+    }
+}

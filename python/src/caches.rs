@@ -1,17 +1,18 @@
 //! Caches: values by name, in and out of arrays of bytes.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use mneme_admin::reports::{CacheDescription, ValuePlace};
 use mneme_client::{CacheOptions, ClientError, blocking};
+use mneme_host::sync::lock;
 use mneme_memory::parse_size;
 use mneme_proto::refusal::Refusal;
 use numpy::PyUntypedArray;
 use pyo3::prelude::*;
 use pyo3::pybacked::PyBackedBytes;
 
-use crate::arrays::{Plain, is_writeable};
+use crate::arrays::{Plain, check_disjoint, is_writeable};
 use crate::errors;
 use crate::fork::ProcessLocal;
 use crate::link::{Link, Live, json};
@@ -41,27 +42,26 @@ impl CacheLink {
         py: Python<'_>,
         call: impl FnOnce(&blocking::Cache) -> Result<T, ClientError> + Send,
     ) -> PyResult<T> {
-        let lock = || self.opened.lock().unwrap_or_else(PoisonError::into_inner);
         let link = self.link.get();
         let name = self.name.as_str();
-        let known = lock().clone().filter(|(live, _)| link.is_live(live));
+        let known = lock(&self.opened)
+            .clone()
+            .filter(|(live, _)| link.is_live(live));
         let (_live, cache) = match known {
             Some(opened) => opened,
             None => {
                 let open = |client: &blocking::Client| client.cache(name, self.layout.as_deref());
                 let cache = ProcessLocal::new(link.call(py, Some(name), open)?);
                 let opened = (link.live(py)?, Arc::new(cache));
-                *lock() = Some(opened.clone());
+                *lock(&self.opened) = Some(opened.clone());
                 opened
             }
         };
-        let Some(cache) = cache.get() else {
-            return Err(errors::plain(py, "MnemeError", "the process was forked"));
-        };
+        let cache = cache.own(py)?;
         let done = py.detach(|| call(cache));
         if let Err(ClientError::Refused(Refusal::UnknownTable { .. })) = &done {
             // The next call finds a cache that is created again under this name.
-            *lock() = None;
+            *lock(&self.opened) = None;
         }
         done.map_err(|error| errors::of_client(py, Some(name), &error))
     }
@@ -78,26 +78,9 @@ fn plain<'py>(values: &Values<'py>, writes: bool) -> PyResult<Vec<Vec<Plain<'py>
     values.iter().map(of_value).collect()
 }
 
-/// Refuses buffers that overlap: one value would overwrite another.
-fn check_disjoint(py: Python<'_>, values: &[Vec<Plain<'_>>]) -> PyResult<()> {
-    let buffers = values.iter().flatten().map(Plain::bytes);
-    let mut ranges = Vec::from_iter(buffers.map(<[u8]>::as_ptr_range));
-    ranges.retain(|range| !range.is_empty());
-    ranges.sort_unstable_by_key(|range| range.start);
-    match ranges.windows(2).any(|pair| pair[0].end > pair[1].start) {
-        true => Err(errors::plain(
-            py,
-            "InvalidError",
-            "into: two buffers overlap",
-        )),
-        false => Ok(()),
-    }
-}
-
 #[pymethods]
 impl CacheLink {
     #[new]
-    #[pyo3(signature = (link, name, layout))]
     const fn new(link: Py<Link>, name: String, layout: Option<String>) -> Self {
         Self {
             link,
@@ -114,7 +97,6 @@ impl CacheLink {
         })
     }
 
-    #[pyo3(signature = (names, values, deadline))]
     fn put(
         &self,
         py: Python<'_>,
@@ -130,7 +112,6 @@ impl CacheLink {
         self.call(py, |cache| cache.put(&names, &values, deadline))
     }
 
-    #[pyo3(signature = (names, into, deadline))]
     fn get(
         &self,
         py: Python<'_>,
@@ -140,7 +121,7 @@ impl CacheLink {
     ) -> PyResult<Vec<Option<u64>>> {
         let deadline = deadline_of(py, deadline)?;
         let mut arrays = plain(&into, true)?;
-        check_disjoint(py, &arrays)?;
+        check_disjoint(py, arrays.iter().flatten(), "into: two buffers overlap")?;
         let buffers = arrays.iter_mut();
         let buffers = buffers.map(|value| Vec::from_iter(value.iter_mut().map(Plain::bytes_mut)));
         let mut buffers = Vec::from_iter(buffers);
@@ -148,7 +129,6 @@ impl CacheLink {
         self.call(py, |cache| cache.get(&names, &mut into, deadline))
     }
 
-    #[pyo3(signature = (names, deadline))]
     fn exists(
         &self,
         py: Python<'_>,
@@ -159,7 +139,6 @@ impl CacheLink {
         self.call(py, |cache| cache.exists(&names, deadline))
     }
 
-    #[pyo3(signature = (names, deadline))]
     fn touch(
         &self,
         py: Python<'_>,
@@ -171,7 +150,6 @@ impl CacheLink {
     }
 
     /// As the places of `mneme cache locate --json`.
-    #[pyo3(signature = (names, deadline))]
     fn locate(
         &self,
         py: Python<'_>,
@@ -185,7 +163,6 @@ impl CacheLink {
         })
     }
 
-    #[pyo3(signature = (names, deadline))]
     fn delete(
         &self,
         py: Python<'_>,

@@ -54,7 +54,6 @@ impl ClusterLink {
         self.maintain(py, Maintenance::Rebalance { runs })
     }
 
-    #[pyo3(signature = (repair_after_ms, copy_bytes_per_s))]
     fn set(
         &self,
         py: Python<'_>,

@@ -1,8 +1,9 @@
 //! Engram rows by the tokens of texts.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use mneme_client::{Tokens, Vocabulary, blocking};
+use mneme_host::sync::lock;
 use mneme_proto::engram::{EngramGeometry, EngramModel, VocabularyDigest};
 use numpy::PyUntypedArray;
 use pyo3::prelude::*;
@@ -27,10 +28,9 @@ type OpenLookup = (Arc<Opened>, Arc<ProcessLocal<blocking::Engram>>);
 
 /// Which rows are wanted: those of each text's `last` tokens, in one layer or in all layers.
 #[derive(Debug, FromPyObject)]
+#[pyo3(from_item_all)]
 pub struct RowSelection {
-    #[pyo3(item)]
     last: usize,
-    #[pyo3(item)]
     layer: Option<u32>,
 }
 
@@ -57,18 +57,14 @@ impl Texts {
 }
 
 impl Lookup {
-    fn lock(&self) -> MutexGuard<'_, OpenLookup> {
-        self.made.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn made(&self, py: Python<'_>) -> PyResult<OpenLookup> {
         let opened = self.table.get().opened(py)?;
-        let found = self.lock().clone();
+        let found = lock(&self.made).clone();
         if Arc::ptr_eq(&found.0, &opened) {
             return Ok(found);
         }
         let made = make(py, self.table.get(), opened, &self.vocabulary)?;
-        *self.lock() = made.clone();
+        *lock(&self.made) = made.clone();
         Ok(made)
     }
 }
@@ -82,16 +78,6 @@ fn make(
     let engram = opened.table(py)?.engram(vocabulary.clone());
     let engram = engram.map_err(|error| table.error(py, &error))?;
     Ok((opened, Arc::new(ProcessLocal::new(engram))))
-}
-
-fn of_this_process<'a>(
-    py: Python<'_>,
-    engram: &'a ProcessLocal<blocking::Engram>,
-) -> PyResult<&'a blocking::Engram> {
-    let line = "the process was forked in this call";
-    engram
-        .get()
-        .ok_or_else(|| errors::plain(py, "MnemeError", line))
 }
 
 #[pymethods]
@@ -134,7 +120,7 @@ impl Lookup {
     ) -> PyResult<Bound<'py, numpy::PyArray1<u64>>> {
         let (_, engram) = self.made(py)?;
         let texts = Texts::read(tokens)?;
-        let engram = of_this_process(py, &engram)?;
+        let engram = engram.own(py)?;
         let ids = engram.row_ids(&texts.last(wanted.last), wanted.layer);
         let ids = ids.map_err(|error| self.table.get().error(py, &error))?;
         Ok(numpy::PyArray1::from_vec(py, ids))
@@ -153,11 +139,11 @@ impl Lookup {
     ) -> PyResult<Bound<'py, PyUntypedArray>> {
         let (opened, engram) = self.made(py)?;
         let texts = Texts::read(tokens)?;
-        let engram = of_this_process(py, &engram)?;
+        let engram = engram.own(py)?;
         let deadline = deadline_of(py, deadline)?;
         let shape = Shape::of_keys(py, &sizes)?;
         let table = self.table.get();
-        let mut rows = table.own_rows_for(py, out, opened.rows(), &shape)?;
+        let mut rows = table.own_rows_for(py, out, &opened.rows, &shape)?;
         let bytes = rows.bytes_mut();
         let texts = texts.last(wanted.last);
         let pulled = py.detach(|| engram.pull_into(&texts, wanted.layer, bytes, deadline));
@@ -174,7 +160,7 @@ impl Lookup {
     ) -> PyResult<Ticket> {
         let (opened, engram) = self.made(py)?;
         let texts = Texts::read(tokens)?;
-        let engram = of_this_process(py, &engram)?;
+        let engram = engram.own(py)?;
         let texts = texts.last(wanted.last);
         let ticket = py.detach(|| engram.prefetch(&texts, wanted.layer));
         let ticket = ticket.map_err(|error| self.table.get().error(py, &error))?;
@@ -209,9 +195,8 @@ impl Ticket {
         let within = deadline_of(py, within)?;
         let shape = Shape::of_keys(py, &sizes)?;
         let table = self.table.get();
-        let mut rows = table.own_rows_for(py, out, self.opened.rows(), &shape)?;
-        let place = self.ticket.get().and_then(|place| place.lock().ok());
-        let Some(ticket) = place.and_then(|mut place| place.take()) else {
+        let mut rows = table.own_rows_for(py, out, &self.opened.rows, &shape)?;
+        let Some(ticket) = self.ticket.get().and_then(|ticket| lock(ticket).take()) else {
             let line = "these rows were taken already, or by a forked process";
             return Err(errors::plain(py, "MnemeError", line));
         };
@@ -238,7 +223,6 @@ struct Geometry {
 
 /// Multipliers, primes and offsets of a model, as JSON.
 #[pyfunction]
-#[pyo3(signature = (geometry, vocabulary))]
 pub fn engram_numbers(
     py: Python<'_>,
     geometry: &str,

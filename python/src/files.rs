@@ -4,7 +4,8 @@ use std::num::NonZeroU32;
 use std::path::PathBuf;
 
 use mneme_admin::{EngramImport, Export, ExportError, Import, ImportError, Publish};
-use mneme_client::{ClientError, Dtype, KeyType};
+use mneme_client::blocking::Client;
+use mneme_client::{Dtype, KeyType};
 use mneme_files::FileError;
 use mneme_proto::engram::EngramSpec;
 use mneme_proto::schema::{Optimizer, TierChoice};
@@ -17,50 +18,30 @@ use crate::table::deadline_of;
 
 /// The options of `mneme import`, under the same names.
 #[derive(Debug, FromPyObject)]
+#[pyo3(from_item_all)]
 pub struct Options {
-    #[pyo3(item)]
     tensor: Option<String>,
-    #[pyo3(item)]
     keys: Option<PathBuf>,
-    #[pyo3(item)]
     no_keys: bool,
-    #[pyo3(item)]
     dtype: Option<String>,
-    #[pyo3(item)]
     cast: Option<String>,
-    #[pyo3(item)]
     key_type: Option<String>,
-    #[pyo3(item)]
     state: bool,
-    #[pyo3(item)]
     create: bool,
-    #[pyo3(item)]
     replicas: Option<u32>,
-    #[pyo3(item)]
     min_replicas: Option<u32>,
-    #[pyo3(item)]
     seal: bool,
-    #[pyo3(item)]
     no_publish: bool,
-    #[pyo3(item)]
     on_duplicate: String,
-    #[pyo3(item)]
     values: Vec<String>,
-    #[pyo3(item)]
     skip_bad_rows: bool,
-    #[pyo3(item)]
     replace: bool,
-    #[pyo3(item)]
     dry_run: bool,
-    #[pyo3(item)]
     delta: bool,
     #[pyo3(item("match"))]
     pattern: Option<String>,
-    #[pyo3(item)]
     prefix: Option<String>,
-    #[pyo3(item)]
     padded: bool,
-    #[pyo3(item)]
     deadline: Option<f64>,
 }
 
@@ -76,13 +57,9 @@ pub fn import_file(
     let deadline = deadline_of(py, options.deadline)?;
     let import = options.import(&name, path);
     let import = import.map_err(|line| errors::plain(py, "InvalidError", line))?;
-    let live = link.live(py)?;
-    let client = live.own(py)?;
-    let imported = py.detach(|| import.deadline(deadline).run(client));
-    json(
-        py,
-        &imported.map_err(|error| import_error(py, &name, error))?,
-    )
+    report_import(py, link, &name, |client| {
+        import.deadline(deadline).run(client)
+    })
 }
 
 /// The options of `mneme engram import`, as JSON.
@@ -132,7 +109,6 @@ fn engram_import(
 
 /// Brings a model's Engram rows into a table. Returns what `mneme engram import --json` prints.
 #[pyfunction]
-#[pyo3(signature = (link, name, path, options, deadline))]
 pub fn import_engram(
     py: Python<'_>,
     link: &Link,
@@ -144,18 +120,11 @@ pub fn import_engram(
     let import = engram_import(name, path, options)
         .map_err(|error| errors::plain(py, "InvalidError", error))?
         .deadline(deadline_of(py, deadline)?);
-    let live = link.live(py)?;
-    let client = live.own(py)?;
-    let imported = py.detach(|| import.run(client));
-    json(
-        py,
-        &imported.map_err(|error| import_error(py, name, error))?,
-    )
+    report_import(py, link, name, |client| import.run(client))
 }
 
 /// Writes the rows of a table to a file. Returns what `mneme export --json` prints.
 #[pyfunction]
-#[pyo3(signature = (link, name, path, state, min_count, deadline))]
 pub fn export_file(
     py: Python<'_>,
     link: &Link,
@@ -176,15 +145,12 @@ pub fn export_file(
             .deadline(deadline)
             .run(&table)
     });
-    json(
-        py,
-        &exported.map_err(|error| export_error(py, name, &error))?,
-    )
+    let report = exported.map_err(|error| export_error(py, name, &error))?;
+    json(py, &report)
 }
 
 /// Publishes the rows of `source` as a version of `name`, and returns the report as JSON.
 #[pyfunction]
-#[pyo3(signature = (link, name, source, cast, replace_previous, deadline))]
 pub fn publish_from(
     py: Python<'_>,
     link: &Link,
@@ -200,13 +166,7 @@ pub fn publish_from(
         .cast(cast)
         .replace_previous(replace_previous);
     let publish = publish.deadline(deadline_of(py, deadline)?);
-    let live = link.live(py)?;
-    let client = live.own(py)?;
-    let published = py.detach(|| publish.run(client));
-    json(
-        py,
-        &published.map_err(|error| import_error(py, name, error))?,
-    )
+    report_import(py, link, name, |client| publish.run(client))
 }
 
 impl Options {
@@ -251,16 +211,24 @@ pub fn line(error: &impl ToString) -> String {
     mneme_admin::text::plain(&error.to_string()).into_owned()
 }
 
+/// Runs an import into `table` without the GIL, and returns its report as JSON.
+fn report_import<T: serde::Serialize + Send>(
+    py: Python<'_>,
+    link: &Link,
+    table: &str,
+    run: impl FnOnce(&Client) -> Result<T, ImportError> + Send,
+) -> PyResult<String> {
+    let report = link.call(py, None, |client| Ok(run(client)))?;
+    json(py, &report.map_err(|error| import_error(py, table, error))?)
+}
+
 fn import_error(py: Python<'_>, table: &str, error: ImportError) -> PyErr {
     let line = line(&error);
     match error {
         ImportError::Client { cause, .. } => errors::with_message(py, Some(table), &cause, line),
-        ImportError::Refused(refused) => errors::with_message(
-            py,
-            Some(table),
-            &ClientError::Refused(refused.refusal),
-            line,
-        ),
+        ImportError::Refused(refused) => {
+            errors::with_message(py, Some(table), &refused.refusal.into(), line)
+        }
         ImportError::File(FileError::Io { .. }) => errors::plain(py, "FileError", line),
         _ => errors::plain(py, "InvalidError", line),
     }

@@ -55,53 +55,32 @@ use pyo3::prelude::*;
 #[pymodule]
 mod _mneme {
     #[pymodule_export]
-    use crate::access::{remaining_access, table_access, take_warnings};
-    #[pymodule_export]
-    use crate::batch::{Batch, is_finite, keys_to_pull, look_up};
-    #[pymodule_export]
-    use crate::caches::{CacheLink, create_cache, list_caches};
-    #[pymodule_export]
-    use crate::cluster::ClusterLink;
-    #[pymodule_export]
-    use crate::dlpack::{export_dlpack, read_dlpack};
-    #[pymodule_export]
-    use crate::engram::{Lookup, Ticket, engram_numbers};
-    #[pymodule_export]
-    use crate::files::{export_file, import_engram, import_file, publish_from};
-    #[pymodule_export]
-    use crate::fork::reseed;
-    #[pymodule_export]
-    use crate::frames::{choose_columns, kind_of_strings, parse_vector};
-    #[pymodule_export]
-    use crate::jobs::Job;
-    #[pymodule_export]
-    use crate::keys::string_key;
-    #[pymodule_export]
-    use crate::link::{Link, configuration};
-    #[pymodule_export]
-    use crate::many::{begin_pulls, begin_pushes, pull_many, push_many};
-    #[pymodule_export]
-    use crate::normalize::normalize;
-    #[pymodule_export]
-    use crate::notifier::Notifier;
-    #[pymodule_export]
-    use crate::registered::Registration;
-    #[pymodule_export]
-    use crate::resume::FailedPush;
-    #[pymodule_export]
-    use crate::scan::Scan;
-    #[pymodule_export]
-    use crate::snapshots::{
-        PendingSnapshot, Snapshots, fault_of_path, grant_repository, list_repositories,
-        set_repository,
-    };
-    #[pymodule_export]
-    use crate::table::{Pushed, Table};
-    #[pymodule_export]
-    use crate::tenants::TenantLink;
-    #[pymodule_export]
-    use crate::views::{
-        Mapping, create_to_load, load_sealed, view_holders, viewable, wait_for_views,
+    use crate::{
+        access::{remaining_access, table_access, take_warnings},
+        batch::{Batch, is_finite, keys_to_pull, look_up},
+        caches::{CacheLink, create_cache, list_caches},
+        cluster::ClusterLink,
+        dlpack::{export_dlpack, read_dlpack},
+        engram::{Lookup, Ticket, engram_numbers},
+        files::{export_file, import_engram, import_file, publish_from},
+        fork::reseed,
+        frames::{choose_columns, kind_of_strings, parse_vector},
+        jobs::Job,
+        keys::string_key,
+        link::{Link, configuration},
+        many::{begin_pulls, begin_pushes, pull_many, push_many},
+        normalize::normalize,
+        notifier::Notifier,
+        registered::Registration,
+        resume::FailedPush,
+        scan::Scan,
+        snapshots::{
+            PendingSnapshot, Snapshots, fault_of_path, grant_repository, list_repositories,
+            set_repository,
+        },
+        table::{Pushed, Table},
+        tenants::TenantLink,
+        views::{Mapping, create_to_load, load_sealed, view_holders, viewable, wait_for_views},
     };
 
     #[pymodule_export]

@@ -171,7 +171,6 @@ impl Link {
         }
     }
 
-    #[pyo3(signature = (wanted, flags, copies, expected_rows, exist_ok))]
     fn create_table(
         &self,
         py: Python<'_>,
@@ -205,22 +204,18 @@ impl Link {
         self.call(py, Some(name), |client| client.reset_table(name).map(drop))
     }
 
-    #[pyo3(signature = (name, deadline))]
     fn seal_table(&self, py: Python<'_>, name: &str, deadline: Option<f64>) -> PyResult<u64> {
         self.switch(py, name, deadline, blocking::Table::seal)
     }
 
-    #[pyo3(signature = (name, deadline))]
     fn publish_table(&self, py: Python<'_>, name: &str, deadline: Option<f64>) -> PyResult<u64> {
         self.switch(py, name, deadline, blocking::Table::publish)
     }
 
-    #[pyo3(signature = (name, deadline))]
     fn rollback_table(&self, py: Python<'_>, name: &str, deadline: Option<f64>) -> PyResult<u64> {
         self.switch(py, name, deadline, blocking::Table::rollback)
     }
 
-    #[pyo3(signature = (name, deadline))]
     fn rollback_to_mutable(
         &self,
         py: Python<'_>,
@@ -245,7 +240,6 @@ impl Link {
     }
 
     /// As `mneme table recover --json`.
-    #[pyo3(signature = (name, accept_loss, deadline))]
     fn recover_table(
         &self,
         py: Python<'_>,
@@ -264,7 +258,6 @@ impl Link {
     }
 
     /// As `mneme table verify --json`.
-    #[pyo3(signature = (name, deadline))]
     fn verify_table(&self, py: Python<'_>, name: &str, deadline: Option<f64>) -> PyResult<String> {
         let deadline = deadline_of(py, deadline)?.unwrap_or(mneme_admin::limits::VERIFY_DEADLINE);
         self.call(py, Some(name), |client| {
@@ -273,7 +266,6 @@ impl Link {
     }
 
     /// As `mneme table scrub --json`.
-    #[pyo3(signature = (name, deadline))]
     fn scrub_table(&self, py: Python<'_>, name: &str, deadline: Option<f64>) -> PyResult<String> {
         let deadline = deadline_of(py, deadline)?;
         self.call(py, Some(name), |client| {
@@ -292,7 +284,6 @@ impl Link {
         })
     }
 
-    #[pyo3(signature = (name, principal, level))]
     fn grant(
         &self,
         py: Python<'_>,
@@ -366,7 +357,6 @@ fn left_out(changes: &toml::Table) -> Option<&'static str> {
 /// would find, and overrides its keys with those of the TOML text `changes`. It looks for no file
 /// if `changes` has both `catalogue` and `identity`.
 #[pyfunction]
-#[pyo3(signature = (file, changes))]
 pub fn configuration(py: Python<'_>, file: Option<OsString>, changes: &str) -> PyResult<String> {
     let wrong = |error: String| errors::plain(py, "ConfigError", error);
     let changes: toml::Table = changes

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mneme_client::{ClientError, PullOptions, PushMode, PushSettings, TablePull, TablePush};
 use pyo3::prelude::*;
 
-use crate::arrays::{Plain, Shape};
+use crate::arrays::{Plain, Shape, check_disjoint};
 use crate::errors;
 use crate::jobs::{Call, Job, begin};
 use crate::keys::Keys;
@@ -105,7 +105,6 @@ impl<'py> Push<'py> {
 
 /// Pulls from all tables. Returns the rows of each, or its exception.
 #[pyfunction]
-#[pyo3(signature = (link, pulls, deadline))]
 pub fn pull_many<'py>(
     py: Python<'py>,
     link: &Link,
@@ -121,7 +120,8 @@ pub fn pull_many<'py>(
             .out_for(py, arguments.2.as_ref(), &target.shape)?;
         all.push((target, options, out));
     }
-    check_disjoint(py, all.iter().map(|(_, _, out)| out))?;
+    let outs = all.iter().map(|(_, _, out)| out);
+    check_disjoint(py, outs, "out: the arrays of two tables overlap")?;
     let Some(first) = all.first().map(|(target, ..)| Arc::clone(&target.opened)) else {
         return Ok(Vec::new());
     };
@@ -144,27 +144,8 @@ pub fn pull_many<'py>(
     results.collect()
 }
 
-/// Refuses arrays that share memory, because all are borrowed for writing at the same time.
-fn check_disjoint<'a, 'py: 'a>(
-    py: Python<'py>,
-    outs: impl Iterator<Item = &'a Plain<'py>>,
-) -> PyResult<()> {
-    let mut ranges: Vec<_> = outs.map(|out| out.bytes().as_ptr_range()).collect();
-    ranges.retain(|range| !range.is_empty());
-    ranges.sort_by_key(|range| range.start);
-    match ranges.windows(2).any(|pair| pair[0].end > pair[1].start) {
-        true => Err(errors::plain(
-            py,
-            "InvalidError",
-            "out: the arrays of two tables overlap",
-        )),
-        false => Ok(()),
-    }
-}
-
 /// Pushes to all tables. Returns the report of each, or its exception.
 #[pyfunction]
-#[pyo3(signature = (link, pushes, deadline))]
 pub fn push_many<'py>(
     py: Python<'py>,
     link: &Link,
@@ -199,7 +180,6 @@ pub fn push_many<'py>(
 
 /// Begins pulls in the background. Returns the job of each, and the shape of its rows.
 #[pyfunction]
-#[pyo3(signature = (link, pulls, deadline))]
 pub fn begin_pulls(
     py: Python<'_>,
     link: &Link,
@@ -220,7 +200,6 @@ pub fn begin_pulls(
 
 /// Begins pushes in the background. Returns the job of each.
 #[pyfunction]
-#[pyo3(signature = (link, pushes, deadline))]
 pub fn begin_pushes(
     py: Python<'_>,
     link: &Link,

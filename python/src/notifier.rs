@@ -4,8 +4,9 @@
 use std::io::{Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use mneme_host::sync::lock;
 use pyo3::prelude::*;
 
 /// The receiving end of the notifications. Each event loop has one.
@@ -24,7 +25,7 @@ impl NotifySender {
     /// Queues `token` and wakes the event loop.
     pub fn notify(&self, token: u64) {
         let (writer, tokens) = &*self.0;
-        let mut tokens = tokens.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tokens = lock(tokens);
         tokens.push(token);
         if tokens.len() == 1 {
             // The write fails only if the loop's end is closed, or is full and so already readable.
@@ -56,13 +57,7 @@ impl Notifier {
         let mut sink = [0; 64];
         // An empty socket is fine: the tokens are in the list.
         let _ = (&mut &self.reader).read(&mut sink);
-        let mut tokens = self
-            .sender
-            .0
-            .1
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        std::mem::take(&mut *tokens)
+        std::mem::take(&mut *lock(&self.sender.0.1))
     }
 }
 

@@ -1,8 +1,9 @@
 //! Arrays that the RDMA device writes without a copy.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use mneme_client::blocking::Client;
+use mneme_host::sync::lock;
 use mneme_net::rdma::Landing;
 use numpy::PyUntypedArray;
 use pyo3::prelude::*;
@@ -43,11 +44,7 @@ impl Registration {
 impl Registration {
     /// Unpins the array, once the pulls into it have ended. Again is fine.
     fn close(&self) {
-        let landing = self
-            .landing
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let landing = lock(&self.landing).take();
         drop(landing);
     }
 

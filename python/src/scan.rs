@@ -3,6 +3,7 @@
 use std::sync::Mutex;
 
 use mneme_client::blocking;
+use mneme_host::sync::lock;
 use numpy::PyArray1;
 use pyo3::prelude::*;
 
@@ -38,16 +39,10 @@ impl Scan {
             let line = "the scan belongs to another process, or another thread uses it";
             errors::plain(py, "MnemeError", line)
         };
-        let place = self.scan.get().ok_or_else(busy)?;
-        let taken = place.lock().ok().and_then(|mut scan| scan.take());
-        let mut scan = taken.ok_or_else(busy)?;
-        let (scan, next) = py.detach(|| {
-            let next = scan.next(rows_max);
-            (scan, next)
-        });
-        if let Ok(mut place) = place.lock() {
-            *place = Some(scan);
-        }
+        let slot = self.scan.get().ok_or_else(busy)?;
+        let mut scan = lock(slot).take().ok_or_else(busy)?;
+        let next = py.detach(|| scan.next(rows_max));
+        *lock(slot) = Some(scan);
         let next = next.map_err(|error| errors::of_client(py, Some(&self.table), &error))?;
         let Some(piece) = next else { return Ok(None) };
         let rows = match piece.stride_bytes {

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::num::NonZeroU32;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use mneme_admin::Progress;
@@ -14,6 +14,7 @@ use mneme_admin::snapshots::{
 };
 use mneme_client::blocking::Client;
 use mneme_client::{ClientError, Level, Refusal, RepositoryChange, TierChoice};
+use mneme_host::sync::lock;
 use pyo3::prelude::*;
 use serde::Serialize;
 
@@ -94,23 +95,30 @@ impl Snapshots {
         snapshot.name(name).since(since).group(group)
     }
 
+    /// Calls `work` as [`call`] does, and returns its report as JSON.
+    fn run<T: Serialize + Send>(
+        &self,
+        py: Python<'_>,
+        work: impl FnOnce(&Client, OnProgress<'_>) -> Result<T, SnapshotError> + Send,
+    ) -> PyResult<String> {
+        json(py, &call(py, self.link.get(), work)?)
+    }
+
     fn report<T: Serialize + Send>(
         &self,
         py: Python<'_>,
         work: impl FnOnce(&admin::Snapshots, OnProgress<'_>) -> Result<T, SnapshotError> + Send,
     ) -> PyResult<String> {
-        let report = call(py, self.link.get(), |client, check| {
+        self.run(py, |client, check| {
             let snapshots = admin::Snapshots::open(client, &self.place)?;
             work(&snapshots.deadline(self.deadline), check)
-        });
-        json(py, &report?)
+        })
     }
 }
 
 #[pymethods]
 impl Snapshots {
     #[new]
-    #[pyo3(signature = (link, place, deadline))]
     fn new(py: Python<'_>, link: Py<Link>, place: &str, deadline: Option<f64>) -> PyResult<Self> {
         // The program may change its working directory while a snapshot is written.
         let place = match place.parse().map_err(|error| raise(py, &error))? {
@@ -129,7 +137,6 @@ impl Snapshots {
         self.place.to_string()
     }
 
-    #[pyo3(signature = (tables, name, since, group))]
     fn begin(
         &self,
         py: Python<'_>,
@@ -146,7 +153,6 @@ impl Snapshots {
         })
     }
 
-    #[pyo3(signature = (tables, name, since, group))]
     fn create(
         &self,
         py: Python<'_>,
@@ -156,13 +162,9 @@ impl Snapshots {
         group: Option<&str>,
     ) -> PyResult<String> {
         let snapshot = self.snapshot(tables, [name, since, group]);
-        let created = call(py, self.link.get(), |client, check| {
-            snapshot.run_with(client, check)
-        });
-        json(py, &created?)
+        self.run(py, |client, check| snapshot.run_with(client, check))
     }
 
-    #[pyo3(signature = (name, since, group, keep))]
     fn create_all(
         &self,
         py: Python<'_>,
@@ -177,10 +179,7 @@ impl Snapshots {
             .group(group)
             .keep(keep)
             .deadline(self.deadline);
-        let created = call(py, self.link.get(), |client, check| {
-            snapshot.run_with(client, check)
-        });
-        json(py, &created?)
+        self.run(py, |client, check| snapshot.run_with(client, check))
     }
 
     fn restore(&self, py: Python<'_>, name: &str, options: RestoreOptions) -> PyResult<String> {
@@ -199,10 +198,7 @@ impl Snapshots {
         for (old, new) in &options.names {
             restore = restore.rename(old.as_deref(), new);
         }
-        let restored = call(py, self.link.get(), |client, check| {
-            restore.run_with(client, check)
-        });
-        json(py, &restored?)
+        self.run(py, |client, check| restore.run_with(client, check))
     }
 
     fn list(&self, py: Python<'_>) -> PyResult<String> {
@@ -238,10 +234,7 @@ impl Snapshots {
         let since = self.place.at(&between.0);
         let until = self.place.at(&between.1);
         let export = DeltaExport::new(table, path, since, until).state(state);
-        json(
-            py,
-            &call(py, self.link.get(), |client, _| export.run(Some(client)))?,
-        )
+        self.run(py, |client, _| export.run(Some(client)))
     }
 }
 
@@ -265,7 +258,7 @@ impl PendingSnapshot {
             let why = "the snapshot belongs to the process that began it";
             return Err(errors::plain(py, "MnemeError", why));
         };
-        Ok(py.detach(|| work(&mut pending.lock().unwrap_or_else(PoisonError::into_inner))))
+        Ok(py.detach(|| work(&mut lock(pending))))
     }
 }
 
@@ -297,15 +290,12 @@ impl PendingSnapshot {
 /// Returns what `mneme repository list --json` prints.
 #[pyfunction]
 pub fn list_repositories(py: Python<'_>, link: &Link) -> PyResult<String> {
-    json(
-        py,
-        &call(py, link, |client, _| admin::list_repositories(client))?,
-    )
+    let all = call(py, link, |client, _| admin::list_repositories(client))?;
+    json(py, &all)
 }
 
 /// Adds a repository, or without a URL removes it. Returns the warnings.
 #[pyfunction]
-#[pyo3(signature = (link, name, url, group, read_only))]
 pub fn set_repository(
     py: Python<'_>,
     link: &Link,
@@ -332,7 +322,6 @@ pub fn fault_of_path(path: PathBuf) -> Option<String> {
 
 /// Sets a client's access level for a repository.
 #[pyfunction]
-#[pyo3(signature = (link, name, principal, level))]
 pub fn grant_repository(
     py: Python<'_>,
     link: &Link,

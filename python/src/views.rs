@@ -102,7 +102,6 @@ pub enum Awaited {
 /// Waits until views are closed, or with `force` ends them. `timeout` is the client's deadline by
 /// default.
 #[pyfunction]
-#[pyo3(signature = (link, views, force, timeout))]
 pub fn wait_for_views(
     py: Python<'_>,
     link: &Link,
