@@ -270,6 +270,6 @@ pub struct PathReport {
     pub observed_us: Option<f64>,
     /// Whether a pull would take it now.
     pub chosen: bool,
-    /// A short reason why the path is or is not chosen.
+    /// A short reason why the path is or is not chosen. `dearer` means that another is faster.
     pub why: &'static str,
 }

@@ -127,7 +127,7 @@ function place({ place, copies }) {
 
 function paths({ place: { paths } }) {
   const cost = (path) => path.observed_us ?? path.predicted_us;
-  const dearest = Math.max(...paths.map(cost));
+  const slowest = Math.max(...paths.map(cost));
   const columns = [
     {
       title: "Path",
@@ -135,12 +135,12 @@ function paths({ place: { paths } }) {
         h("b", path.name),
         " ",
         path.chosen && badge("chosen", "good"),
-        h("div.faint", path.why),
+        h("div.faint", path.why.replace("dearer", "slower")),
       ],
     },
     figures("Predicted", (path) => latency(path.predicted_us)),
     figures("Observed", (path) => latency(path.observed_us)),
-    { title: "", class: "minor bar", cell: (path) => meter(cost(path) / dearest, "Cost", "info") },
+    { title: "", class: "minor bar", cell: (path) => meter(cost(path) / slowest, "Cost", "info") },
   ];
   return card("What a pull of it costs", "from the console's host", table(columns, paths));
 }

@@ -118,7 +118,8 @@ impl Whereabouts {
                 us(path.predicted_us),
                 or_dash(path.observed_us.map(us)),
                 chosen.into(),
-                path.why.into(),
+                // JSON keeps the word of the first release.
+                path.why.replace("dearer", "slower"),
             ]
         });
         let header = ["path", "predicted us", "observed us", "chosen", "why"];

@@ -184,7 +184,7 @@ fn an_e810_at_either_end_reads_without_frames() {
 }
 
 #[test]
-fn many_small_rows_come_by_one_frame_where_reads_are_dearer() {
+fn many_small_rows_come_by_one_frame_where_reads_are_slower() {
     let rig = Rig::new(1);
     rig.fill(dense("t", 50_000, 1, Optimizer::None), 50_000, true);
     let (client, keys) = (rig.client(PathChoice::Auto), Vec::from_iter(0..50_000));
