@@ -3,10 +3,11 @@
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use mneme_client::{Client, ClientConfig};
+use mneme_client::{Client, ClientConfig, Table};
+pub use mneme_host::sync::lock;
 use mneme_net::{Endpoint, HostPort, Identity, LinkOptions, Request, Role, init_authority, issue};
 use mneme_proto::codec::{decode, encode, encode_bytes};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, Change, TableRef};
@@ -19,10 +20,6 @@ use tempfile::TempDir;
 use tokio::sync::Notify;
 
 use crate::node::Node;
-
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no test panics with a lock held")
-}
 
 /// Waits for a condition, with a deadline.
 pub async fn until(what: &str, condition: impl Fn() -> bool) {
@@ -206,6 +203,25 @@ impl Cluster {
             catalogue,
             nodes,
         }
+    }
+
+    /// Starts nodes with a hashed table of one number in a row, and opens that table.
+    pub async fn with_table(nodes: usize, shards: u32) -> (Self, Table) {
+        let cluster = Self::start(nodes).await;
+        cluster.table(TableKind::Hashed, 1, shards);
+        let table = cluster.open(cluster.config()).await;
+        (cluster, table)
+    }
+
+    /// Opens the table `t` with a new client.
+    pub async fn open(&self, config: ClientConfig) -> Table {
+        let client = Client::connect(config).await.expect("connected");
+        client.table("t").await.expect("there")
+    }
+
+    /// Changes the map of the first table.
+    pub fn change(&self, edit: impl FnOnce(&mut TableMap)) {
+        self.world.change(1, edit);
     }
 
     pub fn config(&self) -> ClientConfig {

@@ -8,6 +8,7 @@ use mneme_client::{
 };
 use mneme_proto::schema::TableKind;
 
+use crate::calls::{pull_within, rows};
 use crate::cluster::Cluster;
 
 /// Far less than a handshake takes, and enough for a call on a link that is there.
@@ -43,10 +44,7 @@ async fn a_client_with_short_deadlines_connects() {
     let client = Client::connect(config(&cluster)).await.expect("connected");
     let table = open(&client).await;
     let until = Instant::now() + Duration::from_secs(20);
-    while let Err(error) = table
-        .pull_f32(&[1], &mut [0.0], &PullOptions::default())
-        .await
-    {
+    while let Err(error) = rows(&table, &[1]).await {
         check(&error);
         assert!(Instant::now() < until, "it never connects: {error}");
     }
@@ -106,14 +104,9 @@ async fn a_silent_node_costs_no_more_than_the_deadline() {
         .await
         .expect("a port");
     let address = silent.local_addr().expect("bound").to_string();
-    cluster
-        .world
-        .change(1, |map| map.nodes[0].address = address);
+    cluster.change(|map| map.nodes[0].address = address);
     let table = cluster.client().await.table("t").await.expect("there");
-    let options = PullOptions {
-        deadline: Some(Duration::from_millis(50)),
-        ..PullOptions::default()
-    };
+    let options = pull_within(50);
     for _ in 0..5 {
         let begun = Instant::now();
         let error = table.pull_f32(&[1], &mut [0.0], &options).await;
@@ -121,11 +114,7 @@ async fn a_silent_node_costs_no_more_than_the_deadline() {
         assert!(begun.elapsed() < Duration::from_millis(500));
     }
     // With time for a whole attempt the error says what silence means.
-    let whole = PullOptions::default();
-    let error = table
-        .pull_f32(&[1], &mut [0.0], &whole)
-        .await
-        .expect_err("nobody answers");
+    let error = rows(&table, &[1]).await.expect_err("nobody answers");
     assert!(
         error.to_string().contains("nobody listens there"),
         "{error}"

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use mneme_client::{
-    ClientError, Engram, PullOptions, PushMode, PushOptions, Table, Tokens, Vocabulary, blocking,
-};
+use mneme_client::{ClientError, Engram, PullOptions, Tokens, Vocabulary, blocking};
 use mneme_proto::engram::{EngramGeometry, EngramSpec, VocabularyDigest};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableKind;
 use zerocopy::FromBytes;
 
+use crate::calls::assign;
 use crate::cluster::{Cluster, until};
 
 /// A small Engram model.
@@ -35,13 +34,17 @@ fn make(cluster: &Cluster, numbers: EngramSpec) {
     cluster.change_spec(|spec| spec.engram = Some(Box::new(numbers)));
 }
 
-/// Row `i` is `[i, i + 0.5]`.
-async fn fill(table: &Table, rows: u64) {
-    let keys: Vec<u64> = (0..rows).collect();
-    let values: Vec<f32> = keys.iter().flat_map(|&i| row(i)).collect();
-    let options = PushOptions::default();
-    let pushed = table.push(PushMode::Assign, &keys, &values, &options).await;
-    assert_eq!(pushed.expect("applied").rows, rows);
+/// Starts nodes with a table of these layers, whose row `i` is `[i, i + 0.5]`.
+async fn filled(nodes: usize, layers: &[u32]) -> (Cluster, Engram) {
+    let cluster = Cluster::start(nodes).await;
+    let numbers = numbers(layers, None);
+    let keys = Vec::from_iter(0..numbers.rows());
+    make(&cluster, numbers);
+    let table = cluster.open(cluster.config()).await;
+    let pushed = assign(&table, &keys, &rows_of(&keys)).await;
+    assert_eq!(pushed.expect("applied").rows, keys.len() as u64);
+    let engram = table.engram(Vocabulary::Plain).expect("it has numbers");
+    (cluster, engram)
 }
 
 fn row(id: u64) -> [f32; 2] {
@@ -72,11 +75,7 @@ const ROWS: [u64; 12] = [58, 199, 259, 418, 58, 172, 207, 383, 42, 147, 260, 374
 /// Rows arrive ordered by token and head. A row that two tokens share is fetched once.
 #[tokio::test]
 async fn a_shared_row_travels_once_and_is_delivered_to_each() {
-    let cluster = Cluster::start(2).await;
-    make(&cluster, numbers(&[1], None));
-    let table = cluster.client().await.table("t").await.expect("there");
-    fill(&table, 420).await;
-    let engram = table.engram(Vocabulary::Plain).expect("it has numbers");
+    let (cluster, engram) = filled(2, &[1]).await;
     let text = [5, 9, 2];
     let ticket = engram
         .prefetch(&[Tokens::all(&text)], Some(1))
@@ -114,11 +113,7 @@ async fn a_shared_row_travels_once_and_is_delivered_to_each() {
 /// All layers and several texts in one batch: layer by layer, text after text.
 #[tokio::test]
 async fn a_step_is_one_batch() {
-    let cluster = Cluster::start(1).await;
-    make(&cluster, numbers(&[1, 15], None));
-    let table = cluster.client().await.table("t").await.expect("there");
-    fill(&table, 928).await;
-    let engram = table.engram(Vocabulary::Plain).expect("it has numbers");
+    let (cluster, engram) = filled(1, &[1, 15]).await;
     let (long, short) = ([5, 9, 2], [7]);
     let step = [Tokens::last(&long, 1), Tokens::all(&short)];
     let before = cluster.nodes[0].pulls().len();
@@ -141,11 +136,7 @@ async fn a_step_is_one_batch() {
 /// A late row is an error at its deadline, and no other call notices.
 #[tokio::test]
 async fn late_rows_are_given_up() {
-    let cluster = Cluster::start(1).await;
-    make(&cluster, numbers(&[1], None));
-    let table = cluster.client().await.table("t").await.expect("there");
-    fill(&table, 420).await;
-    let engram = table.engram(Vocabulary::Plain).expect("it has numbers");
+    let (cluster, engram) = filled(1, &[1]).await;
     let text = [5, 9, 2];
     cluster.nodes[0].hold(true);
     let late = engram.prefetch(&[Tokens::all(&text)], None).expect("begun");
@@ -180,11 +171,7 @@ async fn late_rows_are_given_up() {
 #[test]
 fn a_blocking_caller_need_not_wait() {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let cluster = runtime.block_on(Cluster::start(1));
-    make(&cluster, numbers(&[1], None));
-    let client = runtime.block_on(cluster.client());
-    let table = runtime.block_on(client.table("t")).expect("there");
-    runtime.block_on(fill(&table, 420));
+    let (cluster, _) = runtime.block_on(filled(1, &[1]));
     let client = blocking::Client::connect(cluster.config()).expect("connected");
     let engram = client.table("t").expect("there").engram(Vocabulary::Plain);
     let engram = engram.expect("it has numbers");

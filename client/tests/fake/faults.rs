@@ -8,38 +8,19 @@ use mneme_proto::ids::Epoch;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableKind;
 
+use crate::calls::{add, pull_within, push_within, rows};
 use crate::cluster::{Cluster, lock, until};
 use crate::node::Fault;
-
-fn within(ms: u64) -> PullOptions {
-    PullOptions {
-        deadline: Some(Duration::from_millis(ms)),
-        ..PullOptions::default()
-    }
-}
 
 /// A stale map costs one request to the catalogue, however many calls run into it.
 #[tokio::test]
 async fn a_wrong_epoch_is_cured_by_one_refresh() {
-    let cluster = Cluster::start(1).await;
-    let id = cluster.table(TableKind::Hashed, 1, 1);
-    let table = cluster.client().await.table("t").await.expect("there");
+    let (cluster, table) = Cluster::with_table(1, 1).await;
     // The node is ahead of the catalogue's map until the map changes.
     lock(&cluster.nodes[0].state.epochs).insert(0, 2);
-    cluster
-        .world
-        .change(id, |map| map.shards[0].epoch = Epoch(2));
+    cluster.change(|map| map.shards[0].epoch = Epoch(2));
     let asked = cluster.world.maps_asked.load(Ordering::SeqCst);
-    let pulls = (0..16u64).map(|key| {
-        let table = table.clone();
-        async move {
-            let mut out = [0.0];
-            table
-                .pull_f32(&[key], &mut out, &PullOptions::default())
-                .await
-                .expect("pulled")
-        }
-    });
+    let pulls = (0..16).map(async |key| rows(&table, &[key]).await.expect("pulled"));
     futures::future::join_all(pulls).await;
     let more = cluster.world.maps_asked.load(Ordering::SeqCst) - asked;
     assert!(
@@ -51,16 +32,14 @@ async fn a_wrong_epoch_is_cured_by_one_refresh() {
 /// I-5: a retry fetches every position of a repeated key.
 #[tokio::test]
 async fn a_retried_pull_fills_all_repeats() {
-    let cluster = Cluster::start(1).await;
-    cluster.table(TableKind::Hashed, 1, 1);
-    let table = cluster.client().await.table("t").await.expect("there");
+    let (cluster, table) = Cluster::with_table(1, 1).await;
     let options = PushOptions::default();
     let push = table.push(PushMode::Assign, &[1, 2], &[1.0, 2.0], &options);
     push.await.expect("pushed");
     cluster.nodes[0].fail([Fault::CutAfter]);
     let (keys, mut out) = ([1, 1, 1, 1, 2, 2], [-1.0; 6]);
     table
-        .pull_f32(&keys, &mut out, &within(30_000))
+        .pull_f32(&keys, &mut out, &pull_within(30_000))
         .await
         .expect("retried");
     assert_eq!(out, keys.map(|key| key as f32));
@@ -69,27 +48,19 @@ async fn a_retried_pull_fills_all_repeats() {
 /// The watch brings new maps without any pull meeting a refusal.
 #[tokio::test]
 async fn the_watch_refreshes_maps() {
-    let cluster = Cluster::start(1).await;
-    let id = cluster.table(TableKind::Hashed, 1, 1);
-    let table = cluster.client().await.table("t").await.expect("there");
+    let (cluster, table) = Cluster::with_table(1, 1).await;
     let before = table.map().revision;
-    cluster
-        .world
-        .change(id, |map| map.shards[0].epoch = Epoch(2));
+    cluster.change(|map| map.shards[0].epoch = Epoch(2));
     until("a newer map", || table.map().revision > before).await;
 }
 
 /// A change is announced once: a client asks for its map until it has it.
 #[tokio::test]
 async fn a_map_that_does_not_come_is_asked_for_again() {
-    let cluster = Cluster::start(1).await;
-    let id = cluster.table(TableKind::Hashed, 1, 1);
-    let table = cluster.client().await.table("t").await.expect("there");
+    let (cluster, table) = Cluster::with_table(1, 1).await;
     let before = table.map().revision;
     cluster.world.maps_unanswered.store(1, Ordering::SeqCst);
-    cluster
-        .world
-        .change(id, |map| map.shards[0].epoch = Epoch(2));
+    cluster.change(|map| map.shards[0].epoch = Epoch(2));
     until("the announced map", || table.map().revision > before).await;
     assert_eq!(table.map().shards[0].epoch, Epoch(2));
 }
@@ -97,24 +68,18 @@ async fn a_map_that_does_not_come_is_asked_for_again() {
 /// If the catalogue has compacted the changes that a watch needs, the client reloads every map.
 #[tokio::test]
 async fn a_compacted_watch_reloads_the_maps() {
-    let cluster = Cluster::start(1).await;
-    let id = cluster.table(TableKind::Hashed, 1, 1);
-    let table = cluster.client().await.table("t").await.expect("there");
+    let (cluster, table) = Cluster::with_table(1, 1).await;
     let before = table.map().revision;
     let gap = before.0 + 1;
     cluster.world.compacted.store(gap, Ordering::SeqCst);
-    cluster
-        .world
-        .change(id, |map| map.shards[0].epoch = Epoch(2));
+    cluster.change(|map| map.shards[0].epoch = Epoch(2));
     until("the map after the gap", || table.map().revision > before).await;
 }
 
 /// I-9: with the catalogue off warm pulls go on, also over a link that has to be made anew.
 #[tokio::test]
 async fn warm_pulls_outlive_the_catalogue() {
-    let cluster = Cluster::start(1).await;
-    cluster.table(TableKind::Hashed, 1, 4);
-    let table = cluster.client().await.table("t").await.expect("there");
+    let (cluster, table) = Cluster::with_table(1, 4).await;
     let mut out = [0.0; 3];
     table
         .pull_f32(&[1, 2, 3], &mut out, &PullOptions::default())
@@ -123,7 +88,7 @@ async fn warm_pulls_outlive_the_catalogue() {
     cluster.stop_catalogue().await;
     for _ in 0..3 {
         table
-            .pull_f32(&[1, 2, 3], &mut out, &within(2000))
+            .pull_f32(&[1, 2, 3], &mut out, &pull_within(2000))
             .await
             .expect("off the path");
         cluster.nodes[0].fail([Fault::CutAfter]);
@@ -134,14 +99,12 @@ async fn warm_pulls_outlive_the_catalogue() {
 /// work again.
 #[tokio::test]
 async fn silence_ends_at_the_deadline() {
-    let cluster = Cluster::start(1).await;
-    cluster.table(TableKind::Hashed, 1, 1);
-    let table = cluster.client().await.table("t").await.expect("there");
+    let (cluster, table) = Cluster::with_table(1, 1).await;
     for _ in 0..2 {
         cluster.nodes[0].fail(vec![Fault::Silence; 3]);
         let begun = Instant::now();
         let error = table
-            .pull_f32(&[1], &mut [0.0], &within(500))
+            .pull_f32(&[1], &mut [0.0], &pull_within(500))
             .await
             .expect_err("silent");
         let took = begun.elapsed();
@@ -153,10 +116,7 @@ async fn silence_ends_at_the_deadline() {
             "{text}"
         );
         lock(&cluster.nodes[0].state.faults).clear();
-        table
-            .pull_f32(&[1], &mut [0.0], &PullOptions::default())
-            .await
-            .expect("works again");
+        rows(&table, &[1]).await.expect("works again");
     }
 }
 
@@ -167,17 +127,11 @@ async fn a_node_that_is_down_takes_only_its_own_keys() {
     cluster.table(TableKind::Hashed, 1, 2);
     let mut config = cluster.config();
     config.connect_timeout = Duration::from_millis(300);
-    let client = mneme_client::Client::connect(config)
-        .await
-        .expect("connected");
-    let table = client.table("t").await.expect("there");
+    let table = cluster.open(config).await;
     let shard = |key: &u64| mneme_proto::mix64::shard_of_key(*key, 2);
     let here: Vec<u64> = (0..).filter(|k| shard(k) == 0).take(2).collect();
     let there = (0..).find(|k| shard(k) == 1).expect("some");
-    table
-        .push(PushMode::Add, &here[..1], &[4.0], &PushOptions::default())
-        .await
-        .expect("applied");
+    add(&table, &here[..1], &[4.0]).await.expect("applied");
     cluster.nodes[1]
         .endpoint
         .close("down", Instant::now() + Duration::from_secs(1))
@@ -186,7 +140,7 @@ async fn a_node_that_is_down_takes_only_its_own_keys() {
     let keys = [here[0], here[1], there];
     let mut out = [0u8; 12];
     let partial = table
-        .pull_partial(&keys, &mut out, &within(1000))
+        .pull_partial(&keys, &mut out, &pull_within(1000))
         .await
         .expect("partial");
     assert_eq!(
@@ -203,7 +157,7 @@ async fn a_node_that_is_down_takes_only_its_own_keys() {
     );
 
     let error = table
-        .pull(&keys, &mut out, &within(700))
+        .pull(&keys, &mut out, &pull_within(700))
         .await
         .expect_err("not whole");
     let ClientError::Unavailable(all) = &error else {
@@ -211,10 +165,7 @@ async fn a_node_that_is_down_takes_only_its_own_keys() {
     };
     assert_eq!(all.faults[0].positions, [2]);
     // Pushes to the live node go on; those to the other were never sent.
-    let push = PushOptions {
-        deadline: Some(Duration::from_millis(700)),
-        ..Default::default()
-    };
+    let push = push_within(700);
     table
         .push(PushMode::Add, &here[..1], &[1.0], &push)
         .await
@@ -229,18 +180,14 @@ async fn a_node_that_is_down_takes_only_its_own_keys() {
 /// A permanent refusal is not retried. A transient one is retried until the deadline.
 #[tokio::test]
 async fn only_passing_refusals_are_waited_out() {
-    let cluster = Cluster::start(1).await;
-    cluster.table(TableKind::Hashed, 1, 1);
-    let table = cluster.client().await.table("t").await.expect("there");
+    let (cluster, table) = Cluster::with_table(1, 1).await;
     let node = &cluster.nodes[0];
     let denied = Refusal::PermissionDenied {
         principal: "c".into(),
         action: "read".into(),
     };
     node.fail([Fault::Refuse(denied.clone())]);
-    let error = table
-        .pull_f32(&[1], &mut [0.0], &PullOptions::default())
-        .await;
+    let error = rows(&table, &[1]).await;
     assert_eq!(error.expect_err("denied").refusal(), Some(&denied));
     assert_eq!(node.pulls().len(), 1);
 
@@ -248,7 +195,7 @@ async fn only_passing_refusals_are_waited_out() {
         why: "starting".into(),
     };
     node.fail(vec![Fault::Refuse(busy.clone()); 5]);
-    let (options, mut row) = (within(30_000), [0.0]);
+    let (options, mut row) = (pull_within(30_000), [0.0]);
     table
         .pull_f32(&[1], &mut row, &options)
         .await
@@ -266,7 +213,7 @@ async fn only_passing_refusals_are_waited_out() {
 
     node.fail(vec![Fault::Refuse(busy); 100]);
     let begun = Instant::now();
-    let error = table.pull_f32(&[1], &mut [0.0], &within(200)).await;
+    let error = table.pull_f32(&[1], &mut [0.0], &pull_within(200)).await;
     assert!(
         matches!(error, Err(ClientError::Unavailable(_))),
         "{error:?}"
@@ -282,20 +229,12 @@ async fn more_failures_than_the_budget_fail_no_call() {
     cluster.table(TableKind::Hashed, 1, 1);
     let mut config = cluster.config();
     (config.coalesce_us, config.deadline) = (0, Duration::from_secs(30));
-    let client = mneme_client::Client::connect(config)
-        .await
-        .expect("connected");
-    let table = client.table("t").await.expect("there");
+    let table = cluster.open(config).await;
     let why = "starting".into();
     cluster.nodes[0].fail(vec![Fault::Refuse(Refusal::Unavailable { why }); 60]);
     let calls = (0..30).map(async |key| {
-        let (keys, mut row) = ([key], [0.0]);
-        table
-            .pull_f32(&keys, &mut row, &PullOptions::default())
-            .await?;
-        table
-            .push(PushMode::Add, &keys, &[1.0], &PushOptions::default())
-            .await
+        rows(&table, &[key]).await?;
+        add(&table, &[key], &[1.0]).await
     });
     futures::future::try_join_all(calls)
         .await
@@ -306,11 +245,11 @@ async fn more_failures_than_the_budget_fail_no_call() {
 #[tokio::test]
 async fn only_a_whole_pull_waits_for_a_dead_node() {
     let cluster = Cluster::start(2).await;
-    let id = cluster.table(TableKind::Hashed, 1, 2);
-    cluster.world.change(id, |map| map.nodes[1].dead = true);
+    cluster.table(TableKind::Hashed, 1, 2);
+    cluster.change(|map| map.nodes[1].dead = true);
     let table = cluster.client().await.table("t").await.expect("there");
     let (keys, mut out): (Vec<u64>, _) = ((0..16).collect(), [0; 64]);
-    let (options, begun) = (within(60_000), Instant::now());
+    let (options, begun) = (pull_within(60_000), Instant::now());
     let partial = table.pull_partial(&keys, &mut out, &options).await;
     assert_eq!(
         partial.expect("partial").unavailable[0].why,
@@ -322,7 +261,7 @@ async fn only_a_whole_pull_waits_for_a_dead_node() {
     let before = asked();
     let revive = async {
         until("more than three tries", || asked() > before + 4).await;
-        cluster.world.change(id, |map| map.nodes[1].dead = false);
+        cluster.change(|map| map.nodes[1].dead = false);
     };
     let (pulled, ()) = tokio::join!(table.pull(&keys, &mut out, &options), revive);
     pulled.expect("the node has returned");
@@ -353,12 +292,10 @@ async fn connecting_to_nobody_fails_in_time() {
 #[tokio::test]
 async fn a_handle_does_not_follow_its_id_to_another_table() {
     let cluster = Cluster::start(1).await;
-    let id = cluster.table(TableKind::Dense { rows: 8 }, 4, 1);
+    cluster.table(TableKind::Dense { rows: 8 }, 4, 1);
     let client = cluster.client().await;
     let table = client.table("t").await.expect("there");
-    cluster
-        .world
-        .change(id, |map| map.spec.name = "other".into());
+    cluster.change(|map| map.spec.name = "other".into());
     let error = table.load(LoadRows::Dense, None).await.err();
     let Some(ClientError::Refused(Refusal::UnknownTable { table: name })) = &error else {
         panic!("{error:?}");

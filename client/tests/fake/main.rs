@@ -1,10 +1,11 @@
 //! The client against a fake cluster: real links, answers and faults by script.
 
+mod calls;
 mod cluster;
+mod coalescing;
 mod deadlines;
 mod engram;
 mod faults;
-mod lanes;
 mod local;
 mod mapped;
 mod network;

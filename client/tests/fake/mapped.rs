@@ -1,5 +1,6 @@
 //! Locally mapped rows: read without frames under a lease, and unmapped when the node recalls them.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use mneme_client::{Client, PathChoice, PullOptions, Status, Table};
 use mneme_proto::schema::TableKind;
 
 use crate::cluster::{Cluster, lock};
+use crate::local::Local;
 
 const KEYS: [u64; 40] = {
     let mut keys = [0; 40];
@@ -18,7 +20,8 @@ const KEYS: [u64; 40] = {
     keys
 };
 
-async fn pull(table: &Table, path: PathChoice) -> Vec<Status> {
+/// Pulls all keys, and returns how many were found. Only reads in place find any.
+async fn found(table: &Table, path: PathChoice) -> usize {
     let options = PullOptions {
         path: Some(path),
         ..PullOptions::default()
@@ -29,11 +32,15 @@ async fn pull(table: &Table, path: PathChoice) -> Vec<Status> {
     for (row, status) in rows.iter().zip(&statuses) {
         assert_eq!(*row == 1.0, *status == Status::Found);
     }
-    statuses
+    statuses.iter().filter(|s| **s == Status::Found).count()
 }
 
-fn found(statuses: &[Status]) -> usize {
-    statuses.iter().filter(|s| **s == Status::Found).count()
+/// A node on this host, with a table of four shards that can be mapped.
+async fn mapped_table() -> (Cluster, Arc<Local>, Table) {
+    let cluster = Cluster::start(1).await;
+    let local = cluster.map_here(cluster.table(TableKind::Hashed, 1, 4), &KEYS);
+    let table = cluster.open(cluster.config()).await;
+    (cluster, local, table)
 }
 
 /// Set-up is paid once per client and node, attaching once per table; then no frame is sent.
@@ -49,7 +56,7 @@ async fn mapped_rows_need_no_frame() {
     for name in ["t", "u"] {
         let table = client.table(name).await.expect("there");
         for _ in 0..200 {
-            assert_eq!(found(&pull(&table, PathChoice::Local).await), KEYS.len());
+            assert_eq!(found(&table, PathChoice::Local).await, KEYS.len());
         }
     }
     let count = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::SeqCst);
@@ -64,24 +71,17 @@ async fn mapped_rows_need_no_frame() {
 /// reading.
 #[tokio::test]
 async fn rows_are_mapped_once_it_pays() {
-    let cluster = Cluster::start(1).await;
-    let id = cluster.table(TableKind::Hashed, 1, 4);
-    let local = cluster.map_here(id, &KEYS);
-    let table = cluster.client().await.table("t").await.expect("there");
-    assert_eq!(
-        found(&pull(&table, PathChoice::Auto).await),
-        0,
-        "by a frame"
-    );
+    let (cluster, local, table) = mapped_table().await;
+    assert_eq!(found(&table, PathChoice::Auto).await, 0, "by a frame");
     assert_eq!(local.hellos.load(Ordering::SeqCst), 0);
     let mut pulls = 1;
-    while found(&pull(&table, PathChoice::Auto).await) == 0 {
+    while found(&table, PathChoice::Auto).await == 0 {
         pulls += 1;
         assert!(pulls < 100, "it never pays");
     }
     let frames = cluster.nodes[0].pulls().len();
     for _ in 0..50 {
-        assert_eq!(found(&pull(&table, PathChoice::Auto).await), KEYS.len());
+        assert_eq!(found(&table, PathChoice::Auto).await, KEYS.len());
     }
     assert_eq!(cluster.nodes[0].pulls().len(), frames);
 }
@@ -89,33 +89,27 @@ async fn rows_are_mapped_once_it_pays() {
 /// I-7: without a lease nothing is read here; the node is asked, and no call fails.
 #[tokio::test]
 async fn without_a_lease_frames_are_sent() {
-    let cluster = Cluster::start(1).await;
-    let id = cluster.table(TableKind::Hashed, 1, 4);
-    let local = cluster.map_here(id, &KEYS);
-    let table = cluster.client().await.table("t").await.expect("there");
+    let (_cluster, local, table) = mapped_table().await;
     local.lease_ms.store(0, Ordering::SeqCst);
     for _ in 0..20 {
-        assert_eq!(found(&pull(&table, PathChoice::Local).await), 0);
+        assert_eq!(found(&table, PathChoice::Local).await, 0);
     }
     local.lease_ms.store(2000, Ordering::SeqCst);
-    while found(&pull(&table, PathChoice::Local).await) == 0 {}
+    while found(&table, PathChoice::Local).await == 0 {}
 }
 
 /// I-6: a recalled region is unmapped at the next renewal, and the node is told at once.
 #[tokio::test]
 async fn a_region_that_is_wanted_back_is_let_go() {
-    let cluster = Cluster::start(1).await;
-    let id = cluster.table(TableKind::Hashed, 1, 4);
-    let local = cluster.map_here(id, &KEYS);
-    let table = cluster.client().await.table("t").await.expect("there");
+    let (_cluster, local, table) = mapped_table().await;
     local.lease_ms.store(100, Ordering::SeqCst);
-    assert_eq!(found(&pull(&table, PathChoice::Local).await), KEYS.len());
-    *lock(&local.wanted) = (5, vec![mneme_proto::ids::RegionId(id * 1000 + 2)]);
-    while found(&pull(&table, PathChoice::Local).await) == KEYS.len() {}
+    assert_eq!(found(&table, PathChoice::Local).await, KEYS.len());
+    *lock(&local.wanted) = (5, vec![mneme_proto::ids::RegionId(table.id().0 * 1000 + 2)]);
+    while found(&table, PathChoice::Local).await == KEYS.len() {}
     let renewals = lock(&local.renewals).clone();
     assert_eq!(renewals.last(), Some(&5), "{renewals:?}");
     assert!(
-        found(&pull(&table, PathChoice::Local).await) > 0,
+        found(&table, PathChoice::Local).await > 0,
         "the others stay"
     );
 }
@@ -123,17 +117,14 @@ async fn a_region_that_is_wanted_back_is_let_go() {
 /// A failing local socket fails no call. Frames use QUIC, and the socket is retried with back-off.
 #[tokio::test]
 async fn a_broken_socket_fails_no_call() {
-    let cluster = Cluster::start(1).await;
-    let id = cluster.table(TableKind::Hashed, 1, 4);
-    let local = cluster.map_here(id, &KEYS);
-    let table = cluster.client().await.table("t").await.expect("there");
-    while found(&pull(&table, PathChoice::Auto).await) == 0 {}
+    let (_cluster, local, table) = mapped_table().await;
+    while found(&table, PathChoice::Auto).await == 0 {}
     local.lease_ms.store(100, Ordering::SeqCst);
     local.fail();
     // What is mapped may be read until its lease is over.
-    while found(&pull(&table, PathChoice::Auto).await) > 0 {}
+    while found(&table, PathChoice::Auto).await > 0 {}
     for _ in 0..100 {
-        assert_eq!(found(&pull(&table, PathChoice::Auto).await), 0);
+        assert_eq!(found(&table, PathChoice::Auto).await, 0);
     }
     let options = PullOptions {
         path: Some(PathChoice::Local),
@@ -151,8 +142,8 @@ async fn another_epoch_is_not_mapped() {
     let cluster = Cluster::start(1).await;
     let id = cluster.table(TableKind::Hashed, 1, 1);
     cluster.map_here(id, &KEYS);
-    cluster.world.change(id, |map| map.shards[0].epoch.0 = 2);
+    cluster.change(|map| map.shards[0].epoch.0 = 2);
     let client: Client = cluster.client().await;
     let table = client.table("t").await.expect("there");
-    assert_eq!(found(&pull(&table, PathChoice::Local).await), 0);
+    assert_eq!(found(&table, PathChoice::Local).await, 0);
 }

@@ -2,9 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use mneme_client::{
-    Client, ClientSettings, PathChoice, PullOptions, PushMode, PushOptions, Status,
-};
+use mneme_client::{Client, ClientSettings, PathChoice, PullOptions, Status};
 use mneme_net::tcp::{TcpBuffers, TcpListener};
 use mneme_proto::ids::Incarnation;
 use mneme_proto::map::{Coherence, CostOrigin, Medium, PathCost, PathEntry, Tier};
@@ -12,6 +10,7 @@ use mneme_proto::mix64::shard_of_key;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableKind;
 
+use crate::calls::add;
 use crate::cluster::{Cluster, until};
 use crate::node::Fault;
 
@@ -19,22 +18,19 @@ use crate::node::Fault;
 #[tokio::test]
 async fn a_dead_node_does_not_take_the_cached_rows_of_others() {
     let cluster = Cluster::start(2).await;
-    let id = cluster.table(TableKind::Hashed, 1, 2);
+    cluster.table(TableKind::Hashed, 1, 2);
     let mut settings = ClientSettings::from(cluster.config());
     settings.cache_bytes = 1 << 20;
     let client = Client::connect_with_settings(settings).await.unwrap();
     let table = client.table("t").await.unwrap();
     let keys = [0, 1].map(|shard| (0..).find(|key| shard_of_key(*key, 2) == shard).unwrap());
-    let (push, options) = (PushOptions::default(), PullOptions::default());
-    table
-        .push(PushMode::Add, &keys, &[4.0, 5.0], &push)
-        .await
-        .unwrap();
+    let options = PullOptions::default();
+    add(&table, &keys, &[4.0, 5.0]).await.unwrap();
     table.seal(None).await.unwrap();
     table.pull(&keys[..1], &mut [0; 4], &options).await.unwrap();
     let down = Fault::Refuse(Refusal::Unavailable { why: "down".into() });
     cluster.nodes[1].fail(std::iter::repeat_n(down, 1000));
-    cluster.world.change(id, |map| map.nodes[1].dead = true);
+    cluster.change(|map| map.nodes[1].dead = true);
     until("the new map", || table.map().nodes[1].dead).await;
 
     let (asked, begun) = (cluster.nodes[0].pulls().len(), Instant::now());
@@ -88,10 +84,8 @@ async fn the_path_tcp_falls_back_after_a_restart_without_tcp() {
                 .await;
         }
     });
-    let id = cluster.table(TableKind::Hashed, 1, 1);
-    cluster
-        .world
-        .change(id, |map| map.nodes[0].media = vec![medium_with_tcp()]);
+    cluster.table(TableKind::Hashed, 1, 1);
+    cluster.change(|map| map.nodes[0].media = vec![medium_with_tcp()]);
     let table = cluster.client().await.table("t").await.unwrap();
     let by_tcp = PullOptions {
         path: Some(PathChoice::Tcp),
@@ -99,7 +93,7 @@ async fn the_path_tcp_falls_back_after_a_restart_without_tcp() {
     };
     table.pull(&[1], &mut [0; 4], &by_tcp).await.unwrap();
 
-    cluster.world.change(id, |map| {
+    cluster.change(|map| {
         map.nodes[0].media.clear();
         map.nodes[0].incarnation = Incarnation(2);
         map.shards[0].replicas[0].incarnation = Incarnation(2);

@@ -137,29 +137,22 @@ impl Node {
     }
 
     pub fn pulls(&self) -> Vec<Vec<u64>> {
-        let pulls = self.seen().into_iter();
-        pulls
-            .filter_map(|s| {
-                if let Seen::Pull(keys) = s {
-                    Some(keys)
-                } else {
-                    None
-                }
-            })
-            .collect()
+        Vec::from_iter(self.seen().into_iter().filter_map(|seen| match seen {
+            Seen::Pull(keys) => Some(keys),
+            _ => None,
+        }))
     }
 
     pub fn pushes(&self) -> Vec<(u32, u64, u64)> {
-        let pushes = self.seen().into_iter();
-        pushes
-            .flat_map(|s| {
-                if let Seen::Push(parts) = s {
-                    parts
-                } else {
-                    vec![]
-                }
-            })
-            .collect()
+        Vec::from_iter(self.seen().into_iter().flat_map(|seen| match seen {
+            Seen::Push(parts) => parts,
+            _ => Vec::new(),
+        }))
+    }
+
+    /// The number of requests so far that are of some kind.
+    pub fn count(&self, is_of_kind: impl Fn(&Seen) -> bool) -> usize {
+        self.seen().into_iter().filter(is_of_kind).count()
     }
 }
 

@@ -1,49 +1,29 @@
 //! Pushes of one key take effect in the order in which they were made; others do not wait.
 
-use std::future::{Future, poll_fn};
 use std::pin::pin;
-use std::task::Poll;
 use std::time::Duration;
 
 use futures::future::join_all;
-use mneme_client::{
-    ClientError, Missing, PullOptions, PushMode, PushOptions, PushReport, Table, blocking,
-};
+use futures::poll;
+use mneme_client::{ClientError, Missing, PullOptions, PushMode, PushOptions, Table, blocking};
 use mneme_proto::ids::{Epoch, ShardIndex};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableKind;
 
+use crate::calls::{assign, push_within};
 use crate::cluster::{Cluster, lock, until};
 use crate::node::{Fault, Seen};
 
-async fn one_shard() -> (Cluster, u64, Table) {
-    let cluster = Cluster::start(1).await;
-    let id = cluster.table(TableKind::Hashed, 1, 1);
-    let table = cluster.client().await.table("t").await.expect("there");
-    assign(&table, 1000, 0.0).await.expect("a session");
-    (cluster, id, table)
-}
-
-async fn assign(table: &Table, key: u64, value: f32) -> Result<PushReport, ClientError> {
-    let options = PushOptions::default();
-    table
-        .push(PushMode::Assign, &[key], &[value], &options)
-        .await
-}
-
-/// Polls once.
-async fn begin<T>(mut future: std::pin::Pin<&mut impl Future<Output = T>>) {
-    poll_fn(|cx| {
-        assert!(future.as_mut().poll(cx).is_pending());
-        Poll::Ready(())
-    })
-    .await;
+async fn one_shard() -> (Cluster, Table) {
+    let (cluster, table) = Cluster::with_table(1, 1).await;
+    assign(&table, &[1000], &[0.0]).await.expect("a session");
+    (cluster, table)
 }
 
 /// Whatever happens to the first push on its way, the second one is applied after it.
 #[tokio::test]
 async fn the_later_push_wins() {
-    let (cluster, id, table) = one_shard().await;
+    let (cluster, table) = one_shard().await;
     let node = &cluster.nodes[0];
     let old = Refusal::WrongEpoch {
         shard: ShardIndex(0),
@@ -52,20 +32,19 @@ async fn the_later_push_wins() {
     };
     for fault in [Fault::Silence, Fault::CutAfter, Fault::Refuse(old)] {
         node.fail([fault.clone()]);
-        let (first, second) = tokio::join!(assign(&table, 7, 1.0), assign(&table, 7, 2.0));
+        let (first, second) =
+            tokio::join!(assign(&table, &[7], &[1.0]), assign(&table, &[7], &[2.0]));
         first.expect("applied");
         second.expect("applied");
         assert_eq!(node.row(7), Some(vec![2.0]), "{fault:?}");
     }
     // The map changes under pushes that are on their way.
     node.hold(true);
-    let pushes = (0..100u8).map(|n| assign(&table, 7, n.into()));
+    let pushes = (0..100u8).map(async |n| assign(&table, &[7], &[n.into()]).await);
     let mut pushes = pin!(join_all(pushes));
-    begin(pushes.as_mut()).await;
+    assert!(poll!(&mut pushes).is_pending());
     lock(&node.state.epochs).insert(0, 2);
-    cluster
-        .world
-        .change(id, |map| map.shards[0].epoch = Epoch(2));
+    cluster.change(|map| map.shards[0].epoch = Epoch(2));
     node.hold(false);
     for push in pushes.await {
         push.expect("applied");
@@ -82,10 +61,7 @@ fn a_push_in_doubt_is_closed_before_the_next_one() {
     let client = blocking::Client::connect(cluster.config()).expect("connected");
     let (table, node) = (client.table("t").expect("there"), &cluster.nodes[0]);
     let push = |value: f32, within_ms| {
-        let options = PushOptions {
-            deadline: Some(Duration::from_millis(within_ms)),
-            ..PushOptions::default()
-        };
+        let options = push_within(within_ms);
         table.push(PushMode::Assign, &[7], &[value], &options)
     };
     push(0.0, 5000).expect("a session");
@@ -122,10 +98,10 @@ async fn others_do_not_wait() {
     cluster.change_spec(|spec| spec.padding_key = Some(0));
     let table = cluster.client().await.table("t").await.expect("there");
     let (node, options) = (&cluster.nodes[0], PushOptions::default());
-    assign(&table, 1000, 0.0).await.expect("a session");
+    assign(&table, &[1000], &[0.0]).await.expect("a session");
     node.fail([Fault::Silence]);
     let mut silent = pin!(table.push(PushMode::Assign, &[0, 7], &[1.0; 2], &options));
-    begin(silent.as_mut()).await;
+    assert!(poll!(&mut silent).is_pending());
     until("the first push to be there", || node.pushes().len() == 2).await;
     for key in 8..20 {
         let keys = [0, key];
@@ -138,12 +114,12 @@ async fn others_do_not_wait() {
 /// A push proceeds while its future is not polled. Otherwise a later push would wait for ever.
 #[tokio::test]
 async fn a_future_that_rests_holds_nobody_up() {
-    let (cluster, _, table) = one_shard().await;
+    let (cluster, table) = one_shard().await;
     let node = &cluster.nodes[0];
     node.fail([Fault::CutAfter]);
-    let mut rests = pin!(assign(&table, 7, 1.0));
-    begin(rests.as_mut()).await;
-    assign(&table, 7, 2.0).await.expect("applied");
+    let mut rests = pin!(assign(&table, &[7], &[1.0]));
+    assert!(poll!(&mut rests).is_pending());
+    assign(&table, &[7], &[2.0]).await.expect("applied");
     assert_eq!(node.row(7), Some(vec![2.0]));
     rests.await.expect("applied");
 }
@@ -152,44 +128,37 @@ async fn a_future_that_rests_holds_nobody_up() {
 /// push.
 #[tokio::test]
 async fn pushes_that_wait_share_frames() {
-    let (cluster, _, table) = one_shard().await;
+    let (cluster, table) = one_shard().await;
     let node = &cluster.nodes[0];
     node.hold(true);
-    let pushes = (1..=50u8).map(|n| assign(&table, 7, n.into()));
+    let pushes = (1..=50u8).map(async |n| assign(&table, &[7], &[n.into()]).await);
     let mut pushes = pin!(join_all(pushes));
-    begin(pushes.as_mut()).await;
+    assert!(poll!(&mut pushes).is_pending());
     until("the first one to be there", || node.pushes().len() == 2).await;
     node.hold(false);
     for push in pushes.await {
         assert_eq!(push.expect("applied").rows, 1);
     }
-    let frames = node
-        .seen()
-        .into_iter()
-        .filter(|s| matches!(s, Seen::Push(_)));
-    assert_eq!(
-        frames.count(),
-        3,
-        "a session, the first push, and all others"
-    );
+    let frames = node.count(|s| matches!(s, Seen::Push(_)));
+    assert_eq!(frames, 3, "a session, the first push, and all others");
     assert_eq!(node.row(7), Some(vec![50.0]));
 }
 
 /// Dropping a waiting push neither cancels other pushes nor lets one overtake.
 #[tokio::test]
 async fn dropped_calls_do_not_disturb_the_order() {
-    let (cluster, _, table) = one_shard().await;
+    let (cluster, table) = one_shard().await;
     let node = &cluster.nodes[0];
     node.hold(true);
-    let mut first = pin!(assign(&table, 7, 1.0));
-    begin(first.as_mut()).await;
+    let mut first = pin!(assign(&table, &[7], &[1.0]));
+    assert!(poll!(&mut first).is_pending());
     until("the first one to be there", || node.pushes().len() == 2).await;
     {
-        let mut dropped = pin!(assign(&table, 7, 2.0));
-        begin(dropped.as_mut()).await;
+        let mut dropped = pin!(assign(&table, &[7], &[2.0]));
+        assert!(poll!(&mut dropped).is_pending());
     }
-    let mut last = pin!(assign(&table, 7, 3.0));
-    begin(last.as_mut()).await;
+    let mut last = pin!(assign(&table, &[7], &[3.0]));
+    assert!(poll!(&mut last).is_pending());
     node.hold(false);
     first.await.expect("applied");
     last.await.expect("applied");

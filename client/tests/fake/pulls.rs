@@ -4,6 +4,7 @@ use mneme_client::{ClientError, Missing, PullOptions, PushMode, PushOptions, Sta
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableKind;
 
+use crate::calls::{add, assign, rows};
 use crate::cluster::Cluster;
 
 #[tokio::test]
@@ -14,9 +15,7 @@ async fn rows_come_in_request_order_from_all_nodes() {
     let table = client.table("t").await.expect("there");
     let keys: Vec<u64> = (0..100).collect();
     let values: Vec<f32> = (0..200).map(|i| i as f32).collect();
-    let report = table
-        .push(PushMode::Assign, &keys, &values, &PushOptions::default())
-        .await;
+    let report = assign(&table, &keys, &values).await;
     assert_eq!(report.expect("applied").rows, 100);
 
     let asked = [99, 3, u64::MAX, 3, 0, 99];
@@ -96,20 +95,12 @@ async fn buffers_and_row_ids_are_checked_before_anything_is_sent() {
 /// A batch over the limits of a frame is split by the client; the link stays usable.
 #[tokio::test]
 async fn a_large_batch_is_split() {
-    let cluster = Cluster::start(2).await;
-    cluster.table(TableKind::Hashed, 1, 4);
-    let table = cluster.client().await.table("t").await.expect("there");
+    let (cluster, table) = Cluster::with_table(2, 4).await;
     let keys: Vec<u64> = (0..150_001).collect();
     let values: Vec<f32> = keys.iter().map(|&key| key as f32).collect();
-    let report = table
-        .push(PushMode::Assign, &keys, &values, &PushOptions::default())
-        .await;
+    let report = assign(&table, &keys, &values).await;
     assert_eq!(report.expect("applied").rows, 150_001);
-    let mut out = vec![0.0; keys.len()];
-    table
-        .pull_f32(&keys, &mut out, &PullOptions::default())
-        .await
-        .expect("pulled");
+    let out = rows(&table, &keys).await.expect("pulled");
     assert_eq!(out, values);
     assert!(cluster.nodes[0].pulls().len() > 1);
 }
@@ -128,18 +119,12 @@ async fn unknown_tables_and_where_and_scan() {
     let table = client.table("t").await.expect("there");
     let keys: Vec<u64> = (0..50).collect();
     let values = vec![1.0; 50];
-    table
-        .push(PushMode::Add, &keys, &values, &PushOptions::default())
-        .await
-        .expect("applied");
+    add(&table, &keys, &values).await.expect("applied");
     let found = table.where_key(7).await.expect("placed");
     assert_eq!(found.node, format!("n{}", found.shard % 2));
     assert!(found.paths[0].chosen && found.paths[0].predicted_us > 0.0);
     assert_eq!(found.paths[0].observed_us, None, "nothing was pulled yet");
-    table
-        .pull_f32(&keys, &mut [0.0; 50], &PullOptions::default())
-        .await
-        .expect("pulled");
+    rows(&table, &keys).await.expect("pulled");
     let found = table.where_key(7).await.expect("placed");
     assert!(found.paths[0].observed_us.expect("pulled") > 0.0);
 

@@ -9,18 +9,12 @@ use mneme_proto::mix64::shard_of_key;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableKind;
 
+use crate::calls::push_within;
 use crate::cluster::{Cluster, lock};
 use crate::node::{Fault, Node};
 
 const KEYS: [u64; 8] = [0, 1, 2, 3, 4, 5, 6, 7];
-const SHORT: Duration = Duration::from_millis(300);
-
-fn within(deadline: Duration) -> PushOptions {
-    PushOptions {
-        deadline: Some(deadline),
-        ..PushOptions::default()
-    }
-}
+const SHORT_MS: u64 = 300;
 
 async fn add(table: &Table, options: PushOptions) -> Result<PushReport, ClientError> {
     table.push(PushMode::Add, &KEYS, &[1.0; 8], &options).await
@@ -28,9 +22,7 @@ async fn add(table: &Table, options: PushOptions) -> Result<PushReport, ClientEr
 
 /// Two nodes with one shard each, and 1 in every row.
 async fn two_nodes() -> (Cluster, Table) {
-    let cluster = Cluster::start(2).await;
-    cluster.table(TableKind::Hashed, 1, 2);
-    let table = cluster.client().await.table("t").await.expect("there");
+    let (cluster, table) = Cluster::with_table(2, 2).await;
     add(&table, PushOptions::default()).await.expect("applied");
     (cluster, table)
 }
@@ -61,7 +53,9 @@ fn recover(node: &Node) {
 }
 
 async fn failed_push(table: &Table) -> PushFailure {
-    let error = add(table, within(SHORT)).await.expect_err("a node fails");
+    let error = add(table, push_within(SHORT_MS))
+        .await
+        .expect_err("a node fails");
     error.push_failure().expect("it can be resumed").clone()
 }
 
@@ -75,7 +69,9 @@ async fn a_resumed_push_is_applied_once() {
         assert_eq!(failure.keys_in_doubt(), keys_of(1));
         assert_eq!(failure.keys_not_applied(), [0; 0]);
 
-        let again = table.resume(&failure, Some(SHORT)).await;
+        let again = table
+            .resume(&failure, Some(Duration::from_millis(SHORT_MS)))
+            .await;
         let again = again.expect_err("the node is still silent");
         let again = again.push_failure().expect("it can be resumed");
         assert_eq!(again.keys_in_doubt(), keys_of(1));
@@ -111,12 +107,8 @@ async fn refused_parts_are_named_and_sent_again() {
 #[tokio::test]
 async fn a_push_that_reached_no_node_can_be_resumed() {
     let cluster = Cluster::start(2).await;
-    let id = cluster.table(TableKind::Hashed, 1, 2);
-    let declare = |dead| {
-        cluster
-            .world
-            .change(id, |map| map.nodes.iter_mut().for_each(|n| n.dead = dead))
-    };
+    cluster.table(TableKind::Hashed, 1, 2);
+    let declare = |dead| cluster.change(|map| map.nodes.iter_mut().for_each(|n| n.dead = dead));
     declare(true);
     let table = cluster.client().await.table("t").await.expect("there");
     let failure = failed_push(&table).await;
@@ -163,7 +155,7 @@ fn a_push_in_doubt_holds_back_other_handles() {
     let client = blocking::Client::connect(cluster.config()).expect("connected");
     let assign = |by_job: bool, value: f32, deadline| {
         let table = client.table("t")?;
-        let options = within(deadline);
+        let options = push_within(deadline);
         if !by_job {
             return table.push(PushMode::Assign, &[7], &[value], &options);
         }
@@ -175,21 +167,21 @@ fn a_push_in_doubt_holds_back_other_handles() {
         }));
         outcome.recv().expect("the job ends")
     };
-    let (node, long) = (&cluster.nodes[0], Duration::from_secs(30));
+    let node = &cluster.nodes[0];
     for by_job in [false, true] {
         let table = client.table("t");
-        assign(by_job, 0.0, long).expect("a session");
+        assign(by_job, 0.0, 30_000).expect("a session");
         fall_silent(node, Fault::Silence);
-        let error = assign(by_job, 1.0, SHORT).expect_err("silent");
+        let error = assign(by_job, 1.0, SHORT_MS).expect_err("silent");
         assert!(matches!(error, ClientError::InDoubt(_)), "{error}");
         drop((table, error));
         lock(&node.state.faults).clear();
         for later in [false, true] {
-            let error = assign(later, 2.0, SHORT / 3).expect_err("held back");
+            let error = assign(later, 2.0, SHORT_MS / 3).expect_err("held back");
             assert!(error.to_string().contains("an earlier push"), "{error}");
         }
         recover(node);
-        assign(!by_job, 3.0, long).expect("applied");
+        assign(!by_job, 3.0, 30_000).expect("applied");
         assert_eq!(node.row(7), Some(vec![3.0]));
     }
 }
@@ -206,7 +198,7 @@ async fn closing_the_client_ends_its_pushes() {
         crate::cluster::until("the push", || !cluster.nodes[0].pushes().is_empty()).await;
         client.close().await;
     };
-    let both = async { tokio::join!(add(&table, within(Duration::from_secs(3600))), close) };
+    let both = async { tokio::join!(add(&table, push_within(3_600_000)), close) };
     let (pushed, ()) = tokio::time::timeout(Duration::from_secs(30), both)
         .await
         .expect("it ends");

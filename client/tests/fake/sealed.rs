@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use mneme_client::{ClientError, LoadAt, LoadRows, PullOptions, PushMode, PushOptions, Table};
+use mneme_client::{ClientError, LoadAt, LoadRows, Table};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableKind;
 
+use crate::calls::{add, rows};
 use crate::cluster::{Cluster, lock};
 use crate::node::Seen;
 
@@ -39,16 +40,10 @@ async fn a_dense_table_is_loaded_and_read() {
     load_all(&table, 0.5).await;
     assert_eq!(table.state(), TableState::Sealed);
     let keys = [0, ROWS - 1, 2047, 2048, 7];
-    let mut out = [0.0; 5 * DIM];
-    table
-        .pull_f32(&keys, &mut out, &PullOptions::default())
-        .await
-        .expect("pulled");
+    let out = rows(&table, &keys).await.expect("pulled");
     assert_eq!(out[..], keys.map(|key| row(key, 0.5)).concat());
 
-    let error = table
-        .push(PushMode::Add, &[1], &[1.0; DIM], &PushOptions::default())
-        .await;
+    let error = add(&table, &[1], &[1.0; DIM]).await;
     let error = error.expect_err("sealed");
     assert!(
         matches!(error.refusal(), Some(Refusal::TableState { .. })),
@@ -66,23 +61,14 @@ async fn a_dense_table_is_loaded_and_read() {
 
 #[tokio::test]
 async fn a_hashed_table_is_loaded_and_sealed() {
-    let cluster = Cluster::start(2).await;
-    cluster.table(TableKind::Hashed, 1, 4);
-    let table = cluster.client().await.table("t").await.expect("there");
-    table
-        .push(PushMode::Add, &[1, 2], &[1.0, 2.0], &PushOptions::default())
-        .await
-        .expect("ok");
+    let (_cluster, table) = Cluster::with_table(2, 4).await;
+    add(&table, &[1, 2], &[1.0, 2.0]).await.expect("ok");
     let sealed = table.seal(None).await.expect("sealed");
-    let mut out = [0.0; 3];
-    table
-        .pull_f32(&[2, 1, 3], &mut out, &PullOptions::default())
-        .await
-        .expect("pulled");
+    let out = rows(&table, &[2, 1, 3]).await.expect("pulled");
     assert_eq!(out, [2.0, 1.0, 0.0]);
 
     let keys: Vec<u64> = (0..1000).map(|i| i * i).collect();
-    let rows: Vec<u8> = keys
+    let bytes: Vec<u8> = keys
         .iter()
         .flat_map(|&key| (key as f32).to_le_bytes())
         .collect();
@@ -91,19 +77,15 @@ async fn a_hashed_table_is_loaded_and_sealed() {
         .await
         .expect("begun");
     loader
-        .put(LoadAt::Keys(&keys[..300]), &rows[..1200])
+        .put(LoadAt::Keys(&keys[..300]), &bytes[..1200])
         .await
         .expect("sent");
     loader
-        .put(LoadAt::Keys(&keys[300..]), &rows[1200..])
+        .put(LoadAt::Keys(&keys[300..]), &bytes[1200..])
         .await
         .expect("sent");
     assert!(loader.publish().await.expect("published") > sealed);
-    let mut out = vec![0.0; 1000];
-    table
-        .pull_f32(&keys, &mut out, &PullOptions::default())
-        .await
-        .expect("pulled");
+    let out = rows(&table, &keys).await.expect("pulled");
     assert!(keys.iter().zip(&out).all(|(&key, &row)| row == key as f32));
 }
 
@@ -120,11 +102,7 @@ async fn one_pull_sees_one_generation() {
     // One node still holds the old generation, the other does not.
     lock(&cluster.nodes[1].state.held).remove(&old);
     let keys: Vec<u64> = (0..ROWS).step_by(177).collect();
-    let mut out = vec![0.0; keys.len() * DIM];
-    reader
-        .pull_f32(&keys, &mut out, &PullOptions::default())
-        .await
-        .expect("pulled");
+    let out = rows(&reader, &keys).await.expect("pulled");
     for (found, &key) in out.chunks(DIM).zip(&keys) {
         assert_eq!(found, row(key, 0.75));
     }
@@ -134,9 +112,7 @@ async fn one_pull_sees_one_generation() {
 /// A node abandons a seal that is not renewed, so the client must renew it.
 #[tokio::test]
 async fn a_seal_is_renewed_while_another_node_is_slow() {
-    let cluster = Cluster::start(2).await;
-    cluster.table(TableKind::Hashed, 1, 4);
-    let table = cluster.client().await.table("t").await.expect("there");
+    let (cluster, table) = Cluster::with_table(2, 4).await;
     cluster.nodes[1].hold(true);
     let renewed = async {
         let mut look = tokio::time::interval(Duration::from_millis(50));

@@ -1,39 +1,27 @@
 //! The coalescer at work: joint frames, cancelled neighbours, stream limits.
 
 use std::collections::HashSet;
-use std::time::Duration;
 
-use mneme_client::{Client, PullOptions, PushMode, PushOptions, Table};
+use mneme_client::Table;
 use mneme_net::LinkOptions;
 use mneme_proto::schema::TableKind;
 
+use crate::calls::{assign, pull_within, rows};
 use crate::cluster::{Cluster, until};
 
 async fn table_of(cluster: &Cluster, coalesce_us: u64) -> Table {
     cluster.table(TableKind::Hashed, 1, 4);
     let mut config = cluster.config();
     config.coalesce_us = coalesce_us;
-    let table = Client::connect(config)
-        .await
-        .expect("connected")
-        .table("t")
-        .await
-        .expect("there");
+    let table = cluster.open(config).await;
     let keys: Vec<u64> = (0..100).collect();
     let values: Vec<f32> = keys.iter().map(|&key| key as f32).collect();
-    table
-        .push(PushMode::Assign, &keys, &values, &PushOptions::default())
-        .await
-        .expect("applied");
+    assign(&table, &keys, &values).await.expect("applied");
     table
 }
 
 async fn pull(table: Table, keys: Vec<u64>) {
-    let mut out = vec![0.0; keys.len()];
-    table
-        .pull_f32(&keys, &mut out, &PullOptions::default())
-        .await
-        .expect("pulled");
+    let out = rows(&table, &keys).await.expect("pulled");
     let expected: Vec<f32> = keys.iter().map(|&key| key as f32).collect();
     assert_eq!(out, expected);
 }
@@ -117,10 +105,7 @@ async fn a_joined_pull_keeps_its_deadline() {
     until("the first frame", || node.pulls().len() == 1).await;
     let patient = tokio::spawn(pull(table.clone(), vec![2]));
     tokio::task::yield_now().await;
-    let options = PullOptions {
-        deadline: Some(Duration::from_millis(100)),
-        ..PullOptions::default()
-    };
+    let options = pull_within(100);
     let late = table.pull_f32(&[3], &mut [0.0], &options).await;
     assert!(late.expect_err("nobody answers").is_deadline());
     node.hold(false);
@@ -159,10 +144,7 @@ async fn a_small_stream_limit_holds_nobody_for_ever() {
     let stuck: Vec<_> = (0..4)
         .map(|i| tokio::spawn(pull(table.clone(), vec![i])))
         .collect();
-    let options = PullOptions {
-        deadline: Some(Duration::from_millis(200)),
-        ..PullOptions::default()
-    };
+    let options = pull_within(200);
     let error = table
         .pull_f32(&[9], &mut [0.0], &options)
         .await
