@@ -141,6 +141,12 @@ fn version_3_is_not_asked_to_fetch_or_touch_values() {
     assert!(!is_sent(CacheRequest::Touch(Vec::new())));
 }
 
+#[test]
+fn version_3_is_not_asked_for_its_clients() {
+    let body = [NodeRequest::Traffic(mneme_proto::traffic::TrafficRequest::Clients).to_bytes()];
+    assert!(wire3::check_request(Server::Node, FrameKind::Control, &body).is_err());
+}
+
 /// Its node would take the flag for an error, and its catalogue would drop the option.
 #[test]
 fn version_3_is_sent_no_delete_by_key_and_no_padded_table() {
