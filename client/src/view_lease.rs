@@ -183,7 +183,9 @@ impl Renewer {
         let sent_ns = now_ns();
         match control(link, PathChoice::Quic, &request, deadline).await? {
             NodeResponse::ViewLease { ms } => Ok(sent_ns + u64::from(ms) * 1_000_000 / 10 * 9),
-            _ => Err(NodeFault::Malformed("it answered a renewal without a lease".into()).into()),
+            _ => Err(NodeFault::Malformed(
+                "it answered a renewal without a lease".into(),
+            )),
         }
     }
 }

@@ -6,6 +6,7 @@ use std::str::FromStr;
 use std::sync::Mutex;
 
 use mneme_client::{TableId, TableSpec};
+use mneme_host::sync::lock;
 use mneme_proto::schema::validate_name;
 
 use crate::options::GatewayError;
