@@ -26,26 +26,29 @@ impl Changes {
     }
 }
 
-/// The changes, the one that probably came first at the start.
+/// The changes, oldest first. All were seen at the same time, so each cause is put before its
+/// effects: an election before the catalogue's answer, the end of moves before a table's repair.
 pub(super) fn between(before: &Overview, now: &Overview) -> Vec<(Option<Severity>, String)> {
     let mut changes = Changes::default();
+    let leader = |of: &Overview| {
+        let leader = of.members.iter().find(|member| member.role == "leader");
+        leader.map(|member| member.name.clone())
+    };
+    let has_changed = before.answered_ms != 0 && leader(now) != leader(before);
+    if let Some(new) = leader(now).filter(|_| has_changed) {
+        let text = format!("Member {new} became the leader.");
+        changes.0.push((None, text));
+    }
     if before.answered_ms != before.time_ms {
         changes.0.push((None, "The catalogue answers.".into()));
     }
     if before.answered_ms == 0 {
         return changes.0;
     }
-    let leader = |of: &Overview| {
-        let leader = of.members.iter().find(|member| member.role == "leader");
-        leader.map(|member| member.name.clone())
-    };
-    if let Some(new) = leader(now).filter(|_| leader(now) != leader(before)) {
-        let text = format!("Member {new} became the leader.");
-        changes.0.push((None, text));
-    }
     of_nodes(before, now, &mut changes);
+    of_moves(before, now, "have ended", &mut changes);
     of_tables(before, now, &mut changes);
-    of_moves(before, now, &mut changes);
+    of_moves(now, before, "are planned", &mut changes);
     changes.0
 }
 
@@ -94,20 +97,18 @@ fn of_tables(before: &Overview, now: &Overview, changes: &mut Changes) {
         ["changed its version", "changed their versions"],
     );
     // A grant has the same effect on a principal's list as a creation.
-    for (of, other, verb) in [(now, before, "appeared"), (before, now, "disappeared")] {
+    for (of, other, verb) in [(before, now, "disappeared"), (now, before, "appeared")] {
         let only = of.tables.iter().filter(|t| other.table(t.id).is_none());
         let only = Subject::new("Table", only.map(|table| &table.label));
         changes.add(None, only, [verb; 2]);
     }
 }
 
-fn of_moves(before: &Overview, now: &Overview, changes: &mut Changes) {
+/// Reports the causes of moves that `with` has and `without` lacks.
+fn of_moves(with: &Overview, without: &Overview, verb: &str, changes: &mut Changes) {
     let causes = |of: &Overview| BTreeSet::from_iter(of.moves.iter().map(|group| group.cause));
-    let (was, is) = (causes(before), causes(now));
-    for (of, other, verb) in [(&is, &was, "are planned"), (&was, &is, "have ended")] {
-        for cause in of.difference(other) {
-            let text = format!("Moves of copies {verb}: {}.", cause.word());
-            changes.0.push((None, text));
-        }
+    for cause in causes(with).difference(&causes(without)) {
+        let text = format!("Moves of copies {verb}: {}.", cause.word());
+        changes.0.push((None, text));
     }
 }

@@ -108,8 +108,29 @@ fn a_death_and_its_repair_are_told() {
         "Table t1 lacks copies.",
         "Moves of copies are planned: repair.",
         "Node n2 is back.",
-        "Table t1 is repaired: it has all its copies again.",
         "Moves of copies have ended: repair.",
+        "Table t1 is repaired: it has all its copies again.",
+    ];
+    assert_eq!(events, expected);
+}
+
+#[test]
+fn events_of_one_second_are_in_the_order_of_cause_and_effect() {
+    let before = Overview::default().next(healthy(1, 1), NOW_MS);
+    let silent = before.unanswered("it has no leader", NOW_MS + 1000);
+    let mut seen = healthy(1, 1);
+    seen.status.members[0].0 = 2;
+    seen.status.leader = 2;
+    // The table was dropped and created again.
+    seen.status.tables[0].table = TableId(2);
+    let after = silent.next(seen, NOW_MS + 2000);
+    let events: Vec<_> = after.events.iter().rev().map(|e| e.text.as_str()).collect();
+    let expected = [
+        "The catalogue stopped answering.",
+        "Member 2 became the leader.",
+        "The catalogue answers.",
+        "Table t1 disappeared.",
+        "Table t1 appeared.",
     ];
     assert_eq!(events, expected);
 }
