@@ -324,8 +324,7 @@ int mneme_push(const mneme_table *table, uint32_t mode, const uint64_t *keys, si
 /* Copies a push and applies it in the background. Pushes of a client to one key keep their
  * order. mneme_flush() tells the result. If this call fails, nothing was queued.
  *
- * It waits for room, and up to the deadline for the catalogue if the handle has not warmed up.
- * The push then has its whole deadline. */
+ * It waits for room. The push then has its whole deadline. */
 int mneme_push_async(const mneme_table *table, uint32_t mode, const uint64_t *keys, size_t count,
                      const void *values, size_t values_bytes, const mneme_push_options *options);
 
