@@ -1,7 +1,7 @@
 //! The client: connects, opens tables, and creates, changes and drops them.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mneme_host::clock;
 use mneme_proto::control::{
@@ -14,13 +14,12 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, TableKind, TableSpec};
 use mneme_proto::tenant::split_name;
 
-use crate::cluster::{ClusterLinks, unexpected};
+use crate::cluster::{ClusterLinks, done, unexpected};
 use crate::config::ClientConfig;
 use crate::create_options::CreateOptions;
 use crate::error::ClientError;
 use crate::limits::{LAST_REPORT_WITHIN, made_within};
 use crate::options::ChangeReport;
-use crate::push::PushOrder;
 use crate::row_cache::CacheStats;
 use crate::settings::ClientSettings;
 use crate::table::Table;
@@ -93,21 +92,6 @@ impl Client {
     #[must_use]
     pub fn cache_stats(&self) -> CacheStats {
         self.0.cluster.row_caches.stats()
-    }
-
-    /// Keeps the pushes of this client and of another one from overtaking a push that the other has
-    /// given up. It is for bindings that present two clients as one, and works for one such pair.
-    #[doc(hidden)]
-    #[blocking(skip)]
-    pub fn share_push_order(&self, other: &PushOrder) {
-        self.0.pushers.share_order(other);
-    }
-
-    /// The argument of [`Client::share_push_order`] for the other client.
-    #[must_use]
-    #[blocking(hidden)]
-    pub(crate) fn push_order(&self) -> PushOrder {
-        self.0.pushers.order()
     }
 
     /// Opens a table of the client's tenant by name. Here and in all other calls, `TENANT/TABLE`
@@ -301,24 +285,13 @@ impl Client {
             options: self.confirmed(name, options).await?,
         };
         let deadline = self.0.cluster.deadline(None);
-        self.store_change(request, deadline).await?;
+        done(self.0.cluster.ask(request, deadline).await?)?;
         let table = self.table(name).await?;
         let report = table.cached().confirm(deadline).await?;
         if options.contains(&Durability::Disk.option()) {
             table.persisted(deadline).await?;
         }
         Ok(report)
-    }
-
-    async fn store_change(
-        &self,
-        request: CatalogueRequest,
-        deadline: Instant,
-    ) -> Result<(), ClientError> {
-        match self.0.cluster.ask(request, deadline).await? {
-            CatalogueResponse::Done { .. } => Ok(()),
-            other => Err(unexpected(&other)),
-        }
     }
 
     /// Sets another client's access level for a table. `principal` is the name in that client's
@@ -363,7 +336,7 @@ impl Client {
             level,
         };
         let deadline = self.0.cluster.deadline(None);
-        self.store_change(request, deadline).await?;
+        done(self.0.cluster.ask(request, deadline).await?)?;
         let table = self
             .table(name)
             .await

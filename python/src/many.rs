@@ -5,9 +5,9 @@ use std::sync::Arc;
 use mneme_client::{ClientError, PullOptions, PushMode, PushSettings, TablePull, TablePush};
 use pyo3::prelude::*;
 
-use crate::arrays::{Plain, Shape};
+use crate::arrays::{Plain, Shape, check_disjoint};
 use crate::errors;
-use crate::jobs::{Call, Job};
+use crate::jobs::{Call, Job, begin};
 use crate::keys::Keys;
 use crate::link::Link;
 use crate::table::{Opened, Pushed, Table, pull_options, push_mode, push_settings};
@@ -105,7 +105,6 @@ impl<'py> Push<'py> {
 
 /// Pulls from all tables. Returns the rows of each, or its exception.
 #[pyfunction]
-#[pyo3(signature = (link, pulls, deadline))]
 pub fn pull_many<'py>(
     py: Python<'py>,
     link: &Link,
@@ -121,7 +120,8 @@ pub fn pull_many<'py>(
             .out_for(py, arguments.2.as_ref(), &target.shape)?;
         all.push((target, options, out));
     }
-    check_disjoint(py, all.iter().map(|(_, _, out)| out))?;
+    let outs = all.iter().map(|(_, _, out)| out);
+    check_disjoint(py, outs, "out: the arrays of two tables overlap")?;
     let Some(first) = all.first().map(|(target, ..)| Arc::clone(&target.opened)) else {
         return Ok(Vec::new());
     };
@@ -134,7 +134,7 @@ pub fn pull_many<'py>(
         };
         lent.push(pull.options(*options));
     }
-    let client = &first.links(py)?.client;
+    let client = first.live.own(py)?;
     let pulled = py.detach(|| client.pull_many(lent));
     let results = all.into_iter().zip(pulls).zip(pulled);
     let results = results.map(|(((target, _, out), arguments), pulled)| match pulled {
@@ -144,27 +144,8 @@ pub fn pull_many<'py>(
     results.collect()
 }
 
-/// Refuses arrays that share memory, because all are borrowed for writing at the same time.
-fn check_disjoint<'a, 'py: 'a>(
-    py: Python<'py>,
-    outs: impl Iterator<Item = &'a Plain<'py>>,
-) -> PyResult<()> {
-    let mut ranges: Vec<_> = outs.map(|out| out.bytes().as_ptr_range()).collect();
-    ranges.retain(|range| !range.is_empty());
-    ranges.sort_by_key(|range| range.start);
-    match ranges.windows(2).any(|pair| pair[0].end > pair[1].start) {
-        true => Err(errors::plain(
-            py,
-            "InvalidError",
-            "out: the arrays of two tables overlap",
-        )),
-        false => Ok(()),
-    }
-}
-
 /// Pushes to all tables. Returns the report of each, or its exception.
 #[pyfunction]
-#[pyo3(signature = (link, pushes, deadline))]
 pub fn push_many<'py>(
     py: Python<'py>,
     link: &Link,
@@ -175,32 +156,18 @@ pub fn push_many<'py>(
     let Some(first) = pushes.first() else {
         return Ok(Vec::new());
     };
-    let pushed = if pushes
-        .iter()
-        .any(|push| push.target.opened.has_background_pushes())
-    {
-        let jobs = begin(py, &pushes)?;
-        jobs.iter()
-            .map(|job| job.report(py))
-            .collect::<PyResult<_>>()?
-    } else {
-        let mut lent = Vec::with_capacity(pushes.len());
-        for Push {
-            target,
-            mode,
-            values,
-            settings,
-        } in &pushes
-        {
-            let table = target.opened.table(py)?;
-            let values = target.opened.rows.lend(values.as_ref());
-            lent.push(
-                TablePush::new(table, *mode, target.keys.lend(), values).settings(settings.clone()),
-            );
-        }
-        let client = &first.target.opened.links(py)?.client;
-        py.detach(|| client.push_many(lent))
-    };
+    let mut lent = Vec::with_capacity(pushes.len());
+    for push in &pushes {
+        let Target { opened, keys, .. } = &push.target;
+        let values = opened.rows.lend(push.values.as_ref());
+        let one = TablePush::new(opened.table(py)?, push.mode, keys.lend(), values);
+        lent.push(one.settings(push.settings.clone()));
+    }
+    let client = first.target.opened.live.own(py)?;
+    let pushed = py.detach(|| {
+        client.wait_for_jobs_to_begin();
+        client.push_many(lent)
+    });
     let results = pushes
         .iter()
         .zip(pushed)
@@ -213,66 +180,42 @@ pub fn push_many<'py>(
 
 /// Begins pulls in the background. Returns the job of each, and the shape of its rows.
 #[pyfunction]
-#[pyo3(signature = (link, pulls, deadline))]
 pub fn begin_pulls(
     py: Python<'_>,
     link: &Link,
     pulls: Vec<PullArguments<'_>>,
     deadline: Option<f64>,
 ) -> PyResult<Vec<(Job, Vec<usize>)>> {
-    let mut requests = Vec::new();
+    let mut calls = Vec::new();
     let mut shapes = Vec::new();
-    let mut last = None;
     for arguments in pulls {
-        let Pull(
-            Target {
-                opened,
-                keys,
-                shape,
-            },
-            options,
-        ) = Pull::new(link, &arguments, deadline)?;
-        shapes.push(shape.of_rows(opened.rows.dim).sizes().to_vec());
-        requests.push(opened.request(py, Call::Pull { keys, options })?);
-        last = Some(opened);
+        let Pull(target, options) = Pull::new(link, &arguments, deadline)?;
+        let shape = target.shape.of_rows(target.opened.rows.dim);
+        shapes.push(shape.sizes().to_vec());
+        let keys = target.keys;
+        calls.push((target.opened, Call::Pull { keys, options }));
     }
-    let Some(opened) = last else {
-        return Ok(Vec::new());
-    };
-    Ok(opened
-        .background(py)?
-        .begin(requests)
-        .into_iter()
-        .zip(shapes)
-        .collect())
+    Ok(begin(py, calls)?.into_iter().zip(shapes).collect())
 }
 
 /// Begins pushes in the background. Returns the job of each.
 #[pyfunction]
-#[pyo3(signature = (link, pushes, deadline))]
 pub fn begin_pushes(
     py: Python<'_>,
     link: &Link,
     pushes: Vec<PushArguments<'_>>,
     deadline: Option<f64>,
 ) -> PyResult<Vec<Job>> {
-    begin(py, &Push::all(link, pushes, deadline)?)
-}
-
-fn begin(py: Python<'_>, pushes: &[Push<'_>]) -> PyResult<Vec<Job>> {
-    let Some(first) = pushes.first() else {
-        return Ok(Vec::new());
-    };
-    let request = |push: &Push<'_>| {
-        let Target { opened, keys, .. } = &push.target;
+    let mut calls = Vec::new();
+    for push in Push::all(link, pushes, deadline)? {
+        let Target { opened, keys, .. } = push.target;
         let call = Call::Push {
             mode: push.mode,
-            keys: keys.clone(),
+            keys,
             values: opened.rows.lend(push.values.as_ref()).into(),
-            settings: push.settings.clone(),
+            settings: push.settings,
         };
-        opened.request(py, call)
-    };
-    let requests = pushes.iter().map(request).collect::<PyResult<_>>()?;
-    Ok(first.target.opened.background(py)?.begin(requests))
+        calls.push((opened, call));
+    }
+    begin(py, calls)
 }
