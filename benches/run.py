@@ -75,6 +75,8 @@ torch: namespace fbgemm
     scripts/at_mtu 1500 benches/torch_step.py --only steps --steps {5|1} --rounds {3|1}
     scripts/at_mtu 1500 benches/torch_step.py --only steps --ids 10 --steps {3|1} --rounds {3|1}
     benches/torch_step.py --only embeddings --rounds {25|1}
+quantized: torch
+    benches/quantized_bags.py {|--rows 20000 --calls 5 --rounds 1}
 engine: 6GiB
     peers --only engine {|--rounds 1 --rows 100000 --seconds 0.2} --out "$OUT"
 threads:

@@ -48,6 +48,7 @@ mod s3;
 pub mod snapshots;
 pub mod text;
 
+pub use bulk::Quantized;
 pub use engram::EngramImport;
 pub use error::{ExportError, ImportError, Refused};
 pub use export::{Export, Exported};

@@ -10,18 +10,19 @@ use mneme_client::blocking::{Client, Table};
 use mneme_client::{CreateOptions, PullOptions};
 use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::numeric::{all_finite, narrow};
+use mneme_proto::quantization::Quantization;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableKind, TableSpec};
 use serde::Serialize;
 
-use crate::bulk::{self, Batch, Keys, Load, LoadEnd, PulledRows, RowSink, RowSource};
+use crate::bulk::{self, Batch, Keys, Load, LoadEnd, PulledRows, Quantizer, RowSink, RowSource};
 use crate::engram::other_rule;
 use crate::error::check_not_cache;
 use crate::import::{elements, find};
 use crate::limits::LONG_STEP_DEADLINE;
 use crate::progress::OnProgress;
 use crate::text::{bytes, of};
-use crate::{ImportError, capacity};
+use crate::{ImportError, Quantized, capacity};
 
 /// A new version of a table, made from another table. Its options are those of
 /// `mneme table publish --from`.
@@ -31,6 +32,7 @@ pub struct Publish {
     name: String,
     source: String,
     cast: Option<Dtype>,
+    quantize: Option<Quantization>,
     replace_previous: bool,
     deadline: Option<Duration>,
 }
@@ -53,6 +55,9 @@ pub struct Published {
     pub created: bool,
     /// Keys that were deleted from the source while it was read. They have its default row.
     pub deleted_rows: u64,
+    /// The error of the rows, if they were quantized on the way.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub quantized: Option<Quantized>,
     /// What the user should check.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
@@ -84,7 +89,8 @@ impl Published {
         } = self;
         format!(
             "table '{table}' {did}, generation {generation}: {rows}, {size} from '{from}'{note}"
-        ) + &String::from_iter(self.warnings.iter().map(|why| format!("\nwarning: {why}")))
+        ) + &String::from_iter(self.quantized.map(|errors| format!("\n{errors}")))
+            + &String::from_iter(self.warnings.iter().map(|why| format!("\nwarning: {why}")))
     }
 }
 
@@ -97,10 +103,11 @@ fn has_rows(table: &Table) -> Result<bool, ImportError> {
     Ok(report.rows > 0)
 }
 
-/// The rows of the table that is read, in the dtype of the new version.
+/// The rows of the table that is read, in the dtype or quantization of the new version.
 struct CastRows<'a> {
     publish: &'a Publish,
     pulled: PulledRows<'a>,
+    quantizer: Option<Quantizer>,
     /// The table's map when the publication began.
     begun: &'a TableMap,
 }
@@ -111,6 +118,9 @@ impl RowSource<ImportError> for CastRows<'_> {
     }
 
     fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
+        if let Some(quantizer) = &mut self.quantizer {
+            return self.pulled.send_to(&mut quantizer.before(sink));
+        }
         let from = &self.begun.spec.schema;
         let Some(dtype) = self.publish.cast.filter(|to| from.dtype() != Some(*to)) else {
             return self.pulled.send_to(sink);
@@ -131,6 +141,7 @@ impl Publish {
             name: name.into(),
             source: source.into(),
             cast: None,
+            quantize: None,
             replace_previous: false,
             deadline: Some(LONG_STEP_DEADLINE),
         }
@@ -140,6 +151,15 @@ impl Publish {
     pub fn cast(self, cast: impl Into<Option<Dtype>>) -> Self {
         Self {
             cast: cast.into(),
+            ..self
+        }
+    }
+
+    /// Quantizes the rows. All versions of a table have the same quantization. A row with a NaN or
+    /// an infinity is refused, and so is one whose scale or bias overflows.
+    pub fn quantize(self, quantize: impl Into<Option<Quantization>>) -> Self {
+        Self {
+            quantize: quantize.into(),
             ..self
         }
     }
@@ -183,7 +203,11 @@ impl Publish {
         table.check_restored()?;
         check_not_cache(&table, "a sealed version")?;
         let begun = table.map();
-        let spec = self.wanted_spec(&begun.spec)?;
+        let mut spec = self.wanted_spec(&begun.spec)?;
+        let quantizer = self.quantizer(&begun.spec)?;
+        if let Some(quantizer) = &quantizer {
+            spec.schema = quantizer.schema.clone();
+        }
         let existing = find(client, &self.name)?.map(|found| client.table_by_id(found.table));
         let existing = existing.transpose()?;
         if let Some(target) = &existing {
@@ -197,6 +221,7 @@ impl Publish {
         let mut source = CastRows {
             publish: self,
             pulled: PulledRows::new(&table, &begun.spec, keys.as_ref(), options),
+            quantizer,
             begun: &begun,
         };
         if source.total_rows() == 0 {
@@ -221,7 +246,20 @@ impl Publish {
         })
     }
 
-    /// The spec of a table that serves the rows of `from`.
+    /// What quantizes the rows of `from`. Rows that have the wanted quantization are only copied.
+    fn quantizer(&self, from: &TableSpec) -> Result<Option<Quantizer>, ImportError> {
+        if self.quantize.is_some() && self.cast.is_some() {
+            let line = "--cast and --quantize: only one can be given";
+            return Err(ImportError::Options(line.into()));
+        }
+        let origin = format!("table '{}'", from.full_name());
+        self.quantize
+            .filter(|to| from.schema.quantization() != Some(*to))
+            .map(|to| Quantizer::new(to, from.schema.clone(), origin))
+            .transpose()
+    }
+
+    /// The spec of a table that serves the rows of `from`, before they are quantized.
     fn wanted_spec(&self, from: &TableSpec) -> Result<TableSpec, ImportError> {
         if self.name == self.source {
             return Err(ImportError::Options(format!(
@@ -232,6 +270,7 @@ impl Publish {
         }
         let mut schema = from.schema.clone();
         if let Some(to) = self.cast.filter(|to| schema.dtype() != Some(*to)) {
+            schema = schema.decoded();
             if !(to.is_float() && schema.is_float()) {
                 return Err(ImportError::Options(format!(
                     "--cast rounds floats to floats, not the {} of table '{}' to {to}",
@@ -294,7 +333,9 @@ impl Publish {
         let default = |spec: &TableSpec| format!("the default value {}", spec.default_value);
         let (has, gives) = if keys(&spec) != keys(wanted) {
             (keys(&spec), keys(wanted))
-        } else if layout(&spec.schema) != layout(&wanted.schema) {
+        } else if layout(&spec.schema) != layout(&wanted.schema)
+            || spec.schema.quantization() != wanted.schema.quantization()
+        {
             (elements(&spec.schema), elements(&wanted.schema))
         } else if spec.schema.planes.len() > 1 && spec.schema != wanted.schema {
             (planes(&spec), planes(wanted))
@@ -307,10 +348,14 @@ impl Publish {
         } else {
             return Ok(());
         };
-        let remedy = match spec.schema.dtype() {
-            Some(dtype) if wanted.schema.dtype() != Some(dtype) => format!("give --cast {dtype}"),
-            _ => "publish into another table".into(),
-        };
+        let cast = spec
+            .schema
+            .dtype()
+            .filter(|own| wanted.schema.dtype() != Some(*own) && self.quantize.is_none());
+        let remedy = cast
+            .map(|dtype| format!("give --cast {dtype}"))
+            .or_else(|| bulk::quantize_remedy(&spec.schema, &wanted.schema))
+            .unwrap_or_else(|| "publish into another table".into());
         Err(ImportError::Mismatch(format!(
             "table '{name}' has {has}, and '{source}' would give it {gives}: {remedy}"
         )))
@@ -328,7 +373,7 @@ impl Publish {
         let ids = keys.and_then(|keys| keys.strings.as_deref());
         let incoming = capacity::Incoming::of(target, rows, numbers, ids)?;
         if self.replace_previous && target.versions()?.previous.is_some() {
-            // No rollback is given up for rows that cannot be read or cast.
+            // No rollback is given up for rows that cannot be read or converted.
             bulk::copy(source, &mut |_| Ok(()), progress)?;
         }
         capacity::make_room_for_version(client, target, &incoming, self.replace_previous)?;
@@ -346,6 +391,7 @@ impl Publish {
             bytes: rows * u64::from(target.spec().row_bytes()),
             created: false,
             deleted_rows: source.pulled.not_found,
+            quantized: source.quantizer.as_ref().map(Quantizer::report),
             warnings: Vec::from_iter(warning),
         })
     }
@@ -368,11 +414,7 @@ impl Publish {
     }
 
     fn overflow(&self, keys: &Keys<'_>, at: usize, dtype: Dtype) -> ImportError {
-        let key = match keys {
-            Keys::Range(ids) => (ids.start + at as u64).to_string(),
-            Keys::Integers(keys) => keys[at].to_string(),
-            Keys::Strings(ids) => format!("'{}'", ids[at]),
-        };
+        let key = keys.text(at);
         ImportError::Mismatch(format!(
             "key {key} of table '{}' has a value that {dtype} does not hold: cast to a wider dtype",
             self.source

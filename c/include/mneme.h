@@ -126,7 +126,7 @@ typedef struct mneme_table mneme_table;
 /* The shape of a table, and its version as the client knows it. */
 typedef struct mneme_table_info {
     uint32_t size;
-    /* The numbers in a row, over all planes. */
+    /* The numbers in a row, over all planes. With `--quantize`, those that it decodes to. */
     uint32_t dim;
     /* The bytes of a row as it is stored. */
     uint32_t row_bytes;

@@ -377,10 +377,7 @@ impl Pull {
         let (rows, statuses) = self.outputs();
         if converts {
             let values = <[f32]>::mut_from_bytes(rows).expect("`new` has checked the alignment");
-            let stored = scratch.stored.chunks_exact(format.row_bytes);
-            for (row, values) in stored.zip(values.chunks_exact_mut(format.dim)) {
-                format.schema.widen_row(row, values);
-            }
+            format.spec.widen_rows(&scratch.stored, values);
         }
         let Some(partial) = partial else {
             return copy_statuses(&scratch.statuses, statuses);

@@ -3,7 +3,7 @@
 use std::ffi::{CString, c_char, c_int};
 use std::sync::Arc;
 
-use ::mneme_client::{Dtype, RowSchema, TableKind, TableState, blocking, string_key};
+use ::mneme_client::{Dtype, TableKind, TableSpec, TableState, blocking, string_key};
 use tokio::sync::OnceCell;
 
 use crate::background::InFlight;
@@ -28,7 +28,7 @@ pub const MNEME_DTYPE_U8: u32 = 7;
 #[repr(C)]
 pub struct mneme_table_info {
     size: u32,
-    /// The numbers in a row, over all planes.
+    /// The numbers in a row, over all planes. With `--quantize`, those that it decodes to.
     dim: u32,
     /// The bytes of a row as it is stored.
     row_bytes: u32,
@@ -144,9 +144,9 @@ pub struct Table {
     pub connection: Arc<Connection>,
 }
 
-/// What every pull needs of a table's schema, which never changes.
+/// What every pull needs of a table's schema and default value, which never change.
 pub struct RowFormat {
-    pub schema: RowSchema,
+    pub spec: Arc<TableSpec>,
     pub row_bytes: usize,
     pub dim: usize,
     pub is_f32: bool,
@@ -154,7 +154,8 @@ pub struct RowFormat {
 
 impl Table {
     fn new(inner: blocking::Table, connection: &Arc<Connection>) -> Self {
-        let schema = inner.spec().schema.clone();
+        let spec = inner.spec();
+        let schema = &spec.schema;
         let names = schema.planes.iter().map(|plane| CString::new(&*plane.name));
         Self {
             pushes: connection.pushes.of_table(inner.id()),
@@ -166,7 +167,7 @@ impl Table {
                 row_bytes: schema.row_bytes() as usize,
                 dim: schema.dim() as usize,
                 is_f32: schema.is_f32(),
-                schema,
+                spec,
             }),
             connection: Arc::clone(connection),
         }
@@ -192,7 +193,7 @@ impl Table {
     }
 
     fn plane(&self, index: usize) -> Option<mneme_plane_info> {
-        let planes = &self.format.schema.planes;
+        let planes = &self.format.spec.schema.planes;
         let plane = planes.get(index)?;
         Some(mneme_plane_info {
             size: 0,

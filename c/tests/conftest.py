@@ -9,7 +9,7 @@ from collections.abc import Iterator
 
 import numpy as np
 import pytest
-from support import BUILT, DIM, ENGRAM, ROOT, WARNINGS, Cluster, shell
+from support import BUILT, DIM, ENGRAM, KEYS, ROOT, WARNINGS, Cluster, shell
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -46,6 +46,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with contextlib.ExitStack() as stack:
         cluster = Cluster(folder, stack)
         cluster.publish("words", 1, "--create --shards 4")
+        cluster.mneme("table publish small --from words --quantize int4")
+        cluster.pull("small", KEYS).tofile(folder / "small.f32")
         hashed = f"--kind hashed --dtype f32 --dim {DIM} --shards 4 --durability memory"
         cluster.mneme(f"table create items {hashed} --optimizer sgd --opt lr=0.5 --default 9")
         cluster.mneme(f"table create named {hashed} --key-type string")

@@ -27,7 +27,20 @@ static void pull_words(const char *raw, const char *f32) {
     CHECK(equals(f32, values, sizeof values));
 }
 
+static void pull_quantized(void) {
+    mneme_table *small;
+    OK(mneme_table_open(client, "small", &small));
+    mneme_table_info info = {.size = sizeof info};
+    OK(mneme_table_get_info(small, &info));
+    CHECK(info.dim == DIM && info.row_bytes == DIM / 2 + 4 && info.planes == 3);
+    float values[KEYS * DIM];
+    OK(mneme_pull_f32(small, keys, KEYS, values, KEYS * DIM, NULL, NULL));
+    CHECK(equals("small.f32", values, sizeof values));
+    mneme_table_close(small);
+}
+
 void pulls(void) {
+    pull_quantized();
     for (int i = 0; i < 3; i++) pull_words("words.raw", "words.f32");
     OK(mneme_pull_f32(words, NULL, 0, NULL, 0, NULL, NULL));
 

@@ -59,7 +59,7 @@ impl RowValues<'_> {
     /// The first values as text, followed by the number of omitted ones.
     #[must_use]
     pub fn text(&self) -> String {
-        text(self.elements(), self.schema.dim() as usize, self.bits)
+        text(self.elements(), self.elements().count(), self.bits)
     }
 }
 

@@ -143,6 +143,7 @@ pub use mneme_proto::maintenance::{
     ClusterSettings, Maintenance, MaintenanceStatus, MoveCause, MoveGroup, StopObstacle, Versions,
 };
 pub use mneme_proto::map::{PathKind, TableMap, TableState, Tier, TierChoice};
+pub use mneme_proto::quantization::Quantization;
 pub use mneme_proto::refusal::Refusal;
 pub use mneme_proto::repository::{Repository, RepositoryChange};
 pub use mneme_proto::retention::{Eviction, Retention, RetentionCounts, RetentionReport};

@@ -41,6 +41,7 @@ mod node_control;
 pub mod numeric;
 pub mod optimizer;
 pub mod packed;
+pub mod quantization;
 pub mod quota;
 pub mod rdma;
 pub mod readable;

@@ -14,6 +14,7 @@
 //! f8e5m2     1      5        2      15   infinity
 //! ```
 
+pub(crate) mod rowwise;
 mod vector;
 
 use fearless_simd::{Level, dispatch};

@@ -81,10 +81,14 @@ impl RowSchema {
             .sum()
     }
 
-    /// Elements of one row: the `dim` of gradients.
+    /// Elements of one row: the `dim` of gradients. A [quantized](crate::quantization) row has one
+    /// for each code.
     #[must_use]
     pub fn dim(&self) -> u32 {
-        self.planes.iter().map(|p| p.width).sum()
+        match self.quantization() {
+            Some(own) => self.planes[0].width.saturating_mul(own.codes_per_byte()),
+            None => self.planes.iter().map(|p| p.width).sum(),
+        }
     }
 
     /// Whether every plane takes gradients and sums.
@@ -114,11 +118,15 @@ impl RowSchema {
         self.planes.iter().map(word).collect::<Vec<_>>().join(" ")
     }
 
-    /// Converts a row's bytes to f32, exactly, with the planes concatenated.
+    /// Converts a row's bytes to f32, exactly, with the planes concatenated. A quantized row is
+    /// decoded.
     ///
     /// # Panics
     /// If `row` is not `row_bytes` long or `to` not `dim`.
     pub fn widen_row(&self, row: &[u8], to: &mut [f32]) {
+        if let Some(quantization) = self.quantization() {
+            return quantization.decode(to.len(), row, to);
+        }
         let mut row = row;
         let mut to = to;
         for plane in &self.planes {
@@ -130,11 +138,14 @@ impl RowSchema {
         }
     }
 
-    /// Converts f32 values to a row's bytes, rounding to nearest even.
+    /// Converts f32 values to a row's bytes, rounding to nearest even, or quantizes them.
     ///
     /// # Panics
     /// As [`RowSchema::widen_row`].
     pub fn narrow_row(&self, from: &[f32], row: &mut [u8]) {
+        if let Some(quantization) = self.quantization() {
+            return quantization.encode(from, row);
+        }
         let mut from = from;
         let mut row = row;
         for plane in &self.planes {
@@ -381,7 +392,10 @@ impl TableSpec {
             return Err(SchemaError::new("plane", why));
         }
         for (i, plane) in planes.iter().enumerate() {
-            validate_name("plane", &plane.name)?;
+            // The codes of quantized rows have a name that is refused for any other plane.
+            if self.schema.quantization().is_none() {
+                validate_name("plane", &plane.name)?;
+            }
             if plane.width == 0 {
                 let why = format!("plane '{}' has width 0", plane.name);
                 return Err(SchemaError::new("dim", why));
@@ -426,7 +440,7 @@ impl TableSpec {
             let why = "a dense table has every row from creation: use init";
             return Err(SchemaError::new("default", why));
         }
-        for dtype in self.schema.planes.iter().map(|p| p.dtype) {
+        for dtype in self.schema.decoded().planes.iter().map(|p| p.dtype) {
             let misfit = |what: String| {
                 let range = match dtype {
                     Dtype::I8 => "whole numbers from -128 to 127".to_owned(),
@@ -507,6 +521,11 @@ impl TableSpec {
     #[must_use]
     pub fn default_row(&self) -> Vec<u8> {
         let mut row = vec![0; self.row_bytes() as usize];
+        if let Some(quantization) = self.schema.quantization() {
+            let tail = quantization.default_tail(self.default_value);
+            row[self.schema.planes[0].bytes()..].copy_from_slice(&tail);
+            return row;
+        }
         let values = vec![self.default_value; self.schema.dim() as usize];
         self.schema.narrow_row(&values, &mut row);
         row

@@ -29,10 +29,13 @@ fn is_by_key(push: &[u8]) -> bool {
     push.get(offset_of!(PushHeader, flags)) == Some(&PUSH_BY_KEY)
 }
 
-/// Whether a request has the option `padded`, which a catalogue of this version would drop.
-fn sets_padded(body: &[Bytes]) -> bool {
+/// Whether a request has the option `padded`, which a catalogue of this version would drop, or
+/// creates a quantized table.
+fn has_later_option(body: &[Bytes]) -> bool {
     match CatalogueRequest::from_bytes(&body.concat()) {
-        Ok(CatalogueRequest::CreateTable { options, .. }) => options.padded,
+        Ok(CatalogueRequest::CreateTable { spec, options, .. }) => {
+            options.padded || spec.schema.quantization().is_some()
+        }
         Ok(CatalogueRequest::SetTable { options, .. }) => {
             options.iter().any(|(name, _)| name == TableOptions::PADDED)
         }
@@ -52,7 +55,7 @@ pub fn check_request(server: Server, kind: FrameKind, body: &[Bytes]) -> Result<
             let mut items = items.into_iter().flatten();
             items.any(|(kind, item)| kind == FrameKind::Push && is_by_key(item))
         }),
-        (FrameKind::Control, Server::Catalogue) if sets_padded(body) => true,
+        (FrameKind::Control, Server::Catalogue) if has_later_option(body) => true,
         (FrameKind::Control, Server::Catalogue) => matches!(
             Ask::from_bytes(&body.concat()),
             Ok(Ask::Tenant(TenantRequest::CheckMemory { .. })

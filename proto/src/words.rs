@@ -7,6 +7,7 @@ use crate::engram::EngramModel;
 use crate::frame::{Missing, PushMode, Status};
 use crate::grant::Level;
 use crate::map::{Coherence, PathKind, TableState, TierChoice};
+use crate::quantization::Quantization;
 use crate::retention::Eviction;
 use crate::schema::{KeyType, Rounding, SchemaError};
 
@@ -51,6 +52,7 @@ words! {
     Missing, "missing": Default | Error | Init;
     PathKind, "path": Local | Rdma | Quic;
     PushMode, "mode": Gradient | Add | Assign | Delete;
+    Quantization, "quantize": Int8 | Int4;
     Rounding, "rounding": Nearest | Stochastic;
     Status, "status": Found | Default | Missing;
     TableState, "state": Creating | Mutable | Sealed | Lost | Loading;

@@ -158,9 +158,12 @@ impl Lookup {
         let shape = Shape::of_keys(py, &sizes)?;
         let table = self.table.get();
         let mut rows = table.own_rows_for(py, out, opened.rows(), &shape)?;
-        let bytes = rows.bytes_mut();
         let texts = texts.last(wanted.last);
-        let pulled = py.detach(|| engram.pull_into(&texts, wanted.layer, bytes, deadline));
+        let pulled = opened.rows.fill(py, &mut rows, |bytes| {
+            engram
+                .pull_into(&texts, wanted.layer, bytes, deadline)
+                .map(drop)
+        });
         pulled.map_err(|error| table.error(py, &error))?;
         Ok(rows.into_array())
     }
@@ -215,8 +218,9 @@ impl Ticket {
             let line = "these rows were taken already, or by a forked process";
             return Err(errors::plain(py, "MnemeError", line));
         };
-        let bytes = rows.bytes_mut();
-        let waited = py.detach(|| ticket.wait_into(bytes, within));
+        let waited = self.opened.rows.fill(py, &mut rows, |bytes| {
+            ticket.wait_into(bytes, within).map(drop)
+        });
         waited.map_err(|error| table.error(py, &error))?;
         Ok(rows.into_array())
     }

@@ -4,7 +4,7 @@ use std::num::NonZeroU32;
 use std::path::PathBuf;
 
 use mneme_admin::{EngramImport, Export, ExportError, Import, ImportError, Publish};
-use mneme_client::{ClientError, Dtype, KeyType};
+use mneme_client::{ClientError, Dtype, KeyType, Quantization};
 use mneme_files::FileError;
 use mneme_proto::engram::EngramSpec;
 use mneme_proto::schema::{Optimizer, TierChoice};
@@ -28,6 +28,8 @@ pub struct Options {
     dtype: Option<String>,
     #[pyo3(item)]
     cast: Option<String>,
+    #[pyo3(item)]
+    quantize: Option<String>,
     #[pyo3(item)]
     key_type: Option<String>,
     #[pyo3(item)]
@@ -159,7 +161,8 @@ pub fn import_engram(
 
 /// Writes the rows of a table to a file. Returns what `mneme export --json` prints.
 #[pyfunction]
-#[pyo3(signature = (link, name, path, state, min_count, deadline))]
+#[pyo3(signature = (link, name, path, state, min_count, raw, deadline))]
+#[allow(clippy::too_many_arguments)] // named ones, in Python
 pub fn export_file(
     py: Python<'_>,
     link: &Link,
@@ -167,6 +170,7 @@ pub fn export_file(
     path: PathBuf,
     state: bool,
     min_count: u32,
+    raw: bool,
     deadline: Option<f64>,
 ) -> PyResult<String> {
     let deadline = deadline_of(py, deadline)?;
@@ -179,6 +183,7 @@ pub fn export_file(
         Export::new(path)
             .state(state)
             .min_count(min_count)
+            .raw(raw)
             .deadline(deadline)
             .run(&table)
     });
@@ -190,20 +195,25 @@ pub fn export_file(
 
 /// Publishes the rows of `source` as a version of `name`, and returns the report as JSON.
 #[pyfunction]
-#[pyo3(signature = (link, name, source, cast, replace_previous, deadline))]
+#[pyo3(signature = (link, name, source, cast, quantize, replace_previous, deadline))]
+#[allow(clippy::too_many_arguments)] // named ones, in Python
 pub fn publish_from(
     py: Python<'_>,
     link: &Link,
     name: &str,
     source: &str,
     cast: Option<&str>,
+    quantize: Option<&str>,
     replace_previous: bool,
     deadline: Option<f64>,
 ) -> PyResult<String> {
     let cast = cast.map(str::parse::<Dtype>).transpose();
     let cast = cast.map_err(|error| errors::plain(py, "InvalidError", format!("cast: {error}")))?;
+    let quantize = quantize.map(str::parse::<Quantization>).transpose();
+    let quantize = quantize.map_err(|error| errors::plain(py, "InvalidError", error))?;
     let publish = Publish::new(name, source)
         .cast(cast)
+        .quantize(quantize)
         .replace_previous(replace_previous);
     let publish = publish.deadline(deadline_of(py, deadline)?);
     let live = link.live(py)?;
@@ -225,6 +235,7 @@ impl Options {
             .key_type
             .map(|word| word.parse::<KeyType>())
             .transpose();
+        let quantize = self.quantize.map(|word| word.parse::<Quantization>());
         Ok(Import::new(name, file)
             .tensor(self.tensor)
             .keys(self.keys)
@@ -232,6 +243,7 @@ impl Options {
             .dtype(dtype.map_err(|error| format!("dtype: {error}"))?)
             .cast(cast.map_err(|error| format!("cast: {error}"))?)
             .key_type(key_type.map_err(|error| format!("key_type: {}", error.why))?)
+            .quantize(quantize.transpose().map_err(|error| error.to_string())?)
             .values(self.values)
             .skip_bad_rows(self.skip_bad_rows)
             .replace(self.replace)

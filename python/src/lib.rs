@@ -89,6 +89,8 @@ mod _mneme {
     #[pymodule_export]
     use crate::resume::FailedPush;
     #[pymodule_export]
+    use crate::rows::Decoder;
+    #[pymodule_export]
     use crate::scan::Scan;
     #[pymodule_export]
     use crate::snapshots::{

@@ -1,16 +1,42 @@
 //! The numpy representation of a table's rows, and the arrays that pulls and pushes take.
 
-use mneme_client::Values;
+use std::sync::Arc;
+
+use mneme_client::{ClientError, Values};
 use mneme_proto::schema::{Dtype, TableSpec};
 use mneme_proto::tenant::{TENANT_DEFAULT, listed_name};
-use numpy::{PyArrayDescr, PyArrayDescrMethods, PyUntypedArray, PyUntypedArrayMethods};
+use numpy::{
+    PyArray1, PyArrayDescr, PyArrayDescrMethods, PyReadonlyArray1, PyUntypedArray,
+    PyUntypedArrayMethods,
+};
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 
 use crate::arrays::{Plain, Shape, is_f32, is_writeable};
 use crate::errors;
 
-/// The numpy representation of a row.
+/// Decodes the rows of a quantized table that a scan or a background pull has brought.
+#[pyclass(frozen, module = "mneme._mneme")]
+#[derive(Debug)]
+pub struct Decoder(pub Arc<TableSpec>);
+
+#[pymethods]
+impl Decoder {
+    /// The values of all rows, one after the other.
+    fn decode<'py>(
+        &self,
+        py: Python<'py>,
+        rows: PyReadonlyArray1<'py, u8>,
+    ) -> PyResult<Bound<'py, PyArray1<f32>>> {
+        let rows = rows.as_slice()?;
+        let count = rows.len() / self.0.row_bytes() as usize;
+        let mut values = vec![0.0; count * self.0.schema.dim() as usize];
+        py.detach(|| self.0.widen_rows(rows, &mut values));
+        Ok(PyArray1::from_vec(py, values))
+    }
+}
+
+/// The numpy representation of a row. That of a quantized row is its values as f32.
 #[derive(Debug)]
 pub struct RowType {
     /// The table's name.
@@ -25,17 +51,20 @@ pub struct RowType {
     /// The planes' one dtype, if they have one.
     element: Option<Dtype>,
     pub row_bytes: usize,
+    /// The table's spec, if it is quantized.
+    pub quantized: Option<Arc<TableSpec>>,
 }
 
 impl RowType {
     pub fn new(py: Python<'_>, spec: &TableSpec) -> PyResult<Self> {
-        let planes = spec.schema.planes.iter();
+        let schema = spec.schema.decoded();
+        let planes = schema.planes.iter();
         let planes: Vec<_> = planes.map(|p| (&p.name, p.dtype.word(), p.width)).collect();
         let dtype = py
             .import("mneme.arrays")?
             .call_method1("row_dtype", (planes,))?;
-        let element = spec.schema.dtype();
-        let width = spec.schema.dim() as usize;
+        let element = schema.dtype();
+        let width = schema.dim() as usize;
         Ok(Self {
             table: spec.name.clone(),
             listed_name: listed_name(&spec.tenant, &spec.name, TENANT_DEFAULT),
@@ -44,6 +73,7 @@ impl RowType {
             width,
             element,
             row_bytes: spec.row_bytes() as usize,
+            quantized: spec.schema.quantization().map(|_| spec.clone().into()),
         })
     }
 
@@ -75,7 +105,23 @@ impl RowType {
 
     /// Whether an array of [`RowType::out_for`] takes rows as they are stored, and not as f32.
     pub fn is_stored(&self, out: &Plain<'_>, keys: usize) -> bool {
-        out.bytes().len() == keys * self.row_bytes
+        self.quantized.is_none() && out.bytes().len() == keys * self.row_bytes
+    }
+
+    /// Fills an array of [`RowType::dtype`] with the rows that `pull` writes as they are stored.
+    pub fn fill(
+        &self,
+        py: Python<'_>,
+        out: &mut Plain<'_>,
+        pull: impl FnOnce(&mut [u8]) -> Result<(), ClientError> + Send,
+    ) -> Result<(), ClientError> {
+        let Some(spec) = &self.quantized else {
+            let bytes = out.bytes_mut();
+            return py.detach(|| pull(bytes));
+        };
+        let values = out.floats_mut().unwrap_or_default();
+        let mut stored = vec![0; values.len() / self.width * self.row_bytes];
+        py.detach(|| pull(&mut stored).map(|()| spec.widen_rows(&stored, values)))
     }
 
     /// The array that a pull writes to: the caller's, a view of the caller's tensor, or a new one.

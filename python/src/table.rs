@@ -21,7 +21,7 @@ use crate::keys::Keys;
 use crate::limits::{DEADLINE_MAX_S, KEYS_KEPT};
 use crate::link::{Link, Links, Live};
 use crate::resume::Origin;
-use crate::rows::RowType;
+use crate::rows::{Decoder, RowType};
 use crate::scan::Scan;
 
 thread_local! {
@@ -198,7 +198,7 @@ impl Table {
         keys: &Shape,
     ) -> PyResult<Plain<'py>> {
         let plain = rows.out_for(py, out, keys)?;
-        if rows.is_stored(&plain, keys.sizes().iter().product()) {
+        if rows.quantized.is_some() || rows.is_stored(&plain, keys.sizes().iter().product()) {
             return Ok(plain);
         }
         let line = format!(
@@ -386,6 +386,40 @@ impl Table {
             Some(status) => (rows, status).into_pyobject(py).map(Bound::into_any),
             None => Ok(rows),
         }
+    }
+
+    /// Pulls rows as they are stored: an array of uint8 with the keys' shape and one axis more.
+    ///
+    /// The rows of a quantized table are those that torch's quantized embedding operators take.
+    /// Arguments and errors are those of `pull`.
+    #[pyo3(
+        signature = (keys, *, missing=None, deadline=None),
+        text_signature = "($self, keys, *, missing='default', deadline=None)"
+    )]
+    fn pull_raw<'py>(
+        &self,
+        py: Python<'py>,
+        keys: &Bound<'py, PyAny>,
+        missing: Option<&str>,
+        deadline: Option<f64>,
+    ) -> PyResult<Bound<'py, PyAny>> {
+        let opened = self.opened(py)?;
+        let table = opened.table(py)?;
+        let options = pull_options(py, missing, deadline)?;
+        let mut copied = Keys::NONE;
+        let shape = copied.read(keys, opened.key_type)?;
+        let shape = shape.of_rows(Some(opened.rows.row_bytes));
+        let mut rows = Plain::new(&numpy::dtype::<u8>(py), &shape)?;
+        let bytes = rows.bytes_mut();
+        let mut statuses = vec![Status::Missing; copied.len()];
+        let pulled = py.detach(|| copied.pull(table, bytes, &mut statuses, &options));
+        pulled.map_err(|error| self.error(py, &error))?;
+        Ok(rows.into_array().into_any())
+    }
+
+    /// What decodes its rows, if it is quantized.
+    fn _decoder(&self, py: Python<'_>) -> PyResult<Option<Decoder>> {
+        Ok(self.opened(py)?.rows.quantized.clone().map(Decoder))
     }
 
     /// Pushes one row of values for each key: an array of the keys' shape and one axis more, `dim`

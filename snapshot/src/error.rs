@@ -4,7 +4,7 @@ use std::io;
 
 use mneme_proto::refusal::Refusal;
 
-use crate::FORMAT_VERSION;
+use crate::FORMAT_VERSION_QUANTIZED;
 
 /// Why a snapshot's files cannot be written or read. Each error displays as one line.
 #[derive(Debug, thiserror::Error)]
@@ -29,7 +29,7 @@ pub enum Error {
     /// A file has a format that this release does not know.
     #[error(
         "{file} was made by a newer release: it has format {found}, and this release reads up to \
-         {FORMAT_VERSION}"
+         {FORMAT_VERSION_QUANTIZED}"
     )]
     Newer {
         /// The file.

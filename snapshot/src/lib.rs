@@ -46,8 +46,11 @@ pub use series::{Coverage, surplus};
 pub use store::{Buffers, Mirror, Store, make_directory};
 pub use write::LaneWriter;
 
-/// The version of manifests and chunks that this release writes.
+/// The version of chunks, and of manifests without a quantized table.
 pub const FORMAT_VERSION: u16 = 1;
+
+/// The version of a manifest with a quantized table, which earlier releases must not restore.
+const FORMAT_VERSION_QUANTIZED: u16 = 2;
 
 #[cfg(test)]
 mod tests;

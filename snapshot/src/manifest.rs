@@ -16,7 +16,7 @@ use serde_json::value::RawValue;
 use crate::limits::{MANIFEST_BYTES_MAX, ROWS_MAX};
 use crate::read::Files;
 use crate::series::Coverage;
-use crate::{Error, FORMAT_VERSION};
+use crate::{Error, FORMAT_VERSION, FORMAT_VERSION_QUANTIZED};
 
 /// The description of a complete snapshot.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -191,8 +191,12 @@ impl Manifest {
     pub fn encode(&self) -> Result<Vec<u8>, Error> {
         let plain = "a manifest holds only plain values";
         let snapshot = serde_json::value::to_raw_value(self).expect(plain);
+        let is_quantized = |table: &StoredTable| table.spec.schema.quantization().is_some();
         let envelope = Envelope {
-            format: FORMAT_VERSION,
+            format: match self.tables.iter().any(is_quantized) {
+                true => FORMAT_VERSION_QUANTIZED,
+                false => FORMAT_VERSION,
+            },
             checksum: crc32c::crc32c(snapshot.get().as_bytes()),
             snapshot: &snapshot,
         };
@@ -216,7 +220,7 @@ impl Manifest {
         let damaged = |why: String| Error::damaged(file.to_owned(), why);
         let malformed = |error: serde_json::Error| damaged(error.to_string());
         let Version { format } = serde_json::from_slice(bytes).map_err(malformed)?;
-        if format > FORMAT_VERSION {
+        if format > FORMAT_VERSION_QUANTIZED {
             let file = file.to_owned();
             let found = format;
             return Err(Error::Newer { file, found });

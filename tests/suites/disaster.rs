@@ -71,6 +71,7 @@ fn a_catalogue_without_its_disks_is_rebuilt_by_living_nodes() {
         let path = path.to_str().expect("UTF-8");
         mneme.ok(&["import", "versions", path, "--seal", more]);
     }
+    mneme.ok("table publish small --from versions --quantize int8");
     trio.lose_catalogue();
     wait_until(limits::SOON, "two nodes that wait", || {
         waiting(&mneme).len() == 2
@@ -96,6 +97,7 @@ fn a_catalogue_without_its_disks_is_rebuilt_by_living_nodes() {
     assert_eq!(Rows::open(&client, "mutable").pull(&KEYS), [2.0; 16]);
     assert_eq!(sealed.pull(&KEYS), [1.0; 16]);
     assert_eq!(mutable.pull(&KEYS), [2.0; 16]);
+    assert_eq!(Rows::open(&client, "small").pull(&[8]), [1.0]);
     // A staged version stays staged.
     let versions = Rows::open(&client, "versions");
     assert_eq!(versions.pull(&[8]), [1.0]);

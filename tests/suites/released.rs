@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use bytes::Bytes;
+use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use mneme_proto::released::RELEASED;
 use mneme_proto::translation::{Server, Translation};
@@ -320,6 +321,23 @@ fn the_end_of_text_rule_waits_for_cluster_version_2() {
 }
 
 #[test]
+fn quantized_tables_wait_for_cluster_version_2() {
+    let dev = Dev::over(
+        unpack("0.3.0", "cluster"),
+        None,
+        &["--memory", "dram:256MiB"],
+    );
+    let admin = dev.mneme();
+    admin.ok("table create floats --kind dense --rows 2 --dtype f32 --dim 2 --shards 1");
+    let publish = "table publish small --from floats --quantize int8";
+    admin.refused(1, publish, &["quantize", "mneme cluster finalize"]);
+    mneme_tests::wait_until(mneme_tests::limits::SOON, "cluster version 2", || {
+        admin.run("cluster finalize").code == 0
+    });
+    admin.ok(publish);
+}
+
+#[test]
 fn devices_of_releases() {
     for version in ["0.2.0", "0.3.0"] {
         let device = unpack(version, "device");
@@ -402,21 +420,21 @@ fn recorded_requests(name: &str) -> Vec<Bytes> {
     requests
 }
 
-/// Sends requests as a client of a released wire does. Returns how many were answered and not
-/// refused.
+/// Sends requests as a client of a released wire does. Returns the answers that came in control
+/// frames, in their current form.
 async fn ask_in(
     wire: &Translation,
     dev: &Dev,
     server: Server,
     at: SocketAddr,
     requests: &[Bytes],
-) -> usize {
+) -> Vec<Bytes> {
     let config = raw::client(Some(&dev.data().join("certs/client")), wire.alpn);
     let endpoint = quinn::Endpoint::client(([127, 0, 0, 1], 0).into()).expect("a free port");
     let connecting = endpoint.connect_with(config, at, "mneme");
     let connection = connecting.expect("a configuration").await;
     let connection = connection.expect("the version is spoken");
-    let mut answered = 0;
+    let mut answered = Vec::new();
     for (id, request) in requests.iter().enumerate() {
         let mut header = FrameHeader::checked(FrameKind::Control, id as u64, request);
         header.version = wire.version.into();
@@ -436,9 +454,10 @@ async fn ask_in(
             other => panic!("{server:?} answers {id} by a frame of kind {other}"),
         };
         let body = Bytes::copy_from_slice(body);
-        wire.answer_today(server, kind, body)
+        let answer = wire
+            .answer_today(server, kind, body)
             .expect("an answer of that version");
-        answered += usize::from(kind == FrameKind::Control);
+        answered.extend((kind == FrameKind::Control).then_some(answer));
     }
     answered
 }
@@ -455,11 +474,40 @@ fn recorded_requests_are_answered_in_their_version() {
     let ask = |wire: &Translation, server, at: &str, name: &str| {
         let at = at.parse().expect("an address");
         let requests = recorded_requests(&format!("{name}_v{}.bin", wire.version));
-        runtime.block_on(ask_in(wire, &dev, server, at, &requests))
+        runtime
+            .block_on(ask_in(wire, &dev, server, at, &requests))
+            .len()
     };
     // Most of them name tables and nodes that are not there.
     for wire in RELEASED {
         assert!(ask(wire, Server::Catalogue, catalogue, "catalogue_request") >= 5);
         assert!(ask(wire, Server::Node, node, "node_request") >= 1);
+    }
+}
+
+#[test]
+fn a_released_client_gets_no_map_of_a_quantized_table() {
+    let dev = Dev::start();
+    let admin = dev.mneme();
+    admin.ok("table create floats --kind dense --rows 2 --dtype f32 --dim 2 --shards 1");
+    admin.ok("table publish small --from floats --quantize int8");
+    let written = std::fs::read_to_string(dev.config()).unwrap();
+    let catalogue = written.split('"').nth(1).unwrap().parse().unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let client = dev.client();
+    let get_map = |name| CatalogueRequest::GetMap {
+        table: TableRef::Id(client.table(name).unwrap().id()),
+    };
+    for wire in RELEASED {
+        let ask = |request: CatalogueRequest| {
+            let server = Server::Catalogue;
+            let frozen = wire.request(server, FrameKind::Control, vec![request.to_bytes()]);
+            let answers = runtime.block_on(ask_in(wire, &dev, server, catalogue, &frozen.unwrap()));
+            CatalogueResponse::from_bytes(&answers[0]).unwrap()
+        };
+        let listed = ask(CatalogueRequest::ListTables);
+        assert!(matches!(listed, CatalogueResponse::Tables(all) if all.len() == 2));
+        assert!(matches!(ask(get_map("floats")), CatalogueResponse::Map(_)));
+        assert!(format!("{:?}", ask(get_map("small"))).contains("cannot decode its rows"));
     }
 }

@@ -36,6 +36,15 @@ impl<'a> Keys<'a> {
         }
     }
 
+    /// The key at a position, as errors name it.
+    pub(crate) fn text(&self, at: usize) -> String {
+        match self {
+            Self::Range(ids) => (ids.start + at as u64).to_string(),
+            Self::Integers(keys) => keys[at].to_string(),
+            Self::Strings(ids) => format!("'{}'", ids[at]),
+        }
+    }
+
     pub(crate) fn len(&self) -> usize {
         match self {
             Self::Range(ids) => (ids.end - ids.start) as usize,

@@ -6,6 +6,7 @@
 
 mod batch;
 mod load;
+mod quantize;
 mod spool;
 mod table;
 
@@ -15,6 +16,8 @@ use crate::progress::{OnProgress, report};
 use crate::{ImportError, Progress};
 pub(crate) use batch::{Batch, Keys, batch_ranges, gather_for_version};
 pub(crate) use load::{Load, LoadEnd};
+pub use quantize::Quantized;
+pub(crate) use quantize::{DecodedRows, Quantizer, quantize_remedy};
 pub(crate) use spool::{Spool, SpooledRows, last_of_each};
 pub(crate) use table::{
     PulledRows, assign_to, drop_if_unpublished, push_settings, record_bytes, scan_all,

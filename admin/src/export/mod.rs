@@ -19,7 +19,9 @@ use mneme_proto::schema::TableSpec;
 use mneme_proto::tenant::{TENANT_DEFAULT, listed_name};
 use serde::Serialize;
 
-use crate::bulk::{self, PulledRows, RowSource, Spool, SpooledRows, last_of_each, record_bytes};
+use crate::bulk::{
+    self, DecodedRows, PulledRows, RowSource, Spool, SpooledRows, last_of_each, record_bytes,
+};
 use crate::error::check_not_cache;
 use crate::limits::LONG_STEP_DEADLINE;
 use crate::missing::{missing_line, missing_shards};
@@ -35,6 +37,7 @@ pub struct Export {
     file: PathBuf,
     state: bool,
     partial: bool,
+    raw: bool,
     min_count: u32,
     deadline: Option<Duration>,
 }
@@ -99,6 +102,7 @@ impl Export {
             file: file.into(),
             state: false,
             partial: false,
+            raw: false,
             min_count: 0,
             deadline: Some(LONG_STEP_DEADLINE),
         }
@@ -112,6 +116,12 @@ impl Export {
     /// If shards are out of service, writes the rows of the others with their keys.
     pub fn partial(self, partial: bool) -> Self {
         Self { partial, ..self }
+    }
+
+    /// Writes the codes, scales and biases of a quantized table instead of its values as f32. The
+    /// rows of other tables are always written as they are stored.
+    pub fn raw(self, raw: bool) -> Self {
+        Self { raw, ..self }
     }
 
     /// Leaves out the rows that were pushed to fewer than `min_count` times. Only a mutable table
@@ -304,6 +314,16 @@ impl Export {
         progress: &mut dyn FnMut(Progress),
     ) -> Result<Exported, ExportError> {
         let spec = &begun.spec;
+        let (spec, source): (_, &mut dyn RowSource<_>) = match spec.schema.quantization() {
+            Some(_) if !self.raw => (
+                &spec.decoded(),
+                &mut DecodedRows {
+                    stored: source,
+                    spec,
+                },
+            ),
+            _ => (spec, source),
+        };
         let mut columns = columns_of(spec);
         let mut seed = None;
         if self.state {

@@ -395,7 +395,11 @@ fn misfit(import: &Import, note: &DeltaNote, table: &TableSummary) -> Option<Str
     let why = if elements(&note.schema) != elements(&spec.schema) {
         let own = elements(&spec.schema);
         let other = elements(&note.schema);
-        return Some(format!("has rows of {own}, the delta of {other}"));
+        let remedy = match spec.schema.quantization() {
+            Some(_) => ": apply it to a table of such rows, and publish from that with --quantize",
+            None => "",
+        };
+        return Some(format!("has rows of {own}, the delta of {other}{remedy}"));
     } else if note.key_type != spec.key_type || is_hashed(note.kind) != is_hashed(spec.kind) {
         "has another kind of keys than the delta"
     } else if matches!(note.kind, TableKind::Dense { rows } if rows > DENSE_ROWS_MAX) {

@@ -108,9 +108,8 @@ impl Import {
             }
         }
         let mut skipped = redis::Skipped::default();
-        if let Some((copy, keys)) =
-            import.copy_from_redis(existing.as_ref().map(|table| &table.spec))?
-        {
+        let spec = existing.as_ref().map(|table| self.source_spec(&table.spec));
+        if let Some((copy, keys)) = import.copy_from_redis(spec.as_ref())? {
             import.file = copy.path.clone();
             import.dtype = None;
             skipped = keys;
@@ -186,7 +185,7 @@ impl Import {
         if self.dry_run {
             report.first_rows = report::preview(&mut source)?;
             bulk::copy(&mut source, &mut |_| Ok(()), progress)?;
-            report.warnings.extend(source.non_finite_warning());
+            report.note_values(&source);
             report
                 .warnings
                 .extend(existing.and_then(|table| sealing_warning(self, &table)));
@@ -227,7 +226,7 @@ impl Import {
             )),
             false => error,
         })?;
-        report.warnings.extend(source.non_finite_warning());
+        report.note_values(&source);
         if !self.seal {
             report.warnings.extend(removals.warnings(&table));
         }

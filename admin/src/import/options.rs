@@ -7,6 +7,7 @@ use std::time::Duration;
 use mneme_client::CreateOptions;
 use mneme_client::blocking::Client;
 use mneme_files::OnDuplicate;
+use mneme_proto::quantization::Quantization;
 use mneme_proto::schema::{Dtype, KeyType, RowSchema, TableKind, TableSpec, TierChoice};
 
 use super::redis::RedisOptions;
@@ -24,6 +25,7 @@ pub struct Import {
     pub(super) no_keys: bool,
     pub(super) dtype: Option<Dtype>,
     pub(super) cast: Option<Dtype>,
+    pub(super) quantize: Option<Quantization>,
     pub(super) key_type: Option<KeyType>,
     pub(super) state: bool,
     pub(crate) create: bool,
@@ -57,6 +59,7 @@ impl Import {
             no_keys: false,
             dtype: None,
             cast: None,
+            quantize: None,
             key_type: None,
             state: false,
             create: false,
@@ -111,6 +114,15 @@ impl Import {
     pub fn cast(self, cast: impl Into<Option<Dtype>>) -> Self {
         Self {
             cast: cast.into(),
+            ..self
+        }
+    }
+
+    /// Quantizes the rows, as [`Publish::quantize`](crate::Publish::quantize) does, after any
+    /// `cast`. Needs `seal`.
+    pub fn quantize(self, quantize: impl Into<Option<Quantization>>) -> Self {
+        Self {
+            quantize: quantize.into(),
             ..self
         }
     }
@@ -268,6 +280,14 @@ impl Import {
         .with_name_split()
     }
 
+    /// The spec of an existing table, with the schema in which its rows are read from the source.
+    pub(super) fn source_spec(&self, table: &TableSpec) -> TableSpec {
+        match self.quantize {
+            Some(_) => table.decoded(),
+            None => table.clone(),
+        }
+    }
+
     pub(crate) fn create_options(&self) -> CreateOptions {
         CreateOptions::default()
             .replicas(self.replicas.unwrap_or(1))
@@ -277,7 +297,9 @@ impl Import {
     /// Whether an option chooses or converts rows, or makes or empties the table.
     fn shapes_rows(&self) -> bool {
         let chooses = self.tensor.is_some() || self.keys.is_some() || !self.values.is_empty();
-        let converts = self.dtype.or(self.cast).is_some() || self.key_type.is_some();
+        let converts = self.dtype.or(self.cast).is_some()
+            || self.key_type.is_some()
+            || self.quantize.is_some();
         let skips = self.no_keys || self.skip_bad_rows || self.on_duplicate != OnDuplicate::Refuse;
         chooses || converts || skips || self.create || self.replace
     }
@@ -293,6 +315,10 @@ impl Import {
             (
                 self.tensor.is_some() && !self.values.is_empty(),
                 "--tensor and --values: only one can be given",
+            ),
+            (
+                self.quantize.is_some() && !self.seal,
+                "--quantize needs --seal: a quantized table has only sealed versions",
             ),
             (
                 self.replace && self.seal,

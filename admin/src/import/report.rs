@@ -5,14 +5,14 @@ use std::path::PathBuf;
 use mneme_client::blocking::Client;
 use mneme_files::delta::DeltaNote;
 use mneme_files::listed;
-use mneme_proto::numeric::widen;
 use serde::{Serialize, Serializer};
 
 use super::Import;
 use super::source::{FileRows, elements};
-use crate::ImportError;
+use crate::bulk::Quantizer;
 use crate::limits::{PREVIEW_ROWS, PREVIEW_VALUES};
 use crate::text::{as_listed, bytes, columns, fields, in_full, number, of, special};
+use crate::{ImportError, Quantized};
 
 const DRY_RUN: &str = "dry run";
 
@@ -83,6 +83,9 @@ pub struct Imported {
     /// Whether the table held the result of a delta before, so that nothing was stored.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub already_applied: bool,
+    /// The error of the rows, if they were quantized on the way.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub quantized: Option<Quantized>,
     /// What the user should check.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
@@ -143,16 +146,15 @@ pub(super) fn preview(source: &mut FileRows) -> Result<Vec<PreviewRow>, ImportEr
         .collect();
     let mut rows = Vec::new();
     let mut bytes = vec![0; source.file.row_bytes()];
+    let schema = source.file_schema();
     for at in first {
         source.file.read(at, &mut bytes)?;
-        let mut rest = &bytes[..];
-        let mut values = Vec::new();
-        for plane in source.schema().planes {
-            let (own, after) = rest.split_at(plane.bytes());
-            rest = after;
-            let start = values.len();
-            values.resize(start + plane.width as usize, 0.0);
-            widen(plane.dtype, own, &mut values[start..]);
+        let mut values = vec![0.0; schema.dim() as usize];
+        schema.widen_row(&bytes[..schema.row_bytes() as usize], &mut values);
+        if let Some(Quantizer { schema, .. }) = &source.quantizer {
+            let mut stored = vec![0; schema.row_bytes() as usize];
+            schema.narrow_row(&values, &mut stored);
+            schema.widen_row(&stored, &mut values);
         }
         let key = source
             .keys
@@ -223,6 +225,10 @@ impl Imported {
         let state = import.state_word(import.seal);
         let rows = source.rows();
         let schema = source.schema();
+        let record_bytes = match source.quantizer {
+            Some(_) => schema.row_bytes().into(),
+            None => source.file.row_bytes() as u64,
+        };
         let selection = source.file.selection().clone();
         Self {
             key_column: source.file.key_column().map(str::to_owned),
@@ -242,14 +248,14 @@ impl Imported {
             emptied: import.replace,
             has_key_file: source.key_file.is_some(),
             warnings: [selection.warnings, source.warnings.clone()].concat(),
-            ..Self::new(
-                &import.name,
-                rows,
-                rows * source.file.row_bytes() as u64,
-                state,
-                0,
-            )
+            ..Self::new(&import.name, rows, rows * record_bytes, state, 0)
         }
+    }
+
+    /// Adds what is known of the values once all rows have been read.
+    pub(super) fn note_values(&mut self, source: &FileRows) {
+        self.warnings.extend(source.non_finite_warning());
+        self.quantized = source.quantizer.as_ref().map(Quantizer::report);
     }
 
     /// Creates the report on a delta, still without its counts.
@@ -293,6 +299,7 @@ impl Imported {
             _ => format!("{}{}", self.summary(), self.values_text()),
         };
         let mut lines = vec![head];
+        lines.extend(self.quantized.map(|errors| errors.to_string()));
         if self.replicas > 1 {
             let all = bytes(self.bytes.saturating_mul(self.replicas.into()));
             lines.push(format!(

@@ -5,14 +5,15 @@ use std::path::{Path, PathBuf};
 use std::thread;
 
 use mneme_files::{
-    self as files, Column, KeysError, KeysFrom, ReadOptions, RowFile, RowKeys, Wanted, keep_mask,
+    self as files, Column, FileError, KeysError, KeysFrom, ReadOptions, RowFile, RowKeys, Wanted,
+    keep_mask,
 };
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{KeyType, Optimizer, Plane, RowSchema, TableKind, TableSpec};
 
 use super::Import;
 use super::finite::non_finite_rows;
-use crate::bulk::{Batch, Keys, RowSink, RowSource};
+use crate::bulk::{Batch, Keys, Quantizer, RowSink, RowSource, quantize_remedy};
 use crate::text::of;
 use crate::{ImportError, Refused};
 
@@ -37,6 +38,8 @@ pub(super) struct FileRows {
     pub duplicate_rows: u64,
     /// The rows with a NaN or an infinity that were sent.
     non_finite_rows: u64,
+    /// Present if the rows are quantized while they are sent.
+    pub quantizer: Option<Quantizer>,
     /// The file of the keys, if they have one of their own.
     pub key_file: Option<PathBuf>,
     /// Whether the keys were written as signed integers.
@@ -50,7 +53,8 @@ impl FileRows {
     pub fn open(import: &Import, spec: Option<&TableSpec>) -> Result<Self, ImportError> {
         let key_file = import.keys.as_deref().filter(|path| is_file(path));
         let key_type = key_type(import, spec)?;
-        let mut file = open_file(import, spec, key_type)?;
+        let source_spec = spec.map(|spec| import.source_spec(spec));
+        let mut file = open_file(import, source_spec.as_ref(), key_type)?;
         let (keys, is_signed) = match key_file {
             Some(path) => (
                 Some(keys_of_file(path, &file, import)?),
@@ -64,10 +68,16 @@ impl FileRows {
             keep: None,
             duplicate_rows: 0,
             non_finite_rows: 0,
+            quantizer: None,
             key_file: key_file.map(Path::to_owned),
             is_signed,
             warnings: Vec::new(),
         };
+        source.check_not_bare_codes(import)?;
+        if let Some(to) = import.quantize {
+            let origin = import.file.display().to_string();
+            source.quantizer = Some(Quantizer::new(to, source.file_schema(), origin)?);
+        }
         match keys {
             Some(keys) => source.set_keys(import, keys, key_type)?,
             None if key_type == Some(KeyType::String) => refuse!(
@@ -81,6 +91,21 @@ impl FileRows {
             source.fits(import, spec)?;
         }
         Ok(source)
+    }
+
+    /// Refuses to take the codes of a raw export for values, unless the user has named them.
+    fn check_not_bare_codes(&self, import: &Import) -> Result<(), ImportError> {
+        let columns = &self.file.selection().value_columns[..];
+        let are_codes = matches!(columns, [only] if only.starts_with("codes@int"));
+        if are_codes && import.tensor.is_none() && import.values.is_empty() {
+            refuse!(
+                Mismatch,
+                "{} has quantized rows: import it into an existing table of that quantization \
+                 without --quantize, or export the values without --raw",
+                import.file.display()
+            );
+        }
+        Ok(())
     }
 
     /// Converts the keys to the table's type, and checks that none repeats.
@@ -213,7 +238,16 @@ impl FileRows {
             .then(|| format!("NaN or infinity in {}", of(self.non_finite_rows, "row")))
     }
 
+    /// The schema of the rows that are sent.
     pub fn schema(&self) -> RowSchema {
+        match &self.quantizer {
+            Some(quantizer) => quantizer.schema.clone(),
+            None => self.file_schema(),
+        }
+    }
+
+    /// The schema of the rows that are read.
+    pub fn file_schema(&self) -> RowSchema {
         let planes = self
             .file
             .columns()
@@ -244,8 +278,9 @@ impl FileRows {
                 .schema
                 .dtype()
                 .filter(|_| self.schema().dim() == spec.schema.dim());
-            let advice = cast
-                .map(|to| format!(": --cast {to} converts them"))
+            let advice = quantize_remedy(&spec.schema, &self.schema())
+                .map(|remedy| format!(": {remedy}"))
+                .or_else(|| cast.map(|to| format!(": --cast {to} converts them")))
                 .unwrap_or_else(|| match &self.file.selection().value_columns[..] {
                     [] | [_] => String::new(),
                     _ => ": --values names the columns of the rows".into(),
@@ -376,6 +411,10 @@ impl RowSource<ImportError> for FileRows {
     }
 
     fn send_to(&mut self, sink: RowSink<'_, ImportError>) -> Result<(), ImportError> {
+        let sink: RowSink<'_, _> = match &mut self.quantizer {
+            Some(quantizer) => &mut quantizer.before(sink),
+            None => sink,
+        };
         let columns = self.file.columns().to_vec();
         let stride = self.file.row_bytes();
         self.non_finite_rows = 0;
@@ -435,7 +474,15 @@ fn open_file(
     options.values = &import.values;
     options.skip_bad_rows = import.skip_bad_rows;
     options.dim = spec.map(|spec| spec.schema.dim());
-    Ok(files::open_with(&import.file, &options)?)
+    let opened = files::open_with(&import.file, &options);
+    opened.map_err(|error| match spec.and_then(|spec| spec.schema.quantization()) {
+        Some(own) if !matches!(error, FileError::Io { .. }) => ImportError::Mismatch(format!(
+            "table '{}' is quantized: give --quantize {own}, or a file of `mneme export --raw`: \
+             {error}",
+            import.name
+        )),
+        _ => error.into(),
+    })
 }
 
 /// The keys in a file of their own, without those of skipped rows.
@@ -494,6 +541,9 @@ fn state(import: &Import, spec: Option<&TableSpec>) -> Result<Vec<Column>, Impor
 /// planes of one dtype are merged, because an npy file has no planes.
 #[must_use]
 pub fn elements(of: &RowSchema) -> String {
+    if let Some(quantization) = of.quantization() {
+        return format!("{} x quantized {quantization}", of.dim());
+    }
     let mut merged: Vec<(&'static str, u64)> = Vec::new();
     for plane in &of.planes {
         match merged.last_mut() {

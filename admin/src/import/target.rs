@@ -97,7 +97,7 @@ pub(super) fn check_replacement(
     if !(empties(import, found) || import.replace_previous) {
         return Ok(());
     }
-    bulk::check_readable(&mut source.file, progress)?;
+    bulk::check_readable(source, progress)?;
     capacity::await_heartbeats(client)?;
     fits(import, client, Some(found), source)
 }

@@ -10,6 +10,7 @@ use mneme_client::{
 };
 use mneme_proto::engram::{EngramLayer, EngramSpec};
 use mneme_proto::map::{Tier, TierChoice};
+use mneme_proto::quantization::Quantization;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, Initializer, Optimizer, OptionValue, Plane, Rounding};
 use serde::Serialize;
@@ -42,6 +43,8 @@ pub struct Description {
     uncounted: Vec<String>,
     bytes: u64,
     planes: Vec<Plane>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    quantize: Option<Quantization>,
     dim: u32,
     row_bytes: u32,
     state_bytes: u32,
@@ -212,6 +215,7 @@ impl Description {
             uncounted: report.uncounted.clone(),
             bytes: report.bytes,
             planes: spec.schema.planes.clone(),
+            quantize: spec.schema.quantization(),
             dim: spec.schema.dim(),
             row_bytes: spec.row_bytes(),
             state_bytes: spec.state_bytes(),
@@ -356,6 +360,8 @@ impl Description {
         }
         lines.extend(self.retention.iter().flat_map(RetentionLines::lines));
         lines.extend(self.protected.then(|| ("protected", "yes".into())));
+        let quantized = |to| ("quantized", format!("{to}, {} values a row", self.dim));
+        lines.extend(self.quantize.map(quantized));
         lines.extend(self.padded.then(|| ("padded", "yes".into())));
         let incomplete = "under way or interrupted, so pulls and pushes are refused";
         lines.extend(self.restoring.then(|| ("restore", incomplete.into())));

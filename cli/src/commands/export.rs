@@ -27,6 +27,9 @@ pub struct ExportArgs {
     /// their keys.
     #[arg(long)]
     partial: bool,
+    /// Write the codes, scales and biases of a quantized table instead of its values as f32.
+    #[arg(long)]
+    raw: bool,
     /// Leave out the rows that were pushed to fewer than N times. The table must have
     /// --admit-after, --ttl or --evict.
     #[arg(long, value_name = "N", conflicts_with = "since")]
@@ -60,6 +63,7 @@ pub fn run(args: &ExportArgs, session: &Session) -> anyhow::Result<()> {
     let export = Export::new(&args.file)
         .state(args.state)
         .partial(args.partial)
+        .raw(args.raw)
         .min_count(args.min_count.unwrap_or(0))
         .deadline(session.deadline);
     let exported = with_progress(session, |show| export.run_with(&table, show))?;

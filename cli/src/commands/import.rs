@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use mneme_admin::{Import, OnDuplicate};
+use mneme_proto::quantization::Quantization;
 use mneme_proto::schema::{Dtype, KeyType, TierChoice};
 
 use super::Session;
@@ -18,8 +19,8 @@ use crate::interrupt::Interrupt;
 /// .safetensors.index.json, or a manifest .json of raw rows; or a folder that holds parquet files,
 /// model.safetensors, its index, a manifest.json, or HugeCTR's `key` and `emb_vector`. It is
 /// checked as a whole before the first row is stored; one that is refused changes nothing. Rows are
-/// moved bit for bit unless --cast is given. A table of several planes takes one tensor (or column)
-/// for each, by its name.
+/// moved bit for bit unless --cast or --quantize is given. A table of several planes takes one
+/// tensor (or column) for each, by its name.
 ///
 /// The keys are the column that is named like ids (`id`, `key`, `*_id`, `sku`, `uuid`); in a dense
 /// table they are row ids. The values are one vector column, else the numbered columns of one stem,
@@ -36,6 +37,10 @@ pub struct ImportCommand {
         conflicts_with = "tensor"
     )]
     values: Vec<String>,
+    /// Store each value in 8 or 4 bits, with a scale and a bias for each row, and print the error.
+    /// It needs --seal. All versions of a table have the same quantization.
+    #[arg(long, value_name = "int8|int4")]
+    quantize: Option<Quantization>,
     /// Leave out rows with a null or an unreadable cell, and count them.
     #[arg(long)]
     skip_bad_rows: bool,
@@ -180,6 +185,7 @@ pub fn run(command: &ImportCommand, session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
     let import = Import::from(&command.args)
         .values(&command.values)
+        .quantize(command.quantize)
         .skip_bad_rows(command.skip_bad_rows)
         .replace(command.replace)
         .replicas(command.copies.replicas)

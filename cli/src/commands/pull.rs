@@ -45,6 +45,9 @@ pub struct PullArgs {
     /// Show values as their bits in hex.
     #[arg(long)]
     bits: bool,
+    /// Give the codes, scale and bias of a quantized row instead of its values.
+    #[arg(long)]
+    raw: bool,
 }
 
 #[derive(Serialize)]
@@ -99,7 +102,7 @@ pub fn run(args: &PullArgs, session: &Session) -> anyhow::Result<()> {
         None => keys::of_argument(args.keys.as_deref().unwrap_or_default(), spec.key_type)?,
     };
     if let Some(file) = &args.out {
-        let export = Export::new(file).deadline(session.deadline);
+        let export = Export::new(file).raw(args.raw).deadline(session.deadline);
         let written = with_progress(session, |show| {
             export.run_keys(&table, &keys, options, show)
         })?;
@@ -110,6 +113,14 @@ pub fn run(args: &PullArgs, session: &Session) -> anyhow::Result<()> {
     let mut rows = vec![0; keys.numbers.len() * stride];
     let statuses = keyed::pull(&table, &keys, &mut rows, &options)?;
     client.close();
+    let (spec, rows, stride) = match spec.schema.quantization() {
+        Some(_) if !args.raw => {
+            let decoded = spec.decoded();
+            let stride = decoded.row_bytes() as usize;
+            (decoded.into(), spec.decode_rows(&rows).into_owned(), stride)
+        }
+        _ => (spec, rows, stride),
+    };
     let answered = statuses
         .into_iter()
         .enumerate()
@@ -195,6 +206,7 @@ mod tests {
             missing: MissingPolicy::Default,
             state: true,
             bits: false,
+            raw: false,
         };
         let json = |args: &PullArgs| {
             let row = pulled_row(&spec, u64::MAX.to_string(), Status::Found, &bytes, args);

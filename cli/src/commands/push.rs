@@ -135,6 +135,10 @@ struct FailedPart {
 /// applied or are in doubt, `--json` prints every part and the keys that remain.
 pub fn run(args: &PushArgs, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(&args.name)?;
+    table
+        .spec()
+        .check_not_quantized()
+        .map_err(ClientError::from)?;
     let batch = Batch::of(args, &table.spec())?;
     let values = match (args.mode, batch.dtype) {
         (Mode::Delete, _) => Values::None,

@@ -55,15 +55,16 @@ impl Widening {
 
     /// Converts the pulled `rows` into `out`.
     pub(crate) fn widen(&self, rows: &[u8], out: &mut [f32]) {
+        if self.row_bytes == self.spec.row_bytes() as usize {
+            return self.spec.widen_rows(rows, out);
+        }
         let parts = self.spec.state_parts();
         let rows = rows.chunks_exact(self.row_bytes);
         for (row, out) in rows.zip(out.chunks_exact_mut(self.width)) {
             let (row, state) = row.split_at(self.spec.row_bytes() as usize);
             let (values, out) = out.split_at_mut(self.spec.schema.dim() as usize);
             self.spec.schema.widen_row(row, values);
-            if !state.is_empty() {
-                widen_state(&parts, state, out);
-            }
+            widen_state(&parts, state, out);
         }
     }
 }

@@ -90,6 +90,7 @@ pub(crate) fn merge(
 ) -> Result<Merged, ClientError> {
     let Extras { ids, by_key, .. } = extras;
     let spec = &*router.spec;
+    spec.check_not_quantized()?;
     check_mode(spec, mode, extras.step).map_err(|refusal| unless_sealed(router, refusal))?;
     check_lr(spec, mode, extras.lr)?;
     spec.key_type

@@ -248,7 +248,7 @@ impl Table {
     /// Like [`Table::pull`], but converts the rows to f32, whatever their dtypes. Each key gets
     /// `dim` numbers. With [`PullOptions::with_state`], the numbers of the optimizer state follow
     /// (see [`mneme_proto::schema::TableSpec::state_parts`]). The conversion is exact, except that
-    /// counts above 2^24 are rounded.
+    /// counts above 2^24 are rounded. The rows of a quantized table are decoded.
     ///
     /// # Errors
     /// As [`Table::pull`].

@@ -131,7 +131,8 @@ pub(super) fn row(client: &Client, table: &Table, text: &str) -> Result<Value, F
     let set = map.shards.get(shard).map(|set| copies(&map, set));
     let named = |(node, role): (u32, _)| Some((&map.nodes.get(node as usize)?.name, role));
     let set: Vec<_> = set.into_iter().flatten().filter_map(named).collect();
-    let mut answer = json!({ "key": text, "planes": spec.schema.planes, "copies": set });
+    let planes = spec.schema.decoded().planes;
+    let mut answer = json!({ "key": text, "planes": planes, "copies": set });
     let place = match table.pull_f32(&[key], &mut values, &options) {
         Ok(statuses) => {
             let shown = values.iter().take(VALUES_SHOWN_MAX).map(|v| number(*v));

@@ -170,6 +170,7 @@ impl Member {
         };
         let map = self.view.read(|state| {
             let record = state.table(&table)?;
+            peer.check_can_decode(&record.spec)?;
             let map = || map_for(state, record, peer);
             let encode = || CatalogueResponse::Map(map()).to_bytes();
             Ok::<_, Refusal>(match peer.role {

@@ -5,6 +5,8 @@ use std::ops::Deref;
 
 use mneme_net::{Certificate, Principal};
 use mneme_proto::grantee::Grantee;
+use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::TableSpec;
 use mneme_proto::tenant::{TENANT_DEFAULT, split_name};
 
 use crate::state::State;
@@ -34,6 +36,18 @@ impl Caller {
             tenant,
             is_released: false,
         }
+    }
+
+    /// Refuses a quantized table to an earlier release, which would take its codes for values.
+    pub(super) fn check_can_decode(&self, spec: &TableSpec) -> Result<(), Refusal> {
+        if !self.is_released || spec.schema.quantization().is_none() {
+            return Ok(());
+        }
+        Err(Refusal::TableState {
+            table: spec.name.clone(),
+            state: "quantized".into(),
+            remedy: "a client of release 0.3.0 or older cannot decode its rows; upgrade it".into(),
+        })
     }
 
     /// The form in which a list of moves or obstacles tells it the name `TENANT/TABLE`.

@@ -5,6 +5,7 @@ use mneme_net::Role;
 use mneme_proto::control::TableRef;
 use mneme_proto::health::Sickness;
 use mneme_proto::ids::{NodeId, ShardIndex, TableId};
+use mneme_proto::quantization::Quantization;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableSpec, TierChoice};
 use mneme_proto::table_options::{RowSeed, TableOptions};
@@ -42,6 +43,10 @@ impl Member {
         options.validate().map_err(Refusal::from)?;
         if options.padded {
             self.view.read(|state| check_padded(state, &spec))?;
+        }
+        if spec.schema.quantization().is_some() {
+            self.view
+                .read(|state| state.check_second_version(Quantization::OPTION))?;
         }
         // A member of the release before could not store it. The client warns if it is dropped.
         options.pad_ends_text &= self.view.read(|state| state.has_second_version());

@@ -43,6 +43,9 @@ impl State {
         if loading && options.cache_layout.is_some() {
             return Err(cache::not_for_caches("a sealed version", &spec.full_name()));
         }
+        if !loading {
+            spec.check_not_quantized()?;
+        }
         options.retention.validate(&spec)?;
         let copies = options.copies() as usize;
         let name = (spec.tenant.clone(), spec.name.clone());
@@ -209,6 +212,7 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
         record.check_unprotected("emptied")?;
+        record.spec.check_not_quantized()?;
         if record.state() == TableState::Sealed {
             return Err(Refusal::TableState {
                 table: record.spec.name.clone(),

@@ -14,7 +14,9 @@ use mneme_proto::frame::{
     PushedView,
 };
 use mneme_proto::map::TableMap;
+use mneme_proto::quantization::Quantization;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::schema::{Dtype, RowSchema};
 use mneme_proto::tenant::TenantRequest;
 use mneme_proto::translation::Server;
 use mneme_proto::version::WIRE_VERSION;
@@ -163,6 +165,20 @@ fn version_3_is_sent_no_delete_by_key_and_no_padded_table() {
         FrameKind::Control,
         &[create.to_bytes()]
     ));
+}
+
+#[test]
+fn version_3_is_sent_no_quantized_table() {
+    let mut create = samples::create_tables().remove(0);
+    let is_sent = |create: &CatalogueRequest| {
+        wire3::check_request(Server::Catalogue, FrameKind::Control, &[create.to_bytes()]).is_ok()
+    };
+    assert!(is_sent(&create));
+    if let CatalogueRequest::CreateTable { spec, .. } = &mut create {
+        let values = RowSchema::single(Dtype::F32, 2);
+        spec.schema = Quantization::Int8.schema(&values).unwrap();
+    }
+    assert!(!is_sent(&create));
 }
 
 #[test]

@@ -24,13 +24,20 @@ def import_engram(
 ) -> str: ...
 def import_file(link: Link, name: str, path: str, options: dict[str, Any]) -> str: ...
 def export_file(
-    link: Link, name: str, path: str, state: bool, min_count: int, deadline: Optional[float]
+    link: Link,
+    name: str,
+    path: str,
+    state: bool,
+    min_count: int,
+    raw: bool,
+    deadline: Optional[float],
 ) -> str: ...
 def publish_from(
     link: Link,
     name: str,
     source: str,
     cast: Optional[str],
+    quantize: Optional[str],
     replace_previous: bool,
     deadline: Optional[float],
 ) -> str: ...
@@ -233,8 +240,16 @@ class Table:
         deadline: Optional[float],
         lr: Optional[float] = None,
     ) -> Job: ...
+    def pull_raw(
+        self, keys: npt.ArrayLike, *, missing: Missing = "default", deadline: Optional[float] = None
+    ) -> npt.NDArray[np.uint8]:
+        """Pulls rows as they are stored."""
+    def _decoder(self) -> Optional[Decoder]: ...
     def begin_scan(self, deadline: Optional[float], partial: bool = False) -> Scan: ...
     def locate(self, key: int) -> str: ...
+
+class Decoder:
+    def decode(self, rows: Array) -> Array: ...
 
 class Mapping:
     def __new__(cls, table: Table, partial: bool) -> Mapping: ...

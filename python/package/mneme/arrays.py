@@ -63,6 +63,13 @@ def _shape_of(own: np.dtype[Any], dtype: np.dtype[Any], shape: tuple[int, ...]) 
     return (*shape, sum(dtype[name].shape[0] for name in dtype.names))
 
 
+def pulled_planes(described: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """The planes that a pull gives, from a table's description. Quantized rows are decoded."""
+    if "quantize" in described:
+        return [{"name": "values", "dtype": "f32", "width": described["dim"]}]
+    return list(described["planes"])
+
+
 def _joined_planes(
     given: Mapping[str, object], dtype: np.dtype[Any], shape: tuple[int, ...], table: str
 ) -> Array:

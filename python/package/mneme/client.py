@@ -355,6 +355,7 @@ class Client(Caches):
         *,
         source: Union[Table, str],
         cast: Optional[object] = None,
+        quantize: Optional[Literal["int8", "int4"]] = None,
         replace_previous: bool = False,
         deadline: Optional[float] = None,
     ) -> int:
@@ -363,6 +364,7 @@ class Client(Caches):
         It does what `mneme table publish NAME --from SOURCE` does, and returns the version's
         number. The table is created if it does not exist. `source` takes pushes meanwhile, and each
         row has the value that it had when it was read. `cast` rounds the rows to a float dtype.
+        `quantize` stores each value in 8 or 4 bits instead, which pulls decode to float32.
         `replace_previous` first releases the version that is kept for a rollback. `deadline` is
         that of each step, in seconds.
 
@@ -372,7 +374,9 @@ class Client(Caches):
         origin = source if isinstance(source, str) else source.name
         dtype = None if cast is None else words.dtype(cast)
         self._pushes.flush(origin, None)
-        text = _mneme.publish_from(self._link, name, origin, dtype, replace_previous, deadline)
+        text = _mneme.publish_from(
+            self._link, name, origin, dtype, quantize, replace_previous, deadline
+        )
         notices.of_new_tenants(self._link)
         report = json.loads(text)
         if deleted := report["deleted_rows"]:
@@ -394,6 +398,7 @@ class Client(Caches):
         no_keys: bool = False,
         dtype: Optional[object] = None,
         cast: Optional[object] = None,
+        quantize: Optional[Literal["int8", "int4"]] = None,
         key_type: Optional[Literal["u64", "string"]] = None,
         state: bool = False,
         create: bool = False,
@@ -434,7 +439,8 @@ class Client(Caches):
 
         `cast` converts the values to a dtype: "f32" for the float64 of pandas. Ids that are strings
         make a table of string ids, unless `key_type` says otherwise. `state` sets the optimizer
-        state too, from a file of `Table.export_file(state=True)`.
+        state too, from a file of `Table.export_file(state=True)`. `quantize` stores each value in
+        8 or 4 bits, and needs `seal`; the result has the error.
 
         `delta` applies a file of `Snapshots.export_delta`. `path` may be an "s3://" URL, or a
         "redis://" URL with `match`, the pattern of its keys; `prefix` and `padded` go with that.
@@ -449,6 +455,7 @@ class Client(Caches):
             "no_keys": no_keys,
             "dtype": dtype,
             "cast": cast,
+            "quantize": quantize,
             "key_type": key_type,
             "state": state,
             "create": create,

@@ -61,6 +61,8 @@ class Imported:
     deleted_rows: int = field(default=0, compare=False)
     #: Whether the table held the result of a delta before, so that nothing was stored.
     already_applied: bool = field(default=False, compare=False)
+    #: With `quantize`: that word as "to", and the absolute "max_error" and "mean_error".
+    quantized: Optional[dict[str, Any]] = field(default=None, compare=False)
 
 
 @dataclass(frozen=True)
@@ -113,7 +115,8 @@ def export_file(
     state: bool,
     min_count: int,
     deadline: Optional[float],
+    raw: bool = False,
 ) -> Exported:
     """See `Table.export_file`."""
-    report = _mneme.export_file(link, name, os.fspath(path), state, min_count, deadline)
+    report = _mneme.export_file(link, name, os.fspath(path), state, min_count, raw, deadline)
     return Exported(**json.loads(report))

@@ -39,7 +39,7 @@ def import_dataframe(
     if wanted["no_keys"] and wanted["keys"] is not None:
         raise arrays.invalid("keys and no_keys: only one can be given", table.name)
     columns, described = columns_of(frame), table.describe()
-    planes = {plane["name"]: plane["width"] for plane in described["planes"]}
+    planes = {plane["name"]: plane["width"] for plane in arrays.pulled_planes(described)}
     strings = table.key_type == "string"
     wanted.update(values=files.names(wanted["values"]), strings=strings, planes=[*planes.items()])
     kinds = [(column.name, column.kind, column.is_index) for column in columns]
@@ -149,7 +149,7 @@ def export_dataframe(table: Table, library: str, deadline: Optional[float]) -> A
     keys, order = np.unique(keys, return_index=True)
     rows, first = rows[order], 0
     columns: dict[str, Any] = {"keys": keys}
-    for plane in table.describe()["planes"]:
+    for plane in arrays.pulled_planes(table.describe()):
         name, end = plane["name"], first + plane["width"]
         part: Array = rows[name] if rows.dtype.fields is not None else rows[:, first:end]
         if part.dtype.kind not in "iu":

@@ -40,7 +40,8 @@ class Table(_mneme.Table):
 
     **Rows** have the keys' shape and one axis more, `dim` long, in the table's dtype: float32,
     float16, int8, uint8, or bfloat16, float8_e4m3fn, float8_e5m2 of `ml_dtypes`. A table whose
-    planes differ gives structured arrays with a field for each plane.
+    planes differ gives structured arrays with a field for each plane. A quantized table gives its
+    decoded values as float32.
 
     **Tensors** in host memory, of torch or any library with DLPack, are taken as keys, values and
     `out`, and their memory is used in place. For planes that differ, a tensor is uint8 with the
@@ -158,6 +159,7 @@ class Table(_mneme.Table):
     ) -> Call[Any]:
         """The call of a background pull whose rows have this shape."""
         dtype = self.dtype
+        decoder = self._decoder()
         try:
             target = None if out is None else arrays.out_array(out, dtype, shape, self.name)
         except Exception:
@@ -165,7 +167,8 @@ class Table(_mneme.Table):
             raise
 
         def finish(brought: tuple[Array, Array]) -> Any:
-            rows = brought[0].view(dtype).reshape(shape)
+            rows = brought[0].view(dtype) if decoder is None else decoder.decode(brought[0])
+            rows = rows.reshape(shape)
             if target is not None:
                 arrays.copy_rows(rows, target)
                 rows = target
@@ -216,8 +219,11 @@ class Table(_mneme.Table):
         that are lost, out of service or on dead nodes; `describe` shows these.
         """
         scan, dtype = self.begin_scan(deadline, partial), self.dtype
+        decoder = self._decoder()
         while (piece := scan.next(rows_max)) is not None:
             keys, ids, rows = piece
+            if decoder is not None:
+                rows = decoder.decode(rows)
             shape = (len(keys),) if dtype.fields is not None else (len(keys), self.dim)
             yield np.array(ids, dtype=object) if ids else keys, rows.view(dtype).reshape(shape)
 
@@ -290,17 +296,19 @@ class Table(_mneme.Table):
         *,
         state: bool = False,
         min_count: int = 0,
+        raw: bool = False,
         deadline: Optional[float] = None,
     ) -> Exported:
         """Writes the rows to a .safetensors, .npy, .npz or .parquet file, as `mneme export` does.
 
         `Client.import_file` reads it back. A file that is there is replaced once the new one is
         complete. `state` adds the optimizer state. `min_count` leaves out the rows that were pushed
-        to fewer times; the table must have `admit_after`, `ttl` or `evict`.
+        to fewer times; the table must have `admit_after`, `ttl` or `evict`. A quantized table is
+        written as float32, or with `raw` as its codes, scales and biases.
 
         `deadline` is that of each step, in seconds. Raises `FileError`.
         """
-        return export_file(self._client._link, self.name, path, state, min_count, deadline)
+        return export_file(self._client._link, self.name, path, state, min_count, deadline, raw)
 
     def import_dataframe(
         self,

@@ -54,7 +54,8 @@ class View:
 
     Its arrays are read-only, and have the dtype and row shape of a pull. `torch.from_dlpack` takes
     them, or one plane of them, as they are. torch has no read-only tensors: a write to one ends the
-    process. The nodes keep the version until the view and its last array are freed.
+    process. The nodes keep the version until the view and its last array are freed. The rows of
+    a quantized table are not decoded: they have the planes of its codes, scale and bias.
 
     Row `r` is `shards[s][i]`, at `addresses[s] + i * stride_bytes`, where
 

@@ -12,6 +12,7 @@ mod limits;
 mod pipes;
 mod private;
 mod publish;
+mod quantize;
 mod readme;
 mod rows;
 mod tables;

@@ -82,7 +82,8 @@ pub fn run(args: &LookupArgs, session: &Session) -> anyhow::Result<()> {
         engram.pull_into(&text, args.layer, &mut rows, session.deadline)?;
     }
     client.close();
-    let spec = table.spec();
+    let rows = table.spec().decode_rows(&rows).into_owned();
+    let spec = table.spec().decoded();
     let found = LookupReport {
         table: &args.name,
         layers: args.layers(&spec, &ids, loaded.then_some(&rows)),

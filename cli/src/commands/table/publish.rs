@@ -2,6 +2,7 @@
 
 use clap::Args;
 use mneme_admin::{Publish, Published};
+use mneme_proto::quantization::Quantization;
 use mneme_proto::schema::Dtype;
 use serde::Serialize;
 
@@ -23,6 +24,15 @@ pub struct PublishArgs {
     /// Round the rows to this dtype: f32, f16, bf16, f8e4m3 or f8e5m2.
     #[arg(long, value_name = "DTYPE", requires = "from")]
     cast: Option<Dtype>,
+    /// Store each value in 8 or 4 bits, with a scale and a bias for each row, and print the error.
+    /// All versions of a table have the same quantization.
+    #[arg(
+        long,
+        value_name = "int8|int4",
+        requires = "from",
+        conflicts_with = "cast"
+    )]
+    quantize: Option<Quantization>,
     /// First release the version that is kept for a rollback, to make room.
     #[arg(long, requires = "from")]
     replace_previous: bool,
@@ -45,6 +55,7 @@ pub(super) fn run(args: &PublishArgs, session: &Session) -> anyhow::Result<()> {
     };
     let publish = Publish::new(&args.name, source)
         .cast(args.cast)
+        .quantize(args.quantize)
         .replace_previous(args.replace_previous)
         .deadline(session.deadline);
     let client = session.client()?;

@@ -58,7 +58,14 @@ pub fn run(args: &ScanArgs, session: &Session) -> anyhow::Result<()> {
         pieces.push(piece);
     }
     client.close();
-    let spec = table.spec();
+    let stored = table.spec();
+    let spec = stored.decoded();
+    if stored.schema.quantization().is_some() {
+        for piece in &mut pieces {
+            piece.rows = stored.decode_rows(&piece.rows).into_owned();
+            piece.stride_bytes = spec.row_bytes() as usize;
+        }
+    }
     let rows = pieces.iter().flat_map(|piece| {
         let rows = piece.rows.chunks_exact(piece.stride_bytes);
         rows.enumerate().map(|(at, bytes)| ScannedRow {

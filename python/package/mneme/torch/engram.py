@@ -65,7 +65,8 @@ class Engram(torch.nn.Module):
         super().__init__()
         self._engram = engram.Engram(table, vocabulary, compressed)
         self._step: Optional[_Step] = None
-        self._widths = {plane["name"]: plane["width"] for plane in table.describe()["planes"]}
+        planes = arrays.pulled_planes(table.describe())
+        self._widths = {plane["name"]: plane["width"] for plane in planes}
         widths = self._widths
         is_scaled = set(widths) == {"weight", "scale"} and widths["weight"] % widths["scale"] == 0
         if len(widths) > 1 and not is_scaled:

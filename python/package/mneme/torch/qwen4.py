@@ -21,7 +21,7 @@ import safetensors
 import torch
 from torch.nn.modules.module import register_module_module_registration_hook
 
-from mneme import _mneme
+from mneme import _mneme, arrays
 from mneme.errors import InvalidError, TableStateError
 from mneme.table import Table
 from mneme.torch.engram import Engram, _Step
@@ -183,7 +183,8 @@ class Attachment:
             )
         freeze = found["state"] == "sealed" if freeze is None else freeze
         self._engram = _ModelEngram(table, freeze=freeze, deadline=deadline)
-        self._name, self._numbers, self._planes = table.name, found["engram"], found["planes"]
+        self._name, self._numbers = table.name, found["engram"]
+        self._planes = arrays.pulled_planes(found)
         self._is_fp8 = [plane["dtype"] for plane in self._planes] == ["f8e4m3"]
         if not found.get("pad_ends_text"):
             self._engram.eos = self._numbers["pad"]
