@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use mneme_admin::{EngramImport, Export, ExportError, Import, ImportError, Publish};
 use mneme_client::blocking::Client;
-use mneme_client::{Dtype, KeyType};
+use mneme_client::{Dtype, KeyType, Quantization};
 use mneme_files::FileError;
 use mneme_proto::engram::EngramSpec;
 use mneme_proto::schema::{Optimizer, TierChoice};
@@ -25,6 +25,7 @@ pub struct Options {
     no_keys: bool,
     dtype: Option<String>,
     cast: Option<String>,
+    quantize: Option<String>,
     key_type: Option<String>,
     state: bool,
     create: bool,
@@ -125,6 +126,7 @@ pub fn import_engram(
 
 /// Writes the rows of a table to a file. Returns what `mneme export --json` prints.
 #[pyfunction]
+#[allow(clippy::too_many_arguments)] // named ones, in Python
 pub fn export_file(
     py: Python<'_>,
     link: &Link,
@@ -132,6 +134,7 @@ pub fn export_file(
     path: PathBuf,
     state: bool,
     min_count: u32,
+    raw: bool,
     deadline: Option<f64>,
 ) -> PyResult<String> {
     let deadline = deadline_of(py, deadline)?;
@@ -142,6 +145,7 @@ pub fn export_file(
         Export::new(path)
             .state(state)
             .min_count(min_count)
+            .raw(raw)
             .deadline(deadline)
             .run(&table)
     });
@@ -151,19 +155,24 @@ pub fn export_file(
 
 /// Publishes the rows of `source` as a version of `name`, and returns the report as JSON.
 #[pyfunction]
+#[allow(clippy::too_many_arguments)] // named ones, in Python
 pub fn publish_from(
     py: Python<'_>,
     link: &Link,
     name: &str,
     source: &str,
     cast: Option<&str>,
+    quantize: Option<&str>,
     replace_previous: bool,
     deadline: Option<f64>,
 ) -> PyResult<String> {
     let cast = cast.map(str::parse::<Dtype>).transpose();
     let cast = cast.map_err(|error| errors::plain(py, "InvalidError", format!("cast: {error}")))?;
+    let quantize = quantize.map(str::parse::<Quantization>).transpose();
+    let quantize = quantize.map_err(|error| errors::plain(py, "InvalidError", error))?;
     let publish = Publish::new(name, source)
         .cast(cast)
+        .quantize(quantize)
         .replace_previous(replace_previous);
     let publish = publish.deadline(deadline_of(py, deadline)?);
     report_import(py, link, name, |client| publish.run(client))
@@ -177,6 +186,7 @@ impl Options {
             .key_type
             .map(|word| word.parse::<KeyType>())
             .transpose();
+        let quantize = self.quantize.map(|word| word.parse::<Quantization>());
         Ok(Import::new(name, file)
             .tensor(self.tensor)
             .keys(self.keys)
@@ -184,6 +194,7 @@ impl Options {
             .dtype(dtype.map_err(|error| format!("dtype: {error}"))?)
             .cast(cast.map_err(|error| format!("cast: {error}"))?)
             .key_type(key_type.map_err(|error| format!("key_type: {}", error.why))?)
+            .quantize(quantize.transpose().map_err(|error| error.to_string())?)
             .values(self.values)
             .skip_bad_rows(self.skip_bad_rows)
             .replace(self.replace)

@@ -73,6 +73,7 @@ mod _mneme {
         notifier::Notifier,
         registered::Registration,
         resume::FailedPush,
+        rows::Decoder,
         scan::Scan,
         snapshots::{
             PendingSnapshot, Snapshots, fault_of_path, grant_repository, list_repositories,
