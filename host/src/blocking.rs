@@ -82,7 +82,8 @@ impl Wakeup {
     }
 }
 
-/// Threads of a low priority, for tasks that call [`block_in_place`]. Dropping it ends the tasks.
+/// Named threads with a priority of their own, for blocking work and for tasks that call
+/// [`block_in_place`]. Dropping it ends the tasks, and waits for nothing.
 #[derive(Debug)]
 pub struct NiceThreads(Option<Runtime>);
 
@@ -107,6 +108,13 @@ impl NiceThreads {
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         if let Some(runtime) = &self.0 {
             runtime.spawn(task);
+        }
+    }
+
+    /// Starts blocking work, on an idle thread if there is one.
+    pub fn spawn_blocking(&self, work: impl FnOnce() + Send + 'static) {
+        if let Some(runtime) = &self.0 {
+            runtime.spawn_blocking(work);
         }
     }
 }

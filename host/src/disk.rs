@@ -1,10 +1,12 @@
 //! The calls that decide what a power cut leaves of a file, and whether there is room for one.
 //!
 //! Files are opened, read, appended to, renamed and removed with `std::fs`. None of that is durable
-//! before a sync, so a simulated disk needs to see only the syncs and the writes in place.
+//! before a sync, so a simulated disk needs to see only the syncs and the writes in place. It also
+//! sees the reads that pulls wait for.
 
 use std::fs::File;
 use std::io::{self, IoSlice};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 /// Makes a file's contents and metadata durable, or the names in a folder.
@@ -57,6 +59,18 @@ pub fn write_at(file: &File, mut offset: u64, parts: &[&[u8]]) -> io::Result<()>
         offset += written as u64;
     }
     Ok(())
+}
+
+/// Fills `out` from `offset` on.
+///
+/// # Errors
+/// The system's, or `UnexpectedEof`.
+pub fn read_at(file: &File, out: &mut [u8], offset: u64) -> io::Result<()> {
+    #[cfg(mneme_simulation)]
+    if let Some(host) = crate::simulated::installed() {
+        host.will_read()?;
+    }
+    file.read_exact_at(out, offset)
 }
 
 /// The room that this process may still take on the disk under `path`.

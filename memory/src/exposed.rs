@@ -52,12 +52,13 @@ impl ExposedSlab {
         )
     }
 
-    /// See [`crate::Pool::can_be_pinned`].
+    /// See [`crate::Pool::can_be_pinned`]. Rows on disk cannot.
     #[must_use]
     pub fn can_be_pinned(&self) -> bool {
-        self.slab()
-            .region()
-            .is_none_or(|region| region.pool().can_be_pinned())
+        match self.slab().region() {
+            Some(region) => region.pool().can_be_pinned(),
+            None => !matches!(self, Self::Sealed(shard) if shard.disk().is_some()),
+        }
     }
 
     /// The number of populated slots.

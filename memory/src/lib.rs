@@ -6,10 +6,10 @@
 //!
 //! Two stores are built on regions. The mutable store ([`MutableWriter`], [`MutableReader`]) is
 //! written while it is read. The sealed store ([`SealedBuilder`], [`SealedShard`]) is loaded once
-//! and then never changes.
+//! and then never changes. Its rows may also stay in a file ([`sealed::disk`]).
 //!
 //! *Who calls it.* `server`: the shard engine owns the one writer of a shard, every serving thread
-//! holds a clone of its reader. This crate has no async code, reads no clock and uses no network.
+//! holds a clone of its reader. This crate has no async code and uses no network.
 //!
 //! *What it promises.*
 //!

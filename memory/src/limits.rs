@@ -131,3 +131,27 @@ pub(crate) const RUN_APART_BYTES: u64 = 8 * EXTENT_BYTES;
 
 /// The bytes of a sealed file that a check reads at once, between two pauses of its caller.
 pub const CHECKED_BYTES_AT_ONCE: u64 = 1 << 20;
+
+/// The unit in which rows on disk are read and checked, a part of the checksum file's format. The
+/// page cache reads no less, and a smaller read from it is no faster.
+pub(crate) const BLOCK_BYTES: u64 = 4096;
+
+/// The most adjacent blocks that one system call reads. The kernel's default read-ahead is as
+/// large, and it may cut a longer announcement short.
+pub(crate) const BLOCKS_AT_ONCE: u64 = 32;
+
+/// The most reads that a pull announces before it waits for them. With more, a small page cache
+/// could drop the first blocks before they are used.
+pub(crate) const READS_IN_FLIGHT: usize = 4096;
+
+/// The most blocks that one frame of a load sums, when it closes a gap: 32 MiB.
+pub(crate) const CATCH_UP_BLOCKS: u64 = 8192;
+
+/// The checksums of blocks that a node keeps in memory: 4 MiB of them, for 4 GiB of rows.
+pub(crate) const CACHED_CHECKSUMS: usize = 1 << 20;
+
+/// The bad blocks of one shard that wait to be mended. Further ones are noted at their next read.
+pub(crate) const BAD_BLOCKS_MAX: usize = 256;
+
+/// The mean number of keys that a lookup in the index of a shard on disk searches.
+pub(crate) const KEYS_PER_RANGE: usize = 4;

@@ -98,7 +98,7 @@ pub struct NodeEntry {
     pub domain: String,
     /// Whether the node's lease has expired. Its mutable rows are unreachable until it returns.
     pub dead: bool,
-    /// One entry for each of the node's pools.
+    /// One entry for each of the node's pools, and a last one for its [disk](Medium::is_disk).
     pub media: Vec<Medium>,
 }
 

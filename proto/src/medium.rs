@@ -40,6 +40,9 @@ pub enum TierChoice {
     Dram,
     /// [`Tier::Cxl`] alone.
     Cxl,
+    /// The nodes' disks, for sealed tables. The spec of a created table has `Auto` in its place:
+    /// see [`TableOptions::tier_of`](crate::table_options::TableOptions::tier_of).
+    Disk,
 }
 
 impl TierChoice {
@@ -50,6 +53,7 @@ impl TierChoice {
             Self::Auto => "auto",
             Self::Dram => "dram",
             Self::Cxl => "cxl",
+            Self::Disk => "disk",
         }
     }
 
@@ -153,6 +157,7 @@ pub struct PathEntry {
     pub cost: PathCost,
 }
 
+const DISK: &str = "disk";
 const TCP_TLS: &str = "tcp:tls";
 const TCP_CLEAR: &str = "tcp:clear";
 
@@ -221,6 +226,30 @@ pub struct Medium {
 }
 
 impl Medium {
+    /// Describes the disk of the node that has this pool.
+    ///
+    /// Released clients cannot decode a new [`Tier`], and take a node's paths from any of its
+    /// media. So this is a copy of the pool's description, with a further `Quic` path that has
+    /// the locator `disk`.
+    #[must_use]
+    pub fn to_disk(&self) -> Self {
+        let mut disk = self.clone();
+        disk.coherence = Coherence::Host;
+        disk.paths.retain(|path| path.pool().is_none());
+        let mark = self.path(PathKind::Quic).map(|quic| PathEntry {
+            locator: DISK.into(),
+            ..quic.clone()
+        });
+        disk.paths.extend(mark);
+        disk
+    }
+
+    /// Whether this is a node's disk, whose rows travel by frames only.
+    #[must_use]
+    pub fn is_disk(&self) -> bool {
+        self.paths.iter().any(|path| path.locator == DISK)
+    }
+
     /// The first path of a kind.
     #[must_use]
     pub fn path(&self, kind: PathKind) -> Option<&PathEntry> {

@@ -13,7 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::ids::TableId;
 use crate::limits::REPLICAS_MAX;
 use crate::retention::Retention;
-use crate::schema::{Dtype, SchemaError, TableKind, TableSpec};
+use crate::schema::{Dtype, SchemaError, TableKind, TableSpec, TierChoice};
 
 /// The settings of a table beside its [`TableSpec`].
 ///
@@ -54,6 +54,22 @@ pub struct TableOptions {
         skip_serializing_if = "crate::since::omits::<5, _>"
     )]
     pub pad_ends_text: bool,
+    /// Whether nodes serve the table's sealed versions from their files: [`TierChoice::Disk`].
+    // In an archive it takes a byte that earlier releases leave zero and do not read.
+    #[serde(
+        default,
+        deserialize_with = "crate::since::version::<5, _, _>",
+        skip_serializing_if = "crate::since::omits::<5, _>"
+    )]
+    pub on_disk: bool,
+    /// Whether nodes keep the previous version in its files only, and not in memory.
+    // In an archive it takes a byte that earlier releases leave zero and do not read.
+    #[serde(
+        default,
+        deserialize_with = "crate::since::version::<5, _, _>",
+        skip_serializing_if = "crate::since::omits::<5, _>"
+    )]
+    pub previous_on_disk: bool,
     /// What initial rows are computed from. A table of release 0.2.0 or older has none; see
     /// [`TableOptions::row_seed_of`].
     pub row_seed: Option<RowSeed>,
@@ -94,10 +110,27 @@ impl TableOptions {
 
     /// The name under which `SetTable` changes the table's tier. Its rows move there.
     pub const TIER: &str = "tier";
+    /// The name under which `SetTable` changes [`TableOptions::previous_on_disk`].
+    pub const PREVIOUS_ON_DISK: &str = "previous_on_disk";
 
     /// The name under which `SetTable` has the table's rows moved to new regions (`true`), or ends
     /// that (`false`).
     pub const RELOCATE: &str = "relocate";
+
+    /// Returns the table's tier as users name it.
+    #[must_use]
+    pub const fn tier_of(&self, spec: &TableSpec) -> TierChoice {
+        match self.on_disk {
+            true => TierChoice::Disk,
+            false => spec.tier,
+        }
+    }
+
+    /// Sets a tier. Released clients cannot decode `disk` in a spec, so it becomes an option.
+    pub fn set_tier(&mut self, spec: &mut TableSpec, tier: TierChoice) {
+        self.on_disk = tier == TierChoice::Disk;
+        spec.tier = if self.on_disk { TierChoice::Auto } else { tier };
+    }
 
     /// Returns whether a replica set may have several copies. It stays true when `replicas` is
     /// lowered to 1, because the other copies leave their sets one by one.
@@ -175,6 +208,7 @@ impl TableOptions {
             Self::PROTECT => self.protected = flag()?,
             Self::RESTORING => self.restoring = flag()?,
             Self::PADDED => self.padded = flag()?,
+            Self::PREVIOUS_ON_DISK => self.previous_on_disk = flag()?,
             Self::ROW_SEED => self.row_seed = Some(value.parse()?),
             Self::MIN_REPLICAS => self.min_replicas = copies()?,
             Self::REPLICAS => {

@@ -56,5 +56,5 @@ words! {
     Rounding, "rounding": Nearest | Stochastic;
     Status, "status": Found | Default | Missing;
     TableState, "state": Creating | Mutable | Sealed | Lost | Loading;
-    TierChoice, "tier": Auto | Dram | Cxl;
+    TierChoice, "tier": Auto | Dram | Cxl | Disk;
 }

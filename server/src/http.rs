@@ -114,8 +114,8 @@ impl Probe for NodeProbe {
         tables.sort_unstable_by_key(|table| table.id);
         let labelled = tables.iter().take(METRIC_TABLES_MAX);
         let labelled: Vec<_> = labelled.map(|t| (t.id, self.labels(t))).collect();
-        let scrub = self.node.scrub_metrics();
-        engine.traffic.text(&labelled) + &scrub + &engine.metrics.text(&self.figures(&tables))
+        let files = self.node.scrub_metrics() + &engine.disk_reads.metrics.text();
+        engine.traffic.text(&labelled) + &files + &engine.metrics.text(&self.figures(&tables))
     }
 }
 

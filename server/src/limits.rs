@@ -1,5 +1,6 @@
 //! Every bound of the storage node, with its reason.
 
+mod disk;
 mod gate;
 mod health;
 mod rdma;
@@ -8,6 +9,7 @@ mod snapshots;
 
 use std::time::Duration;
 
+pub(crate) use disk::*;
 pub(crate) use gate::*;
 pub use health::*;
 use mneme_proto::limits::{CONTROL_BODY_BYTES_MAX, FRAME_BODY_BYTES_MAX, FRAME_KEYS_MAX};
@@ -541,10 +543,6 @@ pub(crate) const TRAFFIC_CLIENTS_MAX: usize = 256;
 
 /// The tables, and the hosts, that such an answer lists for one client.
 pub(crate) const TRAFFIC_CLIENT_DETAILS_MAX: usize = 8;
-
-/// The machine's memory as `mneme server check` assumes it where the system does not say. The
-/// command loads one sealed shard at a time on each thread, into a pool of half that size.
-pub const CHECK_POOL_BYTES: u64 = 1 << 44;
 
 /// Largest record file read from a data directory.
 pub const RECORD_BYTES_MAX: u64 = 16 << 20;

@@ -4,6 +4,7 @@
 
 use std::path::Path;
 
+use mneme_proto::refusal::Refusal;
 use rustix::process::{Resource, getrlimit};
 
 use crate::limits::{DISK_FREE_MIN_BYTES, FILES_SPARE, TCP_CONNECTIONS_MAX};
@@ -22,6 +23,21 @@ pub(crate) fn check_disk(folder: &Path) -> Result<(), String> {
     Err(format!(
         "the disk under its --data is full: {free} MiB are free, {least} must be"
     ))
+}
+
+/// Checks that the disk under `folder` takes `bytes` more, and is not full afterwards.
+pub(crate) fn check_disk_room(folder: &Path, bytes: u64) -> Result<(), Refusal> {
+    let free = mneme_host::disk::free_bytes(folder).unwrap_or(u64::MAX / 2);
+    let limit = free.saturating_sub(DISK_FREE_MIN_BYTES);
+    if bytes <= limit {
+        return Ok(());
+    }
+    Err(Refusal::Limit {
+        what: "bytes of the node's disk".into(),
+        asked: bytes,
+        used: 0,
+        limit,
+    })
 }
 
 /// Checks that this process may open `more` files.

@@ -264,7 +264,7 @@ pub fn pull(engine: &Engine, body: &[u8]) -> Result<Vec<u8>, Refusal> {
     let layout = crate::engine::pull::layout(&table, &view)?;
     let place = engine.replies.try_reserve(layout.bytes)?;
     let scratch = RefCell::default();
-    Ok(ended(engine.pull(&table, &view, layout, place, &scratch)).concat())
+    Ok(ended(engine.pull(&table, &view, layout, place, &scratch))?.concat())
 }
 
 /// What the service does with a push's body, without a network.

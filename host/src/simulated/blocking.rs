@@ -85,7 +85,11 @@ impl NiceThreads {
     }
 
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let thread = host().thread(Box::new(move || block_on(task)));
+        self.spawn_blocking(move || block_on(task));
+    }
+
+    pub fn spawn_blocking(&self, work: impl FnOnce() + Send + 'static) {
+        let thread = host().thread(Box::new(work));
         self.0.lock().expect("one thread").spawn_local(thread);
     }
 }

@@ -26,6 +26,8 @@ pub trait Host {
     fn sync(&self, file: &File) -> io::Result<()>;
     /// Announces a write that may replace bytes.
     fn will_write(&self, file: &File, offset: u64, bytes: usize);
+    /// Announces a read of rows from the disk, which may take time or fail.
+    fn will_read(&self) -> io::Result<()>;
     fn free_bytes(&self, path: &Path) -> u64;
     /// A future that does `work` on a stack of its own, which [`Host::block`] can leave.
     fn thread(&self, work: Box<dyn FnOnce()>) -> Pin<Box<dyn Future<Output = ()>>>;

@@ -9,8 +9,8 @@ use crate::layout::buckets::BUCKET_BYTES;
 use crate::layout::slot::SLOT_HEADER_BYTES;
 use crate::layout::words::padded;
 use crate::limits::{
-    BUCKET_ENTRIES, EXTENT_BYTES, HEADER_PAGE_BYTES, INDEX_LOAD_PERCENT, PAGE_BYTES, PIECE_BYTES,
-    ROUNDING_PART,
+    BLOCK_BYTES, BUCKET_ENTRIES, EXTENT_BYTES, HEADER_PAGE_BYTES, INDEX_LOAD_PERCENT, PAGE_BYTES,
+    PIECE_BYTES, ROUNDING_PART,
 };
 
 /// Rounds up to the size that is allocated on ordinary pages. That adds less than a page or an
@@ -134,6 +134,24 @@ pub const fn sealed_bytes_on(page: u64, rows: u64, row_bytes: u32, keyed: bool) 
     let index = if keyed { sealed_index_bytes(rows) } else { 0 };
     slab_bytes(rows, sealed_stride(row_bytes, keyed)).next_multiple_of(page)
         + index.next_multiple_of(page)
+}
+
+/// Bytes of memory that one sealed shard on disk takes, without its string ids: for each hashed row
+/// its key, its slot, and a byte of the index's directory.
+#[must_use]
+pub const fn disk_index_bytes(rows: u64, keyed: bool) -> u64 {
+    if keyed { rows.saturating_mul(13) } else { 0 }
+}
+
+/// Bytes that the sealed file and the checksum file of one shard take on the disk at most, without
+/// its string ids. It saturates, because a loader may claim any number of rows.
+#[must_use]
+pub const fn disk_bytes(rows: u64, row_bytes: u32, keyed: bool) -> u64 {
+    let slab = rows.saturating_mul(sealed_stride(row_bytes, keyed));
+    // Checksums of blocks and chunks, the heads, and the rounding of both files.
+    let overhead = slab / 1000 + 5 * BLOCK_BYTES;
+    slab.saturating_add(overhead)
+        .saturating_add(disk_index_bytes(rows, keyed))
 }
 
 #[cfg(test)]

@@ -91,6 +91,7 @@ impl SealedShard {
             index_bytes: header.index_bytes,
             digests: info.digests,
             ids,
+            disk: None,
             header: LiveHeader::new(header),
         };
         // Rewrite the header page, so that readers with an old mapping see a new generation (I-6).
@@ -100,8 +101,8 @@ impl SealedShard {
         }))
     }
 
-    /// Scrubs the shard: recomputes the digests of the rows, and the CRC of a persistent index, and
-    /// returns whether they match those from sealing.
+    /// Scrubs a shard in memory: recomputes the digests of the rows, and the CRC of a persistent
+    /// index, and returns whether they match those from sealing.
     #[must_use]
     pub fn verify(&self) -> bool {
         let inner = &*self.inner;

@@ -1,11 +1,16 @@
 //! Filling a sealed shard, and the checks before it is sealed.
 
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use mneme_host::yielding;
 use mneme_proto::ids::Epoch;
 use mneme_proto::mix64::mix64;
 
+use super::disk::{DiskRows, DiskWriter, SharedDisk};
+use super::file::SealedFileError;
+use super::written::WrittenRows;
 use super::{Digests, Inner, KEY_BYTES, SealedShard, SealedSpec};
 use crate::ids::StringIds;
 use crate::index::Table;
@@ -63,6 +68,15 @@ pub enum SealError {
         /// The index of the second row with the key.
         second: u64,
     },
+    /// The file of a shard on disk cannot be written.
+    #[error("the node's disk does not take the rows: {0}")]
+    Disk(String),
+}
+
+impl From<io::Error> for SealError {
+    fn from(error: io::Error) -> Self {
+        Self::Disk(error.to_string())
+    }
 }
 
 /// A shard being loaded. All its memory is taken; nobody reads it.
@@ -72,9 +86,10 @@ pub struct SealedBuilder {
     seed: u64,
     /// The index's memory. It is allocated up front, so that sealing cannot find the pool full.
     index: Option<Piece>,
-    /// One bit per row that was written.
-    written: Vec<u64>,
-    written_rows: u64,
+    /// The file that takes the rows of a shard on disk.
+    file: Option<DiskWriter>,
+    rows: u64,
+    written: WrittenRows,
 }
 
 impl SealedBuilder {
@@ -125,6 +140,7 @@ impl SealedBuilder {
             index: None,
             index_bytes,
             ids: StringIds::new(pool),
+            disk: None,
             digests: Digests::of(&[], 0, stride, spec.keyed),
         };
         inner.update_header(|_| {});
@@ -132,21 +148,46 @@ impl SealedBuilder {
             inner,
             seed: spec.seed,
             index,
-            written: vec![0; spec.rows.div_ceil(64) as usize],
-            written_rows: 0,
+            file: None,
+            rows: spec.rows,
+            written: WrittenRows::default(),
         })
+    }
+
+    /// Begins a shard on disk. Its rows go straight into a file with the temporary name `path`,
+    /// which [`SealedShard::save`] renames. `pool` is charged for the index and the string ids.
+    ///
+    /// # Errors
+    /// [`SealedFileError`], if the disk or the pool has no room. No file is left.
+    pub fn on_disk(
+        pool: &Arc<Pool>,
+        spec: &SealedSpec,
+        path: &Path,
+        shared: &Arc<SharedDisk>,
+    ) -> Result<Self, SealedFileError> {
+        let mut builder = Self::without_slab(pool, spec)?;
+        builder.file = Some(DiskWriter::create(path, spec, pool, shared)?);
+        Ok(builder)
+    }
+
+    pub(super) fn without_slab(pool: &Arc<Pool>, spec: &SealedSpec) -> Result<Self, PoolError> {
+        let mut empty = spec.clone();
+        empty.rows = 0;
+        let mut builder = Self::new(pool, &empty)?;
+        builder.rows = spec.rows;
+        Ok(builder)
     }
 
     /// Rows of the shard.
     #[must_use]
     pub const fn rows(&self) -> u64 {
-        self.inner.rows
+        self.rows
     }
 
     /// Rows that were written so far, each counted once.
     #[must_use]
     pub const fn written_rows(&self) -> u64 {
-        self.written_rows
+        self.written.count
     }
 
     /// Bytes that it has taken from its pool: rows and index.
@@ -160,7 +201,8 @@ impl SealedBuilder {
     /// a hashed shard, and is empty for a dense one.
     ///
     /// # Errors
-    /// [`SealError::OutOfRange`] or [`SealError::Shape`], and nothing was written.
+    /// [`SealError::OutOfRange`] or [`SealError::Shape`], and nothing was written;
+    /// [`SealError::Disk`].
     pub fn put<K: KeySource + ?Sized>(
         &mut self,
         first: u64,
@@ -187,17 +229,24 @@ impl SealedBuilder {
         )?;
         let end = first
             .checked_add(count as u64)
-            .filter(|end| *end <= self.inner.rows);
+            .filter(|end| *end <= self.rows);
         let Some(end) = end else {
             return Err(SealError::OutOfRange {
                 first,
                 count: count as u64,
-                rows: self.inner.rows,
+                rows: self.rows,
             });
         };
         let stride = self.inner.stride;
         let keyed = self.inner.keyed;
-        let content = &mut self.inner.content_mut()[first as usize * stride..];
+        let mut slots = Vec::new();
+        let content = match self.file {
+            Some(_) => {
+                slots.resize(count * stride, 0);
+                &mut slots[..]
+            }
+            None => &mut self.inner.content_mut()[first as usize * stride..],
+        };
         for (index, row) in rows.chunks_exact(row_bytes).enumerate() {
             let mut slot = &mut content[index * stride..][..stride];
             if keyed {
@@ -208,7 +257,11 @@ impl SealedBuilder {
             slot[..row_bytes].copy_from_slice(row);
             yielding::count(row_bytes);
         }
-        self.mark_written(first, end);
+        if let Some(file) = &mut self.file {
+            file.catch_up(self.written.first_missing())?;
+            file.write(first, &slots)?;
+        }
+        self.written.add(first..end);
         Ok(())
     }
 
@@ -217,18 +270,9 @@ impl SealedBuilder {
         &mut self.inner.ids
     }
 
-    fn mark_written(&mut self, first: u64, end: u64) {
-        for row in first..end {
-            let word = &mut self.written[row as usize / 64];
-            let bit = 1 << (row % 64);
-            self.written_rows += u64::from(*word & bit == 0);
-            *word |= bit;
-        }
-    }
-
     /// The whole slab, for loading from a sealed file. The caller must fill all of it.
     pub(super) fn content_mut(&mut self) -> &mut [u8] {
-        self.mark_written(0, self.inner.rows);
+        self.written.count = self.rows;
         self.inner.content_mut()
     }
 
@@ -237,18 +281,13 @@ impl SealedBuilder {
     /// # Errors
     /// [`SealError::Incomplete`].
     pub fn check_complete(&self) -> Result<(), SealError> {
-        if self.written_rows == self.inner.rows {
+        if self.written.count == self.rows {
             return Ok(());
         }
-        let first = self
-            .written
-            .iter()
-            .position(|word| *word != u64::MAX)
-            .unwrap_or(0);
         Err(SealError::Incomplete {
-            missing: self.inner.rows - self.written_rows,
-            rows: self.inner.rows,
-            first: first as u64 * 64 + u64::from(self.written[first].trailing_ones()),
+            missing: self.rows - self.written.count,
+            rows: self.rows,
+            first: self.written.first_missing(),
         })
     }
 
@@ -260,6 +299,9 @@ impl SealedBuilder {
     /// [`SealedBuilder::check_complete`] checks for missing rows without consuming the builder.
     pub fn finish(mut self) -> Result<SealedShard, SealError> {
         self.check_complete()?;
+        if let Some(file) = self.file.take() {
+            return Ok(self.finish_with(file.finish()?));
+        }
         if let Some(piece) = self.index.take() {
             let table = Table::mapped(piece, self.seed);
             self.inner.index = Some(build_index(&self.inner, table)?);
@@ -283,6 +325,22 @@ impl SealedBuilder {
         Ok(SealedShard {
             inner: Arc::new(self.inner),
         })
+    }
+
+    /// Seals a shard without a slab, whose rows are in `disk`.
+    pub(super) fn finish_with(self, disk: DiskRows) -> SealedShard {
+        let mut inner = self.inner;
+        let chunks = disk.chunks().to_vec();
+        inner.digests = Digests::of_chunks(chunks, self.rows, inner.stride as u64, inner.keyed);
+        inner.index_bytes = plan::disk_index_bytes(self.rows, inner.keyed);
+        inner.disk = Some(Arc::new(disk));
+        inner.update_header(|header| {
+            header.state = RegionState::Sealed;
+            header.slots = self.rows;
+            header.rows = self.rows;
+        });
+        let inner = Arc::new(inner);
+        SealedShard { inner }
     }
 }
 

@@ -5,17 +5,20 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId};
+use mneme_proto::ids::{ClusterId, ShardId};
 use mneme_proto::limits::DIGEST_CHUNK_BYTES;
+use rustix::fs::Advice;
 
 use super::SealedShard;
-use super::file::{HEAD_BYTES, LoadAs, SealedFileError, SealedInfo, content_offset, evict, io_at};
+use super::disk::advise;
+use super::file::{HEAD_BYTES, LoadAs, SealedFileError, SealedInfo, content_offset, io_at};
 use crate::limits::{CHECKED_BYTES_AT_ONCE, HEADER_PAGE_BYTES};
 
 impl SealedShard {
     /// Checks every byte of a file that [`SealedShard::save`] wrote, and returns its combined
-    /// digest. It drops the file from the page cache, so that it reads the disk. `between` is
-    /// called with the size of each piece that was read.
+    /// digest. It drops the file from the page cache, so that it reads the disk. It does so chunk
+    /// by chunk, because a shard on disk is served from that cache. `between` is called
+    /// with the size of each piece that was read.
     ///
     /// # Errors
     /// [`SealedFileError`], also for an error of `between`.
@@ -25,15 +28,9 @@ impl SealedShard {
         between: &dyn Fn(u64) -> io::Result<()>,
     ) -> Result<u64, SealedFileError> {
         let cached = std::fs::File::open(path).map_err(io_at("opening", path))?;
-        evict(&cached);
-        let load = LoadAs {
-            cluster,
-            shard,
-            region: RegionId(0),
-            generation: Generation(0),
-            seed: 0,
-        };
-        let (info, file) = SealedInfo::open(path, &load)?;
+        let evict = |bytes| advise(&cached, bytes, Advice::DontNeed);
+        evict(0..CHECKED_BYTES_AT_ONCE);
+        let (info, file) = SealedInfo::open(path, &LoadAs::to_check(cluster, shard))?;
         let read = |range: Range<u64>| {
             let mut bytes = vec![0; (range.end - range.start) as usize];
             let read = file.read_exact_at(&mut bytes, range.start);
@@ -41,12 +38,13 @@ impl SealedShard {
             read.map(|()| bytes).map_err(io_at("reading", path))
         };
         let crc_of = |range: Range<u64>| {
+            evict(range.clone());
             let mut starts = range.clone().step_by(CHECKED_BYTES_AT_ONCE as usize);
             let crc = starts.try_fold(0, |crc, start| {
                 let piece = read(start..range.end.min(start + CHECKED_BYTES_AT_ONCE));
                 piece.map(|piece| crc32c::crc32c_append(crc, &piece))
             });
-            evict(&cached);
+            evict(range);
             crc
         };
         let damaged = |why: &str| SealedFileError::Head {
@@ -59,17 +57,10 @@ impl SealedShard {
         if padding.iter().any(|byte| *byte != 0) {
             return Err(damaged("the padding behind its head is damaged"));
         }
-        for (chunk, &expected) in (0..).zip(&info.digests.chunks) {
+        for chunk in 0..chunks {
             let start = content + chunk * DIGEST_CHUNK_BYTES;
             let computed = crc_of(start..info.ids.start.min(start + DIGEST_CHUNK_BYTES))?;
-            if computed != expected {
-                return Err(SealedFileError::Chunk {
-                    path: path.to_owned(),
-                    chunk,
-                    expected,
-                    computed,
-                });
-            }
+            info.digests.check_chunk(path, chunk as usize, computed)?;
         }
         if info.ids.end - info.ids.start >= 4 {
             let end = info.ids.end - 4;

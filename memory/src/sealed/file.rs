@@ -17,6 +17,7 @@
 //! fsynced, so that the final name never refers to a partial file. Loading checks the length and
 //! the digests, and its errors name the file and the chunk.
 
+use std::borrow::Cow;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::ops::Range;
@@ -28,10 +29,11 @@ use mneme_host::{disk, yielding};
 use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId};
 use mneme_proto::limits::{DIGEST_CHUNK_BYTES, ROW_BYTES_MAX};
 use mneme_proto::string_ids::IdList;
-use rustix::fs::{Advice, fadvise};
+use rustix::fs::Advice;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
+use super::disk::{BadBlock, advise};
 use super::{Digests, SealError, SealedBuilder, SealedShard, SealedSpec};
 use crate::ids::StringIds;
 use crate::layout::header::{HeaderError, LayoutKind, PlaneLayout, RegionHeader};
@@ -171,6 +173,39 @@ pub struct LoadAs {
     pub seed: u64,
 }
 
+impl LoadAs {
+    /// The identity of a file that is only checked, and gets no region.
+    pub(super) const fn to_check(cluster: ClusterId, shard: ShardId) -> Self {
+        Self {
+            cluster,
+            shard,
+            region: RegionId(0),
+            generation: Generation(0),
+            seed: 0,
+        }
+    }
+}
+
+impl Digests {
+    /// Compares the CRC32C that a chunk of the file `path` has with the one that was sealed.
+    pub(super) fn check_chunk(
+        &self,
+        path: &Path,
+        chunk: usize,
+        computed: u32,
+    ) -> Result<(), SealedFileError> {
+        match self.chunks[chunk] {
+            expected if expected == computed => Ok(()),
+            expected => Err(SealedFileError::Chunk {
+                path: path.to_owned(),
+                chunk: chunk as u64,
+                expected,
+                computed,
+            }),
+        }
+    }
+}
+
 pub(super) fn io_at<'a>(
     call: &'static str,
     path: &'a Path,
@@ -184,8 +219,13 @@ pub(super) fn io_at<'a>(
 
 /// Drops a file's clean pages from the page cache, and starts the write-back of the others.
 pub(super) fn evict(file: &File) {
-    // This is only advice, so a file system may reject it.
-    let _ = fadvise(file, 0, None, Advice::DontNeed);
+    advise(file, 0..0, Advice::DontNeed);
+}
+
+pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
 }
 
 fn head_crc(mut head: Head, chunks: &[u8]) -> u32 {
@@ -202,31 +242,57 @@ pub(super) const fn content_offset(chunks: u64) -> u64 {
 #[derive(Debug)]
 pub struct FileImage {
     head: Vec<u8>,
+    slab_bytes: u64,
     ids: Vec<u8>,
 }
 
 impl FileImage {
-    fn parts<'a>(&'a self, shard: &'a SealedShard) -> [&'a [u8]; 3] {
-        [&self.head, shard.inner.content(), &self.ids]
+    /// The length of the file.
+    #[must_use]
+    pub const fn bytes(&self) -> u64 {
+        self.head.len() as u64 + self.slab_bytes + self.ids.len() as u64
     }
 
-    /// The length of the file of `shard`, which this image was made of.
-    #[must_use]
-    pub fn bytes(&self, shard: &SealedShard) -> u64 {
-        self.parts(shard).iter().map(|part| part.len() as u64).sum()
-    }
-
-    /// Up to `bytes_max` bytes of that file from `offset` on. It is empty at the file's end.
-    #[must_use]
-    pub fn piece<'a>(&'a self, shard: &'a SealedShard, offset: u64, bytes_max: usize) -> &'a [u8] {
-        let mut offset = offset as usize;
-        for part in self.parts(shard) {
-            if offset < part.len() {
-                return &part[offset..][..bytes_max.min(part.len() - offset)];
+    /// Up to `bytes_max` bytes of the file from `offset` on. `shard` is the one that this image was
+    /// made of. The piece is empty at the file's end.
+    ///
+    /// # Errors
+    /// [`BadBlock`], if the rows are on disk.
+    pub fn piece<'a>(
+        &'a self,
+        shard: &'a SealedShard,
+        offset: u64,
+        bytes_max: usize,
+    ) -> Result<Cow<'a, [u8]>, BadBlock> {
+        let rest = match offset.checked_sub(self.head.len() as u64) {
+            None => &self.head[offset as usize..],
+            Some(at) if at < self.slab_bytes => {
+                return shard.slab_bytes(at..self.slab_bytes.min(at + bytes_max as u64));
             }
-            offset -= part.len();
+            Some(at) => &self.ids[self.ids.len().min((at - self.slab_bytes) as usize)..],
+        };
+        Ok(rest[..bytes_max.min(rest.len())].into())
+    }
+
+    /// Calls `write` with each piece of the file in order, and with whether some megabytes have
+    /// gathered that the disk should write now.
+    ///
+    /// # Errors
+    /// Those of `write` and of [`FileImage::piece`].
+    pub fn each_piece(
+        &self,
+        shard: &SealedShard,
+        mut write: impl FnMut(&[u8], bool) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut offset = 0;
+        while offset < self.bytes() {
+            let piece = self.piece(shard, offset, yielding::PIECE_BYTES);
+            let piece = piece.map_err(io::Error::other)?;
+            offset += piece.len() as u64;
+            write(&piece, offset as usize % WRITE_BACK_BYTES < piece.len())?;
+            yielding::count(piece.len());
         }
-        &[]
+        Ok(())
     }
 }
 
@@ -236,16 +302,16 @@ impl SealedShard {
     /// # Errors
     /// If a write to `out` fails.
     pub fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
-        let image = self.image();
-        let mut parts = image.parts(self).into_iter();
-        parts.try_for_each(|part| out.write_all(part))
+        self.image()
+            .each_piece(self, |piece, _| out.write_all(piece))
     }
 
     /// The image of the shard's file, or `None` if its rows or string ids are damaged in memory.
-    /// It reads all of them.
+    /// It reads all of them. Rows on disk are checked when a piece is read instead.
     #[must_use]
     pub fn checked_image(&self) -> Option<FileImage> {
-        (self.verify() && self.inner.ids.are_intact()).then(|| self.image())
+        let are_rows_intact = self.disk().is_some() || self.verify();
+        (are_rows_intact && self.inner.ids.are_intact()).then(|| self.image())
     }
 
     fn image(&self) -> FileImage {
@@ -260,14 +326,15 @@ impl SealedShard {
         if !ids.is_empty() {
             ids.extend(crc32c::crc32c(&ids).to_le_bytes());
         }
+        let slab_bytes = self.rows() * inner.stride as u64;
         let mut head = Head {
             magic: MAGIC.into(),
             version: VERSION.into(),
             crc: 0.into(),
-            rows: inner.rows.into(),
+            rows: self.rows().into(),
             row_bytes: (inner.row_bytes as u32).into(),
             keyed: u32::from(inner.keyed).into(),
-            content_bytes: (inner.content().len() as u64).into(),
+            content_bytes: slab_bytes.into(),
             combined: inner.digests.combined.into(),
             chunks: (digests.len() as u64).into(),
             ids_bytes: (ids.len() as u64).into(),
@@ -276,19 +343,22 @@ impl SealedShard {
         let page = self.header().encode();
         let mut head = [page.as_slice(), head.as_bytes(), digests.as_bytes()].concat();
         head.resize(content_offset(digests.len() as u64) as usize, 0);
-        FileImage { head, ids }
+        FileImage {
+            head,
+            slab_bytes,
+            ids,
+        }
     }
 
     /// Saves the shard as `path`: writes a temporary file beside it, fsyncs and renames that, and
     /// fsyncs the directory. The file is durable when this returns. A failure before the rename
-    /// leaves an existing file unchanged.
+    /// leaves an existing file unchanged. A shard that was loaded to disk has its temporary file
+    /// already, and can be saved once.
     ///
     /// # Errors
     /// [`SealedFileError::Io`].
     pub fn save(&self, path: &Path) -> Result<(), SealedFileError> {
-        let mut partial = path.as_os_str().to_owned();
-        partial.push(".partial");
-        let partial = PathBuf::from(partial);
+        let partial = with_suffix(path, ".partial");
         let result = self.save_through(&partial, path);
         if result.is_err() {
             // Ignore a second error: the next save overwrites a leftover file.
@@ -300,27 +370,28 @@ impl SealedShard {
     /// Lets the disk write while later bytes are still copied, and keeps rows that are in memory
     /// anyway out of the page cache.
     fn write_file(&self, mut file: &File) -> io::Result<()> {
-        let image = self.image();
-        for part in image.parts(self) {
-            for (piece, count) in part.chunks(yielding::PIECE_BYTES).zip(1..) {
-                file.write_all(piece)?;
-                if count % (WRITE_BACK_BYTES / yielding::PIECE_BYTES) == 0 {
-                    evict(file);
-                }
-                yielding::count(piece.len());
+        self.image().each_piece(self, |piece, is_due| {
+            if is_due {
+                evict(file);
             }
-        }
-        Ok(())
+            file.write_all(piece)
+        })
     }
 
     fn save_through(&self, partial: &Path, path: &Path) -> Result<(), SealedFileError> {
-        let mut options = File::options();
-        options.write(true).create(true).truncate(true).mode(0o600);
-        let file = options.open(partial).map_err(io_at("creating", partial))?;
-        self.write_file(&file).map_err(io_at("writing", partial))?;
-        disk::sync_all(&file).map_err(io_at("fsync of", partial))?;
-        evict(&file);
-        fs::rename(partial, path).map_err(io_at("renaming to", path))?;
+        if let Some(rows) = self.disk() {
+            let FileImage { head, ids, .. } = self.image();
+            rows.save(&head, &ids, path)
+                .map_err(io_at("writing", path))?;
+        } else {
+            let mut options = File::options();
+            options.write(true).create(true).truncate(true).mode(0o600);
+            let file = options.open(partial).map_err(io_at("creating", partial))?;
+            self.write_file(&file).map_err(io_at("writing", partial))?;
+            disk::sync_all(&file).map_err(io_at("fsync of", partial))?;
+            evict(&file);
+            fs::rename(partial, path).map_err(io_at("renaming to", path))?;
+        }
         let directory = match path.parent() {
             Some(parent) if !parent.as_os_str().is_empty() => parent,
             _ => Path::new("."),
@@ -344,34 +415,15 @@ impl SealedShard {
     pub fn load(path: &Path, pool: &Arc<Pool>, load: &LoadAs) -> Result<Self, SealedFileError> {
         let (info, mut file) = SealedInfo::open(path, load)?;
         let ids = info.read_ids(&file, path, pool)?;
-        let spec = SealedSpec {
-            cluster: load.cluster,
-            shard: load.shard,
-            region: load.region,
-            generation: load.generation,
-            row_bytes: info.row_bytes,
-            rows: info.rows,
-            keyed: info.keyed,
-            seed: load.seed,
-            planes: info.planes,
-        };
-        let mut builder = SealedBuilder::new(pool, &spec)?;
+        let mut builder = SealedBuilder::new(pool, &info.spec(load))?;
         *builder.ids_mut() = ids;
         let chunks = builder
             .content_mut()
             .chunks_mut(DIGEST_CHUNK_BYTES as usize);
         for (chunk, bytes) in chunks.enumerate() {
             file.read_exact(bytes).map_err(io_at("reading", path))?;
-            let computed = crc32c::crc32c(bytes);
-            let expected = info.digests.chunks[chunk];
-            if computed != expected {
-                return Err(SealedFileError::Chunk {
-                    path: path.to_owned(),
-                    chunk: chunk as u64,
-                    expected,
-                    computed,
-                });
-            }
+            info.digests
+                .check_chunk(path, chunk, crc32c::crc32c(bytes))?;
         }
         builder.finish().map_err(|source| SealedFileError::Seal {
             path: path.to_owned(),
@@ -416,6 +468,21 @@ impl SealedInfo {
             ids: length - head.ids_bytes.get()..length,
         };
         Ok((info, file))
+    }
+
+    /// The parameters of the shard that the file becomes.
+    pub(super) fn spec(&self, load: &LoadAs) -> SealedSpec {
+        SealedSpec {
+            cluster: load.cluster,
+            shard: load.shard,
+            region: load.region,
+            generation: load.generation,
+            row_bytes: self.row_bytes,
+            rows: self.rows,
+            keyed: self.keyed,
+            seed: load.seed,
+            planes: self.planes.clone(),
+        }
     }
 
     /// Reads and checks the string ids. Their size was checked against the file's length (I-12).

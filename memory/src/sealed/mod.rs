@@ -3,14 +3,18 @@
 //! A dense shard holds bare rows at a fixed stride. A hashed shard holds a key before each row, and
 //! an index. [`SealedBuilder`] allocates all memory first and is filled in any order. Its `finish`
 //! checks that no row is missing and no key is repeated, and returns a [`SealedShard`]. The
-//! [`mod@file`] module saves and loads sealed shards.
+//! [`mod@file`] module saves and loads sealed shards, and [`disk`] serves them from their files.
 
 mod adopt;
 mod builder;
 mod check;
+pub mod disk;
 pub mod file;
+mod written;
 
+use std::borrow::Cow;
 use std::io;
+use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
@@ -21,6 +25,7 @@ use mneme_proto::mix64::mix64;
 
 pub use builder::{SealError, SealedBuilder};
 
+use self::disk::{BadBlock, DiskRows};
 use crate::ids::StringIds;
 use crate::index::Table;
 use crate::keys::KeySource;
@@ -103,6 +108,7 @@ struct Inner {
     header: LiveHeader,
     row_bytes: usize,
     stride: usize,
+    /// The rows in the slab, which is empty if they are on `disk`.
     rows: u64,
     keyed: bool,
     slab: Slab,
@@ -111,6 +117,7 @@ struct Inner {
     index_bytes: u64,
     digests: Digests,
     ids: StringIds,
+    disk: Option<Arc<DiskRows>>,
 }
 
 impl Inner {
@@ -194,7 +201,13 @@ impl SealedShard {
     /// Rows in the shard.
     #[must_use]
     pub fn rows(&self) -> u64 {
-        self.inner.rows
+        self.disk().map_or(self.inner.rows, |disk| disk.rows())
+    }
+
+    /// The shard's rows, if they are on disk. It then has no region.
+    #[must_use]
+    pub fn disk(&self) -> Option<&Arc<DiskRows>> {
+        self.inner.disk.as_ref()
     }
 
     /// Bytes of a row.
@@ -238,7 +251,7 @@ impl SealedShard {
         self.inner.flush();
     }
 
-    /// The region; `None` for a shard without rows.
+    /// The region; `None` for a shard without rows in memory.
     #[must_use]
     pub fn region(&self) -> Option<&Arc<Region>> {
         self.inner.slab.region()
@@ -284,6 +297,9 @@ impl SealedShard {
     /// # Errors
     /// [`ReadError`] if the region is dead, a dense row is out of range, or a buffer has the wrong
     /// size. The contents of `out` and `status` are then unspecified.
+    ///
+    /// # Panics
+    /// If the rows are on disk, from where [`disk::RowReads`] reads them.
     pub fn read_batch<K: KeySource + ?Sized>(
         &self,
         keys: &K,
@@ -291,6 +307,7 @@ impl SealedShard {
         status: &mut [u8],
     ) -> Result<BatchOutcome, ReadError> {
         let inner = &*self.inner;
+        assert!(inner.disk.is_none(), "the rows are on disk");
         check_buffers(keys.count(), inner.row_bytes, out, status)?;
         let outcome = if inner.keyed {
             inner.read_keyed(keys, out, status)
@@ -322,7 +339,7 @@ impl SealedShard {
         Ok(self.read_batch(&[key], out, &mut [0])?.found == 1)
     }
 
-    /// The slot of a key, which never changes while the shard lives.
+    /// The slot of a key in the region, which never changes while the shard lives.
     #[must_use]
     pub fn locate(&self, key: u64) -> Option<u64> {
         let inner = &*self.inner;
@@ -341,23 +358,59 @@ impl SealedShard {
         })
     }
 
-    /// Key (or local row) and row of each slot, in order.
+    /// Key (or local row) and row of each slot of a shard in memory, in order.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &[u8])> {
         self.iter_from(0)
     }
 
     /// [`SealedShard::iter`] from slot `slot` on.
+    ///
+    /// # Panics
+    /// If the rows are on disk, from where [`SealedShard::each_from`] reads them.
     pub fn iter_from(&self, slot: u64) -> impl Iterator<Item = (u64, &[u8])> {
         let inner = &*self.inner;
+        assert!(inner.disk.is_none(), "the rows are on disk");
         let first = slot.min(inner.rows);
-        let content = &inner.content()[first as usize * inner.stride..];
-        content
-            .chunks_exact(inner.stride)
-            .zip(first..)
-            .map(|(bytes, slot)| {
-                let key = if inner.keyed { inner.key(slot) } else { slot };
-                (key, &bytes[inner.key_bytes()..][..inner.row_bytes])
-            })
+        self.rows_in(&inner.content()[first as usize * inner.stride..], first)
+    }
+
+    /// Calls `each` with the key (or local row) and the row of up to `most` slots from `slot` on,
+    /// wherever they are. Returns the next slot, unless it has come to the end.
+    ///
+    /// # Errors
+    /// [`BadBlock`], if the rows are on disk. `each` was then not called.
+    pub fn each_from(
+        &self,
+        slot: u64,
+        most: usize,
+        mut each: impl FnMut(u64, &[u8]),
+    ) -> Result<Option<u64>, BadBlock> {
+        let stride = self.inner.stride as u64;
+        let first = slot.min(self.rows());
+        let end = self.rows().min(first + most as u64);
+        let slots = self.slab_bytes(first * stride..end * stride)?;
+        self.rows_in(&slots, first)
+            .for_each(|(key, row)| each(key, row));
+        Ok((end < self.rows()).then_some(end))
+    }
+
+    /// A range of the slab's bytes, from memory or from the disk.
+    fn slab_bytes(&self, bytes: Range<u64>) -> Result<Cow<'_, [u8]>, BadBlock> {
+        match self.disk() {
+            Some(disk) => disk.read_bytes(bytes).map(Cow::Owned),
+            None => Ok(self.inner.content()[bytes.start as usize..bytes.end as usize].into()),
+        }
+    }
+
+    /// The keys and rows in `slots`, which begin with the slot `first`.
+    fn rows_in<'a>(&self, slots: &'a [u8], first: u64) -> impl Iterator<Item = (u64, &'a [u8])> {
+        let inner = &*self.inner;
+        let slots = slots.chunks_exact(inner.stride).zip(first..);
+        slots.map(|(bytes, slot)| {
+            let (key, row) = bytes.split_at(inner.key_bytes());
+            let key = key.try_into().map_or(slot, u64::from_le_bytes);
+            (key, &row[..inner.row_bytes])
+        })
     }
 }
 

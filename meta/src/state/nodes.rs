@@ -426,7 +426,8 @@ fn check_registration(node: &NodeRegistration) -> Result<(), Refusal> {
 }
 
 fn check_media(media: &[Medium]) -> Result<(), Refusal> {
-    check_count("media of one node", media.len(), POOLS_MAX)?;
+    // The last one is the node's disk.
+    check_count("media of one node", media.len(), POOLS_MAX + 1)?;
     for medium in media {
         check_count("paths to one pool", medium.paths.len(), PATHS_MAX)?;
         let mut locators = medium.paths.iter().map(|path| &path.locator);

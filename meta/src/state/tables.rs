@@ -259,7 +259,7 @@ impl State {
             let flag = || mneme_proto::words::parse(name, &value.to_lowercase(), &[true, false]);
             match name.as_str() {
                 Durability::OPTION => spec.durability = value.parse()?,
-                TableOptions::TIER => spec.tier = value.parse()?,
+                TableOptions::TIER => settings.set_tier(&mut spec, value.parse()?),
                 TableOptions::RELOCATE => {
                     regions_from = Generation(u64::from(flag()?) * (self.given.generation.0 + 1));
                 }

@@ -32,7 +32,9 @@ frozen! {
     }
     enum Durability = schema::Durability { Memory, Disk }
     enum KeyType = schema::KeyType { U64, String }
-    enum TierChoice = schema::TierChoice { Auto, Dram, Cxl }
+    enum TierChoice = schema::TierChoice { Auto, Dram, Cxl } else {
+        schema::TierChoice::Disk => None,
+    }
 
     struct TableMap = map::TableMap {
         cluster: ClusterId,

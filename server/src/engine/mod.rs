@@ -5,6 +5,7 @@
 
 pub(crate) mod backups;
 mod caches;
+mod disk_reads;
 mod pieces;
 pub mod pull;
 pub mod push;
@@ -90,6 +91,7 @@ pub struct Engine {
     pub(crate) tenants: tenants::Tenants,
     /// Counts of pulls and pushes by table, path and shard.
     pub(crate) traffic: crate::traffic::Traffic,
+    pub(crate) disk_reads: disk_reads::DiskReads,
     /// Notified when a table is to evict rows ahead of need.
     pub(crate) eviction_due: Notify,
     /// What the node has found out about its disk.
@@ -230,6 +232,9 @@ impl Engine {
 
     /// Answers a pull into a buffer of `layout.bytes`. If the pull creates missing rows, it reads,
     /// inserts them and reads again. `scratch` is not borrowed across that wait.
+    ///
+    /// # Errors
+    /// [`Refusal::Unavailable`] if rows are on a disk that hangs.
     pub async fn pull(
         &self,
         table: &Table,
@@ -237,12 +242,13 @@ impl Engine {
         layout: Layout,
         place: ReplyPermit,
         scratch: &RefCell<Scratch>,
-    ) -> Vec<Bytes> {
-        self.pull_in_turns(table, view, layout, place, scratch, None)
+    ) -> Result<Vec<Bytes>, Refusal> {
+        let tenant = self.tenant(&table.spec.tenant);
+        self.pull_in_turns(table, view, layout, place, scratch, (&tenant, None))
             .await
     }
 
-    /// Like [`Engine::pull`]. With `scheduler` it reads the rows in pieces.
+    /// Like [`Engine::pull`], for a client of `tenant`. With `scheduler` it reads the rows in pieces.
     pub(crate) async fn pull_in_turns(
         &self,
         table: &Table,
@@ -250,8 +256,8 @@ impl Engine {
         layout: Layout,
         place: ReplyPermit,
         scratch: &RefCell<Scratch>,
-        scheduler: Option<&RequestScheduler>,
-    ) -> Vec<Bytes> {
+        (tenant, scheduler): (&tenants::Tenant, Option<&RequestScheduler>),
+    ) -> Result<Vec<Bytes>, Refusal> {
         let mut reply = scratch.borrow().replies.take(place);
         let bytes = reply.bytes_mut();
         let ask = || PullContext {
@@ -280,8 +286,16 @@ impl Engine {
             scheduler.inspect(|scheduler| scheduler.charge(pulled.missing * layout.row_bytes));
             pulled = self.read(ask(), &made, bytes, &mut scratch.borrow_mut());
         }
+        if let Some(reads) = pulled.on_disk.take() {
+            let bad;
+            (reply, bad) = Box::pin(self.disk_reads.fill(*reads, reply, tenant)).await?;
+            for (group, block) in bad {
+                let refusal = table.bad_block(view.groups[group].shard.get(), &block);
+                pull::refuse_group(ask(), group, refusal, reply.bytes_mut(), &mut pulled);
+            }
+        }
         let refusals = refusals_archive(&pulled.refusals);
-        pull::finish(view, layout, refusals.len(), bytes);
+        pull::finish(view, layout, refusals.len(), reply.bytes_mut());
         self.metrics.pulls.inc();
         self.metrics.pulled_rows.inc_by(pulled.found as u64);
         self.metrics.pulled_missing.inc_by(pulled.missing as u64);
@@ -294,7 +308,7 @@ impl Engine {
         if view.header.flags & PULL_WITH_SLOTS != 0 {
             body.push(slots::hints(table, view));
         }
-        body
+        Ok(body)
     }
 
     /// Creates the rows that `reply` marks as missing. Returns one result for each group.

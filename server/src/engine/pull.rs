@@ -5,7 +5,9 @@
 //! is written, those of keys without a row and of refused groups as zeros or defaults (I-5, I-13).
 
 use std::ops::Range;
+use std::sync::Arc;
 
+use mneme_memory::sealed::disk::{DiskRows, RowReads};
 use mneme_memory::{BatchOutcome, KeySource, ReadError};
 use mneme_proto::frame::{
     GroupOutcome, Missing, PULL_WITH_STATE, PullGroup, PullView, PulledHeader, Status,
@@ -14,8 +16,8 @@ use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration};
 use mneme_proto::limits::FRAME_BODY_BYTES_MAX;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::views::pad_to_8;
-use zerocopy::IntoBytes;
 use zerocopy::little_endian::U64;
+use zerocopy::{FromBytes, IntoBytes};
 
 use crate::limits::PREFETCHED_PULL_BYTES_MAX;
 use crate::shard::rows::Rows;
@@ -44,6 +46,9 @@ pub struct Pulled {
     pub missing: usize,
     /// Why groups were refused.
     pub refusals: Vec<Refusal>,
+    /// The rows that count as found, and must still be read from the disk. Their tags are the
+    /// numbers of their groups.
+    pub(super) on_disk: Option<Box<RowReads>>,
 }
 
 /// The layout of the answer to `view`.
@@ -165,6 +170,9 @@ pub(super) fn answer_piece(
             rows: &mut rows[at * layout.row_bytes..to * layout.row_bytes],
             statuses: &mut statuses[at..to],
             row_bytes: layout.row_bytes,
+            number,
+            offset: layout.rows_at + at * layout.row_bytes,
+            on_disk: &mut pulled.on_disk,
         };
         let made = made.get(number).cloned().unwrap_or(Ok(()));
         match made.and_then(|()| read_group(ask, group, part, scratch)) {
@@ -181,6 +189,29 @@ pub(super) fn answer_piece(
         }
         slot.copy_from_slice(outcome.as_bytes());
     }
+}
+
+/// Refuses a group that [`answer`] has accepted, and clears its rows, which may still hold bytes of
+/// the buffer's last answer (I-13). A group that is refused already keeps its reason.
+pub(super) fn refuse_group(
+    PullContext { view, layout, .. }: PullContext<'_>,
+    number: usize,
+    refusal: Refusal,
+    reply: &mut [u8],
+    pulled: &mut Pulled,
+) {
+    let outcomes = &mut reply[size_of::<PulledHeader>()..layout.statuses_at];
+    let outcomes = <[GroupOutcome]>::mut_from_bytes(outcomes).expect("one for each group");
+    if outcomes[number].refusal != 0 {
+        return;
+    }
+    pulled.refusals.push(refusal);
+    outcomes[number].refusal = (pulled.refusals.len() as u32).into();
+    let keys_of = |group: &PullGroup| group.keys.get() as usize;
+    let first: usize = view.groups[..number].iter().map(keys_of).sum();
+    let end = first + keys_of(&view.groups[number]);
+    reply[layout.statuses_at..][first..end].fill(0);
+    reply[layout.rows_at..][first * layout.row_bytes..end * layout.row_bytes].fill(0);
 }
 
 /// Prefetches the rows of a sealed dense table. A small pull has few rows in each shard, so reading
@@ -252,6 +283,11 @@ struct GroupReply<'a> {
     rows: &'a mut [u8],
     statuses: &'a mut [u8],
     row_bytes: usize,
+    /// The group's number in the pull.
+    number: usize,
+    /// Where `rows` begins in the answer.
+    offset: usize,
+    on_disk: &'a mut Option<Box<RowReads>>,
 }
 
 fn read_group(
@@ -282,9 +318,10 @@ fn read_group(
         _ => places(rules, shard, part.keys, &mut scratch.places)?,
     };
     let mut read = match source {
-        Source::Sealed(sealed) => match places {
-            Some(locals) => sealed.read_batch(locals, part.rows, part.statuses),
-            None => sealed.read_batch(part.keys, part.rows, part.statuses),
+        Source::Sealed(sealed) => match (sealed.disk(), places) {
+            (Some(disk), _) => Ok(locate_on_disk(rules, disk, &mut part, places)),
+            (None, Some(locals)) => sealed.read_batch(locals, part.rows, part.statuses),
+            (None, None) => sealed.read_batch(part.keys, part.rows, part.statuses),
         }
         .map_err(|error| read_refused(&error, shard))?,
         Source::Mutable(mutable) => {
@@ -309,6 +346,30 @@ fn read_group(
         read = pad(padding, &mut part, read);
     }
     Ok(read)
+}
+
+/// Sets the status of each key of a shard on disk, and notes the rows that are to be read.
+fn locate_on_disk(
+    rules: &TableRules,
+    disk: &Arc<DiskRows>,
+    part: &mut GroupReply<'_>,
+    locals: Option<&Vec<u64>>,
+) -> BatchOutcome {
+    let mut found = 0;
+    part.statuses.fill(Status::Missing as u8);
+    // A stored row of the padding key must not replace its zeros later.
+    let keys = part.keys.iter().enumerate();
+    let keys = keys.filter(|(_, key)| Some(key.get()) != rules.padding_key);
+    let rows = keys.filter_map(|(at, key)| {
+        let slot = disk.locate(locals.map_or(key.get(), |locals| locals[at]))?;
+        part.statuses[at] = Status::Found as u8;
+        found += 1;
+        Some((slot, part.offset + at * part.row_bytes))
+    });
+    let reads = part.on_disk.get_or_insert_default();
+    reads.add(disk, part.number, rows);
+    let missing = part.keys.len() - found;
+    BatchOutcome { found, missing }
 }
 
 /// Checks that the keys belong to the shard. For a dense table, returns their local row numbers.

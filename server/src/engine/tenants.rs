@@ -15,6 +15,7 @@ use mneme_proto::tenant::{
     TenantUsage, Traffic,
 };
 use prometheus_client::metrics::counter::Atomic;
+use tokio::sync::Semaphore;
 
 use super::Engine;
 use super::rates::TokenBucket;
@@ -22,7 +23,8 @@ use super::replies::Replies;
 use crate::contention::{Striped, lock};
 use crate::gate::Share;
 use crate::limits::{
-    LOG_SHARED_BYTES, RATE_HOLD_MAX, REPLY_BYTES_MAX, TENANT_ACTIVE, TENANT_REPORTS_APART,
+    DISK_THREADS_PER_TENANT, LOG_SHARED_BYTES, RATE_HOLD_MAX, REPLY_BYTES_MAX, TENANT_ACTIVE,
+    TENANT_REPORTS_APART,
 };
 use crate::metrics::TenantFigures;
 use crate::tables::quota::{ByteQuota, Claims};
@@ -36,6 +38,8 @@ pub(crate) struct Tenant {
     pub(crate) replies: Arc<Replies>,
     /// Its share of the pushes that wait for the log, which counts while it `has_neighbours`.
     pub(crate) log: Arc<Replies>,
+    /// Its turns at the disk threads, so that its pulls queue behind no other tenant's (I-13).
+    pub(crate) disk_threads: Arc<Semaphore>,
     /// Whether another tenant is active on the node.
     pub(crate) has_neighbours: AtomicBool,
     /// Rows and bytes that were admitted.
@@ -195,6 +199,7 @@ impl Known {
                 _ => Arc::default(),
             },
             log: Arc::default(),
+            disk_threads: Arc::new(Semaphore::new(DISK_THREADS_PER_TENANT)),
             has_neighbours: AtomicBool::new(false),
             served: Default::default(),
             throttled: AtomicU64::new(0),

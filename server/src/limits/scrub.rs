@@ -24,9 +24,6 @@ pub(crate) const SCRUB_REPAIR_WAIT: Duration = Duration::from_secs(10);
 /// The slots whose checksums are compared under one hold of a shard's lock.
 pub(crate) const SCRUB_SLOTS_AT_ONCE: u64 = 256;
 
-/// A file that is written again is fsynced after so many bytes, so that no fsync takes long.
-pub(crate) const SCRUB_SYNC_BYTES: u64 = 64 << 20;
-
 /// How long a node waits for a table's lock before it offers the table's files without it. A task
 /// that writes to a hung disk holds the lock for ever.
 pub(crate) const OFFER_LOCK_WAIT: Duration = Duration::from_millis(300);

@@ -4,6 +4,7 @@
 
 mod tenants;
 
+pub(crate) mod disk;
 mod retention;
 pub(crate) mod scrub;
 

@@ -5,21 +5,18 @@ use std::convert::Infallible;
 use std::fmt::Display;
 use std::path::Path;
 
-use mneme_memory::pool::machine_bytes;
-use mneme_memory::{LoadAs, Pool, PoolSpec, SealedShard};
-use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId, ShardIndex};
+use mneme_proto::ids::{ClusterId, ShardId, ShardIndex};
 use mneme_proto::map::TableState;
 use mneme_proto::records::TableRecord;
 use mneme_proto::schema::Durability;
 use rustc_hash::FxHashMap;
 
 use super::catalogue::Ownership;
-use super::directory::{DataDir, DataError, IncarnationRecord, SealedFile, StoredTable};
+use super::directory::{DataDir, DataError, IncarnationRecord, StoredTable};
 use super::error::NodeError;
 use super::parallel::parallel_map;
-use super::storage::load_error;
-use crate::limits::CHECK_POOL_BYTES;
-use crate::log::{Log, LogError};
+use super::storage::check_version;
+use crate::log::Log;
 
 /// What [`check_directory`] found.
 #[derive(Debug, Clone, Default)]
@@ -184,7 +181,7 @@ impl DirectoryCheck {
         }
     }
 
-    /// Loads each sealed file as a node would, and drops its rows again.
+    /// Checks every byte of each sealed file.
     fn sealed_files(&mut self, table: &StoredTable, cluster: ClusterId) {
         let files: Vec<_> = table.sealed.values().flatten().collect();
         self.shards += files.len();
@@ -193,7 +190,8 @@ impl DirectoryCheck {
                 table: table.table,
                 shard,
             };
-            Ok::<_, Infallible>((shard, verify_sealed(file, cluster, id)))
+            let checked = check_version(&file.path, cluster, id, file.digest, &|_| Ok(()));
+            Ok::<_, Infallible>((shard, checked))
         });
         for (shard, result) in results {
             if let Err(error) = result {
@@ -245,28 +243,5 @@ impl DirectoryCheck {
                 }
             }
         }
-    }
-}
-
-fn verify_sealed(file: &SealedFile, cluster: ClusterId, shard: ShardId) -> Result<(), LogError> {
-    let load = LoadAs {
-        cluster,
-        shard,
-        region: RegionId(1),
-        generation: Generation(1),
-        seed: mneme_host::random(),
-    };
-    // Only the memory of the shard's rows is taken, whatever the pool's limit is.
-    let limit = machine_bytes().unwrap_or(CHECK_POOL_BYTES) / 2;
-    let loaded = Pool::open(PoolSpec::dram(limit))
-        .map_err(Into::into)
-        .and_then(|pool| SealedShard::load(&file.path, &pool, &load));
-    let loaded = loaded.map_err(|error| load_error(&file.path, error))?;
-    match loaded.digests().combined == file.digest {
-        true => Ok(()),
-        false => Err(LogError::invalid(
-            &file.path,
-            "it holds other rows than its name says",
-        )),
     }
 }

@@ -173,7 +173,8 @@ impl Node {
         let catalogue = Arc::new(catalogue);
         let cluster = catalogue.registration.cluster;
         let pools = Arc::clone(&catalogue.pools);
-        let storage = Arc::new(Storage::new(cluster, pools, directory, log, sharing));
+        let disk = Arc::clone(&engine.disk_reads.shared);
+        let storage = Arc::new(Storage::new(cluster, pools, directory, log, sharing, disk));
         let local_copies = LocalCopies::new(catalogue, engine, storage, process.dialer, tables);
         Ok(Arc::new(Self {
             log_threads,
@@ -224,6 +225,7 @@ impl Node {
             };
             tasks.spawn_on(task, background);
         }
+        tasks.spawn_on(Arc::clone(&self.scrubber).mend_blocks(), background);
         tasks.spawn_on(verify_adopted(Arc::clone(&self.local_copies)), background);
         tasks.spawn_on(Arc::clone(&self.catalogue).maintain_sessions(), background);
         tasks.spawn_on(Arc::clone(self).watch_views(), background);

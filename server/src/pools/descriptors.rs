@@ -135,16 +135,21 @@ impl Pools {
         }
     }
 
-    /// The descriptor of a sealed shard.
+    /// The descriptor of a sealed shard. The bytes of one on disk are those of its files.
     #[must_use]
     pub fn describe_sealed(&self, shard: &SealedShard) -> Descriptor {
-        Descriptor {
+        let mut region = Descriptor {
             state: RegionState::Sealed,
             rows: shard.rows(),
             bytes: shard.bytes(),
             digest: shard.digests().combined,
             ..self.region(&shard.header(), shard.pool())
+        };
+        if let Some(disk) = shard.disk() {
+            region.medium = self.pools.len() as u16;
+            region.bytes = disk.file_bytes() + shard.ids().bytes();
         }
+        region
     }
 
     fn region(&self, header: &RegionHeader, pool: &Arc<Pool>) -> Descriptor {

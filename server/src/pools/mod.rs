@@ -20,7 +20,7 @@ pub use record::{PoolRecord, ShardPools};
 #[derive(Debug)]
 pub struct Pools {
     pools: Vec<Arc<Pool>>,
-    /// The description of each pool, in the same order.
+    /// The description of each pool, in the same order, and then that of the disk.
     media: Vec<Medium>,
 }
 
@@ -46,10 +46,10 @@ impl Pools {
             }
         }
         let medium = |pool| descriptors::medium(pool, cluster, address, host);
-        Ok(Self {
-            pools: pools.to_vec(),
-            media: pools.iter().map(medium).collect::<Result<_, _>>()?,
-        })
+        let mut media: Vec<_> = pools.iter().map(medium).collect::<Result<_, _>>()?;
+        media.extend(media.first().map(Medium::to_disk));
+        let pools = pools.to_vec();
+        Ok(Self { pools, media })
     }
 
     /// Iterates over the pools.
@@ -63,7 +63,7 @@ impl Pools {
             .unwrap_or(0) as u16
     }
 
-    /// For each pool, the properties and paths that all its regions share.
+    /// For each pool and for the disk, the properties and paths that all its regions share.
     #[must_use]
     pub fn media(&self) -> &[Medium] {
         &self.media

@@ -262,11 +262,11 @@ impl<B: Background> Service<B> {
             Err(full) if bytes_left.is_some() => return Err(full),
             Err(_) => own.tenant.replies.reserve(layout.bytes).await?,
         };
-        let scheduler = context.scheduler.get();
+        let turns = (&*own.tenant, context.scheduler.get());
         let pulling =
             self.engine
-                .pull_in_turns(&table, &view, layout, permit, &self.scratch, scheduler);
-        let body = pulling.await;
+                .pull_in_turns(&table, &view, layout, permit, &self.scratch, turns);
+        let body = pulling.await?;
         self.count_pull(context.caller, &table, &view);
         Ok(Answer::new(FrameKind::Pulled, body))
     }

@@ -55,6 +55,10 @@ pub struct TableRules {
     pub age_resets: u32,
     /// Whether a restore is filling the table. No row is pulled or removed meanwhile.
     pub is_restoring: bool,
+    /// Whether sealed versions are served from their files.
+    pub(crate) on_disk: bool,
+    /// Whether the previous version is.
+    pub(crate) previous_on_disk: bool,
     optimizer: Optimizer,
     key_type: KeyType,
 }
@@ -90,6 +94,8 @@ impl TableRules {
             retention: options.retention,
             age_resets: options.age_resets,
             is_restoring: options.restoring,
+            on_disk: options.on_disk,
+            previous_on_disk: options.previous_on_disk,
             optimizer: spec.optimizer,
             key_type: spec.key_type,
         }
@@ -106,6 +112,8 @@ impl TableRules {
         self.seed == options.row_seed_of(self.table, spec)
             && (self.retention, self.age_resets) == (options.retention, options.age_resets)
             && self.is_restoring == options.restoring
+            && self.on_disk == options.on_disk
+            && self.previous_on_disk == options.previous_on_disk
     }
 
     /// Whether a key without a row must have been pushed before to get one from a push of `mode`.

@@ -190,6 +190,12 @@ fn viewed<'a>(
     let set = set.filter(|_| table.rules.dense.is_some());
     let sealed = set.and_then(|set| set.get(&shard));
     let sealed = sealed.ok_or_else(|| refused(format!("'{name}' is not sealed and dense")))?;
+    if sealed.disk().is_some() {
+        return Err(refused(format!(
+            "'{name}' is served from disk: pull its rows, or load it into memory with `mneme table \
+             set {name} --tier auto --wait`"
+        )));
+    }
     let pool = sealed.pool().spec();
     if !viewer.is_local {
         return Ok(pool.coherence().reaches_hosts(true).then_some(sealed));

@@ -181,7 +181,7 @@ impl Lane {
                     "shard {shard} has changed its primary or moved to another node, or the table \
                      was dropped, reset or replaced: {TAKE_AGAIN}"
                 )
-            })?;
+            })??;
             return piece(shard, rows, PieceKind::Walked);
         }
         let rows = point.rows;
@@ -199,8 +199,9 @@ impl Lane {
         )
     }
 
-    /// Reads a batch from the shard's slots. Returns `None` if its rows are no longer served here.
-    fn walk(&self, table: &Table, point: &mut Point) -> Option<RowBatch> {
+    /// Reads a batch from the shard's slots. Returns `None` if its rows are no longer served here,
+    /// and an error if they are in a bad block on disk.
+    fn walk(&self, table: &Table, point: &mut Point) -> Option<Result<RowBatch, String>> {
         let mut batch = RowBatch::default();
         let most = SNAPSHOT_CHUNK_BYTES + self.shape.record_bytes();
         let all = (point.rows as usize).saturating_mul(self.shape.record_bytes());
@@ -211,19 +212,25 @@ impl Lane {
             while !point.is_walked && !batch.is_full() {
                 point.is_walked = mutable.core().unlogged().walk(&self.saved, &mut batch)?;
             }
-            return Some(batch);
+            return Some(Ok(batch));
         }
         let sealed = table.sealed.get(&self.generation)?.get(&point.shard)?;
-        for (place, row) in sealed.iter_from(point.cursor) {
-            let key = table.rules.key_of(point.shard.0, place);
-            batch.push(key, row, &[], sealed.ids().get(place));
-            if batch.is_full() {
-                break;
+        let rows_max = most / (self.shape.record_bytes() + size_of::<u64>()) + 1;
+        let walked = sealed.each_from(point.cursor, rows_max, |place, row| {
+            if !batch.is_full() {
+                let key = table.rules.key_of(point.shard.0, place);
+                batch.push(key, row, &[], sealed.ids().get(place));
             }
-        }
+        });
         point.cursor += batch.keys.len() as u64;
         point.is_walked = !batch.is_full();
-        Some(batch)
+        Some(walked.map(|_| batch).map_err(|bad| {
+            let refusal = table.bad_block(point.shard.0, &bad);
+            match bad.is_lasting {
+                true => refusal.to_string(),
+                false => format!("{refusal}: {TAKE_AGAIN}"),
+            }
+        }))
     }
 
     /// Notes that the node writes the lane. Returns false if it has done so before.

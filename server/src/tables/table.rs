@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use mneme_memory::SealedShard;
+use mneme_memory::sealed::disk::BadBlock;
 use mneme_proto::ids::{Epoch, Generation, Incarnation, ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::{LOADING_REMEDY, TableState};
 use mneme_proto::readable::bytes;
-use mneme_proto::refusal::{POOL_BYTES, Refusal};
+use mneme_proto::refusal::{OUT_OF_SERVICE, POOL_BYTES, Refusal};
 use mneme_proto::retention::RetentionReport;
 use mneme_proto::schema::TableSpec;
 
@@ -224,6 +225,11 @@ impl Table {
         !self.is_sealed() && !self.loading
     }
 
+    /// Whether the rows of a sealed version belong on disk, and not in memory.
+    pub(crate) fn keeps_on_disk(&self, generation: TableGeneration) -> bool {
+        self.rules.on_disk || self.rules.previous_on_disk && generation == self.previous
+    }
+
     /// Whether the node knows this generation. If not, the request may come from a newer map than
     /// the node's.
     #[must_use]
@@ -338,6 +344,19 @@ impl Table {
         let why = match &place.outage {
             Some(outage) => self.outage_line(shard, outage),
             None => format!("shard {shard} of '{name}' is being made"),
+        };
+        Refusal::Unavailable { why }
+    }
+
+    /// The refusal of a read that has met a bad block. Clients repeat it while that is mended.
+    pub(crate) fn bad_block(&self, shard: u32, bad: &BadBlock) -> Refusal {
+        let name = &self.spec.full_name();
+        let why = match bad.is_lasting {
+            false => format!("shard {shard} of '{name}': {bad}, and is being mended"),
+            true => format!(
+                "some rows of shard {shard} of '{name}' are {OUT_OF_SERVICE}: {bad}, and no other \
+                 copy has replaced it: put the node's file back, or import the table again"
+            ),
         };
         Refusal::Unavailable { why }
     }

@@ -13,9 +13,10 @@
 //! DIR/tables/ID/mutable                     mutable shards held: pushed to or not, and journals
 //! DIR/tables/ID/pools                       each shard's pool, where the node has several
 //! DIR/tables/ID/sealed/GENERATION/SHARD.DIGEST   a sealed shard's rows
+//! DIR/tables/ID/sealed/GENERATION/SHARD.DIGEST.sums   its blocks' checksums, if served from disk
 //! DIR/tables/ID/replaced/SHARD.COPY.ROWS    a mutable shard that a version replaced, or a removed
 //!                                           copy
-//! DIR/tables/ID/joining/                    files that are being copied from other nodes
+//! DIR/tables/ID/joining/                    files that are being copied or loaded
 //! DIR/wal/                                  the write-ahead log and checkpoints: see `log`
 //! DIR/aside/ID                              a table whose files the catalogue cannot explain
 //! DIR/aside/wal/                            a copy of the log, with the mutable rows of these
@@ -382,8 +383,7 @@ impl DataDir {
         dir.join(format!("{shard}.{digest:016x}"))
     }
 
-    /// Returns the folder for a table's files that are being copied from other nodes, and creates
-    /// it.
+    /// Returns the folder for a table's files that are being copied or loaded, and creates it.
     pub(crate) fn joining_folder(&self, table: TableId) -> Result<PathBuf, DataError> {
         let folder = self.table_dir(table).join("joining");
         make_dir(&folder).map(|()| folder)

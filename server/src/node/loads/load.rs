@@ -33,13 +33,12 @@ impl Loads {
         shards: Vec<(ShardIndex, u64)>,
     ) -> Result<NodeResponse, Refusal> {
         self.catalogue.check_allocates()?;
-        let mut table = self.local_copies.table(table).await?;
-        let is_here = |shard: &ShardIndex| table.knows_epoch(shard.0, 0);
-        if !shards.iter().all(|(shard, _)| is_here(shard)) {
-            // This node may just have been chosen to stand in for a dead one.
-            table = self.local_copies.refresh(table.id).await?;
-        }
-        self.check_resources(shards.len())?;
+        // The node may just have been chosen to stand in for a dead one, and the table's tier or
+        // version may just have changed.
+        self.local_copies.refresh(table).await?;
+        self.local_copies.move_versions_to_disk(table).await;
+        let table = self.local_copies.table(table).await?;
+        self.check_resources(shards.len() * (1 + usize::from(table.rules.on_disk)))?;
         self.check_load(&table, generation).await?;
         if self.finished_replicas(&table, generation).await.is_some() {
             return Err(conflict(generation, FINISHED));
@@ -67,15 +66,12 @@ impl Loads {
         let specs = shards.into_iter().map(spec);
         let build = |(shard, spec)| {
             let builder = yielding::scope(|| maker.builder(&spec));
-            builder
-                .map(|b| (shard, Mutex::new(Some(b))))
-                .map_err(|error| refusal_of(&error))
+            builder.map(|builder| (shard, Mutex::new(Some(builder))))
         };
         // Clearing pages takes most of a load's time, so shards are built in parallel. With several
-        // pools they are built in turn, because each choice of a pool depends on the previous
-        // allocations.
+        // pools or on disk they are built in turn, because each depends on the room that is left.
         let shards = block_in_place(|| match maker.choice.count() {
-            1 => parallel_map(specs, build),
+            1 if !table.rules.on_disk => parallel_map(specs, build),
             _ => specs.map(build).collect(),
         })?;
         let shards = shards.into_iter().collect();

@@ -50,6 +50,9 @@ fn seal_refused(error: &SealError) -> Refusal {
         SealError::OutOfRange { .. } | SealError::Shape { .. } => Refusal::Malformed {
             why: error.to_string(),
         },
+        SealError::Disk(_) => Refusal::Internal {
+            why: error.to_string(),
+        },
         SealError::Incomplete { .. } | SealError::DuplicateKey { .. } => Refusal::Conflict {
             what: "the load".into(),
             why: error.to_string(),

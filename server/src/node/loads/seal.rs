@@ -76,7 +76,7 @@ impl Loads {
             let shard: &Arc<MutableShard> = shard;
             let rows = shard.core().rows().len();
             let spec = maker.sealed_spec(index, rows, &mut numbers);
-            let builder = maker.builder(&spec).map_err(|error| refusal_of(&error))?;
+            let builder = maker.builder(&spec)?;
             Ok((index, shard, spec.keyed, builder))
         };
         let copy = |(index, shard, keyed, mut builder): (_, &Arc<MutableShard>, _, _)| {

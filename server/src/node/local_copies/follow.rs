@@ -103,7 +103,7 @@ impl LocalCopies {
         held.revision = map.revision;
         let table = self.catalogue.serve(Arc::new(table), map.revision);
         self.replication.follow(&table);
-        if table.regions_from.0 > 0 || table.spec.tier != TierChoice::Auto {
+        if table.is_sealed() || table.regions_from.0 > 0 || table.spec.tier != TierChoice::Auto {
             self.relocation_due.notify_one();
         }
         table.allowance.recount();
@@ -310,8 +310,8 @@ fn bytes_needed(table: &Table, held: &HeldTable) -> u64 {
     rows * (table.rules.row_bytes + table.rules.state_bytes) as u64
 }
 
-/// The most region numbers that creating and loading the table may need: two per shard and two per
-/// file.
+/// The most region numbers that creating and loading the table may need: two per shard and three
+/// per file.
 fn numbers_needed(table: &Table, held: &HeldTable) -> u64 {
     let shards = table.places.iter().filter(|place| place.mine).count();
     let mutable = if table.is_mutable() {
@@ -326,7 +326,7 @@ fn numbers_needed(table: &Table, held: &HeldTable) -> u64 {
             .is_some_and(|p| p.began != mutable.began)
     });
     let files: usize = held.files.values().map(BTreeMap::len).sum();
-    // A file may need two numbers: one for trying to adopt a kept region, and one for loading the
-    // file if that region is unusable.
-    (2 * (mutable + replaced.count() + files)) as u64
+    // A file may need a number for each attempt: to adopt a kept region, to load the file, and to
+    // open it on disk.
+    (2 * (mutable + replaced.count()) + 3 * files) as u64
 }

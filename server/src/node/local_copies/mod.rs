@@ -68,6 +68,8 @@ pub(crate) struct LocalCopies {
     unwritten: Mutex<BTreeSet<TableId>>,
     /// Notified when a table may have rows that need new regions.
     relocation_due: Notify,
+    /// Locked while a sealed shard gets a new region, which a load may ask for too.
+    relocating_sealed: tokio::sync::Mutex<()>,
 }
 
 impl LocalCopies {
@@ -85,6 +87,7 @@ impl LocalCopies {
         Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             relocation_due: Notify::new(),
+            relocating_sealed: tokio::sync::Mutex::default(),
             replication: Replication::new(
                 Arc::clone(&engine),
                 Arc::clone(&catalogue),

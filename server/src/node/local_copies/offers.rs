@@ -55,7 +55,7 @@ impl Origin {
 
     fn bytes(&self) -> Result<u64, Refusal> {
         let bytes = match self {
-            Self::Memory(rows, image) => rows.upgrade().map(|rows| image.bytes(&rows)),
+            Self::Memory(_, image) => Some(image.bytes()),
             Self::Disk(path) => unless_damaged(path, path.metadata())?.map(|found| found.len()),
         };
         Ok(bytes.unwrap_or(MISSING_BYTES))
@@ -65,8 +65,8 @@ impl Origin {
     fn read(&self, offset: u64, bytes_max: usize) -> Result<Option<Vec<u8>>, Refusal> {
         match self {
             Self::Memory(rows, image) => {
-                let piece = |rows: Arc<_>| image.piece(&rows, offset, bytes_max).to_vec();
-                Ok(rows.upgrade().map(piece))
+                let piece = |rows: Arc<_>| image.piece(&rows, offset, bytes_max).map(Vec::from);
+                Ok(rows.upgrade().map(piece).map(Result::unwrap_or_default))
             }
             Self::Disk(path) => {
                 let mut bytes = vec![0; bytes_max];
@@ -186,6 +186,8 @@ impl LocalCopies {
         let on_disk = |file| Origin::Disk(self.path_of(id, shard, file));
         let version = |(generation, digest, rows): (_, _, Option<Arc<SealedShard>>)| {
             let file = ShardFile::Version { generation, digest };
+            // The reader checks a file's blocks itself, and may need those beside a bad one.
+            let rows = rows.filter(|rows| rows.disk().is_none());
             let in_memory = |rows: Arc<SealedShard>| {
                 Some(Origin::Memory(Arc::downgrade(&rows), rows.checked_image()?))
             };

@@ -1,5 +1,6 @@
 //! Gives shards new regions on this node: in their table's tier, without the gaps of deleted rows,
-//! and out of reach of clients that have mapped the old ones.
+//! and out of reach of clients that have mapped the old ones. Sealed shards also move between
+//! memory and the disk in this way.
 //!
 //! One shard moves at a time, so the node needs free memory for its largest shard only. The old
 //! region is drained like that of a dropped shard before its memory is released (I-6).
@@ -9,8 +10,10 @@ use std::sync::Arc;
 
 use mneme_host::blocking::block_in_place;
 use mneme_host::clock;
+use mneme_host::yielding;
 use mneme_memory::plan::mutable_stride;
-use mneme_memory::{MutableWriter, Pool};
+use mneme_memory::sealed::disk::checksum_path;
+use mneme_memory::{MutableWriter, Pool, SealedShard};
 use mneme_proto::ids::{Generation, ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::TierChoice;
 use mneme_proto::moves::is_outdated;
@@ -42,6 +45,16 @@ fn check_room(table: &Table, store: &MutableWriter, rows: u64) -> Result<(), Ref
     let free = bytes(free);
     let why = format!("a second copy of a shard needs {needed}, and {free} are free: add memory");
     Err(Refusal::Unavailable { why })
+}
+
+/// A sealed shard that is to be loaded or opened anew.
+#[derive(Clone, Copy)]
+struct SealedMove {
+    generation: TableGeneration,
+    index: ShardIndex,
+    digest: u64,
+    from_disk: bool,
+    to_disk: bool,
 }
 
 impl LocalCopies {
@@ -76,21 +89,48 @@ impl LocalCopies {
         self.is_misplaced(table, shard.generation, shard.core().rows().pool())
     }
 
+    /// A sealed shard that needs a new region. Those that belong on disk come first, because the
+    /// others may need their memory.
+    fn misplaced_sealed(&self, table: &Table) -> Option<SealedMove> {
+        let is_misplaced = |shard: &SealedShard, to_disk: bool| match shard.disk() {
+            Some(_) => !to_disk || is_outdated(shard.header().generation, table.regions_from),
+            None => to_disk || self.is_misplaced(table, shard.header().generation, shard.pool()),
+        };
+        let moves = table.sealed.iter().filter_map(|(&generation, set)| {
+            let to_disk = table.keeps_on_disk(generation);
+            let (&index, shard) = set.iter().find(|(_, shard)| is_misplaced(shard, to_disk))?;
+            Some(SealedMove {
+                generation,
+                index,
+                digest: shard.digests().combined,
+                from_disk: shard.disk().is_some(),
+                to_disk,
+            })
+        });
+        moves.max_by_key(|found| (found.to_disk, found.generation == table.generation))
+    }
+
+    /// Frees the memory of a table's versions that belong on disk, for a load that may need it. A
+    /// failure is left to [`LocalCopies::relocate`], which reports it.
+    pub(crate) async fn move_versions_to_disk(&self, id: TableId) {
+        let is_due = |table: Arc<Table>| {
+            !table.rules.on_disk && self.misplaced_sealed(&table).is_some_and(|m| m.to_disk)
+        };
+        while self.engine.tables.get(id).is_some_and(is_due) {
+            if self.relocate_sealed(id).await.is_err() {
+                return;
+            }
+        }
+    }
+
     async fn relocate_table(&self, id: TableId) -> Result<(), Refusal> {
         while let Some(table) = self.engine.tables.get(id) {
-            if table.regions_from.0 == 0 && table.spec.tier == TierChoice::Auto {
-                break;
-            }
+            let may_move = table.regions_from.0 > 0 || table.spec.tier != TierChoice::Auto;
             let mutable = table
                 .shards()
-                .find(|(_, s)| self.is_shard_misplaced(&table, s));
+                .find(|(_, s)| may_move && self.is_shard_misplaced(&table, s));
             let mutable = mutable.map(|(index, shard)| (index, Arc::clone(shard)));
-            let sealed = table.sealed.iter().find_map(|(generation, set)| {
-                let mut shards = set.iter();
-                let (index, shard) = shards
-                    .find(|(_, s)| self.is_misplaced(&table, s.header().generation, s.pool()))?;
-                Some((*generation, *index, shard.digests().combined))
-            });
+            let sealed = self.misplaced_sealed(&table);
             if mutable.is_none() && sealed.is_none() {
                 break;
             }
@@ -98,9 +138,10 @@ impl LocalCopies {
             let table = without_rows(&served);
             drop(served);
             // The memory of the last shard may be needed for this one.
-            self.storage
-                .wait_for_memory(&table, self.largest_shard(id))
-                .await;
+            if !sealed.is_some_and(|sealed| sealed.to_disk) {
+                let bytes = self.largest_shard(id);
+                self.storage.wait_for_memory(&table, bytes).await;
+            }
             self.catalogue.skip_numbers_below(table.regions_from).await;
             if let Some((index, shard)) = mutable {
                 let relocated = self.relocate_mutable(&table, index, &shard).await;
@@ -108,14 +149,14 @@ impl LocalCopies {
                 let left = shard.core().unlogged().end_relocation();
                 block_in_place(|| drop(left));
                 relocated?;
-            } else if let Some(sealed) = sealed {
-                self.relocate_sealed(&table, sealed).await?;
+            } else {
+                self.relocate_sealed(id).await?;
             }
         }
         Ok(())
     }
 
-    /// The memory of the table's largest shard on this node.
+    /// The memory that the table's largest shard on this node needs.
     fn largest_shard(&self, id: TableId) -> u64 {
         let table = self.engine.tables.get(id);
         let mutable = table
@@ -126,10 +167,8 @@ impl LocalCopies {
             .iter()
             .flat_map(|t| t.sealed.values())
             .flat_map(|set| set.values());
-        mutable
-            .chain(sealed.map(|shard| shard.bytes()))
-            .max()
-            .unwrap_or(0)
+        let sealed = sealed.map(|s| s.disk().map_or(s.bytes(), |disk| disk.file_bytes()));
+        mutable.chain(sealed).max().unwrap_or(0)
     }
 
     async fn relocate_mutable(
@@ -248,12 +287,18 @@ impl LocalCopies {
         table
     }
 
-    /// Loads a sealed shard from its file again.
-    async fn relocate_sealed(
-        &self,
-        table: &Table,
-        (generation, index, digest): (TableGeneration, ShardIndex, u64),
-    ) -> Result<(), Refusal> {
+    /// Loads or opens the file of the table's next misplaced sealed shard, if it has one.
+    async fn relocate_sealed(&self, id: TableId) -> Result<(), Refusal> {
+        let turn = self.relocating_sealed.lock().await;
+        let find = |table: Arc<Table>| Some((self.misplaced_sealed(&table)?, without_rows(&table)));
+        let Some((found, table)) = self.engine.tables.get(id).and_then(find) else {
+            return Ok(());
+        };
+        let SealedMove {
+            generation, index, ..
+        } = found;
+        let digest = found.digest;
+        self.catalogue.skip_numbers_below(table.regions_from).await;
         let cell = self.table_cell(table.id);
         let began = clock::now();
         let mut numbers = self.catalogue.numbers(1).await?;
@@ -267,8 +312,21 @@ impl LocalCopies {
             .directory
             .sealed_file(table.id, generation, index, digest);
         let file = SealedFile { digest, path };
-        let loaded = block_in_place(|| maker.load((generation, index), &file, &mut numbers));
-        let loaded = loaded.map_err(|error| load_error(&file.path, error))?;
+        // A shard that was never on disk has none.
+        let remove_checksums = || drop(std::fs::remove_file(checksum_path(&file.path)));
+        if !found.from_disk {
+            // Making them anew checks the whole file, before the rows in memory are given up.
+            block_in_place(remove_checksums);
+        }
+        let load = || maker.load((generation, index), &file, found.to_disk, &mut numbers);
+        let loaded = block_in_place(|| yielding::scope(load));
+        let loaded = loaded.map_err(|error| match load_error(&file.path, error) {
+            error if error.is_damage() => {
+                let why = format!("{error}: run `mneme table scrub {}`", table.rules.name);
+                Refusal::Unavailable { why }
+            }
+            error => error.into(),
+        })?;
         let pause = self.engine.pacer.receive(loaded.bytes() as usize, began);
 
         let mut held = cell.lock().await;
@@ -277,6 +335,7 @@ impl LocalCopies {
             .get_mut(&generation)
             .filter(|set| set.contains_key(&index));
         let (Some(set), Some(served)) = (own, self.engine.tables.get(table.id)) else {
+            block_in_place(remove_checksums);
             return Err(Refusal::NotServed { shard: index });
         };
         let old = set.insert(index, loaded);
@@ -287,7 +346,7 @@ impl LocalCopies {
         let old = Dropped::Sealed(old.expect("the set has the shard"));
         let table = self.serve_relocated(table, &mut held, old);
         self.report(&table, &mut held, &Failures::new()).await?;
-        drop((held, table, served));
+        drop((held, table, served, turn));
         sleep_until((began + pause).into()).await;
         Ok(())
     }

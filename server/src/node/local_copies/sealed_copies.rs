@@ -7,7 +7,7 @@
 #![allow(missing_docs)]
 
 use std::fmt;
-use std::io::Write;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +17,10 @@ use mneme_host::blocking::block_in_place;
 use mneme_host::clock;
 use mneme_host::disk;
 use mneme_memory::SealedShard;
+use mneme_memory::sealed::disk::checksum_path;
 use mneme_net::private;
 use mneme_proto::codec;
-use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration, TableId};
+use mneme_proto::ids::{Epoch, ShardId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::moves::MoveEnd;
 use mneme_proto::refusal::Refusal;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -72,6 +73,8 @@ impl ShardFile {
     }
 }
 
+const NO_OTHER_COPY: &str = "no other copy has it";
+
 /// The length with which a [`FileList`] names a file that is missing.
 pub(super) const MISSING_BYTES: u64 = 1;
 
@@ -107,6 +110,7 @@ impl Temporary {
 impl Drop for Temporary {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.0);
+        let _ = std::fs::remove_file(checksum_path(&self.0));
     }
 }
 
@@ -272,15 +276,9 @@ impl LocalCopies {
         progress: &(dyn Fn(u64) + Sync),
         check: &(dyn Fn(ShardFile) -> Result<(), LogError> + Sync),
     ) -> Result<ShardFile, String> {
-        let map = self.catalogue.map_of(id).await.map_err(|e| e.to_string())?;
-        let entry = &map.shards[shard.0 as usize];
-        let nodes = map
-            .live_copies(entry)
-            .map(|copy| &map.nodes[copy.node as usize]);
-        let others = nodes.filter(|node| node.node != self.catalogue.registration.node);
-        let sources: Vec<_> = others.map(|node| peer(node, false)).collect();
-        let set = (shard, entry.epoch);
-        let mut failure = "no other copy has it".to_owned();
+        let (sources, epoch) = self.other_copies(id, shard).await?;
+        let set = (shard, epoch);
+        let mut failure = NO_OTHER_COPY.to_owned();
         for source in &sources {
             let fetched = async {
                 let mut files = self.list_of(id, set, source).await?.files.into_iter();
@@ -300,6 +298,50 @@ impl LocalCopies {
             }
         }
         Err(failure)
+    }
+
+    /// Offers `accept` the bytes of a file from `offset` on, of one other copy after the other,
+    /// until it takes them.
+    ///
+    /// # Errors
+    /// Why no copy has given them.
+    pub(crate) async fn fetch_piece(
+        &self,
+        ShardId { table, shard }: ShardId,
+        file: ShardFile,
+        offset: u64,
+        accept: &(dyn Fn(&[u8]) -> io::Result<bool> + Sync),
+    ) -> Result<(), String> {
+        let (sources, epoch) = self.other_copies(table, shard).await?;
+        let read = Some((file, offset));
+        let request = FileRequest { shard, epoch, read };
+        let mut failure = NO_OTHER_COPY.to_owned();
+        for source in &sources {
+            let answer = self.ask_source(table, source, &request).await;
+            // Pulls wait for this piece, so the pause that precedes its bytes is not kept.
+            match answer.map(|answer| accept(answer.get(size_of::<u64>()..).unwrap_or_default())) {
+                Ok(Ok(true)) => return Ok(()),
+                Ok(Ok(false)) => {}
+                Ok(Err(error)) => return Err(format!("the file cannot be written: {error}")),
+                Err(refusal) => failure = refusal.to_string(),
+            }
+        }
+        Err(failure)
+    }
+
+    /// The other live copies of a shard, and the shard's epoch.
+    async fn other_copies(
+        &self,
+        id: TableId,
+        shard: ShardIndex,
+    ) -> Result<(Vec<Peer>, Epoch), String> {
+        let map = self.catalogue.map_of(id).await.map_err(|e| e.to_string())?;
+        let entry = &map.shards[shard.0 as usize];
+        let nodes = map
+            .live_copies(entry)
+            .map(|copy| &map.nodes[copy.node as usize]);
+        let others = nodes.filter(|node| node.node != self.catalogue.registration.node);
+        Ok((others.map(|node| peer(node, false)).collect(), entry.epoch))
     }
 
     async fn ask_source(
@@ -389,7 +431,8 @@ impl LocalCopies {
         block_in_place(|| self.storage.directory.joining_folder(table)).map_err(internal)
     }
 
-    /// Checks every byte of a file. A version is loaded into memory for that.
+    /// Checks every byte of a file. A version is loaded into memory for that, or gets the
+    /// checksums of its blocks.
     async fn check_file(
         &self,
         table: &Table,
@@ -407,7 +450,9 @@ impl LocalCopies {
             digest,
             path: path.clone(),
         };
-        let loaded = block_in_place(|| maker.load((generation, shard), &stored, &mut numbers));
+        let on_disk = table.keeps_on_disk(generation);
+        let loaded =
+            block_in_place(|| maker.load((generation, shard), &stored, on_disk, &mut numbers));
         Ok(match loaded {
             Ok(loaded) if loaded.digests().combined == digest => Ok(Some(loaded)),
             Ok(_) => Err(LogError::invalid(
@@ -449,7 +494,12 @@ impl LocalCopies {
                         .map(|folder| folder.join(own.name(shard)))
                 }
             };
-            block_in_place(|| DataDir::install_file(&temporary.0, &path?)).map_err(internal)?;
+            let path = path.map_err(internal)?;
+            block_in_place(|| {
+                // Only a shard on disk has this file, and a start makes it again if it is missing.
+                let _ = std::fs::rename(checksum_path(&temporary.0), checksum_path(&path));
+                DataDir::install_file(&temporary.0, &path).map_err(internal)
+            })?;
         }
         if has_mutable {
             let record = MutableRecord {

@@ -1,15 +1,13 @@
 //! The files that a node should have of a table, and the check of each.
 
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use mneme_memory::SealedShard;
 use mneme_proto::ids::{ShardId, ShardIndex, TableId};
 
 use super::{Pass, Scrubber};
 use crate::log::{JournalId, Log, LogError};
 use crate::node::local_copies::{Part, ShardFile};
-use crate::node::storage::{HeldTable, load_error};
+use crate::node::storage::{HeldTable, check_version};
 
 /// A file that the node should have.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,7 +103,8 @@ impl Scrubber {
         };
         match file.kind {
             Kind::Sealed(ShardFile::Version { digest, .. }) => {
-                self.check_version(path, ShardId { table, shard }, digest, &between)
+                let cluster = self.local_copies.storage.cluster;
+                check_version(path, cluster, ShardId { table, shard }, digest, &between)
             }
             Kind::Sealed(ShardFile::Replaced { .. }) | Kind::Removed => {
                 Log::scrub_standalone(path, &mut between)
@@ -115,25 +114,6 @@ impl Scrubber {
                 let log = &self.local_copies.storage.log;
                 log.scrub_checkpoint(journal, &mut between)
             }
-        }
-    }
-
-    fn check_version(
-        &self,
-        path: &Path,
-        shard: ShardId,
-        digest: u64,
-        between: &dyn Fn(u64) -> Result<(), LogError>,
-    ) -> Result<(), LogError> {
-        let between = |bytes| between(bytes).map_err(io::Error::other);
-        let found =
-            SealedShard::check_file(path, (self.local_copies.storage.cluster, shard), &between);
-        match found.map_err(|error| load_error(path, error))? == digest {
-            true => Ok(()),
-            false => Err(LogError::invalid(
-                path,
-                "it holds other rows than its name says",
-            )),
         }
     }
 }

@@ -3,7 +3,9 @@
 //! A check sets the file's modification time, and a file is due when that time is older than the
 //! interval. The schedule thus survives restarts, file by file, and a new file waits a whole
 //! interval. `files` lists and checks the files, and `rewrite` replaces the damaged ones.
+//! `blocks` mends the files that rows are served from.
 
+mod blocks;
 mod files;
 mod rewrite;
 

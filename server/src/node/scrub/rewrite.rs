@@ -4,8 +4,6 @@
 //! the old one's place under the table's lock, if the table still needs it.
 
 use std::io::{self, Write};
-use std::path::Path;
-use std::sync::Arc;
 
 use mneme_host::blocking::block_in_place;
 use mneme_host::disk;
@@ -13,18 +11,19 @@ use mneme_memory::{FileImage, SealedShard};
 use mneme_net::private;
 use mneme_proto::ids::TableId;
 
+use super::blocks::OnDisk;
 use super::files::{Kind, OwnFile};
 use super::{Pass, Scrubber};
-use crate::limits::{COPY_PIECE_BYTES, SCRUB_SYNC_BYTES};
 use crate::node::directory::{DataDir, DataError, ReplacedFile, SealedFile};
 use crate::node::local_copies::{Part, ShardFile, Temporary};
 use crate::node::storage::{HeldTable, UnverifiedShard};
 use crate::node::verify_sealed::replace_damaged;
 
 const FROM_MEMORY: &str = "memory";
-const FROM_A_COPY: &str = "another copy";
+pub(super) const FROM_A_COPY: &str = "another copy";
+pub(super) const FROM_ITS_ROWS: &str = "its intact rows";
 
-fn line(error: impl std::fmt::Display) -> String {
+pub(super) fn line(error: impl std::fmt::Display) -> String {
     error.to_string()
 }
 
@@ -57,16 +56,22 @@ impl Scrubber {
                 .fetch(table, file, Part::Version(generation), pass)
                 .await;
         };
+        let version = ShardFile::Version { generation, digest };
         if let Some(image) = block_in_place(|| rows.checked_image()) {
-            local_copies.check_room(image.bytes(&rows)).map_err(line)?;
-            let temporary = self.temporary(table, file).await?;
-            let saved = block_in_place(|| self.save(&image, &rows, &temporary.0, pass));
-            saved.map_err(|error| format!("{}: {error}", temporary.0.display()))?;
-            let new = ShardFile::Version { generation, digest };
-            return self
-                .install(table, file, new, &temporary)
-                .await
-                .map(|()| FROM_MEMORY);
+            let save = || self.save(table, file, version, &image, &rows, pass);
+            let Some(on_disk) = OnDisk::of(generation, &rows) else {
+                return save().await.map(|()| FROM_MEMORY);
+            };
+            let origin = match self.mend_all(&on_disk, pass).await {
+                Ok(origin) if block_in_place(|| self.check(table, file, pass)).is_ok() => origin,
+                // The file is deleted, or damaged outside its blocks.
+                Ok(origin) => save().await.map(|()| origin)?,
+                // A block and its checksum may both be bad.
+                Err(_) => self.fetch(table, file, version.part(), pass).await?,
+            };
+            block_in_place(|| rows.reopen(&file.path));
+            rows.disk().inspect(|disk| disk.forget_failures());
+            return Ok(origin);
         }
         let fetched = self
             .fetch(table, file, Part::Version(generation), pass)
@@ -79,29 +84,33 @@ impl Scrubber {
         fetched.map_err(|why| format!("its rows in memory are damaged too, and {why}"))
     }
 
-    /// Writes a version's file from memory.
-    fn save(
+    /// Writes a version's file again from the rows that are served.
+    async fn save(
         &self,
+        table: TableId,
+        old: &OwnFile,
+        version: ShardFile,
         image: &FileImage,
-        rows: &Arc<SealedShard>,
-        path: &Path,
+        rows: &SealedShard,
         pass: Pass,
-    ) -> io::Result<()> {
-        let mut file = private::create(path)?;
-        let mut offset = 0;
-        let mut synced = 0;
-        while offset < image.bytes(rows) {
-            let piece = image.piece(rows, offset, COPY_PIECE_BYTES as usize);
-            file.write_all(piece)?;
-            offset += piece.len() as u64;
-            if offset - synced >= SCRUB_SYNC_BYTES {
-                disk::sync_data(&file)?;
-                synced = offset;
-            }
-            self.pace(piece.len() as u64, pass)
-                .map_err(io::Error::other)?;
-        }
-        disk::sync_all(&file)
+    ) -> Result<(), String> {
+        self.local_copies.check_room(image.bytes()).map_err(line)?;
+        let temporary = self.temporary(table, old).await?;
+        let saved = block_in_place(|| {
+            let mut file = private::create(&temporary.0)?;
+            image.each_piece(rows, |piece, is_due| {
+                file.write_all(piece)?;
+                // One long fsync would look like a stalled scrub.
+                if is_due {
+                    disk::sync_data(&file)?;
+                }
+                self.pace(piece.len() as u64, pass)
+                    .map_err(io::Error::other)
+            })?;
+            disk::sync_all(&file)
+        });
+        saved.map_err(|error| format!("{}: {error}", temporary.0.display()))?;
+        self.install(table, old, version, &temporary).await
     }
 
     /// Replaces a file by that of another copy, and loads it if it is a version that is not in

@@ -5,7 +5,7 @@ use mneme_proto::ids::{ShardIndex, TableGeneration};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{row_hash, state_hash};
 
-use crate::limits::ROWS_PER_COPY;
+use crate::limits::{ROWS_PER_COPY, SCAN_BYTES_MAX};
 use crate::node::parallel::parallel_map;
 use crate::shard::rows::Rows;
 use crate::tables::{Source, Table};
@@ -27,9 +27,15 @@ pub(super) fn of_shards(
             }
         };
         match table.current_source(generation, *shard)? {
-            Source::Sealed(sealed) => sealed
-                .iter()
-                .for_each(|(place, row)| add(&mut sum, place, row, &[])),
+            Source::Sealed(sealed) => {
+                let rows_max = SCAN_BYTES_MAX.div_ceil(sealed.row_bytes() + size_of::<u64>());
+                let mut cursor = Some(0);
+                while let Some(from) = cursor {
+                    let each = |place, row: &[u8]| add(&mut sum, place, row, &[]);
+                    let walked = sealed.each_from(from, rows_max, each);
+                    cursor = walked.map_err(|bad| table.bad_block(shard.0, &bad))?;
+                }
+            }
             Source::Mutable(mutable) => {
                 let mut cursor = Some(0);
                 let mut region = None;

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use mneme_memory::sealed::disk::checksum_path;
 use mneme_proto::ids::{ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
 
@@ -66,6 +67,8 @@ impl Storage {
         paths.extend(unloaded.map(|file| file.path));
         held.unloaded.retain(|(_, shard), _| *shard != index);
         for path in paths {
+            // Only a shard that was on disk has this file.
+            let _ = std::fs::remove_file(checksum_path(&path));
             if let Err(error) = std::fs::remove_file(&path) {
                 tracing::warn!(path = %path.display(), %error, "the file of a moved shard stays");
             }

@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use mneme_host::sync::lock;
+use mneme_memory::sealed::disk::SharedDisk;
 use mneme_proto::ids::{ClusterId, Revision, ShardId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::recovery::CopyPosition;
 use mneme_proto::refusal::Refusal;
@@ -31,7 +32,7 @@ use crate::tables::Table;
 
 pub(crate) use copies::CopyState;
 pub(crate) use held_table::{HeldTable, Join};
-pub(crate) use sealed::load_error;
+pub(crate) use sealed::{check_version, load_error};
 pub(crate) use shard_maker::ShardMaker;
 pub(crate) use unverified::{Unverified, UnverifiedShard};
 
@@ -46,6 +47,7 @@ pub(crate) struct Storage {
     pub(super) log: Arc<Log>,
     /// Keeps the memory of dropped shards until no client can be reading it.
     pub(super) sharing: Arc<SharedRegions>,
+    disk: Arc<SharedDisk>,
     pub(super) unverified: Unverified,
     /// What the catalogue knew of the mutable copies when this process registered.
     pub(super) known_positions: OnceLock<FxHashMap<ShardId, CopyPosition>>,
@@ -60,6 +62,7 @@ impl Storage {
         directory: Arc<DataDir>,
         log: Arc<Log>,
         sharing: Arc<SharedRegions>,
+        disk: Arc<SharedDisk>,
     ) -> Self {
         let unverified = Unverified::default();
         Self {
@@ -68,6 +71,7 @@ impl Storage {
             directory,
             log,
             sharing,
+            disk,
             unverified,
             known_positions: OnceLock::new(),
             log_is_aside: Mutex::default(),
@@ -128,10 +132,8 @@ impl Storage {
         });
         shards.extend(mutable.iter().map(|(shard, pool)| (*shard, pool)));
         for (generation, set) in &held.sealed {
-            shards.extend(
-                set.iter()
-                    .map(|(index, shard)| ((*generation, *index), shard.pool())),
-            );
+            let in_memory = set.iter().filter(|(_, shard)| shard.disk().is_none());
+            shards.extend(in_memory.map(|(index, shard)| ((*generation, *index), shard.pool())));
         }
         let record = self.pools.record(&held.pools, &shards);
         if record != held.pools {

@@ -4,8 +4,9 @@ use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
 
-use mneme_memory::SealedFileError;
-use mneme_proto::ids::{TableGeneration, TableId};
+use mneme_memory::sealed::disk::checksum_path;
+use mneme_memory::{SealedFileError, SealedShard};
+use mneme_proto::ids::{ClusterId, ShardId, TableGeneration, TableId};
 
 use super::{Failures, HeldTable, Storage, UnverifiedShard};
 use crate::log::LogError;
@@ -62,6 +63,7 @@ impl Storage {
         let maker = self
             .shard_maker(&table.spec, &table.rules)
             .by_record(&held.pools);
+        let on_disk = table.keeps_on_disk(generation);
         let mut unread = Vec::new();
         for (shard, file) in held.files.get(&generation).cloned().unwrap_or_default() {
             let is_here = table.places.get(shard.0 as usize).is_some_and(|p| p.mine);
@@ -69,16 +71,22 @@ impl Storage {
             if !is_here || failed.is_some_and(|error| error.is_damage()) {
                 continue;
             }
-            let Some(sealed) = maker.adopt(shard, &file, numbers) else {
-                unread.push((shard, file, numbers.split(1)));
+            let adopted = (!on_disk).then(|| maker.adopt(shard, &file, numbers));
+            let Some(sealed) = adopted.flatten() else {
+                unread.push((shard, file, numbers.split(2)));
                 continue;
             };
             let kept = UnverifiedShard::new(table.id, generation, shard, file, &sealed);
             self.unverified.push(kept);
             held.add_sealed(generation, shard, sealed);
         }
-        let Ok(read) = parallel_map(unread, |(shard, file, mut number)| {
-            let loaded = maker.load((generation, shard), &file, &mut number);
+        let Ok(read) = parallel_map(unread, |(shard, file, mut numbers)| {
+            let mut load = |on_disk| maker.load((generation, shard), &file, on_disk, &mut numbers);
+            let loaded = match load(on_disk) {
+                // A shard that was on its way from the disk to memory goes on serving from there.
+                Err(SealedFileError::Pool(_)) if checksum_path(&file.path).exists() => load(true),
+                loaded => loaded,
+            };
             Ok::<_, Infallible>((shard, loaded.map_err(|error| load_error(&file.path, error))))
         });
         let mut first_new = None;
@@ -151,4 +159,21 @@ pub(crate) fn load_error(path: &Path, error: SealedFileError) -> LogError {
             LogError::invalid(path, line.strip_prefix(&named).unwrap_or(&line))
         }
     }
+}
+
+/// Checks every byte of a version's file. `between` is called with the size of each piece read.
+pub(crate) fn check_version(
+    path: &Path,
+    cluster: ClusterId,
+    shard: ShardId,
+    digest: u64,
+    between: &dyn Fn(u64) -> Result<(), LogError>,
+) -> Result<(), LogError> {
+    let between = |bytes| between(bytes).map_err(std::io::Error::other);
+    let found = SealedShard::check_file(path, (cluster, shard), &between);
+    if found.map_err(|error| load_error(path, error))? != digest {
+        let why = "it holds other rows than its name says";
+        return Err(LogError::invalid(path, why));
+    }
+    Ok(())
 }

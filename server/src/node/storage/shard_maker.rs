@@ -8,7 +8,7 @@ use mneme_memory::{
     LoadAs, MutableKind, MutableSpec, MutableWriter, PlaneLayout, Pool, PoolError, SealedBuilder,
     SealedFileError, SealedShard, SealedSpec, plan,
 };
-use mneme_proto::ids::{ClusterId, Epoch, ShardIndex, TableGeneration};
+use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration};
 use mneme_proto::layout::HEADER_PAGE_BYTES;
 use mneme_proto::limits::DENSE_ROWS_MAX;
 use mneme_proto::refusal::Refusal;
@@ -17,15 +17,16 @@ use mneme_proto::schema::TableSpec;
 use super::Storage;
 use crate::node::catalogue::NumberBlock;
 use crate::node::directory::SealedFile;
-use crate::pools::{PoolChoice, PoolRecord, Pools, ShardPools};
-use crate::shard::Shard;
+use crate::node::error::internal;
+use crate::pools::{PoolChoice, PoolRecord, ShardPools};
+use crate::resources::check_disk_room;
 use crate::shard::rules::TableRules;
+use crate::shard::{Shard, refusal_of};
 use crate::tables::MutableShard;
 
 /// The settings and pools that all shards of a table are created with.
 pub(crate) struct ShardMaker<'a> {
-    cluster: ClusterId,
-    pools: &'a Pools,
+    storage: &'a Storage,
     pub(crate) choice: PoolChoice<'a>,
     recorded: ShardPools<'a>,
     spec: &'a TableSpec,
@@ -39,8 +40,7 @@ impl Storage {
         rules: &'a Arc<TableRules>,
     ) -> ShardMaker<'a> {
         ShardMaker {
-            cluster: self.cluster,
-            pools: &self.pools,
+            storage: self,
             choice: self.pools.choice(spec.tier),
             recorded: ShardPools::new(),
             spec,
@@ -52,7 +52,7 @@ impl Storage {
 impl ShardMaker<'_> {
     /// Makes the shards that `record` lists return to their previous pools.
     pub(crate) fn by_record(mut self, record: &PoolRecord) -> Self {
-        self.recorded = self.pools.recorded(record);
+        self.recorded = self.storage.pools.recorded(record);
         self
     }
 
@@ -82,7 +82,7 @@ impl ShardMaker<'_> {
         let (region, generation) = numbers.draw();
         let (state_region, _) = numbers.draw();
         let spec = MutableSpec {
-            cluster: self.cluster,
+            cluster: self.storage.cluster,
             shard: rules.shard_id(shard.0),
             region,
             state_region,
@@ -118,7 +118,7 @@ impl ShardMaker<'_> {
     ) -> SealedSpec {
         let (region, generation) = numbers.draw();
         SealedSpec {
-            cluster: self.cluster,
+            cluster: self.storage.cluster,
             shard: self.rules.shard_id(shard.0),
             region,
             generation,
@@ -151,15 +151,22 @@ impl ShardMaker<'_> {
         self.choice.iter().find_map(adopt).map(Arc::new)
     }
 
-    /// Loads a sealed shard from its file, and checks the file's bytes.
+    /// Loads a sealed shard from its file and checks the file's bytes, or opens it `on_disk`.
     pub(crate) fn load(
         &self,
         (generation, shard): (TableGeneration, ShardIndex),
         file: &SealedFile,
+        on_disk: bool,
         numbers: &mut NumberBlock,
     ) -> Result<Arc<SealedShard>, SealedFileError> {
         let load = self.load_as(shard, numbers);
-        let parts = self.sealed_parts(SealedShard::rows_of(&file.path, &load)?);
+        let rows = SealedShard::rows_of(&file.path, &load)?;
+        if on_disk {
+            let pool = self.index_pool(rows)?;
+            let opened = SealedShard::open_on_disk(&file.path, pool, &load, &self.storage.disk);
+            return opened.map(Arc::new);
+        }
+        let parts = self.sealed_parts(rows);
         let choose = || {
             let recorded = self.recorded_pool((generation, shard), &parts);
             recorded.map_or_else(|| self.choice.for_parts(&parts), Ok)
@@ -178,9 +185,29 @@ impl ShardMaker<'_> {
         }
     }
 
-    /// Takes the memory of a sealed shard.
-    pub(crate) fn builder(&self, spec: &SealedSpec) -> Result<SealedBuilder, PoolError> {
-        SealedBuilder::new(self.choice.for_parts(&self.sealed_parts(spec.rows))?, spec)
+    /// Takes the memory of a new sealed shard, or its room on the disk.
+    pub(crate) fn builder(&self, spec: &SealedSpec) -> Result<SealedBuilder, Refusal> {
+        let full = |error| refusal_of(&error);
+        if !self.rules.on_disk {
+            let pool = self.choice.for_parts(&self.sealed_parts(spec.rows));
+            return SealedBuilder::new(pool.map_err(full)?, spec).map_err(full);
+        }
+        let directory = &self.storage.directory;
+        let bytes = plan::disk_bytes(spec.rows, spec.row_bytes, spec.keyed);
+        check_disk_room(directory.root(), bytes)?;
+        let folder = directory.joining_folder(spec.shard.table);
+        let path = folder.map_err(internal)?.join(spec.region.to_string());
+        let pool = self.index_pool(spec.rows).map_err(full)?;
+        SealedBuilder::on_disk(pool, spec, &path, &self.storage.disk).map_err(|error| match error {
+            SealedFileError::Pool(error) => full(error),
+            other => internal(other),
+        })
+    }
+
+    /// The pool that is charged for the index of a shard on disk.
+    fn index_pool(&self, rows: u64) -> Result<&Arc<Pool>, PoolError> {
+        let bytes = plan::disk_index_bytes(rows, self.rules.dense.is_none());
+        self.choice.for_parts(&[bytes])
     }
 
     fn recorded_pool(
@@ -218,7 +245,7 @@ impl ShardMaker<'_> {
     fn load_as(&self, shard: ShardIndex, numbers: &mut NumberBlock) -> LoadAs {
         let (region, generation) = numbers.draw();
         LoadAs {
-            cluster: self.cluster,
+            cluster: self.storage.cluster,
             shard: self.rules.shard_id(shard.0),
             region,
             generation,

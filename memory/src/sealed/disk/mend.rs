@@ -1,0 +1,137 @@
+//! Mending a shard on disk in place. Either a block is bad, and another copy has its bytes, or its
+//! checksum is bad, and the CRC32C of its chunk vouches for the block.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use mneme_host::disk;
+use mneme_host::sync::lock;
+use mneme_proto::limits::DIGEST_CHUNK_BYTES;
+use rustix::fs::Advice;
+use zerocopy::IntoBytes;
+
+use super::checksums::{checksum_offset, checksums};
+use super::{DiskRows, advise, open};
+use crate::limits::{BLOCK_BYTES, BLOCKS_AT_ONCE};
+use crate::sealed::SealedShard;
+use crate::sealed::file::{LoadAs, SealedInfo};
+
+const CHUNK_BLOCKS: u64 = DIGEST_CHUNK_BYTES / BLOCK_BYTES;
+
+pub(super) const fn chunk_of(block: u64) -> u64 {
+    block / CHUNK_BLOCKS
+}
+
+impl SealedShard {
+    /// Makes a shard on disk read from the file `path`, which may have replaced the one that it has
+    /// open. Nothing changes unless the file's head names the same rows.
+    pub fn reopen(&self, path: &Path) {
+        let header = self.header();
+        let found = SealedInfo::open(path, &LoadAs::to_check(header.cluster, header.shard));
+        if found.is_ok_and(|(info, _)| info.digests == *self.digests())
+            && let Some((disk, file)) = self.disk().zip(open(path).ok())
+        {
+            advise(&file, 0..0, Advice::Random);
+            disk.file.store(Arc::new(file));
+        }
+    }
+}
+
+impl DiskRows {
+    /// Takes the blocks that reads have found bad since the last call.
+    #[must_use]
+    pub fn take_bad_blocks(&self) -> BTreeSet<u64> {
+        std::mem::take(&mut lock(&self.bad_blocks))
+    }
+
+    /// Where a block begins in the sealed file. That is the same in every copy.
+    #[must_use]
+    pub fn offset_of(&self, block: u64) -> u64 {
+        self.shape.in_file(block..block).start
+    }
+
+    /// Drops a block from the page cache.
+    pub(super) fn evict(&self, block: u64) {
+        let start = self.offset_of(block);
+        advise(
+            &self.file.load(),
+            start..start + BLOCK_BYTES,
+            Advice::DontNeed,
+        );
+    }
+
+    /// Whether a block matches its checksum when it is read from the disk again.
+    #[must_use]
+    pub fn is_intact(&self, block: u64) -> bool {
+        self.evict(block);
+        let read = self.read_checked(block..block + 1, &mut Vec::new(), disk::read_at);
+        read.is_ok()
+    }
+
+    /// Writes `bytes` of another copy's file over `block` and the blocks behind it, as far as they
+    /// match their checksums (I-8). Returns whether `block` does.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn mend_with(&self, block: u64, bytes: &[u8]) -> io::Result<bool> {
+        let rest = self.shape.in_file(block..self.blocks());
+        let bytes = &bytes[..bytes.len().min((rest.end - rest.start) as usize)];
+        let blocks = (block..).zip(bytes.chunks(BLOCK_BYTES as usize));
+        let good = blocks.take_while(|(at, b)| self.check(*at, b, disk::read_at).is_ok());
+        let good_bytes = good.map(|(_, bytes)| bytes.len()).sum();
+        if good_bytes > 0 {
+            let file = self.file.load();
+            // The modification time is that of the last scrub, which this must not put off.
+            let scrubbed = file.metadata()?.modified()?;
+            disk::write_at(&file, rest.start, &[&bytes[..good_bytes]])?;
+            file.set_modified(scrubbed)?;
+            disk::sync_data(&file)?;
+            self.forget_failures();
+        }
+        Ok(good_bytes > 0)
+    }
+
+    /// Writes the checksums of a block's chunk again if the chunk matches its CRC32C, and returns
+    /// whether it does. One that does not is not read again before [`DiskRows::forget_failures`].
+    ///
+    /// # Errors
+    /// A file cannot be read or written.
+    pub fn mend_checksums(&self, block: u64) -> io::Result<bool> {
+        let chunk = chunk_of(block);
+        if lock(&self.bad_chunks).contains(&chunk) {
+            return Ok(false);
+        }
+        let mended = self.sum_again(chunk);
+        if !matches!(mended, Ok(true)) {
+            lock(&self.bad_chunks).insert(chunk);
+        }
+        mended
+    }
+
+    /// Forgets which chunks could not be mended, because the file has changed.
+    pub fn forget_failures(&self) {
+        lock(&self.bad_chunks).clear();
+    }
+
+    fn sum_again(&self, chunk: u64) -> io::Result<bool> {
+        let first = chunk * CHUNK_BLOCKS;
+        let mut crc = 0;
+        let mut sums = Vec::new();
+        for block in (first..first + CHUNK_BLOCKS).step_by(BLOCKS_AT_ONCE as usize) {
+            let bytes = self.shape.in_file(block..block + BLOCKS_AT_ONCE);
+            let mut piece = vec![0; (bytes.end - bytes.start) as usize];
+            self.file.load().read_exact_at(&mut piece, bytes.start)?;
+            crc = crc32c::crc32c_append(crc, &piece);
+            sums.extend(checksums(self.salt, block, &piece));
+        }
+        let is_intact = crc == self.chunks[chunk as usize];
+        if is_intact {
+            disk::write_at(&self.checksums, checksum_offset(first), &[sums.as_bytes()])?;
+            disk::sync_data(&self.checksums)?;
+        }
+        Ok(is_intact)
+    }
+}

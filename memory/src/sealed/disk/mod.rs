@@ -1,0 +1,390 @@
+//! Sealed rows that stay in their file, and are read through the page cache.
+//!
+//! The slab of the [sealed file](super::file) is read in blocks of 4 KiB. Each read of a block is
+//! checked against the shard's checksum file (I-5), which `checksums` describes and computes. Only
+//! the `index` of a hashed shard and its string ids are in memory. `reads` has the reads of a pull,
+//! and `mend` repairs the blocks that fail their check.
+//!
+//! The file is never mapped: a page fault would stall its thread, and a bad sector would end the
+//! process.
+
+mod checksums;
+mod index;
+mod mend;
+mod reads;
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io::{self, IoSliceMut};
+use std::num::NonZero;
+use std::ops::Range;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use arc_swap::ArcSwap;
+use mneme_host::disk;
+use mneme_host::sync::lock;
+use mneme_proto::limits::DIGEST_CHUNK_BYTES;
+use rustix::fs::{Advice, fadvise};
+use rustix::io::{ReadWriteFlags, preadv2};
+
+use super::file::{LoadAs, SealedFileError, SealedInfo, content_offset, io_at, with_suffix};
+use super::{KEY_BYTES, SealedBuilder, SealedShard, SealedSpec};
+use crate::layout::plan;
+use crate::limits::{BAD_BLOCKS_MAX, BLOCK_BYTES, CACHED_CHECKSUMS};
+use crate::pool::Pool;
+use crate::system::zeroed::ZeroedSlice;
+use checksums::{checksum, checksum_offset};
+use index::KeyIndex;
+
+pub(super) use checksums::DiskWriter;
+pub use reads::RowReads;
+
+/// What all shards on one disk share.
+pub struct SharedDisk {
+    /// Checksums that were read lately, which saves a system call for each block. Entries have no
+    /// tags: a checksum depends on its file and its block, so that of another one does not match.
+    checksums: ZeroedSlice<AtomicU32>,
+    /// Where the entries of the next shard begin in `checksums`.
+    next_entry: AtomicU64,
+    /// The files of dropped shards. Closing a deleted file waits for the disk, and the last
+    /// reference to a shard may be dropped by a serving thread.
+    unclosed: Mutex<Vec<Arc<File>>>,
+    wake: Box<dyn Fn() + Send + Sync>,
+}
+
+impl SharedDisk {
+    /// `wake` is called when a shard has [bad blocks](DiskRows::take_bad_blocks), and when there is
+    /// work for [`SharedDisk::close_files`].
+    pub fn new(wake: impl Fn() + Send + Sync + 'static) -> Self {
+        Self {
+            // Without this memory, every checksum is read from its file.
+            checksums: ZeroedSlice::new(CACHED_CHECKSUMS).unwrap_or_default(),
+            next_entry: AtomicU64::new(0),
+            unclosed: Mutex::default(),
+            wake: Box::new(wake),
+        }
+    }
+
+    /// Closes the files of the shards that were dropped.
+    pub fn close_files(&self) {
+        let files = std::mem::take(&mut *lock(&self.unclosed));
+        // The thread that drops a shard lets go of its files just after it has listed them.
+        while files.iter().any(|file| Arc::strong_count(file) > 1) {
+            std::thread::yield_now();
+        }
+    }
+}
+
+impl std::fmt::Debug for SharedDisk {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SharedDisk").finish_non_exhaustive()
+    }
+}
+
+/// A block that cannot be read, or does not match its checksum.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("block {block} of its file {why}")]
+pub struct BadBlock {
+    /// The block's number in the slab.
+    pub block: u64,
+    /// Whether an attempt to mend this part of the file has failed.
+    pub is_lasting: bool,
+    why: String,
+}
+
+/// The sizes of a shard's slab.
+#[derive(Debug, Clone, Copy)]
+struct Shape {
+    rows: u64,
+    row_bytes: usize,
+    key_bytes: usize,
+    stride: u64,
+}
+
+impl Shape {
+    const fn of(spec: &SealedSpec) -> Self {
+        Self {
+            rows: spec.rows,
+            row_bytes: spec.row_bytes as usize,
+            key_bytes: if spec.keyed { KEY_BYTES } else { 0 },
+            stride: plan::sealed_stride(spec.row_bytes, spec.keyed),
+        }
+    }
+
+    const fn bytes(self) -> u64 {
+        self.rows * self.stride
+    }
+
+    const fn blocks(self) -> u64 {
+        self.bytes().div_ceil(BLOCK_BYTES)
+    }
+
+    /// The blocks that these slots touch.
+    const fn blocks_of(self, slots: Range<u64>) -> Range<u64> {
+        slots.start * self.stride / BLOCK_BYTES..(slots.end * self.stride).div_ceil(BLOCK_BYTES)
+    }
+
+    /// The bytes that these blocks have in the sealed file. The last block ends with the slab.
+    fn in_file(self, blocks: Range<u64>) -> Range<u64> {
+        let slab = content_offset(self.bytes().div_ceil(DIGEST_CHUNK_BYTES));
+        let offset = |block| slab + self.bytes().min(block * BLOCK_BYTES);
+        offset(blocks.start)..offset(blocks.end)
+    }
+}
+
+/// The temporary name of a file, which is removed when this is dropped.
+#[derive(Debug)]
+struct TemporaryName(PathBuf);
+
+impl TemporaryName {
+    fn create(path: PathBuf) -> Result<(Self, File), SealedFileError> {
+        let mut options = File::options();
+        options.read(true).write(true).create(true).truncate(true);
+        let file = options.mode(0o600).open(&path);
+        let file = file.map_err(io_at("creating", &path))?;
+        Ok((Self(path), file))
+    }
+}
+
+impl Drop for TemporaryName {
+    fn drop(&mut self) {
+        // It fails if the file was renamed.
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
+/// The path of the checksum file that belongs to a sealed file.
+#[must_use]
+pub fn checksum_path(sealed: &Path) -> PathBuf {
+    with_suffix(sealed, ".sums")
+}
+
+/// Opens a file for reading, and for mending it in place.
+fn open(path: &Path) -> Result<File, SealedFileError> {
+    let file = File::options().read(true).write(true).open(path);
+    file.map_err(io_at("opening", path))
+}
+
+/// Advises the kernel of a range. One without bytes stands for the rest of the file.
+pub(super) fn advise(file: &File, bytes: Range<u64>, advice: Advice) {
+    let length = NonZero::new(bytes.end - bytes.start);
+    // This is only advice, so a file system may reject it.
+    let _ = fadvise(file, bytes.start, length, advice);
+}
+
+/// Reads from the page cache. It fails if the read would wait, or the file system cannot tell.
+fn read_cached_at(file: &File, out: &mut [u8], offset: u64) -> io::Result<()> {
+    let wanted = out.len();
+    let out = &mut [IoSliceMut::new(out)];
+    // What the page cache holds differs between two runs of a simulation.
+    match !cfg!(mneme_simulation) && preadv2(file, out, offset, ReadWriteFlags::NOWAIT)? == wanted {
+        true => Ok(()),
+        false => Err(io::ErrorKind::WouldBlock.into()),
+    }
+}
+
+/// A way to fill a buffer from an offset of a file: with or without waiting for the disk.
+type ReadAt = fn(&File, &mut [u8], u64) -> io::Result<()>;
+
+/// The rows of a sealed shard on disk.
+#[derive(Debug)]
+pub struct DiskRows {
+    shape: Shape,
+    /// The sealed file. It is exchanged when a damaged file is replaced.
+    file: ArcSwap<File>,
+    checksums: Arc<File>,
+    /// A random number of the checksum file, on which all its checksums depend.
+    salt: u64,
+    /// The CRC32C of each chunk, as sealed.
+    chunks: Vec<u32>,
+    index: Option<KeyIndex>,
+    shared: Arc<SharedDisk>,
+    /// The entry of block 0 in the shared cache of checksums.
+    first_entry: u64,
+    /// The names of a load's checksum file and sealed file, until the shard is saved.
+    unsaved: Mutex<Vec<TemporaryName>>,
+    /// The blocks that reads have found bad, and that wait to be mended.
+    bad_blocks: Mutex<BTreeSet<u64>>,
+    /// The chunks that are known not to match their CRC32C.
+    bad_chunks: Mutex<BTreeSet<u64>>,
+}
+
+impl SealedShard {
+    /// Opens a file that [`SealedShard::save`] wrote, and leaves its rows there. `pool` is charged
+    /// for the index and the string ids.
+    ///
+    /// No row is read, unless the checksum file is missing or unusable. That is then made from the
+    /// sealed file, all of which is checked.
+    ///
+    /// # Errors
+    /// As [`SealedShard::load`].
+    pub fn open_on_disk(
+        path: &Path,
+        pool: &Arc<Pool>,
+        load: &LoadAs,
+        shared: &Arc<SharedDisk>,
+    ) -> Result<Self, SealedFileError> {
+        let (info, file) = SealedInfo::open(path, load)?;
+        let ids = info.read_ids(&file, path, pool)?;
+        let spec = info.spec(load);
+        let rows = checksums::open_or_make(path, Shape::of(&spec), &info.digests, pool, shared)?;
+        let mut builder = SealedBuilder::without_slab(pool, &spec)?;
+        *builder.ids_mut() = ids;
+        Ok(builder.finish_with(rows))
+    }
+}
+
+impl DiskRows {
+    fn new(
+        shape: Shape,
+        file: File,
+        checksums: checksums::ChecksumFile,
+        chunks: Vec<u32>,
+        shared: &Arc<SharedDisk>,
+    ) -> Self {
+        // Without this, the kernel would read ahead of each row.
+        advise(&file, 0..0, Advice::Random);
+        advise(&checksums.file, 0..0, Advice::Random);
+        let entries = &shared.next_entry;
+        Self {
+            shape,
+            file: ArcSwap::from_pointee(file),
+            checksums: Arc::new(checksums.file),
+            salt: checksums.salt,
+            chunks,
+            index: checksums.index,
+            shared: Arc::clone(shared),
+            first_entry: entries.fetch_add(shape.blocks(), Ordering::Relaxed),
+            unsaved: Mutex::default(),
+            bad_blocks: Mutex::default(),
+            bad_chunks: Mutex::default(),
+        }
+    }
+
+    pub(super) const fn rows(&self) -> u64 {
+        self.shape.rows
+    }
+
+    pub(super) fn chunks(&self) -> &[u32] {
+        &self.chunks
+    }
+
+    /// The number of blocks.
+    #[must_use]
+    pub const fn blocks(&self) -> u64 {
+        self.shape.blocks()
+    }
+
+    /// The size of the sealed file and the checksum file together, without string ids.
+    #[must_use]
+    pub const fn file_bytes(&self) -> u64 {
+        let shape = self.shape;
+        plan::disk_bytes(shape.rows, shape.row_bytes as u32, self.index.is_some())
+    }
+
+    /// The slot of a key, or of a dense shard's local row.
+    #[must_use]
+    pub fn locate(&self, key: u64) -> Option<u64> {
+        match &self.index {
+            Some(index) => index.find(key),
+            None => (key < self.shape.rows).then_some(key),
+        }
+    }
+
+    /// Reads `blocks` into `buffer` and checks each. An error comes with the block concerned.
+    fn read_checked(
+        &self,
+        blocks: Range<u64>,
+        buffer: &mut Vec<u8>,
+        read_at: ReadAt,
+    ) -> Result<(), (u64, io::Error)> {
+        let bytes = self.shape.in_file(blocks.clone());
+        buffer.resize((bytes.end - bytes.start) as usize, 0);
+        read_at(&self.file.load(), buffer, bytes.start).map_err(|error| (blocks.start, error))?;
+        let mut read = blocks.zip(buffer.chunks(BLOCK_BYTES as usize));
+        read.try_for_each(|(block, bytes)| {
+            self.check(block, bytes, read_at).map_err(|e| (block, e))
+        })
+    }
+
+    /// Compares the bytes of a block with its checksum.
+    fn check(&self, block: u64, bytes: &[u8], read_at: ReadAt) -> io::Result<()> {
+        let computed = checksum(self.salt, block, bytes);
+        let entry = (self.first_entry + block) as usize % CACHED_CHECKSUMS;
+        let cached = self.shared.checksums.get(entry);
+        if cached.is_some_and(|cached| cached.load(Ordering::Relaxed) == computed) {
+            return Ok(());
+        }
+        let mut stored = [0; 4];
+        read_at(&self.checksums, &mut stored, checksum_offset(block))?;
+        if u32::from_le_bytes(stored) != computed {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        cached.inspect(|cached| cached.store(computed, Ordering::Relaxed));
+        Ok(())
+    }
+
+    /// Reads `blocks` into `buffer`, from the disk if need be. Blocks beyond the last are left out.
+    ///
+    /// # Errors
+    /// The first [`BadBlock`], which is noted for mending.
+    pub fn read_blocks(&self, blocks: Range<u64>, buffer: &mut Vec<u8>) -> Result<(), BadBlock> {
+        let mut read = |blocks| self.read_checked(blocks, buffer, disk::read_at);
+        let Err(first) = read(blocks.clone()) else {
+            return Ok(());
+        };
+        // A failed system call does not tell which of its blocks is bad.
+        let mut singly = (first.0..blocks.end).filter_map(|block| read(block..block + 1).err());
+        let (block, error) = singly.next().unwrap_or(first);
+        let mut bad = lock(&self.bad_blocks);
+        if bad.len() < BAD_BLOCKS_MAX && bad.insert(block) {
+            (self.shared.wake)();
+        }
+        Err(BadBlock {
+            block,
+            is_lasting: lock(&self.bad_chunks).contains(&mend::chunk_of(block)),
+            why: match error.kind() {
+                io::ErrorKind::InvalidData => "does not match its checksum".into(),
+                io::ErrorKind::UnexpectedEof => "is cut off".into(),
+                _ => format!("cannot be read: {error}"),
+            },
+        })
+    }
+
+    /// Reads a range of the slab's bytes.
+    pub(super) fn read_bytes(&self, bytes: Range<u64>) -> Result<Vec<u8>, BadBlock> {
+        let mut buffer = Vec::new();
+        let blocks = bytes.start / BLOCK_BYTES..bytes.end.div_ceil(BLOCK_BYTES);
+        self.read_blocks(blocks, &mut buffer)?;
+        buffer.drain(..(bytes.start % BLOCK_BYTES) as usize);
+        buffer.truncate((bytes.end - bytes.start) as usize);
+        Ok(buffer)
+    }
+
+    /// Completes the sealed file of a load with its `head` and its string `ids`, makes it durable,
+    /// and gives both files their names. The caller syncs the directory.
+    pub(super) fn save(&self, head: &[u8], ids: &[u8], path: &Path) -> io::Result<()> {
+        let unsaved = std::mem::take(&mut *lock(&self.unsaved));
+        let [checksums, sealed] = &unsaved[..] else {
+            return Err(io::Error::other("the shard has its file already"));
+        };
+        let file = self.file.load();
+        disk::write_at(&file, 0, &[head])?;
+        disk::write_at(&file, self.shape.in_file(0..self.blocks()).end, &[ids])?;
+        disk::sync_all(&file)?;
+        advise(&file, 0..0, Advice::DontNeed);
+        fs::rename(&checksums.0, checksum_path(path))?;
+        fs::rename(&sealed.0, path)
+    }
+}
+
+impl Drop for DiskRows {
+    fn drop(&mut self) {
+        let files = [self.file.load_full(), Arc::clone(&self.checksums)];
+        lock(&self.shared.unclosed).extend(files);
+        (self.shared.wake)();
+    }
+}

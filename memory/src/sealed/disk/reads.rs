@@ -1,0 +1,164 @@
+//! The reads of one pull from shards on disk.
+//!
+//! A thread that reads blocks one by one keeps one request at the disk. Here it first announces all
+//! missing blocks with `POSIX_FADV_WILLNEED`, which starts their reads and does not wait for them.
+//! That fills the disk's queue without io_uring, which containers block by default.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mneme_host::{clock, yielding};
+use rustix::fs::Advice;
+
+use super::checksums::checksum_offset;
+use super::{BadBlock, DiskRows, advise, read_cached_at};
+use crate::limits::{BLOCK_BYTES, BLOCKS_AT_ONCE, READS_IN_FLIGHT};
+
+/// Rows that are to be read, each with its place in an output buffer.
+#[derive(Debug, Default)]
+pub struct RowReads {
+    /// Each shard with the tag that the caller gave it.
+    shards: Vec<(Arc<DiskRows>, usize)>,
+    /// The slot and the output offset of each row.
+    rows: Vec<(u64, usize)>,
+    /// The runs that have not been read yet.
+    runs: Vec<Run>,
+    buffer: Vec<u8>,
+}
+
+/// Adjacent blocks, which one system call reads.
+#[derive(Debug, Clone)]
+struct Run {
+    /// An index into [`RowReads::shards`].
+    shard: usize,
+    blocks: Range<u64>,
+    /// The part of [`RowReads::rows`] that lies in these blocks.
+    rows: Range<usize>,
+}
+
+impl RowReads {
+    /// Adds rows of one shard, each as a slot that [`DiskRows::locate`] returned and an offset in
+    /// the output. If they cannot be read, `tag` comes back with the error.
+    pub fn add(
+        &mut self,
+        disk: &Arc<DiskRows>,
+        tag: usize,
+        rows: impl IntoIterator<Item = (u64, usize)>,
+    ) {
+        let shard = self.shards.len();
+        self.shards.push((Arc::clone(disk), tag));
+        let first = self.rows.len();
+        self.rows.extend(rows);
+        self.rows[first..].sort_unstable();
+        for (at, &(slot, _)) in self.rows.iter().enumerate().skip(first) {
+            let blocks = disk.shape.blocks_of(slot..slot + 1);
+            let continues = |run: &&mut Run| {
+                run.shard == shard
+                    && blocks.start <= run.blocks.end
+                    && blocks.end <= run.blocks.start + BLOCKS_AT_ONCE
+            };
+            if let Some(run) = self.runs.last_mut().filter(continues) {
+                run.blocks.end = blocks.end;
+                run.rows.end += 1;
+            } else {
+                let rows = at..at + 1;
+                self.runs.push(Run {
+                    shard,
+                    blocks,
+                    rows,
+                });
+            }
+        }
+    }
+
+    /// The number of blocks that have not been read yet.
+    #[must_use]
+    pub fn blocks(&self) -> u64 {
+        let runs = self.runs.iter();
+        runs.map(|run| run.blocks.end - run.blocks.start).sum()
+    }
+
+    /// Reads rows from the page cache, up to the first that it lacks. Returns whether all are read.
+    pub fn read_cached(&mut self, out: &mut [u8]) -> bool {
+        while let Some(run) = self.runs.pop() {
+            if !self.try_run(&run, out) {
+                self.runs.push(run);
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Reads the remaining rows, and waits for the disk. `on_miss` is told the number of blocks of
+    /// each read that the page cache could not answer, when it has ended.
+    ///
+    /// Returns the bad blocks, each with the tag of its shard. Their rows are not written.
+    pub fn read(mut self, out: &mut [u8], on_miss: impl Fn(u64)) -> Vec<(usize, BadBlock)> {
+        let mut bad = Vec::new();
+        for runs in std::mem::take(&mut self.runs).chunks(READS_IN_FLIGHT) {
+            let mut missed = Vec::new();
+            let mut last_page = None;
+            for run in runs {
+                if self.try_run(run, out) {
+                    continue;
+                }
+                let disk = &self.shards[run.shard].0;
+                let bytes = disk.shape.in_file(run.blocks.clone());
+                advise(&disk.file.load(), bytes, Advice::WillNeed);
+                let sums = checksum_offset(run.blocks.start)..checksum_offset(run.blocks.end);
+                let page = (run.shard, (sums.end - 1) / BLOCK_BYTES);
+                if last_page.replace(page) != Some(page) {
+                    advise(&disk.checksums, sums, Advice::WillNeed);
+                }
+                missed.push(run);
+            }
+            for run in missed {
+                let (disk, tag) = &self.shards[run.shard];
+                match disk.read_blocks(run.blocks.clone(), &mut self.buffer) {
+                    Ok(()) => self.copy_rows(run, out),
+                    Err(block) => bad.push((*tag, block)),
+                }
+                on_miss(run.blocks.end - run.blocks.start);
+                yielding::count(self.buffer.len());
+            }
+        }
+        bad
+    }
+
+    /// Reads the rows of a run if the page cache has its blocks, and they are intact.
+    fn try_run(&mut self, run: &Run, out: &mut [u8]) -> bool {
+        let disk = &self.shards[run.shard].0;
+        let read = disk.read_checked(run.blocks.clone(), &mut self.buffer, read_cached_at);
+        yielding::count(self.buffer.len());
+        read.map(|()| self.copy_rows(run, out)).is_ok()
+    }
+
+    /// Copies the rows of a run from the buffer that holds its blocks.
+    fn copy_rows(&self, run: &Run, out: &mut [u8]) {
+        let shape = self.shards[run.shard].0.shape;
+        for &(slot, offset) in &self.rows[run.rows.clone()] {
+            let at = (slot * shape.stride - run.blocks.start * BLOCK_BYTES) as usize;
+            let row = &self.buffer[at + shape.key_bytes..][..shape.row_bytes];
+            out[offset..][..shape.row_bytes].copy_from_slice(row);
+        }
+    }
+}
+
+impl DiskRows {
+    /// Measures the read of one random block: from the disk, and then from the page cache.
+    ///
+    /// # Errors
+    /// [`BadBlock`].
+    pub fn time_block(&self) -> Result<[Duration; 2], BadBlock> {
+        let block = mneme_host::random::<u64>() % self.blocks().max(1);
+        let mut buffer = Vec::new();
+        let mut time = || {
+            let began = clock::now();
+            self.read_blocks(block..block + 1, &mut buffer)?;
+            Ok(clock::since(began))
+        };
+        self.evict(block);
+        Ok([time()?, time()?])
+    }
+}

@@ -1,0 +1,128 @@
+//! Reads the rows that a pull wants from shards on disk, so that its serving thread does not wait.
+//!
+//! The serving thread reads a small pull from the page cache itself. From the first miss on, a disk
+//! thread takes over the answer's buffer and all remaining reads.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use mneme_host::blocking::NiceThreads;
+use mneme_host::yielding;
+use mneme_memory::sealed::disk::{BadBlock, RowReads, SharedDisk};
+use mneme_proto::refusal::Refusal;
+use prometheus_client::metrics::counter::Counter;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::timeout;
+
+use super::replies::Reply;
+use super::tenants::Tenant;
+use crate::clock::now_ms;
+use crate::limits::{DISK_READ_STALL, INLINE_BLOCKS_MAX, INLINE_PAUSE_MS};
+use crate::metrics::disk::DiskMetrics;
+
+/// The disk threads of a node, and what its shards on disk share.
+#[derive(Debug)]
+pub(crate) struct DiskReads {
+    pub(crate) shared: Arc<SharedDisk>,
+    /// Notified when there are bad blocks to mend or files to close.
+    pub(crate) work_due: Arc<Notify>,
+    pub(crate) metrics: DiskMetrics,
+    /// Started by the first pull that needs them.
+    threads: OnceLock<NiceThreads>,
+    /// Counts the pulls that disk threads have completed.
+    completed: Counter,
+    /// Serving threads read nothing before this time. On recent kernels a read that refuses to wait
+    /// still asks the disk for its block, and that does wait while the disk's queue is full.
+    inline_from_ms: Arc<AtomicU64>,
+}
+
+impl Default for DiskReads {
+    fn default() -> Self {
+        let work_due = Arc::new(Notify::new());
+        let due = Arc::clone(&work_due);
+        Self {
+            shared: Arc::new(SharedDisk::new(move || due.notify_one())),
+            work_due,
+            metrics: DiskMetrics::new(),
+            threads: OnceLock::new(),
+            completed: Counter::default(),
+            inline_from_ms: Arc::default(),
+        }
+    }
+}
+
+impl DiskReads {
+    /// Reads the rows into `reply`. Returns it with the bad blocks that [`RowReads::read`] found.
+    ///
+    /// # Errors
+    /// [`Refusal::Unavailable`] if the disk hangs.
+    pub(super) async fn fill(
+        &self,
+        mut reads: RowReads,
+        mut reply: Reply,
+        tenant: &Tenant,
+    ) -> Result<(Reply, Vec<(usize, BadBlock)>), Refusal> {
+        let blocks = reads.blocks();
+        self.metrics.blocks.inc_by(blocks);
+        let inline_from_ms = &self.inline_from_ms;
+        if blocks <= INLINE_BLOCKS_MAX && inline_from_ms.load(Ordering::Relaxed) <= now_ms() {
+            if reads.read_cached(reply.bytes_mut()) {
+                return Ok((reply, Vec::new()));
+            }
+            inline_from_ms.store(now_ms() + INLINE_PAUSE_MS, Ordering::Relaxed);
+        }
+        let mut reading = std::pin::pin!(self.fill_on_thread(reads, reply, tenant));
+        let progress = || self.metrics.missed_blocks.get() + self.completed.get();
+        loop {
+            let before = progress();
+            match timeout(DISK_READ_STALL, &mut reading).await {
+                Ok(read) => return read,
+                Err(_) if progress() != before => {}
+                Err(_) => break,
+            }
+        }
+        // The next read that the disk completes sets a time again.
+        inline_from_ms.store(u64::MAX, Ordering::Relaxed);
+        let seconds = DISK_READ_STALL.as_secs();
+        let why = format!("the node's disk has completed no read for {seconds} s: check it");
+        Err(Refusal::Unavailable { why })
+    }
+
+    async fn fill_on_thread(
+        &self,
+        reads: RowReads,
+        mut reply: Reply,
+        tenant: &Tenant,
+    ) -> Result<(Reply, Vec<(usize, BadBlock)>), Refusal> {
+        let turn = Arc::clone(&tenant.disk_threads).acquire_owned().await;
+        let missed_blocks = self.metrics.missed_blocks.clone();
+        let inline_from_ms = Arc::clone(&self.inline_from_ms);
+        let on_miss = move |blocks| {
+            missed_blocks.inc_by(blocks);
+            inline_from_ms.store(now_ms() + INLINE_PAUSE_MS, Ordering::Relaxed);
+        };
+        let (done, result) = oneshot::channel();
+        self.threads()?.spawn_blocking(move || {
+            let bad = yielding::scope(|| reads.read(reply.bytes_mut(), on_miss));
+            drop(turn);
+            // The pull may have ended meanwhile.
+            let _ = done.send((reply, bad));
+        });
+        let read = result.await.map_err(no_thread);
+        self.completed.inc();
+        read
+    }
+
+    fn threads(&self) -> Result<&NiceThreads, Refusal> {
+        if let Some(threads) = self.threads.get() {
+            return Ok(threads);
+        }
+        let started = NiceThreads::start("mneme-disk", 0).map_err(no_thread)?;
+        Ok(self.threads.get_or_init(|| started))
+    }
+}
+
+fn no_thread(error: impl std::fmt::Display) -> Refusal {
+    let why = format!("the node has no thread to read its disk: {error}");
+    Refusal::Unavailable { why }
+}

@@ -1,0 +1,35 @@
+//! The metrics of rows that are served from the disk.
+
+use prometheus_client::encoding::text::encode_registry;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::registry::Registry;
+
+use super::{SharedCounter, counter};
+
+#[derive(Debug)]
+pub(crate) struct DiskMetrics {
+    registry: Registry,
+    pub(crate) blocks: SharedCounter,
+    pub(crate) missed_blocks: Counter,
+    pub(crate) mended_blocks: Counter,
+}
+
+impl DiskMetrics {
+    pub(crate) fn new() -> Self {
+        let mut registry = Registry::with_prefix("mneme_disk");
+        let r = &mut registry;
+        Self {
+            blocks: counter(r, "pulled_blocks", "Blocks of 4 KiB read for pulls"),
+            missed_blocks: counter(r, "missed_blocks", "Those not in the page cache"),
+            mended_blocks: counter(r, "mended_blocks", "Bad blocks found and mended"),
+            registry,
+        }
+    }
+
+    /// The metrics as text, without the mark that ends an exposition.
+    pub(crate) fn text(&self) -> String {
+        let mut text = String::new();
+        encode_registry(&mut text, &self.registry).expect("writing to a string cannot fail");
+        text
+    }
+}
