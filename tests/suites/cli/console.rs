@@ -179,10 +179,11 @@ fn a_client_sees_its_tables_and_their_reads_in_place() {
 fn a_node_is_ready_for_the_next_restart_when_its_copies_are_back() {
     let mut fleet = Fleet::start(&[64]);
     let sockets = fleet.path("sockets");
-    fleet.add_ready(NodeSetup {
+    let setup = NodeSetup {
         before: Some(format!("export MNEME_SOCKET_DIR='{}'", sockets.display())),
         ..NodeSetup::with_mib(64)
-    });
+    };
+    fleet.add(setup).line("ready");
     fleet.ok(
         "table create t --kind dense --rows 16384 --dtype f32 --dim 64 --shards 2 --replicas 2",
     );
