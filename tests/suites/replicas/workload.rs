@@ -86,7 +86,8 @@ fn push_all_shards(rows: &Rows, client: usize, progress: &Progress) -> Vec<Push>
 }
 
 pub fn pull(rows: &Rows, keys: &[u64]) -> Vec<f32> {
-    rows.pull_within(keys, DEADLINE).expect("a pull")
+    let pulled = rows.pull_within(keys, DEADLINE);
+    pulled.unwrap_or_else(|error| panic!("a pull failed: {error}"))
 }
 
 /// I-4, I-7: no count goes back, whichever copy serves it.
