@@ -35,6 +35,7 @@ export function clientsPage({ viewer, unanswered }, { parameters: { node } }) {
     { title: "Client", cell: identity },
     {
       title: `Tables${scope}`,
+      class: node && "minor",
       cell: ({ tables }) => busiest(tables, ({ id, name }) => tableLink({ id, label: name })),
     },
     !node && { title: "Nodes", class: "minor", cell: ({ nodes }) => busiest(nodes, nodeLink) },
