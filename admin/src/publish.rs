@@ -12,7 +12,7 @@ use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::numeric::{all_finite, narrow};
 use mneme_proto::quantization::Quantization;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableKind, TableSpec};
+use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableKind, TableSpec, TierChoice};
 use serde::Serialize;
 
 use crate::bulk::{self, Batch, Keys, Load, LoadEnd, PulledRows, Quantizer, RowSink, RowSource};
@@ -33,6 +33,7 @@ pub struct Publish {
     source: String,
     cast: Option<Dtype>,
     quantize: Option<Quantization>,
+    tier: Option<TierChoice>,
     replace_previous: bool,
     deadline: Option<Duration>,
 }
@@ -142,6 +143,7 @@ impl Publish {
             source: source.into(),
             cast: None,
             quantize: None,
+            tier: None,
             replace_previous: false,
             deadline: Some(LONG_STEP_DEADLINE),
         }
@@ -162,6 +164,12 @@ impl Publish {
             quantize: quantize.into(),
             ..self
         }
+    }
+
+    /// The tier of a table that is created, by default the source's. One that exists must have it.
+    pub fn tier(self, tier: impl Into<Option<TierChoice>>) -> Self {
+        let tier = tier.into();
+        Self { tier, ..self }
     }
 
     /// First releases the version that is kept for a rollback.
@@ -204,6 +212,7 @@ impl Publish {
         check_not_cache(&table, "a sealed version")?;
         let begun = table.map();
         let mut spec = self.wanted_spec(&begun.spec)?;
+        spec.tier = self.tier.unwrap_or(begun.options.tier_of(&begun.spec));
         let quantizer = self.quantizer(&begun.spec)?;
         if let Some(quantizer) = &quantizer {
             spec.schema = quantizer.schema.clone();
@@ -211,6 +220,7 @@ impl Publish {
         let existing = find(client, &self.name)?.map(|found| client.table_by_id(found.table));
         let existing = existing.transpose()?;
         if let Some(target) = &existing {
+            self.check_tier(&target.map())?;
             self.check_target(target, &spec, &begun)?;
         }
         let keys = bulk::sorted_keys(&table, self.deadline)?;
@@ -285,10 +295,21 @@ impl Publish {
             default_value: from.default_value,
             padding_key: from.padding_key,
             engram: from.engram.clone(),
-            tier: from.tier,
             rdma_reads: from.rdma_reads,
             ..TableSpec::new(self.name.clone(), from.kind, schema)
         })
+    }
+
+    fn check_tier(&self, target: &TableMap) -> Result<(), ImportError> {
+        let has = target.options.tier_of(&target.spec);
+        let Some(wanted) = self.tier.filter(|tier| *tier != has) else {
+            return Ok(());
+        };
+        let name = target.spec.full_name();
+        Err(ImportError::Mismatch(format!(
+            "table '{name}' has the tier {has}: leave --tier out, or run `mneme table set {name} \
+             --tier {wanted}`"
+        )))
     }
 
     /// Refuses a table that is being trained, or whose keys or rows differ from `wanted`.

@@ -11,7 +11,7 @@ use mneme_proto::grant::{Grant, Level};
 use mneme_proto::health::ClusterHealth;
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{Durability, TableKind, TableSpec};
+use mneme_proto::schema::{Durability, Optimizer, TableKind, TableSpec};
 use mneme_proto::tenant::split_name;
 
 use crate::cluster::{ClusterLinks, done, unexpected};
@@ -145,6 +145,7 @@ impl Client {
     }
 
     /// Creates a table with `options`, such as its expected size or whether it is to be loaded.
+    /// A table of the tier `disk` is always made as by [`Client::create_table_to_load`].
     ///
     /// # Errors
     /// As [`Client::create_table`].
@@ -156,16 +157,20 @@ impl Client {
         if spec.tenant.is_empty() {
             spec.tenant.clone_from(&self.0.cluster.config.tenant);
         }
-        let spec = spec.with_name_split();
+        let mut spec = spec.with_name_split();
         spec.validate().map_err(Refusal::from)?;
         let deadline = self.0.cluster.deadline(None) + initialization_time(&spec);
-        let settings = options.table_options_for(&spec).map_err(Refusal::from)?;
+        let mut settings = options.table_options_for(&spec).map_err(Refusal::from)?;
+        let wanted = spec.clone();
+        settings.set_tier(&mut spec, wanted.tier);
+        // An optimizer asks for a mutable table, which is refused on disk.
+        let to_load = options.to_load || settings.on_disk && spec.optimizer == Optimizer::None;
         let pad_ends_text = settings.pad_ends_text;
         // Every retry carries the same request id, so only one table is created.
         let request = CatalogueRequest::CreateTable {
             request: mneme_host::random(),
             spec: spec.clone(),
-            loading: options.to_load,
+            loading: to_load,
             expected_rows: options.expected_rows,
             options: settings,
         };
@@ -177,7 +182,7 @@ impl Client {
                 let request = CatalogueRequest::GetMap { table };
                 let map = self.0.cluster.ask_map(request, deadline).await?;
                 let copies = options.replicas.unwrap_or(1);
-                check_same(&self.0.open(&map)?.map(), &spec, copies, options.padded)?;
+                check_same(&self.0.open(&map)?.map(), &wanted, copies, options.padded)?;
                 map
             }
             map => {
@@ -186,7 +191,7 @@ impl Client {
                 map
             }
         };
-        let table = match options.to_load {
+        let table = match to_load {
             true => self.0.open(&map),
             false => self.0.open_served(&map, deadline).await,
         }?;

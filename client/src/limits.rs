@@ -340,6 +340,9 @@ pub(crate) const DIRECT_ROWS_BYTES_MAX: usize = 2 * TCP_FRAME_ROWS_BYTES;
 /// closed link or interrupt.
 pub(crate) const DIRECT_WAIT: Duration = Duration::from_millis(50);
 
+/// The most keys of such a pull from a table on disk. More cold rows may outlast that wait.
+pub(crate) const DIRECT_DISK_KEYS_MAX: usize = 64;
+
 /// The shortest deadline with which a blocking pull bypasses the runtime. A late answer is given up
 /// with its connection, and that must leave the retries nearly all of their time.
 pub(crate) const DIRECT_DEADLINE_MIN: Duration = Duration::from_millis(400);

@@ -249,8 +249,14 @@ pub struct WhereReport {
     pub generation: Option<u64>,
     /// The row's offset within the region. It can be computed only for dense tables.
     pub offset: Option<u64>,
-    /// Kind of memory.
+    /// Kind of memory; `None` for a row on disk.
     pub tier: Option<Tier>,
+    /// Whether the row is served from disk.
+    pub is_on_disk: bool,
+    /// The node's measured read of one block from that disk, if the node has answered.
+    pub disk_read_us: Option<f64>,
+    /// Its read of a block that is in the page cache.
+    pub cached_read_us: Option<f64>,
     /// All paths to it.
     pub paths: Vec<PathReport>,
 }

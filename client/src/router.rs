@@ -140,6 +140,8 @@ pub(crate) struct Router {
     pub(crate) is_restoring: bool,
     /// Whether each row holds a length and a value.
     pub(crate) is_padded: bool,
+    /// Whether any rows are served from disk, or are about to be. Pulls then go by frames.
+    pub(crate) is_on_disk: bool,
     /// Answered for absent keys.
     pub(crate) default_row: Vec<u8>,
     dense: Option<DenseLayout>,
@@ -182,6 +184,12 @@ impl Router {
     fn of(map: TableMap, archive: &[u8], preference: &Preference) -> Self {
         let shards = copies::routes(&map, preference);
         let nodes = nodes_of(&map);
+        let mut replicas = map.shards.iter().flat_map(|shard| &shard.replicas);
+        let is_on_disk = map.options.on_disk
+            || replicas.any(|copy| {
+                let node = &map.nodes[copy.node as usize];
+                !node.dead && copy.region.as_ref().is_some_and(|r| node.has_on_disk(r))
+            });
         let spec = map.spec;
         let mut by_rank: Vec<u32> = (0..shards.len() as u32).collect();
         by_rank.sort_by_key(|&s| shards[s as usize].node);
@@ -202,6 +210,7 @@ impl Router {
             spec: Arc::new(spec),
             is_restoring: map.options.restoring,
             is_padded: map.options.padded,
+            is_on_disk,
             is_replicated: map.options.is_replicated(),
             is_cache: map.options.cache_layout.is_some(),
             epochs: shards

@@ -175,6 +175,12 @@ impl Table {
             let why = format!("the rows of '{name}' may change: run `mneme table seal {name}`");
             return Err(refused(why));
         }
+        if router.map().options.on_disk {
+            return Err(refused(format!(
+                "'{name}' is served from disk: pull its rows, or load it into memory with `mneme \
+                 table set {name} --tier auto --wait`"
+            )));
+        }
         let mut view = View {
             spec: router.spec.clone(),
             generation: router.generation,

@@ -115,6 +115,8 @@ function place({ place, copies }) {
       ),
     ],
     ["tier", place.tier?.toUpperCase()],
+    ["block read", place.disk && `${place.disk.read_us.toFixed(1)} µs`],
+    ["from the page cache", place.disk && `${place.disk.cached_read_us.toFixed(1)} µs`],
     ["region", place.region],
     ["offset", place.offset],
   ];

@@ -48,7 +48,7 @@ function versions(summary, { versions, keeps_mutable }) {
       cell: (version) => badge(version.state, version === served ? "good" : undefined),
     },
     figures("Rows", (version) => count(version.rows)),
-    figures("Memory", (version) => bytes(version.bytes)),
+    figures("Size", (version) => bytes(version.bytes)),
   ];
   const kept =
     keeps_mutable &&
@@ -137,7 +137,7 @@ export function tablePage(overview, { id }) {
     h("div.title", title, h("a.button", { href: link(`key/${id}`) }, "Look up a key")),
     stats(
       ["Rows", tableRows(summary), `${summary.kind}, ${bytes(summary.row_bytes)} each`],
-      ["Memory", bytes(summary.bytes), "of one copy"],
+      [summary.on_disk ? "Disk" : "Memory", bytes(summary.bytes), "of one copy"],
       ["Shards", count(summary.shards), copies],
       ...trafficStats(summary.rates),
     ),

@@ -24,7 +24,7 @@ const COLUMNS = [
   { title: "State", cell: tableState, sort: "state" },
   { title: "Kind", cell: (row) => (row.cache ? cacheUse(row.cache) : row.kind), class: "minor" },
   figures("Rows", tableRows, true, "rows"),
-  figures("Memory", (row) => bytes(row.bytes), true, "bytes"),
+  figures("Memory", (row) => bytes(row.bytes) + (row.on_disk ? " on disk" : ""), true, "bytes"),
   figures(
     "Shards",
     (row) => (row.replicas > 1 ? `${row.shards} × ${row.replicas}` : row.shards),

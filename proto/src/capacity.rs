@@ -51,7 +51,9 @@ pub fn check_tier<'a>(
     tier: TierChoice,
     mut nodes: impl Iterator<Item = &'a [PoolReport]>,
 ) -> Result<(), SchemaError> {
-    if tier == TierChoice::Auto || nodes.any(|pools| free_bytes(pools, tier).is_some()) {
+    if matches!(tier, TierChoice::Auto | TierChoice::Disk)
+        || nodes.any(|pools| free_bytes(pools, tier).is_some())
+    {
         return Ok(());
     }
     let pool = match tier {

@@ -73,6 +73,7 @@ impl NodeRequest {
             | Self::Replaced { table }
             | Self::Inspect { table }
             | Self::Digests { table }
+            | Self::TimeDisk { table, .. }
             | Self::Attach { table, .. }
             | Self::View { table, .. }
             | Self::LeaseView { table, .. }

@@ -101,6 +101,8 @@ pub struct TableNotes {
     pub uncounted: Vec<String>,
     /// The shards that have copies in one failure domain, although the cluster has another.
     pub shards_in_one_domain: u32,
+    /// Whether its tier is `disk`, so that the summary's bytes are those of files.
+    pub is_on_disk: bool,
 }
 
 /// The answer to `CatalogueRequest::Health`.

@@ -102,6 +102,15 @@ pub struct NodeEntry {
     pub media: Vec<Medium>,
 }
 
+impl NodeEntry {
+    /// Whether the node serves one of its regions from disk.
+    #[must_use]
+    pub fn has_on_disk(&self, region: &Descriptor) -> bool {
+        let medium = self.media.get(usize::from(region.medium));
+        medium.is_some_and(Medium::is_disk)
+    }
+}
+
 /// The role of a member of a replica set.
 #[serializable]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -57,12 +57,12 @@ impl TierChoice {
         }
     }
 
-    /// Whether rows may lie in a pool of this tier.
+    /// Whether rows may lie in a pool of this tier. The index of rows on disk may lie in any.
     #[must_use]
     pub const fn admits(self, tier: Tier) -> bool {
         matches!(
             (self, tier),
-            (Self::Auto, _) | (Self::Dram, Tier::Dram) | (Self::Cxl, Tier::Cxl)
+            (Self::Auto | Self::Disk, _) | (Self::Dram, Tier::Dram) | (Self::Cxl, Tier::Cxl)
         )
     }
 }

@@ -177,6 +177,8 @@ pub enum NodeRequest {
     RenewView { lease: u64 },
     /// End the lease of a `LeaseView`, unless it has ended.
     CloseView { lease: u64 },
+    /// Measure the read of one block of a shard that is served from disk.
+    TimeDisk { table: TableId, shard: ShardIndex },
 }
 
 /// A response from a node.
@@ -258,4 +260,6 @@ pub enum NodeResponse {
     ViewLease { ms: u32 },
     /// The answer to `TrafficRequest::Clients`, the busiest client first.
     Clients(Vec<ClientTraffic>),
+    /// The answer to `TimeDisk`: the median read from the disk, and from the page cache.
+    DiskTimes { read_ns: u64, cached_read_ns: u64 },
 }

@@ -126,6 +126,29 @@ impl TableOptions {
         }
     }
 
+    /// Whether an option of `SetTable` is about the disk tier, which needs cluster version 2.
+    #[must_use]
+    pub fn is_about_disk((name, value): &(String, String)) -> bool {
+        name == Self::PREVIOUS_ON_DISK
+            || name == Self::TIER && matches!(value.parse(), Ok(TierChoice::Disk))
+    }
+
+    /// Checks that only sealed rows are to be served from disk.
+    ///
+    /// # Errors
+    /// [`SchemaError`] with the remedy.
+    pub fn check_disk_tier(&self, is_mutable: bool) -> Result<(), SchemaError> {
+        let why = if self.cache_layout.is_some() && (self.on_disk || self.previous_on_disk) {
+            "a cache is never on disk: choose auto, dram or cxl"
+        } else if self.on_disk && is_mutable {
+            "disk is for sealed tables: run `mneme table seal` first, or publish the rows with \
+             `mneme table publish NAME --from TABLE --tier disk`"
+        } else {
+            return Ok(());
+        };
+        Err(SchemaError::new(Self::TIER, why))
+    }
+
     /// Sets a tier. Released clients cannot decode `disk` in a spec, so it becomes an option.
     pub fn set_tier(&mut self, spec: &mut TableSpec, tier: TierChoice) {
         self.on_disk = tier == TierChoice::Disk;

@@ -31,14 +31,18 @@ fn is_by_key(push: &[u8]) -> bool {
 }
 
 /// Whether a request has the option `padded`, which a catalogue of this version would drop, or
-/// creates a quantized table.
+/// is about a quantized table or the disk tier.
 fn has_later_option(body: &[Bytes]) -> bool {
     match CatalogueRequest::from_bytes(&body.concat()) {
         Ok(CatalogueRequest::CreateTable { spec, options, .. }) => {
-            options.padded || spec.schema.quantization().is_some()
+            options.padded
+                || options.on_disk
+                || options.previous_on_disk
+                || spec.schema.quantization().is_some()
         }
         Ok(CatalogueRequest::SetTable { options, .. }) => {
             options.iter().any(|(name, _)| name == TableOptions::PADDED)
+                || options.iter().any(TableOptions::is_about_disk)
         }
         _ => false,
     }
@@ -76,6 +80,7 @@ pub fn check_request(server: Server, kind: FrameKind, body: &[Bytes]) -> Result<
         (FrameKind::Control, Server::Node) => matches!(
             NodeRequest::from_bytes(&body.concat()),
             Ok(NodeRequest::Scrub { .. }
+                | NodeRequest::TimeDisk { .. }
                 | NodeRequest::Traffic(TrafficRequest::Clients)
                 | NodeRequest::Cache {
                     request: CacheRequest::Fetch(_) | CacheRequest::Touch(_),

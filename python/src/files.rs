@@ -43,6 +43,7 @@ pub struct Options {
     pattern: Option<String>,
     prefix: Option<String>,
     padded: bool,
+    tier: Option<String>,
     deadline: Option<f64>,
 }
 
@@ -163,6 +164,7 @@ pub fn publish_from(
     source: &str,
     cast: Option<&str>,
     quantize: Option<&str>,
+    tier: Option<&str>,
     replace_previous: bool,
     deadline: Option<f64>,
 ) -> PyResult<String> {
@@ -170,7 +172,9 @@ pub fn publish_from(
     let cast = cast.map_err(|error| errors::plain(py, "InvalidError", format!("cast: {error}")))?;
     let quantize = quantize.map(str::parse::<Quantization>).transpose();
     let quantize = quantize.map_err(|error| errors::plain(py, "InvalidError", error))?;
+    let tier = tier.map(str::parse::<TierChoice>).transpose();
     let publish = Publish::new(name, source)
+        .tier(tier.map_err(|error| errors::plain(py, "InvalidError", error))?)
         .cast(cast)
         .quantize(quantize)
         .replace_previous(replace_previous);
@@ -187,7 +191,9 @@ impl Options {
             .map(|word| word.parse::<KeyType>())
             .transpose();
         let quantize = self.quantize.map(|word| word.parse::<Quantization>());
+        let tier = self.tier.map(|word| word.parse::<TierChoice>());
         Ok(Import::new(name, file)
+            .tier(tier.transpose().map_err(|error| error.to_string())?)
             .tensor(self.tensor)
             .keys(self.keys)
             .no_keys(self.no_keys)

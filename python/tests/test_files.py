@@ -64,3 +64,21 @@ def test_refusals_are_the_exceptions_of_the_package(
         cluster.import_file(name, two, keys="user_id", create=True)
     with pytest.raises(mneme.TableStateError, match="seal publishes"):
         cluster.import_file(name, two, keys="user_id")
+
+
+def test_rows_move_between_disk_and_memory(
+    cluster: mneme.Embedded, name: str, tmp_path: pathlib.Path
+) -> None:
+    path = npz(tmp_path)
+    with pytest.raises(mneme.InvalidError, match="sealed rows"):
+        cluster.import_file(name, path, create=True, tier="disk")
+    cluster.import_file(name, path, create=True, seal=True, tier="disk")
+    for _ in range(2):
+        cluster.publish(f"{name}copy", source=name, tier="disk")
+    table = cluster.table(f"{name}copy")
+    assert table.describe()["tier"] == "disk"
+    for tier in ("dram", "disk"):
+        table.set(tier=tier, previous_on_disk=True)
+        cluster.cluster.wait()
+        assert {shard["tier"] for shard in table.describe()["placement"]} == {tier}
+        assert table.pull([0, 1, 2]).tolist() == VECTORS.tolist()

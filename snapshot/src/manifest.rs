@@ -60,6 +60,12 @@ pub struct StoredTable {
     /// Whether the n-grams of an Engram table began anew after its pad id.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pad_ends_text: bool,
+    /// Whether the table was served from disk.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub on_disk: bool,
+    /// Whether it kept its previous version on disk only.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub previous_on_disk: bool,
     /// The copies of each shard.
     pub replicas: u32,
     /// The copies that a shard needed to take pushes.
@@ -99,6 +105,8 @@ impl StoredTable {
             sealed: map.generation.0 != 0,
             protected: map.options.protected,
             padded: map.options.padded,
+            on_disk: map.options.on_disk,
+            previous_on_disk: map.options.previous_on_disk,
             pad_ends_text: map.options.pad_ends_text,
             replicas: map.options.copies(),
             min_replicas: map.options.min_copies(),

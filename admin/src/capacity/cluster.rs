@@ -8,7 +8,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableKind, TableSpec, TierChoice};
 
 use super::room::check_needs;
-use super::sizes::{check_copies, check_tier, table_bytes};
+use super::sizes::{check_copies, check_tier, disk_table_bytes, table_bytes};
 use crate::ImportError;
 use crate::text::of;
 
@@ -26,6 +26,10 @@ pub fn check_cluster(
     sealed: bool,
     reused: u64,
 ) -> Result<(), ImportError> {
+    if spec.tier == TierChoice::Disk && !sealed {
+        let why = "--tier disk is for sealed rows: give --seal, or choose another tier";
+        return Err(ImportError::Options(format!("{what}: {why}")));
+    }
     // Estimate with one shard, which is a lower bound for any shard count and page size.
     spec.shards = 1;
     if sealed && spec.kind != TableKind::Hashed {
@@ -39,13 +43,32 @@ pub fn check_cluster(
     let cluster = client.status()?;
     check_tier(&cluster, spec.tier).map_err(Refusal::from)?;
     check_copies(&cluster, spec.tier, copies).map_err(Refusal::from)?;
-    let remedy = match spec.tier {
-        TierChoice::Auto => "add a node or larger pools".into(),
+    let files = MemoryNeed {
+        nodes: Vec::new(),
+        bytes: disk_table_bytes(&spec, rows).saturating_mul(copies.into()),
+    };
+    let mut remedy: String = match spec.tier {
+        TierChoice::Auto | TierChoice::Disk => "add a node or larger pools".into(),
         tier => format!("add a node or larger pools of tier {tier}"),
     };
-    let rows = match copies {
+    let mut rows = match copies {
         1 => of(rows, "row"),
         _ => format!("{copies} copies of {}", of(rows, "row")),
     };
-    check_needs(client, &spec, &[need], &format!("{what}: "), &rows, &remedy)
+    let prefix = format!("{what}: ");
+    if spec.tier == TierChoice::Disk {
+        check_needs(
+            client,
+            &spec,
+            &[files],
+            &prefix,
+            &rows,
+            "add a node or disk space",
+        )?;
+        spec.tier = TierChoice::Auto;
+        rows = format!("the index of {rows}");
+    } else if sealed {
+        remedy += ", or give --tier disk";
+    }
+    check_needs(client, &spec, &[need], &prefix, &rows, &remedy)
 }

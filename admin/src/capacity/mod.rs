@@ -14,4 +14,4 @@ pub(crate) use quota::{
     keys_within_quota, mean_id_bytes, quota_cost, replacement_bytes, with_ids, within_limits,
 };
 pub(crate) use room::{await_heartbeats, check_needs, retry_if_emptied};
-pub use sizes::{check_copies, check_tier, free_bytes, page_bytes, table_bytes};
+pub use sizes::{check_copies, check_tier, disk_table_bytes, free_bytes, page_bytes, table_bytes};

@@ -5,13 +5,15 @@ use std::collections::BTreeMap;
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, TableReport};
-use mneme_memory::plan::{index_bytes, mutable_bytes_on, sealed_bytes_on};
+use mneme_memory::plan::{
+    disk_bytes, disk_index_bytes, index_bytes, mutable_bytes_on, sealed_bytes_on,
+};
 use mneme_proto::capacity::MemoryNeed;
 use mneme_proto::control::{ClusterStatus, SealedVersion};
 use mneme_proto::ids::NodeId;
 use mneme_proto::map::{NodeEntry, TableMap, TableState};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{Durability, TableSpec};
+use mneme_proto::schema::{Durability, TableSpec, TierChoice};
 
 use super::quota::{mean_id_bytes, missing, quota_cost, with_ids, within_limits};
 use super::room::{await_heartbeats, check_needs, shortage};
@@ -20,6 +22,9 @@ use crate::text::of;
 use crate::{ImportError, Views};
 
 const REMEDY: &str = "give it a larger pool, or add nodes and import into a new table";
+const SEALED_REMEDY: &str = "give it a larger pool, or add nodes and import into a new table, or \
+                             serve the table with --tier disk";
+const DISK_REMEDY: &str = "free some of its disk, or add nodes and rebalance";
 
 /// The rows that are to replace those of a table.
 pub(crate) struct Incoming {
@@ -190,7 +195,8 @@ pub(crate) fn plan_version(
     replace_previous: bool,
 ) -> Result<(Growth, Option<Growth>), ImportError> {
     let mut previous = table.versions()?.previous;
-    let mut remedy = REMEDY;
+    let on_disk = table.map().options.on_disk;
+    let mut remedy = if on_disk { REMEDY } else { SEALED_REMEDY };
     if let Some(previous) = previous.as_mut().filter(|_| replace_previous) {
         if is_viewed(client, table, previous)? {
             // Its release frees neither memory nor quota.
@@ -201,6 +207,7 @@ pub(crate) fn plan_version(
     }
     let map = table.map();
     let mut wanted = Growth::default();
+    let mut files = Growth::default();
     let spec = &map.spec;
     let dense = spec.dense_layout().map(|all| all.with_rows(incoming.rows));
     for shard in 0..spec.shards {
@@ -208,11 +215,16 @@ pub(crate) fn plan_version(
             || incoming.counts[shard as usize],
             |d| d.rows_of_shard(shard),
         );
-        let bytes = |page| {
-            sealed_bytes_on(page, rows, spec.row_bytes(), dense.is_none())
-                + rows * incoming.id_bytes
+        let ids = rows * incoming.id_bytes;
+        let bytes = |page| match on_disk {
+            true => disk_index_bytes(rows, dense.is_none()) + ids,
+            false => sealed_bytes_on(page, rows, spec.row_bytes(), dense.is_none()) + ids,
         };
         for node in nodes_of(&map, shard) {
+            files.add(
+                node.node,
+                disk_bytes(rows, spec.row_bytes(), dense.is_none()) + ids,
+            );
             wanted.add(node.node, bytes(page_bytes([node], spec.tier)));
         }
         if nodes_of(&map, shard).all(|node| node.dead) {
@@ -225,12 +237,31 @@ pub(crate) fn plan_version(
         check_copies_left(&map, takers.len().min(1), 1)?;
         wanted.takers = takers.iter().map(|node| node.node).collect();
     }
+    if on_disk {
+        check_files(
+            client,
+            spec,
+            files,
+            previous.as_ref().filter(|_| replace_previous),
+        )?;
+    }
     let Some(previous) = previous else {
-        return wanted.check(client, spec, REMEDY).map(|()| (wanted, None));
+        return wanted.check(client, spec, remedy).map(|()| (wanted, None));
     };
     let mut beyond_previous = wanted.clone();
     for replica in previous.replicas {
-        beyond_previous.subtract(replica.node, replica.region.bytes);
+        let region = &replica.region;
+        let index = disk_index_bytes(region.rows, dense.is_none());
+        let node = map.nodes.iter().find(|node| node.node == replica.node);
+        let held = match node.is_some_and(|node| node.has_on_disk(region)) {
+            true => index,
+            false => region.bytes,
+        };
+        beyond_previous.subtract(replica.node, held);
+        if map.options.previous_on_disk {
+            // The node finishes moving these rows out before it begins the load.
+            wanted.subtract(replica.node, held.saturating_sub(index));
+        }
     }
     beyond_previous.check(client, spec, remedy)?;
     if !replace_previous {
@@ -238,6 +269,23 @@ pub(crate) fn plan_version(
         return wanted.check(client, spec, remedy).map(|()| (wanted, None));
     }
     Ok((beyond_previous, Some(wanted)))
+}
+
+/// Checks that the nodes' disks take the files of a version, once `released` is gone.
+fn check_files(
+    client: &Client,
+    spec: &TableSpec,
+    mut files: Growth,
+    released: Option<&SealedVersion>,
+) -> Result<(), ImportError> {
+    for replica in released.iter().flat_map(|version| &version.replicas) {
+        files.subtract(replica.node, replica.region.bytes);
+    }
+    let on_disk = TableSpec {
+        tier: TierChoice::Disk,
+        ..spec.clone()
+    };
+    files.check(client, &on_disk, DISK_REMEDY)
 }
 
 fn is_viewed(client: &Client, table: &Table, version: &SealedVersion) -> Result<bool, ClientError> {
@@ -290,6 +338,13 @@ pub(crate) fn for_replacement(
     let status = client.status()?;
     let map = table.map();
     let spec = &map.spec;
+    if map.options.on_disk {
+        let name = spec.full_name();
+        return Err(ImportError::Options(format!(
+            "table '{name}' is on disk, which is for sealed rows: give --seal, or run `mneme table \
+             set {name} --tier auto`"
+        )));
+    }
     let takers = takers(client, &status, &map.spec)?;
     let dense = spec.dense_layout();
     let mut wanted = Growth::default();

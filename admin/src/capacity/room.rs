@@ -9,7 +9,7 @@ use mneme_client::blocking::Client;
 use mneme_proto::capacity::{MemoryNeed, free_bytes, unmet};
 use mneme_proto::control::NodeStatus;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::TableSpec;
+use mneme_proto::schema::{TableSpec, TierChoice};
 
 use crate::limits::{
     HEARTBEATS_ASKED_EVERY, MEMORY_ASKED_EVERY, MEMORY_DRAINED_WITHIN, MEMORY_FREED_WITHIN,
@@ -28,8 +28,12 @@ pub(super) struct Shortage {
 
 impl Shortage {
     /// The refusal of `rows`. `prefix` begins its line.
-    fn refusal(&self, prefix: &str, rows: &str, remedy: &str) -> Refused {
+    fn refusal(&self, tier: TierChoice, prefix: &str, rows: &str, remedy: &str) -> Refused {
         let asked = self.asked;
+        let kind = match tier {
+            TierChoice::Disk => "disk space",
+            _ => "memory",
+        };
         let place = self.what.trim_start_matches("memory");
         let free = match self.free {
             Some((who, free)) => {
@@ -40,10 +44,10 @@ impl Shortage {
             None => format!("and other tables leave less ({} asked)", bytes(asked)),
         };
         let line = format!(
-            "{prefix}the memory that {rows} would take{place} is {asked} B, {free}: {remedy}"
+            "{prefix}the {kind} that {rows} would take{place} is {asked} B, {free}: {remedy}"
         );
         let refusal = Refusal::Limit {
-            what: "memory".into(),
+            what: kind.into(),
             asked,
             used: 0,
             limit: self.free.map_or(0, |(_, free)| free),
@@ -52,7 +56,8 @@ impl Shortage {
     }
 }
 
-/// The first of a table's needs that the live nodes do not meet now.
+/// The first of a table's needs that the live nodes do not meet now. With the tier `disk` they are
+/// needs of disk space.
 pub(super) fn shortage(
     client: &Client,
     spec: &TableSpec,
@@ -60,7 +65,17 @@ pub(super) fn shortage(
 ) -> Result<Option<Shortage>, ClientError> {
     let mut nodes = client.status()?.nodes;
     nodes.retain(|node| node.alive);
-    let free = |node: &NodeStatus| Some((node.entry.node, free_bytes(&node.pools, spec.tier)?));
+    let free = |node: &NodeStatus| {
+        let bytes = match spec.tier {
+            // A tenant is shown 0, so the catalogue decides.
+            TierChoice::Disk => {
+                let shown = node.disk.as_ref().map(|disk| disk.free_bytes);
+                shown.filter(|free| *free > 0).unwrap_or(u64::MAX)
+            }
+            tier => free_bytes(&node.pools, tier)?,
+        };
+        Some((node.entry.node, bytes))
+    };
     if let Some((need, free)) = unmet(needs, &nodes.iter().filter_map(free).collect()) {
         let (what, who) = match nodes.iter().find(|node| need.nodes == [node.entry.node]) {
             Some(node) => (format!("memory on node '{}'", node.entry.name), "it has"),
@@ -98,7 +113,7 @@ pub(crate) fn check_needs(
 ) -> Result<(), ImportError> {
     wait_for_memory(MEMORY_FREED_WITHIN, || {
         match shortage(client, spec, needs)? {
-            Some(shortage) => Err(shortage.refusal(prefix, rows, remedy).into()),
+            Some(shortage) => Err(shortage.refusal(spec.tier, prefix, rows, remedy).into()),
             None => Ok(()),
         }
     })

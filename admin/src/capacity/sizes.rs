@@ -1,13 +1,14 @@
 //! The memory that a table takes, and the memory that a cluster has free.
 
-use mneme_memory::plan::{mutable_bytes_on, sealed_bytes_on};
+use mneme_memory::plan::{disk_bytes, disk_index_bytes, mutable_bytes_on, sealed_bytes_on};
 use mneme_proto::capacity;
 use mneme_proto::control::{ClusterStatus, NodeStatus};
 use mneme_proto::map::NodeEntry;
 use mneme_proto::schema::{SchemaError, TableKind, TableSpec, TierChoice};
 
 /// The bytes that all shards of a table with `rows` rows take. `spec.shards` must be the actual
-/// number of shards, not 0. Hashed keys are assumed to spread evenly.
+/// number of shards, not 0. Hashed keys are assumed to spread evenly. Of a table on disk only the
+/// index is in memory.
 #[must_use]
 pub fn table_bytes(spec: &TableSpec, rows: u64, sealed: bool, page_bytes: u64) -> u64 {
     let hashed = spec.kind == TableKind::Hashed;
@@ -22,6 +23,7 @@ pub fn table_bytes(spec: &TableSpec, rows: u64, sealed: bool, page_bytes: u64) -
             }
         })
         .map(|shard_rows| match sealed {
+            _ if spec.tier == TierChoice::Disk => disk_index_bytes(shard_rows, hashed),
             true => sealed_bytes_on(page_bytes, shard_rows, spec.row_bytes(), hashed),
             false => mutable_bytes_on(
                 page_bytes,
@@ -32,6 +34,12 @@ pub fn table_bytes(spec: &TableSpec, rows: u64, sealed: bool, page_bytes: u64) -
             ),
         })
         .fold(0, u64::saturating_add)
+}
+
+/// About the disk space that one copy of a sealed table with `rows` rows takes.
+#[must_use]
+pub fn disk_table_bytes(spec: &TableSpec, rows: u64) -> u64 {
+    disk_bytes(rows, spec.row_bytes(), spec.kind == TableKind::Hashed)
 }
 
 /// The smallest page size among these nodes' pools of a tier. A device allocates whole extents.

@@ -209,6 +209,9 @@ impl EngramImport {
         if !self.base.create && (self.base.shards.is_some() || self.base.tier.is_some()) {
             return refuse("--shards and --tier need --create");
         }
+        if self.optimizer.is_some() && self.base.tier == Some(TierChoice::Disk) {
+            return refuse("--tier disk is for sealed rows: leave --optimizer out");
+        }
         if self.optimizer.is_some() && (self.base.no_publish || self.base.replace_previous) {
             return refuse(
                 "--optimizer makes a mutable table, which has no versions: leave --no-publish and \

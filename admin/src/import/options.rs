@@ -171,7 +171,7 @@ impl Import {
         }
     }
 
-    /// The memory tier of the new table. Needs `create`.
+    /// The tier of the new table. Needs `create`, and `disk` needs `seal`.
     pub fn tier(self, tier: impl Into<Option<TierChoice>>) -> Self {
         Self {
             tier: tier.into(),
@@ -350,6 +350,10 @@ impl Import {
                 "--shards needs --create",
             ),
             (self.tier.is_some() && !self.create, "--tier needs --create"),
+            (
+                self.tier == Some(TierChoice::Disk) && !self.seal,
+                "--tier disk is for sealed rows: give --seal",
+            ),
             (
                 self.replicas.or(self.min_replicas).is_some() && !self.create,
                 "--replicas and --min-replicas need --create",

@@ -9,7 +9,7 @@ use mneme_client::{
     ClientError, Grant, LastSnapshot, Level, MissingShard, RowSeed, TableMap, TableReport,
 };
 use mneme_proto::engram::{EngramLayer, EngramSpec};
-use mneme_proto::map::{Tier, TierChoice};
+use mneme_proto::map::TierChoice;
 use mneme_proto::quantization::Quantization;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, Initializer, Optimizer, OptionValue, Plane, Rounding};
@@ -19,7 +19,7 @@ use super::copies::{Copies, SetLine};
 use super::maintenance::time;
 use super::outage::Outage;
 use super::retention::RetentionLines;
-use super::tables::{kind_word, rows_of};
+use super::tables::{kind_word, rows_of, tier_word};
 use crate::text::{bytes, columns, count, fields, number, plain, shards_text};
 
 /// A table as `describe` prints it.
@@ -58,6 +58,8 @@ pub struct Description {
     #[serde(skip_serializing_if = "Option::is_none")]
     durability_pending: Option<Durability>,
     tier: TierChoice,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    previous_on_disk: bool,
     optimizer: OptimizerLine,
     #[serde(serialize_with = "as_text")]
     init: Initializer,
@@ -154,7 +156,7 @@ struct ShardLine {
     node: String,
     region: u64,
     generation: u64,
-    tier: Option<Tier>,
+    tier: Option<String>,
     rows: u64,
     bytes: u64,
 }
@@ -199,7 +201,7 @@ impl Description {
             node: shard.node_name.clone(),
             region: shard.region.region.0,
             generation: shard.region.generation.0,
-            tier: shard.tier,
+            tier: tier_word(shard.tier, shard.is_on_disk),
             rows: shard.region.rows,
             bytes: shard.region.bytes,
         });
@@ -226,7 +228,8 @@ impl Description {
                 spec.durability
             },
             durability_pending: is_pending.then_some(spec.durability),
-            tier: spec.tier,
+            tier: map.options.tier_of(spec),
+            previous_on_disk: map.options.previous_on_disk,
             optimizer: (&spec.optimizer).into(),
             init: spec.init,
             seed: row_seed.seed,
@@ -274,6 +277,16 @@ impl Description {
         }
         let state = outage.state(self.state, self.shards);
         [state, rows, memory + counted]
+    }
+
+    /// What the table's bytes are bytes of.
+    fn size_label(&self) -> &'static str {
+        let is_on_disk = |shard: &&ShardLine| shard.tier.as_deref() == Some("disk");
+        match self.placement.iter().filter(is_on_disk).count() {
+            0 => "memory",
+            shards if shards == self.placement.len() => "disk",
+            _ => "memory and disk",
+        }
     }
 
     fn durability_text(&self) -> String {
@@ -338,7 +351,7 @@ impl Description {
             ("tier", self.tier.to_string()),
             ("rdma reads", self.rdma_reads.to_string()),
             ("rows", rows),
-            ("memory", memory),
+            (self.size_label(), memory),
             ("planes", planes.join(" ")),
             ("row", format!("{} B", self.row_bytes)),
             ("optimizer", optimizer.trim_end().into()),
@@ -363,6 +376,10 @@ impl Description {
         let quantized = |to| ("quantized", format!("{to}, {} values a row", self.dim));
         lines.extend(self.quantize.map(quantized));
         lines.extend(self.padded.then(|| ("padded", "yes".into())));
+        lines.extend(
+            self.previous_on_disk
+                .then(|| ("previous on disk", "yes".into())),
+        );
         let incomplete = "under way or interrupted, so pulls and pushes are refused";
         lines.extend(self.restoring.then(|| ("restore", incomplete.into())));
         let name = format!("{}/{}", self.tenant, self.name);
@@ -410,13 +427,16 @@ impl Description {
         });
         let led = SetLine::primaries(&self.replica_sets);
         if led.is_empty() {
-            return columns(&["node", "shards", "rows", "memory"], rows);
+            return columns(&["node", "shards", "rows", self.size_label()], rows);
         }
         let rows = rows.map(|[node, shards, rows, memory]: [String; 4]| {
             let primaries = led.get(node.as_str()).unwrap_or(&0).to_string();
             [node, shards, primaries, rows, memory]
         });
-        columns(&["node", "shards", "primaries", "rows", "memory"], rows)
+        columns(
+            &["node", "shards", "primaries", "rows", self.size_label()],
+            rows,
+        )
     }
 }
 

@@ -6,7 +6,7 @@ use mneme_client::ClientError;
 use mneme_client::blocking::Client;
 use mneme_proto::control::{ClusterStatus, NodeStatus, TableSummary};
 use mneme_proto::health::ClusterHealth;
-use mneme_proto::map::TableState;
+use mneme_proto::map::{TableState, Tier};
 use mneme_proto::schema::TableKind;
 use mneme_proto::tenant::{TENANT_DEFAULT, listed_name};
 use serde::Serialize;
@@ -28,6 +28,9 @@ pub struct TableLine {
     state: &'static str,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     restoring: bool,
+    /// Whether `bytes` are those of files.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    on_disk: bool,
     rows: u64,
     /// The nodes whose present rows the count lacks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -52,6 +55,7 @@ impl From<&TableSummary> for TableLine {
             tenant: spec.tenant.clone(),
             listed_name: listed_name(&spec.tenant, &spec.name, TENANT_DEFAULT),
             restoring: false,
+            on_disk: false,
             uncounted: Vec::new(),
             shards_in_one_domain: None,
             kind: kind_word(&spec.kind),
@@ -124,6 +128,7 @@ impl TableLine {
         if let Ok(at) = (health.tables).binary_search_by_key(&summary.table, |notes| notes.table) {
             let notes = &health.tables[at];
             self.restoring = notes.is_restoring;
+            self.on_disk = notes.is_on_disk;
             self.uncounted.clone_from(&notes.uncounted);
             self.shards_in_one_domain = NonZeroU32::new(notes.shards_in_one_domain);
         }
@@ -208,7 +213,7 @@ pub fn list_text(tables: &[TableLine]) -> String {
             table.kind.into(),
             table.state_text(),
             table.rows_text(),
-            bytes(table.bytes),
+            bytes(table.bytes) + if table.on_disk { " on disk" } else { "" },
             format!("{} B", table.row_bytes),
             match table.copies.replicas {
                 1 => table.shards.to_string(),
@@ -234,4 +239,10 @@ pub(super) const fn rows_of(kind: &TableKind, reported: u64) -> u64 {
         TableKind::Dense { rows } => *rows,
         TableKind::Hashed => reported,
     }
+}
+
+/// The name of the tier that a shard is in now.
+pub(super) fn tier_word(memory: Option<Tier>, is_on_disk: bool) -> Option<String> {
+    let memory = memory.map(|tier| format!("{tier:?}").to_lowercase());
+    is_on_disk.then(|| "disk".into()).or(memory)
 }

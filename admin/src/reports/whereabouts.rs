@@ -4,6 +4,7 @@ use mneme_client::{ClientError, PathChoice, PullOptions, WhereReport, blocking, 
 use mneme_proto::tenant::{TENANT_DEFAULT, listed_name};
 use serde::Serialize;
 
+use super::tables::tier_word;
 use crate::limits::PATH_PROBES;
 use crate::text::{columns, fields};
 
@@ -20,8 +21,17 @@ pub struct Whereabouts {
     region: Option<u64>,
     generation: Option<u64>,
     offset: Option<u64>,
-    tier: Option<mneme_proto::map::Tier>,
+    tier: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    disk: Option<DiskLine>,
     paths: Vec<PathLine>,
+}
+
+/// The node's read of one block, which comes on top of a path's cost.
+#[derive(Debug, Serialize)]
+struct DiskLine {
+    read_us: f64,
+    cached_read_us: f64,
 }
 
 #[derive(Debug, Serialize)]
@@ -99,8 +109,15 @@ impl Whereabouts {
     pub fn text(&self) -> String {
         let or_dash = |value: Option<String>| value.unwrap_or_else(|| "-".into());
         let number = |value: Option<u64>| or_dash(value.map(|v| v.to_string()));
-        let tier = self.tier.map(|tier| format!("{tier:?}").to_lowercase());
-        let head = fields([
+        let disk = self.disk.as_ref().map(|disk| {
+            let DiskLine {
+                read_us,
+                cached_read_us,
+            } = disk;
+            let times = format!("{read_us:.1} us, {cached_read_us:.1} us from the page cache");
+            ("block read", times)
+        });
+        let mut head = vec![
             ("table", self.listed_name.clone()),
             ("key", self.key.clone()),
             ("shard", self.shard.to_string()),
@@ -108,8 +125,10 @@ impl Whereabouts {
             ("region", number(self.region)),
             ("generation", number(self.generation)),
             ("offset", number(self.offset)),
-            ("tier", or_dash(tier)),
-        ]);
+            ("tier", or_dash(self.tier.clone())),
+        ];
+        head.extend(disk);
+        let head = fields(head);
         let us = |value: f64| format!("{value:.1}");
         let paths = self.paths.iter().map(|path| {
             let chosen = if path.chosen { "yes" } else { "no" };
@@ -136,6 +155,7 @@ impl From<WhereReport> for Whereabouts {
             chosen: path.chosen,
             why: path.why,
         };
+        let times = report.disk_read_us.zip(report.cached_read_us);
         Self {
             listed_name: report.table.clone(),
             table: report.table,
@@ -145,7 +165,11 @@ impl From<WhereReport> for Whereabouts {
             region: report.region,
             generation: report.generation,
             offset: report.offset,
-            tier: report.tier,
+            tier: tier_word(report.tier, report.is_on_disk),
+            disk: times.map(|(read_us, cached_read_us)| DiskLine {
+                read_us,
+                cached_read_us,
+            }),
             paths: report.paths.into_iter().map(path).collect(),
         }
     }

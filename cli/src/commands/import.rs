@@ -119,7 +119,8 @@ pub struct ImportArgs {
     #[arg(long, value_name = "S", requires = "create")]
     pub shards: Option<NonZeroU32>,
     /// The memory that the rows of the new table lie in [default: auto, which is any].
-    #[arg(long, value_name = "dram|cxl|auto", requires = "create")]
+    /// disk serves sealed rows from their files. It needs --seal.
+    #[arg(long, value_name = "dram|cxl|disk|auto", requires = "create")]
     pub tier: Option<TierChoice>,
     /// What to do when a key stands twice.
     #[arg(long, value_enum, value_name = "HOW", default_value = "refuse")]

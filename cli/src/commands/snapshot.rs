@@ -116,7 +116,8 @@ struct RestoreArgs {
     #[arg(long, value_name = "R")]
     replicas: Option<u32>,
     /// The memory that the rows of new tables lie in [default: as in the snapshot].
-    #[arg(long, value_name = "dram|cxl|auto")]
+    /// disk serves sealed rows from their files.
+    #[arg(long, value_name = "dram|cxl|disk|auto")]
     tier: Option<TierChoice>,
 }
 

@@ -128,6 +128,8 @@ impl Client {
             }
         };
         let mut spec = options.spec(name, shards).map_err(Refusal::from)?;
+        settings.set_tier(&mut spec, options.tier);
+        settings.check_disk_tier(true).map_err(Refusal::from)?;
         spec.tenant.clone_from(&self.config().tenant);
         let spec = spec.with_name_split();
         spec.validate().map_err(Refusal::from)?;

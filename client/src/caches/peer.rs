@@ -137,6 +137,7 @@ impl Peer for NodePeer<'_> {
         let send = Outgoing {
             kind: FrameKind::Fill,
             want: FrameKind::Control,
+            reads_disk: false,
             rows: self.geometry.pieces_of(payload.len() as u64),
             bytes: payload.len() as u64,
             body: vec![Bytes::from(head), Bytes::from(payload)],

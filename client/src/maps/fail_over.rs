@@ -69,7 +69,17 @@ impl CachedMap {
             loop {
                 let before = ended.load(Ordering::Relaxed);
                 sleep(COPY_SILENT_AFTER).await;
-                if ended.load(Ordering::Relaxed) == before {
+                if ended.load(Ordering::Relaxed) != before {
+                    continue;
+                }
+                // A node that answers is only waiting for its disk, and refuses if that hangs.
+                let probe = NodeRequest::Describe {
+                    table: router.table,
+                };
+                let until = clock::now() + COPY_SILENT_AFTER;
+                if !router.is_on_disk
+                    || Box::pin(self.ask_node(route, &probe, until)).await.is_err()
+                {
                     return;
                 }
             }

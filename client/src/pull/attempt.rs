@@ -173,6 +173,7 @@ impl Attempt<'_> {
         let send = Outgoing {
             kind: FrameKind::Pull,
             want: FrameKind::Pulled,
+            reads_disk: self.router.is_on_disk,
             body: vec![plan.body(self.router, cut, self.options, self.hints.is_some())],
             rows,
             bytes: rows * self.options.row_bytes(self.router) as u64,

@@ -17,7 +17,9 @@ use super::in_place::can_read;
 use super::plan::{FrameOptions, FramePlan, Plan};
 use super::scatter::{fill_duplicates, scatter};
 use crate::clock::now_ns;
-use crate::limits::{DIRECT_DEADLINE_MIN, DIRECT_KEYS_MAX, DIRECT_ROWS_BYTES_MAX, DIRECT_WAIT};
+use crate::limits::{
+    DIRECT_DEADLINE_MIN, DIRECT_DISK_KEYS_MAX, DIRECT_KEYS_MAX, DIRECT_ROWS_BYTES_MAX, DIRECT_WAIT,
+};
 use crate::options::Out;
 use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::{Exchanged, classify};
@@ -48,6 +50,7 @@ impl Puller {
         let is_plain = !self.cluster.row_caches.is_on() && !self.cluster.is_closed();
         let fits = within >= DIRECT_DEADLINE_MIN
             && keys.len() <= DIRECT_KEYS_MAX
+            && (!router.is_on_disk || keys.len() <= DIRECT_DISK_KEYS_MAX)
             && out.rows.len() <= DIRECT_ROWS_BYTES_MAX
             && out.row_bytes == options.row_bytes(&router)
             && out.rows.len() == keys.len() * out.row_bytes
@@ -93,7 +96,8 @@ impl Puller {
             let answer = call.and_then(|call| call.answer(busy, begun + DIRECT_WAIT).ok());
             let exchanged = answer.map(|answer| classify(answer, FrameKind::Pulled));
             // The time of a later answer includes the waits for other nodes.
-            let took_ns = (turn == 0).then(|| clock::since(begun).as_nanos() as u64);
+            let took_ns =
+                (turn == 0 && !router.is_on_disk).then(|| clock::since(begun).as_nanos() as u64);
             is_whole &= receive(&router, &plan, cut, &to, exchanged, took_ns, out);
         }
         busy.end();

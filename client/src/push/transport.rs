@@ -245,6 +245,7 @@ fn encode(router: &Router, parts: &[(Part, Sequence)]) -> Outgoing {
     Outgoing {
         kind: FrameKind::Push,
         want: FrameKind::Pushed,
+        reads_disk: false,
         rows: keys as u64,
         bytes: body.iter().map(Bytes::len).sum::<usize>() as u64,
         body,

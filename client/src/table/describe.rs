@@ -142,6 +142,8 @@ pub struct ShardReport {
     pub region: Descriptor,
     /// The memory tier of the region, if the map lists that pool of the node.
     pub tier: Option<Tier>,
+    /// Whether it is served from disk. It then has no memory tier, and its bytes are its file's.
+    pub is_on_disk: bool,
 }
 
 #[mneme_macros::blocking]
@@ -196,12 +198,18 @@ impl Table {
             out_of_service.extend(outages.map(|outage| MissingShard::of(&route, outage)));
             let entry = map.nodes.iter().find(|entry| entry.node == route.id);
             let media = entry.map_or(&[][..], |entry| entry.media.as_slice());
-            shards.extend(found.served.into_iter().map(|(shard, region)| ShardReport {
-                shard,
-                node: route.id,
-                node_name: route.name.to_string(),
-                tier: media.get(usize::from(region.medium)).map(|m| m.tier),
-                region,
+            shards.extend(found.served.into_iter().map(|(shard, region)| {
+                ShardReport {
+                    shard,
+                    node: route.id,
+                    node_name: route.name.to_string(),
+                    tier: media
+                        .get(usize::from(region.medium))
+                        .filter(|m| !m.is_disk())
+                        .map(|m| m.tier),
+                    is_on_disk: entry.is_some_and(|entry| entry.has_on_disk(&region)),
+                    region,
+                }
             }));
         }
         shards.sort_by_key(|report| report.shard);

@@ -15,7 +15,11 @@ pub(crate) fn check_same(
         0 => found.spec.shards,
         shards => shards,
     };
-    let has = settings(&found.spec, found.spec.shards, found.options.copies());
+    let spec = TableSpec {
+        tier: found.options.tier_of(&found.spec),
+        ..found.spec.clone()
+    };
+    let has = settings(&spec, found.spec.shards, found.options.copies());
     let padding = [found.options.padded, found.options.padded || padded];
     let [has_padding, wants_padding] = padding.map(|is| ("padded", is.to_string()));
     let pairs = has.into_iter().zip(settings(wanted, shards, copies));

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::NodeId;
 use mneme_proto::layout::Layout;
 use mneme_proto::map::{Descriptor, Medium, PathKind, RegionState};
@@ -10,6 +11,7 @@ use mneme_proto::refusal::Refusal;
 use super::Table;
 use crate::error::ClientError;
 use crate::options::{PathChoice, PathReport, Transport, WhereReport};
+use crate::paths::cost::SOCKET_COST;
 use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::rdma_path::RdmaNode;
 use crate::router::Router;
@@ -49,6 +51,21 @@ impl Table {
             node.media.get(usize::from(region.medium))
         };
         let medium = region.and_then(medium);
+        let is_on_disk = medium.is_some_and(Medium::is_disk);
+        let request = NodeRequest::TimeDisk {
+            table: router.table,
+            shard: shard.into(),
+        };
+        let mut times_us = [None; 2];
+        // The row is located even if its node does not answer.
+        if is_on_disk
+            && let Ok(NodeResponse::DiskTimes {
+                read_ns,
+                cached_read_ns,
+            }) = cached.ask_node(route, &request, deadline).await
+        {
+            times_us = [read_ns, cached_read_ns].map(|ns| Some(ns as f64 / 1000.0));
+        }
         Ok(WhereReport {
             table: router.spec.name.clone(),
             key,
@@ -56,8 +73,13 @@ impl Table {
             node: route.name.to_string(),
             region: region.map(|r| r.region.0),
             generation: region.map(|r| r.generation.0),
-            offset: region.and_then(|r| offset_of(&router, r, key)),
-            tier: medium.map(|medium| medium.tier),
+            offset: region
+                .filter(|_| !is_on_disk)
+                .and_then(|r| offset_of(&router, r, key)),
+            tier: medium.filter(|_| !is_on_disk).map(|medium| medium.tier),
+            is_on_disk,
+            disk_read_us: times_us[0],
+            cached_read_us: times_us[1],
             paths: self.paths(&router, shard, medium, &self.cluster().nodes.to(route)),
         })
     }
@@ -148,8 +170,16 @@ fn costs(
         .load_cost()
         .filter(|_| shares || node.local.offer().is_some())
     {
-        let seen = node.local.rows.estimate_ns(cost, 1, bytes);
-        let cost = of_pool(PathKind::Local).unwrap_or(cost);
+        let (seen, cost) = match medium.is_some_and(Medium::is_disk) {
+            true => (
+                node.local.frames.estimate_ns(&SOCKET_COST, 1, bytes),
+                &SOCKET_COST,
+            ),
+            false => (
+                node.local.rows.estimate_ns(cost, 1, bytes),
+                of_pool(PathKind::Local).unwrap_or(cost),
+            ),
+        };
         paths.push((Transport::Local, cost.predict_ns(1, bytes), seen));
     }
     if node.route.rdma.is_some() {

@@ -271,9 +271,14 @@ impl Scan {
             let stale = error.refusal().is_some_and(Refusal::wants_new_map);
             let passing = error.refusal().is_none_or(Refusal::is_transient);
             let mut pause = cluster.retry_pause(&mut backoff, deadline);
-            // A hand-over may outlast the tries.
-            let is_moving = matches!(error.refusal(), Some(Refusal::NotServed { .. }));
-            if pause.is_none() && is_moving && clock::now() + SCAN_MOVE_PAUSE < deadline {
+            // A hand-over, or the mending of a block on disk, may outlast the tries.
+            let will_pass = match error.refusal() {
+                Some(why @ Refusal::Unavailable { .. }) => {
+                    self.router.is_on_disk && !why.is_out_of_service()
+                }
+                other => matches!(other, Some(Refusal::NotServed { .. })),
+            };
+            if pause.is_none() && will_pass && clock::now() + SCAN_MOVE_PAUSE < deadline {
                 backoff = Backoff::default();
                 pause = Some(SCAN_MOVE_PAUSE);
             }

@@ -56,6 +56,7 @@ impl LoadFrame {
         let mut frame = Outgoing {
             kind: FrameKind::Load,
             want: FrameKind::Control,
+            reads_disk: false,
             rows: self.count as u64,
             bytes: self.rows.len() as u64,
             body: vec![Bytes::from(head), self.rows],

@@ -202,6 +202,8 @@ pub(crate) struct Table {
     pub(crate) below_min_shards: u32,
     pub(crate) shards_in_one_domain: u32,
     pub(crate) restoring: bool,
+    /// Whether `bytes` are those of files.
+    pub(crate) on_disk: bool,
     /// The nodes whose present rows the count lacks.
     pub(crate) uncounted: Vec<String>,
     /// Set if the table is a cache. Its `rows` are then its values.
@@ -244,6 +246,7 @@ pub(super) fn tables(seen: &Observation, viewer: &Viewer) -> Vec<Table> {
             full_name: spec.full_name(),
             shards_in_one_domain: notes.shards_in_one_domain,
             restoring: notes.is_restoring,
+            on_disk: notes.is_on_disk,
             uncounted: cache.map_or(notes.uncounted, |cache| cache.unreached.clone()),
             cache: cache.cloned(),
             label: table_label(&spec.tenant, &spec.name, viewer),

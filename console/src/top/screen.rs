@@ -57,7 +57,7 @@ fn table_entry(table: &state::Table) -> Entry<'_> {
             _ => table.state.word().into(),
         },
         is_troubled: table.is_troubled(),
-        bytes: Some(table.bytes),
+        bytes: (!table.on_disk).then_some(table.bytes),
         rates: table.rates,
         cache: None,
     }

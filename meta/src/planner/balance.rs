@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mneme_proto::ids::{NodeId, ShardId};
 use mneme_proto::maintenance::MoveCause;
 
-use super::nodes::Node;
+use super::nodes::{Node, Store, Usage};
 use super::{Planner, Shard, TaskState};
 use crate::limits::{BALANCE_TOLERANCE, REBALANCE_MOVES_MAX};
 use crate::state::moves::MovePlan;
@@ -14,7 +14,8 @@ use crate::state::moves::MovePlan;
 impl<'a> Planner<'a> {
     /// Plans moves of the shards in `settled`, which have no other task.
     pub(super) fn balance(&mut self, settled: &[Shard<'a>]) {
-        let moved = self.balance_memory(settled);
+        let moved = self.balance_store(settled, Store::Memory);
+        self.balance_store(settled, Store::Disk);
         let staying = settled.iter().filter(|shard| !moved.contains(&shard.id()));
         for &shard in staying.filter(|shard| shard.table.takes_pushes()) {
             self.balance_primary(shard);
@@ -22,9 +23,9 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns the shards that move.
-    fn balance_memory(&mut self, settled: &[Shard<'a>]) -> BTreeSet<ShardId> {
+    fn balance_store(&mut self, settled: &[Shard<'a>], store: Store) -> BTreeSet<ShardId> {
         let mut held = BTreeMap::<NodeId, Vec<Shard<'a>>>::new();
-        for shard in settled {
+        for shard in settled.iter().filter(|shard| shard.store() == store) {
             for copy in shard.live(self.state) {
                 held.entry(copy.node).or_default().push(*shard);
             }
@@ -32,14 +33,16 @@ impl<'a> Planner<'a> {
         held.retain(|node, _| self.nodes.0.get(node).is_some_and(Node::is_open));
         // Large shards first: fewer moves, and the small ones even out what remains.
         for shards in held.values_mut() {
-            shards.sort_by_key(|shard| std::cmp::Reverse(shard.bytes));
+            shards.sort_by_key(|shard| std::cmp::Reverse(shard.stored_bytes()));
         }
         let open = || self.nodes.0.values().filter(|node| node.is_open());
-        let sum = |of: fn(&Node<'_>) -> u64| open().map(|node| of(node) as f64).sum::<f64>();
+        let sum =
+            |of: fn(Usage) -> u64| open().map(|node| of(node.usage(store)) as f64).sum::<f64>();
         let mean = sum(|n| n.bytes) / sum(|n| n.capacity);
         let mut moved = BTreeSet::new();
         while moved.len() < REBALANCE_MOVES_MAX {
-            let by_load = |a: &NodeId, b: &NodeId| self.load(*a).total_cmp(&self.load(*b));
+            let load = |node: &NodeId| self.nodes.0[node].load(store);
+            let by_load = |a: &NodeId, b: &NodeId| load(a).total_cmp(&load(b));
             let Some(from) = held.keys().copied().max_by(by_load) else {
                 break;
             };
@@ -55,10 +58,6 @@ impl<'a> Planner<'a> {
         moved
     }
 
-    fn load(&self, node: NodeId) -> f64 {
-        self.nodes.0[&node].load()
-    }
-
     /// The largest of `shards` that has not `moved`, and whose move to the emptiest possible node
     /// is worth its cost.
     fn best_move(
@@ -68,17 +67,18 @@ impl<'a> Planner<'a> {
         mean: f64,
     ) -> Option<(Shard<'a>, NodeId)> {
         let full = &self.nodes.0[&from];
-        let smallest = shards.last()?.bytes;
-        let is_even = |node: &Node<'_>| (node.load() - mean).abs() <= BALANCE_TOLERANCE * mean;
+        let smallest = shards.last()?.stored_bytes();
+        let store = shards[0].store();
+        let is_even = |node: &Node<'_>| (node.load(store) - mean).abs() <= BALANCE_TOLERANCE * mean;
         // The margin keeps a shard from going back and forth while its table grows.
         let helps = |bytes: u64, empty: &Node<'_>| {
-            let capacity = full.capacity.min(empty.capacity);
-            full.load() - empty.load() > 1.25 * bytes as f64 / capacity as f64
+            let capacity = full.usage(store).capacity.min(empty.usage(store).capacity);
+            full.load(store) - empty.load(store) > 1.25 * bytes as f64 / capacity as f64
         };
         let others = self.nodes.0.values().filter(|node| node.is_open());
         let others = others.filter(|n| helps(smallest, n) && !(is_even(full) && is_even(n)));
         let mut others: Vec<_> = others.collect();
-        others.sort_by(|a, b| a.load().total_cmp(&b.load()));
+        others.sort_by(|a, b| a.load(store).total_cmp(&b.load(store)));
         others.into_iter().find_map(|empty| {
             let to = empty.record.entry.node;
             let keeps_domains = |shard: Shard<'_>| {
@@ -86,7 +86,7 @@ impl<'a> Planner<'a> {
                 beside(to) <= beside(from)
             };
             let fits = |s: &&Shard<'a>| {
-                helps(s.bytes, empty)
+                helps(s.stored_bytes(), empty)
                     && !moved.contains(&s.id())
                     && empty.takes(**s)
                     && keeps_domains(**s)

@@ -5,7 +5,7 @@
 //! * `needs`: what one shard needs: a repair, fewer copies, or a copy on another node, tier or
 //!   failure domain.
 //! * `nodes`: the load of each node, and the choice of a joiner's node.
-//! * `balance`: the moves that even out memory and primaries.
+//! * `balance`: the moves that even out memory, disks and primaries.
 
 mod balance;
 mod needs;
@@ -28,7 +28,7 @@ use crate::limits::{
 use crate::state::State;
 use crate::state::moves::{MovePlan, ShardMove};
 use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
-use nodes::Nodes;
+use nodes::{Nodes, Store};
 
 /// What the leader knows of one node.
 #[derive(Debug, Clone, Default)]
@@ -39,6 +39,8 @@ pub struct NodeFacts {
     pub is_responsive: bool,
     /// Its memory.
     pub pools: Vec<PoolReport>,
+    /// The free space on its disk.
+    pub free_disk_bytes: u64,
     /// What is wrong with its disk.
     pub fault: Option<String>,
     /// What is wrong with it in a cluster that replaces sick nodes, and for how long it has been.
@@ -98,7 +100,7 @@ struct Shard<'a> {
     table: &'a TableRecord,
     index: ShardIndex,
     set: &'a ShardRecord,
-    /// The memory of one copy.
+    /// The size of one copy, with its previous version.
     bytes: u64,
 }
 
@@ -107,6 +109,23 @@ impl<'a> Shard<'a> {
         let table = self.table.id;
         let shard = self.index;
         ShardId { table, shard }
+    }
+
+    /// What a copy counts against.
+    const fn store(&self) -> Store {
+        match self.table.options.on_disk {
+            true => Store::Disk,
+            false => Store::Memory,
+        }
+    }
+
+    /// What a copy takes of that. A previous version on disk takes no memory.
+    const fn stored_bytes(&self) -> u64 {
+        let options = &self.table.options;
+        match options.previous_on_disk && !options.on_disk && self.table.previous.0 > 0 {
+            true => self.bytes / 2,
+            false => self.bytes,
+        }
     }
 
     /// Whether `node` has the primary of mutable rows.

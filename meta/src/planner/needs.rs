@@ -54,7 +54,12 @@ impl<'a> Planner<'a> {
             (is_placed, holds, is_alone, shard.is_led_by(copy.node))
         };
         // Among equal copies the fullest node gives way.
-        let load = |copy: &ReplicaRecord| self.nodes.0.get(&copy.node).map_or(0.0, |n| n.load());
+        let load = |copy: &ReplicaRecord| {
+            self.nodes
+                .0
+                .get(&copy.node)
+                .map_or(0.0, |n| n.load(shard.store()))
+        };
         let order = |a: &&ReplicaRecord, b: &&ReplicaRecord| {
             worth(a).cmp(&worth(b)).then(load(b).total_cmp(&load(a)))
         };
@@ -150,11 +155,18 @@ impl<'a> Planner<'a> {
     }
 
     fn is_in_tier(&self, shard: Shard<'a>, copy: &ReplicaRecord) -> bool {
-        let medium = copy.region(shard.table.generation).and_then(|region| {
+        let table = shard.table;
+        let medium = |generation| {
+            let region = copy.region(generation)?;
             let media = &self.state.node(copy.node)?.entry.media;
             media.get(usize::from(region.medium))
-        });
-        medium.is_none_or(|medium| shard.table.spec.tier.admits(medium.tier))
+        };
+        let on_disk = table.options.on_disk;
+        let previous_on_disk = on_disk || table.options.previous_on_disk;
+        let previous = medium(table.previous).filter(|_| table.previous.0 > 0);
+        medium(table.generation)
+            .is_none_or(|m| m.is_disk() == on_disk && table.spec.tier.admits(m.tier))
+            && previous.is_none_or(|m| m.is_disk() == previous_on_disk)
     }
 
     /// Moves a copy off a node that is drained, is given up or lacks the table's tier, and lists
@@ -221,10 +233,7 @@ impl<'a> Planner<'a> {
         let Some(from) = crowded.filter(|_| is_whole && self.obstacle(shard).is_none()) else {
             return;
         };
-        let has_room = |to: &NodeId| {
-            let node = &self.nodes.0[to];
-            node.bytes.saturating_add(shard.bytes) as f64 <= SPREAD_LOAD_MAX * node.capacity as f64
-        };
+        let has_room = |to: &NodeId| self.nodes.0[to].load_with(shard) <= SPREAD_LOAD_MAX;
         let to = self.nodes.choose(shard, Some(from)).ok();
         if let Some(to) = to.filter(|to| beside(*to, from) == 0 && has_room(to)) {
             let plan = shard.moving(MoveCause::Rebalance, from, Some(to));

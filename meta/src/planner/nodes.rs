@@ -12,25 +12,49 @@ use crate::state::State;
 use crate::state::moves::MovePlan;
 use crate::state::record::NodeRecord;
 
+/// What a node serves copies from. Each is filled and evened out on its own.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Store {
+    Memory,
+    Disk,
+}
+
+/// The use of a node's memory, or of its disk by the tables of that tier.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Usage {
+    /// The size of its pools, or its copies on disk and the free space there.
+    pub(super) capacity: u64,
+    /// What its copies take.
+    pub(super) bytes: u64,
+    /// What its joiners will take.
+    promised: u64,
+}
+
 /// One node.
 pub(super) struct Node<'a> {
     pub(super) record: &'a NodeRecord,
     pub(super) facts: &'a NodeFacts,
-    /// The size of its pools.
-    pub(super) capacity: u64,
-    /// The memory of its copies.
-    pub(super) bytes: u64,
-    /// The memory that its joiners will take.
-    promised: u64,
+    /// By [`Store`].
+    usage: [Usage; 2],
     /// The mutable shards whose primary it has.
     pub(super) primaries: u64,
     tables: BTreeSet<TableId>,
 }
 
 impl Node<'_> {
-    /// The part of its memory that its copies take.
-    pub(super) fn load(&self) -> f64 {
-        self.bytes as f64 / self.capacity as f64
+    pub(super) const fn usage(&self, store: Store) -> Usage {
+        self.usage[store as usize]
+    }
+
+    /// The part of a store that its copies take.
+    pub(super) fn load(&self, store: Store) -> f64 {
+        self.usage(store).bytes as f64 / self.usage(store).capacity as f64
+    }
+
+    /// Its load with a further copy.
+    pub(super) fn load_with(&self, shard: Shard<'_>) -> f64 {
+        let usage = self.usage(shard.store());
+        usage.bytes.saturating_add(shard.stored_bytes()) as f64 / usage.capacity as f64
     }
 
     /// Whether it runs and is meant to hold copies.
@@ -43,13 +67,15 @@ impl Node<'_> {
         self.is_open() && self.facts.fault.is_none() && self.facts.sickness.is_none()
     }
 
-    /// Whether it is fit, has no copy of the shard, and has the memory for one.
+    /// Whether it is fit, has no copy of the shard, and has room for one.
     pub(super) fn takes(&self, shard: Shard<'_>) -> bool {
+        let bytes = shard.stored_bytes();
         // A tenth more, because the shard may grow while it is copied.
-        let has_room = |free| free >= shard.bytes + shard.bytes / 10 + JOINER_RESERVE_BYTES;
+        let has_room = |free| free >= bytes + bytes / 10 + JOINER_RESERVE_BYTES;
         self.is_fit()
             && !self.facts.has_failed_joiner
             && !self.holds(shard)
+            && (bytes == shard.bytes || self.facts.free_disk_bytes >= shard.bytes)
             && self.free(shard).is_some_and(has_room)
     }
 
@@ -58,10 +84,13 @@ impl Node<'_> {
         copies.any(|copy| copy.node == self.record.entry.node && !copy.gone)
     }
 
-    /// Its free memory in the shard's tier, if it has that tier.
+    /// Its free bytes in the shard's tier, if it has that tier.
     fn free(&self, shard: Shard<'_>) -> Option<u64> {
-        let free = free_bytes(&self.facts.pools, shard.table.spec.tier)?;
-        Some(free.saturating_sub(self.promised))
+        let free = match shard.store() {
+            Store::Memory => free_bytes(&self.facts.pools, shard.table.spec.tier)?,
+            Store::Disk => self.facts.free_disk_bytes,
+        };
+        Some(free.saturating_sub(self.usage(shard.store()).promised))
     }
 }
 
@@ -77,12 +106,17 @@ impl<'a> Nodes<'a> {
         let node = |record: &'a NodeRecord| {
             let facts = observed.nodes.get(&record.entry.node)?;
             let limits = facts.pools.iter().map(|pool| pool.limit_bytes);
+            let capacities = [
+                limits.fold(1, u64::saturating_add),
+                facts.free_disk_bytes.max(1),
+            ];
             let node = Node {
                 record,
                 facts,
-                capacity: limits.fold(1, u64::saturating_add),
-                bytes: 0,
-                promised: 0,
+                usage: capacities.map(|capacity| Usage {
+                    capacity,
+                    ..Usage::default()
+                }),
                 primaries: 0,
                 tables: BTreeSet::new(),
             };
@@ -92,7 +126,11 @@ impl<'a> Nodes<'a> {
         for shard in shards {
             for copy in shard.set.members().filter(|copy| !copy.gone) {
                 if let Some(node) = nodes.0.get_mut(&copy.node) {
-                    node.bytes = node.bytes.saturating_add(shard.bytes);
+                    let usage = &mut node.usage[shard.store() as usize];
+                    usage.bytes = usage.bytes.saturating_add(shard.stored_bytes());
+                    if shard.store() == Store::Disk {
+                        usage.capacity = usage.capacity.saturating_add(shard.bytes);
+                    }
                     node.primaries += u64::from(shard.is_led_by(copy.node));
                     node.tables.insert(shard.table.id);
                 }
@@ -112,13 +150,15 @@ impl<'a> Nodes<'a> {
     /// Counts a move as done.
     pub(super) fn account(&mut self, shard: Shard<'_>, plan: MovePlan) {
         if let Some(node) = plan.leaver.and_then(|node| self.0.get_mut(&node)) {
-            node.bytes = node.bytes.saturating_sub(shard.bytes);
+            let usage = &mut node.usage[shard.store() as usize];
+            usage.bytes = usage.bytes.saturating_sub(shard.stored_bytes());
         }
         if let Some(node) = plan.joiner.and_then(|node| self.0.get_mut(&node)) {
-            node.bytes = node.bytes.saturating_add(shard.bytes);
-            node.promised = node
+            let usage = &mut node.usage[shard.store() as usize];
+            usage.bytes = usage.bytes.saturating_add(shard.stored_bytes());
+            usage.promised = usage
                 .promised
-                .saturating_add(shard.bytes + JOINER_RESERVE_BYTES);
+                .saturating_add(shard.stored_bytes() + JOINER_RESERVE_BYTES);
             node.tables.insert(shard.table.id);
         }
         if let (Some(successor), Some(primary)) = (plan.successor, shard.set.primary()) {
@@ -152,7 +192,7 @@ impl<'a> Nodes<'a> {
             let is_listed = shard.set.members().any(|copy| copy.node == *id);
             let returns = is_listed || shard.table.removed_from(shard.index).any(|n| n == *id);
             let has_table = f64::from(u8::from(node.tables.contains(&shard.table.id)));
-            let load = node.bytes.saturating_add(shard.bytes) as f64 / node.capacity as f64;
+            let load = node.load_with(shard);
             let preference = (!returns, self.beside(shard, *id, leaver));
             (preference, load - has_table * SAME_TABLE_PREFERENCE, *id)
         };
@@ -183,6 +223,9 @@ impl<'a> Nodes<'a> {
         match (others().next(), others().find_map(|node| node.free(shard))) {
             (None, _) => "no other node can take a copy: add a node, or undrain one".into(),
             (Some(_), None) => format!("no other node has memory of tier {tier}: add one"),
+            (Some(_), Some(_)) if shard.store() == Store::Disk => {
+                format!("no other node has disk space for a shard of {needed}: add some, or a node")
+            }
             (Some(_), Some(_)) => {
                 format!("no other node has room for a shard of {needed}: add a node or memory")
             }

@@ -73,8 +73,14 @@ impl Cluster {
 
     /// A table with these sets, of 1 GiB a shard.
     fn create(&mut self, sets: &[&[u64]]) -> TableId {
+        self.create_in(sets, false)
+    }
+
+    /// A table `on_disk` waits for its first version.
+    fn create_in(&mut self, sets: &[&[u64]], on_disk: bool) -> TableId {
         let id = TableId(self.observed.table_bytes.len() as u64 + 1);
         let mut options = TableOptions::default();
+        options.on_disk = on_disk;
         options.replicas = sets[0].len() as u32;
         let schema = RowSchema::single(Dtype::F32, 1);
         self.apply(Command::CreateTable {
@@ -84,7 +90,7 @@ impl Cluster {
                 tenant: "default".into(),
                 ..TableSpec::new(format!("t{id}"), TableKind::Hashed, schema)
             },
-            loading: false,
+            loading: on_disk,
             candidates: Vec::new(),
             placed: sets.concat().into_iter().map(NodeId).collect(),
             options,
@@ -92,7 +98,9 @@ impl Cluster {
         self.observed
             .table_bytes
             .insert(id, sets.len() as u64 * GIB);
-        self.report(id);
+        if !on_disk {
+            self.report(id);
+        }
         id
     }
 
@@ -374,4 +382,49 @@ fn copies_leave_a_failed_disk_at_once_and_a_full_one_after_the_wait() {
         assert_eq!(cluster.settle().len(), moves, "{sickness:?}");
         assert_eq!(cluster.shards()[1], u32::from(moves == 0));
     }
+}
+
+#[test]
+fn a_table_on_disk_needs_disk_space_and_no_memory() {
+    let mut cluster = Cluster::new(&[""]);
+    cluster.add_node("", 0);
+    cluster.create_in(&[&[1]], true);
+    cluster.maintain(drain("n1", true));
+    assert!(cluster.obstacle().contains("disk space"));
+    let facts = cluster.observed.nodes.entry(NodeId(2)).or_default();
+    facts.free_disk_bytes = 10 * GIB;
+    assert_eq!(cluster.plan()[0].plan.joiner, Some(NodeId(2)));
+}
+
+#[test]
+fn disks_are_evened_out_apart_from_memory() {
+    let mut cluster = Cluster::new(&["", ""]);
+    cluster.create(&[&[1], &[2]]);
+    let table = cluster.create_in(&[&[1], &[1], &[1], &[1]], true);
+    for (facts, gib) in cluster.observed.nodes.values_mut().zip([96, 100]) {
+        facts.free_disk_bytes = gib * GIB;
+    }
+    let tasks = plan(&cluster.state, &cluster.observed, true);
+    assert_eq!(
+        Vec::from_iter(tasks.iter().map(|t| t.shard.table)),
+        [table; 2]
+    );
+}
+
+#[test]
+fn no_table_is_mutable_and_on_disk() {
+    let mut cluster = Cluster::new(&[""]);
+    let id = cluster.create_in(&[&[1]], true);
+    let reset = || Command::ResetTable {
+        table: TableRef::Id(id),
+        moves: Vec::new(),
+    };
+    let set = |tier: &str| Command::SetTable {
+        table: TableRef::Id(id),
+        options: vec![(TableOptions::TIER.into(), tier.into())],
+    };
+    assert!(format!("{:?}", cluster.state.apply(reset())).contains("--tier auto"));
+    cluster.apply(set("auto"));
+    cluster.apply(reset());
+    assert!(format!("{:?}", cluster.state.apply(set("disk"))).contains("table seal"));
 }

@@ -32,6 +32,7 @@ impl Member {
             let domains = state.domains();
             let notes = |table: &TableRecord| {
                 let mut notes = TableNotes::default();
+                notes.is_on_disk = table.options.on_disk;
                 notes.is_restoring = table.options.restoring;
                 notes.uncounted = leases.counts.uncounted(state, table, is_silent);
                 let sets = table.shards.iter();

@@ -220,6 +220,14 @@ impl Leases {
         heard.map_or(&node.pools, |h| &h.pools)
     }
 
+    /// What a node has left in a tier, if it has that tier.
+    pub(super) fn free_bytes(&self, node: &NodeRecord, tier: TierChoice) -> Option<u64> {
+        match tier {
+            TierChoice::Disk => Some(self.disk(node.entry.node).map_or(0, |disk| disk.free_bytes)),
+            _ => free_bytes(self.pools(node), tier),
+        }
+    }
+
     /// The nodes that may take shards of a tier: those alive, well and not drained.
     pub(super) fn targets<'a>(
         &self,
@@ -237,7 +245,7 @@ impl Leases {
                 node: node.entry.node,
                 domain: &node.entry.domain,
                 shards: node.shards,
-                free_bytes: free_bytes(self.pools(node), tier)?,
+                free_bytes: self.free_bytes(node, tier)?,
             })
         })
         .collect()

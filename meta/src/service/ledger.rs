@@ -246,7 +246,9 @@ impl Ledger {
                 // The command refuses what is not valid.
                 for (name, value) in options {
                     match name.as_str() {
-                        TableOptions::TIER => spec.tier = value.parse().unwrap_or(spec.tier),
+                        TableOptions::TIER => {
+                            settings.set_tier(&mut spec, value.parse().unwrap_or(table.tier()));
+                        }
                         _ => drop(settings.set(name, value)),
                     }
                 }

@@ -104,6 +104,7 @@ impl Leases {
                 silent: self.silent(id, now),
                 is_responsive: self.is_responsive(id, node.entry.incarnation, now),
                 pools: self.pools(node).to_vec(),
+                free_disk_bytes: self.disk(id).map_or(0, |disk| disk.free_bytes),
                 fault: self.fault(id).map(Into::into),
                 sickness: self.sickness(state, id, now),
                 has_failed_joiner: failed_at.is_some_and(|at| now < *at + MOVE_FAILURE_PAUSE),

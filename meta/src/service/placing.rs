@@ -1,13 +1,17 @@
 //! Commands that place shards. Which nodes are alive and how full they are is known to the leader
 //! alone, so it writes its choice into the command.
 
+use std::collections::BTreeMap;
+
 use mneme_net::Role;
 use mneme_proto::control::TableRef;
 use mneme_proto::health::Sickness;
 use mneme_proto::ids::{NodeId, ShardIndex, TableId};
+use mneme_proto::map::TableState;
 use mneme_proto::quantization::Quantization;
+use mneme_proto::readable::bytes;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{TableSpec, TierChoice};
+use mneme_proto::schema::{SchemaError, TableSpec, TierChoice};
 use mneme_proto::table_options::{RowSeed, TableOptions};
 
 use crate::limits::UNSIZED_NODES_MAX;
@@ -15,10 +19,14 @@ use crate::placement::{check_tier, free_bytes, place, place_again, refill, too_f
 use crate::service::access;
 use crate::service::answer::{Answer, unexpected};
 use crate::service::caller::Caller;
+use crate::service::leases::Leases;
 use crate::service::member::{Declined, Member};
 use crate::state::State;
 use crate::state::command::{Command, Move, Outcome};
 use crate::state::record::{ShardRecord, TableRecord};
+
+/// What the refusal names while the cluster's version is too old for it.
+const DISK_TIER: &str = "tier disk";
 
 /// Which shards of a table get new members.
 type Choose = fn(&State, &TableRecord) -> Vec<ShardIndex>;
@@ -29,18 +37,73 @@ fn check_padded(state: &State, spec: &TableSpec) -> Result<(), Refusal> {
     state.check_second_version(TableOptions::PADDED)
 }
 
+/// Refuses options that bring more of a table from disk into memory than one of its nodes has free.
+fn check_fits_memory(
+    state: &State,
+    leases: &Leases,
+    table: &TableRecord,
+    options: &[(String, String)],
+) -> Result<(), SchemaError> {
+    let mut tier = table.tier();
+    let mut settings = table.options.clone();
+    // The command refuses what is not valid.
+    for (name, value) in options {
+        match name.as_str() {
+            TableOptions::TIER => tier = value.parse().unwrap_or(tier),
+            _ => drop(settings.set(name, value)),
+        }
+    }
+    let loads_previous = table.options.previous_on_disk && !settings.previous_on_disk;
+    if tier == TierChoice::Disk || !(table.options.on_disk || loads_previous) {
+        return Ok(());
+    }
+    let mut needs = BTreeMap::<NodeId, u64>::new();
+    for copy in table.shards.iter().flat_map(|set| set.members()) {
+        let Some(node) = state.node(copy.node).filter(|_| state.is_live(copy)) else {
+            continue;
+        };
+        let previous = copy
+            .region(table.previous)
+            .filter(|_| !settings.previous_on_disk);
+        let regions = copy.region(table.generation).into_iter().chain(previous);
+        let on_disk = regions.filter(|region| node.entry.has_on_disk(region));
+        let need = needs.entry(copy.node).or_default();
+        *need = on_disk.fold(*need, |sum, region| sum.saturating_add(region.bytes));
+        // The free bytes are not named, because they tell of other tenants (I-13).
+        if leases
+            .free_bytes(node, tier)
+            .is_some_and(|free| free < *need)
+        {
+            let why = format!(
+                "the table needs at least {} of memory on node '{}', which has less free: add \
+                 memory or nodes, or leave it on disk",
+                bytes(*need),
+                node.entry.name
+            );
+            return Err(SchemaError::new(TableOptions::TIER, why));
+        }
+    }
+    Ok(())
+}
+
 impl Member {
     pub(super) async fn create_table(
         &self,
         peer: &Caller,
         request: u64,
-        (spec, mut options): (TableSpec, TableOptions),
+        (mut spec, mut options): (TableSpec, TableOptions),
         loading: bool,
         expected_rows: Option<u64>,
     ) -> Answer {
         self.check_no_rebuild_pending()?;
         spec.validate().map_err(Refusal::from)?;
         options.validate().map_err(Refusal::from)?;
+        let tier = options.tier_of(&spec);
+        options.set_tier(&mut spec, tier);
+        if options.on_disk || options.previous_on_disk {
+            self.view
+                .read(|state| state.check_second_version(DISK_TIER))?;
+        }
         if options.padded {
             self.view.read(|state| check_padded(state, &spec))?;
         }
@@ -51,7 +114,6 @@ impl Member {
         // A member of the release before could not store it. The client warns if it is dropped.
         options.pad_ends_text &= self.view.read(|state| state.has_second_version());
         let name = (spec.tenant.clone(), spec.name.clone());
-        let tier = spec.tier;
         let copies = options.copies();
         options.replaced = None;
         options.was_replicated = false;
@@ -60,7 +122,7 @@ impl Member {
         let placed = {
             let (leases, now) = self.leases();
             self.view.read(|state| {
-                let targets = leases.targets(state, spec.tier, now);
+                let targets = leases.targets(state, tier, now);
                 place(&spec, copies, expected_rows, &targets).concat()
             })
         };
@@ -132,6 +194,12 @@ impl Member {
             if value(TableOptions::PADDED).is_some() {
                 check_padded(state, &table.spec)?;
             }
+            if options.iter().any(TableOptions::is_about_disk) {
+                state.check_second_version(DISK_TIER)?;
+            }
+            if table.state() == TableState::Sealed {
+                check_fits_memory(state, &leases, table, options)?;
+            }
             let wanted: (TierChoice, u32) = (
                 tier.unwrap_or(table.spec.tier),
                 copies.unwrap_or(table.options.copies()),
@@ -188,7 +256,7 @@ impl Member {
             let nodes = place_again(
                 shards.len(),
                 bytes,
-                &leases.targets(state, table.spec.tier, now),
+                &leases.targets(state, table.tier(), now),
             );
             if nodes.len() < shards.len() {
                 return Err(Refusal::NoNodes);
@@ -214,7 +282,7 @@ impl Member {
             };
             let before: Vec<_> = table.shards.iter().map(staying).collect();
             let mut sets = before.clone();
-            let targets = leases.targets(state, table.spec.tier, now);
+            let targets = leases.targets(state, table.tier(), now);
             // The table may have had more nodes before copies were removed.
             let all_copies = table.shards.len() * table.options.copies() as usize;
             let nodes = table.nodes().len().max(all_copies.min(UNSIZED_NODES_MAX));

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use mneme_net::Role;
-use mneme_proto::capacity::{MemoryNeed, free_bytes, unmet};
+use mneme_proto::capacity::{MemoryNeed, unmet};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, NodeStatus, TableRef};
 use mneme_proto::ids::{NodeId, Revision};
 use mneme_proto::refusal::Refusal;
@@ -291,7 +291,7 @@ impl Member {
     fn check_memory(&self, tier: TierChoice, needs: &[MemoryNeed]) -> Result<(), Refusal> {
         let (leases, now) = self.leases();
         self.view.read(|state| {
-            let free = |node| Some((node, free_bytes(leases.pools(state.node(node)?), tier)?));
+            let free = |node| Some((node, leases.free_bytes(state.node(node)?, tier)?));
             let live = leases.live_nodes(state, now).into_iter();
             let Some((need, _)) = unmet(needs, &live.filter_map(free).collect()) else {
                 return Ok(());

@@ -24,6 +24,7 @@ impl State {
             });
         };
         record.check_replaceable()?;
+        record.check_in_memory()?;
         let id = record.id;
         let mut spec = record.spec.clone();
         spec.kind = replaced.kind;

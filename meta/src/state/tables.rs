@@ -9,7 +9,7 @@ use mneme_proto::ids::{Generation, NodeId, TableGeneration, TableId};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::retention::{Retention, Tightening};
-use mneme_proto::schema::{Durability, SchemaError, TableSpec};
+use mneme_proto::schema::{Durability, SchemaError, TableSpec, TierChoice};
 use mneme_proto::table_options::TableOptions;
 
 use crate::limits::{CREATES_KEPT, LOADS_OPEN_MAX, SHARDS_TOTAL_MAX, TABLES_MAX};
@@ -40,6 +40,7 @@ impl State {
         spec.validate()?;
         options.validate()?;
         cache::validate(&spec, &options)?;
+        options.check_disk_tier(!loading)?;
         if loading && options.cache_layout.is_some() {
             return Err(cache::not_for_caches("a sealed version", &spec.full_name()));
         }
@@ -220,6 +221,7 @@ impl State {
                 remedy: "its rows never change; import a new version, or drop it".into(),
             });
         }
+        record.check_in_memory()?;
         let id = record.id;
         if record.state() == TableState::Creating {
             return Ok(self.table_outcome(id));
@@ -278,12 +280,13 @@ impl State {
         spec.validate()?;
         settings.validate()?;
         cache::validate(&spec, &settings)?;
+        settings.check_disk_tier(record.takes_pushes())?;
         record.follow_retention(&spec, &mut settings, is_confirmed)?;
         // A joiner is made for one durability and one tier.
-        let ends_moves = (spec.durability, spec.tier, settings.copies())
+        let ends_moves = (spec.durability, settings.tier_of(&spec), settings.copies())
             != (
                 record.spec.durability,
-                record.spec.tier,
+                record.tier(),
                 record.options.copies(),
             );
         let is_relocated = regions_from != record.changes.regions_from;
@@ -359,6 +362,26 @@ impl State {
 }
 
 impl TableRecord {
+    /// The table's tier, which may be the disk.
+    pub(crate) const fn tier(&self) -> TierChoice {
+        self.options.tier_of(&self.spec)
+    }
+
+    /// Refuses to make a table of the disk tier mutable.
+    pub(super) fn check_in_memory(&self) -> Result<(), Refusal> {
+        if !self.options.on_disk {
+            return Ok(());
+        }
+        let name = self.spec.full_name();
+        Err(Refusal::TableState {
+            table: self.spec.name.clone(),
+            state: "on disk".into(),
+            remedy: format!(
+                "only sealed rows can be; for mutable ones run `mneme table set {name} --tier auto`"
+            ),
+        })
+    }
+
     /// Checks the admission and removal of rows under new settings, and notes in these whether ages
     /// start again. Clients count the rows that a change removes, and confirm it if there are none.
     fn follow_retention(

@@ -231,7 +231,7 @@ frozen! {
         Today::RemovedRows { .. } | Today::CountIdleRows { .. } | Today::Traffic(_) => None,
         Today::Cache { .. } | Today::View { .. } | Today::Holders { .. } => None,
         Today::LeaseView { .. } | Today::RenewView { .. } | Today::CloseView { .. } => None,
-        Today::TcpTicket | Today::Scrub { .. } => None,
+        Today::TcpTicket | Today::Scrub { .. } | Today::TimeDisk { .. } => None,
         Today::Snapshot { .. } | Today::Repository { .. } => None,
     }
 
@@ -254,7 +254,7 @@ frozen! {
         Today::RemovedRows(_) | Today::IdleRows(_) | Today::Traffic(_) => None,
         Today::Cache(_) | Today::Holders(_) | Today::ViewLease { .. } => None,
         Today::TcpTicket { .. } | Today::Scrubbed(_) | Today::Clients(_) => None,
-        Today::Snapshot(_) | Today::Repository(_) => None,
+        Today::Snapshot(_) | Today::Repository(_) | Today::DiskTimes { .. } => None,
     }
     struct AttachedShard = control::AttachedShard {
         shard: ShardIndex,

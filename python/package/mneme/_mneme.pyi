@@ -38,6 +38,7 @@ def publish_from(
     source: str,
     cast: Optional[str],
     quantize: Optional[str],
+    tier: Optional[str],
     replace_previous: bool,
     deadline: Optional[float],
 ) -> str: ...

@@ -254,7 +254,7 @@ class Client(Caches):
         max_rows: Optional[int] = None,
         max_bytes: Optional[int] = None,
         durability: Literal["memory", "disk"] = "disk",
-        tier: Literal["auto", "dram", "cxl"] = "auto",
+        tier: Literal["auto", "dram", "cxl", "disk"] = "auto",
         rdma_reads: bool = True,
         protect: bool = False,
         replicas: int = 1,
@@ -284,7 +284,7 @@ class Client(Caches):
         updates of rows narrower than f32. Pushes that would add more than `max_rows` rows or take
         more than `max_bytes` of memory are refused. `engram` is for `mneme.engram.create_table`.
         With `durability="memory"` pushes wait for no disk, and rows end with their node's process.
-        `tier` is the memory that the rows lie in.
+        `tier` is the memory that the rows lie in. With "disk" the table waits for a sealed version.
         `rdma_reads=False` forbids one-sided RDMA READs. With `protect=True` the table cannot be
         dropped, reset or sealed. With `padded=True` its rows of u8 take Redis values of any length
         up to 4 B less than a row. `describe` tells all that is effective.
@@ -350,6 +350,7 @@ class Client(Caches):
         source: Union[Table, str],
         cast: Optional[object] = None,
         quantize: Optional[Literal["int8", "int4"]] = None,
+        tier: Optional[Literal["auto", "dram", "cxl", "disk"]] = None,
         replace_previous: bool = False,
         deadline: Optional[float] = None,
     ) -> int:
@@ -359,6 +360,7 @@ class Client(Caches):
         number. The table is created if it does not exist. `source` takes pushes meanwhile, and each
         row has the value that it had when it was read. `cast` rounds the rows to a float dtype.
         `quantize` stores each value in 8 or 4 bits instead, which pulls decode to float32.
+        `tier` is that of a new table, by default the source's. A table that exists must have it.
         `replace_previous` first releases the version that is kept for a rollback. `deadline` is
         that of each step, in seconds.
 
@@ -369,7 +371,7 @@ class Client(Caches):
         dtype = None if cast is None else words.dtype(cast)
         self._pushes.flush(origin, None)
         text = _mneme.publish_from(
-            self._link, name, origin, dtype, quantize, replace_previous, deadline
+            self._link, name, origin, dtype, quantize, tier, replace_previous, deadline
         )
         notices.of_new_tenants(self._link)
         report = json.loads(text)
@@ -393,6 +395,7 @@ class Client(Caches):
         dtype: Optional[object] = None,
         cast: Optional[object] = None,
         quantize: Optional[Literal["int8", "int4"]] = None,
+        tier: Optional[Literal["auto", "dram", "cxl", "disk"]] = None,
         key_type: Optional[Literal["u64", "string"]] = None,
         state: bool = False,
         create: bool = False,
@@ -429,7 +432,7 @@ class Client(Caches):
         version; with `no_publish` it waits for `mneme table publish`. `dtype` says what bytes
         without a type are, `on_duplicate` which row of a key counts: "refuse", "first" or "last".
         `deadline` is that of each step, in seconds. `replicas` and `min_replicas` are those of
-        `create_table`, and need `create`.
+        `create_table`, and need `create`. So does `tier`, where "disk" also needs `seal`.
 
         `cast` converts the values to a dtype: "f32" for the float64 of pandas. Ids that are strings
         make a table of string ids, unless `key_type` says otherwise. `state` sets the optimizer
@@ -466,6 +469,7 @@ class Client(Caches):
             "match": match,
             "prefix": prefix,
             "padded": padded,
+            "tier": tier,
             "deadline": deadline,
         }
         return import_file(self._link, name, path, options)

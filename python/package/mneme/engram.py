@@ -130,7 +130,7 @@ def import_checkpoint(
     no_publish: bool = False,
     replace_previous: bool = False,
     shards: Optional[int] = None,
-    tier: Optional[Literal["auto", "dram", "cxl"]] = None,
+    tier: Optional[Literal["auto", "dram", "cxl", "disk"]] = None,
     replicas: Optional[int] = None,
     min_replicas: Optional[int] = None,
     deadline: Optional[float] = None,

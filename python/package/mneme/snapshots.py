@@ -214,7 +214,7 @@ class Snapshots:
         seal: bool = False,
         shards: Optional[int] = None,
         replicas: Optional[int] = None,
-        tier: Optional[Literal["auto", "dram", "cxl"]] = None,
+        tier: Optional[Literal["auto", "dram", "cxl", "disk"]] = None,
     ) -> dict[str, Any]:
         """Restores a snapshot's tables, and returns what `mneme snapshot restore --json` prints.
 

@@ -271,6 +271,9 @@ class Table(_mneme.Table):
         fewer than `min_replicas` copies. Copies are made, removed or moved in the background for
         another number of `replicas` or another `tier`; `Client.cluster.wait` waits for that.
 
+        A sealed table with `tier="disk"` is served from its files. With `previous_on_disk=True`
+        only the version that is kept for a rollback is.
+
         `padded` says whether each row holds a length and a Redis value; it changes no row.
         `admit_after`, `sketch_bytes`, `ttl` and `evict` are those of `Client.create_table`; `None`
         switches one off. A change that would remove rows raises `InvalidError` with their number,

@@ -21,3 +21,6 @@ pub(crate) const MEND_PAUSE: Duration = Duration::from_millis(250);
 
 /// The blocks that a scrub reads at once when it searches a damaged file for the bad ones.
 pub(crate) const SCRUB_BLOCKS_AT_ONCE: u64 = 256;
+
+/// The blocks that are timed for `mneme where`: enough for a median, and quick on a slow disk.
+pub(crate) const TIMED_BLOCKS: usize = 5;

@@ -1,6 +1,7 @@
 //! Control requests that take long enough to be worked on in the background: loads, seals, scans,
 //! descriptions.
 
+use mneme_host::blocking::block_in_place;
 use mneme_net::Certificate;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::ids::{ShardIndex, TableId};
@@ -9,6 +10,7 @@ use mneme_proto::recovery::{Inspection, ShardOutage};
 use mneme_proto::refusal::Refusal;
 
 use super::{Node, audit};
+use crate::limits::TIMED_BLOCKS;
 use crate::tables::{LocalShard, Outage, Table};
 
 impl Node {
@@ -94,6 +96,7 @@ impl Node {
             NodeRequest::RemovedRows { table } => self.local_copies.removed_rows(table).await,
             NodeRequest::CountIdleRows { table, ms } => self.count_idle_rows(table, ms).await,
             NodeRequest::Scrub { table } => self.scrubber.answer(table).await,
+            NodeRequest::TimeDisk { table, shard } => self.time_disk(table, shard).await,
             NodeRequest::Persist { table } => self.local_copies.persist(table).await,
             NodeRequest::Snapshot { table, request } => {
                 let answer = self.snapshots.answer(peer, table, request).await;
@@ -117,6 +120,24 @@ impl Node {
             table.check_in_service()?;
         }
         Ok(NodeResponse::Shards(self.served(&table)))
+    }
+
+    async fn time_disk(&self, table: TableId, shard: ShardIndex) -> Result<NodeResponse, Refusal> {
+        let table = self.local_copies.table(table).await?;
+        let set = table.sealed.get(&table.generation);
+        let disk = set.and_then(|set| set.get(&shard)?.disk());
+        let disk = disk.ok_or(Refusal::NotServed { shard })?;
+        let times: Result<Vec<_>, _> =
+            block_in_place(|| (0..TIMED_BLOCKS).map(|_| disk.time_block()).collect());
+        let mut times = times.map_err(|bad| table.bad_block(shard.0, &bad))?;
+        let [read_ns, cached_read_ns] = [0_usize, 1].map(|kind| {
+            times.sort_by_key(|pair| pair[kind]);
+            times[TIMED_BLOCKS / 2][kind].as_nanos() as u64
+        });
+        Ok(NodeResponse::DiskTimes {
+            read_ns,
+            cached_read_ns,
+        })
     }
 
     async fn inspect(&self, table: TableId) -> Result<NodeResponse, Refusal> {

@@ -92,6 +92,10 @@ fn frames(client: &Client, session: SessionId) -> Vec<(Level, &'static str, Resu
         control(NodeRequest::RemovedRows { table }),
         control(NodeRequest::CountIdleRows { table, ms: 1 }),
         control(NodeRequest::Scrub { table }),
+        control(NodeRequest::TimeDisk {
+            table,
+            shard: SHARD,
+        }),
         control(NodeRequest::Salvage {
             table,
             apply: true,
@@ -142,6 +146,7 @@ const fn name_of(request: &NodeRequest) -> &'static str {
         NodeRequest::Holders { .. } => "ask for the holders of views",
         NodeRequest::CountIdleRows { .. } => "count idle rows",
         NodeRequest::Scrub { .. } => "scrub",
+        NodeRequest::TimeDisk { .. } => "time the disk",
         NodeRequest::Salvage { .. } => "salvage",
         NodeRequest::Traffic(_) => "report or ask for traffic",
         NodeRequest::TcpTicket => "ask for a TCP ticket",

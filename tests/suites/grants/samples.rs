@@ -357,6 +357,7 @@ every!(node_requests(of: &Target) -> NodeRequest {
     NodeRequest::Holders { .. } => NodeRequest::Holders { table: Some(of.id), revoke: true },
     NodeRequest::CountIdleRows { .. } => NodeRequest::CountIdleRows { table: of.id, ms: 1 },
     NodeRequest::Scrub { .. } => NodeRequest::Scrub { table: of.id },
+    NodeRequest::TimeDisk { .. } => NodeRequest::TimeDisk { table: of.id, shard: 0.into() },
     NodeRequest::LocalAccess => NodeRequest::LocalAccess,
     NodeRequest::LocalHello { .. } => NodeRequest::LocalHello { ticket: [7; 32] },
     NodeRequest::Renew { .. } => NodeRequest::Renew { applied: 0 },

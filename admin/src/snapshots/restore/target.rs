@@ -63,7 +63,10 @@ impl<'a> Target<'a> {
             name: name.to_owned(),
             tenant: client.config().tenant.clone(),
             shards: restore.shards.map_or(stored.spec.shards, Into::into),
-            tier: restore.tier.unwrap_or(stored.spec.tier),
+            tier: restore
+                .tier
+                .or(stored.on_disk.then_some(TierChoice::Disk))
+                .unwrap_or(stored.spec.tier),
             ..stored.spec.clone()
         }
         .with_name_split();
@@ -149,6 +152,7 @@ impl<'a> Target<'a> {
     ) -> Result<(), SnapshotError> {
         let table = self.replaceable(restore, client, found)?;
         self.spec.shards = found.spec.shards;
+        self.spec.tier = table.map().options.tier_of(&found.spec);
         self.copies = table.map().options.copies();
         self.is_gone = found.state == TableState::Loading
             || found.state == TableState::Lost && !self.is_sealed;
@@ -227,7 +231,9 @@ impl<'a> Target<'a> {
             ),
             (
                 "tier",
-                restore.tier.is_some_and(|tier| tier != found.spec.tier),
+                restore
+                    .tier
+                    .is_some_and(|tier| tier != options.tier_of(&found.spec)),
             ),
         ];
         let why = match (first_of(&kept), first_of(&self.differences(&found.spec))) {
@@ -367,6 +373,9 @@ impl<'a> Target<'a> {
         let mut options = vec![flag(TableOptions::RESTORING, false)];
         if self.stored.protected && self.is_first_fill {
             options.push(flag(TableOptions::PROTECT, true));
+        }
+        if self.stored.previous_on_disk && self.is_first_fill {
+            options.push(flag(TableOptions::PREVIOUS_ON_DISK, true));
         }
         // An older snapshot of a padded table does not say so, so the option is never taken away.
         if self.stored.padded && self.existing.is_some() {

@@ -39,7 +39,8 @@ pub struct CreateArgs {
     #[arg(long, value_name = "S")]
     shards: Option<u32>,
     /// The memory that the rows lie in. auto: any.
-    #[arg(long, value_name = "dram|cxl|auto", default_value_t)]
+    /// disk serves sealed rows from their files.
+    #[arg(long, value_name = "dram|cxl|disk|auto", default_value_t)]
     tier: TierChoice,
     #[command(flatten)]
     copies: CopyArgs,

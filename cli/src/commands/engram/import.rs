@@ -73,7 +73,8 @@ pub struct ImportArgs {
     #[arg(long, value_name = "S", requires = "create")]
     shards: Option<NonZeroU32>,
     /// The memory that the rows of the new table lie in [default: auto, which is any].
-    #[arg(long, value_name = "dram|cxl|auto", requires = "create")]
+    /// disk serves sealed rows from their files.
+    #[arg(long, value_name = "dram|cxl|disk|auto", requires = "create")]
     tier: Option<TierChoice>,
     #[command(flatten)]
     copies: CopyArgs,

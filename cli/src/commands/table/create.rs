@@ -107,7 +107,8 @@ pub struct CreateArgs {
     #[command(flatten)]
     retention: RetentionArgs,
     /// The memory that the rows lie in. auto: any.
-    #[arg(long, value_name = "dram|cxl|auto", default_value_t)]
+    /// disk serves sealed rows from their files. The table waits for its first version.
+    #[arg(long, value_name = "dram|cxl|disk|auto", default_value_t)]
     tier: TierChoice,
     /// Create nothing; print the memory that the table would need.
     #[arg(long)]

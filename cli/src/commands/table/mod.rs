@@ -107,9 +107,12 @@ struct SetArgs {
     /// The number of copies of each shard. Copies are made or removed in the background.
     #[arg(long, value_name = "N", group = "change")]
     replicas: Option<u32>,
-    /// The kind of memory. Rows that are in another kind move in the background.
-    #[arg(long, value_name = "auto|dram|cxl", group = "change")]
+    /// The kind of memory, or disk for a sealed table. The rows move there in the background.
+    #[arg(long, value_name = "auto|dram|cxl|disk", group = "change")]
     tier: Option<TierChoice>,
+    /// Whether the version that is kept for a rollback is on disk only, and not in memory.
+    #[arg(long, value_name = "true|false", group = "change")]
+    previous_on_disk: Option<bool>,
     /// Wait until the table has all its copies, in its tier.
     #[arg(long)]
     wait: bool,
@@ -168,6 +171,9 @@ impl SetArgs {
         let padded = self
             .padded
             .map(|padded| (TableOptions::PADDED.into(), padded.to_string()));
+        let previous = self
+            .previous_on_disk
+            .map(|is| (TableOptions::PREVIOUS_ON_DISK.into(), is.to_string()));
         let protect = (self.protect || self.no_protect)
             .then(|| (TableOptions::PROTECT.into(), self.protect.to_string()));
         let copies = [
@@ -186,6 +192,7 @@ impl SetArgs {
             .chain(self.yes.then(|| (Retention::YES.into(), true.to_string())))
             .chain(reads)
             .chain(padded)
+            .chain(previous)
             .chain(protect);
         Ok(self.opt.iter().cloned().chain(others).collect())
     }

@@ -1,11 +1,11 @@
 //! `mneme table create --dry-run`: estimates the memory that a table would need.
 
-use mneme_admin::capacity::{free_bytes, page_bytes, table_bytes};
+use mneme_admin::capacity::{disk_table_bytes, free_bytes, page_bytes, table_bytes};
 use mneme_admin::reports::kind_word;
 use mneme_meta::placement::{self, Target, place};
 use mneme_proto::control::ClusterStatus;
 use mneme_proto::quota::QuotaCost;
-use mneme_proto::schema::{TableKind, TableSpec};
+use mneme_proto::schema::{TableKind, TableSpec, TierChoice};
 use mneme_proto::table_options::TableOptions;
 use serde::Serialize;
 
@@ -24,6 +24,8 @@ pub struct Plan {
     nodes: usize,
     mutable_bytes: u64,
     sealed_bytes: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    disk_bytes: Option<u64>,
     /// What the table counts towards its tenant's `max-bytes` while it is mutable.
     quota_bytes: u64,
     sealed_quota_bytes: u64,
@@ -51,7 +53,10 @@ impl Plan {
                 node: node.entry.node,
                 domain: &node.entry.domain,
                 shards: node.shards,
-                free_bytes: placement::free_bytes(&node.pools, spec.tier)?,
+                free_bytes: match spec.tier {
+                    TierChoice::Disk => node.disk.as_ref().map_or(0, |disk| disk.free_bytes),
+                    tier => placement::free_bytes(&node.pools, tier)?,
+                },
             })
         });
         let sets = place(&spec, copies, expected_rows, &targets.collect::<Vec<_>>());
@@ -78,6 +83,8 @@ impl Plan {
             nodes: nodes.len(),
             mutable_bytes: bytes(false),
             sealed_bytes: bytes(true),
+            disk_bytes: (spec.tier == TierChoice::Disk)
+                .then(|| disk_table_bytes(&spec, rows).saturating_mul(copies.into())),
             quota_bytes: counted(false),
             sealed_quota_bytes: counted(true),
             free_bytes: free_bytes(cluster, spec.tier),
@@ -97,7 +104,10 @@ impl Plan {
             ("shards", self.shards.to_string()),
             ("replicas", self.replicas.to_string()),
             ("nodes", self.nodes.to_string()),
-            ("memory while mutable", bytes(self.mutable_bytes)),
+            match self.disk_bytes {
+                Some(files) => ("disk", bytes(files)),
+                None => ("memory while mutable", bytes(self.mutable_bytes)),
+            },
             ("memory when sealed", bytes(self.sealed_bytes)),
             ("quota while mutable", bytes(self.quota_bytes)),
             ("quota when sealed", bytes(self.sealed_quota_bytes)),

@@ -3,7 +3,7 @@
 use clap::Args;
 use mneme_admin::{Publish, Published};
 use mneme_proto::quantization::Quantization;
-use mneme_proto::schema::Dtype;
+use mneme_proto::schema::{Dtype, TierChoice};
 use serde::Serialize;
 
 use super::print_outcome;
@@ -33,6 +33,9 @@ pub struct PublishArgs {
         conflicts_with = "cast"
     )]
     quantize: Option<Quantization>,
+    /// The tier of a table that is created [default: that of --from]. One that exists must have it.
+    #[arg(long, value_name = "dram|cxl|disk|auto", requires = "from")]
+    tier: Option<TierChoice>,
     /// First release the version that is kept for a rollback, to make room.
     #[arg(long, requires = "from")]
     replace_previous: bool,
@@ -55,6 +58,7 @@ pub(super) fn run(args: &PublishArgs, session: &Session) -> anyhow::Result<()> {
     };
     let publish = Publish::new(&args.name, source)
         .cast(args.cast)
+        .tier(args.tier)
         .quantize(args.quantize)
         .replace_previous(args.replace_previous)
         .deadline(session.deadline);

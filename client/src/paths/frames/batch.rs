@@ -143,6 +143,7 @@ impl Batch {
         let joined = Outgoing {
             kind: FrameKind::Batch,
             want: FrameKind::Batch,
+            reads_disk: frames.iter().any(|frame| frame.reads_disk),
             rows: frames.iter().map(|frame| frame.rows).sum(),
             bytes: self.bytes,
             body: batch::encode(frames.into_iter().map(|f| Some((f.kind, f.body))).collect()),

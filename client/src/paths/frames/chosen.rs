@@ -46,6 +46,7 @@ impl ChosenPath {
             // No network lies in between, so only the node can be slow.
             Self::Local { .. } => deadline,
             Self::Rdma(..) => halfway(deadline),
+            Self::Tcp { .. } if send.reads_disk => halfway(deadline),
             Self::Tcp { .. } => halfway(deadline).min(begun + to.tcp.hedge_delay(send)),
         }
     }

@@ -61,6 +61,8 @@ pub(crate) struct Outgoing {
     pub(crate) rows: u64,
     /// The size of these rows.
     pub(crate) bytes: u64,
+    /// Whether the node may read them from disk. The call's time then says nothing of its path.
+    pub(crate) reads_disk: bool,
 }
 
 /// The outcome of an exchange.
@@ -77,6 +79,11 @@ pub(crate) enum Exchanged {
 }
 
 impl Outgoing {
+    /// Whether the call's time counts towards the cost of its path.
+    fn is_timed(&self) -> bool {
+        self.kind == FrameKind::Pull && !self.reads_disk
+    }
+
     pub(super) fn control(request: &NodeRequest) -> Self {
         Self {
             kind: FrameKind::Control,
@@ -84,6 +91,7 @@ impl Outgoing {
             body: vec![request.to_bytes()],
             rows: 0,
             bytes: 0,
+            reads_disk: false,
         }
     }
 }
@@ -167,9 +175,7 @@ pub(crate) async fn exchange(
     }
     let took_ns = || clock::since(begun).as_nanos() as u64;
     match &exchanged {
-        Exchanged::Answered(_) => {
-            chosen.worked(to, send, (send.kind == FrameKind::Pull).then(took_ns))
-        }
+        Exchanged::Answered(_) => chosen.worked(to, send, send.is_timed().then(took_ns)),
         Exchanged::Refused(_) => chosen.worked(to, send, None),
         Exchanged::NotSent(_) | Exchanged::InDoubt(_) => {}
     }

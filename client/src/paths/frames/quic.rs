@@ -5,7 +5,6 @@ use std::time::Instant;
 
 use mneme_host::clock;
 use mneme_net::{CallError, Connection, NetError};
-use mneme_proto::frame::FrameKind;
 
 use super::links::NodeLink;
 use super::{Exchanged, Outgoing, classify};
@@ -14,7 +13,7 @@ use crate::error::NodeFault;
 /// Sends one frame and waits for its answer, until `deadline`.
 pub(super) async fn exchange(to: &Arc<NodeLink>, send: Outgoing, deadline: Instant) -> Exchanged {
     // A call that has to connect first says little about the path's cost.
-    let begun = (send.kind == FrameKind::Pull && to.is_connected()).then(clock::now);
+    let begun = (send.is_timed() && to.is_connected()).then(clock::now);
     let endpoint = to.choose_endpoint();
     let own = Arc::clone(to);
     let rows = send.rows;

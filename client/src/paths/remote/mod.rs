@@ -45,6 +45,7 @@ impl RemoteTable {
     /// Whether this client may READ the table.
     pub(crate) fn is_readable(router: &Router, config: &ClientConfig) -> bool {
         router.offers_rdma
+            && !router.is_on_disk
             && router.spec.rdma_reads
             && (router.dense().is_some() || config.rdma_hints > 0)
     }

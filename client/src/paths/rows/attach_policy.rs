@@ -93,6 +93,9 @@ impl MappedTable {
         path: PathChoice,
         deadline: Instant,
     ) -> AttachDecision {
+        if router.is_on_disk {
+            return AttachDecision::Skip;
+        }
         let is_of = |here: &Arc<ReachableNodes>| Arc::ptr_eq(&here.map, router);
         if !self.here.load().as_ref().is_some_and(is_of) {
             self.here

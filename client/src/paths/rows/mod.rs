@@ -130,7 +130,7 @@ impl MappedTable {
                 } else {
                     count(current)
                 };
-                made.is_partial = current.is_partial || count(&made) < wanted;
+                made.is_partial = current.is_partial || router.is_on_disk || count(&made) < wanted;
                 Some(made)
             });
         }

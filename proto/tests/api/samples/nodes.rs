@@ -25,6 +25,10 @@ pub fn node_requests() -> Vec<NodeRequest> {
         },
         NodeRequest::RenewView { lease: 82 },
         NodeRequest::CloseView { lease: 82 },
+        NodeRequest::TimeDisk {
+            table: TABLE,
+            shard: SHARD,
+        },
     ];
     [requests_of_wire_3(), later].concat()
 }
@@ -204,6 +208,10 @@ pub fn node_responses() -> Vec<NodeResponse> {
         NodeResponse::Scrubbed(Default::default()),
         NodeResponse::ViewLease { ms: 83 },
         NodeResponse::Clients(vec![Default::default()]),
+        NodeResponse::DiskTimes {
+            read_ns: 84,
+            cached_read_ns: 85,
+        },
     ]
 }
 
