@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import time
 from contextlib import ExitStack
 
 import harness
@@ -48,28 +47,7 @@ def connections(options: Options, stack: ExitStack) -> None:
 
 def restart(options: Options, stack: ExitStack) -> None:
     cluster = with_sealed_table(options, stack, "file:pool,size=")
-    dev = f"dev --data data --http 127.0.0.1:0 --listen 127.0.0.1:0 {cluster.flags}"
-
-    def address() -> str:
-        return cluster.run("node list")["nodes"][0]["address"]
-
-    ready_s, first_row_s = [], []
-    for _ in range(options.rounds):
-        old_address = address()
-        cluster.node.kill()
-        cluster.node.wait()
-        cluster.config.unlink()
-        began = time.monotonic()
-        cluster.node = cluster.start(dev, harness.SERVER_CORES)
-        # Sealed rows are served before `ready`, which waits for the old process's leases to end.
-        while not cluster.config.exists() and cluster.node.poll() is None:
-            time.sleep(0.002)
-        while address() == old_address:  # where a pull would wait for its connect timeout
-            time.sleep(0.002)
-        cluster.run("pull t --keys 0")
-        first_row_s.append(time.monotonic() - began)
-        cluster.node.stdout.readline()
-        ready_s.append(time.monotonic() - began)
+    ready_s, first_row_s = zip(*(cluster.time_restart("t") for _ in range(options.rounds)))
     table("`mneme dev` after `kill -9`", "ready, s", "first row, s")
     row(f"{options.mib} MiB of sealed rows in a `file:` pool", spread(ready_s), spread(first_row_s))
 

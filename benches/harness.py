@@ -143,6 +143,29 @@ class Cluster:
     def start_node(self) -> None:
         self.node, self.ready = self.serve(f"dev --data data --http 127.0.0.1:0 {self.flags}")
 
+    def time_restart(self, name: str) -> tuple[float, float]:
+        """Kills and starts it. Returns the seconds until `ready`, and until a table's first row."""
+
+        def address() -> str:
+            return self.run("node list")["nodes"][0]["address"]
+
+        old_address = address()
+        self.node.kill()
+        self.node.wait()
+        self.config.unlink()
+        began = time.monotonic()
+        dev = f"dev --data data --http 127.0.0.1:0 --listen 127.0.0.1:0 {self.flags}"
+        self.node = self.start(dev, SERVER_CORES)
+        # Sealed rows are served before `ready`, which waits for the old process's leases to end.
+        while not self.config.exists() and self.node.poll() is None:
+            time.sleep(0.002)
+        while address() == old_address:  # where a pull would wait for its connect timeout
+            time.sleep(0.002)
+        self.run(f"pull {name} --keys 0")
+        first_row_s = time.monotonic() - began
+        self.ready = json.loads(self.node.stdout.readline())
+        return time.monotonic() - began, first_row_s
+
     def start_gateway(self) -> tuple[Process, int]:
         """Returns `mneme resp`, and its port."""
         process, ready = self.serve("resp")

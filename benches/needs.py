@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from harness import ROOT, TARGET
-from scaling import own_cgroup
+from scaling import CGROUPS, own_cgroup
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "mneme"
 
@@ -75,6 +75,10 @@ def memcached() -> None:
     _apt("memcached")
 
 
+def fio() -> None:
+    _apt("fio")
+
+
 def valkey() -> None:
     _conda("valkey", "valkey-server=9", "valkey-server", "valkey-cli", "valkey-benchmark")
 
@@ -89,6 +93,10 @@ def numpy() -> None:
 
 def redis_py() -> None:
     _pip("redis~=8.0")
+
+
+def rocksdict() -> None:
+    _pip("rocksdict==0.3.29")
 
 
 def mooncake() -> None:
@@ -125,6 +133,22 @@ def guest() -> None:
 def cgroups() -> None:
     if not os.access(own_cgroup()[0], os.W_OK):
         raise Unavailable("no cgroup can be made: run it as root, or `scaling.py --share 0`")
+
+
+def own_memory_cgroup() -> tuple[Path, bool]:
+    """This process's cgroup with the memory controller, and whether it is of v2."""
+    lines = Path("/proc/self/cgroup").read_text().splitlines()
+    paths = dict(line.split(":", 2)[1:] for line in lines)
+    controller = "memory" if "memory" in paths else ""
+    return CGROUPS / controller / paths[controller].lstrip("/"), not controller
+
+
+def memory_cgroups() -> None:
+    group, is_v2 = own_memory_cgroup()
+    if not os.access(group, os.W_OK):
+        raise Unavailable("no cgroup can be made: run it as root")
+    if is_v2 and "memory" not in (group / "cgroup.subtree_control").read_text():
+        raise Unavailable("run it alone: `systemd-run --scope -p Delegate=yes benches/disk.py`")
 
 
 def before() -> None:

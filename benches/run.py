@@ -77,6 +77,8 @@ torch: namespace fbgemm
     benches/torch_step.py --only embeddings --rounds {25|1}
 quantized: torch
     benches/quantized_bags.py {|--rows 20000 --calls 5 --rounds 1}
+disk: memory_cgroups fio rocksdict
+    benches/disk.py {|--mib 1024 --rounds 1 --seconds 1}
 engine: 6GiB
     peers --only engine {|--rounds 1 --rows 100000 --seconds 0.2} --out "$OUT"
 threads:

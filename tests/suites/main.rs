@@ -16,6 +16,7 @@ mod clients;
 mod counts;
 mod cxl;
 mod disaster;
+mod disk;
 mod durability;
 mod emptied;
 mod engram;

@@ -5,6 +5,7 @@
 
 mod attached;
 mod device;
+mod disk;
 mod folder;
 mod mutable;
 mod sealed;

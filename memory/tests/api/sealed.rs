@@ -14,7 +14,7 @@ use zerocopy::little_endian::U64;
 
 use crate::support::{pool, row_of, shard};
 
-fn spec(rows: u64, row_bytes: u32, keyed: bool) -> SealedSpec {
+pub fn spec(rows: u64, row_bytes: u32, keyed: bool) -> SealedSpec {
     SealedSpec {
         cluster: ClusterId(1),
         shard: shard(),
@@ -28,7 +28,7 @@ fn spec(rows: u64, row_bytes: u32, keyed: bool) -> SealedSpec {
     }
 }
 
-const fn load_as() -> LoadAs {
+pub const fn load_as() -> LoadAs {
     LoadAs {
         cluster: ClusterId(1),
         shard: mneme_proto::ids::ShardId {
@@ -42,11 +42,11 @@ const fn load_as() -> LoadAs {
 }
 
 /// Key of row `i` of a hashed load: scattered over all 64 bits.
-fn key_of(i: u64) -> u64 {
+pub fn key_of(i: u64) -> u64 {
     mneme_proto::mix64::mix64(i)
 }
 
-fn sealed(pool: &Arc<Pool>, rows: u64, row_bytes: u32, keyed: bool) -> SealedShard {
+pub fn sealed(pool: &Arc<Pool>, rows: u64, row_bytes: u32, keyed: bool) -> SealedShard {
     let mut builder = SealedBuilder::new(pool, &spec(rows, row_bytes, keyed)).unwrap();
     for i in 0..rows {
         let key = if keyed { key_of(i) } else { i };

@@ -106,6 +106,7 @@ pub fn strike(world: &mut World, machine: Rc<Machine>, fault: Fault, until: Dura
             return cut(world, &machine, fault);
         }
         Fault::FlippedBit => return mistake(vec![machine], files::flip_a_bit),
+        Fault::BadBlock => return damage(vec![machine], |node| files::flip_a_served_bit(node)),
         Fault::OldDirectory => return mistake(vec![machine], files::use_old_copy),
         Fault::OldCatalogue => {
             return mistake(world.machines_of(&[Role::Catalogue]), files::use_old_copy);
@@ -178,12 +179,20 @@ fn spoil(node: Rc<Machine>, fault: DiskFault) -> Mend {
 }
 
 /// Restarts machines over wrong files, and at the end over the right ones.
-fn mistake(mut machines: Vec<Rc<Machine>>, make: fn(&Machine) -> io::Result<files::Undo>) -> Mend {
-    machines.retain(|machine| !machine.has_wrong_files.replace(true));
-    let spoil = |machine: Rc<Machine>| {
+fn mistake(machines: Vec<Rc<Machine>>, make: fn(&Machine) -> io::Result<files::Undo>) -> Mend {
+    damage(machines, |machine| {
         machine.kill();
-        (make(&machine).expect("files"), machine)
-    };
+        make(machine)
+    })
+}
+
+/// Gives machines wrong files, and at the end restarts them over the right ones.
+fn damage(
+    mut machines: Vec<Rc<Machine>>,
+    make: impl Fn(&Rc<Machine>) -> io::Result<files::Undo>,
+) -> Mend {
+    machines.retain(|machine| !machine.has_wrong_files.replace(true));
+    let spoil = |machine: Rc<Machine>| (make(&machine).expect("files"), machine);
     let spoiled = Vec::from_iter(machines.into_iter().map(spoil));
     Box::new(move |world| {
         for (undo, machine) in spoiled {

@@ -1,4 +1,4 @@
-//! Wrong files in the directory of a stopped process: an earlier copy, a damaged bit, or none.
+//! Wrong files in the directory of a process: an earlier copy, a damaged bit, or none.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -16,6 +16,9 @@ const LAST_WRITE_BYTES: usize = 8 << 10;
 
 /// The bytes from a damaged one on that show whether a file still has the damage.
 const CONTEXT_BYTES: usize = 32;
+
+/// The end of a sealed file that holds only rows, if the shard has any.
+const LAST_ROWS_BYTES: usize = 256;
 
 /// Puts the right files back.
 pub type Undo = Box<dyn FnOnce(&Machine, &Ledger) -> io::Result<()>>;
@@ -60,13 +63,34 @@ fn files_in(path: PathBuf, found: &mut Vec<PathBuf>) -> io::Result<()> {
     Ok(())
 }
 
-/// Flips a bit of a byte that is not zero, since most zeros are unused room.
+/// Flips a bit in any file.
 pub fn flip_a_bit(machine: &Machine) -> io::Result<Undo> {
     let mut files = Vec::new();
     files_in(machine.data(), &mut files)?;
+    flip_in_one_of(files, usize::MAX)
+}
+
+/// Flips a bit in the rows or the checksum file of a shard on disk, if the machine has one.
+pub fn flip_a_served_bit(machine: &Machine) -> io::Result<Undo> {
+    let mut files = Vec::new();
+    files_in(machine.data(), &mut files)?;
+    files.retain(|path| path.extension().is_some_and(|end| end == "sums"));
+    files.extend(Vec::from_iter(
+        files.iter().map(|sums| sums.with_extension("")),
+    ));
+    files.retain(|path| path.exists() && path.iter().any(|part| part == "sealed"));
+    flip_in_one_of(files, LAST_ROWS_BYTES)
+}
+
+/// Flips a bit in a file's `last_bytes`. It spares zeros, since most of them are unused room.
+fn flip_in_one_of(mut files: Vec<PathBuf>, last_bytes: usize) -> io::Result<Undo> {
+    if files.is_empty() {
+        return Ok(Box::new(|_, _| Ok(())));
+    }
     let path = files.swap_remove(below(files.len() as u64) as usize);
     let mut bytes = fs::read(&path)?;
-    let mut used = Vec::from_iter((0..bytes.len()).filter(|at| bytes[*at] != 0));
+    let first = bytes.len().saturating_sub(last_bytes);
+    let mut used = Vec::from_iter((first..bytes.len()).filter(|at| bytes[*at] != 0));
     if path.extension().is_some_and(|end| end == "segment") {
         let end = used.last().copied().unwrap_or(0);
         used.retain(|at| at + LAST_WRITE_BYTES < end);

@@ -237,15 +237,20 @@ impl Machine {
         }
     }
 
+    /// Suspends the calling thread for one request to the disk.
+    fn wait_for_disk(&self) {
+        blocking::sleep(Duration::from_millis(random::<u64>() % 4));
+        while self.disk_fault.get() == Some(DiskFault::Hangs) {
+            blocking::sleep(Duration::from_millis(50));
+        }
+    }
+
     fn sync(&self, file: &File) -> io::Result<()> {
         if !self.disk.borrow().holds(file, "")? {
             return Ok(());
         }
         if stacks::is_in_thread() && self.disk.borrow().may_take_time(file)? {
-            blocking::sleep(Duration::from_millis(random::<u64>() % 4));
-            while self.disk_fault.get() == Some(DiskFault::Hangs) {
-                blocking::sleep(Duration::from_millis(50));
-            }
+            self.wait_for_disk();
         }
         let syncs = self.syncs_until_power_cut.get();
         self.syncs_until_power_cut
@@ -297,6 +302,18 @@ impl Host for Answers {
         let machine = current().expect("only a process writes");
         let mut disk = machine.disk.borrow_mut();
         disk.will_write(file, offset, bytes).expect("files");
+    }
+
+    fn will_read(&self) -> io::Result<()> {
+        let machine = current().expect("only a process reads");
+        // Scans and mending run in ordinary tasks, which cannot be suspended here.
+        if stacks::is_in_thread() {
+            machine.wait_for_disk();
+        }
+        match machine.disk_fault.get() {
+            Some(DiskFault::Fails) => Err(io::Error::other("the disk fails")),
+            _ => Ok(()),
+        }
     }
 
     fn free_bytes(&self, _: &Path) -> u64 {

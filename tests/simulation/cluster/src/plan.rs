@@ -25,6 +25,10 @@ pub enum Feature {
     SharedPools,
     /// The cluster begins at version 1. Its servers are replaced one by one, and it is finalized.
     Upgrade,
+    /// The published table begins on disk, and moves between disk and memory.
+    DiskTier,
+    /// The published table keeps its previous version on disk.
+    PreviousOnDisk,
 }
 
 /// Something that happens to a machine.
@@ -48,6 +52,8 @@ pub enum Fault {
     FailedDisk,
     /// A node runs over a damaged file, until the file is put back.
     FlippedBit,
+    /// A bit flips in a file that a running node serves rows from, until the file is put back.
+    BadBlock,
     /// A node runs over an earlier copy of its directory, until it gets its own again.
     OldDirectory,
     /// The same for all members at once.
@@ -148,7 +154,14 @@ impl Plan {
             replicas: dice.random_range(1..=3),
             min_replicas: 1,
         });
-        let counters = counters.collect();
+        let counters: Vec<_> = counters.collect();
+        // The seed's number decides this, so that the seeds which tests name keep their plans.
+        if seed % 5 >= 3 && features.contains(&Publishing) && !features.contains(&Upgrade) {
+            features.extend((seed % 10 != 4).then_some(DiskTier));
+            features.extend((seed % 5 == 4).then_some(PreviousOnDisk));
+            let may_have_wrong_files = !may_be_in_memory && !faults.contains(&OldCatalogue);
+            faults.extend(may_have_wrong_files.then_some(BadBlock));
+        }
         let mut odds = |most| u32::from(dice.random::<bool>()) * dice.random_range(0..most);
         let (lost, late, twice, drift) = (odds(60), odds(60), odds(30), odds(40));
         Self {

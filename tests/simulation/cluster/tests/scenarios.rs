@@ -344,3 +344,37 @@ fn a_node_that_has_yet_to_hear_of_a_publish_has_no_different_copies() {
         }
     });
 }
+
+#[test]
+fn a_hung_disk_holds_up_no_rows_in_memory_or_with_another_copy() {
+    play(1, 2, async |scene| {
+        let in_memory = create(scene, "memory", 1, 1).await;
+        in_memory.seal(None).await.unwrap();
+        let on_disk = async |name: &str, replicas: u32| {
+            let table = create(scene, name, replicas, 1).await;
+            table.seal(None).await.unwrap();
+            let tier = ("tier".into(), "disk".into());
+            scene.client.set_table(name, &[tier]).await.unwrap();
+            let has_moved = async || has_all_copies(scene).await;
+            scene.within(30, "rows on disk", has_moved).await;
+            table
+        };
+        let single = on_disk("single", 1).await;
+        let replicated = on_disk("replicated", 2).await;
+        pull(&in_memory).await.unwrap();
+        scene.strike("node1", Fault::HungDisk).await;
+        let meanwhile = async {
+            for _ in 0..50 {
+                let pulled = timeout(Duration::from_millis(50), pull(&in_memory)).await;
+                assert_eq!(pulled.expect("it does not wait").unwrap(), 1.0);
+                sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let (one, two, ()) = tokio::join!(pull(&single), pull(&replicated), meanwhile);
+        let error = one.expect_err("the only copy hangs").to_string();
+        assert!(error.contains("node1"), "{error}");
+        assert_eq!(two.unwrap(), 1.0);
+        scene.mend("node1").await;
+        assert_eq!(pull(&single).await.unwrap(), 1.0);
+    });
+}

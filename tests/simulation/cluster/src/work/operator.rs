@@ -52,6 +52,7 @@ pub async fn operator(client: &Client, ledger: &Rc<Ledger>) {
         Feature::Tenants,
         Feature::Resets,
         Feature::Upgrade,
+        Feature::DiskTier,
     ] {
         if ledger.plan.has(feature) {
             repeat(user, 6000, async move |client, ledger| {
@@ -195,6 +196,7 @@ async fn change(client: &Client, feature: Feature, ledger: &Ledger) -> Outcome {
         Feature::Snapshots => snapshots::take_and_restore(client, ledger).await?,
         Feature::Tenants => tenant::revoke(client, ledger).await,
         Feature::Resets => resets::empty(client, ledger).await?,
+        Feature::DiskTier => versions::change_tier(client, ledger).await?,
         Feature::Upgrade => drop(client.maintain(Maintenance::Finalize).await?),
         _ => {
             let options = CreateOptions::default().exist_ok(true);

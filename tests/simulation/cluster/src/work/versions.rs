@@ -1,9 +1,11 @@
 //! A sealed table whose versions are published and rolled back. A row holds its version's number.
 
 use mneme_client::{Client, ClientError, CreateOptions, LoadAt, LoadRows, Table};
+use mneme_proto::medium::TierChoice;
 
 use super::{KEYS, numbers, row, shared_tier, spec};
-use crate::ledger::Ledger;
+use crate::ledger::{Ledger, below};
+use crate::plan::Feature;
 
 pub const NAME: &str = "versions";
 
@@ -11,9 +13,24 @@ pub async fn create(client: &Client, ledger: &Ledger) -> Result<(), ClientError>
     let options = CreateOptions::default().to_load(true).exist_ok(true);
     let options = options.replicas(ledger.plan.replicas);
     let mut spec = spec(NAME, true, 4);
-    spec.tier = shared_tier(ledger);
-    let table = client.create_table_with(spec, options);
-    publish(&table.await?, ledger).await.map(drop)
+    spec.tier = match ledger.plan.has(Feature::DiskTier) {
+        true => TierChoice::Disk,
+        false => shared_tier(ledger),
+    };
+    let table = client.create_table_with(spec, options).await?;
+    publish(&table, ledger).await?;
+    if ledger.plan.has(Feature::PreviousOnDisk) {
+        let option = ("previous_on_disk".into(), "true".into());
+        client.set_table(NAME, &[option]).await?;
+    }
+    Ok(())
+}
+
+/// Moves the table to disk or into memory.
+pub async fn change_tier(client: &Client, ledger: &Ledger) -> Result<(), ClientError> {
+    let tier = [TierChoice::Disk, shared_tier(ledger)][below(2) as usize];
+    let option = ("tier".into(), tier.to_string());
+    client.set_table(NAME, &[option]).await
 }
 
 /// Loads and publishes the next version, and returns its number.

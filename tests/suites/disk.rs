@@ -1,0 +1,225 @@
+//! Sealed tables that are served from disk, and previous versions that are kept there.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use mneme_client::{LoadAt, LoadRows};
+use mneme_proto::frame::{Missing, Status};
+use mneme_tests::files::{f32_bytes, files_below, read_npy, write_f32_npy};
+use mneme_tests::fleet::NodeSetup;
+use mneme_tests::limits::{COMMAND, SOON};
+use mneme_tests::rows::Rows;
+use mneme_tests::{Fleet, Process, http, wait_until};
+use serde_json::Value;
+
+/// A row has 1 KiB.
+const DIM: usize = 256;
+const POOL_MIB: u64 = 8;
+
+/// The rows of a table that is larger than a pool.
+const LARGE: u64 = 9 << 10;
+const SMALL: u64 = 256;
+
+fn values(keys: &[u64], version: u64) -> Vec<f32> {
+    let rows = keys.iter().map(|key| [(key * 10 + version) as f32; DIM]);
+    Vec::from_iter(rows).into_flattened()
+}
+
+/// Publishes a version of the dense table `t`.
+fn import(fleet: &Fleet, rows: u64, version: u64, options: &str) {
+    let values = values(&Vec::from_iter(0..rows), version);
+    write_f32_npy(&fleet.path("t.npy"), &[rows as usize, DIM], &values);
+    fleet.ok(&format!("import t t.npy --seal {options}"));
+}
+
+/// A fleet in which every node has the one shard of `t` on disk.
+fn with_copies(nodes: usize) -> Fleet {
+    let fleet = Fleet::start(&vec![POOL_MIB; nodes]);
+    let options = format!("--create --tier disk --shards 1 --replicas {nodes}");
+    import(&fleet, SMALL, 1, &options);
+    fleet
+}
+
+/// Checks the last row, and every seventh before it.
+#[track_caller]
+fn check(fleet: &Fleet, name: &str, rows: u64, version: u64) {
+    let keys = Vec::from_iter((1..rows).rev().step_by(7));
+    let found = Rows::open(&fleet.client(), name).pull(&keys);
+    assert!(found == values(&keys, version), "{name}: {}", found[0]);
+}
+
+fn is_in(fleet: &Fleet, name: &str, tier: &str) -> bool {
+    let table = fleet.ok(&format!("table describe {name}"));
+    let shards = table["shards"].as_array().unwrap();
+    shards.iter().all(|shard| shard["tier"] == tier)
+}
+
+/// The sealed file of a node that has one shard.
+fn sealed_file(fleet: &Fleet, node: &str) -> PathBuf {
+    let mut files = files_below(&fleet.path(node)).into_iter();
+    let sums = files.find(|file| file.extension().is_some_and(|end| end == "sums"));
+    sums.unwrap().with_extension("")
+}
+
+/// Flips a bit of the last row.
+fn flip(path: &Path) {
+    let bytes = fs::read(path).unwrap();
+    let last = bytes.len() - 1;
+    let file = fs::File::options().write(true).open(path).unwrap();
+    file.write_all_at(&[bytes[last] ^ 1], last as u64).unwrap();
+}
+
+#[test]
+fn a_dense_table_larger_than_the_pool_works_like_any_sealed_one() {
+    let mut fleet = Fleet::start(&[POOL_MIB]);
+    import(&fleet, LARGE, 1, "--create --tier disk --shards 2");
+    let place = fleet.ok("where t 5");
+    assert_eq!(place["tier"], "disk");
+    assert!(place["disk"]["read_us"].is_number(), "{place}");
+    fleet.ok("export t out.npy");
+    let data = |name| read_npy(&fleet.path(name)).1;
+    assert!(data("out.npy") == data("t.npy"), "the export differs");
+
+    import(&fleet, LARGE, 2, "");
+    fleet.stop(0);
+    fleet.start_again(0).line("ready");
+    check(&fleet, "t", LARGE, 2);
+    fleet.add_ready(NodeSetup::with_mib(POOL_MIB));
+    fleet.ok("node drain n0 --wait");
+    fleet.ok("table rollback t");
+    check(&fleet, "t", LARGE, 1);
+    fleet.ok("snapshot create t --to ./saved");
+    fleet.ok("snapshot restore ./saved --as restored --tier disk");
+    check(&fleet, "restored", LARGE, 1);
+    assert!(is_in(&fleet, "t", "disk") && is_in(&fleet, "restored", "disk"));
+}
+
+#[test]
+fn a_hashed_table_larger_than_the_pool_has_its_padding_and_default_rows() {
+    let mut fleet = Fleet::start(&[POOL_MIB]);
+    let row = format!("--dtype f32 --dim {DIM} --padding-key 0 --default 3");
+    fleet.ok(&format!(
+        "table create t --kind hashed --shards 2 --tier disk {row}"
+    ));
+    let table = fleet.client().table("t").unwrap();
+    let keys = Vec::from_iter(0..LARGE);
+    let mut loader = table.load(LoadRows::Keys(&keys), None).unwrap();
+    let rows = f32_bytes(&values(&keys, 1));
+    loader.put(LoadAt::Keys(&keys), &rows).unwrap();
+    loader.publish().unwrap();
+    fleet.ok("table publish copy --from t --tier disk");
+    fleet.restart(0).line("ready");
+    for name in ["t", "copy"] {
+        check(&fleet, name, LARGE, 1);
+        let rows = Rows::open(&fleet.client(), name);
+        let (found, statuses) = rows.pull_with(&[5, LARGE, 0, 5], Missing::Default).unwrap();
+        assert_eq!(found, [51.0_f32, 3.0, 0.0, 51.0].map(|v| [v; DIM]).concat());
+        assert_eq!(statuses[..2], [Status::Found, Status::Default]);
+        assert!(rows.pull_with(&[LARGE], Missing::Error).is_err());
+    }
+}
+
+#[test]
+fn a_table_moves_between_disk_and_memory_under_pulls() {
+    let fleet = with_copies(1);
+    let rows = Rows::open(&fleet.client(), "t");
+    let keys = Vec::from_iter((0..SMALL).step_by(9));
+    for tier in ["dram", "disk"] {
+        let mneme = fleet.mneme();
+        let line = format!("table set t --tier {tier} --wait");
+        let moving = std::thread::spawn(move || mneme.ok(&line));
+        wait_until(COMMAND, "the move", || {
+            let has_moved = moving.is_finished();
+            assert_eq!(rows.pull(&keys), values(&keys, 1));
+            has_moved
+        });
+        moving.join().unwrap();
+        assert!(is_in(&fleet, "t", tier), "{tier}");
+    }
+}
+
+#[test]
+fn a_pool_for_two_versions_is_enough_if_the_previous_one_is_on_disk() {
+    const ROWS: u64 = 3 << 10;
+    let fleet = Fleet::start(&[POOL_MIB]);
+    import(&fleet, ROWS, 1, "--create --shards 1");
+    import(&fleet, ROWS, 2, "");
+    fleet.refused("import t t.npy --seal", &["--replace-previous"]);
+    fleet.ok("table set t --previous-on-disk true");
+    import(&fleet, ROWS, 3, "");
+    import(&fleet, ROWS, 4, "");
+    check(&fleet, "t", ROWS, 4);
+    fleet.ok("table rollback t");
+    check(&fleet, "t", ROWS, 3);
+    wait_until(SOON, "rows in memory", || is_in(&fleet, "t", "dram"));
+    check(&fleet, "t", ROWS, 3);
+}
+
+/// I-5.
+#[test]
+fn a_bad_block_is_mended_from_another_copy() {
+    let fleet = with_copies(2);
+    let file = sealed_file(&fleet, "n0");
+    let intact = fs::read(&file).unwrap();
+    flip(&file);
+    // Each new client chooses a copy.
+    wait_until(SOON, "a mended block", || {
+        check(&fleet, "t", SMALL, 1);
+        http::total(&fleet.nodes[0].metrics(), "mneme_disk_mended_blocks_total") > 0.0
+    });
+    assert!(fs::read(&file).unwrap() == intact, "the damage stays");
+}
+
+/// I-5.
+#[test]
+fn a_bad_block_of_the_only_copy_fails_only_its_rows() {
+    let fleet = with_copies(1);
+    let file = sealed_file(&fleet, "n0");
+    flip(&file);
+    let words = ["shard 0", "block 63", "checksum", "import the table again"];
+    fleet.refused("pull t --keys 255", &words);
+    check(&fleet, "t", SMALL - 4, 1);
+    flip(&file);
+    check(&fleet, "t", SMALL, 1);
+}
+
+#[test]
+fn a_scrub_writes_a_deleted_file_again() {
+    let mut fleet = with_copies(1);
+    fs::remove_file(sealed_file(&fleet, "n0")).unwrap();
+    let report = fleet.ok("table scrub t");
+    assert_contains!(report["nodes"][0]["repaired"], "its intact rows");
+    fleet.stop(0);
+    fleet.start_again(0).line("ready");
+    check(&fleet, "t", SMALL, 1);
+}
+
+#[test]
+fn mutable_tables_caches_and_views_need_memory() {
+    let fleet = Fleet::start(&[32]);
+    import(&fleet, SMALL, 1, "--create --tier disk");
+    let view = fleet.client().table("t").unwrap().view();
+    assert_contains!(view.map(drop).unwrap_err(), "disk", "--tier auto");
+    fleet.ok("import mutable t.npy --create");
+    fleet.refused("table set mutable --tier disk", &["seal"]);
+    fleet.ok("cache create kv --bytes 8MiB");
+    fleet.refused("table set kv --tier disk", &["cache"]);
+}
+
+#[test]
+#[ignore = "needs released binaries"]
+fn released_clients_pull_a_table_on_disk() {
+    let fleet = with_copies(1);
+    let binaries = std::env::var_os("MNEME_RELEASED").unwrap();
+    for binary in std::env::split_paths(&binaries) {
+        let run = |line: &str| {
+            let line = format!("{line} --json --config {}", fleet.config().display());
+            let mut process = Process::of(&binary, "a released client", line.split_whitespace());
+            assert!(process.wait(COMMAND).success(), "{line}");
+            serde_json::from_str::<Value>(&process.stdout()).unwrap()
+        };
+        assert_eq!(run("table list")["tables"][0]["name"], "t");
+        assert_eq!(run("pull t --keys 7")["rows"][0]["values"][0], 71.0);
+    }
+}
