@@ -30,6 +30,7 @@ from needs import own_memory_cgroup
 ROW_BYTES = 264
 BLOCK_BYTES = 4096
 BATCH = 1024
+KEYS_DRAWN = 1 << 18  # `mneme bench` repeats its keys after as many
 PEERS = ("numpy.memmap", "numpy.memmap, MADV_RANDOM", "RocksDB MultiGet")
 
 
@@ -137,7 +138,7 @@ def write_rocks(folder: Path) -> None:
 def draw(keys: str, rows: int) -> np.ndarray:
     """Batches of new keys, distributed as those of `mneme bench`."""
     random = np.random.default_rng()
-    shape = (2048, BATCH)
+    shape = (KEYS_DRAWN // BATCH, BATCH)
     if keys == "uniform":
         return random.integers(rows, size=shape)
     weights = np.arange(1, rows + 1) ** -float(keys.removeprefix("zipf:"))

@@ -51,7 +51,7 @@ fn check(fleet: &Fleet, name: &str, rows: u64, version: u64) {
 
 fn is_in(fleet: &Fleet, name: &str, tier: &str) -> bool {
     let table = fleet.ok(&format!("table describe {name}"));
-    let shards = table["shards"].as_array().unwrap();
+    let shards = table["placement"].as_array().unwrap();
     shards.iter().all(|shard| shard["tier"] == tier)
 }
 

@@ -160,7 +160,7 @@ fn a_load_in_any_order_equals_one_into_memory() {
         (777, 13),
         (1200, 264),
         (60, 5000),
-        (2, 140_000),
+        (3, 65_536),
     ] {
         compare_with_memory(rows, row_bytes, false);
         compare_with_memory(rows, row_bytes, true);

@@ -307,6 +307,7 @@ impl Host for Answers {
     fn will_read(&self) -> io::Result<()> {
         let machine = current().expect("only a process reads");
         // Scans and mending run in ordinary tasks, which cannot be suspended here.
+        // The thread of a snapshot holds a lock of its lane, but no other task takes that.
         if stacks::is_in_thread() {
             machine.wait_for_disk();
         }
