@@ -108,11 +108,12 @@ impl Job {
         let connect = || Client::connect_with_settings(self.settings.clone());
         let shared = self.shared_client.then(connect).transpose()?;
         let results: Vec<Result<Measured, ClientError>> = std::thread::scope(|scope| {
-            let thread = |seed: usize| {
+            let thread = |_| {
                 let start = &start;
                 let shared = &shared;
                 scope.spawn(move || {
-                    let mut rng = StdRng::seed_from_u64(seed as u64);
+                    // The keys of an earlier run would still be in the page cache of a disk table.
+                    let mut rng = StdRng::seed_from_u64(rand::random());
                     let drawn = BENCH_KEYS_DRAWN.next_multiple_of(self.batch);
                     let keys = keys.draw(space, drawn, &mut rng);
                     let opened = shared
