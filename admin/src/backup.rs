@@ -107,7 +107,7 @@ pub fn write(client: &Client, file: &Path) -> Result<BackupReport, BackupError> 
     Ok(BackupReport::new(file, &backup))
 }
 
-/// Whether the catalogue of `new` went through that of `old`, or has been rebuilt since.
+/// Whether the history of `new` continues that of `old`, or the catalogue was rebuilt since.
 fn follows(new: &CatalogueBackup, old: &CatalogueBackup) -> bool {
     let new = &new.lineage;
     let old = &old.lineage;

@@ -125,7 +125,7 @@ pub enum ExportError {
     Changed(String),
 }
 
-/// Refuses `what` for a cache. Its nodes cannot, since they see only ordinary pulls.
+/// Refuses the operation `what` on a cache. Nodes cannot refuse it: they see only ordinary pulls.
 pub(crate) fn check_not_cache(table: &Table, what: &str) -> Result<(), ClientError> {
     match table.map().options.cache_layout {
         Some(_) => Err(not_for_caches(what, &table.spec().full_name()).into()),

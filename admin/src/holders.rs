@@ -25,7 +25,7 @@ impl Views {
         table.spec().kind != TableKind::Hashed && table.map().allocated.0 > 0
     }
 
-    /// The holders of these views. With `force`, the views whose memory their node has given up
+    /// The holders of these views. With `force`, the views of regions that their node has dropped
     /// are ended first.
     ///
     /// # Errors
@@ -33,7 +33,7 @@ impl Views {
     pub fn holders(&self, client: &Client, force: bool) -> Result<Vec<ViewHolder>, ClientError> {
         let mut holders = match self {
             Self::OfTable(id) => client.view_holders(Some(*id), None, force)?,
-            // A former reader may hold these, so each node must answer.
+            // A client whose access was revoked may hold such views, so each node must answer.
             Self::OfOldRegions(id) => {
                 let nodes = client.status()?.nodes;
                 let at = |node: &NodeStatus| {
@@ -63,7 +63,7 @@ pub fn holders_text(holders: &[ViewHolder]) -> String {
     }
 }
 
-/// The error of a wait that has ended while `holders`, at least one, were left.
+/// The error for a wait that ended with views still open. `holders` must not be empty.
 #[must_use]
 pub fn still_held(holders: &[ViewHolder]) -> ClientError {
     ClientError::Refused(Refusal::TableState {

@@ -17,7 +17,7 @@ pub const MEMORY_FREED_WITHIN: Duration = Duration::from_secs(2);
 /// How often an import checks the free memory while it waits.
 pub const MEMORY_ASKED_EVERY: Duration = Duration::from_millis(200);
 
-/// How often a replacement asks whether all nodes have reported, which they do twice a second.
+/// How often an import that replaces rows polls for heartbeats, which nodes send twice a second.
 pub const HEARTBEATS_ASKED_EVERY: Duration = Duration::from_millis(50);
 
 /// Pulls of a key that `where` makes to measure a path. The first one opens the connection.
@@ -37,15 +37,15 @@ pub const PREVIEW_ROWS: u64 = 5;
 pub const PREVIEW_VALUES: usize = 8;
 
 /// How long the copies of a table are compared if the caller names no deadline. Nodes read all
-/// their rows in that time, and a table that takes pushes without a pause is given up after it.
+/// their rows in that time, and the comparison of a table under constant pushes stops after it.
 pub const VERIFY_DEADLINE: Duration = Duration::from_secs(60);
 
 /// The requests that a snapshot, a restore or a verification has under way for each node, or for a
 /// directory. Several let reading, hashing and waiting for the disk overlap.
 pub const SNAPSHOT_REQUESTS_PER_NODE: usize = 4;
 
-/// The pauses before a snapshot is taken again, one for each time. Together they outlast a
-/// fail-over, or the hand-overs of a node that stops.
+/// The pause before each retry of a snapshot. Together they outlast a fail-over, or the hand-overs
+/// of a node that stops.
 pub(crate) const SNAPSHOT_PAUSES: [Duration; 4] = [
     Duration::from_secs(1),
     Duration::from_secs(2),
@@ -53,42 +53,43 @@ pub(crate) const SNAPSHOT_PAUSES: [Duration; 4] = [
     Duration::from_secs(8),
 ];
 
-/// How long a snapshot that was interrupted waits for its beginning, so that it can remove its
-/// announcement.
+/// How long an interrupted snapshot waits for its start to complete, so that it can remove the
+/// marker that lists it as unfinished.
 pub(crate) const BEGIN_WAIT: Duration = Duration::from_secs(2);
 
-/// A temporary folder that is older than this and not locked has lost its command.
+/// An unlocked temporary folder older than this was left by a command that has ended.
 pub(crate) const COPY_LOCKED_WITHIN: Duration = Duration::from_secs(60);
 
 /// How long a failed snapshot waits for a node to remove its files. The node goes on afterwards.
 pub(crate) const ABANDON_WAIT: Duration = Duration::from_secs(10);
 
-/// A shard with fewer rows always finds the memory to be compared with its base: a node has at
-/// least 16 MiB for that, of which 2 MiB hold changed rows.
+/// A shard with fewer rows can always be compared with its base snapshot: a node has at least 16
+/// MiB for the comparison, of which 2 MiB hold changed rows.
 pub(crate) const ALWAYS_COMPARED_ROWS: u64 =
     (14 << 20) / mneme_snapshot::limits::BASE_BYTES_PER_ROW;
 
 /// The most threads of a restore or a verification. With a repository each only waits for a node.
 pub const SNAPSHOT_THREADS_MAX: usize = 512;
 
-/// The tables that a snapshot of all tables takes at one point in time. Each has a lane on each of
-/// its nodes, so this leaves three quarters of a node's lanes to other snapshots.
+/// The most tables that a snapshot of all tables captures in one round. Each uses a lane (a stream
+/// of rows into one file) on each of its nodes, so three quarters of a node's lanes stay free.
 pub const SNAPSHOT_ROUND_TABLES_MAX: usize = 64;
 
-/// The lanes of such a round into a directory. Each takes a thread and two of the usual 1024 files.
+/// The most lanes in one round of a snapshot into a directory. Each takes a thread and two of the
+/// usual 1024 file descriptors.
 pub(crate) const SNAPSHOT_ROUND_LANES_HERE_MAX: usize = 256;
 
 /// The most that one shard adds to a manifest.
 pub(crate) const MANIFEST_SHARD_BYTES_MAX: usize = 384;
 
-/// How often a client that writes a snapshot tells the nodes that it is alive. A node whose pushes
-/// wait gives up after three seconds.
+/// How often a client that writes a snapshot sends the nodes a keep-alive. A node that is holding
+/// pushes back for the snapshot aborts it after three seconds without one.
 pub const LANES_RENEWED_EVERY: Duration = Duration::from_millis(500);
 
 /// How often a snapshot or a restore reports its progress and looks for a signal.
 pub const PROGRESS_EVERY: Duration = Duration::from_millis(100);
 
-/// The lines of moves that a text shows.
+/// The most groups of shard moves that a text report lists.
 pub const MOVE_GROUPS_SHOWN: usize = 20;
 
 /// How long a wait for moves waits for a node to send a heartbeat or be declared dead. It is many

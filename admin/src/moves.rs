@@ -1,4 +1,4 @@
-//! Waiting for moves of copies to end.
+//! Waits until the cluster has finished moving copies of shards.
 
 use std::time::Instant;
 
@@ -51,10 +51,10 @@ impl Awaited {
 #[derive(Debug)]
 pub struct MoveWait {
     awaited: Awaited,
-    /// When a move last could go on.
+    /// When the moves were last seen not to be blocked.
     unblocked: Instant,
     begun: Instant,
-    /// Whether each node has sent a heartbeat since then, or is dead.
+    /// Whether each node has sent a heartbeat since `begun`, or is dead.
     has_heard_all: bool,
 }
 
@@ -87,8 +87,8 @@ impl MoveWait {
         Ok(())
     }
 
-    /// Returns the bytes that are left, or `None` when the moves have ended. That is never said
-    /// from heartbeats that are older than the wait.
+    /// Returns the bytes that are left, or `None` when the moves have ended. It returns `None` only
+    /// after heartbeats that are newer than the start of the wait.
     ///
     /// # Errors
     /// [`Refusal::Unavailable`] with the obstacle if the moves have been blocked for some seconds,

@@ -56,7 +56,7 @@ pub struct Published {
     pub created: bool,
     /// Keys that were deleted from the source while it was read. They have its default row.
     pub deleted_rows: u64,
-    /// The error of the rows, if they were quantized on the way.
+    /// The quantization error, if the rows were quantized for this version.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub quantized: Option<Quantized>,
     /// What the user should check.
@@ -95,7 +95,7 @@ impl Published {
     }
 }
 
-/// Whether a table has rows. It fails if none are counted and the count lacks a node.
+/// Whether a table has rows. Fails if the count is 0 but some node's rows were not counted.
 fn has_rows(table: &Table) -> Result<bool, ImportError> {
     let report = table.describe()?;
     if report.rows == 0 {
@@ -166,7 +166,7 @@ impl Publish {
         }
     }
 
-    /// The tier of a table that is created, by default the source's. One that exists must have it.
+    /// The tier of a new table, by default the source's. An existing table must be in this tier.
     pub fn tier(self, tier: impl Into<Option<TierChoice>>) -> Self {
         let tier = tier.into();
         Self { tier, ..self }
@@ -256,7 +256,7 @@ impl Publish {
         })
     }
 
-    /// What quantizes the rows of `from`. Rows that have the wanted quantization are only copied.
+    /// The quantizer for the rows of `from`. `None` if no quantization is wanted, or they have it.
     fn quantizer(&self, from: &TableSpec) -> Result<Option<Quantizer>, ImportError> {
         if self.quantize.is_some() && self.cast.is_some() {
             let line = "--cast and --quantize: only one can be given";
@@ -394,7 +394,7 @@ impl Publish {
         let ids = keys.and_then(|keys| keys.strings.as_deref());
         let incoming = capacity::Incoming::of(target, rows, numbers, ids)?;
         if self.replace_previous && target.versions()?.previous.is_some() {
-            // No rollback is given up for rows that cannot be read or converted.
+            // Read and convert all rows first, so that a fault does not cost the previous version.
             bulk::copy(source, &mut |_| Ok(()), progress)?;
         }
         capacity::make_room_for_version(client, target, &incoming, self.replace_previous)?;
@@ -443,7 +443,7 @@ impl Publish {
     }
 }
 
-/// Rounds rows to `dtype`. The error is the position of a row that is finite only before.
+/// Rounds rows to `dtype`. The error is the position of a row with a value that overflows.
 fn cast(from: &RowSchema, rows: &[u8], dtype: Dtype) -> Result<Vec<u8>, usize> {
     let mut values = vec![0.0; from.dim() as usize];
     let row_bytes = from.row_bytes() as usize;

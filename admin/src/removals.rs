@@ -1,4 +1,4 @@
-//! Warnings about loaded rows that a table's own options remove again.
+//! Warnings about loaded rows that a table's eviction or time to live removes again.
 
 use mneme_client::blocking::Table;
 use mneme_proto::retention::Ttl;
@@ -12,7 +12,7 @@ pub struct Removals {
 }
 
 impl Removals {
-    /// For a table that has evicted so many rows until now.
+    /// The baseline for a table that has evicted `evicted_rows` rows so far.
     #[must_use]
     pub const fn after(evicted_rows: u64) -> Self {
         Self { evicted_rows }
@@ -31,7 +31,8 @@ impl Removals {
         Self::after(report.map_or(0, |report| report.retention.counts.evicted))
     }
 
-    /// A line for each option that has removed rows since, or will do so without another push.
+    /// A warning for each option that has removed rows since the load began, or will remove rows
+    /// that get no further push.
     #[must_use]
     pub fn warnings(self, table: &Table) -> Vec<String> {
         let map = table.map();

@@ -1,6 +1,6 @@
 //! Imports from S3 and exports to it, with the caller's credentials. The objects pass through a
-//! temporary folder, because the formats are read and written at many offsets. They lie there under
-//! their keys, so the formats judge them as they judge the same files in any folder.
+//! temporary folder, because the formats are read and written at many offsets. Their paths there
+//! are their S3 keys, so they are checked exactly like the same files in a local folder.
 
 use std::fs::{File, Metadata, Permissions};
 use std::io::{self, ErrorKind};
@@ -100,7 +100,7 @@ pub(crate) struct Outgoing {
 }
 
 impl LocalCopy {
-    /// Makes room for a file of this name that holds what is at `url`.
+    /// Creates a temporary folder for a file `name` that will hold the contents of `url`.
     pub(crate) fn named(name: &str, url: String) -> Result<Self, FileError> {
         let folder = temporary_folder()?;
         let path = folder.0.path().join(name);
@@ -144,7 +144,7 @@ impl LocalCopy {
         let root = &self.stands_for.0;
         for marker in mneme_files::table_markers(path).filter(|marker| marker.starts_with(root)) {
             match mirror.fetch_folder(&marker, false) {
-                // A folder that may not be entered shows nothing either.
+                // A prefix that may not be listed counts as empty, like a local folder.
                 Err(error) if error.kind() == ErrorKind::PermissionDenied => {}
                 listed => drop(listed?),
             }
@@ -188,7 +188,7 @@ impl LocalCopy {
 }
 
 impl Outgoing {
-    /// Makes room for the copy of `path` and checks that its server answers, if it is a URL.
+    /// If `path` is a URL, prepares a local copy for upload and checks that the server answers.
     pub(crate) fn to(path: &Path) -> Result<Option<Self>, FileError> {
         let Some(url) = url_of(path)? else {
             return Ok(None);
@@ -200,7 +200,8 @@ impl Outgoing {
     }
 
     /// Uploads files that were written into the folder, and replaces their paths by their URLs. The
-    /// first goes last, so that whoever finds the rows also finds the file of their keys.
+    /// first file is uploaded last, so that whoever finds the rows also finds the file of their
+    /// keys.
     pub(crate) fn upload(&self, files: &mut [PathBuf]) -> Result<(), FileError> {
         let url = |file: &Path| PathBuf::from(self.copy.in_words(&file.to_string_lossy()));
         self.mirror

@@ -66,13 +66,13 @@ fn trimmed(table: &Table) -> String {
     lines.join("\n")
 }
 
-/// A name that the client has given, as `TENANT/TABLE`: the form for suggested commands.
+/// Formats a table name as `TENANT/TABLE`, the form for suggested commands.
 #[must_use]
 pub fn in_full(client: &Client, name: &str) -> String {
     full_name(name, &client.config().tenant)
 }
 
-/// A name that the client has given, as lists and reports show it.
+/// Formats a table name as lists and reports show it to this client.
 #[must_use]
 pub fn as_listed(client: &Client, name: &str) -> String {
     let own = &client.config().tenant;
@@ -134,7 +134,7 @@ fn scaled(mut value: f64, units: &[&str]) -> String {
     format!("{value:.decimals$}{}", units[unit])
 }
 
-/// A rate that changes while it is read: `950`, `12.3k`, `4.56M`.
+/// Formats a rate compactly, for live displays: `950`, `12.3k`, `4.56M`.
 #[must_use]
 pub fn rate(per_s: f64) -> String {
     scaled(per_s, &["", "k", "M", "G"])

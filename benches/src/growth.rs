@@ -39,7 +39,7 @@ pub struct Step {
     pub reads: u64,
     /// Bytes that the table has taken, rows, state and index.
     pub bytes: u64,
-    /// Bytes that the plan says for these rows.
+    /// The bytes that `table create --dry-run` predicts for these rows.
     pub planned: u64,
     /// Bytes per key beyond its row and its state.
     pub overhead: f64,

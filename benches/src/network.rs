@@ -29,7 +29,7 @@ const SKEWED: &str = "264 B x 1024, zipf 1.05";
 /// The peers that the tables show ratios against.
 const AGAINST: [&str; 4] = ["valkey", "valkey tls", "bare tcp", "bare tls"];
 
-/// The peers that mneme is to be ahead of.
+/// The peers that mneme should outperform.
 const RIVALS: [&str; 3] = ["valkey", "valkey io-threads", "memcached"];
 
 /// The callers that keep a server busy while its processor time is measured.
@@ -175,7 +175,7 @@ fn paths(dev: &Dev) -> [Mneme<'_>; 3] {
     ]
 }
 
-/// All peers of one caller, or those whose servers are compared under many callers.
+/// The peers to measure: all with one caller, or a subset for server cost under many callers.
 fn peers(
     dev: &Dev,
     rows: u64,

@@ -106,7 +106,7 @@ pub fn svg(title: &str, series: &[Series]) -> String {
     svg + "</svg>\n"
 }
 
-/// `10 k`, `1 M`.
+/// Formats an axis label, such as `10 k` or `1 M`.
 fn short(value: f64) -> String {
     let (scale, word) = match value {
         v if v >= 1e9 => (1e9, " G"),

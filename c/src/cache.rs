@@ -1,4 +1,5 @@
 //! Caches.
+//! In `SAFETY` comments, "the conventions" are the rules for C callers in `conventions.txt`.
 
 use std::ffi::{c_char, c_int, c_void};
 use std::sync::Arc;

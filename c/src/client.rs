@@ -1,4 +1,5 @@
 //! Clients.
+//! In `SAFETY` comments, "the conventions" are the rules for C callers in `conventions.txt`.
 
 use std::ffi::{c_char, c_int};
 use std::path::Path;

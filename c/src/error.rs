@@ -154,7 +154,7 @@ pub fn boundary(body: impl FnOnce() -> Result) -> c_int {
 #[cold]
 fn record(error: Error) -> c_int {
     let message = CString::new(error.message.replace('\0', "\\0")).unwrap_or_default();
-    // A thread that is ending has no place for the message any more.
+    // An exiting thread may have lost its thread-local, and then the message is dropped.
     let _ = MESSAGE.try_with(|own| own.replace(message));
     error.code
 }

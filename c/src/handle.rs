@@ -15,7 +15,7 @@ use crate::foreign::checked;
 /// Changes in the child with every fork.
 static FORKS: AtomicU64 = AtomicU64::new(0);
 
-/// Makes later forks known, and prepares this thread if the process is a forked one.
+/// Installs the handler that counts forks. In a forked child, reseeds this thread's generators.
 pub fn watch_forks() -> Result {
     // Not a `Once`, which a fork could leave locked. A second handler does no harm.
     static IS_WATCHING: AtomicBool = AtomicBool::new(false);
@@ -35,7 +35,7 @@ pub fn watch_forks() -> Result {
     reseed_after_fork(FORKS.load(Ordering::Relaxed))
 }
 
-/// Without this, the children of one parent would choose the same connection and request ids.
+/// Reseeds the random generators, or forked siblings would choose equal connection and request ids.
 fn reseed_after_fork(forks: u64) -> Result {
     thread_local! {
         static SEEDED_AT: Cell<u64> = const { Cell::new(0) };
@@ -133,8 +133,8 @@ pub unsafe fn get_inherited<'a, T>(name: &str, handle: *const Handle<T>) -> Resu
     Ok(&unsafe { checked(name, handle)?.as_ref() }.value)
 }
 
-/// Like [`get`], for calls that do nothing with a null or inherited handle. It does not prepare the
-/// thread for requests, so it also works while the thread ends.
+/// Like [`get`], for calls that do nothing with a null or inherited handle. It does not reseed the
+/// thread's random generators, so it also works while the thread ends.
 ///
 /// # Safety
 /// As [`get`].

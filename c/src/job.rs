@@ -1,7 +1,9 @@
 //! Pulls in the background.
+//! In `SAFETY` comments, "the conventions" are the rules for C callers in `conventions.txt`.
 //!
 //! Only a job's task ends it, and only after it has dropped the pull. A cancel merely asks it to.
-//! So there is one outcome however a cancel and the answer race, and no write after it.
+//! So there is one outcome however a cancel and the answer race, and no write after it. A job's
+//! *word* is the caller's `u32` that signals its end.
 
 use std::ffi::{c_int, c_void};
 use std::ptr::NonNull;
@@ -100,7 +102,7 @@ pub unsafe extern "C" fn mneme_job_cancel(job: *const mneme_job) -> c_int {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn mneme_job_close(job: *mut mneme_job) {
     boundary(|| {
-        // Wait while the handle is whole, because the callback may still use it.
+        // Wait before freeing the handle, because the callback may still use it.
         // SAFETY: the conventions.
         if let Some(job) = unsafe { handle::get_if_own(job) } {
             job.progress.cancel.notify_one();
@@ -108,7 +110,7 @@ pub unsafe extern "C" fn mneme_job_close(job: *mut mneme_job) {
         }
         // SAFETY: the conventions.
         let job = unsafe { handle::take(job) };
-        // Jobs are closed too often to start a thread for each.
+        // Only the last reference needs a thread to drop it. One per job would cost too much.
         if let Some(connection) = job.and_then(|job| Arc::into_inner(job.connection)) {
             drop_on_new_thread(connection);
         }
@@ -116,7 +118,7 @@ pub unsafe extern "C" fn mneme_job_close(job: *mut mneme_job) {
     });
 }
 
-/// Not a borrow, because the job's callback may close the handle during a wait.
+/// The job's progress. It is cloned, because the callback may close the handle during a wait.
 ///
 /// # Safety
 /// As [`handle::get`], until this returns.

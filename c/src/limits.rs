@@ -1,6 +1,6 @@
 //! The bounds of the C library.
 
-/// The largest `size` of a struct. A larger one was not initialized.
+/// The largest `size` field of a caller's struct. A larger value is taken as uninitialized.
 pub const STRUCT_BYTES_MAX: usize = 4096;
 
 /// A pull of up to this many keys keeps their statuses on the stack.
@@ -9,10 +9,10 @@ pub const STACK_KEYS_MAX: usize = 128;
 /// The working memory that a thread keeps between pulls.
 pub const SCRATCH_BYTES_KEPT: usize = 16 << 20;
 
-/// Jobs of one client in flight. The next one waits for room.
+/// The most background pulls of one client in flight. Starting another blocks until one ends.
 pub const JOBS_MAX: usize = 4096;
 
-/// Background pushes to one table in flight, each with a copy of its values. The next one waits.
+/// The most background pushes in flight to one table, each with a copy of its values. More block.
 pub const PUSHES_MAX: usize = 64;
 
 /// With this many failures that no flush has returned, background pushes are refused.

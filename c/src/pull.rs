@@ -1,4 +1,5 @@
 //! Pulls.
+//! In `SAFETY` comments, "the conventions" are the rules for C callers in `conventions.txt`.
 
 use std::cell::RefCell;
 use std::ffi::{c_int, c_void};
@@ -210,7 +211,7 @@ pub struct Pull {
     is_partial: bool,
     converts: bool,
     rows: NonNull<[u8]>,
-    /// Empty if the caller wants none.
+    /// Empty if the caller wants no statuses.
     statuses: NonNull<[u8]>,
 }
 

@@ -43,7 +43,7 @@ pub struct Push<'a> {
     pub mode: PushMode,
     pub keys: &'a [u64],
     pub bytes: &'a [u8],
-    /// Says what the bytes are.
+    /// Interprets the push's bytes as `Values`.
     pub values: fn(&[u8]) -> Values<'_>,
     pub settings: PushSettings,
 }
@@ -64,7 +64,7 @@ impl PushQueue {
         Arc::clone(tables.entry(id).or_default())
     }
 
-    /// Waits for room, copies the push and starts it.
+    /// Waits until the table is below its limit of pushes in flight, copies the push and starts it.
     pub fn submit(&self, table: &Table, push: &Push<'_>) -> Result {
         let failed = lock(&self.failures).len();
         if failed >= PUSH_FAILURES_MAX {

@@ -1,4 +1,5 @@
 //! Tables.
+//! In `SAFETY` comments, "the conventions" are the rules for C callers in `conventions.txt`.
 
 use std::ffi::{CString, c_char, c_int};
 use std::sync::Arc;
@@ -133,7 +134,7 @@ pub struct Table {
     pub inner: blocking::Table,
     /// The background pushes through all handles of this table.
     pub pushes: Arc<InFlight>,
-    /// As errors give it.
+    /// The table's name in error messages.
     pub name: Arc<str>,
     pub format: Arc<RowFormat>,
     plane_names: Vec<CString>,

@@ -1,4 +1,5 @@
 //! Views.
+//! In `SAFETY` comments, "the conventions" are the rules for C callers in `conventions.txt`.
 
 use std::ffi::{c_int, c_void};
 use std::ptr::null;

@@ -28,7 +28,7 @@ use tokio::task::JoinSet;
 use crate::limits::{CLOSE_WAIT, LOCK_WAIT, READY_POLL};
 use crate::members::{self, Members};
 
-/// The admin's certificate, from the cluster's directory.
+/// The path of the admin's certificate, relative to the cluster's directory.
 const CLIENT_IDENTITY: &str = "certs/client";
 
 /// What a cluster in one process is made of.
@@ -42,7 +42,7 @@ pub struct ClusterOptions {
     pub members: Option<u32>,
     /// Serving threads of each node; without a number the nodes share the cores.
     pub threads: Option<usize>,
-    /// How long each of them polls for the next request before it sleeps.
+    /// How long a serving thread polls for the next request before it sleeps.
     pub busy_poll: Duration,
     /// Where the catalogue answers; further members and nodes take free ports of the same address.
     pub listen: SocketAddr,
@@ -187,7 +187,7 @@ impl Cluster {
         ClientConfig::new(self.catalogue.addresses(), identity)
     }
 
-    /// Where each part serves HTTP: names and addresses.
+    /// The name and HTTP address of each catalogue member and node.
     pub fn http(&self) -> impl Iterator<Item = (String, SocketAddr)> {
         let nodes = self.nodes.iter();
         let nodes = nodes.filter_map(|(name, node)| Some((name.clone(), node.http_addr()?)));
@@ -210,7 +210,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until a part stops by itself, and says which and why.
+    /// Waits until a catalogue member or node stops by itself, and returns which one and why.
     pub async fn failed(&self) -> String {
         let mut nodes = JoinSet::new();
         for (name, handle) in &self.nodes {
@@ -227,7 +227,7 @@ impl Cluster {
     /// Closes everything, within two seconds.
     pub async fn shutdown(self) {
         let closed = async {
-            // Nodes tell the catalogue where their logs end, so it must outlive that.
+            // Stop the nodes first, because they report the ends of their logs to the catalogue.
             let mut finishing = JoinSet::new();
             for (_, node) in self.nodes {
                 finishing.spawn_blocking(|| {
@@ -270,7 +270,7 @@ async fn lock_soon(dir: &Path) -> anyhow::Result<File> {
     }
 }
 
-/// Takes the directory for this process, or says who has it.
+/// Locks the directory for this process. The error names the process that holds the lock.
 fn lock(dir: &Path) -> anyhow::Result<File> {
     let path = dir.join("lock");
     let named = || path.display().to_string();
@@ -291,7 +291,7 @@ fn lock(dir: &Path) -> anyhow::Result<File> {
             holder.trim()
         );
     }
-    // A full disk may refuse the number; the lock holds without it.
+    // Writing the process id may fail on a full disk; the lock holds without it.
     let _ = file
         .set_len(0)
         .and_then(|()| writeln!(file, "{}", std::process::id()));
@@ -335,8 +335,8 @@ impl Certificates {
         self.dir.join("authority")
     }
 
-    /// The identity of a part; issued at its first start, and anew when it expires soon or is of
-    /// another role.
+    /// The identity of a node, catalogue member or client. Its certificate is issued at the first
+    /// start, and again if it expires soon or has another role.
     fn identity(&self, role: Role, name: &str) -> Result<Identity, CertError> {
         let dir = self.dir.join(name);
         let there = dir.join(CERT_FILE).exists();
@@ -360,7 +360,7 @@ fn is_own(name: &str) -> bool {
     files.contains(&name) || members::number(name).is_some()
 }
 
-/// The keys of the clients' file; none before the first start.
+/// The settings in `client.toml`; empty before the first start.
 fn read_client_config(path: &Path) -> anyhow::Result<toml::Table> {
     let text = fs::read_to_string(path).unwrap_or_default();
     text.parse().map_err(|error: toml::de::Error| {
@@ -372,8 +372,8 @@ fn read_client_config(path: &Path) -> anyhow::Result<toml::Table> {
     })
 }
 
-/// Points the clients' file at this cluster. Its other keys are the user's: `rdma = "off"` must
-/// outlast a restart.
+/// Points `client.toml` at this cluster. Its other keys are the user's: `rdma = "off"` must outlast
+/// a restart.
 fn write_client_config(
     path: &Path,
     old: &toml::Table,
@@ -392,7 +392,7 @@ fn write_client_config(
     }
 }
 
-/// Writes a small file whole: a reader sees the old one or the new one.
+/// Writes a small file atomically: a reader sees the old or the new contents.
 fn write_whole(path: &Path, text: &str) -> anyhow::Result<()> {
     let temporary = path.with_extension("toml.tmp");
     private::create(&temporary)

@@ -27,7 +27,8 @@ pub const MAPPINGS_WANTED: u64 = 65_530;
 /// import's data in flight, and twice a node's response buffers.
 pub const BESIDE_POOLS_BYTES: [u64; 2] = [128 << 20, 1 << 30];
 
-/// At least the limit divided by this is withheld, because page tables take 1/512 of each mapping.
+/// At least a cgroup's limit divided by this is withheld from pools, because page tables take 1/512
+/// of each mapping.
 pub const BESIDE_POOLS_PART: u64 = 64;
 
 /// The largest Engram metadata file. It is enough for the maximum number of heads, written as text.

@@ -131,7 +131,7 @@ impl Members {
         Ok(())
     }
 
-    /// Waits until all belong to one group.
+    /// Waits until all members belong to one Raft group.
     async fn until_ready(&self, dir: &Path) -> anyhow::Result<()> {
         // Introduce the members directly: their ports may have changed, and there is no leader to
         // ask.
@@ -161,7 +161,7 @@ impl Members {
         addresses.collect()
     }
 
-    /// Where each serves HTTP: names and addresses.
+    /// The name and HTTP address of each member.
     pub fn http(&self) -> impl Iterator<Item = (String, SocketAddr)> {
         let members = self.0.iter();
         members.filter_map(|(id, member)| Some((name(*id), member.http_addr()?)))

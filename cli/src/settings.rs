@@ -225,7 +225,7 @@ pub fn with_file(command: Command, file: &ConfigFile) -> anyhow::Result<Command>
             };
             bail!("'{}': '{key}' {what}", file.path.display());
         };
-        // The tenant in which a client looks names up must not get into certificates unasked.
+        // The file's `tenant` is for looking up names; it must not set `cert issue --tenant`.
         if key != "tenant" {
             values.push((key.clone(), words));
         }

@@ -11,7 +11,7 @@ use crate::limits::VALUES_SHOWN_MAX;
 /// The values of one row, planes concatenated in schema order.
 #[derive(Debug, Clone, Copy)]
 pub struct RowValues<'a> {
-    /// Which part of the optimizer state this is.
+    /// The schema of the row.
     pub schema: &'a RowSchema,
     /// The row's `row_bytes` bytes, little-endian.
     pub bytes: &'a [u8],

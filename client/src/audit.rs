@@ -35,7 +35,7 @@ impl Table {
             .ask(CatalogueRequest::NoteExport { table }, deadline)
             .await
         {
-            // An older catalogue logs no exports, and the export itself reports the others.
+            // An older catalogue logs no exports. The export itself reports the other refusals.
             Ok(_)
             | Err(ClientError::Refused(
                 Refusal::Version { .. }

@@ -1,4 +1,4 @@
-//! What the catalogue records of snapshots, and the use of its backup in a new cluster.
+//! Records snapshots in the catalogue, and fills a new cluster's catalogue from a backup.
 
 use std::time::Instant;
 

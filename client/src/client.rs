@@ -39,8 +39,8 @@ impl Client {
     ///
     /// # Errors
     /// [`ClientError::Config`], [`ClientError::Identity`], [`ClientError::Socket`];
-    /// [`ClientError::Catalogue`] if no member answers within `connect_timeout`, or one rejects
-    /// this identity.
+    /// [`ClientError::Catalogue`] if no catalogue member answers within `connect_timeout`, or one
+    /// rejects this identity.
     #[tracing::instrument(level = "debug", skip_all)]
     #[blocking(skip)]
     pub async fn connect(config: ClientConfig) -> Result<Self, ClientError> {
@@ -55,8 +55,8 @@ impl Client {
     pub async fn connect_with_settings(settings: ClientSettings) -> Result<Self, ClientError> {
         let bound = settings.connect_deadline.unwrap_or(Duration::MAX);
         let cluster = ClusterLinks::new(settings)?;
-        // Not the deadline of calls, which may be too short to connect: no later call could finish
-        // the attempt.
+        // The default call deadline is not used: it may be too short to connect, and no later call
+        // could finish the attempt.
         let deadline = clock::now() + cluster.config.connect_timeout.min(bound);
         let hello = cluster.ask(CatalogueRequest::Hello, deadline).await?;
         let CatalogueResponse::Hello { revision, .. } = hello else {
@@ -133,7 +133,7 @@ impl Client {
         self.create_table_with(spec, CreateOptions::default()).await
     }
 
-    /// Creates a table that takes no memory and serves nothing until a generation is loaded and
+    /// Creates a table that takes no memory and serves nothing until a version is loaded and
     /// published ([`Table::load`]), or until it is reset, which makes it mutable.
     ///
     /// # Errors
@@ -163,7 +163,7 @@ impl Client {
         let mut settings = options.table_options_for(&spec).map_err(Refusal::from)?;
         let wanted = spec.clone();
         settings.set_tier(&mut spec, wanted.tier);
-        // An optimizer asks for a mutable table, which is refused on disk.
+        // An optimizer implies a mutable table, which the tier `disk` refuses.
         let to_load = options.to_load || settings.on_disk && spec.optimizer == Optimizer::None;
         let pad_ends_text = settings.pad_ends_text;
         // Every retry carries the same request id, so only one table is created.
@@ -405,7 +405,7 @@ impl Client {
         }
     }
 
-    /// The cluster's members, nodes, and the tables that this client may read.
+    /// The catalogue members, the nodes, and the tables that this client may read.
     ///
     /// # Errors
     /// [`ClientError::Catalogue`].

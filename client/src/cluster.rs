@@ -117,7 +117,7 @@ impl ClusterLinks {
             let answer = timeout_at(at_last.into(), self.catalogue.ask(request, deadline)).await;
             let answer = answer.map_err(|_| self.silent_catalogue("the deadline passed"))?;
             answer.map_err(|error| match (ClientError::from(error), named) {
-                // This refusal suggests no command, and callers add the tenant to its text.
+                // Keep the bare name: this refusal suggests no command, and callers add the tenant.
                 (error @ ClientError::Refused(Refusal::UnknownTable { .. }), Some((tenant, _)))
                     if tenant == self.config.tenant =>
                 {
@@ -135,7 +135,7 @@ impl ClusterLinks {
         lock(&self.used_tenants)
     }
 
-    /// The name of a table in errors. Peers leave its tenant out.
+    /// The name of a table in errors, with its tenant where needed. Peers omit the tenant.
     pub(crate) fn table_name(&self, tenant: &str, name: &str) -> String {
         match self.full_names || tenant != self.config.tenant {
             true => format!("{tenant}/{name}"),

@@ -48,7 +48,7 @@ pub const TENANT_DEFAULT: &str = mneme_proto::tenant::TENANT_DEFAULT;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClientConfig {
-    /// Members of the catalogue; at least one. They are never forgotten.
+    /// Addresses of catalogue members; at least one. The client never forgets them.
     #[serde(with = "addresses")]
     pub catalogue: Vec<HostPort>,
     /// Directory with `ca.pem`, `cert.pem` and `key.pem`.
@@ -66,14 +66,14 @@ pub struct ClientConfig {
     /// How long a small pull may wait for others to share its frame, µs; 0 turns it off.
     #[serde(default = "coalesce_default")]
     pub coalesce_us: u64,
-    /// How long a blocking client looks for an answer before it sleeps, µs; 0 turns that off. It
-    /// does so only while answers come within that time.
+    /// How long a blocking client busy-polls for an answer before it sleeps, µs; 0 turns that off.
+    /// It does so only while answers come within that time.
     #[serde(default = "busy_poll_default")]
     pub busy_poll_us: u64,
     /// Threads of the client's own that send, receive, encrypt and decrypt, each with its own link
     /// to a node. With 0 the callers' runtime does that over one link: the lowest latency, and at
     /// most what one core moves.
-    // Left out of files where it is 0: older clients refuse keys that they do not know.
+    // Not serialised when 0, because older clients refuse unknown keys.
     #[serde(default, skip_serializing_if = "is_default")]
     pub io_threads: usize,
     /// The path of calls whose options name none.
@@ -82,7 +82,7 @@ pub struct ClientConfig {
     /// Whether RDMA may be used, and on which device.
     #[serde(default, with = "rdma", skip_serializing_if = "is_default")]
     pub rdma: Rdma,
-    /// Keys of each hashed table whose slots are remembered, so that their rows can be READ.
+    /// How many keys of each hashed table have their slots cached, for RDMA READs of their rows.
     #[serde(default = "hints_default", skip_serializing_if = "is_hints_default")]
     pub rdma_hints: usize,
     /// Send several packets with one system call (GSO).
@@ -91,10 +91,10 @@ pub struct ClientConfig {
     /// The devices on which pools of other hosts are sought; without a list, all DAX devices.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub devices: Option<Vec<PathBuf>>,
-    /// Lets the thread that waits for a blocking call end it. Not in files.
+    /// Lets the thread that waits in a blocking call cancel it. It cannot be set in TOML.
     #[serde(skip)]
     pub interrupt: Option<Interrupt>,
-    /// Like `interrupt`, but a closure that holds state. Not in files.
+    /// Like `interrupt`, but a closure that holds state. It cannot be set in TOML.
     #[serde(skip)]
     pub shared_interrupt: Option<SharedInterrupt>,
 }

@@ -54,7 +54,7 @@ pub enum ClientError {
     MissingIds {
         /// The first ten of them.
         ids: Vec<String>,
-        /// How many there are.
+        /// The number of missing ids.
         total: u64,
     },
     /// Some parts of a push may or may not have taken effect.
@@ -73,7 +73,7 @@ pub enum ClientError {
     Prefetch {
         /// The table.
         table: String,
-        /// Why the node did not serve them.
+        /// Why the node did not serve the rows.
         why: NodeFault,
     },
     /// A peer's response does not match the request.
@@ -262,7 +262,7 @@ impl NodeFault {
         }
     }
 
-    /// The refusal, if the node has refused for a rate of the client's tenant.
+    /// The refusal, if the node has refused because of a rate limit of the client's tenant.
     pub(crate) fn throttled(&self) -> Option<&Refusal> {
         match self {
             Self::Refused(refusal) => refusal.retry_after().map(|_| refusal),
@@ -341,7 +341,7 @@ pub enum Fate {
     },
     /// Refused; nothing of it was applied.
     Refused(Refusal),
-    /// Never sent, or voided before it arrived; nothing of it was applied.
+    /// Never sent, or cancelled at the node before it arrived; nothing of it was applied.
     NotSent(NodeFault),
     /// Sent without an answer: it is applied once or not at all, and never after a later push of
     /// this client to one of its keys.

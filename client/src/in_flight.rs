@@ -1,5 +1,5 @@
-//! Which frames of one call may be under way: [`FRAMES_IN_FLIGHT`] for each node. A call to many
-//! nodes takes one round trip, and a slow node holds back only its own frames.
+//! Limits the frames that one call has in flight to [`FRAMES_IN_FLIGHT`] for each node. A call to
+//! many nodes takes one round trip, and a slow node holds back only its own frames.
 
 use std::collections::VecDeque;
 

@@ -64,7 +64,7 @@ impl PartialEq for SharedInterrupt {
 
 impl Eq for SharedInterrupt {}
 
-// A configuration may cross `catch_unwind`, with or without one of these.
+// A configuration may cross `catch_unwind`, even if it holds a `SharedInterrupt`.
 impl std::panic::UnwindSafe for SharedInterrupt {}
 impl std::panic::RefUnwindSafe for SharedInterrupt {}
 

@@ -57,7 +57,7 @@
 //! `paths::lease`.
 
 #![forbid(unsafe_code)]
-// The simulation runs this crate, which therefore takes what varies from `mneme_host`.
+// The simulation runs this crate, so time and randomness must come from `mneme_host`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
 #[cfg(target_endian = "big")]

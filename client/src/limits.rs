@@ -5,11 +5,10 @@ use std::time::Duration;
 use mneme_net::limits::SUSPENSIONS;
 use mneme_proto::limits::{FRAME_BODY_BYTES_MAX, FRAME_KEYS_MAX, ROW_BYTES_MAX};
 
-/// How long `Table::describe` waits for shards that are between two primaries. A promotion takes
-/// less.
+/// How long `Table::describe` waits for shards in a fail-over. Promoting a backup takes less.
 pub(crate) const TAKE_OVER_WAIT: Duration = Duration::from_secs(2);
 
-/// How often `Table::describe` asks again for shards that are between two primaries.
+/// How often `Table::describe` asks again for shards in a fail-over.
 pub(crate) const TAKE_OVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How often a rollback to the mutable table asks whether the nodes have written or read its rows.
@@ -61,12 +60,12 @@ pub const RENEWALS_APART: Duration = Duration::from_millis(50);
 /// times out. A busy node needs far less.
 pub const RENEWAL_WITHIN: Duration = Duration::from_millis(200);
 
-/// Longest renewal of a lease on a shared pool. It crosses the network, as the frames would that
-/// replace it; an answer that takes longer leaves little of the lease.
+/// The timeout of a lease renewal on a shared pool. The renewal crosses the network, as a fallback
+/// to frames would too. A slower answer would leave little of the lease.
 pub(crate) const POOL_RENEWAL_WITHIN: Duration = Duration::from_secs(1);
 
-/// A pull waits for the flush of a table in a pool without coherence up to this size, which takes
-/// milliseconds. A larger table is flushed in the background, and pulls use frames until then.
+/// The largest table whose CPU cache flush (milliseconds) a pull waits for, in a non-coherent pool.
+/// A larger table is flushed in the background, and pulls use frames until then.
 pub(crate) const FLUSH_WAITED_BYTES: u64 = 64 << 20;
 
 /// Least time between two searches for a shared pool that this host does not have.
@@ -76,8 +75,8 @@ pub(crate) const DEVICE_SEARCHES_APART: Duration = Duration::from_secs(10);
 /// prefetching restarts with each batch.
 pub const READ_KEYS: usize = 2048;
 
-/// Tries to read mapped rows, before their nodes are asked: a lease may end, or a map change,
-/// while they are read.
+/// The most attempts to read mapped rows before a pull asks their nodes instead. An attempt fails
+/// if a lease ends or the map changes during the read.
 pub const READS_MAX: u32 = 3;
 
 /// How often a blocking client that only reads mapped rows runs its runtime for its links. It sees
@@ -85,14 +84,14 @@ pub const READS_MAX: u32 = 3;
 pub const TENDED_EVERY: Duration = Duration::from_millis(20);
 
 /// How often a blocking client yields to its runtime after each [`TENDED_EVERY`]. A packet passes
-/// five tasks on its way to the watch and back, and each turn polls the sockets once.
+/// five tasks on its way to the catalogue watch and back, and each yield polls the sockets once.
 pub const TENDED_TURNS: u32 = 16;
 
 /// After this long without a call, a blocking client's background thread drives its links. The next
 /// call takes over again at the cost of two wake-ups, which is negligible after such a pause.
 pub(crate) const BACKGROUND_DRIVES_AFTER: Duration = Duration::from_millis(100);
 
-/// I/O threads of a client. Each moves a gigabyte a second or more.
+/// The most I/O threads of a client. Each moves a gigabyte a second or more.
 pub(crate) const IO_THREADS_MAX: usize = 64;
 
 /// How long a path is suspended after its first failure. The time doubles with each further one.
@@ -107,12 +106,12 @@ pub const PAUSE_FIRST: Duration = Duration::from_millis(4);
 /// Longest pause before a retry.
 pub const PAUSE_MAX: Duration = Duration::from_millis(250);
 
-/// Pause before a retry that the budget cannot pay for; it is jittered. A call then sends a few
+/// The jittered pause before a retry when the retry budget is empty. A call then sends a few
 /// requests a second, and still notices soon that its node is back.
 pub(crate) const PAUSE_OVER_BUDGET: Duration = Duration::from_millis(500);
 
-/// A retry is made only with this much time left, or with as much as its pause took. One that is
-/// cut short by the deadline would put a part of a push in doubt that was known not to be applied.
+/// A retry needs this much time before the deadline, or the length of its pause if that is less. A
+/// retry cut short would leave in doubt a push part that was known not to be applied.
 pub(crate) const RETRY_TIME_MIN: Duration = Duration::from_millis(100);
 
 /// With more time than this left, a try takes at most half of it, so that another can follow.
@@ -122,34 +121,34 @@ pub(crate) const TRY_HALVED_ABOVE: Duration = Duration::from_secs(2);
 /// is far above the time of a frame, and above a retransmission.
 pub(crate) const COPY_SILENT_AFTER: Duration = Duration::from_millis(300);
 
-/// The first and the longest interval between measurements of the distances to a table's copies. A
-/// command that pulls once has ended before the first.
+/// The first and the longest interval between measurements of the round-trip times to a table's
+/// copies. A command that pulls only once exits before the first measurement.
 pub(crate) const DISTANCE_INTERVALS: [Duration; 2] =
     [Duration::from_millis(500), Duration::from_secs(120)];
 
 /// The round trips of one measurement of a node's distance, of which the shortest counts.
 pub(crate) const DISTANCE_PROBES: usize = 8;
 
-/// Copies share the reads unless one is more than this many times as far away as the nearest.
+/// Copies share the reads if their round-trip time is at most this multiple of the shortest.
 pub(crate) const DISTANCE_EQUAL_FACTOR: u32 = 2;
 
 /// How long the catalogue may take to announce that a node is dead: its lease, and an election.
 pub(crate) const DEATH_ANNOUNCED_WITHIN: Duration = Duration::from_secs(6);
 
-/// How often a dispatcher whose parts pause between tries looks for a new primary in its map.
+/// How often the push dispatcher checks its map for a new primary while parts are backing off.
 pub(crate) const PRIMARY_CHECKED_EVERY: Duration = Duration::from_millis(10);
 
-/// The retries after a fail-over that the budget need not pay for. The wait for the new primary has
-/// emptied the budget, and that primary may get its map a moment after the client.
+/// The retries after a fail-over that are exempt from the retry budget. The wait for the new
+/// primary has emptied the budget, and that primary may get its map a moment after the client.
 pub(crate) const RETRIES_AFTER_FAIL_OVER: u32 = 6;
 
-/// The pause before copies that were at different positions are compared again.
+/// The pause before `Table::verify` again compares copies that were at different log positions.
 pub(crate) const VERIFY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The longest that a node may take to scrub one table.
 pub(crate) const SCRUB_WAIT: Duration = Duration::from_secs(86_400);
 
-/// The pause between two questions whether a node that scrubs still answers.
+/// The pause between liveness probes of a node that is scrubbing.
 pub(crate) const SCRUB_PROBE_PAUSE: Duration = Duration::from_secs(1);
 
 /// The default for how long the coalescer lets a small pull wait for others to join.
@@ -180,13 +179,13 @@ pub const JOINT_SLOW_AFTER: Duration = Duration::from_millis(20);
 /// enough that a node's other callers are not held up by one.
 pub const FRAME_ROWS_BYTES: usize = 1 << 20;
 
-/// Frames of one pull or push in flight to one node, and of a load. More would only queue.
+/// The most frames in flight of a load, or of a pull or push to one node. More would only queue.
 pub const FRAMES_IN_FLIGHT: usize = 8;
 
 /// The bytes that an answer's frame keeps free for the text of refusals.
 pub const REFUSALS_BYTES: usize = 512 << 10;
 
-/// Keys of one call: positions are 32-bit.
+/// The most keys of one call, because their positions are 32-bit.
 pub const CALL_KEYS_MAX: usize = u32::MAX as usize;
 
 /// The number of pull plans whose memory is kept for later pulls.
@@ -195,7 +194,7 @@ pub const PLANS_KEPT: usize = 16;
 /// A plan that has grown beyond this many keys is freed, not kept.
 pub const PLAN_KEYS_KEPT: usize = 1 << 20;
 
-/// Buffers of Engram lookups kept for the next ones: a step has a few prefetches on their way.
+/// How many buffers of Engram lookups are kept for reuse. A step has a few prefetches in flight.
 pub const PREFETCHES_KEPT: usize = 8;
 
 /// Buffers that have grown beyond this are freed, not kept: a step of 64 tokens in two layers of
@@ -222,18 +221,18 @@ pub(crate) const SEAL_RENEWED_EVERY: Duration = Duration::from_secs(5);
 /// Bytes of rows asked of a node in one scan answer: half a control frame.
 pub const SCAN_BYTES: usize = 4 << 20;
 
-/// How long the client retries to void a sequence that no push waits for. The next push to that
-/// shard makes it try again.
+/// How long the client keeps trying to void (cancel at the node) a push part that no push waits
+/// for. The next push to that shard restarts the attempts.
 pub const VOID_WITHIN: Duration = Duration::from_secs(30);
 
-/// Timeout of one request to void a sequence: a connection and one fsync.
+/// Timeout of one request to void a push part. It allows for connecting and one fsync.
 pub(crate) const VOID_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Keys and payload of one push part. Parts are atomic, so they are as large as frames allow.
+/// The most bytes of keys and values in a push part. Parts are atomic, so they may fill a frame.
 pub const PART_BYTES_MAX: usize = FRAME_BODY_BYTES_MAX as usize - (64 << 10);
 
-/// Keys and payload of a push frame with several parts: its fixed costs vanish, and parts that
-/// depend on earlier ones do not wait long.
+/// The most bytes of keys and values in a push frame with several parts. It amortizes the frame's
+/// fixed costs, and parts that depend on earlier ones do not wait long.
 pub const PUSH_FRAME_BYTES: usize = 1 << 20;
 
 /// The shards of a cache have at least this size by default, so that one holds values of 128 MiB.
@@ -242,11 +241,11 @@ pub(crate) const CACHE_SHARD_BYTES: u64 = 1 << 30;
 /// The bytes that a put reserves at a node before it sends them, unless one value has more.
 pub(crate) const CACHE_RESERVED_BYTES: u64 = 32 << 20;
 
-/// The bytes of one pull of a get. With [`FRAMES_IN_FLIGHT`] it bounds the bytes in flight from a
-/// node, on every path.
+/// The most bytes that a cache get reads in one pull. With [`FRAMES_IN_FLIGHT`] it bounds the bytes
+/// in flight from a node, on every path.
 pub(crate) const CACHE_READ_BYTES: usize = TCP_FRAME_ROWS_BYTES;
 
-/// The maps that one call to a cache tries. A name that needs more counts as a miss.
+/// The most maps that one cache call tries. A name that is still misrouted counts as a miss.
 pub(crate) const CACHE_MAPS_MAX: u32 = 3;
 
 /// How long a view reuses its last check for a revoked grant or certificate. A check takes a system
@@ -268,12 +267,12 @@ pub(crate) const HOLDERS_LISTED_WITHIN: Duration = Duration::from_secs(1);
 /// How long a node may take to end views by force, which includes clearing their memory.
 pub(crate) const VIEWS_REVOKED_WITHIN: Duration = Duration::from_secs(30);
 
-/// Rows in a batch frame of several tables. A larger call sends several batches at once, so that
-/// the node works on one while the next is on its way.
+/// The most bytes of rows in a batch frame of several tables. A larger call sends several batches
+/// at once, so that the node works on one while the next is on its way.
 pub(crate) const BATCH_BYTES: u64 = 1 << 20;
 
-/// How long a pull of a row beyond a sealed table waits to hear of a version that has it. A healthy
-/// catalogue answers in milliseconds; without one the error must not take the whole deadline.
+/// How long a pull of a row id past the end of a sealed table waits for a larger version's map. A
+/// healthy catalogue answers in milliseconds; an outage must not delay the error to the deadline.
 pub const NEWER_VERSION_WAIT: Duration = Duration::from_millis(500);
 
 /// The capacity, in keys, that a table's push order keeps when idle. Any more is freed.
@@ -309,8 +308,9 @@ const _: () = assert!(FRAME_ROWS_BYTES + REFUSALS_BYTES < FRAME_BODY_BYTES_MAX a
 const _: () = assert!(COALESCE_KEYS_MAX <= COALESCED_FRAME_KEYS);
 const _: () = assert!(COALESCED_FRAME_KEYS <= FRAME_KEYS_MAX as usize);
 
-/// A frame without an answer over TCP is repeated over QUIC after this time, or at half of its time
-/// if that is earlier. It leaves room for a retransmission, which Linux sends after 200 ms.
+/// A frame without an answer over TCP is repeated over QUIC after this time, or halfway to its
+/// deadline if that is earlier. It leaves room for a retransmission, which Linux sends after 200
+/// ms.
 pub(crate) const TCP_HEDGED_AFTER: Duration = Duration::from_millis(500);
 
 /// Where frames are slow, they are repeated only after this multiple of their usual time.
@@ -340,33 +340,34 @@ pub(crate) const DIRECT_ROWS_BYTES_MAX: usize = 2 * TCP_FRAME_ROWS_BYTES;
 /// closed link or interrupt.
 pub(crate) const DIRECT_WAIT: Duration = Duration::from_millis(50);
 
-/// The most keys of such a pull from a table on disk. More cold rows may outlast that wait.
+/// The most keys that a pull from disk may have to bypass the runtime. More cold rows could take
+/// longer than `DIRECT_WAIT`.
 pub(crate) const DIRECT_DISK_KEYS_MAX: usize = 64;
 
-/// The shortest deadline with which a blocking pull bypasses the runtime. A late answer is given up
-/// with its connection, and that must leave the retries nearly all of their time.
+/// The shortest deadline with which a blocking pull bypasses the runtime. After `DIRECT_WAIT` it
+/// drops the connection and starts over, and the retries must still have nearly all their time.
 pub(crate) const DIRECT_DEADLINE_MIN: Duration = Duration::from_millis(400);
 
 /// The most keys with which a blocking pull bypasses the runtime. The kernel takes their 16 KiB at
 /// once.
 pub(crate) const DIRECT_KEYS_MAX: usize = 2048;
 
-/// How long cached rows count after a node has answered a pull of their version. It is as long as
-/// the lease on mapped rows, so a revoked grant ends both alike.
+/// How long cached rows stay valid after a node has answered a pull of their version. It is as long
+/// as the lease on mapped rows, so a revoked grant ends both alike.
 pub(crate) const ROW_CACHE_LEASE: Duration = Duration::from_secs(2);
 
-/// Keys whose sets, and then whose rows, the cache prefetches together.
+/// How many keys the row cache prefetches together: first their associative sets, then their rows.
 pub(crate) const ROW_CACHE_KEYS_PREFETCHED: usize = 32;
 
-/// A full set of the cache admits one new row in this many. Most missed keys never come again, and
-/// a hot one soon gets another chance.
+/// A full associative set of the row cache admits one new row in this many. Most missed keys never
+/// come again, and a hot one soon gets another chance.
 pub(crate) const ROW_CACHE_ADMITTED_EVERY: u64 = 4;
 
 /// The highest use count of a cached row.
 pub(crate) const ROW_CACHE_USES_MAX: u8 = 8;
 
-/// One missed row in this many lowers a use count in its set. A hot row then outlasts a scan of
-/// dozens of times the cache's size.
+/// One missed row in this many lowers a use count in its set of the row cache. A hot row then
+/// outlasts a scan of dozens of times the cache's size.
 pub(crate) const ROW_CACHE_AGED_EVERY: u64 = 8;
 
 /// The READs that a thread can have under way to one port of a node. An Engram step has 48.
@@ -379,13 +380,13 @@ pub(crate) const RDMA_PAIRS_PER_THREAD_MAX: usize = 4;
 /// trip.
 pub(crate) const RDMA_STRIPED_BYTES: u64 = 64 << 10;
 
-/// How often the set-up of a session moves on to other routes when none has worked.
+/// The most rounds in which an RDMA session's set-up tries further routes (pairs of ports).
 pub(crate) const RDMA_ROUTE_ROUNDS: usize = 8;
 
-/// How long a route that has failed is tried only after all others.
+/// How long a failed RDMA route (a pair of ports) is ranked behind all others.
 pub(crate) const RDMA_FAILED_ROUTE_KEPT: Duration = Duration::from_secs(300);
 
-/// How often a session checks whether either end has other ports than at its set-up.
+/// How often an RDMA session checks whether the ports of either end have changed since its set-up.
 pub(crate) const RDMA_PORTS_COMPARED_EVERY: Duration = Duration::from_secs(5);
 
 /// How long each figure of an RDMA test is measured.
@@ -394,12 +395,12 @@ pub(crate) const RDMA_TEST_TIME: Duration = Duration::from_millis(300);
 /// How often an RDMA session is renewed: two renewals can be late before its lease of 2 s is over.
 pub(crate) const RDMA_RENEWED_EVERY: Duration = Duration::from_millis(500);
 
-/// A session that has stalled or was not renewed for so long is closed. Its device should have
-/// given up before.
+/// An RDMA session that has stalled or was not renewed for this long is closed. The device's own
+/// timeout should have fired earlier.
 pub(crate) const RDMA_GIVEN_UP_AFTER: Duration = Duration::from_secs(5);
 
-/// A session whose failure kept a call waiting this long is not replaced at once. A stale key fails
-/// within microseconds, a lost packet after hundreds of milliseconds.
+/// An RDMA session whose failure kept a call waiting this long is not replaced at once. A stale
+/// remote key fails within microseconds, a lost packet after hundreds of milliseconds.
 pub(crate) const RDMA_SLOW_FAILURE: Duration = Duration::from_millis(200);
 
 /// RDMA that was measured as slower than QUIC is measured again after this time.
@@ -414,14 +415,13 @@ pub(crate) const RDMA_ATTACH_WITHIN: Duration = Duration::from_secs(60);
 /// The least time between two requests to a node for the memory windows of a growing table.
 pub(crate) const RDMA_ATTACHES_APART: Duration = Duration::from_secs(1);
 
-/// Slot hints of one table where the configuration names no number: 34 MiB when all are used.
+/// The default number of slot hints (cached row positions for RDMA) per table: 34 MiB when full.
 pub(crate) const RDMA_HINTS_DEFAULT: usize = 1_500_000;
 
-/// Sets of counters for the reads of a table that no node sees. More threads share them.
+/// Counter stripes for a table's reads in place or by RDMA. Threads beyond this number share them.
 pub(crate) const READ_COUNT_STRIPES: usize = 16;
 
-/// One of this many keys of a read in place or by RDMA is attributed to its shard, and stands for
-/// the others.
+/// Reads in place or by RDMA sample one key in this many to estimate the rows read per shard.
 pub(crate) const READ_SAMPLE_KEYS: usize = 32;
 
 /// How long a report of reads in place or by RDMA may take. A timeout makes the link suspect, so it
@@ -439,6 +439,6 @@ pub(crate) const NODE_CHECKED_EVERY: Duration = Duration::from_secs(4);
 /// How long a scan pauses while a shard with one copy moves to another node.
 pub const SCAN_MOVE_PAUSE: Duration = Duration::from_millis(50);
 
-/// The longest pause for a tenant's rate. The node's share of the rate changes twice a second, so
-/// a longer wait that it has asked for may be too long by then.
+/// The longest pause when a tenant is throttled. A node's share of the rate limit changes twice a
+/// second, so a longer wait that the node asks for may be out of date before it ends.
 pub(crate) const RATE_PAUSE_MAX: Duration = Duration::from_millis(500);

@@ -75,8 +75,9 @@ impl Client {
         }
     }
 
-    /// What nodes do not record: tenants, quotas, repositories, settings and drains, and the grants
-    /// of all tables. `mneme_admin::backup` writes it to a file. It needs the role `admin`.
+    /// The catalogue's state that nodes do not record: tenants, quotas, repositories, settings and
+    /// drains, and the grants of all tables. `mneme_admin::backup` writes it to a file. It needs
+    /// the role `admin`.
     ///
     /// # Errors
     /// [`ClientError::Refused`] while the catalogue awaits a rebuild; [`ClientError::Catalogue`].

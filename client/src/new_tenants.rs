@@ -1,4 +1,4 @@
-//! The warning for a table that brings its tenant into being, whose name may be mistyped.
+//! Warns when creating a table implicitly creates its tenant, whose name may be mistyped.
 //!
 //! Released programs create tables in tenants that nobody has created, so that is not refused.
 
@@ -10,7 +10,7 @@ use crate::error::ClientError;
 
 #[mneme_macros::blocking]
 impl Client {
-    /// Warns if a table that was just created is the only sign of its tenant.
+    /// Warns if the tenant of a new table exists only through that table.
     pub(crate) async fn warn_of_new_tenant(&self, spec: &TableSpec) {
         let cluster = self.cluster();
         let tenant = &spec.tenant;

@@ -12,7 +12,7 @@ use crate::error::ClientError;
 pub struct NodeRemoval {
     /// All tables that are lost afterwards.
     pub lost: Vec<String>,
-    /// The tables that have a shard without a live copy, of which the node kept an earlier one.
+    /// The tables with a shard that has no live copy, and of which the node kept an outdated copy.
     pub earlier_copies_lost: Vec<String>,
     /// The tables whose previous version is lost.
     pub rollbacks_lost: Vec<String>,
@@ -67,8 +67,8 @@ impl Client {
         Ok(TableMap::from_bytes(&map).is_ok_and(|map| map.previous.0 != 0))
     }
 
-    /// The nodes that keep removed copies of a table. A dead one is named only if a shard has no
-    /// live copy.
+    /// The nodes that keep copies which were removed from the table's replica sets. A dead node is
+    /// named only if a shard has no live copy.
     async fn keepers(&self, table: &TableSummary) -> Result<Vec<String>, ClientError> {
         let table = TableRef::Id(table.table);
         let request = CatalogueRequest::ListRemovedCopies { table };

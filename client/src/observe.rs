@@ -1,4 +1,4 @@
-//! Questions for monitoring: the members of the catalogue, and the traffic at the nodes.
+//! Queries for monitoring: the members of the catalogue, and the traffic at the nodes.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -253,11 +253,11 @@ pub struct WhereReport {
     pub tier: Option<Tier>,
     /// Whether the row is served from disk.
     pub is_on_disk: bool,
-    /// The node's measured read of one block from that disk, if the node has answered.
+    /// The node's measured time to read one block from disk, µs, if the node has answered.
     pub disk_read_us: Option<f64>,
-    /// Its read of a block that is in the page cache.
+    /// The node's measured time to read a block that is in the page cache, µs.
     pub cached_read_us: Option<f64>,
-    /// All paths to it.
+    /// All paths to the row.
     pub paths: Vec<PathReport>,
 }
 

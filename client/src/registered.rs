@@ -1,5 +1,5 @@
-//! Caller-owned buffers that RDMA READs write into directly, without a copy, and what else a
-//! client tells of RDMA.
+//! Caller-owned buffers that RDMA READs write into directly, without a copy, and the client's RDMA
+//! test and statistics.
 
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
@@ -50,8 +50,9 @@ impl Client {
     /// Without a device the result works as an ordinary buffer.
     ///
     /// Nothing writes the buffer after a pull has ended or its future was dropped. A pull that ends
-    /// before its READs do waits for them for a millisecond, and then destroys their queue pair.
-    /// Do not leak a pull's future, as `mem::forget` does: its rows would land under later readers.
+    /// before its READs do waits for them for a millisecond, and then destroys their queue pair. Do
+    /// not leak a pull's future, as `mem::forget` does: its READs could write the buffer during
+    /// later use.
     #[must_use]
     pub fn register<T>(&self, buffer: Vec<T>) -> Registered<T>
     where

@@ -62,7 +62,7 @@ impl Budget {
 pub(crate) enum Retry {
     /// The same request would fail in the same way.
     Never,
-    /// [`TRIES_MAX`] tries: a fresh map, link or session may mend the fault, but waiting does not.
+    /// [`TRIES_MAX`] tries: a fresh map, link or session may fix the fault, but waiting does not.
     Briefly,
     /// The node may come back, catch up, or get a successor.
     UntilDeadline,
@@ -113,7 +113,7 @@ pub(crate) struct Backoff {
 }
 
 impl Backoff {
-    /// The retries at a new primary, which begin anew.
+    /// A fresh back-off for retries at a new primary.
     pub(crate) fn after_fail_over() -> Self {
         Self {
             free_failures: RETRIES_AFTER_FAIL_OVER,
@@ -178,7 +178,7 @@ pub(crate) fn retry_at(now: Instant, pause: Duration, deadline: Instant) -> Inst
     }
 }
 
-/// The pause that a refusal for a tenant's rate asks for; `None` for any other refusal. `chance` is
+/// The pause that a rate limit's refusal asks for; `None` for any other refusal. `chance` is
 /// uniform in `[0, 1)`. Such a retry needs no [`Budget`], because the node has said when it is due.
 pub(crate) fn rate_pause(refusal: &Refusal, chance: f64) -> Option<Duration> {
     let pause = refusal.retry_after()?.min(RATE_PAUSE_MAX);

@@ -138,11 +138,11 @@ pub(crate) struct Router {
     pub(crate) name: String,
     /// Whether a restore has begun and not ended.
     pub(crate) is_restoring: bool,
-    /// Whether each row holds a length and a value.
+    /// Whether rows are padded: each holds a length and a value of that length.
     pub(crate) is_padded: bool,
     /// Whether any rows are served from disk, or are about to be. Pulls then go by frames.
     pub(crate) is_on_disk: bool,
-    /// Answered for absent keys.
+    /// The row that is returned for absent keys.
     pub(crate) default_row: Vec<u8>,
     dense: Option<DenseLayout>,
     /// `63 - log2(shards)`. The hash is first shifted by one bit, to avoid a shift by 64.
@@ -157,7 +157,7 @@ pub(crate) struct Router {
     pub(crate) offers_rdma: bool,
     /// Whether a shard may have several copies.
     pub(crate) is_replicated: bool,
-    /// Whether the rows are the pieces of a cache.
+    /// Whether the table stores the values of a cache.
     pub(crate) is_cache: bool,
     /// The sum of the shards' epochs, which changes with every fail-over.
     pub(crate) epochs: u64,
@@ -329,14 +329,14 @@ impl Router {
         self.is_replicated && self.shards.iter().any(|s| s.node == node && s.has_spare)
     }
 
-    /// Whether the shard is routed to this process, and it is not known to be dead.
+    /// Whether the shard is routed to the node process of `route`, which is not known to be dead.
     pub(crate) fn routes_to(&self, shard: u32, route: &NodeRoute) -> bool {
         self.node(shard).is_some_and(|now| {
             (now.id, now.incarnation) == (route.id, route.incarnation) && !self.is_dead(now)
         })
     }
 
-    /// Whether the map lists this process, and it is not dead.
+    /// Whether the map lists the node process of `route` as alive.
     pub(crate) fn lists_alive(&self, route: &NodeRoute) -> bool {
         let mut nodes = self.nodes.iter();
         nodes.any(|now| (now.id, now.incarnation, now.dead) == (route.id, route.incarnation, false))
@@ -353,7 +353,7 @@ impl Router {
             let wanted = |copy: &&ReplicaEntry| is_wanted(&self.nodes[copy.node as usize], copy);
             let mut copies: Vec<_> = shard.replicas.iter().filter(wanted).collect();
             if !self.is_replicated {
-                // A second entry is a stand-in, which the shard's own copy makes unnecessary.
+                // A second entry is a load's stand-in for a dead node; prefer the shard's own copy.
                 copies.truncate(1);
             }
             if copies.is_empty() {

@@ -1,4 +1,4 @@
-//! Settings that can grow.
+//! Settings types to which later releases can add fields.
 //!
 //! Programs build [`ClientConfig`] and [`PushOptions`] as struct literals, so a new field would
 //! break them. Each converts into a `#[non_exhaustive]` type here, which is where new settings go.
@@ -29,12 +29,12 @@ pub struct ClientSettings {
     pub cache_bytes: u64,
     /// Whether errors name the client's own tables as `TENANT/TABLE` too, so that the commands
     /// which they suggest mean the same table to everybody. [`Client::stop_obstacles`] then names
-    /// all tables so. It is no key of the file.
+    /// all tables in that form. It cannot be set in TOML.
     ///
     /// [`Client::stop_obstacles`]: crate::Client::stop_obstacles
     pub full_names: bool,
     /// A bound on connecting to the catalogue, if that must end before `connect_timeout`. Later
-    /// connections to nodes are not affected. It is no key of the file.
+    /// connections to nodes are not affected. It cannot be set in TOML.
     pub connect_deadline: Option<Duration>,
 }
 

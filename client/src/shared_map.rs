@@ -7,8 +7,8 @@ use dashmap::DashMap;
 use mneme_host::blocking::cores;
 use rustc_hash::FxBuildHasher;
 
-/// A `DashMap` for ids that the catalogue gives out. Its order is the same in every simulation,
-/// which that of a default one is not.
+/// A `DashMap` for ids that the catalogue assigns. Unlike a default `DashMap`, it iterates in the
+/// same order in every simulation run.
 #[derive(Debug)]
 pub(crate) struct SharedMap<K: Eq + Hash, V>(DashMap<K, V, FxBuildHasher>);
 

@@ -186,8 +186,8 @@ impl Node {
         }
     }
 
-    /// Returns when the catalogue says that the node's process has ended. Its link would be given
-    /// up only after most of a minute.
+    /// Returns when the catalogue says that the node's process has ended. The link to the node
+    /// would time out only after most of a minute.
     async fn until_ended(&self, cluster: &ClusterLinks) {
         loop {
             tokio::time::sleep(NODE_CHECKED_EVERY).await;

@@ -1,8 +1,8 @@
 //! Whether the holder of a view may still read it (I-13).
 //!
-//! A node says on the view's connection that a grant or a certificate is revoked. The holder looks
-//! there when it is asked, so this needs no task, and works after a fork or when the client is
-//! closed. At a node with a `dax:` pool, a lease takes the place of the connection.
+//! A node announces a revoked grant or certificate on the view's connection. Validity checks peek
+//! at the connection, so this needs no task, and works after a fork or when the client is closed.
+//! At a node with a `dax:` pool, a lease takes the place of the connection.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -55,7 +55,7 @@ impl ViewAccess {
         self.leases.push(lease);
     }
 
-    /// Whether the access lasts. Once false, it stays so.
+    /// Whether the holder may still read the view. Once false, it stays so.
     pub(crate) fn lasts(&self) -> bool {
         let now_ns = now_ns();
         let look_at_ns = self.look_at_ns.load(Ordering::Relaxed);

@@ -96,7 +96,7 @@ impl ViewLease {
         Ok(Self { term, _stop })
     }
 
-    /// Whether bytes that were read before `now_ns` count. Once false, it stays so.
+    /// Whether bytes that were read before `now_ns` are valid. Once false, it stays so.
     pub(crate) fn is_valid(&self, now_ns: u64) -> bool {
         self.term.left(now_ns).is_some()
     }

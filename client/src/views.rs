@@ -40,7 +40,8 @@ use crate::view_lease::ViewLease;
 ///
 /// [`DenseLayout::locate`] of [`View::layout`] gives a row's shard and its index there. The row
 /// begins `index * stride_bytes` after [`View::shard`]. An operator can take the memory away by
-/// force. It then reads as zeros, so bytes count only if [`View::is_valid`] is true afterwards.
+/// force. It then reads as zeros, so bytes may be used only if [`View::is_valid`] is true
+/// afterwards.
 ///
 /// A view of a `dax:` pool also ends with its lease, which a thread of the view renews: if the
 /// process or a node is silent for 4 s, or a node restarts. The memory may then hold other rows, so
@@ -206,7 +207,7 @@ impl Table {
             };
             let is_away = node.link.local.offer().is_none();
             match node.add_to(&mut view).await {
-                // A silent or older node of another host matters only if its shards are missed.
+                // A silent or older remote node matters only if no other node has its shards.
                 Err(why) if is_away && grants_no_lease(&why) => fault = Some(why),
                 // Another copy may be in a pool that has views.
                 Err(why @ ClientError::Refused(Refusal::Mode { .. })) if !is_partial => {
@@ -234,7 +235,7 @@ const fn grants_no_lease(error: &ClientError) -> bool {
 fn out_of_reach(router: &Router, shard: u32) -> ClientError {
     let name = router.spec.full_name();
     let map = router.map();
-    // A node that restarts names its regions, and with them its pools, in a later map.
+    // A restarted node's regions, and so its pools, appear only in a later map.
     let mut copies = map.shards[shard as usize].replicas.iter();
     let has_region = copies.any(|copy| copy.region.is_some());
     let Some(route) = router.node(shard).filter(|_| has_region) else {

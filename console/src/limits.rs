@@ -5,13 +5,13 @@ use std::time::Duration;
 /// How often the cluster is asked.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long nodes may take to say their traffic. One that has just died must not delay the news.
+/// How long nodes may take to report traffic. A node that just died must not delay the sample.
 pub const TRAFFIC_WAIT: Duration = Duration::from_millis(800);
 
 /// The time in each round for reading maps, to find the tables that a dead node has cut off.
 pub const OUTAGE_SEARCH: Duration = Duration::from_millis(200);
 
-/// A console that asks only while it is watched goes on for this long after the last request.
+/// An on-demand console keeps polling the cluster for this long after the last request.
 pub const UNWATCHED_AFTER: Duration = Duration::from_secs(10 * 60);
 
 /// How far back the charts reach, in milliseconds.

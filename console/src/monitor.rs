@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use crate::limits::{OUTAGE_SEARCH, SAMPLE_INTERVAL, TRAFFIC_WAIT, UNWATCHED_AFTER};
 use crate::state::{Chart, Grouping, History, Observation, Overview, Viewer};
 
-/// What the thread shares with those who show its results.
+/// The state that the polling thread shares with the web console and `top`.
 #[derive(Debug)]
 pub(crate) struct Monitor {
     settings: ClientSettings,
@@ -55,7 +55,7 @@ pub(crate) fn now_ms() -> u64 {
 impl Monitor {
     /// Starts the thread. With `on_demand` it connects and asks only after [`Monitor::want`].
     pub(crate) fn start(mut settings: ClientSettings, on_demand: bool) -> io::Result<Running> {
-        // The console is in no hurry, and the rows that it shows should come from their nodes.
+        // The console needs no low latency, and must show rows from the nodes, not from a cache.
         (settings.config.busy_poll_us, settings.config.io_threads) = (0, 0);
         settings.cache_bytes = 0;
         let identity = Identity::load(&settings.config.identity).map_err(io::Error::other)?;
@@ -89,7 +89,7 @@ impl Monitor {
         Ok(Running(monitor))
     }
 
-    /// Notes that somebody is looking.
+    /// Records that a user is watching, which keeps an on-demand monitor polling.
     pub(crate) fn want(&self) {
         if let Demand::Until(until) = &mut *lock(&self.demand) {
             *until = Instant::now() + UNWATCHED_AFTER;
@@ -136,7 +136,7 @@ impl Monitor {
             };
             self.overview.send_replace(Arc::new(next));
         }
-        // A client must not be dropped within a runtime, where the last owner may be.
+        // Drop the client here, because its last owner might otherwise drop it inside a runtime.
         lock(&self.client).take();
     }
 
@@ -166,7 +166,7 @@ struct Sampler {
     searched: TableId,
 }
 
-/// The default in place of what a principal may not ask, or an older cluster cannot answer.
+/// Returns the default if the query is not permitted, or the cluster is too old for it.
 fn optional<T: Default>(answer: Result<T, ClientError>) -> Result<T, ClientError> {
     match answer {
         Err(ClientError::Refused(Refusal::Version { .. } | Refusal::PermissionDenied { .. })) => {
@@ -178,8 +178,8 @@ fn optional<T: Default>(answer: Result<T, ClientError>) -> Result<T, ClientError
 
 impl Sampler {
     fn sample(&mut self, client: &Client, viewer: &Viewer) -> Result<Observation, ClientError> {
-        // These questions wait for processes that have just died. They come first, so that the
-        // status is new when it is shown.
+        // These queries may wait for processes that have just died. They run first, so that the
+        // status is fresh when it is shown.
         let known = self.status.take().map_or_else(|| client.status(), Ok)?;
         let (traffic, members) = std::thread::scope(|scope| {
             let members = viewer.is_admin.then(|| scope.spawn(|| client.members()));

@@ -257,7 +257,7 @@ pub(crate) struct Survey {
     /// Whole numbers in the notation of floats.
     wholes: u64,
     fractions: u64,
-    /// Digits that are no integer of 64 bits, or begin with a zero: `007`.
+    /// Strings of digits that overflow 64 bits, or begin with a zero: `007`.
     codes: u64,
     /// Integers that equal their row's number, counted from 0 and from 1.
     row_numbers: [u64; 2],

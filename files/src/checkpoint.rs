@@ -11,7 +11,7 @@ use super::{FileError, Format, KeysFrom, RowFile, Wanted, safetensors, sharded};
 pub struct Checkpoint {
     /// The only file, or the index.
     file: PathBuf,
-    /// A tensor has its array once its file is open.
+    /// The tensors by name. The value is `None` until the tensor's file is opened.
     tensors: BTreeMap<String, Option<Array>>,
 }
 

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::limits::FILE_CHUNK_BYTES;
 use crate::{Column, FileError, Form, Format, KeyColumn, RowKeys, RowWriter, Wanted, safetensors};
 
-/// The name of the note in the file's metadata.
+/// The metadata key of the note, which describes the delta's table and snapshots.
 const NOTE: &str = "mneme.delta";
 
 /// The version of the note and of the columns.
@@ -21,7 +21,7 @@ const VERSION: u32 = 1;
 const MARKS: [(&str, u32); 2] = [("delta_deleted", 1), ("delta_previous", 8)];
 const MARKS_BYTES: usize = 9;
 
-/// What a delta leads from, and to.
+/// A delta's metadata: its table, and the two snapshots that it lies between.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeltaNote {
     /// The table in the snapshots.
@@ -113,7 +113,7 @@ pub fn check_name(path: &Path) -> Result<(), FileError> {
 }
 
 impl DeltaNote {
-    /// The table's planes, and then the two marks.
+    /// The table's planes, followed by the columns `delta_deleted` and `delta_previous`.
     fn planes(&self) -> Vec<Plane> {
         let marks = MARKS.map(|(name, width)| Plane {
             name: name.into(),
@@ -206,7 +206,7 @@ impl DeltaNote {
         };
         let stride = file.row_bytes();
         let row_bytes = self.schema.row_bytes() as usize;
-        // A compressed file can hold more than any memory.
+        // A compressed file may unpack to more than fits in memory, so the allocation may fail.
         let bytes = (file.rows() as usize).saturating_mul(stride - MARKS_BYTES);
         changes.records.try_reserve_exact(bytes).map_err(|_| {
             let why = format!("its rows take {bytes} B of memory: restore the later snapshot");

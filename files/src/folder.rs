@@ -58,7 +58,7 @@ pub(crate) fn list(folder: &Path) -> Result<Listing, FileError> {
     Ok(listing)
 }
 
-/// The folders of the tables that `folder` may be part of: as a partition, or as Iceberg's `data`.
+/// The ancestors that may be a table's root, if `folder` is a partition or Iceberg's `data`.
 fn outer_tables(folder: &Path) -> impl Iterator<Item = &Path> {
     let is_inner = |path: &&Path| {
         path.file_name()
@@ -70,8 +70,8 @@ fn outer_tables(folder: &Path) -> impl Iterator<Item = &Path> {
         .filter_map(Path::parent)
 }
 
-/// The folders outside `folder` that decide whether its parts are taken. Only their existence and
-/// the names of their files matter.
+/// The metadata folders outside `folder` that would mark it as part of a Delta Lake, Hudi or
+/// Iceberg table. Only their existence and the names of their files matter.
 pub fn table_markers(folder: &Path) -> impl Iterator<Item = PathBuf> {
     outer_tables(folder).flat_map(|table| [DELTA, HUDI, ICEBERG].map(|name| table.join(name)))
 }

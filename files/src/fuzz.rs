@@ -51,7 +51,7 @@ pub fn npy(data: &[u8]) {
     beside(&[("x.npy", data)], |folder| {
         let path = folder.join("x.npy");
         read(&path);
-        // Both outcomes are fine: there is nothing to do with either.
+        // An error is fine here: only a panic fails the target.
         let _ = read_keys(&path);
     });
 }
@@ -66,7 +66,7 @@ pub fn text(data: &[u8]) {
     for name in ["x.vec", "x.bin", "x.csv", "x.csv.gz"] {
         alone(name, data);
     }
-    // Both outcomes are fine.
+    // An error is fine here: only a panic fails the target.
     let _ = cells::push_vector(&String::from_utf8_lossy(data), &mut Vec::new());
 }
 

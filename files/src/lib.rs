@@ -501,7 +501,7 @@ impl Column {
         }
     }
 
-    /// Bytes of one row's part.
+    /// The bytes that this column takes in one row.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.element_bytes() as usize * self.width as usize

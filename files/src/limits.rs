@@ -23,7 +23,7 @@ pub const ZIP_DIRECTORY_BYTES_MAX: u64 = 16 << 20;
 /// The most bytes that one deflated byte can expand to: 258 B for every two bits.
 pub const DEFLATE_RATIO_MAX: u64 = 1032;
 
-/// Rows of a parquet file that are decoded at once, by their bytes.
+/// The most bytes of rows that are decoded from a parquet file at once.
 pub const PARQUET_PIECE_BYTES: usize = 1 << 20;
 
 /// Bytes of a row group of an exported parquet file, before encoding; held in memory.
@@ -61,7 +61,7 @@ pub const SAMPLE_ROWS: usize = 64;
 /// ratio of about 5, and a repeated line reaches 1000.
 pub const GZIP_RATIO_MAX: u64 = 250;
 
-/// Bytes that gzipped text may unpack to beyond that ratio.
+/// Bytes that gzipped text may unpack to beyond `GZIP_RATIO_MAX`.
 pub const GZIP_FREE_BYTES: u64 = 8 << 20;
 
 /// Bytes of parsed rows that a text file may give for each of its bytes. Numbers in gzipped text
@@ -76,7 +76,7 @@ pub const FOLDER_DEPTH_MAX: usize = 16;
 /// stand for any number of values.
 pub const CLAIM_RATIO_MAX: u64 = 100;
 
-/// Bytes that a file's keys, pages or rows may take beyond their ratio.
+/// A fixed allowance for a file's keys, pages or rows, on top of the limits by ratio.
 pub const CLAIM_FREE_BYTES: u64 = 64 << 20;
 
 /// Memory of a string id beside its text: its hash, its `String` and the allocator's share.

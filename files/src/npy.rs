@@ -14,7 +14,7 @@ use crate::limits::NPY_HEADER_BYTES_MAX;
 /// First bytes of every npy file.
 const MAGIC: &[u8; 6] = b"\x93NUMPY";
 
-/// Stands for the fields of a structured type, which are no elements of rows.
+/// The placeholder `descr` for a structured dtype, which cannot be read as rows.
 const STRUCTURED: &str = "of a structured type";
 
 /// What a header says.

@@ -102,7 +102,7 @@ pub enum KeyColumn {
     None,
     /// u64.
     Integers,
-    /// String ids of at most so many bytes, at least 1.
+    /// String ids, with the length of the longest in bytes (at least 1).
     Strings(usize),
 }
 

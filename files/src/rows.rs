@@ -43,11 +43,11 @@ pub struct Selection {
     pub other_ids: Vec<String>,
     /// The files that hold the rows.
     pub files: Vec<PathBuf>,
-    /// Files of a folder that are no parts, and not hidden.
+    /// Files of a folder that are neither parquet parts nor hidden.
     pub left_out_files: Vec<PathBuf>,
     /// The positions of the bad rows that were skipped, ascending.
     pub skipped_rows: Vec<u64>,
-    /// Why one of them, the first that was found, is bad.
+    /// What is wrong with the first bad row that was found.
     pub first_skipped: Option<String>,
     /// Whether the file wrote its keys as signed integers.
     pub signed_keys: bool,

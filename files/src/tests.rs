@@ -271,7 +271,7 @@ fn tensor(name: &str, dtype: &str, shape: &str, from: u64, to: u64) -> String {
     format!(r#""{name}":{{"dtype":"{dtype}","shape":{shape},"data_offsets":[{from},{to}]}}"#)
 }
 
-/// The one line by which a file of this header and as many zeros is refused.
+/// The error message for a file with this header and `bytes` zero bytes of data.
 fn refusal(dir: &Dir, json: &str, bytes: usize) -> String {
     let path = dir.file("a.safetensors", &safetensors_file(json, &vec![0; bytes]));
     let error = open(&path, None, None).expect_err(json).to_string();
@@ -354,7 +354,7 @@ fn column(name: &str, dtype: Dtype, width: u32) -> Column {
     }
 }
 
-/// A writer that is dropped leaves nothing and touches no file of its name.
+/// A dropped writer leaves no temporary file, and does not change an existing target.
 #[test]
 fn unfinished_exports_leave_nothing() {
     let dir = Dir::new();

@@ -69,9 +69,9 @@ struct Checked {
 #[derive(Debug)]
 struct Queued {
     command: RowCommand,
-    /// Its part of [`Batch::positions`].
+    /// The command's range in [`Batch::positions`].
     positions: Range<usize>,
-    /// Where its reply belongs among those of the commands that are answered at once.
+    /// The offset at which its reply is inserted among the replies to unbatched commands.
     reply_at: usize,
 }
 
@@ -84,7 +84,7 @@ pub(crate) struct Batch {
     checked: Vec<Checked>,
     /// The bytes of all keys and rows.
     bytes: usize,
-    /// The first stage of the last batch's first group, for its memory.
+    /// The first stage of the previous batch's first group, kept to reuse its buffers.
     spare: Vec<Stage>,
 }
 
@@ -113,7 +113,7 @@ impl Batch {
         let first = self.positions.len();
         let checked = self.check(command, request, tables).await;
         self.bytes += checked.inspect_err(|_| self.groups.truncate(groups))?;
-        // Each row is in its call, and in a reply or a frame.
+        // Each row counts twice: once in its call, and once in a reply or a frame.
         let needed = 2 * self.bytes + (first + self.checked.len()) * KEY_BYTES;
         share
             .reserve(Use::Output, replies.bytes.len() + needed)
@@ -192,7 +192,7 @@ impl Batch {
         Ok(bytes + id_bytes)
     }
 
-    /// The group of a table, which may be there under another name.
+    /// Finds or adds a table's group. It compares ids, because a table may have several names.
     fn group_of(&mut self, target: Rc<Target>) -> usize {
         let is_same = |group: &Group| group.target.table.id() == target.table.id();
         self.groups.iter().position(is_same).unwrap_or_else(|| {
@@ -223,7 +223,7 @@ impl Batch {
         let mut from = 0;
         replies.bytes.truncate(first);
         if self.bytes > BATCH_BYTES {
-            // Growing step by step would take more than the budget has counted.
+            // Reserve exactly: growing by doubling would exceed what the budget has counted.
             replies
                 .bytes
                 .reserve_exact(self.bytes + self.positions.len() * KEY_BYTES);
@@ -310,7 +310,7 @@ impl Group {
         Some(position)
     }
 
-    /// Whether the group has keys of another kind than `next`. Then `last` has all its keys.
+    /// Whether the group has calls of another kind than `next`. If so, `last` is filled.
     #[inline]
     fn is_mixed_by(&mut self, next: Kind) -> bool {
         if self.last.is_empty() {
@@ -332,7 +332,7 @@ impl Group {
             let calls = Kind::ALL.into_iter().zip(stage.iter_mut());
             let mut calls = calls.filter(|(_, call)| !call.keys.is_empty());
             match &outage {
-                // Otherwise each stage would wait until its own deadline.
+                // After an outage, skip later stages: each would wait until its own deadline.
                 Some(failure) => calls.for_each(|(_, call)| call.skip(failure)),
                 None if count > 1 => {
                     let calls = calls.map(|(kind, call)| call.run(kind, target, tables));

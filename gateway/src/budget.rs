@@ -1,9 +1,9 @@
 //! One budget for the buffers of all connections: commands that have arrived, and replies.
 //!
-//! A connection that finds no room waits. One connection at a time may exceed the budget instead,
-//! so that connections never wait only for each other, and any command fits any budget. While one
-//! waits, those that hold memory for a slow client give it up. The first [`OWN_BYTES`] of each
-//! connection are outside the budget, so small commands never wait.
+//! A connection that finds the budget exhausted waits. One connection at a time may exceed the
+//! budget instead, so that connections never wait only for each other, and any command fits any
+//! budget. While one waits, connections that hold memory for a slow client are closed. The first
+//! [`OWN_BYTES`] of each connection are outside the budget, so small commands never wait.
 
 use std::cell::Cell;
 use std::sync::Mutex;
@@ -20,7 +20,7 @@ pub(crate) struct Budget {
     pub(crate) limit: usize,
     account: Mutex<Account>,
     freed: Notify,
-    /// The number of connections that wait for room.
+    /// The number of connections that wait for memory.
     waiting: watch::Sender<usize>,
 }
 
@@ -50,7 +50,7 @@ impl Budget {
         *self.waiting.borrow()
     }
 
-    /// Ends when a connection waits for room.
+    /// Resolves once any connection is waiting for memory.
     pub(crate) async fn shortage(&self) {
         // The sender lives as long as `self`.
         drop(self.waiting.subscribe().wait_for(|count| *count > 0).await);
@@ -62,7 +62,7 @@ impl Budget {
 pub(crate) enum Use {
     Input,
     Transaction,
-    /// Replies, and the keys and rows of the commands that they are to.
+    /// Replies, and the keys and rows of the commands being answered.
     Output,
 }
 
@@ -73,9 +73,9 @@ pub(crate) struct Share<'a> {
     /// The bytes of each [`Use`].
     held: Cell<[usize; 3]>,
     has_overdraft: Cell<bool>,
-    /// How long the connection has waited for its client since that last caught up.
+    /// How long the connection has waited for its client since the client last caught up.
     waited: Cell<Duration>,
-    /// The start of the present wait, as far as `waited` does not have it.
+    /// The start of the part of the current wait that is not yet added to `waited`.
     waits_since: Cell<Option<Instant>>,
 }
 
@@ -99,7 +99,7 @@ impl<'a> Share<'a> {
         charge(self.held.get()) > 0
     }
 
-    /// Raises the bytes of one use to `bytes`. Returns false if there is no room.
+    /// Raises the bytes of one use to `bytes`. Returns false if the budget is exhausted.
     #[inline]
     pub(crate) fn try_reserve(&self, what: Use, bytes: usize) -> bool {
         let mut held = self.held.get();
@@ -110,7 +110,7 @@ impl<'a> Share<'a> {
         self.change(held, false)
     }
 
-    /// Like [`Share::try_reserve`], but waits for room.
+    /// Like [`Share::try_reserve`], but waits until the memory is available.
     #[inline]
     pub(crate) async fn reserve(&self, what: Use, bytes: usize) {
         if !self.try_reserve(what, bytes) {
@@ -131,7 +131,7 @@ impl<'a> Share<'a> {
         }
     }
 
-    /// Records the bytes that each use has now, whether or not there is room.
+    /// Records the bytes that each use has now, even if they exceed the budget.
     pub(crate) fn settle(&self, held: [usize; 3]) {
         self.change(held, true);
     }
@@ -191,7 +191,7 @@ impl<'a> Share<'a> {
         self.waited.get()
     }
 
-    /// Forgets as much of the waits as a client that is fast enough needs to move `bytes`.
+    /// Reduces `waited` by the time that moving `bytes` takes at the slowest acceptable rate.
     pub(crate) fn credit(&self, bytes: usize) {
         let earned = Duration::from_micros(bytes as u64 * 1_000_000 / SLOW_CLIENT_BYTES_PER_S);
         self.waited.set(self.count_wait().saturating_sub(earned));
@@ -223,7 +223,7 @@ mod tests {
 
     use super::*;
 
-    /// I-12.
+    /// I-12: at most one connection exceeds the budget.
     #[test]
     fn only_one_connection_exceeds_the_budget() {
         let budget = Budget::new(100);

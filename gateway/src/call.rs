@@ -25,8 +25,8 @@ pub(crate) struct Call {
     pub(crate) keys: Vec<u64>,
     /// The string id of each key that is written.
     pub(crate) ids: Vec<String>,
-    /// The rows that are written. Those that are read are at its start, and it is not cleared for
-    /// them.
+    /// The rows to write, or the buffer for a pull. A pull overwrites the start of the buffer
+    /// without clearing it first.
     pub(crate) rows: Vec<u8>,
     /// For each assigned key, the number of its command and whether a later one reads its row.
     pub(crate) writers: Vec<(usize, bool)>,
@@ -36,7 +36,7 @@ pub(crate) struct Call {
     had_rows: Vec<Option<bool>>,
     /// Why each key has failed. It is empty if none has.
     failures: Vec<Option<Rc<Failure>>>,
-    /// The pulls for the reads of rows whose assignment was refused, by position.
+    /// Pulls of the table's rows, for reads that follow a refused assignment, by key position.
     unchanged: BTreeMap<usize, Call>,
 }
 
@@ -137,7 +137,7 @@ impl Call {
         }
     }
 
-    /// Gives an error to the keys that it is about.
+    /// Records the error for the keys that it affects.
     fn fail(&mut self, kind: Kind, error: &ClientError) {
         let failed: Option<HashSet<u64>> = match (kind, error, error.push_failure()) {
             (Kind::Pull, ClientError::Unavailable(all), _) => {
@@ -174,9 +174,9 @@ impl Call {
         self.failures = vec![Some(Rc::clone(failure)); self.keys.len()];
     }
 
-    /// Goes through the commands of a refused assignment in their order. With `repeats` it sends
-    /// the failed keys of each alone, because the refusal may be due to another command. A read of
-    /// a row that stays refused needs the row that the table has.
+    /// Handles the commands of a refused assignment one by one, in order. With `repeats` it resends
+    /// each command's failed keys alone, because another command may have caused the refusal. If a
+    /// key stays refused and a later command reads it, its row is pulled from the table.
     pub(crate) async fn assign_singly(&mut self, repeats: bool, target: &Target, tables: &Tables) {
         let failed = (0..self.keys.len()).filter(|at| self.failures[*at].is_some());
         let failed = Vec::from_iter(failed);
@@ -207,7 +207,7 @@ impl Call {
         }
     }
 
-    /// Makes a call of its own for some positions of an assignment.
+    /// Makes a separate call for the keys at some positions of this assignment.
     async fn alone(
         &self,
         kind: Kind,
@@ -267,7 +267,7 @@ impl Call {
     }
 }
 
-/// Whether other keys of the same table might not have been refused.
+/// Whether the error concerns particular keys, so that other keys of the table may succeed.
 const fn is_about_keys(error: &ClientError) -> bool {
     let is_about_table = matches!(
         error,

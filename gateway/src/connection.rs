@@ -18,7 +18,7 @@ use crate::limits::{
 use crate::request::Parser;
 use crate::session::Session;
 
-/// When the gateway began to drain, once it has.
+/// When the gateway began its graceful shutdown; `None` until then.
 pub(crate) type Draining = watch::Receiver<Option<Instant>>;
 
 /// A stream, and the bytes from it that have not been answered.
@@ -35,7 +35,7 @@ struct Connection<'a, S> {
     draining: Draining,
 }
 
-/// Answers commands until the client leaves. Without the password it must leave at `login_by`.
+/// Answers commands until the client disconnects, or has not authenticated by `login_by`.
 pub(crate) async fn serve(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     mut session: Session<'_>,
@@ -66,7 +66,7 @@ pub(crate) async fn serve(
     }
 }
 
-/// Ends when a connection that is between two commands should be closed, because the gateway ends.
+/// Resolves when the gateway's shutdown should close a connection that is between commands.
 pub(crate) async fn drained(draining: &mut Draining) {
     let began = draining.wait_for(Option::is_some).await.map(|began| *began);
     if let Ok(Some(began)) = began {
@@ -113,7 +113,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
 
     /// Sends the replies, and waits for more commands if none is left. Returns false at the end.
     async fn exchange(&mut self, session: &mut Session<'_>, is_drained: bool) -> io::Result<bool> {
-        // Moving the rest costs no more than reading what is dropped.
+        // Compact the buffer only when half of it is consumed, which amortizes the copy.
         if self.first >= self.input.len() / 2 {
             self.input.drain(..std::mem::take(&mut self.first));
         }
@@ -132,7 +132,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
         if !replies.is_empty() && !is_behind {
             share.reset_waits();
         }
-        // A client that never pauses is never seen idle.
+        // In a shutdown, close a busy connection after `DRAIN_BUSY`: it may never become idle.
         let is_late = (*self.draining.borrow()).is_some_and(|at| at.elapsed() >= DRAIN_BUSY);
         session.has_ended |= is_late && is_drained && !replies.is_empty() && !is_behind;
         session.replies.bytes.clear();
@@ -143,7 +143,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
         Ok(!self.has_hung_up && self.receive(session).await?)
     }
 
-    /// Frees the unused room of buffers that are larger than `kept_max`, and tells the budget.
+    /// Shrinks buffers that are larger than `kept_max`, and updates the memory budget.
     fn settle(&mut self, session: &mut Session<'_>, kept_max: usize) {
         if self.input.capacity() > kept_max.max(2 * self.input.len() + READ_BYTES) {
             self.input.shrink_to(self.input.len() + READ_BYTES);
@@ -166,7 +166,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
         }
     }
 
-    /// Makes room for the next read. Returns false if the budget has none.
+    /// Grows `input` for the next read. Returns false if the memory budget is exhausted.
     fn try_grow(&mut self) -> bool {
         let wanted = self.wanted_capacity();
         let has_room = self

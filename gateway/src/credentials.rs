@@ -22,7 +22,7 @@ pub(crate) struct Credentials {
     tls: Option<Loaded<Arc<ServerConfig>>>,
 }
 
-/// A value that is made of files.
+/// A value that is parsed from files.
 #[derive(Debug)]
 struct Loaded<T> {
     /// The option and the path of each file.
@@ -61,7 +61,7 @@ impl<T> Loaded<T> {
         })
     }
 
-    /// Takes changed files. If they cannot be used, it keeps the value and warns once.
+    /// Reloads changed files. If they are invalid, it keeps the old value and warns once.
     fn reload(&self) {
         // A pipe, such as that of a shell's `<(...)`, can be read only once.
         let is_pipe = |file: &File| file.1.metadata().is_ok_and(|found| !found.is_file());
@@ -93,7 +93,7 @@ impl Credentials {
         })
     }
 
-    /// Reads the files again and again. Connections that exist are not affected.
+    /// Reloads the files periodically. Existing connections are not affected.
     pub(crate) async fn follow(self: Arc<Self>) -> Infallible {
         while self.password.is_some() || self.tls.is_some() {
             tokio::time::sleep(RELOAD_EVERY).await;
@@ -126,7 +126,7 @@ impl Credentials {
     }
 }
 
-/// A line end behind the password is no part of it.
+/// Hashes the password in a file, without a trailing line break.
 fn password(files: &[File], contents: &[Vec<u8>]) -> Result<Digest, String> {
     let text = str::from_utf8(&contents[0]).map_err(|why| unusable(&files[0], why))?;
     let text = text.trim_start_matches('\u{feff}');

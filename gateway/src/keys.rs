@@ -43,7 +43,7 @@ impl FromStr for Mapping {
 pub(crate) struct Keys {
     mappings: Vec<Mapping>,
     padded: Vec<String>,
-    /// The tables in which the gateway has tried to record that they are padded.
+    /// The tables on which the gateway has already tried to set the option `padded`.
     recorded: Mutex<HashSet<TableId>>,
 }
 

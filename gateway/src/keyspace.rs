@@ -2,8 +2,9 @@
 //!
 //! A cursor holds all that a scan needs, so any gateway can go on with it. From its lowest bit:
 //!
-//! * 16 bits: the *tag*, which is the end of a table's id. Tables are scanned in its order.
-//! * 12 bits: a hash of the shard's mark. If the rows have other slots, the shard begins again.
+//! * 16 bits: the *tag*, the low bits of a table's id. Tables are scanned in tag order.
+//! * 12 bits: a hash of the shard's *mark*. If rows change slots, it changes and the shard is
+//!   scanned again.
 //! * 36 bits: `slot * shards + shard`, where the shards are those of all tables with that tag.
 
 use std::rc::Rc;
@@ -126,7 +127,7 @@ impl<'a> Scan<'a> {
 
     /// Collects keys, and returns the next cursor.
     async fn advance(&mut self, tables: &Tables) -> Result<u64, Failure> {
-        // Within a table the last list will do. The next table is always taken from a fresh one.
+        // The cached table list suffices within a table. The next table comes from a fresh list.
         let Cursor {
             tag: own, position, ..
         } = self.cursor;
@@ -199,7 +200,7 @@ impl<'a> Scan<'a> {
         Ok(next.is_some() || index + 1 < shards)
     }
 
-    /// Returns the next slot of the shard and its mark, or `None` at its end.
+    /// Scans part of a shard. Returns the next slot and the shard's mark, or `None` at its end.
     async fn read(
         &mut self,
         (table, target): (&Listed, &Target),
@@ -207,7 +208,7 @@ impl<'a> Scan<'a> {
         slot: u64,
         tables: &Tables,
     ) -> Result<Option<(u64, u64)>, ClientError> {
-        // The rows of a cache are pieces of its values.
+        // Skip caches: their rows are fragments of values, not Redis keys.
         if target.is_cache {
             return Ok(None);
         }
@@ -235,7 +236,7 @@ impl<'a> Scan<'a> {
             .flat_map(|id| table.prefixes.iter().map(move |p| (id, p)))
         {
             let key = format!("{prefix}{id}");
-            // A longer prefix may give the key to another row.
+            // Skip a key that a longer prefix maps to another row.
             let split = tables.keys.split(key.as_bytes());
             if split.is_ok_and(|(_, rest)| rest.len() == id.len())
                 && glob::matches(self.pattern, key.as_bytes())

@@ -21,7 +21,7 @@
 //! * The commands of a connection on one key take effect in their order. Commands that arrive
 //!   together share their pulls and pushes as far as that allows.
 //! * A reply is nil only if the table has no such row. Any failure is an error, with the code
-//!   `TRYAGAIN` if it may pass.
+//!   `TRYAGAIN` if it is transient.
 //! * Memory is taken for bytes that have arrived, never for a length that is claimed, and within
 //!   [`limits`] and one budget for all connections (I-12).
 //!

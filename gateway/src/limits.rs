@@ -26,7 +26,7 @@ pub const ROW_BYTES_MAX: usize = 64 << 20;
 /// they have as many.
 pub const BATCH_BYTES: usize = 1 << 20;
 
-/// The least room for one read from a socket.
+/// The least free buffer space for one read from a socket.
 pub const READ_BYTES: usize = 16 << 10;
 
 /// A connection gives back a buffer that has grown beyond this size when it has emptied it.
@@ -41,13 +41,13 @@ pub(crate) const OWN_BYTES: usize = 64 << 10;
 /// The memory that a key of a batch takes beside its row: its positions, and its reply's framing.
 pub(crate) const KEY_BYTES: usize = 128;
 
-/// How long a connection may hold memory for a slow client before it is closed for one that waits.
+/// How long a slow client may hold memory that another connection awaits, before it is closed.
 pub(crate) const SLOW_CLIENT_GRACE: Duration = Duration::from_secs(3);
 
 /// A client that sends or reads at least this fast is not slow, however long it takes.
 pub(crate) const SLOW_CLIENT_BYTES_PER_S: u64 = 1 << 20;
 
-/// The calls of one batch that follow each other on a table. Each takes a round trip and memory.
+/// The most sequential calls of one batch to one table. Each takes a round trip and memory.
 pub(crate) const STAGES_MAX: usize = 64;
 
 /// The rows that a `SCAN` without `COUNT` looks at. Each call takes round trips to a node, so it is
@@ -60,7 +60,7 @@ pub(crate) const SCAN_COUNT_MAX: usize = 10_000;
 /// The most shards that one `SCAN` asks.
 pub(crate) const SCAN_STEPS_MAX: usize = 256;
 
-/// The bytes of a pattern. A match takes up to their product with the bytes of the key.
+/// The longest `SCAN` pattern. Matching takes up to pattern length times key length steps.
 pub(crate) const PATTERN_BYTES_MAX: usize = 256;
 
 /// The tables whose rows `DBSIZE` counts at the same time.
@@ -69,7 +69,7 @@ pub(crate) const DESCRIBED_AT_ONCE: usize = 16;
 /// How long `INFO` waits for the number of keys. Clients send it to learn that a server is ready.
 pub(crate) const INFO_KEYS_WITHIN: Duration = Duration::from_millis(250);
 
-/// How long `INFO` repeats the same number of keys.
+/// How long `INFO` caches the number of keys.
 pub(crate) const INFO_KEYS_KEPT: Duration = Duration::from_secs(1);
 
 /// How often the files of the password and the certificate are read.
@@ -115,5 +115,5 @@ pub const REOPEN_EVERY: Duration = Duration::from_millis(100);
 /// The pause after a connection could not be accepted, as for a lack of file descriptors.
 pub const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The bytes of a client's text that an error repeats.
+/// The most bytes of a client's input that an error message quotes.
 pub const QUOTED_BYTES_MAX: usize = 128;

@@ -38,7 +38,7 @@ impl Replies {
         self.bytes.extend_from_slice(b"\r\n");
     }
 
-    /// An error with its code, such as `ERR`. No text can end the line early.
+    /// Appends an error with its code, such as `ERR`. Line breaks in `text` cannot end it early.
     pub(crate) fn error(&mut self, code: &'static str, text: impl Display) {
         self.counters.add(Count::Errors, 1);
         let line = format!("-{code} {text}").replace(char::is_control, " ");

@@ -226,7 +226,7 @@ mod tests {
         }
     }
 
-    /// I-12.
+    /// I-12: an oversized length is refused before its bytes arrive.
     #[test]
     fn a_claim_is_refused_before_its_bytes_arrive() {
         for (input, error) in [

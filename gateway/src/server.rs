@@ -74,7 +74,7 @@ impl Gateway {
         let address = options.listen;
         let (listener, address) =
             listen(address).map_err(|cause| GatewayError::Listen { address, cause })?;
-        // Redis clients do not know the gateway's tenant.
+        // Name tables as `TENANT/TABLE` in errors: Redis clients do not know the gateway's tenant.
         settings.full_names = true;
         let shared = Arc::new(Shared {
             address,
@@ -251,7 +251,7 @@ async fn work(
     }
     if shared.drains.load(Ordering::Relaxed) {
         draining.send_replace(Some(Instant::now()));
-        // Each connection has a receiver.
+        // Each connection holds a receiver, so the channel closes when all have ended.
         if timeout(DRAIN_MAX, draining.closed()).await.is_err() {
             let connections = draining.receiver_count();
             tracing::warn!(

@@ -42,7 +42,7 @@ fn is(argument: Option<&[u8]>, word: &str) -> bool {
     argument.is_some_and(|argument| argument.eq_ignore_ascii_case(word.as_bytes()))
 }
 
-/// Whether an argument may be a client's name, which is kept outside the budget.
+/// Whether an argument is short enough for a client's name, which the memory budget ignores.
 fn is_name(argument: Option<&[u8]>) -> bool {
     argument.is_some_and(|name| name.len() <= STRANGER_BYTES_MAX)
 }
@@ -203,7 +203,7 @@ impl<'a> Session<'a> {
                 self.flush().await;
                 self.answer_about_tables(command, request).await
             }
-            // The replies that wait are in the version of the protocol that they were asked in.
+            // Flush first: pending replies must use the protocol version from before `HELLO`.
             Command::Hello => {
                 self.flush().await;
                 return self.hello(request);

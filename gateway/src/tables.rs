@@ -1,4 +1,5 @@
-//! The tables that one thread has open, and what keys and values each of them takes.
+//! The tables that one thread has open, and what keys and values each of them takes. In a *padded*
+//! table, a row holds a value's length, the value, and padding.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -35,7 +36,7 @@ pub(crate) struct Target {
     pub(crate) is_cache: bool,
     spec: Arc<TableSpec>,
     is_padded: bool,
-    /// Whether the table itself said that it is padded.
+    /// Whether the table's own options, as opposed to the gateway's, mark it as padded.
     is_recorded: bool,
     opened: Instant,
 }
@@ -245,7 +246,7 @@ impl Tables {
         }
     }
 
-    /// Opens the table of this name, which may be another one than before.
+    /// Opens the table of this name, which may have been dropped and recreated meanwhile.
     pub(crate) async fn open(&self, name: &str) -> Result<Rc<Target>, Failure> {
         if let Some((at, failure)) = &*self.outage.borrow()
             && at.elapsed() < REOPEN_EVERY
@@ -267,7 +268,7 @@ impl Tables {
         target.map(Rc::new)
     }
 
-    /// Whether the name of a table that has refused a key or value stands for another table by now.
+    /// Whether `target`, which refused a key or value, was replaced by another table of its name.
     pub(crate) async fn was_replaced(&self, target: &Target) -> bool {
         let current = match self.get(target.name.as_bytes()).await {
             Ok(known) if known.opened.elapsed() >= REOPEN_EVERY => self.open(&target.name).await,
@@ -313,7 +314,7 @@ impl Tables {
         Ok(target)
     }
 
-    /// The number of keys by the nodes' last reports, unless the catalogue is slow to tell it.
+    /// The number of keys by the nodes' last reports, unless the catalogue answers too slowly.
     pub(crate) async fn reported_keys(&self) -> Option<u64> {
         if let Some((at, keys)) = self.reported.get()
             && at.elapsed() < INFO_KEYS_KEPT

@@ -61,7 +61,7 @@ impl Thread {
     }
 }
 
-/// Wakes one thread; a ring before it sleeps is not lost.
+/// Wakes one thread. A call of `ring` before the thread waits is not lost.
 #[derive(Debug, Default)]
 pub struct Wakeup(Mutex<bool>, Condvar);
 
@@ -74,7 +74,7 @@ impl Wakeup {
         }
     }
 
-    /// Waits for a ring, for `most` at most.
+    /// Blocks until `ring` is called or the timeout `most` expires.
     pub fn wait(&self, most: Duration) {
         let rung = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let woken = self.1.wait_timeout_while(rung, most, |rung| !*rung);
@@ -121,7 +121,7 @@ impl NiceThreads {
 
 impl Drop for NiceThreads {
     fn drop(&mut self) {
-        // It is dropped within a runtime, where waiting for another one is not allowed.
+        // This runs inside another runtime, where tokio forbids a blocking shutdown.
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
         }

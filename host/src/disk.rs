@@ -73,10 +73,10 @@ pub fn read_at(file: &File, out: &mut [u8], offset: u64) -> io::Result<()> {
     file.read_exact_at(out, offset)
 }
 
-/// The room that this process may still take on the disk under `path`.
+/// The free space available to this process on the disk that holds `path`.
 ///
 /// # Errors
-/// The system does not tell.
+/// The file system cannot be queried.
 pub fn free_bytes(path: &Path) -> io::Result<u64> {
     if_simulated!(|host| Ok(host.free_bytes(path)));
     let disk = rustix::fs::statvfs(path)?;

@@ -11,8 +11,8 @@ use crate::clock;
 /// The work between two yields, which takes some tens of microseconds.
 pub const PIECE_BYTES: usize = 128 << 10;
 
-/// The time that work gives away for each of its bytes, at most. Clients allow a load 15 ns for a
-/// byte, in which it makes up to three passes.
+/// The longest time spent yielding per byte of work. A client's deadline for a load allows 15 ns
+/// per byte, and a load makes up to three passes over its bytes.
 const YIELDED_NS_PER_BYTE: i64 = 2;
 
 thread_local! {
@@ -24,12 +24,12 @@ thread_local! {
 struct Budget {
     /// The bytes since the last yield.
     bytes: usize,
-    /// The time that may still be given away. It is negative after a long yield.
+    /// The remaining time budget for yields. It is negative after a long yield.
     left_ns: i64,
 }
 
 impl Budget {
-    /// Counts work, and calls `yield_ns` if a yield is due. That returns how long it took.
+    /// Counts work. If a yield is due, calls `yield_ns`, which yields and returns the time taken.
     fn count(&mut self, bytes: usize, yield_ns: impl FnOnce() -> i64) {
         self.bytes += bytes;
         self.left_ns += bytes as i64 * YIELDED_NS_PER_BYTE;
@@ -43,7 +43,7 @@ impl Budget {
 /// Does `work`, whose calls of [`count`] yield the core.
 pub fn scope<T>(work: impl FnOnce() -> T) -> T {
     if_simulated!(|_host| work());
-    // A debt stays, since each frame of a load is a scope of its own.
+    // Carry a negative budget over, since each frame of a load is a separate scope.
     let left_ns = BUDGET.get().left_ns.min(0);
     BUDGET.set(Budget { bytes: 0, left_ns });
     let outer = IS_IN_SCOPE.replace(true);

@@ -23,7 +23,7 @@ pub(crate) fn expand(mut block: ItemImpl) -> TokenStream {
     quote!(#block impl crate::blocking::#name { #generated })
 }
 
-/// Removes the option from an async client's method, and returns its blocking form, if any.
+/// Strips `#[blocking(..)]` from an async client's method, and returns its blocking form, if any.
 fn blocking_method(method: &mut ImplItemFn) -> syn::Result<TokenStream> {
     let is_option = |attribute: &mut Attribute| attribute.path().is_ident("blocking");
     let option = method.attrs.extract_if(.., is_option).next();

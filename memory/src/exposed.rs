@@ -52,7 +52,7 @@ impl ExposedSlab {
         )
     }
 
-    /// See [`crate::Pool::can_be_pinned`]. Rows on disk cannot.
+    /// Whether the slab may be pinned: see [`crate::Pool::can_be_pinned`]. False for rows on disk.
     #[must_use]
     pub fn can_be_pinned(&self) -> bool {
         match self.slab().region() {
@@ -71,8 +71,8 @@ impl ExposedSlab {
     /// `bytes_max`, but at least one. It first collapses small pages into huge pages, which is
     /// impossible once they are pinned.
     ///
-    /// A card maps a whole window with the smallest page size in it. So slots that touch a partly
-    /// covered extent, which may have small pages, are a run of their own beside a long one.
+    /// A network card maps a registered range with the smallest page size in it. The partial 2 MiB
+    /// extents at the ends of a long run may have small pages, so their slots form separate runs.
     #[must_use]
     pub fn run(&self, first: u64, bytes_max: u64) -> Option<SlotRun> {
         let slab = self.slab();
@@ -92,11 +92,11 @@ impl ExposedSlab {
     }
 }
 
-/// Where the first run of `slots` ends: at the first slot that begins in a whole extent, or else
-/// after the last slot that ends in one.
+/// The end of the first run in `slots`. A long range is split into up to three runs: the slots
+/// before its whole 2 MiB extents, the slots within them, and the slots after them.
 fn end_of_run(slots: Range<u64>, stride: u64) -> u64 {
     let [from, to] = [slots.start, slots.end].map(|slot| HEADER_PAGE_BYTES + slot * stride);
-    // Slots that begin with the first one of an extent need no run before them.
+    // A range that starts at the first slot of an extent needs no separate leading run.
     let is_first = from % EXTENT_BYTES < stride || slots.start == 0;
     let whole = if is_first {
         from - from % EXTENT_BYTES

@@ -16,7 +16,7 @@ pub struct StringIds {
     ids: BTreeMap<u64, Box<str>>,
     used_bytes: u64,
     pool: Option<Arc<Pool>>,
-    /// As with slots, the memory of removed ids is kept for later ones.
+    /// The pool memory reserved for ids. Removing an id does not return it: later ids reuse it.
     taken: Option<Reservation>,
 }
 
@@ -59,7 +59,7 @@ impl StringIds {
         }
     }
 
-    /// Whether every id still has the hash that is its key.
+    /// Whether every id still hashes to its key.
     pub(crate) fn are_intact(&self) -> bool {
         self.ids.iter().all(|(key, id)| string_key(id) == *key)
     }

@@ -18,8 +18,8 @@ pub const PIECE_BYTES: u64 = 64 << 10;
 /// The smallest allocation unit, so that a table with few rows stays small.
 pub(crate) const PAGE_BYTES: u64 = 4096;
 
-/// Rounding adds at most one part in this many to a size. That keeps the memory of a tenant near
-/// what its quota counts, and a region of 16 MiB or more still has whole huge pages only.
+/// Rounding up an allocation adds at most 1/8 of its size. That keeps a tenant's memory near what
+/// its quota counts, and a region of 16 MiB or more still consists of whole huge pages.
 pub(crate) const ROUNDING_PART: u64 = 8;
 
 /// The step in which a growing slab populates its extents. One step delays a push by tens of
@@ -31,7 +31,7 @@ pub const POPULATE_BYTES: u64 = 256 << 10;
 /// of shards stays below the kernel's limit of 65530.
 pub const FIRST_SEGMENT_BYTES: u64 = 64 << 20;
 
-/// Segments of a slab: the first and then doublings up to 48-bit slots.
+/// The most segments of a slab. Each doubles the slab, so these cover all 48-bit slot numbers.
 pub const SEGMENTS_MAX: usize = 48;
 
 /// Slots are 48 bits in an index entry.
@@ -62,11 +62,11 @@ pub const BUCKETS_MAX: u64 = 1 << 30;
 /// growth ends long before the next index is full, and delays no push noticeably.
 pub const GROWTH_INSERTS_PER_BUCKET: u64 = 1;
 
-/// The number of inserts per piece that is populated for the next index. The index is ready after 2
-/// % more keys, and a push of a thousand rows waits for one MiB to be populated.
+/// A growing index populates `PIECE_BYTES` of its next table once per this many inserts. The table
+/// is ready after 2 % more keys, and a push of a thousand rows waits for one MiB to be populated.
 pub const GROWTH_INSERTS_PER_PIECE: u64 = 64;
 
-/// The number of inserts per extent that an old index frees: the same rate as for populating.
+/// An outgrown index frees one extent per this many inserts: the same byte rate as for populating.
 pub const GROWTH_INSERTS_PER_EXTENT: u64 = GROWTH_INSERTS_PER_PIECE * (EXTENT_BYTES / PIECE_BYTES);
 
 /// The bytes of a sealed file that are handed to the disk at a time.
@@ -103,18 +103,18 @@ pub const ATTACHED_POPULATE_BYTES: u64 = 1 << 30;
 /// affects whole zones rather than single pages.
 pub const PLACEMENT_SAMPLES: usize = 16;
 
-/// The slots whose usages are allocated together: one page.
+/// Usage words (a row's last push time and push count) are allocated this many at a time: one page.
 pub const USAGES_PER_CHUNK: usize = 512;
 
 /// The smallest pool on a device: an extent for its directory, and one for rows.
 pub const DEVICE_BYTES_MIN: u64 = 2 * EXTENT_BYTES;
 
-/// Regions on one device, a part of its format: four times the shards of the largest table, in a
-/// directory of 194 MiB.
+/// The most regions on one device, fixed by its format: four times the shards of the largest table.
+/// The directory then takes 194 MiB.
 pub const DEVICE_ENTRIES_MAX: u32 = 16_384;
 
-/// The most runs of one region, which is what fits a directory page. Runs double in length, so a
-/// region of a terabyte has about twenty unless its pool is fragmented.
+/// The most runs (ranges of consecutive extents) of one region: as many as fit a directory page.
+/// Runs double in length, so a terabyte has about twenty unless its pool is fragmented.
 pub const RUNS_MAX: usize = 292;
 
 const _: () = assert!(EXTENT_BYTES.is_multiple_of(PIECE_BYTES));
@@ -125,32 +125,33 @@ const _: () = assert!(INDEX_LOAD_PERCENT < INDEX_LOAD_GROWING_PERCENT);
 const _: () = assert!(PREFETCH_ROWS.is_power_of_two());
 const _: () = assert!(mneme_proto::limits::DENSE_ROWS_MAX <= SLOTS_MAX);
 
-/// From this size on, whole extents are registered for RDMA apart from the small pages at their
-/// ends. A card's cache holds the translations of a smaller window anyway.
+/// From this size on, whole extents are registered for RDMA separately from the small pages at
+/// their ends. For a smaller range, the card caches all address translations anyway.
 pub(crate) const RUN_APART_BYTES: u64 = 8 * EXTENT_BYTES;
 
-/// The bytes of a sealed file that a check reads at once, between two pauses of its caller.
+/// The size of one read when a sealed file is verified. The caller can pause between reads.
 pub const CHECKED_BYTES_AT_ONCE: u64 = 1 << 20;
 
 /// The unit in which rows on disk are read and checked, a part of the checksum file's format. The
 /// page cache reads no less, and a smaller read from it is no faster.
 pub(crate) const BLOCK_BYTES: u64 = 4096;
 
-/// The most adjacent blocks that one system call reads. The kernel's default read-ahead is as
-/// large, and it may cut a longer announcement short.
+/// The most adjacent blocks that one system call reads. It equals the kernel's default read-ahead,
+/// to which the kernel may truncate a longer `POSIX_FADV_WILLNEED`.
 pub(crate) const BLOCKS_AT_ONCE: u64 = 32;
 
-/// The most reads that a pull announces before it waits for them. With more, a small page cache
-/// could drop the first blocks before they are used.
+/// The most reads that a pull prefetches (`POSIX_FADV_WILLNEED`) before it waits for them. With
+/// more, a small page cache could drop the first blocks before they are used.
 pub(crate) const READS_IN_FLIGHT: usize = 4096;
 
-/// The most blocks that one frame of a load sums, when it closes a gap: 32 MiB.
+/// The most blocks (32 MiB) that a load to disk checksums per frame. A backlog arises when rows
+/// arrive out of order, because blocks are checksummed in order.
 pub(crate) const CATCH_UP_BLOCKS: u64 = 8192;
 
 /// The checksums of blocks that a node keeps in memory: 4 MiB of them, for 4 GiB of rows.
 pub(crate) const CACHED_CHECKSUMS: usize = 1 << 20;
 
-/// The bad blocks of one shard that wait to be mended. Further ones are noted at their next read.
+/// The most damaged blocks of a shard queued for repair. Others are queued at their next read.
 pub(crate) const BAD_BLOCKS_MAX: usize = 256;
 
 /// The mean number of keys that a lookup in the index of a shard on disk searches.

@@ -59,7 +59,7 @@ struct Segment {
 }
 
 impl Slab {
-    /// A slab without memory. A `fixed` number of slots is one segment, else it grows.
+    /// Creates a slab without memory: one segment of `fixed` slots, or a growing slab for `None`.
     pub(crate) fn new(stride: u64, fixed: Option<u64>) -> Self {
         debug_assert!(stride > 0 && stride.is_multiple_of(8));
         let first_shift = match fixed {
@@ -114,7 +114,7 @@ impl Slab {
         lock(&self.grown).slots
     }
 
-    /// Bytes taken.
+    /// The bytes that the slab has taken from its pool.
     pub(crate) fn bytes(&self) -> u64 {
         lock(&self.grown)
             .taken
@@ -122,7 +122,7 @@ impl Slab {
             .map_or(0, Reservation::bytes)
     }
 
-    /// Bytes that must be taken before it can have `slots` slots.
+    /// The further bytes to take from the pool before the slab can have `slots` slots.
     pub(crate) fn bytes_needed(&self, slots: u64, pool: &Pool) -> Result<u64, PoolError> {
         let grown = lock(&self.grown);
         if slots <= grown.slots {
@@ -226,7 +226,7 @@ impl Slab {
         }
     }
 
-    /// Maps a segment, whole pages around it, and publishes its base.
+    /// Maps a segment, extended to page boundaries, and publishes its base address to readers.
     fn map_segment(&self, region: &Arc<Region>, index: usize) -> Result<Segment, PoolError> {
         let page = region.pool().page_bytes();
         let first = self.segment_end(index);
@@ -308,7 +308,7 @@ fn populate(segments: &mut [Segment], bytes: u64, at_once: bool) -> Result<(), P
             for (at, from) in done {
                 let segment = &mut segments[at];
                 let offset = segment.span.offset();
-                // The region's own drop tries again.
+                // Ignore a failure: dropping the region frees the range again.
                 let _ = segment
                     .span
                     .give_back(from - offset, segment.populated_to - offset);

@@ -44,8 +44,8 @@ pub struct DeviceSpec {
     pub erase: Option<Erase>,
 }
 
-/// The contents that formatting may overwrite. The new pool matches neither variant, so the option
-/// can safely stay in a unit file.
+/// The contents that formatting may overwrite. The newly formatted pool matches neither variant, so
+/// a restart with the same `erase=` option, as from a systemd unit, erases nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Erase {
     /// Data that is not a pool.

@@ -26,7 +26,7 @@
 //! leader answers requests, and the other members redirect to it.
 
 #![forbid(unsafe_code)]
-// The simulation runs this crate, which therefore takes what varies from `mneme_host`.
+// The simulation runs this crate, so time, randomness and syncs must come from `mneme_host`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod elections;

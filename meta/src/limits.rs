@@ -1,4 +1,5 @@
-//! Bounds of the catalogue, each with its reason.
+//! Bounds of the catalogue, each with its reason. A *member* is one process of the catalogue's Raft
+//! group. A *joiner* is the new copy of a shard that a move is filling.
 
 use std::time::Duration;
 
@@ -98,10 +99,10 @@ pub const WRITE_WAIT: Duration = Duration::from_secs(3);
 /// The most voters: five tolerate any two failures, and more only slow commands down.
 pub const VOTES_MAX: usize = 5;
 
-/// How long a member that joins may take for the snapshot and the log behind it.
+/// How long a joining member may take to receive the snapshot and the later log entries.
 pub const CATCH_UP_WAIT: Duration = Duration::from_secs(60);
 
-/// How long a member that has joined waits for the votes that are due, before it is ready anyway.
+/// How long a new member waits for standbys to become voters before it reports ready anyway.
 pub(crate) const VOTES_WAIT: Duration = Duration::from_secs(5);
 
 /// The metrics count a voter as answering for this long after its last reply to the leader, which
@@ -137,7 +138,7 @@ pub const OFFER_KEPT: Duration = Duration::from_secs(10);
 /// How often the leader checks for an unfinished membership change.
 pub const TEND_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How long a member that is taken out waits before it ends, so that its last answer arrives.
+/// How long a removed member waits before it exits, so that its last answer arrives.
 pub const LEAVE_PAUSE: Duration = Duration::from_millis(200);
 
 /// Changes kept for watchers. A watcher that is further behind reloads, which costs it one list
@@ -178,7 +179,7 @@ pub const REPOSITORIES_MAX: usize = 32;
 /// size.
 pub const REVOCATIONS_MAX: usize = 4096;
 
-/// The rebuilds that a backup may count. Half of all terms stay for the rebuilds that follow it.
+/// The most rebuilds that a backup may claim. Half of all term numbers remain for later rebuilds.
 pub(crate) const BACKUP_TERM_MAX: u64 = u64::MAX >> TERM_NUMBERS_BITS >> 1;
 
 /// How long a revocation is kept: no certificate that `mneme cert issue` makes lives longer.
@@ -200,7 +201,7 @@ pub const PLACED_NODE_BYTES: u64 = 16 << 30;
 /// versions fit and may grow.
 pub const PLACED_HEADROOM: u64 = 4;
 
-/// A small table gets a shard for so many bytes. Each shard rounds its memory up to 2 MiB.
+/// A small table gets one shard per this many bytes. Each shard rounds its memory up to 2 MiB.
 pub const PLACED_SHARD_BYTES: u64 = 16 << 20;
 
 /// The minimum number of shards per node of a table on several nodes. Fewer could not be divided in
@@ -231,10 +232,10 @@ pub const TEXT_BYTES_MAX: usize = 256;
 /// The length to which a node's message about a failure is truncated.
 pub const FAILURE_BYTES_MAX: usize = 512;
 
-/// Region generations that a registration brings along: enough for a node's first tables.
+/// Region generations given to a node when it registers: enough for its first tables.
 pub const GENERATIONS_AT_REGISTRATION: u32 = 1024;
 
-/// Region generations taken at once, at most: 2^64 of them last for ever at this size.
+/// The most region generations in one request. At this size, 64-bit numbers never run out.
 pub const GENERATIONS_BLOCK_MAX: u32 = 65_536;
 
 const _: () = assert!(GENERATIONS_AT_REGISTRATION <= GENERATIONS_BLOCK_MAX);
@@ -273,7 +274,7 @@ pub const CONTROL_INTERVAL_MIN: Duration = Duration::from_millis(5);
 /// How often the controller looks for a copy to promote while a shard has no primary.
 pub const PROMOTION_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Lists call the rows of a node uncounted once it has been silent for longer: four heartbeats.
+/// Table lists mark a node's rows as uncounted after it has been silent this long: four heartbeats.
 pub(crate) const COUNT_CURRENT_FOR: Duration = Duration::from_secs(2);
 
 /// A copy is promoted only if its node was heard from this recently: two heartbeats.
@@ -289,7 +290,7 @@ pub const MOVES_INTERVAL: Duration = Duration::from_millis(500);
 /// for a sick node may be over by then, or a node in another failure domain may have room.
 pub(crate) const MOVES_IDLE: Duration = Duration::from_secs(10);
 
-/// The shortest pause between two plans, in which finished moves gather.
+/// The shortest pause between two plans, so that one plan follows several finished moves.
 pub const MOVES_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
 /// Moves that one command begins.
@@ -299,7 +300,7 @@ pub const MOVES_STARTED_MAX: usize = 4096;
 /// the other writes its checkpoint; more run only while they are small.
 pub const MOVES_PER_NODE: std::ops::RangeInclusive<usize> = 2..=32;
 
-/// Moves are small while those of one node have fewer bytes than this together.
+/// A node's moves count as small for `MOVES_PER_NODE` while their total size is below this.
 pub const MOVES_SMALL_BYTES: u64 = 128 << 20;
 
 /// The memory that a joiner takes beyond its rows while it is filled.
@@ -321,11 +322,11 @@ pub const REPORTED_WITHIN: Duration = Duration::from_secs(5);
 /// The size that an empty shard is planned with, so that empty shards are spread too.
 pub const PLANNED_SHARD_BYTES_MIN: u64 = 64 << 10;
 
-/// A node that has shards of a table gets another before a node that is emptier by less than this
-/// part of its memory. A pull costs a frame for each node of its table.
+/// A node that already has shards of a table is preferred for the next one, unless another node is
+/// emptier by this fraction of its memory. A pull costs a frame for each node of its table.
 pub const SAME_TABLE_PREFERENCE: f64 = 0.05;
 
-/// A rebalancing leaves two nodes alone that are both within this part of the mean.
+/// Rebalancing skips a pair of nodes whose loads are both within this fraction of the mean.
 pub const BALANCE_TOLERANCE: f64 = 0.03;
 
 /// The most moves that one plan of a rebalancing has. Later plans go on from there.
@@ -344,8 +345,8 @@ pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 const _: () = assert!(ELECTION_MAX_MS < NODE_LEASE.as_millis() as u64);
 
-/// Nodes may add rows without asking, up to one part in so many of a tenant's byte quota. Two such
-/// allowances can be in use that the leader has not heard of, so the overshoot stays below 3 %.
+/// Nodes may add rows without asking the leader, up to a tenant's byte quota divided by this. At
+/// most two such allowances are in use and unreported, so the overshoot stays below 3 %.
 pub const QUOTA_SPARE_PART: u64 = 100;
 
 /// How long the sum of a tenant's bytes is reused for heartbeats: half their interval.
@@ -354,7 +355,7 @@ pub const TENANT_USAGE_KEPT: Duration = Duration::from_millis(250);
 /// How long a change of a tenant waits for nodes that are slow to confirm it: four heartbeats.
 pub const TENANT_CHANGE_WAIT: Duration = Duration::from_secs(2);
 
-/// How often a change of a tenant looks whether the nodes have confirmed it.
+/// How often the leader checks whether the nodes have confirmed a change of a tenant.
 pub const TENANT_CHANGE_LOOK: Duration = Duration::from_millis(20);
 
 /// The part of a tenant's rate that is spread over all nodes, whatever their use.
@@ -364,7 +365,7 @@ pub const RATE_FLOOR_PART: f64 = 0.01;
 /// node that was idle catches up within a few heartbeats.
 pub const RATE_THROTTLED_PART: f64 = 0.25;
 
-/// A node that waits for a rebuild sends its records every second. After this time it has stopped.
+/// A node that awaits a rebuild resends its records every second. Silence this long means it ended.
 pub(crate) const REMEMBERED_WITHIN: Duration = Duration::from_secs(4);
 
 /// How long a node must report a fault of its disk before it is sick. Nodes that share the fault

@@ -82,7 +82,7 @@ fn set_optional(gauge: &OptionalGauge, value: Option<u64>) {
     }
 }
 
-/// The metrics that are set apart from [`Gauges`].
+/// The metrics that have their own setters, instead of being sampled through [`Gauges`].
 #[derive(Debug, Default)]
 struct Watched {
     voters: Gauge,
@@ -209,17 +209,17 @@ impl Metrics {
         self.requests.get_or_create(&labels).inc();
     }
 
-    /// Waits for other scrapes. Each clears series and sets them again, and a series that is
-    /// missing from one scrape would end its alert.
+    /// Serialises scrapes. Each scrape clears series and sets them again, so a concurrent one could
+    /// miss a series, which would end that series' alert.
     pub(crate) fn begin_scrape(&self) -> MutexGuard<'_, ()> {
         self.scrape.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets the problems that the next text shows.
+    /// Sets the node problems that the next scrape reports.
     pub(crate) fn set_problems<'a>(&self, problems: impl Iterator<Item = &'a NodeProblem>) {
         self.node_problems.clear();
         for NodeProblem { node, cause, .. } in problems {
-            // Nodes choose the causes, and labels are not escaped.
+            // Sanitise the cause: it comes from a node, and labels are not escaped.
             let cause = cause.replace(|c: char| !c.is_ascii_lowercase(), "_");
             let labels = [("node", node.clone()), ("cause", cause)];
             self.node_problems.get_or_create(&labels).set(1);
@@ -232,7 +232,7 @@ impl Metrics {
         set_optional(&self.watched.voters_answering, answering.map(|n| n as u64));
     }
 
-    /// Sets the ages that the next text shows.
+    /// Sets the ages of the last backup and of each table's last snapshot for the next scrape.
     pub(crate) fn set_snapshots(&self, backup_age_s: Option<u64>, tables: &[TableSnapshot]) {
         let own = &self.watched;
         set_optional(&own.backup_age, backup_age_s);

@@ -72,8 +72,8 @@ pub fn place(
     sets
 }
 
-/// Fills the replica sets of a table up to `copies` members, as far as there are `targets`. The
-/// table stays on the nodes that it has, and gains others until it has `nodes`.
+/// Fills a table's replica sets up to `copies` copies, as far as there are `targets`. The table
+/// stays on its current nodes, and gains others until it spans `nodes` nodes.
 pub fn refill(sets: &mut [Vec<NodeId>], copies: u32, nodes: usize, targets: &[Target<'_>]) {
     let copies = copies as usize;
     let members: BTreeSet<NodeId> = sets.iter().flatten().copied().collect();
@@ -86,9 +86,9 @@ pub fn refill(sets: &mut [Vec<NodeId>], copies: u32, nodes: usize, targets: &[Ta
     add_copies(sets, copies, &own);
 }
 
-/// Adds nodes to each set until it has `copies`: from the domain in which the set has the fewest,
-/// the node with the fewest copies for its free memory. A node counts again for each set that it
-/// already shares with the set's primary.
+/// Adds nodes to each replica set until it has `copies`. It picks the failure domain with the
+/// fewest of the set's copies, and there the node with the fewest copies per free byte. Each set
+/// that a node already shares with this set's primary counts as one more copy on that node.
 fn add_copies(sets: &mut [Vec<NodeId>], copies: usize, targets: &[Target<'_>]) {
     let places: BTreeMap<_, _> = targets.iter().map(|t| t.node).zip(0_usize..).collect();
     let mut held = vec![0_u32; targets.len()];

@@ -44,7 +44,7 @@ impl Background {
         }
     }
 
-    /// Creates a tracker on the same runtime, whose tasks this one does not count.
+    /// Creates a separate tracker on the same runtime. `self` does not count its tasks.
     #[must_use]
     pub fn beside(&self) -> Self {
         let _within = self.runtime.enter();

@@ -76,7 +76,7 @@ impl BusyPoll {
         }
     }
 
-    /// Whether the thread should look again instead of sleeping.
+    /// Whether the thread should poll again instead of sleeping.
     pub(crate) fn is_polling(&self) -> bool {
         self.waits.is_short() && self.waits.is_polling(self.now_ns())
     }

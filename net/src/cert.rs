@@ -47,8 +47,8 @@ pub const KEY_FILE: &str = "key.pem";
 /// The domain under which principals are named.
 const DOMAIN: &str = "mneme";
 
-/// The end of the DNS name that names a client's tenant. `tenant` is no role, so it names no
-/// principal, and releases without tenants pass over it.
+/// The suffix of the DNS name that names a client's tenant. `tenant` is not a role, so this name
+/// identifies no principal, and releases without tenants ignore it.
 const TENANT_SUFFIX: &str = ".tenant.mneme";
 
 /// The role of a principal, which decides what it may do on a link.
@@ -404,7 +404,7 @@ fn write_file(path: &Path, text: &str, mode: u32) -> Result<(), CertError> {
     })
 }
 
-/// The words on a certificate whose validity begins after `now`.
+/// The error text for a certificate whose validity begins after `now`.
 pub(crate) fn not_yet_valid(not_before: UnixTime, now: UnixTime) -> String {
     let date = |time: UnixTime| utc(SystemTime::UNIX_EPOCH + Duration::from_secs(time.as_secs()));
     format!(

@@ -60,7 +60,7 @@ struct Inner {
     /// The queue of accepted links for each thread.
     accepted: Vec<tokio::sync::Mutex<mpsc::Receiver<Link>>>,
     background: Background,
-    /// The buffers of the TCP links beside this endpoint's links.
+    /// The buffer pool for the TCP connections that accompany this endpoint's QUIC links.
     buffers: Arc<Buffers>,
     tasks: Mutex<Vec<AbortHandle>>,
 }
@@ -221,7 +221,7 @@ impl Endpoint {
         Arc::clone(&self.0.buffers)
     }
 
-    /// Counts a handshake at the TCP port beside this endpoint.
+    /// Counts a handshake at this server's TCP port in the endpoint's statistics.
     pub(crate) fn count_handshake(&self, is_done: bool) {
         if let Some(serving) = &self.0.serving {
             let HandshakeCounts { done, failed, .. } = &serving.counts;

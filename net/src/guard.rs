@@ -28,7 +28,7 @@ pub struct Guard {
 #[derive(Debug, Default)]
 struct Watched {
     links: Vec<(WeakLink, Dates)>,
-    /// The earliest time at which any link is due. It saves scanning thousands of links before.
+    /// The earliest expiry or renewal of any link. Until then, the links need not be scanned.
     next: Option<SystemTime>,
 }
 

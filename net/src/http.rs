@@ -122,14 +122,14 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 /// A connection that is ready for HTTP once its TLS handshake, if it has one, has ended.
 pub type Handshake = BoxFuture<'static, io::Result<Box<dyn Stream>>>;
 
-/// Whether a request of a connection is being worked on, and since when that is so or not so. A
-/// client that is slow to send a request, or to read an answer, is idle.
+/// Whether a connection's request is being handled, and when that last changed. A client that is
+/// slow to send a request, or to read an answer, counts as idle.
 type Activity = Arc<Mutex<(bool, Instant)>>;
 
 /// Accepts and serves connections until the future is dropped, which closes them. A client has
 /// `header_timeout` for its handshake, and for the headers of each request.
 ///
-/// At the limit of connections, the one that has been idle longest makes room for a new one.
+/// At the limit of connections, the one that has been idle longest is closed to admit a new one.
 pub async fn serve(
     listener: TcpListener,
     router: Router,
@@ -163,7 +163,7 @@ pub async fn serve(
                     }
                 }));
                 open.push((task, activity));
-                // Its request is read before a backlog of later connections can displace it.
+                // Yield, so that this connection's request is read before later ones can evict it.
                 tokio::task::yield_now().await;
             }
             Err(error) => {

@@ -32,7 +32,7 @@
 //! * Every refusal is a typed error with a one-line message.
 
 #![deny(unsafe_code)]
-// The simulation runs this crate, which therefore takes what varies from `mneme_host`.
+// This crate runs in the simulation, so it gets time and randomness from `mneme_host`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod addr;
@@ -63,7 +63,7 @@ pub mod options;
 pub mod peer;
 mod pieces;
 pub mod private;
-// Cards are not simulated.
+// RDMA does not run in the simulation.
 #[allow(clippy::disallowed_methods, clippy::disallowed_types)]
 pub mod rdma;
 pub mod request;

@@ -228,26 +228,26 @@ pub const TCP_HANDSHAKES_WAITING_MAX: usize = 512;
 /// Bytes of a TLS handshake that are read at a time: a whole flight with its certificate.
 pub const TCP_HANDSHAKE_READ_BYTES: usize = 4096;
 
-/// The bytes of a large request that a server reads from a socket in one turn, which takes some
-/// tens of microseconds.
+/// The bytes of a large request that a server reads from a socket before other requests may run.
+/// Reading them takes some tens of microseconds.
 pub(crate) const RECEIVED_PIECE_BYTES: usize = 64 << 10;
 
 /// A polling thread whose yield takes this long shares its core with one that uses whole time
 /// slices.
 pub(crate) const YIELD_SLOW: Duration = Duration::from_micros(500);
 
-/// Polling then pauses for so many times as long, so that trying it again costs 3 % of the time.
+/// After a slow yield, polling pauses for this multiple of it, so retries cost 3 % of the time.
 pub(crate) const POLLING_PAUSE_FACTOR: u64 = 32;
 
-/// The longest such pause. A process that was stopped sees a yield of any length.
+/// The longest pause in polling. A yield can take arbitrarily long if the process is stopped.
 pub(crate) const POLLING_PAUSE_MAX: Duration = Duration::from_millis(250);
 
 /// TLS records that are encrypted and then sent with one system call. They stay in the processor's
 /// cache, and fit the 64 KiB that the kernel hands to a network card at once.
 pub const TCP_RECORDS_PER_SEND: usize = 3;
 
-/// The same for a frame that needs more than two such sends, where the number of system calls
-/// matters more than how soon the receiver can begin. They fit 128 KiB.
+/// Replaces `TCP_RECORDS_PER_SEND` for a frame that would need more than two sends, where fewer
+/// system calls matter more than how soon the receiver can begin. The records fit 128 KiB.
 pub(crate) const TCP_RECORDS_PER_LARGE_SEND: usize = 7;
 
 /// Bytes that are copied into a TLS record at a time. glibc uses `rep movsb` for longer copies,
@@ -304,15 +304,15 @@ pub const CATALOGUE_RETRY_GAP: Duration = Duration::from_millis(10);
 /// unreachable. A handshake takes only a few round trips.
 pub const CONNECT_SILENCE: Duration = Duration::from_millis(500);
 
-/// For so long the failure of a dial also answers later callers, so that a peer that refuses at
-/// once is not dialled by each of them.
+/// How long a failed dial's error is cached for later callers, so that they do not each dial a peer
+/// that refuses at once.
 pub(crate) const FAILED_DIAL_KEPT: Duration = Duration::from_millis(50);
 
 /// The first and the longest suspension of a path that fails. The first is long compared with a
 /// call, and short compared with a node's restart.
 pub const SUSPENSIONS: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(30)];
 
-/// The longest pause before a peer is dialled again that has refused for the moment.
+/// The longest pause before redialling a peer that refused a connection as busy.
 pub(crate) const BUSY_PEER_PAUSE: Duration = Duration::from_millis(250);
 
 /// Timeout for one round of dials to the catalogue's members. Then all are dialled again.
@@ -338,8 +338,8 @@ pub const CATALOGUE_LEADER_START: Duration = Duration::from_millis(600);
 /// How long a member may go without a leader before another is asked: an election, with margin.
 pub const CATALOGUE_ELECTION: Duration = Duration::from_millis(1500);
 
-/// Concurrent connections to an HTTP port: several scrapers, probes and browsers, with margin. The
-/// one that has been idle longest makes room for a further one.
+/// Concurrent connections to an HTTP port: several scrapers, probes and browsers, with margin. At
+/// the limit, the connection that has been idle longest is closed.
 pub const HTTP_CONNECTIONS_MAX: usize = 256;
 
 /// Timeout for the headers of an HTTP request. Idle connections are closed after the same time.
@@ -348,11 +348,11 @@ pub const HTTP_HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause after `accept` has failed on the HTTP listener.
 pub const HTTP_ACCEPT_PAUSE: Duration = Duration::from_millis(200);
 
-/// READs in the send queue of one pair: large calls fill half of it at most.
+/// The depth of a queue pair's send queue, in READs. Large calls fill at most half of it.
 pub const RDMA_DEPTH: u32 = 256;
 
-/// Work requests under one doorbell and one completion. The device works on one chain while the
-/// next is built.
+/// The most work requests in a chain, which is posted with one doorbell and has one completion. The
+/// device works on one chain while the next is built.
 pub const RDMA_CHAIN_MAX: usize = 32;
 
 /// READs that all large calls of a reader together may have posted. This covers the round trip of a
@@ -373,7 +373,7 @@ pub(crate) const RDMA_SMALL_BLOCKS: (usize, usize) = (64, 12 << 10);
 /// receive queue they stay below half of the 8 MiB that Linux lets a process lock by default.
 pub(crate) const RDMA_LARGE_BLOCKS: (usize, usize) = (8, 68 << 10);
 
-/// Large blocks that the pairs to one node may hold. A silent node holds its blocks for seconds.
+/// Large staging blocks that READs from one node may hold. A silent node holds them for seconds.
 pub const RDMA_PAIR_LARGE_BLOCKS: usize = RDMA_LARGE_BLOCKS.0 / 2;
 
 /// How long a cancelled call waits for READs into its own buffer before it destroys the queue pair.
@@ -390,15 +390,15 @@ pub(crate) const RDMA_IDLE_POLL: Duration = Duration::from_micros(50);
 /// Bytes of one segment of a frame: the 48 rows of an Engram step fit one.
 pub const RDMA_SLOT_BYTES: usize = 16 << 10;
 
-/// Segments that one end may have under way: 128 KiB are 10 µs at 100 Gbit/s.
+/// Frame segments that one end may have in flight: 128 KiB are 10 µs at 100 Gbit/s.
 pub const RDMA_CREDITS: usize = 8;
 
 /// Slots that a shared receive queue has at first, and gains whenever its pairs have more credits
 /// than it has slots.
 pub const RDMA_RECEIVE_SLOTS: usize = 128;
 
-/// The most such steps: 16 MiB for 128 pairs. When more peers send at once, their devices try
-/// again.
+/// The largest shared receive queue, in multiples of `RDMA_RECEIVE_SLOTS`: 16 MiB, for 128 queue
+/// pairs. When more peers send at once, their devices retry.
 pub const RDMA_RECEIVE_STEPS: usize = 8;
 
 /// The sizes of inline data that a queue pair is asked for, until its device accepts one. A pull of
@@ -416,17 +416,17 @@ pub(crate) const RDMA_LISTED_EVERY: Duration = Duration::from_secs(2);
 #[cfg(feature = "rdma")]
 pub(crate) const RDMA_REMOVAL_WAIT: Duration = Duration::from_secs(30);
 
-/// How often that is checked.
+/// How often a process checks whether the kernel has finished removing a device.
 #[cfg(feature = "rdma")]
 pub(crate) const RDMA_REMOVAL_POLL: Duration = Duration::from_millis(10);
 
 /// The ports that a client uses for one node. Each costs queue pairs, renewals and locked memory.
 pub const RDMA_RAILS_MAX: usize = 4;
 
-/// The least limit of locked memory under which a client uses more than one.
+/// The smallest memlock limit at which a client uses more than one RDMA port.
 pub(crate) const RDMA_RAILS_MEMLOCK_BYTES: u64 = 256 << 20;
 
-/// Pairs for frames on one thread and port.
+/// The most queue pairs for frames on one thread and port.
 pub const RDMA_PORT_PAIRS: usize = 1000;
 
 /// Unanswered requests on one queue pair: as many as a push session's window.

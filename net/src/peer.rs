@@ -23,7 +23,8 @@ use crate::tls::Expected;
 /// Why there is no link to a peer. Nothing was sent to it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NoLink {
-    /// The time was too short to tell. The field says what was waited for.
+    /// The deadline was too short to tell if the peer is reachable. The field says what was
+    /// awaited.
     #[error("the deadline passed while waiting for {0}")]
     Deadline(&'static str),
     /// The peer is silent or busy, or its address leads nowhere.
@@ -42,7 +43,7 @@ pub enum NoLink {
 
 /// A link that is dialled on first use and again after it is lost. Clones share it.
 ///
-/// One task dials for all callers, and goes on when they give up. Callers whose deadlines are
+/// One task dials for all callers, and continues after they time out. Callers whose deadlines are
 /// shorter than a handshake thus get a link too.
 #[derive(Debug, Clone)]
 pub struct PeerLink(Arc<Inner>);
@@ -88,7 +89,7 @@ impl TcpPath {
         self.mode
     }
 
-    /// The breaker, which a connection that cannot be opened trips too.
+    /// The path's circuit breaker. A failure to open a connection also trips it.
     #[must_use]
     pub const fn breaker(&self) -> &Breaker {
         &self.breaker
@@ -197,7 +198,7 @@ impl PeerLink {
         drop(self.0.dialling.begin(background, dial));
     }
 
-    /// Makes the next call dial anew, unless `last` was replaced already. Calls in flight keep it.
+    /// Makes the next call redial, unless `last` was already replaced. Calls in flight continue.
     pub fn forget(&self, last: &Option<Arc<Link>>) {
         self.0.quic.compare_and_swap(last, None);
         self.close_tcp();
@@ -260,8 +261,8 @@ impl PeerLink {
         self.0.pool.store(None);
     }
 
-    /// A blocking client must not hand its runtime to another thread for the seconds in which a
-    /// firewall keeps a TCP connection waiting, so such tasks are not tracked with the endpoint's.
+    /// A separate tracker for tasks that open TCP connections. A firewall can stall them for
+    /// seconds, and a blocking client must not hand its runtime to another thread for that long.
     fn untracked(&self) -> Background {
         self.0.endpoint.background().beside()
     }
@@ -324,7 +325,7 @@ impl Inner {
         let was_away = last.is_some();
         let failure = dialled.clone().err().map(|why| (clock::now(), why));
         self.failure.store(failure.map(Arc::new));
-        // The catalogue reports nodes that are away, but nothing else reports its members.
+        // Log outages of catalogue members only: the catalogue itself reports those of nodes.
         let address = &self.address;
         let is_member = self.expected.role == Role::Catalogue;
         match &dialled {

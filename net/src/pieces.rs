@@ -1,4 +1,4 @@
-//! Large frames in pieces, between which a server lets other requests have its thread.
+//! Sends and reads large frames in pieces, so that a server's thread can interleave other requests.
 
 use bytes::Bytes;
 
@@ -25,7 +25,7 @@ pub(crate) fn split(parts: Vec<Bytes>, piece_bytes: usize) -> Vec<Vec<Bytes>> {
 
 /// Decides when the pieces of an incoming frame are read. The first 64 KiB are read at once.
 pub trait ReceivePace {
-    /// Waits until another `bytes` may be read. Returns false if the whole rest may be.
+    /// Waits until another `bytes` may be read. Returns false if the rest needs no pacing.
     fn next_piece(&self, bytes: usize) -> impl Future<Output = bool>;
 }
 

@@ -1,6 +1,6 @@
 //! What callers do about a peer or a path that fails: back-off, circuit breaker and hedged request.
 //!
-//! The first two read no clock and draw no random number.
+//! Back-off and breaker read no clock and draw no random number.
 
 use std::pin::pin;
 use std::sync::Mutex;
@@ -12,7 +12,7 @@ use tokio::time::timeout_at;
 
 use crate::limits::SUSPENSIONS;
 
-/// The `first` pause after it has doubled so many times, and at most the `longest`.
+/// The pause `first`, doubled `doublings` times and capped at `longest`.
 #[must_use]
 pub fn exponential([first, longest]: [Duration; 2], doublings: u32) -> Duration {
     first.saturating_mul(1 << doublings.min(31)).min(longest)
@@ -38,7 +38,7 @@ pub struct Breaker {
 #[derive(Debug, Default)]
 struct Failures {
     count: u32,
-    /// The end of the suspension for the last one.
+    /// When the suspension for the latest failure ends.
     suspended_until_ns: u64,
 }
 
@@ -65,7 +65,7 @@ impl Breaker {
         self.until_ns.load(Ordering::Relaxed) != 0
     }
 
-    /// Whether calls must keep off the path.
+    /// Whether the path is suspended, so that calls must not use it.
     #[must_use]
     pub fn is_suspended(&self, now_ns: u64) -> bool {
         now_ns < self.until_ns.load(Ordering::Relaxed)
@@ -86,7 +86,7 @@ impl Breaker {
         (self.until_ns).store(failures.suspended_until_ns, Ordering::Relaxed);
     }
 
-    /// Notes that a call takes the path. If the path has failed, later calls keep off meanwhile.
+    /// Records that a call tries the path. A failed path is suspended for other calls meanwhile.
     pub fn probe(&self, now_ns: u64) {
         if self.has_failed() {
             let failures = lock(&self.failures);
@@ -98,7 +98,8 @@ impl Breaker {
     }
 
     /// Records that the path works after its suspension has ended, but remembers its failures. A
-    /// network that passes handshakes and drops large frames is thus left for longer each time.
+    /// network that passes handshakes and drops large frames is thus suspended for longer each
+    /// time.
     pub fn resume(&self, now_ns: u64) {
         let if_ended = |until_ns| (1..=now_ns).contains(&until_ns).then_some(0);
         // An error only says that there was nothing to resume.
@@ -119,9 +120,9 @@ impl Breaker {
     }
 }
 
-/// Makes a hedged request. If `first` fails, or has not ended at `hedged_at`, then `second` begins,
-/// and is told the error if there is one. A late `first` goes on, and still wins if it was the peer
-/// that was slow rather than the path.
+/// Makes a hedged request. If `first` fails, or is unfinished at `hedged_at`, `second` starts and
+/// receives the error, if any. A late `first` keeps running, and still wins if the peer was slow
+/// rather than the path.
 pub async fn hedge<T, E, F: Future<Output = T>>(
     first: impl Future<Output = Result<T, E>>,
     hedged_at: Instant,

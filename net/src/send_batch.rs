@@ -85,7 +85,7 @@ impl BatchSender {
             Some(size) => size == segment_bytes,
             None => bytes <= segment_bytes,
         };
-        // A receiver steers all packets of a joined datagram to the thread of its first.
+        // The receiver steers a whole batch by the connection id of its first packet.
         let connection = 1..=CONNECTION_ID_BYTES;
         batch.route == Some(route_of(transmit))
             && batch.bytes.get(connection.clone()) == transmit.contents.get(connection)
@@ -94,8 +94,8 @@ impl BatchSender {
             && self.fits(batch.bytes.len() + bytes, segment_bytes)
     }
 
-    /// Whether `transmit` is as long as quinn makes one, and another such would fit a batch that
-    /// has `batch_bytes` with it.
+    /// Whether `transmit` has quinn's maximum length, and another of that length would fit the
+    /// batch. `batch_bytes` includes `transmit`.
     fn may_continue(&self, transmit: &Transmit<'_>, batch_bytes: usize) -> bool {
         let bytes = transmit.contents.len();
         transmit.segment_size.is_some_and(|size| {
@@ -126,8 +126,8 @@ impl BatchSender {
         sent
     }
 
-    /// Sends what is still held when the connections' tasks have had their turn. After an error
-    /// the packets are lost, and QUIC sends their contents again.
+    /// Yields to the connections' tasks, then sends the packets that are still held. After an error
+    /// the packets are lost, and QUIC retransmits their contents.
     async fn flush_soon(self: Arc<Self>) {
         tokio::task::yield_now().await;
         let flush = || self.flush(&mut lock(&self.held));

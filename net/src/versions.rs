@@ -2,8 +2,8 @@
 //!
 //! On QUIC the handshake chooses the version (ALPN). On a local socket and over RDMA, each frame
 //! names it. An answer has the version of its request. Clients may speak any version. Nodes and
-//! catalogue members must speak one that a cluster version has; the greeting tells a peer that does
-//! not.
+//! catalogue members must speak the wire version of some cluster version, or the greeting rejects
+//! them.
 
 use bytes::Bytes;
 use mneme_proto::frame::{FrameError, FrameKind};

@@ -1,5 +1,6 @@
-//! A backup of the catalogue: what nodes do not record. It says nothing about where rows are, so an
-//! old one cannot bring back old rows. Also what the catalogue is told of snapshots.
+//! A backup of the catalogue: the state that cannot be rebuilt from the nodes' records. It has no
+//! shard placement, so an old backup cannot bring back old rows. This file also has the reports of
+//! snapshots that clients send to the catalogue.
 
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
@@ -34,7 +35,7 @@ pub struct CatalogueBackup {
     pub repositories: Vec<Repository>,
     /// The certificates that are revoked.
     pub revocations: Vec<Revocation>,
-    /// The tables that exist, and those whose grants wait for them.
+    /// The existing tables, and tables that have grants but are not created yet.
     pub tables: Vec<TableBackup>,
     /// The newest table that was ever created.
     pub last_table: TableId,
@@ -71,22 +72,23 @@ pub struct TableBackup {
     pub grants: Vec<Grant>,
 }
 
-/// What a client tells the catalogue of a snapshot.
+/// A client's report of a snapshot to the catalogue.
 #[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct SnapshotNote {
     /// How long ago the snapshot was begun. The client's clock need not agree with the leader's.
     pub age_ms: u64,
-    /// The tables that it holds. Those that the client may not read are passed over.
+    /// The snapshot's tables. The catalogue ignores any that the client may not read.
     pub tables: Vec<TableId>,
-    /// Set if it is a snapshot of all tables. That counts only for the role `admin`.
+    /// Set for a snapshot of all tables. It is ignored unless the sender has the role `admin`.
     pub backup: Option<BackupStage>,
 }
 
-/// How far a snapshot of all tables has come.
+/// The progress of a snapshot of all tables.
 #[serializable]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BackupStage {
-    /// It has begun. A job that never succeeds is overdue from its first attempt.
+    /// The snapshot has begun. If no backup ever completes, the first attempt starts the time after
+    /// which a backup counts as overdue.
     Begun,
     /// It is complete, but lacks these tables.
     Complete(Vec<TableId>),
@@ -98,9 +100,9 @@ pub enum BackupStage {
 pub enum LastSnapshot {
     /// The cluster records no snapshots before it has cluster version 2.
     Unknown,
-    /// The table has had none since it was created, or since the catalogue was rebuilt.
+    /// The table has had no snapshot since it was created, or since the catalogue was rebuilt.
     Never,
-    /// The table has had one. It may have been deleted since.
+    /// A snapshot of the table was completed. It may have been deleted since.
     Taken {
         /// When it was begun, in milliseconds since 1970.
         begun_ms: u64,

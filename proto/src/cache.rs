@@ -56,7 +56,7 @@ impl CacheGeometry {
         ))
     }
 
-    /// The geometry of a cache whose pieces lie in `shards` equal shards as `rows` says.
+    /// The geometry of a cache with `shards` equal shards. `rows` maps its pieces to the shards.
     #[must_use]
     pub const fn new(rows: DenseLayout, shards: u32, piece_bytes: u32) -> Self {
         Self {
@@ -72,13 +72,13 @@ impl CacheGeometry {
         self.piece_bytes as usize
     }
 
-    /// The pieces of one shard.
+    /// The number of pieces in one shard.
     #[must_use]
     pub const fn shard_pieces(&self) -> u64 {
         self.rows.rows() / self.shards as u64
     }
 
-    /// The room for values in all shards together.
+    /// The cache's capacity in bytes, over all shards.
     #[must_use]
     pub const fn bytes(&self) -> u64 {
         self.rows.rows() * self.piece_bytes as u64
@@ -91,7 +91,7 @@ impl CacheGeometry {
         pieces.min(CACHE_VALUE_PIECES_MAX) * u64::from(self.piece_bytes)
     }
 
-    /// The pieces that a value takes. An empty one takes one, which bounds the directory (I-12).
+    /// The number of pieces for a value. It is at least 1, which bounds the directory (I-12).
     #[must_use]
     pub fn pieces_of(&self, length: u64) -> u64 {
         length.div_ceil(self.piece_bytes.into()).max(1)
@@ -104,7 +104,7 @@ impl CacheGeometry {
         ShardIndex(first & (self.shards - 1))
     }
 
-    /// The table's row that is a shard's `piece`.
+    /// The row id of piece number `piece` of a shard.
     #[must_use]
     pub const fn row_of(&self, shard: ShardIndex, piece: u32) -> u64 {
         self.rows.row_of(shard.0, piece as u64)
@@ -159,7 +159,7 @@ pub fn validate_piece(bytes: u64) -> Result<(), SchemaError> {
     Err(SchemaError::new("piece", why))
 }
 
-/// The refusal of what only ordinary tables do, such as `a push`.
+/// The refusal of an operation that caches do not support. `what` names it, such as `a push`.
 #[must_use]
 pub fn not_for_caches(what: &str, table: &str) -> Refusal {
     Refusal::Mode {
@@ -186,7 +186,7 @@ pub struct ShardAt {
     pub epoch: Epoch,
 }
 
-/// Stands for one put of a value, from its reservation to its eviction. No ticket is given twice.
+/// Identifies one put of a value, from its reservation to its eviction. Tickets are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Ticket {
     /// The generation of the shard's region.
@@ -195,12 +195,12 @@ pub struct Ticket {
     pub number: u64,
 }
 
-/// Asks for the pieces of a new value.
+/// A request to allocate the pieces of a new value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Reservation {
     /// The value's name.
     pub digest: Digest,
-    /// The value's bytes.
+    /// The value's length in bytes.
     pub length: u64,
     /// A random number for this put. A repeat of the request gets the same ticket.
     pub put: u64,
@@ -212,18 +212,18 @@ pub struct Reservation {
 pub enum CacheRequest {
     /// Begin puts, and evict values to make room.
     Reserve(Vec<(ShardAt, Reservation)>),
-    /// Find values, which counts as their use. The number is the bytes that the client can take:
-    /// the pieces of a longer value are not listed.
+    /// Look values up and mark them as recently used. The `u64` is the longest value that the
+    /// client accepts, in bytes: the pieces of a longer value are not listed.
     Locate(Vec<(ShardAt, Digest, u64)>),
     /// Whether these values still exist.
     Confirm(Vec<(ShardAt, Ticket)>),
-    /// Delete values, and end puts of them.
+    /// Delete values, and abort unfinished puts of their names.
     Forget(Vec<(ShardAt, Digest)>),
-    /// What these shards hold, and what they have done.
+    /// Get the usage statistics of these shards.
     Usage(Vec<ShardAt>),
     /// Like `Locate`, but small values come with the answer. Since wire 4.
     Fetch(Vec<(ShardAt, Digest, u64)>),
-    /// Count a use of these values, which is neither a hit nor a miss. Since wire 4.
+    /// Mark these values as recently used, without counting hits or misses. Since wire version 4.
     Touch(Vec<(ShardAt, Digest)>),
 }
 
@@ -274,18 +274,18 @@ pub enum Filled {
     Partly,
     /// The value is complete.
     Published,
-    /// The ticket has ended, and nothing was written.
+    /// The ticket is no longer valid, and nothing was written.
     Gone,
 }
 
 /// Where a value is.
 #[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Located {
-    /// The value's bytes.
+    /// The value's length in bytes.
     pub length: u64,
     /// The value's ticket.
     pub ticket: Ticket,
-    /// Its pieces in order, if the client has room for it.
+    /// The value's pieces in order; empty if the value is longer than the client accepts.
     pub pieces: Vec<u32>,
 }
 
@@ -294,12 +294,12 @@ pub struct Located {
 pub enum Fetched {
     /// The whole value.
     Inline(Vec<u8>),
-    /// It is too long for the answer, or for the client.
+    /// Only the location: the value is too long for the answer, or longer than the client accepts.
     Located(Located),
 }
 
 impl Fetched {
-    /// The value's bytes.
+    /// The value's length in bytes.
     #[must_use]
     pub const fn length(&self) -> u64 {
         match self {
@@ -309,7 +309,7 @@ impl Fetched {
     }
 }
 
-/// What shards of a cache hold, and what they have done since they were made.
+/// The current usage of some shards of a cache, and their counters since they were created.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
@@ -383,7 +383,7 @@ pub struct FillPart {
     pub generation: U64,
     /// [`Ticket::number`].
     pub number: U64,
-    /// The part's bytes.
+    /// The part's length in bytes.
     pub bytes: U64,
 }
 

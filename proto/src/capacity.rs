@@ -18,8 +18,8 @@ pub struct MemoryNeed {
     pub bytes: u64,
 }
 
-/// The first need that is not met, and the bytes that its nodes have. `free` has the free bytes of
-/// each live node. A need that names only other nodes is passed over.
+/// Returns the first need that is not met, and the free bytes of its nodes. `free` has the free
+/// bytes of each live node. A need whose nodes are all absent from `free` is skipped.
 #[must_use]
 pub fn unmet<'a>(
     needs: &'a [MemoryNeed],
@@ -34,7 +34,7 @@ pub fn unmet<'a>(
     })
 }
 
-/// What a node's pools of a tier have left; none if the node has no pool of that tier.
+/// The free bytes in a node's pools of a tier; `None` if the node has no pool of that tier.
 #[must_use]
 pub fn free_bytes(pools: &[PoolReport], tier: TierChoice) -> Option<u64> {
     let free = |pool: &PoolReport| pool.limit_bytes.saturating_sub(pool.used_bytes);
@@ -43,7 +43,7 @@ pub fn free_bytes(pools: &[PoolReport], tier: TierChoice) -> Option<u64> {
     sum.or((tier == TierChoice::Auto).then_some(0))
 }
 
-/// Refuses a tier that none of these nodes has, each given by its pools.
+/// Checks that at least one node has the tier. Each node is given as the list of its pools.
 ///
 /// # Errors
 /// [`SchemaError`] with the remedy.

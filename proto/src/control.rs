@@ -1,4 +1,7 @@
-//! Control messages: what clients and nodes ask of the catalogue, and clients of nodes.
+//! Control messages: what clients and nodes ask of the catalogue, and clients of nodes. A *member*
+//! is a process of the catalogue's Raft group, and an *incarnation* is one run of a node's process.
+//! A table's *generation* numbers a sealed version. A shard's *epoch* rises with each change of its
+//! replica set.
 //!
 //! Each is one rkyv archive in a `Control` frame. Archives are positional: `released.rs` says
 //! what a change here needs.
@@ -142,7 +145,7 @@ pub struct SealedReplica {
     pub region: Descriptor,
 }
 
-/// A copy that is taken out of its replica set, or was.
+/// A copy that is to be removed from its replica set, or has been removed.
 #[serializable]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CopyRemoval {
@@ -161,7 +164,7 @@ pub enum CatalogueRequest {
     Hello,
     /// Node only: enter the cluster with a new incarnation.
     Register(NodeRegistration),
-    /// Node only: still alive.
+    /// Node only: renew the node's lease and report its status.
     Heartbeat {
         node: NodeId,
         incarnation: Incarnation,
@@ -175,7 +178,7 @@ pub enum CatalogueRequest {
         incarnation: Incarnation,
         shards: Vec<ShardReport>,
     },
-    /// Node only: a block of region generations.
+    /// Node only: allocate a block of generation numbers for the node's new regions.
     TakeGenerations {
         node: NodeId,
         incarnation: Incarnation,
@@ -241,7 +244,7 @@ pub enum CatalogueRequest {
     /// Admit the new disk that asks to join as this member, and finish any interrupted membership
     /// change.
     AddMember { member: u64 },
-    /// Take a member out of the group, for ever.
+    /// Remove a member from the Raft group permanently.
     RemoveMember { member: u64 },
     /// The members, and whether they answer.
     Members,
@@ -255,11 +258,11 @@ pub enum CatalogueRequest {
     Answering,
     /// Refuse certificates from now on.
     Revoke(Revocation),
-    /// Take all revocations of a name back.
+    /// Cancel all certificate revocations of a name.
     Unrevoke { name: String },
     /// The certificates that are revoked.
     Revocations,
-    /// Give up the generation that a rollback would go back to, and its memory.
+    /// Release the previous version, which a rollback would restore, and free its memory.
     ReleasePrevious { table: TableRef },
     /// Forget a dead node, and the rows that only it held.
     RemoveNode { name: String },
@@ -280,8 +283,8 @@ pub enum CatalogueRequest {
     RenameNode { from: String, to: String },
     /// Recreate the lost shards of dead and removed nodes as empty shards on live nodes.
     ReplaceLostShards { table: TableRef },
-    /// Node only: remove copies from sets whose primary the sender is. A removal is skipped if its
-    /// epoch is over. All removals from one set make one new epoch. The answer is `Done`.
+    /// Node only: remove copies from replica sets whose primary is the sender. A removal with an
+    /// old epoch is skipped. All removals from one set make one new epoch. The answer is `Done`.
     RemoveCopies {
         node: NodeId,
         incarnation: Incarnation,
@@ -294,47 +297,49 @@ pub enum CatalogueRequest {
     ChangeRepository(RepositoryChange),
     /// The repositories that the principal may read.
     ListRepositories,
-    /// Node only: end moves. Each one whose epoch is current ends with a new epoch, whether or not
-    /// the set can be changed as planned. The answer is `Done`.
+    /// Node only: end moves of copies. Each move whose epoch is current ends with a new epoch,
+    /// whether or not its replica set can be changed as planned. The answer is `Done`.
     FinishMoves {
         node: NodeId,
         incarnation: Incarnation,
         table: TableId,
         moves: Vec<FinishedMove>,
     },
-    /// Node only: the process has stopped serving mutable rows for good, so its shards need not
-    /// wait for its lease. The answer is `Done`.
+    /// Node only: the process has permanently stopped serving mutable rows, so fail-over need not
+    /// wait for its lease to expire. The answer is `Done`.
     NodeStops {
         node: NodeId,
         incarnation: Incarnation,
     },
-    /// Catalogue member only: the versions that it speaks. The answer is `Done`.
+    /// Catalogue member only: report the cluster versions that it supports. The answer is `Done`.
     AnnounceMember { member: u64, versions: Versions },
-    /// Begin or end an operator's task.
+    /// Start or stop a drain or a rebalancing, change cluster settings, or finalize an upgrade.
     Maintain(Maintenance),
     /// The moves, settings and versions. `with_rebalance` adds what a rebalancing would move.
     ListMoves { with_rebalance: bool },
     /// The tables that a stop of this node would leave without service.
     Stoppable { node: String },
-    /// The removed copies that live nodes keep of a table.
+    /// The table's copies that were removed from their replica sets, but that live nodes still
+    /// keep.
     ListRemovedCopies { table: TableRef },
-    /// Make each of these removed copies the only member of its set, if the set is still in this
-    /// epoch. What the listed copies have beyond it is lost.
+    /// Make each of these removed copies the only copy in its replica set, if the set is still in
+    /// the given epoch. Later pushes, which only the set's current copies have, are lost.
     RestoreRemovedCopies {
         table: TableRef,
         copies: Vec<CopyRemoval>,
     },
     /// About tenants and their quotas.
     Tenant(TenantRequest),
-    /// Node only: another request, with the point in the catalogue's history that the node knows.
+    /// Node only: a wrapped request, carried out only if the catalogue's history contains the last
+    /// revision that the node has seen.
     Following(NodeCall),
-    /// Node only: it has followed another history up to `position`, and does not obey.
+    /// Node only: the node rejects this catalogue, whose history lacks the node's `position`.
     Refuses { name: String, position: Position },
-    /// Take back a node that refuses the catalogue. The answer is `Done`.
+    /// Readmit a node that rejects the catalogue (see `Refuses`). The answer is `Done`.
     RejoinNode { name: String },
     /// Node only: `Remember`, with the history that the records belong to.
     RememberWithLineage(Box<(NodeRecords, Lineage)>),
-    /// What nodes do not record.
+    /// Get a backup of the catalogue: the state that cannot be rebuilt from the nodes' records.
     Backup,
     /// `Rebuild`, with a backup. If no node awaits a rebuild, the backup fills the new cluster.
     RebuildFrom {
@@ -344,8 +349,8 @@ pub enum CatalogueRequest {
     },
     /// The problems of nodes, and of the tables that the principal may read.
     Health,
-    /// Tell the audit log that an export of the table begins, which nodes cannot tell from pulls.
-    /// The answer is `Done`.
+    /// Record the start of an export in the audit log. Nodes cannot, because to them an export
+    /// looks like ordinary pulls. The answer is `Done`.
     NoteExport { table: TableRef },
     /// Set whether nodes refuse to change a repository's files. The answer is `Done`.
     SetReadOnly { repository: String, read_only: bool },
@@ -364,7 +369,7 @@ pub struct TableVersions {
     pub table: TableId,
     /// Published; 0 while mutable.
     pub published: TableGeneration,
-    /// What a rollback goes back to; none when there is none or a node lost its part of it.
+    /// The version that a rollback restores; `None` if there is none or a node lost a part of it.
     pub previous: Option<SealedVersion>,
     /// Loaded whole and not published, oldest first.
     pub staged: Vec<SealedVersion>,
@@ -399,7 +404,7 @@ pub enum CatalogueResponse {
         cluster: ClusterId,
         revision: Revision,
         leader: Option<(u64, String)>,
-        /// Where all members are.
+        /// The addresses of all catalogue members.
         members: Vec<String>,
         /// How often the catalogue was rebuilt.
         term: u64,
@@ -407,7 +412,7 @@ pub enum CatalogueResponse {
         /// one.
         young: bool,
     },
-    /// The answer to `Register`: generations `first..first + count` are this incarnation's to use.
+    /// The answer to `Register`. The incarnation may use region generations `first..first + count`.
     Registered {
         cluster: ClusterId,
         node: NodeId,
@@ -434,7 +439,7 @@ pub enum CatalogueResponse {
         settings: ClusterSettings,
         /// The node's shares of the tenants' quotas.
         tenants: TenantShares,
-        /// Where all members are.
+        /// The addresses of all catalogue members.
         members: Vec<String>,
     },
     /// The answer to `Report`, `DropTable`, `Publish`, `SetTable`, `Grant`, `Revoke`, `Unrevoke`:
@@ -498,11 +503,11 @@ pub enum CatalogueResponse {
     RemovedCopies(Vec<RemovedCopy>),
     /// The answer to a `List` of tenants, ordered by name.
     Tenants(Vec<TenantStatus>),
-    /// The answer to a `Claim`: the further rows that the node may add without another one.
+    /// The answer to a `Claim`: how many more rows the node may add before it must claim again.
     Claimed { spare_rows: u64 },
     /// The answer to `Following`.
     Followed(NodeReply),
-    /// The answer to `Refuses`: whether an operator has taken the node back.
+    /// The answer to `Refuses`: whether an operator has readmitted the node with `RejoinNode`.
     Rejoins(bool),
     /// The answer to `Backup`.
     Backup(Box<CatalogueBackup>),

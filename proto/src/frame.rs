@@ -42,7 +42,7 @@ pub enum FrameKind {
     Push = 3,
     /// Node to client: what each part did.
     Pushed = 4,
-    /// Client to node: rows of a generation being loaded.
+    /// Client to node: rows of a sealed version that is being loaded.
     Load = 5,
     /// A control request or answer (rkyv).
     Control = 6,
@@ -229,7 +229,7 @@ pub enum Missing {
 }
 
 impl Missing {
-    /// The policy of a wire byte.
+    /// Decodes the policy from its byte on the wire.
     #[must_use]
     pub const fn from_byte(byte: u8) -> Option<Self> {
         match byte {
@@ -254,7 +254,7 @@ pub enum Status {
 }
 
 impl Status {
-    /// The status of a wire byte.
+    /// Decodes the status from its byte on the wire.
     #[must_use]
     pub const fn from_byte(byte: u8) -> Option<Self> {
         match byte {
@@ -281,7 +281,7 @@ pub enum PushMode {
 }
 
 impl PushMode {
-    /// The mode of a wire byte.
+    /// Decodes the mode from its byte on the wire.
     #[must_use]
     pub const fn from_byte(byte: u8) -> Option<Self> {
         match byte {
@@ -445,7 +445,8 @@ pub struct PartOutcome {
     pub refusal: U32,
     /// Rows changed, inserted or removed.
     pub rows: U32,
-    /// Keys ignored: the padding key. With [`PUSH_BY_KEY`], bit n is set if key n had no row.
+    /// The number of keys ignored as the padding key. With [`PUSH_BY_KEY`] it is a bit mask
+    /// instead: bit n is set if key n had no row.
     pub ignored: U32,
     /// The log index of the part's entry; 0 when refused.
     pub index: U64,

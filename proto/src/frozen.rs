@@ -137,7 +137,7 @@ impl<A: Frozen, B: Frozen> Frozen for (A, B) {
 ///     Unit,
 ///     Tuple(name: Type),
 ///     Fields { field: Type, ..; added: value, .. },
-///     Closed: whose,          nobody may say it in this version
+///     Closed: whose,          a variant that no client of this version may use
 ///     Largest: whose[N],      the same; its N words decide the size of the enum's archive
 /// } else {
 ///     pattern => Some(the nearest) or None,

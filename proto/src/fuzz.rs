@@ -19,7 +19,7 @@ pub type Target = (&'static str, fn(&[u8]));
 /// All targets. Each name is also that of the target's corpus.
 pub const TARGETS: &[Target] = &[("frame", frame), ("control", control)];
 
-/// Parses a frame header, and the body as each kind of view.
+/// Parses a frame header, and the body as each kind of data frame.
 pub fn frame(data: &[u8]) {
     if let Some((start, body)) = data.split_first_chunk::<FRAME_HEADER_BYTES>()
         && let Ok((header, _)) = FrameHeader::parse(start)

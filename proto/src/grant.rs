@@ -113,11 +113,11 @@ impl NodeRequest {
             ) => return None,
             Self::Snapshot { table, request } => (table, request.needs()),
             Self::Cache { table, request } => (table, request.needs()),
-            // A view may outlive its table, so the node checks the grant for each one.
+            // A zero-copy view may outlive its table, so the node checks the grant for each view.
             Self::Holders { .. } | Self::RenewView { .. } | Self::CloseView { .. } => return None,
             // The node checks the grant on the repository.
             Self::Repository { .. } => return None,
-            // The node passes over the tables that the principal may not read.
+            // The node skips the tables that the principal may not read.
             Self::Traffic(_) => return None,
             Self::LocalAccess | Self::LocalHello { .. } | Self::Renew { .. } => return None,
             Self::PoolAccess | Self::PoolRenew { .. } | Self::TcpTicket => return None,

@@ -25,7 +25,7 @@ pub enum Grantee<'a> {
 }
 
 impl<'a> Grantee<'a> {
-    /// Tells the three forms apart. [`Grantee::validate`] checks the names.
+    /// Parses `NAME`, `TENANT/NAME` or `tenant:NAME`. [`Grantee::validate`] checks the names.
     #[must_use]
     pub fn of(text: &'a str) -> Self {
         match (text.strip_prefix(TENANT_PREFIX), text.split_once('/')) {
@@ -35,7 +35,7 @@ impl<'a> Grantee<'a> {
         }
     }
 
-    /// The name of its clients, unless they may have any.
+    /// The clients' name; `None` if the grantee is a whole tenant.
     #[must_use]
     pub const fn name(self) -> Option<&'a str> {
         match self {
@@ -44,7 +44,7 @@ impl<'a> Grantee<'a> {
         }
     }
 
-    /// The tenant of its clients, unless they may have any.
+    /// The clients' tenant; `None` for a bare name, which matches in all tenants.
     #[must_use]
     pub const fn tenant(self) -> Option<&'a str> {
         match self {
@@ -53,7 +53,7 @@ impl<'a> Grantee<'a> {
         }
     }
 
-    /// Checks its names. `field` is what an error calls the client's.
+    /// Checks the tenant's and the client's name. An error about the client's name cites `field`.
     ///
     /// # Errors
     /// [`SchemaError`] for the first that is not a name.
@@ -62,7 +62,7 @@ impl<'a> Grantee<'a> {
         (self.name()).map_or(Ok(()), |name| validate_name(field, name))
     }
 
-    /// Whether every client of `other` is one of this set.
+    /// Whether this grantee covers every client that `other` covers.
     #[must_use]
     pub fn includes(self, other: Grantee<'_>) -> bool {
         self.name().is_none_or(|name| other.name() == Some(name))
@@ -76,8 +76,8 @@ impl<'a> Grantee<'a> {
         agree(self.name(), other.name()) && agree(self.tenant(), other.tenant())
     }
 
-    /// Whether taking this grantee off a list also takes `listed` off it. A bare name takes the
-    /// same name within every tenant along.
+    /// Whether removing this grantee from a list also removes the entry `listed`. Removing a bare
+    /// `NAME` also removes every `TENANT/NAME`.
     #[must_use]
     pub fn removes(self, listed: Grantee<'_>) -> bool {
         match self {
@@ -86,9 +86,10 @@ impl<'a> Grantee<'a> {
         }
     }
 
-    /// Whether setting this grantee's `level` on a table of the tenant `owner` ends the grant
-    /// `held`. A bare name also lowers the grant that the table's creator got within its tenant,
-    /// as it does in a cluster of version 1.
+    /// Whether setting this grantee's `level` on a table of the tenant `owner` replaces the
+    /// existing grant `held`. A lower level for a bare `NAME` also replaces the admin grant to
+    /// `owner/NAME` that the table's creator got, so that the effect is the same as in cluster
+    /// version 1.
     #[must_use]
     pub fn replaces(self, level: Option<Level>, owner: &str, held: (Grantee<'_>, Level)) -> bool {
         let is_creators = held.0.tenant() == Some(owner) && held.1 == Level::Admin;

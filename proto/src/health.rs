@@ -1,4 +1,4 @@
-//! What is wrong with nodes that run, and with tables that are served.
+//! Health reports: problems of nodes that are still running, and of tables that are still served.
 
 use mneme_macros::serializable;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -16,7 +16,7 @@ pub enum Sickness {
     DiskFull,
     /// Its disk reports errors.
     DiskFailed,
-    /// It does not reach its backups, while these reach each other.
+    /// The node cannot reach the backups of its shards, although they reach each other.
     CutOff,
 }
 
@@ -46,9 +46,9 @@ impl Sickness {
 pub struct NodeHealth {
     /// What is wrong with its disk. The heartbeat's disk report has the details.
     pub disk: Option<Sickness>,
-    /// The backups that do not answer it, of sets in which none does.
+    /// The nodes of unreachable backups, from replica sets in which this primary reaches no backup.
     pub unreached: Vec<NodeId>,
-    /// The nodes that it was asked to probe, and has just reached.
+    /// The nodes that the catalogue asked this node to probe, and that have just answered.
     pub reached: Vec<NodeId>,
     /// Other things that an operator must see, each as a [`NodeProblem`]'s cause and text.
     pub problems: Vec<(String, String)>,
@@ -60,18 +60,19 @@ pub struct NodeHealth {
 pub struct NodeProblem {
     /// The node's name.
     pub node: String,
-    /// One word: that of a [`Sickness`], or a constant of this type.
+    /// The cause's name: `word()` of a [`Sickness`], or one of this type's constants.
     pub cause: String,
     /// What is wrong, and what to do.
     pub what: String,
 }
 
 impl NodeProblem {
-    /// The node does not obey the catalogue, because it has followed another history.
+    /// The node rejects the catalogue, whose history lacks revisions that the node has seen.
     pub const REFUSES_CATALOGUE: &str = "refuses_catalogue";
-    /// The node keeps files that the catalogue cannot explain.
+    /// The node has set files aside instead of deleting them, as the catalogue does not account for
+    /// them.
     pub const FILES_ASIDE: &str = "files_aside";
-    /// The node has a damaged file that it could not write again.
+    /// The node has a damaged file that it could not repair.
     pub const DAMAGED_FILE: &str = "damaged_file";
 
     /// A problem of `node`.
@@ -89,7 +90,7 @@ impl NodeProblem {
     }
 }
 
-/// What lists must say of a table beside its summary.
+/// Facts that table listings show in addition to a `TableSummary`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct TableNotes {
@@ -97,11 +98,11 @@ pub struct TableNotes {
     pub table: TableId,
     /// Whether a restore has begun and not ended.
     pub is_restoring: bool,
-    /// The nodes whose rows the summary's count lacks.
+    /// The nodes whose rows are missing from the summary's row count.
     pub uncounted: Vec<String>,
-    /// The shards that have copies in one failure domain, although the cluster has another.
+    /// The number of shards with copies that share a failure domain, although another one exists.
     pub shards_in_one_domain: u32,
-    /// Whether its tier is `disk`, so that the summary's bytes are those of files.
+    /// Whether the table's tier is `disk`, so that the summary's bytes are file sizes.
     pub is_on_disk: bool,
 }
 

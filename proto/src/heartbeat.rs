@@ -1,5 +1,5 @@
-//! The contents of a heartbeat and of its answer. Only a process's versions reach the catalogue's
-//! log.
+//! The contents of a node's heartbeat and of the catalogue's answer. Of all this, only the node's
+//! supported cluster versions are written to the catalogue's Raft log.
 
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -17,11 +17,11 @@ pub struct Vitals {
     pub roster: u64,
     /// Counts for all the node's mutable tables, if it has counted since its last heartbeat.
     pub counts: Option<Vec<TableCount>>,
-    /// The node's copying and loading.
+    /// The progress of the node's shard copies and version loads.
     pub activity: Activity,
-    /// What the tenants use of the node.
+    /// Each tenant's traffic and memory use on the node.
     pub tenants: TenantReport,
-    /// The versions that the process speaks. The catalogue stores them once.
+    /// The cluster versions that the process supports. The catalogue stores them once.
     pub versions: Versions,
 }
 
@@ -52,8 +52,8 @@ pub struct TableCount {
     pub bytes: u64,
 }
 
-/// The shards that a node keeps, of the tables that changed for it. A lease renewal takes effect
-/// after the node has stopped serving all other shards of these tables (I-3).
+/// For each table that changed for a node, the shards that are still assigned to the node. A lease
+/// renewal takes effect after the node has stopped serving all other shards of these tables (I-3).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Assignments {
     /// Whether all of the node's tables are listed, so that it must keep no shard of any other

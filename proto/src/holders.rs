@@ -12,8 +12,8 @@ use crate::tenant::TENANT_DEFAULT;
 
 /// One view, at one node.
 ///
-/// Wire 3 has no room for the tenants. For a client of a later version, a node puts them in front
-/// of `table` and `principal`, and the client calls [`ViewHolder::split_names`].
+/// Wire version 3 has no fields for the tenants. For a newer client, a node prefixes `table` and
+/// `principal` with `TENANT/`, and the client calls [`ViewHolder::split_names`].
 #[derive(
     Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
@@ -31,7 +31,7 @@ pub struct ViewHolder {
     pub process: u32,
     /// The memory of the shards that it holds.
     pub bytes: u64,
-    /// Whether the node has given up any of these shards, so that only views keep their memory.
+    /// Whether the node has released any of these shards, so that only views keep them in memory.
     pub is_retired: bool,
     /// The table's tenant. `None` if the node is of release 0.3.0.
     #[rkyv(with = rkyv::with::Skip)]
@@ -43,7 +43,7 @@ pub struct ViewHolder {
 }
 
 impl ViewHolder {
-    /// Moves the tenants out of the names that a node has sent.
+    /// Moves the `TENANT/` prefixes of `table` and `principal` into the tenant fields.
     #[doc(hidden)]
     pub fn split_names(&mut self) {
         let take_tenant = |name: &mut String| {
@@ -74,7 +74,7 @@ impl ViewHolder {
         }
     }
 
-    /// The holder, as exactly as it is known.
+    /// The holder as a grantee: `TENANT/NAME` if its tenant is known, or else its bare name.
     #[doc(hidden)]
     #[must_use]
     pub fn grantee(&self) -> Grantee<'_> {
@@ -101,7 +101,7 @@ impl fmt::Display for ViewHolder {
     }
 }
 
-/// What the views at one node hold of one version, in the bytes of a tenant's quota.
+/// The memory of one version that views hold at one node, as a tenant's byte quota counts it.
 #[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Viewed {
     /// The table's tenant. It is known also after the table is dropped.
@@ -110,8 +110,8 @@ pub struct Viewed {
     pub table: TableId,
     /// The version.
     pub generation: TableGeneration,
-    /// All shards that are held.
+    /// The bytes of all shards that views hold.
     pub bytes: u64,
-    /// Those of them that the node has given up.
+    /// The part of `bytes` in shards that the node has released, and only views keep in memory.
     pub retired_bytes: u64,
 }

@@ -52,7 +52,7 @@ id! {
     RegionId(u64)
 }
 id! {
-    /// The generation of a region; taken from the catalogue in blocks, never reused (I-6).
+    /// Distinguishes a region from any later one. Allocated by the catalogue, never reused (I-6).
     Generation(u64)
 }
 id! {
@@ -60,7 +60,7 @@ id! {
     TableGeneration(u64)
 }
 id! {
-    /// The epoch of one shard's replica set (I-3).
+    /// A counter that rises whenever a shard's replica set or its primary changes (I-3).
     Epoch(u64)
 }
 id! {

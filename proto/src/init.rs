@@ -95,7 +95,7 @@ impl Initializer {
     /// The largest magnitude that an element of a new row can have.
     #[must_use]
     pub fn magnitude(&self) -> f32 {
-        /// A normal quantile of the smallest probability that is drawn, 2^-54, is below 8.3.
+        /// The most extreme draw, of probability 2^-54, is within 8.3 standard deviations.
         const DEVIATIONS: f32 = 8.3;
         match *self {
             Self::Zeros => 0.0,

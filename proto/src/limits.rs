@@ -14,8 +14,8 @@ pub const FRAME_GROUPS_MAX: u32 = SHARDS_MAX;
 /// Requests in one batch frame. A node works on all of them at once.
 pub const BATCH_ITEMS_MAX: u32 = 256;
 
-/// The rows that the pulls of one batch frame may ask for. The rest of the answering frame is left
-/// for slot hints and refusals.
+/// The most bytes of rows that the pulls of one batch frame may ask for. The rest of the answering
+/// frame is left for slot hints and refusals.
 pub const BATCH_PULLED_BYTES_MAX: usize = FRAME_BODY_BYTES_MAX as usize / 2;
 
 /// The largest control message; a map of 4096 shards is well below it.
@@ -61,12 +61,12 @@ pub const DENSE_BLOCK_BYTES: u64 = 2 << 20;
 /// The most pushes in flight for one session and shard. A node remembers as many outcomes.
 pub const SESSION_WINDOW: u64 = 64;
 
-/// The keys of one part of a delete that is answered by key. Each has a bit in the word that a
-/// session keeps of the part, so a repeat gets the same answer (I-2).
+/// The most keys in one part of a delete that reports which keys had a row. The push session stores
+/// that outcome in a `u32`, one bit per key, so that a retry gets the same answer (I-2).
 pub const BY_KEY_PART_KEYS_MAX: u32 = u32::BITS;
 
-/// Bits of a scan's cursor that hold the slot of a mutable hashed row. The others mark its region.
-/// By the region layout a slab has at most 2^43 bytes, and a slot more than 16.
+/// The low bits of a scan's cursor, which hold the slot of a mutable hashed row. The high bits
+/// identify the region. 39 suffice: a slab has at most 2^43 bytes, and a slot more than 16.
 pub const CURSOR_SLOT_BITS: u32 = 39;
 
 /// The most file descriptors in one answer over a local socket. Linux passes 253 at a time.
@@ -75,10 +75,11 @@ pub const LOCAL_FILES_MAX: usize = 250;
 /// Queue pairs of one RDMA session: at least one for each I/O thread of its client.
 pub const RDMA_SESSION_PAIRS_MAX: usize = 64;
 
-/// The window of a session for a test: as large as the largest row.
+/// The memory that a node registers for an RDMA network test: as large as the largest row.
 pub const RDMA_TEST_BYTES: usize = 64 << 10;
 
-/// The most shards in one RDMA `Attach` request. The answer has space for hundreds of windows each.
+/// The most shards in one RDMA `Attach` request. The answer then has space for hundreds of
+/// registered ranges per shard.
 pub const RDMA_ATTACH_SHARDS_MAX: usize = 256;
 
 /// The bytes that a hashed row counts towards `--max-bytes` in addition to its values and state.
@@ -110,14 +111,16 @@ pub const ENGRAM_HEADS_MAX: u32 = 2048;
 /// the multipliers are drawn above 32 bits.
 pub const ENGRAM_VOCAB_MAX: u64 = 1 << 28;
 
-/// The sizes of a cache's pieces. A smaller one costs more in requests than it saves in memory.
+/// The allowed sizes of a cache's pieces, the fixed-size rows into which values are split. Smaller
+/// pieces would cost more in requests than they save in memory.
 pub const CACHE_PIECE_BYTES: std::ops::RangeInclusive<u64> = 4 << 10..=ROW_BYTES_MAX as u64;
 
 /// A shard of a cache holds at least this many of its largest values, so that one put evicts only a
 /// small part of it.
 pub const CACHE_VALUES_PER_SHARD_MIN: u64 = 8;
 
-/// The most pieces of one value: 1 GiB of the smallest, 16 GiB of the largest.
+/// The most pieces of one cached value: 1 GiB with the smallest piece size, 16 GiB with the
+/// largest.
 pub const CACHE_VALUE_PIECES_MAX: u64 = 1 << 18;
 
 /// The most pieces in one answer to `Locate`. They take half of a control message.
@@ -126,7 +129,8 @@ pub const CACHE_LOCATED_PIECES_MAX: u64 = CONTROL_BODY_BYTES_MAX as u64 / 8;
 /// The most items of one request to a cache: one for each shard that a node may have.
 pub const CACHE_NAMES_MAX: usize = SHARDS_MAX as usize;
 
-/// The longest layout of a cache. It travels with every map, and may name each layer of a model.
+/// The longest JSON layout of a cache. It is in every table map, and may name each layer of a
+/// model.
 pub const CACHE_LAYOUT_BYTES_MAX: usize = 16 << 10;
 
 /// Keys that an error message names before it says "and N more".
@@ -141,34 +145,34 @@ pub const READS_REPORTED_EVERY_MS: u64 = 1000;
 /// The time over which a node averages its rates. A viewer that asks every second misses nothing.
 pub const TRAFFIC_WINDOW_MS: u64 = 2000;
 
-// A full pull answer of the largest rows must be splittable: one row always fits a frame.
 /// Each term of the catalogue has its own range of 2^40 ids, generations, epochs and revisions.
 /// That leaves room for 2^24 rebuilds.
 pub const TERM_NUMBERS_BITS: u32 = 40;
 
-/// The leaders that a catalogue's history lists. A node that has missed more elections than this
-/// refuses the catalogue until an operator takes it back.
+/// The most leaders that a catalogue's history lists. A node that has missed more elections than
+/// this rejects the catalogue until an operator readmits the node.
 pub const LEADERS_KEPT: usize = 4096;
 
-/// The most pushes that a key may need to get a row: the sketch counts them in one byte.
+/// The highest admission threshold (pushes until a key gets a row): its counter is one byte.
 pub const ADMIT_AFTER_MAX: u32 = u8::MAX as u32;
 
-/// The memory in which a table counts the pushes of keys without a row: 4 million keys.
+/// The default size of the sketch that counts pushes of keys without a row. It fits 4 million keys.
 pub const SKETCH_BYTES_DEFAULT: u64 = 16 << 20;
 
-/// The sizes that may be chosen instead.
+/// The allowed sizes of a table's admission sketch.
 pub const SKETCH_BYTES: std::ops::RangeInclusive<u64> = 4096..=1 << 40;
 
-/// Times to live: from the precision of expiry to ten years, which stamps hold with room to spare.
+/// The allowed times to live: from the precision of expiry to ten years, which row timestamps hold.
 pub const TTL: std::ops::RangeInclusive<std::time::Duration> =
     std::time::Duration::from_secs(1)..=std::time::Duration::from_secs(3650 * 86_400);
 
-/// Eviction keeps one in so many rows of the limit free, so that pushes seldom wait for it.
+/// Eviction keeps 1/100 of a table's row limit free, so that pushes seldom wait for it.
 pub const EVICTED_AHEAD_ONE_IN: u64 = 100;
 
-/// The largest such margin, which lasts the fastest pushes for tens of milliseconds.
+/// The cap on that free margin, in rows. The fastest pushes fill it in tens of milliseconds.
 pub const EVICTED_AHEAD_ROWS_MAX: u64 = 1 << 18;
 
+// A full pull answer of the largest rows must be splittable: one row always fits a frame.
 const _: () = assert!(ROW_BYTES_MAX < FRAME_BODY_BYTES_MAX / 4);
 // Keys of a full frame fit its body.
 const _: () = assert!((FRAME_KEYS_MAX as u64) * 8 < FRAME_BODY_BYTES_MAX as u64);

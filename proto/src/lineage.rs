@@ -1,7 +1,7 @@
 //! The lineage of a catalogue: which leaders made its revisions.
 //!
-//! A catalogue that is started from an old copy of its directory gives out revisions a second time.
-//! Its leaders have other ids, however, so a node can tell that it is not the one that it followed.
+//! A catalogue that is started from an old copy of its directory reuses revision numbers. But its
+//! new leaders have other ids, so a node can detect that this is not the history that it has seen.
 
 use mneme_macros::serializable;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -29,7 +29,7 @@ pub struct Leader {
 pub struct Position {
     /// The id of the leader.
     pub leader: u64,
-    /// A revision that this leader has shown.
+    /// A revision that the node has seen under this leader.
     pub revision: Revision,
 }
 
@@ -65,7 +65,7 @@ impl Lineage {
         Some(Position { leader, revision })
     }
 
-    /// Whether this history went through all of `earlier`. Every history continues an empty one.
+    /// Whether `earlier` is a prefix of this history. An empty history is a prefix of every other.
     #[must_use]
     pub fn continues(&self, earlier: &Self) -> bool {
         let end = earlier.end();
@@ -78,8 +78,9 @@ impl Lineage {
         !self.continues(other) && !other.continues(self)
     }
 
-    /// Whether this catalogue was rebuilt without a node that followed `own`, from nodes that had
-    /// followed the same history less far. The node obeys it, because an operator has chosen it.
+    /// Whether this catalogue was rebuilt from a prefix of `own`, the history of a node that took
+    /// no part in the rebuild. That node accepts the catalogue, because an operator chose to
+    /// rebuild.
     #[must_use]
     pub fn was_rebuilt_without(&self, own: &Self) -> bool {
         let term = own.revision.term();
@@ -95,9 +96,9 @@ impl Lineage {
 /// A node's request, which the catalogue carries out only if its history contains `position`.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
 pub struct NodeCall {
-    /// How far the node has followed its catalogue; none if it has followed none.
+    /// The latest point of the catalogue's history that the node has seen, if any.
     pub position: Option<Position>,
-    /// The node's health, with a heartbeat.
+    /// The node's health; set if the request is a heartbeat.
     pub health: Option<NodeHealth>,
     /// The archived request.
     pub request: Vec<u8>,
@@ -109,7 +110,7 @@ pub struct NodeReply {
     /// The catalogue's history. If the call was carried out and named the newest leader, only that
     /// leader is listed.
     pub lineage: Lineage,
-    /// With a heartbeat: the nodes that the node is to try to reach.
+    /// In the answer to a heartbeat: the peers whose reachability the node must test.
     pub probe: Vec<NodeEntry>,
     /// The archived response; none if the history does not contain the call's position.
     pub response: Option<Vec<u8>>,

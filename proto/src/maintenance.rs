@@ -1,5 +1,5 @@
-//! What operators ask of a cluster's upkeep and are told about it: repairs, drains, rebalancing,
-//! the settings that govern them, and the versions of the processes.
+//! Operators' maintenance requests and their status: repairs, drains, rebalancing, the settings
+//! that govern them, and the versions of the processes.
 
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
@@ -13,9 +13,9 @@ use crate::version::CLUSTER_VERSION_FIRST;
 #[serializable]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Maintenance {
-    /// Move all copies off a node and give it no new ones, or end that.
+    /// Start or stop draining a node: moving all copies off it and giving it no new ones.
     Drain { node: String, drains: bool },
-    /// Even out memory and primaries, or end that.
+    /// Start or stop evening out memory use and primaries across the nodes.
     Rebalance { runs: bool },
     /// Change the settings that are given.
     Set {
@@ -38,7 +38,7 @@ pub struct ClusterSettings {
 }
 
 impl ClusterSettings {
-    /// The lowest limit of copying. Below it a single large row would take seconds.
+    /// The lowest allowed `copy_bytes_per_s`. Below it a single large row would take seconds.
     pub const COPY_BYTES_PER_S_MIN: u64 = 64 << 10;
 }
 
@@ -109,7 +109,7 @@ impl Default for Versions {
 pub enum MoveCause {
     /// A shard has fewer copies than its table's `replicas`.
     Repair,
-    /// A shard has more copies than that.
+    /// A shard has more copies than its table's `replicas`.
     Trim,
     /// A node is being drained.
     Drain,
@@ -129,9 +129,9 @@ pub struct MoveGroup {
     pub table: String,
     /// Why the copies move.
     pub cause: MoveCause,
-    /// The node that gives up copies, or the role of primary.
+    /// The source node, which loses copies or the role of primary.
     pub from: Option<String>,
-    /// The nodes that get them. Those of moves that have not begun may change.
+    /// The destination nodes. They may still change for moves that have not begun.
     pub to: Vec<String>,
     /// The number of shards.
     pub shards: u32,
@@ -139,10 +139,10 @@ pub struct MoveGroup {
     pub running: u32,
     /// An estimate of what remains to be copied.
     pub bytes_left: u64,
-    /// What keeps the moves from beginning, other than the limits of copying.
+    /// Why the moves cannot begin, unless they only wait for the limits on copying.
     pub waits_for: Option<String>,
-    /// The table's tenant. A catalogue of release 0.3.0 does not tell it. It travels as a part of
-    /// `table`, because the message is released.
+    /// The table's tenant; `None` from a catalogue of release 0.3.0. It is sent as a prefix of
+    /// `table`, because a released message cannot gain a field.
     #[rkyv(with = rkyv::with::Skip)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,

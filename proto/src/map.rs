@@ -88,7 +88,7 @@ pub struct Descriptor {
 pub struct NodeEntry {
     /// The node.
     pub node: NodeId,
-    /// The node's running process.
+    /// Identifies the current run of the node's process.
     pub incarnation: Incarnation,
     /// The node's name.
     pub name: String,
@@ -111,14 +111,14 @@ impl NodeEntry {
     }
 }
 
-/// The role of a member of a replica set.
+/// The role of a copy in its replica set.
 #[serializable]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[serde(rename_all = "lowercase")]
 pub enum ReplicaRole {
     /// Orders pushes and serves reads.
     Primary,
-    /// Holds the log.
+    /// Replicates the primary's log, and can be promoted in a fail-over.
     Backup,
 }
 
@@ -128,7 +128,7 @@ pub enum ReplicaRole {
 pub struct ReplicaEntry {
     /// Index into [`TableMap::nodes`].
     pub node: u32,
-    /// The incarnation of the node that is a member of the replica set.
+    /// The incarnation (run of the node's process) that holds this replica.
     pub incarnation: Incarnation,
     /// The replica's role.
     pub role: ReplicaRole,
@@ -149,7 +149,7 @@ pub struct ReplicaEntry {
 pub struct ShardEntry {
     /// Epoch of the replica set (I-3).
     pub epoch: Epoch,
-    /// The primary first, if there is one. Of sealed rows a live copy is first.
+    /// The replicas: the primary first, if there is one. For a sealed shard a live copy is first.
     pub replicas: Vec<ReplicaEntry>,
     /// The [`CopyId`] of the shard's mutable rows on the node that receives the
     /// map, or else on the first replica. Unless the rows were copied, it is the epoch in which
@@ -181,7 +181,7 @@ pub struct TableMap {
     pub spec: TableSpec,
     /// The table's state.
     pub state: TableState,
-    /// The published generation; 0 while mutable.
+    /// The number (generation) of the published sealed version; 0 while the table is mutable.
     pub generation: TableGeneration,
     /// The generation that `rollback` goes back to; 0 when there is none.
     pub previous: TableGeneration,
@@ -200,7 +200,7 @@ pub struct TableMap {
     /// The table's settings beside its spec.
     #[serde(default)]
     pub options: TableOptions,
-    /// The copies that move. They are sent only to nodes.
+    /// The moves of copies that are under way. They are sent only to nodes.
     #[serde(skip)]
     pub moves: MapMoves,
 }

@@ -40,8 +40,8 @@ pub enum TierChoice {
     Dram,
     /// [`Tier::Cxl`] alone.
     Cxl,
-    /// The nodes' disks, for sealed tables. The spec of a created table has `Auto` in its place:
-    /// see [`TableOptions::tier_of`](crate::table_options::TableOptions::tier_of).
+    /// The nodes' disks, for sealed tables. A stored spec has `Auto` instead, and an option marks
+    /// the table: see [`TableOptions::tier_of`](crate::table_options::TableOptions::tier_of).
     Disk,
 }
 
@@ -77,7 +77,7 @@ pub enum Coherence {
     /// All hosts on the pool.
     #[word = "multi-host"]
     MultiHost,
-    /// None between hosts: only sealed regions may be shared.
+    /// Hosts do not see each other's stores, so only sealed regions may be shared.
     #[word = "sealed-only"]
     SealedOnly,
 }
@@ -115,7 +115,7 @@ pub enum CostOrigin {
     Configured,
     /// Measured by a probe at start.
     Probed,
-    /// From calls seen.
+    /// Measured from actual calls.
     Observed,
 }
 

@@ -15,7 +15,7 @@ pub enum MemberRole {
     Voter,
     /// The member has a copy of the state but no vote, so that the number of voters stays odd.
     Standby,
-    /// The member waits to be admitted. Its disk is not the one that its member number had before.
+    /// The member has a new disk under an existing member number, and waits to be admitted.
     Waiting,
 }
 

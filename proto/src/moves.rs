@@ -1,8 +1,8 @@
-//! What nodes and the catalogue tell each other about copies that move.
+//! The messages between nodes and the catalogue about moving copies of shards.
 //!
-//! A *move* changes one shard's replica set: it may add a *joiner*, take a copy out, and hand the
-//! primary's role to another copy. It begins with an epoch of its own and ends with that epoch, so
-//! the epoch is also the id of the joiner's copy.
+//! A *move* changes one shard's replica set: it may add a new copy (the *joiner*), remove a copy,
+//! and make another copy the primary. A move starts a new epoch of the shard and lasts only for
+//! that epoch, so the epoch also serves as the id of the joiner's copy.
 
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
@@ -15,19 +15,19 @@ use crate::ids::{
 };
 use crate::map::NodeEntry;
 
-/// The part of a table's map that only nodes are told about moves.
+/// The part of a table's map that describes moves. It is sent only to nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct MapMoves {
-    /// The moves in which the node has a part, as a member of the set or as the joiner.
+    /// The moves that involve the node, because it has a copy in the replica set or is the joiner.
     pub moves: Vec<MoveEntry>,
-    /// The node's removed copies that it keeps until their sets are full again.
+    /// The node's removed copies, which it keeps until their replica sets have all copies again.
     pub kept: Vec<(ShardIndex, CopyId)>,
-    /// The table's rows must leave the regions of earlier generations: see [`is_outdated`].
+    /// Rows in regions with a generation below this must move to new regions: see [`is_outdated`].
     pub regions_from: Generation,
 }
 
 /// Whether a region was made before `regions_from` was set. A node that started without its
-/// catalogue has drawn generations that say nothing about their age.
+/// catalogue draws random region generations, whose age is unknown, so they count as outdated.
 #[must_use]
 pub fn is_outdated(region: Generation, regions_from: Generation) -> bool {
     regions_from.0 > 0 && !(regions_from..Generation::SELF_DRAWN).contains(&region)
@@ -42,7 +42,7 @@ pub struct MoveEntry {
     pub generation: TableGeneration,
     /// The process that gets a new copy.
     pub joiner: Option<NodeEntry>,
-    /// The node whose copy leaves the set. A sealed joiner copies from it if it can.
+    /// The node whose copy leaves the replica set. A sealed shard is copied from it if possible.
     pub leaver: Option<NodeId>,
     /// Whether another copy becomes the primary.
     pub hands_over: bool,
@@ -55,13 +55,14 @@ pub enum MoveEnd {
     /// From the primary: the joiner holds every committed entry, and no entry is committed without
     /// it. If the primary hands over, it has stopped serving.
     Ready,
-    /// From a sealed joiner: it holds these generations with these digests, in memory and on disk.
+    /// From the joiner of a sealed shard: it holds these versions, in memory and on disk, with
+    /// these digests.
     Copied {
         versions: Vec<(TableGeneration, u64)>,
-        /// Whether it has the mutable rows that the first version replaced.
+        /// Whether the joiner also has the mutable rows that the first sealed version replaced.
         has_mutable: bool,
     },
-    /// From the primary or the joiner: the move is given up for this reason.
+    /// From the primary or the joiner: the move is aborted for this reason.
     Failed(String),
 }
 
@@ -80,7 +81,7 @@ pub struct FinishedMove {
 /// What a node is busy with, as each heartbeat reports it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Activity {
-    /// The shards that are being copied, each with the thousandths that are done.
+    /// The shards that are being copied, each with its progress in thousandths.
     pub copying: Vec<(ShardId, u16)>,
     /// The recent rate at which copied rows have arrived.
     pub copied_bytes_per_s: u64,
@@ -90,7 +91,7 @@ pub struct Activity {
     pub loading: Vec<TableId>,
 }
 
-/// A copy that was removed from a set that is still short.
+/// A copy that was removed from a replica set which still has too few copies.
 #[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct RemovedCopy {
     /// The shard.
@@ -99,17 +100,17 @@ pub struct RemovedCopy {
     pub epoch: Epoch,
     /// The node that keeps the copy.
     pub node: NodeEntry,
-    /// The last entry that a listed copy is known to have committed.
+    /// The last log entry that a copy still in the replica set is known to have committed.
     pub committed: LogIndex,
 }
 
-/// What a node has of a [`RemovedCopy`].
+/// The row count and log position of a [`RemovedCopy`], as its node reports them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct RemovedRows {
     /// The shard.
     pub shard: ShardIndex,
-    /// The copy's rows.
+    /// The number of rows in the copy.
     pub rows: u64,
-    /// The copy's last entry.
+    /// The copy's last log entry.
     pub index: LogIndex,
 }

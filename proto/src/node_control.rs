@@ -1,4 +1,6 @@
-//! Control messages between clients and nodes. [`control`](crate::control) exports them.
+//! Control messages between clients and nodes. [`control`](crate::control) exports them. A
+//! *generation* is the number of a table's sealed version, and a *ticket* is a single-use token
+//! that authenticates a client on a connection without TLS.
 
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
@@ -28,7 +30,7 @@ pub enum NodeRequest {
         table: TableId,
         shards: Vec<(ShardIndex, Epoch)>,
     },
-    /// Give a pushed sequence up: if it was not applied yet, it never will be.
+    /// Cancel the push with this sequence number: if it was not applied yet, it never will be.
     VoidSequence {
         table: TableId,
         shard: ShardIndex,
@@ -74,11 +76,11 @@ pub enum NodeRequest {
     /// Get a ticket for the node's local socket, for a client on its host. It is sent over QUIC, so
     /// that the certificate identifies the client.
     LocalAccess,
-    /// First on each connection to the local socket: the ticket of a `LocalAccess`, or the
-    /// session that a ticket opened.
+    /// The first request on each connection to the local socket. It presents the ticket from
+    /// `LocalAccess`, or on further connections the token from `LocalSession`.
     LocalHello { ticket: [u8; 32] },
-    /// Over the local socket: renew the session's lease. `applied` is the `drained` number of the
-    /// newest `Lease` whose `detach` regions are not used by any running pull.
+    /// Over the local socket: renew the session's lease. `applied` acknowledges a `Lease` answer by
+    /// its `drained` number: the newest one whose `detach` regions no running pull uses any more.
     Renew { applied: u64 },
     /// Over the local socket: the regions of a sealed generation's shards, or with generation 0 of
     /// the mutable ones; at most `LOCAL_FILES_MAX` shards.
@@ -93,15 +95,15 @@ pub enum NodeRequest {
     PoolAccess,
     /// Like `Renew`, for a session that `PoolAccess` opened.
     PoolRenew { session: u64, applied: u64 },
-    /// Like `Attach`, for a session that `PoolAccess` opened. Regions that the client may map have
-    /// an entry; no file comes along.
+    /// Like `Attach`, for a session that `PoolAccess` opened. Regions that the client may map are
+    /// named by their entry in the device's directory; no file descriptor is sent.
     PoolAttach {
         session: u64,
         table: TableId,
         generation: TableGeneration,
         shards: Vec<ShardIndex>,
     },
-    /// About queue pairs and registered memory.
+    /// Set up or maintain RDMA queue pairs and registered memory.
     Rdma(RdmaRequest),
     /// What the node has of the mutable table that a sealed version replaced.
     Replaced { table: TableId },
@@ -113,13 +115,13 @@ pub enum NodeRequest {
         session: SessionId,
         sequence: u64,
     },
-    /// Fetch the table's map, and answer when the node serves by it.
+    /// Fetch the table's map, and answer once the node has applied it.
     RefreshTable { table: TableId },
     /// Like `Describe`, but it also answers while shards are out of service.
     Inspect { table: TableId },
-    /// Read what is intact of the mutable shards that are lost or damaged. With `apply` they are
-    /// served so from then on; without it nothing changes. `only` limits it to some shards, so
-    /// that one copy of a replicated shard is salvaged.
+    /// Read what is intact of the mutable shards that are lost or damaged. With `apply` the node
+    /// serves the salvaged rows from then on; without it nothing changes. `only` limits the request
+    /// to some shards, so that just one copy of a replicated shard is salvaged.
     Salvage {
         table: TableId,
         apply: bool,
@@ -136,7 +138,7 @@ pub enum NodeRequest {
     },
     /// About the snapshots in a repository.
     Repository { name: String, request: PlaceRequest },
-    /// What the node has of the removed copies that it keeps.
+    /// The row counts and log positions of the node's copies that were removed from replica sets.
     RemovedRows { table: TableId },
     /// About the values of a cache.
     Cache {
@@ -151,8 +153,8 @@ pub enum NodeRequest {
         shards: Vec<ShardIndex>,
         process: u32,
     },
-    /// The views of one table or of all. With `revoke`, first end those that hold shards which the
-    /// node has given up.
+    /// List the zero-copy views of one table or of all. With `revoke`, first end the views that
+    /// hold shards which the node has released.
     Holders {
         table: Option<TableId>,
         revoke: bool,
@@ -161,11 +163,11 @@ pub enum NodeRequest {
     Traffic(TrafficRequest),
     /// How many rows of the table's primaries were not pushed to for `ms`.
     CountIdleRows { table: TableId, ms: u64 },
-    /// Check the table's files on this node, and write the damaged ones again.
+    /// Verify the table's files on this node, and rewrite the damaged ones.
     Scrub { table: TableId },
-    /// Like `View`, also for shards on a shared device. They stay in memory while the lease is
-    /// renewed, whose number the client draws at random. Over the network no file comes along, and
-    /// the answer leaves out the shards that other hosts may not map.
+    /// Like `View`, also for shards on a shared device. The shards stay in memory while the client
+    /// renews `lease`, an id that it draws at random. Over the network no file descriptor is sent,
+    /// and the answer omits the shards that other hosts may not map.
     LeaseView {
         process: u32,
         lease: u64,
@@ -256,7 +258,7 @@ pub enum NodeResponse {
     IdleRows(u64),
     /// The answer to `Scrub`.
     Scrubbed(ScrubReport),
-    /// The answer to `RenewView`: how long the shards are held, counted from its sending.
+    /// The answer to `RenewView`: how long the shards are held, from when the request was sent.
     ViewLease { ms: u32 },
     /// The answer to `TrafficRequest::Clients`, the busiest client first.
     Clients(Vec<ClientTraffic>),

@@ -8,9 +8,9 @@
 //! int4   two in a byte, low half first    f16
 //! ```
 //!
-//! A table is quantized if its [schema](Quantization::schema) is. The name of the codes' plane says
-//! so, and no other plane can have such a name. The quantization thus goes wherever a schema goes:
-//! into records, snapshots, deltas and exported files.
+//! Only a table's [schema](Quantization::schema) records its quantization, by a reserved name of
+//! the plane (column group) that holds the codes. The quantization is thus preserved wherever a
+//! schema is stored: in records, snapshots, deltas and exported files.
 
 use std::borrow::Cow;
 
@@ -63,8 +63,8 @@ impl Quantization {
         Ok(RowSchema { planes })
     }
 
-    /// The scale and bias of a default row, whose codes are zero. Quantizing never gives its scale
-    /// of -0, so [`TableSpec::widen_rows`] can tell it from a row that was stored.
+    /// The scale and bias of a default row, whose codes are zero. The scale is -0, which quantizing
+    /// never produces, so [`TableSpec::widen_rows`] can distinguish it from a stored row.
     pub(crate) fn default_tail(self, default_value: f32) -> Vec<u8> {
         let mut tail = vec![0; self.tail_bytes()];
         narrow(self.scale_dtype(), &[-0.0, default_value], &mut tail);
@@ -130,7 +130,7 @@ impl TableSpec {
         }
     }
 
-    /// Pulled rows as the [decoded](RowSchema::decoded) schema has them.
+    /// Converts pulled rows to the [decoded](RowSchema::decoded) schema.
     #[must_use]
     pub fn decode_rows<'a>(&self, rows: &'a [u8]) -> Cow<'a, [u8]> {
         if self.schema.quantization().is_none() {

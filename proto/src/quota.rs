@@ -27,29 +27,29 @@ impl TableSpec {
         }
     }
 
-    /// The number of rows that count at least as much as string ids of `id_bytes`.
+    /// Converts `id_bytes` of string ids to the number of rows of equal quota cost, rounded up.
     #[must_use]
     pub fn quota_rows_for_ids(&self, id_bytes: u64, is_sealed: bool) -> u64 {
         id_bytes.div_ceil(self.quota_row_bytes(is_sealed).max(1))
     }
 }
 
-/// What the mutable rows of a table count, or one sealed version of it, with all their copies.
+/// The quota cost of a table's mutable rows, or of one sealed version, including all replicas.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QuotaCost {
-    /// The bytes that count without any row: the least size of each shard, and the sketch.
+    /// The cost of the empty table: the minimum size of each shard, and the admission sketch.
     pub fixed_bytes: u64,
     /// The bytes of each row.
     pub row_bytes: u64,
-    /// The least size of one copy of a shard.
+    /// The minimum size of one copy of a shard.
     shard_bytes: u64,
 }
 
 impl QuotaCost {
-    /// The cost of a table whose shards are on `nodes`. A shard has a header, and a page each for
-    /// rows, optimizer state and index. That is the largest page that the nodes have in the
-    /// table's tier.
+    /// The cost of a table whose shards are on `nodes`. An empty shard costs a header, and a page
+    /// each for rows, optimizer state and index. The page size is the largest that the nodes have
+    /// in the table's tier.
     pub fn of<'a>(
         spec: &TableSpec,
         options: &TableOptions,
@@ -76,14 +76,14 @@ impl QuotaCost {
         }
     }
 
-    /// The bytes that count if there are `rows` rows.
+    /// The quota cost in bytes of a table with `rows` rows.
     #[must_use]
     pub const fn bytes(self, rows: u64) -> u64 {
         (rows.saturating_mul(self.row_bytes)).saturating_add(self.fixed_bytes)
     }
 
-    /// The number of rows that a sealed shard counts as. Only its node knows the size of its string
-    /// ids, so a shard with ids counts at least the memory that it takes.
+    /// A sealed shard's quota cost in rows. Only its node knows the size of its string ids, so a
+    /// shard with ids is charged at least the memory that it takes.
     #[must_use]
     pub fn rows_of_shard(self, spec: &TableSpec, region: &Descriptor) -> u64 {
         let beyond = region.bytes.saturating_sub(self.shard_bytes);
@@ -93,7 +93,7 @@ impl QuotaCost {
         }
     }
 
-    /// The number of rows that a version counts as.
+    /// A sealed version's quota cost in rows.
     #[must_use]
     pub fn rows_of_version(self, spec: &TableSpec, version: &SealedVersion) -> u64 {
         let copies = version.replicas.iter();

@@ -104,7 +104,7 @@ impl ShardWindows {
 pub enum RdmaRequest {
     /// Open a session on the port that fits the client's address best.
     Connect {
-        /// The client's ends, at most `RDMA_SESSION_PAIRS_MAX`.
+        /// The client's ends of the queue pairs, at most `RDMA_SESSION_PAIRS_MAX`.
         pairs: Vec<PairAddress>,
         /// If set, the pairs are for READs, of this table and of others that the client may read.
         reads: Option<TableId>,
@@ -132,14 +132,14 @@ pub enum RdmaRequest {
     },
     /// List the ports that are up.
     Ports,
-    /// Open a session on one of those ports.
+    /// Open a session on one of the ports that `Ports` listed.
     Open {
         /// The port's name.
         port: String,
-        /// The client's ends, at most `RDMA_SESSION_PAIRS_MAX`.
+        /// The client's ends of the queue pairs, at most `RDMA_SESSION_PAIRS_MAX`.
         pairs: Vec<PairAddress>,
-        /// How many of the first pairs the client needs. A node that is short of pairs connects
-        /// only these. With 0 it then opens no session.
+        /// The minimum number of pairs that the client needs. A node that is short of queue pairs
+        /// connects only the first `needed`, and opens no session if that is 0.
         needed: u16,
         /// What the pairs are for.
         purpose: Purpose,
@@ -153,7 +153,7 @@ pub enum RdmaResponse {
     Connected {
         /// The session's id. It is random, and valid only for the same principal.
         session: u64,
-        /// The node's ends, in request order.
+        /// The node's ends of the queue pairs, in request order.
         pairs: Vec<PairAddress>,
     },
     /// The answer to `Attach`.
@@ -184,7 +184,7 @@ pub enum RdmaResponse {
     Testing {
         /// The session's id.
         session: u64,
-        /// The node's ends, in request order.
+        /// The node's ends of the queue pairs, in request order.
         pairs: Vec<PairAddress>,
         /// `RDMA_TEST_BYTES` of zeros.
         window: Window,

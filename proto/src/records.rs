@@ -2,7 +2,8 @@
 //! of its disks are lost.
 //!
 //! A node keeps a [`TableRecord`] beside the rows of each of its tables, and sends all of them in
-//! [`NodeRecords`] to a catalogue that is still empty.
+//! [`NodeRecords`] to a catalogue that is still empty. An *incarnation* is one run of a node's
+//! process.
 
 use mneme_macros::{Word, serializable};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -28,7 +29,7 @@ use crate::table_options::TableOptions;
 pub struct ReplicaRecord {
     /// Index into [`TableRecord::nodes`].
     pub node: u32,
-    /// The incarnation of the node that belongs to the replica set.
+    /// The incarnation of the node that holds this replica.
     pub incarnation: Incarnation,
     /// Digest of its published contents; 0 for mutable ones.
     pub digest: u64,
@@ -44,7 +45,7 @@ pub struct ReplicaRecord {
 pub struct ShardRecord {
     /// Epoch of the replica set.
     pub epoch: Epoch,
-    /// The epoch in which its mutable rows began.
+    /// The epoch in which the shard's mutable rows were created.
     pub began: Epoch,
     /// Primary first.
     pub replicas: Vec<ReplicaRecord>,
@@ -63,7 +64,7 @@ pub struct TableRecord {
     pub state: TableState,
     /// The published generation; 0 while mutable.
     pub generation: TableGeneration,
-    /// The generation before; 0 when there is none.
+    /// The generation of the previous sealed version; 0 if there is none.
     pub previous: TableGeneration,
     /// Nodes that hold replicas.
     #[rkyv(with = Packed)]
@@ -169,7 +170,7 @@ pub struct RememberedTable {
     pub record: TableRecord,
     /// The shard contents that are intact on the node.
     pub held: Vec<(ShardIndex, Held)>,
-    /// How far the node's mutable copies have come, as far as they are in memory.
+    /// The log positions of the mutable copies that the node has in memory.
     pub positions: Vec<CopyPosition>,
 }
 
@@ -202,7 +203,7 @@ pub struct NodeRecords {
     pub roster: Roster,
 }
 
-/// A node in a plan.
+/// A node in a `RebuildPlan`.
 #[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PlannedNode {
     /// The node's name.
@@ -230,7 +231,7 @@ pub enum Fate {
     Dropped,
 }
 
-/// A table in a plan.
+/// A table in a `RebuildPlan`.
 #[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PlannedTable {
     /// The table's tenant.
@@ -259,7 +260,7 @@ pub struct RebuildPlan {
 }
 
 impl RebuildPlan {
-    /// Nodes that others remember and that have not answered.
+    /// The nodes that appear in other nodes' records, but have not sent their own.
     pub fn missing(&self) -> impl Iterator<Item = &PlannedNode> {
         self.nodes.iter().filter(|node| !node.answered)
     }

@@ -7,13 +7,14 @@ use crate::ids::{Epoch, LogIndex, Revision, ShardId, ShardIndex, TableGeneration
 use crate::map::Descriptor;
 use crate::retention::RetentionReport;
 
-/// How far a copy of a mutable shard has come.
+/// The position of a copy in its mutable shard's log.
 #[serializable]
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LogPosition {
     /// The copy's last committed entry. With durability `disk` that entry is fsynced.
     pub index: LogIndex,
-    /// The id of its journal in the node's log; 0 if it is in memory only.
+    /// The id of the copy's journal (its records in the write-ahead log); 0 if it is in memory
+    /// only.
     pub journal: u64,
 }
 
@@ -25,7 +26,7 @@ pub struct CopyPosition {
     pub shard: ShardId,
     /// The id of the copy, as in [`ShardEntry::began`](crate::map::ShardEntry).
     pub began: Epoch,
-    /// How far it has come.
+    /// The copy's log position.
     pub position: LogPosition,
 }
 
@@ -34,16 +35,16 @@ pub struct CopyPosition {
 pub struct CopyDigest {
     /// The shard.
     pub shard: ShardIndex,
-    /// How far the copy had come when it was read.
+    /// The copy's log position when it was read.
     pub position: LogPosition,
-    /// The copy's rows.
+    /// The number of rows in the copy.
     pub rows: u64,
     /// A digest of keys, rows, optimizer state, usages and string ids, whatever their order.
     /// `None` if the copy changed while it was read.
     pub digest: Option<u64>,
 }
 
-/// What a starting node compares its data directory with.
+/// The catalogue's record of a node, against which the starting node checks its data directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct NodeState {
     /// The node's name; none if the catalogue does not know the node.
@@ -67,7 +68,7 @@ pub struct Inspection {
     pub out_of_service: Vec<ShardOutage>,
     /// Whether all rows of the served shards are on disk.
     pub is_on_disk: bool,
-    /// What the served shards have admitted and removed.
+    /// The admission, expiry and eviction statistics of the served shards.
     pub retention: RetentionReport,
 }
 
@@ -89,9 +90,9 @@ pub struct Salvaged {
     pub shard: ShardIndex,
     /// Why it was not served.
     pub why: String,
-    /// The rows that it has afterwards.
+    /// The number of rows in the shard after salvaging.
     pub rows: u64,
-    /// Whether any of its files could be read. If not, it begins as after a reset.
+    /// Whether any of the shard's files could be read. If not, the shard starts as after a reset.
     pub has_files: bool,
     /// Log entries that are known to be lost, if they can be counted.
     pub entries_lost: Option<u64>,

@@ -62,14 +62,14 @@ pub enum Refusal {
     /// The shard is not served here (any more).
     #[error("this node does not serve shard {shard}")]
     NotServed { shard: ShardIndex },
-    /// The request's epoch is not the shard's; `current` is (I-3).
+    /// The request has the wrong epoch for the shard; `current` is the right one (I-3).
     #[error("shard {shard} is at epoch {current}, the request at {asked}")]
     WrongEpoch {
         shard: ShardIndex,
         asked: Epoch,
         current: Epoch,
     },
-    /// The sealed generation is not, or no longer, held: restart the pull whole (I-8).
+    /// The node does not hold this sealed version (any more): restart the whole pull (I-8).
     #[error("generation {asked} is gone, the table is at {current}")]
     GenerationGone {
         asked: TableGeneration,
@@ -84,7 +84,7 @@ pub enum Refusal {
     /// The push mode does not fit the table.
     #[error("{mode} is refused: {why}")]
     Mode { mode: String, why: String },
-    /// Shapes differ.
+    /// The request's data does not have the size or type that the table expects.
     #[error("{what} has {found}, the table wants {wanted}")]
     Shape {
         what: String,
@@ -97,7 +97,7 @@ pub enum Refusal {
     /// The session is not known on this shard (it expired, or the shard's log is new).
     #[error("the push session is not known to shard {shard}: open a new one")]
     UnknownSession { shard: ShardIndex },
-    /// A sequence that skips one, or is beyond the window (I-2).
+    /// A push's sequence number leaves a gap, or is outside its session's window (I-2).
     #[error("push sequence {sequence} of shard {shard} is out of order: {why}")]
     Sequence {
         shard: ShardIndex,
@@ -141,7 +141,7 @@ pub enum Refusal {
         /// The client as a grant should name it: `TENANT/NAME` if its certificate names a tenant
         /// and the cluster has version 2, or else its name.
         principal: String,
-        /// As the request named it.
+        /// The table, as the request named it.
         table: String,
         needs: Level,
         has: Option<Level>,
@@ -190,7 +190,7 @@ pub enum Refusal {
         asked: u64,
         used: u64,
         limit: u64,
-        /// When a rate allows the request. `None` if waiting does not help.
+        /// The wait until the rate limit allows the request. `None` if waiting does not help.
         retry_after_ms: Option<u64>,
     },
 }
@@ -228,7 +228,7 @@ impl Refusal {
         }
     }
 
-    /// Whether a fresh map may cure it.
+    /// Whether a retry with a fresh table map may succeed.
     #[must_use]
     pub const fn wants_new_map(&self) -> bool {
         matches!(
@@ -259,8 +259,9 @@ impl Refusal {
         }
     }
 
-    /// The refusal that stands for [`Refusal::OverQuota`] in released versions of the wire. Their
-    /// clients retry the one for a rate, and take the other as final.
+    /// The refusal that replaces [`Refusal::OverQuota`] in wire versions that lack it. Their
+    /// clients retry the replacement for an exceeded rate, and treat that for other quotas as
+    /// final.
     pub(crate) fn released_quota(&self) -> Option<Self> {
         let Self::OverQuota {
             tenant,

@@ -38,8 +38,8 @@ const _: () = assert!(
     "every version from WIRE_VERSION_MIN on needs a module"
 );
 
-// Released clients read regions of layout 1 in place. With another layout, close their `Attach`
-// requests in `wire1` and `wire2`, so that they pull by frames.
+// Released clients read regions of layout 1 in place. If the layout changes, make `wire1` and
+// `wire2` refuse their `Attach` requests, so that they pull by frames.
 const _: () = assert!(LAYOUT_VERSION == 1, "close Attach in wire1 and wire2");
 
 impl Translation {

@@ -32,8 +32,8 @@ pub struct Repository {
 }
 
 impl Repository {
-    /// The highest level that is granted to a client. Given as `TENANT/NAME`, it also has the
-    /// grants to its bare name and to its tenant.
+    /// The highest level that is granted to a client. For a client given as `TENANT/NAME`, grants
+    /// to `NAME` and to `tenant:TENANT` count too.
     #[must_use]
     pub fn level(&self, client: &str) -> Option<Level> {
         let applies = |grant: &&Grant| Grantee::of(&grant.principal).includes(Grantee::of(client));

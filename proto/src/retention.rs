@@ -1,5 +1,6 @@
 //! Which keys of a hashed table get a row, and which rows it removes: admission, time to live and
-//! eviction. [`Usage`] is what such a table keeps of each row to decide that.
+//! eviction. [`Usage`] is what such a table keeps of each row to decide that. A *sketch* counts the
+//! pushes of keys that have no row yet. A *stamp* is a timestamp on a shard's own clock.
 
 use std::fmt;
 use std::time::Duration;
@@ -18,9 +19,9 @@ use crate::schema::{SchemaError, TableKind, TableSpec};
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Eviction {
-    /// Those whose last push is longest ago.
+    /// The rows that were least recently pushed to.
     Lru,
-    /// Those with the fewest pushes, and among these the oldest.
+    /// The rows with the fewest pushes, and among these the oldest.
     Lfu,
 }
 
@@ -41,7 +42,7 @@ pub enum Eviction {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Retention {
-    /// The gradient or add push at which a key gets its row; 0 means the first.
+    /// The number of gradient or add pushes that a key needs to get a row; 0 means 1.
     pub admit_after: u32,
     /// The memory for counting the pushes of keys without a row, for all shards together; 0
     /// means [`SKETCH_BYTES_DEFAULT`].
@@ -52,23 +53,23 @@ pub struct Retention {
     pub evict: Option<Eviction>,
 }
 
-/// The time of a shard, by which the stamps of its rows become ages.
+/// A reading of a shard's clock, which converts the stamps of its rows to ages.
 #[serializable]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct AgeClock {
-    /// The stamp of the present.
+    /// The current time, as a stamp.
     pub now: u64,
-    /// No row counts as older than this stamp: an option was switched on then. 0 if the shard
-    /// has had its options from the start.
+    /// The stamp at which switching an option on reset all ages; no row counts as older. 0 if the
+    /// shard has had its options from the start.
     pub since: u64,
 }
 
-/// What the rules have done to a table or shard since it was created or reset.
+/// Counters of admission, expiry and eviction since a table or shard was created or reset.
 #[serializable]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct RetentionCounts {
-    /// Rows that keys got by being pushed often enough.
+    /// Rows that were created because their key reached `admit_after` pushes.
     pub admitted: u64,
     /// Gradients and values to add that were dropped, because their key had no row yet.
     pub refused: u64,
@@ -78,12 +79,12 @@ pub struct RetentionCounts {
     pub evicted: u64,
 }
 
-/// The counts and the memory of the primaries of a table, on one node or on all.
+/// The retention counters and memory use of a table's primaries, on one node or on all.
 #[serializable]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct RetentionReport {
-    /// What the rules have done.
+    /// The counters of admission, expiry and eviction.
     pub counts: RetentionCounts,
     /// The memory of the sketches. A shard makes its sketch when it first counts a key.
     pub sketch_bytes: u64,
@@ -99,7 +100,7 @@ impl Eviction {
     #[inline]
     #[must_use]
     pub const fn rank(self, usage: Usage, now: u64) -> u64 {
-        // A row without a stamp was there before all others, in every shard.
+        // A row without a stamp counts as the oldest, in every shard.
         let recency = match usage.stamp() {
             0 => 0,
             stamp => Usage::STAMP_MAX - now.saturating_sub(stamp),
@@ -181,7 +182,7 @@ impl Retention {
         }
     }
 
-    /// Whether existing rows get age zero when these rules follow `before`.
+    /// Whether changing the rules from `before` to these resets the ages of existing rows to zero.
     #[must_use]
     pub const fn restarts_ages(&self, before: &Self) -> bool {
         self.ttl_ms.is_some() && before.ttl_ms.is_none()
@@ -288,8 +289,8 @@ impl Retention {
     }
 }
 
-/// How many of `rows` rows are evicted ahead of need where `limit` rows may be: none while more
-/// than a margin is free, and else as many as free twice that margin.
+/// How many rows to evict in advance, given `rows` rows and a `limit`. It is 0 while a margin below
+/// the limit is free, and otherwise enough to free twice that margin.
 #[must_use]
 pub fn rows_to_evict(rows: u64, limit: u64) -> u64 {
     let margin = (limit / EVICTED_AHEAD_ONE_IN).min(EVICTED_AHEAD_ROWS_MAX);
@@ -299,7 +300,7 @@ pub fn rows_to_evict(rows: u64, limit: u64) -> u64 {
     }
 }
 
-/// What a change of a table's options tightens, so that rows may be removed because of it.
+/// The limits that a change of a table's options makes stricter, which may remove existing rows.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Tightening {
     /// The new time to live, if it is shorter than the one before.
@@ -374,18 +375,18 @@ impl fmt::Display for Ttl {
 pub struct Usage(pub u64);
 
 impl Usage {
-    /// Its size in entries and snapshots.
+    /// The size of a usage in log entries and snapshots.
     pub const BYTES: usize = size_of::<u64>();
     /// The count at which counting stops.
     pub const COUNT_MAX: u32 = (1 << Self::COUNT_BITS) - 1;
-    /// The stamps of one millisecond.
+    /// The number of stamps per millisecond.
     pub const STAMPS_PER_MS: u64 = 16;
     const COUNT_BITS: u32 = 18;
     const STAMP_BITS: u32 = u64::BITS - Self::COUNT_BITS;
     const STAMP_MAX: u64 = (1 << Self::STAMP_BITS) - 1;
     const FIRST_MS: u64 = 1 << 40;
 
-    /// Both numbers are cut to their largest values.
+    /// Packs a stamp and a count. Each saturates at its maximum.
     #[inline]
     #[must_use]
     pub fn new(stamp: u64, count: u32) -> Self {
@@ -436,7 +437,8 @@ impl AgeClock {
         }
     }
 
-    /// The usage in the form that a push restores: with the age in place of the stamp.
+    /// The usage with the row's age in place of its stamp, so that a push can restore it to a shard
+    /// with another clock.
     #[must_use]
     pub fn portable(self, usage: Usage) -> Usage {
         Usage::new(self.age(usage), usage.count())

@@ -195,7 +195,7 @@ pub struct TableSpec {
     pub init: Initializer,
     /// Seed of `init` and of the index.
     pub seed: u64,
-    /// Every element of the row that answers an absent hashed key.
+    /// The value of every element of the default row, which a pull returns for an absent key.
     pub default_value: f32,
     /// A key that always reads as zeros and ignores pushes.
     pub padding_key: Option<u64>,

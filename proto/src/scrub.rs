@@ -10,7 +10,7 @@ pub struct ScrubReport {
     pub files: u64,
     /// Their size.
     pub bytes: u64,
-    /// One line for each damaged file that was written again.
+    /// One line for each damaged file that was repaired.
     pub repaired: Vec<String>,
     /// One line for each file that is still damaged.
     pub damaged: Vec<String>,

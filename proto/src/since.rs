@@ -23,7 +23,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 thread_local! {
     /// The version of the record that is being read, or `u32::MAX` outside of `reading`.
     static READING: Cell<u32> = const { Cell::new(u32::MAX) };
-    /// The version that is being written and the lowest that holds all that was seen so far.
+    /// The version that is being written, and the lowest version that the fields so far need.
     static WRITING: Cell<(u32, u32)> = const { Cell::new((u32::MAX, 0)) };
 }
 
@@ -46,8 +46,8 @@ pub fn reading<T>(version: u32, read: impl FnOnce() -> T) -> T {
     read()
 }
 
-/// Runs `write`, which serialises a record of the version that it is given. That is `oldest`, and
-/// then once more a later version if the record turns out to need it.
+/// Calls `write` to serialise a record in the version `oldest`. If a field turns out to need a
+/// later version, calls it again with that version.
 pub fn writing<T>(oldest: u32, write: impl Fn(u32) -> T) -> T {
     let before = WRITING.replace((oldest, oldest));
     let mut written = write(oldest);

@@ -1,7 +1,9 @@
 //! Messages about snapshots, and the hashes by which rows are compared between them.
 //!
-//! A client splits a node's shards into *lanes*. The rows of a lane go into one file, written by
-//! the client or by the node. `mneme_snapshot` has the formats of the files.
+//! A client splits a node's shards into groups called *lanes*. The rows of a lane go into one file,
+//! written by the client or by the node. A shard's *point* is the position in its log that the
+//! snapshot captures. A *place* is a directory or an S3 prefix that holds snapshots.
+//! `mneme_snapshot` has the formats of the files.
 
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
@@ -19,8 +21,8 @@ use crate::retention::{AgeClock, Usage};
 use crate::schema::{KeyType, TableSpec};
 use crate::string_ids;
 
-/// The words by which a node's [`Refusal::Snapshot`](crate::refusal::Refusal::Snapshot) says that a
-/// lane has failed for a passing reason. Nodes of all releases use them.
+/// The text in a node's [`Refusal::Snapshot`](crate::refusal::Refusal::Snapshot) that marks a
+/// lane's failure as transient. Nodes of all releases use it.
 pub const TAKE_AGAIN: &str = "take the snapshot again";
 /// As [`TAKE_AGAIN`], for a lane that has held pushes back for too long.
 pub const PUSHES_WAITED: &str = "while pushes were waiting for it";
@@ -82,18 +84,19 @@ pub struct ChunkRef {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredShard {
     pub shard: ShardIndex,
-    /// The rows that the shard had.
+    /// The number of rows that the shard had.
     pub rows: u64,
-    /// Those of them that this snapshot wrote. The others are in files of earlier snapshots.
+    /// The number of rows that this snapshot wrote. The others are in files of earlier snapshots.
     pub written_rows: u64,
-    /// The size of all string ids, as a list.
+    /// The encoded size of all string ids, in bytes.
     pub id_bytes: u64,
     /// The last entry of the shard's log that the rows reflect; 0 for a sealed shard (I-11).
     pub log_index: LogIndex,
     /// The file that holds the shard's index, and the index's chunk in it.
     pub file: FileId,
     pub index: ChunkRef,
-    /// The shard's time at its point, if the rows have their usage.
+    /// The shard's clock at its point, which gives the rows' ages if they are stored with a
+    /// `Usage`.
     #[serde(default)]
     pub clock: AgeClock,
 }
@@ -118,7 +121,7 @@ pub struct SnapshotInfo {
     pub state: SnapshotState,
     /// When it was begun, in milliseconds since 1970; 0 if that is unknown.
     pub created_ms: u64,
-    /// The name of the snapshot whose unchanged rows it shares.
+    /// The name of the base snapshot, with which this incremental one shares unchanged rows.
     pub since: Option<String>,
     /// The tenant of its tables. A snapshot of all tables lists those of other tenants as
     /// `TENANT/TABLE`.
@@ -232,7 +235,7 @@ impl RowBatch {
         self.keys.len() * size_of::<u64>() + self.records.len() + self.ids.len()
     }
 
-    /// Whether it has as many rows as a chunk takes.
+    /// Whether the batch has reached a chunk's limit of bytes or rows.
     #[must_use]
     pub const fn is_full(&self) -> bool {
         self.bytes() >= SNAPSHOT_CHUNK_BYTES || self.keys.len() >= FRAME_KEYS_MAX as usize
@@ -250,11 +253,11 @@ pub struct Piece {
 /// Where the rows of a [`Piece`] come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum PieceKind {
-    /// They were saved before pushes changed them. Such pieces come for any shard at any time.
+    /// Rows that were copied before a push changed them. They come for any shard at any time.
     Saved,
-    /// They were read from the shard's slots. One shard is walked after the other.
+    /// Rows from a scan of the shard's slots. The lane scans one shard after another.
     Walked,
-    /// The piece has no rows, and ends its shard. It says what the shard's point was.
+    /// No rows: the piece marks the end of its shard, and describes the shard at its point.
     End {
         rows: u64,
         log_index: LogIndex,
@@ -275,7 +278,7 @@ pub struct Written {
 /// A request about the rows of one table. `lane` is a random number from the client.
 #[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum SnapshotRequest {
-    /// Fix the point of each of these shards. The answer is `Rows`.
+    /// Begin a lane: capture each of these shards as it is now. The answer is `Rows`.
     Begin {
         lane: u64,
         generation: TableGeneration,
@@ -291,14 +294,14 @@ pub enum SnapshotRequest {
         file: FileId,
         bases: Vec<StoredShard>,
     },
-    /// Tell the node that the client is alive. The answer is `Written`, or else `Rows` with those
-    /// that were taken so far. It waits briefly if the node is writing the lane.
+    /// Keep the lane alive. The answer is `Written` if the lane is written, or else `Rows` with the
+    /// number of rows taken so far. The node waits briefly first if it is writing the lane.
     Poll { lane: u64 },
     /// Forget the lane, and stop writing it.
     End { lane: u64 },
     /// Read some chunks of a snapshot's shard from a repository, and store the rows that belong to
-    /// the `targets`. With generation 0 they are assigned. Otherwise they go into that load, and
-    /// each target comes with the number of rows that it has got so far.
+    /// the shards in `targets`. With generation 0 they are assigned to the mutable table. Otherwise
+    /// they are loaded into that sealed version, and each target has its row count so far.
     Restore {
         repository: String,
         source: StoredShard,
@@ -307,7 +310,7 @@ pub enum SnapshotRequest {
         generation: TableGeneration,
         targets: Vec<(ShardIndex, u64)>,
     },
-    /// Keep a load open although it gets no rows, because other nodes are getting theirs.
+    /// Keep this node's idle load of a sealed version from expiring while other nodes restore rows.
     RenewLoad { generation: TableGeneration },
     /// Sum the hashes of all rows of these shards, except for the padding row.
     Digest {
@@ -327,7 +330,7 @@ impl SnapshotRequest {
         }
     }
 
-    /// The generation whose rows the request reads, if it names one.
+    /// The table generation (sealed version) whose rows the request reads, if it names one.
     #[must_use]
     pub const fn generation_read(&self) -> Option<TableGeneration> {
         match self {
@@ -409,7 +412,7 @@ pub enum PlaceRequest {
     /// Open a directory and its snapshots to a group of users, given by its name or its number. A
     /// node does so only for the role `admin`.
     Share { group: String },
-    /// Try what the place allows. The answer is `Probed`. A node does so only for the role `admin`.
+    /// Test access to the place. The answer is `Probed`. A node does so only for the role `admin`.
     Probe(Probe),
     /// Write the backup of the catalogue for a snapshot that the caller has begun.
     WriteCatalogue { id: SnapshotId, backup: Vec<u8> },
@@ -420,11 +423,11 @@ pub enum PlaceRequest {
 pub enum Probe {
     /// List the place, and read from one of its files.
     Read,
-    /// Write a file by which other nodes recognise the place.
+    /// Write a marker file, by which other nodes check that they see the same place.
     Mark(SnapshotId),
-    /// Look for the mark. Then write a file, try to write it again, read it and delete it.
+    /// Look for the marker file. Then write a file, try to write it again, read it and delete it.
     Write(SnapshotId),
-    /// Delete the mark.
+    /// Delete the marker file.
     Unmark(SnapshotId),
 }
 
@@ -436,14 +439,14 @@ pub enum Probed {
     ReadOnly(String),
     /// Files can be written, but not deleted.
     CannotDelete(String),
-    /// The node can write, but does not see the mark.
+    /// The node can write, but does not see the marker file: the nodes do not share the place.
     Unshared,
 }
 
 impl PlaceRequest {
-    /// What the request does, if a node does that only for the role `admin`. A backup of the
-    /// catalogue names all tenants and grants, and whoever writes one decides those of a new
-    /// cluster (I-13).
+    /// Describes the request if it needs the role `admin`, and is `None` otherwise. A catalogue
+    /// backup needs that role because it names all tenants and grants, and its writer decides the
+    /// tenants and grants of a cluster that is restored from it (I-13).
     #[must_use]
     pub const fn only_for_admins(&self) -> Option<&'static str> {
         match self {

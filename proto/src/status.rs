@@ -66,7 +66,7 @@ pub struct TableSummary {
 pub struct TableCopies {
     /// The table's id.
     pub table: TableId,
-    /// The copies of a full set.
+    /// The number of copies that each shard should have.
     pub replicas: u32,
     /// The copies that a shard needs to take pushes.
     pub min_replicas: u32,
@@ -108,7 +108,7 @@ impl TableCopies {
 pub struct NodeStatus {
     /// Id, incarnation, name, address, domain.
     pub entry: NodeEntry,
-    /// Heard from within its lease.
+    /// Whether the node's last heartbeat is recent enough for its lease to be valid.
     pub alive: bool,
     /// Milliseconds since its last heartbeat, as the leader counts.
     pub silent_ms: u64,
@@ -129,9 +129,9 @@ pub struct ClusterStatus {
     pub cluster: ClusterId,
     /// Revision of the catalogue.
     pub revision: Revision,
-    /// The leading member.
+    /// The id of the catalogue's leader.
     pub leader: u64,
-    /// All members: id and address.
+    /// The id and address of each catalogue member.
     pub members: Vec<(u64, String)>,
     /// All nodes.
     pub nodes: Vec<NodeStatus>,

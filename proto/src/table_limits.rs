@@ -60,12 +60,12 @@ impl TableLimits {
     }
 }
 
-/// The limit that a table meets first, as rows.
+/// The stricter of a table's row and byte limits, as a number of rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RowsMax {
     /// Rows that the whole table may have.
     pub rows: u64,
-    /// Bytes that a row counts, where the limit is one of bytes.
+    /// The bytes counted per row, if the stricter limit is the byte limit.
     row_bytes: Option<u64>,
 }
 

@@ -38,7 +38,7 @@ pub struct TableOptions {
     pub restoring: bool,
     /// Whether each row holds a value of varying length for Redis clients: its length as a
     /// little-endian u32, the value, and zeros.
-    // In an archive it takes a byte that earlier releases leave zero and do not read.
+    // In the rkyv archive this field uses a padding byte, which earlier releases zero and ignore.
     #[serde(
         default,
         deserialize_with = "crate::since::version::<5, _, _>",
@@ -47,7 +47,7 @@ pub struct TableOptions {
     pub padded: bool,
     /// Whether the pad id of an [Engram table](crate::engram) ends a text, so that n-grams begin
     /// anew after it. It is fixed at creation. A catalogue before cluster version 2 drops it.
-    // In an archive it takes a byte that earlier releases leave zero and do not read.
+    // In the rkyv archive this field uses a padding byte, which earlier releases zero and ignore.
     #[serde(
         default,
         deserialize_with = "crate::since::version::<5, _, _>",
@@ -55,7 +55,7 @@ pub struct TableOptions {
     )]
     pub pad_ends_text: bool,
     /// Whether nodes serve the table's sealed versions from their files: [`TierChoice::Disk`].
-    // In an archive it takes a byte that earlier releases leave zero and do not read.
+    // In the rkyv archive this field uses a padding byte, which earlier releases zero and ignore.
     #[serde(
         default,
         deserialize_with = "crate::since::version::<5, _, _>",
@@ -63,7 +63,7 @@ pub struct TableOptions {
     )]
     pub on_disk: bool,
     /// Whether nodes keep the previous version in its files only, and not in memory.
-    // In an archive it takes a byte that earlier releases leave zero and do not read.
+    // In the rkyv archive this field uses a padding byte, which earlier releases zero and ignore.
     #[serde(
         default,
         deserialize_with = "crate::since::version::<5, _, _>",
@@ -113,8 +113,8 @@ impl TableOptions {
     /// The name under which `SetTable` changes [`TableOptions::previous_on_disk`].
     pub const PREVIOUS_ON_DISK: &str = "previous_on_disk";
 
-    /// The name under which `SetTable` has the table's rows moved to new regions (`true`), or ends
-    /// that (`false`).
+    /// The `SetTable` option that starts (`true`) or stops (`false`) moving the table's rows to new
+    /// regions.
     pub const RELOCATE: &str = "relocate";
 
     /// Returns the table's tier as users name it.
@@ -206,8 +206,8 @@ impl TableOptions {
         Err(SchemaError::new(Self::PADDED, why))
     }
 
-    /// Returns the seed that a table's rows are computed from. Tables without one of their own use
-    /// the seed of their spec and their id.
+    /// Returns the seed of a table's initial rows. Without a `row_seed`, it is made of the spec's
+    /// seed and the table's id.
     #[must_use]
     pub fn row_seed_of(&self, table: TableId, spec: &TableSpec) -> RowSeed {
         self.row_seed.unwrap_or(RowSeed {

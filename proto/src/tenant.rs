@@ -72,7 +72,7 @@ impl TableSpec {
     }
 }
 
-/// What a tenant's limit is about.
+/// The resource that a tenant's limit applies to.
 #[serializable]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
@@ -81,9 +81,9 @@ pub enum Quota {
     Bytes,
     /// The number of the tenant's own tables.
     Tables,
-    /// The rows that its principals ask of all nodes in a second, of any table.
+    /// The rows per second that the tenant's clients request, over all nodes and tables.
     RowsPerS,
-    /// The bytes of these rows in a second.
+    /// The bytes of rows per second that the tenant's clients request.
     BytesPerS,
 }
 
@@ -239,7 +239,7 @@ impl TenantChange {
             }
             let before = admins.len();
             admins.retain(|admin| !grantee.removes(Grantee::of(admin)));
-            // A mistyped name must not look like a revocation.
+            // Fail, so that a mistyped name does not look like a successful removal.
             if admins.len() == before {
                 let why = format!("'{principal}' is none: see `mneme tenant describe`");
                 return Err(SchemaError::new("admin", why));
@@ -275,13 +275,13 @@ pub struct TenantUsage {
     pub bytes: u64,
     /// The number of its tables.
     pub tables: u64,
-    /// The rows in a second that nodes served to its principals, as of their last heartbeats.
+    /// The rows per second that nodes served to the tenant's clients, as of the last heartbeats.
     pub rows_per_s: u64,
-    /// The bytes of these rows in a second.
+    /// The bytes of rows per second that nodes served to the tenant's clients.
     pub bytes_per_s: u64,
-    /// The total time for which its requests waited for their turns, since the live nodes started.
+    /// The total time that the tenant's requests were queued, since the live nodes started.
     pub queued_us: u64,
-    /// The requests that were delayed or refused for a rate, since the live nodes started.
+    /// The requests that a rate limit delayed or refused, since the live nodes started.
     pub throttled: u64,
 }
 
@@ -330,7 +330,7 @@ pub enum TenantEdit {
 /// A request to the catalogue about tenants.
 #[derive(Debug, Clone, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum TenantRequest {
-    /// The answer is `Done`, when the live nodes have the change.
+    /// Create, change or drop a tenant. The answer is `Done`, once the live nodes have the change.
     Edit(TenantEdit),
     /// The tenants that the principal may see.
     List,
@@ -367,17 +367,17 @@ pub struct RowCount {
     pub shard: ShardIndex,
     /// The id of that shard's copy. A reset changes the id, which invalidates the count.
     pub began: Epoch,
-    /// The room that is taken, in rows. It includes rows that are ordered and not yet applied,
-    /// the slots of deleted rows, and string ids as the number of rows of their size.
+    /// The quota in use, in rows. It includes new rows of pushes that are not applied yet, the
+    /// slots of deleted rows, and string ids converted to rows of equal size.
     pub rows: u64,
-    /// Orders the counts of one process, which may overtake each other.
+    /// A sequence number for the counts of one process, which may arrive out of order.
     pub sequence: u64,
 }
 
 /// Rows that a node is about to store for a tenant with a byte quota.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Claim {
-    /// Room for `more` rows of a mutable table, counted as in [`RowCount::rows`].
+    /// Quota for `more` rows of a mutable table, counted as in [`RowCount::rows`].
     Rows { count: RowCount, more: u64 },
     /// The node's part of a sealed version. A repeat replaces the earlier claim.
     Version {
@@ -390,7 +390,7 @@ pub enum Claim {
 /// A node's figures for one rate of one tenant, since its last heartbeat.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct RateUse {
-    /// What the node served in a second.
+    /// The rows or bytes per second that the node served.
     pub used: u64,
     /// The part of the tenant's limit that the node asks for.
     pub wanted: u64,
@@ -398,10 +398,10 @@ pub struct RateUse {
     pub is_throttled: bool,
 }
 
-/// What a tenant's principals ask of one node.
+/// A tenant's traffic at one node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Traffic {
-    /// Rows and bytes.
+    /// The row rate, then the byte rate.
     pub rates: [RateUse; 2],
     /// The node's part of [`TenantUsage::queued_us`].
     pub queued_us: u64,
@@ -414,12 +414,12 @@ pub struct Traffic {
 pub struct TenantReport {
     /// The node enforces the limits that the catalogue had at this revision.
     pub applied: Revision,
-    /// By tenant.
+    /// The traffic of each tenant, by its name.
     pub traffic: Vec<(String, Traffic)>,
-    /// The counts of tables whose tenants have a byte quota, and of others that take more room
-    /// than their rows.
+    /// The row counts of tables whose tenants have a byte quota, and of other tables that are
+    /// charged for more than their live rows.
     pub counts: Vec<RowCount>,
-    /// The versions that have views.
+    /// The sealed versions that clients' zero-copy views keep in memory.
     pub viewed: Vec<Viewed>,
 }
 
@@ -432,18 +432,18 @@ pub struct TenantShare {
     pub limits: TenantLimits,
     /// Its use of the whole cluster.
     pub usage: TenantUsage,
-    /// The node's part of the rows and of the bytes in a second, where they are limited.
+    /// The node's shares of the tenant's row rate and byte rate; `None` where there is no limit.
     pub rates: [Option<f64>; 2],
 }
 
 /// The part of a heartbeat's answer that is about tenants.
 #[derive(Debug, Clone, Default, PartialEq, Archive, Serialize, Deserialize)]
 pub struct TenantShares {
-    /// The catalogue's revision. Answers may overtake each other.
+    /// The catalogue's revision, which orders answers that arrive out of order.
     pub revision: Revision,
     /// The tenants that have a limit or a weight.
     pub tenants: Vec<TenantShare>,
-    /// For counts of the heartbeat: the rows that the node may add without a [`Claim`].
+    /// For row counts in the heartbeat: how many more rows the node may add without a [`Claim`].
     pub spare_rows: Vec<(RowCount, u64)>,
 }
 

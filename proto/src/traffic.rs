@@ -1,5 +1,5 @@
-//! Counts of pulls and pushes by table, path and shard: what clients report of the reads that no
-//! node sees, and what nodes answer about their last seconds.
+//! Counts of pulls and pushes by table, path and shard. Clients report their direct reads (mapped
+//! memory and RDMA), which no node sees. Nodes report their rates over the last seconds.
 
 use mneme_macros::Word;
 use rkyv::{Archive, Deserialize, Serialize};
@@ -66,7 +66,7 @@ pub const fn latency_bound_ns(bucket: usize) -> u64 {
 /// Sums over some requests. They are floats because a rate is such a sum divided by a time.
 #[derive(Debug, Clone, Default, PartialEq, Archive, Serialize, Deserialize)]
 pub struct Tally {
-    /// The keys of the requests.
+    /// The number of keys in the requests.
     pub rows: f64,
     /// The bytes of the rows or gradients.
     pub bytes: f64,
@@ -107,7 +107,7 @@ impl Tally {
     /// The number of requests.
     #[must_use]
     pub fn requests(&self) -> f64 {
-        // A sum of no floats is negative zero.
+        // An empty sum of floats is -0.0, which adding 0.0 turns into 0.0.
         self.latencies.iter().sum::<f64>() + 0.0
     }
 
@@ -129,7 +129,7 @@ impl Tally {
     }
 }
 
-/// One tally for each operation and path that has occurred, in their order.
+/// One tally for each operation and path that has occurred, sorted by operation and then path.
 #[derive(Debug, Clone, Default, PartialEq, Archive, Serialize, Deserialize)]
 pub struct Flows(pub Vec<(Operation, TrafficPath, Tally)>);
 
@@ -166,11 +166,11 @@ pub struct TableTraffic {
     pub table: TableId,
     /// Its requests.
     pub flows: Flows,
-    /// The rows of each shard that had any.
+    /// The rows pulled or pushed, for each shard that had traffic.
     pub shards: Vec<(ShardIndex, f64)>,
 }
 
-/// The links and the traffic at one node of all processes whose certificates have one name.
+/// One client's connections and traffic at one node, over all processes with its certificate name.
 #[derive(Debug, Clone, Default, PartialEq, Archive, Serialize, Deserialize)]
 pub struct ClientTraffic {
     /// The name in the certificate, as `TENANT/NAME` if it has a tenant.
@@ -194,9 +194,9 @@ pub struct DirectReads {
     pub table: TableId,
     /// Whether the rows came by RDMA READ, or else from mapped memory.
     pub by_rdma: bool,
-    /// The rows of each shard. Their sum is counted; their spread is estimated from a sample.
+    /// The rows read from each shard. The total is exact; its split is estimated from a sample.
     pub shards: Vec<(ShardIndex, u64)>,
-    /// The reads in each [`latency_bucket`]. A read may span nodes, so only one node is told.
+    /// The reads in each [`latency_bucket`]. A read that spans nodes is reported to only one.
     pub latencies: Vec<u64>,
     /// The sum of these latencies.
     pub total_ns: u64,
@@ -207,9 +207,9 @@ pub struct DirectReads {
 pub enum TrafficRequest {
     /// Count what the client has read since its last report. The answer is `Done`.
     Report(Vec<DirectReads>),
-    /// The recent traffic of each table that had any, in a second. The answer is `Traffic`.
+    /// Get the recent per-second traffic of each active table. The answer is `Traffic`.
     Rates,
-    /// The connected clients and their recent traffic in a second. The answer is `Clients`.
+    /// Get the connected clients and their recent per-second traffic. The answer is `Clients`.
     Clients,
 }
 

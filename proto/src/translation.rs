@@ -231,7 +231,7 @@ const fn refusals_at(kind: FrameKind) -> Option<Range<usize>> {
     Some(at..at + size_of::<u32>())
 }
 
-/// Returns the position of that field if the frame that begins with `start` has any refusals.
+/// Like `refusals_at`, but `None` if the frame that begins with `start` has no refusals.
 fn refusals_in(kind: FrameKind, start: &[u8]) -> Option<Range<usize>> {
     refusals_at(kind).filter(|at| start.get(at.clone()).is_some_and(|bytes| bytes != [0; 4]))
 }

@@ -26,8 +26,8 @@ pub const CATALOGUE_VERSION_FIRST: u32 = 4;
 /// finalizes an upgrade, so that a process can go back to the release before until then.
 pub const CLUSTER_VERSION_FIRST: u32 = 1;
 
-/// The second cluster version: wire 4 and catalogue 5. Nodes know their catalogue's history, and
-/// sick primaries are replaced.
+/// The second cluster version: wire 4 and catalogue 5. Nodes check the catalogue's history, and
+/// primaries with a faulty disk or unreachable backups are replaced.
 pub const CLUSTER_VERSION_SECOND: u32 = 2;
 
 /// The cluster versions that this release speaks.

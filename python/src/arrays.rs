@@ -149,8 +149,8 @@ impl<'py> Plain<'py> {
     /// The array's elements as bytes to be written. The caller has made sure that it is writeable.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
         let (data, bytes) = self.extent();
-        // SAFETY: as in `bytes`. A new array's contents are whatever the allocator left, which is
-        // bytes like any others to code that did not allocate them.
+        // SAFETY: as in `bytes`. A new array's contents are whatever the allocator left, and Rust
+        // sees them as ordinary bytes, because foreign code allocated them.
         unsafe { slice::from_raw_parts_mut(data, bytes) }
     }
 
@@ -248,7 +248,7 @@ fn copy_keys(array: &Bound<'_, PyUntypedArray>, to: &mut Vec<u64>) -> bool {
 fn copy_list(list: &Bound<'_, PyList>, to: &mut Vec<u64>) -> bool {
     to.reserve(list.len());
     for item in list {
-        // Not a subclass: `True` is an int to Python, but no key.
+        // Refuse subclasses: `True` is an int to Python, but not a valid key.
         if item.cast_exact::<PyInt>().is_err() {
             return false;
         }

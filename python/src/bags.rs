@@ -1,4 +1,6 @@
-//! The arithmetic of a lookup: distinct keys, pooled rows, and the gradients of both inputs.
+//! The arithmetic of a lookup: distinct keys, pooled rows, and the gradients of both inputs. A
+//! *bag* is a group of ids whose rows are pooled into one output row, as in
+//! `torch.nn.EmbeddingBag`.
 //!
 //! It knows neither Python nor the client. Rows are added in the order of their ids, as in torch's
 //! kernels for CPUs, so a result depends on the input alone.
@@ -72,7 +74,7 @@ pub struct Rows {
     pub dim: usize,
     /// The number of distinct keys, and so the position of padding.
     pub keys: usize,
-    /// The position of each id of all features of the table.
+    /// For each id of the table's features, the position of its row in `values`.
     pub index: Vec<usize>,
     /// A row for each key, and then the padding row.
     pub values: Vec<f32>,
@@ -139,7 +141,7 @@ impl Bags {
         self.bounds.len() - 1
     }
 
-    /// The ids of a bag that are not padding: the number of each, and the position of its row.
+    /// For each id of a bag, except padding: its index in the feature, and its row's position.
     fn members(&self, bag: usize, rows: &Rows) -> impl Iterator<Item = (usize, usize)> + Clone {
         let own = self.bounds[bag]..self.bounds[bag + 1];
         let positions = &rows.index[self.ids.clone()][own.clone()];

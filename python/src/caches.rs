@@ -31,7 +31,7 @@ pub struct CacheLink {
     link: Py<Link>,
     name: String,
     layout: Option<String>,
-    /// `None` until the first call. Locked in the same way as `Link::live`.
+    /// `None` until the first call. Locked only under the GIL, as `Link::live`.
     opened: Mutex<Option<Opened>>,
 }
 

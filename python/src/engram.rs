@@ -20,7 +20,7 @@ use crate::table::{Opened, Table, deadline_of};
 pub struct Lookup {
     table: Py<Table>,
     vocabulary: Vocabulary,
-    /// The lookup for the table as it was last opened. Locked in the same way as `Link::live`.
+    /// The lookup for the table as it was last opened. Locked only under the GIL, as `Link::live`.
     made: Mutex<OpenLookup>,
 }
 

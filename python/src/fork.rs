@@ -9,7 +9,7 @@ use pyo3::prelude::*;
 
 use crate::errors;
 
-/// Forks between the process that loaded the module and this one.
+/// The number of forks between the process that loaded the module and this process.
 static FORKS: AtomicU64 = AtomicU64::new(0);
 
 /// Installs a handler that counts every later fork, including those not made by Python.

@@ -9,7 +9,7 @@ use pyo3::prelude::*;
 
 use crate::errors;
 
-/// The kinds of columns by their words in Python.
+/// The kinds of columns, by their names in Python.
 const KINDS: [(&str, Kind); 11] = [
     ("integer", Kind::Integer),
     ("float", Kind::Float),

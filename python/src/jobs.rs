@@ -160,7 +160,7 @@ struct State {
 #[derive(Debug, Default)]
 struct Progress {
     ended: bool,
-    /// None after it was taken, or when the call was given up.
+    /// `None` after the outcome was taken, or if the call was cancelled.
     outcome: Option<Result<CallOutput, ClientError>>,
     waiters: Vec<(NotifySender, u64)>,
 }

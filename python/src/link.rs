@@ -68,7 +68,7 @@ impl Link {
         }
     }
 
-    /// Whether these are still the client's links.
+    /// Whether `live` is still this client's current connection.
     pub fn is_live(&self, live: &Arc<Live>) -> bool {
         let own = matches!(&*lock(&self.live), Connection::Made(own) if Arc::ptr_eq(own, live));
         own && live.get().is_some()

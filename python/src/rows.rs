@@ -36,7 +36,7 @@ impl Decoder {
     }
 }
 
-/// The numpy representation of a row. That of a quantized row is its values as f32.
+/// The numpy representation of a row. A quantized row appears as its decoded f32 values.
 #[derive(Debug)]
 pub struct RowType {
     /// The table's name.
@@ -48,7 +48,7 @@ pub struct RowType {
     pub dim: Option<usize>,
     /// The elements of all planes together.
     width: usize,
-    /// The planes' one dtype, if they have one.
+    /// The dtype that all planes share, if they do.
     element: Option<Dtype>,
     pub row_bytes: usize,
     /// The table's spec, if it is quantized.
@@ -90,7 +90,7 @@ impl RowType {
         Plain::of(array).filter(|_| array.shape() == keys.of_rows(dim).sizes())
     }
 
-    /// Calls a function of `mneme.arrays` about an argument that does not fit as it is.
+    /// Passes an argument of the wrong type, shape or layout to a function of `mneme.arrays`.
     fn convert<'py>(
         &self,
         function: &str,
@@ -152,7 +152,7 @@ impl RowType {
         }
     }
 
-    /// The values of a push as a plain array: the caller's own, if it is one.
+    /// The values of a push as a C-contiguous array: the caller's if it fits, else a converted one.
     pub fn values_for<'py>(
         &self,
         values: &Bound<'py, PyAny>,

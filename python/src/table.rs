@@ -54,7 +54,8 @@ impl Buffers {
 pub struct Table {
     link: Py<Link>,
     name: String,
-    /// `None` until the first call of an unpickled table. Locked in the same way as `Link::live`.
+    /// `None` until the first call of an unpickled table. Locked only under the GIL, as
+    /// `Link::live`.
     opened: Mutex<Option<Arc<Opened>>>,
 }
 

@@ -85,7 +85,7 @@ pub fn viewable(py: Python<'_>, link: &Link, name: &str) -> PyResult<Option<(u64
 #[pyfunction]
 pub fn view_holders(py: Python<'_>, link: &Link, name: &str, force: bool) -> PyResult<String> {
     link.call(py, Some(name), |client| {
-        // Nodes list nothing for other clients than the table's admins.
+        // Fail unless this client is an admin of the table: nodes would just list nothing.
         client.grants(name)?;
         json(&Views::OfTable(client.table(name)?.id()).holders(client, force)?)
     })
@@ -95,7 +95,7 @@ pub fn view_holders(py: Python<'_>, link: &Link, name: &str, force: bool) -> PyR
 #[derive(Debug, FromPyObject)]
 pub enum Awaited {
     OnNode(String),
-    /// A table's id, and whether only the regions that it has left count.
+    /// A table's id, and whether to wait only for views of regions that it no longer uses.
     OfTable(u64, bool),
 }
 

@@ -1,5 +1,5 @@
 //! The directory of one shard of a cache: which pieces hold which value. It does no I/O, reads no
-//! clock and keeps no value's bytes.
+//! clock and keeps no value's bytes. A *piece* is one row, and a *ticket* identifies one put.
 //!
 //! A piece belongs to at most one ticket, and is written only while that ticket is being filled. A
 //! ticket that has ended never returns. So if a ticket exists after its pieces were read, they
@@ -44,8 +44,8 @@ struct Entry {
     digest: Digest,
     length: u64,
     pieces: Box<[u32]>,
-    /// The counter at its last use. A put counts from its reservation, because its frames arrive in
-    /// any order.
+    /// `counter` at the value's last use. A put counts as used when it is reserved, because its
+    /// frames arrive in any order.
     used: u64,
     state: State,
 }

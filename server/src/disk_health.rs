@@ -7,12 +7,12 @@ use mneme_proto::health::Sickness;
 
 use crate::limits::{DISK_HUNG_AFTER, DISK_LOOK_INTERVAL, HUNG_BACKUP_WAIT, LOG_HUNG_AFTER};
 
-/// What is wrong with the disk, apart from what the log says.
+/// The disk's health, apart from the faults that the write-ahead log reports itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct DiskHealth {
     /// The fault, with a line for the operator.
     pub(crate) fault: Option<(Sickness, String)>,
-    /// Whether the disk has hung for so long that backups no longer let their primaries wait.
+    /// Whether the disk has hung for so long that this node's backups refuse messages.
     pub(crate) gives_up: bool,
 }
 
@@ -59,7 +59,7 @@ impl Stalls {
 mod tests {
     use super::*;
 
-    /// The health after `time` in which these writes wait.
+    /// The health after `time`, during which the writes that `waits` selects are stalled.
     fn after(stalls: &mut Stalls, time: Duration, waits: (bool, bool)) -> DiskHealth {
         let looks = 0..time.as_millis() / DISK_LOOK_INTERVAL.as_millis();
         let all = looks.map(|_| stalls.check(waits, false, None));

@@ -61,7 +61,7 @@ impl NodeProbe {
         };
         let mut tenants = engine.tenant_figures();
         if !self.names {
-            // Their traffic is added up. Limits say nothing without a name.
+            // Unnamed tenants are summed into one series, where quotas would be meaningless.
             for figures in &mut tenants {
                 figures.tenant = String::new();
                 figures.quotas = None;

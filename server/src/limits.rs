@@ -20,8 +20,8 @@ pub use snapshots::*;
 /// Push sessions of one shard, in bytes: 40,000 clients that push to every shard fit twice.
 pub const SESSIONS_BYTES_MAX: u64 = 8 << 20;
 
-/// The push sessions of a tenant with a byte quota may take one part in this many of that quota on
-/// each node, and at least [`TENANT_SESSIONS_BYTES_MIN`].
+/// On each node, the push sessions of a tenant with a byte quota may take the quota divided by
+/// this, and at least [`TENANT_SESSIONS_BYTES_MIN`].
 pub(crate) const TENANT_SESSIONS_QUOTA_PART: u64 = 4;
 
 /// Room for 1,000 clients that push to 20 tables of 16 shards.
@@ -78,7 +78,7 @@ pub const DISK_RESERVE_BYTES: u64 = 2 << 20;
 /// wait for a piece too: four times this size more than doubles their p99.
 pub const CHECKPOINT_PIECE_BYTES: u64 = if cfg!(test) { 2 << 10 } else { 64 << 10 };
 
-/// A checkpoint is synced after so many bytes, so that no fsync of the log queues behind more.
+/// A checkpoint is fsynced each time it grows by this, which bounds its delay of the log's fsyncs.
 pub const CHECKPOINT_SYNC_BYTES: u64 = 64 * CHECKPOINT_PIECE_BYTES;
 
 /// The write rate of checkpoints while the log is not growing: a small fraction of any SSD's
@@ -89,7 +89,7 @@ pub const CHECKPOINT_BYTES_PER_S: u64 = 64 << 20;
 /// recovery.
 pub const CHECKPOINT_IDLE_MS: u64 = 30_000;
 
-/// For so long after a start, requests wait for the recovery of their table.
+/// Requests wait for the recovery of their table until this long after the node's start.
 pub const RECOVERY_WAIT: Duration = Duration::from_secs(15);
 
 /// How often a recovery logs its progress.
@@ -106,7 +106,7 @@ pub const SESSION_IDLE_MS_MIN: u64 = 30_000;
 /// so that slow readers never take memory from rows. Active tenants share them by weight.
 pub const REPLY_BYTES_MAX: usize = 512 << 20;
 
-/// Answers are accounted in pieces of this size.
+/// Reply memory is accounted in multiples of this size.
 pub const REPLY_UNIT_BYTES: usize = 4096;
 
 /// Where a reply starts in its buffer, which is often page-aligned. The kernel copies it to just
@@ -130,25 +130,25 @@ pub(crate) const TENANT_REPORTS_APART: Duration = Duration::from_millis(250);
 /// weight. An SSD writes this much in some milliseconds.
 pub(crate) const LOG_SHARED_BYTES: usize = 16 << 20;
 
-/// A tenant that has paused may use its rate of this much time at once.
+/// The burst of a tenant's token bucket, as the time that the rate takes to fill it.
 pub(crate) const RATE_BURST: Duration = Duration::from_millis(200);
 
-/// A request that its tenant's rate allows within this time is held. A later one is refused.
+/// A request over its tenant's rate is delayed by up to this long, and refused if it needs longer.
 pub(crate) const RATE_HOLD_MAX: Duration = Duration::from_millis(50);
 
-/// Refused requests are told to come back one after the other, spread over at most this time.
+/// The retry delays of rate-limited requests are staggered over at most this time.
 pub(crate) const RATE_RETRIES_SPREAD: Duration = Duration::from_millis(400);
 
-/// A shorter hold is left out, because timers are no finer. Its debt delays the next request.
+/// A shorter rate-limit delay is skipped, as timers are too coarse. The next request makes it up.
 pub(crate) const RATE_HOLD_MIN: Duration = Duration::from_millis(1);
 
-/// A node asks for this multiple of the rate that a tenant has used.
+/// A node asks the catalogue for this multiple of the rate that a tenant has used.
 pub(crate) const RATE_HEADROOM: f64 = 1.1;
 
-/// A node that had to throttle the tenant asks for this multiple.
+/// A node that had to throttle a tenant asks for this multiple of the used rate instead.
 pub(crate) const RATE_GROWTH: f64 = 2.0;
 
-/// How long a claim on a byte quota may take. Other pushes to its table wait meanwhile.
+/// How long a request to the catalogue for more byte quota may take. The table's pushes wait.
 pub(crate) const CLAIM_DEADLINE: Duration = Duration::from_secs(1);
 
 /// Requests of one link that are worked on at a time; more wait in their streams.
@@ -165,7 +165,7 @@ pub const SERVING_THREADS_MAX: usize = 512;
 /// connect at once, most cores thus keep answering pulls.
 pub const SERVING_THREADS_PER_HANDSHAKE_THREAD: usize = 4;
 
-/// Cache lines of a counter that all serving threads add to. More threads share them.
+/// The stripes (cache lines) of a shared counter. Threads beyond this number share stripes.
 pub const COUNTER_STRIPES: usize = 64;
 
 /// Links that a node serves for each of its threads. Each holds a few windows' worth of buffers at
@@ -175,7 +175,7 @@ pub const LINKS_PER_THREAD: usize = 16_384;
 /// Links of a node, however many threads it has: idle, they take some gigabytes.
 pub const LINKS_MAX: usize = 8 * LINKS_PER_THREAD;
 
-/// Links that a node with so many serving threads serves.
+/// The most links that a node with `threads` serving threads accepts.
 #[must_use]
 pub fn links_max(threads: usize) -> usize {
     (threads * LINKS_PER_THREAD).min(LINKS_MAX)
@@ -239,11 +239,11 @@ pub const CLIENT_LEASE: Duration = Duration::from_secs(2);
 /// change to arrive and [`VIEW_GRANTS_WITHIN`], a holder is told within [`CLIENT_LEASE`].
 pub const VIEWS_CHECKED_EVERY: Duration = Duration::from_millis(250);
 
-/// How long that check waits for the grants of a table that the node no longer has.
+/// How long the access check of views waits for the grants of a table that the node no longer has.
 pub const VIEW_GRANTS_WITHIN: Duration = Duration::from_millis(750);
 
 /// The lease of a view of a device. A view that loses it is invalid for good, so it is longer than
-/// [`CLIENT_LEASE`]. A drop outwaits a dead holder within a client's default deadline.
+/// [`CLIENT_LEASE`]. A drop can wait for a dead holder's lease within a client's default deadline.
 pub(crate) const VIEW_LEASE: Duration = Duration::from_secs(4);
 
 /// Views that are held by leases. Each has a link of its own.
@@ -257,11 +257,11 @@ pub const RESERVATION_IDLE_MS: u64 = 10_000;
 /// which copies them less often and may take a faster path.
 pub(crate) const INLINE_VALUE_BYTES_MAX: u64 = 16 << 10;
 
-/// The most bytes of such values in one answer.
+/// The most bytes of cache values that are sent inline in one lookup's answer.
 pub(crate) const INLINE_ANSWER_BYTES_MAX: u64 = 256 << 10;
 
 /// How long a backup may give no sign of life while a request waits for it. Then its primary has it
-/// removed from the set.
+/// removed from the replica set.
 pub const BACKUP_SILENCE: Duration = Duration::from_secs(1);
 
 /// A message that a backup has not answered over TCP within this time is sent again over QUIC. It
@@ -281,8 +281,8 @@ pub const BACKUP_START_SILENCE: Duration = Duration::from_secs(15);
 /// cannot be unlimited.
 pub const BACKUP_IDLE_SILENCE: Duration = Duration::from_secs(600);
 
-/// How long requests wait for a backup whose node says that it is following a map. That can include
-/// reading or writing all rows of the table.
+/// How long requests wait for a backup whose node says that it is applying a new map. That can
+/// include reading or writing all rows of the table.
 pub const BACKUP_BUSY: Duration = Duration::from_secs(60);
 
 /// How long a backup whose node answers may confirm nothing. It is longer than [`LOG_STALL`], for
@@ -305,7 +305,7 @@ pub const BACKUP_SHORTAGE_KEPT: Duration = Duration::from_millis(500);
 /// The most rows that a backup reserves memory for ahead, in one shard: two of the largest pushes.
 pub const BACKUP_ROOM_ROWS_MAX: u64 = 2 * FRAME_KEYS_MAX as u64;
 
-/// Under a byte quota, a backup keeps memory ready for one part in this many of its shard's rows.
+/// Under a byte quota, a backup reserves memory ahead for its shard's row count divided by this.
 pub(crate) const BACKUP_ROOM_QUOTA_PART: u64 = 16;
 
 /// How often a request is ordered again after backups have reserved memory for it. Other requests
@@ -321,32 +321,32 @@ pub const COMMIT_NEWS_DELAY: Duration = Duration::from_millis(20);
 /// How long a backup keeps the first frames of a message whose next frame does not come.
 pub const REPLICATION_PIECES_KEPT: Duration = Duration::from_secs(20);
 
-/// How long a joiner may keep a request waiting before it is given up. It is not listed, so that
-/// costs no copy.
+/// How long a joiner (a new copy that is being filled) may delay a request before its move is
+/// aborted. It is not in the replica set yet, so no replica is lost.
 pub const JOINER_STALL: Duration = Duration::from_secs(2);
 
-/// How long a joiner may give no answer at all before it is given up.
+/// How long a new copy that is being filled may stay silent before its move is aborted.
 pub const JOINER_SILENCE: Duration = Duration::from_secs(30);
 
-/// How often a primary asks a joiner that is making its shard or writing its checkpoint, and looks
-/// whether a move can end.
+/// How often a primary polls a new copy that is creating its shard or writing its checkpoint, and
+/// checks whether a move can end.
 pub const MOVE_LOOK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The most bytes of rows in one message to a joiner. A push to the shard may wait behind one.
+/// The most bytes of rows in one message to a new copy. A push to the shard may wait behind one.
 pub const COPY_PIECE_BYTES: u64 = 1 << 20;
 
-/// After a piece has delayed a push, copying pauses for so many times as long as that piece took.
+/// After copied rows have delayed a push, copying pauses for this multiple of the time they took.
 pub(crate) const COPY_PAUSE_FACTOR: u32 = 3;
 
-/// The longest such pause, so that one slow joiner does not stop the node's other moves.
+/// The longest pause of copying, so that one slow target does not stop the node's other moves.
 pub(crate) const COPY_PAUSE_MAX: Duration = Duration::from_millis(50);
 
-/// A pull of up to so many bytes has its rows prefetched across its shards. They fit the
+/// A pull of up to this many bytes has its rows prefetched across its shards. They fit the
 /// processor's first cache.
 pub(crate) const PREFETCHED_PULL_BYTES_MAX: usize = 32 << 10;
 
-/// How long a primary that hands over waits for its last entries. Those that are left are repeated
-/// by their clients.
+/// How long a primary that hands over waits for its last entries to commit. Clients retry the
+/// pushes that are still uncommitted then.
 pub const HAND_OVER_WAIT: Duration = Duration::from_millis(300);
 
 /// How long a stopping node waits for the catalogue to take its primaries away. With the other
@@ -359,14 +359,13 @@ pub const BACKUP_DIAL: Duration = Duration::from_secs(3);
 /// How long a copy waits for its primary to begin a seal. Its client then asks again.
 pub const SEAL_ENTRY_WAIT: Duration = Duration::from_secs(10);
 
-/// How long a request waits for its shard's new primary to open.
+/// How long a request waits for its shard's new primary to start serving.
 pub const OPENING_WAIT: Duration = Duration::from_secs(5);
 
 /// How long a request waits for backups before it ends without an answer.
 pub const COMMIT_WAIT: Duration = Duration::from_secs(30);
 
-/// The background runtime has one more thread, to send entries to backups, for each so many serving
-/// threads.
+/// The background runtime gets one extra thread for replication per this many serving threads.
 pub const SERVING_THREADS_PER_SENDING_THREAD: usize = 4;
 
 /// Regions that one session may have attached: several tables of the largest number of shards.
@@ -412,7 +411,7 @@ pub const CAPTURED_BYTES_AT_ONCE: usize = 256 << 10;
 /// lease.
 pub const BACKGROUND_THREADS: usize = 2;
 
-/// How long a stopping node waits for its peers to hear of it.
+/// How long a stopping node waits for its peers to learn that their links are closed.
 pub const CLOSE_WAIT: Duration = Duration::from_millis(500);
 
 /// How many different `--memory` configurations a node remembers its shards' pools for: enough for
@@ -425,21 +424,21 @@ pub const CLAIM_INTERVAL: Duration = Duration::from_millis(100);
 /// How often primaries look for rows to remove, and let their rows age.
 pub const RETENTION_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The most that rows age between two such looks. A longer gap is a pause or an outage.
+/// The most that rows age between two retention checks. A longer gap is a pause or an outage.
 pub const AGEING_GAP_MS_MAX: u64 = 4 * RETENTION_INTERVAL.as_millis() as u64;
 
 /// How often a shard is swept for expired rows within one time to live.
 pub const EXPIRY_SWEEPS_PER_TTL: u64 = 100;
 
-/// The longest time between two such sweeps. One reads 8 B of each row.
+/// The longest time between two sweeps for expired rows. A sweep reads 8 B of each row.
 pub const EXPIRY_SWEEP_MS_MAX: u64 = 60_000;
 
 /// The least and the most time after which an idle shard with a time to live logs its time. A
 /// restart or a fail-over makes its rows younger by up to that much.
 pub const TIME_LOGGED_EVERY_MS: [u64; 2] = [500, 60_000];
 
-/// The slots whose usages are read, and the rows that are removed, under one hold of a shard's
-/// lock. Each takes about as long as a push of as many rows.
+/// The slots whose age and push count a sweep reads under one hold of a shard's lock. That, like
+/// one batch of removals, takes about as long as a push of as many rows as such a batch removes.
 pub const SWEPT_SLOTS_AT_ONCE: u64 = 16_384;
 /// The rows that are removed under one hold of a shard's lock: see [`SWEPT_SLOTS_AT_ONCE`].
 pub const REMOVED_ROWS_AT_ONCE: u64 = 512;
@@ -447,13 +446,13 @@ pub const REMOVED_ROWS_AT_ONCE: u64 = 512;
 /// The removals that may wait for their commit in one shard.
 pub const REMOVALS_WAITING_MAX: u64 = 1 << 17;
 
-/// The rows whose ranks decide which rows are evicted.
+/// The number of rows that are sampled to find the rank threshold for eviction.
 pub const EVICTION_SAMPLE_ROWS: u64 = 1024;
 
-/// Evicted rows are among the lowest one in so many. A sweep reads this many usages for each.
+/// Eviction picks from the lowest-ranked 1/N of the rows, so it scans about N rows for each victim.
 pub const EVICTED_AMONG_ONE_IN: u64 = 32;
 
-/// The rows of a table that are evicted ahead of need before other tables have their turn.
+/// The most rows that background eviction removes from one table before it goes on to the next.
 pub const EVICTED_ROWS_PER_TURN: u64 = 8192;
 
 /// How often rows are counted and idle loads looked for.
@@ -476,7 +475,7 @@ pub const WATCH_WAIT: Duration = Duration::from_secs(10);
 /// First and last pause between tries of something that failed.
 pub const RETRY_PAUSE: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
 
-/// Tables that a starting node follows side by side. Their reports share entries of the
+/// Tables whose maps a starting node applies concurrently. Their reports share entries of the
 /// catalogue's log.
 pub const TABLES_AT_ONCE: usize = 32;
 
@@ -503,14 +502,14 @@ pub const REMEMBER_INTERVAL: Duration = Duration::from_secs(1);
 /// most a quarter of a megabyte, not counting its spec.
 pub const REMEMBER_PART_BYTES: usize = CONTROL_BODY_BYTES_MAX as usize / 2;
 
-/// Generations asked for at a time: several tables of the largest number of shards.
+/// Region generations requested at a time: enough for several tables with the most shards.
 pub const GENERATIONS_PER_BLOCK: u32 = 16_384;
 
 /// The minimum interval between fetches of one table's map, so that a client with a wrong map or id
 /// cannot make the node flood the catalogue.
 pub const REFRESH_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Shards in one report to the catalogue. Its members replicate this many within one Raft
+/// Shards in one report to the catalogue. Catalogue members replicate this many within one Raft
 /// heartbeat.
 pub const REPORTED_SHARDS_AT_ONCE: usize = 2048;
 
@@ -541,7 +540,7 @@ pub(crate) const TRAFFIC_CLIENTS_COUNTED_MAX: usize = 1024;
 /// Clients in one answer about traffic, so that it fits a control frame.
 pub(crate) const TRAFFIC_CLIENTS_MAX: usize = 256;
 
-/// The tables, and the hosts, that such an answer lists for one client.
+/// The tables, and the hosts, that an answer about traffic lists for one client.
 pub(crate) const TRAFFIC_CLIENT_DETAILS_MAX: usize = 8;
 
 /// Largest record file read from a data directory.

@@ -13,7 +13,7 @@ pub enum Error {
     /// The file system or S3 has failed.
     #[error("{file}: {cause}")]
     Io {
-        /// The file or the place.
+        /// The file, or the directory or repository.
         file: String,
         /// What failed.
         cause: io::Error,
@@ -37,7 +37,7 @@ pub enum Error {
         /// Its format version.
         found: u16,
     },
-    /// The request does not fit the place: for example, a name is taken or unknown.
+    /// The request conflicts with the stored snapshots: for example, a name is taken or unknown.
     #[error("{0}")]
     Refused(String),
 }

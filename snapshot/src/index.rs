@@ -28,7 +28,7 @@ pub struct RowHashes {
     pub row: u64,
     /// The hash of the optimizer state; 0 if there is none.
     pub state: u64,
-    /// The row's usage itself; 0 if there is none. It is no part of digests.
+    /// The row's age and push count, unhashed; 0 if there are none. Digests leave them out.
     pub usage: Usage,
 }
 
@@ -54,7 +54,7 @@ impl RowHashes {
         }
     }
 
-    /// The row's term in the digest of its table.
+    /// The row's summand in the digest of its table.
     #[must_use]
     pub const fn term(self, with_state: bool) -> u64 {
         self.row
@@ -138,8 +138,8 @@ impl Index {
         Ok(index)
     }
 
-    /// Whether a writer can have made it. No chunk is then larger than its limit or listed twice,
-    /// so the size of the files bounds the time and memory for reading the shard (I-12).
+    /// Whether the index is well formed. No chunk is then larger than its limit or listed twice, so
+    /// the size of the files bounds the time and memory for reading the shard (I-12).
     fn is_possible(&self) -> bool {
         let is_before =
             |a: &ChunkRef, b: &ChunkRef| a.offset.saturating_add(a.bytes.into()) <= b.offset;
@@ -177,7 +177,7 @@ impl Index {
         self.read_hashes_with(files, shard, shape, || Ok(()))
     }
 
-    /// The same, and calls `between` after each read.
+    /// Like `read_hashes`, but calls `between` after each read.
     pub(crate) fn read_hashes_with<F: Files + ?Sized, E: From<F::Error>>(
         &self,
         files: &F,
@@ -186,7 +186,7 @@ impl Index {
         mut between: impl FnMut() -> Result<(), E>,
     ) -> Result<Vec<RowHashes>, E> {
         let mut all = Vec::new();
-        // The number is only a claim so far, so a refusal is no error.
+        // The row count is not verified yet, so a failure to reserve memory is not an error.
         let _ = all.try_reserve_exact(shard.rows as usize);
         for some in self.hashes(files, shard, shape) {
             all.extend(some?);
@@ -202,7 +202,7 @@ impl Index {
         Ok(all)
     }
 
-    /// The same hashes, some at a time. Their number is not checked.
+    /// Like `read_hashes`, but yields the hashes in batches and does not check their number.
     pub(crate) fn hashes<F: Files + ?Sized>(
         &self,
         files: &F,

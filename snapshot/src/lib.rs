@@ -1,4 +1,5 @@
-//! Snapshots as files: their formats, and the directories and S3 prefixes that hold them.
+//! Snapshots as files: their formats, and the directories and S3 prefixes that hold them. Such a
+//! location is a *place*. A *lane* is a group of one node's shards that share a pair of data files.
 //!
 //! ```text
 //! PLACE/NAME.snapshot        the manifest: tables, their shards, and where each shard's index is

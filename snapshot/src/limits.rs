@@ -25,22 +25,23 @@ pub const HASHES_PER_CHUNK: usize = 1 << 16;
 /// The size up to which chunks of hashes are read at once. It bounds the memory of a verification.
 pub(crate) const HASHES_READ_BYTES: u64 = 4 << 20;
 
-/// The most bytes between two chunks that are read at once. The shards of a lane take turns in its
-/// files, and reading this much takes less time than another request to S3.
+/// Two chunks are fetched in one read if the gap between them is at most this. A file interleaves
+/// the chunks of several shards, and reading the gap is faster than a second S3 request.
 pub(crate) const GAP_BYTES_MAX: u64 = 2 << 20;
 
 /// The memory for each row of an earlier snapshot's shard while the rows are compared with it: its
 /// hashes, one and a half slots of a table of positions, a flag and the index's bits.
 pub const BASE_BYTES_PER_ROW: u64 = 40;
 
-/// An incremental snapshot uses an earlier file only while at least one in so many of the rows that
-/// a shard wrote there are still current. It writes the others again, so that old files can go.
+/// An incremental snapshot uses an earlier file only while at least one in this many of the rows
+/// that a shard wrote there are still current. Otherwise it rewrites them, so old files can be
+/// freed.
 pub const CURRENT_ROWS_ONE_IN: u64 = 4;
 
 /// The most earlier files that one shard of a snapshot uses. It bounds what a restore must open.
 pub const EARLIER_FILES_MAX: usize = 32;
 
-/// The age from which `prune` takes an unfinished snapshot for one whose writer has died.
+/// The age at which `prune` assumes that the writer of an unfinished snapshot has died.
 pub const UNFINISHED_KEPT: Duration = Duration::from_secs(24 * 3600);
 
 /// The threads with which `prune` reads a snapshot that it keeps. Several let reading and hashing
@@ -51,7 +52,7 @@ pub(crate) const PRUNE_THREADS: usize = 4;
 /// would spend most of their time waiting for the first byte.
 pub const S3_PART_BYTES: u64 = 8 << 20;
 
-/// The free space that parts in temporary files leave on their disk, for the node's log.
+/// The disk space that upload parts in temporary files must leave free for the node's log.
 pub(crate) const DISK_SPARED_BYTES: u64 = 128 << 20;
 
 /// The most parts that S3 takes for one object.
@@ -65,7 +66,7 @@ pub(crate) const S3_PARTS_AT_ONCE: usize = 8;
 /// for a minute, and it is well below the 15 minutes for which a signature holds.
 pub const S3_RETRIED_FOR: Duration = Duration::from_secs(120);
 
-/// The same for a server that has never answered, whose address is more likely wrong.
+/// The retry limit for a server that has never answered, whose address is more likely wrong.
 pub(crate) const S3_FIRST_RETRIED_FOR: Duration = Duration::from_secs(10);
 
 /// The first and the longest pause before a request to S3 is repeated.
@@ -77,7 +78,7 @@ pub(crate) const S3_WARNED_AFTER: Duration = Duration::from_secs(5);
 /// How long a failed upload waits for S3 to drop its parts, before its error is reported.
 pub(crate) const S3_ABORT_WAIT: Duration = Duration::from_secs(2);
 
-/// How often an export begins an upload that the server forgets, as some do when they restart.
+/// Attempts of an export's upload if the server loses it, as some servers do when they restart.
 pub(crate) const S3_UPLOAD_ATTEMPTS: usize = 3;
 
 const _: () = assert!(

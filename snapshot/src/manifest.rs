@@ -21,13 +21,13 @@ use crate::{Error, FORMAT_VERSION, FORMAT_VERSION_QUANTIZED};
 /// The description of a complete snapshot.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// The name, which is unique in its place.
+    /// The name, which is unique in its directory or repository.
     pub name: String,
     /// The id in the names of its files.
     pub id: SnapshotId,
     /// When it was begun, in milliseconds since 1970.
     pub created_ms: u64,
-    /// The name of the snapshot that its rows were compared with.
+    /// For an incremental snapshot, the name of the earlier snapshot that it was compared with.
     pub since: Option<String>,
     /// The earlier snapshots whose `.rows` files it uses.
     pub needs: BTreeSet<SnapshotId>,
@@ -35,7 +35,7 @@ pub struct Manifest {
     pub written_bytes: u64,
     /// The tables.
     pub tables: Vec<StoredTable>,
-    /// Set if it is a snapshot of all tables that its taker could read.
+    /// Present if the snapshot covers all tables that its creator could read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub all: Option<Coverage>,
 }
@@ -70,7 +70,7 @@ pub struct StoredTable {
     pub replicas: u32,
     /// The copies that a shard needed to take pushes.
     pub min_replicas: u32,
-    /// Which keys got a row, and which rows were removed.
+    /// The table's settings for admission, time to live and eviction.
     #[serde(default)]
     pub retention: Retention,
     /// All shards, in order.

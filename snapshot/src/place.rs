@@ -1,4 +1,5 @@
-//! The snapshots of one place: begun, committed, listed and deleted.
+//! Begins, commits, lists and deletes the snapshots of one *place*: a directory or an S3 prefix. A
+//! *base* is the earlier snapshot on which an incremental one builds.
 //!
 //! Writers and deleters take no lock. Each first makes its own change visible, and then looks for
 //! the other's, so at least one of them notices a conflict:
@@ -211,7 +212,7 @@ impl Store {
             self.remove(&file)?;
             return self.announced(manifest.id).map(drop);
         }
-        // The snapshot is complete. An announcement that stays is removed with it.
+        // The snapshot is complete. If this fails, deleting the snapshot removes the announcement.
         let _ = self.remove(&announcement_of(manifest.id));
         Ok(())
     }
@@ -225,8 +226,8 @@ impl Store {
         self.free(Some(id), &mut Removed::default())
     }
 
-    /// Removes the files that the caller has just written for a lane which has failed meanwhile.
-    /// If that fails, the next deletion frees them.
+    /// Removes the `.rows` and `.index` files of a lane (a group of shards) that failed while the
+    /// caller wrote them. If the removal fails, the next deletion frees them.
     pub fn discard(&self, lane: FileId) {
         for file in [StoredFile::Rows(lane), StoredFile::Index(lane)] {
             let _ = name_of(&file).and_then(|name| self.remove(&name));
@@ -257,7 +258,7 @@ impl Store {
                 }
             }
         }
-        // Listed again, so that a snapshot which was committed meanwhile is seen in one form.
+        // List again, so that a snapshot committed meanwhile is seen as unfinished or complete.
         for (file, _) in self.list("")? {
             // Other programs leave files such as `._first.snapshot`.
             let name = file.strip_suffix(MANIFEST_END);
@@ -318,7 +319,7 @@ impl Store {
             )));
         }
         let (surplus, warning) = self.surplus(&contents.complete, keep as usize)?;
-        // Reading the snapshots may have taken long.
+        // Verifying may have taken long, so check that no snapshot was deleted meanwhile.
         let left = BTreeSet::from_iter(self.contents()?.complete.iter().map(|found| found.id));
         if let Some(gone) = contents
             .complete
@@ -353,8 +354,8 @@ impl Store {
         Ok(removed)
     }
 
-    /// The snapshots that come before `keep` intact ones of their series, the oldest first, and
-    /// a warning if one of the newest is damaged. Those that take the place of others are read.
+    /// The snapshots older than the newest `keep` intact ones of their series, oldest first, and a
+    /// warning if one of the newest is damaged. Kept snapshots that displace others are verified.
     fn surplus<'a>(
         &self,
         complete: &'a [Manifest],

@@ -1,4 +1,4 @@
-//! Tries what a place allows, before it becomes a repository.
+//! Tests which operations a directory or S3 prefix permits, before it becomes a repository.
 
 use std::io::ErrorKind;
 
@@ -29,7 +29,7 @@ impl Store {
             Probe::Write(mark) => {
                 let mut file = file_of(SnapshotId(mneme_host::random()));
                 if !self.list(DATA)?.is_empty() {
-                    // The folder of a place that was copied may have other permissions.
+                    // In a copied directory, the data folder may have other permissions.
                     file = format!("{DATA}/{file}");
                 }
                 let written = self.write_twice(&file);

@@ -15,7 +15,7 @@ use crate::index::{Index, RowHashes, RowsChunk};
 use crate::limits::{GAP_BYTES_MAX, S3_PART_BYTES};
 use crate::store::{Store, name_of};
 
-/// The files of a place, read directly or through a node.
+/// The files of a *place* (a directory or repository), read directly or through a node.
 pub trait Files {
     /// Why a read fails.
     type Error: From<Error>;
@@ -43,7 +43,7 @@ pub trait Files {
         format!("{}/{}", self.place(), name_of(file).unwrap_or_default())
     }
 
-    /// The error for a chunk whose checksum is right, but whose contents cannot be.
+    /// The error for a chunk with a correct checksum but invalid contents.
     fn invalid(&self, file: &StoredFile, chunk: ChunkRef) -> Error {
         let why = format!(
             "the chunk at offset {} contradicts the manifest",
@@ -81,7 +81,7 @@ pub struct Row<'a> {
 }
 
 impl Row<'_> {
-    /// Appends the record as a push assigns it. `clock` is that of its shard if it has a usage.
+    /// Appends the record to an assign push. `clock` is the shard's, if records carry a row's age.
     pub fn append_to(&self, payload: &mut Vec<u8>, clock: Option<AgeClock>) {
         payload.extend_from_slice(self.record);
         if let Some((clock, usage)) = clock.zip(payload.last_chunk_mut()) {
@@ -137,8 +137,8 @@ const fn end_of(chunk: &ChunkRef) -> u64 {
     chunk.offset.saturating_add(chunk.bytes as u64)
 }
 
-/// Where the read ends that brings the first of `chunks`, and those nearby. A read from S3 ends
-/// where a part of the upload does, also within a chunk, because servers load whole parts.
+/// The end offset of one read for the first of `chunks` and those nearby. A read from S3 ends where
+/// a part of the upload does, also within a chunk, because servers load whole parts.
 fn end_of_read(chunks: &[ChunkRef], batch_bytes: u64) -> u64 {
     let first = &chunks[0];
     let is_aligned = batch_bytes == S3_PART_BYTES;

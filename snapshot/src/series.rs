@@ -12,7 +12,7 @@ use crate::manifest::Manifest;
 use crate::read::Files;
 use crate::store::{Store, name_of};
 
-/// What the manifest of a snapshot of all tables says beyond them. Release 0.3.0 ignores it.
+/// The extra manifest fields of a snapshot of all tables. Release 0.3.0 ignores them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Coverage {
     /// The cluster's id. A new cluster begins a new series, so that its backups never displace
@@ -20,7 +20,7 @@ pub struct Coverage {
     pub cluster: String,
     /// The client that took it, as `TENANT/NAME`; `None` for the role `admin`.
     pub client: Option<String>,
-    /// The tenant in which that caller's bare names are.
+    /// The tenant in which that caller's unqualified table names are resolved.
     pub tenant: String,
     /// The tables that existed and could not be taken, as `TENANT/TABLE`.
     pub left_out: Vec<String>,
@@ -46,8 +46,8 @@ impl Manifest {
         }
     }
 
-    /// The names of the tables that it has, and of those that it should have and lacks. The
-    /// catalogue is among them, with a name that no table has.
+    /// The names of the tables that the snapshot holds, and of those that it left out. The
+    /// catalogue counts as a table here, under a name that no table has.
     fn parts(&self) -> (Vec<String>, Vec<String>) {
         let mut has = Vec::from_iter(self.tables.iter().map(|t| t.spec.full_name()));
         let Some(all) = &self.all else {
@@ -87,7 +87,7 @@ impl Store {
     }
 }
 
-/// The snapshots of one series that can go, the newest first. `series` has the oldest first.
+/// The snapshots of one series that may be deleted, newest first. `series` is oldest first.
 ///
 /// The newest `keep` intact snapshots stay. A table that one of these has left out keeps its own
 /// newest `keep`, so a table that is lost for long does not lose its last snapshots too. The same
@@ -95,7 +95,7 @@ impl Store {
 /// `is_intact` is asked only about snapshots that stay, and about none if there are at most `keep`.
 ///
 /// # Errors
-/// That of `is_intact`.
+/// The error of `is_intact`.
 pub fn surplus<E>(
     mut series: Vec<&Manifest>,
     keep: usize,

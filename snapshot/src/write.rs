@@ -1,4 +1,6 @@
-//! Writes the pieces of one lane into its `.rows` and `.index` files.
+//! Writes one *lane*, a group of a node's shards, into its `.rows` and `.index` files. Rows arrive
+//! in batches (*pieces*): *walked* rows from the scan of a shard, and *saved* rows that were copied
+//! before a push changed them. A shard's *base* is that shard in an earlier snapshot.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,11 +43,11 @@ struct LaneFiles {
     indexes: ChunkWriter,
 }
 
-/// A shard whose end has not come yet.
+/// A shard whose last piece has not arrived yet.
 #[derive(Debug, Default)]
 struct OpenShard {
     chunks: Vec<RowsChunk>,
-    /// It lists the hashes of the rows in `chunks`, and has no layers yet.
+    /// The shard's index so far: the hashes of the rows in `chunks`, without layers.
     index: Index,
     /// Rows that differ from the base, with their hashes, until they fill a chunk.
     changed: (RowBatch, Vec<RowHashes>),
@@ -185,8 +187,8 @@ impl OpenShard {
 }
 
 impl<'a> LaneWriter<'a> {
-    /// Begins the files for so many `rows`. `bases` are the lane's shards in an earlier snapshot
-    /// with the same shape and shard count, or empty for a full snapshot.
+    /// Begins the files for `rows` rows. `bases` are the lane's shards in an earlier snapshot with
+    /// the same shape and shard count, or empty for a full snapshot.
     ///
     /// # Errors
     /// [`Error::Refused`] unless the snapshot is announced in this place; [`Error::Io`].
@@ -230,7 +232,7 @@ impl<'a> LaneWriter<'a> {
         })
     }
 
-    /// Takes a shard's base away. Unless the base has been read, the shard is written in full.
+    /// Removes and returns a shard's base. If it was not read yet, the shard is written in full.
     pub fn take_base(&mut self, shard: ShardIndex) -> Option<StoredShard> {
         let at = self.bases.iter().position(|base| base.shard == shard)?;
         Some(self.bases.swap_remove(at))

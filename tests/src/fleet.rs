@@ -26,7 +26,7 @@ pub struct NodeSetup {
     pub pools: Vec<String>,
     /// The node's data directory, if not in the fleet's folder.
     pub data: Option<PathBuf>,
-    /// A shell command that runs before it, in its process.
+    /// A shell command that runs before the node starts, in the same process.
     pub before: Option<String>,
     /// The name in its certificate, if not its own.
     pub cert: Option<&'static str>,
@@ -209,7 +209,7 @@ impl Deref for Fleet {
 }
 
 impl Fleet {
-    /// Starts the member, and nodes with pools of so many MiB.
+    /// Starts one catalogue member, and one node for each pool size in `pools_mib`.
     #[must_use]
     pub fn start(pools_mib: &[u64]) -> Self {
         Self::start_at("127.0.0.1", pools_mib)

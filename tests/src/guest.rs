@@ -214,7 +214,7 @@ fn workspace() -> &'static Path {
 }
 
 /// The other guest of a pair. Messages to it travel through the host, so they arrive while the
-/// networks are down. A name stands for one message.
+/// networks are down. Each name may be used for only one message.
 pub struct Peer(());
 
 impl Peer {
@@ -232,18 +232,18 @@ impl Peer {
         std::fs::read(Self::message(name)).expect("a message stays")
     }
 
-    /// Tells the peer that this guest has come to `name`.
+    /// Signals to the peer that this guest has reached the step `name`.
     pub fn mark(&self, name: &str) {
         self.send(name, []);
     }
 
-    /// Whether the peer has come to `name`.
+    /// Whether the peer has reached the step `name`.
     #[must_use]
     pub fn has_marked(&self, name: &str) -> bool {
         Self::message(name).exists()
     }
 
-    /// Waits until the peer has come to `name`.
+    /// Waits until the peer has reached the step `name`.
     pub fn wait(&self, name: &str) {
         // The host's deadline comes first; this line then shows who waited for what.
         println!("waiting for '{name}'");

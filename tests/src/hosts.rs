@@ -166,7 +166,7 @@ impl Hosts {
 impl Drop for Hosts {
     fn drop(&mut self) {
         for host in 0..=self.count {
-            // What was not made cannot be removed.
+            // Ignore errors: the namespace may never have been created.
             let _ = system(&format!("ip netns del {}", self.namespace(host)));
         }
     }
@@ -319,7 +319,7 @@ impl SmallCgroup {
 
 impl Drop for SmallCgroup {
     fn drop(&mut self) {
-        // What was not made cannot be removed.
+        // Ignore errors: the cgroup may never have been created.
         let _ = std::fs::remove_dir(&self.0);
     }
 }

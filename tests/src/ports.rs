@@ -35,7 +35,7 @@ pub fn free_address() -> String {
     format!("127.0.0.1:{}", free_port())
 }
 
-/// A block belongs to the process that has bound its name, until that process ends.
+/// Reserves a block of ports until this process ends, by binding a socket named after the block.
 fn claim_block() -> Range<u16> {
     let claim = |first: u16| {
         let name = SocketAddr::from_abstract_name(format!("mneme-test-ports-{first}")).ok()?;

@@ -60,8 +60,8 @@ impl<'a> Batch<'a> {
         Self { keys, rows }
     }
 
-    /// Copies the first `stride` bytes of each record. `clock` is that of their shard if these
-    /// bytes end with the row's usage.
+    /// Copies the first `stride` bytes of each record. If these bytes end with the row's usage (age
+    /// and count), `clock` is the clock of the rows' shard.
     pub(crate) fn gather(rows: &[Row<'a>], stride: usize, clock: Option<AgeClock>) -> Self {
         let mut records = Vec::with_capacity(rows.len() * stride);
         for row in rows {
@@ -75,14 +75,14 @@ impl<'a> Batch<'a> {
         Self::new(keys, records)
     }
 
-    /// The memory of the rows, to be used for the next batch. It is empty if a sink still has them.
+    /// Returns the rows' buffer for reuse, or an empty buffer if a sink still holds the rows.
     pub(super) fn into_buffer(self) -> BytesMut {
         self.rows.try_into_mut().unwrap_or_default()
     }
 }
 
-/// Passes rows that come in any order to `sink` as a version of `spec` takes them: without
-/// optimizer state, and in runs of consecutive ids if it is dense.
+/// Passes unordered rows to `sink` in the form that a sealed version of `spec` needs: without
+/// optimizer state, and in runs of consecutive ids if the table is dense.
 pub(crate) fn gather_for_version<E>(
     spec: &TableSpec,
     rows: &mut [Row<'_>],

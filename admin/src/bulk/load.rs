@@ -12,7 +12,7 @@ use mneme_proto::snapshot::SnapshotRequest;
 use super::{Batch, Keys};
 use crate::limits::LOAD_RENEWED_EVERY;
 
-/// What becomes of a version that has all its rows.
+/// What to do with a sealed version once all its rows are loaded.
 #[derive(Clone, Copy)]
 pub(crate) enum LoadEnd {
     Publish,

@@ -69,7 +69,7 @@ pub(crate) fn copy(
     })
 }
 
-/// Reads all rows and stores none, to find the faults of a source before rows are given up for it.
+/// Reads all rows and stores none, to find faults in the source before existing rows are deleted.
 /// The progress stays at 0.
 pub(crate) fn check_readable(
     source: &mut dyn RowSource<ImportError>,

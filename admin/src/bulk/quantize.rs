@@ -102,7 +102,7 @@ impl Quantizer {
                 self.errors.max = self.errors.max.max(error);
                 self.errors.sum += f64::from(error);
             }
-            // Any value that is not finite, before or after, has spoilt the sum.
+            // A NaN or an infinity in the input or the decoded values makes the sum non-finite.
             if !self.errors.sum.is_finite() {
                 return Err(self.refusal(&batch.keys.text(at), &values));
             }

@@ -42,7 +42,8 @@ impl Spool {
         self.rows.write_all(rows).map_err(failed(&self.file))
     }
 
-    /// The rows at the positions in `order`. `keys` has one for each row that was appended.
+    /// Returns a source of the rows at the positions in `order`. `keys` has each appended row's
+    /// key.
     pub(crate) fn into_source(
         self,
         keys: RowKeys,
@@ -91,8 +92,8 @@ impl<E: From<FileError>> RowSource<E> for SpooledRows {
     }
 }
 
-/// The position of each distinct key, in the order of the keys. Of equal ones the last counts: a
-/// scan finds a key twice if it was removed and came back.
+/// The position of each distinct key, in the order of the keys. The last duplicate wins: a scan
+/// finds a key twice if it was removed and came back.
 pub(crate) fn last_of_each<K: Ord>(keys: &[K]) -> Vec<usize> {
     let mut order = Vec::from_iter((0..keys.len()).rev());
     order.sort_by_key(|at| &keys[*at]);

@@ -170,8 +170,8 @@ pub(crate) fn assign_to<E: From<ClientError>>(
     }
 }
 
-/// Drops a table that was created for a copy that has failed. It stays if it has a version: another
-/// caller may have published meanwhile, or only the answer may have been lost.
+/// Drops a table that was created for a failed transfer of rows. It stays if it has a version:
+/// another caller may have published meanwhile, or only the answer may have been lost.
 pub(crate) fn drop_if_unpublished(client: &Client, name: &str, created: &Table) {
     let is_unused = |found: Table| found.id() == created.id() && found.map().generation.0 == 0;
     if client.table(name).is_ok_and(is_unused) {

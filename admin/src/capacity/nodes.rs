@@ -29,7 +29,7 @@ const DISK_REMEDY: &str = "free some of its disk, or add nodes and rebalance";
 /// The rows that are to replace those of a table.
 pub(crate) struct Incoming {
     pub(crate) rows: u64,
-    /// The rows of each shard. Those of a dense table are not used.
+    /// The number of rows in each shard. Unused for a dense table.
     pub(crate) counts: Vec<u64>,
     /// The memory that the string id of a row takes on average.
     pub(crate) id_bytes: u64,
@@ -60,13 +60,13 @@ impl Incoming {
     }
 }
 
-/// The memory that rows need beyond what their table gives up for them.
+/// The memory that new rows need beyond what their table frees for them.
 #[derive(Clone, Default)]
 pub(crate) struct Growth {
     on_nodes: BTreeMap<NodeId, u64>,
     /// The bytes of copies whose nodes the catalogue has yet to choose.
     unplaced: u64,
-    /// The nodes that it chooses from.
+    /// The nodes on which the catalogue may place the `unplaced` bytes.
     takers: Vec<NodeId>,
 }
 
@@ -153,8 +153,9 @@ pub fn for_keys(client: &Client, table: &Table, keys: &[u64]) -> Result<(), Impo
 }
 
 /// Checks that each node has memory for its part of a new version. `keys` are those of a hashed
-/// table. With `replace_previous` it releases the previous version, once the published one is
-/// known to be there, and the new one to fit the memory, the table's limit and the quota.
+/// table. With `replace_previous` it releases the previous version, after checking that the
+/// published version is available and that the new one fits the memory, the table's limit and the
+/// quota.
 ///
 /// # Errors
 /// [`ImportError::Refused`], which names the node, the bytes that it needs, the bytes that it has
@@ -170,7 +171,7 @@ pub fn for_version<'k>(
     make_room_for_version(client, table, &incoming, replace_previous)
 }
 
-/// [`for_version`], given the rows in full.
+/// Like [`for_version`], for rows that are already counted.
 pub(crate) fn make_room_for_version(
     client: &Client,
     table: &Table,
@@ -199,7 +200,7 @@ pub(crate) fn plan_version(
     let mut remedy = if on_disk { REMEDY } else { SEALED_REMEDY };
     if let Some(previous) = previous.as_mut().filter(|_| replace_previous) {
         if is_viewed(client, table, previous)? {
-            // Its release frees neither memory nor quota.
+            // While a view is open, releasing the version frees neither memory nor quota.
             previous.replicas.clear();
             remedy = "close the views of the previous version, which keep its memory";
         }
@@ -271,7 +272,7 @@ pub(crate) fn plan_version(
     Ok((beyond_previous, Some(wanted)))
 }
 
-/// Checks that the nodes' disks take the files of a version, once `released` is gone.
+/// Checks that the nodes have disk space for a new version once `released` is deleted.
 fn check_files(
     client: &Client,
     spec: &TableSpec,
@@ -296,7 +297,7 @@ fn is_viewed(client: &Client, table: &Table, version: &SealedVersion) -> Result<
     Ok(holders.iter().any(|h| h.generation == version.generation))
 }
 
-/// Checks all but memory that must hold before the previous version is given up for a new one.
+/// Checks the preconditions, other than memory, for releasing the previous version.
 fn check_release(
     client: &Client,
     table: &Table,
@@ -327,8 +328,8 @@ fn check_release(
     Ok(client.check_quota(&name, bytes)?)
 }
 
-/// Refuses rows that a table would not take after a reset. The reset leaves copies on their nodes
-/// unless these are dead, and makes the sets as full as it can. Returns by how much it grows.
+/// Checks that the rows fit the table after a reset, and returns the additional memory needed. A
+/// reset keeps the copies on live nodes, and refills the replica sets as far as it can.
 pub(crate) fn for_replacement(
     client: &Client,
     table: &Table,
@@ -425,7 +426,7 @@ fn takers<'a>(
     Ok(fit.filter(|node| !draining.contains(&node.name)).collect())
 }
 
-/// Checks that a shard for which there are so many `nodes` has the `least` copies that it needs.
+/// Checks that `nodes` available nodes are enough for the `least` copies that a shard needs.
 fn check_copies_left(map: &TableMap, nodes: usize, least: u32) -> Result<(), Refusal> {
     let why = match nodes {
         0 => return Err(Refusal::NoNodes),

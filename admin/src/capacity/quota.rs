@@ -15,7 +15,7 @@ use crate::ImportError;
 
 /// Checks that `rows` rows with these keys stay within a hashed table's limit. With `replaces` they
 /// replace all existing rows. Otherwise keys that have no row yet add to the existing ones, unless
-/// the table evicts these.
+/// the table evicts rows.
 ///
 /// # Errors
 /// [`ImportError::Refused`] with the rows that the table holds and may hold.
@@ -55,8 +55,8 @@ pub(crate) fn quota_cost(map: &TableMap, is_sealed: bool) -> QuotaCost {
     QuotaCost::of(&map.spec, &map.options, is_sealed, &map.nodes)
 }
 
-/// The bytes that a mutable table gains if `rows` rows replace all that it has. They include string
-/// ids. The ids that it has count at their least, and deleted rows not at all.
+/// The quota bytes that a mutable table gains if `rows` rows, which include string ids, replace its
+/// rows. Its current ids count at their minimum size, and deleted rows not at all.
 pub(crate) fn replacement_bytes(table: &Table, listed: &TableSummary, rows: u64) -> u64 {
     let map = table.map();
     let is_sealed = listed.generation.0 != 0;
@@ -78,7 +78,7 @@ pub(crate) fn replacement_bytes(table: &Table, listed: &TableSummary, rows: u64)
     quota_cost(&map, false).bytes(rows).saturating_sub(now)
 }
 
-/// The number of rows that `rows` rows count as, if each has a string id of `id_bytes`.
+/// The rows charged to the quota for `rows` rows that each have a string id of `id_bytes`.
 pub(crate) fn with_ids(spec: &TableSpec, rows: u64, id_bytes: u64, is_sealed: bool) -> u64 {
     rows.saturating_add(spec.quota_rows_for_ids(rows.saturating_mul(id_bytes), is_sealed))
 }

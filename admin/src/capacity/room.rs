@@ -1,5 +1,5 @@
-//! Whether nodes have memory free. A tenant is not shown what other tables take (I-13), so the
-//! catalogue confirms what the figures in the status allow.
+//! Checks whether nodes have enough free memory. The status hides the memory of other tables from a
+//! tenant (I-13), so a check that passes on its figures is confirmed with the catalogue.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -22,12 +22,12 @@ pub(super) struct Shortage {
     /// What is needed, such as "memory on node 'n1'".
     what: String,
     asked: u64,
-    /// Who has how much free, if the caller may know that.
+    /// The holder of the free memory, in words, and its free bytes. `None` if they are hidden.
     free: Option<(&'static str, u64)>,
 }
 
 impl Shortage {
-    /// The refusal of `rows`. `prefix` begins its line.
+    /// The error that says that `rows` do not fit. Its message begins with `prefix`.
     fn refusal(&self, tier: TierChoice, prefix: &str, rows: &str, remedy: &str) -> Refused {
         let asked = self.asked;
         let kind = match tier {
@@ -56,8 +56,8 @@ impl Shortage {
     }
 }
 
-/// The first of a table's needs that the live nodes do not meet now. With the tier `disk` they are
-/// needs of disk space.
+/// The first of `needs` for which the live nodes lack free memory, or disk space if the table's
+/// tier is `disk`.
 pub(super) fn shortage(
     client: &Client,
     spec: &TableSpec,
@@ -67,7 +67,7 @@ pub(super) fn shortage(
     nodes.retain(|node| node.alive);
     let free = |node: &NodeStatus| {
         let bytes = match spec.tier {
-            // A tenant is shown 0, so the catalogue decides.
+            // Tenants see 0 free bytes. Treat that as unlimited, and let the catalogue check.
             TierChoice::Disk => {
                 let shown = node.disk.as_ref().map(|disk| disk.free_bytes);
                 shown.filter(|free| *free > 0).unwrap_or(u64::MAX)
@@ -90,8 +90,8 @@ pub(super) fn shortage(
             let free = None;
             Ok(Some(Shortage { what, asked, free }))
         }
-        // A cluster of release 0.3.0 cannot be asked. A caller who may not ask may not write
-        // either, and its next step says so.
+        // Release 0.3.0 lacks this request. A caller who is not permitted to make it may not write
+        // either, so its next step reports the error.
         Ok(())
         | Err(ClientError::Refused(Refusal::Version { .. } | Refusal::NotPermitted { .. })) => {
             Ok(None)
@@ -100,7 +100,7 @@ pub(super) fn shortage(
     }
 }
 
-/// Refuses needs that the nodes do not meet. It waits briefly first, because memory that was just
+/// Fails if the nodes lack memory for `needs`. It waits briefly first, because memory that was just
 /// released shows up only with a later heartbeat. The error's line begins with `prefix`, says what
 /// `rows` would take, and ends with `remedy`.
 pub(crate) fn check_needs(
@@ -147,8 +147,8 @@ fn wait_for_memory<T>(
     }
 }
 
-/// Waits briefly for a new heartbeat of each live node, so that no rows are given up for memory
-/// that was just taken.
+/// Waits briefly for a new heartbeat from each live node, so that existing rows are not deleted on
+/// the basis of stale figures for free memory.
 pub(crate) fn await_heartbeats(client: &Client) -> Result<(), ClientError> {
     let begun = Instant::now();
     while begun.elapsed() < MEMORY_FREED_WITHIN {

@@ -77,8 +77,8 @@ impl ModelConfig {
         }))
     }
 
-    /// The setting by which the model has other row ids than `other` gives, if any. The numbers of
-    /// the layers may differ, because the hash does not use them.
+    /// Names a setting that makes the model's row ids differ from those of `other`, if any. The
+    /// numbers of the layers may differ, because the hash does not use them.
     pub(super) fn difference(&self, other: &EngramSpec) -> Option<&'static str> {
         let own = &self.numbers;
         let layers = || own.layers.iter().zip(&other.layers);

@@ -168,7 +168,7 @@ impl EngramImport {
             None => self.create_table(client, &source)?,
         };
         if self.base.replace_previous && existing.is_some() {
-            // No rollback is given up for a file that cannot be read.
+            // Read the whole file first, so that a bad one does not cost the previous version.
             bulk::check_readable(&mut source, progress)?;
         }
         let replaces_mutable = existing.is_some() && table.state() == TableState::Mutable;
@@ -287,7 +287,7 @@ impl EngramImport {
         let file = self.base.file.display();
         spec.validate()
             .map_err(|error| ImportError::Mismatch(format!("{file}: {error}")))?;
-        // A mutable table is `restoring` until it has all rows, so that nobody trains a part.
+        // A mutable table is `restoring` until it has all rows, so that nobody trains it early.
         let options = self.base.create_options();
         let options = options.to_load(is_sealed).restoring(!is_sealed);
         let copies = options.table_options().map_err(Refusal::from)?.copies();
@@ -295,7 +295,7 @@ impl EngramImport {
         Ok(client.create_table_with(spec, options)?)
     }
 
-    /// Sends all rows, and returns their generation. That of a mutable table is 0.
+    /// Sends all rows, and returns the new version's number, or 0 for a mutable table.
     fn store(
         &self,
         client: &Client,
@@ -318,8 +318,8 @@ impl EngramImport {
     }
 }
 
-/// The warning for a table that takes rows whose origin has another
-/// [rule](TableOptions::pad_ends_text).
+/// The warning for rows whose source has another [padding rule](TableOptions::pad_ends_text) than
+/// the table.
 pub(crate) fn other_rule(table: &TableMap, pad_ends_text: bool) -> Option<String> {
     (table.options.pad_ends_text != pad_ends_text).then(|| {
         let how = if pad_ends_text {

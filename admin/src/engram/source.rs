@@ -1,4 +1,5 @@
-//! Finds the tensors of a model's Engram layers, joins their shards and leaves their padding out.
+//! Finds the tensors of a model's Engram layers, joins their shards and removes their padding. Here
+//! a shard is a slice of a checkpoint's tensor (`a.shard_N.weight`), not a shard of a table.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -14,13 +15,13 @@ use crate::bulk::{Batch, Keys, RowSink, RowSource};
 use crate::import::elements;
 use crate::text::of;
 
-/// In Qwen4-Exp, the module that hashes follows `layers.N`, and has this tensor of rows.
+/// Qwen4-Exp's name for the n-gram module, after `layers.N`, and for that module's tensor of rows.
 const QWEN4_MODULE: &str = ".ple.ple_embedding.";
 const QWEN4_ROWS: &str = "ngram_embedding.weight";
 
 /// The rows of one layer, or of all.
 struct Tensor {
-    /// There is at least one.
+    /// The tensor's shards, in order; at least one.
     shards: Vec<RowFile>,
     /// The rows before the padding.
     rows: u64,
@@ -101,8 +102,8 @@ impl<'a> EngramRows<'a> {
         ImportError::Mismatch(format!("{}: {why}", self.import.base.file.display()))
     }
 
-    /// Takes the hash parameters from `config.json`, or compares them with it. Returns the number
-    /// to whose multiples the model pads.
+    /// Takes the hash parameters from `config.json`, or compares them with it. Returns the multiple
+    /// to which the model pads each layer's row count.
     fn apply_config(&mut self) -> Result<Option<u64>, ImportError> {
         let Some(checkpoint) = &self.checkpoint else {
             return Ok(None);
@@ -197,8 +198,8 @@ impl<'a> EngramRows<'a> {
         Ok(())
     }
 
-    /// Replaces a list of all shards by the names of their tensors, unless it has a name for each
-    /// layer already.
+    /// If `names` lists all shards of some tensors, returns the names of those tensors. A list with
+    /// at most one name per layer is returned unchanged.
     fn whole_names(&self, names: &[String]) -> Result<Vec<String>, ImportError> {
         let layers = self.numbers.as_ref().map(|numbers| numbers.layers.len());
         if layers.is_none_or(|layers| names.len() <= layers) {
@@ -282,7 +283,7 @@ impl<'a> EngramRows<'a> {
         }
     }
 
-    /// Checks that each tensor has the rows of its primes, or exactly the model's padding more.
+    /// Checks each tensor's row count, with or without the model's padding, and drops the padding.
     fn remove_padding(&mut self, row_multiple: Option<u64>) -> Result<(), ImportError> {
         let Some(numbers) = &self.numbers else {
             return Ok(());
@@ -291,7 +292,7 @@ impl<'a> EngramRows<'a> {
         let multiple = row_multiple.or(is_qwen4.then_some(QWEN4_ROW_MULTIPLE));
         let tensors = self.tensors.len();
         let layers = numbers.layers.len();
-        // One tensor of several layers could have padding between them.
+        // Allow no padding in a tensor of several layers: it could lie between the layers.
         let multiple = multiple.filter(|_| tensors == layers).unwrap_or(1);
         let of_layer = |layer: &EngramLayer| (format!("layer {}", layer.layer), layer.rows);
         let wanted = match tensors {

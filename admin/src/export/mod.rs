@@ -178,7 +178,8 @@ impl Export {
         self.through_copy(|export| export.write_all(table, progress))
     }
 
-    /// Calls `write` with this export, or for an S3 URL with one to a local copy that is uploaded.
+    /// Calls `write` with this export. For an S3 URL it writes a local file, which is then
+    /// uploaded.
     fn through_copy(
         &self,
         write: impl FnOnce(&Self) -> Result<Exported, ExportError>,

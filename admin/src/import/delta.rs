@@ -50,7 +50,7 @@ pub(super) fn refuse_as_rows(file: &std::path::Path) -> Result<(), ImportError> 
             note.since.snapshot,
             note.until.snapshot
         ))),
-        // The reader of the format has better words for a file that is damaged.
+        // Leave a damaged file to its format's reader, which gives a better error.
         Ok(None) | Err(_) => Ok(()),
     }
 }

@@ -38,7 +38,7 @@ pub struct CheckedImport<'a> {
     import: Import,
     copies: Vec<LocalCopy>,
     client: &'a Client,
-    /// The keys of Redis that are not in the copy.
+    /// The Redis keys that were skipped during the download.
     skipped: redis::Skipped,
     /// Whether the rows are padded, and the table does not say so yet.
     records_padding: bool,
@@ -94,7 +94,7 @@ impl Import {
         let mut records_padding = false;
         if let Some(found) = &existing {
             let table = client.table_by_id(found.table)?;
-            // Its rows could not be pulled afterwards.
+            // Refuse a table whose restore is unfinished: its rows could not be pulled.
             table.check_restored()?;
             let is_padded = table.map().options.padded;
             records_padding = self.redis.is_padded && !is_padded && !self.dry_run;

@@ -244,7 +244,7 @@ impl Import {
         self
     }
 
-    /// What is cut off each Redis key instead.
+    /// The prefix to strip from each Redis key, instead of the pattern's literal start.
     pub fn prefix(mut self, prefix: impl Into<Option<String>>) -> Self {
         self.redis.prefix = prefix.into();
         self

@@ -35,15 +35,15 @@ pub(super) struct RedisOptions {
 /// The keys that were not copied.
 #[derive(Debug, Default)]
 pub(super) struct Skipped {
-    /// Those with a bad key or value.
+    /// The number of keys that are invalid or have an invalid value.
     pub(super) bad: u64,
-    /// What is wrong with the first of these.
+    /// What is wrong with the first bad key or value.
     pub(super) first_bad: Option<String>,
-    /// Those that hold no string, or were gone when they were read.
+    /// The number of keys that hold no string, or were deleted before they were read.
     pub(super) others: u64,
 }
 
-/// A copy that is being made.
+/// A download from Redis into a temporary file.
 struct Download<'a> {
     import: &'a Import,
     /// The server, without the password.
@@ -247,7 +247,7 @@ impl Download<'_> {
     }
 
     /// Rejects the values that are too large for any row, before they are fetched (I-12). Redis
-    /// allows 512 MiB for each. A key whose length it does not tell is kept.
+    /// allows 512 MiB for each. A key whose value's length Redis does not report is kept.
     fn without_large(
         &mut self,
         keys: Vec<Vec<u8>>,
@@ -347,7 +347,7 @@ impl Download<'_> {
             }
         };
         let order = last_of_each(&self.ids);
-        // A new table has integer keys only if each reads back as it was written.
+        // A new table gets integer keys only if every id is an integer in canonical form.
         let number = |id: &String| match self.key_type {
             Some(KeyType::String) => None,
             Some(KeyType::U64) => decimal(id),

@@ -83,7 +83,7 @@ pub struct Imported {
     /// Whether the table held the result of a delta before, so that nothing was stored.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub already_applied: bool,
-    /// The error of the rows, if they were quantized on the way.
+    /// The quantization error, if the import quantized the rows.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub quantized: Option<Quantized>,
     /// What the user should check.
@@ -94,7 +94,7 @@ pub struct Imported {
     pub first_rows: Vec<PreviewRow>,
     #[serde(skip)]
     has_key_file: bool,
-    /// The table's name in the text.
+    /// The table's name as the text report shows it.
     #[serde(skip)]
     listed_name: String,
     /// The table's name in suggested commands.

@@ -79,14 +79,14 @@ fn incoming(table: &Table, source: &FileRows) -> Result<Incoming, ClientError> {
     Incoming::of(table, source.rows(), source.kept_keys(), ids(source))
 }
 
-/// The number of rows that the source counts as in a quota.
+/// The number of rows that the source is charged in a quota, including its string ids.
 fn counted_rows(import: &Import, spec: &TableSpec, source: &FileRows) -> u64 {
     let id_bytes = capacity::mean_id_bytes(ids(source));
     capacity::with_ids(spec, source.rows(), id_bytes, import.seal)
 }
 
-/// Reads all rows once if the import gives up others for them, and then checks again that they fit.
-/// Some faults of a file show only when its rows are read. Changes nothing.
+/// If the import will delete existing rows, reads the whole source first and checks again that it
+/// fits. Some faults of a file show only when its rows are read. Changes nothing.
 pub(super) fn check_replacement(
     import: &Import,
     client: &Client,
@@ -113,7 +113,7 @@ fn fits_quota(
     let rows = counted_rows(import, &found.spec, source);
     let is_claimed_at_once = !import.dry_run && ids(source).is_none();
     let bytes = match &source.keys {
-        // The nodes check a version before its first row, and `plan_version` before a release.
+        // Nodes check the quota when the load begins; with `replace_previous`, `plan_version` does.
         _ if import.seal && (is_claimed_at_once || import.replace_previous) => return Ok(()),
         _ if import.seal => capacity::quota_cost(&table.map(), true).bytes(rows),
         _ if empties(import, found) => capacity::replacement_bytes(&table, found, rows),
@@ -125,7 +125,7 @@ fn fits_quota(
     client.check_quota(&import.name, bytes)
 }
 
-/// Whether the import resets the table: on request, or because it accepts no pushes before.
+/// Whether the import resets the table: on request, or to push to a lost or loading table.
 const fn empties(import: &Import, table: &TableSummary) -> bool {
     import.replace || !import.seal && matches!(table.state, TableState::Lost | TableState::Loading)
 }

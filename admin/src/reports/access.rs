@@ -31,15 +31,15 @@ pub struct Access {
     pub views: Vec<ViewHolder>,
 }
 
-/// One way to a table's rows.
+/// One principal's access to the table, with its reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct AccessEntry {
     /// `NAME`, `TENANT/NAME`, `tenant:NAME`, or `role:admin`.
     pub principal: String,
-    /// What it may do.
+    /// The principal's level of access.
     pub level: Level,
-    /// Why it may.
+    /// Why the principal has this access.
     pub reason: AccessReason,
     /// The time in UTC up to which the certificates that were issued to it are revoked. Only the
     /// role `admin` is shown this.
@@ -55,7 +55,7 @@ pub enum AccessReason {
     Role,
     /// It is an admin of the table's tenant.
     TenantAdmin,
-    /// It has a grant. The table's creator has got one.
+    /// The principal has a grant. The table's creator gets one automatically.
     Grant,
     /// All clients of its tenant have a grant.
     TenantGrant,
@@ -118,7 +118,7 @@ impl AccessEntry {
 pub(super) fn admins_of(client: &Client, tenant: &str) -> Result<Option<Vec<String>>, ClientError> {
     let mut tenants = client.tenants()?.into_iter();
     let listed = tenants.find(|found| found.name == tenant).map(|t| t.admins);
-    // A client's own tenant is listed as soon as it has any.
+    // The client's own tenant is listed if it has admins, so an unlisted one has none.
     Ok(listed.or_else(|| (client.own_tenant() == tenant).then(Vec::new)))
 }
 

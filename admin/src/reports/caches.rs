@@ -1,4 +1,4 @@
-//! The reports on caches and on the places of their values.
+//! The reports on caches and on the locations of their values.
 
 use mneme_client::blocking::{Cache, Client};
 use mneme_client::{CacheReport, CacheUsage, ClientError, TableId, ValueLocation};
@@ -129,7 +129,7 @@ pub struct CacheLine {
     pub name: String,
     /// The tenant that owns it.
     pub tenant: String,
-    /// The room for values.
+    /// The cache's capacity in bytes.
     pub bytes: u64,
     /// What it holds, and what it has done since its shards were made.
     #[serde(flatten)]

@@ -19,7 +19,7 @@ pub(super) struct Copies {
     /// Shards with fewer live copies than `replicas`. A table with one copy has none: its shards
     /// are unavailable instead.
     under_replicated_shards: u32,
-    /// Those of them that refuse pushes because they have fewer than `min_replicas`.
+    /// Under-replicated shards that refuse pushes: they have fewer copies than `min_replicas`.
     shards_below_min_replicas: u32,
     #[serde(skip)]
     live_min: u32,
@@ -97,7 +97,7 @@ pub(super) struct SetLine {
     primary: Option<String>,
     /// The nodes of the live copies, the primary's too.
     live: Vec<String>,
-    /// The nodes of listed copies that are dead, or have lost or not loaded their copy.
+    /// The nodes in the replica set that are dead, or have lost or not loaded their copy.
     missing: Vec<String>,
 }
 

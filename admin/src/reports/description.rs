@@ -99,7 +99,7 @@ pub struct Description {
     out_of_service: Vec<OutageLine>,
 }
 
-/// Both are null for a table that has had no snapshot.
+/// The time and age of the last snapshot. Both are null if the table has had none.
 #[derive(Debug, Default, Serialize)]
 struct SnapshotAge {
     last_snapshot_ms: Option<u64>,
@@ -279,7 +279,7 @@ impl Description {
         [state, rows, memory + counted]
     }
 
-    /// What the table's bytes are bytes of.
+    /// The label for the table's size, which depends on whether its shards are on disk.
     fn size_label(&self) -> &'static str {
         let is_on_disk = |shard: &&ShardLine| shard.tier.as_deref() == Some("disk");
         match self.placement.iter().filter(is_on_disk).count() {
@@ -412,7 +412,7 @@ impl Description {
         format!("{head}\n\n{}", self.by_node())
     }
 
-    /// Sums up each node's copies. Those of one shard count alike.
+    /// Sums up shards, rows and bytes by node. All copies of a shard count with the same size.
     fn by_node(&self) -> String {
         let mut nodes: BTreeMap<&str, (u64, u64, u64)> = BTreeMap::new();
         for shard in &self.placement {

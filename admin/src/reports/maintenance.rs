@@ -23,7 +23,7 @@ pub struct Upkeep {
     draining: Vec<String>,
     rebalancing: bool,
     moves: Vec<MoveGroup>,
-    /// What the moves that wait for nothing have yet to copy.
+    /// The bytes that remain to be copied by moves that are not blocked.
     bytes_left: u64,
     copied_bytes_per_s: u64,
     /// An estimate from the recent rate; none while nothing is copied.
@@ -40,7 +40,7 @@ pub struct Obstacle {
     /// The table's name without its tenant, and the shards that need the node.
     #[serde(flatten)]
     pub found: StopObstacle,
-    /// The table's name in the text.
+    /// The table's name as the text report shows it.
     #[serde(skip)]
     pub listed_name: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -181,7 +181,7 @@ impl Upkeep {
             let table = group.listed_name(&self.own_tenant);
             [cause, table, from, to, shards, left, state]
         };
-        // What waits is what an operator may have to act on.
+        // List blocked moves first, because an operator may have to act on them.
         let mut groups: Vec<_> = self.moves.iter().collect();
         groups.sort_by_key(|group| (group.waits_for.is_none(), group.running == 0));
         let header = ["move", "table", "from", "to", "shards", "left", "state"];

@@ -17,7 +17,7 @@ pub(super) struct Outage {
 }
 
 impl Outage {
-    /// The outage of a mutable or sealed table, if any shard has only dead nodes for it.
+    /// The outage of a mutable or sealed table, if any of its shards has no usable copy.
     pub(super) fn of(map: &TableMap, out_of_service: &[MissingShard]) -> Option<Self> {
         let is_down = |shard: &&ShardEntry| map.live_copies(shard).next().is_none();
         let down = map.shards.iter().filter(is_down);

@@ -29,7 +29,7 @@ struct ShardLine {
     emptied: bool,
     entries_lost: Option<u64>,
     checkpoint_damaged: bool,
-    /// Dead nodes whose copies are given up.
+    /// Dead nodes whose copies the recovery discards.
     dead_copies: Vec<String>,
 }
 
@@ -102,7 +102,7 @@ impl Recovery {
         &self.dead_nodes
     }
 
-    /// Dead nodes that may have better copies of the shards. The recovery gives these up.
+    /// Dead nodes that may have better copies of the shards. The recovery discards those copies.
     #[must_use]
     pub fn dead_copies(&self) -> BTreeSet<&str> {
         let nodes = self.shards.iter().flat_map(|shard| &shard.dead_copies);

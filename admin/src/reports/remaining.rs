@@ -1,7 +1,7 @@
 //! What remains of somebody's access after a command has taken some away.
 //!
-//! The command has had its effect by then. A question that fails therefore gives a line that says
-//! so, and no error.
+//! The command has had its effect by then. A query that fails is therefore reported as a line of
+//! the result, not as an error.
 
 use mneme_client::blocking::Client;
 use mneme_client::{ClientError, Level, Refusal, TableId};
@@ -27,7 +27,7 @@ pub struct Remaining {
 struct Search<'a> {
     client: &'a Client,
     of: Grantee<'a>,
-    /// The level that it is meant to have. Only more than that is reported.
+    /// The grantee's intended level. Only access above it is reported.
     level: Option<Level>,
     lines: Vec<String>,
 }
@@ -108,7 +108,7 @@ impl Remaining {
     ) -> Self {
         let of = Grantee::of(principal);
         let lines = Vec::new();
-        // A tenant's level is the least that its clients have, so more is no surprise.
+        // Nothing exceeds `admin`, and a tenant's grant is only a minimum for its clients.
         if level.is_some_and(|level| level == Level::Admin || of.name().is_none()) {
             return Self::default();
         }
@@ -163,7 +163,7 @@ impl Search<'_> {
     fn among(&mut self, entries: impl Iterator<Item = AccessEntry>, on: &str, tenant: &str) {
         for entry in entries.filter(|entry| Some(entry.level) > self.level) {
             let held = Grantee::of(&entry.principal);
-            // Only a client's certificate tells its tenant.
+            // A client's tenant is known only from its certificate, so some matches are uncertain.
             let condition = match (self.of, held) {
                 _ if !held.overlaps(self.of) => continue,
                 (Grantee::Name(name), Grantee::Tenant(of))

@@ -29,7 +29,7 @@ struct SketchLine {
 }
 
 impl RetentionLines {
-    /// Returns `None` for a table that has no such rules and nothing left of any.
+    /// Returns `None` if the table has no such rules, and no counts from earlier rules.
     pub(super) fn of(rules: &Retention, report: &RetentionReport) -> Option<Self> {
         (rules.keeps_usage() || *report != RetentionReport::default()).then(|| Self {
             admit_after: rules.filters_keys().then_some(rules.admit_after),

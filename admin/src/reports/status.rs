@@ -32,7 +32,7 @@ pub struct Status {
     /// Nodes that remember a catalogue which lost its disks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     awaiting_rebuild: Vec<WaitingNode>,
-    /// Moves, settings and versions; none of a cluster of release 0.2.0 or older.
+    /// Moves, settings and versions. `None` for a cluster of release 0.2.0 or older.
     #[serde(flatten)]
     upkeep: Option<Upkeep>,
 }

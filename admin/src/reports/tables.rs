@@ -21,18 +21,18 @@ use crate::text::{bytes, columns, count};
 pub struct TableLine {
     name: String,
     tenant: String,
-    /// The name in the text.
+    /// The table's name as the text report shows it.
     #[serde(skip)]
     listed_name: String,
     kind: &'static str,
     state: &'static str,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     restoring: bool,
-    /// Whether `bytes` are those of files.
+    /// Whether `bytes` counts files on disk instead of memory.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     on_disk: bool,
     rows: u64,
-    /// The nodes whose present rows the count lacks.
+    /// The nodes whose current rows are not included in `rows`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     uncounted: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -123,7 +123,7 @@ impl TableLine {
         }
     }
 
-    /// Takes over what the catalogue notes on the table.
+    /// Copies the table's entry in the catalogue's health report into this line.
     fn note(&mut self, health: &ClusterHealth, summary: &TableSummary) {
         if let Ok(at) = (health.tables).binary_search_by_key(&summary.table, |notes| notes.table) {
             let notes = &health.tables[at];
@@ -187,7 +187,7 @@ pub(super) fn lines(
             Some(Err(ClientError::Refused(_))) | None => {}
             Some(Err(error @ ClientError::Interrupted)) => return Err(error),
             Some(Err(_)) => {
-                // By now the catalogue misses that node too, and names it for the other tables.
+                // Stop asking nodes. By now the catalogue's health report names the silent one.
                 asks = false;
                 health = client.health()?;
                 line.note(&health, summary);

@@ -56,7 +56,7 @@ impl TenantLine {
         Ok(client.tenants()?.into_iter().map(Self::from).collect())
     }
 
-    /// Whether this is the tenant `default` as every cluster has it.
+    /// Whether this is the tenant `default` with its initial settings.
     pub(super) fn is_plain_default(&self) -> bool {
         let is_plain = self.open && self.admins.is_empty() && self.limits == Default::default();
         is_plain && self.name == TENANT_DEFAULT

@@ -13,8 +13,8 @@ use serde::Serialize;
 use super::CacheLine;
 use crate::text::{bytes, columns, latency, rate};
 
-/// Rates and latencies. A request's latency is its time at the node. That of a read in place or by
-/// RDMA READ is its time at the client. It is `None` where there was no request.
+/// Rates and latencies. Latency is measured at the node for requests, and at the client for reads
+/// in place and RDMA READs. It is `None` where there was no request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct Rates {
@@ -95,7 +95,7 @@ impl Rates {
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct NamedRates {
-    /// Whose they are.
+    /// The name of the path, tenant or node.
     pub name: String,
     /// The rates.
     #[serde(flatten)]
@@ -117,7 +117,7 @@ pub struct TableRates {
     pub rates: Rates,
     /// Its rates on each path.
     pub paths: Vec<NamedRates>,
-    /// The keys in a second of each shard that had any.
+    /// Keys per second for each shard that had traffic.
     #[serde(skip)]
     pub shards: BTreeMap<u32, f64>,
 }
@@ -204,12 +204,12 @@ impl ClientRates {
     }
 }
 
-/// The traffic of the tables that a client may read. Each list has what was not idle, the busiest
-/// first.
+/// The traffic of the tables that a client may read. Each list omits idle entries, and has the
+/// busiest first.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[non_exhaustive]
 pub struct Traffic {
-    /// All of it.
+    /// The sum over all tables.
     pub total: Rates,
     /// By table.
     pub tables: Vec<TableRates>,
@@ -221,12 +221,12 @@ pub struct Traffic {
     pub nodes: Vec<NamedRates>,
     /// The nodes that are not dead and have not answered. Their traffic is missing.
     pub unanswered: Vec<String>,
-    /// All caches, also idle ones. Their pieces count as rows in the other lists.
+    /// All caches, also idle ones. The other lists count each piece of a cached value as a row.
     pub caches: Vec<CacheLine>,
     /// By client, also idle ones that are connected. Each node names its 256 busiest. Without the
     /// role `admin`, other clients appear only with their use of the tables that one administers.
     pub clients: Vec<ClientRates>,
-    /// The nodes that have told their traffic but not their clients, as those of release 0.3.0 do.
+    /// The nodes that reported their traffic but not their clients, as release 0.3.0 does.
     pub clients_unknown_at: Vec<String>,
 }
 
@@ -274,7 +274,7 @@ impl Traffic {
         status: &ClusterStatus,
         time: Duration,
     ) -> Result<Self, ClientError> {
-        // All three wait for a node that has just died.
+        // Run the three queries in parallel, because each would wait for a node that just died.
         let (answers, caches, clients) = std::thread::scope(|scope| {
             let caches = scope.spawn(|| client.cache_reports(&status.tables, time));
             let clients = scope.spawn(|| client.clients_of(&status.nodes, time));

@@ -12,7 +12,7 @@ use crate::text::{columns, fields};
 #[derive(Debug, Serialize)]
 pub struct Whereabouts {
     table: String,
-    /// The table's name in the text.
+    /// The table's name as the text report shows it.
     #[serde(skip)]
     listed_name: String,
     key: String,
@@ -137,7 +137,7 @@ impl Whereabouts {
                 us(path.predicted_us),
                 or_dash(path.observed_us.map(us)),
                 chosen.into(),
-                // JSON keeps the word of the first release.
+                // The JSON keeps "dearer" for compatibility with the first release.
                 path.why.replace("dearer", "slower"),
             ]
         });

@@ -1,4 +1,7 @@
-//! Takes a snapshot: fixes the points of all shards, and writes the files in the background.
+//! Takes a snapshot: fixes each shard's *point* (the moment whose rows are saved), and writes the
+//! files in the background. The *place* is the target directory or repository. A *lane* streams
+//! some of a node's shards into one file. The *base* is the snapshot that an incremental one builds
+//! on.
 
 pub(super) mod all;
 mod attempts;
@@ -278,10 +281,10 @@ impl Job {
         let listing = thread.spawn(move || place.list());
         let written = self.lanes.write(&self.snapshots, tally);
         self.lanes.end();
-        // A snapshot that has failed does not wait for a place that is away.
+        // After a failure, do not wait for the listing: the place may be unreachable.
         let listing = listing.ok().filter(|_| written.is_ok());
         let earlier = listing.and_then(|listing| listing.join().ok()?.ok());
-        // The dates order the snapshots, also if this host's clock is behind another's.
+        // Snapshots are ordered by date, so date this one last, even if this host's clock is slow.
         for info in earlier.iter().flatten() {
             if info.state == SnapshotState::Complete {
                 let after_ms = info.created_ms.saturating_add(1);
@@ -323,7 +326,7 @@ impl Job {
         }
         let manifest = manifest.encode()?;
         if self.snapshots.executors() > 1 {
-            // This finds a node that still runs. The commit cannot be repeated at another.
+            // Find a live node first, because the commit cannot be retried at another node.
             self.snapshots.execute(PlaceRequest::Check)?;
         }
         let Err(error) = self.snapshots.execute(PlaceRequest::Commit { manifest }) else {
@@ -364,7 +367,7 @@ impl PendingSnapshot {
         self.shared.tally.progress()
     }
 
-    /// Gives the snapshot up, unless it is nearly complete. Its files are removed.
+    /// Cancels the snapshot, unless it is nearly complete. Its files are removed.
     pub fn cancel(&self) {
         self.shared.tally.stop();
     }

@@ -74,7 +74,7 @@ struct Side {
 type ShardHashes = (Index, Vec<RowHashes>);
 
 impl Side {
-    /// Reads the lists of the shards in a group, and adds their rows to the digest.
+    /// Reads the row hashes of a group of shards, and adds them to the digest.
     fn list(
         &mut self,
         group: u32,
@@ -216,7 +216,7 @@ impl DeltaExport {
         })
     }
 
-    /// Checks that the two can be compared, and returns the columns of the state to be written.
+    /// Checks that both snapshots can be compared, and returns the state columns to be written.
     fn state_columns(
         &self,
         old: &StoredTable,

@@ -39,7 +39,7 @@ pub enum SnapshotError {
     /// The caller has cancelled the operation.
     #[error("it was interrupted")]
     Interrupted,
-    /// A snapshot of all tables exists, but it lacks something, or its place was not pruned.
+    /// A snapshot of all tables exists, but it is incomplete, or older ones were not pruned.
     #[error("{}", .0.shortfall())]
     Incomplete(Box<CreatedAll>),
     /// Another error, with what it means for the operation as a whole.
@@ -53,7 +53,7 @@ pub enum SnapshotError {
 }
 
 impl SnapshotError {
-    /// The error without the words on its outcome.
+    /// The underlying error, without the context that `During` adds.
     #[must_use]
     pub fn root(&self) -> &Self {
         match self {

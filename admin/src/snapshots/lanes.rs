@@ -59,7 +59,7 @@ impl Lanes {
         }
     }
 
-    /// The number of lanes for one table on one node, so that each writer has a few in all.
+    /// The lanes per table and node, chosen so that each writing process has a few in total.
     pub(super) fn per_node(to: &Snapshots, tables: usize, nodes: usize) -> usize {
         let sharing = if to.directory().is_some() { nodes } else { 1 };
         (SNAPSHOT_REQUESTS_PER_NODE / (tables * sharing).max(1)).max(1)
@@ -141,7 +141,7 @@ impl Lanes {
         lanes.iter().zip(answers).map(answer).collect()
     }
 
-    /// Fixes all points, and returns the number of rows.
+    /// Fixes the snapshot's point in time on all shards, and returns the number of rows.
     pub(super) fn begin(&mut self) -> Result<u64, SnapshotError> {
         self.are_open = true;
         let begin = |lane: &Lane| SnapshotRequest::Begin {
@@ -159,7 +159,7 @@ impl Lanes {
         Ok(self.lanes.iter().map(|lane| lane.rows).sum())
     }
 
-    /// Tells the nodes to forget the lanes. A node that does not hear it does so after a minute.
+    /// Closes the lanes at the nodes. A node that misses the request closes them after a minute.
     pub(super) fn end(&mut self) {
         if std::mem::take(&mut self.are_open) {
             let end = |lane: &Lane| SnapshotRequest::End { lane: lane.number };
@@ -176,7 +176,7 @@ impl Lanes {
         let Some(store) = to.directory() else {
             return self.write_at_nodes(to.place(), tally);
         };
-        // The threads may all be waiting for the disk, so this one shows that the client is alive.
+        // The writer threads may all block on the disk, so this thread sends the keep-alives.
         let mut renewed = Instant::now();
         let renew = || {
             if renewed.elapsed() >= LANES_RENEWED_EVERY {

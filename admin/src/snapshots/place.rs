@@ -1,4 +1,4 @@
-//! How callers name a place, and a snapshot in it.
+//! How callers name a *place* (a directory or repository of snapshots), and a snapshot in it.
 
 use std::fmt;
 use std::path::{Path, PathBuf};

@@ -23,17 +23,17 @@ pub struct Created {
     pub tables: Vec<String>,
     /// The rows of all tables.
     pub rows: u64,
-    /// The snapshot that they were compared with.
+    /// The base snapshot, if this one is incremental.
     pub since: Option<String>,
     /// The rows that were written. The others equal those of the base snapshot.
     pub written_rows: u64,
     /// The size of the new files, including the list of all keys with their hashes.
     pub written_bytes: u64,
-    /// How long it took to fix the points of all shards, in milliseconds.
+    /// How long it took to fix the snapshot's point in time on all shards, in milliseconds.
     pub begin_ms: f64,
     /// Why tables were written in full although a base was named, and why it was taken again.
     pub warnings: Vec<String>,
-    /// The names of its tables in the text.
+    /// The names of its tables as the text report shows them.
     #[serde(skip)]
     pub(super) listed_names: Vec<String>,
 }
@@ -69,7 +69,7 @@ pub struct CreatedAll {
     pub created: Created,
     /// Whether it has a backup of the catalogue.
     pub catalogue: bool,
-    /// The points in time at which its tables were taken.
+    /// The number of distinct points in time at which its tables were captured.
     pub points: u32,
     /// The caches, which no snapshot holds, as `TENANT/TABLE`.
     pub caches: Vec<String>,
@@ -146,7 +146,7 @@ pub struct RestoredTable {
     pub table: String,
     /// Its tenant.
     pub tenant: String,
-    /// Its name in the text.
+    /// The table's name as the text report shows it.
     #[serde(skip)]
     pub(super) listed_name: String,
     /// Its rows.
@@ -204,7 +204,7 @@ pub struct Verified {
     pub tables: Vec<String>,
     /// The rows that were checked.
     pub rows: u64,
-    /// The names of its tables in the text.
+    /// The names of its tables as the text report shows them.
     #[serde(skip)]
     pub(super) listed_names: Vec<String>,
 }
@@ -241,13 +241,13 @@ pub(super) fn listed_names(manifest: &Manifest, own: &str) -> Vec<String> {
 }
 
 impl Snapshots {
-    /// A list of this place as human-readable text, with the tenant of each table.
+    /// Formats a list of these snapshots as human-readable text, with the tenant of each table.
     #[must_use]
     pub fn text_of(&self, all: &[SnapshotInfo]) -> String {
         let named = |info: &SnapshotInfo| {
             let own = self.own_tenant();
-            // The list has the tenant of the first table only, and does not say whether all were
-            // taken.
+            // Read the manifest: `info` has only the first table's tenant, and does not say whether
+            // this is a snapshot of all tables.
             let read = || Manifest::read(self, &info.name).ok().flatten();
             let tables = match (info.state == SnapshotState::Complete).then(read).flatten() {
                 Some(manifest) => listed_names(&manifest, own),

@@ -88,14 +88,14 @@ impl NewRepository {
         Self { group, ..self }
     }
 
-    /// Lets the nodes only read the place, such as the backups of another cluster.
+    /// Lets the nodes only read the repository, such as the backups of another cluster.
     pub fn read_only(self, read_only: bool) -> Self {
         Self { read_only, ..self }
     }
 
-    /// Adds the repository. Every live node lists the place, writes a file there, tries to write it
-    /// again, reads it and deletes it. If one cannot write, the repository is read-only, and the
-    /// result has a warning. Adding it again with the same URL repeats all this.
+    /// Adds the repository. Every live node lists its directory, writes a file there, tries to
+    /// write it again, reads it and deletes it. If one cannot write, the repository is read-only,
+    /// and the result has a warning. Adding it again with the same URL repeats all this.
     ///
     /// # Errors
     /// The catalogue's refusal, or a node cannot read the place. A new repository is removed again
@@ -160,7 +160,7 @@ impl NewRepository {
         })
     }
 
-    /// Returns what each node has found, or only the first if that cannot write.
+    /// Tests writing on each node, and returns the results. Stops if the first node cannot write.
     fn try_writing(&self, client: &Client, nodes: &[Node]) -> Result<Vec<Probed>, SnapshotError> {
         let mark = SnapshotId(rand::random());
         let ask = |nodes, step| self.ask(client, nodes, &PlaceRequest::Probe(step));
@@ -203,7 +203,7 @@ fn worst_of<'a>(all: impl Iterator<Item = (&'a str, &'a Probed)>) -> Option<(&'a
     })
 }
 
-/// Words for what `node` has found. `first` has written the mark.
+/// The warning for a failed test on `node`. `first` is the node that wrote the test file.
 fn warning(name: &str, node: &str, first: &str, found: &Probed) -> Option<String> {
     Some(match found {
         Probed::Works => return None,

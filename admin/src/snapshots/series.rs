@@ -1,4 +1,5 @@
-//! The snapshots of all tables in a place: which is the newest, and which can go.
+//! Finds and prunes snapshots of all tables. Those that one caller has taken of one cluster form a
+//! *series*.
 
 use std::num::NonZeroU32;
 use std::time::{Duration, UNIX_EPOCH};
@@ -10,14 +11,14 @@ use mneme_snapshot::{Coverage, Error, Files, Manifest, surplus};
 use super::{SnapshotError, Snapshots};
 use crate::progress::OnProgress;
 
-/// Refuses a list with a manifest that cannot be read. `hence` says what follows from that.
+/// Fails if a listed manifest cannot be read. `hence` states the consequence for the message.
 fn check_readable(listed: &[SnapshotInfo], hence: &str) -> Result<(), Error> {
     let fault = listed.iter().find_map(|info| info.fault.as_ref());
     fault.map_or(Ok(()), |why| Err(Error::Refused(format!("{why}; {hence}"))))
 }
 
-/// A snapshot that may be meant in place of the one `at` this position, with the reason. The
-/// newest comes first in `all`.
+/// Another snapshot that the user may have meant instead of `all[at]`, with the reason. `all` has
+/// the newest snapshot first.
 fn rival(all: &[Manifest], at: usize) -> Option<(&str, &'static str)> {
     let own = all.get(at)?.all.as_ref()?;
     let oldest = all
@@ -50,7 +51,7 @@ impl Snapshots {
         all.filter(move |found| !found.as_ref().is_ok_and(&is_other))
     }
 
-    /// The newest snapshot that a new one of this coverage continues.
+    /// The newest snapshot in the series that `coverage` belongs to.
     pub(super) fn newest_in_series(
         &self,
         coverage: &Coverage,
@@ -88,8 +89,8 @@ impl Snapshots {
         Err(Error::Refused(why).into())
     }
 
-    /// Like [`Snapshots::prune`], for the series of a snapshot that has just been verified. All
-    /// nodes share the reading of the others that stay.
+    /// Like [`Snapshots::prune`], for the series of a snapshot that has just been verified.
+    /// Verifying the other snapshots that are kept is spread over all nodes.
     pub(super) fn prune_series(
         &self,
         verified: &str,
@@ -121,7 +122,7 @@ impl Snapshots {
             info.state == SnapshotState::Unfinished
                 && begun.elapsed().is_ok_and(|age| age > UNFINISHED_KEPT)
         };
-        // Reading the snapshots may have taken long, and names may have gone to others.
+        // List again: during the verification, snapshots may have been deleted and names reused.
         let now = self.list()?;
         let is_own = |info: &&SnapshotInfo| series.iter().any(|own| own.name == info.name);
         let complete = listed.iter().filter(|i| i.state == SnapshotState::Complete);

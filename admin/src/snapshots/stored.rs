@@ -1,4 +1,5 @@
-//! The snapshots of one place: a directory that is read here, or a repository that nodes read.
+//! The snapshots of one *place*: a directory that this process reads, or a repository that nodes
+//! read.
 
 use std::ops::ControlFlow;
 use std::path::Path;
@@ -37,8 +38,8 @@ pub struct Snapshots {
 #[derive(Debug, Clone)]
 enum Access {
     Directory(Arc<Store>),
-    /// The live nodes, in random order, and whether each has failed since. The first one that has
-    /// not executes requests.
+    /// The live nodes, in random order, and whether each has failed since. Requests go to the first
+    /// node that has not failed.
     Repository(Client, Arc<[(Node, AtomicBool)]>),
 }
 
@@ -181,8 +182,8 @@ impl Snapshots {
     }
 
     /// Opens the place's directory to a group of users, given by its name or its number. They may
-    /// then read, add and delete its snapshots, also later ones. A repository's is changed by a
-    /// node, for the role `admin` only.
+    /// then read, add and delete its snapshots, also later ones. A repository's directory is
+    /// changed by a node, for the role `admin` only.
     ///
     /// # Errors
     /// There is no such group; the directory holds other files, belongs to another user, or is in

@@ -1,7 +1,7 @@
 //! Pulls through the C library against the blocking Rust client, in place and over TCP.
 //!
 //! `benches/c_pulls.c` is the C side. Both sides pull the same keys on the same cores with the
-//! system's allocator, and take turns. The ratio is the median over pairs of turns.
+//! system's allocator, and run alternately. The ratio is the median over pairs of runs.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};

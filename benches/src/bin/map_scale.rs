@@ -264,7 +264,7 @@ impl Cluster {
                 vitals: vitals.clone(),
             };
             match self.ask(&node.peer, heartbeat).await {
-                // Like a real node, it then asks only for what has changed.
+                // Like a real node, ask only for later changes in the next heartbeat.
                 Ok(CatalogueResponse::Alive {
                     revision, roster, ..
                 }) => {
@@ -449,7 +449,7 @@ fn table_ref(table: u32) -> TableRef {
     }
 }
 
-/// Nothing dials it. It is on loopback, so that no mistake reaches another host.
+/// A simulated node's address. Nothing dials it; loopback keeps any mistake on this host.
 fn address(node: u32) -> String {
     format!("127.1.{}.{}:7401", node / 250, node % 250)
 }

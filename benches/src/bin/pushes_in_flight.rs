@@ -116,7 +116,7 @@ async fn run(
     let mut tasks = Vec::new();
     for task in 0..flying {
         let (table, drawn) = (table.clone(), Arc::clone(&drawn));
-        // Tasks begin at different places of one list.
+        // Each task starts at a different offset in the shared list of keys.
         let mut draws = drawn.len() / flying as usize * task as usize;
         tasks.push(tokio::spawn(async move {
             let gradients = vec![0.01f32; batch * DIM as usize];

@@ -1,4 +1,4 @@
-//! Many tasks that pull single rows over `quic`, with the coalescer and without, in turns.
+//! Compares many tasks that pull single rows over `quic`, with and without the coalescer.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};

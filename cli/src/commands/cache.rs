@@ -178,7 +178,7 @@ fn named(path: &Path) -> String {
     format!("'{}'", path.display())
 }
 
-/// Tells a silent node from a miss, which a program need not do but a person must.
+/// Fails if a node did not answer. Programs may treat that as a miss, but a user must know.
 fn check_answered(cache: &Cache) -> anyhow::Result<()> {
     if cache.failures() > 0 {
         let name = &cache.table().spec().full_name();

@@ -62,7 +62,7 @@ struct Rebuild {
     tables: Vec<Table>,
     #[serde(skip_serializing_if = "Option::is_none")]
     backup: Option<BackupReport>,
-    /// The tables of the backup of which no node that has answered knows.
+    /// The tables in the backup that none of the answering nodes knows.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     not_found: Vec<String>,
 }

@@ -95,7 +95,7 @@ impl IssueArgs {
         let tenant = &there.certificate().tenant;
         let there = there.principal();
         if (there.role, &there.name) == (role, &self.name) {
-            // A renewal without the option would take the client out of its tenant and its rates.
+            // Renewing without `--tenant` would take the client out of its tenant and rate limits.
             if let (Some(tenant), None) = (tenant, &self.tenant) {
                 bail!(
                     "{} holds a certificate of tenant '{tenant}': give --tenant {tenant} to renew \

@@ -70,7 +70,7 @@ struct Granted<'a> {
     /// Dead nodes, which did not confirm.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     unreached: &'a [String],
-    /// The grants within tenants that a bare name has taken along.
+    /// The grants to `TENANT/NAME` that were removed together with that of the bare `NAME`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     also_removed: Vec<Grant>,
     #[serde(skip_serializing_if = "Remaining::is_empty")]

@@ -154,7 +154,7 @@ impl ImportArgs {
 
 impl From<&ImportArgs> for Import {
     /// Programs fill the fields without clap's checks, so an option that needs another one has no
-    /// effect without it, and a file of keys comes before `no_keys`.
+    /// effect without it, and a file of keys takes precedence over `no_keys`.
     fn from(args: &ImportArgs) -> Self {
         let keys = args
             .keys

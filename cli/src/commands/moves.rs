@@ -16,7 +16,7 @@ pub(super) fn wait(client: &Client, awaited: Awaited, session: &Session) -> anyh
     wait_forcing(client, awaited, None, session)
 }
 
-/// Like [`wait`], and ends the `forced` views as their shards move, so that the next have memory.
+/// Like [`wait`], and ends the `forced` views as their shards move, to free memory for later moves.
 pub(super) fn wait_forcing(
     client: &Client,
     awaited: Awaited,

@@ -297,7 +297,7 @@ struct Removed<'a> {
     did: &'static str,
     /// All tables that are lost afterwards, without their tenants.
     lost: Vec<&'a str>,
-    /// The same as `TENANT/TABLE`, like the tables that follow.
+    /// The lost tables as `TENANT/TABLE`. The following fields use that form too.
     lost_tables: &'a [String],
     earlier_copies_lost: &'a [String],
     rollbacks_lost: &'a [String],

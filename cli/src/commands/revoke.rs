@@ -130,7 +130,7 @@ pub fn revoke(args: &RevokeArgs, session: &Session) -> anyhow::Result<()> {
 /// The open views of the revoked name. It also warns of a tenant that may be mistyped.
 fn remaining(args: &RevokeArgs, session: &Session) -> Remaining {
     let may_read = |role| !Role::from(role).may_serve();
-    // The command may have revoked its own certificate.
+    // Connecting may fail, because the command may have revoked its own certificate.
     let client = args
         .role
         .is_none_or(may_read)

@@ -225,7 +225,7 @@ impl Ready {
 /// Runs a member until SIGINT or SIGTERM.
 ///
 /// # Errors
-/// The certificate or an address is unusable, or the node cannot start or fails while it runs.
+/// The certificate or an address is unusable, or the member cannot start or fails while it runs.
 pub fn meta(args: MetaArgs, session: &Session) -> anyhow::Result<()> {
     match args.command {
         Some(command) => members::run(&command, session),
@@ -234,8 +234,8 @@ pub fn meta(args: MetaArgs, session: &Session) -> anyhow::Result<()> {
 }
 
 impl MemberArgs {
-    /// Carries `--bootstrap` out as far as other options can say it. Returns whether this member
-    /// founds the cluster if all others are new.
+    /// Translates `--bootstrap` into `--join` and `--init`. Returns whether this member founds the
+    /// cluster if all other members are new.
     fn resolve_bootstrap(&mut self) -> Result<bool, Usage> {
         if !self.bootstrap {
             return Ok(false);

@@ -126,7 +126,7 @@ impl Driver {
         }
     }
 
-    /// Drives a call to its end, whatever the interrupts say.
+    /// Drives a call to its end, ignoring interrupts.
     pub(crate) fn uninterrupted<T>(&self, call: impl Future<Output = T>) -> T {
         block_on(&self.runtime, call)
     }

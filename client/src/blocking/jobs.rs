@@ -1,5 +1,5 @@
 //! Jobs: async calls of a blocking client that go on while its caller does something else. The
-//! Python package and the C library make their background calls so.
+//! Python package and the C library run their background calls as jobs.
 //!
 //! A job uses the client's links, maps, row cache and order of pushes. It is polled by a thread of
 //! its own instead of being a task of the runtime, where merging or copying its rows would delay
@@ -76,7 +76,7 @@ impl Table {
 /// Starts the thread, which ends when the returned queue is dropped.
 fn start(runtime: Arc<Runtime>) -> io::Result<UnboundedSender<Job>> {
     let (queue, jobs) = unbounded::<Job>();
-    // Tokio's budget would cut a first poll short, and a later push could then overtake.
+    // Tokio's coop budget could cut a job's first poll short, letting a later push overtake it.
     let all = unconstrained(jobs.for_each_concurrent(None, |job| job));
     let builder = thread::Builder::new().name("mneme-jobs".into());
     // A handle's `block_on` uses the runtime's sockets and timers without driving them.

@@ -52,7 +52,7 @@ pub struct Table {
     pub(crate) driver: Arc<Driver>,
 }
 
-/// A generation being loaded: [`crate::Loader`] for blocking callers.
+/// A table version being loaded: [`crate::Loader`] for blocking callers.
 #[derive(Debug)]
 pub struct Loader {
     pub(crate) inner: crate::Loader,
@@ -143,7 +143,7 @@ impl Iterator for Scan {
 }
 
 impl Cache {
-    /// The table of the cache's pieces.
+    /// The dense table that stores the cache's values, in fixed-size pieces.
     #[must_use]
     pub const fn table(&self) -> &Table {
         &self.table

@@ -1,4 +1,4 @@
-//! Moves values between a caller's buffers, which have any sizes, and pieces.
+//! Moves values between a caller's buffers of any size and pieces, the cache's fixed-size rows.
 //!
 //! Long runs of whole pieces are pulled straight into the caller's buffer. Pieces that straddle
 //! buffers or end a value pass through a spare buffer, many of them in one pull.
@@ -27,10 +27,10 @@ pub(super) fn scatter(mut bytes: &[u8], buffers: &mut [&mut [u8]]) {
     }
 }
 
-/// One pull.
+/// One pull of pieces, and where their bytes go.
 #[derive(Debug, Default)]
 pub(super) struct Read<'a> {
-    /// The values that it has pieces of.
+    /// The indices of the values whose pieces this pull reads.
     owners: Vec<usize>,
     rows: Vec<u64>,
     /// Where all rows go, unless they pass through `spare`.
@@ -52,7 +52,7 @@ impl Read<'_> {
         }
     }
 
-    /// Copies what has passed through the spare buffer, and returns the owners.
+    /// Copies the spare buffer's bytes to the caller's buffers, and returns `owners`.
     pub(super) fn end(self) -> Vec<usize> {
         for (offset, target) in self.copies {
             target.copy_from_slice(&self.spare[offset..offset + target.len()]);
@@ -92,7 +92,7 @@ impl<'a> Reads<'a> {
     ) {
         let mut buffers = buffers.iter_mut();
         let mut current = <&mut [u8]>::default();
-        // `due` counts the bytes of the open read's last piece that have no place yet.
+        // `due` counts the bytes of the last staged piece that have no target buffer yet.
         let mut left = length;
         let mut due = 0;
         let mut offset = 0;

@@ -1,4 +1,5 @@
-//! Caches: values of any size, put once by name and evicted by least recent use.
+//! Caches: values of any size, put once by name and evicted by least recent use. A value is stored
+//! in *pieces*, the fixed-size rows of a dense table.
 //!
 //! * [`protocol`]: what is sent for the values of one node. `buffers` cuts values into pieces.
 //! * `peer`: carries that to a node. `open`: creates caches and checks their layouts.
@@ -75,7 +76,7 @@ struct CacheShared {
     last_failures: LastFailures,
     /// Whether a map is being fetched in the background.
     is_refreshing: AtomicBool,
-    /// Whether the catalogue has denied the last map for good.
+    /// Whether the catalogue has permanently refused the last request for the map.
     is_denied: AtomicBool,
 }
 
@@ -95,13 +96,13 @@ pub struct ValueLocation {
     pub predicted_us: f64,
 }
 
-/// What the nodes of a cache say of it.
+/// A cache's usage, as reported by its nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CacheReport {
     /// The sums over the nodes that have answered.
     pub usage: CacheUsage,
-    /// The names of the other nodes.
+    /// The names of the nodes that did not answer.
     pub unreached: Vec<String>,
 }
 
@@ -410,7 +411,7 @@ impl Cache {
         Ok(tasks)
     }
 
-    /// Runs tasks at their nodes, and again with a newer map those that need one.
+    /// Runs tasks at their nodes, and retries with a newer map the tasks whose map was stale.
     async fn run<T: Operation>(
         &self,
         mut tasks: Vec<Task<T>>,
@@ -443,7 +444,7 @@ impl Cache {
     /// Fetches a newer map than `seen`, and returns whether the catalogue has answered.
     ///
     /// # Errors
-    /// The cache, the grant or the certificate has ended.
+    /// The cache was dropped, or the grant or the certificate is no longer valid.
     async fn refresh(&self, seen: &Arc<Router>, deadline: Instant) -> Result<bool, ClientError> {
         let answered = match self.table.cached().refresh(seen, deadline).await {
             Err(ClientError::Refused(refusal)) if !refusal.is_transient() => Err(refusal.into()),
@@ -455,8 +456,8 @@ impl Cache {
         answered
     }
 
-    /// Refreshes the map in the background (I-9). After a denial the next call asks again and
-    /// fails, because a silent node would never tell it.
+    /// Refreshes the map in the background (I-9). If the catalogue denies it, the next call asks
+    /// again and fails: an unresponsive node would never report the denial.
     fn refresh_soon(&self, seen: &Arc<Router>) {
         if self.shared.is_refreshing.swap(true, Ordering::Relaxed) {
             return;

@@ -31,7 +31,7 @@ const PLANE: &str = "piece";
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CacheOptions {
-    /// The room for values. It is rounded down to a multiple of 2 MiB in each shard.
+    /// The capacity in bytes. It is rounded down to a multiple of 2 MiB in each shard.
     pub bytes: u64,
     /// A JSON object that says what the values mean, such as engine, model and dtype.
     pub layout: String,
@@ -74,7 +74,7 @@ impl CacheOptions {
         };
         let more = std::iter::successors(Some(usual), |shards| Some(shards * 2));
         let mut more = more.take_while(|shards| *shards <= most);
-        // If nothing fits, the nodes say what they lack.
+        // If no count fits, use the usual one: the nodes' refusal reports the missing memory.
         more.find(fit).unwrap_or(usual)
     }
 
@@ -187,7 +187,7 @@ impl Client {
         self.caches_among(&self.list_tables().await?).await
     }
 
-    /// The caches among `tables`, with what their nodes say of them within `time`.
+    /// The caches among `tables`, with the usage that their nodes report within `time`.
     ///
     /// # Errors
     /// [`ClientError::Catalogue`].
@@ -215,7 +215,7 @@ impl Client {
             if table.spec.schema.planes.iter().all(|p| p.name == PLANE) {
                 match self.table_by_id(table.table).await.and_then(Cache::of) {
                     Ok(cache) => caches.push(cache),
-                    // It is an ordinary table, or was dropped meanwhile.
+                    // The table is not a cache, or was dropped meanwhile.
                     Err(ClientError::Refused(_)) => {}
                     Err(error) => return Err(error),
                 }

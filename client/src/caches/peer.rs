@@ -25,11 +25,11 @@ use crate::paths::frames::{Outgoing, exchange_within_rate};
 use crate::router::Router;
 use crate::table::Table;
 
-/// A cache's map, with what a router does not keep of it.
+/// A cache's router, plus the region details of the map that a router omits.
 #[derive(Debug)]
 pub(super) struct Regions {
     pub(super) router: Arc<Router>,
-    /// For each shard, if its node has reported it.
+    /// Each shard's region generation and memory tier, if its node has reported them.
     of_shards: Vec<Option<(Generation, Tier)>>,
 }
 
@@ -155,7 +155,7 @@ impl Peer for NodePeer<'_> {
             ..PullOptions::default()
         };
         let mut faults = match self.table.pull_partial(rows, out, &options).await {
-            // The pull may have followed a newer map to the same pieces of another node (I-14).
+            // The pull may have followed a newer map and read these row ids at another node (I-14).
             Ok(_) if self.table.cached().router().epochs != self.regions.router.epochs => {
                 return Err(Fault::Stale);
             }

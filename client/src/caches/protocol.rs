@@ -1,5 +1,7 @@
 //! The client's side of the cache protocol, for the values of one node. It does no I/O and reads no
-//! clock: a [`Peer`] carries its requests, so the simulation runs this code as it is.
+//! clock: a [`Peer`] carries its requests, so the simulation runs this code as it is. A value is
+//! stored in *pieces*, the fixed-size rows of the cache's table. A *ticket* identifies one
+//! reservation of pieces, and ends when its value is evicted or deleted.
 
 use futures::StreamExt;
 use mneme_proto::cache::{
@@ -23,8 +25,8 @@ pub enum Fault {
     Silent,
     /// No retry helps, and the caller must be told.
     Refused(Refusal),
-    /// Waiting does not help, as with a revoked certificate. Unless a newer map does, the caller
-    /// must be told.
+    /// The node rejects this client, as with a revoked certificate, so waiting does not help. The
+    /// call fails unless a newer map resolves it.
     Rejected(Unavailable),
     /// The node had no room for a put, or ended it early.
     NotStored,
@@ -37,7 +39,7 @@ pub trait Peer {
     /// The sizes of the cache.
     fn geometry(&self) -> CacheGeometry;
 
-    /// The most bytes in one `Fill` frame and in one read. Both are multiples of the piece.
+    /// The most bytes in one `Fill` frame and in one read. Both are multiples of the piece size.
     fn batch_bytes(&self) -> (usize, usize);
 
     /// The generation of a shard's region. [`Peer::read`] reads no earlier region.
@@ -70,22 +72,22 @@ pub struct Task<T> {
     pub outcome: Result<Option<u64>, Fault>,
 }
 
-/// One of the things that a call can do.
+/// A cache operation, such as a put or a get, that runs on batches of names.
 pub trait Operation: Sized {
-    /// Whether it counts as a use of the value.
+    /// Whether the operation marks the value as recently used.
     const IS_USE: bool = true;
 
-    /// How much of a batch this takes, and how much a batch holds.
+    /// This task's weight, and the largest total weight of a batch.
     fn weight(&self, _geometry: &CacheGeometry) -> (u64, u64) {
         (0, 0)
     }
 
-    /// Whether these tasks go from the first to the last, and are touched afterwards.
+    /// Whether these tasks run in request order, and are then touched in reverse for the LRU order.
     fn goes_forwards(_tasks: &[&mut Task<Self>], _geometry: &CacheGeometry) -> bool {
         false
     }
 
-    /// Sets the outcomes of a batch. They are `Ok(None)` before, and an error replaces them all.
+    /// Runs a batch and sets its outcomes, which start as `Ok(None)`. An error replaces them all.
     fn run(
         peer: &impl Peer,
         tasks: &mut [&mut Task<Self>],
@@ -94,8 +96,9 @@ pub trait Operation: Sized {
 
 /// Carries out the tasks of one node, one batch after the other.
 ///
-/// Uses go from the last name to the first, which leaves the first as the most recently used. An
-/// engine can use only the leading blocks of a prompt, so those must be evicted last.
+/// Operations that count as a use run from the last name to the first, which leaves the first as
+/// the most recently used. An engine can use only the leading blocks of a prompt, so those must be
+/// evicted last.
 pub async fn run<T: Operation>(peer: &impl Peer, mut tasks: Vec<&mut Task<T>>) {
     let goes_forwards = T::goes_forwards(&tasks, &peer.geometry());
     if T::IS_USE && !goes_forwards {
@@ -245,8 +248,8 @@ impl Operation for Put<'_> {
         (bytes, CACHE_RESERVED_BYTES.min(geometry.value_bytes_max()))
     }
 
-    /// A deadline may end a put between its batches, and then the leading blocks should be there.
-    /// But a put that is larger than a shard could evict them itself.
+    /// A put of several batches runs forwards, so that the leading blocks are stored if a deadline
+    /// cuts it short. A put larger than a shard does not, since it could evict those blocks itself.
     fn goes_forwards(tasks: &[&mut Task<Self>], geometry: &CacheGeometry) -> bool {
         let weights = tasks.iter().map(|task| task.work.weight(geometry));
         let (bytes, batch) = weights.fold((0, 0), |(sum, _), (own, most)| (sum + own, most));
@@ -379,7 +382,7 @@ impl Operation for Get<'_, '_> {
                 found[index] = None;
             }
         }
-        // The bytes count only if the tickets have outlived the reads (I-14).
+        // The bytes are valid only if their tickets are still valid after the reads (I-14).
         let mut tickets = Vec::new();
         let mut read = Vec::new();
         for (task, value) in tasks.iter_mut().zip(found) {
@@ -413,7 +416,7 @@ impl Operation for Find {
     }
 }
 
-/// Counts a use of a value.
+/// Marks a value as recently used.
 #[derive(Debug)]
 pub struct Touch;
 
@@ -459,7 +462,7 @@ async fn fetch(
 ) -> Result<Vec<Option<Fetched>>, Fault> {
     match peer.ask(CacheRequest::Fetch(wanted.clone())).await {
         Ok(CacheResponse::Fetched(all)) if all.len() == wanted.len() => Ok(all),
-        // A link of wire 3 refuses the request without a round trip.
+        // A link with wire version 3 refuses the request without a round trip.
         Err(Fault::Refused(Refusal::Version { .. })) => {
             let all = locate(peer, wanted).await?.into_iter();
             Ok(all.map(|value| value.map(Fetched::Located)).collect())
@@ -473,7 +476,7 @@ async fn locate(
     wanted: Vec<(ShardAt, Digest, u64)>,
 ) -> Result<Vec<Option<Located>>, Fault> {
     let count = wanted.len();
-    // Callers make room for a value by its length (I-12).
+    // Check the lengths, because callers allocate by them (I-12).
     let longest = peer.geometry().value_bytes_max();
     let fits = |all: &[Option<Located>]| all.iter().flatten().all(|value| value.length <= longest);
     match peer.ask(CacheRequest::Locate(wanted)).await {

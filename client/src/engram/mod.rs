@@ -77,7 +77,7 @@ impl<'a> Tokens<'a> {
     }
 }
 
-/// The layout of rows in a buffer: by layer, then by token, then by head (lower orders first).
+/// The layout of rows in a buffer: by layer, then by token, then by head (shorter n-grams first).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Shape {
@@ -85,7 +85,7 @@ pub struct Shape {
     pub layers: usize,
     /// Tokens of all texts, in the order of the texts.
     pub tokens: usize,
-    /// Heads of all orders.
+    /// Hash heads per token and layer, over all n-gram lengths.
     pub heads: usize,
     /// Bytes of a row.
     pub row_bytes: usize,

@@ -1,4 +1,4 @@
-//! Waits until the nodes of a table have taken over a change of its options or grants.
+//! Waits until the nodes of a table have applied a change of its options or grants.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -67,7 +67,7 @@ impl CachedMap {
             let route = self.live_route(node).ok_or(NodeFault::Dead)?;
             let link = cluster.nodes.to(&route);
             let try_deadline = backoff.timeout(clock::now(), deadline);
-            // The client's own choice of path may not lead to every node.
+            // Use QUIC, because the client's configured path may not reach every node.
             let fault = match control(&link, PathChoice::Quic, &request, try_deadline).await {
                 Ok(_) => return Ok(()),
                 // A node refuses in these ways only after it has asked the catalogue.

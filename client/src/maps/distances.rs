@@ -76,7 +76,7 @@ async fn measure(map: Weak<CachedMap>) -> Option<()> {
     preference.distances = distances;
     let router = map.router();
     let nearer = router.preferring(&preference);
-    // A new router makes the reads in flight start over.
+    // Replace the router only if a route changes, because that restarts the reads in flight.
     if (0..router.shards()).any(|shard| nearer.node_of(shard) != router.node_of(shard)) {
         tracing::debug!(table = %router.name, ?preference.distances, "reads go to other copies");
         map.replace(nearer);

@@ -1,4 +1,4 @@
-//! Leaves a copy of a replicated table that has failed or is no longer the primary.
+//! Routes requests away from a copy that has failed or is no longer the primary.
 //!
 //! A node that was killed or cut off closes no link, so a request to it would wait for its timeout.
 //! Such a request ends as soon as the map routes its shard elsewhere. Sealed rows need no word from
@@ -48,7 +48,7 @@ impl CachedMap {
         let Some(route) = shards.first().and_then(|shard| router.node(*shard)) else {
             return Ok(request.await);
         };
-        // Sealed shards also move when another node has recovered, which is no fault of this one.
+        // Keep waiting for a healthy node: sealed shards are also rerouted when another recovers.
         let may_answer = |now: &Router| {
             let process = (route.id, route.incarnation);
             router.reads_any_copy()
@@ -72,7 +72,7 @@ impl CachedMap {
                 if ended.load(Ordering::Relaxed) != before {
                     continue;
                 }
-                // A node that answers is only waiting for its disk, and refuses if that hangs.
+                // A node that answers a probe only waits for its disk, and refuses if that hangs.
                 let probe = NodeRequest::Describe {
                     table: router.table,
                 };
@@ -122,7 +122,7 @@ impl CachedMap {
         let until = clock::now() + DEATH_ANNOUNCED_WITHIN;
         let has_ended = match &error {
             ClientError::Unavailable(_) => timeout_at(until.into(), ended).await.is_ok(),
-            // The refusal may be that of the node's next process.
+            // The node may have restarted, and its new process refused.
             _ => (self.fetch(until).await).is_ok_and(|now| !now.lists_alive(route)),
         };
         if has_ended { Ok(None) } else { Err(error) }

@@ -132,8 +132,8 @@ impl CachedMap {
     /// Stores `router` unless the cached one is newer. Returns the router to use.
     ///
     /// # Errors
-    /// The map is another table's. A catalogue that ran over an old directory has then given out
-    /// this id a second time.
+    /// The map is another table's: a catalogue that was started from an outdated data directory has
+    /// reused the table id.
     pub(crate) fn store(&self, router: Router) -> Result<Arc<Router>, Refusal> {
         let preference = self.preference();
         let cached = self.router();
@@ -147,7 +147,7 @@ impl CachedMap {
         Ok(self.router())
     }
 
-    /// The caller holds the lock of the preference.
+    /// Replaces the router. The caller must hold the `preference` lock.
     fn replace(&self, mut router: Router) {
         router.name.clone_from(&self.router.load().name);
         self.router.store(Arc::new(router));
@@ -243,8 +243,8 @@ impl CachedMap {
         Ok(fresh)
     }
 
-    /// Refreshes the map after a failed try. The call waits for that only if a newer map may mend a
-    /// fault; after other faults the map is refreshed in the background (I-9).
+    /// Refreshes the map after a failed try. The call waits for that only if a newer map may
+    /// resolve a fault; after other faults the map is refreshed in the background (I-9).
     ///
     /// # Errors
     /// A refusal that makes retries useless: the table is gone, or its rows are lost.

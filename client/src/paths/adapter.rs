@@ -51,7 +51,7 @@ pub(crate) struct Adapter {
     runtimes: Vec<Handle>,
     devices: Mutex<Option<Arc<Devices>>>,
     parts: Mutex<Vec<Parts>>,
-    /// A random number, by which clients prefer different ones among equally good ports.
+    /// A random number that spreads clients over equally good ports.
     pub(crate) salt: u64,
     /// Buffers that callers have registered.
     landings: ArcSwap<Vec<Weak<Landing>>>,
@@ -61,7 +61,7 @@ pub(crate) struct Adapter {
     pub(crate) counts: Counts,
 }
 
-/// What the client has on one device.
+/// The client's resources on one RDMA device.
 #[derive(Debug)]
 struct Parts {
     domain: Domain,
@@ -84,7 +84,7 @@ async fn watch(adapter: Weak<Adapter>) {
         let Some(adapter) = adapter.upgrade() else {
             return;
         };
-        // Calls find out by themselves that no port is up.
+        // Ignore the error: calls detect by themselves that no port is up.
         drop(spawn_blocking(move || adapter.usable().map(drop)).await);
     }
 }
@@ -129,7 +129,7 @@ impl Adapter {
         Ok(opened)
     }
 
-    /// The ports that are up; at least one. Drops what is on devices that have ended.
+    /// The ports that are up; at least one. Frees the resources on failed or removed devices.
     pub(crate) fn usable(self: &Arc<Self>) -> Result<Vec<Device>, RdmaError> {
         let usable = self.devices()?.refresh();
         let has_ended = |parts: &mut Parts| parts.domain.device().has_ended();

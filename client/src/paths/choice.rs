@@ -32,8 +32,8 @@ impl PathEstimate {
         }
     }
 
-    /// Whether a call with so much time `left` should wait for this path's set-up: that ends in
-    /// time, or sooner than `rival` would.
+    /// Whether a call should wait for this path's set-up: set-up and call together end within the
+    /// time `left`, or sooner than on `rival`.
     pub(crate) fn is_worth_waiting(&self, left: Duration, rival: &Self) -> bool {
         let total_ns = |way: &Self| way.setup_ns + way.call_ns;
         total_ns(self) <= total_ns(rival).max(left.as_nanos() as u64)

@@ -83,7 +83,7 @@ impl Attempt<'_> {
         Ok(failed)
     }
 
-    /// Cuts a large plan into smaller frames if its first node is reached by TCP.
+    /// Cuts a plan into smaller frames if the node of its first large frame is reached by TCP.
     fn cut_for_tcp(self, plan: &mut Plan, row_bytes: usize) {
         let keys_max = (TCP_FRAME_ROWS_BYTES / row_bytes).max(1);
         // Cutting a frame only in two was measured to cost a quarter more processor time.

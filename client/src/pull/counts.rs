@@ -60,7 +60,7 @@ impl ReadCounts {
             })
         });
         own.latencies[latency_bucket(took_ns)].fetch_add(1, Ordering::Relaxed);
-        // The running sum picks other positions in each read, in case the keys have a pattern.
+        // Seed the sample with the running time total, so that key patterns cannot bias it.
         let turn = own.total_ns.fetch_add(took_ns, Ordering::Relaxed);
         let fraction = (turn.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as usize;
         for first in (0..keys).step_by(READ_SAMPLE_KEYS) {

@@ -31,7 +31,7 @@ pub(crate) enum DirectPull {
     Done,
     /// Nothing was sent.
     Skipped,
-    /// It has failed after this time.
+    /// The attempt failed after taking this long.
     Failed(Duration),
 }
 
@@ -58,12 +58,12 @@ impl Puller {
         if !is_plain || !fits || router.is_restoring || router.check_served().is_err() {
             return DirectPull::Skipped;
         }
-        // Probes are timed by the runtime, which must therefore run.
+        // Distance probes are timed on the runtime, so do not bypass it while they run.
         if self.map.measure_distances(&router) {
             return DirectPull::Skipped;
         }
         let link_to = |node| self.direct_link(&router, node, options);
-        // Callers of other paths should not pay for a plan.
+        // Check one key before planning, so that pulls on other paths do not pay for a plan.
         let first = keys.get(..1).and_then(|key| router.node_of_all(key));
         if first.and_then(link_to).is_none() {
             return DirectPull::Skipped;

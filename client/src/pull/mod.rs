@@ -102,7 +102,7 @@ impl RetryLimit {
                 retry => retry,
             }
         };
-        // A partial pull goes on for any row that may still come. A whole one needs them all.
+        // A partial pull retries while any row may still come, an ordinary one only while all may.
         let retries = failed.iter().map(of);
         let retry = if self.waits_for_dead {
             retries.min()
@@ -171,7 +171,7 @@ impl Puller {
         }
         loop {
             if router.is_restoring {
-                // The cached map may be old, so only a fresh one refuses.
+                // The cached map may be stale, so refuse only if a fresh map agrees.
                 router = self.map.refresh(&router, deadline).await?;
                 router.check_restored()?;
                 pending = None;
@@ -232,7 +232,7 @@ impl Puller {
         Attempt {
             map: &self.map,
             plans: &self.plans,
-            // A few pieces of a cache fill a frame, and sharing one would copy them again.
+            // Cache pulls are not coalesced: a few rows fill a frame, and sharing adds a copy.
             queues: (coalesce && !router.is_cache).then_some(&self.queues),
             router,
             options,
@@ -242,7 +242,7 @@ impl Puller {
         }
     }
 
-    /// Reads the rows that the cache has, and leaves the other positions in `pending`.
+    /// Reads the rows that the row cache has, and leaves the other positions in `pending`.
     fn read_cached(
         &self,
         router: &Arc<Router>,
@@ -292,7 +292,7 @@ impl Puller {
         deadline: Instant,
     ) -> Result<Option<Arc<Router>>, Refusal> {
         let now = clock::now();
-        // The nodes are well, so there is no reason to avoid them or to ask for a map.
+        // Nodes that only throttle are healthy, so neither avoid them nor ask for a map.
         let pause = |failed: &Failed| rate_pause(failed.why.throttled()?, mneme_host::random());
         let pauses: Option<Vec<_>> = failed.iter().map(pause).collect();
         if let Some(pause) = pauses.into_iter().flatten().min() {
@@ -361,9 +361,9 @@ async fn complete(
     Ok(Vec::new())
 }
 
-/// Keeps the hits of a pull whose try of `pending` has `failed` in part. An answer for any key
-/// confirms them. Without one, a partial pull asks the nodes for the hits that have expired, and
-/// adds to `failed` only those that fail too.
+/// Keeps the row cache hits of a pull whose try of `pending` has `failed` in part. A node's answer
+/// for any key confirms the hits. Without an answer, a partial pull requests the expired hits from
+/// the nodes, and adds those that fail too to `failed`.
 async fn confirm_hits(
     call: Attempt<'_>,
     cached: &mut Lookup,
@@ -377,7 +377,7 @@ async fn confirm_hits(
     if count(failed) < pending.map_or(keys.len(), <[u32]>::len) {
         cached.confirm();
     }
-    // A whole pull has no use for its hits until a node has answered the other keys.
+    // A pull that needs all rows cannot use its hits until a node has answered the other keys.
     if retries.limit.waits_for_dead {
         return Ok(());
     }
@@ -400,8 +400,8 @@ async fn confirm_hits(
     Ok(())
 }
 
-/// The keys that a pull gives up. Cached rows are among them if no node has confirmed them in time.
-/// A whole pull that only its tenant's rate has stopped ends with that refusal.
+/// The keys that a pull reports as unavailable, including cached rows that no node confirmed in
+/// time. A pull that needs all rows and was only throttled fails with that refusal instead.
 fn unavailable(
     router: &Router,
     mut failed: Vec<Failed>,

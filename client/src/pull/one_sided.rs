@@ -35,7 +35,7 @@ struct Source<'a> {
     attached: Arc<Attached>,
     /// The node's groups of keys in the plan.
     groups: &'a [Group],
-    /// The range of the pull's READs that go over each of the session's rails.
+    /// The range of the pull's READs that go over each rail (pair of RDMA ports) of the session.
     reads: [Range<usize>; RDMA_RAILS_MAX],
 }
 
@@ -64,8 +64,8 @@ impl Puller {
     }
 
     /// READs as many rows as possible of `keys`, or only of the positions in `pending`, and leaves
-    /// the remaining positions in `pending`. Returns the cache into which the frames for those are
-    /// to put slot hints.
+    /// the remaining positions in `pending`. Returns the slot hint cache, which the frames that
+    /// pull the remaining keys are to fill.
     ///
     /// # Errors
     /// If a row is out of range, or if the call requires RDMA and a node cannot register its rows.

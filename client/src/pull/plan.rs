@@ -148,7 +148,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Turns counts into groups, and `counts` into the place of each rank's next key.
+    /// Builds the groups from `counts`, and turns each count into the index for its next key.
     fn lay_groups(&mut self, router: &Router) {
         self.groups.clear();
         let mut next = 0;
@@ -184,8 +184,8 @@ impl Plan {
         }
     }
 
-    /// Cuts the groups into frames of at most `keys_max` keys, one node each. Frames of
-    /// different nodes take turns, so that all nodes work from the start.
+    /// Cuts the groups into frames of at most `keys_max` keys, one node each. Frames of different
+    /// nodes are interleaved, so that all nodes work from the start.
     pub(super) fn cut(&mut self, keys_max: usize) {
         self.cuts.clear();
         let mut at = 0;

@@ -134,8 +134,8 @@ impl Pusher {
         background.spawn(task.in_current_span());
     }
 
-    /// The timer does not keep the pusher alive, and is no background work that a blocking client
-    /// would hand to its thread after every push.
+    /// The timer does not keep the pusher alive, and does not count as background work: a blocking
+    /// client would otherwise wake its background thread after every push.
     fn spawn_timer(self: &Arc<Self>, at: Instant, abort: AbortRegistration) {
         let guard = StopGuard::new(self);
         self.map.cluster.runtime.spawn(boxed(async move {

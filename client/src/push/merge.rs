@@ -26,7 +26,7 @@ use crate::router::{OutOfRange, Router};
 /// A push ready to be sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Merged {
-    /// u64 each, strictly ascending within a part.
+    /// The keys as u64, strictly ascending within a part.
     pub(crate) keys: Bytes,
     /// `value_bytes` per key.
     pub(crate) values: Bytes,
@@ -36,7 +36,7 @@ pub(crate) struct Merged {
     pub(crate) by_key: bool,
     /// The string id of each key, as a list.
     pub(crate) ids: Bytes,
-    /// By shard, each with a range of keys.
+    /// The parts, ordered by shard. Each has a range of `keys`.
     pub(crate) parts: Vec<PartKeys>,
 }
 
@@ -59,7 +59,7 @@ impl Merged {
 pub(crate) struct PartKeys {
     pub(crate) shard: u32,
     pub(crate) keys: Range<usize>,
-    /// The bytes of their string ids.
+    /// The byte range of these keys' string ids in `Merged::ids`.
     pub(crate) ids: Range<usize>,
 }
 
@@ -72,7 +72,7 @@ pub(crate) struct Extras<'a> {
     pub(crate) with_usage: bool,
     /// The string ids that the keys were made of, their lengths checked.
     pub(crate) ids: Option<&'a [&'a str]>,
-    /// For a delete that is answered by key: the most keys of a part.
+    /// For a delete that reports for each key whether it had a row: the most keys of a part.
     pub(crate) by_key: Option<u32>,
 }
 
@@ -120,7 +120,7 @@ pub(crate) fn merge(
             merged.id(ids, run)?;
         }
         if !sums || run.len() == 1 {
-            // The last one wins; for `delete` there is nothing to copy.
+            // A repeated key's last value wins; for `delete` there is nothing to copy.
             merged.values.extend_from_slice(row(last.index));
             continue;
         }
@@ -209,7 +209,7 @@ struct Gather {
 }
 
 impl Gather {
-    /// The string id of the last key, on which all its repeats must agree.
+    /// Appends the string id of the key just added. Refuses repeats of the key with another id.
     fn id(&mut self, ids: &[&str], run: &[KeyInOrder]) -> Result<(), Refusal> {
         let id = ids[run[0].index as usize];
         let mut repeats = run[1..].iter().map(|key| ids[key.index as usize]);
@@ -257,7 +257,7 @@ fn add(sum: &mut [u8], row: &[u8]) {
     }
 }
 
-/// A sealed table takes no push in any mode, so advice on the mode would lead nowhere.
+/// For a sealed table, reports the state instead of `refusal`: no other push mode would work.
 fn unless_sealed(router: &Router, refusal: Refusal) -> Refusal {
     match router.state {
         TableState::Sealed => Refusal::TableState {
@@ -309,7 +309,7 @@ fn check_lr(spec: &TableSpec, mode: PushMode, lr: Option<f64>) -> Result<(), Ref
     }
 }
 
-/// The bytes that each key has of the payload, and the payload.
+/// Returns the payload's bytes per key, and the payload.
 fn payload<'a>(
     spec: &TableSpec,
     mode: PushMode,
@@ -404,7 +404,7 @@ fn bytes_of<'a>(
     Err(shape(format!("{dtype} numbers"), wanted))
 }
 
-/// Rows of f32 in the table's dtypes.
+/// Converts rows of f32 to the table's dtypes.
 fn narrowed(schema: &RowSchema, bytes: &[u8], keys: usize) -> Vec<u8> {
     let dim = schema.dim() as usize;
     let row_bytes = schema.row_bytes() as usize;
@@ -420,7 +420,7 @@ fn narrowed(schema: &RowSchema, bytes: &[u8], keys: usize) -> Vec<u8> {
     rows
 }
 
-/// Every number of the push is looked at before any of it is sent.
+/// Checks that every number of the push is finite, before any of it is sent.
 fn check_finite(
     mode: PushMode,
     keys: &[u64],

@@ -109,7 +109,7 @@ pub(crate) async fn push(
 }
 
 /// Finishes a push that has failed: learns the outcome of every part in doubt, then sends the parts
-/// that were not applied. `table` is the table that the caller takes it to be a push to.
+/// that were not applied. `table` must be the table of that push.
 ///
 /// # Errors
 /// As [`push`], with the outcomes of all parts of the push. [`Refusal::Mode`] if `failure` is not
@@ -185,8 +185,8 @@ fn check_restored(router: &Router, push: &Push) -> Result<(), Refusal> {
     }
 }
 
-/// Checks a push against the table's state and limit. The cached map may be old, so only a fresh
-/// one refuses.
+/// Checks a push against the table's state and limit. The cached map may be old, so the push is
+/// refused only if a fresh map agrees.
 async fn admit(map: &CachedMap, push: &Push, deadline: Instant) -> Result<(), NotPushed> {
     let mut router = map.served(map.router(), deadline).await?;
     if !is_admitted(&router, push) {
@@ -209,7 +209,7 @@ fn over_limit(router: &Router, push: &Push) -> Option<NotPushed> {
 
 type Input = fn(&mut Dispatcher, PushId, &Context<'_>);
 
-/// Tells the dispatcher when a caller loses interest in a push.
+/// Notifies the dispatcher when a caller drops a push.
 struct OnDrop {
     pusher: Arc<Pusher>,
     id: PushId,

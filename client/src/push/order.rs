@@ -20,11 +20,11 @@ pub(crate) struct Order {
     /// Parts added so far: the number of the next one.
     added: u64,
     unfinished: FxHashMap<u64, Unfinished>,
-    /// The last part that has a key.
+    /// For each key, the number of the last part that has it.
     last: FxHashMap<u64, u64>,
-    /// Keys of unfinished parts.
+    /// The number of keys in unfinished parts.
     keys: usize,
-    /// Parts whose keys are not in `last`: while one push is alone nothing can depend on it.
+    /// Parts not yet indexed in `last`. Indexing is deferred while only one push is unfinished.
     alone: Vec<(u64, Bytes)>,
     /// Creates no dependency, because nodes ignore it.
     padding_key: Option<u64>,

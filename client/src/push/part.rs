@@ -91,7 +91,7 @@ pub(super) struct Sequence {
 pub(super) struct Applied {
     /// Rows changed, inserted or removed.
     pub(super) rows: u32,
-    /// Keys ignored: the padding key. A delete by key has a bit for each key without a row.
+    /// The count of ignored padding keys. For `delete_each`, a bit mask of the keys without a row.
     pub(super) ignored: u32,
 }
 

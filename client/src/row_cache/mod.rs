@@ -1,7 +1,7 @@
 //! The cache of hot rows of sealed tables. A sealed version never changes, so hits are exact.
 //!
 //! Each table has a cache of one generation, and a pull uses it only with a map of that generation
-//! (I-8). Hits count only within [`ROW_CACHE_LEASE`] of a pull that a node answered for the
+//! (I-8). Hits are valid only within [`ROW_CACHE_LEASE`] of a pull that a node answered for the
 //! generation, which confirms the grant too (I-7, I-13). When half of that time has passed, the
 //! next pull sends at least one key to a node.
 //!
@@ -62,7 +62,7 @@ pub(crate) struct TableCache {
 struct Version {
     generation: TableGeneration,
     rows: RowCache,
-    /// Until when hits count, on the lease clock.
+    /// Until when hits are valid, on the lease clock.
     valid_until_ns: AtomicU64,
 }
 
@@ -112,7 +112,7 @@ impl RowCaches {
         }
         let row_bytes = router.spec.row_bytes() as usize;
         let wanted = match router.spec.kind {
-            // Twice the rows, because keys do not spread evenly over the sets.
+            // Twice the rows, because keys do not spread evenly over the associative sets.
             TableKind::Dense { rows } => RowCache::bytes_for(rows.saturating_mul(2), row_bytes),
             TableKind::Hashed => u64::MAX,
         };
@@ -142,7 +142,7 @@ impl RowCaches {
     }
 }
 
-/// The most that one table may have of `bytes`, if each has what it wants up to that amount.
+/// The max-min fair cap on one table's share of `bytes`, given the bytes that each table wants.
 fn fair_share(mut bytes: u64, mut wanted: Vec<u64>) -> u64 {
     wanted.sort_unstable();
     for (at, &least) in wanted.iter().enumerate() {

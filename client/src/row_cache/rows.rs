@@ -58,7 +58,7 @@ struct Hit {
 
 impl Set {
     fn way_of(&self, key: u64) -> Option<usize> {
-        // Without branches, which the processor could not predict.
+        // Compare without branches, because the processor could not predict them.
         let matches = |(way, k): (usize, &AtomicU64)| u32::from(k.load(Relaxed) == key) << way;
         let ways = self.keys.iter().enumerate().map(matches);
         let way = ways.fold(0, |all, bit| all | bit).trailing_zeros() as usize;
@@ -71,7 +71,7 @@ impl Set {
         if uses(&(WAYS - 1)) == 0 {
             return (0..WAYS).min_by_key(uses);
         }
-        // Rows that were hot once must lose their place some day.
+        // Decay the use counts, so that rows that are no longer hot are eventually evicted.
         let aged = (random >> 8) % (ROW_CACHE_AGED_EVERY * WAYS as u64);
         if let Some(uses) = self.uses.get(aged as usize)
             && let used @ 2.. = uses.load(Relaxed)
@@ -157,7 +157,7 @@ impl RowCache {
     }
 
     fn set_of(&self, key: u64) -> usize {
-        // Not the upper bits: they choose the shard, and only remote shards have cached rows.
+        // Avoid the hash's upper bits: they choose the shard, and only remote shards are cached.
         let bits = mix64(key).rotate_left(32);
         ((u128::from(bits) * self.sets.len() as u128) >> 64) as usize
     }

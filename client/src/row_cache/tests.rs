@@ -40,7 +40,7 @@ fn pull(cache: &TableCache, map: (&Router, bool), now_ns: u64) -> (usize, Option
     (asked.len(), lookup)
 }
 
-/// I-7, I-13: hits alone never extend the time in which hits count.
+/// I-7, I-13: hits alone never extend the cache's lease.
 #[test]
 fn hits_count_only_soon_after_a_node_has_answered() {
     let cache = TableCache::new(&RowCaches::new(1 << 20));

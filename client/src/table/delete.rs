@@ -1,4 +1,4 @@
-//! Deletes that tell of each key whether it had a row, so that many callers can share one push.
+//! Deletes that report for each key whether it had a row, so that many callers can share one push.
 
 use std::time::Instant;
 
@@ -38,7 +38,7 @@ impl Table {
             deleted.reserve(keys.len());
             let parts = BY_KEY_PART_KEYS_MAX;
             let mut outcome = self.delete(keys, &ids, parts, deadline, &mut deleted).await;
-            // Nodes of release 0.3.0 only count, so each of their keys needs a part of its own.
+            // Nodes of release 0.3.0 report only a count per part, so send one key per part.
             if outcome.as_ref().is_err_and(is_too_new) {
                 let left = || (0..keys.len()).filter(|at| !deleted.contains_key(&keys[*at]));
                 let ids = Vec::from_iter(left().filter_map(|at| ids.get(at).copied()));

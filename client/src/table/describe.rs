@@ -45,14 +45,14 @@ pub struct TableReport {
     /// Whether all rows in `shards` are on disk. After a change to durability `disk` it is false
     /// until the nodes have written them.
     pub is_on_disk: bool,
-    /// What the shards in `shards` have admitted and removed.
+    /// The admission and removal counts of the shards in `shards`.
     pub retention: RetentionReport,
     /// The names of the nodes whose shards are missing from `shards`, and so from `rows`.
     pub uncounted: Vec<String>,
 }
 
 impl TableReport {
-    /// Checks that `rows` and `shards` lack no node, before something is decided by them.
+    /// Checks that `rows` and `shards` cover all nodes. Call it before acting on these counts.
     ///
     /// # Errors
     /// [`Refusal::Unavailable`], which names the nodes.
@@ -170,7 +170,7 @@ impl Table {
         }
     }
 
-    /// Asks each node once. Returns the report without `uncounted`, and the map that it is of.
+    /// Asks each node once. Returns the report without `uncounted`, and the map that was used.
     async fn describe_now(
         &self,
         deadline: Instant,
@@ -213,7 +213,7 @@ impl Table {
             }));
         }
         shards.sort_by_key(|report| report.shard);
-        // Both nodes of a move may have told of the same shard.
+        // During a move, the source and the target may both report the shard.
         shards.dedup_by_key(|report| report.shard);
         out_of_service.sort_by_key(|missing: &MissingShard| missing.shard);
         let lost = (0..).zip(&map.shards);

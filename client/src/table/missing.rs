@@ -19,7 +19,7 @@ use crate::router::{NodeRoute, Router};
 /// A node, the shards that it was asked about, and its answer unless it is dead.
 pub(super) type Inspected = (Arc<NodeRoute>, Vec<ShardIndex>, Option<Inspection>);
 
-/// The reason of a shard that is between two primaries.
+/// The reason that is reported for a shard during a fail-over.
 pub(super) const AWAITS_COPY: &str = "it waits for a copy to take over";
 
 /// A shard whose rows cannot be read.

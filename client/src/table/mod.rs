@@ -169,7 +169,7 @@ impl Table {
             .await
     }
 
-    /// The span of a pull. Its fields are computed only where a subscriber wants it.
+    /// The tracing span of a pull. Its fields are computed only if a subscriber wants it.
     #[inline]
     pub(crate) fn pull_span(&self, keys: &[u64]) -> Span {
         tracing::debug_span!("pull", table = self.spec().name, keys = keys.len())

@@ -1,4 +1,6 @@
-//! Bringing lost and damaged shards of a mutable table back with the rows that can still be read.
+//! Bringing lost and damaged shards of a mutable table back with the rows that can still be read. A
+//! *listed* copy is in its shard's replica set. A *removed* copy has left the set, but its node
+//! keeps it.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -89,7 +91,7 @@ impl Table {
     /// later. It needs the grant `admin`, and may be repeated after an error.
     ///
     /// A replicated shard is recovered only if no copy of it is intact. The copy that loses least
-    /// is kept, which may be one that was removed from its set, and the others are dropped.
+    /// is kept, which may be one that was removed from its replica set, and the others are dropped.
     /// That includes the [`RecoveredShard::dead_copies`], so look at the plan first.
     ///
     /// # Errors
@@ -175,8 +177,8 @@ impl Table {
         Ok(report)
     }
 
-    /// Finds the shards whose listed copies are lost or damaged, and of which a removed copy has
-    /// more. With `apply` it returns when these are served.
+    /// Finds the shards whose listed copies are lost or damaged, and for which a removed copy loses
+    /// less. With `apply` it restores those copies, and returns when they are served.
     async fn use_removed_copies(
         &self,
         router: &Router,
@@ -193,7 +195,7 @@ impl Table {
         let listed = best_copies(listed);
         removed.retain(|(copy, _)| {
             let best = listed.iter().find(|best| best.shard == copy.shard);
-            // A copy that has all entries which the catalogue knows of lacks a push at least.
+            // Assume that a removed copy lacks a push, even if no entry is known to be missing.
             let mut copy = copy.clone();
             copy.entries_lost.get_or_insert(1);
             best.is_some_and(|best| loss(&copy) < loss(best))
@@ -256,7 +258,8 @@ impl Table {
                     why: "its listed copies are lost, and this one was removed before".into(),
                     rows,
                     has_files: true,
-                    // The catalogue's position lags, and a push has usually caused the removal.
+                    // Zero means unknown: the catalogue's index lags, and a missed push has usually
+                    // caused the removal.
                     entries_lost: (copy.committed.0.checked_sub(index.0)).filter(|lost| *lost > 0),
                     checkpoint_damaged: false,
                 };
@@ -297,11 +300,11 @@ impl Table {
     }
 }
 
-/// A live node, and the shards that it may salvage if not all of them.
+/// A live node, and the shards that it may salvage. `None` means all of its shards.
 type Candidate = (Arc<NodeRoute>, Option<Vec<ShardIndex>>);
 
-/// The copies that may be salvaged. Of a replicated shard these are its last copy that is not lost,
-/// or all copies if there is none. Any other salvage would give up rows that another copy has.
+/// The copies that may be salvaged: of a replicated shard, the sole copy that is not lost, or all
+/// copies if all are lost. Any other salvage would discard rows that another copy has.
 fn candidates(router: &Router) -> Vec<Candidate> {
     let mut nodes: Vec<Candidate> = match router.is_replicated {
         true => router
@@ -378,7 +381,7 @@ fn on_dead_nodes(router: &Router, is_listed: impl Fn(&str) -> bool) -> RecoveryR
             .replicas
             .iter()
             .map(|copy| (copy, &router.nodes[copy.node as usize]));
-        // A table with one copy lists a second only as a stand-in.
+        // In an unreplicated table, a second entry is only a load's stand-in for a dead node.
         let members = if router.is_replicated { usize::MAX } else { 1 };
         let nodes: Vec<_> = nodes.take(members).collect();
         let is_lost = shard.replicas.iter().all(|copy| copy.lost);

@@ -227,8 +227,8 @@ impl Scan {
         Ok(None)
     }
 
-    /// The remaining rows as a stream of pieces of at most `rows_max` rows. It ends after its first
-    /// error.
+    /// The remaining rows as a stream of batches of at most `rows_max` rows. It ends after its
+    /// first error.
     #[must_use]
     #[blocking(skip)]
     pub fn into_stream(self, rows_max: u32) -> BoxStream<'static, Result<ScanRows, ClientError>> {
@@ -271,7 +271,7 @@ impl Scan {
             let stale = error.refusal().is_some_and(Refusal::wants_new_map);
             let passing = error.refusal().is_none_or(Refusal::is_transient);
             let mut pause = cluster.retry_pause(&mut backoff, deadline);
-            // A hand-over, or the mending of a block on disk, may outlast the tries.
+            // A shard's move, or the repair of a block on disk, may outlast the retries.
             let will_pass = match error.refusal() {
                 Some(why @ Refusal::Unavailable { .. }) => {
                     self.router.is_on_disk && !why.is_out_of_service()
@@ -397,7 +397,7 @@ impl Step {
     }
 }
 
-/// The process that a shard is routed to.
+/// The node process that a shard is routed to.
 fn process(router: &Router, shard: u32) -> Option<Incarnation> {
     router.node(shard).map(|route| route.incarnation)
 }

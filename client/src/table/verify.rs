@@ -60,7 +60,7 @@ pub enum Verdict {
     Equal,
     /// Copies at the same log position have different contents.
     Different,
-    /// The copies were never read at one position before the deadline, or none is live.
+    /// No copy is live, or the copies were never read at the same log position before the deadline.
     Undecided,
 }
 
@@ -180,7 +180,7 @@ impl Table {
         Ok(copies)
     }
 
-    /// `sealed` is the map of a sealed table.
+    /// The digests of one node's copies. `sealed` is the table's map if the table is sealed.
     async fn digests(
         &self,
         route: &Arc<NodeRoute>,

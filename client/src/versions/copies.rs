@@ -1,7 +1,7 @@
 //! The nodes that take part in a load or a seal. Each makes its own copies of the version.
 //!
 //! A node that dies or restarts meanwhile is left out, as long as each of its shards has another
-//! copy. Publishing the version then removes the node's copies from their sets.
+//! copy. Publishing the version then removes the node's copies from their replica sets.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,7 +29,7 @@ pub(super) struct Participants {
 pub(super) struct Participant {
     pub(super) route: Arc<NodeRoute>,
     pub(super) shards: Vec<ShardIndex>,
-    /// It stays set if the node returns, because the node has missed a part of the work.
+    /// Stays true even if the node returns, because the node has missed a part of the work.
     is_left_out: AtomicBool,
 }
 

@@ -1,5 +1,5 @@
-//! Loads a new generation beside the one that is served. Readers see none of it until it is
-//! published as a whole (I-8), which [`super::seal`] does.
+//! Loads a new generation (table version) beside the one that is served. Readers see none of it
+//! until it is published as a whole (I-8), which [`super::seal`] does.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -130,7 +130,7 @@ impl Table {
         let counts = self.load_counts(rows, dense)?;
         let step = deadline.unwrap_or(self.cluster().config.deadline);
         let (generation, router) = self.begin_generation(true, clock::now() + step).await?;
-        // A shard whose nodes are all dead has a stand-in. A copy that was lost is made again.
+        // A live node stands in for a shard whose nodes are all dead. A lost copy is recreated.
         let nodes = router.copies_by_node(|node, _| !node.dead);
         let put = vec![0; router.shards() as usize];
         let row_bytes = router.spec.row_bytes().into();
@@ -293,7 +293,7 @@ impl Loader {
     /// Waits until one frame in flight has completed.
     async fn sent(&mut self) -> Result<(), ClientError> {
         match self.sending.join_next().await {
-            // The caller may load again at once, and needs the memory and the quota for that.
+            // Discard the load now: the caller may load again, and needs the memory and the quota.
             Some(Ok(Err(refused @ ClientError::Refused(_)))) => {
                 self.discard().await;
                 Err(refused)
@@ -329,7 +329,7 @@ impl Loader {
         Ok(&self.replicas)
     }
 
-    /// Finishes the load unless that was done. A load that is refused has freed its room on return.
+    /// Finishes the load unless that was done. A refused load's memory is free on return.
     async fn finish_or_discard(&mut self) -> Result<(), ClientError> {
         if !self.replicas.is_empty() {
             return Ok(());

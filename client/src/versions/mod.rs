@@ -115,8 +115,8 @@ impl Table {
     /// Deletes the versions that are loaded and not published, and frees their memory.
     ///
     /// # Errors
-    /// [`Refusal::TableState`] if a version is still staged afterwards, because no node took the
-    /// order; [`ClientError::Catalogue`].
+    /// [`Refusal::TableState`] if a version is still staged afterwards, because no node accepted
+    /// the request; [`ClientError::Catalogue`].
     pub async fn release_staged(&self) -> Result<(), ClientError> {
         let staged = self.versions().await?.staged;
         self.forget_versions(staged.clone()).await;
@@ -153,7 +153,7 @@ impl Table {
     }
 }
 
-/// Adds to the reason why the mutable rows cannot be restored that there is no sealed version
+/// Extends the error of a failed rollback to mutable rows: no previous sealed version exists
 /// either.
 fn without_version(mut error: ClientError) -> ClientError {
     if let ClientError::Refused(Refusal::TableState { remedy, .. }) = &mut error {

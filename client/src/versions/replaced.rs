@@ -67,7 +67,7 @@ impl Table {
         let nodes = Participants::new(cached, router.live_copies());
         let request = |_: &Participant| NodeRequest::Replaced { table };
         loop {
-            // One kept copy of each shard suffices. The others are found gone after the rollback.
+            // One kept copy of each shard suffices. Missing copies are detected after the rollback.
             let mut kept = BTreeMap::new();
             let mut missing = BTreeMap::new();
             let mut is_written = true;

@@ -1,5 +1,5 @@
-//! Generations: sealing a mutable table, and publishing what was sealed or loaded by one
-//! command, so that readers see all of it or nothing (I-8).
+//! Generations (table versions): sealing a mutable table, and publishing what was sealed or loaded
+//! by one command, so that readers see all of it or nothing (I-8).
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

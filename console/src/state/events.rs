@@ -96,7 +96,7 @@ fn of_tables(before: &Overview, now: &Overview, changes: &mut Changes) {
         published,
         ["changed its version", "changed their versions"],
     );
-    // A grant has the same effect on a principal's list as a creation.
+    // Not "created" or "dropped": a changed grant also adds a table to the list or removes it.
     for (of, other, verb) in [(before, now, "disappeared"), (now, before, "appeared")] {
         let only = of.tables.iter().filter(|t| other.table(t.id).is_none());
         let only = Subject::new("Table", only.map(|table| &table.label));

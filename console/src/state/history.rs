@@ -74,7 +74,7 @@ impl History {
             (all.iter()).for_each(|line| add(grouping, line.name.clone(), &line.rates));
         }
         self.times_ms.push_back(time_ms);
-        // Points from the future are left when the clock is set back.
+        // Also drop points in the future, which remain after the clock is set back.
         let kept = time_ms.saturating_sub(HISTORY_MS)..=time_ms;
         self.times_ms.retain(|at| kept.contains(at));
         self.series.retain(|_, lines| {

@@ -19,7 +19,7 @@ pub(crate) struct Member {
     pub(crate) name: String,
     pub(crate) address: String,
     pub(crate) role: &'static str,
-    /// Only admins are told.
+    /// Whether the member is reachable. `None` unless the viewer is an admin.
     pub(crate) answers: Option<bool>,
     pub(crate) cert_not_after_s: Option<u64>,
 }
@@ -118,7 +118,7 @@ pub(super) fn tiers(status: &ClusterStatus) -> Vec<TierUse> {
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Move {
     pub(crate) table: String,
-    /// The name, after its tenant if that is not the viewer's.
+    /// The table's name, as `TENANT/TABLE` if it is not in the viewer's tenant.
     pub(crate) label: String,
     pub(crate) cause: MoveCause,
     pub(crate) from: Vec<String>,
@@ -126,7 +126,7 @@ pub(crate) struct Move {
     pub(crate) shards_left: u32,
     pub(crate) running: u32,
     pub(crate) bytes_left: u64,
-    /// The most that was left since the console first saw these moves.
+    /// The totals for progress: the most that remained since the console first saw these moves.
     pub(crate) shards: u32,
     pub(crate) bytes: u64,
     pub(crate) waits_for: Option<String>,
@@ -183,7 +183,7 @@ pub(super) fn moves(
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Table {
     pub(crate) id: TableId,
-    /// The name, after its tenant if that is not the viewer's.
+    /// The table's name, as `TENANT/TABLE` if it is not in the viewer's tenant.
     pub(crate) label: String,
     /// `TENANT/TABLE`, for problems and their commands.
     #[serde(skip)]
@@ -202,9 +202,9 @@ pub(crate) struct Table {
     pub(crate) below_min_shards: u32,
     pub(crate) shards_in_one_domain: u32,
     pub(crate) restoring: bool,
-    /// Whether `bytes` are those of files.
+    /// Whether `bytes` counts files on disk instead of memory.
     pub(crate) on_disk: bool,
-    /// The nodes whose present rows the count lacks.
+    /// The nodes whose current rows are not included in `rows`.
     pub(crate) uncounted: Vec<String>,
     /// Set if the table is a cache. Its `rows` are then its values.
     pub(crate) cache: Option<CacheLine>,

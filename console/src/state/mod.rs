@@ -31,14 +31,14 @@ pub(crate) struct Observation {
     pub(crate) health: ClusterHealth,
     /// Empty unless the principal is an admin.
     pub(crate) members: Vec<MemberStatus>,
-    /// Those whose quotas the principal may see.
+    /// The tenants whose quotas the principal may see.
     pub(crate) tenants: Vec<TenantStatus>,
     /// The number of shards without a live copy, of the tables that are known to have any.
     pub(crate) outages: BTreeMap<TableId, u32>,
     pub(crate) traffic: Traffic,
 }
 
-/// Who is looking.
+/// The identity with which the console views the cluster.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(crate) struct Viewer {
     /// The principal of the certificate, such as `client 'ann'`.
@@ -177,7 +177,7 @@ impl<'a> Subject<'a> {
         (!names.is_empty()).then_some(Self { noun, names })
     }
 
-    /// The sentence that goes on with `one` in the singular, or with `many`.
+    /// Builds a sentence from the subject and a predicate: `one` if singular, else `many`.
     fn says(&self, one: &str, many: &str) -> String {
         if let [name] = self.names[..] {
             return format!("{} {name} {one}.", self.noun);
@@ -190,7 +190,7 @@ impl<'a> Subject<'a> {
         format!("{all} {noun}s ({names}) {many}.")
     }
 
-    /// What stands for the subject in a command.
+    /// The argument for a suggested command: the only name, or the placeholder `NAME`.
     fn argument(&self) -> &str {
         match self.names[..] {
             [name] => name,

@@ -9,7 +9,7 @@ use serde::Serialize;
 use super::{Move, Node, Observation, Overview, Subject, Table};
 use crate::limits::{POOL_FULL_PERCENT, PROBLEMS_OF_A_KIND_MAX, QUOTA_FULL_PERCENT};
 
-/// How bad something is. The worse one is less.
+/// How bad a problem is. The more severe level sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Severity {
@@ -78,7 +78,7 @@ fn tables(now: &Overview, is_one: impl Fn(&Table) -> bool) -> Option<Subject<'_>
     Subject::new("Table", tables.map(|table| &table.label))
 }
 
-/// What stands in a command for the tables that `is_one` selects.
+/// The argument for a suggested command: the only table that matches, or a placeholder.
 fn table_argument(now: &Overview, is_one: impl Fn(&Table) -> bool) -> &str {
     let mut tables = now.tables.iter().filter(|table| is_one(table));
     match (tables.next(), tables.next()) {

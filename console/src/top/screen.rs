@@ -42,7 +42,7 @@ struct Entry<'a> {
     is_troubled: bool,
     bytes: Option<u64>,
     rates: Rates,
-    /// Its figures are shown in place of the rates.
+    /// Set for a cache, whose figures are shown in place of the rates.
     cache: Option<&'a CacheLine>,
 }
 
@@ -214,7 +214,7 @@ impl Screen {
         self.page_lines = area.height.saturating_sub(1).into();
         self.first = (self.first).min(entries.len().saturating_sub(self.page_lines));
         let fitting = usize::from(area.width.saturating_sub(28) / (FIGURE_WIDTH + 1));
-        // A client's tables and nodes take the room of all figures but its rows.
+        // The client list shows only the row rates, to leave space for tables and nodes.
         let (fitting, state_width) = match LISTS[self.list] {
             "client" => (fitting.min(2), Constraint::Fill(3)),
             _ => (fitting, Constraint::Length(12)),

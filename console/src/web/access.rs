@@ -1,4 +1,4 @@
-//! Who is answered, and what a browser may do with the answers.
+//! Authenticates requests, and restricts what a browser may do with the responses.
 //!
 //! The token stands in the query or in an `Authorization: Bearer` header. A browser sends neither
 //! for scripts and styles, so the page sets a cookie. Browsers show cookies to every port of a

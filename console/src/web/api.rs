@@ -38,7 +38,7 @@ struct Asked {
     after: u64,
     by: Option<Grouping>,
     table: Option<u64>,
-    /// A part of the names of tables.
+    /// A substring that table names must contain.
     filter: String,
     tenant: Option<String>,
     /// Only the clients of this node, with their rates there.

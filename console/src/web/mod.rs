@@ -50,7 +50,7 @@ pub struct ConsoleSettings {
     pub tls: Option<TlsFiles>,
     /// A file with the token. Without it, each start makes a random one.
     pub token_file: Option<PathBuf>,
-    /// Whether it leaves the cluster alone until somebody looks. Its charts then begin empty.
+    /// Whether polling starts only when a user opens the page. The charts then begin empty.
     pub on_demand: bool,
 }
 

@@ -62,7 +62,7 @@ pub(super) fn is_named_like_ids(field: &Field) -> bool {
     let is_fraction = matches!(field.kind, Kind::Float | Kind::Double);
     let is_single = can_be_keys(field.kind) || matches!(field.kind, Kind::Other | Kind::Empty);
     let is_named = match names::id_name(&field.name) {
-        // The `music_key` of a song is a feature.
+        // A column of fractions named like `music_key` is a feature, not an id.
         Some(IdName::Code) if is_fraction => !field.name.to_ascii_lowercase().ends_with("key"),
         name => name.is_some(),
     };

@@ -6,7 +6,7 @@ pub(crate) const PANDAS_INDEX: &str = "__index_level_0__";
 /// The column that Dask makes of an index without a name.
 pub(super) const DASK_INDEX: &str = "__null_dask_index__";
 
-/// Identifiers that are known by a word of their own.
+/// Words that mean an identifier by themselves, without `id`.
 const CODES: [&str; 11] = [
     "sku", "uuid", "guid", "uid", "ulid", "asin", "isbn", "ean", "upc", "gtin", "pk",
 ];

@@ -79,7 +79,7 @@ fn values_are_a_vector_else_numbered_else_numeric() {
             "y, x",
         ),
         ("price:d, codes:l", "codes"),
-        // Its reader refuses a column that cannot be read.
+        // An unreadable column is still chosen, so that the file's reader refuses it.
         ("price:d, embedding:n", "embedding"),
         ("e0:f, e1:f, text_embedding:t", "text_embedding"),
         ("price:d, features:b", "features"),

@@ -26,7 +26,7 @@ pub(super) struct Cursor {
 
 struct OpenFile {
     file: ParquetFile,
-    /// The readers of each slot.
+    /// For each slot (a column's part of the row), the readers of its leaf columns.
     readers: Vec<Vec<LeafReader>>,
     next_row: u64,
 }

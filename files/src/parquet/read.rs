@@ -28,10 +28,10 @@ use crate::row_keys::integer;
 use crate::rows::{Body, KeySource, Keys, ROW_SEED, Selection, VALUES, width_of};
 use crate::{Column, FileError, Form, ReadOptions, RowFile, RowKeys, state};
 
-/// What a part of a folder is read with.
+/// What a parquet file inherits from the folder that it is a part of.
 #[derive(Default)]
 pub(super) struct Context<'a> {
-    /// The columns that its folders' names give.
+    /// The partition columns, from the `NAME=VALUE` folders above the file.
     pub partition: &'a [(String, String)],
     /// The value columns of the first part. The same columns are read in that order.
     pub order: &'a [String],
@@ -254,7 +254,7 @@ impl<'a> Table<'a> {
                 let is_signed = leaves[0].scalar.is_number()
                     && !matches!(leaves[0].scalar, Scalar::Integer { signed: false, .. });
                 let keys = keys::read(&self.file, &leaves[0], self.budget, bad)?;
-                // A decimal may hold the upper half of u64.
+                // Decimals do not count as signed, because they may hold u64 keys from 2^63 on.
                 Ok((
                     keys,
                     is_signed && !matches!(leaves[0].scalar, Scalar::Decimal { .. }),
@@ -279,7 +279,7 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// The planes and the optimizer state of a row, and the slots that fill them.
+    /// A row's planes and optimizer state, and the slots (parquet columns) that fill them.
     fn layout(&self, choice: &Choice) -> Result<(Vec<Column>, Vec<Slot>), FileError> {
         let mut columns = Vec::new();
         let mut slots = Vec::new();
@@ -431,7 +431,7 @@ impl<'a> Table<'a> {
             .map_err(|why| self.unsuitable(why))
     }
 
-    /// The bytes that most of the first readable cells of a column give.
+    /// The most common decoded size, in bytes, among the first readable cells of a column.
     fn usual_bytes(&self, slot: &Slot) -> Result<usize, FileError> {
         let limits = PageLimits {
             page_bytes: self.budget.max(CLAIM_FREE_BYTES),

@@ -9,7 +9,7 @@ pub(super) const BINARY: u8 = 8;
 pub(super) const LIST: u8 = 9;
 pub(super) const STRUCT: u8 = 12;
 
-/// The reason for bytes that end too early.
+/// The error text for truncated metadata.
 pub(super) const CUT_OFF: &str = "its metadata are cut off";
 
 pub(super) type Walked<T> = Result<T, String>;

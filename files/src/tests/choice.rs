@@ -51,7 +51,7 @@ fn keys_are_told_by_name_and_type() {
     );
 }
 
-/// Keys that do not fit the rows are no reason to take them for those of a dense table.
+/// Keys that do not match the rows are refused, instead of importing the rows as dense.
 #[test]
 fn keys_that_do_not_fit_are_refused() {
     let dir = Dir::new();
@@ -66,7 +66,7 @@ fn keys_that_do_not_fit_are_refused() {
     assert!(error.contains("'item_id' is a 2-D array"), "{error}");
 }
 
-/// One 2-D tensor is taken, of several one must be named, planes go by name.
+/// A sole 2-D tensor is chosen. Among several, one must be named. Planes match by name.
 #[test]
 fn safetensors_choice_of_tensors() {
     let dir = Dir::new();

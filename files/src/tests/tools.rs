@@ -105,7 +105,7 @@ fn a_cast_rounds_once_and_refuses_overflow() {
         .map(|(_, values)| values[0])
     };
     assert_eq!(cast(0.1, Some(Dtype::F32)), Ok(0.1));
-    // Just above a tie of bf16, and on it as f32.
+    // Just above the midpoint of two bf16 values, but exactly on it if rounded to f32 first.
     assert_eq!(
         cast(1.0 + 1.0 / 256.0 + 1e-12, Some(Dtype::Bf16)),
         Ok(1.0 + 1.0 / 128.0)

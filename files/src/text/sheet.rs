@@ -34,7 +34,7 @@ fn delimiters(path: &Path) -> Result<Vec<u8>, FileError> {
         .map_while(Result::ok);
     let delimiter = |line: Vec<u8>| {
         let parts: Vec<&[u8]> = line.split(|byte| *byte == b'"').collect();
-        // A line with an odd number of marks may not use them as quotes.
+        // A line with an odd number of quotation marks may have them as ordinary characters.
         let step = if parts.len().is_multiple_of(2) && line.contains(&b'\t') {
             1
         } else {

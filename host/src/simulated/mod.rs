@@ -14,7 +14,7 @@ use std::time::{Instant, SystemTime};
 
 use rand::rngs::StdRng;
 
-/// Answers for the process that is running. Functions of the same name say what they return.
+/// The host of the running simulated process. Most methods replace the function of the same name.
 #[allow(missing_docs, clippy::missing_errors_doc)]
 pub trait Host {
     fn now(&self) -> Instant;

@@ -14,9 +14,9 @@ use crate::layout::slot::{SLOT_HEADER_BYTES, SlotHeader, SlotRead};
 use crate::layout::words;
 use crate::limits::{ATTACHED_TRIES, PREFETCH_ROWS, READ_SPINS_MAX};
 
-/// The status of a key that the client must request from the node. The key may be in the spill map
-/// or in a moved bucket, every read of it may have been torn, or its shard is not attached or not
-/// live.
+/// The status of a key that the client must request from the node. The key may be in the index's
+/// private overflow (spill) map or in a bucket that moved to a larger index, every read of it may
+/// have been torn, or its shard is not attached or not live.
 pub const UNSETTLED: u8 = 0;
 
 const _: () = assert!(Status::Found as u8 != UNSETTLED && Status::Missing as u8 != UNSETTLED);
@@ -97,7 +97,7 @@ pub fn gather<P: BatchKeys + ?Sized>(
             0
         }
     };
-    // One pass over the regions in the common case, and no work for each row.
+    // Usually all regions are live, which takes one pass over them and no work for each row.
     let is_live = batch.all(|shard| shard.inner.coherent && shard.seems_live()) || {
         batch.refetch_headers();
         batch.all(Attached::seems_live)
@@ -203,7 +203,7 @@ struct Batch<'a, P: ?Sized> {
 }
 
 impl<'a, P: BatchKeys + ?Sized> Batch<'a, P> {
-    /// The region of a shard, if it is attached and laid out like the others.
+    /// The region of a shard, if it is attached and has the batch's layout.
     #[inline(always)]
     fn region(&self, shard: u32) -> Option<&'a Inner> {
         let shard = self.shards.get(shard as usize)?.as_ref()?;
@@ -387,7 +387,7 @@ impl Inner {
             };
             match index.buckets.probe(&index.buckets.place(key), &mut check) {
                 Probe::Hit(()) => return Status::Found as u8,
-                // A freed index may look as if it were being changed for ever.
+                // A freed index may look permanently mid-write, so switch to its successor.
                 Probe::Changing if self.views.renew(view) => spins += READ_SPINS_MAX,
                 Probe::Changing => {
                     spins += 1;

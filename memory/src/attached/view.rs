@@ -141,7 +141,7 @@ impl Views {
         let Some(source) = grown.source.take() else {
             return false;
         };
-        // If the region was released or cannot be mapped, the node must answer for it.
+        // If the region was released or cannot be mapped, the client asks the node for the rows.
         let view = source.header().and_then(|header| {
             match HeaderSnapshot::of(&header).still_matches(&self.snapshot) {
                 true => grown.map(&source, &header),

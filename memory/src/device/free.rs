@@ -1,4 +1,4 @@
-//! The extents that no region has. The list is in memory only, and is rebuilt at start.
+//! A device's unallocated extents (2 MiB units). The list is in memory only, and rebuilt at start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

@@ -40,7 +40,7 @@ pub(crate) struct OwnedDevice {
     /// The value at [`CLAIM_OFFSET`], until another process claims the device.
     claim: [u8; 8],
     table: Mutex<ExtentTable<MappedDirectory>>,
-    /// Sealed regions of an earlier process that nobody has taken over yet.
+    /// Sealed regions of an earlier process that this process has not adopted yet.
     pub(super) kept: Mutex<Vec<(u32, RegionHeader)>>,
     /// A description of each damaged entry that was dropped at start.
     pub(crate) damaged: Vec<String>,
@@ -212,7 +212,7 @@ impl OwnedDevice {
         bytes_of(lock(&self.table).record(entry).extents())
     }
 
-    /// Bytes of the regions that nobody has taken over yet.
+    /// The size of an earlier process's regions that are not adopted yet, in bytes.
     pub(crate) fn kept_bytes(&self) -> u64 {
         lock(&self.kept)
             .iter()
@@ -220,7 +220,7 @@ impl OwnedDevice {
             .sum()
     }
 
-    /// Frees the regions that nobody has taken over, and returns their size in bytes.
+    /// Frees an earlier process's regions that were not adopted, and returns their size in bytes.
     pub(crate) fn discard_kept(&self) -> u64 {
         let discard = |(entry, _)| {
             let bytes = self.bytes_of(entry);

@@ -133,7 +133,7 @@ impl SharedEntry {
         Record::read(&self.directory, self.device.geometry, self.number).map_err(io::Error::other)
     }
 
-    /// Where the region's last run ends.
+    /// The region's length in bytes: the end of its last run of extents.
     pub(crate) fn length(&self) -> io::Result<u64> {
         Ok(self
             .record()?

@@ -1,5 +1,7 @@
 //! The extent table records which region has which extents. A crash at any write loses no sealed
-//! region and leaks no extent. The table accesses only the [`Directory`], never a data extent.
+//! region and leaks no extent. The table accesses only the [`Directory`], never a data extent. An
+//! *extent* is 2 MiB, a *run* is consecutive extents, and each region has a directory *entry* whose
+//! *record* lists its runs.
 //!
 //! Two ordering rules make reuse safe (I-6). A record lists an extent before the region uses it. An
 //! extent becomes free only after it was removed from its record and, if the whole region is
@@ -44,7 +46,7 @@ pub(crate) enum Shortage {
         free: u32,
     },
     Entries(u32),
-    /// The free extents are too scattered for one record.
+    /// The free extents are so fragmented that the region would need more runs than a record holds.
     Runs(usize),
 }
 
@@ -69,7 +71,7 @@ impl<D: Directory> ExtentTable<D> {
                     *record = Record::default();
                 }
                 State::Sealed(_) => continue,
-                // If the record's newer copy is damaged, it may hide a region that has readers.
+                // Blank the header page anyway: a damaged newer record may hide a region in use.
                 State::Free => directory.write(entry_offset(entry), &BLANK),
                 _ => drop(end(&mut directory, entry, record)),
             }

@@ -1,4 +1,5 @@
-//! The index of one shard: its current table, the spill map, and growth in small steps.
+//! The index of one shard: its current hash table, the *spill map* for keys whose two buckets are
+//! full, and growth in small steps.
 //!
 //! Growth has three phases, and inserts advance it in bounded steps:
 //!
@@ -333,7 +334,7 @@ impl IndexWriter {
         table.mark_moved(bucket);
     }
 
-    /// Tries a spilled key again in the table that will be current.
+    /// Tries to move a key from the spill map into the next table.
     fn respill(&self, next: &Table, key: u64) {
         let mut spill = self
             .shared
@@ -390,7 +391,7 @@ impl IndexWriter {
             Growth::Populating(piece) if piece.span().page_bytes() == EXTENT_BYTES => {
                 GROWTH_INSERTS_PER_EXTENT
             }
-            // A small table would overflow meanwhile.
+            // Step at every insert: at the slower pace, a small table would overflow first.
             Growth::Populating(piece) if piece.bytes() <= PIECE_BYTES => 1,
             Growth::Populating(_) => GROWTH_INSERTS_PER_PIECE,
             Growth::Moving { .. } | Growth::Respilling { .. } => GROWTH_INSERTS_PER_BUCKET,

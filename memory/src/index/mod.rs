@@ -27,7 +27,7 @@ pub(crate) enum Lookup<T> {
     Hit(T),
     /// The table does not hold the key.
     Missing,
-    /// The key is not in the table, but may be in the spill map.
+    /// The key is not in the table, but may be in the spill map, which holds the overflow.
     Spilled,
 }
 
@@ -141,7 +141,7 @@ impl Table {
         }
     }
 
-    /// The next extents of small pages, up to `most` bytes, that `gathered` has not returned yet.
+    /// Up to `most` bytes of the table, from the cursor `gathered` on, to collapse into huge pages.
     #[cfg(not(loom))]
     pub(crate) fn small_pages(
         &self,

@@ -15,7 +15,7 @@ use crate::sync::{AtomicU64, Ordering, fence};
 
 /// Header bit: the bucket's keys have moved to the next table.
 const MOVED: u64 = 1 << 32;
-/// Header bit: a key that hashes to this bucket is in the spill map.
+/// Header bit: a key of this bucket did not fit, and is in the owner's overflow (spill) map.
 const SPILLED: u64 = 1 << 33;
 
 const SLOT_BITS: u32 = 48;
@@ -101,8 +101,8 @@ impl Buckets {
     #[inline(always)]
     fn bucket(&self, index: u64) -> &Bucket {
         debug_assert!(index < self.count);
-        // SAFETY: `index < count` (a place is reduced to it, a cursor is compared with it), and
-        // `new` was promised `count` buckets, which are atomics.
+        // SAFETY: `index < count` (hashes are reduced to that range, cursors are checked), and the
+        // caller of `new` guarantees `count` buckets, which are atomics.
         unsafe { &*self.first.add(index as usize) }
     }
 
@@ -136,7 +136,7 @@ impl Buckets {
         }
     }
 
-    /// The slot of the first entry with the place's fingerprint: a guess worth prefetching.
+    /// The slot of the first entry with the key's fingerprint: a guess worth prefetching.
     #[cfg(not(loom))]
     #[inline(always)]
     pub(crate) fn guess(&self, place: &CandidateBuckets) -> Option<u64> {
@@ -249,7 +249,7 @@ impl Buckets {
 
     /// Flags both buckets, so that their readers also search the spill map. Writer only.
     pub(crate) fn mark_spilled(&self, place: &CandidateBuckets) {
-        // One bucket would do, but a reader may have passed it.
+        // Readers check both flags, but a concurrent reader may already have passed either bucket.
         for index in place.buckets {
             self.bucket(index).flag(SPILLED);
         }

@@ -34,7 +34,8 @@ const fn largest_step(bytes: u64) -> u64 {
 }
 
 /// The bytes before the first slot of optimizer state, in a pool whose pages have `page` bytes.
-/// Nobody else reads that region, so it has a header only where a device's directory may need one.
+/// That region is private, so it has a header only if the pool may be a device, whose directory
+/// needs one.
 pub(crate) const fn state_header_bytes(page: u64) -> u64 {
     if page < EXTENT_BYTES {
         0
@@ -71,7 +72,7 @@ pub const fn index_bytes(rows: u64) -> u64 {
     bytes
 }
 
-/// Bytes of the index of a sealed shard, whose rows are known.
+/// Bytes of the index of a sealed shard, which is sized once for its final number of rows.
 #[must_use]
 pub const fn sealed_index_bytes(rows: u64) -> u64 {
     let entries = rows * 100 / INDEX_LOAD_PERCENT;
@@ -148,7 +149,7 @@ pub const fn disk_index_bytes(rows: u64, keyed: bool) -> u64 {
 #[must_use]
 pub const fn disk_bytes(rows: u64, row_bytes: u32, keyed: bool) -> u64 {
     let slab = rows.saturating_mul(sealed_stride(row_bytes, keyed));
-    // Checksums of blocks and chunks, the heads, and the rounding of both files.
+    // Block and chunk checksums, and the headers and padding of both files.
     let overhead = slab / 1000 + 5 * BLOCK_BYTES;
     slab.saturating_add(overhead)
         .saturating_add(disk_index_bytes(rows, keyed))

@@ -47,7 +47,7 @@ impl SlotHeader {
         }
     }
 
-    /// Runs `copy` on the row if it is `key`'s, and says whether what it copied is whole.
+    /// Runs `copy` if the slot holds `key`'s row, and returns whether the copy is valid or torn.
     #[inline(always)]
     pub(crate) fn read(&self, key: u64, copy: impl FnOnce()) -> SlotRead {
         // Relaxed, with a fence: the slot may be mapped read-only (see `buckets`).
@@ -139,7 +139,7 @@ pub(crate) fn slot_crc(key: u64, seq: u64, flags: u32, row: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&head), row)
 }
 
-/// From this length on the `crc32c` crate is faster, because it sums three parts side by side.
+/// From this row length on, the `crc32c` crate is faster: it checksums three parts in parallel.
 #[cfg(all(target_arch = "x86_64", not(miri), not(loom)))]
 const SHORT_ROW_BYTES: usize = 768;
 
@@ -282,7 +282,7 @@ mod loom_tests {
         builder.check(model);
     }
 
-    /// I-5: whatever the interleaving, a row that passes is one that was written whole.
+    /// I-5: in every interleaving, a row that passes validation comes from one complete write.
     #[test]
     fn loom_row_is_never_torn() {
         check(|| {

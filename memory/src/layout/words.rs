@@ -57,7 +57,7 @@ pub fn prefetch(address: *const u8, bytes: usize) {
     {
         use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
         let mut offset = 0;
-        // From the line's start, so that a row that straddles one more line has that one too.
+        // Start at a cache line boundary, so that an unaligned row's last line is prefetched too.
         let first = address.wrapping_sub(address.addr() & 63);
         let span = bytes.min(crate::limits::PREFETCH_ROW_BYTES_MAX) + (address.addr() & 63);
         while offset < span {
@@ -169,7 +169,7 @@ unsafe fn words_in(target: *mut u8, bytes: &[u8]) {
 mod tests {
     use super::*;
 
-    /// Both ways copy every length exactly and touch nothing beside it.
+    /// The vector copy and the word copy are exact for every length, and touch no adjacent byte.
     #[test]
     fn copies_every_length() {
         let pattern: Vec<u8> = (0..1024u32).map(|i| (i * 7 + 1) as u8).collect();

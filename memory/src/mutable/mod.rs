@@ -173,7 +173,7 @@ pub fn create_filled(
 }
 
 impl Shared {
-    /// The header of a slot that has memory.
+    /// The header of a slot, whose memory must be populated.
     #[inline(always)]
     fn slot(&self, slot: u64) -> &SlotHeader {
         let address = self.rows.address(slot).cast_const();

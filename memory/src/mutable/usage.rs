@@ -1,4 +1,5 @@
-//! The usage column: one private word for each slot, for tables that admit and remove rows.
+//! The usage column: one private word per slot, with the row's last push time and push count.
+//! Tables with admission, a time to live or eviction need it.
 //!
 //! A shard that sets no usage has no column. The column is ordinary memory outside the pool, so
 //! that eviction can be switched on for a table whose pool is full. It takes at most a quarter of
@@ -9,7 +10,7 @@ use mneme_proto::retention::Usage;
 use super::{MutableWriter, Slot};
 use crate::limits::USAGES_PER_CHUNK;
 
-/// The column, in chunks so that it grows without moving. A slot beyond them has usage 0.
+/// The column, in chunks so that it grows without moving. Slots past the last chunk have usage 0.
 #[derive(Debug, Default)]
 pub(super) struct UsageColumn(Vec<Box<[Usage; USAGES_PER_CHUNK]>>);
 

@@ -50,11 +50,11 @@ pub struct MutableWriter {
     pub(super) state: Option<StateSlab>,
     pub(super) usages: UsageColumn,
     pub(super) index: IndexWriter,
-    /// Slots with memory in both slabs.
+    /// The number of slots that are populated in both the row slab and the state slab.
     pub(super) slots: u64,
     /// Slots that were ever written: `0..high`.
     pub(super) high: u64,
-    /// Free slots among them, chained through their key fields.
+    /// The number of free slots below `high`. They form a list through their key fields.
     pub(super) free: u64,
     pub(super) free_first: Option<u64>,
     pub(super) scratch: Vec<u8>,
@@ -224,8 +224,8 @@ impl MutableWriter {
         unsafe { std::slice::from_raw_parts(self.shared.row(slot.0), self.shared.row_bytes) }
     }
 
-    /// Whether the key and the row in the slot with this number have the checksum that was written
-    /// with them. `None` behind the last slot. Optimizer state has no checksum.
+    /// Whether a slot's key and row match their stored checksum, or `None` if `slot` is past the
+    /// last used slot. Optimizer state has no checksum.
     #[must_use]
     pub fn is_intact(&self, slot: u64) -> Option<bool> {
         (slot < self.high).then(|| {

@@ -1,4 +1,4 @@
-//! Ordinary memory that counts against a pool.
+//! Counts memory that is allocated outside any region against a pool's limit.
 
 use std::sync::Arc;
 

@@ -68,7 +68,7 @@ pub struct Damaged {
 }
 
 impl Folder {
-    /// Opens and locks a folder, making it where it is not there.
+    /// Opens and locks a folder, and creates it if necessary.
     ///
     /// # Errors
     /// A message, with a remedy, that says why the folder cannot be a pool of `limit_bytes`.
@@ -183,7 +183,7 @@ impl Folder {
         Ok(())
     }
 
-    /// Bytes of all regions that nobody has taken over yet.
+    /// The size of an earlier process's regions that are not adopted yet, in bytes.
     pub(crate) fn kept_bytes(&self) -> u64 {
         lock(&self.kept).iter().map(KeptRegion::bytes).sum()
     }
@@ -195,7 +195,7 @@ impl Folder {
         Some(kept.swap_remove(at))
     }
 
-    /// Removes the regions that nobody took over; returns their bytes.
+    /// Removes an earlier process's regions that were not adopted, and returns their size in bytes.
     pub(crate) fn discard_kept(&self) -> u64 {
         let kept = std::mem::take(&mut *lock(&self.kept));
         let discard = |kept: KeptRegion| {
@@ -267,8 +267,8 @@ fn read_sealed_header(file: &File) -> Result<Option<RegionHeader>, String> {
     Ok(Some(header))
 }
 
-/// Bytes that a sealed region takes, whose file has `length` bytes. Earlier releases rounded sizes
-/// up further.
+/// The pool bytes of a sealed region whose file has `length` bytes. The header alone does not give
+/// them, because earlier releases rounded sizes up further.
 fn kept_bytes(header: &RegionHeader, length: u64) -> u64 {
     let slab = plan::slab_bytes(header.slots, header.stride_bytes);
     slab.saturating_add(header.index_bytes).max(length)

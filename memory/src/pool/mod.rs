@@ -160,8 +160,8 @@ impl Pool {
         if device.is_none() && folder.as_ref().is_none_or(Folder::in_memory) {
             check_machine(&spec, &Sysfs::default()).map_err(unfit)?;
         }
-        // Pinning moves pages out of a movable zone. A node with processors has other zones for
-        // them.
+        // Pinning moves pages out of a movable zone. Only on a NUMA node with processors can they
+        // be expected to stay on that node, in another zone.
         let node = spec.numa.and_then(|node| Sysfs::default().numa_node(node));
         let would_move = node.is_some_and(|node| !node.has_cpus && node.movable_percent > Some(0));
         Ok(Arc::new(Self {
@@ -325,7 +325,7 @@ impl Pool {
         self.folder.as_ref()
     }
 
-    /// The page that mappings and offsets are aligned to.
+    /// The page size that mappings and offsets are aligned to.
     #[must_use]
     pub const fn page_bytes(&self) -> u64 {
         if self.spec.huge || self.device.is_some() {

@@ -113,7 +113,7 @@ impl Region {
         let backing = match pool.folder() {
             Some(folder) => {
                 let (file, named) = folder.create(name)?;
-                // It has no header by which a later process could tell it from a damaged region.
+                // Unlink the file now: it has no header, so a later process would report damage.
                 named.remove();
                 Backing::Own(BackingFile::new(file, Some(named)))
             }
@@ -136,7 +136,7 @@ impl Region {
         ))
     }
 
-    /// Takes over a region that an earlier process left, with its header and its bytes.
+    /// Adopts a region that an earlier process left. Also returns its header and pool reservation.
     pub(crate) fn adopt(
         pool: &Arc<Pool>,
         name: &str,

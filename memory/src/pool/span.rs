@@ -86,8 +86,8 @@ impl Span {
         self.populate(from, to)
     }
 
-    /// Populates `[from, to)` of the span, multiples of the page, so that nobody meets a
-    /// first-touch fault. The bytes were counted before.
+    /// Populates the page-aligned range `[from, to)` of the span, so that no later access faults.
+    /// The caller has already counted the bytes against the pool.
     pub(crate) fn populate(&self, from: u64, to: u64) -> Result<(), PoolError> {
         debug_assert!(from <= to && to <= self.bytes());
         if from == to {
@@ -129,7 +129,7 @@ impl Span {
     /// Frees the part of a range that was populated before a failure, and builds the error.
     fn populate_error(&self, from: u64, to: u64, error: Errno) -> PoolError {
         let named = self.region.backing.store().and_then(|store| {
-            // The region's own drop tries again.
+            // Ignore a failure: dropping the region frees the range again.
             let _ = store.punch(self.offset + from, to - from);
             store.named.as_ref()
         });

@@ -22,8 +22,8 @@ use crate::slab::Slab;
 
 impl Inner {
     /// Makes the region durable. Returns the combined digest and the CRC of the index, by which a
-    /// later process recognises it. Both are zero if the region will not be adopted, as for a shard
-    /// without a generation, which only probes the pool.
+    /// later process recognises it. Both are zero if the region will not be adopted, such as one of
+    /// region generation 0, which is only made to probe the pool.
     pub(super) fn persist(&self) -> (u64, u32) {
         let wanted = self.header.get().generation != Generation(0);
         match self.slab.region() {

@@ -79,7 +79,7 @@ impl From<io::Error> for SealError {
     }
 }
 
-/// A shard being loaded. All its memory is taken; nobody reads it.
+/// A shard being loaded. All its memory is already allocated, and it has no readers yet.
 #[derive(Debug)]
 pub struct SealedBuilder {
     inner: Inner,

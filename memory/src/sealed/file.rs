@@ -217,7 +217,7 @@ pub(super) fn io_at<'a>(
     }
 }
 
-/// Drops a file's clean pages from the page cache, and starts the write-back of the others.
+/// Drops a file's clean pages from the page cache, and starts the write-back of its dirty pages.
 pub(super) fn evict(file: &File) {
     advise(file, 0..0, Advice::DontNeed);
 }
@@ -238,7 +238,8 @@ pub(super) const fn content_offset(chunks: u64) -> u64 {
     (HEADER_PAGE_BYTES + HEAD_BYTES + chunks * 4).next_multiple_of(HEADER_PAGE_BYTES)
 }
 
-/// What a shard's file holds beside the slab. With it, the file's bytes can be read from memory.
+/// The parts of a shard's file other than the slab: its metadata and string ids. Together with the
+/// shard's rows they give the file's bytes.
 #[derive(Debug)]
 pub struct FileImage {
     head: Vec<u8>,
@@ -274,8 +275,8 @@ impl FileImage {
         Ok(rest[..bytes_max.min(rest.len())].into())
     }
 
-    /// Calls `write` with each piece of the file in order, and with whether some megabytes have
-    /// gathered that the disk should write now.
+    /// Calls `write` with consecutive slices of the file. Its second argument is true once per
+    /// `WRITE_BACK_BYTES`, when it should start a write-back to the disk.
     ///
     /// # Errors
     /// Those of `write` and of [`FileImage::piece`].
@@ -367,8 +368,8 @@ impl SealedShard {
         result
     }
 
-    /// Lets the disk write while later bytes are still copied, and keeps rows that are in memory
-    /// anyway out of the page cache.
+    /// Writes the shard to `file`, with a write-back every few megabytes. Disk writes thus overlap
+    /// the copying, and rows that are in memory anyway do not fill the page cache.
     fn write_file(&self, mut file: &File) -> io::Result<()> {
         self.image().each_piece(self, |piece, is_due| {
             if is_due {

@@ -134,7 +134,7 @@ impl Inner {
         if self.keyed { KEY_BYTES } else { 0 }
     }
 
-    /// All slots. Only when nothing is written any more, or by the builder.
+    /// The bytes of all slots. Until the shard is sealed, only the builder may call this.
     fn content(&self) -> &[u8] {
         if self.rows == 0 {
             return &[];
@@ -375,7 +375,7 @@ impl SealedShard {
     }
 
     /// Calls `each` with the key (or local row) and the row of up to `most` slots from `slot` on,
-    /// wherever they are. Returns the next slot, unless it has come to the end.
+    /// from memory or from disk. Returns the next slot, or `None` at the end of the shard.
     ///
     /// # Errors
     /// [`BadBlock`], if the rows are on disk. `each` was then not called.

@@ -108,8 +108,8 @@ impl Mapping {
         );
         let address = self.base.wrapping_add(at).cast();
         let flags = access.shared() | MapFlags::FIXED;
-        // SAFETY: the addresses are this mapping's own and stay mapped; the advice is that of
-        // `not_dumped`.
+        // SAFETY: the addresses belong to this mapping and stay mapped. The `madvise` only excludes
+        // them from core dumps, as in `not_dumped`.
         unsafe {
             mmap(address, bytes, access.prot(), flags, file, offset)?;
             let _ = madvise(address, bytes, Advice::LinuxDontDump);

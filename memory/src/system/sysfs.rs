@@ -143,11 +143,11 @@ fn dax_device(folder: &Path) -> Option<DaxDevice> {
             Some("kmem") => DaxMode::SystemRam,
             _ => DaxMode::Disabled,
         },
-        // Every region also has an empty device, from which new ones are made.
+        // Skip the seed device of size 0 that the kernel keeps in every DAX region.
         bytes: number("size").filter(|bytes| *bytes > 0)?,
-        // Linux before 5.10 does not say; this is its default.
+        // Linux before 5.10 has no `align` file, and defaults to 2 MiB.
         align_bytes: number("align").unwrap_or(EXTENT_BYTES),
-        // -1 is unknown.
+        // The kernel writes -1 for an unknown node, which parses as `None`.
         numa: number("target_node").map(|node| node as u32),
     })
 }

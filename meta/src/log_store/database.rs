@@ -364,8 +364,8 @@ fn claim(database: &Database, member: MemberId, disk: DiskId) -> Result<Owner, S
         let mut facts = write.open_table(FACTS)?;
         let version = facts.get(FORMAT)?.map(|v| v.value().to_vec());
         version.map_or(Ok(()), |version| check_version(&version))?;
-        // Releases before the first cluster version refuse the file by this. Later ones may come
-        // back until they meet a record that is newer.
+        // This version makes releases that predate cluster versions refuse the file. A downgrade to
+        // a later release works until that release meets a record in a newer format.
         facts.insert(FORMAT, CATALOGUE_VERSION_FIRST.to_le_bytes().as_slice())?;
         Owner {
             member: get_or_put(&mut facts, MEMBER, member)?,

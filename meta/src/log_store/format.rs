@@ -63,7 +63,7 @@ pub enum FormatError {
     Damaged {
         /// The record.
         what: &'static str,
-        /// As postcard puts it.
+        /// The error from postcard.
         source: postcard::Error,
     },
     /// The value does not encode.
@@ -71,7 +71,7 @@ pub enum FormatError {
     Encode {
         /// The record.
         what: &'static str,
-        /// As postcard puts it.
+        /// The error from postcard.
         source: postcard::Error,
     },
 }

@@ -1,6 +1,7 @@
 //! The planner: which copies are made again, taken out or moved, and where to. It does no I/O and
 //! keeps no state. Each plan is made anew from the catalogue and from what the leader has observed,
-//! so a new leader goes on where the last one stopped.
+//! so a new leader goes on where the last one stopped. A *joiner* is the new copy that a move
+//! fills.
 //!
 //! * `needs`: what one shard needs: a repair, fewer copies, or a copy on another node, tier or
 //!   failure domain.
@@ -35,7 +36,7 @@ use nodes::{Nodes, Store};
 pub struct NodeFacts {
     /// How long it has not been heard from.
     pub silent: Duration,
-    /// Whether its running process has just been heard from.
+    /// Whether the leader has had a recent heartbeat from the node's current process.
     pub is_responsive: bool,
     /// Its memory.
     pub pools: Vec<PoolReport>,
@@ -43,7 +44,7 @@ pub struct NodeFacts {
     pub free_disk_bytes: u64,
     /// What is wrong with its disk.
     pub fault: Option<String>,
-    /// What is wrong with it in a cluster that replaces sick nodes, and for how long it has been.
+    /// The node's sickness and how long it has lasted, if the cluster replaces sick nodes.
     pub sickness: Option<(Sickness, Duration)>,
     /// Whether a joiner has just failed on it.
     pub has_failed_joiner: bool,
@@ -71,7 +72,7 @@ pub struct Task {
     pub epoch: Epoch,
     /// What changes.
     pub plan: MovePlan,
-    /// The node that sends the rows or hands over.
+    /// The node that sends the rows or hands over the primary role.
     pub source: Option<NodeId>,
     /// An estimate of what is copied.
     pub bytes: u64,
@@ -88,7 +89,7 @@ pub enum TaskState {
     Running,
     /// The copy gets a new region on its own node, which does that by itself.
     Local,
-    /// It can begin when its nodes have time for it.
+    /// The move can begin once its nodes are below their limit of concurrent moves.
     Ready,
     /// It cannot begin, for this reason.
     Waits(String),
@@ -111,7 +112,7 @@ impl<'a> Shard<'a> {
         ShardId { table, shard }
     }
 
-    /// What a copy counts against.
+    /// Whether a copy of this shard counts against a node's memory or its disk.
     const fn store(&self) -> Store {
         match self.table.options.on_disk {
             true => Store::Disk,
@@ -119,7 +120,7 @@ impl<'a> Shard<'a> {
         }
     }
 
-    /// What a copy takes of that. A previous version on disk takes no memory.
+    /// The bytes that one copy takes in its store. A previous version on disk takes no memory.
     const fn stored_bytes(&self) -> u64 {
         let options = &self.table.options;
         match options.previous_on_disk && !options.on_disk && self.table.previous.0 > 0 {
@@ -269,7 +270,7 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// The tasks to begin: those that are ready and whose nodes have time for them.
+/// The tasks to begin: those that are ready and within their nodes' limits of concurrent moves.
 #[must_use]
 pub fn startable(tasks: &[Task]) -> Vec<(ShardId, Epoch, MovePlan)> {
     let mut busy = BTreeMap::<NodeId, (usize, u64)>::new();
@@ -298,7 +299,7 @@ pub fn startable(tasks: &[Task]) -> Vec<(ShardId, Epoch, MovePlan)> {
     started
 }
 
-/// The moves to give up: those that cannot finish, and those that nobody wants any more.
+/// The moves to cancel, because they cannot finish or are no longer wanted.
 #[must_use]
 pub fn obsolete(state: &State) -> Vec<(ShardId, Epoch)> {
     let mut found = Vec::new();

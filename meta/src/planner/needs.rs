@@ -39,8 +39,8 @@ impl<'a> Planner<'a> {
         );
     }
 
-    /// Takes the copy on `failed` out of a set that is full without it, or else the copy that is
-    /// needed least.
+    /// Plans the removal of a surplus copy from a replica set: the copy on node `failed` if given,
+    /// or else the least needed copy.
     fn trim(&mut self, shard: Shard<'a>, failed: Option<NodeId>) {
         let worth = |copy: &&ReplicaRecord| {
             let is_placed = !self.nodes.is_draining(copy.node)
@@ -53,7 +53,7 @@ impl<'a> Planner<'a> {
             let is_alone = self.nodes.beside(shard, copy.node, Some(copy.node)) == 0;
             (is_placed, holds, is_alone, shard.is_led_by(copy.node))
         };
-        // Among equal copies the fullest node gives way.
+        // Among equally needed copies, remove the one on the fullest node.
         let load = |copy: &ReplicaRecord| {
             self.nodes
                 .0
@@ -82,7 +82,7 @@ impl<'a> Planner<'a> {
         self.add_unless(shard, plan, starting.or_else(|| self.obstacle(shard)));
     }
 
-    /// How much longer a node that is away or sick is waited for.
+    /// How much longer repairs wait for an absent or sick node to recover.
     fn awaited_for(&self, node: NodeId) -> Option<Duration> {
         let node = self.nodes.0.get(&node)?;
         let patience = Duration::from_millis(self.state.upkeep().settings.repair_after_ms);
@@ -96,7 +96,7 @@ impl<'a> Planner<'a> {
         left.filter(|_| !node.record.is_draining)
     }
 
-    /// Whether the copies on a node that runs are made again elsewhere because of its disk.
+    /// Whether a running node's copies are to be recreated elsewhere because its disk is faulty.
     fn is_given_up(&self, node: NodeId) -> bool {
         let facts = self.nodes.0.get(&node).map(|node| node.facts);
         let is_faulty = facts.is_some_and(|facts| facts.fault.is_some());
@@ -169,8 +169,8 @@ impl<'a> Planner<'a> {
             && previous.is_none_or(|m| m.is_disk() == previous_on_disk)
     }
 
-    /// Moves a copy off a node that is drained, is given up or lacks the table's tier, and lists
-    /// the copies that get new regions on their nodes.
+    /// Moves a copy off a node that is draining, has a lasting disk fault or lacks the table's
+    /// tier. Also lists the copies that get new regions on their own nodes.
     fn move_misplaced(&mut self, shard: Shard<'a>) {
         let table = shard.table;
         let mut leaving = None;
@@ -202,7 +202,7 @@ impl<'a> Planner<'a> {
                     leaving.get_or_insert((cause, copy.node));
                     continue;
                 }
-                // A repair replaces such a copy if there is another.
+                // A repair replaces this dead or lost copy, since the shard has a live one.
                 (false, false) if shard.live(self.state).next().is_some() => continue,
                 (false, _) => TaskState::Waits(format!(
                     "node '{name}' is dead or has lost its copy: start it, or remove it"
@@ -224,7 +224,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Moves one of the copies that share a failure domain to another, if a node there has room.
-    /// Otherwise nothing waits for it, and the table's notes report it.
+    /// Otherwise no task is added, and the table's notes report the shared domain.
     fn spread(&mut self, shard: Shard<'a>) {
         let beside = |node, from| self.nodes.beside(shard, node, Some(from));
         let copies = shard.live(self.state).map(|copy| copy.node);

@@ -1,4 +1,4 @@
-//! The load of each node once the planned moves are done, and the choice of a joiner's node.
+//! The load of each node once the planned moves are done, and the choice of a node for a new copy.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use crate::state::State;
 use crate::state::moves::MovePlan;
 use crate::state::record::NodeRecord;
 
-/// What a node serves copies from. Each is filled and evened out on its own.
+/// Where a node keeps the copies that it serves. Each store is filled and balanced separately.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Store {
     Memory,
@@ -22,11 +22,11 @@ pub(super) enum Store {
 /// The use of a node's memory, or of its disk by the tables of that tier.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Usage {
-    /// The size of its pools, or its copies on disk and the free space there.
+    /// The size of the node's pools; for the disk, the size of its copies plus the free space.
     pub(super) capacity: u64,
-    /// What its copies take.
+    /// The bytes of the node's copies.
     pub(super) bytes: u64,
-    /// What its joiners will take.
+    /// The bytes reserved for copies that are moving to the node.
     promised: u64,
 }
 
@@ -34,9 +34,9 @@ pub(super) struct Usage {
 pub(super) struct Node<'a> {
     pub(super) record: &'a NodeRecord,
     pub(super) facts: &'a NodeFacts,
-    /// By [`Store`].
+    /// The usage of memory and disk, indexed by [`Store`].
     usage: [Usage; 2],
-    /// The mutable shards whose primary it has.
+    /// The number of mutable shards whose primary is on this node.
     pub(super) primaries: u64,
     tables: BTreeSet<TableId>,
 }
@@ -46,28 +46,28 @@ impl Node<'_> {
         self.usage[store as usize]
     }
 
-    /// The part of a store that its copies take.
+    /// The fraction of `store` that the node's copies fill.
     pub(super) fn load(&self, store: Store) -> f64 {
         self.usage(store).bytes as f64 / self.usage(store).capacity as f64
     }
 
-    /// Its load with a further copy.
+    /// The node's load if it also held a copy of `shard`.
     pub(super) fn load_with(&self, shard: Shard<'_>) -> f64 {
         let usage = self.usage(shard.store());
         usage.bytes.saturating_add(shard.stored_bytes()) as f64 / usage.capacity as f64
     }
 
-    /// Whether it runs and is meant to hold copies.
+    /// Whether the node is alive, responsive and not draining.
     pub(super) const fn is_open(&self) -> bool {
         !self.record.entry.dead && !self.record.is_draining && self.facts.is_responsive
     }
 
-    /// Whether it is open and well.
+    /// Whether the node `is_open`, and is neither sick nor has a disk fault.
     pub(super) const fn is_fit(&self) -> bool {
         self.is_open() && self.facts.fault.is_none() && self.facts.sickness.is_none()
     }
 
-    /// Whether it is fit, has no copy of the shard, and has room for one.
+    /// Whether the node `is_fit`, has no copy of the shard, and has space for one.
     pub(super) fn takes(&self, shard: Shard<'_>) -> bool {
         let bytes = shard.stored_bytes();
         // A tenth more, because the shard may grow while it is copied.

@@ -71,7 +71,7 @@ impl Cluster {
         self.observed.nodes.insert(node, facts);
     }
 
-    /// A table with these sets, of 1 GiB a shard.
+    /// Creates a table with these replica sets and 1 GiB per shard.
     fn create(&mut self, sets: &[&[u64]]) -> TableId {
         self.create_in(sets, false)
     }
@@ -266,7 +266,7 @@ fn a_drain_moves_only_copies_and_says_what_it_lacks() {
     assert_eq!(cluster.sets(copied), [[4, 2]]);
 }
 
-/// I-1: a joiner that was given up may have been deleted, so a late request must not list it.
+/// I-1: a cancelled move's new copy may be deleted, so a late request must not add it to the set.
 #[test]
 fn a_cancelled_move_cannot_be_finished_and_its_id_is_not_given_again() {
     let mut cluster = Cluster::new(&["", ""]);
@@ -302,7 +302,7 @@ fn replicas_are_raised_and_lowered() {
             table: TableRef::Id(table),
             options,
         });
-        // I-3: nodes take every copy of a table that is not replicated for its primary.
+        // I-3: in a table not marked as replicated, nodes would treat every copy as the primary.
         assert!(cluster.table(table).is_replicated());
         cluster.settle();
         let sets = cluster.sets(table);

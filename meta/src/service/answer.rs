@@ -34,7 +34,7 @@ pub(super) fn unexpected(outcome: &Outcome) -> Declined {
     .into()
 }
 
-/// A table's map as `peer` is told it, encoded.
+/// The encoded map of a table, in the form that `peer` receives.
 fn map_for(state: &State, table: &TableRecord, peer: &Caller) -> Vec<u8> {
     let mut nodes = state.nodes().filter(|_| peer.role == Role::Node);
     let map = match nodes.find(|node| node.entry.name == peer.name) {

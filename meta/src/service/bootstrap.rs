@@ -188,8 +188,8 @@ pub(super) const NOT_FOUNDED: &str = "the catalogue is not founded yet";
 
 impl Catalogue {
     /// Like [`Catalogue::ready`], but founds a cluster if this member belongs to none and all
-    /// members that it was told to join say the same of themselves. Only one member of a group may
-    /// call this.
+    /// members that it was told to join belong to none either. Only one member of a group may call
+    /// this.
     ///
     /// This is for members that are always started with the same command. A first member that has
     /// lost its disk never founds a second cluster, because the others still belong to the first.

@@ -18,10 +18,10 @@ pub(super) struct Caller {
     principal: Principal,
     /// The tenant that its certificate names.
     pub(super) tenant: Option<String>,
-    /// The names under which its grants are stored: its own, that within its tenant, and the
-    /// tenant's.
+    /// The names under which the caller's grants may be stored: its bare name, its name within its
+    /// tenant, and the name for the whole tenant.
     pub(super) grantees: [String; 3],
-    /// Whether it is of release 0.3.0 or older, and so expects no tenant in the names of lists.
+    /// Whether the caller runs release 0.3.0 or older, and so expects listed names without tenant.
     pub(super) is_released: bool,
 }
 
@@ -50,7 +50,7 @@ impl Caller {
         })
     }
 
-    /// The form in which a list of moves or obstacles tells it the name `TENANT/TABLE`.
+    /// Formats the name `TENANT/TABLE` as this caller expects it in lists of moves or obstacles.
     pub(super) fn table_name(&self, full_name: &str) -> String {
         match self.is_released {
             true => split_name(full_name, "").1.into(),

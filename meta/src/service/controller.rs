@@ -45,7 +45,7 @@ fn vacant(state: &State) -> impl Iterator<Item = &TableRecord> {
 }
 
 /// Chooses a primary for each shard that has none and whose last primary's lease is over (I-3). Any
-/// listed copy holds all acknowledged pushes (I-1), so the choice only spreads the table's load.
+/// copy in the replica set holds all acknowledged pushes (I-1), so the choice only spreads load.
 #[must_use]
 pub fn promotions(state: &State, leases: &Leases, now: Duration) -> Vec<Promotion> {
     let mut chosen = Vec::new();
@@ -58,7 +58,8 @@ pub fn promotions(state: &State, leases: &Leases, now: Duration) -> Vec<Promotio
         let is_fit = |copy: &&ReplicaRecord| {
             state.is_promotable(copy) && leases.is_responsive(copy.node, copy.incarnation, now)
         };
-        // A copy on a full disk is the last choice, but it serves pulls. A failed log is gone.
+        // A copy on a full disk still serves pulls, so it is the last choice. A copy whose log has
+        // failed is marked gone, and is no candidate.
         let has_fault = |copy: &ReplicaRecord| needs_log && leases.fault(copy.node).is_some();
         for (shard, index) in table.shards.iter().zip(0..) {
             let id = ShardId {

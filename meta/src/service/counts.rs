@@ -67,7 +67,7 @@ impl Counts {
     }
 
     /// The names of the nodes whose present rows [`Counts::sum`] lacks: they are dead or silent, or
-    /// have sent no count since they became the primaries that they are.
+    /// have sent no count since they got their current primaries.
     pub(super) fn uncounted(
         &self,
         state: &State,

@@ -1,5 +1,6 @@
-//! The leader's part in the catalogue's history: it records its id before its first change, and
-//! answers a node only if the history contains what that node has followed.
+//! The leader's part in the catalogue's *history*, the sequence of its leaders' random ids. A
+//! leader records its id before its first change, and answers a node only if the history contains
+//! the leader and revision that the node last followed.
 
 use std::sync::Arc;
 
@@ -88,7 +89,7 @@ impl Member {
             }
             response = Some(answer.to_bytes().into());
         }
-        // It is read last, so that it reaches at least as far as the response.
+        // Read the history last, so that it is at least as new as the response.
         let known = position.filter(|_| is_known).map(|at| at.leader);
         Ok(CatalogueResponse::Followed(NodeReply {
             lineage: self.view.read(|state| state.lineage(known)),
@@ -97,7 +98,7 @@ impl Member {
         }))
     }
 
-    /// Records that a node refuses the catalogue, and tells it whether it has been taken back.
+    /// Records that a node rejects this history, and answers whether an operator has readmitted it.
     pub(super) async fn note_refusal(&self, name: String, position: Position) -> Answer {
         let (known, is_recordable) = self.view.read(|state| {
             let known = state.refusing().get(&name).copied();
@@ -116,7 +117,7 @@ impl Member {
         ))
     }
 
-    /// Takes back a node that refuses the catalogue.
+    /// Readmits a node that has followed another history, at an operator's request.
     pub(super) async fn rejoin_node(&self, origin: &RequestOrigin<'_>, name: String) -> Answer {
         self.view.read(|s| s.check_second_version("node rejoin"))?;
         let command = Command::History(HistoryChange::TakeBack(name));

@@ -1,4 +1,5 @@
-//! Node leases. The leader keeps them in memory only; they are never written to the log.
+//! Node leases. The leader keeps them in memory only; they are never written to the log. An
+//! *incarnation* is one run of a node's process.
 //!
 //! A node counts as alive until it has been silent for a whole lease. A new leader does not know
 //! which leases its predecessor granted, so it gives every node a full lease before declaring it
@@ -96,8 +97,8 @@ impl Leases {
         }
     }
 
-    /// Whether the lease of a process is over that can renew it no more. Registering again does not
-    /// end it, because clients may still read the memory of the process (I-3).
+    /// Whether the lease of an incarnation that can no longer renew it has expired. A new
+    /// registration does not end the lease: clients may still read the old process's memory (I-3).
     #[must_use]
     pub fn has_ended(&self, node: NodeId, incarnation: Incarnation, now: Duration) -> bool {
         let heard = self

@@ -1,9 +1,10 @@
 //! The bytes that tenants use, and the decisions on their byte quotas (I-12). There is no I/O and
 //! no clock.
 //!
-//! Dense tables and sealed versions are counted from the catalogue's state, so their room is free
-//! the moment that they are gone. The rows of mutable hashed tables, and versions that are being
-//! loaded, are counted from what nodes report and claim. The leader keeps that in memory only.
+//! Dense tables and sealed versions are counted from the catalogue's state, so their quota is freed
+//! as soon as they are gone. The rows of mutable hashed tables, and versions that are being loaded,
+//! are counted from what nodes report and *claim* (reserve in advance). The leader keeps that in
+//! memory only.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +30,7 @@ pub(super) type Process = (NodeId, Incarnation);
 pub(super) struct Ledger {
     rows: BTreeMap<NodeId, BTreeMap<TableId, (Incarnation, RowCount)>>,
     loads: BTreeMap<(TableId, TableGeneration), Load>,
-    /// What views hold, at the nodes that have any.
+    /// The memory that clients' views keep alive, for each node that has views.
     viewed: BTreeMap<NodeId, Vec<Viewed>>,
 }
 
@@ -38,8 +39,8 @@ pub(super) struct Ledger {
 struct Load {
     /// The bytes that each node has claimed for its rows.
     claimed: BTreeMap<Process, u64>,
-    /// The bytes that are kept for it until all its nodes have claimed theirs. Loads that begin
-    /// together would otherwise each get room on one node, and all fail on another.
+    /// The bytes reserved for the load until all its nodes have made their claims. Concurrent loads
+    /// could otherwise each get quota on one node, and all fail on another.
     kept_bytes: u64,
 }
 
@@ -48,7 +49,7 @@ struct Load {
 pub(super) struct Stored {
     pub(super) bytes: u64,
     pub(super) tables: u64,
-    /// The pairs of a mutable hashed table and a node that adds rows to it.
+    /// The number of (mutable hashed table, node) pairs in which the node may add rows.
     growing: u64,
 }
 
@@ -216,8 +217,8 @@ impl Ledger {
         mutable.saturating_add(sum(sealed))
     }
 
-    /// The bytes by which a request makes a table larger. Nodes have counted the rows that a
-    /// rollback brings back when its client asked them for those.
+    /// The bytes by which a request makes a table larger. For a rollback, the nodes have already
+    /// counted the returning rows, when the client asked for them.
     pub(super) fn growth(
         &self,
         known @ (state, counts): (&State, &Counts),
@@ -243,7 +244,7 @@ impl Ledger {
             (CatalogueRequest::SetTable { options, .. }, _) => {
                 let mut spec = table.spec.clone();
                 let mut settings = table.options.clone();
-                // The command refuses what is not valid.
+                // Invalid options are ignored here; applying the command refuses them.
                 for (name, value) in options {
                     match name.as_str() {
                         TableOptions::TIER => {
@@ -364,7 +365,7 @@ impl Ledger {
             );
         }
         load.claimed.insert(process, own);
-        // A refused load is abandoned, so what was claimed for it stays removed.
+        // A refused load is abandoned, so on an error its claims are not put back into the ledger.
         let asked = sum(load.claimed.values().copied().chain([cost.fixed_bytes]));
         check(tenant, asked, others, limit)?;
         let live = table.nodes().into_iter().filter(|n| !state.is_dead(*n));

@@ -100,7 +100,7 @@ impl Member {
     }
 
     /// Waits for the next heartbeat of every live node, and returns those that send none in time. A
-    /// node that has just been killed is not dead yet, but must not count as a reserve.
+    /// node that has just been killed is not dead yet, but must not count as holding a spare copy.
     pub(super) async fn silent_nodes(&self) -> Vec<NodeId> {
         let asked = self.leases().1;
         loop {
@@ -181,7 +181,7 @@ impl Member {
         CatalogueResponse::Maintenance(status)
     }
 
-    /// Tells the catalogue this member's versions, and again after a rebuild. It never returns.
+    /// Announces the versions that this member supports, and again after a rebuild. Never returns.
     pub(super) async fn announce_versions(self: Arc<Self>, endpoint: Endpoint) {
         let member = self.id;
         let versions = cluster_versions();

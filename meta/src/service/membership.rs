@@ -144,7 +144,7 @@ impl RaftGroup {
     }
 
     /// Waits until no standby is due for promotion after this member has joined. Before that, a
-    /// group of three fails with member 1. The wait is bounded, because a standby
+    /// group of three does not survive the loss of member 1. The wait is bounded, because a standby
     /// that does not answer gets no vote.
     pub(super) async fn until_votes_are_given(&self) {
         let mut metrics = self.raft.metrics();

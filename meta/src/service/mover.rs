@@ -23,12 +23,12 @@ use crate::state::State;
 use crate::state::command::Command;
 use crate::state::record::{NodeRecord, TableRecord};
 
-/// What the leader has heard about moves in its term.
+/// The reports about moves that the leader has received in its term.
 #[derive(Debug, Default)]
 pub(super) struct MoveReports {
     /// What each node last said that it is busy with.
     pub(super) activity: BTreeMap<NodeId, Activity>,
-    /// When a joiner last failed on each node.
+    /// When a move to each node last failed.
     failed_nodes: BTreeMap<NodeId, Duration>,
     /// The shards whose last moves have failed.
     failed_shards: BTreeMap<ShardId, Failures>,
@@ -46,8 +46,8 @@ struct Failures {
 }
 
 impl MoveReports {
-    /// Keeps joiners off `node` for a while. From its third failure on the shard waits too, twice
-    /// as long each time, because its source may be at fault.
+    /// Pauses moves to `node`. From its third failure on, the shard also backs off exponentially,
+    /// because the source node may be at fault.
     pub(super) fn note_failure(&mut self, shard: ShardId, node: NodeId, why: &str, now: Duration) {
         self.failed_nodes.insert(node, now);
         let failures = self.failed_shards.entry(shard).or_default();
@@ -63,7 +63,7 @@ impl MoveReports {
     }
 
     fn failing(&mut self, now: Duration) -> BTreeMap<ShardId, String> {
-        // A copy may take hours before it fails again.
+        // Keep failures for long: copying a shard may take hours before it fails again.
         let shards = &mut self.failed_shards;
         shards.retain(|_, failures| now < failures.until + MOVE_FAILURES_KEPT);
         let paused = shards.iter().filter(|(_, failures)| now < failures.until);
@@ -135,7 +135,7 @@ impl Leases {
 /// Spawns the task. It acts while the member leads and ends when the member is dropped.
 pub(super) fn move_copies(member: Weak<Member>, woken: Arc<Notify>) {
     tokio::spawn(async move {
-        // A plan without tasks is seldom made again while the state stays as it is.
+        // After an empty plan, plan only rarely until the state's revision changes.
         let mut idle: Option<(Revision, Instant)> = None;
         loop {
             sleep(MOVES_INTERVAL_MIN).await;
@@ -190,7 +190,8 @@ impl Member {
             tasks.retain(|task| knows_all || task.state == TaskState::Running || is_known(task));
             knows_all
         };
-        // A shard is left out of a plan while it moves, and may be the next to go.
+        // Rebalancing ends only when nothing moves: plans skip a moving shard, which may need
+        // another move afterwards.
         let is_busy = |task: &Task| matches!(task.state, TaskState::Running | TaskState::Ready);
         let is_settled = |node: &NodeFacts| {
             (node.is_responsive || node.silent > REPORTED_WITHIN) && !node.has_failed_joiner
@@ -210,7 +211,7 @@ impl Member {
             let moves = started.len();
             self.write(Command::StartMoves(started)).await?;
             tracing::info!(moves, planned = tasks.len(), "moves of copies have begun");
-            // A move that needs nothing of any node is over already.
+            // Plan again at once: a move that needs no work from any node has already finished.
             self.mover.notify_one();
         }
         Ok(is_idle)

@@ -25,13 +25,13 @@ use crate::state::State;
 use crate::state::command::{Command, Move, Outcome};
 use crate::state::record::{ShardRecord, TableRecord};
 
-/// What the refusal names while the cluster's version is too old for it.
+/// The feature's name in the refusal that a cluster of too old a version gives.
 const DISK_TIER: &str = "tier disk";
 
-/// Which shards of a table get new members.
+/// Selects the shards of a table whose replica sets get new copies.
 type Choose = fn(&State, &TableRecord) -> Vec<ShardIndex>;
 
-/// Refuses the option `padded` for other rows, and while a member may be unable to store it.
+/// Refuses `padded` if the rows cannot be padded, or an old catalogue member might not store it.
 fn check_padded(state: &State, spec: &TableSpec) -> Result<(), Refusal> {
     TableOptions::check_paddable(spec)?;
     state.check_second_version(TableOptions::PADDED)
@@ -46,7 +46,7 @@ fn check_fits_memory(
 ) -> Result<(), SchemaError> {
     let mut tier = table.tier();
     let mut settings = table.options.clone();
-    // The command refuses what is not valid.
+    // Invalid options are ignored here; applying the command refuses them.
     for (name, value) in options {
         match name.as_str() {
             TableOptions::TIER => tier = value.parse().unwrap_or(tier),
@@ -111,7 +111,7 @@ impl Member {
             self.view
                 .read(|state| state.check_second_version(Quantization::OPTION))?;
         }
-        // A member of the release before could not store it. The client warns if it is dropped.
+        // An older catalogue member could not store this option. The client warns if it is dropped.
         options.pad_ends_text &= self.view.read(|state| state.has_second_version());
         let name = (spec.tenant.clone(), spec.name.clone());
         let copies = options.copies();
@@ -265,11 +265,11 @@ impl Member {
         })
     }
 
-    /// New members for the chosen sets of a replicated table: live nodes in place of the dead ones,
-    /// and of the copies that were removed. `None` if the table has one copy.
+    /// New nodes for the chosen replica sets of a replicated table: live nodes in place of the dead
+    /// ones, and of the copies that were removed. `None` if the table has one copy.
     ///
     /// # Errors
-    /// [`Refusal::UnknownTable`]; [`Refusal::NoNodes`] if a set would have no member.
+    /// [`Refusal::UnknownTable`]; [`Refusal::NoNodes`] if a replica set would be empty.
     fn new_members(&self, table: &TableRef, choose: Choose) -> Result<Option<Vec<Move>>, Refusal> {
         let (leases, now) = self.leases();
         self.view.read(|state| {
@@ -303,7 +303,7 @@ impl Member {
         })
     }
 
-    /// The command that empties a table, and makes the sets of a replicated one full again.
+    /// The command that empties a table and, if it is replicated, refills its replica sets.
     pub(super) fn reset_command(&self, table: TableRef) -> Result<Command, Refusal> {
         let all: Choose = |_, table| (0..table.spec.shards).map(ShardIndex).collect();
         let moves = self.new_members(&table, all)?.unwrap_or_default();
@@ -319,8 +319,8 @@ impl Member {
         Ok(Command::ReplaceLostShards { table, moves })
     }
 
-    /// Moves the copies of a table that is being created from dead nodes to live ones. A set that
-    /// has other members goes on without a dead one if no node can replace it.
+    /// Moves the copies of a table that is being created from dead nodes to live ones. A replica
+    /// set with other copies drops a dead node's copy if no node can replace it.
     pub(super) async fn move_off_dead_nodes(&self, table: TableId) -> Result<(), Declined> {
         let id = TableRef::Id(table);
         let waits = |state: &State| {

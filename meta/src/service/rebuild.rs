@@ -29,7 +29,7 @@ use crate::state::record::TableRecord;
 #[derive(Debug)]
 struct ReceivedRecords {
     records: NodeRecords,
-    /// The history that the records belong to.
+    /// The sequence of catalogue leaders that the node had followed.
     lineage: Lineage,
     /// When the node last sent them.
     heard: Duration,
@@ -132,8 +132,8 @@ impl RebuildRecords {
     }
 }
 
-/// Takes the admins out of a backup whom a newer record of a table of their tenant no longer lists
-/// (I-13).
+/// Removes a tenant's admin from the backup if a node's newer record of one of the tenant's tables
+/// no longer lists that admin (I-13).
 fn drop_former_admins(backup: &mut CatalogueBackup, records: &[NodeRecords]) {
     let tables = records.iter().flat_map(|node| &node.tables);
     let newer = tables.map(|table| &table.record);

@@ -1,4 +1,6 @@
-//! What the leader concludes from the health that nodes report. It does no I/O.
+//! What the leader concludes from the health that nodes report. It does no I/O. A *vacancy* is the
+//! time in which a replica set has no primary. To *depose* a primary is to start a vacancy while
+//! its node runs.
 //!
 //! A fault must last a while before it counts, and a node must stay well for a while before it is
 //! used again. A fault that all copies share thus moves no primary, although the nodes notice its
@@ -30,7 +32,7 @@ pub(super) struct HealthReports {
     nodes: BTreeMap<NodeId, HealthHistory>,
     /// The nodes that each node is to probe.
     probes: BTreeMap<NodeId, BTreeSet<NodeId>>,
-    /// The revision and the time at which the leader first saw each vacancy that names a lease.
+    /// When (revision and time) the leader first saw each vacancy that awaits the end of a lease.
     vacancies: BTreeMap<(ShardId, Epoch), (Revision, Duration)>,
 }
 
@@ -39,20 +41,20 @@ pub(super) struct HealthReports {
 struct HealthHistory {
     incarnation: Incarnation,
     health: NodeHealth,
-    /// The node has stopped serving what was taken from it up to this revision.
+    /// The revision up to which the node has stopped serving the shards that were reassigned.
     assigned: Revision,
     /// When it last reported a fault of its disk.
     disk_fault_at: Option<Duration>,
-    /// Since when something is wrong with it.
+    /// Since when the node has been unhealthy.
     wrong_since: Option<Duration>,
-    /// Since when nothing is.
+    /// Since when the node has been healthy.
     well_since: Duration,
     /// How often it has fallen sick lately.
     relapses: u32,
 }
 
 impl HealthHistory {
-    /// Returns what the state is to record, given what is `wrong` now and what it has `recorded`.
+    /// The sickness to store, given the current fault (`wrong`) and the stored one (`recorded`).
     fn next_sickness(
         &mut self,
         wrong: Option<Sickness>,
@@ -77,7 +79,7 @@ impl HealthHistory {
     }
 }
 
-/// All sets of mutable rows that have several copies and a primary.
+/// All replica sets of mutable shards that have several copies and a primary.
 fn led_sets(state: &State) -> impl Iterator<Item = (ShardId, &ShardRecord, NodeId)> {
     let tables = state.tables();
     let tables = tables.filter(|table| table.is_replicated() && table.takes_pushes());
@@ -174,7 +176,7 @@ impl Leases {
         self.health.nodes.get(&node).map(|watched| &watched.health)
     }
 
-    /// What is wrong with a node or was until just now, and for how long it has been.
+    /// A node's current or just-ended sickness, and how long it has lasted.
     pub(super) fn sickness(
         &self,
         state: &State,
@@ -203,9 +205,9 @@ impl Leases {
             .collect()
     }
 
-    /// Whether a primary may have a copy removed. One with a sick disk may not while the copy is
-    /// live: it would drop the copy that is to take over. But a primary that may well go on is not
-    /// held up by a copy that cannot take over.
+    /// Whether a primary may have a copy removed from its replica set. A primary with a sick disk
+    /// may not remove a live copy, which should take over from it. The exception is a primary that
+    /// can probably keep working, and a copy that could not take over.
     #[must_use]
     pub fn may_remove(
         &self,
@@ -216,7 +218,7 @@ impl Leases {
     ) -> bool {
         let is_sick = match self.health.nodes.get(&primary) {
             Some(watched) => (watched.disk_fault_at).is_some_and(|at| now < at + SICK_AFTER),
-            // This leader has not heard from it yet.
+            // This leader has no health report from the primary yet.
             None => state.has_sick_disk(primary),
         };
         let table = state.table(&TableRef::Id(table)).ok();
@@ -227,15 +229,15 @@ impl Leases {
             return true;
         };
         let disk = |node| self.health_of(node).and_then(|health| health.disk);
-        // A disk counts as full while the log still has room.
+        // A disk is reported as full before the log runs out of space, so pushes may still work.
         let may_go_on = disk(primary) == Some(Sickness::DiskFull)
             || table.is_some_and(|table| table.spec.durability == Durability::Memory);
         let is_worse = disk(copy.node).is_some_and(|other| Some(other) != disk(primary));
         may_go_on && (is_worse || !state.is_promotable(member))
     }
 
-    /// Whether the last primary of a vacant set has stopped although its process runs: it has
-    /// confirmed that, or the last lease is over that it got without hearing of the vacancy (I-3).
+    /// Whether a deposed primary has stopped serving although its process runs: either it has
+    /// confirmed so, or the last lease that it got before the vacancy has expired (I-3).
     pub(super) fn has_released(
         &self,
         vacancy: (ShardId, Epoch),
@@ -245,14 +247,14 @@ impl Leases {
         let Some((revision, seen)) = self.health.vacancies.get(&vacancy) else {
             return false;
         };
-        // What a later process confirms says nothing of the readers of this one.
+        // A later incarnation's confirmation says nothing about this incarnation's readers.
         let watched = self.health.nodes.get(&node);
         let has_confirmed =
             watched.is_some_and(|w| w.incarnation == incarnation && w.assigned >= *revision);
         has_confirmed || now >= *seen + NODE_LEASE
     }
 
-    /// Notes the vacancies that name a lease, and forgets those that have ended.
+    /// Records the vacancies that await the end of a lease, and forgets those that are over.
     pub(super) fn note_vacancies(&mut self, state: &State, now: Duration) {
         let before = std::mem::take(&mut self.health.vacancies);
         for table in state.tables().filter(|table| table.tally.vacant > 0) {

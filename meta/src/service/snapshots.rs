@@ -1,4 +1,4 @@
-//! Records the snapshots that clients report, and tells their ages.
+//! Records the snapshots that clients report, and serves their ages to clients and metrics.
 
 use std::time::UNIX_EPOCH;
 

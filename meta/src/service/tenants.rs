@@ -1,7 +1,7 @@
 //! Requests about tenants, the checks of byte quotas, and the tenants' part of heartbeats.
 //!
 //! Every decision that takes a part of a byte quota is made under `Member::placing`. A request that
-//! changes the state holds that lock until its command is applied, so no two get the same room.
+//! changes the state holds that lock until its command is applied, so no bytes are granted twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -84,7 +84,7 @@ impl Leases {
         Err(Refusal::Unavailable { why })
     }
 
-    /// Takes in a heartbeat's report, and returns the node's shares.
+    /// Records the tenants' usage in a heartbeat, and returns the node's shares of their limits.
     fn exchange(
         &mut self,
         (state, now): (&State, Duration),
@@ -146,9 +146,9 @@ fn visible<'a>(peer: &'a Caller, state: &'a State) -> BTreeSet<&'a str> {
     names
 }
 
-/// Leaves only what the tables that `peer` may read take of the nodes, so that their figures say
-/// nothing of other tables (I-13). A cluster without created tenants shows its figures to all.
-/// Whether rows fit must therefore be asked with [`TenantRequest::CheckMemory`].
+/// Reduces the nodes' usage figures to the tables that `peer` may read, so that they say nothing of
+/// other tables (I-13). A cluster without created tenants shows its figures to all. Whether rows
+/// fit must therefore be asked with [`TenantRequest::CheckMemory`].
 pub(super) fn hide_others(peer: &Caller, state: &State, nodes: &mut [NodeStatus]) {
     let has_tenants = peer.tenant.is_some() || state.tenants().any(|(_, t)| t.is_closed);
     if peer.role != Role::Client || !has_tenants {
@@ -323,7 +323,7 @@ impl Member {
         check(&|node| silent.contains(&node))
     }
 
-    /// Refuses a new table for which its tenant has no room. `placed` has the nodes of all its
+    /// Refuses a new table that exceeds its tenant's quota. `placed` has the nodes of all its
     /// copies. A hashed table needs room for a row. The caller holds `placing`.
     pub(super) fn check_creation(
         &self,
@@ -350,9 +350,9 @@ impl Member {
         self.check_room(&spec.tenant, bytes)
     }
 
-    /// Refuses a reset, a rollback to mutable rows or a change of settings for which the table's
-    /// tenant has no room, and a change that would end the last copies of a shard. The caller keeps
-    /// the returned lock until it has written the command.
+    /// Refuses a reset, a rollback to mutable rows or a change of settings that would exceed the
+    /// tenant's quota, and a change that would end the last copies of a shard. The caller keeps the
+    /// returned lock until it has written the command.
     pub(super) async fn check_growth(
         &self,
         request: &CatalogueRequest,
@@ -369,7 +369,7 @@ impl Member {
             if let Some(copies) = given.and_then(|(_, copies)| copies.parse::<u32>().ok()) {
                 self.check_fewer_copies(table, copies.into()).await?;
             }
-            // A training job sets its rate at each step.
+            // Skip the checks for the learning rate, which a training job sets at each step.
             if options.iter().all(|(option, _)| option == "lr") {
                 return Ok(None);
             }
@@ -389,7 +389,7 @@ impl Member {
         Ok(Some(turn))
     }
 
-    /// Takes in a heartbeat's report, and returns the node's shares.
+    /// Records the tenants' usage in a heartbeat, and returns the node's shares of their limits.
     pub(super) fn tenant_shares(&self, process: Process, report: TenantReport) -> TenantShares {
         let (mut leases, now) = self.leases();
         self.view

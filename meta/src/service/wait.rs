@@ -30,7 +30,7 @@ enum CreationProgress {
     UnderWay { serving: u32, all: u32 },
 }
 
-/// With `is_new`, a table whose sets cannot be full has failed.
+/// How far a table's creation is. With `is_new`, it fails if its replica sets cannot be filled.
 fn creation_progress(
     state: &State,
     table: TableId,

@@ -103,8 +103,8 @@ impl State {
         Ok(self.done())
     }
 
-    /// Nodes have newer grants and revocations than a backup, so only a new cluster takes these. It
-    /// takes no drains, because its nodes are others.
+    /// Applies a backup. Only a new cluster takes its grants and revocations, since existing nodes
+    /// have newer ones. A new cluster skips its drains, because it has different nodes.
     fn take_backup(&mut self, backup: CatalogueBackup, is_new_cluster: bool) {
         self.upkeep.settings = backup.settings;
         self.tenants.merge_backup(backup.tenants);

@@ -25,10 +25,10 @@ impl TableRecord {
 }
 
 impl State {
-    /// The set of a cache's shard that begins anew on `node`, unless that is dead.
+    /// The replica set of a cache's shard that restarts empty on `node`; `None` if that is dead.
     ///
-    /// The old node serves until it hears of this. That breaks no promise of a cache: tickets name
-    /// their region, and a client reads only the region that its map names (I-14).
+    /// The old node serves until it gets the new map. That breaks no promise of a cache: a value's
+    /// ticket names its region, and a client reads only the region that its map names (I-14).
     pub(super) fn empty_set_on(&self, shard: &ShardRecord, node: NodeId) -> Option<ShardRecord> {
         let incarnation = self.node(node).filter(|n| !n.entry.dead)?.entry.incarnation;
         let mut set = ShardRecord {

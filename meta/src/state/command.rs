@@ -1,4 +1,5 @@
-//! Commands and outcomes: what Raft's log carries and what applying it answers.
+//! Commands and outcomes: what Raft's log carries and what applying it answers. An *incarnation* is
+//! one run of a node's process, and a *set* is a shard's replica set.
 //!
 //! A command holds everything that its outcome depends on. Where the leader knows something that
 //! the state does not (which nodes are alive, how full they are), it writes it into the command,
@@ -112,7 +113,7 @@ pub enum Command {
     ResetTable {
         /// The table.
         table: TableRef,
-        /// The new members of replica sets that are short or have members on dead nodes.
+        /// New nodes for the replica sets that lack copies or have copies on dead nodes.
         #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
         moves: Vec<Move>,
     },
@@ -198,7 +199,7 @@ pub enum Command {
         /// Where they go.
         moves: Vec<Move>,
     },
-    /// Gives up the generation that a rollback would go back to.
+    /// Releases the previous version, which a rollback would restore.
     ReleasePrevious {
         /// The table.
         table: TableRef,
@@ -258,18 +259,18 @@ pub enum Command {
     ChangeRepository(RepositoryChange),
     /// Begins moves in the sets that are still in these epochs.
     StartMoves(Vec<(ShardId, Epoch, MovePlan)>),
-    /// A primary or a joiner ends moves.
+    /// Ends moves, at the request of a shard's primary or of its new copy.
     FinishMoves {
-        /// Its node, and its running process.
+        /// The requesting node and its incarnation.
         by: (NodeId, Incarnation),
         /// The table.
         table: TableId,
         /// The moves.
         moves: Vec<FinishedMove>,
     },
-    /// Gives up the moves of these epochs.
+    /// Cancels the moves that began in these epochs.
     CancelMoves(Vec<(ShardId, Epoch)>),
-    /// Makes removed copies the only members of their sets.
+    /// Makes previously removed copies the only copies of their replica sets.
     RestoreRemoved {
         /// The table.
         table: TableRef,
@@ -357,8 +358,8 @@ pub enum Outcome {
     Refused(Refusal),
 }
 
-/// The generations `first..first + count`. They belong to one node and are never given out again
-/// (I-6).
+/// The region generations `first..first + count`. They belong to one node and are never given out
+/// again (I-6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GenerationBlock {
     /// The first of them.

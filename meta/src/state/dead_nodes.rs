@@ -48,8 +48,8 @@ impl State {
         found.map(|(index, _)| ShardIndex(index)).collect()
     }
 
-    /// The members that stay when a set begins anew: not those on dead nodes, and not backups on
-    /// sick disks if there are others. A primary that runs has a lease, and must stay (I-3).
+    /// The copies that stay when a replica set restarts empty: none on dead nodes, and no backups
+    /// on sick disks if there are others. A running primary has a lease, and must stay (I-3).
     pub(crate) fn staying<'a>(
         &'a self,
         set: &'a ShardRecord,
@@ -61,8 +61,8 @@ impl State {
         })
     }
 
-    /// The sets of these shards with their members that stay, and filled from `moves`. A set
-    /// that would be empty is left out. The caller must begin the sets anew.
+    /// The replica sets of these shards, made of the `staying` copies and the nodes in `moves`.
+    /// Empty sets are left out. The caller must restart the sets with empty copies.
     pub(super) fn refilled(
         &self,
         table: &TableRecord,
@@ -154,7 +154,7 @@ impl State {
         Ok(self.done())
     }
 
-    /// Replaces the sets of these shards, and begins them with empty copies.
+    /// Replaces the replica sets of these shards, and restarts them with empty copies.
     fn begin_sets(&mut self, id: TableId, sets: BTreeMap<usize, Vec<ReplicaRecord>>) {
         if sets.is_empty() {
             return;

@@ -1,8 +1,8 @@
 //! Fail-over: the end of a primary, the promotion of the next, and the removal of copies.
 //!
-//! When the primary of a set with several copies dies, restarts or loses its copy, the set has a
-//! [`Vacancy`] until the controller promotes a copy. A promotion removes nobody: a copy that
-//! has not failed leaves a short set only at its primary's request (I-1).
+//! When the primary of a replica set with several copies dies, restarts or loses its copy, the set
+//! has a [`Vacancy`] until the controller promotes a copy. A promotion removes no copy: a copy that
+//! has not failed leaves an under-replicated set only at its primary's request (I-1).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,8 +31,8 @@ pub struct Promotion {
 }
 
 impl ShardRecord {
-    /// Ends the primary's epoch. A shard's only copy stays its primary. Sealed copies are served
-    /// alike, so a set of several keeps its epoch.
+    /// Ends the primary's epoch. A shard's only copy stays its primary. All copies of a sealed
+    /// shard serve reads, so a sealed shard with several copies keeps its epoch.
     pub(super) fn end_primary(&mut self, takes_pushes: bool, vacancy: Vacancy) {
         if !self.has_several_copies() {
             self.epoch.0 += 1;
@@ -108,7 +108,7 @@ impl State {
         self.done()
     }
 
-    /// The set after a promotion, unless anything that the promotion names is over (I-3).
+    /// The replica set after a promotion, or `None` if the promotion is stale (I-3).
     fn promoted(&self, promotion: &Promotion) -> Option<ShardRecord> {
         let node = promotion.node;
         let incarnation = promotion.incarnation;
@@ -133,7 +133,7 @@ impl State {
         self.check_incarnation(primary, incarnation)?;
         let record = self.table(&TableRef::Id(table))?;
         if record.state() == TableState::Creating {
-            // The controller replaces a copy that is never made, so that the set begins full.
+            // The controller replaces a copy that is never created, so new replica sets start full.
             let why = format!("table '{}' is still being created", record.spec.full_name());
             return Err(Refusal::Unavailable { why });
         }

@@ -1,8 +1,9 @@
-//! The catalogue's history, and the nodes that have followed another one.
+//! The catalogue's *history*, the sequence of its leaders' random ids. A node *refuses* the
+//! catalogue if it has followed another history, as when the catalogue starts from old files.
 //!
-//! A node that refuses the catalogue may hold newer rows than the other copies of its sets, or
-//! older ones. Nothing tells which, so these sets have no primary until the right catalogue is back
-//! or an operator has taken the node back (I-1, I-4).
+//! A node that refuses the catalogue may hold newer rows than the other copies of its replica sets,
+//! or older ones. Nothing tells which, so these sets have no primary until the right catalogue is
+//! back or an operator has taken the node back (I-1, I-4).
 
 use std::collections::BTreeMap;
 
@@ -16,7 +17,7 @@ use crate::state::State;
 use crate::state::command::Outcome;
 use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
 
-/// The leaders so far, and the nodes that do not know them. It is empty in cluster version 1.
+/// All leaders so far, and the nodes that refuse this history. Empty in cluster version 1.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct History {
     pub(super) leaders: Vec<Leader>,
@@ -84,7 +85,7 @@ impl State {
         lineage::contains(self.leaders(), self.revision, position)
     }
 
-    /// The history. A node that has followed the newest leader, `known`, is sent only that one.
+    /// The history to send to a node: only the newest leader if that is `known`, otherwise all.
     #[must_use]
     pub fn lineage(&self, known: Option<u64>) -> Lineage {
         let leaders = match self.leaders() {

@@ -62,8 +62,8 @@ impl State {
         &self.upkeep
     }
 
-    /// Carries out an operator's change. `members` are those of the catalogue. Moves that are no
-    /// longer wanted are cancelled by the controller.
+    /// Carries out an operator's change. `members` are the catalogue members' ids. Moves that are
+    /// no longer wanted are cancelled by the controller.
     pub(super) fn maintain(
         &mut self,
         change: Maintenance,

@@ -1,4 +1,5 @@
-//! Moves: how copies join a replica set, leave it and take over as its primary.
+//! Moves: how copies join a replica set, leave it and take over as its primary. A *joiner* is the
+//! new copy that a move fills. The *members* of a set are its other copies.
 //!
 //! A move begins with a new epoch and lasts for that epoch only. Whatever else changes the set thus
 //! ends the move, and a joiner's id, which is that epoch, is never given twice. A joiner does not
@@ -54,9 +55,9 @@ pub struct ShardMove {
 pub struct SetChanges {
     /// Moves, including those whose epoch has just ended.
     pub(super) moves: BTreeMap<ShardIndex, ShardMove>,
-    /// The mutable copies that were removed from sets that are still short, or are not served.
+    /// Removed mutable copies, kept while their replica set is under-replicated or not served.
     pub(super) removed: BTreeMap<ShardIndex, Vec<(NodeId, CopyId)>>,
-    /// Rows must leave the regions of earlier generations.
+    /// Rows in a region with a lower region generation than this must be relocated.
     pub regions_from: Generation,
 }
 
@@ -74,7 +75,7 @@ impl TableRecord {
         self.changes.moves.iter().map(|(index, m)| (*index, m))
     }
 
-    /// The nodes that must follow the table: its members, joiners and keepers of removed copies.
+    /// The nodes that must follow the table's map: those with a member, joiner or removed copy.
     pub(super) fn followers(&self) -> BTreeSet<NodeId> {
         let mut nodes = self.nodes();
         nodes.extend(self.other_followers());
@@ -156,14 +157,14 @@ impl State {
         self.change_sets(changed)
     }
 
-    /// Whether a move may begin in a set with a stand-in, and removes it. A load that has failed
-    /// leaves its stand-ins behind. Release 0.3.0 begins no such move, and all members must decide
-    /// alike.
+    /// Whether a move may begin in a replica set with a stand-in (a load's substitute for a dead
+    /// node's copy), and removes it. A failed load leaves its stand-ins behind. Release 0.3.0
+    /// begins no such move, and all catalogue members must decide alike.
     pub(crate) const fn moves_drop_stand_ins(&self) -> bool {
         self.upkeep().version >= CLUSTER_VERSION_SECOND
     }
 
-    /// The set in which a move begins, and the move unless it needs nothing of any node.
+    /// The replica set at the start of a move, and the move itself unless it is done at once.
     fn started(
         &self,
         table: &TableRecord,
@@ -323,7 +324,7 @@ impl State {
         self.moved(table, set.next_epoch(), running.plan, joined)
     }
 
-    /// Gives moves up. Those whose epochs have ended are only forgotten.
+    /// Cancels moves. A move whose epoch has already ended is only forgotten.
     pub(super) fn cancel_moves(&mut self, moves: &[(ShardId, Epoch)]) -> Outcome {
         let mut changed = Changed::new();
         for (id, epoch) in moves {

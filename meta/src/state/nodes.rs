@@ -1,4 +1,5 @@
-//! Nodes: registration, what a new incarnation still holds, blocks of region generations.
+//! Nodes: registration, what a new incarnation still holds, blocks of region generations. An
+//! *incarnation* is one run of a node's process, and a *set* is a shard's replica set.
 
 use std::collections::BTreeMap;
 
@@ -102,7 +103,7 @@ impl State {
         for table in self.tables.values_mut().filter(|t| t.is_on(id)) {
             let previous = table.previous;
             let mut unused = table.unused_sets(id);
-            // Release 0.3.0 begins no set anew, and all members must decide alike.
+            // Release 0.3.0 restarts no replica set, and all catalogue members must decide alike.
             unused.retain(|_| has_second_version);
             if !table.rejoin(id, incarnation, held) && !keeps_previous {
                 table.forget_previous();
@@ -116,9 +117,9 @@ impl State {
         }
     }
 
-    /// Notes the copies of a node that a rebuild could not know because the node was away, where
-    /// their sets are short. `table recover` then finds them. A set that has been reset since has
-    /// only ids of the present term.
+    /// Records as removed the copies that a rebuild missed because their node was down, if their
+    /// sets are under-replicated. `table recover` then finds them. A set that was reset since the
+    /// rebuild has only copy ids of the current term.
     fn note_forgotten_copies(&mut self, node: NodeId, held: &HeldByShard) {
         let term = self.term;
         let mut found = BTreeMap::<_, Vec<_>>::new();
@@ -150,8 +151,8 @@ impl State {
     }
 
     /// Marks a node dead after its lease has expired. The shards whose primary it is get new
-    /// epochs, so that what it serves later cannot be mistaken for what it served before, and
-    /// those with other copies wait for a promotion. Its copies stay listed.
+    /// epochs, so that what it serves later cannot be mistaken for what it served before, and those
+    /// with other copies wait for a promotion. Its copies stay in their sets.
     pub(super) fn node_died(
         &mut self,
         node: NodeId,
@@ -356,8 +357,8 @@ impl TableRecord {
 /// How a table's mutable copies are judged when their node restarts.
 #[derive(Clone, Copy)]
 struct RowRules {
-    /// Set for copies on disk. Such a copy keeps its id while it is gone, since nothing is
-    /// committed without a listed copy. A start over the wrong directory thus loses no rows.
+    /// True for copies on disk. Such a copy keeps its id while it is gone, since nothing commits
+    /// without every copy of the set. A start over the wrong directory thus loses no rows.
     may_return: bool,
     /// Set for a replicated table, whose copies receive entries without any report of that. An
     /// empty copy must not pass for a whole one (I-1).

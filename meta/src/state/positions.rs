@@ -1,5 +1,5 @@
-//! Log positions: how far each mutable copy is known to have come. A node that starts with less has
-//! an older directory, and does not serve those shards (I-1).
+//! Log positions: the last log entry reported for each mutable copy. A node that starts with less
+//! has an older directory, and does not serve those shards (I-1).
 //!
 //! No map shows a position, so a report of positions does not move the revision.
 
@@ -15,8 +15,9 @@ use crate::state::command::Outcome;
 use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
 
 impl State {
-    /// Raises the positions of a node's copies. A shard's only copy that is gone and has come
-    /// further is back: its node has salvaged it. A salvaged copy of a larger set replaces the set.
+    /// Raises the positions of a node's copies. If a shard's only copy is marked gone and reports a
+    /// higher position, its node has salvaged it, and it counts again. In a replica set of several
+    /// copies, a salvaged copy replaces all others.
     pub(super) fn report_positions(
         &mut self,
         node: NodeId,

@@ -1,4 +1,5 @@
-//! Publishing: one command flips a table to a sealed generation, whole or not at all (I-8).
+//! Publishing: one command flips a table to a sealed generation, whole or not at all (I-8). A
+//! *stand-in* is a replica that receives a load in place of a copy on a dead node.
 //!
 //! Every copy of a shard must hold the generation with the same digest. A copy of a replicated
 //! table is excused from that if it is gone or its node was away, and is then removed from its set.
@@ -120,7 +121,7 @@ impl State {
     }
 
     /// The replicas that must hold a generation: the stand-in for a dead node's replica if `holds`
-    /// is true of it, otherwise the members that are not excused. There is at least one.
+    /// is true of it, otherwise the copies that are not excused. There is at least one.
     fn holders<'a>(
         &self,
         table: &TableRecord,

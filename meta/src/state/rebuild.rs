@@ -218,7 +218,7 @@ struct Sources<'a> {
     answered: BTreeMap<NodeId, &'a NodeRecords>,
     /// What answering nodes hold of each shard.
     held: BTreeMap<(NodeId, TableId, ShardIndex), Vec<&'a Held>>,
-    /// How far the mutable copies of running nodes have come.
+    /// The log positions of the mutable copies on running nodes.
     positions: BTreeMap<(NodeId, TableId, ShardIndex), &'a CopyPosition>,
     /// Each answering node's record of each of its tables.
     records: BTreeMap<(TableId, NodeId), &'a records::TableRecord>,
@@ -380,8 +380,8 @@ impl<'a> Sources<'a> {
         table
     }
 
-    /// Notes the mutable copies that nodes hold outside of sets that are short, so that they stay
-    /// where `table recover` finds them.
+    /// Records the mutable copies that nodes hold outside under-replicated replica sets as removed
+    /// copies, so that the nodes keep them for `table recover`.
     fn keep_removed_copies(&self, table: &mut TableRecord) {
         let holders = (table.id, NodeId(0))..=(table.id, NodeId(u64::MAX));
         for &(_, node) in self.records.range(holders).map(|(key, _)| key) {

@@ -34,7 +34,7 @@ pub struct NodeRecord {
     /// The lowest region generation that can belong to this incarnation. Lower ones were given to
     /// other nodes or earlier incarnations (I-6).
     pub generations_from: Generation,
-    /// Replicas placed on it, of all tables.
+    /// The number of replicas on the node, over all tables.
     pub shards: u32,
     /// An operator removed it. Its record stays for as long as maps name it.
     #[serde(deserialize_with = "mneme_proto::since::version::<3, _, _>")]
@@ -42,13 +42,13 @@ pub struct NodeRecord {
     /// Its copies are moved to other nodes, and it gets no new ones.
     #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
     pub is_draining: bool,
-    /// Its process has said that it stops, so it is never alive again.
+    /// The node's process has announced its shutdown, and never counts as alive again.
     #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
     pub has_stopped: bool,
     /// The versions that its process speaks.
     #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
     pub versions: Versions,
-    /// What is wrong with its process, although it runs.
+    /// The fault that keeps the node from working although its process runs.
     #[serde(
         deserialize_with = "mneme_proto::since::version::<5, _, _>",
         skip_serializing_if = "mneme_proto::since::omits::<5, _>"
@@ -89,8 +89,8 @@ pub struct ReplicaRecord {
     /// The log position of the mutable rows in the node's last report. It never decreases.
     #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
     pub position: LogPosition,
-    /// The newest generation that was allocated when the node last restarted or came back from the
-    /// dead. A load up to this one may have gone on without the node.
+    /// The newest table generation that was allocated when the node last restarted or came back
+    /// after being declared dead. A load up to this one may have gone on without the node.
     #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
     pub loads_missed: TableGeneration,
     /// Whether a sealed copy is known to lack the mutable rows that the first version replaced.
@@ -171,7 +171,7 @@ pub struct Tally {
     pub failed: u32,
     /// Rows as last reported, of one copy of each shard.
     pub rows: u64,
-    /// Their bytes.
+    /// The bytes of those rows.
     pub bytes: u64,
     /// Shards that have no primary.
     #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
@@ -196,7 +196,7 @@ pub struct TableRecord {
     pub previous: TableGeneration,
     /// The last table generation allocated; never goes back (I-6).
     pub allocated: TableGeneration,
-    /// Allocated, neither published nor given up.
+    /// The table generations of open loads: allocated, but neither published nor abandoned.
     pub loads: BTreeSet<TableGeneration>,
     /// The shards, by index.
     pub shards: Vec<ShardRecord>,
@@ -291,7 +291,7 @@ impl ShardRecord {
         self.members().nth(1).is_some()
     }
 
-    /// Whether a copy that is not gone is listed on another node than `node`.
+    /// Whether the replica set has a copy that is not gone on a node other than `node`.
     pub(super) fn has_copy_beside(&self, node: NodeId) -> bool {
         self.members().any(|r| r.node != node && !r.gone)
     }
@@ -434,7 +434,7 @@ impl TableRecord {
         self.replicas().map(|replica| replica.node).collect()
     }
 
-    /// Counts all shards anew, after a change of many.
+    /// Recomputes the tally from all shards, after a change to many of them.
     pub fn count(&mut self) {
         self.tally = Tally::default();
         for shard in &self.shards {
@@ -467,7 +467,7 @@ impl TableRecord {
         }
     }
 
-    /// Gives a load up: it can no longer be published.
+    /// Abandons a load: it can no longer be published.
     pub(super) fn forget_load(&mut self, generation: TableGeneration) {
         self.loads.remove(&generation);
         self.replicas_mut().for_each(|r| {

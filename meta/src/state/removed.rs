@@ -1,6 +1,6 @@
-//! Mutable copies that were removed from their sets. Their nodes keep them on disk until the sets
-//! are full and served again, so that an operator can fall back on one if all listed copies are
-//! lost.
+//! Mutable copies that were removed from their replica sets. Their nodes keep them on disk until
+//! the sets are full and served again, so that an operator can fall back on one if all *listed*
+//! copies, those still in the set, are lost.
 
 use std::collections::BTreeMap;
 
@@ -40,8 +40,8 @@ impl TableRecord {
 }
 
 impl State {
-    /// Whether a full set forgets its removed copies even if none of its own is live. Release 0.3.0
-    /// does that, and all members must decide alike.
+    /// Whether a full replica set forgets its removed copies even if no listed copy is live.
+    /// Release 0.3.0 does that, and all catalogue members must decide alike.
     pub(super) const fn forgets_removed_early(&self) -> bool {
         self.upkeep().version < CLUSTER_VERSION_SECOND
     }

@@ -1,4 +1,4 @@
-//! The mutable table that a sealed version replaced: going back to it, and giving it up.
+//! The mutable table that a sealed version replaced: rolling back to it, and releasing it.
 //!
 //! Publishing leaves the ids of the mutable copies in the replica sets. Each node keeps the rows of
 //! its copy under that id for as long as `TableOptions::replaced` is set.
@@ -40,7 +40,7 @@ impl State {
                 if shard.primary().is_some_and(|primary| !is_live(primary)) {
                     shard.vacancy = Some(Vacancy::default());
                 }
-                // A primary that has read its rows from disk would wait long for the others.
+                // Drop the copies that are not live: the restored primary would wait long for them.
                 if shard.members().any(is_live) {
                     shard.replicas.retain(is_live);
                 }

@@ -74,7 +74,7 @@ impl ShardRecord {
     pub(super) fn begin(&mut self) {
         self.epoch.0 += 1;
         let copy = CopyId(self.epoch.0);
-        // All copies are empty, so the first can be the primary unless a lease is in the way.
+        // All copies are empty, so the first can lead unless the old primary may hold a lease.
         self.vacancy.take_if(|vacancy| vacancy.leased_to.is_none());
         self.replicas.retain(|replica| !replica.stand_in);
         for replica in &mut self.replicas {

@@ -1,8 +1,8 @@
 //! Applies the reports that nodes send about their own regions.
 //!
 //! A report about a table, epoch or generation that is no longer current is not an error: the node
-//! will learn of the change and report again. It is simply not recorded. The sets of a replicated
-//! table change their epochs while their copies stay, so there any epoch of the copy's life counts.
+//! will learn of the change and report again. It is simply not recorded. In a replicated table,
+//! epochs change while copies stay, so any epoch since the copy was created is accepted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -177,15 +177,15 @@ impl ShardRecord {
             return Effect::None;
         }
         if self.is_led_by(node) {
-            // The process has ended its readers' leases itself, so no promotion waits for its own.
+            // The primary has ended its readers' leases, so a promotion need not await its lease.
             self.end_primary(true, Vacancy::default());
         }
         let replica = self.replica_mut(node);
         replica.map_or(Effect::None, |replica| replica.lose(MUTABLE))
     }
 
-    /// Whether a load goes on although this node gives its part up: the node was left out of it,
-    /// and another live copy was not. Otherwise the load must end, which also ends a seal.
+    /// Whether a load continues although this node abandons its part: true if the node was left out
+    /// of the load and another live copy takes part. Otherwise the load, or seal, must end.
     fn loads_without(&self, node: NodeId, load: TableGeneration, is_dead: IsDead<'_>) -> bool {
         let takes_part =
             |r: &ReplicaRecord| load > r.loads_missed || r.contents.contains_key(&load);

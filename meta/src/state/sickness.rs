@@ -1,8 +1,8 @@
 //! Nodes that renew their leases and cannot do their work.
 //!
-//! A sick primary is *deposed*: its set gets a vacancy, as if its node had died. The node learns of
-//! that from its next lease renewal, which needs no disk. The vacancy names its lease, so no copy
-//! is promoted before it has stopped (I-3).
+//! A sick primary is *deposed*: its replica set is left without a primary (a *vacancy*), as if its
+//! node had died. The node learns of that from its next lease renewal, which needs no disk. The
+//! vacancy names its lease, so no copy is promoted before it has stopped (I-3).
 
 use mneme_proto::health::Sickness;
 use mneme_proto::ids::{Epoch, Incarnation, NodeId, ShardId, TableId};
@@ -19,7 +19,7 @@ use crate::state::record::{ReplicaRecord, ShardRecord, Vacancy};
 pub enum Diagnosis {
     /// A process is sick, or has recovered.
     Node(NodeId, Incarnation, Option<Sickness>),
-    /// The primaries of the sets that are still in these epochs must give way.
+    /// Deposes the primaries of the replica sets that are still in these epochs.
     Depose(Vec<(ShardId, Epoch)>),
 }
 

@@ -204,8 +204,8 @@ impl State {
 
     /// Empties a table by starting a new epoch, which makes nodes recreate the shards and fences
     /// pushes meant for the old rows. A table that is being created is left alone: it is already
-    /// empty, and a retried reset must not make its nodes start over. The sets of a replicated
-    /// table lose their members on dead nodes, and are filled from `moves`.
+    /// empty, and a retried reset must not make its nodes start over. The replica sets of a
+    /// replicated table lose their copies on dead nodes, and are filled from `moves`.
     pub(super) fn reset_table(
         &mut self,
         table: &TableRef,
@@ -282,7 +282,7 @@ impl State {
         cache::validate(&spec, &settings)?;
         settings.check_disk_tier(record.takes_pushes())?;
         record.follow_retention(&spec, &mut settings, is_confirmed)?;
-        // A joiner is made for one durability and one tier.
+        // A move's new copy is made for one durability and tier, so a change of these ends moves.
         let ends_moves = (spec.durability, settings.tier_of(&spec), settings.copies())
             != (
                 record.spec.durability,
@@ -293,7 +293,7 @@ impl State {
         if spec != record.spec || settings != record.options || is_relocated {
             let id = record.id;
             if !settings.restoring {
-                // The table has had them since it was created.
+                // Forget the backup's grants: the table received them when it was created.
                 (self.awaited_grants).remove(&(spec.tenant.clone(), spec.name.clone()));
             }
             self.advance();
@@ -382,8 +382,8 @@ impl TableRecord {
         })
     }
 
-    /// Checks the admission and removal of rows under new settings, and notes in these whether ages
-    /// start again. Clients count the rows that a change removes, and confirm it if there are none.
+    /// Validates new settings for admission, expiry and eviction, and records in `settings` whether
+    /// row ages restart. Clients count the rows that a change removes, and confirm it if none are.
     fn follow_retention(
         &self,
         spec: &TableSpec,

@@ -196,8 +196,8 @@ impl State {
         Ok(self.done())
     }
 
-    /// All that was given to a tenant or to names within it goes with it, so that a later tenant of
-    /// its name inherits nothing.
+    /// Drops a tenant with all rights given to it or to its principals, so that a later tenant of
+    /// the same name inherits nothing.
     fn drop_tenant(&mut self, name: &str) -> Result<Outcome, Refusal> {
         if let tables @ 1.. = self.tables_of(name).count() {
             let why = format!("drop its tables first, it has {tables}: see `mneme table list`");

@@ -122,8 +122,8 @@ impl CatalogueLink {
         self.inner.cluster.get_or_init(|| cluster);
     }
 
-    /// Takes the members from a heartbeat's answer. Every member's address may change while a link
-    /// is open.
+    /// Updates the list of catalogue members from a heartbeat's answer. Every member's address may
+    /// change while a link is open.
     pub fn learn(&self, members: &[String]) {
         lock(&self.inner.route).reached(members);
     }

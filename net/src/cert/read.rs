@@ -47,9 +47,8 @@ impl Certificate {
         Grantee::InTenant { tenant, name }
     }
 
-    /// The principal with the name `TENANT/NAME` if the certificate names a tenant. Whatever is
-    /// owned by a principal, counted for it or logged of it goes by this, because two tenants may
-    /// have clients of one name.
+    /// The principal with the name `TENANT/NAME` if the certificate names a tenant. Ownership,
+    /// accounting and logs use this name, because two tenants may have clients with the same name.
     #[must_use]
     pub fn qualified(&self) -> Principal {
         self.principal.within(self.tenant.as_deref())

@@ -28,7 +28,7 @@ impl SocketFile {
                 let _ = fs::remove_file(entry.path());
             }
         }
-        // The socket gets its name when it listens, so that no other node takes it for abandoned.
+        // Rename the socket only once it listens, so that no other node deletes it as stale.
         let hidden = directory.join(format!(".{name}"));
         let path = directory.join(name);
         let text = path.to_str().ok_or(io::ErrorKind::InvalidFilename)?;
@@ -45,7 +45,7 @@ impl SocketFile {
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
-        // The next node that starts deletes a file that stays.
+        // If this fails, the next node that starts deletes the file.
         let _ = fs::remove_file(&self.0);
     }
 }
@@ -66,8 +66,8 @@ fn is_abandoned(path: &Path) -> bool {
     is_of_a_node(path) && dial() == Err(Errno::CONNREFUSED)
 }
 
-/// The address of a socket that a node has named. A node cannot send a client to the file of
-/// another program.
+/// The address for a socket name that a node has sent. The name is checked, so that a node cannot
+/// direct a client to another program's socket file.
 pub(super) fn address_of(name: &str) -> io::Result<SocketAddrUnix> {
     match Path::new(name) {
         path if path.is_absolute() && is_of_a_node(path) => Ok(SocketAddrUnix::new(path)?),

@@ -63,7 +63,7 @@ impl LocalLink {
         let opening = async {
             let today = Wire::of(WIRE_VERSION, Role::Node);
             match open(socket, today, ticket, &buffers).await {
-                // An older node refuses the frame before it reads the ticket, so that is unused.
+                // An older node refuses the frame before reading the ticket, which stays valid.
                 Err(NetError::Frame(FrameError::Version { theirs, .. }))
                     if (WIRE_VERSION_MIN..WIRE_VERSION).contains(&theirs) =>
                 {
@@ -187,8 +187,8 @@ impl LocalLink {
 pub struct HeldLink(Vec<OwnedFd>);
 
 impl HeldLink {
-    /// Whether the node has sent a frame that nobody asked for. It stays unread, so the answer
-    /// stays true. A node that has only gone away has sent none.
+    /// Whether the node has sent an unsolicited frame. The frame is only peeked at, so the result
+    /// stays true. A connection that has merely closed does not count.
     #[must_use]
     pub fn has_notice(&self) -> bool {
         let flags = RecvFlags::PEEK | RecvFlags::DONTWAIT;

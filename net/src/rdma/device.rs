@@ -33,8 +33,7 @@ struct Inner {
     choice: DeviceChoice,
     /// The port's last description, with its time and the device's count of events.
     port: Mutex<Option<(PortFacts, Instant, u64)>>,
-    /// The index of the chosen partition's key at that time. Finding it queries the card many
-    /// times.
+    /// The cached index of the chosen partition key. Finding it queries the card many times.
     partition: Mutex<Option<u16>>,
     has_ended: AtomicBool,
 }
@@ -128,7 +127,7 @@ impl Device {
         self.0.has_ended.load(Ordering::Relaxed)
     }
 
-    /// What a node tells clients of this port. May block.
+    /// The description of this port that a node sends to clients. May block.
     ///
     /// # Errors
     /// As [`Device::check_port`].

@@ -1,5 +1,5 @@
-//! The open ports of a process. A device that is removed, or has had a fatal event, is let go, and
-//! opened again when it is back.
+//! The open RDMA ports of a process. A device that is removed, or has had a fatal event, is closed,
+//! and reopened when it is back.
 
 use std::sync::Mutex;
 use std::time::Instant;
@@ -16,7 +16,7 @@ use crate::limits::RDMA_LISTED_EVERY;
 pub struct Devices {
     rdma: Rdma,
     open: Mutex<Vec<Device>>,
-    /// When the host's devices were last listed. It is locked while they are.
+    /// When the host's devices were last listed. The lock is held during a listing.
     listed: Mutex<Instant>,
 }
 
@@ -39,7 +39,7 @@ impl Devices {
         lock(&self.open).clone()
     }
 
-    /// Reads the devices' events, lets those go that have ended, and opens new ones. Returns the
+    /// Reads the devices' events, drops failed and removed devices, and opens new ones. Returns the
     /// ports that are up; at least one. Blocks.
     ///
     /// Whoever holds objects of a device must drop them once it [has ended](Device::has_ended): the

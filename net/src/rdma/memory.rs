@@ -203,7 +203,7 @@ impl Drop for Registration {
 #[derive(Debug)]
 pub struct Landing {
     memory: Memory,
-    /// One for each device.
+    /// The buffer's registrations, one for each device.
     regions: RwLock<Vec<Arc<Registration>>>,
 }
 
@@ -243,7 +243,7 @@ impl Landing {
         Ok(())
     }
 
-    /// Drops the registrations on devices that have ended. Blocks.
+    /// Drops the registrations on devices that have failed or were removed. Blocks.
     pub fn leave_ended(&self) {
         let mut regions = write_lock(&self.regions);
         let ended =

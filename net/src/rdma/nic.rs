@@ -30,7 +30,7 @@ pub struct DeviceLimits {
 }
 
 impl DeviceLimits {
-    /// Whether the device can receive frames. Without that it still serves and makes READs.
+    /// Whether the device can receive frames. READs work in both directions even if it cannot.
     #[must_use]
     pub const fn takes_frames(&self) -> bool {
         self.receives_max as usize >= crate::limits::RDMA_RECEIVE_SLOTS
@@ -129,7 +129,7 @@ pub(super) trait Nic: Debug + Send + Sync {
     /// The index of a partition's key in the port's table.
     fn partition(&self, key: u16) -> Option<u16>;
 
-    /// The most inline bytes of a SEND, on every pair for frames that has been created.
+    /// The largest inline SEND that all queue pairs for frames created so far support.
     fn inline_bytes(&self) -> u32;
 
     fn create_domain(&self) -> io::Result<Handle>;

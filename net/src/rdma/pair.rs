@@ -80,8 +80,8 @@ impl<P> Unconnected<P> {
         self.queue.address
     }
 
-    /// Gives the pair the GID of its port that most likely reaches `peer`, if one can. This changes
-    /// its [address](Unconnected::address).
+    /// Selects the port's GID that most likely reaches `peer`, if there is one. This changes its
+    /// [address](Unconnected::address).
     pub fn aim(&mut self, peer: Ipv6Addr, is_infiniband: bool) {
         let device = &self.queue.object.device;
         let port = device.port().unwrap_or_default();

@@ -80,7 +80,7 @@ struct Port {
     completions: Arc<Completions>,
     small: Arc<Blocks>,
     large: Arc<Blocks>,
-    /// READs of large calls that are posted.
+    /// Bounds the number of READs that large calls have posted.
     bulk: Semaphore,
     state: Mutex<State>,
 }
@@ -104,7 +104,7 @@ struct PairState {
 struct Chain {
     block: Block,
     landing: Option<Arc<Registration>>,
-    /// Its room in the send queue, and its node's shares of chains and of large blocks.
+    /// Permits for send queue entries, and for the per-node limits of chains and large blocks.
     _permits: [Option<OwnedSemaphorePermit>; 3],
     /// Sent on or dropped only after the device has finished with the chain.
     done: oneshot::Sender<Block>,
@@ -370,7 +370,7 @@ impl ReadPair {
         in_queue.min(in_block).clamp(1, RDMA_CHAIN_MAX)
     }
 
-    /// Waits for room, posts one chain, and waits for its end. `None` if the pair has failed.
+    /// Waits for permits, posts one chain, and awaits its completion. `None` if the pair failed.
     async fn chain(&self, reads: &[Read], shape: &ReadLayout) -> Option<Block> {
         let port = &*self.port;
         let count = reads.len() as u32;

@@ -1,4 +1,5 @@
-//! A shared receive queue, whose slots grow with the number of pairs that send to it.
+//! A shared receive queue. It grows in steps of `RDMA_RECEIVE_SLOTS` buffers (slots) with the
+//! number of queue pairs that send to it.
 
 use std::sync::{Arc, Mutex, OnceLock};
 
@@ -18,7 +19,7 @@ pub(super) struct Receives {
     domain: Domain,
     /// The memory of each step. The queue's object keeps it alive.
     steps: Arc<[OnceLock<Arc<Registration>>]>,
-    /// The steps that were made. It is locked while the queue grows.
+    /// The number of steps allocated so far. The lock is held while the queue grows.
     made: Mutex<usize>,
 }
 
@@ -42,12 +43,12 @@ impl Receives {
         receives.grow_for(1).map(|()| Arc::new(receives))
     }
 
-    /// The most slots that it can come to have.
+    /// The number of slots when the queue has reached its largest size.
     pub(super) fn slots_max(&self) -> usize {
         self.steps.len() * RDMA_RECEIVE_SLOTS
     }
 
-    /// Adds slots until all credits of `pairs` pairs have one, or the queue is full. Blocks.
+    /// Grows the queue to one slot per send credit of `pairs` pairs, or to its maximum. Blocks.
     pub(super) fn grow_for(&self, pairs: usize) -> Result<(), RdmaError> {
         let mut made = lock(&self.made);
         while *made * RDMA_RECEIVE_SLOTS < self.slots_max().min(pairs * RDMA_CREDITS) {

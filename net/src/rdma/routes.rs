@@ -18,7 +18,7 @@ use crate::limits::RDMA_RAILS_MAX;
 pub struct Route {
     /// This host's port.
     pub device: Device,
-    /// Its description when the route was made.
+    /// The local port's description when the route was made.
     pub port: PortFacts,
     /// The node's port, and its GID that fits best. `None` if the node does not list its ports.
     pub peer: Option<(PortOffer, Ipv6Addr)>,
@@ -64,13 +64,13 @@ impl Route {
                 .is_none_or(|(offer, _)| offer.takes_frames)
     }
 
-    /// Whether it would be used beside `other`, or instead of it.
+    /// Whether this route ranks at least as high as `other`.
     #[must_use]
     pub fn is_as_good_as(&self, other: &Self) -> bool {
         self.grade() <= other.grade()
     }
 
-    /// Routes of one grade are used side by side (lower is better).
+    /// The route's rank (lower is better). Routes of equal rank are used in parallel.
     fn grade(&self) -> impl Ord + use<> {
         let is_routed = self
             .peer
@@ -141,7 +141,7 @@ pub fn routes(devices: &[Device], offers: Option<&[PortOffer]>, cpu: u32, salt: 
     routes
 }
 
-/// The device that most likely reaches a peer which names none.
+/// The local device that most likely reaches `peer`, for a peer that has not chosen one.
 #[must_use]
 pub fn port_toward<'a>(devices: &'a [Device], peer: &PairAddress) -> Option<&'a Device> {
     let offer = PortOffer {
@@ -163,9 +163,8 @@ pub fn port_toward<'a>(devices: &'a [Device], peer: &PairAddress) -> Option<&'a 
     devices.iter().find(|device| **device == best.device)
 }
 
-/// Takes the routes to try next out of `routes`: the first, and others of its grade that `may_join`
-/// it. Each has a device of its own. They are on as many NUMA nodes and node's ports as they can
-/// be.
+/// Removes and returns the routes to try next: the first, and others of equal grade that `may_join`
+/// accepts. Each has its own device, and they spread over NUMA nodes and remote ports.
 pub fn next_routes(routes: &mut Vec<Route>, may_join: impl Fn(&Route) -> bool) -> Vec<Route> {
     let mut taken = Vec::from_iter(routes.drain(..routes.len().min(1)));
     while (1..RDMA_RAILS_MAX).contains(&taken.len()) {

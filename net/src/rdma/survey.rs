@@ -95,7 +95,7 @@ impl Gid {
         }
     }
 
-    /// How likely packets from this GID are to get anywhere (lower is better).
+    /// Ranks this GID by how likely its packets are to be deliverable (lower is better).
     pub(super) fn class(&self) -> (bool, bool) {
         (self.subnet_bits.is_none(), !self.is_routable())
     }

@@ -66,7 +66,7 @@ impl Arriving {
         &mut bytes[self.received..]
     }
 
-    /// Notes that a read has put so many bytes into [`Arriving::room`].
+    /// Notes that a read has put `bytes` bytes into [`Arriving::room`].
     pub(super) const fn add(&mut self, bytes: usize) -> Result<(), Fault> {
         self.received += bytes;
         match bytes {
@@ -75,8 +75,8 @@ impl Arriving {
         }
     }
 
-    /// Takes in the new bytes, and returns whether the frame is whole. Its body may have
-    /// `body_max` bytes. `records` is `None` in the clear.
+    /// Processes the new bytes, and returns whether the frame is complete. Its body is limited to
+    /// `body_max` bytes. `records` is `None` without TLS.
     pub(super) fn advance(
         &mut self,
         records: Option<&mut Records>,

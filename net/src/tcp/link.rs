@@ -73,7 +73,7 @@ impl Drop for Open {
 
 /// Why a connection was not opened.
 enum NotOpened {
-    /// The node or this process has as many as it may.
+    /// The node or this process has reached a limit of connections or open files.
     Limit(String),
     Failed(HandshakeFault),
 }
@@ -120,7 +120,7 @@ impl TcpLink {
         }))
     }
 
-    /// The QUIC link that this one exists beside.
+    /// The QUIC link that these TCP connections belong to.
     #[must_use]
     pub fn quic(&self) -> &Link {
         &self.0.quic
@@ -386,7 +386,7 @@ impl TcpConnection {
         })
     }
 
-    /// Checks what was received for a request. The connection is used again if that is its answer.
+    /// Checks the frame received for a request. If it is the answer, the connection is reused.
     fn end(
         mut self,
         mut open: Open,
@@ -408,8 +408,8 @@ impl TcpConnection {
 }
 
 impl SentCall {
-    /// Blocks the thread until the answer is there. It polls for as long as `busy` says. Nothing
-    /// but `until` ends the wait, so that should be near.
+    /// Blocks the thread until the answer arrives, and polls for as long as `busy` allows. The wait
+    /// cannot be cancelled, so `until` should be soon.
     ///
     /// # Errors
     /// [`NetError::Closed`] if the connection broke or the answer is late; [`NetError::Frame`].

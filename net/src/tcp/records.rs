@@ -69,7 +69,7 @@ impl Records {
         })
     }
 
-    /// Keys that read what they write, from the record `sequence` on. They are for tests.
+    /// Test keys that decrypt their own records, starting at record number `sequence`.
     pub(super) fn looped(sequence: u64) -> Self {
         let direction = || Direction {
             key: LessSafeKey::new(UnboundKey::new(&aead::AES_128_GCM, &[7; 16]).expect("a key")),

@@ -60,7 +60,7 @@ struct Peer {
     certificate: Arc<Certificate>,
     addr: SocketAddr,
     guard: Arc<Guard>,
-    /// The guard's count of revocation lists when the certificate was last looked up in one.
+    /// The version of the revocation list against which the certificate was last checked.
     checked: Option<u64>,
 }
 

@@ -8,7 +8,7 @@ use crate::limits::{DENSE_ROWS_MAX, ENGRAM_HEADS_MAX, ENGRAM_ORDER_MAX, ENGRAM_V
 use crate::schema_error::SchemaError;
 use mneme_macros::Word;
 
-/// Seeds of two layers are this far apart.
+/// The difference between the random seeds of consecutive layers.
 const LAYER_SEEDS: u128 = 10_007;
 
 /// A family of models. They differ in how they draw their multipliers, and in what ends a text.

@@ -72,7 +72,7 @@ fn seed_words(seed: u128) -> [u64; 4] {
         constant: 0x43B0_D7E5,
         factor: 0x931E_8875,
     };
-    // A seed of up to 128 bits fills the pool and no more.
+    // A seed of up to 128 bits fits numpy's pool of four words, so none is left to mix in later.
     let mut pool = [0, 32, 64, 96].map(|shift| hash.mix((seed >> shift) as u32));
     for from in 0..4 {
         for to in (0..4).filter(|&to| to != from) {

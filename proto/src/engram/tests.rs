@@ -1,4 +1,4 @@
-//! The golden numbers, every refusal, and specs that random geometries make.
+//! Tests of Engram specs: golden hash parameters, validation errors, and random geometries.
 
 use proptest::prelude::*;
 use serde_json::Value;
@@ -147,7 +147,7 @@ fn geometries_out_of_bounds_are_refused_before_any_search() {
     refused(|g| g.layers = vec![], "heads:");
 }
 
-/// A map with two entries exchanged, one changed, or one more is another map.
+/// Swapping, changing or appending entries of a vocabulary map changes its digest.
 #[test]
 fn vocabulary_digests_tell_maps_apart() {
     let maps: [&[u64]; 6] = [&[], &[0], &[0, 1, 2], &[1, 0, 2], &[0, 1, 3], &[0, 1, 2, 0]];

@@ -134,7 +134,7 @@ fn decode(quantization: Quantization, dim: usize, rows: &[u8], to: &mut [f32]) {
             Quantization::Int8 => {
                 let (codes, [scale, bias]) = split(Quantization::Int8, row);
                 for (to, &code) in to.iter_mut().zip(codes) {
-                    // It rounds once everywhere: in software where the processor has no FMA.
+                    // `mul_add` rounds once on every processor; without FMA it is emulated.
                     *to = f32::from(code).mul_add(scale, bias);
                 }
             }

@@ -26,7 +26,7 @@ impl FloatFormat {
     #[inline(always)]
     fn nearest_magnitude(self, magnitude: u32) -> u32 {
         let (significand, drop, base) = self.split_lane(magnitude);
-        // A significand has 24 bits, so every longer shift gives 0 as this one does.
+        // Cap the shift: a significand has 24 bits, so 31 gives 0 as any longer shift would.
         let drop = drop.min(31);
         let odd = significand >> drop & 1;
         base + ((significand + (1 << (drop - 1)) - 1 + odd) >> drop)

@@ -1,4 +1,4 @@
-//! What clients ask the catalogue and nodes, and what they are answered.
+//! Clients' requests to the catalogue and to nodes, and their answers, frozen at wire version 1.
 
 use super::refusal::Refusal;
 use super::tables::{Descriptor, Grant, Level, NodeEntry, TableMap, TableSpec, TableState, Tier};

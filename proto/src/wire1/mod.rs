@@ -1,5 +1,5 @@
 //! Version 1 of the wire, which release 0.1.0 speaks. Its layouts never change;
-//! [`released`](crate::released) says what to do here when a current message does.
+//! [`released`](crate::released) says what to do here when a current message changes.
 
 pub(crate) mod control;
 mod refusal;

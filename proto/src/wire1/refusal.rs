@@ -1,4 +1,4 @@
-//! Refusals.
+//! Refusals, frozen at wire version 1.
 
 use super::tables::Level;
 use crate::frozen::frozen;

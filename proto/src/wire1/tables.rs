@@ -1,4 +1,4 @@
-//! Tables: what they are, and where their rows stand.
+//! Table specifications, maps and nodes' table records, frozen at wire version 1.
 
 use crate::frozen::frozen;
 use crate::ids::{
@@ -128,7 +128,7 @@ frozen! {
     }
 }
 
-// These stand in packed lists, which serde writes.
+// These types are elements of `Packed` lists, which are encoded with serde.
 frozen! {
     #[derive(serde::Serialize, serde::Deserialize)]
     struct ShardEntry = map::ShardEntry {

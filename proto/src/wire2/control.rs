@@ -1,4 +1,4 @@
-//! What clients ask the catalogue and nodes, and what they are answered.
+//! Clients' requests to the catalogue and to nodes, and their answers, frozen at wire version 2.
 
 use super::refusal::Refusal;
 use super::tables::{TableMap, TableSpec};
@@ -193,7 +193,7 @@ frozen! {
         Rdma(request: RdmaRequest),
     } else {
         Today::Replaced { .. } => None,
-        // A node of this version fetches the map before it waits for its disk.
+        // Version 2 has no `RefreshTable`, but `Persist` also makes the node fetch the map.
         Today::RefreshTable { table } => Some(Self::Persist { table }),
         Today::ResolveSequence { .. } => None,
         Today::Inspect { .. } | Today::Salvage { .. } | Today::Digests { .. } => None,

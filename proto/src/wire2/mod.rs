@@ -1,5 +1,5 @@
 //! Version 2 of the wire, which release 0.2.0 speaks. Its layouts never change;
-//! [`released`](crate::released) says what to do here when a current message does.
+//! [`released`](crate::released) says what to do here when a current message changes.
 //!
 //! Types that version 2 did not change are imported from `wire1`.
 

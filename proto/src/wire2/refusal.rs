@@ -1,4 +1,4 @@
-//! Refusals.
+//! Refusals, frozen at wire version 2.
 
 use crate::frozen::frozen;
 use crate::ids::{Epoch, ShardIndex, TableGeneration};

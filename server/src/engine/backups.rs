@@ -1,6 +1,6 @@
 //! Answers the frames that primaries send to this node's backups.
 //!
-//! A frame is about one table. It holds one [`Append`] for each shard with something to say, and is
+//! A frame is about one table. It holds one [`Append`] for each shard that has an update, and is
 //! answered with one [`Reply`] for each. A message that is too large travels in several frames, of
 //! which only the last is answered with replies.
 
@@ -29,13 +29,13 @@ pub(crate) struct PieceHeader {
     pub(crate) table: U64,
     /// 0, or [`FILE_REQUEST`].
     pub(crate) kind: U64,
-    /// The place of the piece in the message.
+    /// The byte offset of this frame's piece within the message.
     pub(crate) offset: U64,
     /// The length of the whole message.
     pub(crate) bytes: U64,
 }
 
-/// The kind of a frame from a sealed joiner. A `FileRequest` follows its header.
+/// The kind of a frame that asks for a sealed shard's file. A `FileRequest` follows its header.
 pub(crate) const FILE_REQUEST: u64 = 1;
 
 /// The messages of which only the first pieces have arrived, by table and sending node.
@@ -74,7 +74,7 @@ impl Pieces {
         Ok(None)
     }
 
-    /// Frees the pieces of messages that their senders have given up.
+    /// Frees the partial messages that their senders have abandoned.
     pub(crate) fn forget_old(&self, now_ms: u64) {
         let kept_ms = REPLICATION_PIECES_KEPT.as_millis() as u64;
         let mut all = lock(&self.0);

@@ -1,5 +1,5 @@
 //! Answers the requests about caches. The [`Directory`] of each shard decides; this module checks
-//! lease and epoch, and writes the pieces.
+//! lease and epoch, and writes the pieces (the rows that hold a value).
 //!
 //! A shard that is not in memory answers as one that is empty and full, so that it costs only its
 //! own values.

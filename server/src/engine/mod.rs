@@ -92,7 +92,7 @@ pub struct Engine {
     /// Counts of pulls and pushes by table, path and shard.
     pub(crate) traffic: crate::traffic::Traffic,
     pub(crate) disk_reads: disk_reads::DiskReads,
-    /// Notified when a table is to evict rows ahead of need.
+    /// Notified when a table nears its row limit and should evict in the background.
     pub(crate) eviction_due: Notify,
     /// What the node has found out about its disk.
     pub(crate) disk_health: watch::Sender<DiskHealth>,
@@ -169,7 +169,7 @@ impl Engine {
         self.log.as_deref().filter(|_| is_logged)
     }
 
-    /// Waits until the log takes more entries of a table.
+    /// Waits until the write-ahead log accepts more entries of a table (back-pressure).
     async fn room_in_log(&self, table: &Table) -> Result<(), Refusal> {
         match self.log_of(table) {
             Some(log) => log.admit().await,
@@ -177,8 +177,8 @@ impl Engine {
         }
     }
 
-    /// Holds a request while this node is a primary of any of `shards` that has not opened it or
-    /// hands it over. The request is refused afterwards if that takes too long.
+    /// Delays a request while the primary here of any of `shards` is still taking over or is
+    /// handing over. The request is refused afterwards if that takes too long.
     pub(crate) async fn until_open(&self, table: &Table, shards: impl Iterator<Item = u32>) {
         if !table.is_replicated && !table.is_moving {
             return;
@@ -387,8 +387,8 @@ impl Engine {
             .await
     }
 
-    /// Like [`Engine::push`], for a push that may be one of several that its task works on. With
-    /// turns it orders its parts in pieces.
+    /// Like [`Engine::push`], for a push that may be part of a batch. With a scheduler it orders a
+    /// few parts at a time, so that other tenants can run in between.
     pub(crate) async fn push_sent(
         &self,
         sent: (Sent, Option<&RequestScheduler>),

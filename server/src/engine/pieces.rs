@@ -1,5 +1,5 @@
-//! Pulls and pushes that do their work in pieces, with a turn at the thread's gate before each. The
-//! request has had its first turn already.
+//! Pulls and pushes that work in pieces. Before each piece they wait for a turn at the gate, the
+//! thread's scheduler among tenants. The caller has already waited for the first turn.
 
 use std::cell::RefCell;
 
@@ -89,7 +89,7 @@ fn split_off_piece<'a>(rest: &mut PushView<'a>) -> PushView<'a> {
     split_off_parts(rest, parts)
 }
 
-/// Takes so many parts off the start of a push.
+/// Splits the first `parts` parts off a push.
 pub(super) fn split_off_parts<'a>(rest: &mut PushView<'a>, parts: usize) -> PushView<'a> {
     let mut piece = *rest;
     let value_bytes = rest.header.value_bytes.get() as usize;

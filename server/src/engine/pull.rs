@@ -89,8 +89,8 @@ pub fn layout(table: &Table, view: &PullView<'_>) -> Result<Layout, Refusal> {
     })
 }
 
-/// What a pull does with keys without a row. Where keys are admitted by their pushes, it creates
-/// none.
+/// How a pull treats keys without a row. It creates no rows in a table that admits a key only after
+/// several pushes.
 pub(super) fn missing(rules: &TableRules, view: &PullView<'_>) -> Missing {
     match view.missing {
         Missing::Init if rules.retention.filters_keys() => Missing::Default,

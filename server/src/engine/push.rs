@@ -54,7 +54,7 @@ pub async fn admit<'t>(table: &'t Table, view: &PushView<'_>) -> Result<Admissio
                 .admit(table, view.mode, std::iter::empty())
                 .await
         }
-        // A table that admits keys by their pushes makes no initial rows.
+        // A table that admits keys only after several pushes creates no initial rows.
         _ if view.assigned == Assigned::Initial && table.rules.retention.filters_keys() => {
             Ok(Admission::Free)
         }

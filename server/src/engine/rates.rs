@@ -59,8 +59,8 @@ impl TokenBucket {
         Duration::try_from_secs_f64(tokens / self.per_s).unwrap_or(Duration::MAX)
     }
 
-    /// When a refused request for `tokens` should come back: when it can be held, and after those
-    /// that were refused before it. Told the same time, one would win and the others might starve.
+    /// The retry delay for a refused request: until its wait is short enough to be held, and after
+    /// those refused earlier. If all retried at once, one would win and the others might starve.
     pub(super) fn retry_after(&mut self, tokens: u64, now: Instant) -> Duration {
         let earliest = self.wait(now).saturating_sub(RATE_HOLD_MAX);
         let after = earliest.max(self.promised_until.saturating_duration_since(now));
@@ -77,7 +77,7 @@ impl TokenBucket {
     /// what was admitted in the `interval` since the last call.
     pub(super) fn report(&mut self, used: u64, interval: Duration, now: Instant) -> (u64, bool) {
         self.refill(now);
-        // A large frame uses the rate for as long as its debt is paid.
+        // A large frame counts as using the full rate until its debt is paid off.
         let used = std::mem::take(&mut self.added).max(used as f64);
         let is_throttled = std::mem::take(&mut self.is_throttled);
         let factor = if is_throttled {

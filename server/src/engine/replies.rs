@@ -140,7 +140,7 @@ impl Replies {
     fn take_budget(self: &Arc<Self>, bytes: usize) -> Option<ReplyPermit> {
         let counted = bytes.next_multiple_of(REPLY_UNIT_BYTES);
         let limit_bytes = self.limit_bytes.load(Ordering::Relaxed);
-        // A small share still lets one reply of any size through.
+        // Even a small budget admits one reply of any size.
         let more = |used| (used == 0 || used + counted <= limit_bytes).then_some(used + counted);
         let reserved = self
             .used_bytes

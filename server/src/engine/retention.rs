@@ -1,5 +1,5 @@
-//! Expiry and eviction on a node: the task that removes rows ahead of need, and the wait of a
-//! request for which it has been too slow.
+//! Expiry and eviction on a node: the background task that removes rows before a table is full, and
+//! the handling of requests that find the table full because that task fell behind.
 
 use std::cell::RefCell;
 
@@ -41,7 +41,7 @@ impl Engine {
         let (mut rest, mut settled) = (*view, Vec::<Result<Outcome, Refusal>>::new());
         for part in view.parts {
             let own = split_off_parts(&mut rest, 1);
-            // A part that is left open is sent again, so the later ones of its shard must wait.
+            // An unsettled part is sent again, so the later parts of its shard must wait.
             let mut earlier = view.parts.iter().zip(&settled);
             match earlier.find(|(other, settled)| other.shard == part.shard && settled.is_err()) {
                 Some((_, open)) => settled.push(open.clone()),
@@ -76,7 +76,7 @@ impl Engine {
         }
     }
 
-    /// Removes expired rows and evicts rows ahead of need, for as long as the node runs.
+    /// Removes expired rows and evicts rows before tables fill up, until the node stops.
     pub(crate) async fn remove_rows(&self) {
         let mut work = Work::default();
         let mut tick = Instant::now();

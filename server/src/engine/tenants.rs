@@ -34,11 +34,11 @@ use crate::tables::quota::{ByteQuota, Claims};
 pub(crate) struct Tenant {
     name: String,
     pub(crate) share: Arc<Share>,
-    /// Its share of the memory for replies.
+    /// The tenant's share of the memory for replies.
     pub(crate) replies: Arc<Replies>,
-    /// Its share of the pushes that wait for the log, which counts while it `has_neighbours`.
+    /// The tenant's budget for pushes that wait for the log. It applies while `has_neighbours`.
     pub(crate) log: Arc<Replies>,
-    /// Its turns at the disk threads, so that its pulls queue behind no other tenant's (I-13).
+    /// Permits for disk threads, per tenant so that its pulls wait for no other tenant's (I-13).
     pub(crate) disk_threads: Arc<Semaphore>,
     /// Whether another tenant is active on the node.
     pub(crate) has_neighbours: AtomicBool,
@@ -136,7 +136,7 @@ impl Tenant {
         })
     }
 
-    /// Takes over the limits from a heartbeat's answer. A tenant that it does not list has none.
+    /// Applies the limits from a heartbeat's answer. A tenant that is not in it is unlimited.
     fn follow(&self, share: Option<&TenantShare>, now: Instant) {
         let mut rates = lock(&self.rates);
         (rates.limits, rates.usage) = share.map(|s| (s.limits, s.usage)).unwrap_or_default();
@@ -211,7 +211,7 @@ impl Known {
         tenant
     }
 
-    /// Divides the node's budgets among the active tenants. Each of the others has the share that
+    /// Divides the node's budgets among the active tenants. An inactive tenant has the share that
     /// it would get by becoming active, so its first request waits for nobody.
     fn share_budgets(&self, now: Instant) {
         let weight = |tenant: &Tenant| tenant.share.weight.load(Ordering::Relaxed) as usize;
@@ -274,7 +274,7 @@ impl Engine {
         }
     }
 
-    /// Takes over the limits in a heartbeat's answer, unless a later answer has come before it.
+    /// Applies the limits in a heartbeat's answer, unless a newer answer was applied already.
     pub(crate) fn follow_tenants(&self, shares: TenantShares) {
         let (mut known, now) = (lock(&self.tenants.known), clock::now());
         if shares.revision < known.applied {

@@ -12,7 +12,7 @@ use crate::limits::{GATE_BURST_BYTES, GATE_DEBT_BYTES_MAX, GATE_QUANTUM_BYTES};
 #[derive(Debug)]
 pub(super) struct Waiting<T> {
     pub(super) cost_bytes: usize,
-    /// Whether it hands bytes to a link, so that it must also wait for room there.
+    /// Whether the work sends bytes, so that it must also wait until the link can take more.
     pub(super) is_send: bool,
     pub(super) item: T,
 }
@@ -72,7 +72,7 @@ impl<T> Deficits<T> {
         passes
     }
 
-    /// Queues work. That of a request which `has_begun` goes first, so that a tenant's requests end
+    /// Queues work. Work of a request that `has_begun` goes first, so that a tenant's requests end
     /// one after the other, and few hold memory at a time.
     pub(super) fn push(&mut self, queue: usize, waiting: Waiting<T>, has_begun: bool) {
         let own = &mut self.queues[queue].waiting;
@@ -87,8 +87,8 @@ impl<T> Deficits<T> {
         self.queues.iter().all(|queue| queue.waiting.is_empty())
     }
 
-    /// Takes the next work out and charges it. The sends of a queue are passed over unless it
-    /// `may_send`. A queue that has nothing else neither gains nor loses by that.
+    /// Dequeues the next work and charges its cost. A queue's sends are skipped unless it
+    /// `may_send`. A queue that has only skipped sends keeps its deficit.
     pub(super) fn pop(&mut self, may_send: impl Fn(usize) -> bool) -> Option<Waiting<T>> {
         let next_of = |at: usize, queue: &Queue<T>| {
             queue

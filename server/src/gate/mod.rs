@@ -50,7 +50,7 @@ pub(crate) struct Gate {
     latest: Cell<Option<usize>>,
     /// Whether several tenants have been active lately.
     is_contended: Cell<bool>,
-    /// Whether that was seen again since [`Gate::run`] last looked.
+    /// Whether several tenants were active since [`Gate::run`] last checked.
     was_contended: Cell<bool>,
     wake: Arc<Notify>,
 }
@@ -112,7 +112,7 @@ impl Gate {
             match (is_idle, self.is_contended.get()) {
                 (true, false) => woken.await,
                 (true, true) => drop(timeout(TENANT_ACTIVE, woken).await),
-                // Sends wait for room, which pieces also give by ageing.
+                // Sends wait until earlier pieces are acknowledged or too old to count.
                 (false, _) => drop(timeout(UNSENT_RECENT / 2, woken).await),
             }
         }
@@ -153,7 +153,7 @@ impl RequestScheduler {
         self.wait(cost_bytes, false, true).await;
     }
 
-    /// Waits for the turn of a piece of the answer, and for room among the unsent ones.
+    /// Waits for the turn to send a piece of the answer, and until few bytes are unacknowledged.
     pub(crate) async fn send(&self, piece: &mut [Bytes]) {
         let bytes = piece.iter().map(Bytes::len).sum();
         self.wait(bytes, true, true).await;

@@ -1,6 +1,6 @@
 //! The pieces of answers that a serving thread has handed to QUIC links and that their clients have
-//! not acknowledged. A link sends what it has without asking the gate, so the gate decides the
-//! order only while these pieces are few.
+//! not acknowledged. A link sends what it has without asking the gate (the thread's scheduler among
+//! tenants), so the gate decides the order only while these pieces are few.
 
 use std::sync::{Arc, Weak};
 use std::time::Instant;

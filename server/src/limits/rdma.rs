@@ -6,7 +6,7 @@ use std::time::Duration;
 /// clients use QUIC.
 pub const RDMA_PAIRS_MAX: usize = 8192;
 
-/// Pairs that only make a client faster are given while fewer than this many are in use.
+/// Optional queue pairs, which only add speed, are granted while fewer than this many are in use.
 pub const RDMA_SPARE_PAIRS_BELOW: usize = RDMA_PAIRS_MAX / 2;
 
 /// Protection domains for READs. Each registers the tables of its readers again. Readers with yet
@@ -17,7 +17,7 @@ pub(crate) const RDMA_DOMAINS_MAX: usize = 256;
 /// of seconds to make.
 pub(crate) const RDMA_DOMAIN_IDLE: Duration = Duration::from_secs(600);
 
-/// An RDMA session that is not renewed for so long has lost its client.
+/// An RDMA session that is not renewed for this long expires.
 pub const RDMA_SESSION_IDLE: Duration = Duration::from_secs(10);
 
 /// How often idle RDMA sessions, and those that have lost a grant, are ended.

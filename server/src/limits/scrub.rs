@@ -8,14 +8,14 @@ pub const SCRUB_INTERVAL_DEFAULT: Duration = Duration::from_secs(7 * 86_400);
 /// The most that the background scrub reads: 18 TiB in a week.
 pub(crate) const SCRUB_BYTES_PER_S: u64 = 32 << 20;
 
-/// The most that requested scrubs read. They take turns, so the log keeps a share of the disk.
+/// The read rate of requested scrubs. They run one at a time, so the log keeps a share of the disk.
 pub(crate) const SCRUB_REQUESTED_BYTES_PER_S: u64 = 512 << 20;
 
 /// The least and the most time between two searches for files that are due, missing or still
 /// damaged.
 pub(crate) const SCRUB_PAUSE: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(600)];
 
-/// A requested scrub that makes no progress for so long is given up.
+/// A requested scrub that makes no progress for this long is aborted.
 pub(crate) const SCRUB_STALL: Duration = Duration::from_secs(60);
 
 /// How long a requested scrub waits for the catalogue to replace copies that are out of service.
@@ -28,5 +28,5 @@ pub(crate) const SCRUB_SLOTS_AT_ONCE: u64 = 256;
 /// that writes to a hung disk holds the lock for ever.
 pub(crate) const OFFER_LOCK_WAIT: Duration = Duration::from_millis(300);
 
-/// An offer of files that was not read for so long is dropped. A later read makes it again.
+/// An offer of files to another node expires after this idle time. A later read recreates it.
 pub(crate) const OFFER_IDLE: Duration = Duration::from_secs(30);

@@ -1,9 +1,10 @@
-//! The bounds of snapshots and restores.
+//! The bounds of snapshots and restores. A *lane* streams the rows of some shards of a snapshot. It
+//! *saves* a row in memory when a push changes the row before the lane has read it.
 
 use std::time::Duration;
 
-/// The rows that one lane of a snapshot may have saved before pushes to its table wait. A quarter
-/// of it is written before the lane's walk goes on.
+/// The bytes of rows that one lane may have saved before pushes to its table wait. From a quarter
+/// of this on, the lane writes saved rows before it scans further.
 pub const LANE_SAVED_BYTES_MAX: usize = 32 << 20;
 
 /// The rows that all lanes of a node may have saved. Beyond it, each lane may only have its
@@ -26,8 +27,8 @@ pub(crate) const LANES_WORKING_MAX: usize = 8;
 pub(crate) const LANE_MEMORY_PAUSE: Duration = Duration::from_millis(10);
 
 /// How long pushes wait for a full lane, also counted from its client's last request. The snapshot
-/// then fails. It is below the default deadline of a push, so that a stalled place or a paused
-/// backup job fails no push.
+/// then fails. It is below the default deadline of a push, so that a stalled destination or a
+/// paused backup job fails no push.
 pub const LANE_FULL_MAX_MS: u64 = 3_000;
 
 /// How long a lane is kept after its client's last request, while no push waits for it.

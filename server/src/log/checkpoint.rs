@@ -1,4 +1,5 @@
-//! A checkpoint: a copy of a shard (`shard::copy`) in a file.
+//! A checkpoint: a copy of a shard (`shard::copy`) in a file. A journal is one shard's checkpoint
+//! together with its records in the write-ahead log.
 //!
 //! A checkpoint is written a piece at a time while pushes continue, so it is fuzzy: its rows come
 //! from different moments. They become exact when the log is replayed from the index in its head,
@@ -55,7 +56,7 @@ pub(super) fn name(journal: JournalId) -> String {
     format!("{:016x}{SUFFIX}", journal.0)
 }
 
-/// The journal in the name of a checkpoint's file.
+/// Parses the journal id from a checkpoint's file name.
 pub(super) fn journal_in(file: &str) -> Option<JournalId> {
     let id = JournalId(u64::from_str_radix(file.strip_suffix(SUFFIX)?, 16).ok()?);
     (name(id) == file).then_some(id)
@@ -82,7 +83,7 @@ pub(super) fn write(
     Ok(())
 }
 
-/// Answers the index of the copy's head, and the file's length.
+/// Writes the shard to `file`. Returns the log index in the copy's head, and the file's length.
 fn copy(
     file: &dyn DiskFile,
     journal: &Journal,
@@ -252,7 +253,7 @@ pub(super) struct Readable {
     pub(super) damage: Option<LogError>,
 }
 
-/// Hands every intact piece of a checkpoint to `take`, and passes over the others.
+/// Passes every intact piece of a checkpoint to `take`, and skips the damaged ones.
 ///
 /// # Errors
 /// Those of `take`.

@@ -53,8 +53,8 @@ impl Checkpointer {
         self.remove_garbage();
         let log = &self.log;
         let counters = &self.log.counters;
-        // Read the log's end before the pins: a record that no pin covers yet then lies after
-        // `end`.
+        // Read the log's end before each shard's pin (its oldest needed position): a record that no
+        // pin covers yet then lies after `end`.
         let end = log.queue.state().end;
         let journals = log.journals();
         let mut usages = Vec::new();

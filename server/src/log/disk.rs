@@ -59,7 +59,7 @@ pub(super) trait DiskFile: Debug + Send {
     /// Sets the file's length to `bytes` and allocates its disk space.
     fn allocate(&self, bytes: u64) -> Result<()>;
     fn sync(&self) -> Result<()>;
-    /// Says that what was synced need not stay in the page cache.
+    /// Advises the kernel to drop the file's synced pages from the page cache.
     fn evict(&self) {}
 }
 

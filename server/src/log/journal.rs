@@ -21,7 +21,7 @@ pub struct JournalId(pub u64);
 /// What the data directory records of a journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct JournalRecord {
-    /// The journal's name.
+    /// The journal's id.
     pub id: JournalId,
     /// The shard's last entry before the journal began. Unless it is 0, the shard is on disk only
     /// from its first checkpoint on.
@@ -106,7 +106,7 @@ impl Journal {
 }
 
 impl State {
-    /// The position behind the last entry that is not applied.
+    /// The log position just after the newest unapplied entry.
     pub(super) fn awaited(&self) -> Option<Position> {
         self.waiting.back().map(|appended| appended.end)
     }

@@ -236,7 +236,7 @@ impl Log {
     }
 
     /// Keeps new records off the disk until [`Log::set_acknowledged`] is called. They could
-    /// otherwise take the place of entries that are only missing for now.
+    /// otherwise replace entries whose files are only temporarily missing.
     pub(crate) fn await_acknowledged(&self) {
         self.awaits_acknowledged.store(true, Ordering::Relaxed);
     }
@@ -293,7 +293,7 @@ impl Log {
             .is_some_and(|journal| journal.state().checkpointed >= journal.base)
     }
 
-    /// Waits until a journal holds all rows of its shard, or is given up.
+    /// Waits until a journal holds all rows of its shard, or is discarded.
     ///
     /// # Errors
     /// Why its first checkpoint cannot be made at present.

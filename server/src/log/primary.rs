@@ -1,5 +1,5 @@
-//! A shard's [`Replica`] on a node. Its store is its journal in the node's write-ahead log, if its
-//! table has durability `disk`.
+//! A shard's [`Replica`] on a node. With durability `disk`, its store is its *journal*: the shard's
+//! records in the node's write-ahead log, and its checkpoint.
 
 use std::sync::Arc;
 

@@ -28,7 +28,7 @@ pub(super) struct State {
     pub(super) end: Position,
     /// Where the last record ends: `end` also counts the padding of its group.
     pub(super) last_record_end: Position,
-    /// Pushes wait from here on, until checkpoints have caught up.
+    /// The log position from which pushes wait until checkpoints have caught up.
     pub(super) limit: Position,
     /// The next truncation for the writer to carry out.
     pub(super) cut: Option<Cut>,
@@ -93,8 +93,8 @@ impl Queue {
         self.changed.notify_waiters();
     }
 
-    /// Adds a record, and answers the position behind it. The writer is not woken: the other parts
-    /// of a push are to share its fsync.
+    /// Queues a record, and returns its end position. The writer is not woken, so that the other
+    /// parts of a push can share the fsync.
     pub(super) fn append(&self, bytes: Vec<u8>) -> Position {
         let mut state = self.state();
         state.end += bytes.len() as u64;

@@ -1,5 +1,5 @@
-//! Recovery of one shard: its checkpoint, then its entries in the log. It gives all that was
-//! acknowledged, or an error that names file and record; never an older state (I-1).
+//! Recovery of one shard from its *journal*: its checkpoint, then its log entries. It restores all
+//! that was acknowledged, or fails naming file and record; never an older state (I-1).
 //!
 //! It takes no more memory than the shard had, and takes it at once, so that no index has to grow:
 //! a pool that was full holds its rows again.
@@ -20,7 +20,7 @@ use super::{JournalId, Log, LogError, Position};
 use crate::shard::Unfit;
 use crate::shard::work::Work;
 
-/// The log as it was at start. Nothing of it is cut before every journal is recovered or gone.
+/// The log as found at start. It is not truncated until every journal is recovered or discarded.
 #[derive(Debug)]
 pub(super) struct Found {
     pub(super) segments: Vec<SegmentFile>,
@@ -32,7 +32,7 @@ pub(super) struct Found {
 }
 
 impl Found {
-    /// Positions are chosen so that the log ends where the queue has begun.
+    /// Assigns positions so that the scanned log ends at the write queue's first position.
     pub(super) fn new(manifest: &Manifest, scan: &mut Scan) -> Self {
         let sizes = manifest.segments.iter().map(|segment| segment.bytes);
         let used = sizes.clone().take(scan.end.segment).sum::<u64>() + scan.end.offset;

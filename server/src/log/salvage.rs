@@ -1,5 +1,5 @@
-//! Reading what is intact of a journal: to salvage a shard that recovery has refused, and to check
-//! the files of a stopped node.
+//! Reading what is intact of a journal (a shard's checkpoint and log entries): to salvage a shard
+//! that recovery has refused, and to check the files of a stopped node.
 //!
 //! An entry holds the new contents of its rows, so the entries after a damaged one are still
 //! correct for the rows that they set. A salvaged row is always a row that the shard once had.

@@ -1,5 +1,5 @@
-//! Scans the log at start-up to find where it ends, where each journal's entries are, and whether
-//! groups that were once durable are missing. It changes no file.
+//! Scans the log at start-up to find where it ends, where the entries of each shard's journal are,
+//! and whether durable groups (the records of one fsync) are missing. It changes no file.
 
 use mneme_proto::ids::LogIndex;
 use rustc_hash::FxHashMap;
@@ -66,7 +66,7 @@ pub(super) struct Scan {
     pub(super) next_group: u64,
     /// The location and span of the last group, which may exist only in the page cache.
     pub(super) tail: Option<(Location, u64)>,
-    /// The number that each segment begins with.
+    /// The number of each segment's first group.
     pub(super) first_groups: Vec<u64>,
     /// Ids of segments that are missing or too short. They are never used again.
     pub(super) short_segments: Vec<u64>,

@@ -47,7 +47,7 @@ pub(super) struct Plan {
     /// The disk space that the log's files may occupy, spare files included.
     pub(super) kept_bytes: u64,
     pub(super) segment_bytes: u64,
-    /// Bytes of checkpoints that each byte of log allows.
+    /// The pace: checkpoint bytes that may be written per byte of log growth.
     ratio: f64,
 }
 

@@ -177,7 +177,7 @@ impl Segments {
         page
     }
 
-    /// Goes over to the next segment, with room for `record_bytes` at least.
+    /// Switches to the next segment, which has space for at least `record_bytes`.
     pub(super) fn advance(&mut self, record_bytes: u64) -> std::result::Result<(), WriteFailure> {
         self.provide(record_bytes)?;
         let next = self.manifest.segments[self.used.len()];

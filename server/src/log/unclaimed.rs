@@ -1,4 +1,4 @@
-//! Checkpoints, segments and records that no journal of the data directory claims.
+//! Checkpoints, segments and log records that belong to no shard's journal in the data directory.
 //!
 //! Most of them are left over from dropped tables. But they may also be the only remains of a table
 //! whose record is missing, so the log keeps them until the node knows that none of its shards is

@@ -31,7 +31,7 @@ struct LogEnd {
 pub(super) struct Writer {
     log: Arc<Log>,
     segments: Segments,
-    /// Taken from the queue, and not written for lack of room.
+    /// Records taken from the queue but not yet written, for lack of segment space.
     backlog: VecDeque<Queued>,
     /// What the scan found, until the writer has decided where the log goes on.
     undecided: Option<LogEnd>,
@@ -91,8 +91,8 @@ impl Writer {
         })
     }
 
-    /// Decides where the log goes on, and answers whether it has. A log that lacks acknowledged
-    /// entries is not touched until there is something to write, and then goes on in new files.
+    /// Chooses where writing resumes, and returns whether that is decided. A log that lacks
+    /// acknowledged entries is untouched until there is a record, and then continues in new files.
     fn decide(&mut self) -> Result<bool> {
         let Some(end) = &self.undecided else {
             return Ok(true);
@@ -119,7 +119,7 @@ impl Writer {
         let log = Arc::clone(&self.log);
         let cut = {
             let mut state = log.queue.state();
-            // Positions count what the padding of a group may take.
+            // Advance the position by a page, the most that the group's padding can take.
             state.end += PAGE_BYTES * u64::from(!state.records.is_empty());
             self.backlog.extend(state.records.drain(..));
             state.cut.take()

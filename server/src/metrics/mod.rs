@@ -67,7 +67,7 @@ pub struct TableFigures {
     pub bytes: u64,
     /// Memory of the table's push sessions, which is allocated outside the pools.
     pub session_bytes: u64,
-    /// What it has admitted and removed, if it has such rules.
+    /// The table's admitted and removed rows, if it has admission, a time to live or eviction.
     pub retention: Option<RetentionReport>,
 }
 

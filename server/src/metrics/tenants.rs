@@ -21,11 +21,11 @@ pub struct TenantFigures {
     pub tenant: String,
     /// The rows that its principals have asked for or sent.
     pub rows: u64,
-    /// Their bytes.
+    /// The bytes of the rows in `rows`.
     pub bytes: u64,
-    /// The time for which its requests have waited for turns.
+    /// The time that the tenant's requests have queued for a serving thread.
     pub queued: Duration,
-    /// The requests that were held or refused for a rate.
+    /// The requests that a rate limit has delayed or refused.
     pub throttled: u64,
     /// Its limits and its use of the whole cluster, if it has a limit or a weight.
     pub quotas: Option<(TenantLimits, TenantUsage)>,

@@ -1,4 +1,4 @@
-//! A node's part of the audit log: who made or gave up rows outside of pushes, who read whole
+//! A node's part of the audit log: who loaded or discarded rows outside of pushes, who read whole
 //! shards, and what became of the snapshots in repositories.
 
 use mneme_net::Certificate;
@@ -78,7 +78,7 @@ pub(super) const fn may_end_halfway(request: &NodeRequest) -> bool {
     )
 }
 
-/// Logs that such a request has failed.
+/// Logs the failure of a request that may have changed files before it failed.
 pub(super) fn log_doubt(peer: &Certificate, what: &str, why: &Refusal) {
     tracing::info!(target: AUDIT_TARGET, "{} may have {what}: {why}", peer.qualified());
 }

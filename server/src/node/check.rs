@@ -111,7 +111,7 @@ impl DirectoryCheck {
         }
     }
 
-    /// Checks the node's own records, and returns its last incarnation.
+    /// Checks the node's own records, and returns the ids of its last process.
     fn own_records(
         &mut self,
         directory: &DataDir,
@@ -151,7 +151,7 @@ impl DirectoryCheck {
         };
         let is_mutable = record.state != TableState::Loading && record.generation.0 == 0;
         for (shard, entry) in (0..).map(ShardIndex).zip(&record.shards) {
-            // A lost replica other than the first one is a stand-in, which holds only loads.
+            // A lost replica other than the first only takes loads in place of a dead node.
             let mut replicas = entry.replicas.iter().enumerate();
             if !replicas.any(|(at, replica)| is_own(replica.node) && (at == 0 || !replica.lost)) {
                 continue;

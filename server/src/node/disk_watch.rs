@@ -52,8 +52,8 @@ impl Node {
         }
     }
 
-    /// Stores the catalogue's history, and reports files that are damaged or aside, until the node
-    /// stops.
+    /// Stores the catalogue's history, and reports files that are damaged or in the folder `aside`,
+    /// until the node stops.
     pub(super) async fn keep_records(self: Arc<Self>) {
         loop {
             (self.catalogue.health).set_problem(NodeProblem::DAMAGED_FILE, self.damage());

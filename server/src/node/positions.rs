@@ -63,7 +63,7 @@ impl PositionReporter {
     pub(super) async fn record_final(&self) {
         let positions = self.positions();
         let storage = &self.local_copies.storage;
-        // Shards that are out of service keep the position that they had.
+        // Shards that are out of service keep the position last recorded.
         let before = storage.directory.positions().unwrap_or_default();
         let mut journals: FxHashMap<_, _> = before.iter().copied().collect();
         let logged = positions.iter().map(|copy| copy.position);

@@ -16,7 +16,7 @@ use super::catalogue::{RememberedTables, find_catalogue};
 use super::positions::position_of;
 use crate::limits::REMEMBER_INTERVAL;
 
-/// Says once why a node waits.
+/// Logs that the node waits for a rebuild of the catalogue.
 pub(super) fn say_that_it_waits() {
     tracing::error!(
         "the catalogue is a new one and knows nothing of this node's tables: if the old one is \

@@ -126,7 +126,7 @@ fn scan_mutable(
             return Ok(None);
         };
         let usage = core.rows().usage(Slot::hint(found.next_slot() - 1));
-        // A row without a usage has had at least the push that made it.
+        // A row without a push count has had at least the push that created it.
         if usage.count().max(1) >= min_count {
             add(place, row, state, &core.rows().ids);
         }

@@ -1,8 +1,8 @@
 //! A planned stop. The node ends its own lease and fences the readers of its memory, so the
 //! catalogue can promote other copies at once (I-3).
 //!
-//! Its copies stay in their sets. A primary removes one only when a push waits for it, so a table
-//! that takes no pushes during a restart is not copied again.
+//! Its copies stay in their replica sets. A primary removes one only when a push waits for it, so a
+//! table that takes no pushes during a restart is not copied again.
 
 use mneme_host::clock;
 use mneme_proto::control::CatalogueRequest;
@@ -21,7 +21,7 @@ impl Node {
         if !is_replicated || !registration.is_registered() {
             return;
         }
-        // The lease comes first: without it no client attaches a shard that is served later.
+        // End the lease first, so that no client can attach a shard that starts serving later.
         engine.lease.end();
         let tables = engine.tables.all();
         let mut shards = Vec::new();
@@ -42,7 +42,7 @@ impl Node {
                 }
             }
         };
-        // Entries that are left are in doubt, and their clients repeat them.
+        // Entries still uncommitted after this wait are in doubt, and their clients retry them.
         let _ = timeout(HAND_OVER_WAIT, quiet).await;
         let stops = CatalogueRequest::NodeStops {
             node: registration.node,

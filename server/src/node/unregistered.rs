@@ -22,7 +22,7 @@ pub(super) struct Pending {
 }
 
 impl Node {
-    /// Serves what is on record until the node is registered, or stops.
+    /// Serves sealed tables from their stored records until the node registers or stops.
     pub(super) async fn serve_unregistered(self: Arc<Self>, pending: Pending) {
         tracing::warn!("this node's catalogue does not answer yet: only sealed rows are served");
         // Collect the records before loading rows, which may take a long time.

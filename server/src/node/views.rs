@@ -25,7 +25,7 @@ impl Node {
             }
             let is_revoked = |certificate: &_| self.catalogue.revoked.holds(certificate);
             let known = |id| Some(Arc::clone(&tables.get(id)?.grants));
-            // The node hears of no change of a table whose shards have all moved away.
+            // The node is not notified of changes to a table whose shards have all moved away.
             let fetch = async |id| {
                 let map = timeout(VIEW_GRANTS_WITHIN, self.catalogue.map_of(id)).await;
                 match map {

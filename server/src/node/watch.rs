@@ -1,5 +1,5 @@
-//! Watches the catalogue. The node follows all tables once, and then every change for as long as it
-//! runs.
+//! Watches the catalogue. The node applies (*follows*) all tables' maps once, and then every change
+//! for as long as it runs.
 //!
 //! Each table is followed by its own task, so a table that loads for minutes or keeps failing
 //! delays no other.
@@ -72,7 +72,7 @@ impl Node {
     async fn follow_all(self: Arc<Self>, revision: Revision, maps: Maps) {
         for table in self.local_copies.table_ids() {
             if !maps.contains_key(&table) {
-                // Only its map says whether the table has a better copy than the one here.
+                // Apply the map first: only it shows whether a better copy exists elsewhere.
                 self.local_copies.follow_table(table).await;
                 self.local_copies.forget(table, revision).await;
             }

@@ -1,9 +1,9 @@
 //! Optimizers: the rules by which a gradient updates a row, element by element and exact in f32.
 //!
 //! The formulas are those of `golden/optimizers.json`. Every operation is rounded to f32 on its
-//! own: there is no fused multiply-add, and sums across lanes have a fixed order. Results therefore
-//! do not depend on the vector width that the compiler chooses (I-10). A rule reads a lane's row,
-//! state and gradient before it writes row or state.
+//! own: there is no fused multiply-add, and sums across elements have a fixed order. Results
+//! therefore do not depend on the vector width that the compiler chooses (I-10). A rule reads an
+//! element's value, state and gradient before it writes row or state.
 //!
 //! The rules are compiled for AVX-512, AVX2 and SSE, or for NEON, and one version is chosen at run
 //! time.

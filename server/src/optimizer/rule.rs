@@ -233,7 +233,7 @@ impl Steps<'_> {
 }
 
 /// The sum of `(g + l2 * w)^2` in a fixed order, whatever the width of vectors (I-10): eight
-/// partial sums, by the lane's number modulo eight, then these in pairs.
+/// partial sums, by the element's index modulo eight, then these in pairs.
 #[inline(always)]
 fn sum_of_squares(row: &[f32], gradient: Gradient<'_>, l2: f32) -> f32 {
     let mut sums = [0.0f32; 8];
@@ -253,7 +253,7 @@ fn sum_of_squares(row: &[f32], gradient: Gradient<'_>, l2: f32) -> f32 {
     ((a + b) + (c + d)) + ((e + f) + (g + h))
 }
 
-/// `row += value`, lane by lane. Returns whether the row is finite afterwards.
+/// `row += value`, element-wise. Returns whether the row is finite afterwards.
 pub fn add(row: &mut [f32], value: Gradient<'_>) -> bool {
     dispatch!(Level::new(), _ => {
         for (w, v) in row.iter_mut().zip(value) {

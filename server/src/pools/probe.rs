@@ -135,8 +135,8 @@ const fn next(row: u64, rows: u64) -> u64 {
     (row.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(1)) & (rows - 1)
 }
 
-/// The time per turn in the faster of two runs, since one may be interrupted. Each run starts with
-/// cold caches, because all memory looks alike once it is cached.
+/// The time per iteration in the faster of two runs, since one may be interrupted. Each run starts
+/// with cold caches, because all memory looks alike once it is cached.
 fn per_turn_ns(shard: &SealedShard, turns: usize, mut run: impl FnMut()) -> u32 {
     let once = |_| {
         shard.evict();

@@ -1,5 +1,5 @@
 //! A backup's side of replication: it takes the entries of its epoch's primary, and commits as far
-//! as that primary says. A joiner is a backup that also takes the rows, from the same messages.
+//! as that primary says. A *joiner* is a new backup, which gets the rows in the same messages.
 
 use mneme_proto::ids::{Epoch, LogIndex};
 use mneme_proto::refusal::Refusal;
@@ -15,7 +15,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     pub fn follow(&mut self, epoch: Epoch) {
         if epoch >= self.shard.epoch() {
             self.demote();
-            // A joiner's epoch has ended before it had everything, so it must never count (I-1).
+            // An incomplete joiner whose epoch has ended must never count as a replica (I-1).
             if self.stage != Stage::Complete && epoch > self.shard.epoch() {
                 self.role = Role::Outdated;
             }
@@ -34,7 +34,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         self.stage
     }
 
-    /// Notes that a joiner's rows are as durable as its table requires, so that it may be listed.
+    /// Notes that a joiner's rows are as durable as required, so it may enter the replica set.
     pub fn finish_joining(&mut self) {
         if self.stage == Stage::Filled {
             self.stage = Stage::Complete;
@@ -60,11 +60,11 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         if previous.index > self.shard.last() && held.is_none_or(|held| held.id() != previous) {
             return Err(Verdict::Unfit(format!("it lacks entry {}", previous.index)));
         }
-        // Committing first keeps the tail short in which the new entries' rows are looked up.
+        // Commit first: new entries look up their rows in the uncommitted tail, so keep it short.
         self.commit_told(append.commit.min(previous.index), work);
         let mut last = previous.index;
         for bytes in &append.entries {
-            // The pieces of two attempts may have been joined; the next attempt is whole.
+            // Frames of two attempts may have been mixed; the primary's retry will be intact.
             let decoded = work.entry.decode(bytes);
             decoded.map_err(|error| Verdict::Unready(error.to_string()))?;
             if work.entry.index.0 != last.0 + 1 {
@@ -79,7 +79,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             }
             last.0 += 1;
         }
-        // Entries behind the message may be an earlier primary's, so they are not committed.
+        // Entries after the message's last may be an earlier primary's, so stay uncommitted.
         let commit = append.commit.min(last);
         self.commit_told(commit, work);
         self.take_piece(append.part, work)?;
@@ -94,7 +94,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         })
     }
 
-    /// Begins an empty joiner's log where its primary's stands. A repeated head changes nothing.
+    /// Starts an empty joiner's log at its primary's position. A repeated head changes nothing.
     fn take_head(&mut self, part: CopyPart<'_>) -> Result<(), Verdict> {
         match (self.stage, part) {
             (Stage::Empty, CopyPart::Head(head)) => {

@@ -1,4 +1,5 @@
-//! The messages between a primary and a backup. `docs/formats.md` describes their bytes.
+//! The messages between a primary and a backup. `docs/formats.md` describes their bytes. A *joiner*
+//! is a new backup that is still receiving the shard's rows.
 
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
@@ -210,7 +211,7 @@ impl<'a> Append<'a> {
 pub struct Reply {
     /// The shard.
     pub shard: ShardIndex,
-    /// The epoch of the message. The reply counts in no other.
+    /// The epoch of the message. The reply is ignored in any other epoch.
     pub epoch: Epoch,
     /// Whether the backup accepted the message, or why not.
     pub verdict: Verdict,
@@ -229,7 +230,7 @@ pub enum Verdict {
         commit: LogIndex,
         /// The memory that the backup has reserved for entries after `last`.
         granted: Room,
-        /// Why that is less than was wanted.
+        /// Why `granted` is less than the primary asked for.
         shortage: Option<Box<Refusal>>,
         /// How much of the shard it has.
         stage: Stage,

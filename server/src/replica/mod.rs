@@ -13,8 +13,8 @@
 //! once its opening entry, and with it the whole log before, is committed.
 //!
 //! `primary` has the primary's side, `backup` the backup's, and `progress` what a primary knows of
-//! one backup. `moves` fills joiners and hands over, and `pace` limits the bandwidth of that.
-//! `retention` removes rows that are too old or too many.
+//! one backup. `moves` fills joiners (new copies) and hands over, and `pace` limits the bandwidth
+//! of that. `retention` removes rows that are too old or too many.
 
 mod backup;
 mod message;
@@ -52,7 +52,7 @@ pub trait LogStore<R> {
     /// Queues an uncommitted entry of `shard`. It replaces the stored entries from its index on.
     fn append(&mut self, entry: &Entry, shard: &Shard<R>);
 
-    /// The index of the last durable entry. `None` stands for the same as in the previous call.
+    /// The index of the last durable entry, or `None` if it is unchanged since the previous call.
     fn take_durable(&mut self) -> Option<LogIndex>;
 
     /// Tells the store that `shard` has applied entries.
@@ -90,13 +90,13 @@ pub struct Replica<R, S = Infallible> {
     min_copies: usize,
     /// The memory that backups are asked to keep ready for new rows.
     wanted: Room,
-    /// The most that one of the requests needs which wait for backups to reserve memory.
+    /// The largest need among the requests that wait for backups to reserve memory.
     needed: Room,
     /// Whether the table's tenant has a byte quota, which does not count what backups keep ready.
     pub(crate) has_quota: bool,
     /// How often this copy has stopped being the primary.
     demotions: u64,
-    /// Whether the copy was read from disk and has not met the rest of its set since. The other
+    /// Whether the copy was read from disk and has not reached the other replicas since. The other
     /// nodes may then be starting too.
     is_starting: bool,
     /// How much of the shard this copy has. Only a joiner has less than all.
@@ -238,8 +238,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         self.role == Role::Outdated
     }
 
-    /// Names the entries that have been ordered so far. `None` if they are all committed, or if
-    /// this copy orders none.
+    /// A ticket for awaiting the commit of all entries ordered so far. `None` if they are all
+    /// committed, or if this copy is not the primary.
     #[must_use]
     pub fn ticket(&self) -> Option<Ticket> {
         (self.shard.has_uncommitted() && self.is_primary()).then(|| Ticket {
@@ -479,7 +479,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         }
     }
 
-    /// Takes the entry that was just ordered towards its commit.
+    /// Applies the entry that was just ordered, or queues it for the store and the backups.
     #[inline]
     fn propose(&mut self, work: &mut Work) {
         if self.store.is_none() && self.backups.is_empty() {

@@ -1,10 +1,10 @@
-//! A primary's side of a move: it fills a joiner, and stops for a hand-over.
+//! A primary's side of a move: it fills a *joiner* (the new copy), and stops for a hand-over.
 //!
 //! Once the joiner has made its empty shard, the primary treats it as a backup: no entry is
 //! committed without it. The rows travel in the same messages as the entries, so nothing has to be
-//! buffered for it. The joiner is not listed, so the primary may give it up at any time, until it
-//! has asked the catalogue to end the move. From then on it changes nothing before it sees a later
-//! epoch, because it cannot know whether the request took effect (I-1, I-3).
+//! buffered for it. The joiner is not in the replica set, so the primary may drop it at any time,
+//! until it has asked the catalogue to end the move. From then on it changes nothing before it sees
+//! a later epoch, because it cannot know whether the request took effect (I-1, I-3).
 
 use std::time::Duration;
 
@@ -38,8 +38,8 @@ pub(super) struct Move {
 enum Phase {
     /// The joiner has yet to make its shard.
     Probing,
-    /// The joiner counts. The entries up to this one were ordered without it, and may claim on disk
-    /// to need no other copy.
+    /// Commits now wait for the joiner. The entries up to this index were ordered without it, and
+    /// may be marked on disk as needing no other copy.
     Copying(LogIndex),
     /// The primary has stopped at this time, and waits for its last entries.
     Stopping(u64),
@@ -155,7 +155,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         }
     }
 
-    /// Stops waiting for the joiner, unless the primary may have asked for it.
+    /// Fails the move and drops the joiner, unless the move is already being completed.
     fn give_up(&mut self, why: String) {
         if let Some(moving) = &mut self.moving
             && matches!(moving.phase, Phase::Probing | Phase::Copying(_))

@@ -13,7 +13,7 @@ use crate::limits::{COPY_PAUSE_FACTOR, COPY_PAUSE_MAX, COPY_PIECE_BYTES};
 #[derive(Debug)]
 pub struct Pacer {
     bytes_per_s: AtomicU64,
-    /// When all pieces so far are paid for.
+    /// When the bandwidth limit allows the next piece, given all pieces so far.
     paid_at: Mutex<Option<Instant>>,
     /// When the pause for pushes ends.
     paused_until: Mutex<Option<Instant>>,
@@ -63,14 +63,14 @@ impl Pacer {
         self.send(bytes, now)
     }
 
-    /// Pauses all copies of mutable rows, because a push has met a piece that took `took`. A push
-    /// goes to many shards, so it gains nothing while only some of their copies pause.
+    /// Pauses all copying of mutable rows, because a piece that took `took` has delayed a push. A
+    /// push goes to many shards, so pausing only some transfers would not help it.
     pub(crate) fn pause(&self, took: Duration, now: Instant) {
         let mut until = lock(&self.paused_until);
         *until = (*until).max(Some(now + COPY_PAUSE_MAX.min(took * COPY_PAUSE_FACTOR)));
     }
 
-    /// When a piece that is due `at` may be sent. The pauses of others delay it only so long.
+    /// When a piece that is due `at` may be sent. Pauses add at most twice `COPY_PAUSE_MAX`.
     pub(crate) fn after_pause(&self, at: Instant) -> Instant {
         let until = lock(&self.paused_until);
         until.map_or(at, |until| until.clamp(at, at + 2 * COPY_PAUSE_MAX))

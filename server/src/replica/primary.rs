@@ -1,5 +1,6 @@
 //! A primary's side of replication: what it sends to each backup, what it makes of the replies, and
-//! which backups it wants removed.
+//! which backups it wants removed. *Listed* copies are those in the catalogue's replica set. A
+//! *joiner* is a new copy that is still being filled and is not listed yet.
 //!
 //! An entry that was sent is never withdrawn, so a backup must not run out of memory for it. Each
 //! reply therefore grants memory for the next entries, and the primary orders no new row beyond the
@@ -58,7 +59,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// Moves a shard's only copy to a later epoch. A primary with backups needs [`Replica::lead`].
     pub fn enter_alone(&mut self, epoch: Epoch) {
         let is_alone = self.is_serving() && self.backups.is_empty() && !self.shard.is_replaced();
-        // The new epoch may have made a joiner a member, which only the map shows.
+        // The new epoch may have added a joiner to the replica set, which only the map shows.
         if is_alone && !self.is_moving() && epoch > self.shard.epoch() {
             self.shard.enter(epoch);
             self.begin_serving();
@@ -81,7 +82,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             }
             // The backup may have restarted, and its disk may have an earlier commit point.
             backup.told = LogIndex(0);
-            // Files come back when a node is started over the right directory.
+            // A lost copy may return if its node is restarted with the right data directory.
             backup.absence = match (member.is_gone, member.is_dead) {
                 (true, _) => Some(Removal::Gone { may_return }),
                 (false, is_dead) => is_dead.then_some(Removal::Dead),
@@ -140,7 +141,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         is_owed || self.owes_head(node) || self.role == Role::Stopped && self.has_news_for(node)
     }
 
-    /// Whether the backup on `node` has yet to hear of the commit point.
+    /// Whether the backup on `node` does not know the latest commit point yet.
     #[must_use]
     pub fn has_news_for(&self, node: NodeId) -> bool {
         self.backup(node)
@@ -201,7 +202,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             return;
         };
         match reply.verdict {
-            // A reply may be overtaken by that to a later attempt.
+            // The reply to a later attempt may have arrived first.
             Verdict::Holds { last, .. } if last < backup.confirmed || last > held => {}
             Verdict::Holds {
                 last,
@@ -265,7 +266,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             false => backup.acquit(),
         }
         if backup.is_joiner {
-            // `advance_move` gives it up.
+            // `advance_move` drops an overdue joiner.
             return None;
         }
         let lost = backup.absence.clone().filter(Removal::is_final);
@@ -284,7 +285,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         (!(may_return && is_needed)).then_some(removal)
     }
 
-    /// Makes the backups that owe nothing answer, to see whether the primary is the one cut off.
+    /// Requests a reply from the idle backups too, to see whether the primary itself is cut off.
     fn ask_idle_backups(&mut self) {
         let held = self.shard.held().index;
         let is_idle = |b: &&mut Progress| b.confirmed >= held && b.asking == MemoryRequest::No;

@@ -55,7 +55,7 @@ pub(super) enum MemoryRequest {
 #[derive(Debug, Default)]
 pub(super) struct Progress {
     pub(super) node: NodeId,
-    /// Whether the catalogue does not list it yet.
+    /// Whether this is a new copy that is still being filled and not yet in the replica set.
     pub(super) is_joiner: bool,
     /// The last entry that the backup has confirmed in this epoch.
     pub(super) confirmed: LogIndex,
@@ -68,13 +68,13 @@ pub(super) struct Progress {
     pub(super) asking: MemoryRequest,
     /// Why the backup cannot answer according to the catalogue: it is gone, or its node is dead.
     pub(super) absence: Option<Removal>,
-    /// Why the backup is overdue, as of the last look.
+    /// Why the backup is overdue, as of the last check.
     pub(super) removal: Option<Removal>,
     pub(super) silence: Silence,
 }
 
-/// For how long a backup has owed an answer. Time is added up look by look, so that a primary that
-/// was paused does not blame its backups for the pause.
+/// For how long a backup has owed an answer. Time is added up check by check, so that a primary
+/// that was paused does not blame its backups for the pause.
 #[derive(Debug, Default)]
 pub(super) struct Silence {
     looked_ms: Option<u64>,
@@ -84,7 +84,7 @@ pub(super) struct Silence {
     unheard_awaited: Duration,
     /// The time without a confirmation in which a request waited.
     stalled: Duration,
-    /// Whether the backup has said that it is following a map, which may take a long time.
+    /// Whether the backup has said that it is applying a new map, which may take a long time.
     pub(super) is_busy: bool,
     /// Why the backup refused the last message.
     pub(super) refusal: Option<String>,

@@ -12,7 +12,7 @@ use crate::shard::rows::Rows;
 use crate::shard::work::Work;
 
 impl<R: Rows, S: LogStore<R>> Replica<R, S> {
-    /// Whether the copy would order a push. Otherwise its rows neither age nor go.
+    /// Whether the copy would accept a push. Otherwise its rows neither age nor are removed.
     pub(crate) fn may_remove(&mut self, work: &mut Work) -> bool {
         self.prepare(work).is_ok()
             && !self.shard.rules().is_restoring
@@ -20,7 +20,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             && self.check_copies().is_ok()
     }
 
-    /// Gives the rows age zero if an option was switched on. It precedes the next push.
+    /// Resets all row ages if a retention option was switched on. Runs before the next push.
     #[inline]
     pub(super) fn reset_ages(&mut self, now_ms: u64, work: &mut Work) {
         if self.shard.order_age_reset(now_ms, work) {
@@ -125,7 +125,7 @@ pub fn evict<R: Rows, S: LogStore<R>, G: DerefMut<Target = Replica<R, S>>>(
                     evicted += swept.rows;
                     *ends += u32::from(swept.has_ended);
                 }
-                // A sweep begins in the middle, so it has seen all rows at its second end.
+                // A sweep starts mid-shard, so it must reach the end twice to see all rows.
                 *ends < 2
             });
         }
@@ -145,7 +145,7 @@ fn cutoff_rank(ranks: &mut [u64], wanted: u64, rows: u64) -> Option<u64> {
         false => (wanted.saturating_mul(sampled) / rows).max(sampled / EVICTED_AMONG_ONE_IN),
     };
     let (low, high) = ranks.split_at(lowest.max(1).min(sampled) as usize);
-    // Many rows may share the rank at the border. Those below it go first.
+    // Many rows may tie at the cutoff rank. Evict those of strictly lower rank first.
     let below = low.iter().rfind(|rank| Some(*rank) != high.first());
     below.or(low.last()).copied()
 }

@@ -1,6 +1,7 @@
 //! Admits a request for rows on behalf of its sender's tenant: the tenant's rates, its share of the
-//! log's queue, and the request's first turn at the thread's gate (I-12, I-13). A client's large
-//! frame also takes turns while it is read from a socket. Replication never waits here.
+//! log's queue, and the request's first turn at the thread's gate, its scheduler among tenants
+//! (I-12, I-13). A client's large frame also takes turns while it is read from a socket.
+//! Replication never waits here.
 
 use std::cell::{OnceCell, RefCell};
 use std::rc::Rc;
@@ -128,7 +129,7 @@ impl<B: Background> Service<B> {
     }
 
     /// Waits for room in the tenant's share of the pushes that wait for the disk, so that the push
-    /// of another tenant has few bytes before it. A tenant that is alone needs none.
+    /// of another tenant has few bytes ahead of it. The only active tenant never waits.
     ///
     /// # Errors
     /// [`Refusal::Unavailable`] if that takes too long.

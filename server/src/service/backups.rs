@@ -1,4 +1,4 @@
-//! Serves the frames that other nodes send as primaries, or as joiners of sealed shards.
+//! Serves frames from other nodes: entries from primaries, and requests for sealed shards' files.
 
 use std::sync::Arc;
 
@@ -27,7 +27,8 @@ impl<B: Background> Service<B> {
             let background = Arc::clone(&self.background);
             let sender = sender.to_owned();
             let reading = async move { background.read_file(&sender, table, request).await };
-            // The joiner tries another source. What is in memory is served before that.
+            // Refuse if the disk hangs, so that the peer tries another source. The delay lets reads
+            // from memory finish first.
             let hangs = async {
                 sleep(DISK_HUNG_AFTER).await;
                 self.until_disk_hangs().await

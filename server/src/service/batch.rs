@@ -34,7 +34,7 @@ impl<B: Background> Service<B> {
     }
 }
 
-/// Takes the bytes of one pull's answer from those that its batch has left (I-12).
+/// Deducts one pull's answer size from its batch's remaining byte budget (I-12).
 pub(super) fn reserve(bytes_left: &Cell<usize>, bytes: usize) -> Result<(), Refusal> {
     let left = bytes_left
         .get()

@@ -33,7 +33,7 @@ impl<B: Background> Service<B> {
         let table = self
             .permitted(context.caller, id, known, Level::Write)
             .await?;
-        // A piece is a row, as it is when a get pulls it.
+        // Each piece of a value counts as one row for rate limits, as it does in a get.
         let pieces = body.len() / table.spec.row_bytes().max(1) as usize;
         let asked = [pieces.max(view.parts.len()), body.len()];
         let own = self.tenant_of(context.caller.certificate);

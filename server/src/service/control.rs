@@ -17,7 +17,7 @@ use super::{
 use crate::sharing::{Reader, Viewer};
 use crate::tables::{Table, access};
 
-/// Why a request that is about a table has one.
+/// The `expect` message for the table of a request that must name one.
 const NAMED: &str = "`NodeRequest::needs` names the request's table";
 
 impl<B: Background> Service<B> {

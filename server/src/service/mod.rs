@@ -134,7 +134,7 @@ struct Caller<'a> {
     /// The caller's session, if the request came over the local socket.
     local: Option<&'a LocalPeer>,
     arrival: Arrival,
-    /// Whether it is known to speak a later wire than release 0.3.0. Only QUIC tells.
+    /// Whether the caller's wire version is known to be newer than 0.3.0's. Only QUIC reveals it.
     is_current: bool,
 }
 
@@ -233,7 +233,7 @@ impl<B: Background> Service<B> {
         answered.map(Some)
     }
 
-    /// `bytes_left` is the room in the answer of the pull's batch, if it came in one.
+    /// Answers a pull. In a batch, `bytes_left` is the space left in the batch's answer.
     async fn pull(
         &self,
         context: &RequestContext<'_>,
@@ -258,7 +258,7 @@ impl<B: Background> Service<B> {
         self.engine.until_open(&table, shards).await;
         let permit = match own.tenant.replies.try_reserve(layout.bytes) {
             Ok(permit) => permit,
-            // A batch may itself hold the memory. The client repeats the pull alone.
+            // Do not wait: this batch may hold the memory. The client retries the pull alone.
             Err(full) if bytes_left.is_some() => return Err(full),
             Err(_) => own.tenant.replies.reserve(layout.bytes).await?,
         };

@@ -44,7 +44,7 @@ async fn serve_request<B: Background>(
     frame: IncomingFrame,
 ) {
     if frame.kind == FrameKind::Control {
-        // Answers to control requests contain tickets and remote keys.
+        // Refused, because answers to control requests contain secrets: tickets and rkeys.
         let refusal = Refusal::Mode {
             mode: "a control request over RDMA".into(),
             why: "it is not encrypted: send it over QUIC".into(),

@@ -77,7 +77,7 @@ async fn serve_connection<B: Background>(
             return Ok(());
         };
         if kind == FrameKind::Control && !requests.is_encrypted() {
-            // Answers to control requests contain tickets and remote keys.
+            // Refused, because control answers contain secrets: tickets and rkeys.
             let refusal = Refusal::Mode {
                 mode: "a control request over TCP in the clear".into(),
                 why: "it is not encrypted: send it over QUIC".into(),

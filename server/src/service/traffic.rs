@@ -94,9 +94,9 @@ impl<B: Background> Service<B> {
         Some([rows, bytes as u64])
     }
 
-    /// Tables that the peer may not read are passed over, whether or not they exist (I-13).
-    /// It learns of another client only through the tables whose grants it may list, and of that
-    /// client's links only if it has the role `admin`.
+    /// Tables that the peer may not read are omitted, whether or not they exist (I-13). It learns
+    /// of another client only through the tables whose grants it may list, and of that client's
+    /// links only if it has the role `admin`.
     pub(super) async fn answer_traffic(
         &self,
         peer: &Certificate,

@@ -49,7 +49,7 @@ impl<B: Background> Service<B> {
     }
 
     /// Lists the views of `only` or of all tables, as far as the caller administers them (I-13).
-    /// With `revoke` it first ends those that keep memory which the node has given up.
+    /// With `revoke` it first ends those that keep memory of shards that the node has dropped.
     pub(super) async fn view_holders(
         &self,
         caller: Caller<'_>,

@@ -27,7 +27,7 @@ pub(crate) struct SavedRows {
     /// The bytes of the saved rows of all snapshots of the node.
     node_bytes: Arc<AtomicUsize>,
     is_closed: AtomicBool,
-    /// Whether the rows of the captures come with their usage.
+    /// Whether the rows of the captures come with their age and push count.
     with_usage: bool,
 }
 
@@ -48,7 +48,7 @@ impl SavedRows {
         self.node_bytes.load(Ordering::Relaxed)
     }
 
-    /// Takes a batch of this shard, or without one of the shard that has saved most.
+    /// Takes a batch of `shard`, or with `None` of the shard that has saved the most bytes.
     pub(crate) fn take(&self, shard: Option<u32>) -> Option<(u32, RowBatch)> {
         let mut all = lock(&self.batches);
         let size = |batches: &[RowBatch]| batches.iter().map(RowBatch::bytes).sum::<usize>();
@@ -82,7 +82,7 @@ impl SavedRows {
 #[derive(Debug)]
 pub(super) struct Capture {
     saved: Arc<SavedRows>,
-    /// One bit for each slot that existed at the point. The walk skips the slots whose bit is set.
+    /// One bit for each slot that existed when the capture began. The walk skips set bits.
     skipped: Vec<u64>,
     /// The slots before this one have been walked.
     cursor: u64,
@@ -100,7 +100,7 @@ impl Capture {
 }
 
 impl<R: Rows> Shard<R> {
-    /// Whether a snapshot has yet to walk some slots, so that rows must keep theirs.
+    /// Whether a snapshot is still scanning the slots, so that rows must not change slots.
     pub(crate) fn is_captured(&self) -> bool {
         self.captures.iter().any(|c| !c.saved.is_closed())
     }
@@ -160,7 +160,8 @@ impl<R: Rows> Shard<R> {
 }
 
 impl Shard<MutableWriter> {
-    /// Fixes a point: the rows as they are now end up in `saved`, or are given by [`Shard::walk`].
+    /// Begins a capture: the rows as they are now end up in `saved`, or are given by
+    /// [`Shard::walk`].
     pub(crate) fn capture(&mut self, saved: &Arc<SavedRows>) {
         self.captures.retain(|capture| !capture.saved.is_closed());
         let slots = self.rows.iter().size_hint().1.unwrap_or_default();

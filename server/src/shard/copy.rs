@@ -26,7 +26,7 @@ use crate::limits::REFUSED_TEXT_BYTES_MAX;
 /// The newest version of a head's bytes.
 pub const COPY_VERSION: u16 = 2;
 
-/// The version that a shard writes which has never admitted or removed rows by itself.
+/// The format version of shards that have never used admission, expiry or eviction.
 const VERSION_WITHOUT_RETENTION: u16 = 1;
 
 const WHAT: &str = "copy of a shard";
@@ -234,8 +234,8 @@ impl<R: Rows> Shard<R> {
         .encode(out);
     }
 
-    /// Makes `work.entry` the next piece of a copy: `most` rows at most, from `cursor` on, which is
-    /// 0 first. Answers the next cursor; none behind the last row.
+    /// Fills `work.entry` with the next piece of a copy: up to `most` rows from `cursor`, which
+    /// starts at 0. Returns the next cursor, or `None` after the last row.
     pub fn copy_rows(&self, cursor: u64, most: usize, work: &mut Work) -> Option<u64> {
         work.begin(&self.rules);
         let entry = &mut work.entry;
@@ -317,7 +317,7 @@ impl<R: Rows> Shard<R> {
     /// that is salvaged from damaged files; sessions and seals are left out.
     pub(crate) fn take_effects(&mut self, work: &mut Work) -> Result<(), Unfit> {
         self.admit(work)?;
-        // The rows' stamps must not lie in the future.
+        // The rows' timestamps must not lie in the future.
         self.applied.time_ms = self.applied.time_ms.max(work.entry.time_ms);
         work.entry.effects.apply(&mut self.rows);
         Ok(())

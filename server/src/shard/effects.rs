@@ -32,7 +32,7 @@ pub struct Effects {
     ids: Vec<u8>,
     /// The offset of each id in `ids`.
     id_starts: Vec<u32>,
-    /// The usage of each place that is set; empty where the table keeps none.
+    /// The age and push count of each row that is set; empty if the table tracks neither.
     pub(super) usages: Vec<Usage>,
     /// The keys that get their row because they were pushed often enough.
     pub(super) admitted: u32,

@@ -25,13 +25,13 @@ pub const ENTRY_VERSION: u16 = 3;
 /// The version of entries without a commit point, which shards with one copy write.
 const VERSION_WITHOUT_COMMIT: u16 = 1;
 
-/// The version of other entries, unless their table admits or removes rows by itself.
+/// The version of entries with a commit point, unless they use admission, expiry or eviction.
 const VERSION_WITH_COMMIT: u16 = 2;
 
 const WHAT: &str = "log entry";
 
-/// The name of an entry. Two copies of a shard that hold an entry of the same name have the same
-/// log up to it.
+/// The id of an entry. Two copies of a shard that hold an entry with the same id have the same log
+/// up to it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct EntryId {
     /// The epoch in which the entry was ordered.
@@ -94,7 +94,7 @@ pub enum Body {
     EvictRows,
     /// Gives all rows age zero.
     ResetAges {
-        /// The table's number of such resets.
+        /// How often the table's row ages have been reset.
         resets: u32,
         /// The stamp from which ages count; 0 if the shard has no rows.
         since: u64,
@@ -141,7 +141,7 @@ struct Extension {
     committed: U64,
     admitted: U32,
     refused: U32,
-    /// The number of usages: that of the rows, or 0.
+    /// The number of usage words (a row's age and push count): one per row, or 0.
     usages: U32,
 }
 
@@ -266,7 +266,7 @@ impl Entry {
 }
 
 impl Extension {
-    /// How much of it an entry of this version has.
+    /// The size of the extension in an entry of this version.
     const fn bytes_in(version: u16) -> usize {
         match version {
             VERSION_WITHOUT_COMMIT => 0,
@@ -275,7 +275,7 @@ impl Extension {
         }
     }
 
-    /// Reads it from the start of `bytes`, and returns the bytes behind it.
+    /// Parses the extension at the start of `bytes`, and returns it with the remaining bytes.
     fn read(version: u16, bytes: &[u8]) -> Option<(Self, &[u8])> {
         let (own, rest) = bytes.split_at_checked(Self::bytes_in(version))?;
         let mut extension = Self {

@@ -50,8 +50,8 @@ impl Shard<MutableWriter> {
         self.rows.len() * row as u64 + self.rows.ids.used_bytes() + self.rows.usage_bytes()
     }
 
-    /// The room that the shard takes once all entries are committed and `new` rows are added. The
-    /// room of deleted rows stays taken, and new rows use it first.
+    /// The rows and id bytes that the shard occupies once all entries are committed and `new` rows
+    /// are added. The space of deleted rows still counts, and new rows reuse it first.
     pub(crate) fn room_with(&self, new: Room) -> Room {
         let pending = self.pending_room();
         Room {
@@ -156,7 +156,7 @@ impl Rows for MutableWriter {
     }
 
     fn sample(&self, rows: u64, seed: u64, mut give: impl FnMut(u64, Usage)) {
-        // One slot is drawn from each stretch, so that none is drawn twice.
+        // Stratified sampling: one slot from each range, so that none is drawn twice.
         let stretch = (Self::len(self) / rows.max(1)).max(1);
         for first in (0..self.used_slots()).step_by(stretch as usize) {
             let slot = Slot::hint(first + mix64(first ^ seed) % stretch);

@@ -99,7 +99,7 @@ struct Applied {
     epoch: Epoch,
     index: LogIndex,
     time_ms: u64,
-    /// The loads of the seals that are neither published nor aborted.
+    /// The version numbers of the seals that are neither published nor aborted.
     seals: Vec<TableGeneration>,
     sessions: Sessions,
     retained: Retained,
@@ -405,7 +405,7 @@ impl<R: Rows> Shard<R> {
         true
     }
 
-    /// The loads whose seals have begun and have not been aborted.
+    /// The version numbers of the seals that have begun and have not been aborted.
     pub fn seals(&self) -> &[TableGeneration] {
         &self.applied.seals
     }

@@ -39,8 +39,8 @@ impl<R: Rows> Shard<R> {
         self.relocation = Some(Box::new(Ok(rows)));
     }
 
-    /// Copies about `bytes` of rows from `cursor` on, which is 0 first. Returns the next cursor, or
-    /// none behind the last row.
+    /// Copies about `bytes` of rows from `cursor` on, which starts at 0. Returns the next cursor,
+    /// or `None` after the last row.
     ///
     /// # Errors
     /// The new store has no memory, or the relocation was cancelled.

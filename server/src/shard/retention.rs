@@ -1,8 +1,9 @@
-//! The ages of a shard's rows, and the entries by which a primary removes rows.
+//! The ages of a shard's rows, and the entries by which a primary removes rows. A row's *usage* is
+//! its push count and its *stamp*, the time of its last push.
 //!
 //! Only the primary decides which rows go. It sweeps over their usages a piece at a time and orders
-//! an entry that removes those it has found, so all copies remove the same rows (I-10). It passes
-//! over rows that uncommitted entries change: their usages are about to be others.
+//! an entry that removes those it has found, so all copies remove the same rows (I-10). It skips
+//! rows that uncommitted entries change, because their usages are about to change too.
 
 use mneme_proto::retention::{AgeClock, Eviction, RetentionCounts, RetentionReport, Usage};
 
@@ -21,7 +22,7 @@ use crate::limits::{
 /// What the applied entries say about ages and removals.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Retained {
-    /// The table's number of resets of ages when this shard's were last reset.
+    /// The table's `age_resets` counter when this shard last reset its row ages.
     pub(super) age_resets: u32,
     /// See [`AgeClock::since`].
     pub(super) since: u64,
@@ -79,7 +80,7 @@ pub struct Cutoff {
     pub policy: Eviction,
     /// The shard's stamp at which they were ranked.
     pub now: u64,
-    /// The highest rank that goes.
+    /// The highest rank that is evicted.
     pub rank: u64,
 }
 
@@ -131,7 +132,7 @@ impl<R: Rows> Shard<R> {
         self.applied.retained.age_resets < self.rules.age_resets
     }
 
-    /// The clock by which the rows of a primary have their ages.
+    /// The clock against which a primary measures the ages of its rows.
     pub fn age_clock_at(&mut self, now_ms: u64) -> AgeClock {
         let now = Usage::stamp_at(self.time_at(now_ms));
         let since = if self.has_outdated_ages() {
@@ -263,7 +264,7 @@ impl<R: Rows> Shard<R> {
         self.order_removal(Body::EvictRows, next, now_ms, work)
     }
 
-    /// Whether the removals that wait for a disk or a backup leave room for more.
+    /// Whether few enough removals are uncommitted that more may be ordered.
     fn takes_removals(&self) -> bool {
         self.waiting.removals() < REMOVALS_WAITING_MAX
     }

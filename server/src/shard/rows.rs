@@ -96,7 +96,7 @@ pub trait Rows {
     /// row was last found. Memory for a new row must have been reserved. Returns its slot.
     fn set(&mut self, place: u64, hint: Option<Slot>, row: &[u8], state: &[u8]) -> Slot;
 
-    /// The usage of a slot's row; 0 if none was set.
+    /// The usage (age and push count) of a slot's row; 0 if none was set.
     fn usage(&self, slot: Slot) -> Usage;
 
     /// Sets the usage of a slot's row. Removing the row clears it.

@@ -57,7 +57,7 @@ pub struct TableRules {
     pub is_restoring: bool,
     /// Whether sealed versions are served from their files.
     pub(crate) on_disk: bool,
-    /// Whether the previous version is.
+    /// Whether the previous version is served from its files.
     pub(crate) previous_on_disk: bool,
     optimizer: Optimizer,
     key_type: KeyType,

@@ -30,7 +30,7 @@ use crate::limits::{
     SESSIONS_BYTES_MAX, SESSIONS_EXPIRED_PART,
 };
 
-// One bit a sequence.
+// A `u64` has one bit for each sequence of the window.
 const _: () = assert!(SESSION_WINDOW == u64::BITS as u64);
 
 /// What became of one push part, as its client is told.

@@ -18,7 +18,7 @@ type Bucket = [u32; 16];
 /// The low bits of a word, which hold the count.
 const COUNT: u32 = 0xFF;
 
-/// The sketch of one shard. Only a primary has one, and it is in no log.
+/// The sketch of one shard. Only a primary has one, and it is neither logged nor replicated.
 #[derive(Debug)]
 pub(super) struct Sketch {
     /// Zeroed memory takes no pages before it is written. The buckets begin at `first`.

@@ -46,7 +46,7 @@ impl<R: Rows> Shard<R> {
         self.waiting.after(index)
     }
 
-    /// The loads whose seals hold once all entries are committed.
+    /// The version numbers of the seals that are in force once all entries are committed.
     pub fn pending_seals(&self) -> Vec<TableGeneration> {
         let mut seals = self.applied.seals.clone();
         for entry in self.waiting.after(self.applied.index) {
@@ -174,8 +174,8 @@ impl<R: Rows> Shard<R> {
         Ok(())
     }
 
-    /// Discards the uncommitted entries. A listed copy must never do that, because it may have
-    /// confirmed them.
+    /// Discards the uncommitted entries. A copy in the replica set must never do that, because it
+    /// may have confirmed them.
     pub fn drop_waiting(&mut self) {
         self.waiting = Waiting::default();
     }

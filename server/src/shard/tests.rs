@@ -476,7 +476,7 @@ fn a_wrong_epoch_is_told_the_right_one() {
     t.push(PushMode::Gradient, &[1], &[1.0]);
 }
 
-/// I-2: a log knows no session of another log, whatever numbers both have given.
+/// I-2: session ids are random, so a log never accepts a session of another log.
 #[test]
 fn sessions_are_named_by_what_is_drawn() {
     let mut t = Bench::new(&table(1, sgd(1.0)));

@@ -40,7 +40,7 @@ pub(super) struct Waiting {
     held: VecDeque<Held>,
     /// How many entries from the front are indexed in the maps below. Only ordering needs the maps.
     mapped: usize,
-    /// The last entry that changes each place, and which of its effects does.
+    /// For each row, the last entry that changes it and the index of the effect in that entry.
     rows: FxHashMap<u64, (u64, u32)>,
     /// The entry that settles each (session, sequence). Sequence 0 stands for the session's
     /// opening.

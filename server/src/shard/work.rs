@@ -1,5 +1,6 @@
 //! Computes the effects of a push. All of them are computed before any is written, so that a part
-//! is applied whole or not at all. The buffers are reused.
+//! is applied whole or not at all. The buffers are reused. A row's *place* is its key, or its local
+//! row number in a dense shard.
 
 mod usage;
 
@@ -55,7 +56,7 @@ pub(super) struct ShardView<'a, R> {
     pub(super) rows: &'a mut R,
     pub(super) waiting: &'a Waiting,
     pub(super) sketch: &'a mut Option<Sketch>,
-    /// The stamp that pushed rows get, if the table keeps their usage.
+    /// The timestamp that pushed rows get, if the table tracks row ages.
     pub(super) stamp: u64,
 }
 
@@ -193,8 +194,8 @@ impl Work {
         self.reserve(view)
     }
 
-    /// Keeps the places without a row, and gives each its initial one. A table that admits keys
-    /// by their pushes makes no such rows.
+    /// Keeps the places without a row, and gives each its initial row. A table that admits keys
+    /// only after several pushes creates none.
     fn initialize(&mut self, rules: &TableRules) {
         self.retain(|work, at| !work.has_row(at) && !rules.retention.filters_keys());
         self.entry.effects.make_words();

@@ -144,7 +144,7 @@ fn take(views: &mut BTreeMap<ViewId, View>, is_due: impl Fn(&View) -> bool) -> V
 }
 
 impl View {
-    /// The shards that the node has given up.
+    /// The view's shards that the node itself has dropped.
     fn retired(&self) -> impl Iterator<Item = &Arc<SealedShard>> {
         self.shards.values().filter(|shard| is_retired(shard))
     }
@@ -333,12 +333,12 @@ impl SharedRegions {
         Ok(NodeResponse::ViewLease { ms })
     }
 
-    /// Takes a view that its holder has closed.
+    /// Removes and returns a view that its holder has closed.
     pub(crate) fn close_view(&self, id: &ViewId) -> Option<View> {
         lock(&self.views.0).remove(id)
     }
 
-    /// Takes the views whose leases are over.
+    /// Removes and returns the views whose leases have expired.
     pub(crate) fn expire_views(&self) -> Vec<View> {
         let now_ms = now_ms();
         take(
@@ -435,8 +435,8 @@ impl SharedRegions {
         versions.into_values().collect()
     }
 
-    /// Takes the views of the tables that `is_wanted`, if they hold shards which the node has given
-    /// up. These are marked dead first, so that their readers can tell (I-6).
+    /// Removes and returns the views of wanted tables that hold shards which the node has dropped.
+    /// These shards are marked dead first, so that their readers notice (I-6).
     pub(crate) fn revoke_views(&self, is_wanted: impl Fn(&Table) -> bool) -> Vec<View> {
         let mut views = lock(&self.views.0);
         let is_due = |view: &View| is_wanted(&view.table) && view.retired().next().is_some();

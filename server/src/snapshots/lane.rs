@@ -1,4 +1,5 @@
-//! One lane of a snapshot: the points of some shards of a table, and their rows in pieces.
+//! A *lane* streams some shards of a snapshot, each as of its *point*, a fixed log position. It
+//! walks their slots; a row that a push changes before the walk reaches it is *saved* in memory.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -35,7 +36,7 @@ pub(crate) struct Lane {
     pub(crate) rows: u64,
     taken_rows: AtomicU64,
     saved: Arc<SavedRows>,
-    /// The shards whose ends have not been given yet. The first one is being walked.
+    /// The shards that are not completely streamed yet. The first one is being walked.
     points: Mutex<VecDeque<Point>>,
     status: Mutex<Status>,
     /// Notified when saved rows were taken, and when the lane has got its outcome.
@@ -320,7 +321,7 @@ impl Lane {
             let Some(left_ms) = self.patience_ms(now_ms()) else {
                 return;
             };
-            // Other lanes make room too, and do not say so.
+            // Poll, because other lanes free memory without notifying this one.
             let step = Duration::from_millis(left_ms).min(LANE_MEMORY_PAUSE);
             let _ = timeout(step, changed).await;
         }

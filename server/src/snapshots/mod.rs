@@ -1,8 +1,8 @@
 //! The snapshots that are being taken of this node's shards.
 //!
 //! A client groups shards into lanes. A [`Lane`] gives the rows of its shards in pieces, to the
-//! client or to a thread that writes them into a repository. While a lane has too many saved rows,
-//! pushes to its table wait.
+//! client or to a thread that writes them into a repository. While a lane has too many saved rows
+//! (old values that pushes overwrote before it read them), pushes to its table wait.
 
 mod lane;
 
@@ -34,7 +34,7 @@ pub(crate) struct Lanes {
 }
 
 impl Lanes {
-    /// Fixes the points of these shards, unless the lane has begun already.
+    /// Begins a lane that captures these shards as they are now, unless it has begun already.
     ///
     /// # Errors
     /// [`Refusal::Limit`]; those of [`Table::source`].

@@ -1,4 +1,4 @@
-//! Lanes of an engine's shards, compared with the rows at their points.
+//! Snapshots of an engine's shards, compared with the rows at the moment each snapshot began.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +54,7 @@ impl Rig {
         }
     }
 
-    /// Sets all bytes of the rows of `keys` to `value`, or without one deletes them.
+    /// Sets all bytes of the rows of `keys` to `value`, or deletes the rows if it is `None`.
     fn set(&mut self, keys: std::ops::Range<u64>, value: Option<u8>) {
         for (shard, (session, sequence)) in (0..).zip(&mut self.sessions) {
             let own = Vec::from_iter(keys.clone().filter(|key| shard_of_key(*key, 2) == shard));

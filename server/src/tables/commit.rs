@@ -113,7 +113,7 @@ impl<'a> Commit<'a> {
         }
         let _awaited: Vec<_> = self.shards.iter().map(|p| p.shard.awaited()).collect();
         let waited = timeout(COMMIT_WAIT, self.wait(commit)).await;
-        // The backups have yet to hear of the commit.
+        // The backups must still be sent the new commit point.
         self.shards.iter().for_each(|p| p.shard.wake_senders());
         waited.unwrap_or(Err(InDoubt::Unconfirmed))
     }

@@ -22,8 +22,8 @@ pub(super) fn policy(table: &Table) -> Option<Eviction> {
         .filter(|_| !table.rules.is_restoring)
 }
 
-/// The rows that so many shards of an evicting table keep to. The limits of all nodes add up to the
-/// table's.
+/// The part of an evicting table's row limit that falls to `shards` shards. The parts of all nodes
+/// add up to the table's limit.
 pub(super) fn limit(table: &Table, shards: usize) -> Option<u64> {
     let all = u128::from(policy(table).and(table.spec.rows_max())?.rows);
     Some(((all * shards as u128 / table.places.len().max(1) as u128) as u64).max(1))
@@ -44,7 +44,7 @@ pub(crate) fn evict_ahead(table: &Table, work: &mut Work) -> bool {
     };
     let excess = rows_to_evict(shards.iter().map(|s| s.core().pending_rows()).sum(), limit);
     let lock = |at: usize| {
-        // A push that waits for the shard gets it between two pieces.
+        // Lets a waiting push take the shard's lock between two batches of evictions.
         std::thread::yield_now();
         shards[at].core()
     };

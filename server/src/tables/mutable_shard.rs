@@ -1,4 +1,4 @@
-//! A mutable shard on this node: its core behind a lock, and readers beside it.
+//! A mutable shard on this node: its *core* (the replica state machine) behind a lock, and readers.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -24,7 +24,7 @@ pub struct MutableShard {
     pub generation: Generation,
     /// Held shortly, never across an await.
     core: Arc<Mutex<Primary>>,
-    /// Whether the data directory says that pushes were let in.
+    /// Whether the data directory records that the shard accepts pushes.
     touched: AtomicBool,
     signals: Arc<Signals>,
     /// The values in this region, if the table is a cache and the shard has had a request.
@@ -109,7 +109,7 @@ impl MutableShard {
         self.touched.store(true, Ordering::Release);
     }
 
-    /// Whether the copy is a primary that has opened. Check the node's lease first: a renewal takes
+    /// Whether the copy is a primary that serves. Check the node's lease first: a renewal takes
     /// effect only after the copies that it demotes have stopped serving (I-3).
     #[inline]
     #[must_use]

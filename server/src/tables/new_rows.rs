@@ -1,5 +1,6 @@
 //! Counts the rows that a frame would insert, and the room that a table takes on this node. Row
-//! limits and byte quotas are enforced on these counts.
+//! limits and byte quotas are enforced on these counts. *Room* is space in units of rows, including
+//! the slots of deleted rows and string ids.
 
 use std::collections::BTreeMap;
 
@@ -44,12 +45,12 @@ impl NewRows {
         Self(all)
     }
 
-    /// Their number.
+    /// The number of new rows.
     pub(super) fn rows(&self) -> u64 {
         self.0.values().map(|new| new.rows).sum()
     }
 
-    /// The room that they take if they use none of deleted rows.
+    /// The room that the new rows take if they reuse no slots of deleted rows.
     pub(super) fn room(&self, table: &Table) -> u64 {
         in_rows(table, self.0.values().copied())
     }

@@ -13,7 +13,7 @@
 //! on request. The claim is made while inserts are blocked, so its count is exact. It counts room
 //! instead of rows: that includes deleted rows and string ids.
 //!
-//! A table that evicts has rows removed ahead of need, and a frame that finds no room all the same
+//! A table with eviction removes rows in the background. A frame that still finds the table full
 //! evicts as many rows as it inserts.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -69,7 +69,7 @@ pub struct Allowance {
     /// The quota's limit when the credit was computed. Another limit makes the credit void.
     credit_limit: AtomicU64,
     granted: Mutex<Granted>,
-    /// Whether the last count has found rows to evict ahead of need.
+    /// Whether the last count found the table near its limit, so that eviction is due.
     is_tight: AtomicBool,
     /// The room at the last tick if it exceeded the rows, or else 0.
     reviewed_room: AtomicU64,
@@ -225,7 +225,7 @@ impl Allowance {
             rows -= evicted.ok_or_else(|| max.refusal(&table.spec.name, new, rows, *alone))?;
         }
         let credit = spare.min(alone.saturating_sub(rows + new));
-        // Half of the room at a time, so that eviction is found due before the room is used up.
+        // Credit only half, so that a recount triggers eviction before the table is full.
         let credit = if evicts_at.is_some() {
             credit / 2
         } else {
@@ -340,7 +340,7 @@ impl Allowance {
             sequence: quota.next_sequence(),
         };
         match quota.claim(Claim::Rows { count, more: 0 }).await {
-            // The rollback may release a version, so its own request is the one to be refused.
+            // The rollback may free a version's quota, so leave any refusal to the rollback.
             Ok(_) | Err(Refusal::OverQuota { .. }) => Ok(()),
             Err(refusal) => Err(refusal),
         }

@@ -42,16 +42,16 @@ pub struct LocalShard {
     pub role: ShardRole,
     /// This node's part in the shard's move, if it has one in this epoch.
     pub moving: Option<Arc<MoveRole>>,
-    /// The copy that this node gets as a joiner, once it has made it.
+    /// The new copy that a move is filling on this node, once it is created.
     pub joiner: Option<JoinerSlot>,
-    /// The id of a removed copy that this node keeps until the set is full.
+    /// The id of a removed copy that this node keeps until the replica set is complete.
     pub kept: Option<Epoch>,
 }
 
 /// The role of a copy in its replica set, as the catalogue has assigned it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ShardRole {
-    /// The primary, with the other listed copies.
+    /// The primary, with the other copies of the replica set.
     Primary(Vec<Peer>),
     /// A backup, with the name of the primary's node while there is a primary.
     Backup(Option<String>),
@@ -63,22 +63,22 @@ impl Default for ShardRole {
     }
 }
 
-/// Where a joiner's shard appears when it is made.
+/// Holds the shard of a *joiner*, a new copy that a move fills, once that shard is created.
 pub type JoinerSlot = Arc<OnceLock<Arc<MutableShard>>>;
 
 /// A node's part in a move.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MoveRole {
-    /// It has a listed copy.
+    /// The node has a copy in the replica set.
     Member {
         /// The node that gets a new copy.
         joiner: Option<Peer>,
         /// Whether another copy becomes the primary.
         hands_over: bool,
     },
-    /// It gets a new copy.
+    /// The node receives a new copy.
     Joiner {
-        /// The live copies, from the one that it should copy a sealed shard from.
+        /// The live copies, in order of preference as sources of a sealed shard.
         sources: Vec<Peer>,
     },
 }
@@ -103,13 +103,13 @@ impl LocalShard {
         self.mine && matches!(self.role, ShardRole::Primary(_))
     }
 
-    /// Whether this node is the shard's joiner.
+    /// Whether a move is copying the shard to this node.
     #[must_use]
     pub fn joins(&self) -> bool {
         matches!(self.moving.as_deref(), Some(MoveRole::Joiner { .. }))
     }
 
-    /// The joiner that may copy from this node.
+    /// The node that receives a new copy of the shard, and may fetch it from this node.
     #[must_use]
     pub fn joining_peer(&self) -> Option<&Peer> {
         match self.moving.as_deref()? {
@@ -179,11 +179,11 @@ pub struct Table {
     pub grants: Arc<Grants>,
     /// This node's share of the row limit. All snapshots of the table share it.
     pub allowance: Arc<Allowance>,
-    /// The published generation; 0 while mutable.
+    /// The number (*generation*) of the published version; 0 while mutable.
     pub generation: TableGeneration,
     /// Whether it has no rows until a generation is published.
     pub loading: bool,
-    /// The generation before, which is kept.
+    /// The previous version, which is kept for a rollback.
     pub previous: TableGeneration,
     /// Whether some shard has lost all its copies.
     pub is_lost: bool,
@@ -193,11 +193,11 @@ pub struct Table {
     pub lacks_copies: bool,
     /// Whether this node has a part in a move of any shard.
     pub is_moving: bool,
-    /// Its rows must leave the regions of earlier generations.
+    /// Shards whose region generation is lower than this must move to new regions.
     pub regions_from: Generation,
     /// The number of copies that a shard needs to take pushes.
     pub min_copies: u32,
-    /// One per shard.
+    /// This node's state of each shard, by shard index.
     pub places: Vec<LocalShard>,
     /// Sealed generations that may be read: the published one and the one before.
     pub sealed: BTreeMap<TableGeneration, Arc<SealedSet>>,
@@ -348,7 +348,7 @@ impl Table {
         Refusal::Unavailable { why }
     }
 
-    /// The refusal of a read that has met a bad block. Clients repeat it while that is mended.
+    /// The refusal of a read that hit a bad block. Clients retry while the block is repaired.
     pub(crate) fn bad_block(&self, shard: u32, bad: &BadBlock) -> Refusal {
         let name = &self.spec.full_name();
         let why = match bad.is_lasting {

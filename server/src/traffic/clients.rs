@@ -12,7 +12,7 @@ use rustc_hash::FxHashMap;
 
 use crate::limits::{TRAFFIC_CLIENT_DETAILS_MAX, TRAFFIC_CLIENTS_MAX};
 
-/// The traffic in a second of each client at each table.
+/// The traffic per second, by client and table.
 pub(super) type ClientRates = FxHashMap<(Principal, TableId), Flows>;
 
 /// The number of open QUIC links of each client from each host.

@@ -19,7 +19,7 @@ pub(super) struct Counts {
     pub(super) clients: Vec<(Principal, Flows)>,
 }
 
-/// Counts that are taken to be spread evenly over a time.
+/// Counts that are assumed to be spread evenly over a time interval.
 #[derive(Debug)]
 struct Slice {
     during_ms: Range<u64>,
@@ -68,7 +68,7 @@ impl Ledger {
         }
     }
 
-    /// Forgets the totals of all other tables.
+    /// Forgets the totals of the tables for which `keeps` is false.
     pub(super) fn retain(&mut self, keeps: impl Fn(TableId) -> bool) {
         self.of_tables.retain(|table, _| keeps(*table));
     }
@@ -85,7 +85,7 @@ impl Ledger {
         })
     }
 
-    /// The recent traffic in a second of each client at each table, as far as it is `shown`.
+    /// The recent traffic per second, for each client and table that is `shown`.
     pub(super) fn client_rates(&self, shown: impl Fn(&Principal, TableId) -> bool) -> ClientRates {
         let mut rates = ClientRates::default();
         for (Counts { total, clients }, weight) in self.window() {
@@ -97,8 +97,8 @@ impl Ledger {
         rates
     }
 
-    /// The traffic in a second of the window that ends with the last collection. Of too many tables
-    /// the busiest are returned.
+    /// The traffic per second in the window that ends with the last collection. If there are too
+    /// many tables, only the busiest are returned.
     pub(super) fn rates(&self, shown: impl Fn(TableId) -> bool) -> Vec<TableTraffic> {
         let mut sums = FxHashMap::<TableId, (Flows, BTreeMap<ShardIndex, f64>)>::default();
         for (counts, weight) in self

@@ -147,7 +147,7 @@ impl Traffic {
         self.collect().retain(has);
     }
 
-    /// The recent traffic in a second, of the tables that are `shown`.
+    /// The recent traffic per second of the tables that are `shown`.
     pub(crate) fn rates(&self, shown: impl Fn(TableId) -> bool) -> Vec<TableTraffic> {
         self.collect().rates(shown)
     }

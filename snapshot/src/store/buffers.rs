@@ -1,9 +1,9 @@
 //! The memory for the parts of uploads, which all uploads of a node share.
 //!
 //! A part takes memory from one share while it is filled, and from another while it is sent. Every
-//! lane of a snapshot must be able to go on, or pushes would wait. So a part that finds the first
-//! share used up goes on in a temporary file. It may wait for the second, because each request
-//! ends by itself.
+//! writer of a snapshot must make progress, or pushes would wait. So a part that finds the first
+//! share used up spills to a temporary file. It may wait for the second, because each request ends
+//! by itself.
 
 // Only uploads to S3 have parts.
 #![cfg_attr(not(feature = "s3"), allow(dead_code))]
@@ -32,8 +32,8 @@ pub struct Buffers {
 /// A part that is being filled: its start in memory, and then the rest in a file without a name.
 #[derive(Debug)]
 pub(crate) struct Part {
-    /// Only the pages that were written take memory. The heap would keep the freed parts of each
-    /// thread for that thread.
+    /// An anonymous mapping, in which only written pages take memory. The heap allocator would
+    /// retain freed parts in each thread's cache.
     memory: MmapMut,
     memory_bytes: usize,
     permits: Vec<OwnedSemaphorePermit>,
@@ -109,8 +109,8 @@ impl Buffers {
         file.write_all(piece)
     }
 
-    /// Waits for room to send a part, and returns its bytes. The permit must be kept for as long
-    /// as they are.
+    /// Waits for memory to send a part, and returns its bytes. Keep the permit for as long as the
+    /// bytes are alive.
     pub(crate) async fn finish(&self, mut part: Part) -> io::Result<(Bytes, OwnedSemaphorePermit)> {
         let bytes = part.memory_bytes + part.rest_bytes;
         let permits = bytes.min(self.share_bytes as usize) as u32;
@@ -130,7 +130,7 @@ mod tests {
 
     use super::*;
 
-    /// I-12
+    /// I-12: the memory of uploads is bounded.
     #[tokio::test]
     async fn any_number_of_parts_is_filled_within_the_shares() {
         let folder = tempfile::TempDir::new().unwrap();

@@ -196,7 +196,7 @@ impl Upload for NewFile {
 impl Drop for NewFile {
     fn drop(&mut self) {
         if let Some(temporary) = &self.temporary {
-            // A data file that stays is freed by the next deletion in this place.
+            // If this fails, the next deletion of a snapshot here frees a leftover data file.
             let _ =
                 (self.before)(Step::Remove, temporary).and_then(|()| fs::remove_file(temporary));
         }

@@ -1,4 +1,4 @@
-//! The files of a place, in a directory or under a prefix in S3.
+//! The files of a *place*: a directory or an S3 prefix that holds snapshots.
 
 mod buffers;
 pub(crate) mod directory;
@@ -213,7 +213,7 @@ mod s3 {
         absent()
     }
 
-    /// A build without S3 cannot open one.
+    /// A placeholder for builds without S3, which cannot open a mirror.
     #[derive(Debug)]
     pub enum Mirror {}
 

@@ -71,7 +71,7 @@ fn undo_umask(file: &File, mode: u32) -> io::Result<()> {
         return Ok(());
     }
     match file.set_permissions(Permissions::from_mode(mode)) {
-        // The modes of such a file system are fixed when it is mounted.
+        // Some file systems fix the modes when they are mounted, and refuse changes.
         Err(e)
             if matches!(
                 e.kind(),
@@ -131,7 +131,7 @@ pub(super) fn share(root: &Path, group: &str) -> io::Result<()> {
         // The directory comes last, so that it counts as shared only when all its files are.
         None => own.push(fs::canonicalize(root)?),
         Some(_) if was_shared => {}
-        // The group could delete that file.
+        // Refuse an unrelated file, because the group could delete it.
         Some(name) => {
             let why = format!("it also holds '{name}': share a directory with only snapshots");
             return Err(io::Error::other(why));
@@ -141,7 +141,7 @@ pub(super) fn share(root: &Path, group: &str) -> io::Result<()> {
     let may_stay = |path: &Path| was_shared || is_of_other(path);
     for path in &own {
         match open_to(path, gid) {
-            // A temporary file has got its name meanwhile.
+            // A temporary file was renamed meanwhile.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             Err(error) if error.kind() == ErrorKind::PermissionDenied && may_stay(path) => {}
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {

@@ -1,4 +1,4 @@
-//! Files whose checksums are right, and whose counts and sizes no writer can have given (I-12).
+//! Files with correct checksums but impossible counts and sizes (I-12).
 
 use mneme_proto::snapshot::{StoredFile, StoredShard};
 

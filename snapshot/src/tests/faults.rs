@@ -45,7 +45,7 @@ fn has_failed() -> bool {
     STEPS.with_borrow(Vec::len) > FAULT.get().0
 }
 
-/// A power failure can therefore leave a manifest only with all its files.
+/// This order ensures that a manifest survives a power failure only with all its files.
 #[test]
 fn every_file_is_durable_before_the_manifest_has_its_name() {
     let (folder, _) = place();
@@ -250,7 +250,7 @@ fn two_deleters_leave_a_writer_the_files_of_its_base() {
     }
 }
 
-/// The shards of a lane take turns in its files when pushes save their rows.
+/// A file interleaves the chunks of several shards if pushes change rows during the snapshot.
 #[test]
 fn the_hashes_of_a_shard_take_one_read_although_others_lie_between() {
     struct Counting<'a>(&'a Store, Cell<usize>);

@@ -68,7 +68,7 @@ impl Snapshot {
         }
     }
 
-    /// The snapshot is begun on a thread, so that the caller can stop while the place is away.
+    /// Makes one attempt. It begins on a thread, so the caller can cancel even if storage hangs.
     fn attempt(&self, client: &Client, progress: OnProgress<'_>) -> Result<Created, SnapshotError> {
         let own = self.clone();
         let client = client.clone();

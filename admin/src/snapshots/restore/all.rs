@@ -1,4 +1,4 @@
-//! Chooses the snapshot of a restore, and uses what a snapshot of all tables has beside them.
+//! Chooses the snapshot to restore, and restores the catalogue from a snapshot of all tables.
 
 use mneme_client::CatalogueBackup;
 use mneme_client::blocking::Client;
@@ -9,7 +9,7 @@ use super::Restore;
 use crate::snapshots::{SnapshotError, Snapshots};
 
 impl Restore {
-    /// Reads the manifest of the snapshot that is meant.
+    /// Reads the manifest of the snapshot to restore.
     pub(super) fn manifest(
         &self,
         client: &Client,
@@ -85,7 +85,7 @@ impl Restore {
     }
 }
 
-/// Leaves tenants that exist their quotas, and returns a warning for each that differs. An operator
+/// Keeps the quotas of existing tenants, and returns a warning for each that differs. An operator
 /// may have raised one for this restore.
 fn keep_quotas(present: &CatalogueBackup, backup: &mut CatalogueBackup) -> Vec<String> {
     let mut warnings = Vec::new();

@@ -1,6 +1,6 @@
 //! Moves the rows of a snapshot into a table: through this process from a directory, and at the
-//! nodes from a repository. Shards are read side by side, so this has the sinks of `bulk` but not
-//! its copy loop.
+//! nodes from a repository. Shards are read in parallel, so this module uses the sinks of `bulk`
+//! but not its copy loop.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -247,9 +247,9 @@ impl Filler<'_> {
     }
 }
 
-/// Checks that a mutable table has the snapshot's number of rows. It has not if somebody has pushed
-/// new keys or reset it meanwhile. Returns a warning if the rows cannot be counted: each was
-/// acknowledged, so that is no reason to give the table up.
+/// Checks that a mutable table has the snapshot's number of rows. They differ if somebody has
+/// pushed new keys or reset the table meanwhile. If the rows cannot be counted, it only returns a
+/// warning, because each row was acknowledged.
 pub(super) fn check_rows(
     target: &Target<'_>,
     table: &Table,

@@ -33,7 +33,7 @@ use target::Target;
 pub struct Restore {
     from: SnapshotRef,
     tables: Vec<String>,
-    /// New names. A pair without the old name is for the only table.
+    /// Pairs of old and new table names. The old name may be `None` if there is one table.
     names: Vec<(Option<String>, String)>,
     all: bool,
     replace: bool,
@@ -46,7 +46,7 @@ pub struct Restore {
 }
 
 impl Restore {
-    /// A restore of all tables of a snapshot, or of the newest one in a place.
+    /// A restore of all tables of a snapshot. Given a directory or repository, it uses the newest.
     pub fn new(from: impl Into<SnapshotRef>) -> Self {
         Self {
             from: from.into(),
@@ -150,7 +150,7 @@ impl Restore {
         let mut targets = self.targets(client, &manifest)?;
         target::check_quotas(client, &targets)?;
         target::check_memory(client, &snapshot, &targets)?;
-        // No rows are given up for a snapshot that is damaged, or is deleted meanwhile.
+        // Before existing rows are deleted, verify the snapshot and protect it from deletion.
         let losing = targets.iter().filter(|target| target.loses_rows());
         let losing = Vec::from_iter(losing.map(|target| target.stored));
         let _held = (!losing.is_empty()).then(|| snapshots.hold(&manifest.name));
@@ -296,7 +296,7 @@ impl Restore {
 
 /// Whether the client may create tables in a tenant.
 fn may_create(client: &Client, tenant: &str) -> Result<bool, ClientError> {
-    // No table has an empty name, so only the right to create one passes this check.
+    // No table has an empty name, so this succeeds only with the right to create tables.
     match client.check_quota(&format!("{tenant}/"), 0) {
         Ok(()) | Err(ClientError::Refused(Refusal::OverQuota { .. })) => Ok(true),
         Err(ClientError::Refused(Refusal::NotPermitted { .. })) => Ok(false),

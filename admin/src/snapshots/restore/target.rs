@@ -30,7 +30,7 @@ pub(super) struct Target<'a> {
     created: Option<Table>,
     /// The memory of the existing table that the rows can use.
     reused_bytes: u64,
-    /// What the existing table needs beyond that, on each node.
+    /// The additional memory that the existing table needs on each node.
     growth: Growth,
     /// Whether the existing table is lost or was never loaded, so that it serves no shard.
     is_gone: bool,
@@ -163,7 +163,7 @@ impl<'a> Target<'a> {
         self.quota_bytes = match (self.is_sealed, self.replace_previous) {
             (false, _) => capacity::replacement_bytes(&table, found, rows),
             (true, false) => capacity::quota_cost(&table.map(), true).bytes(rows),
-            // `check_nodes` checks it before the previous version is released.
+            // `check_nodes` checks the quota before the previous version is released.
             (true, true) => 0,
         };
         (self.growth, _) = self.check_nodes(client, &table)?;
@@ -393,13 +393,13 @@ impl<'a> Target<'a> {
         ids.filter(|_| self.stored.shape().has_ids).sum()
     }
 
-    /// The number of rows that the table counts as in a quota.
+    /// The number of rows that the table is charged in a quota, including its string ids.
     fn counted_rows(&self) -> u64 {
         let ids = (self.spec).quota_rows_for_ids(self.id_bytes(), self.is_sealed);
         self.stored.rows().saturating_add(ids)
     }
 
-    /// The least memory that all copies of the table take beyond what they have.
+    /// A lower bound on the additional memory that all copies of the table need.
     fn bytes(&self) -> u64 {
         let rows = self.stored.rows();
         let ids = self.id_bytes();
@@ -486,7 +486,7 @@ pub(super) fn check_memory(
     Ok(())
 }
 
-/// Drops the tables that a failed restore has created. Returns words on what is left.
+/// Drops the tables that a failed restore has created. Returns a message about what remains.
 pub(super) fn undo(client: &Client, targets: &[Target<'_>]) -> String {
     let is_left = |target: &&Target<'_>| match (&target.created, client.table(&target.name)) {
         (Some(own), Ok(found)) => {

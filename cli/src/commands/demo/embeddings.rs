@@ -20,7 +20,7 @@ pub(super) const TABLE: &str = "words";
 /// Rows that are compared with the file.
 const COMPARED: usize = 1000;
 
-/// Pulls of as many rows, for the figures.
+/// The number of timed pulls, each of `COMPARED` rows.
 const PULLS: usize = 300;
 
 pub(super) fn show(

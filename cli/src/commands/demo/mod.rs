@@ -28,7 +28,7 @@ use crate::settings::ConfigFile;
 /// Nodes of the demo's cluster.
 const NODES: u32 = 2;
 
-/// Memory of each of them: the demo's tables take about 100 MiB together.
+/// Memory of each node: the demo's tables take about 100 MiB together.
 const NODE_BYTES: u64 = 1 << 30;
 
 /// Show the main job on a real table: import, seal, pull, train.
@@ -80,7 +80,7 @@ impl Timed {
         Ok(answer)
     }
 
-    /// The line of these calls, each of `rows` rows of `row_bytes`.
+    /// The report line for these calls, each of which moved `rows` rows of `row_bytes`.
     fn line(&self, what: impl Into<String>, rows: usize, row_bytes: usize) -> Line {
         let rows = rows as u64;
         let row_bytes = row_bytes as u64;

@@ -32,7 +32,7 @@ const CHECKS: &[fn(&Host) -> Vec<Finding>] = &[
     numa::check,
 ];
 
-// A doc comment would be the command's help.
+// This struct has no doc comment, because clap would use it as the command's help.
 #[derive(Debug, Args)]
 pub struct DoctorArgs {
     #[command(flatten)]

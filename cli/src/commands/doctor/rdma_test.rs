@@ -11,7 +11,7 @@ const CHECK: &str = "rdma-test";
 /// A READ on a card takes a few microseconds, also across switches.
 const ROW_US_WANTED: f64 = 20.0;
 
-/// The test has 256 KiB under way, which fills at least this part of a link.
+/// The fraction of the link's speed that the test should reach with its 256 KiB in flight.
 const LINK_SHARE_WANTED: f64 = 0.25;
 
 pub(super) fn check(node: &str, rdma: Rdma, session: &Session) -> anyhow::Result<Vec<Finding>> {

@@ -133,7 +133,7 @@ struct SetArgs {
     no_protect: bool,
 }
 
-/// A new limit, or that there shall be none.
+/// A new limit, or `None` to remove the limit.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Limit(pub(super) Option<u64>);
 

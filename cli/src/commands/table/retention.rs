@@ -30,7 +30,7 @@ impl RetentionArgs {
     /// The ids of these arguments.
     pub const IDS: [&str; 4] = ["admit_after", "sketch_bytes", "ttl", "evict"];
 
-    /// Those that were given, as options of `set_table`.
+    /// The arguments that were given, as options of `set_table`.
     pub fn options(&self) -> impl Iterator<Item = (String, String)> {
         let given = [
             (Retention::ADMIT_AFTER, self.admit_after.clone()),

@@ -34,7 +34,7 @@ pub struct DropArgs {
 /// Runs `table views`.
 pub(super) fn list(args: &ViewsArgs, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(&args.name)?;
-    // Nodes list nothing for other clients than the table's admins, who alone may see its grants.
+    // Fail unless the client is an admin of the table: nodes would show others an empty list.
     client.grants(&args.name)?;
     let views = Views::OfTable(table.id()).holders(&client, args.force)?;
     client.close();

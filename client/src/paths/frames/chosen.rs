@@ -20,7 +20,7 @@ use crate::paths::cost::SOCKET_COST;
 
 /// The path of a reserved connection.
 pub(super) enum ChosenPath {
-    /// The socket. The first call of a session says little about its cost.
+    /// The Unix socket. A session's first call (`is_new`) says little about the path's cost.
     Local {
         is_new: bool,
     },

@@ -25,7 +25,7 @@ impl NodeLink {
         let mut known = self.distance.lock().await;
         if known.measured.is_none_or(|at| clock::since(at) > age_max) {
             if let Some(shortest) = self.probe().await.into_iter().min() {
-                // Either end may be busy during all probes, so the distance grows only in steps.
+                // Either end may be busy during all probes, so cap the growth per measurement.
                 let most = known.round_trip.map_or(shortest, |before| before * 3 / 2);
                 known.round_trip = Some(shortest.min(most));
             }

@@ -26,7 +26,7 @@ use crate::router::NodeRoute;
 use crate::settings::ClientSettings;
 use crate::shared_map::SharedMap;
 
-/// The links to all nodes. Each incarnation of a node has its own entry.
+/// The links to all nodes. Each incarnation (process) of a node has its own entry.
 #[derive(Debug)]
 pub(crate) struct NodeLinks {
     dialer: Arc<Dialer>,
@@ -62,7 +62,7 @@ pub(crate) struct NodeLink {
     pub(super) chooser: Mutex<Chooser>,
     /// The observed cost of pulls over `quic`.
     pub(crate) observed: Observed,
-    /// Locked while it is measured.
+    /// The node's round-trip time. Locked during a measurement.
     pub(super) distance: tokio::sync::Mutex<Distance>,
     /// The state of the `local` path: the node's Unix socket and its mapped memory.
     pub(crate) local: LocalNode,

@@ -116,8 +116,8 @@ impl Exchanged {
     }
 }
 
-/// Like [`exchange`], but waits while the node refuses the frame for a rate of the client's tenant.
-/// It is for calls that try only a few times; pulls and pushes wait in their own retries.
+/// Like [`exchange`], but waits while the node refuses the frame for the tenant's rate limit. It is
+/// for calls that try only a few times; pulls and pushes wait in their own retries.
 pub(crate) fn exchange_within_rate<'a>(
     to: &'a Arc<NodeLink>,
     path: PathChoice,

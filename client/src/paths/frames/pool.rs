@@ -17,7 +17,7 @@ use crate::error::NodeFault;
 use crate::options::PathChoice;
 use crate::paths::lease::LeaseState;
 
-/// The state of access to one incarnation of a node through its shared pools.
+/// The state of access to one node process through its shared pools.
 #[derive(Debug, Default)]
 pub(crate) struct PoolNode {
     /// The cost of reading the node's rows. Unset until one of its pools is found on this host.

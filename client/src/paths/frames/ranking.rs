@@ -37,7 +37,7 @@ impl NodeLink {
         };
         let socket_ns = match self.local.is_connected() {
             true => 0,
-            // The socket's name and ticket must first be requested over QUIC.
+            // The socket's name and authentication ticket must first be requested over QUIC.
             false => us(SOCKET_COST.setup_us) + dial_ns,
         };
         [
@@ -127,7 +127,7 @@ impl NodeLink {
         deadline: Instant,
     ) -> Reserved {
         let mut ways = self.estimate(is_control, send.rows, send.bytes);
-        // A frame without a choice, and a second choice, leave the ranking as it is.
+        // Only a first choice among several paths updates the chooser's state.
         let has_choice = ways.iter().flatten().count() > 1;
         let mut best = has_choice
             .then(|| lock(&self.chooser).choose(&ways))

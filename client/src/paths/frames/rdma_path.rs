@@ -34,8 +34,8 @@ use crate::paths::choice::{Chooser, PathEstimate};
 use crate::paths::cost::{Observed, RDMA_FRAME_COST};
 use crate::router::NodeRoute;
 
-/// The RDMA state for one incarnation of a node. READs and frames use separate queue pairs, because
-/// a stale remote key breaks the pair that it is used on.
+/// The RDMA state for one incarnation (process) of a node. READs and frames use separate queue
+/// pairs, because a stale remote key breaks the pair that it is used on.
 #[derive(Debug)]
 pub(crate) struct RdmaNode {
     pub(crate) reads: Arc<RdmaPath<ReadPair>>,
@@ -127,7 +127,7 @@ pub(crate) struct RdmaPath<P> {
     /// The circuit breaker for sessions that open but then stall calls, for example on a fabric
     /// that drops large packets.
     flapping: Breaker,
-    /// Until this time the ports that are up are taken to lack what this use needs. Calls take
+    /// Until this time the active ports are assumed not to support this use of RDMA. Calls take
     /// another path, without a fault.
     unsupported_until_ns: AtomicU64,
     pub(crate) cost: PathCost,
@@ -190,8 +190,8 @@ impl<P: Pair> RdmaPath<P> {
         })
     }
 
-    /// Checks whether a pull would use RDMA at this moment, where it `is_preferred` to other paths.
-    /// The error says why not.
+    /// Checks whether a pull would use RDMA now. `is_preferred` says whether RDMA ranks above the
+    /// other paths. The error says why it would not be used.
     pub(crate) fn verdict(&self, is_preferred: bool) -> Result<(), &'static str> {
         match self.live() {
             None if self.is_unsupported() => Err("a device cannot receive frames"),
@@ -300,9 +300,9 @@ impl<P: Pair> RdmaPath<P> {
                 .then_some("it has other routes to choose from");
             if let Some(why) = session.broken().or(silent).or(idle).or(changed) {
                 tracing::debug!(node = %to.route.name, why, "an RDMA session ends");
-                // Otherwise its last, slow calls would keep `auto` from ever opening a new session.
+                // Forget the last, slow calls, or `auto` would never open a new session.
                 self.observed.forget();
-                // The session holds its devices open.
+                // Drop the session, because it holds its devices open.
                 self.session.compare_and_swap(&session, None);
                 return session.close(&to, soon()).await;
             }

@@ -22,7 +22,7 @@ use crate::limits::{CONNECT_TIMEOUT, RDMA_PAIRS_PER_THREAD_MAX, RDMA_READS_UNDER
 use crate::options::Transport;
 use crate::paths::adapter::Adapter;
 
-/// Creates the client's ends of a rail on a device, so many for each I/O thread.
+/// Creates the client's queue pairs of a rail on a device. The `usize` is the count per I/O thread.
 pub(super) type MakePairs<P> =
     fn(&Adapter, &Device, usize) -> Result<Vec<Unconnected<P>>, RdmaError>;
 
@@ -199,7 +199,7 @@ impl<P: Pair> Rail<P> {
         &self.pairs[self.turn.fetch_add(1, Ordering::Relaxed) % self.pairs.len()]
     }
 
-    /// Divides a call's READs evenly among as few pairs of one thread as keep them all under way.
+    /// Divides a call's READs evenly among the fewest pairs of one thread that hold all in flight.
     pub(crate) fn spread<'a>(
         &'a self,
         reads: &'a [Read],

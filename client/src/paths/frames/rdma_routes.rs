@@ -1,5 +1,5 @@
 //! Finds the routes to a node (pairs of a local and a remote RDMA port) that work, and remembers
-//! those that do not.
+//! those that do not. A *rail* is the queue pairs that are opened on one route.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
@@ -134,8 +134,8 @@ impl Ports {
     }
 }
 
-/// Returns when a session is to be opened anew: either end has other ports, or a route that has
-/// failed and would be used works. It keeps the session alive only during a check.
+/// Returns when a session should be reopened: the ports of either end have changed, or a failed
+/// route that would be chosen works again. It keeps the session alive only during a check.
 pub(super) async fn outdated<P: Pair>(
     node: Weak<NodeLink>,
     session: Weak<RdmaSession<P>>,

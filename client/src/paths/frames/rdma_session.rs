@@ -1,5 +1,6 @@
-//! An RDMA session: rails to one incarnation of a node, either all for frames or all for READs. It
-//! is opened, renewed and closed over QUIC, and ends as soon as one of its pairs fails.
+//! An RDMA session: *rails* (the queue pairs between one local and one remote port) to one node
+//! process, either all for frames or all for READs. It is opened, renewed and closed over QUIC, and
+//! ends as soon as one of its pairs fails.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -66,7 +67,7 @@ impl<P: Pair> RdmaSession<P> {
         near..near + 1
     }
 
-    /// The pair for the next frame. Large frames take the rails in turn.
+    /// The queue pair for the next frame. Large frames use the rails round-robin.
     pub(super) fn pair(&self, bytes: u64) -> &Arc<P> {
         let rails = &self.rails[self.rails_for(bytes)];
         rails[self.turn.fetch_add(1, Ordering::Relaxed) % rails.len()].pair()

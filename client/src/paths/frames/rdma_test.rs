@@ -31,7 +31,7 @@ const PROBES_AT_ONCE: usize = 32;
 pub struct RdmaPortTest {
     /// The port, such as `mlx5_0,port=1`.
     pub port: String,
-    /// The node's ports that acknowledge its packets, the best first. The figures are of the first.
+    /// The node's ports that this port reaches, the best first. The measurements use the first.
     pub reaches: Vec<String>,
     /// The speed of the slower of both links in Gbit/s; 0 if it is unknown.
     pub link_gbits: u32,
@@ -140,7 +140,7 @@ async fn measure(rail: &Rail<ReadPair>, test: &mut RdmaPortTest) -> Result<(), &
     Ok(())
 }
 
-/// The median time of calls that READ so many rows of one size. `None` if a row does not arrive.
+/// The median time of calls that each READ equally sized rows. `None` if a row does not arrive.
 async fn median_time(
     rail: &Rail<ReadPair>,
     (count, row_bytes): (usize, usize),

@@ -24,7 +24,7 @@ use crate::paths::cost::Observed;
 use crate::paths::lease::LeaseState;
 use crate::router::NodeRoute;
 
-/// The state of the `local` path to one incarnation of a node.
+/// The state of the `local` path to one node process.
 #[derive(Debug, Default)]
 pub(crate) struct LocalNode {
     /// The cost of reading the node's mapped rows. Unset for a node on another host.
@@ -157,7 +157,7 @@ impl SocketSession {
         !self.link.is_closed()
     }
 
-    /// Keeps the session's connection open, for no further call.
+    /// Turns the session into a handle that keeps its connection open but makes no calls.
     pub(crate) fn into_held(self) -> Result<HeldLink, NodeFault> {
         let held = self.link.into_held();
         held.map_err(|error| no_path(error.to_string()))

@@ -25,7 +25,7 @@ use crate::paths::choice::PathEstimate;
 use crate::paths::cost::Observed;
 use crate::router::NodeRoute;
 
-/// The state of the `tcp` path to one incarnation of a node.
+/// The state of the `tcp` path to one incarnation (process) of a node.
 #[derive(Debug)]
 pub(crate) struct TcpNode {
     /// Its mode is what both the node and this client allow.
@@ -35,7 +35,7 @@ pub(crate) struct TcpNode {
     /// The circuit breaker for blocking pulls that bypass the runtime.
     pub(crate) direct: Breaker,
     trial: Trial,
-    /// Whether TCP has worked to an earlier incarnation.
+    /// Whether TCP has worked to this node before it restarted.
     had_worked: bool,
 }
 
@@ -148,8 +148,8 @@ impl NodeLink {
         }
     }
 
-    /// Whether a pull may take TCP, and has no choice of the node's memory or of RDMA. Those are
-    /// weighed by the ordinary path alone. I/O threads keep their connections to themselves.
+    /// Whether a pull may take TCP without the runtime. It may not if it could read in place or use
+    /// RDMA, which only an ordinary pull considers, or if I/O threads own the connections.
     pub(crate) fn has_only_frames(&self, path: PathChoice) -> bool {
         let has_others = self.local.load_cost().is_some() || self.may_take_rdma(path);
         self.may_take_tcp(path)

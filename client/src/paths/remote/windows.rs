@@ -1,6 +1,6 @@
-//! The RDMA windows of a table's shards on one node. Windows belong to one session, and a new
-//! session requests them again. A remote key therefore outlives neither the queue pair that it
-//! broke nor the process that issued it.
+//! The RDMA windows (addresses and remote keys) of a table's shards on one node. Windows belong to
+//! one session, and a new session requests them again. A remote key therefore outlives neither the
+//! queue pair that it broke nor the process that issued it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -42,7 +42,7 @@ pub(crate) struct NodeWindows {
 #[derive(Debug)]
 pub(crate) struct Attached {
     session: Weak<RdmaSession<ReadPair>>,
-    /// The windows of each shard, for each rail of the session.
+    /// The windows of each shard, for each rail (pair of RDMA ports) of the session.
     pub(crate) rails: Vec<FxHashMap<u32, ShardWindows>>,
     /// The reason, if the node could register none of its rows.
     pub(crate) fault: Option<String>,

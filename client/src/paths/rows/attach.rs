@@ -28,7 +28,7 @@ struct Fresh {
     node: u32,
     region: RegionId,
     memory: Attached,
-    /// The number of the newest drain list that the node had sent when it handed out the shard.
+    /// The number of the node's newest drain list (regions to unmap) when it handed out the shard.
     drained: u64,
 }
 

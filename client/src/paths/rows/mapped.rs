@@ -30,7 +30,7 @@ pub(crate) struct MappedShards {
     pub(super) nodes: Vec<(Arc<NodeLink>, ReadSession)>,
     /// Whether some shards are not mapped but might become mappable later.
     pub(crate) is_partial: bool,
-    /// Set once a node drains any of these regions. A lease renewed after that does not cover them.
+    /// Set once a node asks for any of these regions back. A later lease does not cover them.
     pub(super) is_wanted_back: AtomicBool,
 }
 

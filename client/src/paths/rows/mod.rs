@@ -65,7 +65,7 @@ impl MappedTables {
 #[derive(Debug)]
 pub(crate) struct MappedTable {
     mapped: ArcSwapOption<MappedShards>,
-    /// Earlier sets that readers may still be using. Locked while `mapped` is replaced.
+    /// Earlier sets of mappings that readers may still use. Locked while `mapped` is replaced.
     replaced: Mutex<Vec<Weak<MappedShards>>>,
     pub(crate) attaching: SingleFlight<()>,
     /// Decides whether mapping more shards is worth its cost.
@@ -116,14 +116,14 @@ impl MappedTable {
         if self.mapped.load().as_deref().is_some_and(is_newer) {
             self.replace(|current| {
                 let current = current.filter(|mapped| is_newer(mapped))?;
-                // The lease of a node that was left for another copy must not hold up reads.
+                // Drop nodes that are no longer routed to, so that their leases cannot block reads.
                 let mut nodes = current.nodes.clone();
                 let routes = router.routes();
                 nodes.retain(|(node, _)| routes.iter().any(|route| route.id == node.route.id));
                 let mut made = MappedShards::empty(router.clone(), nodes);
                 made.keep(current);
                 let count = |set: &MappedShards| set.shards.iter().flatten().count();
-                // A restarted node names its regions, and with them its pools, in a later map.
+                // With shared pools, want all shards: a restarted node reports its pools late.
                 let has_pools = router.nodes.iter().any(|node| !node.shared.is_empty());
                 let wanted = if has_pools {
                     made.shards.len()

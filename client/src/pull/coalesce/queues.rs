@@ -187,7 +187,7 @@ impl Drop for FlightGuard {
 
 /// The task that sends a joint frame and delivers the answer to its callers.
 pub(crate) struct FrameSender {
-    /// The time at which the frame's first caller has waited for the bound.
+    /// The time at which the frame stops waiting for further pulls.
     due: Instant,
     queue: Arc<PullQueue>,
     frame: Arc<JointFrame>,
@@ -218,7 +218,7 @@ impl FrameSender {
         let Some(rows) = fetch(keys).await else {
             return;
         };
-        // End the flight before delivering the rows, so that waiting pulls are sent first.
+        // Report the frame's end before delivering the rows, so that waiting pulls are sent first.
         drop(flight);
         self.frame.deliver(Ok(rows));
     }
@@ -235,7 +235,7 @@ impl FrameSender {
         }
     }
 
-    /// Tells the coalescer that the bound has passed. Returns whether to send the frame now.
+    /// Reports the end of the frame's maximum wait to the coalescer. Returns whether to send it.
     fn is_due(&self) -> bool {
         let mut state = self.queue.state();
         let is_open = matches!(&state.open, Some(open) if Arc::ptr_eq(open, &self.frame));

@@ -1,4 +1,5 @@
-//! How parts and pushes end: with an outcome, at their deadline, or by being given up.
+//! How parts and pushes end: with an outcome, at their deadline, or by cancellation. To *give up* a
+//! part is to stop trying to apply it; its node then *voids* its sequence number, blocking repeats.
 
 use std::time::Instant;
 
@@ -88,7 +89,7 @@ impl Dispatcher {
         }
     }
 
-    /// Tells a part's push its outcome. The push ends with its last awaited part.
+    /// Records a part's outcome in its push. The push ends with its last awaited part.
     fn record(&mut self, number: u64, outcome: Outcome) {
         let part = &self.parts[&number];
         let Some(push) = self.pushes.get_mut(&part.push) else {

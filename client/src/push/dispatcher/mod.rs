@@ -11,9 +11,10 @@
 //!             +-- Delayed <-- (AwaitingMap) <-- failed
 //! ```
 //!
-//! A part keeps its sequence through all retries (I-2). If its push ends first, the part stays here
-//! and goes through the same loop to void its sequence. Later parts with one of its keys wait until
-//! that is done, however long it takes, because an earlier frame could still arrive.
+//! A part keeps its sequence number through all retries (I-2). If its push ends first, the part
+//! stays here and goes through the same loop to *void* its sequence: the shard then never applies
+//! it, and reports whether it already had. Later parts with one of its keys wait until that is
+//! done, however long it takes, because an earlier frame could still arrive.
 //!
 //! * [`send`]: turns queued parts into requests.
 //! * [`receive`]: takes replies in, and decides about retries.
@@ -62,7 +63,7 @@ pub(super) struct Context<'a> {
     /// Uniform in `[0, 1)`.
     chance: f64,
     budget: &'a Budget,
-    /// Whether the budget paid for a retry. Parts that fail together are retried in one request.
+    /// Whether the retry budget allowed a retry. Parts that fail together share one request.
     is_paid: OnceCell<bool>,
 }
 
@@ -142,8 +143,8 @@ impl Dispatcher {
         id
     }
 
-    /// Orders those parts of a push anew that are known not to be applied, like
-    /// [`Dispatcher::submit`]. They get new sequences.
+    /// Submits again, like [`Dispatcher::submit`], the parts of a push that are known not to be
+    /// applied. They get new sequence numbers.
     pub(super) fn resubmit(&mut self, id: PushId, cx: &Context<'_>) {
         let Some(state) = self.pushes.get_mut(&id) else {
             return;
@@ -188,8 +189,9 @@ impl Dispatcher {
         }
     }
 
-    /// Runs a failed push until its shards have told the outcome of every part that is in doubt, at
-    /// most until `deadline`. Nothing is applied by this. [`Action::Finish`] reports its end.
+    /// Runs a failed push until its shards have reported the outcome of every part that is in
+    /// doubt, at most until `deadline`. Nothing is applied by this. [`Action::Finish`] reports its
+    /// end.
     pub(super) fn resolve(&mut self, id: PushId, deadline: Instant) {
         let Some(state) = self.pushes.get_mut(&id) else {
             return;
@@ -306,7 +308,7 @@ impl Dispatcher {
         self.parts.is_empty()
     }
 
-    /// Has the voids of a shard retried until `deadline`, because a push may depend on them.
+    /// Keeps retrying a shard's void requests until `deadline`, because a push may depend on them.
     fn need_shard(&mut self, shard: u32, deadline: Instant) {
         let state = self.shards.entry(shard).or_default();
         state.needed_until = state.needed_until.max(Some(deadline));

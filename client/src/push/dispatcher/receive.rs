@@ -1,4 +1,5 @@
-//! Takes replies in, and decides for each part that failed whether and when it is tried again.
+//! Handles replies, and decides whether and when each failed part is retried. *Voiding* a part's
+//! sequence number stops the shard from applying it later, and reveals whether it already has.
 
 use mneme_proto::ids::SessionId;
 use mneme_proto::refusal::Refusal;
@@ -21,7 +22,7 @@ impl Dispatcher {
             Some(Subject::Parts(numbers)) => {
                 for (at, number) in numbers.into_iter().enumerate() {
                     if self.is_at(number, Stage::InFlight(id)) {
-                        // Giving up a part that is in flight would put it in doubt.
+                        // Leave `InFlight` first, or giving the part up would put it in doubt.
                         self.part_mut(number).stage = Stage::Held;
                         self.handle_part(number, at, &reply, cx);
                     }
@@ -157,7 +158,7 @@ impl Dispatcher {
         } else {
             self.delay(number, cx);
         }
-        // After any fault the node may have a successor, but the retry need not wait to learn that.
+        // Another node may have taken over, so refresh the map, but do not delay the retry.
         self.refresh_map(cx.now + CONNECT_TIMEOUT);
     }
 
@@ -173,7 +174,7 @@ impl Dispatcher {
         self.delayed.insert((at, number));
     }
 
-    /// Handles a fault that no retry mends.
+    /// Handles a fault that no retry can resolve.
     fn fail(&mut self, number: u64, fault: NodeFault, cx: &Context<'_>) {
         let state = self.part_mut(number);
         if state.is_voiding {
@@ -188,8 +189,9 @@ impl Dispatcher {
         }
     }
 
-    /// Finishes a part whose sequence cannot be voided. The shard refuses a late frame for the same
-    /// reason. The session ends, because its window cannot move past that sequence.
+    /// Finishes a part whose sequence cannot be voided. Whatever made the shard refuse the void
+    /// also stops a late frame. The session ends, because its window cannot move past that
+    /// sequence.
     fn abandon(&mut self, number: u64, fault: NodeFault) {
         self.end_session(number);
         let state = self.part_mut(number);

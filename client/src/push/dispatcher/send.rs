@@ -1,4 +1,5 @@
-//! Turns the queued parts of one node into requests: frames, voids, and one to open sessions.
+//! Turns the queued parts of one node into requests: push frames, *voids* (which cancel a part's
+//! sequence number at its shard), and one request to open sessions.
 
 use std::time::Instant;
 
@@ -55,7 +56,7 @@ enum Admission {
     Sent,
     /// The part's shard has no open session, or all sequence numbers of its window are in use.
     ShardIsBusy,
-    /// The part's node has all the requests that it may have.
+    /// The part's node has reached its limit of requests in flight.
     NodeIsBusy,
 }
 
@@ -100,7 +101,7 @@ impl Dispatcher {
 
     /// Fails if the map shows that no node serves the shard, or that a reset has not ended.
     fn check_node(&self, shard: u32) -> Result<(), NodeFault> {
-        // I-1: until then the catalogue makes the shards of dead nodes anew, without their rows.
+        // I-1: until a reset ends, the catalogue recreates dead nodes' shards without their rows.
         if self.router.state == TableState::Creating {
             let why = format!("table '{}' is still being emptied", self.router.name);
             return Err(NodeFault::Refused(Refusal::Unavailable { why }));

@@ -1,4 +1,5 @@
-//! What the dispatcher keeps for each part, push, shard, node and request.
+//! What the dispatcher keeps for each part, push, shard, node and request. To *void* a part is to
+//! cancel its sequence number at the shard, so that a late frame cannot apply it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -41,19 +42,19 @@ pub(super) struct PartState {
 /// What a part is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// A decision: `Dispatcher::start`, or the handling of a reply.
+    /// Waits for `Dispatcher::start`, or for its reply to be handled.
     Held,
-    /// Earlier parts with a key in common.
+    /// Waits for earlier parts with a key in common.
     Blocked,
-    /// A session, a sequence, or the end of other requests to its node.
+    /// Waits for a session, a sequence number, or the end of other requests to its node.
     Queued,
-    /// The reply to this request.
+    /// Waits for the reply to this request.
     InFlight(RequestId),
-    /// A newer map.
+    /// Waits for a newer map.
     AwaitingMap,
-    /// The end of its back-off.
+    /// Waits for the end of its back-off.
     Delayed(Instant),
-    /// Another push to its shard: it could not be voided, and nothing depends on that at present.
+    /// Waits for the next push to its shard: voiding has failed, and no push depends on it now.
     Parked,
 }
 
@@ -93,8 +94,8 @@ pub(super) struct ShardState {
 
 #[derive(Debug, Default)]
 pub(super) struct NodeState {
-    /// `(shard, needs a sequence, number)` of the queued parts. Parts that have a sequence go
-    /// first, because they hold the window. Like `Dispatcher::delayed` it may name other parts.
+    /// `(shard, needs a sequence, number)` of the queued parts. Parts with a sequence go first, as
+    /// the session's window waits for them. As in `Dispatcher::delayed`, entries may be stale.
     pub(super) queue: BTreeSet<(u32, bool, u64)>,
     pub(super) in_flight: usize,
 }

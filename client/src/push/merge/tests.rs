@@ -1,4 +1,4 @@
-//! What a push becomes, against a plain model.
+//! Tests the merging of pushes against a simple model.
 
 use std::collections::BTreeMap;
 
@@ -117,7 +117,7 @@ fn what_is_not_finite_is_named() {
     );
 }
 
-/// Shapes that do not fit name both sides.
+/// A shape error names both the given and the expected shape.
 #[test]
 fn shapes_are_checked_first() {
     let router = hashed(4);
@@ -207,8 +207,7 @@ fn values_are_of_the_tables_dtype_or_f32() {
     assert!(error.to_string().contains("f16 numbers"), "{error}");
 }
 
-/// A step's number comes with gradients of tables that count by the caller, and with nothing
-/// else.
+/// Gradients for an optimizer with `step=caller` need a step number. Other pushes refuse one.
 #[test]
 fn step_numbers_are_asked_for_or_refused() {
     let with = |word: &str, options: &[(String, String)]| {
@@ -243,7 +242,7 @@ fn step_numbers_are_asked_for_or_refused() {
     }
 }
 
-/// Nothing to push is no part, and so no step.
+/// An empty push has no parts, and so makes no optimizer step.
 #[test]
 fn an_empty_push_has_no_parts() {
     let router = hashed(4);

@@ -90,7 +90,7 @@ fn a_chain_travels_in_one_group() {
     assert_eq!(ready(&mut queue), [&chain[4..]]);
 }
 
-/// A part that is given up while it waits does not let others past those before it.
+/// Cancelling a waiting part does not let its dependents overtake its dependencies.
 #[test]
 fn what_is_given_up_still_stands_between() {
     let mut queue = Queue::new(None);
@@ -105,7 +105,7 @@ fn what_is_given_up_still_stands_between() {
     assert_eq!(ready(&mut queue), [[third]]);
 }
 
-/// Keys of finished pushes are forgotten, also while there is always another one.
+/// Keys of finished pushes are forgotten even if the table is never idle.
 #[test]
 fn a_busy_table_does_not_grow() {
     let mut queue = Queue::new(None);

@@ -60,7 +60,7 @@ pub(super) struct Card {
 const INLINE_BYTES: u32 = 220;
 
 impl Card {
-    /// The fabric, unless the card has been removed.
+    /// Locks the fabric's state. Fails with EIO if the card has been removed.
     fn live(&self) -> io::Result<MutexGuard<'_, Wire>> {
         let wire = self.hardware.wire();
         match wire.slots[self.slot].life == self.life {

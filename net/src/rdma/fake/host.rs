@@ -16,7 +16,7 @@ use crate::rdma::survey::{Gid, GidKind, PortFacts};
 pub struct Profile {
     /// The card's port.
     pub port: PortFacts,
-    /// Cards reach each other if they are on one network. `None` leads nowhere.
+    /// The card's network. It reaches only cards on the same one, and none with `None`.
     pub network: Option<u32>,
     /// The keys of the port's partitions. Pairs reach each other only within one.
     pub partitions: Vec<u16>,
@@ -106,7 +106,7 @@ impl Profile {
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) profile: Profile,
-    /// The number of its removals. Objects of an earlier life are dead.
+    /// How often the card was removed. Objects from before the last removal are invalid.
     pub(super) life: u32,
     pub(super) is_removed: bool,
     pub(super) is_down: bool,

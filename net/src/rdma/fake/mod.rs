@@ -66,13 +66,13 @@ impl Fabric {
     }
 
     /// The fabric's virtual time. A READ ends one [`ROUND_TRIP`] after it was posted, or after its
-    /// pair had room for another READ, whichever is later. Nothing else takes time.
+    /// queue pair fell below its limit of READs in flight, if that is later. Only READs take time.
     #[must_use]
     pub fn time(&self) -> Duration {
         self.hardware.wire().now
     }
 
-    /// The SENDs whose bytes were inline, and the slots that receive queues have ready.
+    /// The number of inline SENDs so far, and the number of free slots in receive queues.
     #[must_use]
     pub fn inline_sends_and_free_slots(&self) -> (u64, usize) {
         let wire = self.hardware.wire();

@@ -101,9 +101,9 @@ pub(super) struct QueuePair {
     pub(super) work: VecDeque<(Work, Duration)>,
     /// Send queue entries in use. They are freed when a later completion has been polled.
     pub(super) taken: usize,
-    /// The slot of its card, and the card's life.
+    /// The index of the pair's card, and the card's removal count when the pair was created.
     pub(super) card: (usize, u32),
-    /// When its latest READs end, as many as it may have under way.
+    /// The completion times of the latest READs, up to the pair's limit of READs in flight.
     pub(super) under_way: VecDeque<Duration>,
 }
 
@@ -199,7 +199,7 @@ impl Wire {
         true
     }
 
-    /// Takes a pair's requests up to `last`, and lets the time of their READs pass.
+    /// Dequeues a pair's requests up to `last`, and advances virtual time for their READs.
     fn take_chain(&mut self, number: usize, last: usize) -> Vec<Work> {
         let pair = self
             .pairs

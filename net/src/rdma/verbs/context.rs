@@ -25,9 +25,9 @@ pub(super) struct Context {
     pub(super) name: String,
     pub(super) limits: DeviceLimits,
     ports: u8,
-    /// The device's folder. The kernel removes it after it has destroyed the device's objects.
+    /// The device's sysfs folder. The kernel removes it after destroying the device's objects.
     folder: Folder,
-    /// The folder of its character device. The kernel removes it first.
+    /// The sysfs folder of its character device. The kernel removes it before `folder`.
     verbs_folder: Folder,
     /// The number of changes of ports so far; `None` once the device has failed or is removed.
     events: Mutex<Option<u64>>,
@@ -167,7 +167,7 @@ impl Context {
                 | IBV_EVENT_LID_CHANGE
                 | IBV_EVENT_PKEY_CHANGE
                 | IBV_EVENT_GID_CHANGE => events.map(|count| count + 1),
-                // Failed pairs show in their completions.
+                // Failures of queue pairs are reported by their completions instead.
                 _ => *events,
             };
             // SAFETY: each event is acknowledged once. Its object's destruction waits for that.

@@ -144,8 +144,8 @@ impl Verbs {
         }
     }
 
-    /// Creates a pair in its first state. No verb tells how much inline data a device takes, so a
-    /// pair for frames asks for less until it is accepted.
+    /// Creates a queue pair in the reset state. No verb reports a device's limit of inline data, so
+    /// a pair for frames retries with smaller sizes until one is accepted.
     ///
     /// # Safety
     /// The handles in `spec` are live objects of this device.

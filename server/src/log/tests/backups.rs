@@ -1,4 +1,4 @@
-//! The journal of a copy that has others beside it: what a restart commits, and what it does not.
+//! The write-ahead log of a replicated shard: which entries a restart commits, and which not.
 
 use mneme_proto::ids::{Epoch, NodeId};
 

@@ -60,7 +60,7 @@ fn fail_every_call(count: usize) {
             };
             let _ = first.work(ROUNDS, seed);
             for disk in [disk.after_power_loss(&mut rng), disk.after_kill()] {
-                // A start that is cut short itself.
+                // The restart itself crashes part of the way through.
                 disk.state().failing = rng.random_range(0..8)..usize::MAX;
                 let _ = Rig::open(disk.clone(), &first.records);
                 let disk = disk.after_kill();
@@ -127,7 +127,7 @@ fn damage_is_named_or_harmless() {
                 let cut = |disk: &FakeDisk| disk.spoil(&name, |file| file.truncate(left));
                 check(format!("cut to {left}"), &cut);
             }
-            // A group's header, a record's head, and anything.
+            // Damage a group's header, a record's head, and an arbitrary later byte.
             for page in (0..bytes).step_by(4096) {
                 for within in [0..32, 32..64, 64..2048] {
                     let at = (page + rng.random_range(within)) % bytes;

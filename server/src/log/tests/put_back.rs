@@ -26,7 +26,7 @@ fn write(disk: &FakeDisk, name: &str, bytes: Option<&[u8]>) {
     }
 }
 
-/// Opens the log as a node does that has told the catalogue all of `before`.
+/// Opens the log like a node that has reported all log positions of `before` to the catalogue.
 fn open_knowing(before: &Rig, disk: &FakeDisk) -> Rig {
     let rig = Rig::open(disk.clone(), &before.records).unwrap();
     let ids = before.records.iter().map(|record| record.id);

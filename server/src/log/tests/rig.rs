@@ -161,7 +161,7 @@ impl Rig {
         self.shards.push(shard);
     }
 
-    /// Applies what is durable. Answers each shard's last entry that anybody can have seen.
+    /// Applies the durable entries. Returns each shard's last entry that a client can have seen.
     pub(super) fn acknowledged(&self) -> Vec<u64> {
         let commit = |shard: &Arc<Mutex<Primary>>| {
             let mut shard = lock(shard);

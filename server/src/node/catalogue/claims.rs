@@ -1,4 +1,4 @@
-//! Sends the claims on tenants' byte quotas to the catalogue.
+//! Sends claims, the node's requests for more of a tenant's byte quota, to the catalogue.
 
 use std::sync::Arc;
 

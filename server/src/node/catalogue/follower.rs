@@ -1,4 +1,5 @@
-//! A node's link to its catalogue, which obeys only the history that the node has followed.
+//! A node's link to its catalogue. It rejects a catalogue whose *history*, its sequence of leaders
+//! and revisions, does not continue the one that the node has followed.
 //!
 //! Each request names how far the node has come, and the catalogue carries it out only if its
 //! history went through that point. A catalogue that was started from an old copy of its directory
@@ -27,7 +28,7 @@ pub(crate) struct Follower {
     directory: Arc<DataDir>,
     /// The cluster, and how far its history has been followed.
     followed: Mutex<(ClusterId, Lineage)>,
-    /// The position in the data directory. It is locked while that is written.
+    /// The history position stored in the data directory. Locked while it is being written.
     stored: Mutex<Option<Position>>,
 }
 
@@ -173,8 +174,8 @@ impl Follower {
         }
     }
 
-    /// Follows the history of a catalogue that went through `sent`. Returns false if that does not
-    /// show that it went through the node's present position too.
+    /// Adopts the history `told`, which is known to include the position `sent`. Returns false
+    /// unless it provably includes the node's current position too.
     fn advance(&self, sent: Option<Position>, told: &Lineage) -> bool {
         let (_, own) = &mut *lock(&self.followed);
         let leader = |lineage: &Lineage| lineage.end().map(|end| end.leader);

@@ -18,11 +18,11 @@ pub(crate) struct HealthBoard(Mutex<Board>);
 
 #[derive(Debug, Default)]
 struct Board {
-    /// The backups that do not answer, of sets in which none does.
+    /// The backups of replica sets in which the primary here reaches no backup.
     unreached: BTreeSet<NodeId>,
     /// The nodes that the catalogue wants probed.
     probe: Vec<NodeEntry>,
-    /// When each of these last answered.
+    /// When each probed node last answered.
     reached: BTreeMap<NodeId, Instant>,
     problems: BTreeMap<&'static str, String>,
 }
@@ -48,8 +48,8 @@ impl HealthBoard {
         lock(&self.0).probe.clone()
     }
 
-    /// Takes the answer to a heartbeat that named `unreached`. Those that are not to be probed are
-    /// dead.
+    /// Stores the nodes that a heartbeat's answer wants probed. A node that the heartbeat reported
+    /// as `unreached` and that is not among them is dead.
     pub(super) fn set_probes(&self, unreached: &[NodeId], probe: Vec<NodeEntry>) {
         let mut board = lock(&self.0);
         let is_probed = |node: &NodeId| probe.iter().any(|entry| entry.node == *node);

@@ -118,7 +118,7 @@ impl CatalogueConnection {
         }
     }
 
-    /// Stores a new roster. If that fails, the next heartbeat's answer brings it again.
+    /// Stores a new list of nodes. If that fails, the next heartbeat's answer brings it again.
     fn record_roster(&self, roster: Roster) {
         if let Ok(mut kept) = self.roster.try_lock()
             && kept.digest != roster.digest

@@ -130,8 +130,8 @@ impl CatalogueConnection {
             .filter_map(|table| heard.cut(table))
             .collect();
         tables.replace(&cut);
-        // A card reads no header. The next heartbeat confirms that these copies have stopped, and
-        // their successors may then serve.
+        // RDMA READs ignore region headers, so deregister now: the next heartbeat confirms that
+        // these copies have stopped, and their successors may then serve.
         for table in &cut {
             for (_, shard) in table.shards().filter(|(_, shard)| !shard.is_serving()) {
                 let region = shard.core().rows().header().region;

@@ -61,9 +61,9 @@ pub(crate) struct CatalogueConnection {
     engine: Arc<Engine>,
     pub(super) pools: Arc<Pools>,
     directory: Arc<DataDir>,
-    /// The newest term of the catalogue that the node has heard of.
+    /// The newest known term of the catalogue, which counts its rebuilds.
     term: AtomicU64,
-    /// Whether the data directory records this incarnation and term.
+    /// Whether the data directory records this process's registration and the term.
     is_recorded: AtomicBool,
     /// Whether a new catalogue has replaced this node's and awaits a rebuild. Nothing is allocated
     /// meanwhile.
@@ -71,7 +71,7 @@ pub(crate) struct CatalogueConnection {
     numbers: tokio::sync::Mutex<NumberBlock>,
     assigned: Assigned,
     outbox: Outbox,
-    /// The roster that is stored in the data directory.
+    /// The list of the cluster's nodes, as stored in the data directory.
     pub(super) roster: tokio::sync::Mutex<Roster>,
     /// The row counts for the next heartbeat.
     counts: Mutex<Option<Vec<TableCount>>>,
@@ -120,7 +120,7 @@ impl CatalogueConnection {
         }
     }
 
-    /// The newest term that was heard of.
+    /// The newest known term of the catalogue, which counts its rebuilds.
     pub(super) fn term(&self) -> u64 {
         self.term.load(Ordering::Relaxed)
     }
@@ -130,8 +130,8 @@ impl CatalogueConnection {
         self.version.load(Ordering::Relaxed) >= CLUSTER_VERSION_SECOND
     }
 
-    /// The name that a refusal suggests for a grant to `peer`. A cluster of version 1 takes none
-    /// within a tenant.
+    /// The name that a refusal suggests for a grant to `peer`. A cluster of version 1 accepts no
+    /// tenant-qualified names.
     pub(super) fn grantee_of(&self, peer: &Certificate) -> String {
         match self.has_second_version() {
             true => peer.qualified().name,
@@ -158,8 +158,9 @@ impl CatalogueConnection {
         answer.map_err(|error| self.refusal_of(error))
     }
 
-    /// The node stops if another process has replaced it, or if it has been taken back. Under a
-    /// catalogue of another history it goes on without a lease, and so keeps its rows in memory.
+    /// Converts `error`. The node stops if another process has replaced it, or after `node rejoin`.
+    /// If the catalogue has another history, the node runs on without a lease, and so keeps its
+    /// rows in memory.
     fn refusal_of(&self, error: AskError) -> Refusal {
         let why = match error {
             AskError::Catalogue(CatalogueError::Refused(refusal)) => {
@@ -205,8 +206,8 @@ impl CatalogueConnection {
         Ok(())
     }
 
-    /// Asks for copies to be removed from the sets whose primary this process is. The catalogue
-    /// skips those whose epoch has ended. A later map shows what it has done.
+    /// Asks for copies to be removed from the replica sets whose primary this process is. The
+    /// catalogue skips those whose epoch has ended. A later map shows what it has done.
     pub(super) async fn remove_copies(
         &self,
         table: TableId,
@@ -224,7 +225,7 @@ impl CatalogueConnection {
         }
     }
 
-    /// Asks for moves to be ended. A later map shows what has become of their sets.
+    /// Asks the catalogue to end moves. A later map shows the resulting replica sets.
     pub(super) async fn finish_moves(
         &self,
         table: TableId,

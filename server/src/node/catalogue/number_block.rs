@@ -36,7 +36,7 @@ impl NumberBlock {
         }
     }
 
-    /// The next number, as a generation.
+    /// The next number, as a region generation.
     pub(crate) fn first(&self) -> Generation {
         Generation(self.next)
     }
@@ -79,7 +79,7 @@ impl CatalogueConnection {
         Ok(())
     }
 
-    /// Gives up the numbers that are left if they are lower than `first`.
+    /// Discards the remaining numbers if they are lower than `first`.
     pub(crate) async fn skip_numbers_below(&self, first: Generation) {
         if first.0 > 0 {
             let mut block = self.numbers.lock().await;

@@ -31,11 +31,11 @@ pub(crate) struct Ownership {
     published: BTreeMap<TableId, TableGeneration>,
 }
 
-/// Where the catalogue of a directory is.
+/// Whether the catalogue that a data directory belongs to is available.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum OwnCatalogue {
-    /// The catalogue answers. If the directory has been in this cluster, the process succeeds the
-    /// given incarnation.
+    /// The catalogue answers. If the directory has been in this cluster, the incarnation identifies
+    /// the node's previous process.
     Found(ClusterId, Option<Incarnation>),
     /// The catalogue has no majority, or a new catalogue has replaced it.
     Away(IncarnationRecord),
@@ -155,8 +155,8 @@ impl Ownership {
         Ok(self.check_state(state, name)?)
     }
 
-    /// Fetches what the catalogue knows of the node. A directory that has followed no history is
-    /// compared by its numbers, before it adopts that of the catalogue.
+    /// Fetches what the catalogue knows of the node. A directory without a recorded history is
+    /// compared by revision, tables and versions before it adopts the catalogue's history.
     async fn node_state(&self, catalogue: &Follower, node: NodeId) -> Result<NodeState, AskError> {
         let request = CatalogueRequest::NodeState { node };
         let has_history = catalogue.position().is_some();

@@ -12,8 +12,8 @@ use crate::replica::Member;
 use crate::tables::{LocalShard, MoveRole, Peer, ShardRole};
 
 impl Registration {
-    /// The map's shards as seen from this incarnation of the node. A map that names another
-    /// incarnation does not apply, so it must cause no shard to be created or dropped.
+    /// The map's shards as seen from this incarnation (process) of the node. A map that names
+    /// another incarnation does not apply, so it must cause no shard to be created or dropped.
     pub(crate) fn local_shards_of(&self, map: &TableMap) -> Result<Vec<LocalShard>, Refusal> {
         let ours = self.incarnation();
         let own = |node: u32| {
@@ -41,7 +41,7 @@ impl Registration {
             })
         };
         let mut places: Vec<_> = map.shards.iter().map(place).collect::<Result<_, _>>()?;
-        // A move ends without a trace if a version was published since it began.
+        // Ignore the moves that began before the current version was published.
         let moves = map.moves.moves.iter();
         for entry in moves.filter(|entry| entry.generation == map.generation) {
             let at = entry.shard.0 as usize;
@@ -77,7 +77,7 @@ impl Registration {
                 .live_copies(shard)
                 .map(|copy| &map.nodes[copy.node as usize]);
             let mut sources: Vec<_> = live.map(|node| peer(node, false)).collect();
-            // The joiner inherits what only the leaver holds. Other shards take turns.
+            // Prefer the leaving node, which may hold unique files. Rotate the rest by shard.
             let turn = entry.shard.0 as usize % sources.len().max(1);
             sources.rotate_left(turn);
             sources.sort_by_key(|source| Some(source.member.node) != entry.leaver);
@@ -90,9 +90,9 @@ impl Registration {
     }
 }
 
-/// The role of the copy `own` in the set of `shard`.
+/// The role of the copy `own` in the replica set of `shard`.
 fn role_of(map: &TableMap, shard: &ShardEntry, own: &ReplicaEntry) -> ShardRole {
-    // Such a table lists a second replica only as a stand-in for loads, which holds no log.
+    // Without replication, a second replica only takes loads for a dead node, and has no log.
     if !map.options.is_replicated() {
         return ShardRole::default();
     }
@@ -106,7 +106,7 @@ fn role_of(map: &TableMap, shard: &ShardEntry, own: &ReplicaEntry) -> ShardRole 
     ShardRole::Primary(peers.collect())
 }
 
-/// A node as another one dials it. `is_gone` says that it has lost the copy concerned.
+/// The name and address by which to dial `node`. `is_gone` says that it has lost its copy.
 pub(crate) fn peer(node: &NodeEntry, is_gone: bool) -> Peer {
     Peer {
         member: Member {

@@ -1,5 +1,6 @@
 //! How a process becomes a node: it registers with the catalogue of its data directory. If that
-//! catalogue is lost or has no majority, it starts unregistered.
+//! catalogue is lost or has no majority, it starts unregistered. Each registration gives the node a
+//! new *incarnation*, a number that identifies the process.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -40,7 +40,7 @@ pub(crate) async fn find_catalogue(
 /// A node's records, split into parts that each fit a message.
 pub(crate) struct RememberedTables {
     head: NodeRecords,
-    /// The history that the records belong to.
+    /// The catalogue history under which the records were written.
     lineage: Lineage,
     parts: Vec<Vec<RememberedTable>>,
 }

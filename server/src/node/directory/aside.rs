@@ -57,7 +57,7 @@ impl DataDir {
         Ok(to)
     }
 
-    /// Only the segments of the log are written in place. All other files are linked.
+    /// Hard-links all files except the log's segments, which change in place and so are copied.
     fn copy_folder(&self, from: &Path, to: &Path) -> Result<(), DataError> {
         make_dir(to)?;
         let is_log = from == self.root.join("wal");

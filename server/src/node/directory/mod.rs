@@ -101,7 +101,7 @@ pub struct SealedFile {
     /// The digest of the contents, taken from the file's name. The bytes are checked when they are
     /// loaded.
     pub digest: u64,
-    /// The directory's path.
+    /// The file's path.
     pub path: PathBuf,
 }
 
@@ -212,8 +212,8 @@ impl DataDir {
         write_record(&path, &id).map(|()| id)
     }
 
-    /// The last incarnation that used this directory. It has ended, because this process holds the
-    /// lock.
+    /// The ids of the last process that used this directory. It has ended, because this process
+    /// holds the lock.
     ///
     /// # Errors
     /// `DataError`: the record is damaged, of a newer format, or cannot be read.
@@ -221,7 +221,7 @@ impl DataDir {
         read_record(&self.root.join("life"))
     }
 
-    /// Records the incarnation that uses the directory.
+    /// Records the ids of the process that now uses the directory.
     ///
     /// # Errors
     /// [`DataError::File`]: the record cannot be written.
@@ -276,12 +276,12 @@ impl DataDir {
         unless_damaged(read_record(&self.root.join("lineage")), damage)
     }
 
-    /// Records the history that the node has followed.
+    /// Records the catalogue history that the node has followed.
     pub(crate) fn put_lineage(&self, followed: &(ClusterId, Lineage)) -> Result<(), DataError> {
         write_record(&self.root.join("lineage"), followed)
     }
 
-    /// The last entry that each journal had at the last clean stop.
+    /// The last log entry of each shard's journal at the last clean stop.
     pub(crate) fn positions(&self) -> Result<Vec<(JournalId, LogIndex)>, DataError> {
         read_record(&self.root.join("positions")).map(Option::unwrap_or_default)
     }
@@ -294,7 +294,7 @@ impl DataDir {
         write_record(&self.root.join("positions"), positions)
     }
 
-    /// The certificates that were revoked when the catalogue was last heard.
+    /// The revocation list as last received from the catalogue.
     ///
     /// # Errors
     /// `DataError`: the record is damaged, of a newer format, or cannot be read.
@@ -313,7 +313,7 @@ impl DataDir {
         write_record(&self.root.join("revoked"), revocations)
     }
 
-    /// The nodes of the cluster when the catalogue was last heard.
+    /// The cluster's nodes as last received from the catalogue.
     ///
     /// # Errors
     /// `DataError`: the record is damaged, of a newer format, or cannot be read.
@@ -400,7 +400,7 @@ impl DataDir {
         sync_dir(to.parent().unwrap_or(to))
     }
 
-    /// Forgets a sealed generation.
+    /// Removes the files of a sealed version.
     ///
     /// # Errors
     /// [`DataError::File`].

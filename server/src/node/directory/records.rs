@@ -56,7 +56,7 @@ pub(crate) struct OwnerRecord {
 /// One mutable shard as recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct MutableRecord {
-    /// The epoch in which the shard's rows began.
+    /// The epoch in which this copy was created, which identifies it.
     pub began: Epoch,
     /// Whether the shard has accepted a push, and so has rows that can be lost.
     pub touched: bool,

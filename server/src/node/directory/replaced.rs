@@ -14,7 +14,7 @@ const FOLDER: &str = "replaced";
 /// The checkpoint of a mutable shard that a sealed version replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplacedFile {
-    /// The epoch in which the shard's rows began, which identifies the copy.
+    /// The epoch in which the copy was created, which identifies it.
     pub began: Epoch,
     /// How many rows it holds.
     pub rows: u64,

@@ -1,5 +1,5 @@
-//! Loads a generation from a client's rows. The node allocates the memory, accepts rows in any
-//! order, and seals the generation when it is complete.
+//! Loads a sealed version (a *generation*) from a client's rows. The node allocates the memory,
+//! accepts rows in any order, and seals the version when it is complete.
 
 use std::sync::{Arc, Mutex};
 
@@ -69,7 +69,7 @@ impl Loads {
             builder.map(|builder| (shard, Mutex::new(Some(builder))))
         };
         // Clearing pages takes most of a load's time, so shards are built in parallel. With several
-        // pools or on disk they are built in turn, because each depends on the room that is left.
+        // pools or on disk they are built serially, because each depends on the space left.
         let shards = block_in_place(|| match maker.choice.count() {
             1 if !table.rules.on_disk => parallel_map(specs, build),
             _ => specs.map(build).collect(),
@@ -97,8 +97,8 @@ impl Loads {
         })
     }
 
-    /// Checks that the catalogue which this node obeys has a load of this generation open. A client
-    /// may have the number from an old catalogue. The right one gives it out again later, and would
+    /// Checks that this node's catalogue has an open load of this generation. A client may have the
+    /// number from an outdated catalogue. The current catalogue would reuse the number later, and
     /// then publish these rows in place of that load's (I-8).
     pub(super) async fn check_load(
         &self,

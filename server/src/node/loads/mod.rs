@@ -1,4 +1,4 @@
-//! Loads build sealed generations on a node, from a client's rows or from the table's own mutable
+//! Loads build sealed versions on a node, from a client's rows or from the table's own mutable
 //! shards. A load is discarded if its client abandons it or its node restarts.
 
 mod load;
@@ -35,7 +35,7 @@ impl Loads {
     }
 }
 
-/// Why a generation that another load has staged is not begun again.
+/// The reason for refusing a load whose version number is already staged.
 const FINISHED: &str = "it is finished: ask the catalogue for another";
 
 fn conflict(generation: TableGeneration, why: &str) -> Refusal {

@@ -35,8 +35,8 @@ fn room_of_rows(table: &Table) -> Room {
 }
 
 impl Loads {
-    /// Copies the mutable shards of this node into a sealed generation. Pushes are refused until
-    /// it is published or given up.
+    /// Copies the mutable shards of this node into a sealed generation. Pushes are refused until it
+    /// is published or aborted.
     pub(crate) async fn seal_shards(
         &self,
         table: TableId,
@@ -52,7 +52,7 @@ impl Loads {
         self.catalogue.check_allocates()?;
         self.check_load(&table, generation).await?;
         table.check_mutable()?;
-        // A failed copy of a replicated shard is left out, and the publish removes it from its set.
+        // A failed replica is skipped, and the publish removes it from its replica set.
         let is_recovering = |place: &LocalShard| matches!(place.outage, Some(Outage::Recovering));
         if !table.is_replicated || table.is_lost || table.places.iter().any(is_recovering) {
             table.check_in_service()?;
@@ -71,7 +71,7 @@ impl Loads {
         set_sealed(shards.clone(), generation, true).await?;
         until_sealed(&shards, generation).await?;
         let maker = self.storage.shard_maker(&table.spec, &table.rules);
-        // Allocate in turn, so that each shard's choice of a pool sees the previous allocations.
+        // Allocate serially, so that each shard's choice of a pool sees the previous allocations.
         let begin = |(index, shard)| {
             let shard: &Arc<MutableShard> = shard;
             let rows = shard.core().rows().len();

@@ -1,5 +1,5 @@
-//! Staged versions: sealed generations on disk and in memory that wait to be published, or are
-//! given up.
+//! Staged versions: sealed versions (*generations*) on disk and in memory that wait to be published
+//! or aborted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

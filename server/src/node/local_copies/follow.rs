@@ -118,7 +118,7 @@ impl LocalCopies {
         sleep(self.engine.lease.begins_in(now_ms())).await;
     }
 
-    /// The table of a map, without rows yet.
+    /// Builds the `Table` that a map describes, without rows yet.
     pub(super) fn table_of(&self, map: &TableMap) -> Result<Table, Refusal> {
         check_spec(&map.spec)?;
         let places = self.catalogue.registration.local_shards_of(map)?;
@@ -190,7 +190,7 @@ impl LocalCopies {
     ) -> Result<(), Refusal> {
         let record = TableRecord::from(map);
         let directory = &self.storage.directory;
-        // A later revision is one of another history, from before the node was taken back.
+        // A stored revision above the map's is from another history, before `node rejoin`.
         let is_stored = |r: &TableRecord| r.says_the_same(&record) && r.revision <= record.revision;
         if held.record.as_ref().is_some_and(is_stored) {
             return Ok(());
@@ -199,7 +199,7 @@ impl LocalCopies {
             true => Err(DataError::record(directory.root(), "its disk hangs")),
             false => Ok(()),
         };
-        // The history comes first, so that it covers all that the directory holds.
+        // Store the catalogue's history first, so that no record on disk is newer than it.
         let written = written.and_then(|()| self.catalogue.follower.store());
         if let Err(error) = written.and_then(|()| directory.put_table(&record)) {
             let removes = held.record.as_ref().is_some_and(|known| {

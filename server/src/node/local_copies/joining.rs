@@ -1,8 +1,9 @@
-//! Joiners: copies that this node gets of shards that other nodes serve.
+//! Joiners: new copies on this node that are still being filled and not yet in their replica sets.
 //!
 //! One task makes each. A mutable joiner makes an empty shard and is filled by its primary. It gets
-//! its journal after the last piece, and tells the primary that it is complete only when its first
-//! checkpoint and its record are on disk (I-1). `sealed_copies` has the sealed joiner.
+//! its journal in the write-ahead log after the last piece, and tells the primary that it is
+//! complete only when its first checkpoint and its record are on disk (I-1). `sealed_copies` has
+//! the sealed joiner.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -73,7 +74,7 @@ impl LocalCopies {
         }
     }
 
-    /// Returns when the joiner is complete. Its primary asks for it to be listed.
+    /// Returns when the joiner is complete. Its primary then has it added to the replica set.
     async fn join_mutable(
         &self,
         table: &Table,
@@ -100,7 +101,7 @@ impl LocalCopies {
         Ok(())
     }
 
-    /// Records a filled joiner, so that a later process finds it if it has been listed.
+    /// Records a filled joiner, so that a restart finds it if it has entered the replica set.
     async fn make_durable(
         &self,
         table: &Table,

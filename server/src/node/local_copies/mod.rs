@@ -46,7 +46,7 @@ type TableCell = Arc<tokio::sync::Mutex<HeldTable>>;
 
 /// This node's copies of shards, by table.
 pub(crate) struct LocalCopies {
-    /// For the tasks of joiners.
+    /// A handle for the spawned tasks that copy shards to this node.
     this: Weak<Self>,
     pub(super) catalogue: Arc<CatalogueConnection>,
     pub(super) engine: Arc<Engine>,
@@ -62,7 +62,7 @@ pub(crate) struct LocalCopies {
     writing_replaced: tokio::sync::Mutex<FxHashMap<TableId, String>>,
     /// Locked while a removed copy is written, so that others wait without their tables' locks.
     writing_removed: tokio::sync::Mutex<()>,
-    /// Whether all tables' maps were followed once.
+    /// Whether every table's map has been applied at least once.
     pub(super) followed: watch::Sender<bool>,
     /// Tables whose record a full disk has kept from being written.
     unwritten: Mutex<BTreeSet<TableId>>,
@@ -124,7 +124,7 @@ impl LocalCopies {
         tables.keys().copied().collect()
     }
 
-    /// Notes that all maps were followed, and frees the regions in pools that no table took over.
+    /// Notes that all maps were applied, and frees the leftover regions that no table adopted.
     pub(super) fn all_followed(&self) {
         if !self.followed.send_replace(true) {
             let pools = &self.storage.pools;
@@ -146,7 +146,7 @@ impl LocalCopies {
     /// Drops a table of which the catalogue lists no shard on this node at `revision`. The table's
     /// files are kept aside if the catalogue may merely have forgotten the table. That is possible
     /// if the catalogue has been rebuilt since, or if it knows this node by another id. They are
-    /// also kept if they `may_be_last`.
+    /// also kept if they `may_be_last`, a shard's last copy.
     fn drop_held(
         &self,
         table: TableId,

@@ -1,4 +1,4 @@
-//! The files of a sealed shard as a node offers them to a joiner or to another copy.
+//! Serves the files of a sealed shard to a joiner (a new copy being filled) or to another replica.
 //!
 //! Versions are served from memory, after their digests were checked. The node neither writes to
 //! its disk for this nor follows a map, so a disk that is damaged, full, failed or hung does not
@@ -36,7 +36,7 @@ use crate::node::storage::HeldTable;
 /// A shard in an epoch, and the name of the node that reads its files.
 type OfferKey = (TableId, ShardIndex, Epoch, String);
 
-/// Each file with the place that its bytes come from.
+/// The files that one reader may fetch, each with the source of its bytes.
 type Offer = Arc<[(ShardFile, Origin)]>;
 
 /// The versions of a shard, each with its digest, and with its rows if they are in memory.
@@ -78,8 +78,8 @@ impl Origin {
     }
 }
 
-/// `None` if the file is missing or its disk cannot read it. Another error may pass, so the reader
-/// must not go on without the file.
+/// `None` if the file is missing or its disk cannot read it. Another error may be transient, so the
+/// reader must not go on without the file.
 fn unless_damaged<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>, Refusal> {
     let error = match result {
         Ok(found) => return Ok(Some(found)),
@@ -186,7 +186,7 @@ impl LocalCopies {
         let on_disk = |file| Origin::Disk(self.path_of(id, shard, file));
         let version = |(generation, digest, rows): (_, _, Option<Arc<SealedShard>>)| {
             let file = ShardFile::Version { generation, digest };
-            // The reader checks a file's blocks itself, and may need those beside a bad one.
+            // Send disk shards unchecked: the reader checks blocks, and may need the good ones.
             let rows = rows.filter(|rows| rows.disk().is_none());
             let in_memory = |rows: Arc<SealedShard>| {
                 Some(Origin::Memory(Arc::downgrade(&rows), rows.checked_image()?))
@@ -266,7 +266,7 @@ impl LocalCopies {
         on_disk.retain(|(of, ..)| !is_loaded(*of));
         versions.append(&mut on_disk);
         let replaced = are_kept.then(|| match replaced(&held) {
-            // The disk does not show the rows that are still in memory.
+            // The file is missing only because the rows are still in memory.
             (ReplacedShard::Missing(_), _) if held.records.contains_key(&shard) => {
                 (ReplacedShard::Writing, None)
             }

@@ -43,7 +43,7 @@ pub(crate) struct OpenLoads {
     /// which it has been idle, or `None` while its rows are copied. A finished load blocks nothing
     /// and so has no timeout.
     seals: Mutex<BTreeMap<LoadKey, Option<u64>>>,
-    /// Loads that are being finished, and whether their loader gave them up meanwhile.
+    /// Loads that are being finished, and whether their loader aborted them meanwhile.
     finishing: Mutex<BTreeMap<LoadKey, bool>>,
 }
 
@@ -122,7 +122,7 @@ impl OpenLoads {
             return Ok(Arc::clone(&load.place));
         }
         let mut parties = vec![Party::Principal(loader.clone())];
-        // The principals of `default` are no team, so each has a share of its own.
+        // Principals of the tenant `default` are unrelated, so each gets its own share.
         if tenant != TENANT_DEFAULT {
             let role = Role::Client;
             let name = format!("{TENANT_PREFIX}{tenant}");
@@ -174,7 +174,7 @@ impl OpenLoads {
         Ok((load, Finishing { loads: self, key }))
     }
 
-    /// Whether a load was given up while it was being finished.
+    /// Whether a load was aborted while it was being finished.
     pub(crate) fn was_given_up(&self, key: LoadKey) -> bool {
         lock(&self.finishing).get(&key) == Some(&true)
     }

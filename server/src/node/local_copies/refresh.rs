@@ -18,7 +18,7 @@ use crate::tables::Table;
 #[derive(Debug)]
 struct Lookup {
     begun: Instant,
-    /// It does not own the table, which would keep the memory of shards that get new regions.
+    /// Weak, because owning the table would keep the old memory of relocated shards alive.
     found: Result<Weak<Table>, Refusal>,
 }
 
@@ -56,7 +56,7 @@ impl Lookups {
 }
 
 impl LocalCopies {
-    /// Fetches a table's map and follows it.
+    /// Fetches a table's map and applies it.
     async fn fetch(&self, table: TableId) -> Result<Arc<Table>, Refusal> {
         if !self.catalogue.registration.is_registered() {
             if let Some(table) = self.follow_record(table).await {
@@ -76,7 +76,7 @@ impl LocalCopies {
         }
     }
 
-    /// Follows a change of a table.
+    /// Fetches and applies the map of a table that has changed.
     pub(crate) async fn follow_change(&self, table: TableId) -> Result<(), Refusal> {
         match self.fetch(table).await {
             // The table was dropped meanwhile, and a later change will say so.
@@ -85,7 +85,7 @@ impl LocalCopies {
         }
     }
 
-    /// Follows a table's newest map, however many tries that takes.
+    /// Fetches and applies a table's newest map, retrying until that succeeds.
     pub(crate) async fn follow_table(&self, table: TableId) {
         let what = format!("following table #{table}");
         until_done(&what, || self.follow_change(table)).await;

@@ -137,7 +137,7 @@ impl LocalCopies {
             let served = table;
             let table = without_rows(&served);
             drop(served);
-            // The memory of the last shard may be needed for this one.
+            // This shard may need the memory that the previously moved shard is releasing.
             if !sealed.is_some_and(|sealed| sealed.to_disk) {
                 let bytes = self.largest_shard(id);
                 self.storage.wait_for_memory(&table, bytes).await;
@@ -229,7 +229,7 @@ impl LocalCopies {
         }
     }
 
-    /// Whether the shard is still served from a region that its table wants to leave as before.
+    /// Whether the same shard is still served, and its table still wants the same relocation.
     fn is_still_wanted(
         &self,
         before: &Table,
@@ -243,8 +243,8 @@ impl LocalCopies {
         })
     }
 
-    /// Serves a shard from the store that its rows were copied to. Returns `None` while something
-    /// walks over the shard's slots, which are others in the new store.
+    /// Serves a shard from the store that its rows were copied to. Returns `None` while the shard's
+    /// slots are being scanned, because slot numbers differ in the new store.
     fn switch_region(
         &self,
         id: TableId,
@@ -261,7 +261,7 @@ impl LocalCopies {
         };
         let rows = core.unlogged().end_relocation()?;
         let (moved, old) = shard.exchange_rows(&mut core, rows, &served.rules, index);
-        // A READ does not see the region's header, so it must fail before the next push (I-4).
+        // RDMA READs ignore the region's header, so they must fail before the next push (I-4).
         let region = shard.reader.header().region;
         block_in_place(|| self.storage.sharing.rdma().deregister(id, region));
         drop(core);
@@ -312,10 +312,10 @@ impl LocalCopies {
             .directory
             .sealed_file(table.id, generation, index, digest);
         let file = SealedFile { digest, path };
-        // A shard that was never on disk has none.
+        // A shard that was never served from disk has no checksum file.
         let remove_checksums = || drop(std::fs::remove_file(checksum_path(&file.path)));
         if !found.from_disk {
-            // Making them anew checks the whole file, before the rows in memory are given up.
+            // Rebuilding the checksums verifies the file before the rows in memory are freed.
             block_in_place(remove_checksums);
         }
         let load = || maker.load((generation, index), &file, found.to_disk, &mut numbers);

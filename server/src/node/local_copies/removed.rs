@@ -1,6 +1,6 @@
-//! Mutable copies that were removed from their sets. Each is written to a file and gives up its
-//! memory and its journal. The file stays until the set is full again, so that `table recover` can
-//! fall back on it.
+//! Mutable copies that were removed from their replica sets. Each is written to a file, which frees
+//! its memory and its journal (its part of the write-ahead log). The file stays until the set has
+//! all its replicas again, so that `table recover` can fall back on it.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::node::error::internal;
 
 impl LocalCopies {
     /// Writes the table's removed copies to their files. The table is not locked meanwhile. A copy
-    /// that cannot be written is given up, because its journal would fill the disk further.
+    /// that cannot be written is discarded, because its journal would fill the disk further.
     pub(crate) async fn put_removed_away(&self, table: TableId) {
         let Some(cell) = self.known_cell(table) else {
             return;
@@ -40,7 +40,7 @@ impl LocalCopies {
             let is_held = held.copies.removed().any(|(_, s)| Arc::ptr_eq(s, &shard));
             let finished = block_in_place(|| match file {
                 _ if is_held => self.storage.finish_removed(table, &mut held, index, file),
-                // Its set has become full meanwhile.
+                // The replica set is complete again, so the file is not needed.
                 Some(file) if held.replaced.get(&index) != Some(&file) => {
                     let removed = self
                         .storage

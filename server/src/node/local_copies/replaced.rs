@@ -100,7 +100,7 @@ impl LocalCopies {
         block_in_place(|| self.storage.write_replaced(table, index, shard))
     }
 
-    /// Deletes the files of restored shards once their journals hold all their rows (I-1).
+    /// Deletes the files of restored shards once log and checkpoints hold all their rows (I-1).
     pub(super) async fn delete_replaced(
         &self,
         table: &Table,
@@ -150,7 +150,7 @@ impl LocalCopies {
             None => None,
         };
         if let Some(why) = obstacle.as_ref().filter(|_| table.is_replicated) {
-            // A client goes on without a missing copy, and this node's copies are whole.
+            // Refuse, since a client would skip a copy reported as missing, and these are intact.
             let node = &self.catalogue.registration.name;
             return Err(Refusal::TableState {
                 table: table.spec.name.clone(),

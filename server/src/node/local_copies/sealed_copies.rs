@@ -1,7 +1,7 @@
-//! Copying a sealed shard to a joiner. The joiner fetches the shard's files from a listed copy: the
-//! published version, the previous one, and the mutable rows that the first version replaced. It
-//! checks each before it tells the catalogue (I-8), and asks the next copy for what is damaged or
-//! missing. A scrub fetches single files in the same way. `offers` has the other side.
+//! Copying a sealed shard to a *joiner*, a new copy. It fetches the shard's files from a replica:
+//! the published version, the previous one, and the mutable rows that the first version replaced.
+//! It checks each before it tells the catalogue (I-8), and asks the next copy for what is damaged
+//! or missing. A scrub fetches single files in the same way. `offers` has the other side.
 
 // rkyv's resolver enums repeat the fields of struct variants without their docs.
 #![allow(missing_docs)]
@@ -78,9 +78,9 @@ const NO_OTHER_COPY: &str = "no other copy has it";
 /// The length with which a [`FileList`] names a file that is missing.
 pub(super) const MISSING_BYTES: u64 = 1;
 
-/// A joiner's request: for the [`FileList`], or for bytes of a file from an offset on. Bytes are
-/// answered behind the microseconds, as u64, for which the source's bandwidth limit delays the next
-/// request.
+/// A joiner's request: for the [`FileList`], or for bytes of a file from an offset on. An answer
+/// with bytes starts with a u64: the microseconds for which the source's bandwidth limit delays the
+/// next request.
 #[derive(Debug, Archive, Serialize, Deserialize)]
 pub(super) struct FileRequest {
     pub(super) shard: ShardIndex,
@@ -94,11 +94,11 @@ pub(super) struct FileList {
     pub(super) files: Vec<(ShardFile, u64)>,
     /// Whether a rollback could restore the mutable rows. Those that took no push have no file.
     pub(super) has_mutable: bool,
-    /// Whether they are still being written, so that the joiner must ask again.
+    /// Whether the mutable rows are still being written, so that the joiner must ask again.
     pub(super) is_writing: bool,
 }
 
-/// A file that is being copied. It is removed unless it has been given its place.
+/// A file that is being copied. Dropping this deletes it, unless it was renamed to its final path.
 pub(crate) struct Temporary(pub(crate) PathBuf);
 
 impl Temporary {
@@ -122,7 +122,7 @@ type Arrived = (ShardFile, Temporary, Option<Arc<SealedShard>>);
 struct Fetch {
     wanted: Vec<Part>,
     arrived: Vec<Arrived>,
-    /// Whether a source has asked the joiner to come back.
+    /// Whether a source has asked the joiner to retry later.
     is_writing: bool,
     /// Why a source that answered gave no file, or a damaged one.
     failure: Option<Refusal>,
@@ -227,7 +227,7 @@ impl LocalCopies {
         fetch.obstacle = fetched.err().or(fetch.obstacle.take());
     }
 
-    /// Fetches and checks files, and passes over the damaged ones.
+    /// Fetches and checks files, and skips the damaged ones.
     async fn fetch_files(
         &self,
         table: &Table,
@@ -300,8 +300,8 @@ impl LocalCopies {
         Err(failure)
     }
 
-    /// Offers `accept` the bytes of a file from `offset` on, of one other copy after the other,
-    /// until it takes them.
+    /// Fetches a file's bytes from `offset` on from each other replica in order, until `accept`
+    /// accepts them.
     ///
     /// # Errors
     /// Why no copy has given them.
@@ -318,7 +318,7 @@ impl LocalCopies {
         let mut failure = NO_OTHER_COPY.to_owned();
         for source in &sources {
             let answer = self.ask_source(table, source, &request).await;
-            // Pulls wait for this piece, so the pause that precedes its bytes is not kept.
+            // Pulls wait for these bytes, so ignore the pause that the answer's prefix asks for.
             match answer.map(|answer| accept(answer.get(size_of::<u64>()..).unwrap_or_default())) {
                 Ok(Ok(true)) => return Ok(()),
                 Ok(Ok(false)) => {}

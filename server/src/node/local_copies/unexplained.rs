@@ -1,8 +1,8 @@
 //! Finds the rows on disk that a map would have deleted although they may be the last good ones.
 //!
 //! A map explains why a copy or a version is gone if the catalogue has known it, and the shard has
-//! a live copy. A catalogue that was rebuilt without this node has not known it. A shard without a
-//! live copy has none that is better than an old one.
+//! a live copy. A catalogue that was rebuilt without this node has not known it. If a shard has no
+//! live copy, an old copy may be the best one left.
 
 use mneme_proto::ids::{ShardIndex, TableGeneration};
 use mneme_proto::map::TableMap;
@@ -15,7 +15,7 @@ use crate::tables::{LocalShard, Table};
 pub(super) fn loses_rows(map: &TableMap, table: &Table, held: &HeldTable) -> bool {
     let record = held.record.as_ref();
     let is_rebuilt = record.is_some_and(|record| record.revision.term() < map.revision.term());
-    // Calls `is_kept` with the shard's place, unless the map explains what it lacks.
+    // Whether the map drops a shard's rows (`is_kept` is false) without explaining why.
     let is_lost = |shard: &ShardIndex, is_kept: &dyn Fn(&LocalShard) -> bool| {
         let at = shard.0 as usize;
         let (Some(set), Some(place)) = (map.shards.get(at), table.places.get(at)) else {

@@ -1,6 +1,6 @@
 //! Recovers the tables of durability `disk` after a start. The smallest table comes first, and the
-//! shards of a table are read in parallel. No table is locked meanwhile, so the node keeps
-//! following and serving all other tables.
+//! shards of a table are read in parallel. No table is locked meanwhile, so the node keeps updating
+//! and serving all other tables. A *journal* is a shard's checkpoint and log entries.
 
 mod progress;
 mod salvage;

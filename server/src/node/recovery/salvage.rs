@@ -1,8 +1,9 @@
 //! Salvage: bringing lost and damaged mutable shards back with the rows that can still be read,
 //! when an operator accepts the loss of the others.
 //!
-//! A salvaged shard gets a new journal. Its old files are given up only when the new checkpoint and
-//! the record that names it are durable, so an interrupted salvage can be repeated.
+//! A salvaged shard gets a new journal (checkpoint and log entries). Its old files are deleted only
+//! when the new checkpoint and the record that names it are durable, so an interrupted salvage can
+//! be repeated.
 
 use std::sync::Arc;
 

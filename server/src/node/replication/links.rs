@@ -35,7 +35,7 @@ impl Links {
     /// Sends a frame to a backup's node over QUIC, and returns the body of its answer.
     ///
     /// # Errors
-    /// Why there is none, or the node's refusal.
+    /// Why no answer came, or the node's refusal.
     pub(super) async fn call(&self, peer: &Peer, body: Vec<Bytes>) -> Result<Bytes, String> {
         let link = self.to(peer).get(clock::now() + BACKUP_DIAL).await;
         let link = link.map_err(|why| why.to_string())?;
@@ -60,8 +60,8 @@ impl Links {
         hedge(first.map_ok(body_of), now + BACKUP_TCP_WAIT, second).await
     }
 
-    /// The link to a node. A map may name a process that has ended, and then gets the link to its
-    /// successor.
+    /// The link to a node. If `peer` names a process that has ended, returns the link to the node's
+    /// newer process.
     fn to(&self, peer: &Peer) -> PeerLink {
         let mut nodes = lock(&self.nodes);
         if let Some((incarnation, link)) = nodes.get(&peer.member.node)

@@ -1,4 +1,4 @@
-//! Carries the entries of this node's primaries to their backups and joiners.
+//! Sends the entries of this node's primaries to their backups and joiners (copies being filled).
 //!
 //! One task serves each pair of a table and a node with backups of it, so the parts of a push share
 //! a frame and an fsync on the other side, and a slow table delays no other. The rules of the
@@ -105,7 +105,7 @@ impl Replication {
         }
     }
 
-    /// Starts and ends tasks as a table requires that has just been put into service.
+    /// Starts and stops tasks to match a table whose new map has just been applied.
     pub(super) fn follow(&self, table: &Table) {
         if !table.is_replicated && !table.is_moving {
             return self.forget(table.id);
@@ -166,7 +166,7 @@ impl Replication {
     /// Sends a sealed joiner's request to a node that has the shard, and returns the answer.
     ///
     /// # Errors
-    /// Why there is none, or the node's refusal.
+    /// Why no answer came, or the node's refusal.
     pub(super) async fn ask_for_file(
         &self,
         table: TableId,

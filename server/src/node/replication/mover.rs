@@ -1,4 +1,4 @@
-//! The task that drives the moves of one table's primaries, and tells the catalogue their ends.
+//! The task that drives the moves of one table's primaries, and has the catalogue complete them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub(super) async fn run(shared: Arc<Shared>, table: TableId) {
             continue;
         }
         let mut ended = advance(&shared, table, &mut progress);
-        // The map that shows the end is on its way.
+        // Skip moves that were just reported: the map that ends them is on its way.
         ended.retain(|end| {
             let last = told
                 .get(&end.shard)
@@ -72,7 +72,7 @@ fn advance(
             )
         });
         if !shard.is_serving() && (was_serving || end.is_some()) {
-            // A card reads no header, so its windows must be closed before the successor serves.
+            // RDMA READs ignore region headers, so deregister before the successor serves.
             let region = shard.core().rows().header().region;
             shared.sharing.rdma().deregister(id, region);
             shard.wake_senders();

@@ -1,5 +1,6 @@
 //! The task that serves the backups which one node holds of one table. It has one message in
-//! flight; entries that are ordered meanwhile travel together in the next.
+//! flight; entries that are ordered meanwhile travel together in the next. It also sends rows to
+//! *joiners*, new copies that are being filled.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -42,7 +43,7 @@ pub(super) struct Sender {
 #[derive(Default)]
 struct Message {
     bytes: Vec<u8>,
-    /// Whether a backup was left out that has yet to hear of a commit point.
+    /// Whether the message omits a backup that does not know the latest commit point.
     omits_news: bool,
     /// How many shards were visited before the message was full.
     visited: usize,
@@ -113,13 +114,13 @@ impl Sender {
         let mut first = 0;
         let mut with_news = false;
         let mut failures = 0;
-        // Joiners get their next rows, or are asked how far they are, from this time on.
+        // The earliest time to send joiners more rows, or to poll their progress.
         let mut copy_at = clock::now();
         let mut has_joiner = false;
         loop {
             let began = clock::now();
             let pacer = &self.shared.engine.pacer;
-            // A repair neither pauses nor begins pauses, which would then never end.
+            // Repairs neither pause for pushes nor start such pauses, which would then never end.
             let gives_way = has_joiner && !self.is_repairing();
             let due = match gives_way {
                 true => pacer.after_pause(copy_at),
@@ -192,9 +193,9 @@ impl Sender {
         timeout(most, self.woken.notified()).await.is_err()
     }
 
-    /// Collects what the backups have to confirm. A commit point alone is worth a message only
-    /// `with_news`, but it joins a message that is sent anyway. With `piece_bytes`, all joiners get
-    /// a message, and the first ones about that many bytes of rows.
+    /// Builds the next message from the unconfirmed entries. A new commit point is sent alone only
+    /// `with_news`, and is otherwise piggybacked. With `piece_bytes`, all joiners get a message,
+    /// and the first ones about that many bytes of rows.
     fn next_message(&self, first: usize, with_news: bool, piece_bytes: Option<usize>) -> Message {
         let node = self.node();
         let mut message = Message::default();
@@ -268,7 +269,7 @@ impl Sender {
     /// Sends a message in as many frames as it needs.
     async fn transmit(&self, message: Bytes) -> Result<Vec<Reply>, String> {
         let mut answer = Bytes::new();
-        // A message of ordinary entries ends a little behind the size at which it takes no more.
+        // A full message slightly exceeds `REPLICATION_FRAME_BYTES`, so split at twice that.
         for (piece, number) in message.chunks(2 * REPLICATION_FRAME_BYTES).zip(0..) {
             if number > 0 {
                 self.note_alive();
@@ -279,7 +280,7 @@ impl Sender {
                 message.len(),
             );
             let body = vec![header, message.slice_ref(piece)];
-            // A backup takes a whole message twice, but not a piece of one.
+            // The TCP path may deliver twice, which is safe only for a whole message.
             answer = match piece.len() == message.len() {
                 true => self.shared.links.call_by_tcp(&self.peer, body).await?,
                 false => self.shared.links.call(&self.peer, body).await?,

@@ -21,9 +21,9 @@ pub(super) struct OwnFile {
 pub(super) enum Kind {
     /// A version, or the mutable rows that the first version replaced.
     Sealed(ShardFile),
-    /// Such a file that was missing when the node started, so that its name is not known.
+    /// A sealed file that was missing when the node started, so that its name is not known.
     Missing(Part),
-    /// The rows of a copy that was removed from its set, or that a rollback is restoring.
+    /// The rows of a copy that was removed from its replica set, or that a rollback is restoring.
     Removed,
     Checkpoint(JournalId),
 }
@@ -43,7 +43,7 @@ impl Scrubber {
         files.map(|file| file.path.clone()).collect()
     }
 
-    /// Lists a table's files, apart from those of copies that the catalogue has given up.
+    /// Lists a table's files, apart from those of copies that the catalogue has dropped.
     pub(super) fn list(&self, id: TableId, held: &HeldTable) -> Vec<OwnFile> {
         let local_copies = &self.local_copies;
         let storage = &self.local_copies.storage;

@@ -43,9 +43,9 @@ pub(super) struct Scrubber {
     local_copies: Arc<LocalCopies>,
     metrics: ScrubMetrics,
     damaged: Mutex<BTreeMap<TableId, BTreeSet<PathBuf>>>,
-    /// Held by the requested scrub that has its turn.
+    /// Held by the running requested scrub, so that only one runs at a time.
     turn: tokio::sync::Mutex<()>,
-    /// Grows with each piece that is read or written.
+    /// A progress counter, incremented for each chunk that is read or written.
     steps: AtomicU64,
 }
 
@@ -239,7 +239,7 @@ impl Scrubber {
         }
     }
 
-    /// Counts a piece, and pauses the thread for its share of the rate.
+    /// Records progress, and sleeps for as long as `bytes` take at the scrub's rate.
     fn pace(&self, bytes: u64, pass: Pass) -> Result<(), LogError> {
         self.steps.fetch_add(1, Ordering::Relaxed);
         let seconds = bytes as f64 / pass.bytes_per_s as f64;
@@ -255,7 +255,7 @@ impl Scrubber {
     }
 }
 
-/// A line for each shard that the node cannot serve, so that it has no rows to write a file from.
+/// A report line for each shard that is out of service, and so has no rows to rewrite a file from.
 fn unserved(table: &Table) -> Vec<String> {
     let own = (0..).zip(&table.places).filter(|(_, place)| place.mine);
     let lines = own.filter_map(|(shard, place)| match &place.outage {

@@ -16,7 +16,7 @@ use crate::limits::{SNAPSHOT_SHARE_BYTES, SNAPSHOT_SHARE_PART};
 pub(super) struct Memory {
     pub(super) buffers: Arc<Buffers>,
     share_bytes: u64,
-    /// The pools of ordinary memory, which the process could take in place of their free bytes.
+    /// The pools of ordinary memory, whose free capacity hashes may borrow.
     lenders: Vec<Arc<Pool>>,
     hashes: Mutex<Hashes>,
 }
@@ -67,8 +67,8 @@ impl Memory {
         self.buffers.used_bytes() + hashes.own_bytes + hashes.borrowed_bytes
     }
 
-    /// Takes memory for hashes from their share. What is larger than the share is borrowed from a
-    /// pool, for as long as all that is borrowed stays below what is left for new rows.
+    /// Reserves memory for hashes from their share. A request larger than the share borrows from a
+    /// pool, provided that the total borrowed stays below what is left for new rows.
     pub(super) fn for_hashes(&self, bytes: u64) -> Result<Granted<'_>, HashShortage> {
         let mut hashes = lock(&self.hashes);
         let borrowed = if bytes <= self.share_bytes {

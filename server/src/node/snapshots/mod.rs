@@ -44,7 +44,7 @@ pub(crate) struct Snapshots {
 struct Opened {
     url: String,
     store: Store,
-    /// Permits to write a piece of a lane.
+    /// Limits how many lanes (a snapshot's parallel streams of rows) write at once.
     permits: Semaphore,
     /// The threads of its writers. They have a low priority, so that pulls come first.
     threads: NiceThreads,
@@ -161,7 +161,7 @@ impl Snapshots {
             });
         }
         match request {
-            // A wrong address must show at once.
+            // Connect anew, so that a probe of a wrong address fails at once.
             PlaceRequest::Probe(Probe::Read) => {
                 opened = self.connect(repository, &opened.url, false)?;
             }
@@ -203,7 +203,7 @@ impl Snapshots {
         }
     }
 
-    /// Runs work that reads many rows from a repository, when it is its turn.
+    /// Runs work that reads many rows from a repository, once a reader permit is free.
     async fn read<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, Refusal> + Send + 'static,

@@ -30,7 +30,7 @@ pub(super) struct Restore {
     /// The load that takes the rows; 0 if they are assigned.
     generation: TableGeneration,
     targets: Vec<Target>,
-    /// The clock of the snapshot's shard, if its rows have their usage.
+    /// The clock of the snapshot's shard, if its rows carry their age and push count.
     clock: Option<AgeClock>,
 }
 

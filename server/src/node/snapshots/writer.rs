@@ -1,7 +1,7 @@
-//! The task that writes one lane into a repository.
+//! The task that writes one lane (the rows of some shards of a snapshot) into a repository.
 //!
-//! It blocks a thread only during its turns. The allocator keeps megabytes for each thread, so a
-//! thread for each lane would break the bounds of memory.
+//! It blocks a thread only while it holds a permit. The allocator keeps megabytes for each thread,
+//! so a thread for each lane would break the bounds of memory.
 
 use std::sync::Arc;
 
@@ -34,7 +34,7 @@ impl Writer {
         }
     }
 
-    /// Waits until this lane may hold a thread and a piece, and then calls `work`.
+    /// Waits for a permit to use a thread and a buffer of rows, and then calls `work`.
     async fn in_turn<T>(&self, work: impl FnOnce() -> T) -> T {
         let _turn = self.repository.permits.acquire().await;
         block_in_place(work)
@@ -46,7 +46,7 @@ impl Writer {
         let begin = || LaneWriter::new(store, file, (lane.shape, lane.rows), bases);
         let mut to = self.in_turn(begin).await?;
         let walked = self.walk(&mut to).await;
-        // The client hears of a failure without waiting for a turn.
+        // Report a failure to the client without waiting for a permit.
         let walked = walked.inspect_err(|refusal| lane.finish(Err(refusal.clone())));
         let finish = move || {
             let written = walked.and_then(|()| Ok(to.finish()?))?;
@@ -72,8 +72,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Waits for the memory to compare a shard with its base, and writes saved rows meanwhile so
-    /// that pushes go on. Without that memory, or without a base, the shard is written in full.
+    /// Waits for the memory to compare a shard with its base, an earlier snapshot. Meanwhile it
+    /// writes the rows saved from overwrites, so that pushes go on. Without that memory, or without
+    /// a base, the shard is written in full.
     async fn memory_for(
         &self,
         shard: ShardIndex,
@@ -99,7 +100,7 @@ impl Writer {
         Ok(None)
     }
 
-    /// After each read of the base it writes saved rows, and lets other lanes have their turns.
+    /// Reads a shard's base. Between reads it writes saved rows and yields to other lanes.
     async fn read_base(&self, shard: ShardIndex, to: &mut LaneWriter<'_>) -> Result<(), Refusal> {
         let permits = &self.repository.permits;
         let mut turn = permits.acquire().await.ok();

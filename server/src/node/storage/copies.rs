@@ -1,5 +1,6 @@
 //! The state of each mutable copy on this node, and what a map asks to be done with it. Nothing
-//! here does I/O: `mutable` takes the steps.
+//! here does I/O: `mutable` takes the steps. A copy is *listed* if it is in its shard's replica
+//! set. Its *journal* is its checkpoint and its records in the write-ahead log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,8 +9,8 @@ use mneme_proto::ids::{Epoch, ShardIndex};
 
 use crate::tables::{MutableShard, Outage};
 
-/// Where the rows of a copy are. A joiner has no such state before its move has ended, and the
-/// shard's file of a removed or replaced copy may be of another one.
+/// Where the rows of a copy are. A copy that a move is still filling has no such state. The shard's
+/// file of removed or replaced rows is tracked separately, since it may belong to another copy.
 #[derive(Debug)]
 pub(crate) enum CopyState {
     /// In memory. They are served if the map lists the copy and the table takes pushes.
@@ -84,9 +85,9 @@ impl Copies {
 /// What a map wants of one shard on this node. Copies are named by their ids.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wanted {
-    /// It lists a copy here. One that `is_lost` must not be made again, since it would be empty.
+    /// The map lists a copy here. If it `is_lost` it must not be recreated, as it would be empty.
     Listed { copy: Epoch, is_lost: bool },
-    /// It lists none. The node is to keep a removed copy, or gets a new one, or both.
+    /// The map lists no copy here. The node is to keep a removed copy, or gets a new one, or both.
     Unlisted {
         kept: Option<Epoch>,
         joiner: Option<Epoch>,
@@ -111,7 +112,7 @@ pub(super) struct Found {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rows {
     Absent,
-    /// They are not fit to be served if they lack committed entries, or if their log has failed.
+    /// The rows must not be served if they lack committed entries, or if their log has failed.
     InMemory {
         copy: Epoch,
         is_fit: bool,
@@ -189,7 +190,7 @@ mod tests {
     const NEW: Epoch = Epoch(2);
     const IDS: [Option<Epoch>; 3] = [None, Some(OLD), Some(NEW)];
 
-    /// All that a node can have of two copies. Rows in memory or on disk have a record.
+    /// Every state that two copy ids allow. Rows in memory or on disk always have a record.
     fn all_found() -> Vec<Found> {
         let mut all = Vec::new();
         for (record, file) in IDS.into_iter().flat_map(|a| IDS.map(|b| (a, b))) {

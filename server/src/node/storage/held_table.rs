@@ -32,7 +32,7 @@ pub(crate) struct HeldTable {
     pub(crate) pools: PoolRecord,
     /// The table's mutable copies.
     pub(crate) copies: Copies,
-    /// The shards whose joiner this node is.
+    /// The new copies that moves are filling on this node (*joiners*), by shard.
     pub(crate) joins: BTreeMap<ShardIndex, Join>,
     /// The files of its removed copies, and of its mutable shards that a sealed version replaced.
     pub(crate) replaced: BTreeMap<ShardIndex, ReplacedFile>,
@@ -127,7 +127,7 @@ impl HeldTable {
         }
     }
 
-    /// The table's shards that have a journal.
+    /// The table's shards that have a journal in the write-ahead log.
     pub(crate) fn journals(&self) -> Vec<(ShardIndex, JournalRecord)> {
         let records = self.records.iter();
         records
@@ -188,7 +188,7 @@ impl HeldTable {
         self.staged.extend(whole.map(|(load, _)| *load));
     }
 
-    /// Returns the file of a replaced shard, if it is of the copy that began in this epoch.
+    /// Returns the file of a replaced shard, if its copy was created in epoch `began`.
     pub(crate) fn replaced_file(&self, shard: ShardIndex, began: Epoch) -> Option<ReplacedFile> {
         self.replaced
             .get(&shard)

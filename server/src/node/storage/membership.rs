@@ -1,5 +1,5 @@
-//! Shards whose replica set does not list this node: joiners that have ended, and copies that were
-//! removed or have moved away.
+//! Shards whose replica set does not list this node: new copies (*joiners*) whose move has ended,
+//! and copies that were removed or have moved away.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,9 +16,9 @@ use crate::sharing::Dropped;
 use crate::tables::Table;
 
 impl Storage {
-    /// Takes the copies of ended joins among the table's shards, and drops whatever the map does
-    /// not want here. A removed copy that the map wants kept is closed, and waits to be
-    /// written to a file.
+    /// Adds the copies of ended moves to the table's shards, and drops whatever the map does not
+    /// want here. A removed copy that the map wants kept is closed, and waits to be written to a
+    /// file.
     pub(crate) fn follow_membership(&self, table: &Table, held: &mut HeldTable) {
         let place = |index: &ShardIndex| &table.places[index.0 as usize];
         let goes_on = |at, join: &Join| place(&at).joins() && place(&at).epoch == join.epoch;
@@ -92,7 +92,7 @@ impl Storage {
         let mut records = held.records.clone();
         records.remove(&index);
         let written = self.directory.put_mutable(table, &records);
-        // The journal must go even from a full disk, where it is in the way of all other shards.
+        // Drop the copy's log records even on a full disk, where they block all other shards.
         self.drop_record(held, index);
         self.drop_shard(table, shard, None);
         written.map(|()| held.recorded = records).map_err(internal)

@@ -181,7 +181,7 @@ impl Storage {
         }
     }
 
-    /// Copies a table's files to `aside`, once for a map of `revision` that may be followed again.
+    /// Copies a table's files to `aside`, only once even if the map of `revision` is applied again.
     ///
     /// # Errors
     /// [`Refusal::Internal`]; the map must then not be followed.
@@ -203,8 +203,8 @@ impl Storage {
         Ok(())
     }
 
-    /// Copies the log to `aside` if a table has journals. One copy serves all tables whose maps
-    /// were not followed since, except one that `has_run` and may have taken pushes by an old map.
+    /// Copies the log to `aside` if the table has shards in it. An earlier copy suffices unless the
+    /// table has applied a map since, or `has_run` and may have taken pushes under an old map.
     fn copy_log_aside(
         &self,
         held: &HeldTable,

@@ -1,5 +1,5 @@
-//! Mutable shards: creating and dropping them, and keeping their journals and their record in the
-//! data directory in step with the table's durability.
+//! Mutable shards: creating and dropping them, and keeping their journals (checkpoint and log
+//! entries) and their record in the data directory in step with the table's durability.
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ impl Storage {
             let is_lost = place.lost;
             let wanted = match table.is_mutable() {
                 true if place.mine => Wanted::Listed { copy, is_lost },
-                // `follow_membership` has seen to it.
+                // `follow_membership` has handled this shard.
                 true => continue,
                 false if held.keeps_replaced() => Wanted::Replaced,
                 false => Wanted::Nothing,
@@ -86,7 +86,7 @@ impl Storage {
         self.log.failure()
     }
 
-    /// Takes one of the steps that give something up.
+    /// Executes a step that closes or drops a copy's rows, record or file.
     pub(super) fn take_step(
         &self,
         table: &Table,
@@ -128,7 +128,7 @@ impl Storage {
         }
     }
 
-    /// Makes a listed copy. The error comes with its line for the catalogue.
+    /// Creates a copy that the map places here. An error includes the text for the catalogue.
     fn make(
         &self,
         table: &Table,
@@ -149,7 +149,7 @@ impl Storage {
         let had_rows = self.restore(table.id, held, index, &made);
         let record = MutableRecord {
             began: place.began,
-            // A replicated copy gets entries that no push at this node announces.
+            // A replica gets entries from its primary, with no local push to set this flag.
             touched: had_rows.map_err(with_line)? || table.is_replicated,
             journal: None,
         };

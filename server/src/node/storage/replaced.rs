@@ -1,9 +1,9 @@
 //! The mutable shards of a table that a sealed version replaced.
 //!
 //! When the version is published, these shards stop accepting pushes. Each shard is then written to
-//! a file of its own, and releases its memory and its journal. A rollback reads the file back. The
-//! file is deleted before the restored shard accepts a push, so that a later start cannot bring
-//! back older rows.
+//! a file of its own, and releases its memory and its journal in the write-ahead log. A rollback
+//! reads the file back. The file is deleted before the restored shard accepts a push, so that a
+//! later start cannot bring back older rows.
 
 use std::sync::Arc;
 
@@ -99,7 +99,7 @@ impl Storage {
         Ok(true)
     }
 
-    /// Deletes the files of copies that were restored, and those that the catalogue has given up.
+    /// Deletes the files of copies that were restored, and those that the catalogue has dropped.
     pub(crate) fn delete_replaced(
         &self,
         table: &Table,

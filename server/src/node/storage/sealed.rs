@@ -1,4 +1,4 @@
-//! Sealed versions: loading their files, and dropping the versions that the catalogue gave up.
+//! Sealed versions: loading their files, and dropping the versions that the catalogue has dropped.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -21,7 +21,7 @@ impl Storage {
     /// `table`. A file that cannot be loaded stays on disk, and its shard is out of service.
     ///
     /// Only damage to the published version is added to `failures`. If other failures were
-    /// reported, the catalogue would give up any other version concerned, and would mark a table as
+    /// reported, the catalogue would drop any other version concerned, and would mark a table as
     /// lost that only lacks memory.
     pub(crate) fn load_sealed(
         &self,
@@ -109,7 +109,7 @@ impl Storage {
         }
     }
 
-    /// Drops the sealed versions that the catalogue has given up: those that are not published, not
+    /// Drops the sealed versions that the catalogue has dropped: those that are not published, not
     /// kept for a rollback, and not of an open load.
     pub(super) fn drop_superseded(&self, table: &Table, held: &mut HeldTable) {
         let kept = [table.generation, table.previous];

@@ -185,7 +185,7 @@ impl ShardMaker<'_> {
         }
     }
 
-    /// Takes the memory of a new sealed shard, or its room on the disk.
+    /// Allocates the memory or the disk space of a new sealed shard.
     pub(crate) fn builder(&self, spec: &SealedSpec) -> Result<SealedBuilder, Refusal> {
         let full = |error| refusal_of(&error);
         if !self.rules.on_disk {

@@ -56,7 +56,7 @@ fn close(got: &[f32], want: &[f64]) {
     }
 }
 
-/// Runs one golden vector in `dim` equal lanes, and expects the reference's bits in each.
+/// Runs one golden vector in `dim` equal elements, and expects the reference's bits in each.
 fn check(golden: &Value, vector: &str, dim: usize) {
     let case = &golden[vector];
     let word = vector.split('_').next().expect("a word");
@@ -88,7 +88,7 @@ fn check(golden: &Value, vector: &str, dim: usize) {
     }
 }
 
-/// I-10: every lane has the reference's bits, whatever the dim.
+/// I-10: every element has the reference's bits, whatever the dim.
 #[test]
 fn golden_vectors_are_met_bit_for_bit() {
     let golden: Value =
@@ -259,7 +259,7 @@ fn ftrl_agrees_with_a_row_that_was_set() {
     assert_eq!(row.step(&[0.0]).row, [0.0]);
 }
 
-/// I-10: for any dim, every lane gets the same result as with dim 1.
+/// I-10: for any dim, every element gets the same result as with dim 1.
 #[test]
 fn lanes_do_not_depend_on_the_dim() {
     for word in ["sgd", "adagrad", "rowwise_adagrad", "adam", "adamw", "ftrl"] {

@@ -22,7 +22,7 @@ fn copy(room: Option<u64>) -> Logged {
     Replica::new(Shard::new(rules, 0, EPOCH, rows))
 }
 
-/// A primary with an open session and a row at `KEY`, and its backup, which has room for so many
+/// A primary with an open session and a row at `KEY`, and its backup, which has memory for `room`
 /// rows.
 fn pair(min_copies: u32, room: Option<u64>) -> (Logged, Logged) {
     let (mut primary, mut backup) = (copy(None), copy(room));

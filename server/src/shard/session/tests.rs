@@ -135,7 +135,7 @@ proptest! {
                 }
                 SequenceState::Settled(settled) => prop_assert_eq!(&settled, &model[&sequence]),
                 SequenceState::Forgotten => {
-                    // Nobody repeats it: its sender has sent one that is a window above.
+                    // No client repeats it: its sender is already a whole window ahead.
                     prop_assert!(sequence == 0 || sequence + SESSION_WINDOW <= highest);
                 }
                 SequenceState::Ahead(open) => {

@@ -278,7 +278,7 @@ fn entries_that_wait_do_not_share_their_room() {
     assert_eq!(rows, [1, 2, 3]);
 }
 
-/// Entries come in order; a new epoch's take the places of those that were not committed.
+/// Entries must arrive in order; those of a new epoch replace uncommitted ones.
 #[test]
 fn a_later_epoch_replaces_what_waits() {
     let rules = counter();

@@ -29,7 +29,7 @@ impl Bench {
     }
 }
 
-/// I-10: what stochastic rounding does is a function of seed, table, key, push and lane.
+/// I-10: what stochastic rounding does is a function of seed, table, key, push and element.
 #[test]
 fn stochastic_rounding_repeats_and_differs() {
     const DIM: usize = 64;

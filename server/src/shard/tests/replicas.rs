@@ -172,7 +172,7 @@ impl Group {
     fn commit(&mut self) {
         let last = self.primary.shard.next().0 - 1;
         self.primary.commit(LogIndex(last));
-        // A piece may have seen what the joiner has not committed yet.
+        // Copied rows may reflect entries that the new replica has not committed yet.
         if let Some((joiner, cursor)) = &mut self.joiner
             && let Some(from) = *cursor
         {

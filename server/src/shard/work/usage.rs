@@ -1,5 +1,5 @@
 //! The part of a push that only tables with admission, a time to live or eviction have: dropping
-//! the keys that are not admitted, and computing the usage of the others.
+//! the keys that are not admitted, and computing the usage (age and push count) of the others.
 
 use mneme_proto::frame::{Assigned, PushMode};
 use mneme_proto::refusal::Refusal;
@@ -40,7 +40,7 @@ impl Work {
         Ok(())
     }
 
-    /// Tells the sketch of the entry's keys, once the entry is certain to join the log.
+    /// Updates the admission sketch with the entry's keys, once the entry is sure to be logged.
     pub(in crate::shard) fn count_in(&self, sketch: &mut Sketch) {
         self.refused.iter().for_each(|key| sketch.add(*key));
         for (at, key) in self.entry.effects.places.iter().enumerate() {

@@ -34,7 +34,7 @@ struct Members {
     tables: BTreeSet<TableId>,
     /// When it was last seen to have a reader.
     used_ms: u64,
-    /// Whether it is being given up, so that nobody may join it.
+    /// Whether the domain is being torn down, so that no reader may join it.
     is_retired: bool,
 }
 
@@ -124,7 +124,7 @@ impl Domains {
             enters
         };
         let mut domains = lock(&self.0);
-        // Those in use come first, so that readers with the same grants end up together.
+        // Prefer domains in use, so that readers with the same grants end up together.
         domains.sort_by_cached_key(|domain| lock(&domain.members).readers().is_empty());
         let of_port = || domains.iter().filter(|domain| domain.device() == device);
         let found = of_port().find(|domain| enter(domain)).cloned();
@@ -190,7 +190,7 @@ impl ReadDomain {
         self.targets.domain().device()
     }
 
-    /// Whether the domain is being given up, so that all its memory is to be deregistered.
+    /// Whether the domain is being torn down, so that all its memory is to be deregistered.
     pub(super) fn is_retired(&self) -> bool {
         lock(&self.members).is_retired
     }

@@ -1,4 +1,5 @@
-//! What the node shares over RDMA: sessions with their queue pairs, and the windows of shards.
+//! What the node shares over RDMA: sessions with their queue pairs, and *windows*, the ranges of
+//! shard memory that are registered for READs.
 //!
 //! An RDMA device does not check region headers, so two other fences keep a READ from returning
 //! rows that are no longer served. A running node deregisters a shard before it drops it, and no
@@ -228,8 +229,7 @@ impl RdmaSharing {
         Ok(RdmaResponse::Attached { shards, fault })
     }
 
-    /// Keeps a session alive and renews its lease. The node's lease `own` bounds that on mutable
-    /// rows.
+    /// Renews a session and its lease. For mutable rows, the node's lease `own` caps the new lease.
     pub fn renew(
         &self,
         (peer, session): (&Principal, u64),

@@ -21,9 +21,9 @@ use crate::tables::Tables;
 pub struct Wanted {
     /// The name of the node's port; `None` for the one that fits the client's address best.
     pub port: Option<String>,
-    /// The client's ends.
+    /// The addresses of the client's queue pairs.
     pub pairs: Vec<PairAddress>,
-    /// How many of the first pairs it needs. The others are spare.
+    /// How many of the first pairs the client requires. The others are optional.
     pub needed: usize,
     /// What the pairs are for.
     pub purpose: Purpose,

@@ -44,7 +44,7 @@ pub(super) struct RdmaSession {
 }
 
 impl RdmaSession {
-    /// The session's place in a protection domain, if it is for READs.
+    /// The session's membership in a protection domain, if it is for READs.
     pub(super) const fn reader(&self) -> Option<&Reader> {
         match &self.pairs {
             Pairs::Reads { reader, .. } => Some(reader),

@@ -1,5 +1,5 @@
 //! The memory of shards that is registered for READs: from a client's first `Attach` until the node
-//! gives the shard up.
+//! drops the shard. A *window* is one registered range of a shard's slots.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};

@@ -147,7 +147,7 @@ impl Mirror {
         }
     }
 
-    /// The version of the object at `path`. Credentials that only write are not told of any.
+    /// The version of the object at `path`. With write-only credentials it is always `None`.
     fn version(&self, path: &Path) -> io::Result<Option<String>> {
         match self.head(path) {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(None),

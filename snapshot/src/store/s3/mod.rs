@@ -1,7 +1,7 @@
 //! Files under a prefix in S3, through `object_store`.
 //!
 //! * `settings` reads the endpoint and the credentials from the environment.
-//! * `retry` repeats the requests that fail for a passing reason.
+//! * `retry` retries requests after transient failures.
 //! * `upload` writes an object in parts.
 //! * `mirror` copies objects to a local folder and back.
 
@@ -49,13 +49,13 @@ fn one_line(text: &str) -> String {
 fn io_error(error: object_store::Error) -> io::Error {
     use object_store::Error;
     let mut text = one_line(&error.to_string());
-    // The HTTP client's own words do not say that a name or a certificate is wrong.
+    // Add the root cause: the HTTP client's message hides a wrong host name or certificate.
     let causes = std::iter::successors(Some(&error as &dyn std::error::Error), |e| e.source());
     if let Some(root) = causes.last().filter(|_| text.contains("HTTP error")) {
         text = format!("{text}: {root}; check the server and AWS_ENDPOINT_URL");
     }
     let kind = match error {
-        // Without its bucket a file must not count as deleted.
+        // A missing bucket must not be mistaken for a deleted file.
         Error::NotFound { .. } if !text.contains("NoSuchBucket") => ErrorKind::NotFound,
         Error::AlreadyExists { .. } => ErrorKind::AlreadyExists,
         Error::PermissionDenied { .. } => ErrorKind::PermissionDenied,
@@ -119,7 +119,7 @@ impl Bucket {
 
 impl Drop for Bucket {
     fn drop(&mut self) {
-        // A node drops it within its own runtime, where waiting for another one is not allowed.
+        // A node drops the bucket inside its own runtime, where tokio forbids a blocking shutdown.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }

@@ -1,4 +1,4 @@
-//! Repeats the HTTP requests that fail for a passing reason.
+//! Retries HTTP requests after transient failures.
 //!
 //! `object_store` repeats only those that it knows to be idempotent. mneme can repeat all: a
 //! conditional write that finds its own bytes has succeeded, and so has an upload whose object
@@ -93,7 +93,7 @@ impl Retrying {
     }
 }
 
-/// The pause after so many failed attempts, which have taken `spent`. `None` ends the request.
+/// The back-off after `attempts` failures that took `spent` in total. `None` means no more retries.
 fn pause_after(attempts: u32, spent: Duration, is_server_known: bool) -> Option<Duration> {
     let limit = if is_server_known {
         S3_RETRIED_FOR

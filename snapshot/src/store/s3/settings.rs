@@ -21,7 +21,7 @@ const CREDENTIALS: [&[&str]; 5] = [
     &["AWS_METADATA_ENDPOINT"],
 ];
 
-/// Variables with their substitutes, which count only where they are not set.
+/// Pairs of a variable and its fallback, which is used only if the variable is not set.
 const SUBSTITUTES: [(&str, &str); 4] = [
     ("AWS_REGION", "AWS_DEFAULT_REGION"),
     ("AWS_SESSION_TOKEN", "AWS_SECURITY_TOKEN"),
@@ -31,7 +31,7 @@ const SUBSTITUTES: [(&str, &str); 4] = [
 
 const ENDPOINTS: [&str; 2] = ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL_STS"];
 
-/// The variables that are set. An empty one is not.
+/// The `AWS_` variables that are set. An empty variable counts as unset.
 #[derive(Debug)]
 pub(super) struct Settings(BTreeMap<String, String>);
 

@@ -67,7 +67,7 @@ impl NewObject {
         }
     }
 
-    /// Takes the outcomes of the parts that have been sent, or waits for those of `all`.
+    /// Collects the results of the parts already sent. With `all`, waits for every part.
     fn collect(&mut self, all: bool) -> io::Result<()> {
         while self
             .sending
@@ -167,7 +167,8 @@ impl Drop for NewObject {
         self.part = None;
         self.sending.iter().for_each(JoinHandle::abort);
         if let Some(mut upload) = self.upload.take() {
-            // A node goes on trying. If that fails, only a lifecycle rule removes the parts.
+            // On a node the abort continues after this wait. If it fails, only a lifecycle rule of
+            // the bucket removes the parts.
             let (sender, aborted) = std::sync::mpsc::channel();
             (self.bucket.runtime()).spawn(async move { sender.send(upload.abort().await) });
             let _ = aborted.recv_timeout(S3_ABORT_WAIT);

@@ -18,7 +18,7 @@ type Names = BTreeMap<OsString, Inode>;
 /// A file or a folder.
 #[derive(Debug)]
 struct Tracked {
-    /// Keeps the contents after the name is gone, which may come back.
+    /// Keeps the contents of a removed file, since a power cut may undo the removal.
     handle: File,
     /// The length at the last sync.
     length: u64,
@@ -31,7 +31,7 @@ struct Tracked {
 /// The data directory of one machine.
 #[derive(Debug)]
 pub struct Disk {
-    /// Whether a sync leaves the writes in place as they were: not durable.
+    /// Whether syncs falsely succeed, without making in-place writes durable.
     pub lies: bool,
     root: PathBuf,
     tracked: BTreeMap<Inode, Tracked>,

@@ -1,4 +1,4 @@
-//! The storm: faults begin at random times, overlap, and all end with it.
+//! The *storm*: the phase in which faults begin at random times and overlap. All end with it.
 
 use std::io;
 use std::rc::Rc;
@@ -22,7 +22,7 @@ const LASTS_MS: [u64; 3] = [1000, 5000, 14_000];
 /// The time within which other copies take over from a node that is dead or sick.
 const TAKEN_OVER: Duration = Duration::from_secs(15);
 
-/// How long the calls may take that show this.
+/// The time allowed for the calls that check such a fail-over.
 const CALLS: Duration = Duration::from_secs(12);
 
 /// What ends a fault.
@@ -131,7 +131,7 @@ pub fn strike(world: &mut World, machine: Rc<Machine>, fault: Fault, until: Dura
                 files::wipe(&machine).expect("files");
             }
         }
-        // The disk does not see the syncs of a member.
+        // The simulated disk does not see a catalogue member's syncs, so cut the power at once.
         Fault::PowerCut if machine.name.starts_with("member") => machine.lose_power(),
         Fault::PowerCut => machine.syncs_until_power_cut.set(Some(below(8) as u32)),
         Fault::PowerCutOfAllNodes => {

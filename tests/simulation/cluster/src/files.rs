@@ -14,7 +14,7 @@ use crate::machine::Machine;
 /// torn write, and is noticed only if the node has reported those entries.
 const LAST_WRITE_BYTES: usize = 8 << 10;
 
-/// The bytes from a damaged one on that show whether a file still has the damage.
+/// How many bytes, starting at the damaged one, are compared to see if the damage is still there.
 const CONTEXT_BYTES: usize = 32;
 
 /// The end of a sealed file that holds only rows, if the shard has any.

@@ -1,5 +1,5 @@
-//! What all processes of a history share with its driver: the stage, what users were promised, and
-//! the first rule that was broken.
+//! What all processes of a *history* (one simulated run) share with its driver: the stage, what
+//! users were promised, and the first rule that was broken.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ pub struct Count {
     pub seen: u32,
 }
 
-/// A script's wish to end the fault of a machine, and to begin another one.
+/// A scenario's request to end a machine's fault, and optionally to begin another.
 pub struct Order {
     pub machine: String,
     pub fault: Option<Fault>,
@@ -48,7 +48,7 @@ pub struct Ledger {
     pub counters: RefCell<Counts>,
     /// The newest version of the sealed table that a load was begun for.
     pub version: Cell<u32>,
-    /// Whether the tenant's grant on the first counters has been revoked at all nodes.
+    /// Whether the tenant's grant on the first table of counters has been revoked at all nodes.
     pub is_revoked: Cell<bool>,
     /// Whether a reset has failed, and so may still take effect.
     pub is_reset_in_doubt: Cell<bool>,
@@ -154,7 +154,7 @@ pub fn below(end: u64) -> u64 {
     mneme_host::random::<u64>() % end
 }
 
-/// Lets `most_ms` of virtual time pass at most.
+/// Sleeps for a random virtual time of at most `most_ms`.
 pub async fn pause(most_ms: u64) {
     tokio::time::sleep(Duration::from_millis(1 + below(most_ms))).await;
 }

@@ -9,8 +9,9 @@
 //! * `ledger`: what users were promised, and the first rule that was broken.
 //! * `scenario`: a script that brings its own tables, faults and checks, in place of a seed's.
 //!
-//! A history founds a cluster and makes its tables, lets users work through a storm of faults, ends
-//! the faults, and then requires the cluster to become whole in a bounded time.
+//! A *history*, the run of one seed, founds a cluster and makes its tables, lets users work through
+//! a storm of faults, ends the faults, and then requires the cluster to recover fully in a bounded
+//! time.
 
 #[cfg(not(mneme_simulation))]
 compile_error!("run cargo in tests/simulation, or `make sim`: its configuration has the flags");
@@ -47,10 +48,10 @@ const SET_UP: Duration = Duration::from_secs(30);
 /// How long faults are injected.
 const STORM: Duration = Duration::from_secs(25);
 
-/// The virtual time after the last fault within which the cluster must be whole.
+/// The virtual time after the last fault within which the cluster must have recovered fully.
 const RECOVERY: Duration = Duration::from_secs(90);
 
-/// Of so many seeds in a row, one has each of the lasting faults, and the others have storms.
+/// Among this many consecutive seeds, each lasting fault gets one seed. The others get storms.
 const LASTING_EVERY: u64 = 32;
 
 /// Unoptimized async code needs more stack than a test's thread has.
@@ -63,7 +64,7 @@ pub struct History {
     pub trace: u64,
     /// Its virtual length.
     pub length: Duration,
-    /// How often calls succeeded, and how often a fault met a feature at work.
+    /// How often calls succeeded, and how often a fault began while a feature was in use.
     pub counts: BTreeMap<String, u64>,
 }
 

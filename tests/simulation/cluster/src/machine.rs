@@ -52,7 +52,7 @@ pub struct Machine {
     pub disk_fault: Cell<Option<DiskFault>>,
     /// The power fails within the sync that counts this down to zero.
     pub syncs_until_power_cut: Cell<Option<u32>>,
-    /// Asks the process to stop in order.
+    /// Asks the process to shut down gracefully.
     pub stop: RefCell<Rc<Notify>>,
     pub disk: RefCell<Disk>,
     network: Network,
@@ -68,7 +68,7 @@ struct Process {
     main: JoinHandle<()>,
 }
 
-/// What `mneme_host` asks. It answers for the machine whose process is running.
+/// The simulated host behind `mneme_host`. It answers for the machine whose process is running.
 struct Answers {
     generator: RefCell<StdRng>,
     /// Certificates are checked against the real date, so a history begins at a midnight near it.
@@ -81,7 +81,7 @@ thread_local! {
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Makes this thread the one of a simulation, with the random numbers of `seed`.
+/// Installs the simulated host on this thread, with random numbers seeded by `seed`.
 pub fn install(seed: u64) {
     // All machines of all histories share this process's limit of open files.
     let mut files = getrlimit(Resource::Nofile);
@@ -211,7 +211,7 @@ impl Machine {
         }
     }
 
-    /// Ends the process. What it has written stays, synced or not. The next one is of this release.
+    /// Kills the process. Its writes stay, synced or not. The next process runs this release.
     pub fn kill(self: &Rc<Self>) {
         self.network.close(self.ip);
         self.syncs_until_power_cut.set(None);
@@ -306,8 +306,8 @@ impl Host for Answers {
 
     fn will_read(&self) -> io::Result<()> {
         let machine = current().expect("only a process reads");
-        // Scans and mending run in ordinary tasks, which cannot be suspended here.
-        // The thread of a snapshot holds a lock of its lane, but no other task takes that.
+        // Scans and mending run in ordinary tasks, which cannot be suspended here. The thread of a
+        // snapshot holds a lock here, but no other task takes that lock.
         if stacks::is_in_thread() {
             machine.wait_for_disk();
         }

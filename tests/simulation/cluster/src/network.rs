@@ -23,7 +23,7 @@ const LATE_MS: u64 = 200;
 /// The delay of the packets from a distant machine.
 const DISTANT_MS: u64 = 40;
 
-/// How many of a thousand packets meet each fate.
+/// The rate of each kind of packet fault, per thousand packets.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Odds {
     pub lost: u32,
@@ -40,7 +40,7 @@ struct Packet {
 
 #[derive(Debug)]
 struct Inbox {
-    /// The number of the socket. One of a dead process may have the same address.
+    /// The socket's unique number, since a dead process's socket may have the same address.
     socket: u16,
     packets: VecDeque<Packet>,
     reader: Option<Waker>,
@@ -53,7 +53,7 @@ pub struct Network(Arc<Mutex<State>>);
 #[derive(Debug)]
 pub struct State {
     pub odds: Odds,
-    /// Packets from the first to the second are lost. A pair is there once for each fault.
+    /// Packets from the first address to the second are lost. Each fault adds its own entry.
     pub cuts: BTreeSet<(IpAddr, IpAddr, u64)>,
     pub distant: BTreeSet<IpAddr>,
     pub sent: u64,
@@ -61,7 +61,7 @@ pub struct State {
     dice: StdRng,
     sockets: u16,
     inboxes: BTreeMap<SocketAddr, Inbox>,
-    /// By the time of arrival, and then of sending.
+    /// The packets in flight, ordered by arrival time and then by order of sending.
     flying: BTreeMap<(Duration, u64), Packet>,
     trace: DefaultHasher,
 }
@@ -112,7 +112,7 @@ impl Network {
         let all = std::mem::take(&mut state.inboxes).into_iter();
         let (_closed, open): (BTreeMap<_, _>, _) = all.partition(|(at, _)| at.ip() == ip);
         state.inboxes = open;
-        // A waker may own a task, whose destructor may send.
+        // Unlock first: dropping a waker may drop a task, whose destructor may send.
         drop(state);
     }
 

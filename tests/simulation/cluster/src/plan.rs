@@ -1,5 +1,5 @@
-//! What a seed switches on. Each takes a random subset of features and faults, because one that is
-//! always there hides what happens without it.
+//! What a seed switches on. Each seed takes a random subset of features and faults, because one
+//! that is always on would hide the bugs that occur only without it.
 
 use mneme_net::Role;
 use rand::rngs::StdRng;
@@ -45,7 +45,7 @@ pub enum Fault {
     Restart,
     Kill,
     PowerCut,
-    /// Of all nodes, and half of the time of all members too.
+    /// A power cut of all nodes, and half of the time of all catalogue members too.
     PowerCutOfAllNodes,
     HungDisk,
     FullDisk,
@@ -56,7 +56,7 @@ pub enum Fault {
     BadBlock,
     /// A node runs over an earlier copy of its directory, until it gets its own again.
     OldDirectory,
-    /// The same for all members at once.
+    /// All catalogue members run over earlier copies of their directories at once.
     OldCatalogue,
     /// One member gets an empty disk, and an operator admits it again.
     LostMember,
@@ -95,7 +95,7 @@ pub struct Plan {
     pub nodes: u8,
     pub clients: u8,
     pub counters: Vec<Counters>,
-    /// The copies of the other tables.
+    /// The number of replicas of the tables other than counters.
     pub replicas: u32,
     pub checkpoint_after: Option<u64>,
     pub features: Vec<Feature>,
@@ -140,7 +140,7 @@ impl Plan {
             faults.extend(dice.random_ratio(1, 3).then_some(FlippedBit));
             faults.extend(dice.random_ratio(1, 3).then_some(OldDirectory));
         }
-        // Nodes cannot recognise an old catalogue in cluster version 1, or by wrong files.
+        // Nodes cannot detect an old catalogue in cluster version 1, or with wrong files.
         let has_wrong_files = faults.contains(&FlippedBit) || faults.contains(&OldDirectory);
         let is_recognised = !features.contains(&Upgrade) && !has_wrong_files;
         faults.extend((is_recognised && dice.random()).then_some(OldCatalogue));
@@ -155,7 +155,7 @@ impl Plan {
             min_replicas: 1,
         });
         let counters: Vec<_> = counters.collect();
-        // The seed's number decides this, so that the seeds which tests name keep their plans.
+        // Derived from the seed without a random draw, so seeds named in tests keep their plans.
         if seed % 5 >= 3 && features.contains(&Publishing) && !features.contains(&Upgrade) {
             features.extend((seed % 10 != 4).then_some(DiskTier));
             features.extend((seed % 5 == 4).then_some(PreviousOnDisk));

@@ -162,7 +162,7 @@ impl Site {
         })
     }
 
-    /// A program that connects, does `work`, and then stays.
+    /// A program that connects, does `work`, and then idles.
     pub fn client(
         self: &Rc<Self>,
         work: impl AsyncFn(&Client, &Rc<Ledger>) + Copy + 'static,

@@ -57,11 +57,11 @@ impl Scene {
     }
 }
 
-/// Runs `script` on a cluster with so many members and nodes. `MNEME_SIM_LOG` names the level down
-/// to which its logs are printed.
+/// Runs `script` on a cluster with `members` catalogue members and `nodes` nodes. `MNEME_SIM_LOG`
+/// names the level down to which its logs are printed.
 ///
 /// # Panics
-/// If the script does, or does not end.
+/// If the script panics, or does not end.
 pub fn play(members: u8, nodes: u8, script: impl AsyncFn(&Scene) + Copy + Send + 'static) {
     play_plan(&Plan::calm(members, nodes), script);
 }

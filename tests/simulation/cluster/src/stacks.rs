@@ -12,7 +12,7 @@ use corosensei::{Coroutine, CoroutineResult, Yielder};
 const STACK_BYTES: usize = 2 << 20;
 
 thread_local! {
-    /// The way out of the simulated thread that is running, if one is.
+    /// The yielder that suspends the running simulated thread, if there is one.
     static RUNNING: Cell<Option<NonNull<Yielder<(), ()>>>> = const { Cell::new(None) };
     /// The waker of that thread's task.
     static WAKER: RefCell<Waker> = RefCell::new(Waker::noop().clone());

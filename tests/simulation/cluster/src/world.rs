@@ -1,5 +1,5 @@
-//! All machines of a history, and the true time. Each tick delivers the packets that have arrived,
-//! and lets each process in turn run until the tick's end.
+//! All machines of a *history* (one simulated run), and the true time. Each tick delivers the
+//! packets that have arrived, and lets each process in turn run until the tick's end.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -30,7 +30,7 @@ const TICK: Duration = Duration::from_millis(4);
 /// How long a supervisor waits before it starts a process that has ended.
 const RESTART_AFTER: Duration = Duration::from_millis(500);
 
-/// More than the files of a history take.
+/// An upper bound on the size of one history's files.
 const FILE_BYTES: u64 = 512 << 20;
 
 /// Paths travel in packets, so those of all machines are padded to one length.
@@ -168,14 +168,14 @@ impl World {
 }
 
 /// The files of a history. Their paths reach packets and the digests of requests, so a seed always
-/// has the same folder. Two histories of one seed take turns.
+/// has the same folder. Two histories of one seed run one after the other.
 struct Folder {
     path: PathBuf,
     _lock: File,
 }
 
 impl Folder {
-    /// An empty folder, in memory if that has room for a history on each core: members really sync.
+    /// An empty folder. Catalogue members really sync, so it is in memory if one per core fits.
     fn of(seed: u64) -> io::Result<Self> {
         let cores = std::thread::available_parallelism()?.get() as u64;
         let free = rustix::fs::statvfs("/dev/shm").map_or(0, |disk| disk.f_bavail * disk.f_frsize);
@@ -199,7 +199,7 @@ impl Folder {
             if fs::read_dir(&path)?.next().is_none() {
                 return Ok(Self { path, _lock: lock });
             }
-            // It is left from a run that was killed.
+            // The folder is left over from a run that was killed.
             fs::remove_dir_all(&path)?;
         }
     }

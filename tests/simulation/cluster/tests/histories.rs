@@ -1,4 +1,4 @@
-//! Checks that no history of a whole cluster breaks a rule, and that a seed is one history.
+//! Checks that no *history* (simulated run) of a cluster breaks a rule, and that seeds reproduce.
 //!
 //! `MNEME_SIM_SEEDS=N` tries N seeds, from `MNEME_SIM_FIRST` on. `MNEME_SIM_SEED=S` replays one,
 //! and prints the logs of its processes down to the level `MNEME_SIM_LOG`.
@@ -64,7 +64,7 @@ fn no_seed_breaks_a_rule() {
         println!("{count:10} {event}");
     }
     assert_eq!(failed.into_inner().expect("no panic"), [0; 0], "seeds");
-    // A call that always fails would break no rule.
+    // Each kind of call must succeed sometimes: one that always fails would break no rule.
     let failing = counts
         .keys()
         .filter_map(|event| event.strip_suffix(": failed"));
@@ -91,7 +91,7 @@ fn a_seed_is_one_history_in_every_process() {
     }
 }
 
-/// I-1: both need `table recover`, and must then lack no push.
+/// I-1: both seeds need `table recover`, after which no push may be missing.
 #[test]
 fn seeds_that_have_broken_a_rule_keep_it() {
     // The only copy of a shard loses its record, which the node writes anew for other shards.

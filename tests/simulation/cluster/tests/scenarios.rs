@@ -108,7 +108,7 @@ fn a_hang_that_all_copies_share_changes_no_set() {
     });
 }
 
-/// I-3.
+/// I-3: a shard has at most one primary, also in a partition.
 #[test]
 fn a_primary_that_is_cut_off_drops_no_backups() {
     play(1, 3, async |scene| {
@@ -261,7 +261,7 @@ fn a_load_that_failed_beside_a_dead_node_stops_no_drain() {
         let loader = table
             .load(LoadRows::Keys(&[1, 2, 3, 4, 5, 6, 7, 8]), None)
             .await;
-        // Neither the loader nor the stand-in's node says that the load is given up.
+        // Neither the loader nor the node that loads in place of the dead one reports an abort.
         std::mem::forget(loader.unwrap());
         scene.strike("node2", Fault::Kill).await;
         scene.mend("node2").await;
@@ -281,7 +281,7 @@ fn a_load_that_failed_beside_a_dead_node_stops_no_drain() {
 fn a_new_region_is_reported_when_the_catalogue_is_back() {
     play(1, 1, async |scene| {
         let table = create(scene, "t", 1, 1).await;
-        // The node then has the numbers of the next regions.
+        // After this first relocation the node has region generations in stock for the next.
         scene.client.relocate_table("t").await.unwrap();
         let has_moved = async || has_all_copies(scene).await;
         scene.within(10, "new regions", has_moved).await;

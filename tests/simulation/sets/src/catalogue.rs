@@ -158,7 +158,7 @@ impl Catalogue {
         }
     }
 
-    /// Changes the set in the name of its first copy, which only a planted fault does.
+    /// Changes the replica set on behalf of its first copy. Only a planted bug does this.
     fn force(&mut self, step: SetStep) {
         let change = SetChange {
             shard: SHARD,
@@ -235,7 +235,7 @@ impl Catalogue {
         }
     }
 
-    /// Sends what the planner wants, as commands that take their time.
+    /// Sends the planner's moves as commands, which take effect after a delay.
     fn plan_moves(&mut self, world: &mut World) {
         if world.is_calm() {
             self.drain_only(None);

@@ -1,5 +1,5 @@
-//! The faults of a history. Several may overlap, but one copy that can serve the shard always
-//! survives.
+//! The faults of a *history* (one simulated run). Several may overlap, but one copy that can serve
+//! the shard always survives.
 
 use mneme_proto::schema::Durability;
 use rand::Rng;
@@ -28,7 +28,7 @@ impl History {
         let at = primary.map_or(any, |primary| primary.node.0 as usize - 1);
         let (kind, for_ms) = (rng.random_range(0..10), rng.random_range(0..4000));
         let [host, other] = [at, other].map(|at| Host::Node(self.nodes[at].id));
-        // A primary that is still opening has entries that only some copies hold.
+        // Until its opening entry commits, a new primary has entries that only some copies hold.
         let is_opening = self.nodes[at]
             .copy()
             .is_some_and(|c| c.is_primary() && !c.is_serving());
@@ -79,8 +79,8 @@ impl History {
         !destroys || others.any(|other| self.world.rules.can_rely_on(other.id))
     }
 
-    /// The faults that random ones hardly ever amount to: the first primary has entries that its
-    /// successor lacks, the successor dies while it opens, and the first one is promoted again.
+    /// Plays a sequence that random faults rarely produce: the first primary has entries that its
+    /// successor lacks, the successor dies before it serves, and the first one is promoted again.
     fn play_scene(&mut self) {
         let [first, second] = [0, 1].map(|at| Host::Node(self.nodes[at].id));
         let network = &mut self.world.network;
@@ -93,8 +93,8 @@ impl History {
         }
     }
 
-    /// Restarts a backup that has just confirmed a part of a new primary's tail. Faults at random
-    /// times would hardly ever meet that moment.
+    /// Restarts a backup that has just confirmed a part of a new primary's uncommitted entries.
+    /// Faults at random times would hardly ever meet that moment.
     pub(super) fn interrupt_catching_up(&mut self, at: usize) {
         let is_catching_up = self.nodes[at].copy().is_some_and(|copy| {
             !copy.is_primary() && copy.has_uncommitted() && copy.held().epoch < copy.epoch()
@@ -126,7 +126,8 @@ impl History {
         }
         if destroys {
             node.files = None;
-            // A joiner of a table on disk that has no files must not have been asked for.
+            // A durable table's new copy without files is not excused as destroyed: its primary
+            // must not have asked to add it to the replica set yet.
             if loses_disk || world.durability == Durability::Memory {
                 world.rules.destroyed.insert((id, node.began));
             }

@@ -1,4 +1,4 @@
-//! A copy's log and checkpoint. A crash keeps the synced records and any number of those behind.
+//! A copy's log and checkpoint. A crash keeps the synced records and any number of later ones.
 
 use std::cell::RefCell;
 use std::rc::Rc;

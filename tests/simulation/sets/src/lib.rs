@@ -4,9 +4,9 @@
 //!
 //! The copies are the [`Replica`](mneme_server::replica::Replica) that a node runs, and the
 //! catalogue is the real state machine with the real leases and controller. Raft is left to the
-//! cluster's simulation, so a history takes milliseconds. In half of the histories the real planner
-//! repairs the set, and an operator drains and stops nodes. In a third, the table admits keys
-//! at their second push, and removes rows by age and at a limit.
+//! cluster's simulation, so a *history* (one run) takes milliseconds. In half of the histories the
+//! real planner repairs the set, and an operator drains and stops nodes. In a third, the table
+//! admits keys at their second push, and removes rows by age and at a limit.
 //!
 //! * `catalogue`, `node`, `client`: the actors.
 //! * `moves`: a node's part in joins and hand-overs.
@@ -69,19 +69,19 @@ pub struct Summary {
     pub pushes: u64,
     /// Promotions that a node carried out.
     pub fail_overs: u64,
-    /// Those in which the new primary held uncommitted entries.
+    /// Fail-overs in which the new primary held uncommitted entries.
     pub fail_overs_with_uncommitted: u64,
     /// Uncommitted entries that a later primary replaced.
     pub truncations: u64,
     /// Copies that were removed from the set.
     pub removals: u64,
-    /// Joiners that became members.
+    /// New copies that were added to the replica set.
     pub joins: u64,
-    /// Joiners that took entries while their rows were being copied.
+    /// New copies that took log entries while their rows were being copied.
     pub joins_with_pushes: u64,
     /// Primaries that handed over in a move.
     pub hand_overs: u64,
-    /// Sick primaries that had to give way.
+    /// Sick primaries that were deposed.
     pub depositions: u64,
     /// Rows that were removed for their age.
     pub expired: u64,

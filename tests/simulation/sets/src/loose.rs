@@ -1,5 +1,7 @@
-//! Loose readings of the replication protocol. Each is planted around the production code, by
-//! changing what a copy is told or what is done with it, and the simulation must find it.
+//! Loose readings of the replication protocol: deliberate bugs that the simulation must find. Each
+//! is planted around the production code, by changing a copy's inputs or what is done with it. A
+//! *tail* is a log's uncommitted entries. A *joiner* is a new copy that a move fills; it is
+//! *listed* once the catalogue has added it to the replica set.
 
 use mneme_proto::ids::{LogIndex, NodeId};
 use mneme_server::replica::{Append, Replica, Reply, Stage, Verdict};
@@ -29,7 +31,7 @@ pub enum Loose {
     ServesBeforeOpening,
     /// A copy drops its uncommitted entries at the first message of an epoch.
     TailDroppedInNewEpoch,
-    /// A copy drops the entries behind every message.
+    /// A copy truncates its log after the last entry of every message.
     TruncatedBehindMessage,
     /// A primary sends only its last entry, and a copy checks only the predecessor's index.
     PredecessorUnchecked,
@@ -65,7 +67,7 @@ pub enum Loose {
     JoinerCountsBeforeItsRows,
     /// A joiner is listed before its rows are on its disk.
     JoinerCountsBeforeItsCheckpoint,
-    /// A primary commits without a joiner that it has asked for.
+    /// A primary commits without a joiner after asking the catalogue to list that joiner.
     AskedJoinerStopsCounting,
     /// A late request lists a joiner whose move has ended.
     JoinerListedAfterItsEnd,
@@ -107,7 +109,7 @@ impl Loose {
         Self::DeposedPrimaryNotAwaited,
     ];
 
-    /// Whether only a history with moves can show it.
+    /// Whether this bug can show only in a run with moves.
     pub(super) const fn is_about_moves(self) -> bool {
         self as u8 > Self::EmptyCopyCounts as u8
     }

@@ -1,4 +1,4 @@
-//! A node's part in joins, hand-overs and planned stops.
+//! A node's part in joins, hand-overs and planned stops. A *joiner* is a copy that a move fills.
 
 use std::sync::Arc;
 
@@ -95,7 +95,7 @@ impl Node {
             .send(Host::Node(self.id), Host::Catalogue, command);
     }
 
-    /// Stops serving for good, and says so.
+    /// Stops serving for good, and reports that to the catalogue.
     pub(super) fn stop(&mut self, world: &mut World) {
         let (node, incarnation) = (self.id, self.incarnation());
         let Some(process) = &mut self.process else {

@@ -45,7 +45,7 @@ pub(super) enum Message {
     Command(Box<Command>),
     Append(Vec<u8>),
     Reply(Reply),
-    /// A process's disk has synced so many records.
+    /// A process's disk has synced this number of records.
     Synced(Incarnation, usize),
     OpenSession(Epoch),
     Session(SessionId),

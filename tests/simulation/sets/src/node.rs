@@ -67,19 +67,19 @@ pub(super) struct Process {
     /// The revisions of the followed map and of the applied renewals.
     followed: Revision,
     assigned: Revision,
-    /// The revision at its start. Answers to an earlier process never reach a real one.
+    /// The revision at the process's start. A real process never gets its predecessor's answers.
     started: Revision,
     next_heartbeat_ms: u64,
-    /// When the message in flight to each backup is given up.
+    /// When the message in flight to each backup times out.
     in_flight: BTreeMap<NodeId, u64>,
     /// Answers that wait for a commit.
     waiting: Vec<(Ticket, Host, Message)>,
-    /// Replies that wait until so many records are synced.
+    /// Replies that each wait until the given number of records is synced.
     unsynced: Vec<(usize, Host, Reply)>,
     is_syncing: bool,
-    /// Whether the copy is a joiner in the followed map.
+    /// Whether the followed map shows the copy as a joiner: a new copy that a move is filling.
     pub(super) is_joiner: bool,
-    /// Whether the joiner has taken entries between its rows.
+    /// Whether the joiner has taken log entries while its rows were being copied.
     pub(super) has_met_pushes: bool,
 }
 
@@ -431,7 +431,7 @@ impl Process {
         self.waiting.clear();
     }
 
-    /// Applies the assignments of a lease renewal, before it counts.
+    /// Applies the shard assignments in a lease renewal, before the renewal takes effect.
     fn apply(&mut self, revision: Revision, assignments: &Assignments) {
         if revision <= self.assigned {
             return;
@@ -507,7 +507,7 @@ impl Process {
 }
 
 fn order(copy: &mut SimulatedCopy, epoch: Epoch, push: Push, now_ms: u64) -> Result<(), Refusal> {
-    // Where keys are admitted at their second push, each has two.
+    // If the table admits a key at its second push, let two pushes share each key.
     let key = if copy.rules().retention.filters_keys() {
         push.key | 1 << 8
     } else {

@@ -1,4 +1,5 @@
-//! What must hold in every history.
+//! What must hold in every simulated run. A copy is *listed* while it is in the catalogue's replica
+//! set. A *joiner* is a new copy that is not listed yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -170,7 +171,7 @@ impl History {
     pub(super) fn has_ended(&self) -> Result<bool, String> {
         let rules = &self.world.rules;
         if !self.nodes.iter().any(|node| rules.can_rely_on(node.id)) {
-            // A primary asked for the removal of the others and was destroyed; that may be final.
+            // A primary had the other copies removed and was then destroyed: the shard may be lost.
             return Ok(self.world.is_calm());
         }
         let copies: Vec<_> = self.listed().map(|(_, copy)| copy).collect();

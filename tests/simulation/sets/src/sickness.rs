@@ -18,7 +18,7 @@ const BEGINS_MS: u64 = 1000;
 /// The sick nodes of a history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Plague {
-    /// They come at random, among the other faults.
+    /// Nodes fall sick at random, among the other faults.
     Random,
     /// The only fault: the first primary is sick until the storm ends. A backup must take over.
     Primary(Sickness),

@@ -10,7 +10,7 @@ use mneme_set_simulation::{Loose, Summary, run};
 /// The default number of seeds, which takes seconds.
 const SEEDS: u64 = 2500;
 
-/// Each loose reading must be found within this many seeds.
+/// Each planted bug (`Loose`) must be found within this many seeds.
 const FOUND_WITHIN: u64 = 2000;
 
 fn number(variable: &str) -> Option<u64> {

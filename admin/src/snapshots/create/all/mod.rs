@@ -1,4 +1,5 @@
-//! Takes one snapshot of all tables that the client may read, with a backup of the catalogue.
+//! Takes one snapshot of all tables that the client may read, with a backup of the catalogue. The
+//! snapshot's *place* is the directory or repository that holds it.
 //!
 //! `rounds` writes the tables, and names those that it cannot take. They are committed as one
 //! ordinary snapshot, so every command, and release 0.3.0, reads it like any other.
@@ -30,7 +31,7 @@ const NO_CATALOGUE_YET: &str = "the catalogue is not in the snapshot, and the ag
 ///
 /// For the role `admin` it holds the tables of all tenants, and a backup of the catalogue. Up to
 /// [`SNAPSHOT_ROUND_TABLES_MAX`](crate::limits::SNAPSHOT_ROUND_TABLES_MAX) tables are taken at one
-/// point in time, and more in rounds. Caches are passed over.
+/// point in time, and more in rounds. Caches are skipped.
 #[derive(Debug, Clone)]
 #[must_use]
 pub struct SnapshotAll {
@@ -38,7 +39,7 @@ pub struct SnapshotAll {
     keep: Option<NonZeroU32>,
 }
 
-/// A snapshot that is committed, with what the catalogue is to be told of it.
+/// A committed snapshot, with the data that the catalogue is to record about it.
 struct Committed {
     report: CreatedAll,
     coverage: Coverage,
@@ -223,7 +224,7 @@ impl SnapshotAll {
         })
     }
 
-    /// A job without lanes. It commits what the rounds have added to its manifest.
+    /// A job that writes no rows itself. It commits what the rounds have added to its manifest.
     fn job(&self, client: &Client, snapshots: Snapshots, base: Option<&Manifest>) -> Job {
         let id = SnapshotId(rand::random());
         let now = SystemTime::now();

@@ -1,8 +1,8 @@
-//! Writes the tables of a snapshot in rounds, because a node takes only so many lanes at once. The
-//! tables of one round share a point in time.
+//! Writes the tables of a snapshot in rounds, because a node limits its concurrent lanes (streams
+//! of rows into one file each). The tables of one round are captured at one point in time.
 //!
-//! A table that is not served, or whose round keeps failing, is tried alone at the end. So a sick
-//! table costs no other its snapshot.
+//! A table that is not served, or whose round keeps failing, is tried alone at the end. So one
+//! failing table does not keep others out of the snapshot.
 
 use std::time::{Duration, Instant};
 
@@ -41,7 +41,7 @@ pub(super) struct Rounds<'a> {
     pub(super) caches: Vec<String>,
     pub(super) warnings: Vec<String>,
     pub(super) points: u32,
-    /// The longest time that a round took to fix its point.
+    /// The longest time that a round took to fix its point in time on all shards.
     pub(super) begin_time: Duration,
 }
 
@@ -49,7 +49,7 @@ pub(super) struct Rounds<'a> {
 struct Served {
     map: TableMap,
     nodes: Vec<Node>,
-    /// The most that it adds to the manifest.
+    /// The most bytes that the table adds to the manifest.
     bytes: usize,
 }
 
@@ -57,7 +57,7 @@ fn json_bytes(table: &StoredTable) -> usize {
     serde_json::to_vec(table).map_or(0, |json| json.len())
 }
 
-/// Splits sorted tables into rounds of at most `most`. A tenant that fits one round gets one.
+/// Splits sorted tables into rounds of at most `most`. A tenant that fits one round is not split.
 fn split<T: Copy>(tables: &[T], most: usize, is_same_tenant: fn(&T, &T) -> bool) -> Vec<Vec<T>> {
     let mut rounds = Vec::<Vec<T>>::new();
     for part in tables
@@ -126,7 +126,8 @@ impl<'a> Rounds<'a> {
             }
         }
         if !self.left_out.is_empty() {
-            // A table that was dropped meanwhile is not missed, unless it is being restored.
+            // A table dropped meanwhile counts as left out only if it exists again, as in a
+            // restore.
             let listed = self.client.list_tables()?;
             self.left_out.retain_mut(|(id, left_out)| {
                 let found = listed.iter().find(|t| t.spec.full_name() == left_out.table);
@@ -171,7 +172,7 @@ impl<'a> Rounds<'a> {
             };
             self.warnings.push(attempts::warning(&error));
             attempts::wait(pause, progress)?;
-            // The place may be away, and the next attempt must not hold pushes back meanwhile.
+            // Check that the storage is reachable, so that the retry does not stall pushes.
             self.fault_of_tables(error, manifest)?;
         }
     }
@@ -229,8 +230,8 @@ impl<'a> Rounds<'a> {
         Ok(Some(Served { map, nodes, bytes }))
     }
 
-    /// Returns the text of an error that may concern only some tables. It returns the error itself
-    /// if it would meet every table, each after a long wait.
+    /// Returns `Ok` with the error's text if it may affect only some tables. Returns the error
+    /// itself if every table would fail with it, each after a long wait.
     fn fault_of_tables(
         &self,
         error: SnapshotError,
@@ -264,7 +265,8 @@ impl<'a> Rounds<'a> {
         report(progress, now, SnapshotError::Interrupted)
     }
 
-    /// Takes tables at one point in time. The files of an attempt that fails go with the snapshot.
+    /// Captures tables at one point in time. A failed attempt's files are deleted with the
+    /// snapshot.
     fn attempt(
         &mut self,
         served: &[Served],

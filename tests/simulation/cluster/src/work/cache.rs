@@ -16,7 +16,7 @@ pub async fn create(client: &Client) -> Result<(), ClientError> {
     client.create_cache(NAME, &options).await.map(drop)
 }
 
-/// The value of one put, which takes several packets. Half of all are too long to come inline.
+/// The value of one put, of several packets. Half of all values are too long for an inline answer.
 fn value(name: u8, put: u8) -> Vec<u8> {
     [name, put].repeat(1 + usize::from(put) * 64)
 }

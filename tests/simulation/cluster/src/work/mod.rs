@@ -25,12 +25,12 @@ use crate::plan::Feature;
 pub use operator::{operator, until_alive};
 pub use tenant::{TENANT, tenant};
 
-/// The keys of a table: few, so that calls meet on them.
+/// The number of keys of a table: few, so that concurrent calls collide.
 const KEYS: u64 = 64;
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
-/// A row is a number and its key, twice. So a torn row shows, and so does that of another key.
+/// A row holds a number and its key, twice. That reveals a torn row, or the row of another key.
 type Row = [f32; 4];
 
 fn row(number: u32, key: u64) -> Row {
@@ -58,7 +58,7 @@ fn some_keys(end: u64) -> Vec<u64> {
     Vec::from_iter(BTreeSet::from_iter((0..=below(4)).map(|_| below(end))))
 }
 
-/// Checks that a row is whole and its key's (I-5), and returns its number.
+/// Checks that a row is not torn and belongs to `key` (I-5), and returns its number.
 fn number_in(found: Row, table: &Table, key: u64, ledger: &Ledger) -> u32 {
     let name = &table.spec().name;
     let rule = || format!("I-5: key {key} of '{name}' has the row {found:?}");

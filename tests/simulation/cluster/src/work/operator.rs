@@ -15,10 +15,10 @@ use crate::plan::{Fault, Feature};
 /// A table that is created and dropped again and again.
 const PASSING: &str = "passing";
 
-/// How often the operator looks at moves before it lets them be.
+/// How many times the operator polls running moves before it stops waiting.
 const LOOKS: u32 = 20;
 
-/// The time within which nodes report their last entries, hear the revision of that, and store it.
+/// The time for nodes to report their last log entries, and to store the resulting revision.
 const REPORTED: Duration = Duration::from_secs(3);
 
 /// How long the operator lets the cluster repair itself before it steps in.

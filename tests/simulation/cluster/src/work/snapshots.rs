@@ -23,8 +23,8 @@ pub async fn add_repository(client: &Client, ledger: &Ledger) -> Outcome {
     Ok((client.change_repository(RepositoryChange::Add { name, url })).await?)
 }
 
-/// Takes a snapshot of some table, and checks that it is one point of each shard (I-11). That of
-/// counters is then restored.
+/// Takes a snapshot of some table, and checks that it shows each shard at one position of its log
+/// (I-11). A snapshot of a table of counters is then restored.
 pub async fn take_and_restore(client: &Client, ledger: &Ledger) -> Outcome {
     let number = below(2) as usize;
     let name = match below(4) {
@@ -55,7 +55,7 @@ pub async fn take_and_restore(client: &Client, ledger: &Ledger) -> Outcome {
         Ok(()) => lanes.write().await,
         Err(error) => Err(error),
     };
-    // A node that does not hear this forgets its lane after a minute.
+    // A node that misses this request drops its part of the snapshot after a minute.
     let _ = lanes.ask_all(|_| SnapshotRequest::End { lane }).await;
     let shards = written?;
     let rows = read(&table, &shards, shape, ledger);
@@ -73,7 +73,7 @@ pub async fn take_and_restore(client: &Client, ledger: &Ledger) -> Outcome {
     Ok(())
 }
 
-/// One lane on each node that has a primary of a table.
+/// One *lane*, a group of shards written to the same files, on each node with a table's primaries.
 struct Lanes<'a> {
     client: &'a Client,
     table: &'a Table,

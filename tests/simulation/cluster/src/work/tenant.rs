@@ -54,13 +54,13 @@ pub async fn create(client: &Client, ledger: &Ledger) -> Result<(), ClientError>
     client.grant(&shared(0), GRANTEE, Some(Level::Read)).await
 }
 
-/// Revokes the grant on the first counters, though not at every call.
+/// On about one call in three, revokes the tenant's grant on the first table of counters.
 pub async fn revoke(client: &Client, ledger: &Ledger) {
     if below(3) > 0 {
         return;
     }
     let revoked = ledger.called("revoke", client.grant(&shared(0), GRANTEE, None).await);
-    // What an old catalogue is told ends with it.
+    // A revocation stored in an old catalogue directory is lost when the right one is put back.
     if revoked.is_some() && !ledger.plan.faults.contains(&Fault::OldCatalogue) {
         if ledger.plan.has(Feature::SharedPools) {
             // Rows are read in place until the lease ends, by a clock that may be slower.
