@@ -328,14 +328,7 @@ impl Publish {
                 "a version from '{source}' would replace its rows and end its pushes; publish \
                  into another table, or seal this one first"
             );
-            let table = self.name.clone();
-            let state = "mutable".into();
-            return Err(Refusal::TableState {
-                table,
-                state,
-                remedy,
-            }
-            .into());
+            return Err(Refusal::table_state(&self.name, "mutable", remedy).into());
         }
         let layout =
             |schema: &RowSchema| Vec::from_iter(schema.planes.iter().map(|p| (p.dtype, p.width)));

@@ -288,9 +288,8 @@ impl Router {
     /// # Errors
     /// [`Refusal::Unavailable`] while the shard has none.
     pub(crate) fn primary(&self, shard: u32) -> Result<&Arc<NodeRoute>, Refusal> {
-        self.node(shard).ok_or_else(|| Refusal::Unavailable {
-            why: format!("shard {shard} has no primary at present"),
-        })
+        self.node(shard)
+            .ok_or_else(|| Refusal::unavailable(format!("shard {shard} has no primary at present")))
     }
 
     /// The index of the node that holds all of `keys`, if there is one and it is usable.
@@ -407,13 +406,11 @@ impl Router {
         match self.state {
             _ if self.is_cache => Err(cache::not_for_caches("a push", &self.spec.full_name())),
             TableState::Lost => self.check_served(),
-            TableState::Sealed => Err(Refusal::TableState {
-                table: self.name.clone(),
-                state: self.state.word().into(),
-                remedy:
-                    "a sealed table never changes; `mneme import --seal` publishes a new version"
-                        .into(),
-            }),
+            TableState::Sealed => Err(Refusal::table_state(
+                &self.name,
+                self.state.word(),
+                "a sealed table never changes; `mneme import --seal` publishes a new version",
+            )),
             TableState::Creating | TableState::Loading | TableState::Mutable => Ok(()),
         }
     }
@@ -425,16 +422,16 @@ impl Router {
             TableState::Lost => Err(Refusal::TableLost {
                 table: self.name.clone(),
             }),
-            TableState::Creating => Err(Refusal::TableState {
-                table: self.name.clone(),
-                state: self.state.word().into(),
-                remedy: "wait until its nodes have made its shards".into(),
-            }),
-            TableState::Loading => Err(Refusal::TableState {
-                table: self.name.clone(),
-                state: self.state.word().into(),
-                remedy: LOADING_REMEDY.into(),
-            }),
+            TableState::Creating => Err(Refusal::table_state(
+                &self.name,
+                self.state.word(),
+                "wait until its nodes have made its shards",
+            )),
+            TableState::Loading => Err(Refusal::table_state(
+                &self.name,
+                self.state.word(),
+                LOADING_REMEDY,
+            )),
             TableState::Mutable | TableState::Sealed => Ok(()),
         }
     }

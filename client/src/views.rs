@@ -370,9 +370,7 @@ impl ViewedNode<'_> {
                 .mapped()
                 .map(self.router, &self.route, found, file);
             let mapped = mapping.await.transpose();
-            let mapped = mapped.map_err(|error| Refusal::Unavailable {
-                why: error.to_string(),
-            })?;
+            let mapped = mapped.map_err(|error| Refusal::unavailable(error.to_string()))?;
             let shard = found.shard;
             let place = view.shards.get_mut(shard.0 as usize);
             *place.ok_or(Refusal::NotServed { shard })? = mapped;

@@ -12,9 +12,10 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use mneme_host::sync::lock;
 use mneme_proto::mix64::mix64;
 use openraft::{LogId, Membership, ServerState};
 use tokio::task::JoinSet;
@@ -147,14 +148,14 @@ impl Elections {
 
     /// Whether this member's disk has recently become full, so that it lets another member lead.
     pub fn gives_way(&self) -> bool {
-        let full = self.full.lock().unwrap_or_else(PoisonError::into_inner);
+        let full = lock(&self.full);
         full.is_some_and(|since| since.elapsed() < LEAD_BUSY)
     }
 
     /// Checks the disk for free space and records the result. Returns whether there is enough.
     fn check_disk(&self) -> bool {
         let room = self.log.has_room();
-        let mut full = self.full.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut full = lock(&self.full);
         match &room {
             Ok(()) if full.take().is_some() => tracing::info!("the disk has room again"),
             Err(why) if full.is_none() => {

@@ -5,8 +5,9 @@
 //! the leader has series for nodes and tables.
 
 use std::sync::atomic::Ordering;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
+use mneme_host::sync::lock;
 use mneme_net::EndpointStats;
 use mneme_proto::health::NodeProblem;
 use prometheus_client::encoding::EncodeLabelSet;
@@ -212,7 +213,7 @@ impl Metrics {
     /// Waits for other scrapes. Each clears series and sets them again, and a series that is
     /// missing from one scrape would end its alert.
     pub(crate) fn begin_scrape(&self) -> MutexGuard<'_, ()> {
-        self.scrape.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.scrape)
     }
 
     /// Sets the problems that the next text shows.

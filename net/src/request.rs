@@ -184,8 +184,6 @@ pub(crate) fn refusal_of(error: &FrameError) -> Refusal {
             theirs: *theirs,
             ours: *ours,
         },
-        other => Refusal::Malformed {
-            why: other.to_string(),
-        },
+        other => Refusal::malformed(other.to_string()),
     }
 }

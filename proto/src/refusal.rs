@@ -196,6 +196,85 @@ pub enum Refusal {
 }
 
 impl Refusal {
+    /// `what` changed while the request was under way.
+    #[must_use]
+    pub fn conflict(what: impl Into<String>, why: impl Into<String>) -> Self {
+        Self::Conflict {
+            what: what.into(),
+            why: why.into(),
+        }
+    }
+
+    /// A fault of the server, not of the request.
+    #[must_use]
+    pub fn internal(why: impl Into<String>) -> Self {
+        Self::Internal { why: why.into() }
+    }
+
+    /// The request breaks the protocol.
+    #[must_use]
+    pub fn malformed(why: impl Into<String>) -> Self {
+        Self::Malformed { why: why.into() }
+    }
+
+    /// The request may succeed later.
+    #[must_use]
+    pub fn unavailable(why: impl Into<String>) -> Self {
+        Self::Unavailable { why: why.into() }
+    }
+
+    /// This way of reading or writing is not allowed here.
+    #[must_use]
+    pub fn mode(mode: impl Into<String>, why: impl Into<String>) -> Self {
+        Self::Mode {
+            mode: mode.into(),
+            why: why.into(),
+        }
+    }
+
+    /// `principal` may not do `action`.
+    #[must_use]
+    pub fn permission_denied(principal: impl Into<String>, action: impl Into<String>) -> Self {
+        Self::PermissionDenied {
+            principal: principal.into(),
+            action: action.into(),
+        }
+    }
+
+    /// The value of `field` cannot be used.
+    #[must_use]
+    pub fn schema(field: impl Into<String>, why: impl Into<String>) -> Self {
+        Self::Schema {
+            field: field.into(),
+            why: why.into(),
+        }
+    }
+
+    /// The table's state does not allow the request.
+    #[must_use]
+    pub fn table_state(
+        table: impl Into<String>,
+        state: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Self {
+        Self::TableState {
+            table: table.into(),
+            state: state.into(),
+            remedy: remedy.into(),
+        }
+    }
+
+    /// One request alone asks for more than `limit`.
+    #[must_use]
+    pub fn too_large(what: impl Into<String>, asked: u64, limit: u64) -> Self {
+        Self::Limit {
+            what: what.into(),
+            asked,
+            used: 0,
+            limit,
+        }
+    }
+
     /// Puts `name` in place of the table's id, or of its name without the tenant. A request that
     /// names a table by id is refused with that id, but its caller knows the table by name.
     #[must_use]

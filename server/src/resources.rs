@@ -32,12 +32,7 @@ pub(crate) fn check_disk_room(folder: &Path, bytes: u64) -> Result<(), Refusal> 
     if bytes <= limit {
         return Ok(());
     }
-    Err(Refusal::Limit {
-        what: "bytes of the node's disk".into(),
-        asked: bytes,
-        used: 0,
-        limit,
-    })
+    Err(Refusal::too_large("bytes of the node's disk", bytes, limit))
 }
 
 /// Checks that this process may open `more` files.

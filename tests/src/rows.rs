@@ -64,11 +64,7 @@ pub fn push_within(deadline: Duration) -> PushOptions {
 /// Plain SGD.
 #[must_use]
 pub const fn sgd(lr: f64) -> Optimizer {
-    Optimizer::Sgd {
-        lr,
-        momentum: 0.0,
-        weight_decay: 0.0,
-    }
+    Optimizer::sgd(lr)
 }
 
 /// Adagrad.

@@ -46,12 +46,7 @@ impl Shortage {
         let line = format!(
             "{prefix}the {kind} that {rows} would take{place} is {asked} B, {free}: {remedy}"
         );
-        let refusal = Refusal::Limit {
-            what: kind.into(),
-            asked,
-            used: 0,
-            limit: self.free.map_or(0, |(_, free)| free),
-        };
+        let refusal = Refusal::too_large(kind, asked, self.free.map_or(0, |(_, free)| free));
         Refused::new(line, refusal)
     }
 }

@@ -181,12 +181,11 @@ impl Cache {
         let limit = self.geometry.value_bytes_max();
         if let Some(asked) = longest.filter(|longest| *longest > limit) {
             let name = &self.table.spec().full_name();
-            return Err(ClientError::Refused(Refusal::Limit {
-                what: format!("bytes of one value of cache '{name}', an eighth of a shard"),
+            return Err(ClientError::Refused(Refusal::too_large(
+                format!("bytes of one value of cache '{name}', an eighth of a shard"),
                 asked,
-                used: 0,
                 limit,
-            }));
+            )));
         }
         let mut tasks = self.tasks(names, puts)?;
         // A repeated name gets its first value, although the last one is sent first.

@@ -173,10 +173,10 @@ impl Client {
         let Some((field, why)) = difference(&parse_layout(cache.layout())?, &wanted) else {
             return Ok(cache);
         };
-        Err(ClientError::Refused(Refusal::Schema {
-            field: format!("layout of cache '{name}', field '{field}'"),
-            why: format!("{why}: values of another layout need a cache of their own"),
-        }))
+        Err(ClientError::Refused(Refusal::schema(
+            format!("layout of cache '{name}', field '{field}'"),
+            format!("{why}: values of another layout need a cache of their own"),
+        )))
     }
 
     /// All caches that this client may read, of any tenant.
@@ -238,10 +238,8 @@ impl Cache {
 type Layout = Map<String, Value>;
 
 fn parse_layout(text: &str) -> Result<Layout, Refusal> {
-    serde_json::from_str(text).map_err(|error| Refusal::Schema {
-        field: "layout".into(),
-        why: format!("it is not a JSON object: {error}"),
-    })
+    serde_json::from_str(text)
+        .map_err(|error| Refusal::schema("layout", format!("it is not a JSON object: {error}")))
 }
 
 /// The path of the first field in which two layouts differ, and how they differ there.

@@ -260,22 +260,17 @@ fn add(sum: &mut [u8], row: &[u8]) {
 /// A sealed table takes no push in any mode, so advice on the mode would lead nowhere.
 fn unless_sealed(router: &Router, refusal: Refusal) -> Refusal {
     match router.state {
-        TableState::Sealed => Refusal::TableState {
-            table: router.name.clone(),
-            state: router.state.word().into(),
-            remedy: "it takes no pushes; train in a mutable table with an optimizer".into(),
-        },
+        TableState::Sealed => Refusal::table_state(
+            &router.name,
+            router.state.word(),
+            "it takes no pushes; train in a mutable table with an optimizer",
+        ),
         _ => refusal,
     }
 }
 
 fn check_mode(spec: &TableSpec, mode: PushMode, step: u64) -> Result<(), Refusal> {
-    let refused = |why: String| {
-        Err(Refusal::Mode {
-            mode: mode.word().into(),
-            why,
-        })
-    };
+    let refused = |why: String| Err(Refusal::mode(mode.word(), why));
     match mode {
         PushMode::Gradient | PushMode::Add if !spec.schema.is_float() => refused(format!(
             "the table has {}: i8 and u8 take assign and delete only",
@@ -302,10 +297,10 @@ fn check_lr(spec: &TableSpec, mode: PushMode, lr: Option<f64>) -> Result<(), Ref
     match lr {
         None => Ok(()),
         Some(lr) if mode == PushMode::Gradient => Ok(spec.optimizer.with_lr(lr).map(drop)?),
-        Some(_) => Err(Refusal::Mode {
-            mode: mode.word().into(),
-            why: "a learning rate is for gradients".into(),
-        }),
+        Some(_) => Err(Refusal::mode(
+            mode.word(),
+            "a learning rate is for gradients",
+        )),
     }
 }
 
@@ -334,10 +329,10 @@ fn payload<'a>(
             }
             Ok((stride, Cow::Borrowed(rows)))
         }
-        (Assigned::RowsAndState, ..) => Err(ClientError::Refused(Refusal::Mode {
-            mode: mode.word().into(),
-            why: "optimizer state is set by an assign of Values::Rows".into(),
-        })),
+        (Assigned::RowsAndState, ..) => Err(ClientError::Refused(Refusal::mode(
+            mode.word(),
+            "optimizer state is set by an assign of Values::Rows",
+        ))),
     }
 }
 

@@ -123,9 +123,8 @@ pub(crate) async fn resume(
     let pusher = &failed.owner.pusher;
     let id = failed.owner.id;
     let resuming = tokio::time::timeout_at(deadline.into(), failed.resuming.lock()).await;
-    let _resuming = resuming.map_err(|_| Refusal::Unavailable {
-        why: "another call is still resuming this push".into(),
-    })?;
+    let _resuming =
+        resuming.map_err(|_| Refusal::unavailable("another call is still resuming this push"))?;
     let _running = OnDrop::new(pusher, id, Dispatcher::cancel);
     let (_, resolved) = pusher.subscribe(|dispatcher, _| {
         dispatcher.resolve(id, deadline);
@@ -252,9 +251,8 @@ impl FailedPush {
             let own = failed.owner.pusher.map.router();
             table.is_none_or(|table| (own.cluster, own.table) == (table.cluster, table.table))
         };
-        failed.filter(is_of_table).ok_or_else(|| Refusal::Mode {
-            mode: "resume".into(),
-            why: "the failure is not that of a push to this table".into(),
+        failed.filter(is_of_table).ok_or_else(|| {
+            Refusal::mode("resume", "the failure is not that of a push to this table")
         })
     }
 

@@ -114,13 +114,12 @@ impl Table {
         let soon = || until.min(self.cluster().deadline(None));
         let mut router = cached.refresh(&cached.router(), soon()).await?;
         if router.generation.0 != 0 {
-            return Err(ClientError::Refused(Refusal::TableState {
-                table: router.spec.full_name(),
-                state: "sealed".into(),
-                remedy: "a version is served whole or not at all; restore its files and restart \
-                         the node, or import it again"
-                    .into(),
-            }));
+            return Err(ClientError::Refused(Refusal::table_state(
+                router.spec.full_name(),
+                "sealed",
+                "a version is served whole or not at all; restore its files and restart \
+                         the node, or import it again",
+            )));
         }
         let nodes = match cached.ask(CatalogueRequest::Status, soon()).await? {
             CatalogueResponse::Status(status) => status.nodes,

@@ -147,11 +147,6 @@ impl Table {
     }
 
     pub(super) fn refused(&self, remedy: &str) -> ClientError {
-        Refusal::TableState {
-            table: self.name(),
-            state: self.state().word().into(),
-            remedy: remedy.into(),
-        }
-        .into()
+        Refusal::table_state(self.name(), self.state().word(), remedy).into()
     }
 }

@@ -155,9 +155,7 @@ impl World {
                     revision: revision(),
                 }
             }
-            other => CatalogueResponse::Refused(Refusal::Internal {
-                why: format!("{other:?}"),
-            }),
+            other => CatalogueResponse::Refused(Refusal::internal(format!("{other:?}"))),
         }
     }
 }

@@ -182,18 +182,13 @@ async fn a_node_that_is_down_takes_only_its_own_keys() {
 async fn only_passing_refusals_are_waited_out() {
     let (cluster, table) = Cluster::with_table(1, 1).await;
     let node = &cluster.nodes[0];
-    let denied = Refusal::PermissionDenied {
-        principal: "c".into(),
-        action: "read".into(),
-    };
+    let denied = Refusal::permission_denied("c", "read");
     node.fail([Fault::Refuse(denied.clone())]);
     let error = rows(&table, &[1]).await;
     assert_eq!(error.expect_err("denied").refusal(), Some(&denied));
     assert_eq!(node.pulls().len(), 1);
 
-    let busy = Refusal::Unavailable {
-        why: "starting".into(),
-    };
+    let busy = Refusal::unavailable("starting");
     node.fail(vec![Fault::Refuse(busy.clone()); 5]);
     let (options, mut row) = (pull_within(30_000), [0.0]);
     table
@@ -230,8 +225,7 @@ async fn more_failures_than_the_budget_fail_no_call() {
     let mut config = cluster.config();
     (config.coalesce_us, config.deadline) = (0, Duration::from_secs(30));
     let table = cluster.open(config).await;
-    let why = "starting".into();
-    cluster.nodes[0].fail(vec![Fault::Refuse(Refusal::Unavailable { why }); 60]);
+    cluster.nodes[0].fail(vec![Fault::Refuse(Refusal::unavailable("starting")); 60]);
     let calls = (0..30).map(async |key| {
         rows(&table, &[key]).await?;
         add(&table, &[key], &[1.0]).await

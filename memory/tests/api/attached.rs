@@ -36,15 +36,11 @@ fn wanted(row_bytes: u32) -> AttachSpec {
 
 fn sealed(pool: &std::sync::Arc<Pool>, shard: u32, keys: &[u64], keyed: bool) -> SealedShard {
     let spec = SealedSpec {
-        cluster: ClusterId(1),
         shard: shard_at(shard),
         region: RegionId(100 + u64::from(shard)),
         generation: Generation(7),
-        row_bytes: 20,
-        rows: keys.len() as u64,
-        keyed,
         seed: 0x5EED,
-        planes: Vec::new(),
+        ..crate::sealed::spec(keys.len() as u64, 20, keyed)
     };
     let mut builder = SealedBuilder::new(pool, &spec).unwrap();
     for (row, key) in keys.iter().enumerate() {

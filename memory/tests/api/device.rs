@@ -49,15 +49,10 @@ fn open(device: &NamedTempFile) -> Arc<Pool> {
 
 fn sealed(pool: &Arc<Pool>, number: u64, rows: u64) -> SealedShard {
     let spec = SealedSpec {
-        cluster: 1.into(),
-        shard: shard(),
         region: number.into(),
         generation: number.into(),
-        row_bytes: ROW as u32,
-        rows,
-        keyed: true,
         seed: 7,
-        planes: Vec::new(),
+        ..crate::sealed::spec(rows, ROW as u32, true)
     };
     let mut builder = SealedBuilder::new(pool, &spec).unwrap();
     (0..rows).for_each(|key| builder.put(key, &[key], &row_of(key, ROW)).unwrap());

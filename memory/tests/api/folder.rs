@@ -15,7 +15,7 @@ use mneme_memory::{
 use mneme_proto::ids::{ClusterId, Generation, RegionId};
 use mneme_proto::mix64::mix64;
 
-use crate::support::{row_of, shard, spec};
+use crate::support::{row_of, spec};
 
 const ROWS: u64 = 60_000;
 
@@ -41,15 +41,9 @@ fn key_of(row: u64, keyed: bool) -> u64 {
 
 fn sealed(pool: &Arc<Pool>, keyed: bool) -> SealedShard {
     let spec = SealedSpec {
-        cluster: ClusterId(1),
-        shard: shard(),
         region: RegionId(if keyed { 20 } else { 21 }),
         generation: Generation(22),
-        row_bytes: 40,
-        rows: ROWS,
-        keyed,
-        seed: 77,
-        planes: Vec::new(),
+        ..crate::sealed::spec(ROWS, 40, keyed)
     };
     let mut builder = SealedBuilder::new(pool, &spec).unwrap();
     for row in 0..ROWS {
@@ -229,15 +223,10 @@ fn what_is_no_complete_sealed_region_is_removed() {
     writer.insert(1, &[1; 16], &[2; 8]).unwrap();
     assert_eq!(regions(folder.path()).len(), 1);
     let loading = SealedSpec {
-        cluster: ClusterId(1),
-        shard: shard(),
         region: RegionId(40),
         generation: Generation(40),
-        row_bytes: 8,
-        rows: 10,
-        keyed: false,
         seed: 0,
-        planes: Vec::new(),
+        ..crate::sealed::spec(10, 8, false)
     };
     let builder = SealedBuilder::new(&pool, &loading).unwrap();
     // A shard without a generation is never adopted.
@@ -363,15 +352,10 @@ fn fill(folder: &Path) {
     assert!(rows > 1000, "{rows} rows");
     let used = pool.used_bytes();
     let load = SealedSpec {
-        cluster: ClusterId(1),
-        shard: shard(),
         region: RegionId(50),
         generation: Generation(50),
-        row_bytes: 1024,
-        rows: 10_000,
-        keyed: false,
         seed: 0,
-        planes: Vec::new(),
+        ..crate::sealed::spec(10_000, 1024, false)
     };
     let error = SealedBuilder::new(&pool, &load).unwrap_err();
     assert!(matches!(error, PoolError::NoRoom { .. }), "{error}");

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, UNIX_EPOCH};
 
 use mneme_host::clock;
+use mneme_host::sync::lock;
 use mneme_net::cert::{Certificate, left};
 use mneme_net::{Endpoint, PeerLink, Role};
 use mneme_proto::frame::FrameKind;
@@ -33,7 +34,7 @@ impl Links {
     }
 
     fn peers(&self) -> MutexGuard<'_, BTreeMap<String, PeerLink>> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.peers)
     }
 }
 

@@ -1,9 +1,10 @@
 //! Tracks the addresses of members, and sends messages to them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use mneme_host::sync::lock;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -94,7 +95,7 @@ impl Transport {
 
     /// Records the current address of a member.
     pub fn learn(&self, member: MemberId, node: &MemberNode) {
-        let mut seen = self.0.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = lock(&self.0.seen);
         let known = seen.entry((member, node.disk.0)).or_default();
         if *known != node.address {
             known.clone_from(&node.address);
@@ -107,7 +108,7 @@ impl Transport {
         if member == self.0.me {
             return self.0.node.address.clone();
         }
-        let seen = self.0.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let seen = lock(&self.0.seen);
         let found = seen.get(&(member, node.disk.0));
         found.unwrap_or(&node.address).clone()
     }
@@ -181,8 +182,7 @@ impl Transport {
     }
 
     fn answered(&self) -> MutexGuard<'_, BTreeMap<MemberId, Instant>> {
-        let answered = self.0.answered.lock();
-        answered.unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.answered)
     }
 
     /// Whether the member at `node` answers.

@@ -246,10 +246,10 @@ fn may_create(peer: &Caller, tenant: &str, state: &State) -> Result<(), Refusal>
             format!("that takes a certificate from `mneme cert issue NAME --tenant {tenant}`")
         }
     };
-    Err(Refusal::PermissionDenied {
-        principal: peer.to_string(),
-        action: format!("create tables in tenant '{tenant}': {why}"),
-    })
+    Err(Refusal::permission_denied(
+        peer.to_string(),
+        format!("create tables in tenant '{tenant}': {why}"),
+    ))
 }
 
 /// Whether a principal may read a table, and so see it in lists.
@@ -323,10 +323,7 @@ pub(super) fn check(
 }
 
 fn denied(peer: &Caller, action: &str) -> Refusal {
-    Refusal::PermissionDenied {
-        principal: peer.to_string(),
-        action: action.replace('_', " "),
-    }
+    Refusal::permission_denied(peer.to_string(), action.replace('_', " "))
 }
 
 /// Returns the table's id if the principal has the level `needs` for it.
@@ -391,13 +388,13 @@ pub(super) fn check_made(
     if (&spec.tenant, &spec.name) == (tenant, name) {
         return Ok(());
     }
-    Err(Refusal::Conflict {
-        what: format!("the request to create table '{tenant}/{name}'"),
-        why: format!(
+    Err(Refusal::conflict(
+        format!("the request to create table '{tenant}/{name}'"),
+        format!(
             "its number made table '{}' before; take another",
             spec.full_name()
         ),
-    })
+    ))
 }
 
 /// One request of every kind.

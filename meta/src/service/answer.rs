@@ -28,10 +28,7 @@ pub(super) type Answer = Result<CatalogueResponse, Declined>;
 
 /// The internal error for an outcome that the command cannot have.
 pub(super) fn unexpected(outcome: &Outcome) -> Declined {
-    Refusal::Internal {
-        why: format!("the catalogue answered {outcome:?}"),
-    }
-    .into()
+    Refusal::internal(format!("the catalogue answered {outcome:?}")).into()
 }
 
 /// A table's map as `peer` is told it, encoded.
@@ -115,10 +112,7 @@ impl Member {
                         word = access::word(&request);
                         self.answer_node(peer, number, call, request).await
                     }
-                    Err(error) => Err(Refusal::Malformed {
-                        why: error.to_string(),
-                    }
-                    .into()),
+                    Err(error) => Err(Refusal::malformed(error.to_string()).into()),
                 }
             }
             request => match self.linearizable().await {
@@ -166,8 +160,7 @@ impl Member {
         self.view
             .read(|state| access::check(peer, &mut request, state))?;
         let CatalogueRequest::GetMap { table } = request else {
-            let why = "no map was asked for".into();
-            return Err(Refusal::Internal { why }.into());
+            return Err(Refusal::internal("no map was asked for").into());
         };
         let map = self.view.read(|state| {
             let record = state.table(&table)?;

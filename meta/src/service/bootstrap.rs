@@ -243,6 +243,5 @@ async fn is_new(endpoint: &Endpoint, member: &HostPort) -> Option<bool> {
         FrameKind::Refused => CatalogueResponse::Refused(Refusal::from_bytes(&body).ok()?),
         _ => CatalogueResponse::from_bytes(&body).ok()?,
     };
-    let why = NOT_FOUNDED.into();
-    Some(answer == CatalogueResponse::Refused(Refusal::Unavailable { why }))
+    Some(answer == CatalogueResponse::Refused(Refusal::unavailable(NOT_FOUNDED)))
 }

@@ -1,8 +1,9 @@
 //! Incoming Raft messages. They are passed to Raft only if they name this member and its disk.
 
 use std::fmt::Display;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use mneme_host::sync::lock;
 use openraft::{ServerState, Snapshot};
 use tokio::time::timeout;
 
@@ -108,7 +109,7 @@ impl Inbox {
 
     async fn take_piece(&self, piece: Piece) -> Reply {
         let whole = {
-            let mut partial = self.partial.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut partial = lock(&self.partial);
             if piece.offset == 0 {
                 *partial = Some(PartialSnapshot {
                     id: piece.meta.snapshot_id.clone(),

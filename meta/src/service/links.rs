@@ -105,10 +105,7 @@ async fn serve_request(member: Arc<Member>, mut request: Request) {
 async fn serve_message(member: &Member, request: Request, message: &[u8]) {
     let sent = match member.receive(message).await {
         Ok(reply) => request.answer(FrameKind::Member, vec![reply.into()]).await,
-        Err(error) => {
-            let why = error.to_string();
-            request.refuse(&Refusal::Malformed { why }).await
-        }
+        Err(error) => request.refuse(&Refusal::malformed(error.to_string())).await,
     };
     if let Err(error) = sent {
         tracing::debug!(%error, "a member did not take the reply to its message");
@@ -117,12 +114,11 @@ async fn serve_message(member: &Member, request: Request, message: &[u8]) {
 
 fn within_limit(bytes: Bytes) -> Result<Bytes, Refusal> {
     if bytes.len() > CONTROL_BODY_BYTES_MAX as usize {
-        return Err(Refusal::Limit {
-            what: "bytes of one answer".into(),
-            asked: bytes.len() as u64,
-            used: 0,
-            limit: u64::from(CONTROL_BODY_BYTES_MAX),
-        });
+        return Err(Refusal::too_large(
+            "bytes of one answer",
+            bytes.len() as u64,
+            u64::from(CONTROL_BODY_BYTES_MAX),
+        ));
     }
     Ok(bytes)
 }

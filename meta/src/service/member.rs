@@ -1,8 +1,9 @@
 //! A running member: its Raft instance, its view of the state, and the leases that it grants.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use mneme_host::sync::lock;
 use mneme_proto::control::CatalogueResponse;
 use mneme_proto::refusal::Refusal;
 use openraft::error::{ClientWriteError, RaftError};
@@ -178,16 +179,14 @@ impl Member {
     /// Locks the leases and returns them with the current time. Never hold the guard across an
     /// await.
     pub(super) fn leases(&self) -> (MutexGuard<'_, Leases>, Duration) {
-        let leases = self.leases.lock().unwrap_or_else(PoisonError::into_inner);
+        let leases = lock(&self.leases);
         (leases, self.clock.now())
     }
 
     /// Locks the records that nodes have sent for rebuilding a lost catalogue. Never hold the guard
     /// across an await.
     pub(super) fn rebuild_records(&self) -> MutexGuard<'_, RebuildRecords> {
-        self.rebuild_records
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        lock(&self.rebuild_records)
     }
 
     /// Proposes a command and waits, up to `WRITE_WAIT`, until it is committed and applied.
@@ -299,8 +298,8 @@ fn retire(member: &Arc<Member>) {
 
 /// The refusal of a member whose Raft instance has stopped after a storage or internal fault.
 pub(super) fn stopped(error: &dyn std::error::Error) -> Declined {
-    Refusal::Unavailable {
-        why: format!("this catalogue member has stopped: {error}; restart it"),
-    }
+    Refusal::unavailable(format!(
+        "this catalogue member has stopped: {error}; restart it"
+    ))
     .into()
 }

@@ -7,9 +7,10 @@
 //! disk has lost its votes, so an operator must confirm that the old disk is gone.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use mneme_host::sync::lock;
 use mneme_proto::control::{CatalogueResponse, MemberRole, MemberStatus};
 use mneme_proto::refusal::Refusal;
 use openraft::error::{ClientWriteError, RaftError};
@@ -40,11 +41,7 @@ fn new_votes(voters: usize, standbys: usize) -> usize {
 }
 
 fn refusal(member: MemberId, why: String) -> Declined {
-    Refusal::Schema {
-        field: format!("catalogue member {member}"),
-        why,
-    }
-    .into()
+    Refusal::schema(format!("catalogue member {member}"), why).into()
 }
 
 /// A change of members.
@@ -198,7 +195,7 @@ impl RaftGroup {
         match self.membership().get_node(&id) {
             Some(known) if known.disk == node.disk => self.transport.learn(id, &node),
             Some(_) => {
-                let mut offers = self.offers.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut offers = lock(&self.offers);
                 offers.insert(id, (node, Instant::now()));
                 let why = format!(
                     "it is on another disk: if the old one is gone for ever, let this one in with \
@@ -269,7 +266,7 @@ impl RaftGroup {
                 answers: answering.contains(id),
             })
             .collect();
-        let offers = self.offers.lock().unwrap_or_else(PoisonError::into_inner);
+        let offers = lock(&self.offers);
         let fresh = offers.iter().filter(|(_, (_, at))| is_fresh(*at));
         members.extend(fresh.map(|(id, (node, _))| MemberStatus {
             member: *id,
@@ -373,7 +370,7 @@ impl RaftGroup {
     }
 
     fn take_offer(&self, id: MemberId) -> Option<MemberNode> {
-        let mut offers = self.offers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut offers = lock(&self.offers);
         let (node, at) = offers.remove(&id)?;
         is_fresh(at).then_some(node)
     }
@@ -412,10 +409,7 @@ fn is_fresh(offered: Instant) -> bool {
 }
 
 fn no_majority() -> Declined {
-    Refusal::Unavailable {
-        why: "the change of members waits for a majority of old and new ones".into(),
-    }
-    .into()
+    Refusal::unavailable("the change of members waits for a majority of old and new ones").into()
 }
 
 fn refused(error: RaftError<MemberId, ClientWriteError<MemberId, MemberNode>>) -> Declined {
@@ -423,11 +417,9 @@ fn refused(error: RaftError<MemberId, ClientWriteError<MemberId, MemberNode>>) -
         RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
             Declined::NotLeader(forward.leader_id)
         }
-        RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => Refusal::Conflict {
-            what: "the catalogue's members".into(),
-            why: error.to_string(),
+        RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
+            Refusal::conflict("the catalogue's members", error.to_string()).into()
         }
-        .into(),
         error @ RaftError::Fatal(_) => stopped(&error),
     }
 }

@@ -178,23 +178,22 @@ impl Member {
             return Ok(CatalogueResponse::Remembered { missing: None });
         }
         if !young {
-            return Err(Refusal::Schema {
-                field: format!("node '{}'", records.entry.name),
-                why: format!(
+            return Err(Refusal::schema(
+                format!("node '{}'", records.entry.name),
+                format!(
                     "it belongs to cluster {:016x}, and this catalogue has tables of another: give \
                      the node its own catalogue, or an empty --data to begin anew",
                     records.cluster.0
                 ),
-            }
+            )
             .into());
         }
         if records.parts > REMEMBER_PARTS_MAX {
-            return Err(Refusal::Limit {
-                what: "parts of what a node remembers".into(),
-                asked: records.parts.into(),
-                used: 0,
-                limit: REMEMBER_PARTS_MAX.into(),
-            }
+            return Err(Refusal::too_large(
+                "parts of what a node remembers",
+                records.parts.into(),
+                REMEMBER_PARTS_MAX.into(),
+            )
             .into());
         }
         let now = self.leases().1;

@@ -22,10 +22,6 @@ use crate::state_machine::StateView;
 /// Refuses a revocation that can match no certificate, or that would cover certificates issued in
 /// the future.
 fn check(revocation: &Revocation, now: SystemTime) -> Result<(), Refusal> {
-    let refused = |field: &str, why: String| Refusal::Schema {
-        field: field.into(),
-        why,
-    };
     let grantee = Grantee::of(&revocation.name);
     let why = match grantee {
         Grantee::Name(name) if (1..=NAME_BYTES_MAX).contains(&name.len()) => None,
@@ -37,11 +33,12 @@ fn check(revocation: &Revocation, now: SystemTime) -> Result<(), Refusal> {
         Grantee::InTenant { .. } => grantee.validate("name").map(|()| None)?,
     };
     if let Some(why) = why {
-        return Err(refused("name", why));
+        return Err(Refusal::schema("name", why));
     }
     let is_role = |word: &String| Role::ALL.iter().any(|role| role.word() == word);
     if let Some(word) = revocation.role.as_ref().filter(|word| !is_role(word)) {
-        return Err(refused("role", format!("there is no role '{word}'")));
+        let why = format!("there is no role '{word}'");
+        return Err(Refusal::schema("role", why));
     }
     let until = UNIX_EPOCH + Duration::from_millis(revocation.issued_until_ms);
     if until > now + REVOCATION_AHEAD_MAX {
@@ -49,7 +46,7 @@ fn check(revocation: &Revocation, now: SystemTime) -> Result<(), Refusal> {
             "{} is in the future for the catalogue: are the clocks of both hosts right?",
             utc(until)
         );
-        return Err(refused("time of revocation", why));
+        return Err(Refusal::schema("time of revocation", why));
     }
     Ok(())
 }

@@ -2,9 +2,10 @@
 //! share one buffer.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use bytes::Bytes;
+use mneme_host::sync::lock;
 use mneme_proto::ids::{Revision, TableId};
 
 /// Encoded answers of the newest revision.
@@ -20,7 +21,7 @@ struct EncodedMaps {
 impl SharedMaps {
     /// The answer with a table's map at `revision`, encoded once.
     pub fn get(&self, revision: Revision, table: TableId, encode: impl FnOnce() -> Bytes) -> Bytes {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = lock(&self.0);
         if kept.revision != revision {
             let maps = BTreeMap::new();
             *kept = EncodedMaps { revision, maps };

@@ -64,12 +64,11 @@ impl State {
         if self.has_second_version() {
             return Ok(());
         }
-        Err(Refusal::Schema {
-            field: what.into(),
-            why: "it needs cluster version 2: upgrade all nodes and members, and run `mneme \
-                  cluster finalize`"
-                .into(),
-        })
+        Err(Refusal::schema(
+            what,
+            "it needs cluster version 2: upgrade all nodes and members, and run `mneme \
+                  cluster finalize`",
+        ))
     }
 
     /// The leaders so far, oldest first.
@@ -187,10 +186,10 @@ impl State {
                 Some(_) => "it has not refused this catalogue, and is in use",
                 None => "no node of this name is known, or has refused this catalogue",
             };
-            return Err(Refusal::Schema {
-                field: format!("node '{name}'"),
-                why: format!("{why}; see `mneme status`"),
-            });
+            return Err(Refusal::schema(
+                format!("node '{name}'"),
+                format!("{why}; see `mneme status`"),
+            ));
         }
         let known = self.node_named(name).map(|_| self.dead_node_named(name));
         let node = known.transpose()?;

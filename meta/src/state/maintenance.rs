@@ -80,10 +80,10 @@ impl State {
                 let settings = &mut upkeep.settings;
                 let least = ClusterSettings::COPY_BYTES_PER_S_MIN;
                 if copy_bytes_per_s.is_some_and(|rate| rate < least) {
-                    return Err(Refusal::Schema {
-                        field: "copy-bandwidth".into(),
-                        why: format!("give at least {} a second", bytes(least)),
-                    });
+                    return Err(Refusal::schema(
+                        "copy-bandwidth",
+                        format!("give at least {} a second", bytes(least)),
+                    ));
                 }
                 settings.repair_after_ms = repair_after_ms.unwrap_or(settings.repair_after_ms);
                 settings.copy_bytes_per_s = copy_bytes_per_s.unwrap_or(settings.copy_bytes_per_s);
@@ -123,10 +123,10 @@ impl State {
             (Some((lowest, who)), Some((highest, _)))
                 if *lowest <= current && *highest > current =>
             {
-                Err(Refusal::Conflict {
-                    what: format!("the upgrade to version {highest}"),
-                    why: format!("{who} speaks up to version {lowest}: upgrade it, or remove it"),
-                })
+                Err(Refusal::conflict(
+                    format!("the upgrade to version {highest}"),
+                    format!("{who} speaks up to version {lowest}: upgrade it, or remove it"),
+                ))
             }
             (lowest, _) => Ok(lowest.map_or(current, |(lowest, _)| current.max(*lowest))),
         }
@@ -143,10 +143,7 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         versions.release = versions.release.chars().take(TEXT_BYTES_MAX).collect();
         let checked = versions.check("this process", self.upkeep.version);
-        checked.map_err(|why| Refusal::Conflict {
-            what: "the cluster version".into(),
-            why,
-        })?;
+        checked.map_err(|why| Refusal::conflict("the cluster version", why))?;
         match who {
             Announcer::Node(node, incarnation) => {
                 self.check_incarnation(node, incarnation)?;

@@ -224,10 +224,10 @@ impl State {
         let node = self.dead_node_named(from)?;
         validate_name("node", &to)?;
         if self.nodes.values().any(|other| other.entry.name == to) {
-            return Err(Refusal::Schema {
-                field: format!("node '{to}'"),
-                why: "the name is taken: choose another".into(),
-            });
+            return Err(Refusal::schema(
+                format!("node '{to}'"),
+                "the name is taken: choose another",
+            ));
         }
         self.advance();
         self.nodes.entry(node).and_modify(|n| n.entry.name = to);
@@ -243,12 +243,11 @@ impl State {
     ) -> Result<Outcome, Refusal> {
         self.check_incarnation(node, incarnation)?;
         if !(1..=GENERATIONS_BLOCK_MAX).contains(&count) {
-            return Err(Refusal::Limit {
-                what: "region generations at once".into(),
-                asked: u64::from(count),
-                used: 0,
-                limit: u64::from(GENERATIONS_BLOCK_MAX),
-            });
+            return Err(Refusal::too_large(
+                "region generations at once",
+                u64::from(count),
+                u64::from(GENERATIONS_BLOCK_MAX),
+            ));
         }
         self.advance();
         Ok(Outcome::Generations(self.give_generations(count)))
@@ -416,10 +415,7 @@ fn check_registration(node: &NodeRegistration) -> Result<(), Refusal> {
     check_text("address", &node.address)?;
     check_text("domain", &node.domain)?;
     if node.address.is_empty() {
-        return Err(Refusal::Schema {
-            field: "address".into(),
-            why: "it is empty".into(),
-        });
+        return Err(Refusal::schema("address", "it is empty"));
     }
     check_pools(&node.pools)?;
     check_media(&node.media)
@@ -440,12 +436,7 @@ fn check_count(what: &str, count: usize, limit: usize) -> Result<(), Refusal> {
     if count <= limit {
         return Ok(());
     }
-    Err(Refusal::Limit {
-        what: what.into(),
-        asked: count as u64,
-        used: 0,
-        limit: limit as u64,
-    })
+    Err(Refusal::too_large(what, count as u64, limit as u64))
 }
 
 /// Checks a node's description of its memory against the limits.
@@ -461,8 +452,8 @@ fn check_text(field: &str, text: &str) -> Result<(), Refusal> {
     if text.len() <= TEXT_BYTES_MAX {
         return Ok(());
     }
-    Err(Refusal::Schema {
-        field: field.into(),
-        why: format!("{} B are over the limit of {TEXT_BYTES_MAX} B", text.len()),
-    })
+    Err(Refusal::schema(
+        field,
+        format!("{} B are over the limit of {TEXT_BYTES_MAX} B", text.len()),
+    ))
 }

@@ -19,13 +19,6 @@ use crate::state::report::check_region;
 
 type Named = BTreeMap<(ShardIndex, NodeId), SealedReplica>;
 
-fn conflict(what: String, why: impl Into<String>) -> Refusal {
-    Refusal::Conflict {
-        what,
-        why: why.into(),
-    }
-}
-
 impl State {
     /// Checks every replica and then switches the table to `generation`, so a refusal changes
     /// nothing. Publishing the current generation again succeeds without effect. Publishing the
@@ -76,9 +69,9 @@ fn by_replica(replicas: Vec<SealedReplica>) -> Result<Named, Refusal> {
         let key = (replica.shard, replica.node);
         if named.insert(key, replica).is_some() {
             let (shard, node) = key;
-            return Err(Refusal::Malformed {
-                why: format!("shard {shard} on node {node} is named twice"),
-            });
+            return Err(Refusal::malformed(format!(
+                "shard {shard} on node {node} is named twice"
+            )));
         }
     }
     Ok(named)
@@ -158,13 +151,14 @@ impl State {
             for replica in self.holders(table, shard, generation, |r| of(r).is_some()) {
                 replicas += 1;
                 let what = || format!("shard {index} on node {}", replica.node);
-                let sealed = of(replica).ok_or_else(|| conflict(what(), "it is not named"))?;
+                let sealed =
+                    of(replica).ok_or_else(|| Refusal::conflict(what(), "it is not named"))?;
                 replica
                     .check_sealed(generation, sealed)
-                    .map_err(|why| conflict(what(), why))?;
+                    .map_err(|why| Refusal::conflict(what(), why))?;
                 if *digest.get_or_insert(sealed.region.digest) != sealed.region.digest {
                     let why = "its rows differ from those of another copy: load them again";
-                    return Err(conflict(what(), why));
+                    return Err(Refusal::conflict(what(), why));
                 }
             }
         }
@@ -172,7 +166,8 @@ impl State {
             return Ok(());
         }
         let why = format!("{} replicas are named, it has {replicas}", named.len());
-        Err(conflict(format!("table '{}'", table.spec.full_name()), why))
+        let what = format!("table '{}'", table.spec.full_name());
+        Err(Refusal::conflict(what, why))
     }
 }
 
@@ -220,7 +215,8 @@ impl TableRecord {
             "generation {generation} of table '{}'",
             self.spec.full_name()
         );
-        Err(conflict(what, "its load was given up; load it again"))
+        let why = "its load was given up; load it again";
+        Err(Refusal::conflict(what, why))
     }
 
     /// The table's spec once this version is published: a dense table takes its row count from the

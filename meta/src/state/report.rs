@@ -304,27 +304,25 @@ pub(super) fn check_region(
     given: u64,
 ) -> Result<(), Refusal> {
     if usize::from(region.medium) >= node.entry.media.len() {
-        return Err(Refusal::Malformed {
-            why: format!(
-                "region {} stands in pool {} of node '{}', which told of {}",
-                region.region,
-                region.medium,
-                node.entry.name,
-                node.entry.media.len()
-            ),
-        });
+        return Err(Refusal::malformed(format!(
+            "region {} stands in pool {} of node '{}', which told of {}",
+            region.region,
+            region.medium,
+            node.entry.name,
+            node.entry.media.len()
+        )));
     }
     let generations = node.generations_from.0..=given;
     let self_drawn =
         region.state == RegionState::Sealed && region.generation >= Generation::SELF_DRAWN;
     if !self_drawn && !generations.contains(&region.generation.0) {
-        return Err(Refusal::Conflict {
-            what: format!("region {} of node '{}'", region.region, node.entry.name),
-            why: format!(
+        return Err(Refusal::conflict(
+            format!("region {} of node '{}'", region.region, node.entry.name),
+            format!(
                 "its generation {} is none of this incarnation's",
                 region.generation
             ),
-        });
+        ));
     }
     Ok(())
 }

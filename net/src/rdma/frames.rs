@@ -495,10 +495,7 @@ impl IncomingFrame {
             framed(self.wire.version, kind, self.request, body)
         };
         let parts = framed(kind, body).or_else(|error| {
-            let refusal = Refusal::Internal {
-                why: error.to_string(),
-            }
-            .to_bytes();
+            let refusal = Refusal::internal(error.to_string()).to_bytes();
             framed(FrameKind::Refused, vec![refusal])
         });
         let parts = parts.expect("a refusal of one line fits a frame");

@@ -48,8 +48,7 @@ impl Node {
             while let Some(arrival) = arrivals.recv().await {
                 let mut requests = arrival.requests(&TcpBuffers::default()).unwrap();
                 if refuses.load(Ordering::SeqCst) {
-                    let why = "it is full".into();
-                    let _ = requests.refuse(&Refusal::Unavailable { why }).await;
+                    let _ = requests.refuse(&Refusal::unavailable("it is full")).await;
                 } else {
                     tokio::spawn(echo(requests));
                 }

@@ -199,10 +199,9 @@ fn check_limit(what: &str, asked: u64, limit: u64) -> Result<(), Refusal> {
     if asked <= limit {
         return Ok(());
     }
-    Err(Refusal::Limit {
-        what: format!("{what} in one request to a cache"),
+    Err(Refusal::too_large(
+        format!("{what} in one request to a cache"),
         asked,
-        used: 0,
         limit,
-    })
+    ))
 }

@@ -30,14 +30,6 @@ fn hashed(dim: u32, optimizer: Optimizer) -> TableSpec {
     }
 }
 
-fn sgd(lr: f64) -> Optimizer {
-    Optimizer::Sgd {
-        lr,
-        momentum: 0.0,
-        weight_decay: 0.0,
-    }
-}
-
 fn session(engine: &Engine, id: u64, shard: u32) -> SessionId {
     let table = engine.tables.get(TableId(id)).expect("made");
     crate::testing::ended(engine.open_sessions(&table, &[(ShardIndex(shard), EPOCH)]))
@@ -83,7 +75,7 @@ fn assign(engine: &Engine, session: SessionId, sequence: u64, keys: &[u64], valu
 /// (I-13), although its buffer is reused.
 #[test]
 fn missing_keys_and_reused_buffers() {
-    let engine = engine(vec![table(1, hashed(2, sgd(1.0)))]);
+    let engine = engine(vec![table(1, hashed(2, Optimizer::sgd(1.0)))]);
     let s = session(&engine, 1, 0);
     assign(&engine, s, 1, &[1, 2], &[7.0, 7.0, 0.0, 0.0]);
     let keys = [1, 999, 2, 1];
@@ -109,7 +101,7 @@ fn missing_keys_and_reused_buffers() {
 /// Each group is answered for itself, and a refused one holds zeros.
 #[test]
 fn groups_are_refused_one_by_one() {
-    let engine = engine(vec![table(1, hashed(1, sgd(1.0)))]);
+    let engine = engine(vec![table(1, hashed(1, Optimizer::sgd(1.0)))]);
     let s = session(&engine, 1, 0);
     assign(&engine, s, 1, &[1], &[7.0]);
     let groups: [(u32, u64, &[u64]); 4] =
@@ -141,7 +133,7 @@ fn keys_of_other_shards_are_refused() {
         1,
         TableSpec {
             shards: 2,
-            ..hashed(1, sgd(1.0))
+            ..hashed(1, Optimizer::sgd(1.0))
         },
     )]);
     let key = (0..)
@@ -176,7 +168,7 @@ fn dense_rows_out_of_range_are_named() {
         init,
         default_value: 0.0,
         shards: 1,
-        ..hashed(1, sgd(1.0))
+        ..hashed(1, Optimizer::sgd(1.0))
     };
     let engine = engine(vec![table(1, dense)]);
     let (statuses, rows, _) = read(
@@ -226,7 +218,7 @@ fn the_padding_key_reads_as_zeros() {
 /// I-8: a pull reads the generation that it names or is refused; sealed rows need no lease (I-9).
 #[test]
 fn sealed_generations_are_told_apart() {
-    let made = table(1, hashed(1, sgd(1.0)));
+    let made = table(1, hashed(1, Optimizer::sgd(1.0)));
     let rows = |value: f32| [(7, bytes(&[value])), (u64::MAX, bytes(&[-value]))];
     let made = sealed_table(sealed_table(made, 1, &rows(1.0)), 2, &rows(2.0));
     let engine = Engine::default();
@@ -256,7 +248,9 @@ fn sealed_generations_are_told_apart() {
 #[test]
 fn mutable_work_stops_with_the_lease() {
     let engine = Engine::default();
-    engine.tables.put(Arc::new(table(1, hashed(1, sgd(1.0)))));
+    engine
+        .tables
+        .put(Arc::new(table(1, hashed(1, Optimizer::sgd(1.0)))));
     let (_, _, refusals) = read(
         &engine,
         &pull_body(1, 0, Missing::Error, 0, &[(0, 1, &[7])]),
@@ -277,7 +271,7 @@ fn mutable_work_stops_with_the_lease() {
 /// I-12: an answer that would not fit a frame is refused before any of it is made.
 #[test]
 fn an_answer_over_the_limit_is_refused() {
-    let engine = engine(vec![table(1, hashed(16_384, sgd(1.0)))]);
+    let engine = engine(vec![table(1, hashed(16_384, Optimizer::sgd(1.0)))]);
     let keys = vec![1; 257];
     let refusal = pull(
         &engine,
@@ -295,12 +289,12 @@ fn no_update_is_lost_between_threads() {
         high: 1.0,
     };
     let engine = engine(vec![
-        table(1, hashed(4, sgd(1.0))),
+        table(1, hashed(4, Optimizer::sgd(1.0))),
         table(
             2,
             TableSpec {
                 init,
-                ..hashed(1, sgd(1.0))
+                ..hashed(1, Optimizer::sgd(1.0))
             },
         ),
     ]);
@@ -343,15 +337,15 @@ fn hostile_engine() -> Engine {
     let dense = TableSpec {
         kind: TableKind::Dense { rows: 100 },
         default_value: 0.0,
-        ..hashed(2, sgd(1.0))
+        ..hashed(2, Optimizer::sgd(1.0))
     };
-    let sealed = table(3, hashed(2, sgd(1.0)));
+    let sealed = table(3, hashed(2, Optimizer::sgd(1.0)));
     engine(vec![
         table(
             1,
             TableSpec {
                 shards: 4,
-                ..hashed(2, sgd(1.0))
+                ..hashed(2, Optimizer::sgd(1.0))
             },
         ),
         table(2, dense),

@@ -109,7 +109,5 @@ impl Stop {
 
 /// The refusal for something that should not happen.
 pub(crate) fn internal(error: impl std::fmt::Display) -> Refusal {
-    Refusal::Internal {
-        why: error.to_string(),
-    }
+    Refusal::internal(error.to_string())
 }

@@ -114,11 +114,10 @@ fn scan_mutable(
     };
     let slot = if cursor == 0 { 0 } else { cursor ^ mark };
     if rules.dense.is_none() && slot >> CURSOR_SLOT_BITS != 0 {
-        return Err(Refusal::Conflict {
-            what: format!("shard {shard}"),
-            why: "it was reset or moved, or its node restarted, during the scan: begin again"
-                .into(),
-        });
+        return Err(Refusal::conflict(
+            format!("shard {shard}"),
+            "it was reset or moved, or its node restarted, during the scan: begin again",
+        ));
     }
     let mut found = core.rows().iter_from(slot);
     for _ in 0..rows_max {

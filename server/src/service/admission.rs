@@ -142,9 +142,8 @@ impl<B: Background> Service<B> {
         if !is_shared || table.spec.durability != Durability::Disk {
             return Ok(None);
         }
-        let full = |_| Refusal::Unavailable {
-            why: "this tenant's share of the node's log is in use: try again".into(),
-        };
+        let full =
+            |_| Refusal::unavailable("this tenant's share of the node's log is in use: try again");
         tenant.log.reserve(bytes).await.map(Some).map_err(full)
     }
 }

@@ -41,9 +41,8 @@ impl<B: Background> Service<B> {
         let Some((id, message)) = message.filter(|(_, message)| !message.is_empty()) else {
             return Ok(Answer::new(FrameKind::Member, Vec::new()));
         };
-        let appends = Append::parse_all(&message).ok_or_else(|| Refusal::Malformed {
-            why: "a primary's message is cut off".into(),
-        })?;
+        let appends = Append::parse_all(&message)
+            .ok_or_else(|| Refusal::malformed("a primary's message is cut off"))?;
         let knows = |table: &Table| {
             let mut appends = appends.iter();
             appends.all(|append| table.knows_set(append.shard.0, append.epoch))

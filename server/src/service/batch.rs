@@ -22,9 +22,7 @@ impl<B: Background> Service<B> {
                     self.pull(context, body, Some(&bytes_left)).await.map(Some)
                 }
                 Some((FrameKind::Push, body)) => self.push(context, body, Sent::InBatch).await,
-                _ => Err(Refusal::Malformed {
-                    why: "a batch holds only pulls and pushes".into(),
-                }),
+                _ => Err(Refusal::malformed("a batch holds only pulls and pushes")),
             };
             let answer = answered.unwrap_or_else(|refusal| Some(self.refuse(&refusal)));
             answer.map(|answer| (answer.kind, answer.body))

@@ -96,9 +96,7 @@ async fn greet<B: Background>(
     };
     let hello = match kind {
         FrameKind::Control => NodeRequest::from_bytes(&body).map_err(malformed),
-        _ => Err(Refusal::Malformed {
-            why: format!("{kind:?} before a hello"),
-        }),
+        _ => Err(Refusal::malformed(format!("{kind:?} before a hello"))),
     };
     let entered = match hello {
         Ok(NodeRequest::LocalHello { ticket }) => {
@@ -108,14 +106,12 @@ async fn greet<B: Background>(
                 .try_take(vec![Party::User(requests.user())])
             {
                 Some(place) => service.sharing.enter(&ticket).map(|p| (p, place)),
-                None => Err(Refusal::Unavailable {
-                    why: "the node serves as many local connections of this user as it may".into(),
-                }),
+                None => Err(Refusal::unavailable(
+                    "the node serves as many local connections of this user as it may",
+                )),
             }
         }
-        Ok(other) => Err(Refusal::Malformed {
-            why: format!("{other:?} before a hello"),
-        }),
+        Ok(other) => Err(Refusal::malformed(format!("{other:?} before a hello"))),
         Err(refusal) => Err(refusal),
     };
     let (peer, place) = match entered {
@@ -201,10 +197,10 @@ async fn keep_view(
         has_view = async { is_denied.wait_for(|is| *is).await.is_ok() } => has_view,
     };
     if has_view {
-        let refusal = Refusal::PermissionDenied {
-            principal: peer.certificate.qualified().to_string(),
-            action: "read its view any more".into(),
-        };
+        let refusal = Refusal::permission_denied(
+            peer.certificate.qualified().to_string(),
+            "read its view any more",
+        );
         requests.refuse(&refusal).await?;
         requests.next().await?;
     }

@@ -223,12 +223,12 @@ impl<B: Background> Service<B> {
             FrameKind::Load => self.load(context, body).await,
             FrameKind::Fill => self.fill(context, &body).await,
             FrameKind::Control => self.control(context, &body).await,
-            FrameKind::Pulled | FrameKind::Pushed | FrameKind::Refused => Err(Refusal::Malformed {
-                why: format!("{kind:?} is an answer, not a request"),
-            }),
-            FrameKind::Member => Err(Refusal::Malformed {
-                why: "catalogue members speak to each other, and so do nodes".into(),
-            }),
+            FrameKind::Pulled | FrameKind::Pushed | FrameKind::Refused => Err(Refusal::malformed(
+                format!("{kind:?} is an answer, not a request"),
+            )),
+            FrameKind::Member => Err(Refusal::malformed(
+                "catalogue members speak to each other, and so do nodes",
+            )),
         };
         answered.map(Some)
     }
@@ -360,11 +360,7 @@ impl<B: Background> Service<B> {
         work: impl Future<Output = Result<T, Refusal>> + Send + 'static,
     ) -> Result<T, Refusal> {
         let done = self.runtime.spawn(work).await;
-        done.unwrap_or_else(|error| {
-            Err(Refusal::Internal {
-                why: error.to_string(),
-            })
-        })
+        done.unwrap_or_else(|error| Err(Refusal::internal(error.to_string())))
     }
 }
 
@@ -375,9 +371,11 @@ impl Caller<'_> {
 
     /// The caller's session on the local socket, or a refusal if it used another transport.
     fn local(&self) -> Result<&LocalPeer, Refusal> {
-        self.local.ok_or_else(|| Refusal::Mode {
-            mode: "reading regions in place".into(),
-            why: "it takes a connection to the node's local socket".into(),
+        self.local.ok_or_else(|| {
+            Refusal::mode(
+                "reading regions in place",
+                "it takes a connection to the node's local socket",
+            )
         })
     }
 }
@@ -411,7 +409,5 @@ fn control_answer(answer: &NodeResponse) -> Answer {
 }
 
 fn malformed(error: impl ToString) -> Refusal {
-    Refusal::Malformed {
-        why: error.to_string(),
-    }
+    Refusal::malformed(error.to_string())
 }

@@ -205,12 +205,7 @@ pub fn refusal_of(error: &PoolError) -> Refusal {
             used: *used,
             limit: *limit,
         },
-        PoolError::TooLarge { what, asked, limit } => Refusal::Limit {
-            what: (*what).into(),
-            asked: *asked,
-            used: 0,
-            limit: *limit,
-        },
+        PoolError::TooLarge { what, asked, limit } => Refusal::too_large(*what, *asked, *limit),
         PoolError::NoRoom {
             folder,
             asked,
@@ -222,8 +217,6 @@ pub fn refusal_of(error: &PoolError) -> Refusal {
             used: limit.saturating_sub(*free),
             limit: *limit,
         },
-        other => Refusal::Internal {
-            why: other.to_string(),
-        },
+        other => Refusal::internal(other.to_string()),
     }
 }

@@ -230,11 +230,11 @@ impl<R: Rows> Shard<R> {
         if self.applied.seals.is_empty() && !self.waiting.has_seal() {
             return Ok(());
         }
-        Err(Refusal::TableState {
-            table: self.rules.bare_name().into(),
-            state: "being sealed".into(),
-            remedy: "push again if the seal is given up".into(),
-        })
+        Err(Refusal::table_state(
+            self.rules.bare_name(),
+            "being sealed",
+            "push again if the seal is given up",
+        ))
     }
 
     /// Orders a push part. `check` is the result of the table's checks of the whole push. If it is
@@ -513,8 +513,7 @@ impl<R: Rows> Shard<R> {
             }
             let used_ms = self.applied.sessions.used_ms(session);
             if used_ms.is_some_and(|used_ms| self.waiting.ends(used_ms)) {
-                let why = "the push session ends: push again".into();
-                return Err(Refusal::Unavailable { why });
+                return Err(Refusal::unavailable("the push session ends: push again"));
             }
         }
         match self.applied.sessions.standing(session, sequence) {

@@ -218,12 +218,7 @@ impl TableRules {
     /// # Errors
     /// [`Refusal::Mode`] or [`Refusal::Shape`], which names both sides.
     pub fn check_push(&self, mode: PushMode, value_bytes: u32, step: u64) -> Result<(), Refusal> {
-        let refused = |why: &str| {
-            Err(Refusal::Mode {
-                mode: mode.word().into(),
-                why: why.into(),
-            })
-        };
+        let refused = |why: &str| Err(Refusal::mode(mode.word(), why));
         let wanted = match mode {
             PushMode::Gradient if self.rule == Rule::None => {
                 return refused("the table has no optimizer: create it with --optimizer");
@@ -269,9 +264,9 @@ impl TableRules {
         if found == shard {
             return Ok(local);
         }
-        Err(Refusal::Malformed {
-            why: format!("key {key} belongs to shard {found}, it was sent to shard {shard}"),
-        })
+        Err(Refusal::malformed(format!(
+            "key {key} belongs to shard {found}, it was sent to shard {shard}"
+        )))
     }
 }
 
@@ -293,10 +288,7 @@ fn check_payload(mode: PushMode, value_bytes: u32, wanted: usize) -> Result<(), 
 pub fn check_spec(spec: &TableSpec) -> Result<(), Refusal> {
     spec.validate()?;
     if spec.shards == 0 {
-        return Err(Refusal::Schema {
-            field: "shards".into(),
-            why: "it must be effective".into(),
-        });
+        return Err(Refusal::schema("shards", "it must be effective"));
     }
     debug_assert!(spec.optimizer == Optimizer::None || spec.schema.is_float());
     Ok(())

@@ -108,11 +108,7 @@ impl Bench {
 }
 
 fn sgd(lr: f64) -> Optimizer {
-    Optimizer::Sgd {
-        lr,
-        momentum: 0.0,
-        weight_decay: 0.0,
-    }
+    Optimizer::sgd(lr)
 }
 
 fn table(dim: u32, optimizer: Optimizer) -> TableSpec {

@@ -41,12 +41,11 @@ impl SharedRegions {
     ) -> Result<(NodeResponse, Vec<OwnedFd>), Refusal> {
         table.check_restored()?;
         if shards.len() > LOCAL_FILES_MAX {
-            return Err(Refusal::Limit {
-                what: "shards attached by one request".into(),
-                asked: shards.len() as u64,
-                used: 0,
-                limit: LOCAL_FILES_MAX as u64,
-            });
+            return Err(Refusal::too_large(
+                "shards attached by one request",
+                shards.len() as u64,
+                LOCAL_FILES_MAX as u64,
+            ));
         }
         let (Reader::Local(session) | Reader::Pool(session)) = reader;
         let is_local = matches!(reader, Reader::Local(_));
@@ -104,7 +103,7 @@ impl SharedRegions {
 }
 
 pub(super) fn file_of(region: &Region) -> Result<OwnedFd, Refusal> {
-    region.share().map_err(|error| Refusal::Internal {
-        why: format!("a region cannot be shared: {error}"),
-    })
+    region
+        .share()
+        .map_err(|error| Refusal::internal(format!("a region cannot be shared: {error}")))
 }

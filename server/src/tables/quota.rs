@@ -83,9 +83,8 @@ impl ByteQuota {
         let (outcome, answered) = oneshot::channel();
         // The receiver lives as long as the sender.
         let _ = self.claims.sender.send((claim, outcome));
-        answered.await.unwrap_or_else(|_| {
-            let why = "the node stops".into();
-            Err(Refusal::Unavailable { why })
-        })
+        answered
+            .await
+            .unwrap_or_else(|_| Err(Refusal::unavailable("the node stops")))
     }
 }

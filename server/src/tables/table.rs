@@ -392,11 +392,7 @@ impl Table {
         } else {
             return Ok(());
         };
-        Err(Refusal::TableState {
-            table: self.spec.name.clone(),
-            state: state.word().into(),
-            remedy: remedy.into(),
-        })
+        Err(Refusal::table_state(&self.spec.name, state.word(), remedy))
     }
 
     /// Refuses to serve a table whose restore has not ended.

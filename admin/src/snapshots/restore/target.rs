@@ -201,14 +201,7 @@ impl<'a> Target<'a> {
         crate::error::check_not_cache(&table, "a restore")?;
         let options = table.map().options;
         let refuse = |state: &str, remedy: String| {
-            let table = self.name.clone();
-            let state = state.to_owned();
-            Err(Refusal::TableState {
-                table,
-                state,
-                remedy,
-            }
-            .into())
+            Err(Refusal::table_state(&self.name, state, remedy).into())
         };
         if options.protected {
             let remedy =

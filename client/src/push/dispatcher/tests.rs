@@ -106,9 +106,7 @@ impl World {
                 let applied = parts
                     .iter()
                     .map(|(part, sequence)| self.apply(part, *sequence));
-                let voided = || Refusal::Internal {
-                    why: "voided".into(),
-                };
+                let voided = || Refusal::internal("voided");
                 Reply::Pushed(
                     applied
                         .map(|is| is.then_some(done).ok_or_else(voided))

@@ -255,7 +255,5 @@ impl CatalogueConnection {
 
 /// An answer of the catalogue that does not fit the question.
 pub(super) fn unexpected(answer: &CatalogueResponse) -> Refusal {
-    Refusal::Internal {
-        why: format!("the catalogue answered with {}", kind_of(answer)),
-    }
+    Refusal::internal(format!("the catalogue answered with {}", kind_of(answer)))
 }

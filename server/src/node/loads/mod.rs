@@ -39,23 +39,17 @@ impl Loads {
 const FINISHED: &str = "it is finished: ask the catalogue for another";
 
 fn conflict(generation: TableGeneration, why: &str) -> Refusal {
-    Refusal::Conflict {
-        what: format!("the load of generation {generation}"),
-        why: why.into(),
-    }
+    Refusal::conflict(format!("the load of generation {generation}"), why)
 }
 
 fn seal_refused(error: &SealError) -> Refusal {
     match error {
-        SealError::OutOfRange { .. } | SealError::Shape { .. } => Refusal::Malformed {
-            why: error.to_string(),
-        },
-        SealError::Disk(_) => Refusal::Internal {
-            why: error.to_string(),
-        },
-        SealError::Incomplete { .. } | SealError::DuplicateKey { .. } => Refusal::Conflict {
-            what: "the load".into(),
-            why: error.to_string(),
-        },
+        SealError::OutOfRange { .. } | SealError::Shape { .. } => {
+            Refusal::malformed(error.to_string())
+        }
+        SealError::Disk(_) => Refusal::internal(error.to_string()),
+        SealError::Incomplete { .. } | SealError::DuplicateKey { .. } => {
+            Refusal::conflict("the load", error.to_string())
+        }
     }
 }

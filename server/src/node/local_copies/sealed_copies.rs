@@ -353,9 +353,9 @@ impl LocalCopies {
         let answer = self
             .replication
             .ask_for_file(table, source, codec::encode_bytes(request));
-        answer.await.map_err(|why| Refusal::Unavailable {
-            why: format!("node '{}': {why}", source.name),
-        })
+        answer
+            .await
+            .map_err(|why| Refusal::unavailable(format!("node '{}': {why}", source.name)))
     }
 
     async fn list_of(
@@ -404,12 +404,11 @@ impl LocalCopies {
     pub(crate) fn check_room(&self, bytes: u64) -> Result<(), Refusal> {
         let free = self.storage.log.figures().free_bytes;
         if bytes.saturating_add(DISK_RESERVE_BYTES + COPY_PIECE_BYTES) > free {
-            return Err(Refusal::Limit {
-                what: "bytes of the node's disk".into(),
-                asked: bytes,
-                used: 0,
-                limit: free.saturating_sub(DISK_RESERVE_BYTES),
-            });
+            return Err(Refusal::too_large(
+                "bytes of the node's disk",
+                bytes,
+                free.saturating_sub(DISK_RESERVE_BYTES),
+            ));
         }
         Ok(())
     }

@@ -101,15 +101,14 @@ impl Recovery {
             }
             let why = match &place.outage {
                 Some(outage @ Outage::Recovering) => {
-                    let why = table.outage_line(index, outage);
-                    return Err(Refusal::Unavailable { why });
+                    return Err(Refusal::unavailable(table.outage_line(index, outage)));
                 }
                 Some(Outage::Failed(error)) if matches!(**error, LogError::Memory(_)) => {
-                    return Err(Refusal::TableState {
-                        table: table.spec.name.clone(),
-                        state: "not damaged".into(),
-                        remedy: table.outage_line(index, &Outage::Failed(Arc::clone(error))),
-                    });
+                    return Err(Refusal::table_state(
+                        &table.spec.name,
+                        "not damaged",
+                        table.outage_line(index, &Outage::Failed(Arc::clone(error))),
+                    ));
                 }
                 Some(Outage::Failed(error)) => error.to_string(),
                 None if place.lost => "its node does not hold it".into(),
@@ -224,10 +223,10 @@ impl Recovery {
         for ((shard, rows), &journal) in shards.iter().zip(journals) {
             let current = held.record.as_ref().filter(|r| r.generation.0 == 0);
             if current.map(|r| r.shards[shard.0 as usize].began) != Some(rows.began) {
-                return Err(Refusal::Conflict {
-                    what: format!("table '{}'", table.spec.full_name()),
-                    why: "it was reset, replaced or dropped".into(),
-                });
+                return Err(Refusal::conflict(
+                    format!("table '{}'", table.spec.full_name()),
+                    "it was reset, replaced or dropped",
+                ));
             }
             let record = MutableRecord {
                 began: rows.began,

@@ -55,11 +55,7 @@ fn stochastic_rounding_repeats_and_differs() {
 /// a new row has both.
 #[test]
 fn a_master_copy_stands_behind_the_state() {
-    let adagrad = Optimizer::Adagrad {
-        lr: 1e-3,
-        eps: 1e-10,
-        acc0: 0.0,
-    };
+    let adagrad = Optimizer::adagrad(1e-3);
     let init = Initializer::Constant(0.1);
     let mut t = Bench::new(&TableSpec {
         master: true,

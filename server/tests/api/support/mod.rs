@@ -308,11 +308,7 @@ pub fn in_memory(spec: TableSpec) -> TableSpec {
 }
 
 pub fn sgd(lr: f64) -> Optimizer {
-    Optimizer::Sgd {
-        lr,
-        momentum: 0.0,
-        weight_decay: 0.0,
-    }
+    Optimizer::sgd(lr)
 }
 
 pub fn bytes(values: &[f32]) -> Vec<u8> {
