@@ -56,10 +56,12 @@ pub const S3_PART_BYTES: u64 = 8 << 20;
 pub(crate) const DISK_SPARED_BYTES: u64 = 128 << 20;
 
 /// The most parts that S3 takes for one object.
+#[cfg(feature = "s3")]
 pub(crate) const S3_PARTS_MAX: u64 = 10_000;
 
 /// The parts or ranges that an export or an import has under way. One connection to Amazon's S3
 /// carries less than 100 MB/s.
+#[cfg(feature = "s3")]
 pub(crate) const S3_PARTS_AT_ONCE: usize = 8;
 
 /// The time after which a failed request to S3 is not repeated. It outlasts a server that is away
@@ -67,18 +69,23 @@ pub(crate) const S3_PARTS_AT_ONCE: usize = 8;
 pub const S3_RETRIED_FOR: Duration = Duration::from_secs(120);
 
 /// The retry limit for a server that has never answered, whose address is more likely wrong.
+#[cfg(feature = "s3")]
 pub(crate) const S3_FIRST_RETRIED_FOR: Duration = Duration::from_secs(10);
 
 /// The first and the longest pause before a request to S3 is repeated.
+#[cfg(feature = "s3")]
 pub(crate) const S3_PAUSES: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
 
 /// How long a request to S3 fails before the log says so.
+#[cfg(feature = "s3")]
 pub(crate) const S3_WARNED_AFTER: Duration = Duration::from_secs(5);
 
 /// How long a failed upload waits for S3 to drop its parts, before its error is reported.
+#[cfg(feature = "s3")]
 pub(crate) const S3_ABORT_WAIT: Duration = Duration::from_secs(2);
 
 /// Attempts of an export's upload if the server loses it, as some servers do when they restart.
+#[cfg(feature = "s3")]
 pub(crate) const S3_UPLOAD_ATTEMPTS: usize = 3;
 
 const _: () = assert!(

@@ -55,11 +55,16 @@ fn is_in(fleet: &Fleet, name: &str, tier: &str) -> bool {
     shards.iter().all(|shard| shard["tier"] == tier)
 }
 
-/// The sealed file of a node that has one shard.
+fn sealed_files(fleet: &Fleet, node: &str) -> Vec<PathBuf> {
+    let mut files = files_below(&fleet.path(node));
+    // The extension of a sealed file is its digest.
+    files.retain(|file| file.extension().is_some_and(|end| end.len() == 16));
+    files
+}
+
+/// The newest sealed file of a node that has one shard.
 fn sealed_file(fleet: &Fleet, node: &str) -> PathBuf {
-    let mut files = files_below(&fleet.path(node)).into_iter();
-    let sums = files.find(|file| file.extension().is_some_and(|end| end == "sums"));
-    sums.unwrap().with_extension("")
+    sealed_files(fleet, node).into_iter().max().unwrap()
 }
 
 /// Flips a bit of the last row.
@@ -145,7 +150,7 @@ fn a_pool_for_two_versions_is_enough_if_the_previous_one_is_on_disk() {
     let fleet = Fleet::start(&[POOL_MIB]);
     import(&fleet, ROWS, 1, "--create --shards 1");
     import(&fleet, ROWS, 2, "");
-    fleet.refused("import t t.npy --seal", &["--replace-previous"]);
+    fleet.refused("import t t.npy --seal", &["asked", "free"]);
     fleet.ok("table set t --previous-on-disk true");
     import(&fleet, ROWS, 3, "");
     import(&fleet, ROWS, 4, "");
@@ -160,15 +165,64 @@ fn a_pool_for_two_versions_is_enough_if_the_previous_one_is_on_disk() {
 #[test]
 fn a_bad_block_is_mended_from_another_copy() {
     let fleet = with_copies(2);
-    let file = sealed_file(&fleet, "n0");
-    let intact = fs::read(&file).unwrap();
-    flip(&file);
-    // Each new client chooses a copy.
-    wait_until(SOON, "a mended block", || {
-        check(&fleet, "t", SMALL, 1);
-        http::total(&fleet.nodes[0].metrics(), "mneme_disk_mended_blocks_total") > 0.0
+    // The second version is newer than the list of files that the other copy has offered.
+    for version in [1, 2] {
+        let file = sealed_file(&fleet, "n0");
+        let intact = fs::read(&file).unwrap();
+        flip(&file);
+        // Each new client chooses a copy.
+        wait_until(SOON, "a mended block", || {
+            check(&fleet, "t", SMALL, version);
+            let metrics = fleet.nodes[0].metrics();
+            http::total(&metrics, "mneme_disk_mended_blocks_total") == version as f64
+        });
+        assert!(fs::read(&file).unwrap() == intact, "the damage stays");
+        import(&fleet, SMALL, version + 1, "");
+    }
+}
+
+#[test]
+fn a_new_copy_is_made_of_two_with_different_bad_blocks() {
+    let mut fleet = with_copies(2);
+    flip(&sealed_file(&fleet, "n0"));
+    let other = fs::File::options()
+        .write(true)
+        .open(sealed_file(&fleet, "n1"));
+    other.unwrap().write_all_at(b"damage", 64 << 10).unwrap();
+    fleet.add_ready(NodeSetup::with_mib(POOL_MIB));
+    fleet.ok("table set t --replicas 3");
+    wait_until(COMMAND, "the third copy", || {
+        !sealed_files(&fleet, "n2").is_empty()
     });
-    assert!(fs::read(&file).unwrap() == intact, "the damage stays");
+}
+
+#[test]
+fn a_rollback_loads_its_version_although_the_other_cannot_go_to_disk() {
+    let fleet = Fleet::start(&[POOL_MIB]);
+    import(&fleet, SMALL, 1, "--create --shards 1");
+    import(&fleet, SMALL, 2, "");
+    fleet.ok("table set t --previous-on-disk true --wait");
+    let file = sealed_file(&fleet, "n0");
+    flip(&file);
+    fleet.ok("table rollback t");
+    wait_until(SOON, "rows in memory", || is_in(&fleet, "t", "dram"));
+    fleet.ok("table scrub t");
+    let checksums = format!("{}.sums", file.display());
+    wait_until(SOON, "rows on disk", || Path::new(&checksums).exists());
+}
+
+#[test]
+fn a_file_that_was_mended_late_is_not_reported_as_damaged() {
+    let fleet = with_copies(2);
+    let files = ["n0", "n1"].map(|node| sealed_file(&fleet, node));
+    files.iter().for_each(|file| flip(file));
+    let are_damaged = |count| {
+        fleet.mneme().run("pull t --keys 255 --deadline 1s");
+        http::total(&fleet.nodes[0].metrics(), "mneme_damaged_files") == count
+    };
+    wait_until(SOON, "the damage", || are_damaged(1.0));
+    flip(&files[1]);
+    wait_until(SOON, "the mended file", || are_damaged(0.0));
 }
 
 /// I-5.
@@ -179,6 +233,8 @@ fn a_bad_block_of_the_only_copy_fails_only_its_rows() {
     flip(&file);
     let words = ["shard 0", "block 63", "checksum", "import the table again"];
     fleet.refused("pull t --keys 255", &words);
+    let metrics = fleet.nodes[0].metrics();
+    assert_eq!(http::total(&metrics, "mneme_pulled_rows_total"), 0.0);
     check(&fleet, "t", SMALL - 4, 1);
     flip(&file);
     check(&fleet, "t", SMALL, 1);

@@ -1,6 +1,5 @@
 //! Filling a sealed shard, and the checks before it is sealed.
 
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -9,7 +8,7 @@ use mneme_proto::ids::Epoch;
 use mneme_proto::mix64::mix64;
 
 use super::disk::{DiskRows, DiskWriter, SharedDisk};
-use super::file::SealedFileError;
+use super::error::{SealError, SealedFileError};
 use super::written::WrittenRows;
 use super::{Digests, Inner, KEY_BYTES, SealedShard, SealedSpec};
 use crate::ids::StringIds;
@@ -23,61 +22,6 @@ use crate::pool::region::Region;
 use crate::pool::span::Piece;
 use crate::pool::{Pool, PoolError};
 use crate::slab::Slab;
-
-/// Why rows were rejected, or a shard could not be sealed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum SealError {
-    /// Rows beyond the shard's end. None of them was written.
-    #[error("rows {first}..{first}+{count} are out of range: the shard has rows 0..{rows}")]
-    OutOfRange {
-        /// The index of the first row given.
-        first: u64,
-        /// The number of rows given.
-        count: u64,
-        /// Rows of the shard.
-        rows: u64,
-    },
-    /// The number of keys is wrong (a dense shard takes none, a hashed one takes one per row), or
-    /// the bytes are not whole rows. No row was written.
-    #[error("{what}: {got} came, {expected} are needed")]
-    Shape {
-        /// The quantity that is wrong.
-        what: &'static str,
-        /// The amount given.
-        got: usize,
-        /// The amount required.
-        expected: usize,
-    },
-    /// Rows are missing.
-    #[error("{missing} of {rows} rows were not loaded, the first of them is row {first}")]
-    Incomplete {
-        /// The number of missing rows.
-        missing: u64,
-        /// Rows of the shard.
-        rows: u64,
-        /// The index of the first missing row.
-        first: u64,
-    },
-    /// A key was loaded twice.
-    #[error("key {key} was loaded twice: as rows {first} and {second} of the shard's load")]
-    DuplicateKey {
-        /// The key.
-        key: u64,
-        /// The index of the first row with the key.
-        first: u64,
-        /// The index of the second row with the key.
-        second: u64,
-    },
-    /// The file of a shard on disk cannot be written.
-    #[error("the node's disk does not take the rows: {0}")]
-    Disk(String),
-}
-
-impl From<io::Error> for SealError {
-    fn from(error: io::Error) -> Self {
-        Self::Disk(error.to_string())
-    }
-}
 
 /// A shard being loaded. All its memory is already allocated, and it has no readers yet.
 #[derive(Debug)]

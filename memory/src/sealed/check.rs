@@ -9,9 +9,10 @@ use mneme_proto::ids::{ClusterId, ShardId};
 use mneme_proto::limits::DIGEST_CHUNK_BYTES;
 use rustix::fs::Advice;
 
-use super::SealedShard;
 use super::disk::advise;
-use super::file::{HEAD_BYTES, LoadAs, SealedFileError, SealedInfo, content_offset, io_at};
+use super::error::io_at;
+use super::file::{LoadAs, SealedFileError, SealedInfo};
+use super::{HEAD_BYTES, SealedShard, content_offset};
 use crate::limits::{CHECKED_BYTES_AT_ONCE, HEADER_PAGE_BYTES};
 
 impl SealedShard {

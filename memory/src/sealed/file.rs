@@ -22,7 +22,7 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::ops::Range;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 
 use mneme_host::{disk, yielding};
@@ -33,17 +33,19 @@ use rustix::fs::Advice;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use super::disk::{BadBlock, advise};
-use super::{Digests, SealError, SealedBuilder, SealedShard, SealedSpec};
+use super::disk::{BadBlock, advise, with_suffix};
+pub use super::error::SealedFileError;
+use super::error::io_at;
+use super::{Digests, HEAD_BYTES, SealedBuilder, SealedShard, SealedSpec, content_offset};
 use crate::ids::StringIds;
-use crate::layout::header::{HeaderError, LayoutKind, PlaneLayout, RegionHeader};
+use crate::layout::header::{LayoutKind, PlaneLayout, RegionHeader};
 use crate::layout::plan;
 use crate::limits::{HEADER_PAGE_BYTES, SLOTS_MAX, WRITE_BACK_BYTES};
-use crate::pool::{Pool, PoolError};
+use crate::pool::Pool;
 
 const MAGIC: u64 = u64::from_le_bytes(*b"mnemesea");
 const VERSION: u32 = 1;
-pub(super) const HEAD_BYTES: u64 = size_of::<Head>() as u64;
+const _: () = assert!(size_of::<Head>() as u64 == HEAD_BYTES);
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
@@ -58,103 +60,6 @@ struct Head {
     combined: U64,
     chunks: U64,
     ids_bytes: U64,
-}
-
-/// Why a sealed shard was not saved or loaded.
-#[derive(Debug, thiserror::Error)]
-pub enum SealedFileError {
-    /// A system call failed.
-    #[error("{call} {}: {source}", path.display())]
-    Io {
-        /// The operation that failed.
-        call: &'static str,
-        /// The file or directory concerned.
-        path: PathBuf,
-        /// The system's error.
-        source: io::Error,
-    },
-    /// Not a sealed shard's file, or its header page is damaged.
-    #[error("{}: {source}", path.display())]
-    Header {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong with its header page.
-        source: HeaderError,
-    },
-    /// Written by a newer version.
-    #[error(
-        "{}: made by a newer version: format {found}, this build reads up to {known}",
-        path.display()
-    )]
-    Version {
-        /// The file.
-        path: PathBuf,
-        /// The file's format version.
-        found: u32,
-        /// The newest version that this build reads.
-        known: u32,
-    },
-    /// The head is damaged or contradicts itself.
-    #[error("{}: {why}", path.display())]
-    Head {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong.
-        why: String,
-    },
-    /// The file is shorter or longer than its head says.
-    #[error(
-        "{}: has {found} bytes, {expected} are needed; chunk {chunk} is the first affected",
-        path.display()
-    )]
-    Length {
-        /// The file.
-        path: PathBuf,
-        /// The file's length in bytes.
-        found: u64,
-        /// The length that the head implies.
-        expected: u64,
-        /// The first 64 MiB chunk that is not whole.
-        chunk: u64,
-    },
-    /// A chunk's bytes are not those that were sealed.
-    #[error(
-        "{}: chunk {chunk} is damaged: its CRC32C is {computed:08x}, {expected:08x} was sealed",
-        path.display()
-    )]
-    Chunk {
-        /// The file.
-        path: PathBuf,
-        /// Which 64 MiB chunk, from 0.
-        chunk: u64,
-        /// The CRC recorded at sealing.
-        expected: u32,
-        /// The CRC of the chunk's bytes.
-        computed: u32,
-    },
-    /// The file is another shard's.
-    #[error("{}: holds shard {found} of cluster {cluster}, {expected} was asked", path.display())]
-    OtherShard {
-        /// The file.
-        path: PathBuf,
-        /// The shard in the file.
-        found: ShardId,
-        /// The cluster in the file.
-        cluster: ClusterId,
-        /// The shard asked for.
-        expected: ShardId,
-    },
-    /// The pool has no room.
-    #[error(transparent)]
-    Pool(#[from] PoolError),
-    /// The file's rows cannot be sealed.
-    #[error("{}: {source}", path.display())]
-    Seal {
-        /// The file.
-        path: PathBuf,
-        /// The reason.
-        source: SealError,
-    },
 }
 
 /// The identity of a shard that is loaded from a file. It gets a new region id and generation,
@@ -206,36 +111,14 @@ impl Digests {
     }
 }
 
-pub(super) fn io_at<'a>(
-    call: &'static str,
-    path: &'a Path,
-) -> impl FnOnce(io::Error) -> SealedFileError + use<'a> {
-    move |source| SealedFileError::Io {
-        call,
-        path: path.to_owned(),
-        source,
-    }
-}
-
 /// Drops a file's clean pages from the page cache, and starts the write-back of its dirty pages.
 pub(super) fn evict(file: &File) {
     advise(file, 0..0, Advice::DontNeed);
 }
 
-pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(suffix);
-    name.into()
-}
-
 fn head_crc(mut head: Head, chunks: &[u8]) -> u32 {
     head.crc = 0.into();
     crc32c::crc32c_append(crc32c::crc32c(head.as_bytes()), chunks)
-}
-
-/// Where the content starts: after header page, head and chunk digests, at a whole page.
-pub(super) const fn content_offset(chunks: u64) -> u64 {
-    (HEADER_PAGE_BYTES + HEAD_BYTES + chunks * 4).next_multiple_of(HEADER_PAGE_BYTES)
 }
 
 /// The parts of a shard's file other than the slab: its metadata and string ids. Together with the

@@ -9,7 +9,9 @@ mod adopt;
 mod builder;
 mod check;
 pub mod disk;
+mod error;
 pub mod file;
+mod on_disk;
 mod written;
 
 use std::borrow::Cow;
@@ -23,7 +25,8 @@ use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId};
 use mneme_proto::limits::DIGEST_CHUNK_BYTES;
 use mneme_proto::mix64::mix64;
 
-pub use builder::{SealError, SealedBuilder};
+pub use builder::SealedBuilder;
+pub use error::SealError;
 
 use self::disk::{BadBlock, DiskRows};
 use crate::ids::StringIds;
@@ -32,7 +35,7 @@ use crate::keys::KeySource;
 use crate::layout::buckets::{CandidateBuckets, Probe};
 use crate::layout::header::{LiveHeader, PlaneLayout, RegionHeader, RegionState};
 use crate::layout::words;
-use crate::limits::PREFETCH_ROWS;
+use crate::limits::{HEADER_PAGE_BYTES, PREFETCH_ROWS};
 use crate::mutable::{BatchOutcome, Gone, ReadError, check_buffers, status_byte};
 use crate::pool::Pool;
 use crate::pool::region::Region;
@@ -41,6 +44,14 @@ use crate::system::cache;
 
 /// Bytes of the key before a hashed row.
 const KEY_BYTES: usize = 8;
+
+/// Bytes of the head that follows the header page in a sealed file.
+const HEAD_BYTES: u64 = 64;
+
+/// Where the slab starts in a file: after header page, head and chunk digests, at a whole page.
+const fn content_offset(chunks: u64) -> u64 {
+    (HEADER_PAGE_BYTES + HEAD_BYTES + chunks * 4).next_multiple_of(HEADER_PAGE_BYTES)
+}
 
 /// The parameters of a sealed shard.
 #[derive(Debug, Clone)]

@@ -298,3 +298,12 @@ fn a_damaged_head_and_a_truncated_file_are_refused() {
     assert_eq!(bad.to_string(), "block 3 of its file is cut off");
     assert!(store.open().is_err());
 }
+
+#[test]
+fn a_load_reserves_the_room_of_both_files() {
+    let store = Store::new();
+    let _builder = store.builder(100_000, 8, true);
+    let files = fs::read_dir(store.folder.path()).unwrap();
+    let bytes = files.map(|file| file.unwrap().metadata().unwrap().len());
+    assert!(bytes.sum::<u64>() > 100_000 * (16 + 12));
+}

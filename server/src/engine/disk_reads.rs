@@ -10,8 +10,7 @@ use mneme_host::blocking::NiceThreads;
 use mneme_host::yielding;
 use mneme_memory::sealed::disk::{BadBlock, RowReads, SharedDisk};
 use mneme_proto::refusal::Refusal;
-use prometheus_client::metrics::counter::Counter;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
 use super::replies::Reply;
@@ -24,13 +23,11 @@ use crate::metrics::disk::DiskMetrics;
 #[derive(Debug)]
 pub(crate) struct DiskReads {
     pub(crate) shared: Arc<SharedDisk>,
-    /// Notified when there are bad blocks to mend or files to close.
-    pub(crate) work_due: Arc<Notify>,
+    /// Changes when there are bad blocks to mend or files to close.
+    pub(crate) work_due: watch::Receiver<()>,
     pub(crate) metrics: DiskMetrics,
     /// Started by the first pull that needs them.
     threads: OnceLock<NiceThreads>,
-    /// Counts the pulls that disk threads have completed.
-    completed: Counter,
     /// Serving threads read nothing before this time. On recent kernels a read that refuses to wait
     /// still asks the disk for its block, and that does wait while the disk's queue is full.
     inline_from_ms: Arc<AtomicU64>,
@@ -38,14 +35,12 @@ pub(crate) struct DiskReads {
 
 impl Default for DiskReads {
     fn default() -> Self {
-        let work_due = Arc::new(Notify::new());
-        let due = Arc::clone(&work_due);
+        let (due, work_due) = watch::channel(());
         Self {
-            shared: Arc::new(SharedDisk::new(move || due.notify_one())),
+            shared: Arc::new(SharedDisk::new(move || due.send_replace(()))),
             work_due,
             metrics: DiskMetrics::new(),
             threads: OnceLock::new(),
-            completed: Counter::default(),
             inline_from_ms: Arc::default(),
         }
     }
@@ -72,7 +67,7 @@ impl DiskReads {
             inline_from_ms.store(now_ms() + INLINE_PAUSE_MS, Ordering::Relaxed);
         }
         let mut reading = std::pin::pin!(self.fill_on_thread(reads, reply, tenant));
-        let progress = || self.metrics.missed_blocks.get() + self.completed.get();
+        let progress = || self.metrics.missed_blocks.get();
         loop {
             let before = progress();
             match timeout(DISK_READ_STALL, &mut reading).await {
@@ -81,8 +76,9 @@ impl DiskReads {
                 Err(_) => break,
             }
         }
-        // The next read that the disk completes sets a time again.
-        inline_from_ms.store(u64::MAX, Ordering::Relaxed);
+        // While the disk hangs and pulls come, the next refusal renews this pause in time.
+        let pause_ms = 2 * DISK_READ_STALL.as_millis() as u64;
+        inline_from_ms.store(now_ms() + pause_ms, Ordering::Relaxed);
         let seconds = DISK_READ_STALL.as_secs();
         let why = format!("the node's disk has completed no read for {seconds} s: check it");
         Err(Refusal::Unavailable { why })
@@ -108,9 +104,7 @@ impl DiskReads {
             // The pull may have ended meanwhile.
             let _ = done.send((reply, bad));
         });
-        let read = result.await.map_err(no_thread);
-        self.completed.inc();
-        read
+        result.await.map_err(no_thread)
     }
 
     fn threads(&self) -> Result<&NiceThreads, Refusal> {

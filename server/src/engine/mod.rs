@@ -248,7 +248,7 @@ impl Engine {
             .await
     }
 
-    /// Like [`Engine::pull`], for a client of `tenant`. With `scheduler` it reads the rows in pieces.
+    /// Like [`Engine::pull`], for a client of `tenant`. With `scheduler` it reads in pieces.
     pub(crate) async fn pull_in_turns(
         &self,
         table: &Table,

@@ -210,7 +210,12 @@ pub(super) fn refuse_group(
     let keys_of = |group: &PullGroup| group.keys.get() as usize;
     let first: usize = view.groups[..number].iter().map(keys_of).sum();
     let end = first + keys_of(&view.groups[number]);
-    reply[layout.statuses_at..][first..end].fill(0);
+    let statuses = &mut reply[layout.statuses_at..][first..end];
+    pulled.found -= statuses
+        .iter()
+        .filter(|s| **s == Status::Found as u8)
+        .count();
+    statuses.fill(0);
     reply[layout.rows_at..][first * layout.row_bytes..end * layout.row_bytes].fill(0);
 }
 

@@ -23,11 +23,13 @@ use rustix::io::Errno;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes};
 
-use super::index::KeyIndex;
-use super::{DiskRows, Shape, SharedDisk, TemporaryName, advise, checksum_path, open};
+use super::index::{ENTRY_BYTES, KeyIndex};
+use super::{
+    DiskFile, DiskRows, Shape, SharedDisk, TemporaryName, advise, checksum_path, open, with_suffix,
+};
 use crate::limits::{BLOCK_BYTES, BLOCKS_AT_ONCE, CATCH_UP_BLOCKS, WRITE_BACK_BYTES};
 use crate::pool::Pool;
-use crate::sealed::file::{SealedFileError, io_at, with_suffix};
+use crate::sealed::error::{SealedFileError, io_at};
 use crate::sealed::{Digests, SealError, SealedSpec};
 
 const VERSION: u32 = 1;
@@ -107,32 +109,43 @@ impl ChecksumFile {
     }
 }
 
-/// Opens the sealed file `path` with its checksum file, which is made if it cannot be used.
-pub(super) fn open_or_make(
-    path: &Path,
-    shape: Shape,
-    digests: &Digests,
-    pool: &Arc<Pool>,
-    shared: &Arc<SharedDisk>,
-) -> Result<DiskRows, SealedFileError> {
-    let file = open(path)?;
-    let own_path = checksum_path(path);
-    if let Ok(found) = open(&own_path)
-        && let Some(found) = ChecksumFile::new(found, shape, pool)?.read(shape, digests)
-    {
-        let chunks = digests.chunks.clone();
-        return Ok(DiskRows::new(shape, file, found, chunks, shared));
+impl DiskRows {
+    /// Opens the sealed file `path` with its checksum file, which is made if it cannot be used.
+    pub(in crate::sealed) fn open(
+        path: &Path,
+        spec: &SealedSpec,
+        digests: &Digests,
+        pool: &Arc<Pool>,
+        shared: &Arc<SharedDisk>,
+    ) -> Result<Self, SealedFileError> {
+        let shape = Shape::of(spec);
+        let file = DiskFile::new(open(path)?, shared);
+        let own_path = checksum_path(path);
+        if let Ok(found) = open(&own_path)
+            && let Some(found) = ChecksumFile::new(found, shape, pool)?.read(shape, digests)
+        {
+            let chunks = digests.chunks.clone();
+            return Ok(Self::new(shape, file, found, chunks, shared));
+        }
+        let mut writer = DiskWriter::new(path, file, shape, pool, shared)?;
+        let summed = writer.sum_to(shape.blocks());
+        summed.map_err(io_at("making the checksums of", path))?;
+        for (chunk, computed) in writer.chunks.iter().enumerate() {
+            digests.check_chunk(path, chunk, *computed)?;
+        }
+        let name = writer.names.remove(0);
+        let rows = writer.finish().map_err(io::Error::other);
+        let rows = rows.and_then(|rows| fs::rename(&name.0, &own_path).map(|()| rows));
+        rows.map_err(io_at("writing", &own_path))
     }
-    let mut writer = DiskWriter::new(path, file, shape, pool, shared)?;
-    let summed = writer.sum_to(shape.blocks());
-    summed.map_err(io_at("making the checksums of", path))?;
-    for (chunk, computed) in writer.chunks.iter().enumerate() {
-        digests.check_chunk(path, chunk, *computed)?;
+}
+
+/// Reserves the first `bytes` of a file on the disk, if the file system can do that.
+fn allocate(file: &File, path: &Path, bytes: u64) -> Result<(), SealedFileError> {
+    match fallocate(file, FallocateFlags::empty(), 0, bytes) {
+        Ok(()) | Err(Errno::OPNOTSUPP) => Ok(()),
+        Err(error) => Err(io_at("allocating", path)(error.into())),
     }
-    let name = writer.names.remove(0);
-    let rows = writer.finish().map_err(io::Error::other);
-    let rows = rows.and_then(|rows| fs::rename(&name.0, &own_path).map(|()| rows));
-    rows.map_err(io_at("writing", &own_path))
 }
 
 /// Writes the slab of a sealed file in any order, and computes its checksum file from the front.
@@ -142,10 +155,11 @@ pub(super) fn open_or_make(
 #[derive(Debug)]
 pub(in crate::sealed) struct DiskWriter {
     shape: Shape,
-    file: File,
-    checksums: ChecksumFile,
-    /// The names of the checksum file and, in a load, of the sealed file.
+    /// The names of the checksum file and, in a load, of the sealed file. They are dropped before
+    /// the files, because removing the name of an open file is quick.
     names: Vec<TemporaryName>,
+    file: DiskFile,
+    checksums: ChecksumFile,
     /// The number of blocks whose checksums are written.
     summed: u64,
     /// The CRC32C of each chunk, as far as its blocks are summed.
@@ -156,12 +170,18 @@ pub(in crate::sealed) struct DiskWriter {
 impl DiskWriter {
     fn new(
         path: &Path,
-        file: File,
+        file: DiskFile,
         shape: Shape,
         pool: &Arc<Pool>,
         shared: &Arc<SharedDisk>,
     ) -> Result<Self, SealedFileError> {
         let (name, checksums) = TemporaryName::create(with_suffix(path, ".sums.partial"))?;
+        let index_bytes = u64::from(shape.key_bytes > 0) * shape.rows * ENTRY_BYTES;
+        allocate(
+            &checksums,
+            &name.0,
+            checksum_offset(shape.blocks()) + index_bytes,
+        )?;
         Ok(Self {
             shape,
             file,
@@ -182,14 +202,10 @@ impl DiskWriter {
     ) -> Result<Self, SealedFileError> {
         let shape = Shape::of(spec);
         let (name, file) = TemporaryName::create(path.to_owned())?;
-        let bytes = shape.in_file(0..shape.blocks()).end;
-        match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
-            Ok(()) | Err(Errno::OPNOTSUPP) => {}
-            Err(error) => return Err(io_at("allocating", path)(error.into())),
-        }
+        allocate(&file, path, shape.in_file(0..shape.blocks()).end)?;
         // Reading ahead would fill the page cache with the zeros of rows that have not arrived.
         advise(&file, 0..0, Advice::Random);
-        let mut writer = Self::new(path, file, shape, pool, shared)?;
+        let mut writer = Self::new(path, DiskFile::new(file, shared), shape, pool, shared)?;
         writer.names.push(name);
         Ok(writer)
     }
@@ -254,6 +270,7 @@ impl DiskWriter {
     /// Completes the checksum file and makes it durable. All rows must have been written.
     pub(in crate::sealed) fn finish(mut self) -> Result<DiskRows, SealError> {
         let shape = self.shape;
+        advise(&self.file, 0..0, Advice::Sequential);
         self.sum_to(shape.blocks())?;
         let mut checksums = self.checksums;
         checksums.index.iter_mut().try_for_each(KeyIndex::finish)?;

@@ -22,6 +22,8 @@ struct Entry {
     slot: U32,
 }
 
+pub(super) const ENTRY_BYTES: u64 = size_of::<Entry>() as u64;
+
 #[derive(Debug)]
 pub(super) struct KeyIndex {
     entries: Vec<Entry>,

@@ -2,8 +2,9 @@
 //! checksum is bad, and the CRC32C of its chunk vouches for the block.
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -14,10 +15,8 @@ use rustix::fs::Advice;
 use zerocopy::IntoBytes;
 
 use super::checksums::{checksum_offset, checksums};
-use super::{DiskRows, advise, open};
+use super::{DiskFile, DiskRows, advise, open};
 use crate::limits::{BLOCK_BYTES, BLOCKS_AT_ONCE};
-use crate::sealed::SealedShard;
-use crate::sealed::file::{LoadAs, SealedInfo};
 
 const CHUNK_BLOCKS: u64 = DIGEST_CHUNK_BYTES / BLOCK_BYTES;
 
@@ -25,22 +24,19 @@ pub(super) const fn chunk_of(block: u64) -> u64 {
     block / CHUNK_BLOCKS
 }
 
-impl SealedShard {
-    /// Makes a shard on disk read from the file `path`, which may have replaced the one that it has
-    /// open. Nothing changes unless the file's head names the same rows.
-    pub fn reopen(&self, path: &Path) {
-        let header = self.header();
-        let found = SealedInfo::open(path, &LoadAs::to_check(header.cluster, header.shard));
-        if found.is_ok_and(|(info, _)| info.digests == *self.digests())
-            && let Some((disk, file)) = self.disk().zip(open(path).ok())
+impl DiskRows {
+    /// Reads from the file `path` from now on, if that can be opened.
+    pub(in crate::sealed) fn reopen(&self, path: &Path) {
+        let identity = |file: &File| file.metadata().map(|about| about.ino()).ok();
+        if let Ok(file) = open(path)
+            && identity(&file) != identity(&self.file.load())
         {
             advise(&file, 0..0, Advice::Random);
-            disk.file.store(Arc::new(file));
+            self.file.store(Arc::new(DiskFile::new(file, &self.shared)));
+            self.forget_failures();
         }
     }
-}
 
-impl DiskRows {
     /// Takes the blocks that reads have found bad since the last call.
     #[must_use]
     pub fn take_bad_blocks(&self) -> BTreeSet<u64> {

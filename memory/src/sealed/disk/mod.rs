@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{self, IoSliceMut};
 use std::num::NonZero;
-use std::ops::Range;
+use std::ops::{Deref, Range};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -30,11 +30,10 @@ use mneme_proto::limits::DIGEST_CHUNK_BYTES;
 use rustix::fs::{Advice, fadvise};
 use rustix::io::{ReadWriteFlags, preadv2};
 
-use super::file::{LoadAs, SealedFileError, SealedInfo, content_offset, io_at, with_suffix};
-use super::{KEY_BYTES, SealedBuilder, SealedShard, SealedSpec};
+use super::error::{SealedFileError, io_at};
+use super::{KEY_BYTES, SealedSpec, content_offset};
 use crate::layout::plan;
 use crate::limits::{BAD_BLOCKS_MAX, BLOCK_BYTES, CACHED_CHECKSUMS};
-use crate::pool::Pool;
 use crate::system::zeroed::ZeroedSlice;
 use checksums::{checksum, checksum_offset};
 use index::KeyIndex;
@@ -49,9 +48,8 @@ pub struct SharedDisk {
     checksums: ZeroedSlice<AtomicU32>,
     /// Where the entries of the next shard begin in `checksums`.
     next_entry: AtomicU64,
-    /// The files of dropped shards. Closing a deleted file waits for the disk, and the last
-    /// reference to a shard may be dropped by a serving thread.
-    unclosed: Mutex<Vec<Arc<File>>>,
+    /// The files of dropped shards and loads.
+    unclosed: Mutex<Vec<File>>,
     wake: Box<dyn Fn() + Send + Sync>,
 }
 
@@ -71,16 +69,39 @@ impl SharedDisk {
     /// Closes the files of the shards that were dropped.
     pub fn close_files(&self) {
         let files = std::mem::take(&mut *lock(&self.unclosed));
-        // The thread that drops a shard lets go of its files just after it has listed them.
-        while files.iter().any(|file| Arc::strong_count(file) > 1) {
-            std::thread::yield_now();
-        }
+        drop(files);
     }
 }
 
 impl std::fmt::Debug for SharedDisk {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("SharedDisk").finish_non_exhaustive()
+    }
+}
+
+/// A file that [`SharedDisk::close_files`] closes. Closing a deleted file waits for the disk, and
+/// this may be dropped by a serving thread or under a lock.
+#[derive(Debug)]
+struct DiskFile(Option<File>, Arc<SharedDisk>);
+
+impl DiskFile {
+    fn new(file: File, shared: &Arc<SharedDisk>) -> Self {
+        Self(Some(file), Arc::clone(shared))
+    }
+}
+
+impl Deref for DiskFile {
+    type Target = File;
+
+    fn deref(&self) -> &File {
+        self.0.as_ref().expect("only the drop takes it")
+    }
+}
+
+impl Drop for DiskFile {
+    fn drop(&mut self) {
+        lock(&self.1.unclosed).extend(self.0.take());
+        (self.1.wake)();
     }
 }
 
@@ -156,15 +177,22 @@ impl Drop for TemporaryName {
     }
 }
 
+pub(super) fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(suffix);
+    name.into()
+}
+
 /// The path of the checksum file that belongs to a sealed file.
 #[must_use]
 pub fn checksum_path(sealed: &Path) -> PathBuf {
     with_suffix(sealed, ".sums")
 }
 
-/// Opens a file for reading, and for mending it in place.
+/// Opens a file for reading, and for mending it in place if it may be written.
 fn open(path: &Path) -> Result<File, SealedFileError> {
     let file = File::options().read(true).write(true).open(path);
+    let file = file.or_else(|_| File::open(path));
     file.map_err(io_at("opening", path))
 }
 
@@ -194,8 +222,8 @@ type ReadAt = fn(&File, &mut [u8], u64) -> io::Result<()>;
 pub struct DiskRows {
     shape: Shape,
     /// The sealed file. It is exchanged when a damaged file is replaced.
-    file: ArcSwap<File>,
-    checksums: Arc<File>,
+    file: ArcSwap<DiskFile>,
+    checksums: DiskFile,
     /// A random number of the checksum file, on which all its checksums depend.
     salt: u64,
     /// The CRC32C of each chunk, as sealed.
@@ -212,35 +240,10 @@ pub struct DiskRows {
     bad_chunks: Mutex<BTreeSet<u64>>,
 }
 
-impl SealedShard {
-    /// Opens a file that [`SealedShard::save`] wrote, and leaves its rows there. `pool` is charged
-    /// for the index and the string ids.
-    ///
-    /// No row is read, unless the checksum file is missing or unusable. That is then made from the
-    /// sealed file, all of which is checked.
-    ///
-    /// # Errors
-    /// As [`SealedShard::load`].
-    pub fn open_on_disk(
-        path: &Path,
-        pool: &Arc<Pool>,
-        load: &LoadAs,
-        shared: &Arc<SharedDisk>,
-    ) -> Result<Self, SealedFileError> {
-        let (info, file) = SealedInfo::open(path, load)?;
-        let ids = info.read_ids(&file, path, pool)?;
-        let spec = info.spec(load);
-        let rows = checksums::open_or_make(path, Shape::of(&spec), &info.digests, pool, shared)?;
-        let mut builder = SealedBuilder::without_slab(pool, &spec)?;
-        *builder.ids_mut() = ids;
-        Ok(builder.finish_with(rows))
-    }
-}
-
 impl DiskRows {
     fn new(
         shape: Shape,
-        file: File,
+        file: DiskFile,
         checksums: checksums::ChecksumFile,
         chunks: Vec<u32>,
         shared: &Arc<SharedDisk>,
@@ -252,7 +255,7 @@ impl DiskRows {
         Self {
             shape,
             file: ArcSwap::from_pointee(file),
-            checksums: Arc::new(checksums.file),
+            checksums: DiskFile::new(checksums.file, shared),
             salt: checksums.salt,
             chunks,
             index: checksums.index,
@@ -378,13 +381,5 @@ impl DiskRows {
         advise(&file, 0..0, Advice::DontNeed);
         fs::rename(&checksums.0, checksum_path(path))?;
         fs::rename(&sealed.0, path)
-    }
-}
-
-impl Drop for DiskRows {
-    fn drop(&mut self) {
-        let files = [self.file.load_full(), Arc::clone(&self.checksums)];
-        lock(&self.shared.unclosed).extend(files);
-        (self.shared.wake)();
     }
 }

@@ -19,6 +19,7 @@ mod sealed_copies;
 mod unexplained;
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Weak};
 
 use mneme_host::blocking::block_in_place;
@@ -26,6 +27,7 @@ use mneme_host::sync::lock;
 use mneme_net::Endpoint;
 use mneme_proto::ids::{Revision, TableId};
 use mneme_proto::map::NodeEntry;
+use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
 use rustc_hash::FxHashMap;
 use tokio::sync::{Notify, watch};
@@ -70,6 +72,9 @@ pub(crate) struct LocalCopies {
     relocation_due: Notify,
     /// Locked while a sealed shard gets a new region, which a load may ask for too.
     relocating_sealed: tokio::sync::Mutex<()>,
+    /// The sealed files that a relocation has found damaged. It does not read them again before a
+    /// scrub has found them intact or mended them.
+    pub(super) unmovable: Mutex<FxHashMap<PathBuf, Refusal>>,
 }
 
 impl LocalCopies {
@@ -87,6 +92,7 @@ impl LocalCopies {
         Arc::new_cyclic(|this| Self {
             this: Weak::clone(this),
             relocation_due: Notify::new(),
+            unmovable: Mutex::default(),
             relocating_sealed: tokio::sync::Mutex::default(),
             replication: Replication::new(
                 Arc::clone(&engine),

@@ -43,19 +43,20 @@ type Offer = Arc<[(ShardFile, Origin)]>;
 type Versions = Vec<(TableGeneration, u64, Option<Arc<SealedShard>>)>;
 
 enum Origin {
+    /// Rows that the node serves, which are checked before they are sent.
     /// The reference is weak, so that an offer keeps no dropped version in memory.
-    Memory(Weak<SealedShard>, FileImage),
+    Served(Weak<SealedShard>, FileImage),
     Disk(PathBuf),
 }
 
 impl Origin {
     fn is_there(&self) -> bool {
-        !matches!(self, Self::Memory(rows, _) if rows.strong_count() == 0)
+        !matches!(self, Self::Served(rows, _) if rows.strong_count() == 0)
     }
 
     fn bytes(&self) -> Result<u64, Refusal> {
         let bytes = match self {
-            Self::Memory(_, image) => Some(image.bytes()),
+            Self::Served(_, image) => Some(image.bytes()),
             Self::Disk(path) => unless_damaged(path, path.metadata())?.map(|found| found.len()),
         };
         Ok(bytes.unwrap_or(MISSING_BYTES))
@@ -64,9 +65,16 @@ impl Origin {
     /// A piece of the file. It is empty if the file is damaged, and `None` if its rows are dropped.
     fn read(&self, offset: u64, bytes_max: usize) -> Result<Option<Vec<u8>>, Refusal> {
         match self {
-            Self::Memory(rows, image) => {
+            Self::Served(rows, image) => {
                 let piece = |rows: Arc<_>| image.piece(&rows, offset, bytes_max).map(Vec::from);
-                Ok(rows.upgrade().map(piece).map(Result::unwrap_or_default))
+                match rows.upgrade().map(piece) {
+                    // The joiner must try again, and not go on without this version.
+                    Some(Err(bad)) if !bad.is_lasting => {
+                        let why = format!("{bad}, and is being mended");
+                        Err(Refusal::Unavailable { why })
+                    }
+                    piece => Ok(piece.map(Result::unwrap_or_default)),
+                }
             }
             Self::Disk(path) => {
                 let mut bytes = vec![0; bytes_max];
@@ -129,7 +137,8 @@ impl LocalCopies {
         let Some((file, offset)) = read else {
             return Ok(vec![codec::encode_bytes(&self.make_offer(&key).await?)]);
         };
-        if self.offers.get(&key).is_none() {
+        let has_file = |offer: Offer| offer.iter().any(|(offered, _)| *offered == file);
+        if !self.offers.get(&key).is_some_and(has_file) {
             self.make_offer(&key).await?;
         }
         let offer = self.offers.get(&key);
@@ -186,15 +195,12 @@ impl LocalCopies {
         let on_disk = |file| Origin::Disk(self.path_of(id, shard, file));
         let version = |(generation, digest, rows): (_, _, Option<Arc<SealedShard>>)| {
             let file = ShardFile::Version { generation, digest };
-            // Send disk shards unchecked: the reader checks blocks, and may need the good ones.
-            let rows = rows.filter(|rows| rows.disk().is_none());
-            let in_memory = |rows: Arc<SealedShard>| {
-                Some(Origin::Memory(Arc::downgrade(&rows), rows.checked_image()?))
+            // A copy that mends a block checks it itself, and may need one beside a bad block.
+            let rows = rows.filter(|rows| is_joiner || rows.disk().is_none());
+            let served = |rows: Arc<SealedShard>| {
+                Some(Origin::Served(Arc::downgrade(&rows), rows.checked_image()?))
             };
-            (
-                file,
-                rows.and_then(in_memory).unwrap_or_else(|| on_disk(file)),
-            )
+            (file, rows.and_then(served).unwrap_or_else(|| on_disk(file)))
         };
         let replaced = replaced.and_then(|(_, file)| file);
         let replaced = replaced.map(|file| (file, on_disk(file)));

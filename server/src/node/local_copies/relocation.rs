@@ -7,9 +7,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 use mneme_host::blocking::block_in_place;
 use mneme_host::clock;
+use mneme_host::sync::lock;
 use mneme_host::yielding;
 use mneme_memory::plan::mutable_stride;
 use mneme_memory::sealed::disk::checksum_path;
@@ -89,9 +91,9 @@ impl LocalCopies {
         self.is_misplaced(table, shard.generation, shard.core().rows().pool())
     }
 
-    /// A sealed shard that needs a new region. Those that belong on disk come first, because the
-    /// others may need their memory.
-    fn misplaced_sealed(&self, table: &Table) -> Option<SealedMove> {
+    /// For each version, a shard that needs a new region. Those that belong on disk come first,
+    /// because the others may need their memory.
+    fn misplaced_sealed(&self, table: &Table) -> Vec<SealedMove> {
         let is_misplaced = |shard: &SealedShard, to_disk: bool| match shard.disk() {
             Some(_) => !to_disk || is_outdated(shard.header().generation, table.regions_from),
             None => to_disk || self.is_misplaced(table, shard.header().generation, shard.pool()),
@@ -107,14 +109,16 @@ impl LocalCopies {
                 to_disk,
             })
         });
-        moves.max_by_key(|found| (found.to_disk, found.generation == table.generation))
+        let mut moves = Vec::from_iter(moves);
+        moves.sort_by_key(|found| (!found.to_disk, found.generation != table.generation));
+        moves
     }
 
     /// Frees the memory of a table's versions that belong on disk, for a load that may need it. A
     /// failure is left to [`LocalCopies::relocate`], which reports it.
     pub(crate) async fn move_versions_to_disk(&self, id: TableId) {
         let is_due = |table: Arc<Table>| {
-            !table.rules.on_disk && self.misplaced_sealed(&table).is_some_and(|m| m.to_disk)
+            !table.rules.on_disk && self.misplaced_sealed(&table).iter().any(|m| m.to_disk)
         };
         while self.engine.tables.get(id).is_some_and(is_due) {
             if self.relocate_sealed(id).await.is_err() {
@@ -131,14 +135,14 @@ impl LocalCopies {
                 .find(|(_, s)| may_move && self.is_shard_misplaced(&table, s));
             let mutable = mutable.map(|(index, shard)| (index, Arc::clone(shard)));
             let sealed = self.misplaced_sealed(&table);
-            if mutable.is_none() && sealed.is_none() {
+            if mutable.is_none() && sealed.is_empty() {
                 break;
             }
             let served = table;
             let table = without_rows(&served);
             drop(served);
             // This shard may need the memory that the previously moved shard is releasing.
-            if !sealed.is_some_and(|sealed| sealed.to_disk) {
+            if !sealed.first().is_some_and(|sealed| sealed.to_disk) {
                 let bytes = self.largest_shard(id);
                 self.storage.wait_for_memory(&table, bytes).await;
             }
@@ -290,10 +294,27 @@ impl LocalCopies {
     /// Loads or opens the file of the table's next misplaced sealed shard, if it has one.
     async fn relocate_sealed(&self, id: TableId) -> Result<(), Refusal> {
         let turn = self.relocating_sealed.lock().await;
-        let find = |table: Arc<Table>| Some((self.misplaced_sealed(&table)?, without_rows(&table)));
-        let Some((found, table)) = self.engine.tables.get(id).and_then(find) else {
+        let find = |table: Arc<Table>| (self.misplaced_sealed(&table), without_rows(&table));
+        let Some((moves, table)) = self.engine.tables.get(id).map(find) else {
             return Ok(());
         };
+        let mut outcome = Ok(());
+        // A version that cannot move must not hold up the other.
+        for found in moves {
+            match self.move_sealed(&table, found).await {
+                Ok(next_at) => {
+                    drop(turn);
+                    sleep_until(next_at.into()).await;
+                    return Ok(());
+                }
+                Err(refusal) => outcome = outcome.and(Err(refusal)),
+            }
+        }
+        outcome
+    }
+
+    /// Gives a sealed shard its new region. Returns when the limit on copying allows the next.
+    async fn move_sealed(&self, table: &Table, found: SealedMove) -> Result<Instant, Refusal> {
         let SealedMove {
             generation, index, ..
         } = found;
@@ -312,6 +333,9 @@ impl LocalCopies {
             .directory
             .sealed_file(table.id, generation, index, digest);
         let file = SealedFile { digest, path };
+        if let Some(refusal) = lock(&self.unmovable).get(&file.path) {
+            return Err(refusal.clone());
+        }
         // A shard that was never served from disk has no checksum file.
         let remove_checksums = || drop(std::fs::remove_file(checksum_path(&file.path)));
         if !found.from_disk {
@@ -323,7 +347,9 @@ impl LocalCopies {
         let loaded = loaded.map_err(|error| match load_error(&file.path, error) {
             error if error.is_damage() => {
                 let why = format!("{error}: run `mneme table scrub {}`", table.rules.name);
-                Refusal::Unavailable { why }
+                let refusal = Refusal::Unavailable { why };
+                lock(&self.unmovable).insert(file.path.clone(), refusal.clone());
+                refusal
             }
             error => error.into(),
         })?;
@@ -346,8 +372,6 @@ impl LocalCopies {
         let old = Dropped::Sealed(old.expect("the set has the shard"));
         let table = self.serve_relocated(table, &mut held, old);
         self.report(&table, &mut held, &Failures::new()).await?;
-        drop((held, table, served, turn));
-        sleep_until((began + pause).into()).await;
-        Ok(())
+        Ok(began + pause)
     }
 }

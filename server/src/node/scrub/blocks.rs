@@ -35,12 +35,19 @@ impl OnDisk {
 }
 
 impl Scrubber {
-    /// Mends the blocks that reads find bad, and closes the files of dropped shards.
-    pub(in crate::node) async fn mend_blocks(self: Arc<Self>) {
+    /// Closes the files of dropped shards and loads, which frees their room on the disk.
+    pub(in crate::node) async fn close_files(self: Arc<Self>) {
         let disk = &self.local_copies.engine.disk_reads;
-        loop {
-            disk.work_due.notified().await;
+        let mut due = disk.work_due.clone();
+        while due.changed().await.is_ok() {
             block_in_place(|| disk.shared.close_files());
+        }
+    }
+
+    /// Mends the blocks that reads find bad.
+    pub(in crate::node) async fn mend_blocks(self: Arc<Self>) {
+        let mut due = self.local_copies.engine.disk_reads.work_due.clone();
+        while due.changed().await.is_ok() {
             let mut has_failed = false;
             for (name, shard) in self.served_from_disk() {
                 let ShardId {
@@ -51,8 +58,10 @@ impl Scrubber {
                 for block in shard.rows.take_bad_blocks() {
                     let what = format!("shard {index} of '{name}': {}", path.display());
                     match self.mend_block(&shard, block).await {
-                        Ok(None) => {}
+                        Ok(None) => shard.rows.forget_failures(),
                         Ok(Some(origin)) => {
+                            // The next read of another bad block notes the file again.
+                            self.note(table, &path, false);
                             tracing::warn!("{what}: block {block} was mended from {origin}");
                         }
                         Err(why) => {

@@ -230,6 +230,9 @@ impl Scrubber {
 
     /// Records whether a file is damaged. Returns whether it was known to be.
     fn note(&self, table: TableId, path: &Path, is_damaged: bool) -> bool {
+        if !is_damaged {
+            lock(&self.local_copies.unmovable).remove(path);
+        }
         let mut damaged = lock(&self.damaged);
         match is_damaged {
             true => !damaged.entry(table).or_default().insert(path.to_owned()),

@@ -70,7 +70,6 @@ impl Scrubber {
                 Err(_) => self.fetch(table, file, version.part(), pass).await?,
             };
             block_in_place(|| rows.reopen(&file.path));
-            rows.disk().inspect(|disk| disk.forget_failures());
             return Ok(origin);
         }
         let fetched = self
