@@ -45,6 +45,7 @@ mod publish;
 mod removals;
 pub mod reports;
 mod s3;
+mod setters;
 pub mod snapshots;
 pub mod text;
 

@@ -134,5 +134,5 @@ impl MoveWait {
 }
 
 fn blocked(why: &str) -> ClientError {
-    ClientError::Refused(Refusal::Unavailable { why: why.into() })
+    ClientError::Refused(Refusal::unavailable(why))
 }

@@ -21,6 +21,7 @@ use crate::error::check_not_cache;
 use crate::import::{elements, find};
 use crate::limits::LONG_STEP_DEADLINE;
 use crate::progress::OnProgress;
+use crate::setters::setters;
 use crate::text::{bytes, of};
 use crate::{ImportError, Quantized, capacity};
 
@@ -149,35 +150,18 @@ impl Publish {
         }
     }
 
-    /// Rounds the rows to this float dtype, to nearest even. A value that overflows it is refused.
-    pub fn cast(self, cast: impl Into<Option<Dtype>>) -> Self {
-        Self {
-            cast: cast.into(),
-            ..self
-        }
-    }
-
-    /// Quantizes the rows. All versions of a table have the same quantization. A row with a NaN or
-    /// an infinity is refused, and so is one whose scale or bias overflows.
-    pub fn quantize(self, quantize: impl Into<Option<Quantization>>) -> Self {
-        Self {
-            quantize: quantize.into(),
-            ..self
-        }
-    }
-
-    /// The tier of a new table, by default the source's. An existing table must be in this tier.
-    pub fn tier(self, tier: impl Into<Option<TierChoice>>) -> Self {
-        let tier = tier.into();
-        Self { tier, ..self }
-    }
-
-    /// First releases the version that is kept for a rollback.
-    pub fn replace_previous(self, replace_previous: bool) -> Self {
-        Self {
-            replace_previous,
-            ..self
-        }
+    setters! {
+        /// Rounds the rows to this float dtype, to nearest even. A value that overflows it is
+        /// refused.
+        pub fn cast(impl Into<Option<Dtype>>);
+        /// Quantizes the rows. All versions of a table have the same quantization. A row with a NaN
+        /// or an infinity is refused, and so is one whose scale or bias overflows.
+        pub fn quantize(impl Into<Option<Quantization>>);
+        /// The tier of a new table, by default the source's. An existing table must be in this
+        /// tier.
+        pub fn tier(impl Into<Option<TierChoice>>);
+        /// First releases the version that is kept for a rollback.
+        pub fn replace_previous(bool);
     }
 
     /// The deadline of each step. `None` stands for [`LONG_STEP_DEADLINE`].

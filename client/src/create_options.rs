@@ -24,90 +24,53 @@ pub struct CreateOptions {
     retention: Retention,
 }
 
+/// Writes builder methods that set the field of their own name to the value after `=>`.
+macro_rules! setters {
+    ($($(#[$doc:meta])* pub const fn $name:ident($given:ident: $type:ty) => $value:expr;)*) => {$(
+        $(#[$doc])*
+        #[must_use]
+        pub const fn $name(mut self, $given: $type) -> Self {
+            self.$name = $value;
+            self
+        }
+    )*};
+}
+
 impl CreateOptions {
-    /// Sets the number of rows that a hashed table is expected to reach. It decides the table's
-    /// nodes and shards, and is not a limit. Without it the table gets up to 8 nodes.
-    #[must_use]
-    pub const fn expected_rows(mut self, rows: Option<u64>) -> Self {
-        self.expected_rows = rows;
-        self
-    }
-
-    /// Whether the table is made as by [`Client::create_table_to_load`].
-    #[must_use]
-    pub const fn to_load(mut self, to_load: bool) -> Self {
-        self.to_load = to_load;
-        self
-    }
-
-    /// Whether the table is protected: it then cannot be dropped, reset or replaced by another
-    /// version until the option `protect` is set to `false` ([`Client::set_table`]).
-    #[must_use]
-    pub const fn protected(mut self, protected: bool) -> Self {
-        self.protected = protected;
-        self
-    }
-
-    /// Whether the table is [padded](TableOptions::padded), for Redis values of varying length.
-    #[must_use]
-    pub const fn padded(mut self, padded: bool) -> Self {
-        self.padded = padded;
-        self
-    }
-
-    /// Whether the pad id of an Engram table [ends a text](TableOptions::pad_ends_text). By default
-    /// it does if the table has the multipliers of Qwen4-Exp.
-    #[must_use]
-    pub const fn pad_ends_text(mut self, pad_ends_text: bool) -> Self {
-        self.pad_ends_text = Some(pad_ends_text);
-        self
-    }
-
-    /// Whether the table is marked as incomplete until the option `restoring` is set to `false`.
-    #[doc(hidden)]
-    #[must_use]
-    pub const fn restoring(mut self, restoring: bool) -> Self {
-        self.restoring = restoring;
-        self
-    }
-
-    /// Whether a table of this name is opened if it exists, so that all workers of a job can make
-    /// the same call. It must have the wanted spec and number of copies, except for what
-    /// [`Client::set_table`] can change; that stays as it is.
-    #[must_use]
-    pub const fn exist_ok(mut self, exist_ok: bool) -> Self {
-        self.exist_ok = exist_ok;
-        self
-    }
-
-    /// Sets the row seed, so that the table has the same initial rows as the table that the seed
-    /// came from. By default initial rows depend on the spec's seed and on the table's name.
-    #[must_use]
-    pub const fn row_seed(mut self, seed: Option<RowSeed>) -> Self {
-        self.row_seed = seed;
-        self
-    }
-
-    /// Sets the number of copies of each shard, each on a node of its own. The default is 1. With
-    /// two or more, the table loses no acknowledged push and is served while any one node fails.
-    #[must_use]
-    pub const fn replicas(mut self, replicas: u32) -> Self {
-        self.replicas = Some(replicas);
-        self
-    }
-
-    /// Sets the number of copies below which a shard refuses pushes. The default is 1.
-    #[must_use]
-    pub const fn min_replicas(mut self, min_replicas: u32) -> Self {
-        self.min_replicas = Some(min_replicas);
-        self
-    }
-
-    /// Sets which keys of a hashed table get a row, and which rows it removes.
-    #[must_use]
-    pub const fn retention(mut self, retention: Retention) -> Self {
-        self.retention = retention;
-        self
+    setters! {
+        /// Sets the number of rows that a hashed table is expected to reach. It decides the table's
+        /// nodes and shards, and is not a limit. Without it the table gets up to 8 nodes.
+        pub const fn expected_rows(rows: Option<u64>) => rows;
+        /// Whether the table is made as by [`Client::create_table_to_load`].
+        pub const fn to_load(to_load: bool) => to_load;
+        /// Whether the table is protected: it then cannot be dropped, reset or replaced by another
+        /// version until the option `protect` is set to `false` ([`Client::set_table`]).
+        pub const fn protected(protected: bool) => protected;
+        /// Whether the table is [padded](TableOptions::padded), for Redis values of varying length.
+        pub const fn padded(padded: bool) => padded;
+        /// Whether the pad id of an Engram table [ends a text](TableOptions::pad_ends_text). By
+        /// default it does if the table has the multipliers of Qwen4-Exp.
+        pub const fn pad_ends_text(pad_ends_text: bool) => Some(pad_ends_text);
+        /// Whether the table is marked as incomplete until the option `restoring` is set to
+        /// `false`.
+        #[doc(hidden)]
+        pub const fn restoring(restoring: bool) => restoring;
+        /// Whether a table of this name is opened if it exists, so that all workers of a job can
+        /// make the same call. It must have the wanted spec and number of copies, except for what
+        /// [`Client::set_table`] can change; that stays as it is.
+        pub const fn exist_ok(exist_ok: bool) => exist_ok;
+        /// Sets the row seed, so that the table has the same initial rows as the table that the
+        /// seed came from. By default initial rows depend on the spec's seed and on the table's
+        /// name.
+        pub const fn row_seed(seed: Option<RowSeed>) => seed;
+        /// Sets the number of copies of each shard, each on a node of its own. The default is 1.
+        /// With two or more, the table loses no acknowledged push and is served while any one node
+        /// fails.
+        pub const fn replicas(replicas: u32) => Some(replicas);
+        /// Sets the number of copies below which a shard refuses pushes. The default is 1.
+        pub const fn min_replicas(min_replicas: u32) => Some(min_replicas);
+        /// Sets which keys of a hashed table get a row, and which rows it removes.
+        pub const fn retention(retention: Retention) => retention;
     }
 
     /// The settings that a table created with these options has beside its spec.

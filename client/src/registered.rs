@@ -80,10 +80,10 @@ impl Client {
     pub async fn test_rdma(&self, node: &str) -> Result<Vec<RdmaPortTest>, ClientError> {
         let nodes = self.live_nodes().await?;
         let Some(found) = nodes.iter().find(|found| *found.route.name == *node) else {
-            return Err(ClientError::Refused(Refusal::Schema {
-                field: format!("node '{node}'"),
-                why: "no node of this name is alive: see `mneme status`".into(),
-            }));
+            return Err(ClientError::Refused(Refusal::schema(
+                format!("node '{node}'"),
+                "no node of this name is alive: see `mneme status`",
+            )));
         };
         let tested = test_ports(&self.cluster().nodes.to(&found.route)).await;
         tested.map_err(|why| ClientError::Node {

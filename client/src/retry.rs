@@ -235,7 +235,7 @@ mod tests {
             let mut backoff = Backoff::default();
             (1..1000).find(|_| !backoff.failed(Retry::of(&fault)))
         };
-        let unavailable = |why: &str| NodeFault::Refused(Refusal::Unavailable { why: why.into() });
+        let unavailable = |why: &str| NodeFault::Refused(Refusal::unavailable(why));
         assert_eq!(tries(NodeFault::Dead), None);
         assert_eq!(tries(unavailable("no lease")), None);
         assert_eq!(tries(unavailable("shard 1 is out of service")), Some(3));

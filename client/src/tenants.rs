@@ -36,8 +36,8 @@ impl Client {
         let mut all = self.tenants().await?.into_iter();
         all.find(|tenant| tenant.name == name).ok_or_else(|| {
             let field = format!("tenant '{name}'");
-            let why = "there is none that this client may see: see `mneme tenant list`".into();
-            Refusal::Schema { field, why }.into()
+            let why = "there is none that this client may see: see `mneme tenant list`";
+            Refusal::schema(field, why).into()
         })
     }
 

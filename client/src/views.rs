@@ -117,8 +117,7 @@ impl View {
 }
 
 fn refused(why: String) -> ClientError {
-    let mode = "a view".into();
-    ClientError::Refused(Refusal::Mode { mode, why })
+    ClientError::Refused(Refusal::mode("a view", why))
 }
 
 #[mneme_macros::blocking]
@@ -240,7 +239,7 @@ fn out_of_reach(router: &Router, shard: u32) -> ClientError {
     let has_region = copies.any(|copy| copy.region.is_some());
     let Some(route) = router.node(shard).filter(|_| has_region) else {
         let why = format!("no node has shard {shard} of '{name}' in memory at present");
-        return Refusal::Unavailable { why }.into();
+        return Refusal::unavailable(why).into();
     };
     let remedy = match route.shared.is_empty() {
         true => "keep them in a dax: pool with a `coherence` that lets hosts share it",

@@ -78,8 +78,8 @@ impl Call {
             }
             Some(current) => {
                 let what = format!("table '{}'", current.full_name);
-                let why = "it was created again with other keys or rows: repeat the command".into();
-                return self.fail(kind, &Refusal::Conflict { what, why }.into());
+                let why = "it was created again with other keys or rows: repeat the command";
+                return self.fail(kind, &Refusal::conflict(what, why).into());
             }
             None => (target, Err(error)),
         };

@@ -15,7 +15,7 @@ use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::Registry;
+use prometheus_client::registry::{Metric, Registry};
 
 /// Which request, and how it ended.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -71,6 +71,13 @@ type OptionalGauge = Family<[(&'static str, &'static str); 0], Gauge>;
 
 /// A gauge for each value of two labels.
 type PairGauges = Family<[(&'static str, String); 2], Gauge>;
+
+/// Registers a new counter, gauge or family, and returns a handle to it.
+fn metric<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
+    let metric = M::default();
+    registry.register(name, help, metric.clone());
+    metric
+}
 
 fn signed(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
@@ -135,70 +142,46 @@ pub struct Metrics {
 impl Default for Metrics {
     fn default() -> Self {
         let mut registry = Registry::with_prefix("mneme_catalogue");
-        let requests = Family::default();
-        registry.register(
-            "requests",
-            "Requests answered, by outcome",
-            requests.clone(),
-        );
-        let mut gauge = |name: &str, help: &str| {
-            let gauge = Gauge::default();
-            registry.register(name, help, gauge.clone());
-            gauge
-        };
-        let revision = gauge("revision", "Revision of the catalogue's state");
-        let leads = gauge("leads", "1 if this member leads");
-        let term = gauge("raft_term", "Raft term");
-        let applied_index = gauge("raft_applied_index", "Last log index applied");
-        let log_index = gauge("raft_log_index", "Last log index on disk");
-        let links = gauge("links", "Links open");
-        let cert_not_after = gauge("cert_not_after_seconds", "End of the certificate");
-        let under_replicated_shards = gauge(
-            "under_replicated_shards",
-            "Shards of replicated tables with fewer live copies than their table asks for",
-        );
-        let shards_without_primary = gauge(
-            "shards_without_primary",
-            "Mutable shards that wait for a backup to be promoted",
-        );
-        let mut counter = |name: &str, help: &str| {
-            let counter = Counter::default();
-            registry.register(name, help, counter.clone());
-            counter
-        };
-        let cert_reloads_refused = counter(
-            "cert_reloads_refused",
-            "New certificate files that could not be used: the old ones were kept",
-        );
-        let handshakes_failed = counter(
-            "handshakes_failed",
-            "Connections that did not come to be: strangers, bad certificates, slow peers",
-        );
-        let (nodes, tables, node_problems) =
-            <(Family<_, _>, Family<_, _>, Family<_, _>)>::default();
-        registry.register("nodes", "Storage nodes, by liveness", nodes.clone());
-        registry.register("tables", "Tables, by state", tables.clone());
-        let help = "1 on the leader for each node that needs attention, by cause";
-        registry.register("node_problems", help, node_problems.clone());
+        let r = &mut registry;
         Self {
-            watched: Watched::new(&mut registry),
+            requests: metric(r, "requests", "Requests answered, by outcome"),
+            revision: metric(r, "revision", "Revision of the catalogue's state"),
+            leads: metric(r, "leads", "1 if this member leads"),
+            term: metric(r, "raft_term", "Raft term"),
+            applied_index: metric(r, "raft_applied_index", "Last log index applied"),
+            log_index: metric(r, "raft_log_index", "Last log index on disk"),
+            links: metric(r, "links", "Links open"),
+            cert_not_after: metric(r, "cert_not_after_seconds", "End of the certificate"),
+            under_replicated_shards: metric(
+                r,
+                "under_replicated_shards",
+                "Shards of replicated tables with fewer live copies than their table asks for",
+            ),
+            shards_without_primary: metric(
+                r,
+                "shards_without_primary",
+                "Mutable shards that wait for a backup to be promoted",
+            ),
+            cert_reloads_refused: metric(
+                r,
+                "cert_reloads_refused",
+                "New certificate files that could not be used: the old ones were kept",
+            ),
+            handshakes_failed: metric(
+                r,
+                "handshakes_failed",
+                "Connections that did not come to be: strangers, bad certificates, slow peers",
+            ),
+            nodes: metric(r, "nodes", "Storage nodes, by liveness"),
+            tables: metric(r, "tables", "Tables, by state"),
+            node_problems: metric(
+                r,
+                "node_problems",
+                "1 on the leader for each node that needs attention, by cause",
+            ),
+            watched: Watched::new(r),
             scrape: Mutex::default(),
             registry,
-            requests,
-            revision,
-            leads,
-            term,
-            applied_index,
-            log_index,
-            links,
-            cert_not_after,
-            under_replicated_shards,
-            shards_without_primary,
-            cert_reloads_refused,
-            handshakes_failed,
-            nodes,
-            tables,
-            node_problems,
         }
     }
 }

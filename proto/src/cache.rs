@@ -162,19 +162,19 @@ pub fn validate_piece(bytes: u64) -> Result<(), SchemaError> {
 /// The refusal of an operation that caches do not support. `what` names it, such as `a push`.
 #[must_use]
 pub fn not_for_caches(what: &str, table: &str) -> Refusal {
-    Refusal::Mode {
-        mode: what.into(),
-        why: format!("'{table}' is a cache, whose values are put and got by name"),
-    }
+    Refusal::mode(
+        what,
+        format!("'{table}' is a cache, whose values are put and got by name"),
+    )
 }
 
 /// The refusal of a request about a cache that names an ordinary table.
 #[must_use]
 pub fn no_cache(table: &str) -> Refusal {
-    Refusal::Schema {
-        field: format!("table '{table}'"),
-        why: "it is not a cache: see `mneme cache list`".into(),
-    }
+    Refusal::schema(
+        format!("table '{table}'"),
+        "it is not a cache: see `mneme cache list`",
+    )
 }
 
 /// A shard, and its epoch in the client's map (I-3).

@@ -1,7 +1,6 @@
 //! Kinds of memory and the paths to it. They are described once per pool, not per region.
 
 use mneme_macros::{Word, serializable};
-use rkyv::{Archive, Deserialize, Serialize};
 
 use crate::ids::PoolId;
 
@@ -17,19 +16,8 @@ pub enum Tier {
 }
 
 /// The tiers in which a table's rows may be placed.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    Default,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Word)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum TierChoice {
@@ -46,17 +34,6 @@ pub enum TierChoice {
 }
 
 impl TierChoice {
-    /// The choice's name on the command line and in JSON.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::Auto => "auto",
-            Self::Dram => "dram",
-            Self::Cxl => "cxl",
-            Self::Disk => "disk",
-        }
-    }
-
     /// Whether rows may lie in a pool of this tier. The index of rows on disk may lie in any.
     #[must_use]
     pub const fn admits(self, tier: Tier) -> bool {

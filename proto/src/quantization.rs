@@ -150,13 +150,13 @@ impl TableSpec {
         let Some(quantization) = self.schema.quantization() else {
             return Ok(());
         };
-        Err(Refusal::TableState {
-            table: self.name.clone(),
-            state: "quantized".into(),
-            remedy: format!(
+        Err(Refusal::table_state(
+            self.name.clone(),
+            "quantized",
+            format!(
                 "it has only sealed versions; publish or import one with --quantize {quantization}"
             ),
-        })
+        ))
     }
 }
 

@@ -7,6 +7,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use mneme_macros::serializable;
 use rkyv::{Archive, Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -18,18 +19,8 @@ use crate::schema::{Dtype, SchemaError, TableKind, TableSpec, TierChoice};
 /// The settings of a table beside its [`TableSpec`].
 ///
 /// The default of each field describes a table that was created before the field existed.
-#[derive(
-    Debug,
-    Clone,
-    Default,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TableOptions {
     /// Whether the catalogue refuses to drop or reset the table, or to replace its rows.
@@ -247,18 +238,8 @@ impl TableOptions {
 
 /// The mutable table that a sealed version replaced. Its nodes keep its rows and optimizer state on
 /// disk until a rollback restores them or they are released.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplacedTable {
     /// The mutable table's kind. A sealed version of a dense table may have another number of rows.
     pub kind: TableKind,
@@ -279,18 +260,8 @@ pub enum ReplacedShard {
 ///
 /// Two tables with the same `RowSeed` and initializer give a key the same initial row. The text
 /// form is `SEED:SALT`, both in decimal.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Archive,
-    Serialize,
-    Deserialize,
-    serde::Serialize,
-    serde::Deserialize,
-)]
+#[serializable]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RowSeed {
     /// The seed that the table's creator chose.
     pub seed: u64,

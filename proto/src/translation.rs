@@ -216,9 +216,7 @@ fn is_unreleased(kind: FrameKind, start: &[u8]) -> bool {
 }
 
 fn malformed(error: CodecError) -> Refusal {
-    Refusal::Malformed {
-        why: error.to_string(),
-    }
+    Refusal::malformed(error.to_string())
 }
 
 /// Returns the position of the header field that holds the length of a frame's refusals.

@@ -41,11 +41,8 @@ impl Wanted {
     /// # Errors
     /// The JSON has an unknown or missing argument, or one of the wrong type.
     pub fn from_json(text: &str) -> Result<Self, Refusal> {
-        serde_json::from_str(text).map_err(|error| {
-            let field = "create_table".into();
-            let why = error.to_string();
-            Refusal::Schema { field, why }
-        })
+        serde_json::from_str(text)
+            .map_err(|error| Refusal::schema("create_table", error.to_string()))
     }
 
     /// # Errors

@@ -155,7 +155,7 @@ impl Directory {
         {
             let length = entry.length;
             let why = format!("a value of {length} B has no piece {position} of {bytes} B");
-            return Err(Refusal::Malformed { why });
+            return Err(Refusal::malformed(why));
         }
         let State::Reserved {
             is_written,

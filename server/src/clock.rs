@@ -103,8 +103,8 @@ impl Moment {
         if self.lease_live {
             return Ok(());
         }
-        let why = "the node's lease with the catalogue is over: mutable rows wait for it".into();
-        Err(Refusal::Unavailable { why })
+        let why = "the node's lease with the catalogue is over: mutable rows wait for it";
+        Err(Refusal::unavailable(why))
     }
 }
 

@@ -259,7 +259,7 @@ fn known_table(engine: &Engine, id: u64) -> Result<Arc<Table>, Refusal> {
 
 /// What the service does with a pull's body, without a network.
 pub fn pull(engine: &Engine, body: &[u8]) -> Result<Vec<u8>, Refusal> {
-    let view = PullView::parse(body).map_err(|e| Refusal::Malformed { why: e.to_string() })?;
+    let view = PullView::parse(body).map_err(|e| Refusal::malformed(e.to_string()))?;
     let table = known_table(engine, view.header.table.get())?;
     let layout = crate::engine::pull::layout(&table, &view)?;
     let place = engine.replies.try_reserve(layout.bytes)?;
@@ -269,7 +269,7 @@ pub fn pull(engine: &Engine, body: &[u8]) -> Result<Vec<u8>, Refusal> {
 
 /// What the service does with a push's body, without a network.
 pub fn push(engine: &Engine, body: &[u8]) -> Result<Vec<u8>, Refusal> {
-    let view = PushView::parse(body).map_err(|e| Refusal::Malformed { why: e.to_string() })?;
+    let view = PushView::parse(body).map_err(|e| Refusal::malformed(e.to_string()))?;
     let table = known_table(engine, view.header.table.get())?;
     Ok(ended(engine.push(&table, &view, &RefCell::default()))
         .expect("an answer")

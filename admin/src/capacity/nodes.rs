@@ -120,7 +120,7 @@ pub fn for_keys(client: &Client, table: &Table, keys: &[u64]) -> Result<(), Impo
             "node '{node}' is dead: start it, or empty the table with `mneme table reset {}`",
             spec.full_name()
         );
-        return Err(Refusal::Unavailable { why }.into());
+        return Err(Refusal::unavailable(why).into());
     }
     if spec.dense_layout().is_some() {
         return Ok(());
@@ -309,14 +309,14 @@ fn check_release(
     let map = table.map();
     let name = report.spec.full_name();
     if !(report.lost.is_empty() && report.out_of_service.is_empty()) {
-        return Err(Refusal::TableState {
-            state: "without its published version".into(),
-            remedy: format!(
+        return Err(Refusal::table_state(
+            client.name_in_errors(&map.spec),
+            "without its published version",
+            format!(
                 "the previous one is the last that is whole: leave --replace-previous out, or run \
                  `mneme table rollback {name}` first"
             ),
-            table: client.name_in_errors(&map.spec),
-        }
+        )
         .into());
     }
     check_disks(&map, &client.status()?)?;
@@ -438,7 +438,7 @@ fn check_copies_left(map: &TableMap, nodes: usize, least: u32) -> Result<(), Ref
             map.spec.full_name(),
         ),
     };
-    Err(Refusal::Unavailable { why })
+    Err(Refusal::unavailable(why))
 }
 
 /// Refuses a table that has a copy on a live node whose disk takes no writes.
@@ -454,7 +454,7 @@ fn check_disks(map: &TableMap, status: &ClusterStatus) -> Result<(), Refusal> {
         node.entry.name,
         map.spec.full_name()
     );
-    Err(Refusal::Unavailable { why })
+    Err(Refusal::unavailable(why))
 }
 
 /// The nodes that have a copy of a shard.

@@ -20,6 +20,7 @@ use mneme_proto::schema::{Optimizer, TableKind, TableSpec, TierChoice};
 use crate::bulk::{self, RowSource};
 use crate::import::{elements, find};
 use crate::progress::OnProgress;
+use crate::setters::setters;
 use crate::text::of;
 use crate::{Import, ImportError, Imported, Refused, capacity};
 use source::EngramRows;
@@ -53,30 +54,18 @@ impl EngramImport {
         }
     }
 
-    /// The tensors with the rows or their codes: one for each layer, or one for all. `a.weight`
-    /// also stands for the shards `a.shard_N.weight`.
-    pub fn tensors(self, tensors: Vec<String>) -> Self {
-        Self { tensors, ..self }
-    }
-
-    /// The tensors with the scales, one for each of [`EngramImport::tensors`].
-    pub fn scales(self, scales: Vec<String>) -> Self {
-        Self { scales, ..self }
-    }
-
-    /// Gives a new table one plane of bytes instead of the planes `weight` and `scale`.
-    pub fn one_plane(self, one_plane: bool) -> Self {
-        Self { one_plane, ..self }
-    }
-
-    /// The hash parameters. By default they are the table's, or those of `config.json`.
-    pub fn numbers(self, numbers: Option<EngramSpec>) -> Self {
-        Self { numbers, ..self }
-    }
-
-    /// Takes rows without hash parameters, which are then pulled by row id.
-    pub fn raw_index(self, raw_index: bool) -> Self {
-        Self { raw_index, ..self }
+    setters! {
+        /// The tensors with the rows or their codes: one for each layer, or one for all. `a.weight`
+        /// also stands for the shards `a.shard_N.weight`.
+        pub fn tensors(Vec<String>);
+        /// The tensors with the scales, one for each of [`EngramImport::tensors`].
+        pub fn scales(Vec<String>);
+        /// Gives a new table one plane of bytes instead of the planes `weight` and `scale`.
+        pub fn one_plane(bool);
+        /// The hash parameters. By default they are the table's, or those of `config.json`.
+        pub fn numbers(Option<EngramSpec>);
+        /// Takes rows without hash parameters, which are then pulled by row id.
+        pub fn raw_index(bool);
     }
 
     /// Refuses a table that exists.

@@ -26,6 +26,7 @@ use crate::error::check_not_cache;
 use crate::limits::LONG_STEP_DEADLINE;
 use crate::missing::{missing_line, missing_shards};
 use crate::s3::Outgoing;
+use crate::setters::setters;
 use crate::text::{bytes, of, shards_text};
 use crate::{ExportError, Progress};
 use partial::ShardRows;
@@ -108,26 +109,17 @@ impl Export {
         }
     }
 
-    /// Writes the optimizer state too, and the seed of the table's initializer.
-    pub fn state(self, state: bool) -> Self {
-        Self { state, ..self }
-    }
-
-    /// If shards are out of service, writes the rows of the others with their keys.
-    pub fn partial(self, partial: bool) -> Self {
-        Self { partial, ..self }
-    }
-
-    /// Writes the codes, scales and biases of a quantized table instead of its values as f32. The
-    /// rows of other tables are always written as they are stored.
-    pub fn raw(self, raw: bool) -> Self {
-        Self { raw, ..self }
-    }
-
-    /// Leaves out the rows that were pushed to fewer than `min_count` times. Only a mutable table
-    /// with a [`Retention`](mneme_client::Retention) counts them.
-    pub fn min_count(self, min_count: u32) -> Self {
-        Self { min_count, ..self }
+    setters! {
+        /// Writes the optimizer state too, and the seed of the table's initializer.
+        pub fn state(bool);
+        /// If shards are out of service, writes the rows of the others with their keys.
+        pub fn partial(bool);
+        /// Writes the codes, scales and biases of a quantized table instead of its values as f32.
+        /// The rows of other tables are always written as they are stored.
+        pub fn raw(bool);
+        /// Leaves out the rows that were pushed to fewer than `min_count` times. Only a mutable
+        /// table with a [`Retention`](mneme_client::Retention) counts them.
+        pub fn min_count(u32);
     }
 
     /// Refuses a minimum count that the table cannot compare.

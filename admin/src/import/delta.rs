@@ -224,18 +224,18 @@ impl Delta {
         if undone == since.digest && (0..current.len()).all(is_known) {
             return Ok(());
         }
-        Err(Refusal::TableState {
-            table: import.name.clone(),
-            state: format!(
+        Err(Refusal::table_state(
+            import.name.clone(),
+            format!(
                 "not at snapshot '{}', where this delta starts",
                 since.snapshot
             ),
-            remedy: format!(
+            format!(
                 "import the deltas in order; if something else has written to it, restore '{}' \
                  with --replace",
                 self.note.until.snapshot
             ),
-        }
+        )
         .into())
     }
 
@@ -325,8 +325,8 @@ impl Delta {
                 return Ok(());
             }
             let what = format!("table '{}'", spec.full_name());
-            let why = "another version was published".into();
-            Err(Refusal::Conflict { what, why }.into())
+            let why = "another version was published";
+            Err(Refusal::conflict(what, why).into())
         })
     }
 }

@@ -13,6 +13,7 @@ use mneme_proto::schema::{Dtype, KeyType, RowSchema, TableKind, TableSpec, TierC
 use super::redis::RedisOptions;
 use crate::ImportError;
 use crate::limits::LONG_STEP_DEADLINE;
+use crate::setters::setters;
 
 /// An import of a file or folder into a table. Its options are those of `mneme import`.
 #[derive(Debug, Clone)]
@@ -81,126 +82,54 @@ impl Import {
         }
     }
 
-    /// The tensor or column that holds the rows, or a prefix of its name.
-    pub fn tensor(self, tensor: impl Into<Option<String>>) -> Self {
-        Self {
-            tensor: tensor.into(),
-            ..self
-        }
-    }
-
-    /// The rows' keys: a column of the file, a `.npy` file, or text with a key on each line.
-    pub fn keys(self, keys: impl Into<Option<PathBuf>>) -> Self {
-        Self {
-            keys: keys.into(),
-            ..self
-        }
-    }
-
-    /// Uses no column as keys. Each row's id is then its position in the file, counted from 0.
-    pub fn no_keys(self, no_keys: bool) -> Self {
-        Self { no_keys, ..self }
-    }
-
-    /// The dtype of untyped bytes, or of integers of the same width. Nothing is converted.
-    pub fn dtype(self, dtype: impl Into<Option<Dtype>>) -> Self {
-        Self {
-            dtype: dtype.into(),
-            ..self
-        }
-    }
-
-    /// Converts the values to this dtype, to nearest even. A value that overflows it is refused.
-    pub fn cast(self, cast: impl Into<Option<Dtype>>) -> Self {
-        Self {
-            cast: cast.into(),
-            ..self
-        }
-    }
-
-    /// Quantizes the rows, as [`Publish::quantize`](crate::Publish::quantize) does, after any
-    /// `cast`. Needs `seal`.
-    pub fn quantize(self, quantize: impl Into<Option<Quantization>>) -> Self {
-        Self {
-            quantize: quantize.into(),
-            ..self
-        }
-    }
-
-    /// The key type of a new table. By default it is that of the file.
-    pub fn key_type(self, key_type: impl Into<Option<KeyType>>) -> Self {
-        Self {
-            key_type: key_type.into(),
-            ..self
-        }
-    }
-
-    /// Sets the optimizer state too, from a file that was exported with it.
-    pub fn state(self, state: bool) -> Self {
-        Self { state, ..self }
-    }
-
-    /// Creates the table: dense, or hashed if the rows have keys.
-    pub fn create(self, create: bool) -> Self {
-        Self { create, ..self }
-    }
-
-    /// Loads a sealed version and publishes it whole. Otherwise the rows are assigned.
-    pub fn seal(self, seal: bool) -> Self {
-        Self { seal, ..self }
-    }
-
-    /// Leaves the sealed version staged until it is published. Needs `seal`.
-    pub fn no_publish(self, no_publish: bool) -> Self {
-        Self { no_publish, ..self }
-    }
-
-    /// First releases the version that is kept for a rollback. Needs `seal`.
-    pub fn replace_previous(self, replace_previous: bool) -> Self {
-        Self {
-            replace_previous,
-            ..self
-        }
-    }
-
-    /// The shards of the new table, a power of two. Needs `create`.
-    pub fn shards(self, shards: impl Into<Option<NonZeroU32>>) -> Self {
-        Self {
-            shards: shards.into(),
-            ..self
-        }
-    }
-
-    /// The tier of the new table. Needs `create`, and `disk` needs `seal`.
-    pub fn tier(self, tier: impl Into<Option<TierChoice>>) -> Self {
-        Self {
-            tier: tier.into(),
-            ..self
-        }
-    }
-
-    /// The copies of each shard of the new table, 1 by default. Needs `create`.
-    pub fn replicas(self, replicas: impl Into<Option<u32>>) -> Self {
-        Self {
-            replicas: replicas.into(),
-            ..self
-        }
-    }
-
-    /// The copies below which a shard of the new table refuses pushes. Needs `create`.
-    pub fn min_replicas(self, min_replicas: impl Into<Option<u32>>) -> Self {
-        Self {
-            min_replicas: min_replicas.into(),
-            ..self
-        }
-    }
-
-    /// What to do when a key occurs twice. By default the file is refused.
-    pub fn on_duplicate(self, on_duplicate: OnDuplicate) -> Self {
-        Self {
-            on_duplicate,
-            ..self
-        }
+    setters! {
+        /// The tensor or column that holds the rows, or a prefix of its name.
+        pub fn tensor(impl Into<Option<String>>);
+        /// The rows' keys: a column of the file, a `.npy` file, or text with a key on each line.
+        pub fn keys(impl Into<Option<PathBuf>>);
+        /// Uses no column as keys. Each row's id is then its position in the file, counted from 0.
+        pub fn no_keys(bool);
+        /// The dtype of untyped bytes, or of integers of the same width. Nothing is converted.
+        pub fn dtype(impl Into<Option<Dtype>>);
+        /// Converts the values to this dtype, to nearest even. A value that overflows it is
+        /// refused.
+        pub fn cast(impl Into<Option<Dtype>>);
+        /// Quantizes the rows, as [`Publish::quantize`](crate::Publish::quantize) does, after any
+        /// `cast`. Needs `seal`.
+        pub fn quantize(impl Into<Option<Quantization>>);
+        /// The key type of a new table. By default it is that of the file.
+        pub fn key_type(impl Into<Option<KeyType>>);
+        /// Sets the optimizer state too, from a file that was exported with it.
+        pub fn state(bool);
+        /// Creates the table: dense, or hashed if the rows have keys.
+        pub fn create(bool);
+        /// Loads a sealed version and publishes it whole. Otherwise the rows are assigned.
+        pub fn seal(bool);
+        /// Leaves the sealed version staged until it is published. Needs `seal`.
+        pub fn no_publish(bool);
+        /// First releases the version that is kept for a rollback. Needs `seal`.
+        pub fn replace_previous(bool);
+        /// The shards of the new table, a power of two. Needs `create`.
+        pub fn shards(impl Into<Option<NonZeroU32>>);
+        /// The tier of the new table. Needs `create`, and `disk` needs `seal`.
+        pub fn tier(impl Into<Option<TierChoice>>);
+        /// The copies of each shard of the new table, 1 by default. Needs `create`.
+        pub fn replicas(impl Into<Option<u32>>);
+        /// The copies below which a shard of the new table refuses pushes. Needs `create`.
+        pub fn min_replicas(impl Into<Option<u32>>);
+        /// What to do when a key occurs twice. By default the file is refused.
+        pub fn on_duplicate(OnDuplicate);
+        /// Leaves out rows with a null or an unreadable cell, and counts them. No other row changes
+        /// its id.
+        pub fn skip_bad_rows(bool);
+        /// Empties the mutable table first, once the file and the memory have been checked.
+        pub fn replace(bool);
+        /// Checks everything and stores nothing. The report has the first rows.
+        pub fn dry_run(bool);
+        /// Applies a delta from [`DeltaExport`](crate::snapshots::DeltaExport): in place to a
+        /// mutable table, and as a new version to a sealed one. The table must hold the rows of the
+        /// delta's earlier snapshot.
+        pub fn delta(bool);
     }
 
     /// The columns of the values, in order. `emb_*` stands for all that start with `emb_`.
@@ -209,32 +138,6 @@ impl Import {
             values: columns.into_iter().map(Into::into).collect(),
             ..self
         }
-    }
-
-    /// Leaves out rows with a null or an unreadable cell, and counts them. No other row changes
-    /// its id.
-    pub fn skip_bad_rows(self, skip_bad_rows: bool) -> Self {
-        Self {
-            skip_bad_rows,
-            ..self
-        }
-    }
-
-    /// Empties the mutable table first, once the file and the memory have been checked.
-    pub fn replace(self, replace: bool) -> Self {
-        Self { replace, ..self }
-    }
-
-    /// Checks everything and stores nothing. The report has the first rows.
-    pub fn dry_run(self, dry_run: bool) -> Self {
-        Self { dry_run, ..self }
-    }
-
-    /// Applies a delta from [`DeltaExport`](crate::snapshots::DeltaExport): in place to a mutable
-    /// table, and as a new version to a sealed one. The table must hold the rows of the delta's
-    /// earlier snapshot.
-    pub fn delta(self, delta: bool) -> Self {
-        Self { delta, ..self }
     }
 
     /// The pattern of the keys to import from Redis, such as `item:*`. What stands before its first

@@ -228,10 +228,10 @@ pub(super) fn existing(
             Err(Refused::new(line, Refusal::TableExists { table }).into())
         }
         Some(table) if table.state == TableState::Sealed && !import.seal && !import.delta => {
-            let refusal = Refusal::TableState {
-                table: name.clone(),
-                state: "sealed".into(),
-                remedy: match (import.state, import.replace) {
+            let refusal = Refusal::table_state(
+                name.clone(),
+                "sealed",
+                match (import.state, import.replace) {
                     (true, _) => {
                         "it keeps no optimizer state; to go on training, make another \
                         table with `mneme table create` and the same optimizer, and import into \
@@ -239,9 +239,8 @@ pub(super) fn existing(
                     }
                     (false, true) => "--seal, in place of --replace, publishes a new version of it",
                     (false, false) => "--seal publishes a new version of it",
-                }
-                .into(),
-            };
+                },
+            );
             Err(refusal.into())
         }
         None if !import.create || import.state => {
@@ -287,11 +286,11 @@ fn may_replace(import: &Import, client: &Client, found: &TableSummary) -> Result
     }
     let name = &found.spec.full_name();
     if client.table_by_id(found.table)?.map().options.protected {
-        return Err(Refusal::TableState {
-            table: name.clone(),
-            state: "protected".into(),
-            remedy: format!("it cannot be replaced until `mneme table set {name} --no-protect`"),
-        }
+        return Err(Refusal::table_state(
+            name.clone(),
+            "protected",
+            format!("it cannot be replaced until `mneme table set {name} --no-protect`"),
+        )
         .into());
     }
     if found.generation.0 == 0 && !import.no_publish {

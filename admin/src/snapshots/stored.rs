@@ -89,9 +89,8 @@ impl Snapshots {
                 "there is no repository '{name}' that this client may read: see `mneme repository \
                  list`, or write ./{name} for a directory"
             );
-            let field = "place".into();
             let why = line.clone();
-            return Err(Refused::new(line, Refusal::Schema { field, why }).into());
+            return Err(Refused::new(line, Refusal::schema("place", why)).into());
         }
         let mut nodes = client.live_nodes()?;
         if nodes.is_empty() {

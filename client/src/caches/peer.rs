@@ -80,7 +80,7 @@ impl NodePeer<'_> {
             // The configuration asks for a path that does not exist, so every call would miss.
             NodeFault::NoPath { .. } => {
                 let why = format!("node '{node}' of cache '{cache}': {why}");
-                Fault::Refused(Refusal::Unavailable { why })
+                Fault::Refused(Refusal::unavailable(why))
             }
             NodeFault::Rejected(_) | NodeFault::Malformed(_) => {
                 let fault = UnavailableKeys {

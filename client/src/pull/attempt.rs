@@ -155,8 +155,8 @@ impl Attempt<'_> {
     /// Sends one frame's keys: alone, or with other small pulls of the same kind.
     async fn request(self, plan: &Plan, cut: &FramePlan) -> Reply {
         let Some(route) = self.router.nodes.get(cut.node as usize) else {
-            let why = "its shard has no primary at present".into();
-            return Reply::Frame(Exchanged::Refused(Refusal::Unavailable { why }));
+            let why = "its shard has no primary at present";
+            return Reply::Frame(Exchanged::Refused(Refusal::unavailable(why)));
         };
         if self.router.is_dead(route) {
             return Reply::Frame(Exchanged::NotSent(NodeFault::Dead));

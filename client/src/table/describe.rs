@@ -66,7 +66,7 @@ impl TableReport {
             "the rows of table '{table}' on {nodes} cannot be counted: see `mneme table describe \
              {table}`"
         );
-        Err(Refusal::Unavailable { why })
+        Err(Refusal::unavailable(why))
     }
 
     /// The rows that the table would evict to keep to a limit of `rows_max`. Each node keeps to

@@ -27,13 +27,13 @@ pub(crate) fn check_same(
     let Some(((field, has), (_, wants))) = pairs.find(|(has, wants)| has != wants) else {
         return Ok(());
     };
-    Err(Refusal::Schema {
-        field: field.into(),
-        why: format!(
+    Err(Refusal::schema(
+        field,
+        format!(
             "table '{}' exists with {has}, not {wants}: drop it or choose another name",
             wanted.full_name()
         ),
-    })
+    ))
 }
 
 fn settings(spec: &TableSpec, shards: u32, copies: u32) -> [(&'static str, String); 14] {

@@ -23,11 +23,11 @@ impl Table {
         let request = NodeRequest::Persist { table };
         let answers = cached.ask_nodes(&nodes, &request, deadline).await;
         answers.map_err(|error| {
-            ClientError::Refused(Refusal::TableState {
-                table: router.name.clone(),
-                state: "set to disk, but not all its rows are there yet".into(),
-                remedy: format!("its nodes go on; set it again to wait for them ({error})"),
-            })
+            ClientError::Refused(Refusal::table_state(
+                router.name.clone(),
+                "set to disk, but not all its rows are there yet",
+                format!("its nodes go on; set it again to wait for them ({error})"),
+            ))
         })
     }
 }

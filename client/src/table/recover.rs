@@ -209,9 +209,9 @@ impl Table {
             let has_primary =
                 |now: &Router, copy: &RecoveredShard| now.node(copy.shard.0).is_some();
             let served = cached.until(|now| restored.iter().all(|copy| has_primary(now, copy)));
-            let why = "a node is still reading a removed copy: see `mneme status`".into();
+            let why = "a node is still reading a removed copy: see `mneme status`";
             let served = timeout_at(until.into(), served).await;
-            served.map_err(|_| Refusal::Unavailable { why })?;
+            served.map_err(|_| Refusal::unavailable(why))?;
         }
         Ok(restored)
     }

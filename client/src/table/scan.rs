@@ -355,10 +355,10 @@ impl Scan {
         let has_same_slots =
             fresh.state == TableState::Sealed || fresh.spec.dense_layout().is_some();
         if has_moved && self.cursor != 0 && !has_same_slots {
-            return Err(Refusal::Conflict {
-                what: format!("the scan of shard {shard} of '{}'", fresh.spec.full_name()),
-                why: "its rows have moved, or their node has restarted: begin again".into(),
-            });
+            return Err(Refusal::conflict(
+                format!("the scan of shard {shard} of '{}'", fresh.spec.full_name()),
+                "its rows have moved, or their node has restarted: begin again",
+            ));
         }
         self.router = fresh;
         Ok(())

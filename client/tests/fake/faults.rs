@@ -197,8 +197,8 @@ async fn only_passing_refusals_are_waited_out() {
         .expect("the sixth try");
     assert_eq!(node.pulls().len(), 1 + 6);
 
-    let why = "shard 0 of 't' is out of service: restore the file".into();
-    node.fail(vec![Fault::Refuse(Refusal::Unavailable { why }); 3]);
+    let why = "shard 0 of 't' is out of service: restore the file";
+    node.fail(vec![Fault::Refuse(Refusal::unavailable(why)); 3]);
     let error = table.pull_f32(&[1], &mut row, &options).await;
     assert!(
         matches!(error, Err(ClientError::Unavailable(_))),

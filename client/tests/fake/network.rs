@@ -28,7 +28,7 @@ async fn a_dead_node_does_not_take_the_cached_rows_of_others() {
     add(&table, &keys, &[4.0, 5.0]).await.unwrap();
     table.seal(None).await.unwrap();
     table.pull(&keys[..1], &mut [0; 4], &options).await.unwrap();
-    let down = Fault::Refuse(Refusal::Unavailable { why: "down".into() });
+    let down = Fault::Refuse(Refusal::unavailable("down"));
     cluster.nodes[1].fail(std::iter::repeat_n(down, 1000));
     cluster.change(|map| map.nodes[1].dead = true);
     until("the new map", || table.map().nodes[1].dead).await;

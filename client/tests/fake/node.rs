@@ -550,10 +550,10 @@ impl State {
             NodeRequest::LocalAccess
             | NodeRequest::LocalHello { .. }
             | NodeRequest::Renew { .. }
-            | NodeRequest::Attach { .. } => NodeResponse::Refused(Refusal::Mode {
-                mode: "local access".into(),
-                why: "this node has no local socket".into(),
-            }),
+            | NodeRequest::Attach { .. } => NodeResponse::Refused(Refusal::mode(
+                "local access",
+                "this node has no local socket",
+            )),
             _ => NodeResponse::Refused(too_new),
         }
     }

@@ -392,7 +392,7 @@ impl Member {
             },
             other => {
                 let why = format!("{} changes no table", access::word(&other));
-                return Err(Refusal::Internal { why });
+                return Err(Refusal::internal(why));
             }
         })
     }

@@ -43,11 +43,11 @@ impl Caller {
         if !self.is_released || spec.schema.quantization().is_none() {
             return Ok(());
         }
-        Err(Refusal::TableState {
-            table: spec.name.clone(),
-            state: "quantized".into(),
-            remedy: "a client of release 0.3.0 or older cannot decode its rows; upgrade it".into(),
-        })
+        Err(Refusal::table_state(
+            spec.name.clone(),
+            "quantized",
+            "a client of release 0.3.0 or older cannot decode its rows; upgrade it",
+        ))
     }
 
     /// Formats the name `TENANT/TABLE` as this caller expects it in lists of moves or obstacles.

@@ -82,7 +82,7 @@ async fn serve_request(member: Arc<Member>, mut request: Request) {
     let asked = match asked {
         Ok(asked) => asked,
         Err(why) => {
-            send(request, Err(Refusal::Malformed { why })).await;
+            send(request, Err(Refusal::malformed(why))).await;
             return;
         }
     };

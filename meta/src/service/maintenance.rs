@@ -90,7 +90,7 @@ impl Member {
             }
             other => {
                 let why = format!("{} is not about moves", access::word(&other));
-                return Err(Refusal::Internal { why }.into());
+                return Err(Refusal::internal(why).into());
             }
         };
         let outcome = self.write(command).await?;

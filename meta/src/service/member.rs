@@ -205,8 +205,7 @@ impl Member {
 
     /// Like `commit`, but does not first record this leader in the catalogue's history.
     pub(super) async fn propose(&self, command: Command) -> Result<Outcome, Declined> {
-        let full = |why| Refusal::Unavailable { why };
-        self.store.has_room().map_err(full)?;
+        self.store.has_room().map_err(Refusal::unavailable)?;
         match self.raft.client_write(command).await {
             Ok(written) => match written.data {
                 Outcome::Refused(refusal) => Err(refusal.into()),

@@ -186,8 +186,7 @@ impl RaftGroup {
             list
         });
         changed.await.unwrap_or_else(|error| {
-            let why = format!("a change of members: {error}");
-            Err(Refusal::Internal { why }.into())
+            Err(Refusal::internal(format!("a change of members: {error}")).into())
         })
     }
 

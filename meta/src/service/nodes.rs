@@ -86,8 +86,8 @@ impl Member {
                 Ok::<_, Refusal>((record.entry.dead, record.versions == vitals.versions))
             })?;
             if leases.is_condemned(node) {
-                let why = "the node's lease was over: it is being declared dead".into();
-                return Err(Refusal::Unavailable { why }.into());
+                let why = "the node's lease was over: it is being declared dead";
+                return Err(Refusal::unavailable(why).into());
             }
             leases.record_heartbeat(node, incarnation, now, pools);
             leases.record_disk(node, disk);
@@ -185,16 +185,15 @@ impl Member {
                 self.view
                     .read(|s| copies.retain(|copy| may_remove(s, copy)));
                 if copies.is_empty() {
-                    let why = "the primary's own disk is sick".into();
-                    let what = "the removal of copies".into();
-                    return Err(Refusal::Conflict { what, why }.into());
+                    let why = "the primary's own disk is sick";
+                    return Err(Refusal::conflict("the removal of copies", why).into());
                 }
                 let by = (node, incarnation);
                 Command::RemoveCopies { by, table, copies }
             }
             other => {
                 let why = format!("{} is no report", access::word(&other));
-                return Err(Refusal::Internal { why }.into());
+                return Err(Refusal::internal(why).into());
             }
         };
         let outcome = self.write(command).await?;

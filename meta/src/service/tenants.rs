@@ -80,8 +80,8 @@ impl Leases {
         if self.led_for(now) >= NODE_LEASE || self.live_nodes(state, now).iter().all(is_heard) {
             return Ok(());
         }
-        let why = "the catalogue's new leader is counting the tenants' bytes".into();
-        Err(Refusal::Unavailable { why })
+        let why = "the catalogue's new leader is counting the tenants' bytes";
+        Err(Refusal::unavailable(why))
     }
 
     /// Records the tenants' usage in a heartbeat, and returns the node's shares of their limits.

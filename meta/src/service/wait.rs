@@ -104,7 +104,7 @@ impl Member {
                         "{serving} of {all} shards serve after {} s; are all nodes up?",
                         SERVE_WAIT.as_secs()
                     );
-                    return Err(Refusal::Unavailable { why }.into());
+                    return Err(Refusal::unavailable(why).into());
                 }
             };
             if created {

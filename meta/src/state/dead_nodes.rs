@@ -173,10 +173,10 @@ impl State {
     pub(super) fn dead_node_named(&self, name: &str) -> Result<NodeId, Refusal> {
         let found = self.existing_node(name)?;
         if !found.entry.dead {
-            return Err(Refusal::Schema {
-                field: format!("node '{name}'"),
-                why: "it is not dead: stop it, and wait until `mneme node list` shows that".into(),
-            });
+            return Err(Refusal::schema(
+                format!("node '{name}'"),
+                "it is not dead: stop it, and wait until `mneme node list` shows that",
+            ));
         }
         Ok(found.entry.node)
     }

@@ -135,7 +135,7 @@ impl State {
         if record.state() == TableState::Creating {
             // The controller replaces a copy that is never created, so new replica sets start full.
             let why = format!("table '{}' is still being created", record.spec.full_name());
-            return Err(Refusal::Unavailable { why });
+            return Err(Refusal::unavailable(why));
         }
         let mut leaving = BTreeMap::<usize, BTreeSet<NodeId>>::new();
         for removal in copies.iter().filter(|removal| removal.node != primary) {

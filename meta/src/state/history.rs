@@ -130,7 +130,7 @@ impl State {
              `mneme status`",
             table.spec.full_name()
         );
-        Err(Refusal::Unavailable { why })
+        Err(Refusal::unavailable(why))
     }
 
     pub(super) fn change_history(&mut self, change: HistoryChange) -> Result<Outcome, Refusal> {

@@ -171,8 +171,8 @@ impl State {
         incarnation: Incarnation,
     ) -> Result<Outcome, Refusal> {
         if self.check_incarnation(node, incarnation)?.has_stopped {
-            let why = "the node's process has said that it stops".into();
-            return Err(Refusal::Unavailable { why });
+            let why = "the node's process has said that it stops";
+            return Err(Refusal::unavailable(why));
         }
         self.set_dead(node, false);
         for table in Vec::from_iter(self.tables.keys().copied()) {

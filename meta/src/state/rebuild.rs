@@ -63,10 +63,10 @@ const fn below(term: u64) -> u64 {
 
 impl State {
     pub(super) fn check_young(&self) -> Result<(), Refusal> {
-        self.is_young().then_some(()).ok_or(Refusal::Conflict {
-            what: "the catalogue".into(),
-            why: "it has had tables of its own, and only a new one can be rebuilt".into(),
-        })
+        self.is_young().then_some(()).ok_or(Refusal::conflict(
+            "the catalogue",
+            "it has had tables of its own, and only a new one can be rebuilt",
+        ))
     }
 
     pub(super) fn rebuild(&mut self, rebuilt: Rebuilt) -> Result<Outcome, Refusal> {
@@ -134,8 +134,7 @@ pub fn plan(records: &[NodeRecords]) -> Result<(Rebuilt, RebuildPlan), Refusal> 
 
 /// Why a rebuild is refused.
 pub(crate) fn refused(why: String) -> Refusal {
-    let field = "catalogue rebuild".into();
-    Refusal::Schema { field, why }
+    Refusal::schema("catalogue rebuild", why)
 }
 
 /// Like [`plan`], without the tables that `backup` knows to be dropped.

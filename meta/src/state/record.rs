@@ -386,13 +386,11 @@ impl TableRecord {
             return Ok(());
         }
         let table = self.spec.full_name();
-        Err(Refusal::TableState {
-            remedy: format!(
-                "it cannot be {what} until `mneme table set {table} --no-protect` allows that"
-            ),
-            state: "protected".into(),
-            table: self.spec.name.clone(),
-        })
+        Err(Refusal::table_state(
+            self.spec.name.clone(),
+            "protected",
+            format!("it cannot be {what} until `mneme table set {table} --no-protect` allows that"),
+        ))
     }
 
     /// Refuses another version of a protected table. A table without rows may get its first one.

@@ -17,11 +17,11 @@ impl State {
     pub(super) fn restore_mutable(&mut self, table: &TableRef) -> Result<Outcome, Refusal> {
         let record = self.table(table)?;
         let Some(replaced) = record.options.replaced else {
-            return Err(Refusal::TableState {
-                table: record.spec.name.clone(),
-                state: record.state().word().into(),
-                remedy: "it has no mutable rows to go back to".into(),
-            });
+            return Err(Refusal::table_state(
+                record.spec.name.clone(),
+                record.state().word(),
+                "it has no mutable rows to go back to",
+            ));
         };
         record.check_replaceable()?;
         record.check_in_memory()?;

@@ -165,11 +165,11 @@ impl State {
             self.check_incarnation(primary.node, change.primary)?;
         }
         match change.step {
-            SetStep::Add { .. } if !table.takes_pushes() => Err(Refusal::TableState {
-                table: table.spec.name.clone(),
-                state: table.state().word().into(),
-                remedy: "only copies of mutable rows join a set".into(),
-            }),
+            SetStep::Add { .. } if !table.takes_pushes() => Err(Refusal::table_state(
+                table.spec.name.clone(),
+                table.state().word(),
+                "only copies of mutable rows join a set",
+            )),
             SetStep::Add {
                 node, incarnation, ..
             }

@@ -12,8 +12,7 @@ use crate::state::command::Outcome;
 use crate::state::{State, limit_reached};
 
 fn refused(name: &str, why: String) -> Refusal {
-    let field = format!("repository '{name}'");
-    Refusal::Schema { field, why }
+    Refusal::schema(format!("repository '{name}'"), why)
 }
 
 fn grant(to: &mut Repository, principal: String, level: Option<Level>) -> Result<(), Refusal> {

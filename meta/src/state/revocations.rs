@@ -58,10 +58,10 @@ impl State {
         let mut list = self.revocations.list.clone();
         list.retain(|revocation| revocation.name != name);
         if list.len() == self.revocations.list.len() {
-            return Err(Refusal::Schema {
-                field: format!("certificate of '{name}'"),
-                why: "it is not revoked: see `mneme cert revoked`".into(),
-            });
+            return Err(Refusal::schema(
+                format!("certificate of '{name}'"),
+                "it is not revoked: see `mneme cert revoked`",
+            ));
         }
         Ok(self.set_revocations(list))
     }

@@ -60,8 +60,8 @@ impl State {
             return Err(Refusal::NoNodes);
         }
         if !placed.iter().all(|node| self.nodes.contains_key(node)) {
-            let why = "a node was removed while the table was placed".into();
-            return Err(Refusal::Unavailable { why });
+            let why = "a node was removed while the table was placed";
+            return Err(Refusal::unavailable(why));
         }
         spec.shards = (placed.len() / copies) as u32;
         self.check_room(&spec)?;
@@ -215,11 +215,11 @@ impl State {
         record.check_unprotected("emptied")?;
         record.spec.check_not_quantized()?;
         if record.state() == TableState::Sealed {
-            return Err(Refusal::TableState {
-                table: record.spec.name.clone(),
-                state: TableState::Sealed.word().into(),
-                remedy: "its rows never change; import a new version, or drop it".into(),
-            });
+            return Err(Refusal::table_state(
+                record.spec.name.clone(),
+                TableState::Sealed.word(),
+                "its rows never change; import a new version, or drop it",
+            ));
         }
         record.check_in_memory()?;
         let id = record.id;
@@ -331,11 +331,11 @@ impl State {
         record.check_not_cache("a sealed version")?;
         record.check_replaceable()?;
         if record.state() == TableState::Creating {
-            return Err(Refusal::TableState {
-                table: record.spec.name.clone(),
-                state: TableState::Creating.word().into(),
-                remedy: "try again when its nodes have made its shards".into(),
-            });
+            return Err(Refusal::table_state(
+                record.spec.name.clone(),
+                TableState::Creating.word(),
+                "try again when its nodes have made its shards",
+            ));
         }
         let id = record.id;
         let revision = self.advance();
@@ -373,13 +373,13 @@ impl TableRecord {
             return Ok(());
         }
         let name = self.spec.full_name();
-        Err(Refusal::TableState {
-            table: self.spec.name.clone(),
-            state: "on disk".into(),
-            remedy: format!(
+        Err(Refusal::table_state(
+            self.spec.name.clone(),
+            "on disk",
+            format!(
                 "only sealed rows can be; for mutable ones run `mneme table set {name} --tier auto`"
             ),
-        })
+        ))
     }
 
     /// Validates new settings for admission, expiry and eviction, and records in `settings` whether

@@ -41,9 +41,7 @@ impl TenantRecord {
 }
 
 fn refused(name: &str, why: impl Into<String>) -> Refusal {
-    let field = format!("tenant '{name}'");
-    let why = why.into();
-    Refusal::Schema { field, why }
+    Refusal::schema(format!("tenant '{name}'"), why)
 }
 
 /// The tenants that have a record, by name.

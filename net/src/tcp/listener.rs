@@ -143,10 +143,10 @@ impl Handshakes {
         if let Some(certificate) = tickets.and_then(|all| all.redeem(&token, clock::now())) {
             return Ok((stream, certificate));
         }
-        let refusal = Refusal::PermissionDenied {
-            principal: "a peer without a valid ticket".into(),
-            action: "use TCP without encryption".into(),
-        };
+        let refusal = Refusal::permission_denied(
+            "a peer without a valid ticket",
+            "use TCP without encryption",
+        );
         refuse_stranger(&mut stream, &refusal).await;
         Err(io::Error::other(refusal))
     }

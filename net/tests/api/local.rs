@@ -71,8 +71,8 @@ impl Node {
             at.map(|at| tickets.remove(at)).is_some()
         };
         if !fresh && ticket != SESSION {
-            let why = "the ticket is not known".into();
-            let _ = requests.refuse(&Refusal::Unavailable { why }).await;
+            let why = "the ticket is not known";
+            let _ = requests.refuse(&Refusal::unavailable(why)).await;
             return;
         }
         let session = codec::encode_bytes(&NodeResponse::LocalSession { session: SESSION });

@@ -6,6 +6,7 @@
 //! keeps subnormals.
 
 use fearless_simd::{Level, dispatch};
+use mneme_macros::Word;
 
 use super::{f16_of, of_f16, vector};
 use crate::dtype::Dtype;
@@ -17,7 +18,7 @@ const RANGE_EPSILON: f32 = 1e-8;
 const LANES: usize = 8;
 
 /// How many bits a value of a quantized row has.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, Word)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Quantization {
@@ -28,15 +29,6 @@ pub enum Quantization {
 }
 
 impl Quantization {
-    /// The name on the command line and in JSON.
-    #[must_use]
-    pub const fn word(self) -> &'static str {
-        match self {
-            Self::Int8 => "int8",
-            Self::Int4 => "int4",
-        }
-    }
-
     /// The dtype of a row's scale and bias.
     #[must_use]
     pub const fn scale_dtype(self) -> Dtype {

@@ -62,8 +62,8 @@ impl Pieces {
         let earlier = all.remove(&key).filter(|_| header.offset != 0);
         let mut bytes = earlier.unwrap_or_default().bytes;
         if header.offset != bytes.len() as u64 {
-            let why = "the earlier pieces of the message are missing".into();
-            return Err(Refusal::Unavailable { why });
+            let why = "the earlier pieces of the message are missing";
+            return Err(Refusal::unavailable(why));
         }
         bytes.extend_from_slice(piece);
         if bytes.len() as u64 >= header.bytes.get() {
@@ -106,8 +106,8 @@ impl Engine {
         let table = self.tables.get(id);
         let mut roles = table.iter().flat_map(|t| &t.places).map(|p| &p.role);
         if !roles.any(|role| is_backup_of(role, sender)) {
-            let why = "the sender is not known as a primary of the table".into();
-            return Err(Refusal::Unavailable { why });
+            let why = "the sender is not known as a primary of the table";
+            return Err(Refusal::unavailable(why));
         }
         let message = self
             .pieces

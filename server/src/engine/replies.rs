@@ -163,7 +163,7 @@ impl Replies {
             self.used_bytes(),
             self.limit_bytes.load(Ordering::Relaxed)
         );
-        Refusal::Unavailable { why }
+        Refusal::unavailable(why)
     }
 }
 

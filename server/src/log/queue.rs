@@ -149,6 +149,6 @@ impl Queue {
         }
         let behind = || Err("the node's disk does not keep up with the pushes".into());
         let admitted = admitted.unwrap_or_else(behind);
-        admitted.map_err(|why| Refusal::Unavailable { why })
+        admitted.map_err(Refusal::unavailable)
     }
 }

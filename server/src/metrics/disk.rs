@@ -4,7 +4,7 @@ use prometheus_client::encoding::text::encode_registry;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
-use super::{SharedCounter, counter};
+use super::{SharedCounter, metric};
 
 #[derive(Debug)]
 pub(crate) struct DiskMetrics {
@@ -19,9 +19,9 @@ impl DiskMetrics {
         let mut registry = Registry::with_prefix("mneme_disk");
         let r = &mut registry;
         Self {
-            blocks: counter(r, "pulled_blocks", "Blocks of 4 KiB read for pulls"),
-            missed_blocks: counter(r, "missed_blocks", "Those not in the page cache"),
-            mended_blocks: counter(r, "mended_blocks", "Bad blocks found and mended"),
+            blocks: metric(r, "pulled_blocks", "Blocks of 4 KiB read for pulls"),
+            missed_blocks: metric(r, "missed_blocks", "Those not in the page cache"),
+            mended_blocks: metric(r, "mended_blocks", "Bad blocks found and mended"),
             registry,
         }
     }

@@ -19,7 +19,7 @@ use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::{Atomic, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::{Registry, Unit};
+use prometheus_client::registry::{Metric, Registry, Unit};
 
 use crate::contention::{Striped, take_waits};
 use crate::limits::METRIC_TABLES_MAX;
@@ -134,9 +134,9 @@ struct ThreadFamilies {
 impl ThreadFamilies {
     fn new(r: &mut Registry) -> Self {
         Self {
-            answered: family(r, "thread_answered", "Requests answered, by thread", None),
-            lock_waits: family(r, "lock_waits", "Waits for a shard's lock", None),
-            lock_wait_s: family(r, "lock_wait", "Time in these waits", Some(Unit::Seconds)),
+            answered: metric(r, "thread_answered", "Requests answered, by thread"),
+            lock_waits: metric(r, "lock_waits", "Waits for a shard's lock"),
+            lock_wait_s: with_unit(r, "lock_wait", "Time in these waits", Unit::Seconds),
         }
     }
 }
@@ -173,15 +173,15 @@ struct EndpointMetrics {
 impl EndpointMetrics {
     fn new(r: &mut Registry) -> Self {
         Self {
-            cert_not_after: gauge(r, "cert_not_after_seconds", "End of the certificate"),
-            cert_reloads_refused: counter(
+            cert_not_after: metric(r, "cert_not_after_seconds", "End of the certificate"),
+            cert_reloads_refused: metric(
                 r,
                 "cert_reloads_refused",
                 "New certificate files that could not be used: the old ones were kept",
             ),
-            handshakes: counter(r, "handshakes", "Connections made"),
-            handshakes_resumed: counter(r, "handshakes_resumed", "TLS sessions resumed"),
-            handshakes_failed: counter(
+            handshakes: metric(r, "handshakes", "Connections made"),
+            handshakes_resumed: metric(r, "handshakes_resumed", "TLS sessions resumed"),
+            handshakes_failed: metric(
                 r,
                 "handshakes_failed",
                 "Connections that did not come to be: strangers, bad certificates, slow peers",
@@ -278,12 +278,12 @@ struct RdmaMetrics {
 impl RdmaMetrics {
     fn new(r: &mut Registry) -> Self {
         Self {
-            transport: family(r, "transport", "The best path for other hosts", None),
-            pairs: gauge(r, "rdma_queue_pairs", "Queue pairs of clients"),
-            domains: gauge(r, "rdma_domains", "Protection domains for READs"),
-            windows: gauge(r, "rdma_memory_regions", "Memory regions that hold rows"),
-            registered_bytes: gauge(r, "rdma_registered_bytes", "Memory pinned for the device"),
-            failures: counter(r, "rdma_failures", "Sessions and registrations that failed"),
+            transport: metric(r, "transport", "The best path for other hosts"),
+            pairs: metric(r, "rdma_queue_pairs", "Queue pairs of clients"),
+            domains: metric(r, "rdma_domains", "Protection domains for READs"),
+            windows: metric(r, "rdma_memory_regions", "Memory regions that hold rows"),
+            registered_bytes: metric(r, "rdma_registered_bytes", "Memory pinned for the device"),
+            failures: metric(r, "rdma_failures", "Sessions and registrations that failed"),
         }
     }
 
@@ -315,17 +315,17 @@ struct DiskMetrics {
 impl DiskMetrics {
     fn new(r: &mut Registry) -> Self {
         Self {
-            log_bytes: gauge(r, "log_bytes", "Disk that the write-ahead log takes"),
-            checkpoint_bytes: gauge(r, "checkpoint_bytes", "Disk that checkpoints take"),
-            free_bytes: gauge(r, "disk_free_bytes", "What their disk has left"),
-            recovering_shards: gauge(r, "recovering_shards", "Shards being recovered"),
-            fault: gauge(
+            log_bytes: metric(r, "log_bytes", "Disk that the write-ahead log takes"),
+            checkpoint_bytes: metric(r, "checkpoint_bytes", "Disk that checkpoints take"),
+            free_bytes: metric(r, "disk_free_bytes", "What their disk has left"),
+            recovering_shards: metric(r, "recovering_shards", "Shards being recovered"),
+            fault: metric(
                 r,
                 "disk_fault",
                 "1 while the disk is full, failed or damaged",
             ),
-            syncs: counter(r, "log_syncs", "Groups of entries written and fsynced"),
-            checkpoints: counter(r, "checkpoints", "Checkpoints of shards made"),
+            syncs: metric(r, "log_syncs", "Groups of entries written and fsynced"),
+            checkpoints: metric(r, "checkpoints", "Checkpoints of shards made"),
         }
     }
 
@@ -355,17 +355,17 @@ impl Metrics {
         let mut registry = Registry::with_prefix("mneme");
         let r = &mut registry;
         let answered: Family<PathLabel, SharedCounter> =
-            family(r, "answered", "Requests answered, by path", None);
+            metric(r, "answered", "Requests answered, by path");
         let by = |path| answered.get_or_create(&PathLabel { path }).clone();
         Self {
-            pulls: counter(r, "pulls", "Pull frames answered"),
-            pushes: counter(r, "pushes", "Push frames answered"),
-            pulled_rows: counter(r, "pulled_rows", "Rows answered by pulls"),
-            pulled_bytes: counter(r, "pulled_bytes", "Bytes of pull answers"),
-            pulled_missing: counter(r, "pulled_missing", "Pulled keys that had no row"),
-            pushed_rows: counter(r, "pushed_rows", "Rows changed by pushes"),
-            pushed_bytes: counter(r, "pushed_bytes", "Bytes of push requests"),
-            rejected_nonfinite: counter(
+            pulls: metric(r, "pulls", "Pull frames answered"),
+            pushes: metric(r, "pushes", "Push frames answered"),
+            pulled_rows: metric(r, "pulled_rows", "Rows answered by pulls"),
+            pulled_bytes: metric(r, "pulled_bytes", "Bytes of pull answers"),
+            pulled_missing: metric(r, "pulled_missing", "Pulled keys that had no row"),
+            pushed_rows: metric(r, "pushed_rows", "Rows changed by pushes"),
+            pushed_bytes: metric(r, "pushed_bytes", "Bytes of push requests"),
+            rejected_nonfinite: metric(
                 r,
                 "push_rejected_nonfinite",
                 "Push parts refused because a gradient or result was not finite",
@@ -375,38 +375,32 @@ impl Metrics {
             by_tcp_clear: by("tcp-clear"),
             by_local: by("local"),
             by_rdma: by("rdma"),
-            links: gauge(r, "links", "Links open"),
-            tcp_connections: gauge(r, "tcp_connections", "TCP connections open"),
-            local_connections: gauge(r, "local_connections", "Connections to the local socket"),
+            links: metric(r, "links", "Links open"),
+            tcp_connections: metric(r, "tcp_connections", "TCP connections open"),
+            local_connections: metric(r, "local_connections", "Connections to the local socket"),
             requests: Box::default(),
             threads: ThreadFamilies::new(r),
-            requests_shown: gauge(r, "requests", "Requests being worked on"),
-            refusals: family(r, "refusals", "Requests and parts refused, by kind", None),
-            table_rows: family(r, "table_rows", "Rows held of a table", None),
-            table_bytes: family(r, "table", "Memory held of a table", Some(Unit::Bytes)),
-            session_bytes: family(r, "push_sessions", "Memory of sessions", Some(Unit::Bytes)),
+            requests_shown: metric(r, "requests", "Requests being worked on"),
+            refusals: metric(r, "refusals", "Requests and parts refused, by kind"),
+            table_rows: metric(r, "table_rows", "Rows held of a table"),
+            table_bytes: with_unit(r, "table", "Memory held of a table", Unit::Bytes),
+            session_bytes: with_unit(r, "push_sessions", "Memory of sessions", Unit::Bytes),
             retention: retention::RetentionMetrics::new(r),
-            pool_limit: family(r, "pool_limit", "What a pool may hold", Some(Unit::Bytes)),
-            pool_used: family(r, "pool_used", "What regions have taken", Some(Unit::Bytes)),
-            pool_resident: family(
-                r,
-                "pool_resident",
-                "What the system holds",
-                Some(Unit::Bytes),
-            ),
-            pool_damaged: family(
+            pool_limit: with_unit(r, "pool_limit", "What a pool may hold", Unit::Bytes),
+            pool_used: with_unit(r, "pool_used", "What regions have taken", Unit::Bytes),
+            pool_resident: with_unit(r, "pool_resident", "What the system holds", Unit::Bytes),
+            pool_damaged: metric(
                 r,
                 "pool_damaged_regions",
                 "Regions kept over a restart that were damaged, and are not served",
-                None,
             ),
-            reply_bytes: gauge(r, "reply_bytes", "Bytes of answers under way"),
-            snapshot_bytes: gauge(r, "snapshot_bytes", "Memory of the snapshots being taken"),
+            reply_bytes: metric(r, "reply_bytes", "Bytes of answers under way"),
+            snapshot_bytes: metric(r, "snapshot_bytes", "Memory of the snapshots being taken"),
             endpoint: EndpointMetrics::new(r),
-            lease_live: gauge(r, "lease_live", "1 while mutable shards may be served"),
-            client_leases: gauge(r, "client_leases", "Leases of clients that read in place"),
-            attached_regions: gauge(r, "attached_regions", "Regions that clients have attached"),
-            draining_regions: gauge(
+            lease_live: metric(r, "lease_live", "1 while mutable shards may be served"),
+            client_leases: metric(r, "client_leases", "Leases of clients that read in place"),
+            attached_regions: metric(r, "attached_regions", "Regions that clients have attached"),
+            draining_regions: metric(
                 r,
                 "draining_regions",
                 "Dropped regions that clients may still be reading",
@@ -498,38 +492,21 @@ impl Metrics {
     }
 }
 
-fn counter<A>(registry: &mut Registry, name: &str, help: &str) -> Counter<u64, A>
-where
-    A: Atomic<u64> + Default + std::fmt::Debug + Send + Sync + 'static,
-{
-    let counter = Counter::default();
-    registry.register(name, help, counter.clone());
-    counter
+/// Registers a new counter, gauge or family, and returns a handle to it.
+fn metric<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
+    let metric = M::default();
+    registry.register(name, help, metric.clone());
+    metric
 }
 
-fn gauge(registry: &mut Registry, name: &str, help: &str) -> Gauge {
-    let gauge = Gauge::default();
-    registry.register(name, help, gauge.clone());
-    gauge
-}
-
-fn family<L, M>(registry: &mut Registry, name: &str, help: &str, unit: Option<Unit>) -> Family<L, M>
+/// As [`metric`], with a unit that is appended to the name.
+fn with_unit<M>(registry: &mut Registry, name: &str, help: &str, unit: Unit) -> M
 where
-    L: EncodeLabelSet + Clone + std::hash::Hash + Eq + std::fmt::Debug + Send + Sync + 'static,
-    M: prometheus_client::encoding::EncodeMetric
-        + prometheus_client::metrics::TypedMetric
-        + Default
-        + std::fmt::Debug
-        + Send
-        + Sync
-        + 'static,
+    M: Metric + Clone + Default,
 {
-    let family = Family::<L, M>::default();
-    match unit {
-        Some(unit) => registry.register_with_unit(name, help, unit, family.clone()),
-        None => registry.register(name, help, family.clone()),
-    }
-    family
+    let metric = M::default();
+    registry.register_with_unit(name, help, unit, metric.clone());
+    metric
 }
 
 const fn kind_of(refusal: &Refusal) -> &'static str {

@@ -6,7 +6,7 @@
 use mneme_proto::retention::RetentionReport;
 use prometheus_client::registry::{Registry, Unit};
 
-use super::{BytesGauge, TableLabel, family};
+use super::{BytesGauge, TableLabel, metric, with_unit};
 
 #[derive(Debug)]
 pub(super) struct RetentionMetrics([BytesGauge<TableLabel>; 6]);
@@ -14,36 +14,24 @@ pub(super) struct RetentionMetrics([BytesGauge<TableLabel>; 6]);
 impl RetentionMetrics {
     pub(super) fn new(r: &mut Registry) -> Self {
         Self([
-            family(
+            metric(
                 r,
                 "table_admitted_rows",
                 "Rows that keys got by enough pushes",
-                None,
             ),
-            family(
+            metric(
                 r,
                 "table_refused_rows",
                 "Pushed rows dropped before admission",
-                None,
             ),
-            family(r, "table_expired_rows", "Rows removed for their age", None),
-            family(
-                r,
-                "table_evicted_rows",
-                "Rows removed at the table's limit",
-                None,
-            ),
-            family(
-                r,
-                "table_sketch",
-                "Memory for counting pushes",
-                Some(Unit::Bytes),
-            ),
-            family(
+            metric(r, "table_expired_rows", "Rows removed for their age"),
+            metric(r, "table_evicted_rows", "Rows removed at the table's limit"),
+            with_unit(r, "table_sketch", "Memory for counting pushes", Unit::Bytes),
+            with_unit(
                 r,
                 "table_usage",
                 "Memory of the rows' ages and counts",
-                Some(Unit::Bytes),
+                Unit::Bytes,
             ),
         ])
     }

@@ -5,7 +5,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use super::{counter, gauge};
+use super::metric;
 
 #[derive(Debug)]
 pub(crate) struct ScrubMetrics {
@@ -22,11 +22,11 @@ impl ScrubMetrics {
         let mut registry = Registry::with_prefix("mneme");
         let r = &mut registry;
         Self {
-            files: counter(r, "scrub_files", "Sealed files and checkpoints checked"),
-            bytes: counter(r, "scrub_bytes", "Bytes read for these checks"),
-            found: counter(r, "scrub_damaged_files", "Files found damaged or missing"),
-            repaired: counter(r, "scrub_repaired_files", "Damaged files written again"),
-            remaining: gauge(
+            files: metric(r, "scrub_files", "Sealed files and checkpoints checked"),
+            bytes: metric(r, "scrub_bytes", "Bytes read for these checks"),
+            found: metric(r, "scrub_damaged_files", "Files found damaged or missing"),
+            repaired: metric(r, "scrub_repaired_files", "Damaged files written again"),
+            remaining: metric(
                 r,
                 "damaged_files",
                 "Files that are still damaged or missing",

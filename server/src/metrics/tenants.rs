@@ -11,7 +11,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::{Registry, Unit};
 
-use super::{BytesGauge, family};
+use super::{BytesGauge, metric, with_unit};
 use crate::limits::METRIC_TENANTS_MAX;
 
 /// Figures of one tenant on this node.
@@ -57,17 +57,12 @@ impl TenantMetrics {
         let queued = "Time that a tenant's requests waited for their turns";
         let throttled = "Requests of a tenant that were held or refused for a rate";
         Self {
-            rows: family(r, "tenant_rows", "Rows served to a tenant", None),
-            bytes: family(r, "tenant", "Bytes served to a tenant", Some(Unit::Bytes)),
-            queued_s: family(r, "tenant_queued", queued, Some(Unit::Seconds)),
-            throttled: family(r, "tenant_throttled", throttled, None),
-            limit: family(r, "tenant_quota_limit", "A limit of a tenant", None),
-            used: family(
-                r,
-                "tenant_quota_used",
-                "Its use, in the whole cluster",
-                None,
-            ),
+            rows: metric(r, "tenant_rows", "Rows served to a tenant"),
+            bytes: with_unit(r, "tenant", "Bytes served to a tenant", Unit::Bytes),
+            queued_s: with_unit(r, "tenant_queued", queued, Unit::Seconds),
+            throttled: metric(r, "tenant_throttled", throttled),
+            limit: metric(r, "tenant_quota_limit", "A limit of a tenant"),
+            used: metric(r, "tenant_quota_used", "Its use, in the whole cluster"),
         }
     }
 

@@ -106,9 +106,9 @@ impl Node {
                 let answer = self.snapshots.answer_repository(peer, &name, request).await;
                 answer.map(NodeResponse::Repository)
             }
-            _ => Err(Refusal::Internal {
-                why: "sessions and links belong to the serving thread".into(),
-            }),
+            _ => Err(Refusal::internal(
+                "sessions and links belong to the serving thread",
+            )),
         }
     }
 

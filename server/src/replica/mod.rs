@@ -502,7 +502,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
 /// The refusal of a copy that is a backup, or a primary that is still opening.
 pub(crate) fn not_serving(table: &str, shard: ShardIndex) -> Refusal {
     let why = format!("shard {shard} of '{table}' is changing its primary");
-    Refusal::Unavailable { why }
+    Refusal::unavailable(why)
 }
 
 #[cfg(test)]

@@ -344,13 +344,13 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
                 "{working} of the {least} copies that shard {shard} of '{table}' needs answer: \
                  start the other nodes, or {remedy}"
             );
-            return Err(Refusal::Unavailable { why });
+            return Err(Refusal::unavailable(why));
         }
-        Err(Refusal::TableState {
-            table: self.shard.rules().bare_name().into(),
-            state: format!("short of copies (shard {shard} has {working} of {least})"),
+        Err(Refusal::table_state(
+            self.shard.rules().bare_name(),
+            format!("short of copies (shard {shard} has {working} of {least})"),
             remedy,
-        })
+        ))
     }
 
     /// Whether an entry could not be ordered because a backup must first reserve memory for it. The
@@ -418,8 +418,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
                 return Ok(Err(refusal.clone()));
             }
             backup.asking = MemoryRequest::Due;
-            let why = "the shard's backups are reserving memory for new rows".into();
-            checked = Err(Refusal::Unavailable { why });
+            let why = "the shard's backups are reserving memory for new rows";
+            checked = Err(Refusal::unavailable(why));
         }
         checked
     }

@@ -35,7 +35,7 @@ impl<B: Background> Service<B> {
             };
             return tokio::select! {
                 read = self.in_background(reading) => Ok(Answer::new(FrameKind::Member, read?)),
-                why = hangs => Err(Refusal::Unavailable { why }),
+                why = hangs => Err(Refusal::unavailable(why)),
             };
         }
         let message = self.engine.message_of(sender, body)?;

@@ -45,10 +45,10 @@ async fn serve_request<B: Background>(
 ) {
     if frame.kind == FrameKind::Control {
         // Refused, because answers to control requests contain secrets: tickets and rkeys.
-        let refusal = Refusal::Mode {
-            mode: "a control request over RDMA".into(),
-            why: "it is not encrypted: send it over QUIC".into(),
-        };
+        let refusal = Refusal::mode(
+            "a control request over RDMA",
+            "it is not encrypted: send it over QUIC",
+        );
         return frame.answer(FrameKind::Refused, vec![refusal.to_bytes()]);
     }
     let caller = Caller {

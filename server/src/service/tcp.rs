@@ -50,8 +50,8 @@ async fn admit<B: Background>(
     ];
     let metrics = &service.engine.metrics;
     let Some(_permit) = service.limits.tcp.try_take(parties) else {
-        let why = "the node serves as many TCP connections of this client as it may".into();
-        let refusal = Refusal::Unavailable { why };
+        let why = "the node serves as many TCP connections of this client as it may";
+        let refusal = Refusal::unavailable(why);
         metrics.refused(&refusal);
         return requests.refuse(&refusal).await;
     };
@@ -78,10 +78,10 @@ async fn serve_connection<B: Background>(
         };
         if kind == FrameKind::Control && !requests.is_encrypted() {
             // Refused, because control answers contain secrets: tickets and rkeys.
-            let refusal = Refusal::Mode {
-                mode: "a control request over TCP in the clear".into(),
-                why: "it is not encrypted: send it over QUIC".into(),
-            };
+            let refusal = Refusal::mode(
+                "a control request over TCP in the clear",
+                "it is not encrypted: send it over QUIC",
+            );
             requests.refuse(&refusal).await?;
             continue;
         }

@@ -44,15 +44,12 @@ impl Refused {
         let word = |at: usize| fields.get(at).map(|field| (*field).to_owned());
         let number = |at: usize| fields.get(at)?.parse::<u64>().ok();
         Some(match self.code {
-            1 => Refusal::Malformed { why: word(0)? },
+            1 => Refusal::malformed(word(0)?),
             2 => Refusal::RowOutOfRange {
                 row: number(0)?,
                 rows: number(1)?,
             },
-            3 => Refusal::Mode {
-                mode: word(0)?,
-                why: word(1)?,
-            },
+            3 => Refusal::mode(word(0)?, word(1)?),
             4 => Refusal::Shape {
                 what: word(0)?,
                 found: word(1)?,
@@ -76,7 +73,7 @@ impl Refused {
                 option: word(4)?,
                 table: word(5)?,
             },
-            8 => Refusal::Internal { why: word(0)? },
+            8 => Refusal::internal(word(0)?),
             9 => Refusal::IdCollision {
                 stored: word(0)?,
                 pushed: word(1)?,
@@ -167,12 +164,9 @@ mod tests {
     fn a_refusal_comes_back_as_it_was() {
         let word = || "a key, \"of\" 3\nlines".to_owned();
         let all = [
-            Refusal::Malformed { why: word() },
+            Refusal::malformed(word()),
             Refusal::RowOutOfRange { row: 7, rows: 3 },
-            Refusal::Mode {
-                mode: word(),
-                why: word(),
-            },
+            Refusal::mode(word(), word()),
             Refusal::Shape {
                 what: word(),
                 found: word(),
@@ -196,7 +190,7 @@ mod tests {
                 share: 3,
                 limit: 4,
             },
-            Refusal::Internal { why: word() },
+            Refusal::internal(word()),
             Refusal::IdCollision {
                 stored: word(),
                 pushed: "b".into(),
@@ -217,9 +211,7 @@ mod tests {
         };
         let line = Refusal::from(&unknown).to_string();
         assert_eq!(line, "the push is refused: of a later release");
-        let long = Refusal::Malformed {
-            why: "ü".repeat(REFUSED_TEXT_BYTES_MAX),
-        };
+        let long = Refusal::malformed("ü".repeat(REFUSED_TEXT_BYTES_MAX));
         assert_eq!(Refused::from(&long).text.len(), REFUSED_TEXT_BYTES_MAX);
         let line = Refusal::from(&Refused::without_reason()).to_string();
         assert!(line.contains("does not keep why"), "{line}");

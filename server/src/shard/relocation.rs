@@ -70,6 +70,5 @@ impl<R: Rows> Shard<R> {
 }
 
 fn cancelled() -> Refusal {
-    let why = "the move to a new region was cancelled".into();
-    Refusal::Unavailable { why }
+    Refusal::unavailable("the move to a new region was cancelled")
 }

@@ -327,7 +327,7 @@ impl Work {
         for (at, key) in keys.iter().map(|k| k.get()).enumerate() {
             if last.is_some_and(|last| last >= key) {
                 let why = format!("keys of a push part must ascend strictly; {key} does not");
-                return Err(Refusal::Malformed { why });
+                return Err(Refusal::malformed(why));
             }
             last = Some(key);
             let local = rules.place(key, view.shard)?;

@@ -118,9 +118,8 @@ impl SharedRegions {
     /// # Errors
     /// [`Refusal::Mode`] if the node has no local socket.
     pub fn access(&self, certificate: &Certificate) -> Result<NodeResponse, Refusal> {
-        let socket = self.socket.clone().ok_or_else(|| Refusal::Mode {
-            mode: "local access".into(),
-            why: "this node was started with --no-local".into(),
+        let socket = self.socket.clone().ok_or_else(|| {
+            Refusal::mode("local access", "this node was started with --no-local")
         })?;
         let ticket = token();
         lock(&self.tickets).issue(certificate, ticket, now_ms());
@@ -157,10 +156,10 @@ impl SharedRegions {
             .iter()
             .any(|medium| medium.coherence.reaches_hosts(true))
         {
-            return Err(Refusal::Mode {
-                mode: "reading a shared pool".into(),
-                why: "no pool of this node has coherence=sealed-only or multi-host".into(),
-            });
+            return Err(Refusal::mode(
+                "reading a shared pool",
+                "no pool of this node has coherence=sealed-only or multi-host",
+            ));
         }
         let session = lock(&self.pool_sessions)
             .open(peer, mneme_host::random(), now_ms())?

@@ -172,8 +172,7 @@ fn is_retired(shard: &SealedShard) -> bool {
 }
 
 fn refused(why: String) -> Refusal {
-    let mode = "a view".into();
-    Refusal::Mode { mode, why }
+    Refusal::mode("a view", why)
 }
 
 /// A shard that can be viewed. `None` if the viewer's host cannot reach it.
@@ -322,10 +321,10 @@ impl SharedRegions {
             return Err(refused(why.into()));
         };
         if *view.is_denied.borrow() {
-            return Err(Refusal::PermissionDenied {
-                principal: certificate.qualified().to_string(),
-                action: "read its view any more".into(),
-            });
+            return Err(Refusal::permission_denied(
+                certificate.qualified().to_string(),
+                "read its view any more",
+            ));
         }
         view.viewer.certificate = Arc::new(certificate.clone());
         view.viewer.hold = Hold::new_lease();

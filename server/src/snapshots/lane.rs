@@ -74,8 +74,8 @@ impl Lane {
         node_saved_bytes: &Arc<AtomicUsize>,
     ) -> Result<Self, Refusal> {
         if !shards.is_sorted_by(|a, b| a < b) {
-            let why = "the shards of a lane must ascend strictly".into();
-            return Err(Refusal::Malformed { why });
+            let why = "the shards of a lane must ascend strictly";
+            return Err(Refusal::malformed(why));
         }
         let with_usage = with_usage && generation.0 == 0;
         let mut lane = Self {

@@ -78,10 +78,10 @@ pub fn may(peer: &Certificate, table: &Table, needs: Level) -> bool {
 pub fn check_role(peer: &Principal, asked: &str) -> Result<(), Refusal> {
     match peer.role {
         Role::Client | Role::Admin => Ok(()),
-        Role::Node | Role::Catalogue => Err(Refusal::PermissionDenied {
-            principal: peer.to_string(),
-            action: format!("send {asked} requests to a node"),
-        }),
+        Role::Node | Role::Catalogue => Err(Refusal::permission_denied(
+            peer.to_string(),
+            format!("send {asked} requests to a node"),
+        )),
     }
 }
 

@@ -83,5 +83,5 @@ pub(super) fn make_room(
     }
     let name = &table.spec.full_name();
     let why = format!("table '{name}' is full, and the rows that it could evict are being changed");
-    Err(Refusal::Unavailable { why })
+    Err(Refusal::unavailable(why))
 }

@@ -262,8 +262,8 @@ impl Allowance {
             return Ok(granted.saturating_sub(after));
         }
         if now_ms() < lock(&self.granted).silent_until_ms {
-            let why = "the catalogue does not answer the claim of a byte quota: try again".into();
-            return Err(Refusal::Unavailable { why });
+            let why = "the catalogue does not answer the claim of a byte quota: try again";
+            return Err(Refusal::unavailable(why));
         }
         // Without a primary here, every part is refused anyway.
         let Some(count) = self.numbered((quota, limit), table, rows) else {

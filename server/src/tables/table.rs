@@ -345,7 +345,7 @@ impl Table {
             Some(outage) => self.outage_line(shard, outage),
             None => format!("shard {shard} of '{name}' is being made"),
         };
-        Refusal::Unavailable { why }
+        Refusal::unavailable(why)
     }
 
     /// The refusal of a read that hit a bad block. Clients retry while the block is repaired.
@@ -358,7 +358,7 @@ impl Table {
                  copy has replaced it: put the node's file back, or import the table again"
             ),
         };
-        Refusal::Unavailable { why }
+        Refusal::unavailable(why)
     }
 
     /// Says why a shard is not served, and what brings it back.

@@ -184,8 +184,9 @@ fn part(line: &str, is_enum: bool) -> Option<String> {
     if is_enum {
         return word(line).filter(|name| name.starts_with(char::is_uppercase));
     }
-    let rest = line.strip_prefix("pub ")?;
-    let mut rest = rest;
+    // The methods in a `setters!` block are indented by one more step, and have no body.
+    let setter = line.strip_prefix("    ").filter(|line| line.ends_with(';'));
+    let mut rest = setter.unwrap_or(line).strip_prefix("pub ")?;
     for before in ["async ", "const ", "fn "] {
         rest = rest.strip_prefix(before).unwrap_or(rest);
     }

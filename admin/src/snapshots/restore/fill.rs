@@ -268,9 +268,9 @@ pub(super) fn check_rows(
     if found == wanted {
         return Ok(None);
     }
-    Err(Refusal::Conflict {
-        what: format!("table '{}'", target.spec.full_name()),
-        why: format!("it has {found} rows, and the snapshot {wanted}: stop its writers first"),
-    }
+    Err(Refusal::conflict(
+        format!("table '{}'", target.spec.full_name()),
+        format!("it has {found} rows, and the snapshot {wanted}: stop its writers first"),
+    )
     .into())
 }

@@ -23,6 +23,7 @@ use super::{Restored, RestoredTable, SnapshotError, SnapshotRef, Snapshots};
 use crate::Removals;
 use crate::limits::LONG_STEP_DEADLINE;
 use crate::progress::OnProgress;
+use crate::setters::setters;
 use crate::text::{as_listed, in_full};
 use fill::Filler;
 use target::Target;
@@ -63,11 +64,26 @@ impl Restore {
         }
     }
 
-    /// Restores all that [`SnapshotAll`](super::SnapshotAll) has taken. Without a name that is the
-    /// caller's newest such snapshot. For the role `admin`, a cluster that has never had a table
-    /// first gets the tenants, quotas, grants, repositories, revocations and settings.
-    pub fn all(self, all: bool) -> Self {
-        Self { all, ..self }
+    setters! {
+        /// Restores all that [`SnapshotAll`](super::SnapshotAll) has taken. Without a name that is
+        /// the caller's newest such snapshot. For the role `admin`, a cluster that has never had a
+        /// table first gets the tenants, quotas, grants, repositories, revocations and settings.
+        pub fn all(bool);
+        /// Replaces the rows of tables that exist. They keep their shards, copies, limits and
+        /// grants.
+        pub fn replace(bool);
+        /// First releases the version that a sealed table keeps for a rollback. Needs `replace`.
+        pub fn replace_previous(bool);
+        /// Makes sealed versions, without optimizer state, also of tables that were mutable.
+        pub fn seal(bool);
+        /// The shards of new tables, a power of two. By default they are as in the snapshot.
+        pub fn shards(impl Into<Option<NonZeroU32>>);
+        /// The copies of each shard of new tables. By default they are as in the snapshot.
+        pub fn replicas(impl Into<Option<u32>>);
+        /// The memory tier of new tables. By default it is as in the snapshot.
+        pub fn tier(impl Into<Option<TierChoice>>);
+        /// The deadline of each step. `None` stands for [`LONG_STEP_DEADLINE`].
+        pub fn deadline(Option<Duration>);
     }
 
     /// Restores only these tables, by their names in the snapshot.
@@ -81,47 +97,6 @@ impl Restore {
         self.names
             .push((old.into().map(str::to_owned), new.to_owned()));
         self
-    }
-
-    /// Replaces the rows of tables that exist. They keep their shards, copies, limits and grants.
-    pub fn replace(self, replace: bool) -> Self {
-        Self { replace, ..self }
-    }
-
-    /// First releases the version that a sealed table keeps for a rollback. Needs `replace`.
-    pub fn replace_previous(self, replace_previous: bool) -> Self {
-        Self {
-            replace_previous,
-            ..self
-        }
-    }
-
-    /// Makes sealed versions, without optimizer state, also of tables that were mutable.
-    pub fn seal(self, seal: bool) -> Self {
-        Self { seal, ..self }
-    }
-
-    /// The shards of new tables, a power of two. By default they are as in the snapshot.
-    pub fn shards(self, shards: impl Into<Option<NonZeroU32>>) -> Self {
-        let shards = shards.into();
-        Self { shards, ..self }
-    }
-
-    /// The copies of each shard of new tables. By default they are as in the snapshot.
-    pub fn replicas(self, replicas: impl Into<Option<u32>>) -> Self {
-        let replicas = replicas.into();
-        Self { replicas, ..self }
-    }
-
-    /// The memory tier of new tables. By default it is as in the snapshot.
-    pub fn tier(self, tier: impl Into<Option<TierChoice>>) -> Self {
-        let tier = tier.into();
-        Self { tier, ..self }
-    }
-
-    /// The deadline of each step. `None` stands for [`LONG_STEP_DEADLINE`].
-    pub fn deadline(self, deadline: Option<Duration>) -> Self {
-        Self { deadline, ..self }
     }
 
     /// Restores the tables.

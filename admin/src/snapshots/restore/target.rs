@@ -414,8 +414,8 @@ fn check_name(client: &Client, table: &Table) -> Result<(), SnapshotError> {
         return Ok(());
     }
     let what = format!("table '{name}'");
-    let why = "it was dropped and created again during the restore".into();
-    Err(Refusal::Conflict { what, why }.into())
+    let why = "it was dropped and created again during the restore";
+    Err(Refusal::conflict(what, why).into())
 }
 
 fn first_of(checks: &[(&'static str, bool)]) -> Option<&'static str> {

@@ -176,7 +176,7 @@ impl CatalogueConnection {
                 "the node starts again".into()
             }
         };
-        Refusal::Unavailable { why }
+        Refusal::unavailable(why)
     }
 
     /// Fetches the log positions that the catalogue has recorded for this node's mutable copies.

@@ -74,7 +74,7 @@ impl CatalogueConnection {
         }
         if !self.registration.is_registered() {
             let why = "the node waits for a majority of the catalogue: it serves sealed rows only";
-            return Err(Refusal::Unavailable { why: why.into() });
+            return Err(Refusal::unavailable(why));
         }
         Ok(())
     }
@@ -118,7 +118,7 @@ impl CatalogueConnection {
                     "{count} region generations were asked, {} came",
                     block.left()
                 );
-                return Err(Refusal::Internal { why });
+                return Err(Refusal::internal(why));
             }
         }
         Ok(block.split(count))

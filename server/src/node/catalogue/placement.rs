@@ -26,7 +26,7 @@ impl Registration {
             if let Some(replica) = replica.filter(|r| r.incarnation != ours) {
                 let found = replica.incarnation;
                 let why = format!("a map names incarnation {found} of this node, which is {ours}");
-                return Err(Refusal::Unavailable { why });
+                return Err(Refusal::unavailable(why));
             }
             Ok(LocalShard {
                 epoch: shard.epoch,

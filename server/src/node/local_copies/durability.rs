@@ -72,8 +72,8 @@ impl LocalCopies {
             Ok(NodeResponse::Done)
         };
         timeout(PERSIST_WAIT, based).await.unwrap_or_else(|_| {
-            let why = "the table's first checkpoints are being written".into();
-            Err(Refusal::Unavailable { why })
+            let why = "the table's first checkpoints are being written";
+            Err(Refusal::unavailable(why))
         })
     }
 }

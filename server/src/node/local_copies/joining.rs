@@ -84,7 +84,7 @@ impl LocalCopies {
         // A removed copy of this shard must give up its record first.
         self.put_removed_away(table.id).await;
         let checked = self.storage.check_resources(2);
-        checked.map_err(|why| Refusal::Unavailable { why })?;
+        checked.map_err(Refusal::unavailable)?;
         let mut numbers = self.catalogue.numbers(2).await?;
         let maker = self.storage.shard_maker(&table.spec, &table.rules);
         let made = block_in_place(|| maker.mutable(index, (epoch, epoch), &mut numbers));

@@ -280,10 +280,10 @@ impl Drop for Copying<'_> {
 }
 
 fn unknown((_, generation): LoadKey) -> Refusal {
-    Refusal::Conflict {
-        what: format!("the load of generation {generation}"),
-        why: "this node does not know it (it restarted, or the load was idle): load again".into(),
-    }
+    Refusal::conflict(
+        format!("the load of generation {generation}"),
+        "this node does not know it (it restarted, or the load was idle): load again",
+    )
 }
 
 #[cfg(test)]

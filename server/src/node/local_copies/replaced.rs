@@ -152,11 +152,11 @@ impl LocalCopies {
         if let Some(why) = obstacle.as_ref().filter(|_| table.is_replicated) {
             // Refuse, since a client would skip a copy reported as missing, and these are intact.
             let node = &self.catalogue.registration.name;
-            return Err(Refusal::TableState {
-                table: table.spec.name.clone(),
-                state: "sealed".into(),
-                remedy: format!("its mutable rows on node '{node}' cannot be restored: {why}"),
-            });
+            return Err(Refusal::table_state(
+                table.spec.name.clone(),
+                "sealed",
+                format!("its mutable rows on node '{node}' cannot be restored: {why}"),
+            ));
         }
         if let (Some(why), Some((_, state))) = (obstacle, shards.first_mut()) {
             *state = ReplacedShard::Missing(why);

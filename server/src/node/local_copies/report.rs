@@ -66,7 +66,7 @@ impl LocalCopies {
         });
         let reports = reports.collect();
         let sent = self.send_reports(reports).await;
-        sent.err().unwrap_or(Refusal::Unavailable { why })
+        sent.err().unwrap_or(Refusal::unavailable(why))
     }
 
     fn reports(&self, table: &Table, held: &HeldTable) -> Vec<ShardReport> {

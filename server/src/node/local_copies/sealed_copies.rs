@@ -214,7 +214,7 @@ impl LocalCopies {
         let lists = |part| list.files.iter().any(|(file, _)| file.part() == part);
         if !lists(Part::Version(table.generation)) {
             let why = format!("node '{}' has not loaded the shard", source.name);
-            fetch.failure.get_or_insert(Refusal::Unavailable { why });
+            fetch.failure.get_or_insert(Refusal::unavailable(why));
         }
         if list.has_mutable && !lists(Part::Replaced) {
             fetch.wanted.retain(|part| *part != Part::Replaced);
@@ -257,7 +257,7 @@ impl LocalCopies {
                     let node = &source.name;
                     let part = file.part();
                     let why = format!("node '{node}' has a damaged file of {part}: {error}");
-                    fetch.failure = Some(Refusal::Unavailable { why });
+                    fetch.failure = Some(Refusal::unavailable(why));
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -421,7 +421,7 @@ impl LocalCopies {
         bytes: u64,
     ) -> Result<PathBuf, Refusal> {
         let checked = self.storage.check_resources(2);
-        checked.map_err(|why| Refusal::Unavailable { why })?;
+        checked.map_err(Refusal::unavailable)?;
         self.check_room(bytes)?;
         // The table's lock keeps the folder from being made again after a drop.
         let cell = self.table_cell(table);

@@ -155,10 +155,10 @@ impl Snapshots {
         if let Some(action) = request.only_for_admins()
             && peer.principal.role != Role::Admin
         {
-            return Err(Refusal::PermissionDenied {
-                principal: peer.qualified().to_string(),
-                action: format!("{action} repository '{repository}'"),
-            });
+            return Err(Refusal::permission_denied(
+                peer.qualified().to_string(),
+                format!("{action} repository '{repository}'"),
+            ));
         }
         match request {
             // Connect anew, so that a probe of a wrong address fails at once.
@@ -230,15 +230,15 @@ impl Snapshots {
             peer.principal.role == Role::Admin || repository.level(&client) >= Some(needs)
         });
         let Some(repository) = permitted.find(|repository| repository.name == name) else {
-            return Err(Refusal::PermissionDenied {
-                principal: peer.qualified().to_string(),
-                action: format!(
+            return Err(Refusal::permission_denied(
+                peer.qualified().to_string(),
+                format!(
                     "{} repository '{name}': if it exists, an admin can run `mneme repository \
                      grant {name} {} {needs}`",
                     needs.verb(),
                     catalogue.grantee_of(peer)
                 ),
-            });
+            ));
         };
         let known = lock(&self.opened).get(name).cloned();
         if let Some(opened) = known.filter(|opened| opened.url == repository.url) {
@@ -274,8 +274,8 @@ fn check_series(peer: &Certificate, manifest: &[u8]) -> Result<(), Refusal> {
     if peer.principal.role == Role::Admin || all.is_none_or(|all| all.client == own) {
         return Ok(());
     }
-    Err(Refusal::PermissionDenied {
-        principal: peer.qualified().to_string(),
-        action: "add a snapshot to the series of another principal".into(),
-    })
+    Err(Refusal::permission_denied(
+        peer.qualified().to_string(),
+        "add a snapshot to the series of another principal",
+    ))
 }

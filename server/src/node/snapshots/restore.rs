@@ -73,8 +73,8 @@ impl Restore {
         targets: Vec<(ShardIndex, u64)>,
     ) -> Result<Self, Refusal> {
         if !targets.is_sorted_by(|a, b| a.0 < b.0) {
-            let why = "the targets of a restore must ascend strictly".into();
-            return Err(Refusal::Malformed { why });
+            let why = "the targets of a restore must ascend strictly";
+            return Err(Refusal::malformed(why));
         }
         let target = |(shard, rows): (ShardIndex, u64)| Target {
             shard,

@@ -99,9 +99,9 @@ fn check_count(what: &str, asked: usize, limit: usize) -> Result<(), Refusal> {
     if (1..=limit).contains(&asked) {
         return Ok(());
     }
-    Err(Refusal::Malformed {
-        why: format!("{asked} {what} in one request: it takes 1 to {limit}"),
-    })
+    Err(Refusal::malformed(format!(
+        "{asked} {what} in one request: it takes 1 to {limit}"
+    )))
 }
 
 impl RdmaSharing {
@@ -193,10 +193,10 @@ impl RdmaSharing {
             return Ok(RdmaResponse::Closed);
         };
         let Some(reader) = session.reader().filter(|_| table.spec.rdma_reads).cloned() else {
-            return Err(Refusal::Mode {
-                mode: "RDMA READs".into(),
-                why: "the table forbids them, or the session is not for READs".into(),
-            });
+            return Err(Refusal::mode(
+                "RDMA READs",
+                "the table forbids them, or the session is not for READs",
+            ));
         };
         if !reader.add_table(table) {
             session.has_outgrown_domain = true;

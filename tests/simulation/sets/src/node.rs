@@ -529,9 +529,7 @@ fn order(copy: &mut SimulatedCopy, epoch: Epoch, push: Push, now_ms: u64) -> Res
     };
     match copy.push(&part, Ok(()), data, now_ms, &mut Work::default())? {
         Outcome::Applied { .. } => Ok(()),
-        other => Err(Refusal::Internal {
-            why: format!("{other:?}"),
-        }),
+        other => Err(Refusal::internal(format!("{other:?}"))),
     }
 }
 
