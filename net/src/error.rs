@@ -132,11 +132,13 @@ pub fn unanswered(addr: impl fmt::Display) -> String {
 }
 
 /// Why a handshake failed.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HandshakeFault {
     /// The peer does not speak this protocol.
+    #[error("no common protocol: the peer is no mneme, or of a release too far from this one")]
     NoCommonProtocol,
     /// A certificate is not valid at this time.
+    #[error("{whose} certificate {}", expiry(*.not_after))]
     Expired {
         /// Whose certificate it is: `the peer's` or `this end's`.
         whose: &'static str,
@@ -144,14 +146,19 @@ pub enum HandshakeFault {
         not_after: Option<SystemTime>,
     },
     /// The peer's certificate was issued by an authority that this end does not know.
+    #[error("the peer's certificate was issued by another authority than this end's ca.pem")]
     OtherAuthority,
     /// The peer does not know the authority that issued this end's certificate.
+    #[error("the peer does not know the authority that issued this end's certificate")]
     NotKnownThere,
     /// The peer wants a certificate and got none.
+    #[error("the peer wants a client certificate")]
     NoCertificate,
     /// The peer's certificate names no principal of mneme.
+    #[error("the peer's certificate names no mneme principal")]
     NoPrincipal,
     /// The peer has a different role from the one that was dialed.
+    #[error("a {wanted} was dialed, {found} answered")]
     Role {
         /// The role dialed.
         wanted: Role,
@@ -159,6 +166,7 @@ pub enum HandshakeFault {
         found: Principal,
     },
     /// The peer has a different name from the one that was dialed.
+    #[error("'{wanted}' was dialed, {found} answered")]
     Name {
         /// The name dialed.
         wanted: String,
@@ -166,15 +174,25 @@ pub enum HandshakeFault {
         found: Principal,
     },
     /// A certificate was revoked.
+    #[error("{whose} certificate was revoked: issue a new one")]
     Revoked {
         /// Whose certificate it is: `the peer's` or `this end's`.
         whose: &'static str,
     },
     /// The peer refused this end's certificate for another reason.
+    #[error("the peer refused this end's certificate")]
     CertificateRefused,
     /// The peer accepts no connections: it is stopping, or has too many links or handshakes.
+    #[error(
+        "the peer takes no connections: it is stopping, or has too many links or handshakes; try \
+         again"
+    )]
     Busy,
     /// The peer speaks an incompatible protocol version.
+    #[error(
+        "the peer speaks protocol version {theirs}, this end {ours}: {}",
+        upgrade_advice(*.theirs, *.ours)
+    )]
     Version {
         /// The peer's version.
         theirs: u16,
@@ -182,75 +200,29 @@ pub enum HandshakeFault {
         ours: u16,
     },
     /// Any other failure, with the QUIC or TLS library's message.
+    #[error("{0}")]
     Other(String),
 }
 
-impl fmt::Display for HandshakeFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::NoCommonProtocol => f.write_str(
-                "no common protocol: the peer is no mneme, or of a release too far from this one",
-            ),
-            Self::Expired {
-                whose,
-                not_after: Some(at),
-            } => {
-                write!(
-                    f,
-                    "{whose} certificate expired on {}: issue a new one",
-                    utc(*at)
-                )
-            }
-            Self::Expired {
-                whose,
-                not_after: None,
-            } => {
-                write!(
-                    f,
-                    "{whose} certificate is not yet valid, or no longer, by the peer's clock: set \
-                     the clocks of both hosts right"
-                )
-            }
-            Self::OtherAuthority => f.write_str(
-                "the peer's certificate was issued by another authority than this end's ca.pem",
-            ),
-            Self::NotKnownThere => f.write_str(
-                "the peer does not know the authority that issued this end's certificate",
-            ),
-            Self::NoCertificate => f.write_str("the peer wants a client certificate"),
-            Self::NoPrincipal => f.write_str("the peer's certificate names no mneme principal"),
-            Self::Role { wanted, found } => {
-                write!(f, "a {wanted} was dialed, {found} answered")
-            }
-            Self::Name { wanted, found } => {
-                write!(f, "'{wanted}' was dialed, {found} answered")
-            }
-            Self::Revoked { whose } => {
-                write!(f, "{whose} certificate was revoked: issue a new one")
-            }
-            Self::CertificateRefused => f.write_str("the peer refused this end's certificate"),
-            Self::Busy => f.write_str(
-                "the peer takes no connections: it is stopping, or has too many links or \
-                 handshakes; try again",
-            ),
-            Self::Version { theirs, ours } => {
-                let older = if theirs < ours {
-                    "the peer"
-                } else {
-                    "this end"
-                };
-                write!(
-                    f,
-                    "the peer speaks protocol version {theirs}, this end {ours}: upgrade {older}"
-                )?;
-                match *theirs.min(ours) <= wire2::TRANSLATION.version {
-                    true => f.write_str("; from 0.2.0, stop all nodes and members for that"),
-                    false => Ok(()),
-                }
-            }
-            Self::Other(why) => f.write_str(why),
+fn expiry(not_after: Option<SystemTime>) -> String {
+    match not_after {
+        Some(at) => format!("expired on {}: issue a new one", utc(at)),
+        None => {
+            "is not yet valid, or no longer, by the peer's clock: set the clocks of both hosts \
+             right"
+                .into()
         }
     }
 }
 
-impl std::error::Error for HandshakeFault {}
+fn upgrade_advice(theirs: u16, ours: u16) -> String {
+    let older = if theirs < ours {
+        "the peer"
+    } else {
+        "this end"
+    };
+    match theirs.min(ours) <= wire2::TRANSLATION.version {
+        true => format!("upgrade {older}; from 0.2.0, stop all nodes and members for that"),
+        false => format!("upgrade {older}"),
+    }
+}

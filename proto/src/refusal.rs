@@ -354,9 +354,7 @@ impl Refusal {
             return None;
         };
         Some(match retry_after_ms {
-            Some(_) => Self::Unavailable {
-                why: self.to_string(),
-            },
+            Some(_) => Self::unavailable(self.to_string()),
             None => Self::Limit {
                 what: format!("{} of tenant '{tenant}'", quota.word()),
                 asked: *asked,
@@ -375,10 +373,7 @@ impl Refusal {
 
 impl From<SchemaError> for Refusal {
     fn from(error: SchemaError) -> Self {
-        Self::Schema {
-            field: error.field,
-            why: error.why,
-        }
+        Self::schema(error.field, error.why)
     }
 }
 

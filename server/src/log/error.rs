@@ -96,7 +96,6 @@ impl LogError {
 
 impl From<LogError> for Refusal {
     fn from(error: LogError) -> Self {
-        let why = error.to_string();
-        Self::Unavailable { why }
+        Self::unavailable(error.to_string())
     }
 }

@@ -29,8 +29,7 @@ pub enum InDoubt {
 
 impl From<InDoubt> for Refusal {
     fn from(error: InDoubt) -> Self {
-        let why = error.to_string();
-        Self::Unavailable { why }
+        Self::unavailable(error.to_string())
     }
 }
 
