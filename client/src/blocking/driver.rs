@@ -194,3 +194,53 @@ fn drive(runtime: &Runtime, work: &Receiver<Ended>, pause: &Pause) {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::pin::Pin;
+    use std::sync::mpsc;
+    use std::task::{Context, Wake, Waker};
+
+    use super::*;
+    use crate::config::ClientConfig;
+
+    /// A waker whose channel closes when the future that stores it is freed.
+    struct Probe(mpsc::Sender<()>);
+
+    impl Wake for Probe {
+        fn wake(self: Arc<Self>) {
+            let _ = self.0.send(());
+        }
+    }
+
+    #[test]
+    fn an_ended_job_is_freed_while_other_tasks_go_on() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build();
+        let runtime = Arc::new(runtime.expect("a runtime"));
+        let pause = Arc::<Pause>::default();
+        let driver = Driver {
+            interrupts: Interrupts::of(&ClientConfig::new(Vec::new(), "")),
+            background: runtime.block_on(async { Background::current() }),
+            thread: start(Arc::clone(&runtime), Arc::clone(&pause)),
+            runtime,
+            busy: BusyPoll::new(Duration::ZERO),
+            jobs: Jobs::default(),
+            maintain_at_ns: AtomicU64::new(0),
+            pause,
+        };
+        let (_unfinished, task) = oneshot::channel::<()>();
+        driver.background.spawn(task);
+        driver.hand_over_tasks();
+
+        let (job, mut ended) = oneshot::channel::<()>();
+        let (probe, events) = mpsc::channel();
+        let waker = Waker::from(Arc::new(Probe(probe)));
+        let polled = Pin::new(&mut ended).poll(&mut Context::from_waker(&waker));
+        assert!(polled.is_pending());
+        drop((waker, job));
+        assert_eq!(events.try_recv(), Ok(()));
+        driver.drive_until_closed(ended);
+        let freed = events.recv_timeout(Duration::from_secs(10));
+        assert_eq!(freed, Err(RecvTimeoutError::Disconnected));
+    }
+}

@@ -10,13 +10,14 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use mneme_net::limits::LOCAL_CONNECTIONS_PER_LINK;
 use mneme_net::{LocalLink, LocalListener, LocalRequests, NetError};
-use mneme_proto::codec;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use mneme_proto::limits::{FRAME_BODY_BYTES_MAX, LOCAL_FILES_MAX};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::version::WIRE_VERSION;
+use mneme_proto::{batch, codec};
 use tokio::sync::Notify;
 use zerocopy::IntoBytes;
 
@@ -191,6 +192,31 @@ async fn a_ticket_is_good_once_and_its_session_as_often_as_needed() {
         node.connections.load(Ordering::Relaxed) == 0
     })
     .await;
+}
+
+#[tokio::test]
+async fn waiting_pushes_hold_back_only_other_pushes() {
+    let (link, node, _) = link().await;
+    let late = soon() + Duration::from_secs(60);
+    for _ in 0..LOCAL_CONNECTIONS_PER_LINK {
+        let link = link.clone();
+        tokio::spawn(async move { link.call(FrameKind::Push, 1, vec![], late).await });
+    }
+    until("all pushes to arrive", || {
+        node.held.load(Ordering::Relaxed) == LOCAL_CONNECTIONS_PER_LINK
+    })
+    .await;
+    let pulled = link.call(FrameKind::Pull, 2, vec![], soon()).await;
+    pulled.expect("a place for a pull");
+    let batch_of = |kind, deadline| {
+        let body = batch::encode(vec![Some((FrameKind::Pull, vec![])), Some((kind, vec![]))]);
+        link.call(FrameKind::Batch, 3, body, deadline)
+    };
+    let pulled = batch_of(FrameKind::Pull, soon()).await;
+    pulled.expect("a place for a batch of pulls");
+    let pushed = batch_of(FrameKind::Push, Instant::now() + Duration::from_millis(50)).await;
+    let error = pushed.expect_err("no place for a batch with a push");
+    assert_matches!(error, NetError::Deadline { .. });
 }
 
 #[tokio::test]

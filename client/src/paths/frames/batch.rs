@@ -195,3 +195,26 @@ fn answers(body: Body, wanted: &[FrameKind]) -> Result<Vec<Option<Exchanged>>, S
         .map(Some)
         .collect())
 }
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn the_first_poll_reaches_every_call_in_order() {
+        let begun = &RefCell::new(Vec::new());
+        let calls = (0..100_u32).map(|call| async move {
+            begun.borrow_mut().push(call);
+            // The call is woken during its poll, as by an answer on another thread.
+            poll_fn(|cx| {
+                cx.waker().wake_by_ref();
+                Poll::<()>::Pending
+            })
+            .await;
+        });
+        assert!(together(calls).now_or_never().is_none());
+        assert_eq!(begun.take(), (0..100).collect::<Vec<u32>>());
+    }
+}
