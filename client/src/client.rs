@@ -20,6 +20,7 @@ use crate::create_options::CreateOptions;
 use crate::error::ClientError;
 use crate::limits::{LAST_REPORT_WITHIN, made_within};
 use crate::options::ChangeReport;
+use crate::push::PushOrder;
 use crate::row_cache::CacheStats;
 use crate::settings::ClientSettings;
 use crate::table::Table;
@@ -92,6 +93,21 @@ impl Client {
     #[must_use]
     pub fn cache_stats(&self) -> CacheStats {
         self.0.cluster.row_caches.stats()
+    }
+
+    /// Keeps the pushes of this client and of another one from overtaking a push that the other has
+    /// given up. It is for bindings that present two clients as one, and works for one such pair.
+    #[doc(hidden)]
+    #[blocking(skip)]
+    pub fn share_push_order(&self, other: &PushOrder) {
+        self.0.pushers.share_order(other);
+    }
+
+    /// The argument of [`Client::share_push_order`] for the other client.
+    #[must_use]
+    #[blocking(hidden)]
+    pub(crate) fn push_order(&self) -> PushOrder {
+        self.0.pushers.order()
     }
 
     /// Opens a table of the client's tenant by name. Here and in all other calls, `TENANT/TABLE`

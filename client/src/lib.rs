@@ -167,6 +167,7 @@ pub use paths::frames::batch::together;
 pub use paths::frames::rdma_test::RdmaPortTest;
 #[doc(hidden)] // the simulation counts leases with it
 pub use paths::lease;
+pub use push::PushOrder;
 pub use registered::Registered;
 pub use router::MapError;
 pub use row_cache::CacheStats;

@@ -210,7 +210,7 @@ pub const LOCAL_HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// A local connection is closed if its peer does not read an answer for this long.
 pub const LOCAL_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Connections of one local link, and thus its concurrent calls. Further calls wait.
+/// Connections of one local link for pushes, and again for all other calls. Further calls wait.
 pub const LOCAL_CONNECTIONS_PER_LINK: usize = 32;
 
 /// Pause before connecting again when the listener's backlog is full.

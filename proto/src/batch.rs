@@ -43,6 +43,16 @@ pub fn encode(items: Vec<Item<Vec<Bytes>>>) -> Vec<Bytes> {
     body
 }
 
+/// Whether a body from [`encode`] contains a push.
+#[must_use]
+pub fn has_push(body: &[Bytes]) -> bool {
+    let is_push = |header: &ItemHeader| header.kind.get() == FrameKind::Push as u32;
+    body.first()
+        .and_then(|head| take::<U32>("batch", head).ok())
+        .and_then(|(count, rest)| take_many::<ItemHeader>("batch items", rest, count.get()).ok())
+        .is_some_and(|(headers, _)| headers.iter().any(is_push))
+}
+
 /// Splits the body of a batch frame into its items.
 ///
 /// # Errors

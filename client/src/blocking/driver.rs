@@ -6,14 +6,12 @@
 //! while, so that links survive a slow training step, and stops when the next call comes.
 
 use std::fmt;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
-use futures::FutureExt;
 use mneme_net::BusyPoll;
 use mneme_net::background::Background;
 use tokio::runtime::Runtime;
@@ -26,8 +24,6 @@ use crate::error::ClientError;
 use crate::interrupt::{Interrupts, block_on};
 use crate::limits::{BACKGROUND_DRIVES_AFTER, TENDED_EVERY, TENDED_TURNS};
 
-type Ended = Pin<Box<dyn Future<Output = ()> + Send>>;
-
 /// A runtime on the callers' thread. All handles of a client share it.
 pub(crate) struct Driver {
     interrupts: Interrupts,
@@ -38,7 +34,8 @@ pub(crate) struct Driver {
     pub(super) jobs: Jobs,
     /// When [`Driver::maintain`] next runs the runtime.
     maintain_at_ns: AtomicU64,
-    thread: Sender<Ended>,
+    /// Asks the background thread to drive until no task is left. At most one request waits.
+    thread: SyncSender<Background>,
     pause: Arc<Pause>,
 }
 
@@ -65,7 +62,7 @@ impl Pause {
 impl Drop for Driver {
     fn drop(&mut self) {
         // Close the channel first, so that the thread cannot begin another pause.
-        self.thread = channel().0;
+        self.thread = sync_channel(0).0;
         self.pause.over.notify_one();
     }
 }
@@ -121,8 +118,10 @@ impl Driver {
     /// Has the background thread drive the tasks that a call has left unfinished.
     pub(super) fn hand_over_tasks(&self) {
         if !self.background.is_idle() {
-            let background = self.background.clone();
-            self.drive_in_background(async move { background.idle().await });
+            self.pause.end();
+            // If the channel is full, the request that waits there covers these tasks too. If there
+            // is no background thread, the work continues during the next call.
+            let _ = self.thread.try_send(self.background.clone());
         }
     }
 
@@ -133,14 +132,8 @@ impl Driver {
 
     /// Has the background thread drive the runtime until the sender of `channel` is dropped.
     pub(super) fn drive_until_closed(&self, channel: oneshot::Receiver<()>) {
-        self.drive_in_background(channel.map(drop));
-    }
-
-    /// Has the background thread drive the runtime until `ended` completes.
-    fn drive_in_background(&self, ended: impl Future<Output = ()> + Send + 'static) {
-        self.pause.end();
-        // If there is no background thread, the work continues during the next call.
-        let _ = self.thread.send(Box::pin(ended));
+        self.background.spawn(channel);
+        self.hand_over_tasks();
     }
 
     /// Notes a call that has used a TCP connection without the runtime. The background thread must
@@ -168,8 +161,8 @@ impl Driver {
 }
 
 /// Starts the background thread, which ends when the returned sender is dropped.
-fn start(runtime: Arc<Runtime>, pause: Arc<Pause>) -> Sender<Ended> {
-    let (sender, work) = channel();
+fn start(runtime: Arc<Runtime>, pause: Arc<Pause>) -> SyncSender<Background> {
+    let (sender, work) = sync_channel(1);
     let drive = move || drive(&runtime, &work, &pause);
     let started = thread::Builder::new()
         .name("mneme-background".into())
@@ -180,10 +173,10 @@ fn start(runtime: Arc<Runtime>, pause: Arc<Pause>) -> Sender<Ended> {
     sender
 }
 
-fn drive(runtime: &Runtime, work: &Receiver<Ended>, pause: &Pause) {
+fn drive(runtime: &Runtime, work: &Receiver<Background>, pause: &Pause) {
     loop {
         match work.recv_timeout(BACKGROUND_DRIVES_AFTER) {
-            Ok(ended) => runtime.block_on(ended),
+            Ok(background) => runtime.block_on(background.idle()),
             Err(RecvTimeoutError::Timeout) if pause.called.swap(false, Ordering::Relaxed) => {}
             Err(RecvTimeoutError::Timeout) => {
                 pause.begun.store(true, Ordering::Relaxed);

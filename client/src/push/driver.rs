@@ -12,12 +12,12 @@ use mneme_host::clock;
 use mneme_host::sync::lock;
 use mneme_net::background::boxed;
 use rustc_hash::FxHashMap;
-use tokio::sync::oneshot;
-use tokio::time::sleep_until;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{sleep_until, timeout_at};
 use tracing::Instrument;
 
 use super::dispatcher::{Action, Context, Dispatcher, PushId, RequestId};
-use super::part::Outcome;
+use super::part::{Outcome, Push};
 use super::request::Request;
 use super::transport::perform;
 use crate::maps::CachedMap;
@@ -30,6 +30,8 @@ pub(super) type Completion = oneshot::Receiver<Vec<Outcome>>;
 pub(crate) struct Pusher {
     pub(crate) map: Arc<CachedMap>,
     state: Mutex<State>,
+    /// Notified after an input when somebody waits for voids.
+    progress: Notify,
 }
 
 #[derive(Debug)]
@@ -39,6 +41,8 @@ struct State {
     requests: FxHashMap<RequestId, AbortHandle>,
     /// When the timer fires. It is replaced only by an earlier one, which few pushes need.
     timer: Option<(Instant, AbortHandle)>,
+    /// Whether somebody waits for `Pusher::progress`.
+    is_watched: bool,
     /// A task was lost with its runtime, so no push can complete.
     is_stopped: bool,
 }
@@ -57,11 +61,13 @@ impl Pusher {
             callers: FxHashMap::default(),
             requests: FxHashMap::default(),
             timer: None,
+            is_watched: false,
             is_stopped: false,
         };
         Self {
             map,
             state: Mutex::new(state),
+            progress: Notify::new(),
         }
     }
 
@@ -94,6 +100,29 @@ impl Pusher {
         (id, completion)
     }
 
+    /// Whether a sequence is being voided on a shard of `push`, which another pusher is to send.
+    pub(super) fn has_voids_before(self: &Arc<Self>, push: &Push, deadline: Instant) -> bool {
+        self.step(|state, _| {
+            let has_voids = !state.is_stopped && state.dispatcher.hasten_voids(push, deadline);
+            state.is_watched |= has_voids;
+            has_voids
+        })
+    }
+
+    /// Waits until no sequence is being voided on a shard of `push`. Returns false if `deadline`
+    /// passes first.
+    pub(super) async fn wait_for_voids(self: &Arc<Self>, push: &Push, deadline: Instant) -> bool {
+        loop {
+            let progress = self.progress.notified();
+            if !self.has_voids_before(push, deadline) {
+                return true;
+            }
+            if timeout_at(deadline.into(), progress).await.is_err() {
+                return false;
+            }
+        }
+    }
+
     fn step<T>(self: &Arc<Self>, input: impl FnOnce(&mut State, &Context<'_>) -> T) -> T {
         let cluster = &self.map.cluster;
         let chance = mneme_host::random();
@@ -123,10 +152,14 @@ impl Pusher {
         let performing = Abortable::new(perform(&self.map, request), abort);
         let task = async move {
             if let Ok(reply) = performing.await {
-                pusher.step(|state, cx| {
+                let is_watched = pusher.step(|state, cx| {
                     state.requests.remove(&id);
                     state.dispatcher.handle_reply(id, reply, cx);
+                    std::mem::take(&mut state.is_watched)
                 });
+                if is_watched {
+                    pusher.progress.notify_waiters();
+                }
             }
             guard.disarm();
         };

@@ -48,6 +48,7 @@ use driver::Completion;
 pub(crate) use driver::Pusher;
 pub(crate) use part::Push;
 use part::{Outcome, Part};
+pub use pushers::PushOrder;
 pub(crate) use pushers::Pushers;
 
 /// Why a push was not applied as a whole.
@@ -72,6 +73,7 @@ impl<E: Into<ClientError>> From<E> for NotPushed {
 /// [`ClientError::Refused`] and [`ClientError::Unavailable`] if nothing was applied;
 /// [`ClientError::PartlyRefused`]; [`ClientError::InDoubt`]; [`NotPushed::OverLimit`].
 pub(crate) async fn push(
+    pushers: &Arc<Pushers>,
     pusher: &Arc<Pusher>,
     push: Push,
     deadline: Instant,
@@ -80,7 +82,9 @@ pub(crate) async fn push(
     let push = Arc::new(push);
     let router = pusher.map.router();
     pusher.map.cluster.budget.earn();
-    let is_ready = is_admitted(&router, &push);
+    let peer = pushers.peer(router.table);
+    let peer = peer.filter(|peer| peer.has_voids_before(&push, deadline));
+    let is_ready = peer.is_none() && is_admitted(&router, &push);
     let (id, completion) = pusher.subscribe(|dispatcher, cx| {
         let id = dispatcher.submit(push.clone(), cx);
         if is_ready {
@@ -90,7 +94,13 @@ pub(crate) async fn push(
     });
     let mut owner = OnDrop::new(pusher, id, Dispatcher::release);
     if !is_ready {
-        start_if_admitted(pusher, id, push.clone(), deadline).await?;
+        let map = pusher.map.clone();
+        let push = push.clone();
+        let admission = async move {
+            admit(&map, &push, deadline).await?;
+            Ok::<_, NotPushed>(wait_for_peer(peer, &push, deadline).await)
+        };
+        start_after(pusher, id, deadline, admission).await?;
     }
     let outcomes = outcomes(completion).await?;
     if let Some(deleted) = deleted {
@@ -103,6 +113,7 @@ pub(crate) async fn push(
     let failed = FailedPush {
         owner,
         push: push.clone(),
+        pushers: pushers.clone(),
         resuming: tokio::sync::Mutex::new(()),
     };
     Err(report::failure(&pusher.map.router(), &push, outcomes, Arc::new(failed)).into())
@@ -134,31 +145,35 @@ pub(crate) async fn resume(
     if !parts.iter().any(Outcome::is_in_doubt) && !parts.iter().all(Outcome::is_applied) {
         let (_, sent) = pusher.subscribe(|dispatcher, cx| {
             dispatcher.resubmit(id, cx);
-            dispatcher.start(id, deadline);
             id
         });
+        let peer = failed.pushers.peer(pusher.map.router().table);
+        let push = failed.push.clone();
+        let admission =
+            async move { Ok::<_, ClientError>(wait_for_peer(peer, &push, deadline).await) };
+        start_after(pusher, id, deadline, admission).await?;
         parts = outcomes(sent).await?;
     }
     report::success(&parts)
         .ok_or_else(|| report::failure(&pusher.map.router(), &failed.push, parts, failed.clone()))
 }
 
-/// Starts a submitted push if a fresh map admits it, and cancels it otherwise. A task does that,
+/// Starts a submitted push if `admission` returns true, and cancels it otherwise. A task does that,
 /// so that later pushes do not depend on a future that nobody polls.
-async fn start_if_admitted(
+async fn start_after<E: From<ClientError> + Send + 'static>(
     pusher: &Arc<Pusher>,
     id: PushId,
-    push: Arc<Push>,
     deadline: Instant,
-) -> Result<(), NotPushed> {
+    admission: impl Future<Output = Result<bool, E>> + Send + 'static,
+) -> Result<(), E> {
     let own = pusher.clone();
     let task = async move {
-        let admitted = admit(&own.map, &push, deadline).await;
+        let admitted = admission.await;
         own.update(|dispatcher, cx| match admitted {
-            Ok(()) => dispatcher.start(id, deadline),
-            Err(_) => dispatcher.cancel(id, cx),
+            Ok(true) => dispatcher.start(id, deadline),
+            Ok(false) | Err(_) => dispatcher.cancel(id, cx),
         });
-        admitted
+        admitted.map(drop)
     };
     let background = pusher.map.cluster.endpoint.background();
     let ended = AbortOnDrop(background.spawn(task.in_current_span())).ended();
@@ -167,6 +182,14 @@ async fn start_if_admitted(
 
 async fn outcomes(completion: Completion) -> Result<Vec<Outcome>, ClientError> {
     completion.await.map_err(|_| ClientError::Interrupted)
+}
+
+/// Whether the second client's voids on the shards of `push` have ended by `deadline`.
+async fn wait_for_peer(peer: Option<Arc<Pusher>>, push: &Push, deadline: Instant) -> bool {
+    match peer {
+        Some(peer) => peer.wait_for_voids(push, deadline).await,
+        None => true,
+    }
 }
 
 /// Whether the table's state and row limit in this map allow the push.
@@ -239,6 +262,7 @@ impl Drop for OnDrop {
 struct FailedPush {
     owner: OnDrop,
     push: Arc<Push>,
+    pushers: Arc<Pushers>,
     /// Held by [`resume`], so that concurrent calls run one after the other.
     resuming: tokio::sync::Mutex<()>,
 }

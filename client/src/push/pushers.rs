@@ -1,7 +1,7 @@
 //! The pushers of one client. A pusher outlives the handles of its table while it has unfinished
 //! parts, so that a push through a new handle cannot overtake them.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
 use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
@@ -16,7 +16,14 @@ use crate::shared_map::SharedMap;
 #[derive(Debug, Default)]
 pub(crate) struct Pushers {
     by_table: SharedMap<TableId, Arc<Pusher>>,
+    /// The pushers of a second client, where a binding presents both clients as one.
+    peer: OnceLock<Weak<Self>>,
 }
+
+/// Names the pushes of a client for [`Client::share_push_order`](crate::Client::share_push_order).
+#[doc(hidden)]
+#[derive(Debug, Clone)]
+pub struct PushOrder(Weak<Pushers>);
 
 impl Pushers {
     /// The pusher of a table. Its cached map is at least as new as `router`.
@@ -47,6 +54,24 @@ impl Pushers {
     /// Drops the pushers that [`Pushers::close`] had to keep, if they have finished since.
     pub(crate) fn prune(&self) {
         self.by_table.retain(|_, pusher| !is_unused(pusher, 1));
+    }
+
+    pub(crate) fn order(self: &Arc<Self>) -> PushOrder {
+        PushOrder(Arc::downgrade(self))
+    }
+
+    /// Makes the pushes of each client wait for the parts that the other one has given up.
+    pub(crate) fn share_order(self: &Arc<Self>, other: &PushOrder) {
+        if let Some(other) = other.0.upgrade() {
+            self.peer.get_or_init(|| Arc::downgrade(&other));
+            other.peer.get_or_init(|| Arc::downgrade(self));
+        }
+    }
+
+    /// The second client's pusher of a table, if there is one.
+    pub(crate) fn peer(&self, table: TableId) -> Option<Arc<Pusher>> {
+        let peer = self.peer.get()?.upgrade()?;
+        peer.by_table.get(&table).map(|pusher| pusher.clone())
     }
 }
 

@@ -77,7 +77,15 @@ impl Table {
             lr: None,
             path: self.cluster().config.path,
         };
-        match push(&own.pusher, prepared, deadline, Some(deleted)).await {
+        match push(
+            &own.all.pushers,
+            &own.pusher,
+            prepared,
+            deadline,
+            Some(deleted),
+        )
+        .await
+        {
             Ok(_) => Ok(()),
             Err(NotPushed::Failed(error)) => Err(error),
             Err(NotPushed::OverLimit(..)) => unreachable!("a delete adds no rows"),

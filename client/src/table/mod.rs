@@ -24,7 +24,7 @@ use futures::future::BoxFuture;
 use mneme_host::clock;
 use mneme_net::BusyPoll;
 use mneme_proto::frame::{Assigned, PushMode, Status};
-use mneme_proto::ids::TableId;
+use mneme_proto::ids::{Revision, TableGeneration, TableId};
 use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableSpec;
@@ -107,6 +107,15 @@ impl Table {
     #[must_use]
     pub fn map(&self) -> TableMap {
         self.0.map.router().map()
+    }
+
+    /// Returns the revision and generation of [`Table::map`] without copying the map. Language
+    /// bindings use it to keep two clients in step.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cached_version(&self) -> (Revision, TableGeneration) {
+        let router = self.0.map.router();
+        (router.revision, router.generation)
     }
 
     /// Bytes of one row in a pull with these options.
@@ -489,7 +498,13 @@ impl Table {
             };
             let span =
                 tracing::debug_span!("push", table = self.spec().name, %mode, keys = keys.len());
-            let pushing = push(&self.0.pusher, prepared, deadline, None);
+            let pushing = push(
+                &self.0.all.pushers,
+                &self.0.pusher,
+                prepared,
+                deadline,
+                None,
+            );
             match pushing.instrument(span).await {
                 Ok(report) => Ok(report),
                 Err(NotPushed::Failed(error)) => Err(error),

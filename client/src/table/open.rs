@@ -44,7 +44,7 @@ impl Drop for TableShared {
 #[derive(Debug)]
 pub(crate) struct Tables {
     pub(crate) cluster: Arc<ClusterLinks>,
-    pushers: Pushers,
+    pub(crate) pushers: Arc<Pushers>,
     by_id: SharedMap<TableId, Weak<TableShared>>,
     mapped: Arc<MappedTables>,
     plans: Arc<PlanPool>,
@@ -58,7 +58,7 @@ impl Tables {
     pub(crate) fn new(cluster: ClusterLinks, revision: Revision) -> Arc<Self> {
         let tables = Arc::new(Self {
             cluster: Arc::new(cluster),
-            pushers: Pushers::default(),
+            pushers: Arc::default(),
             by_id: SharedMap::default(),
             mapped: Arc::default(),
             plans: Arc::default(),

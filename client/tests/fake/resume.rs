@@ -146,17 +146,29 @@ async fn a_forgotten_outcome_is_not_resumed() {
     );
 }
 
-/// Neither a new handle of the table nor a job gets past a part in doubt.
+/// No new handle of the table, job or client that shares the order gets past a part in doubt.
 #[test]
 fn a_push_in_doubt_holds_back_other_handles() {
+    #[derive(Clone, Copy, PartialEq)]
+    enum By {
+        Call,
+        Job,
+        SecondClient,
+    }
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let cluster = runtime.block_on(Cluster::start(1));
     cluster.table(TableKind::Hashed, 1, 1);
     let client = blocking::Client::connect(cluster.config()).expect("connected");
-    let assign = |by_job: bool, value: f32, deadline| {
-        let table = client.table("t")?;
+    let second = runtime.block_on(cluster.client());
+    second.share_push_order(&client.push_order());
+    let assign = |by: By, value: f32, deadline| {
         let options = push_within(deadline);
-        if !by_job {
+        if by == By::SecondClient {
+            let table = runtime.block_on(second.table("t"))?;
+            return runtime.block_on(table.push(PushMode::Assign, &[7], &[value], &options));
+        }
+        let table = client.table("t")?;
+        if by == By::Call {
             return table.push(PushMode::Assign, &[7], &[value], &options);
         }
         let table = table.to_async();
@@ -168,20 +180,21 @@ fn a_push_in_doubt_holds_back_other_handles() {
         outcome.recv().expect("the job ends")
     };
     let node = &cluster.nodes[0];
-    for by_job in [false, true] {
-        let table = client.table("t");
-        assign(by_job, 0.0, 30_000).expect("a session");
+    let all = [By::Call, By::Job, By::SecondClient];
+    for (by, next) in all.into_iter().zip([By::Job, By::SecondClient, By::Call]) {
+        let table = (client.table("t"), runtime.block_on(second.table("t")));
+        assign(by, 0.0, 30_000).expect("a session");
         fall_silent(node, Fault::Silence);
-        let error = assign(by_job, 1.0, SHORT_MS).expect_err("silent");
+        let error = assign(by, 1.0, SHORT_MS).expect_err("silent");
         assert!(matches!(error, ClientError::InDoubt(_)), "{error}");
         drop((table, error));
         lock(&node.state.faults).clear();
-        for later in [false, true] {
+        for later in all {
             let error = assign(later, 2.0, SHORT_MS / 3).expect_err("held back");
             assert!(error.to_string().contains("an earlier push"), "{error}");
         }
         recover(node);
-        assign(!by_job, 3.0, 30_000).expect("applied");
+        assign(next, 3.0, 30_000).expect("applied");
         assert_eq!(node.row(7), Some(vec![3.0]));
     }
 }

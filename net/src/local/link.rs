@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use mneme_host::sync::lock;
+use mneme_proto::batch;
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::{FrameError, FrameKind};
 use mneme_proto::refusal::Refusal;
@@ -41,8 +42,10 @@ struct Inner {
     session: [u8; 32],
     /// Idle connections. The most recently used is reused first.
     idle: Mutex<Vec<FrameStream>>,
-    /// Bounds the number of connections in use.
+    /// Bounds the number of connections in use by calls other than pushes.
     places: Semaphore,
+    /// Pushes have their own bound, so that those that wait for a slow disk do not block pulls.
+    push_places: Semaphore,
     buffers: Arc<Buffers>,
     closed: AtomicBool,
 }
@@ -80,6 +83,7 @@ impl LocalLink {
             session,
             idle: Mutex::new(vec![stream]),
             places: Semaphore::new(LOCAL_CONNECTIONS_PER_LINK),
+            push_places: Semaphore::new(LOCAL_CONNECTIONS_PER_LINK),
             buffers,
             closed: AtomicBool::new(false),
         })))
@@ -114,13 +118,19 @@ impl LocalLink {
         body: Vec<Bytes>,
         deadline: Instant,
     ) -> Result<(Answer, Vec<OwnedFd>), NetError> {
+        let places = match kind {
+            FrameKind::Push => &self.0.push_places,
+            FrameKind::Batch if batch::has_push(&body) => &self.0.push_places,
+            _ => &self.0.places,
+        };
         let wire = self.0.wire;
         let body = match wire.request(kind, body) {
             Ok(body) => body,
             Err(refusal) => return Ok((Answer::refused(request, &refusal), Vec::new())),
         };
         let parts = frame_parts(wire.version, kind, request, body)?;
-        let called = within(deadline, "the answer", self.exchange(request, &parts)).await;
+        let exchange = self.exchange(places, request, &parts);
+        let called = within(deadline, "the answer", exchange).await;
         if matches!(called, Err(NetError::Local { .. })) {
             // A node closes all connections of a session together: when it stops, or when the
             // client's certificate is no longer valid.
@@ -131,11 +141,12 @@ impl LocalLink {
 
     async fn exchange(
         &self,
+        places: &Semaphore,
         request: u64,
         parts: &[Bytes],
     ) -> Result<(Answer, Vec<OwnedFd>), NetError> {
         let inner = &*self.0;
-        let place = inner.places.acquire().await;
+        let place = places.acquire().await;
         let _place = place.expect("nobody closes the places of a link");
         let idle = lock(&inner.idle).pop();
         let stream = match idle {

@@ -5,12 +5,11 @@
 
 use std::cell::RefCell;
 use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Instant;
 
-use futures::future::join_all;
+use futures::future::{join_all, maybe_done};
 use mneme_net::Body;
 use mneme_proto::batch;
 use mneme_proto::frame::FrameKind;
@@ -33,18 +32,23 @@ tokio::task_local! {
 /// order. It is for bindings; programs call `pull_many` and `push_many` of their client.
 #[doc(hidden)]
 pub async fn together<F: Future>(calls: impl IntoIterator<Item = F>) -> Vec<F::Output> {
-    let mut all = pin!(join_all(calls));
-    let first = poll_fn(|cx| {
-        Poll::Ready(OPEN.sync_scope(RefCell::default(), || {
-            let polled = all.as_mut().poll(cx);
+    let mut all: Vec<_> = calls.into_iter().map(maybe_done).map(Box::pin).collect();
+    // With many calls, `join_all` may yield before it has polled each. A later push could then
+    // overtake the rest.
+    poll_fn(|cx| {
+        OPEN.sync_scope(RefCell::default(), || {
+            for call in &mut all {
+                let _ = call.as_mut().poll(cx);
+            }
             OPEN.with(RefCell::take).into_iter().for_each(Batch::send);
-            polled
-        }))
-    });
-    match first.await {
-        Poll::Ready(outputs) => outputs,
-        Poll::Pending => all.await,
-    }
+        });
+        Poll::Ready(())
+    })
+    .await;
+    join_all(&mut all).await;
+    all.iter_mut()
+        .map(|call| call.as_mut().take_output().expect("the call has ended"))
+        .collect()
 }
 
 /// A frame on its way to a node, alone or in a batch.

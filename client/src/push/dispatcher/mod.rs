@@ -308,6 +308,18 @@ impl Dispatcher {
         self.parts.is_empty()
     }
 
+    /// Whether a sequence is being voided on a shard of `push`, which another dispatcher is to
+    /// send. Such voids are then retried until `deadline`.
+    pub(super) fn hasten_voids(&mut self, push: &Push, deadline: Instant) -> bool {
+        let voiding = self.parts.values().filter(|state| state.is_voiding);
+        let mut shards: Vec<u32> = voiding.map(|state| state.part.shard()).collect();
+        shards.retain(|&shard| push.merged.parts.iter().any(|part| part.shard == shard));
+        for &shard in &shards {
+            self.need_shard(shard, deadline);
+        }
+        !shards.is_empty()
+    }
+
     /// Keeps retrying a shard's void requests until `deadline`, because a push may depend on them.
     fn need_shard(&mut self, shard: u32, deadline: Instant) {
         let state = self.shards.entry(shard).or_default();
