@@ -131,14 +131,14 @@ fn invalid(why: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.into())
 }
 
-/// The contents of a file with this JSON.
+/// Builds the bytes of a backup file: the header line with the checksum, and then `json`.
 fn framed(json: &str) -> Vec<u8> {
     let body = format!("{json}\n");
     let crc = crc32c::crc32c(body.as_bytes());
     format!("{MAGIC} {FORMAT} {crc:08x}\n{body}").into_bytes()
 }
 
-/// The contents of a file without indentation, for a node that is sent them in one message.
+/// Encodes a backup file with compact JSON, because it is sent to a node in one message.
 pub(crate) fn to_bytes(backup: &CatalogueBackup) -> Vec<u8> {
     framed(&serde_json::to_string(backup).expect("it holds only plain values"))
 }

@@ -12,7 +12,7 @@ use mneme_proto::limits::ERROR_KEYS_NAMED_MAX;
 pub enum Views {
     /// All views of a table.
     OfTable(TableId),
-    /// The views of regions that a table has left.
+    /// The views of a table's former memory regions, from which its rows have been moved.
     OfOldRegions(TableId),
     /// All views of a node's memory.
     OnNode(String),
@@ -25,8 +25,8 @@ impl Views {
         table.spec().kind != TableKind::Hashed && table.map().allocated.0 > 0
     }
 
-    /// The holders of these views. With `force`, the views of regions that their node has dropped
-    /// are ended first.
+    /// Lists the clients that hold these views. With `force`, nodes first end the views of memory
+    /// regions that they have already dropped.
     ///
     /// # Errors
     /// [`ClientError::Catalogue`]; [`ClientError::Node`] if a node that must answer does not.

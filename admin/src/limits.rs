@@ -20,14 +20,14 @@ pub const MEMORY_ASKED_EVERY: Duration = Duration::from_millis(200);
 /// How often an import that replaces rows polls for heartbeats, which nodes send twice a second.
 pub const HEARTBEATS_ASKED_EVERY: Duration = Duration::from_millis(50);
 
-/// Pulls of a key that `where` makes to measure a path. The first one opens the connection.
+/// How many pulls `mneme where` makes to time a path. The first pull opens the connection.
 pub const PATH_PROBES: usize = 8;
 
-/// How long an import that has emptied its table waits for that memory. A node keeps it until every
-/// reader has acknowledged, or until the lease of a silent one has ended.
+/// How long an import that has emptied its table waits for the old rows' memory. A node frees it
+/// once every client that reads it directly has released it, or that client's lease has expired.
 pub const MEMORY_DRAINED_WITHIN: Duration = Duration::from_secs(60);
 
-/// How often a scan may begin a shard anew, on average. That is enough for a move and a fail-over.
+/// A scan may restart shards this many times its shard count: enough for a move and a fail-over.
 pub(crate) const SCAN_RESTARTS_PER_SHARD: u32 = 2;
 
 /// Rows that a dry run shows.
@@ -36,16 +36,16 @@ pub const PREVIEW_ROWS: u64 = 5;
 /// The number of values per row in a dry run's text output. Its JSON has all of them.
 pub const PREVIEW_VALUES: usize = 8;
 
-/// How long the copies of a table are compared if the caller names no deadline. Nodes read all
-/// their rows in that time, and the comparison of a table under constant pushes stops after it.
+/// The default deadline for comparing a table's replicas. Nodes must read all their rows within it.
+/// It also ends a comparison that constant pushes keep from finishing.
 pub const VERIFY_DEADLINE: Duration = Duration::from_secs(60);
 
-/// The requests that a snapshot, a restore or a verification has under way for each node, or for a
-/// directory. Several let reading, hashing and waiting for the disk overlap.
+/// The concurrent requests of a snapshot, restore or verification, per node or local directory.
+/// With several in flight, reading, hashing and disk waits overlap.
 pub const SNAPSHOT_REQUESTS_PER_NODE: usize = 4;
 
-/// The pause before each retry of a snapshot. Together they outlast a fail-over, or the hand-overs
-/// of a node that stops.
+/// The pause before each retry of a snapshot. Their sum exceeds the time of a fail-over, and the
+/// time that a stopping node needs to hand its shards over.
 pub(crate) const SNAPSHOT_PAUSES: [Duration; 4] = [
     Duration::from_secs(1),
     Duration::from_secs(2),
@@ -57,29 +57,29 @@ pub(crate) const SNAPSHOT_PAUSES: [Duration; 4] = [
 /// marker that lists it as unfinished.
 pub(crate) const BEGIN_WAIT: Duration = Duration::from_secs(2);
 
-/// An unlocked temporary folder older than this was left by a command that has ended.
+/// A command locks its temporary folder within this time. An older, unlocked one is abandoned.
 pub(crate) const COPY_LOCKED_WITHIN: Duration = Duration::from_secs(60);
 
 /// How long a failed snapshot waits for a node to remove its files. The node goes on afterwards.
 pub(crate) const ABANDON_WAIT: Duration = Duration::from_secs(10);
 
-/// A shard with fewer rows can always be compared with its base snapshot: a node has at least 16
-/// MiB for the comparison, of which 2 MiB hold changed rows.
+/// Below this row count, a node always has the memory to write a shard's snapshot incrementally. It
+/// has at least 16 MiB to compare the shard with the base snapshot, 2 MiB of it for changed rows.
 pub(crate) const ALWAYS_COMPARED_ROWS: u64 =
     (14 << 20) / mneme_snapshot::limits::BASE_BYTES_PER_ROW;
 
-/// The most threads of a restore or a verification. With a repository each only waits for a node.
+/// The most threads of a restore or a verification. For a repository, they only wait for nodes.
 pub const SNAPSHOT_THREADS_MAX: usize = 512;
 
 /// The most tables that a snapshot of all tables captures in one round. Each uses a lane (a stream
 /// of rows into one file) on each of its nodes, so three quarters of a node's lanes stay free.
 pub const SNAPSHOT_ROUND_TABLES_MAX: usize = 64;
 
-/// The most lanes in one round of a snapshot into a directory. Each takes a thread and two of the
-/// usual 1024 file descriptors.
+/// The most files that a snapshot into a local directory streams rows to at once. Each stream
+/// (lane) takes a thread and two of the usual 1024 file descriptors.
 pub(crate) const SNAPSHOT_ROUND_LANES_HERE_MAX: usize = 256;
 
-/// The most that one shard adds to a manifest.
+/// The most bytes that one shard's entry adds to a snapshot's manifest.
 pub(crate) const MANIFEST_SHARD_BYTES_MAX: usize = 384;
 
 /// How often a client that writes a snapshot sends the nodes a keep-alive. A node that is holding
@@ -92,19 +92,19 @@ pub const PROGRESS_EVERY: Duration = Duration::from_millis(100);
 /// The most groups of shard moves that a text report lists.
 pub const MOVE_GROUPS_SHOWN: usize = 20;
 
-/// How long a wait for moves waits for a node to send a heartbeat or be declared dead. It is many
-/// leases.
+/// Waiting for shard moves fails if a node neither sends a heartbeat nor is declared dead within
+/// this time. It is many times the length of a node's lease.
 pub(crate) const HEARTBEAT_AWAITED_MAX: Duration = Duration::from_secs(30);
 
-/// How often a wait for moves asks the catalogue.
+/// How often the catalogue is polled while a command waits for shard moves.
 pub const MOVES_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A wait for moves fails when they have been blocked for this long. It is longer than a fail-over,
-/// and than the pause after a copy that has failed.
+/// Waiting for shard moves fails once they have been blocked for this long. This exceeds the time
+/// of a fail-over, and the back-off after a failed attempt to copy a shard.
 pub const MOVES_BLOCKED_MAX: Duration = Duration::from_secs(8);
 
-/// How often the nodes of a version are told to keep its load open. A node forgets a load that has
-/// been idle for two minutes, and it may get no rows for longer while other nodes get theirs.
+/// How often nodes get a keep-alive while a sealed version is loaded. A node discards a load after
+/// two idle minutes, and may be idle for longer while rows go to other nodes.
 pub const LOAD_RENEWED_EVERY: Duration = Duration::from_secs(30);
 
 /// How long an import waits for Redis to accept its connection.
@@ -117,11 +117,11 @@ pub const REDIS_KEYS_AT_ONCE: u32 = 1000;
 /// The largest value that is fetched from Redis: the largest row of 8-bit elements, given as f32.
 pub(crate) const REDIS_VALUE_BYTES_MAX: u64 = 4 * mneme_proto::limits::ROW_BYTES_MAX as u64;
 
-/// The largest `config.json` of a model. That of a quantized one may list every module.
+/// The size limit of a model's `config.json`. A quantized model's file may list every module.
 pub(crate) const MODEL_CONFIG_BYTES_MAX: u64 = 64 << 20;
 
-/// The most that is read of a catalogue's backup. One answer of the catalogue is an eighth of this.
+/// The size limit for reading a backup file: eight times the catalogue's largest response.
 pub(crate) const BACKUP_BYTES_MAX: u64 = 64 << 20;
 
-/// How many lines a command prints about the access that remains. Its JSON has them all.
+/// The most lines printed about access that remains after a revocation. JSON output has all.
 pub(crate) const REMAINING_LISTED_MAX: usize = 10;

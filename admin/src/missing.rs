@@ -9,9 +9,9 @@ use mneme_proto::schema::TableSpec;
 
 use crate::text::shards_text;
 
-/// The shards of a table that cannot be read. If a node does not answer and the read is not
-/// `partial`, the list is empty: the read itself waits for that node, and cannot finish without the
-/// node's rows.
+/// Returns the shards of a table that cannot be read. Without `partial`, an unreachable node gives
+/// an empty list instead of an error: the caller's read will wait for that node anyway, and cannot
+/// finish without its rows.
 ///
 /// # Errors
 /// As [`Table::missing_shards`].

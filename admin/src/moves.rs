@@ -71,8 +71,8 @@ impl MoveWait {
         }
     }
 
-    /// Checks for heartbeats from after the wait began. A node that has just died is still listed
-    /// as alive, and nothing is planned for its copies yet.
+    /// Sets `has_heard_all` if every node is dead or has sent a heartbeat since the wait began.
+    /// Until then a node may have died unnoticed, so that its repairs are not planned yet.
     fn hear_nodes(&mut self, client: &Client) -> Result<(), ClientError> {
         let waited = self.begun.elapsed();
         let mut nodes = client.status()?.nodes.into_iter();

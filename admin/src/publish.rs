@@ -240,7 +240,7 @@ impl Publish {
         })
     }
 
-    /// The quantizer for the rows of `from`. `None` if no quantization is wanted, or they have it.
+    /// Creates a quantizer, unless none is wanted or `from` already has the wanted quantization.
     fn quantizer(&self, from: &TableSpec) -> Result<Option<Quantizer>, ImportError> {
         if self.quantize.is_some() && self.cast.is_some() {
             let line = "--cast and --quantize: only one can be given";
@@ -253,7 +253,7 @@ impl Publish {
             .transpose()
     }
 
-    /// The spec of a table that serves the rows of `from`, before they are quantized.
+    /// Derives the target table's spec from the source's spec `from`, before any quantization.
     fn wanted_spec(&self, from: &TableSpec) -> Result<TableSpec, ImportError> {
         if self.name == self.source {
             return Err(ImportError::Options(format!(

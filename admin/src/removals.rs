@@ -18,7 +18,7 @@ impl Removals {
         Self { evicted_rows }
     }
 
-    /// Asks the table's nodes, if it evicts. Call it before the first row is stored.
+    /// Records how many rows the table has evicted so far. Call it before the first row is stored.
     #[must_use]
     pub fn before_load(table: &Table) -> Self {
         let report = table
@@ -31,8 +31,8 @@ impl Removals {
         Self::after(report.map_or(0, |report| report.retention.counts.evicted))
     }
 
-    /// A warning for each option that has removed rows since the load began, or will remove rows
-    /// that get no further push.
+    /// Returns warnings if the table has evicted rows since the load began, or has a time to live,
+    /// which will remove loaded rows that get no further push.
     #[must_use]
     pub fn warnings(self, table: &Table) -> Vec<String> {
         let map = table.map();

@@ -22,10 +22,10 @@ fn failed(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> FileError {
     }
 }
 
-/// The URL that a path stands for, if it is one of S3.
+/// Returns `path` as a URL if it begins with `s3://`, or `None` for a local path.
 ///
 /// # Errors
-/// It is another URL.
+/// `path` is a URL of another scheme.
 fn url_of(path: &Path) -> Result<Option<&str>, FileError> {
     let url = path.to_str().filter(|text| text.starts_with(S3_SCHEME));
     if url.is_some() || check_local(path).is_ok() || path.exists() {
@@ -48,7 +48,7 @@ fn temporary_folder() -> Result<(TempDir, File), FileError> {
     let parent = Some(std::env::temp_dir()).filter(|path| path != Path::new(""));
     let parent = parent.unwrap_or_else(|| "/tmp".into());
     let make = || {
-        // Some errors name a file by its real path.
+        // Resolve symlinks: some errors name a file's real path, which is replaced by its URL.
         let real = parent.canonicalize()?;
         let mut builder = tempfile::Builder::new();
         builder

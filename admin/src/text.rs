@@ -80,7 +80,7 @@ pub fn as_listed(client: &Client, name: &str) -> String {
     listed_name(tenant, name, own)
 }
 
-/// A suffix that names the tenant, for errors about an unknown table. The refusal itself does not.
+/// Returns a suffix that names the tenant for an unknown-table error, whose own text omits it.
 #[must_use]
 pub fn tenant_note(error: &ClientError, tenant: &str) -> String {
     match error.refusal() {
@@ -117,8 +117,8 @@ pub fn count(number: u64) -> String {
     out
 }
 
-/// Three significant digits in the first of `units` that keeps the number below 1000. Each unit is
-/// a thousand times the one before.
+/// Formats `value` with three significant digits, in the first of `units` that keeps it below a
+/// thousand. Each unit is a thousand times the one before.
 fn scaled(mut value: f64, units: &[&str]) -> String {
     let mut unit = 0;
     while value >= 999.5 && unit + 1 < units.len() {

@@ -19,7 +19,7 @@ const BATCH: usize = 48;
 /// The pulls of a new client that are timed together.
 const FIRST_PULLS: u32 = 1000;
 
-/// Adds the figures of warm clients to `table`, and prints those of clients that have just begun.
+/// Adds the results of warmed-up clients to `table`, and prints the results of new clients.
 ///
 /// # Errors
 /// A failed call, or a wrong row.

@@ -1,6 +1,6 @@
-//! Compares mneme's network paths with valkey, memcached and bare exchanges, at the MTU that
-//! loopback has. `scripts/at_mtu` runs it at that of a real network. The last table has the ratios
-//! to the best of them.
+//! Compares mneme's network paths with valkey, memcached and plain socket transfers over loopback.
+//! `scripts/at_mtu` runs it with a real network's MTU. The last table printed has mneme's ratios to
+//! its fastest rival.
 
 use anyhow::Result;
 use mneme_client::{PathChoice, TcpMode};
@@ -89,7 +89,7 @@ impl Network {
         Ok(())
     }
 
-    /// Starts a cluster with a sealed table. Returns it, and uniform pulls of 1024 of its rows.
+    /// Starts a cluster with a sealed table. Also returns a workload of 1024 uniform keys per pull.
     fn start(&self, row_bytes: usize, polls: bool) -> Result<(Dev, Workload)> {
         let bytes = self.rows * ROW_BYTES[0] as u64;
         let rows = (bytes / row_bytes as u64).max(1);

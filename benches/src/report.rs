@@ -231,8 +231,8 @@ impl Table {
         lines.map(|line| line.peer.clone())
     }
 
-    /// Markdown: the rounds' rows/s, the median one's latencies and rows for a second of the
-    /// server's processor time, and the ratio to every peer of `against` in the workload.
+    /// Renders the table as Markdown. Each line has the rows/s of every round, the median round's
+    /// latencies and rows per server CPU second, and the ratio to each peer in `against`.
     #[must_use]
     pub fn markdown(&self, against: &[&str]) -> String {
         let mut text = String::from(

@@ -110,8 +110,8 @@ impl Keys {
     }
 }
 
-/// Writes row `key` into `row`: its bytes tell which row it is, so that a peer that answers
-/// another one is caught.
+/// Fills `row` with a byte pattern derived from `key`, so that a peer that returns the wrong row is
+/// caught.
 pub fn fill_row(key: u64, row: &mut [u8]) {
     for (lane, byte) in row.iter_mut().enumerate() {
         *byte = (key >> (8 * (lane % 5))) as u8 ^ lane as u8;

@@ -125,7 +125,7 @@ impl Connection {
         Ok(self.callbacks.get_or_init(|| started))
     }
 
-    /// The error of opening a "table" or a "cache". It names the tenant in which there was none.
+    /// Converts an error of opening a table or cache (`kind`). "Not found" also names the tenant.
     pub fn lookup_error(&self, kind: &str, error: ClientError) -> Error {
         let Some(Refusal::UnknownTable { table }) = error.refusal() else {
             return error.into();

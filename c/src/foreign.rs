@@ -23,7 +23,7 @@ pub fn checked<T>(name: &str, pointer: *const T) -> Result<NonNull<T>> {
     }
 }
 
-/// `count * each`, if an object can be that large.
+/// Returns `count * each`, or an error if that exceeds `isize::MAX`, the largest object size.
 #[inline]
 pub fn product(name: &str, count: usize, each: usize) -> Result<usize> {
     let total = count
@@ -88,7 +88,8 @@ pub unsafe fn optional_text<'a>(name: &str, pointer: *const c_char) -> Result<Op
         .transpose()
 }
 
-/// The `size` of a struct that may grow. No struct has grown yet, so none is smaller than `T`.
+/// Reads and checks the `size` field of a caller's extensible struct. No release has added fields
+/// yet, so a size below that of `T` is an error.
 ///
 /// # Safety
 /// `pointer` is null, or points to a struct that begins with its size as a `u32`.
@@ -152,7 +153,7 @@ pub fn check_flags(flags: u32, known: u32, prefix: &str) -> Result {
     }
 }
 
-/// `None` stands for the client's deadline.
+/// Converts microseconds to a timeout. 0 becomes `None`, which means the client's default.
 #[inline]
 pub fn deadline(deadline_us: u64) -> Option<Duration> {
     (deadline_us > 0).then(|| Duration::from_micros(deadline_us))

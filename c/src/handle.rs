@@ -62,7 +62,7 @@ pub struct Handle<T> {
 pub struct Slot<T>(NonNull<*mut Handle<T>>);
 
 impl<T: Send + Sync> Slot<T> {
-    /// Sets the variable to null, which it stays after an error.
+    /// Wraps the caller's output variable and sets it to null, so that it is null after an error.
     ///
     /// # Safety
     /// `variable` is null, or writable for as long as the slot exists.

@@ -6,7 +6,7 @@ pub const STRUCT_BYTES_MAX: usize = 4096;
 /// A pull of up to this many keys keeps their statuses on the stack.
 pub const STACK_KEYS_MAX: usize = 128;
 
-/// The working memory that a thread keeps between pulls.
+/// A pull reuses its thread's scratch buffers only up to this size, which bounds idle memory.
 pub const SCRATCH_BYTES_KEPT: usize = 16 << 20;
 
 /// The most background pulls of one client in flight. Starting another blocks until one ends.
@@ -15,5 +15,5 @@ pub const JOBS_MAX: usize = 4096;
 /// The most background pushes in flight to one table, each with a copy of its values. More block.
 pub const PUSHES_MAX: usize = 64;
 
-/// With this many failures that no flush has returned, background pushes are refused.
+/// New background pushes are refused while this many failures await `mneme_flush`.
 pub const PUSH_FAILURES_MAX: usize = 64;

@@ -272,8 +272,8 @@ impl Pull {
         })
     }
 
-    /// Pulls on the calling thread. A small read in place takes so little time that thread-local
-    /// memory, or a call that is not inlined, would show in its rate.
+    /// Pulls on the calling thread. Small plain pulls use only the stack: reading mapped rows is so
+    /// fast that a thread-local access or a non-inlined call would slow it measurably.
     #[inline(always)]
     pub fn run(mut self, table: &Table, keys: &[u64]) -> Result {
         if self.converts || self.is_partial || keys.len() > STACK_KEYS_MAX {
@@ -287,7 +287,7 @@ impl Pull {
         Ok(())
     }
 
-    /// Uses the working memory of the thread's earlier pulls again.
+    /// Pulls with the thread's reusable scratch buffers, or with temporary ones for a large pull.
     fn run_with_scratch(mut self, table: &Table, keys: &[u64]) -> Result {
         thread_local! {
             static SCRATCH: RefCell<Scratch> = const { RefCell::new(Scratch::new()) };

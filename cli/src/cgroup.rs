@@ -13,8 +13,8 @@ use crate::output::bytes;
 /// `f_type` of a tmpfs, from statfs(2).
 const TMPFS_MAGIC: u64 = 0x0102_1994;
 
-/// Shrinks the pools, which each of the process's `nodes` has, to fit the cgroup's limit. Logs one
-/// warning if it does.
+/// Shrinks `pools` to fit the cgroup's memory limit, and logs one warning if it does. The process
+/// runs `nodes` nodes, each with its own set of these pools.
 pub fn fit(pools: &mut [PoolSpec], nodes: usize) {
     let read = |path| read_to_string(path).unwrap_or_default();
     let mounts = read("/proc/self/mountinfo");

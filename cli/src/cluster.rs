@@ -36,9 +36,9 @@ const CLIENT_IDENTITY: &str = "certs/client";
 pub struct ClusterOptions {
     /// The cluster's directory; made where it is not there.
     pub dir: PathBuf,
-    /// Storage nodes; without a number as many as the directory has, or one.
+    /// The number of storage nodes. The default is the number found in `dir`, or 1.
     pub nodes: Option<u32>,
-    /// Members of the catalogue; without a number as many as the directory has, or one.
+    /// The number of catalogue members. The default is the number found in `dir`, or 1.
     pub members: Option<u32>,
     /// Serving threads of each node; without a number the nodes share the cores.
     pub threads: Option<usize>,
@@ -298,8 +298,8 @@ fn lock(dir: &Path) -> anyhow::Result<File> {
     Ok(file)
 }
 
-/// `node-1`, `node-2` and so on. A node that has data is never left out: its shards would be
-/// missed.
+/// Returns the names of the nodes to start: `node-1`, `node-2` and so on. Fails if `asked` would
+/// leave out a node that has data, because its shards would be unavailable.
 fn node_names(dir: &Path, asked: Option<u32>) -> anyhow::Result<Vec<String>> {
     let name = |at: u32| format!("node-{at}");
     let has_data = |at: &u32| dir.join("nodes").join(name(*at)).exists();
@@ -372,8 +372,8 @@ fn read_client_config(path: &Path) -> anyhow::Result<toml::Table> {
     })
 }
 
-/// Points `client.toml` at this cluster. Its other keys are the user's: `rdma = "off"` must outlast
-/// a restart.
+/// Writes this cluster's `catalogue` and `identity` into `client.toml`. Other keys are kept, so
+/// that a user's setting such as `rdma = "off"` survives a restart.
 fn write_client_config(
     path: &Path,
     old: &toml::Table,

@@ -19,7 +19,7 @@ pub fn export_file(
     deadline: Option<Duration>,
 ) -> anyhow::Result<Exported> {
     let export = Export::new(file).state(with_state).deadline(deadline);
-    // Callers downcast to the cause.
+    // Unwrap the inner error, because callers downcast to its type.
     export.run(table).map_err(|error| match error {
         ExportError::File(cause) => cause.into(),
         ExportError::Client(cause) => cause.into(),

@@ -22,7 +22,7 @@ pub fn import_file(
     deadline: Option<Duration>,
 ) -> anyhow::Result<Imported> {
     let import = Import::from(args).deadline(deadline);
-    // Callers downcast to the cause.
+    // Unwrap the inner error, because callers downcast to its type.
     import.run(client).map_err(|error| match error {
         ImportError::File(cause) => cause.into(),
         ImportError::Refused(cause) => cause.into(),

@@ -26,7 +26,7 @@ impl Interrupt {
     pub fn watch() -> anyhow::Result<Self> {
         let seen = Arc::new(AtomicBool::new(false));
         for (signal, name) in [(SIGINT, "SIGINT"), (SIGTERM, "SIGTERM")] {
-            // In this order: the first signal must not find the flag set.
+            // Register the exit handler first, so that the first signal finds the flag still clear.
             flag::register_conditional_shutdown(signal, 128 + signal, Arc::clone(&seen))
                 .context(name)?;
             flag::register(signal, Arc::clone(&seen)).context(name)?;

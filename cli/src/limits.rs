@@ -27,8 +27,8 @@ pub const MAPPINGS_WANTED: u64 = 65_530;
 /// import's data in flight, and twice a node's response buffers.
 pub const BESIDE_POOLS_BYTES: [u64; 2] = [128 << 20, 1 << 30];
 
-/// At least a cgroup's limit divided by this is withheld from pools, because page tables take 1/512
-/// of each mapping.
+/// Pools leave at least 1/N of a cgroup's memory limit unused, where N is this value. That covers
+/// page tables, which take 1/512 of each mapping.
 pub const BESIDE_POOLS_PART: u64 = 64;
 
 /// The largest Engram metadata file. It is enough for the maximum number of heads, written as text.
@@ -48,11 +48,11 @@ pub const LOCK_WAIT: Duration = Duration::from_secs(1);
 /// needs a second, and a busy disk some more.
 pub const MEMBERS_WAIT: Duration = Duration::from_secs(30);
 
-/// The part of the 2 s of a clean shutdown that is left for tasks which do not end by themselves.
+/// How long a shutdown waits for leftover tasks. It is part of the 2 s that a shutdown may take.
 pub const SHUTDOWN_WAIT: Duration = Duration::from_millis(200);
 
-/// How long an ending process waits for its links and files to close. Everything acknowledged is
-/// on disk already, so that ending without them loses nothing.
+/// How long an exiting process waits for its connections and files to close. Exiting earlier loses
+/// nothing, because all acknowledged writes are already on disk.
 pub const CLOSE_WAIT: Duration = Duration::from_millis(1200);
 
 /// The default deadline for a change of the catalogue's members. A new member may have to receive a
@@ -66,29 +66,29 @@ pub const MEMBER_DEADLINE: Duration = Duration::from_secs(2);
 /// rack.
 pub const LOG_LINES_AT_ONCE: u32 = 10;
 
-/// The interval between further lines from that call site. It keeps a log small even after a year.
+/// After a burst, a call site logs one line per this interval. That keeps a year's log small.
 pub const LOG_LINES_APART: Duration = Duration::from_secs(10);
 
-/// Nodes of one `mneme dev`: all of them share one process and its memory.
+/// The most nodes of one `mneme dev`. All of them share one process and its memory.
 pub const DEV_NODES_MAX: u32 = 64;
 
-/// Threads of `mneme bench`.
+/// The most threads of `mneme bench`.
 pub const BENCH_THREADS_MAX: u32 = 1024;
 
-/// Keys of one bench call; the client splits larger batches into frames anyway.
+/// The most keys in one benchmark call. The client splits larger batches into frames anyway.
 pub const BENCH_BATCH_MAX: u32 = 1 << 20;
 
 /// The most keys of a hashed table that a benchmark samples from. They take 8 B each and are read
 /// before it starts.
 pub const BENCH_KEYS_MAX: usize = 4_000_000;
 
-/// Keys that a bench draws from where a hashed table has no rows yet.
+/// The size of the key range that a benchmark draws from if a hashed table is empty.
 pub const BENCH_NEW_KEYS: u64 = 1_000_000;
 
 /// Keys drawn beforehand for each thread of a bench, so that drawing is not measured.
 pub const BENCH_KEYS_DRAWN: usize = 1 << 18;
 
-/// Clients of `mneme bench connect`: each has a socket of its own.
+/// The most clients of `mneme bench connect`. Each has a socket of its own.
 pub const BENCH_CLIENTS_MAX: u32 = 1000;
 
 /// The most tables that `mneme bench connect` creates.
@@ -109,7 +109,7 @@ pub const CERT_DAYS: u32 = (CERT_VALIDITY.as_secs() / 86_400) as u32;
 /// The longest validity that `cert issue` accepts, in days. It equals that of a new authority.
 pub const CERT_DAYS_MAX: i64 = (AUTHORITY_VALIDITY.as_secs() / 86_400) as i64;
 
-// A clean end takes 2 s at most.
+// A clean shutdown must take less than 2 s.
 const _: () = assert!(CLOSE_WAIT.as_millis() + SHUTDOWN_WAIT.as_millis() < 2000);
 
 /// The least time that `--deadline` leaves for connecting. A deadline that is meant for warm calls

@@ -4,8 +4,8 @@
 
 use std::process::ExitCode;
 
-/// The system allocator returns packet buffers to the kernel after each response, so that they have
-/// to be zeroed again for the next one.
+/// mimalloc replaces the system allocator, which returns packet buffers to the kernel after each
+/// response, so that they have to be zeroed again for the next one.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -24,7 +24,7 @@ fn name(id: u64) -> String {
     }
 }
 
-/// The number of the member that has a name.
+/// Parses a member's name, such as `catalogue-2`, into its number.
 pub(crate) fn number(name: &str) -> Option<u64> {
     match name.strip_prefix("catalogue")? {
         "" => Some(1),

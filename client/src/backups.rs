@@ -15,8 +15,8 @@ use crate::table::Table;
 
 #[mneme_macros::blocking]
 impl Client {
-    /// Tells the catalogue of a snapshot that was begun at `began`. The snapshot does not depend on
-    /// that, so a failure is only logged.
+    /// Records in the catalogue that a snapshot of `tables` started at `began`. The snapshot is
+    /// valid without this record, so a failure is only logged.
     pub(crate) async fn note_snapshot(
         &self,
         began: Instant,

@@ -48,7 +48,7 @@ impl Client {
         Self::connect_with_settings(config.into()).await
     }
 
-    /// Like [`Client::connect`], with settings of a type that later releases extend.
+    /// Like [`Client::connect`], but takes `ClientSettings`, which has further options.
     ///
     /// # Errors
     /// As [`Client::connect`].
@@ -95,8 +95,9 @@ impl Client {
         self.0.cluster.row_caches.stats()
     }
 
-    /// Keeps the pushes of this client and of another one from overtaking a push that the other has
-    /// given up. It is for bindings that present two clients as one, and works for one such pair.
+    /// Pairs two clients that a language binding presents as one. A push of either client then
+    /// cannot overtake a timed-out or cancelled push of the other. A client can be paired only
+    /// once.
     #[doc(hidden)]
     #[blocking(skip)]
     pub fn share_push_order(&self, other: &PushOrder) {

@@ -129,8 +129,8 @@ impl ClusterLinks {
         })
     }
 
-    /// The tenants in which this client has created tables. A tenant that did not exist before maps
-    /// to a warning, until `Client::take_warnings` takes it.
+    /// Locks the map of the tenants in which this client has created tables. The value is a warning
+    /// if that created the tenant too, until `Client::take_warnings` removes the warning.
     pub(crate) fn used_tenants(&self) -> MutexGuard<'_, BTreeMap<String, Option<String>>> {
         lock(&self.used_tenants)
     }

@@ -70,9 +70,9 @@ pub struct ClientConfig {
     /// It does so only while answers come within that time.
     #[serde(default = "busy_poll_default")]
     pub busy_poll_us: u64,
-    /// Threads of the client's own that send, receive, encrypt and decrypt, each with its own link
-    /// to a node. With 0 the callers' runtime does that over one link: the lowest latency, and at
-    /// most what one core moves.
+    /// The number of dedicated threads for network I/O and encryption, each with its own link to a
+    /// node. With 0 the callers' runtime does the I/O over one link, at the lowest latency but with
+    /// one core's throughput. Not serialised when 0, because older clients refuse unknown keys.
     // Not serialised when 0, because older clients refuse unknown keys.
     #[serde(default, skip_serializing_if = "is_default")]
     pub io_threads: usize,

@@ -5,8 +5,8 @@
 
 use std::path::PathBuf;
 
-/// The directory `mneme` under the one that an XDG variable names, or else under `$HOME` at
-/// `under_home`. Relative paths in these variables are ignored, as the XDG specification asks.
+/// Returns `$variable/mneme` for an XDG variable, or else `$HOME/<under_home>/mneme`. Relative
+/// paths in these variables are ignored, as the XDG specification asks.
 #[must_use]
 pub fn user_dir(variable: &str, under_home: &str) -> Option<PathBuf> {
     let absolute = |name: &str| {

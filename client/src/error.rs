@@ -166,7 +166,7 @@ impl ClientError {
         Self::Unexpected { from, what }
     }
 
-    /// A shape that does not fit the table.
+    /// Builds the error for an argument whose size or type does not match the table.
     pub(crate) fn shape(what: &str, found: String, wanted: String) -> Self {
         Self::Refused(Refusal::Shape {
             what: what.into(),
@@ -442,7 +442,7 @@ impl PartFate {
 }
 
 impl PushFailure {
-    /// A push to this table whose parts, in order of shards, ended like this.
+    /// Creates the failure of a push to `table` from its parts' outcomes, ordered by shard.
     #[must_use]
     pub const fn new(table: String, parts: Vec<PartFate>) -> Self {
         let source = Source(None);

@@ -11,7 +11,7 @@ pub(crate) const TAKE_OVER_WAIT: Duration = Duration::from_secs(2);
 /// How often `Table::describe` asks again for shards in a fail-over.
 pub(crate) const TAKE_OVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How often a rollback to the mutable table asks whether the nodes have written or read its rows.
+/// How often a rollback to the mutable table polls nodes that are saving or reloading its rows.
 pub(crate) const REPLACED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Deadline of a call whose caller names none.
@@ -27,8 +27,8 @@ pub const fn made_within(bytes: u64) -> Duration {
     Duration::from_secs(bytes / MADE_BYTES_PER_S)
 }
 
-/// Creating a cache may take this many times [`made_within`]. It is often most of a node's memory,
-/// which the kernel must first take back from the page cache.
+/// Nodes get this multiple of [`made_within`] to create a cache. A cache often takes most of a
+/// node's memory, which the kernel must first reclaim from the page cache.
 pub(crate) const CACHE_MADE_FACTOR: u32 = 4;
 
 /// How long one attempt to reach a node may take. A handshake is a few round trips, so a node that
@@ -42,33 +42,34 @@ pub const LAST_WORD: Duration = Duration::from_millis(50);
 /// deadline, and have this limit only for faults that waiting is unlikely to resolve.
 pub const TRIES_MAX: u32 = 3;
 
-/// The retries that each call adds to the budget: one for every ten calls.
+/// Each call adds this many retries to the client's retry budget, so ten calls earn one retry.
 pub const RETRY_SHARE: f64 = 0.1;
 
 /// The capacity and initial level of the retry budget. It is enough for a short outage.
 pub const RETRY_RESERVE: f64 = 20.0;
 
-/// Retries a second that even an idle client may make: after a quiet hour a lost link must not
-/// fail the first call.
+/// The retry budget also refills by this many retries per second, regardless of calls. Thus a
+/// client that was idle can still retry when its first call finds a link lost.
 pub const RETRY_FLOOR_PER_S: f64 = 2.0;
 
-/// The least time between two renewals of one lease, so that a node which grants none is not asked
-/// by every pull. It is far below half of any lease.
+/// The minimum interval between renewals of a lease on a node's memory. Without it, every pull
+/// would ask again while the node grants no lease. It is far below half of any lease.
 pub const RENEWALS_APART: Duration = Duration::from_millis(50);
 
 /// The timeout of a lease renewal. A renewal happens within a pull, which takes another path if it
 /// times out. A busy node needs far less.
 pub const RENEWAL_WITHIN: Duration = Duration::from_millis(200);
 
-/// The timeout of a lease renewal on a shared pool. The renewal crosses the network, as a fallback
-/// to frames would too. A slower answer would leave little of the lease.
+/// The timeout for renewing a lease on memory shared with another host. It is generous, because a
+/// fallback request would cross the same network. A later answer would leave little of the lease.
 pub(crate) const POOL_RENEWAL_WITHIN: Duration = Duration::from_secs(1);
 
-/// The largest table whose CPU cache flush (milliseconds) a pull waits for, in a non-coherent pool.
-/// A larger table is flushed in the background, and pulls use frames until then.
+/// Mapping a table from shared memory without cache coherence needs a CPU cache flush. Up to this
+/// table size a pull waits for the flush (milliseconds). A larger table is flushed in the
+/// background, and pulls request its rows from the nodes meanwhile.
 pub(crate) const FLUSH_WAITED_BYTES: u64 = 64 << 20;
 
-/// Least time between two searches for a shared pool that this host does not have.
+/// How long the client waits before it searches again for a shared pool's missing device.
 pub(crate) const DEVICE_SEARCHES_APART: Duration = Duration::from_secs(10);
 
 /// The keys that are read from mapped memory in one batch. Their statuses are on the stack, and
@@ -79,8 +80,8 @@ pub const READ_KEYS: usize = 2048;
 /// if a lease ends or the map changes during the read.
 pub const READS_MAX: u32 = 3;
 
-/// How often a blocking client that only reads mapped rows runs its runtime for its links. It sees
-/// a table's new version within about twice this time.
+/// Pulls from mapped memory bypass a blocking client's runtime, so the client runs it this often to
+/// service its connections. It notices a table's new version within about twice this time.
 pub const TENDED_EVERY: Duration = Duration::from_millis(20);
 
 /// How often a blocking client yields to its runtime after each [`TENDED_EVERY`]. A packet passes
@@ -110,15 +111,16 @@ pub const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// requests a second, and still notices soon that its node is back.
 pub(crate) const PAUSE_OVER_BUDGET: Duration = Duration::from_millis(500);
 
-/// A retry needs this much time before the deadline, or the length of its pause if that is less. A
-/// retry cut short would leave in doubt a push part that was known not to be applied.
+/// A retry starts only if this much time (or its back-off pause, if shorter) remains before the
+/// deadline. A push retry that timed out would turn a known "not applied" into an unknown outcome.
 pub(crate) const RETRY_TIME_MIN: Duration = Duration::from_millis(100);
 
-/// With more time than this left, a try takes at most half of it, so that another can follow.
+/// While the deadline is further away than this, an attempt times out after half of the remaining
+/// time, which leaves time for a retry.
 pub(crate) const TRY_HALVED_ABOVE: Duration = Duration::from_secs(2);
 
-/// A read of sealed rows goes to another copy when its node has answered nothing for this long. It
-/// is far above the time of a frame, and above a retransmission.
+/// A read of sealed rows switches to another replica when its node has been silent for this long.
+/// That is much longer than a normal request, and longer than a packet retransmission.
 pub(crate) const COPY_SILENT_AFTER: Duration = Duration::from_millis(300);
 
 /// The first and the longest interval between measurements of the round-trip times to a table's
@@ -126,7 +128,7 @@ pub(crate) const COPY_SILENT_AFTER: Duration = Duration::from_millis(300);
 pub(crate) const DISTANCE_INTERVALS: [Duration; 2] =
     [Duration::from_millis(500), Duration::from_secs(120)];
 
-/// The round trips of one measurement of a node's distance, of which the shortest counts.
+/// The number of probes that measure the round-trip time to a node. The fastest probe counts.
 pub(crate) const DISTANCE_PROBES: usize = 8;
 
 /// Copies share the reads if their round-trip time is at most this multiple of the shortest.
@@ -138,8 +140,8 @@ pub(crate) const DEATH_ANNOUNCED_WITHIN: Duration = Duration::from_secs(6);
 /// How often the push dispatcher checks its map for a new primary while parts are backing off.
 pub(crate) const PRIMARY_CHECKED_EVERY: Duration = Duration::from_millis(10);
 
-/// The retries after a fail-over that are exempt from the retry budget. The wait for the new
-/// primary has emptied the budget, and that primary may get its map a moment after the client.
+/// This many retries after a fail-over are exempt from the retry budget, which the outage has
+/// emptied. They are needed because the new primary may learn of its role after the client does.
 pub(crate) const RETRIES_AFTER_FAIL_OVER: u32 = 6;
 
 /// The pause before `Table::verify` again compares copies that were at different log positions.
@@ -158,8 +160,8 @@ pub const COALESCE_US_DEFAULT: u64 = 20;
 /// within it, and a wake-up is negligible for longer ones.
 pub const BUSY_POLL_US_DEFAULT: u64 = 1000;
 
-/// A pull with more keys for one node is not coalesced. That would save it little time and cost a
-/// copy of all its rows.
+/// A pull shares a request frame with other pulls only if it has at most this many keys for the
+/// node. Coalescing a larger pull would save little time and cost a copy of all its rows.
 pub const COALESCE_KEYS_MAX: usize = 256;
 
 /// The number of keys at which a coalesced frame takes no further pull.
@@ -170,13 +172,13 @@ pub const COALESCED_FRAME_KEYS: usize = 2048;
 /// would hold up all pulls behind it.
 pub const COALESCED_IN_FLIGHT: u32 = 2;
 
-/// After this time each pull in a coalesced frame starts its own timer for its deadline. It is far
-/// above a frame's usual time, so this is rare. Pulls with a nearer deadline start theirs at once.
+/// Pulls that share a frame start their own deadline timers only once the frame has taken this
+/// long, which is rare. A pull whose deadline is nearer than this starts its timer at once.
 pub const JOINT_SLOW_AFTER: Duration = Duration::from_millis(20);
 
-/// Bytes of rows that one pull frame asks for. Large enough that a frame's fixed costs vanish
-/// (smaller frames, which a node could gather while others travel, were measured slower), small
-/// enough that a node's other callers are not held up by one.
+/// The target size of the rows that one pull frame requests. It amortizes the frame's fixed costs
+/// without holding up the node's other callers. Smaller frames were measured to be slower, although
+/// they let the node overlap reading and sending.
 pub const FRAME_ROWS_BYTES: usize = 1 << 20;
 
 /// The most frames in flight of a load, or of a pull or push to one node. More would only queue.
@@ -197,8 +199,8 @@ pub const PLAN_KEYS_KEPT: usize = 1 << 20;
 /// How many buffers of Engram lookups are kept for reuse. A step has a few prefetches in flight.
 pub const PREFETCHES_KEPT: usize = 8;
 
-/// Buffers that have grown beyond this are freed, not kept: a step of 64 tokens in two layers of
-/// 24 heads needs a tenth of it.
+/// Engram lookup buffers above this size are freed instead of reused. A model step of 64 tokens in
+/// two layers of 24 heads needs a tenth of this size.
 pub const PREFETCH_BYTES_KEPT: usize = 8 << 20;
 
 /// How long one watch request waits. The catalogue answers earlier if something changes.
@@ -207,22 +209,22 @@ pub const WATCH_WAIT_MS: u32 = 10_000;
 /// The pause after a failed watch. Once the catalogue is back, clients recover within this time.
 pub const WATCH_PAUSE: Duration = Duration::from_millis(500);
 
-/// First pause before a client asks again for an announced map; it doubles, and is jittered.
+/// The first back-off after a failed fetch of a table's changed map. It doubles, with jitter.
 pub(crate) const FOLLOW_PAUSE_FIRST: Duration = Duration::from_millis(250);
 
-/// The longest pause before a client asks again for an announced map. It bounds how long a client
-/// may read an old version after an outage of the catalogue.
+/// The longest back-off after a failed fetch of a table's changed map. It bounds how long a client
+/// may keep reading an old table version after an outage of the catalogue.
 pub(crate) const FOLLOW_PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// How often the client renews the seal on nodes that have finished, while it waits for the others.
-/// It is a quarter of the time after which they abandon the seal.
+/// While a table is being sealed, the client repeats the request this often to nodes that have
+/// finished. A node abandons its seal after four times this interval without a request.
 pub(crate) const SEAL_RENEWED_EVERY: Duration = Duration::from_secs(5);
 
 /// Bytes of rows asked of a node in one scan answer: half a control frame.
 pub const SCAN_BYTES: usize = 4 << 20;
 
-/// How long the client keeps trying to void (cancel at the node) a push part that no push waits
-/// for. The next push to that shard restarts the attempts.
+/// How long the client tries to void (cancel at the node) a part of a failed push while no other
+/// push waits for that. The next push to the same shard restarts the attempts.
 pub const VOID_WITHIN: Duration = Duration::from_secs(30);
 
 /// Timeout of one request to void a push part. It allows for connecting and one fsync.
@@ -231,21 +233,21 @@ pub(crate) const VOID_TIMEOUT: Duration = Duration::from_secs(3);
 /// The most bytes of keys and values in a push part. Parts are atomic, so they may fill a frame.
 pub const PART_BYTES_MAX: usize = FRAME_BODY_BYTES_MAX as usize - (64 << 10);
 
-/// The most bytes of keys and values in a push frame with several parts. It amortizes the frame's
-/// fixed costs, and parts that depend on earlier ones do not wait long.
+/// The most bytes of keys and values in a push frame with several parts. That is large enough to
+/// amortize the frame's fixed costs, and small enough not to delay later pushes of the same keys.
 pub const PUSH_FRAME_BYTES: usize = 1 << 20;
 
 /// The shards of a cache have at least this size by default, so that one holds values of 128 MiB.
 pub(crate) const CACHE_SHARD_BYTES: u64 = 1 << 30;
 
-/// The bytes that a put reserves at a node before it sends them, unless one value has more.
+/// A cache put reserves node memory in batches of at most this size. A larger value goes alone.
 pub(crate) const CACHE_RESERVED_BYTES: u64 = 32 << 20;
 
 /// The most bytes that a cache get reads in one pull. With [`FRAMES_IN_FLIGHT`] it bounds the bytes
 /// in flight from a node, on every path.
 pub(crate) const CACHE_READ_BYTES: usize = TCP_FRAME_ROWS_BYTES;
 
-/// The most maps that one cache call tries. A name that is still misrouted counts as a miss.
+/// How many table maps a cache call tries. A name still sent to the wrong node then is a miss.
 pub(crate) const CACHE_MAPS_MAX: u32 = 3;
 
 /// How long a view reuses its last check for a revoked grant or certificate. A check takes a system
@@ -271,15 +273,16 @@ pub(crate) const VIEWS_REVOKED_WITHIN: Duration = Duration::from_secs(30);
 /// at once, so that the node works on one while the next is on its way.
 pub(crate) const BATCH_BYTES: u64 = 1 << 20;
 
-/// How long a pull of a row id past the end of a sealed table waits for a larger version's map. A
-/// healthy catalogue answers in milliseconds; an outage must not delay the error to the deadline.
+/// A row id past the end of a sealed table may exist in a newer version, so the pull waits this
+/// long for a fresh map before it fails. A healthy catalogue answers in milliseconds, and an outage
+/// must not delay the error until the deadline.
 pub const NEWER_VERSION_WAIT: Duration = Duration::from_millis(500);
 
-/// The capacity, in keys, that a table's push order keeps when idle. Any more is freed.
+/// The index that orders pushes of the same key keeps capacity for this many keys when idle.
 pub(crate) const ORDER_KEYS_KEPT: usize = 1 << 16;
 
-/// How many keys of finished pushes may stay in the push order, beyond the number of unfinished
-/// keys. Removing keys after each push would cost as much as inserting them.
+/// The index that orders pushes of the same key is pruned when its finished keys outnumber its
+/// unfinished keys by this many. Pruning after each push would cost as much as the insertions.
 pub(crate) const ORDER_KEYS_SLACK: usize = 1 << 12;
 
 /// How often a waiting blocking call polls its interrupt. A person who presses Ctrl-C does not
@@ -289,8 +292,8 @@ pub const INTERRUPT_EVERY: Duration = Duration::from_millis(100);
 /// Configuration files are small; anything larger is not read.
 pub const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
-/// Keys of one pull frame for rows of `row_bytes`: within the frame's limits, and of about
-/// [`FRAME_ROWS_BYTES`].
+/// Returns how many keys one pull frame requests: as many rows of `row_bytes` as fit
+/// [`FRAME_ROWS_BYTES`], but at least one and at most `FRAME_KEYS_MAX`.
 #[must_use]
 pub const fn pull_frame_keys(row_bytes: usize) -> usize {
     let wanted = FRAME_ROWS_BYTES / row_bytes;
@@ -313,15 +316,15 @@ const _: () = assert!(COALESCED_FRAME_KEYS <= FRAME_KEYS_MAX as usize);
 /// ms.
 pub(crate) const TCP_HEDGED_AFTER: Duration = Duration::from_millis(500);
 
-/// Where frames are slow, they are repeated only after this multiple of their usual time.
+/// A frame sent over TCP is repeated over QUIC no sooner than this multiple of its expected time.
 pub(crate) const TCP_HEDGED_TIMES_USUAL: u32 = 8;
 
-/// A frame that was repeated sooner than this, because its deadline was near, says nothing about
-/// the health of TCP.
+/// An unanswered frame counts as a failure of TCP only if it has waited this long. A frame near its
+/// deadline is repeated over QUIC sooner, even when TCP is healthy.
 pub(crate) const TCP_SLOW_FAILURE: Duration = Duration::from_millis(200);
 
-/// Pulls that take TCP before it is compared with QUIC. By then the moving average of their cost
-/// has forgotten the slow start of a new connection.
+/// This many pulls use TCP before its speed is compared with QUIC's. By then the slow start of a
+/// new connection no longer affects the moving average of their times.
 pub(crate) const TCP_TRIAL_PULLS: u32 = 32;
 
 /// TCP that was measured as slower than QUIC is measured again after this time.
@@ -332,28 +335,28 @@ pub(crate) const TCP_RETRIED_AFTER: Duration = Duration::from_secs(2);
 /// cache.
 pub(crate) const TCP_FRAME_ROWS_BYTES: usize = 256 << 10;
 
-/// The bytes of rows in the largest pull that a blocking caller makes without its runtime. Larger
-/// ones are cut into several frames for a node.
+/// A blocking pull bypasses the async runtime only if its rows take at most this many bytes. A
+/// larger pull is split into several frames per node.
 pub(crate) const DIRECT_ROWS_BYTES_MAX: usize = 2 * TCP_FRAME_ROWS_BYTES;
 
-/// The longest wait of a blocking pull that bypasses the runtime. Meanwhile it sees no new map,
-/// closed link or interrupt.
+/// How long a blocking pull that bypasses the async runtime waits for its answers. The wait is
+/// short, because the pull cannot notice a new map, a closed link or an interrupt meanwhile.
 pub(crate) const DIRECT_WAIT: Duration = Duration::from_millis(50);
 
-/// The most keys that a pull from disk may have to bypass the runtime. More cold rows could take
-/// longer than `DIRECT_WAIT`.
+/// A blocking pull of rows on disk bypasses the async runtime only up to this many keys. Reading
+/// more uncached rows could take longer than `DIRECT_WAIT`.
 pub(crate) const DIRECT_DISK_KEYS_MAX: usize = 64;
 
-/// The shortest deadline with which a blocking pull bypasses the runtime. After `DIRECT_WAIT` it
-/// drops the connection and starts over, and the retries must still have nearly all their time.
+/// A blocking pull bypasses the async runtime only if its deadline is at least this far away. The
+/// bypass may waste `DIRECT_WAIT` and drop its connection, and most time must remain for retries.
 pub(crate) const DIRECT_DEADLINE_MIN: Duration = Duration::from_millis(400);
 
-/// The most keys with which a blocking pull bypasses the runtime. The kernel takes their 16 KiB at
-/// once.
+/// A blocking pull bypasses the async runtime only up to this many keys. They take 16 KiB, which
+/// the kernel accepts in one socket write.
 pub(crate) const DIRECT_KEYS_MAX: usize = 2048;
 
-/// How long cached rows stay valid after a node has answered a pull of their version. It is as long
-/// as the lease on mapped rows, so a revoked grant ends both alike.
+/// How long the row cache serves a table version after a node last answered a pull of it. This
+/// equals the lease on mapped rows, so revoking a grant stops both kinds of read equally fast.
 pub(crate) const ROW_CACHE_LEASE: Duration = Duration::from_secs(2);
 
 /// How many keys the row cache prefetches together: first their associative sets, then their rows.
@@ -363,21 +366,21 @@ pub(crate) const ROW_CACHE_KEYS_PREFETCHED: usize = 32;
 /// come again, and a hot one soon gets another chance.
 pub(crate) const ROW_CACHE_ADMITTED_EVERY: u64 = 4;
 
-/// The highest use count of a cached row.
+/// A cached row's hit counter saturates at this value. Rows with low counts are evicted first.
 pub(crate) const ROW_CACHE_USES_MAX: u8 = 8;
 
-/// One missed row in this many lowers a use count in its set of the row cache. A hot row then
-/// outlasts a scan of dozens of times the cache's size.
+/// On one miss in this many, the row cache decrements a use count in the key's associative set.
+/// This slow ageing lets a hot row survive a scan of dozens of times the cache's size.
 pub(crate) const ROW_CACHE_AGED_EVERY: u64 = 8;
 
-/// The READs that a thread can have under way to one port of a node. An Engram step has 48.
+/// The RDMA READs that a thread can have in flight to one port. An Engram decoding step needs 48.
 pub(crate) const RDMA_READS_UNDER_WAY: usize = 64;
 
 /// The most queue pairs that a thread opens for its READs to one RDMA port of a node.
 pub(crate) const RDMA_PAIRS_PER_THREAD_MAX: usize = 4;
 
-/// A call of this size is spread over several ports. It takes 5 µs at 100 Gbit/s, about a round
-/// trip.
+/// An RDMA call of at least this size is striped over several ports. Transferring this much takes 5
+/// µs at 100 Gbit/s, about one round trip.
 pub(crate) const RDMA_STRIPED_BYTES: u64 = 64 << 10;
 
 /// The most rounds in which an RDMA session's set-up tries further routes (pairs of ports).
@@ -399,8 +402,8 @@ pub(crate) const RDMA_RENEWED_EVERY: Duration = Duration::from_millis(500);
 /// timeout should have fired earlier.
 pub(crate) const RDMA_GIVEN_UP_AFTER: Duration = Duration::from_secs(5);
 
-/// An RDMA session whose failure kept a call waiting this long is not replaced at once. A stale
-/// remote key fails within microseconds, a lost packet after hundreds of milliseconds.
+/// An RDMA failure that delays a call for longer than this suspends new sessions for a while. A
+/// stale remote key fails within microseconds, a lost packet after hundreds of milliseconds.
 pub(crate) const RDMA_SLOW_FAILURE: Duration = Duration::from_millis(200);
 
 /// RDMA that was measured as slower than QUIC is measured again after this time.
@@ -424,8 +427,8 @@ pub(crate) const READ_COUNT_STRIPES: usize = 16;
 /// Reads in place or by RDMA sample one key in this many to estimate the rows read per shard.
 pub(crate) const READ_SAMPLE_KEYS: usize = 32;
 
-/// How long a report of reads in place or by RDMA may take. A timeout makes the link suspect, so it
-/// is generous.
+/// The timeout for reporting to a node how many rows the client read directly from its memory. It
+/// is generous, because a timeout can make the client drop its link to the node.
 pub(crate) const READS_REPORTED_WITHIN: Duration = Duration::from_secs(5);
 
 /// How long a closing client waits for its last report of reads to the nodes.
@@ -433,7 +436,7 @@ pub(crate) const LAST_REPORT_WITHIN: Duration = Duration::from_millis(100);
 
 const _: () = assert!(IO_THREADS_MAX <= mneme_proto::limits::RDMA_SESSION_PAIRS_MAX);
 
-/// How often the catalogue is asked whether a node still runs, while it works on a repository.
+/// During a snapshot request, how often the client asks the catalogue whether the node is alive.
 pub(crate) const NODE_CHECKED_EVERY: Duration = Duration::from_secs(4);
 
 /// How long a scan pauses while a shard with one copy moves to another node.

@@ -12,8 +12,8 @@ use crate::options::ChangeReport;
 
 #[mneme_macros::blocking]
 impl Client {
-    /// The copies that are being made or moved or are planned to, the cluster's settings, and the
-    /// versions of its processes. Moves are listed for the tables that this client may read.
+    /// Returns the running and planned repairs and moves of replicas, the cluster's settings, and
+    /// its processes' versions. Moves are listed only for tables that this client may read.
     ///
     /// # Errors
     /// [`ClientError::Catalogue`].
@@ -55,8 +55,8 @@ impl Client {
         self.ask_status(CatalogueRequest::Maintain(change)).await
     }
 
-    /// The tables that a stop of this node would leave without service in some shard. The node can
-    /// stop if there is none. It needs the role `admin`.
+    /// Lists the tables that would have an unserved shard if this node stopped. If the list is
+    /// empty, the node can stop safely. The call needs the role `admin`.
     ///
     /// # Errors
     /// [`ClientError::Refused`] for an unknown node; [`ClientError::Catalogue`].

@@ -23,8 +23,8 @@ pub struct NodeRemoval {
 
 #[mneme_macros::blocking]
 impl Client {
-    /// Forgets a dead node for ever, and gives up the rows that only it held. It needs the role
-    /// `admin`.
+    /// Removes a dead node permanently. Rows that only this node held are lost. The call needs the
+    /// role `admin`.
     ///
     /// # Errors
     /// [`ClientError::Refused`] for a node that is unknown or not dead; [`ClientError::Catalogue`].
@@ -79,8 +79,8 @@ impl Client {
         Ok(copies.into_iter().map(|copy| copy.node.name).collect())
     }
 
-    /// The answer to a request, unless it is refused: the table may have been dropped meanwhile, or
-    /// the cluster may be of an earlier release.
+    /// Asks the catalogue, and turns any refusal into `None`. Refusals are expected if the table
+    /// was dropped meanwhile, or if the cluster runs an earlier release.
     async fn ask_if_known(
         &self,
         request: CatalogueRequest,

@@ -69,8 +69,8 @@ pub(crate) enum Retry {
 }
 
 impl Retry {
-    /// Like [`Retry::of`]. With `has_spare` the shard has another copy, which takes over from one
-    /// that is out of service.
+    /// Like [`Retry::of`], but if the shard has another replica (`has_spare`), an "out of service"
+    /// refusal is retried until the deadline, because that replica will take over.
     pub(crate) fn of_copy(fault: &NodeFault, has_spare: bool) -> Self {
         match fault {
             NodeFault::Refused(refusal) if has_spare && refusal.is_out_of_service() => {
@@ -121,8 +121,8 @@ impl Backoff {
         }
     }
 
-    /// When a try that begins now times out. It leaves time for another one, so that a silent link
-    /// does not use up the deadline, except at the very end.
+    /// Returns when a try that starts now times out: halfway to `deadline`, so that a silent link
+    /// leaves time to retry. From try `TRIES_MAX` on, a try near the deadline gets all the rest.
     pub(crate) fn timeout(self, now: Instant, deadline: Instant) -> Instant {
         let left = deadline.saturating_duration_since(now);
         match self.failures + 1 < TRIES_MAX || left > TRY_HALVED_ABOVE {

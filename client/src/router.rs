@@ -341,8 +341,9 @@ impl Router {
         nodes.any(|now| (now.id, now.incarnation, now.dead) == (route.id, route.incarnation, false))
     }
 
-    /// For each node, the shards of which it has a copy that `is_wanted`. A shard without such a
-    /// copy is listed with its first one, so that asking that node shows what is wrong.
+    /// Groups shards by the nodes that hold a replica for which `is_wanted` is true. A shard with
+    /// no such replica goes under its first replica's node, so that a request there reveals the
+    /// fault.
     pub(crate) fn copies_by_node(
         &self,
         is_wanted: impl Fn(&NodeRoute, &ReplicaEntry) -> bool,
@@ -352,7 +353,7 @@ impl Router {
             let wanted = |copy: &&ReplicaEntry| is_wanted(&self.nodes[copy.node as usize], copy);
             let mut copies: Vec<_> = shard.replicas.iter().filter(wanted).collect();
             if !self.is_replicated {
-                // A second entry is a load's stand-in for a dead node; prefer the shard's own copy.
+                // A second entry only replaces a dead node during a load, so prefer the first.
                 copies.truncate(1);
             }
             if copies.is_empty() {
@@ -415,8 +416,8 @@ impl Router {
         }
     }
 
-    /// Checks that the table is in a state that is served. `sealed` passes; writers must check for
-    /// it themselves.
+    /// Fails if the table is lost, being created or loading. A sealed table passes, so writers must
+    /// check for that state themselves.
     pub(crate) fn check_served(&self) -> Result<(), Refusal> {
         match self.state {
             TableState::Lost => Err(Refusal::TableLost {

@@ -14,7 +14,7 @@ pub(crate) struct SharedMap<K: Eq + Hash, V>(DashMap<K, V, FxBuildHasher>);
 
 impl<K: Eq + Hash, V> Default for SharedMap<K, V> {
     fn default() -> Self {
-        // The number that `DashMap` would choose itself.
+        // The same number of lock shards as in a default `DashMap`.
         let shards = (4 * cores()).next_power_of_two();
         Self(DashMap::with_hasher_and_shard_amount(FxBuildHasher, shards))
     }

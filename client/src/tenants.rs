@@ -89,9 +89,9 @@ impl Client {
             .await
     }
 
-    /// Checks that `bytes` more fit the byte quota of a table's tenant, before a long write begins.
-    /// The table need not exist. Nothing is reserved. A tenant that is over its quota has no room
-    /// even for 0 bytes: rows that it deletes could not be written again.
+    /// Checks that the table's tenant has quota for `bytes` more, before a long write begins. The
+    /// table need not exist, and nothing is reserved. A tenant over its quota fails even for 0
+    /// bytes, because it could not rewrite the rows that it deletes.
     ///
     /// # Errors
     /// [`Refusal::OverQuota`]; [`Refusal::NotPermitted`] unless this client may write or create the
@@ -109,8 +109,8 @@ impl Client {
         }
     }
 
-    /// Asks whether nodes have memory for a table, which [`Client::status`] does not show to a
-    /// tenant. The refusal is [`Refusal::Limit`], without the free bytes (I-13).
+    /// Checks that the nodes have enough memory for a table. [`Client::status`] hides free memory
+    /// from tenants, and so does this call's error, [`Refusal::Limit`] (I-13).
     #[doc(hidden)]
     pub async fn check_memory(
         &self,

@@ -176,8 +176,8 @@ impl Renewer {
         }
     }
 
-    /// Returns the lease's new end. It counts from the request and is a tenth early, so that it
-    /// comes before the node's.
+    /// Renews the lease and returns its new expiry. The term counts from the sending of the request
+    /// and is cut by a tenth, so that it expires at the client before it does at the node.
     async fn renew(&self, link: &Arc<NodeLink>, deadline: Instant) -> Result<u64, NodeFault> {
         let request = NodeRequest::RenewView { lease: self.lease };
         let sent_ns = now_ns();

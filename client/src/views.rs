@@ -252,8 +252,8 @@ fn out_of_reach(router: &Router, shard: u32) -> ClientError {
     ))
 }
 
-/// A node, and the shards that a view wants of it. Each request has a deadline of its own, because
-/// mapping shards without coherence takes as long as reading them.
+/// A node, and the shards that a view maps from it. Each request gets a fresh deadline, because
+/// mapping memory without cache coherence takes as long as reading all of it.
 struct ViewedNode<'a> {
     table: &'a Table,
     router: &'a Router,
@@ -274,7 +274,7 @@ impl ViewedNode<'_> {
             }
             return self.hold_by_lease(view, None).await;
         }
-        // The map does not say which pools are devices. The node does, by this refusal.
+        // This refusal reveals that the shards are in a `dax:` pool, which the map does not show.
         let refusal = match self.hold_by_connection(view).await {
             Err(refusal @ ClientError::Refused(Refusal::Mode { .. })) => refusal,
             result => return result,
@@ -385,8 +385,8 @@ impl ViewedNode<'_> {
 
 #[mneme_macros::blocking]
 impl Client {
-    /// The views of one table or of all, at one node or at all. Only the views of tables that this
-    /// client administers are listed. A node that is dead is left out, and so is a silent one
+    /// Lists the holders of open views, optionally filtered by `table` and `node`. Only tables that
+    /// this client administers are included. Dead nodes are skipped, and so is an unresponsive node
     /// unless `node` names it.
     ///
     /// With `revoke`, the views that keep memory which their node has given up are ended first:

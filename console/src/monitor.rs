@@ -206,8 +206,8 @@ impl Sampler {
         })
     }
 
-    /// Finds the shards without a live copy. Only maps show them, so thousands of tables take some
-    /// rounds, each of which goes on where the last has stopped.
+    /// Updates `outages` with each table's count of shards without a live copy. This needs every
+    /// table's map, so a call stops after `OUTAGE_SEARCH`, and the next call resumes there.
     fn search_outages(&mut self, client: &Client, now: &ClusterStatus) -> Result<(), ClientError> {
         if !now.nodes.iter().any(|n| n.entry.dead && n.shards > 0) {
             self.outages.clear();

@@ -130,7 +130,7 @@ impl Array {
         format!("a {}-D array ({})", lengths.len(), lengths.join(" x "))
     }
 
-    /// Checks that keys that take `bytes` of memory are in proportion to the file. A compressed
+    /// Fails if the keys' memory, `bytes`, exceeds the limit for a file of this size. A compressed
     /// npz file may unpack to a thousand times its size.
     pub fn check_key_memory(&self, bytes: u64) -> Result<(), FileError> {
         if bytes <= CLAIM_FREE_BYTES {

@@ -33,7 +33,7 @@ pub(crate) fn field(array: &Array, rows: u64) -> Field {
     Field::new(&array.name, kind)
 }
 
-/// Adds the remedy to a refusal that names a pickled array.
+/// Appends advice to the error message `why` if it names a pickled array.
 pub(crate) fn explain(why: String, arrays: &[&Array]) -> String {
     let is_named = |array: &&Array| {
         array.written.starts_with("|O") && why.contains(&format!("'{}'", array.name))
@@ -120,7 +120,7 @@ fn is_suspect(field: &Field) -> bool {
     is_unreadable && names::is_vector(&field.name)
 }
 
-/// The one plane that these arrays form.
+/// Joins the arrays into one plane (columns of one dtype). Returns its layout and its row source.
 fn plane(
     path: &Path,
     arrays: &[&Array],
@@ -234,7 +234,7 @@ impl Decoder for Doubles {
     }
 }
 
-/// The keys in an array. Floats are accepted if they are whole numbers, and are read at once.
+/// Returns `array` as the row keys. Float keys are read right away and must be whole numbers.
 pub(crate) fn keys(
     array: Option<&Array>,
     options: &ReadOptions<'_>,

@@ -26,7 +26,7 @@ impl BadRows {
         }
     }
 
-    /// Notes a bad row, or returns the refusal of the file.
+    /// Records a bad row if such rows are to be skipped. Otherwise returns `why` as the error.
     pub fn note(&mut self, row: u64, why: String) -> Result<(), String> {
         if !self.skip {
             let remedy = "; --skip-bad-rows leaves such rows out";

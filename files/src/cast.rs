@@ -29,8 +29,8 @@ impl RowFile {
         }
     }
 
-    /// Rounds the planes to a dtype, to nearest even. All rows are read once: a finite value that
-    /// the dtype does not hold is refused before anybody has stored a row.
+    /// Wraps the file so that reads convert its values to `to`, rounding to nearest even. An extra
+    /// pass checks every row now, so a value that overflows `to` fails before any row is stored.
     fn cast(mut self, to: Dtype) -> Result<Self, FileError> {
         let cast = |column: &Column| match column.is_state() {
             true => column.clone(),

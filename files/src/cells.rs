@@ -130,8 +130,8 @@ fn sparse(cell: &str) -> Option<Sparse<'_>> {
         .then_some((size.parse().ok()?, entries.collect()))
 }
 
-/// Appends the numbers of a vector as JSON, NumPy, PyTorch, PostgreSQL, Spark or R print it, or of
-/// numbers that are joined by blanks, commas, semicolons or bars.
+/// Parses `cell` as a vector and appends it to `row`. Accepts the notations of JSON, NumPy,
+/// PyTorch, PostgreSQL, Spark and R, and numbers joined by blanks, commas, semicolons or bars.
 ///
 /// # Errors
 /// The cell is not a valid vector. The text is meant to follow the cell's location in a message.
@@ -216,14 +216,15 @@ pub(crate) fn list_kind(cell: &str) -> Option<Kind> {
     })
 }
 
-/// The key that a float stands for: a whole number below `2^mantissa_bits`. A larger one may have
-/// been rounded to its neighbour.
+/// Converts a float to an integer key. Returns `None` unless it is whole and its magnitude is below
+/// `2^mantissa_bits`: a larger id may have been rounded when it was stored as a float.
 #[must_use]
 pub fn float_key(value: f64, mantissa_bits: u32) -> Option<i64> {
     (value.fract() == 0.0 && value.abs() < (1u64 << mantissa_bits) as f64).then_some(value as i64)
 }
 
-/// The key of `7.0`, `1e+05` or `7.000e+00`. A spreadsheet's `1.23457E+11` has lost digits.
+/// Parses an integer in float notation, such as `7.0`, `1e+05` or `7.000e+00`. Returns `None` if
+/// digits were lost, as in a spreadsheet's `1.23457E+11`.
 pub(crate) fn whole_number(cell: &str) -> Option<i64> {
     let is_complete = match cell.split_once(['e', 'E']) {
         None => cell.contains('.'),
@@ -309,9 +310,9 @@ impl Survey {
         }
     }
 
-    /// The kind of the column, given its name. A few bad cells do not turn a column of numbers into
-    /// text: the reader refuses those cells and names their line. The exception is a column that
-    /// may hold keys, which then counts as text.
+    /// Classifies the column from its cell counts and its name. A numeric column with a few bad
+    /// cells stays numeric, so that the reader reports those cells by line. If the column may hold
+    /// keys, it counts as text instead.
     pub fn kind(&self, name: &str, is_first: bool) -> Kind {
         let is_element =
             names::numbered(name).is_some_and(|(stem, _)| !names::is_generic_stem(stem));
@@ -328,8 +329,8 @@ impl Survey {
         }
     }
 
-    /// Whether the column's keys are integers. A few words among integers are more likely a line of
-    /// totals than ids.
+    /// Whether to read the column as integers: all cells are whole numbers, or most are and some
+    /// are words. Such words more likely come from a line of totals than from string ids.
     pub const fn is_integral(&self) -> bool {
         let integral = self.integers + self.wholes;
         self.cells > 0 && integral == self.cells

@@ -50,7 +50,7 @@ impl Checkpoint {
         self.tensors.contains_key(name)
     }
 
-    /// The rows of a tensor, each followed by the same row of the tensor `beside`.
+    /// Opens the tensor `name` as rows. With `beside`, that tensor's row is appended to each row.
     ///
     /// # Errors
     /// [`FileError`] if a tensor is missing or holds no rows, or if its file is damaged.

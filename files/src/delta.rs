@@ -98,7 +98,7 @@ pub fn note_of(path: &Path) -> Result<Option<DeltaNote>, FileError> {
     serde_json::from_str(&text).map(Some).map_err(malformed)
 }
 
-/// Checks that a file's name is that of a format which can hold a delta.
+/// Checks that `path` names a safetensors or parquet file, the formats that can hold a delta.
 ///
 /// # Errors
 /// [`FileError::Unsuitable`].
@@ -179,8 +179,8 @@ impl DeltaNote {
         Ok(writer.finish()?.swap_remove(0))
     }
 
-    /// Reads the rows of the delta that this note is from. `state` are the columns of optimizer
-    /// state that it must have.
+    /// Reads the changes from the delta file at `path`, whose metadata is `self`. `state` lists the
+    /// optimizer state columns that the file must have.
     ///
     /// # Errors
     /// [`FileError`] if the file is damaged, or has other columns.

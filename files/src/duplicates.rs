@@ -77,7 +77,7 @@ impl DuplicateKeys {
     }
 }
 
-/// Which positions of `keys` are imported: `None` when every key is there once.
+/// Returns for each row whether `policy` keeps it, or `None` if there are no duplicate keys.
 ///
 /// # Errors
 /// [`DuplicateKeys`] if `policy` is to refuse and a key occurs more than once.

@@ -67,7 +67,7 @@ impl Element {
         }
     }
 
-    /// numpy's `U8` and `S8`.
+    /// Parses a numpy string type such as `U8` (UTF-32) or `S8` (bytes).
     fn of_npy_text(kind: &str) -> Option<Self> {
         let length = kind.strip_prefix(['U', 'S'])?;
         let wide = kind.starts_with('U');
@@ -98,8 +98,9 @@ impl Element {
         }
     }
 
-    /// Whether arrays of these elements are meant as row values, even if a table cannot store them.
-    /// Integers count only if they are as wide as `asked`, whose bits they may hold.
+    /// Whether an array of this type is a candidate for row values, even if a table cannot store
+    /// it. Wider integers qualify only at the size of the dtype `asked`, as they may hold its raw
+    /// bits.
     pub fn is_value(self, asked: Option<Dtype>) -> bool {
         match self {
             Self::Row(_) | Self::Untyped(_) | Self::Double => true,

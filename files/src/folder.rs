@@ -70,8 +70,8 @@ fn outer_tables(folder: &Path) -> impl Iterator<Item = &Path> {
         .filter_map(Path::parent)
 }
 
-/// The metadata folders outside `folder` that would mark it as part of a Delta Lake, Hudi or
-/// Iceberg table. Only their existence and the names of their files matter.
+/// Returns the paths above `folder` where an enclosing Delta Lake, Hudi or Iceberg table would keep
+/// its metadata. Detecting such a table needs only these folders' existence and file names.
 pub fn table_markers(folder: &Path) -> impl Iterator<Item = PathBuf> {
     outer_tables(folder).flat_map(|table| [DELTA, HUDI, ICEBERG].map(|name| table.join(name)))
 }

@@ -23,15 +23,15 @@ pub const TARGETS: &[Target] = &[
     ("text", text),
 ];
 
-/// Rows that are read of a file that opens.
+/// The most rows that a target reads from a file that opened successfully.
 const ROWS_READ_MAX: u64 = 1000;
 
-/// A file of safetensors.
+/// Parses `data` as a safetensors file.
 pub fn safetensors(data: &[u8]) {
     alone("x.safetensors", data);
 }
 
-/// An index of safetensors files beside two valid ones.
+/// Parses `data` as a safetensors index, in a folder with two valid safetensors files.
 pub fn safetensors_index(data: &[u8]) {
     let shard = |name: &str| {
         let json = format!(r#"{{"{name}":{{"dtype":"U8","shape":[2,4],"data_offsets":[0,8]}}}}"#);
@@ -46,7 +46,7 @@ pub fn safetensors_index(data: &[u8]) {
     beside(&files, |folder| read(&folder.join(files[0].0)));
 }
 
-/// An array of rows, or of keys.
+/// Parses `data` as an npy file, once for rows and once for keys.
 pub fn npy(data: &[u8]) {
     beside(&[("x.npy", data)], |folder| {
         let path = folder.join("x.npy");
@@ -56,12 +56,12 @@ pub fn npy(data: &[u8]) {
     });
 }
 
-/// A container of arrays.
+/// Parses `data` as an npz file.
 pub fn npz(data: &[u8]) {
     alone("x.npz", data);
 }
 
-/// Word vectors of both forms, CSV, and a vector in one cell.
+/// Parses `data` as text and binary word vectors, as CSV, and as a vector in one cell.
 pub fn text(data: &[u8]) {
     for name in ["x.vec", "x.bin", "x.csv", "x.csv.gz"] {
         alone(name, data);
@@ -70,7 +70,7 @@ pub fn text(data: &[u8]) {
     let _ = cells::push_vector(&String::from_utf8_lossy(data), &mut Vec::new());
 }
 
-/// A parquet file, alone and as the part of a folder.
+/// Parses `data` as a parquet file, both alone and through its folder.
 pub fn parquet(data: &[u8]) {
     beside(&[("x.parquet", data)], |folder| {
         read(&folder.join("x.parquet"));
@@ -78,7 +78,7 @@ pub fn parquet(data: &[u8]) {
     });
 }
 
-/// A manifest beside 64 B of rows and two keys.
+/// Parses `data` as a manifest, in a folder with 64 B of rows and two keys.
 pub fn manifest(data: &[u8]) {
     let files = [
         ("manifest.json", data),

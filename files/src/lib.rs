@@ -242,8 +242,8 @@ impl Format {
     }
 }
 
-/// The files beside `path` that are opened with it, because it is an index or a manifest that names
-/// them. An invalid one names none.
+/// Returns the paths of the files that the safetensors index or manifest at `path` refers to. The
+/// list is empty if `path` is invalid or of another format.
 #[must_use]
 pub fn named_files(path: &Path) -> Vec<PathBuf> {
     let names = match Format::of(path) {
@@ -365,8 +365,8 @@ fn open_npz(path: &Path, options: &ReadOptions<'_>) -> Result<RowFile, FileError
     Ok(rows)
 }
 
-/// Reads the keys of a file, whatever else it holds: its array or column `keys`, an npy file's
-/// only array, or the lines of a text file or pipe.
+/// Reads only the keys of a file: its array or column `keys`, an npy file's only array, or the
+/// lines of a text file or pipe.
 ///
 /// # Errors
 /// [`FileError`] when the file is damaged or has no keys.
@@ -508,7 +508,7 @@ impl Column {
     }
 }
 
-/// The first names of a list and how many more there are, for error lines.
+/// Joins names for an error message, and cuts a long list short with "and N more".
 #[must_use]
 pub fn listed<'a>(names: impl ExactSizeIterator<Item = &'a str>) -> String {
     let rest = names.len().saturating_sub(crate::limits::NAMES_LISTED_MAX);

@@ -35,7 +35,7 @@ pub const LINE_BYTES_MAX: u64 = 4 << 20;
 /// Symbolic links that an export follows, as many as Linux does.
 pub const LINKS_MAX: usize = 40;
 
-/// Pieces of a file that are read ahead of the one that is being sent.
+/// How many chunks of rows an import reads ahead of the chunk that it is sending.
 pub const PIECES_AHEAD: usize = 1;
 
 /// Names (of tensors, of keys) that an error line lists before it says "and N more".
@@ -44,17 +44,17 @@ pub const NAMES_LISTED_MAX: usize = 10;
 /// The most columns of a CSV or parquet file: one for each byte of the largest row, and some more.
 pub const COLUMNS_MAX: usize = 70_000;
 
-/// The longest name of a parquet column, with those of the structs around it. The decoder keeps a
-/// copy for each leaf.
+/// The longest name of a parquet column, including the names of its enclosing structs. The decoder
+/// keeps a copy for each leaf column.
 pub const COLUMN_NAME_BYTES_MAX: usize = 2048;
 
 /// The longest record of CSV. It may hold a document beside its vector.
 pub const RECORD_BYTES_MAX: usize = 16 << 20;
 
-/// Lines at the start of CSV among which a header below a title is looked for.
+/// How many leading lines of a CSV file are searched for a header, which may follow title lines.
 pub const TITLE_LINES_MAX: usize = 12;
 
-/// Cells of a column that tell whether it holds vectors, and of what length.
+/// How many cells of a column are sampled to decide whether it holds vectors, and of what length.
 pub const SAMPLE_ROWS: usize = 64;
 
 /// The most bytes that gzipped text may unpack to for each packed byte. Text of numbers reaches a
@@ -64,54 +64,54 @@ pub const GZIP_RATIO_MAX: u64 = 250;
 /// Bytes that gzipped text may unpack to beyond `GZIP_RATIO_MAX`.
 pub const GZIP_FREE_BYTES: u64 = 8 << 20;
 
-/// Bytes of parsed rows that a text file may give for each of its bytes. Numbers in gzipped text
-/// reach 500. A sparse vector or a skipped row takes a whole row for a few bytes.
+/// The parsed rows of a text file may take at most this many times the file's size. Gzipped numbers
+/// reach 500. The bound is needed because a short sparse vector or skipped line fills a whole row.
 pub const TEXT_DECODED_RATIO_MAX: u64 = 1000;
 
 /// How deep nested subfolders are searched for parts. The bound ends a loop of symbolic links.
 pub const FOLDER_DEPTH_MAX: usize = 16;
 
-/// The memory that the keys of a compressed file may take for each byte of the file. The same bound
-/// applies separately to the unpacked pages of parquet. A dictionary or a run lets a few bytes
-/// stand for any number of values.
+/// The keys of a compressed file may take at most this many times the file's size in memory, and so
+/// may its unpacked parquet pages. Without a bound, dictionary or run-length encoding could expand
+/// a few bytes to any number of values.
 pub const CLAIM_RATIO_MAX: u64 = 100;
 
 /// A fixed allowance for a file's keys, pages or rows, on top of the limits by ratio.
 pub const CLAIM_FREE_BYTES: u64 = 64 << 20;
 
-/// Memory of a string id beside its text: its hash, its `String` and the allocator's share.
+/// Memory charged for a string id on top of its text: hash, `String` and allocator overhead.
 pub const STRING_KEY_BYTES: u64 = 48;
 
-/// Memory of a skipped row: its position, in the lists that find the other rows.
+/// Memory charged for each skipped row, whose position is stored to locate the remaining rows.
 pub const SKIPPED_ROW_BYTES: u64 = 32;
 
-/// Bytes of rows that a parquet file may hold for each of its bytes. Rows are streamed, so this
-/// bounds time and not memory.
+/// The decoded rows of a parquet file may be at most this many times the file's size. Rows are
+/// streamed, so this bounds time and not memory.
 pub const PARQUET_DECODED_RATIO_MAX: u64 = 10_000;
 
 /// The longest footer of a parquet file.
 pub const PARQUET_FOOTER_BYTES_MAX: u64 = 256 << 20;
 
-/// The longest page header. Its statistics may hold two values.
+/// The longest parquet page header. Its statistics may hold two whole values: minimum and maximum.
 pub const PARQUET_PAGE_HEADER_BYTES_MAX: u64 = 16 << 20;
 
-/// Levels of a parquet schema, and of the Thrift structs around it. The decoder recurses on them.
+/// The deepest nesting of a parquet schema or of Thrift structs. It bounds the decoder's recursion.
 pub const PARQUET_DEPTH_MAX: usize = 64;
 
-/// Entries of a list in a footer, such as its row groups.
+/// The most entries of any list in a parquet footer, such as the list of row groups.
 pub const PARQUET_LIST_MAX: u64 = 1 << 20;
 
-/// Columns times row groups. The decoder keeps about 400 B for each.
+/// The most column chunks (columns times row groups) in a file. Each costs the decoder about 400 B.
 pub const PARQUET_CHUNKS_MAX: u64 = 1 << 21;
 
-/// Entries of a dictionary page, or delta-encoded strings of a page. Each takes up to 32 B.
+/// The most dictionary entries or delta-encoded strings in a parquet page. Each takes up to 32 B.
 pub const PARQUET_ENTRIES_MAX: u64 = 1 << 24;
 
 /// Rows of a column that are decoded at once.
 pub const PARQUET_BATCH_ROWS: usize = 1024;
 
-/// Values that a list may have beyond twice the usual number. A longer one is not decoded, so it
-/// cannot be skipped as a bad row either.
+/// A parquet list may have twice the column's usual length plus this many values. A longer list is
+/// not decoded, so it fails the file even if bad rows are skipped.
 pub const PARQUET_LIST_SLACK: u64 = 4096;
 
 // One row of any table fits a chunk many times over.

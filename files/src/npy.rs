@@ -90,7 +90,7 @@ fn check_size(header: &Header, bytes: u64) -> Result<(), String> {
     ))
 }
 
-/// How many bytes of a file's start hold its header, from the first 12 of them.
+/// Returns the offset at which the header ends, given the file's first 12 bytes.
 ///
 /// # Errors
 /// The npy magic is missing, the format version is unknown, or the header is longer than
@@ -247,7 +247,7 @@ impl<'a> Literal<'a> {
             .find(|c: char| !c.is_ascii_digit())
             .unwrap_or(self.rest.len());
         let (digits, rest) = self.rest.split_at(end);
-        // Python 2 wrote long integers.
+        // Python 2 wrote long integers with the suffix `L`.
         self.rest = rest.strip_prefix('L').unwrap_or(rest);
         digits
             .parse()

@@ -35,7 +35,7 @@ pub struct Wanted<'a> {
 }
 
 impl Wanted<'_> {
-    /// What a plane of these elements is read as: see [`Element::row_dtype`].
+    /// Returns the dtype and form in which to read such elements: see [`Element::row_dtype`].
     pub(crate) fn plane_of(
         &self,
         element: Element,
@@ -104,8 +104,9 @@ impl<'a> ReadOptions<'a> {
         }
     }
 
-    /// The type of a plane that these columns form. Columns of one type keep their bits. Integers
-    /// and mixed types are read as f64 and then rounded, as the same numbers in text would be.
+    /// Chooses one dtype and form for the columns `members`. If all have the same storable type,
+    /// they are read unchanged. Other integers and mixed types are read as f64 and then rounded,
+    /// like numbers in text.
     pub(crate) fn plane_of_all(&self, members: &[Member<'_>]) -> Result<(Dtype, Form), String> {
         let about =
             |member: &Member<'_>, why| format!("column '{}' has elements that {why}", member.name);

@@ -6,7 +6,7 @@ use std::thread;
 use super::{FileError, RowFile};
 use crate::limits::{FILE_CHUNK_BYTES, PIECES_AHEAD};
 
-/// Calls `take` with all rows in order: the index of a piece's first row, and the piece.
+/// Reads all rows on another thread, and calls `take(first_row, bytes)` for each chunk in order.
 ///
 /// # Errors
 /// [`FileError`], or the error of `take`. `take` is not called again after either.

@@ -141,7 +141,7 @@ impl RowFile {
         self.columns.iter().map(Column::bytes).sum()
     }
 
-    /// Takes the keys that the file itself holds beside its rows, as hashed exports do.
+    /// Reads and returns the keys stored in the file, if any. A second call returns `None`.
     ///
     /// # Errors
     /// [`FileError::Io`].
@@ -215,7 +215,7 @@ impl RowFile {
     }
 }
 
-/// Checks the length of a row.
+/// Converts a row's element count to `u32`. Fails if it is 0 or too large.
 pub(crate) fn width_of(path: &Path, what: &str, width: u64) -> Result<u32, FileError> {
     match u32::try_from(width) {
         Ok(width) if width > 0 => Ok(width),

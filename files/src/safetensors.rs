@@ -43,7 +43,7 @@ fn header(source: &InputFile) -> Result<Vec<u8>, FileError> {
     Ok(json)
 }
 
-/// What an export has noted under this name in the file's metadata.
+/// Returns the value of the key `name` in the file's metadata, if it is present.
 pub(crate) fn note(path: &Path, name: &str) -> Result<Option<String>, FileError> {
     #[derive(Deserialize)]
     struct Header {
@@ -198,8 +198,8 @@ pub(crate) struct Written<'a> {
     pub bytes: u64,
 }
 
-/// The start of a file that holds `tensors` in this order, and where each one's bytes go.
-/// The data starts at a multiple of 8 B.
+/// Builds the header of a file that holds `tensors` in this order. Returns the header and each
+/// tensor's offset. The data starts at a multiple of 8 B.
 pub(crate) fn write(tensors: &[Written<'_>], notes: &[(&str, String)]) -> (Vec<u8>, Vec<u64>) {
     let mut end = 0u64;
     let mut starts = Vec::with_capacity(tensors.len());

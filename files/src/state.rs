@@ -27,8 +27,8 @@ impl From<&StatePart> for Column {
     }
 }
 
-/// The position of each `wanted` column among a file's names. The file must have exactly these
-/// state parts, because Adam's `m`, for example, differs from that of SGD.
+/// Returns the index in `names` of each `wanted` state column. Fails if the file's set of state
+/// columns differs, since it is then from another optimizer: Adam's `m` is not SGD's `m`.
 pub(crate) fn find(names: &[&str], wanted: &[Column]) -> Result<Vec<usize>, String> {
     let at = |column: &Column| names.iter().position(|name| *name == column.name);
     let found: Vec<usize> = wanted.iter().filter_map(at).collect();

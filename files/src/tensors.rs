@@ -89,7 +89,7 @@ fn files_of<'a>(arrays: impl Iterator<Item = &'a Array>) -> Vec<std::path::PathB
     Vec::from_iter(std::collections::BTreeSet::from_iter(paths))
 }
 
-/// Where the optimizer state of `rows` rows is.
+/// Locates the array of each `wanted` optimizer state column, and checks its type and shape.
 fn state_parts(arrays: &[Array], rows: u64, wanted: &[Column]) -> Result<Vec<Part>, String> {
     let names: Vec<&str> = arrays.iter().map(|array| array.name.as_str()).collect();
     let part = |(at, column): (usize, &Column)| {
@@ -134,8 +134,8 @@ fn named<'a>(arrays: &'a [Array], name: &str) -> Result<&'a Array, String> {
     }
 }
 
-/// Chooses the keys among the arrays that are no part of the rows. In an npz file these are columns
-/// of a table. In a checkpoint they are other tensors, and only integers and strings may be keys.
+/// Chooses the key array among `others`, the arrays that hold no row values. With `is_table` (npz)
+/// they count as table columns. In a checkpoint, only integer and string tensors may be keys.
 fn keys_beside<'a>(
     others: &[&'a Array],
     rows: u64,
@@ -180,9 +180,9 @@ fn keys_beside<'a>(
     Ok((array, Selection::of(&fields, &choice)))
 }
 
-/// Whether `array` is named as keys but has the wrong shape: an extra axis, or a length that
-/// matches no other tensor. Checkpoints have tensors such as `position_ids`, so a name that is not
-/// clear counts only for one column with an entry for each row.
+/// Whether `array` is named like keys but has the wrong shape: an extra axis, or a length that
+/// matches no other tensor. An ambiguous name, such as a checkpoint's `position_ids`, counts only
+/// if the shape is `[rows, 1]`.
 fn is_misfit(array: &Array, rows: u64, others: &[&Array]) -> bool {
     if !matches!(
         array.element,

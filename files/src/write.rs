@@ -91,8 +91,8 @@ pub fn keys_path(values: &Path) -> PathBuf {
 }
 
 impl RowWriter {
-    /// Starts a file of `rows` rows of `columns`, and their keys as `keyed` says. The format is
-    /// told by the name of `path`.
+    /// Creates a writer for `rows` rows of `columns`, with a key column of the kind `keyed`. The
+    /// extension of `path` selects the format.
     ///
     /// # Errors
     /// [`FileError`] for an unknown format, columns that the format cannot hold, or an I/O error.
@@ -105,8 +105,8 @@ impl RowWriter {
         Self::create_seeded(path, columns, rows, keyed, None)
     }
 
-    /// As [`RowWriter::create`], and notes the seed of the table's initializer in the file. An npy
-    /// file has no place for it.
+    /// As [`RowWriter::create`], and also stores the seed of the table's row initializer in the
+    /// file. An npy file cannot hold a seed.
     ///
     /// # Errors
     /// As [`RowWriter::create`].
@@ -186,7 +186,7 @@ impl RowWriter {
         Err(super::no_parquet(path))
     }
 
-    /// Writes the next rows, whole ones, and their keys where the file has them.
+    /// Appends whole rows, and their keys if the file has a key column.
     ///
     /// # Errors
     /// [`FileError::Io`].
@@ -201,7 +201,8 @@ impl RowWriter {
         }
     }
 
-    /// Makes the file (and that of its keys) durable under its name. Returns the names.
+    /// Syncs the file and any separate key file, renames them to their final paths, and returns
+    /// those.
     ///
     /// # Errors
     /// [`FileError::Io`]. Existing files of these names are then unchanged.

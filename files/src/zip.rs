@@ -19,7 +19,7 @@ const CENTRAL_BYTES: usize = 46;
 const END_BYTES: usize = 22;
 const END_64_BYTES: usize = 56;
 const LOCATOR_64_BYTES: u64 = 20;
-/// The field's value is in the 64-bit extension.
+/// A 32-bit field has this value if its real value is in the 64-bit extension.
 const IN_EXTENSION: u64 = 0xFFFF_FFFF;
 const EXTENSION: u16 = 1;
 /// The version of the format that has the 64-bit extension.
@@ -336,8 +336,8 @@ fn extension(out: &mut Vec<u8>, words: &[u64]) {
     }
 }
 
-/// The central directory and end records of a file whose members, with their local headers, fill it
-/// up to `start`. All sizes are written in 64 bits.
+/// Builds the central directory and end records, to be written at offset `start`, right after the
+/// last member. All sizes are written in 64 bits.
 pub(crate) fn end(members: &[Written], start: u64) -> Vec<u8> {
     let mut out = Vec::new();
     let mut header = 0u64;

@@ -101,7 +101,7 @@ impl Batch {
         calls.sum::<usize>() + self.positions.capacity() * KEY_BYTES
     }
 
-    /// Adds a command, whole or not at all. Its reply will follow those that `replies` has.
+    /// Adds all keys of a command, or none. Its reply will follow the replies now in `replies`.
     pub(crate) async fn add(
         &mut self,
         command: RowCommand,
@@ -265,7 +265,8 @@ impl Batch {
 }
 
 impl Group {
-    /// Adds a key, with its id, of the command with this `number`.
+    /// Adds a key of command `number` to the earliest stage that keeps the key's commands in order.
+    /// Returns the key's position, or `None` for a read beyond the end of a dense table.
     #[inline]
     fn add(
         &mut self,

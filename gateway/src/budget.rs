@@ -162,8 +162,8 @@ impl<'a> Share<'a> {
         true
     }
 
-    /// Runs while the connection waits for its client. It ends when these waits have lasted too
-    /// long, and another connection needs the memory.
+    /// Resolves when the connection should be closed as too slow: it holds memory that another one
+    /// awaits, and has waited `SLOW_CLIENT_GRACE` for its client. Poll it during each such wait.
     pub(crate) async fn overdue(&self) {
         self.waits_since.set(Some(Instant::now()));
         let _counted = OnDrop(|| {

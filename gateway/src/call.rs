@@ -64,8 +64,8 @@ impl Call {
         }
     }
 
-    /// Sends the call again if the table was dropped and one like it was created, and finds out
-    /// which commands a refusal is about.
+    /// Handles a failed call. If the table was recreated with the same key and row format, the call
+    /// is resent. A remaining error is narrowed down to the commands that it affects.
     async fn recover(&mut self, kind: Kind, error: ClientError, target: &Target, tables: &Tables) {
         let current = match is_missing(&error) {
             true => tables.open(&target.name).await.ok(),
@@ -234,7 +234,7 @@ impl Call {
         failures.find(|failure| failure.is_transient)
     }
 
-    /// Whether the key at a position has succeeded.
+    /// Returns the failure of the key at position `at`, or `Ok` if the key succeeded.
     #[inline]
     pub(crate) fn check(&self, at: usize) -> Result<(), Failure> {
         match self.failures.get(at) {

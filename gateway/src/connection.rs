@@ -87,8 +87,8 @@ async fn evicted<T>(share: &Share<'_>, counters: &Counters) -> io::Result<T> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
-    /// Answers the commands that have arrived, until the replies are worth sending. Returns whether
-    /// none is left.
+    /// Answers buffered commands until enough replies have accumulated for a send. Returns true if
+    /// no complete command is left in the buffer.
     async fn answer(&mut self, session: &mut Session<'_>) -> bool {
         let mut is_drained = false;
         while !is_drained && !session.has_ended && !session.should_send() {
@@ -111,7 +111,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
         is_drained
     }
 
-    /// Sends the replies, and waits for more commands if none is left. Returns false at the end.
+    /// Sends the replies, and awaits more commands if `is_drained`. Returns false to disconnect.
     async fn exchange(&mut self, session: &mut Session<'_>, is_drained: bool) -> io::Result<bool> {
         // Compact the buffer only when half of it is consumed, which amortizes the copy.
         if self.first >= self.input.len() / 2 {
@@ -221,9 +221,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
         Ok(received > 0)
     }
 
-    /// Sends `bytes`. Meanwhile it receives until `waiting_max` bytes wait, because a client may
-    /// send its whole pipeline before it reads the first reply. If it then reads nothing for long,
-    /// both ends would wait for ever, so the connection fails.
+    /// Sends `bytes`, and meanwhile buffers up to `waiting_max` bytes of input, because a client
+    /// may send its whole pipeline before it reads a reply. Fails if that buffer is full and the
+    /// client reads nothing for `STALL_MAX`, since both ends would otherwise deadlock.
     async fn send(&mut self, mut bytes: &[u8], waiting_max: usize) -> io::Result<()> {
         let share = self.share;
         let mut stall = None;
@@ -264,8 +264,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
         .await
     }
 
-    /// Closes the sending side, and discards what still comes: a socket with unread bytes is reset,
-    /// which would destroy the last reply.
+    /// Shuts down the sending side, and discards input until the client closes. Closing a socket
+    /// with unread input resets the connection, which could destroy the last reply.
     async fn close(&mut self) -> io::Result<()> {
         self.stream.shutdown().await?;
         tokio::io::copy(&mut self.stream, &mut tokio::io::sink())

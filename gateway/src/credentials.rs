@@ -17,7 +17,7 @@ use crate::options::{GatewayError, GatewayOptions};
 
 #[derive(Debug)]
 pub(crate) struct Credentials {
-    /// A digest, so that the time of a comparison tells nothing about the password.
+    /// The password's digest. Comparing digests leaks nothing about the password through timing.
     password: Option<Loaded<Digest>>,
     tls: Option<Loaded<Arc<ServerConfig>>>,
 }

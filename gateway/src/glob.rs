@@ -6,7 +6,8 @@ pub(crate) fn literal_start(pattern: &[u8]) -> &[u8] {
     &pattern[..special.unwrap_or(pattern.len())]
 }
 
-/// Only the last star is ever tried again, so the time is at most the product of the lengths.
+/// Whether `text` matches `pattern`. It backtracks only to the last `*`, so its time is at most the
+/// product of the two lengths.
 pub(crate) fn matches(mut pattern: &[u8], mut text: &[u8]) -> bool {
     let mut star = None;
     while let [byte, rest @ ..] = text {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::request::Request;
 use crate::shared::Shared;
 
-/// The version of Redis whose replies these are. Clients choose their commands by it.
+/// The Redis version that the gateway reports. Clients choose their commands by it.
 pub(crate) const REDIS_VERSION: &str = "7.2.0";
 
 #[derive(Debug, Clone, Copy)]
@@ -32,7 +32,7 @@ pub(crate) enum Count {
 pub(crate) struct Counters([AtomicU64; Count::Pushes as usize + 1]);
 
 impl Counters {
-    /// Only one thread adds to each counter, so this needs no atomic addition.
+    /// Adds `more` to a counter. Each counter has one writer, so a load and a store suffice.
     #[inline]
     pub(crate) fn add(&self, what: Count, more: u64) {
         self.0[what as usize].store(self.get(what) + more, Ordering::Relaxed);

@@ -92,7 +92,7 @@ impl Keys {
         self.padded.iter().any(|name| name == table)
     }
 
-    /// Returns true once for each table.
+    /// Whether to try setting the table's option `padded`: true on the first call for each table.
     pub(crate) fn should_record(&self, table: TableId) -> bool {
         lock(&self.recorded).insert(table)
     }
@@ -126,7 +126,7 @@ impl Keys {
         found.ok_or_else(|| format!("key {} has no prefix that --map gives a table", quoted(key)))
     }
 
-    /// A name from [`Keys::split`] as text. A client's key names no table of another tenant.
+    /// Validates a table name from [`Keys::split`], so a key cannot name another tenant's table.
     pub(crate) fn name<'a>(&self, table: &'a [u8]) -> Result<&'a str, String> {
         let is_name =
             |name: &&str| !self.mappings.is_empty() || validate_name("table", name).is_ok();
@@ -135,7 +135,7 @@ impl Keys {
     }
 }
 
-/// A key of digits only. Leading zeros do not make it another key.
+/// Parses a key of decimal digits, ignoring leading zeros. `None` if it is not a valid `u64`.
 #[inline]
 pub(crate) fn decimal(digits: &[u8]) -> Option<u64> {
     digits.first()?;

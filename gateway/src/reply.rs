@@ -46,7 +46,8 @@ impl Replies {
         self.bytes.extend_from_slice(b"\r\n");
     }
 
-    /// Clients such as go-redis repeat a command whose error has the code `TRYAGAIN`.
+    /// Appends an error. A transient one gets the code `TRYAGAIN`, on which go-redis and others
+    /// retry.
     pub(crate) fn failure(&mut self, failure: &Failure) {
         self.counters
             .add(Count::TryAgain, failure.is_transient.into());

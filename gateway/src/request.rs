@@ -71,8 +71,8 @@ impl Parser {
         self.ranges.capacity() * size_of::<Range<usize>>()
     }
 
-    /// Reads the command at the start of `input`, which may have `bytes_max` bytes. If it returns
-    /// `None`, the next call must have the same input with more bytes behind it.
+    /// Parses the command at the start of `input`, up to a size of `bytes_max`. Returns `None` if
+    /// it is incomplete. The next call must then pass the same input with more bytes appended.
     pub(crate) fn parse<'a>(
         &'a mut self,
         input: &'a [u8],

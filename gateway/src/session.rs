@@ -94,8 +94,8 @@ impl<'a> Session<'a> {
         self.replies.bytes.len() >= BATCH_BYTES.min(self.request_bytes_max())
     }
 
-    /// Frees the empty buffers that are larger than `kept_max`. The batch must have run. Returns
-    /// the memory of the transaction, and that of all else.
+    /// Frees empty buffers larger than `kept_max`. The batch must have run. Returns the bytes still
+    /// held by the queued transaction, and the bytes held by the reply and batch buffers.
     pub(crate) fn trim(&mut self, kept_max: usize) -> (usize, usize) {
         let replies = &mut self.replies.bytes;
         if replies.capacity() > kept_max {
@@ -328,7 +328,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Returns whether the password is right, and answers if it is not.
+    /// Checks the user and password, and returns whether they are right. If not, replies an error.
     fn log_in(&mut self, user: Option<&[u8]>, given: Option<&[u8]>) -> bool {
         let is_known = self.shared.credentials.accepts(given.unwrap_or_default());
         let is_right = is_known && user.is_none_or(|user| user == b"default");

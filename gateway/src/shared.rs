@@ -23,7 +23,7 @@ pub(crate) struct Shared {
     pub(crate) budget: Budget,
     /// The counters of each thread.
     pub(crate) counters: Vec<Arc<Counters>>,
-    /// Whether the threads finish their commands when they get no further connections.
+    /// Set for a graceful shutdown: the threads answer pending commands before they exit.
     pub(crate) drains: AtomicBool,
 }
 

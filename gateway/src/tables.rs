@@ -42,7 +42,7 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// Opens a table. If the options say that it is padded, it records that in the table.
+    /// Opens a table. If the gateway's options list it as padded, it marks the table as padded too.
     pub(crate) async fn open(
         client: &Client,
         name: &str,
@@ -102,7 +102,7 @@ impl Target {
         form(self) == form(other)
     }
 
-    /// The key of a row, from what follows the prefix.
+    /// Parses `rest`, a Redis key without its prefix, into the key of a row.
     #[inline]
     pub(crate) fn key(&self, rest: &[u8]) -> Result<u64, String> {
         let (key, wanted) = match self.has_strings() {
@@ -207,8 +207,8 @@ pub(crate) struct Tables {
     settings: ClientSettings,
     client: OnceCell<Client>,
     open: RefCell<HashMap<Box<[u8]>, Rc<Target>>>,
-    /// The last time that the catalogue did not answer. Without it, each command of a pipeline
-    /// would wait until its own deadline.
+    /// When and how the catalogue last failed to answer. The failure is cached briefly, so that the
+    /// commands of a pipeline do not each wait for their own deadline.
     outage: RefCell<Option<(Instant, Failure)>>,
     list: RefCell<Option<Rc<[Listed]>>>,
     /// The tables of the catalogue's last list that have been opened.
@@ -277,7 +277,7 @@ impl Tables {
         current.is_ok_and(|current| !current.is_like(target))
     }
 
-    /// Asks the catalogue for the tables that have keys, in the order of their ids.
+    /// Fetches the list of tables that Redis keys map to from the catalogue, sorted by id.
     pub(crate) async fn list(&self) -> Result<Rc<[Listed]>, ClientError> {
         let mut all = self.client().await?.list_tables().await?;
         all.retain(|table| !matches!(table.state, TableState::Creating | TableState::Loading));
@@ -302,7 +302,7 @@ impl Tables {
         self.list.borrow().clone()
     }
 
-    /// Opens a table of a list.
+    /// Opens a table that `list` has returned, or takes it from the cache.
     pub(crate) async fn listed(&self, table: &Listed) -> Result<Rc<Target>, ClientError> {
         if let Some(target) = self.scanned.borrow().get(&table.id) {
             return Ok(Rc::clone(target));
@@ -314,7 +314,8 @@ impl Tables {
         Ok(target)
     }
 
-    /// The number of keys by the nodes' last reports, unless the catalogue answers too slowly.
+    /// Counts the keys from the nodes' last reports to the catalogue. `None` if that takes too
+    /// long.
     pub(crate) async fn reported_keys(&self) -> Option<u64> {
         if let Some((at, keys)) = self.reported.get()
             && at.elapsed() < INFO_KEYS_KEPT

@@ -82,8 +82,8 @@ impl Wakeup {
     }
 }
 
-/// Named threads with a priority of their own, for blocking work and for tasks that call
-/// [`block_in_place`]. Dropping it ends the tasks, and waits for nothing.
+/// A pool of named threads with their own nice value, for blocking work and for tasks that call
+/// [`block_in_place`]. Dropping the pool cancels its tasks without waiting for them.
 #[derive(Debug)]
 pub struct NiceThreads(Option<Runtime>);
 

@@ -1,4 +1,4 @@
-//! The calls that decide what a power cut leaves of a file, and whether there is room for one.
+//! The file operations that a simulation intercepts to model power cuts and full disks.
 //!
 //! Files are opened, read, appended to, renamed and removed with `std::fs`. None of that is durable
 //! before a sync, so a simulated disk needs to see only the syncs and the writes in place. It also

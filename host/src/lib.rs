@@ -1,4 +1,4 @@
-//! What a process takes from its host, and what therefore differs between two runs.
+//! A process's sources of nondeterminism, wrapped so that a simulation can replace them.
 //!
 //! * [`clock`]: the time.
 //! * [`random`](mod@random): random numbers, and the order of hash maps.

@@ -67,9 +67,9 @@ impl ExposedSlab {
         self.slab().slots()
     }
 
-    /// Returns the slots from `first` on that are contiguous in this process: as many as fit into
-    /// `bytes_max`, but at least one. It first collapses small pages into huge pages, which is
-    /// impossible once they are pinned.
+    /// Returns the next contiguous slots to register for RDMA, from `first` on: up to `bytes_max`
+    /// bytes, but at least one slot. `None` if none is left or the memory cannot be pinned. It
+    /// first collapses small pages into huge pages, which is impossible after pinning.
     ///
     /// A network card maps a registered range with the smallest page size in it. The partial 2 MiB
     /// extents at the ends of a long run may have small pages, so their slots form separate runs.

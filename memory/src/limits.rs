@@ -1,18 +1,20 @@
-//! Every bound of this crate, with its reason.
+//! Every bound of this crate, with its reason. A *region* is the memory of one shard replica: a
+//! *slab* (an array of row slots) and its hash index. An *extent* is 2 MiB. To *populate* memory is
+//! to allocate its physical pages.
 
-/// The bytes counted for a string id in addition to its length: 24 B in a tree whose nodes are two
-/// thirds full, and the rounding of its allocation.
+/// The memory charged for each string id in addition to its length. It covers a 24 B entry in a
+/// B-tree whose nodes are two thirds full, and the allocator's rounding.
 pub const ID_OVERHEAD_BYTES: u64 = 56;
 
 /// The size of a region's header page, which precedes the first slot.
 pub const HEADER_PAGE_BYTES: u64 = mneme_proto::layout::HEADER_PAGE_BYTES;
 
-/// The allocation unit of a large region, and of every region on a device. It is one huge page, and
-/// needs so few system calls that populating costs little more than zeroing.
+/// Large regions, and all regions on a DAX device, are allocated in units of this size: one huge
+/// page. At this size the system calls add little to the cost of zeroing the memory.
 pub const EXTENT_BYTES: u64 = 2 << 20;
 
-/// The largest allocation unit of a region below one extent, and the step in which an index is
-/// populated.
+/// A region smaller than an extent grows in steps of at most this size. A growing index also
+/// populates its new table this many bytes at a time.
 pub const PIECE_BYTES: u64 = 64 << 10;
 
 /// The smallest allocation unit, so that a table with few rows stays small.
@@ -26,73 +28,74 @@ pub(crate) const ROUNDING_PART: u64 = 8;
 /// microseconds.
 pub const POPULATE_BYTES: u64 = 256 << 10;
 
-/// Addresses reserved for the first segment of a slab. Costs no memory. Each further segment
-/// doubles the slab, so that a shard of a terabyte has fifteen mappings and a node with thousands
-/// of shards stays below the kernel's limit of 65530.
+/// The address space reserved for a slab's first mapping (segment); it costs no memory. Each
+/// further segment doubles the slab. A shard of 1 TB thus needs 15 mappings, and a node with
+/// thousands of shards stays below the kernel's limit of 65530.
 pub const FIRST_SEGMENT_BYTES: u64 = 64 << 20;
 
 /// The most segments of a slab. Each doubles the slab, so these cover all 48-bit slot numbers.
 pub const SEGMENTS_MAX: usize = 48;
 
-/// Slots are 48 bits in an index entry.
+/// The most slots in a slab: an index entry has 48 bits for the slot number.
 pub const SLOTS_MAX: u64 = 1 << 48;
 
 /// The file offset at which the index tables of a growing region start; the slab lies below it.
 /// Files are sparse, and even the most limited file systems allow 16 TiB.
 pub const INDEX_FILE_OFFSET: u64 = 1 << 43;
 
-/// Entries of one index bucket: a cache line less its header.
+/// The entries in one index bucket: as many as fit a cache line after the bucket's header.
 pub const BUCKET_ENTRIES: usize = 7;
 
-/// The load of the index, in percent, at which it starts to grow. At this load, two-choice hashing
-/// without displacement spills well under one key in a hundred.
+/// The index starts to grow when it is this full. At this load, well under 1 % of the keys find
+/// both their buckets full and go to the overflow map.
 pub const INDEX_LOAD_PERCENT: u64 = 80;
 
-/// The most keys of a sealed index that are displaced to insert one. At a load of 0.8 a few
-/// suffice, and a key that needs more than this limit will not fit at all.
+/// The most cuckoo evictions for one insert while a sealed shard's index is built. A few suffice at
+/// a load of 0.8, so beyond this limit the build restarts with another hash seed.
 pub const DISPLACEMENTS_MAX: u64 = 1000;
 
-/// The load up to which a push may fill the next index while growth into it is under way.
+/// While an index grows, pushes may fill its new table up to this load before it must grow again.
 pub const INDEX_LOAD_GROWING_PERCENT: u64 = 92;
 
-/// The most buckets in one index. The bucket is chosen by 32 hash bits, and some must be spare.
+/// The most buckets in one index. It stays well below 2^32, because 32 hash bits select the bucket.
 pub const BUCKETS_MAX: u64 = 1 << 30;
 
-/// The number of inserts per old bucket that is moved while the index grows. At this rate the
-/// growth ends long before the next index is full, and delays no push noticeably.
+/// A growing index moves one bucket to its new table per this many inserts. At this rate the move
+/// ends long before the new table is full, and delays no push noticeably.
 pub const GROWTH_INSERTS_PER_BUCKET: u64 = 1;
 
 /// A growing index populates `PIECE_BYTES` of its next table once per this many inserts. The table
 /// is ready after 2 % more keys, and a push of a thousand rows waits for one MiB to be populated.
 pub const GROWTH_INSERTS_PER_PIECE: u64 = 64;
 
-/// An outgrown index frees one extent per this many inserts: the same byte rate as for populating.
+/// After an index has grown, one extent of its old table is freed per this many inserts. That frees
+/// memory as fast as the new table was populated.
 pub const GROWTH_INSERTS_PER_EXTENT: u64 = GROWTH_INSERTS_PER_PIECE * (EXTENT_BYTES / PIECE_BYTES);
 
-/// The bytes of a sealed file that are handed to the disk at a time.
+/// While a sealed file is saved, write-back to the disk is started after every this many bytes.
 pub(crate) const WRITE_BACK_BYTES: usize = 4 << 20;
 
 /// The number of rows that a batch read prefetches ahead of its copies: the measured optimum.
 pub const PREFETCH_ROWS: usize = 8;
 
-/// The bytes of a wide row that are prefetched. The processor follows a longer copy by itself, and
-/// prefetching all of 64 KiB was measured to be slower.
+/// At most this many bytes of a row are prefetched. The hardware prefetcher covers the rest, and
+/// prefetching a whole 64 KiB row was measured to be slower.
 pub const PREFETCH_ROW_BYTES_MAX: usize = 4096;
 
 /// The number of retries of a torn read before the thread yields. A write takes a few hundred
 /// nanoseconds, so a longer wait means that the writer was descheduled.
 pub const READ_SPINS_MAX: u32 = 128;
 
-/// The rounds of [`READ_SPINS_MAX`] retries that another process spends on a changing row or bucket
-/// before it asks the node. The writer may have been descheduled or killed.
+/// A client that reads in place retries a row or bucket under write for this many rounds of
+/// [`READ_SPINS_MAX`] spins. Then it asks the node, as the writer may be descheduled or dead.
 pub const ATTACHED_TRIES: u32 = 3;
 
-/// The minimum address space that another process reserves for the slab, and again for the index,
-/// of a growing region. Most regions never outgrow it.
+/// A client that maps a growing region reserves at least this much address space for the slab, and
+/// as much for the index. Most regions then never need a second mapping.
 pub const ATTACHED_RESERVE_BYTES: u64 = 64 << 20;
 
-/// The multiple of the current size that is reserved when a region outgrows its mapping. A region
-/// that grows a thousandfold then has a few mappings, not dozens.
+/// When a region outgrows a client's mapping, the new mapping is this many times the current size.
+/// A region that grows a thousandfold then needs a few mappings, not dozens.
 pub const ATTACHED_RESERVE_FACTOR: u64 = 4;
 
 /// The bytes of a region that are prefaulted on attaching, so that the first reads cause no page
@@ -125,15 +128,16 @@ const _: () = assert!(INDEX_LOAD_PERCENT < INDEX_LOAD_GROWING_PERCENT);
 const _: () = assert!(PREFETCH_ROWS.is_power_of_two());
 const _: () = assert!(mneme_proto::limits::DENSE_ROWS_MAX <= SLOTS_MAX);
 
-/// From this size on, whole extents are registered for RDMA separately from the small pages at
-/// their ends. For a smaller range, the card caches all address translations anyway.
+/// A range of at least this size is split for RDMA registration, so that small pages at its ends do
+/// not make the network card map all of it with small pages. Smaller ranges fit the card's
+/// translation cache anyway.
 pub(crate) const RUN_APART_BYTES: u64 = 8 * EXTENT_BYTES;
 
 /// The size of one read when a sealed file is verified. The caller can pause between reads.
 pub const CHECKED_BYTES_AT_ONCE: u64 = 1 << 20;
 
-/// The unit in which rows on disk are read and checked, a part of the checksum file's format. The
-/// page cache reads no less, and a smaller read from it is no faster.
+/// Rows on disk are read and checksummed in blocks of this size, which is part of the file format.
+/// It is one page of the page cache, so smaller reads would be no faster.
 pub(crate) const BLOCK_BYTES: u64 = 4096;
 
 /// The most adjacent blocks that one system call reads. It equals the kernel's default read-ahead,
@@ -144,8 +148,8 @@ pub(crate) const BLOCKS_AT_ONCE: u64 = 32;
 /// more, a small page cache could drop the first blocks before they are used.
 pub(crate) const READS_IN_FLIGHT: usize = 4096;
 
-/// The most blocks (32 MiB) that a load to disk checksums per frame. A backlog arises when rows
-/// arrive out of order, because blocks are checksummed in order.
+/// A load to disk checksums at most this many blocks (32 MiB) after each frame of rows. Blocks are
+/// checksummed in order, so one late frame can release a large backlog.
 pub(crate) const CATCH_UP_BLOCKS: u64 = 8192;
 
 /// The checksums of blocks that a node keeps in memory: 4 MiB of them, for 4 GiB of rows.
@@ -154,5 +158,6 @@ pub(crate) const CACHED_CHECKSUMS: usize = 1 << 20;
 /// The most damaged blocks of a shard queued for repair. Others are queued at their next read.
 pub(crate) const BAD_BLOCKS_MAX: usize = 256;
 
-/// The mean number of keys that a lookup in the index of a shard on disk searches.
+/// The index of a shard on disk is split into hash ranges of this many keys on average. A lookup
+/// searches one range.
 pub(crate) const KEYS_PER_RANGE: usize = 4;

@@ -44,8 +44,8 @@ pub struct DeviceSpec {
     pub erase: Option<Erase>,
 }
 
-/// The contents that formatting may overwrite. The newly formatted pool matches neither variant, so
-/// a restart with the same `erase=` option, as from a systemd unit, erases nothing.
+/// The value of `erase=`: which existing contents may be overwritten. The new pool gets a new id,
+/// so a restart with the same option, as from a systemd unit, does not erase it again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Erase {
     /// Data that is not a pool.
@@ -152,7 +152,7 @@ fn parse_dram(text: &str) -> Result<PoolSpec, String> {
     Ok(pool)
 }
 
-/// The size is the last option, so that a path may have any character.
+/// Parses `PATH,size=SIZE`. It splits at the last `,size=`, so the path may contain any character.
 fn parse_file(text: &str) -> Result<PoolSpec, String> {
     let (path, size) = text
         .rsplit_once(",size=")

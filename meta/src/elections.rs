@@ -52,9 +52,9 @@ fn would_vote(heard: LastContact, mine: LogEnd, candidate: LogEnd) -> bool {
     heard.quiet > wait && mine <= candidate
 }
 
-/// Whether `member` is a voter in `group` with this `disk`. A member that lost its disk replays the
-/// log from the start, and sees old memberships in which its previous disk had a vote, perhaps the
-/// only one. Those must not count.
+/// Whether `group` lists `member` as a voter on this `disk`. The disk must match because a member
+/// that lost its disk replays the log from the start. It then sees old memberships in which it was
+/// a voter, perhaps the only one, and must not act on them.
 fn has_vote(group: &Membership<MemberId, MemberNode>, member: MemberId, disk: DiskId) -> bool {
     let votes = group.voter_ids().any(|voter| voter == member);
     votes && group.get_node(&member).is_some_and(|n| n.disk == disk)

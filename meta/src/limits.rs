@@ -1,10 +1,11 @@
 //! Bounds of the catalogue, each with its reason. A *member* is one process of the catalogue's Raft
-//! group. A *joiner* is the new copy of a shard that a move is filling.
+//! group. In a *quorum round*, a majority confirms that the leader still leads. A *joiner* is the
+//! new copy of a shard that a move is filling. A *load* is the upload of a table's new version.
 
 use std::time::Duration;
 
-/// Page cache of the embedded store. The log between two snapshots and one snapshot fit; the
-/// state itself is in memory anyway.
+/// The size of the embedded store's page cache. It holds one Raft snapshot and the log up to the
+/// next. Reads of the state need no cache, because the state is in memory.
 pub const STORE_CACHE_BYTES: usize = 16 << 20;
 
 /// A member with less free disk space accepts no commands. The rest is kept for elections and the
@@ -14,8 +15,8 @@ pub const DISK_FREE_MIN_BYTES: u64 = 16 << 20;
 /// How often a snapshot that waits for disk space checks again.
 pub const DISK_FULL_PAUSE: Duration = Duration::from_secs(1);
 
-/// Raft heartbeat. openraft sends one every 150 ms at this figure, and it is the time that
-/// followers have to answer a quorum round.
+/// Raft's heartbeat setting, at which openraft really sends one every 150 ms. It is also the
+/// timeout for followers to answer a quorum round.
 pub const HEARTBEAT_MS: u64 = 100;
 
 /// A member refuses votes for this long after it has heard from a leader, so two heartbeats may be
@@ -29,15 +30,15 @@ pub const ELECTION_MIN_MS: u64 = LEAD_LEASE.as_millis() as u64;
 /// members from starting pre-votes at the same time.
 pub const ELECTION_MAX_MS: u64 = 550;
 
-/// The timeout of a pre-vote. A running leader answers within it, however busy its host is, and a
-/// killed one is replaced when it expires.
+/// The timeout of a pre-vote. It is long enough for a running leader on a busy host to answer. If
+/// the leader was killed, the election starts after this timeout.
 pub const ELECTION_ASK: Duration = Duration::from_millis(200);
 
 /// A leader that answers pre-votes but has sent no heartbeat for this long has a hanging disk, and
 /// the others start an election.
 pub const LEAD_BUSY: Duration = Duration::from_secs(2);
 
-/// Time for a vote: two syncs, of the candidate's disk and of the voter's.
+/// The timeout of a vote request. It covers two fsyncs: the candidate's and the voter's.
 pub const VOTE_WAIT_MS: u64 = 350;
 
 /// Time to send and install a whole snapshot: openraft's 200 ms is too short for a megabyte that
@@ -50,17 +51,17 @@ pub const SNAPSHOT_EVERY_ENTRIES: u64 = 2_000;
 /// Entries kept behind a snapshot, so that a member that was away briefly needs no snapshot.
 pub const ENTRIES_KEPT: u64 = 500;
 
-/// Pause before a member that did not answer is written to again: well within an election, so that
-/// one lost packet costs no leader.
+/// The pause before resending to a member that did not answer. It is well below the election
+/// timeout, so that one lost packet does not cause an election.
 pub const MEMBER_RETRY: Duration = Duration::from_millis(HEARTBEAT_MS / 2);
 
-/// Time for another member to answer a dial: a handshake on a busy host.
+/// The timeout for connecting to another member. It allows for a handshake on a busy host.
 pub const MEMBER_DIAL: Duration = Duration::from_secs(2);
 
-/// Bytes of a snapshot in one message: a few of them fill a link without blocking heartbeats.
+/// A Raft snapshot is sent in parts of this size, which use a link fully but block no heartbeat.
 pub const SNAPSHOT_PIECE_BYTES: usize = 1 << 20;
 
-/// The largest snapshot that a member accepts: ten times that of the largest cluster.
+/// The largest Raft snapshot that a member accepts: ten times what the largest cluster needs.
 pub const SNAPSHOT_BYTES_MAX: usize = 1 << 30;
 
 #[doc(hidden)]
@@ -81,7 +82,7 @@ const _: () = assert!(ENTRIES_KEPT < SNAPSHOT_EVERY_ENTRIES);
 /// have had time to elect another.
 pub const LEAD_DOUBT_MS: u64 = 2 * ELECTION_MAX_MS;
 
-/// The longest quorum round: a member that was elected just now must commit an entry first.
+/// The timeout of a quorum round. It lets a newly elected leader commit its first entry.
 pub const ROUND_WAIT: Duration = Duration::from_secs(1);
 
 /// Attempts of a quorum round. More would delay telling a client that the leader has lost its
@@ -92,8 +93,8 @@ pub const ROUND_TRIES: u32 = 3;
 /// enter it.
 pub const ROUNDS_WAITING_MAX: usize = 4096;
 
-/// The longest wait for a command to be committed: beyond it the quorum is gone, and another
-/// member may lead.
+/// The timeout for committing a command. After it the leader assumes that it has lost its quorum,
+/// and that another member may lead.
 pub const WRITE_WAIT: Duration = Duration::from_secs(3);
 
 /// The most voters: five tolerate any two failures, and more only slow commands down.
@@ -122,8 +123,8 @@ pub const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// until its address is stored.
 pub const ADDRESS_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Entries in one message: a member that catches up must have them on its disk before the next
-/// heartbeat is due, or it is sent the same ones again.
+/// The most log entries in one Raft message. A lagging member must sync them all before the next
+/// heartbeat is due, or the leader sends the same entries again.
 pub const ENTRIES_AT_ONCE: u64 = 32;
 
 /// How long a restarted member waits for the members named by `--join` to report their cluster id.
@@ -141,35 +142,34 @@ pub const TEND_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a removed member waits before it exits, so that its last answer arrives.
 pub const LEAVE_PAUSE: Duration = Duration::from_millis(200);
 
-/// Changes kept for watchers. A watcher that is further behind reloads, which costs it one list
-/// and its maps; at a few changes a second this covers a quarter of an hour.
+/// How many changes are kept for watchers: a quarter of an hour at a few changes a second. A
+/// watcher that is further behind must fetch the table list and its maps again.
 pub const EVENTS_KEPT: usize = 4096;
 
 /// The number of table creations remembered for retries. A client retries within its deadline, so
 /// to evict an entry too early, this many creations would have to happen within seconds.
 pub const CREATES_KEPT: usize = 1024;
 
-/// The number of outcomes of clients' commands remembered for retries; the same as for creations.
+/// How many outcomes of clients' commands are remembered for retries. See `CREATES_KEPT`.
 pub const ANSWERS_KEPT: usize = 1024;
 
-/// Storage nodes of a cluster.
+/// The most storage nodes in a cluster.
 pub const NODES_MAX: usize = 4096;
 
-/// Links of nodes and members to one member: each has one, and for a while a second when it dials
-/// anew.
+/// The most links that a member accepts from nodes and other members. Each peer has one link, and
+/// briefly two while it reconnects.
 pub const SERVER_LINKS_MAX: usize = 2 * NODES_MAX;
 
-/// Links of clients to one member: five thousand hosts with eight processes each
-/// fit.
+/// The most client links that a member accepts: enough for 5,000 hosts with eight processes each.
 pub const CLIENT_LINKS_MAX: usize = 65_536;
 
 /// Pools of one node: one per NUMA node and tier, with a margin.
 pub const POOLS_MAX: usize = 64;
 
-/// Tables of a cluster.
+/// The most tables in a cluster.
 pub const TABLES_MAX: usize = 16_384;
 
-/// Grants of one table. They travel to its nodes in its map, where this many take 150 KB.
+/// The most grants on a table. Nodes receive them in the table's map, where this many take 150 KB.
 pub const GRANTS_MAX: usize = 1024;
 
 /// Repositories of a cluster. Their list, with all grants, must fit one answer.
@@ -179,7 +179,8 @@ pub const REPOSITORIES_MAX: usize = 32;
 /// size.
 pub const REVOCATIONS_MAX: usize = 4096;
 
-/// The most rebuilds that a backup may claim. Half of all term numbers remain for later rebuilds.
+/// The highest term (count of catalogue rebuilds) that is accepted in a backup. It leaves half of
+/// all term numbers for later rebuilds.
 pub(crate) const BACKUP_TERM_MAX: u64 = u64::MAX >> TERM_NUMBERS_BITS >> 1;
 
 /// How long a revocation is kept: no certificate that `mneme cert issue` makes lives longer.
@@ -189,16 +190,16 @@ pub const REVOCATION_KEPT: Duration = mneme_net::limits::AUTHORITY_VALIDITY;
 /// would revoke the certificates issued in those years.
 pub const REVOCATION_AHEAD_MAX: Duration = Duration::from_secs(3600);
 
-/// Shards of all tables: a million were seen to work, in a few hundred bytes each of a member's
-/// memory.
+/// The most shards of all tables together. A million have been tested, and each takes a few hundred
+/// bytes of a member's memory.
 pub const SHARDS_TOTAL_MAX: usize = 1 << 20;
 
 /// The most bytes of one table that a node is given while other nodes have space. A node reloads
 /// this much within seconds, and a pull from a table of 200 GB takes a dozen frames.
 pub const PLACED_NODE_BYTES: u64 = 16 << 30;
 
-/// Where the cluster allows it, a table's nodes have this many times its size free, so that three
-/// versions fit and may grow.
+/// If possible, a table is placed on nodes whose free memory totals this many times its size, so
+/// that three versions fit and may grow.
 pub const PLACED_HEADROOM: u64 = 4;
 
 /// A small table gets one shard per this many bytes. Each shard rounds its memory up to 2 MiB.
@@ -212,8 +213,8 @@ pub const SPREAD_SHARDS_MIN: u32 = 8;
 /// node adds a frame to a pull.
 pub const UNSIZED_NODES_MAX: usize = 8;
 
-/// The most shards for a hashed table of unknown size: few enough that all tables of a cluster may
-/// have this many.
+/// The most shards for a hashed table of unknown size. Even if every table has this many, the total
+/// stays within `SHARDS_TOTAL_MAX`.
 pub const UNSIZED_SHARDS_MAX: u32 = (SHARDS_TOTAL_MAX / TABLES_MAX) as u32;
 
 /// A node whose free memory is below the average divided by this takes no new shards.
@@ -223,7 +224,7 @@ pub const NEARLY_FULL_PART: u64 = 8;
 /// limit.
 pub const LOADS_OPEN_MAX: usize = 4;
 
-/// Paths of one region: each kind once per network, with a margin.
+/// The most access paths to one region: each kind of path once per network, with a margin.
 pub const PATHS_MAX: usize = 8;
 
 /// Length of an address, a failure domain, a pool's specification or a path's locator.
@@ -247,18 +248,19 @@ pub use mneme_proto::limits::TERM_NUMBERS_BITS;
 /// exceed it.
 pub const MAPS_BYTES: usize = MESSAGE_BYTES_MAX / 4;
 
-/// Longest wait of one watch; watchers ask again, and a dead one is noticed by its link.
+/// A watch is answered after this time at the latest, and the watcher then asks again. It can be
+/// long, because the link detects a dead watcher.
 pub const WATCH_WAIT: Duration = Duration::from_secs(30);
 
 /// How long a creation or reset waits for the nodes before it reports how many shards are missing.
 /// It is shorter than a call's default deadline, and the request may be repeated.
 pub const SERVE_WAIT: Duration = Duration::from_secs(4);
 
-/// How long a request that is audited goes on after its link has ended. It is longer than a write
-/// and the wait for the nodes that follows it.
+/// How long an audited request keeps running after its caller disconnects, so that it is still
+/// logged. It covers committing the command and then waiting for the nodes.
 pub(crate) const AUDITED_AFTER_LINK_MAX: Duration = Duration::from_secs(15);
 
-/// How long a rebuild of the catalogue waits for its nodes to serve again what they have.
+/// How long a rebuild of the catalogue waits for the nodes to serve their shards again.
 pub const RETURN_WAIT: Duration = Duration::from_secs(10);
 
 /// A node's lease. A node that is silent for this long is dead, and its backups take over. With a
@@ -286,18 +288,18 @@ pub const PROMOTIONS_MAX: usize = 65_536;
 /// How often the leader plans moves while nothing wakes it.
 pub const MOVES_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How often the leader plans while there is nothing to do and the state does not change. The wait
-/// for a sick node may be over by then, or a node in another failure domain may have room.
+/// How often the leader plans moves while the last plan was empty and the state is unchanged. Even
+/// then a sick node's grace period may end, or another failure domain may gain free space.
 pub(crate) const MOVES_IDLE: Duration = Duration::from_secs(10);
 
 /// The shortest pause between two plans, so that one plan follows several finished moves.
 pub const MOVES_INTERVAL_MIN: Duration = Duration::from_millis(20);
 
-/// Moves that one command begins.
+/// The most shard moves that one command starts.
 pub const MOVES_STARTED_MAX: usize = 4096;
 
-/// The moves that one node sends and receives at a time. Two always run, so that one copies while
-/// the other writes its checkpoint; more run only while they are small.
+/// How many moves a node may take part in at once. Two are always allowed, so that one copies while
+/// the other writes its checkpoint. More are allowed only while the moves are small.
 pub const MOVES_PER_NODE: std::ops::RangeInclusive<usize> = 2..=32;
 
 /// A node's moves count as small for `MOVES_PER_NODE` while their total size is below this.
@@ -315,8 +317,8 @@ pub const MOVE_FAILURE_PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
 /// How long the leader remembers the failed moves of a shard.
 pub const MOVE_FAILURES_KEPT: Duration = Duration::from_secs(6 * 60 * 60);
 
-/// How long nodes take to report a new load or their counts of rows. Until then a new load keeps
-/// its table from moving, and a new leader does not rebalance.
+/// The time allowed for nodes to report a new load or their row counts. For this long, a table with
+/// a new load is not moved, and a new leader does not rebalance.
 pub const REPORTED_WITHIN: Duration = Duration::from_secs(5);
 
 /// The size that an empty shard is planned with, so that empty shards are spread too.
@@ -332,8 +334,8 @@ pub const BALANCE_TOLERANCE: f64 = 0.03;
 /// The most moves that one plan of a rebalancing has. Later plans go on from there.
 pub const REBALANCE_MOVES_MAX: usize = 20_000;
 
-/// A copy whose log index rises by this much between two reports was salvaged. A salvage skips 2^32
-/// indexes, and no shard commits half as many entries while its node's reports are held up.
+/// A copy whose log index jumps by this much between two reports counts as salvaged from damaged
+/// files. A salvage skips 2^32 indexes; ordinary commits never add half of that between reports.
 pub const SALVAGE_ADVANCE_MIN: u64 = 1 << 31;
 
 /// The most parts in which one node sends its records for a rebuild. At a few megabytes each, they
@@ -345,8 +347,8 @@ pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 const _: () = assert!(ELECTION_MAX_MS < NODE_LEASE.as_millis() as u64);
 
-/// Nodes may add rows without asking the leader, up to a tenant's byte quota divided by this. At
-/// most two such allowances are in use and unreported, so the overshoot stays below 3 %.
+/// A tenant's byte quota divided by this is the allowance that nodes may fill without asking the
+/// leader. At most two allowances are unreported at a time, so the overshoot stays below 3 %.
 pub const QUOTA_SPARE_PART: u64 = 100;
 
 /// How long the sum of a tenant's bytes is reused for heartbeats: half their interval.
@@ -358,22 +360,22 @@ pub const TENANT_CHANGE_WAIT: Duration = Duration::from_secs(2);
 /// How often the leader checks whether the nodes have confirmed a change of a tenant.
 pub const TENANT_CHANGE_LOOK: Duration = Duration::from_millis(20);
 
-/// The part of a tenant's rate that is spread over all nodes, whatever their use.
+/// The fraction of a tenant's rate limit that is split equally among all nodes, even idle ones.
 pub const RATE_FLOOR_PART: f64 = 0.01;
 
-/// A node that throttles a tenant gets at least this part of an equal share of its rate, so that a
-/// node that was idle catches up within a few heartbeats.
+/// A node that throttles a tenant is assumed to need at least this fraction of an equal share of
+/// the tenant's rate limit. A node that was idle thus catches up within a few heartbeats.
 pub const RATE_THROTTLED_PART: f64 = 0.25;
 
-/// A node that awaits a rebuild resends its records every second. Silence this long means it ended.
+/// A node that awaits a rebuild counts as stopped after this silence. It reports every second.
 pub(crate) const REMEMBERED_WITHIN: Duration = Duration::from_secs(4);
 
 /// How long a node must report a fault of its disk before it is sick. Nodes that share the fault
 /// notice it within this time of each other.
 pub(crate) const SICK_AFTER: Duration = Duration::from_secs(2);
 
-/// How long a sick node must be well before it is used again: the first time, and at most. The time
-/// doubles with each relapse, so that a disk that keeps stalling does not keep getting copies.
+/// The shortest and longest time that a sick node must stay healthy before it is used again. The
+/// time doubles with each relapse, so that a disk that keeps stalling does not keep getting copies.
 pub(crate) const RECOVERED_AFTER: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(60)];
 
 /// How long a node must be well for its relapses to be forgotten.

@@ -62,7 +62,7 @@ pub(crate) struct TableSnapshot {
     pub(crate) table: String,
     /// The age of its last snapshot, if it has had one.
     pub(crate) age_s: Option<u64>,
-    /// Whether the last backup lacks it.
+    /// Whether the last backup left the table out.
     pub(crate) is_left_out: bool,
 }
 

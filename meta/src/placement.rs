@@ -143,7 +143,7 @@ fn sized(spec: &TableSpec, rows: u64, ranked: &[Target<'_>]) -> (usize, u32) {
     (nodes, shards.next_power_of_two())
 }
 
-/// How many of the first nodes it takes to hold `bytes` with room to spare.
+/// How many nodes, from the start of `ranked`, are needed to hold `bytes` with headroom.
 fn nodes_for(bytes: u64, ranked: &[Target<'_>]) -> usize {
     let mut room = 0;
     let enough = ranked.iter().position(|target| {
@@ -182,8 +182,8 @@ fn ranked<'a>(targets: &[Target<'a>], needed: usize) -> Vec<Target<'a>> {
     rounds.into_iter().map(|(_, target)| target).collect()
 }
 
-/// Distributes shards by D'Hondt's method, which minimises the largest share of free memory that
-/// any node has to give.
+/// Returns a node for each shard, in proportion to free memory. D'Hondt's method minimises the
+/// largest fraction of free memory that any node has to give.
 fn share_out(shards: usize, targets: &[Target<'_>]) -> Vec<NodeId> {
     let mut given: Vec<_> = targets.iter().map(|target| (target, 0)).collect();
     let next = |_| {

@@ -28,7 +28,7 @@ impl Buffers {
         self.take_at_least(LOCAL_BUFFER_BYTES_MIN)
     }
 
-    /// Like [`Buffers::take`], for a size that this end has chosen.
+    /// Like [`Buffers::take`], with at least `bytes`. The size must not come from a peer's claim.
     pub(crate) fn take_at_least(self: &Arc<Self>, bytes: usize) -> Buffer {
         let bytes = bytes.next_multiple_of(LOCAL_BUFFER_BYTES_MIN);
         Buffer {

@@ -5,9 +5,9 @@
 //! its recent waits were shorter than that bound. It yields to other threads between polls. When
 //! waits grow longer, for example because all processors are busy, it sleeps at once.
 //!
-//! A yield gives a computing thread on the same core its whole time slice, whatever its priority,
-//! and no packet ends that slice. A thread that sleeps is woken instead. So polling pauses after a
-//! slow yield.
+//! A yield hands a whole time slice to any CPU-bound thread on the same core, whatever its
+//! priority. An arriving packet does not end that slice, whereas it wakes a sleeping thread.
+//! Polling therefore pauses after a slow yield.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -28,8 +28,8 @@ use crate::limits::{AUTHORITY_VALIDITY, CERT_BACKDATE, CERT_FILE_BYTES_MAX, CERT
 pub use read::Certificate;
 pub(crate) use read::principal_of;
 
-/// The kind of new keys. A signature of ECDSA varies in length, and with it the packets of a
-/// handshake, so the simulation takes another kind.
+/// The algorithm of new keys. The simulation avoids ECDSA, whose signatures vary in length and
+/// would make the sizes of handshake packets differ between runs.
 const KEY_ALGORITHM: &rcgen::SignatureAlgorithm = match cfg!(mneme_simulation) {
     false => &rcgen::PKCS_ECDSA_P256_SHA256,
     true => &rcgen::PKCS_ED25519,
@@ -108,7 +108,7 @@ impl Principal {
         format!("{}.{}.{DOMAIN}", self.name, self.role)
     }
 
-    /// The same principal with the name `TENANT/NAME`, if it has a tenant.
+    /// Returns a copy of this principal, renamed to `TENANT/NAME` if `tenant` is given.
     #[must_use]
     pub fn within(&self, tenant: Option<&str>) -> Self {
         let name = &self.name;

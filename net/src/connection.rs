@@ -17,7 +17,7 @@ use crate::tcp::TcpConnection;
 pub enum Connection {
     /// A stream of this link.
     Quic(Link),
-    /// A connection beside a QUIC link. The call ends if that link closes.
+    /// A TCP connection that belongs to a QUIC link. The call fails if that link closes.
     Tcp(TcpConnection),
     /// The Unix socket of a node on this host.
     Local(LocalLink),

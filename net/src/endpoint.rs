@@ -442,7 +442,7 @@ impl Inner {
         Err(refused)
     }
 
-    /// Uses `new` for links from now on.
+    /// Makes `new` the endpoint's identity, and schedules its dialled links to reconnect with it.
     fn take(&self, new: Identity) -> Result<(), CertError> {
         if let Some(serving) = &self.serving {
             serving.show(&new)?;

@@ -140,7 +140,7 @@ pub(crate) fn check_body(
         .map_err(|error| BadFrame { request, error })
 }
 
-/// Fails if `wrong(received, claimed)`.
+/// Compares the body's received length with the header's, and fails if `wrong(received, claimed)`.
 fn check_length(
     header: &FrameHeader,
     received: usize,

@@ -52,7 +52,7 @@ impl Guard {
             .for_each(|link| link.revoke());
     }
 
-    /// A number that changes whenever [`Guard::has_revoked`] may give another answer.
+    /// The version of the revocation list. Cached [`Guard::has_revoked`] results expire with it.
     pub(crate) fn lists(&self) -> u64 {
         self.lists.load(Ordering::Acquire)
     }

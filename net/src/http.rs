@@ -114,7 +114,7 @@ impl Drop for HttpServer {
     }
 }
 
-/// A connection with or without TLS. With it, hyper is compiled for one type only.
+/// A connection with or without TLS. Both are boxed as this trait, so hyper is compiled only once.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}

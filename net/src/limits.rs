@@ -22,8 +22,8 @@ pub const MTU_SEARCH_AGAIN: Duration = Duration::from_secs(10);
 /// payload plus the IPv6 and UDP headers.
 pub const LOOPBACK_MTU_BYTES: u32 = MTU_BYTES_MAX as u32 + 40 + 8;
 
-/// Segments that the kernel may coalesce into one datagram (GRO): as many of the largest as make 64
-/// KiB. This sets the size of an endpoint's 32 receive buffers.
+/// Each of an endpoint's 32 receive buffers holds this many packets of the largest size. That
+/// covers the 64 KiB that the kernel may coalesce into one datagram (GRO).
 pub const RECEIVE_SEGMENTS_MAX: usize = 65_535 / MTU_BYTES_MAX as usize + 1;
 
 /// The most packets that quinn hands to its socket at once. It stops there even if it has more.
@@ -40,11 +40,12 @@ pub const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 /// default to 100, which a coalescing client with many tasks reaches.
 pub const STREAMS_DEFAULT: u32 = 1024;
 
-/// Stream limit of a new link. quinn keeps state for each allowed stream, so the full limit would
-/// take most of the memory of an idle link.
+/// A new link allows only this many concurrent streams until it gets busy. quinn keeps state for
+/// each allowed stream, so the full limit would take most of the memory of an idle link.
 pub const STREAMS_AT_FIRST: u32 = 96;
 
-/// Requests in flight at which a link gets its full stream limit: well before the initial limit.
+/// With this many requests in flight, well below `STREAMS_AT_FIRST`, a link's stream limit is
+/// raised to its full value.
 pub const STREAMS_WIDENED_AT: usize = 16;
 
 /// Receive window of one stream: a whole frame with its header, so that one answer never waits
@@ -89,8 +90,8 @@ pub const KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// Idle timeout of a link to a node: three keep-alive intervals.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
 
-/// Checks, [`LINKS_TENDED_EVERY`] apart, after which a link is closed if its peer acknowledges
-/// nothing. With the two checks that first detect the silence, this takes about two node leases.
+/// A link is closed if its peer acknowledges nothing for this many checks, [`LINKS_TENDED_EVERY`]
+/// apart. With the two checks that first detect the silence, that lasts about two node leases.
 pub const SILENT_LOOKS_MAX: u32 = 4;
 
 /// [`KEEP_ALIVE`] for links to the catalogue. It is short, so that a watcher notices a lost leader.
@@ -107,8 +108,8 @@ pub const RESUMED_PEERS_MAX: usize = 4096;
 /// [`IDLE_TIMEOUT`].
 pub const RESETS_APART: Duration = Duration::from_millis(1);
 
-/// Handshakes under way at one endpoint. Each holds some 10 KiB and a few hundred microseconds
-/// of signatures; 960 clients at once pass in a few rounds.
+/// The most concurrent handshakes at one endpoint. Each takes about 10 KiB, and a few hundred
+/// microseconds for signatures. A burst of 960 clients is admitted in a few batches.
 pub const HANDSHAKES_MAX: usize = 256;
 
 /// Dialers that may wait for a handshake permit. It is below [`INCOMING_MAX`], so that dialers of
@@ -131,14 +132,14 @@ pub const INCOMING_BUFFER_BYTES: u64 = 16 << 10;
 /// Bytes buffered for all waiting connection attempts together (I-12).
 pub const INCOMING_BUFFER_BYTES_TOTAL: u64 = 16 << 20;
 
-/// Links authenticated and not yet taken by `accept`.
+/// Capacity of the queue in which authenticated links wait for `accept`.
 pub const ACCEPT_QUEUE: usize = 1024;
 
 /// A request whose bytes take longer to arrive is dropped, so that a stuck peer does not keep
 /// streams for ever. Well above any caller's deadline.
 pub const REQUEST_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Chunks taken from a stream in one go: 64 packets are more than one answer of 1024 rows.
+/// The most chunks (packet payloads) in one read of a QUIC stream: enough for a 1024-row answer.
 pub const CHUNKS_PER_READ: usize = 64;
 
 /// A received chunk smaller than this is copied, because keeping it would hold its whole packet in
@@ -155,8 +156,8 @@ pub const LINKS_TENDED_EVERY: Duration = Duration::from_secs(1);
 /// handshake on a busy host can take this long.
 pub const RENEWAL_PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// How long before its certificate expires a node or catalogue member logs a warning, once for each
-/// entry.
+/// A node or catalogue member logs one warning at each of these times before its certificate
+/// expires.
 pub const CERT_WARNINGS: [Duration; 3] = [
     Duration::from_secs(30 * 86_400),
     Duration::from_secs(7 * 86_400),
@@ -210,7 +211,8 @@ pub const LOCAL_HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// A local connection is closed if its peer does not read an answer for this long.
 pub const LOCAL_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Connections of one local link for pushes, and again for all other calls. Further calls wait.
+/// A link over a Unix socket uses at most this many connections for pushes, and as many again for
+/// other calls. Further calls wait.
 pub const LOCAL_CONNECTIONS_PER_LINK: usize = 32;
 
 /// Pause before connecting again when the listener's backlog is full.
@@ -228,22 +230,23 @@ pub const TCP_HANDSHAKES_WAITING_MAX: usize = 512;
 /// Bytes of a TLS handshake that are read at a time: a whole flight with its certificate.
 pub const TCP_HANDSHAKE_READ_BYTES: usize = 4096;
 
-/// The bytes of a large request that a server reads from a socket before other requests may run.
-/// Reading them takes some tens of microseconds.
+/// A server reads a large request this many bytes at a time, and may run other requests in between.
+/// One such read takes some tens of microseconds.
 pub(crate) const RECEIVED_PIECE_BYTES: usize = 64 << 10;
 
-/// A polling thread whose yield takes this long shares its core with one that uses whole time
-/// slices.
+/// Busy polling pauses after a yield that takes this long, which shows that a CPU-bound thread
+/// shares the core.
 pub(crate) const YIELD_SLOW: Duration = Duration::from_micros(500);
 
-/// After a slow yield, polling pauses for this multiple of it, so retries cost 3 % of the time.
+/// After a slow yield, busy polling pauses for this many times the yield's duration. Slow yields
+/// then waste only 3 % of a thread's time.
 pub(crate) const POLLING_PAUSE_FACTOR: u64 = 32;
 
 /// The longest pause in polling. A yield can take arbitrarily long if the process is stopped.
 pub(crate) const POLLING_PAUSE_MAX: Duration = Duration::from_millis(250);
 
-/// TLS records that are encrypted and then sent with one system call. They stay in the processor's
-/// cache, and fit the 64 KiB that the kernel hands to a network card at once.
+/// One system call sends up to this many TLS records. So few stay in the processor's cache after
+/// encryption, and fit the 64 KiB that the kernel hands to a network card at once.
 pub const TCP_RECORDS_PER_SEND: usize = 3;
 
 /// Replaces `TCP_RECORDS_PER_SEND` for a frame that would need more than two sends, where fewer
@@ -262,8 +265,8 @@ pub const TLS_RECORDS_MAX: u64 = 1 << 24;
 /// one after four minutes.
 pub const TCP_IDLE_KEPT: Duration = Duration::from_secs(120);
 
-/// How long a link opens no TCP connection after it has reached a limit of the node or of its own
-/// process. Each refused attempt costs the node a handshake.
+/// A link opens no TCP connection for this long after the node or this process has hit a limit on
+/// connections or open files. Each refused attempt costs the node a handshake.
 pub const TCP_LIMIT_PAUSE: Duration = Duration::from_secs(5);
 
 /// The most parts of a frame that one system call sends: Linux's `IOV_MAX`.
@@ -279,10 +282,10 @@ pub const TCP_IDLE_CHECKED_AFTER: Duration = Duration::from_millis(1);
 /// A TCP connection is closed if its peer does not read an answer for this long.
 pub const TCP_WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long a ticket for a TCP connection in the clear is valid. A dialer uses it immediately.
+/// Lifetime of the ticket that authenticates an unencrypted TCP connection. It is used at once.
 pub const TCP_TICKET_LIFE: Duration = Duration::from_secs(5);
 
-/// Unused tickets of one listener, which its principals share fairly.
+/// The most unredeemed tickets for unencrypted TCP per listener. Principals share them fairly.
 pub const TCP_TICKETS_MAX: usize = 4096;
 
 const _: () = assert!(TCP_IDLE_KEPT.as_secs() < TCP_IDLE_TIMEOUT.as_secs());
@@ -308,8 +311,8 @@ pub const CONNECT_SILENCE: Duration = Duration::from_millis(500);
 /// that refuses at once.
 pub(crate) const FAILED_DIAL_KEPT: Duration = Duration::from_millis(50);
 
-/// The first and the longest suspension of a path that fails. The first is long compared with a
-/// call, and short compared with a node's restart.
+/// How long the circuit breaker suspends a failing transport: after the first failure, and at most.
+/// The first value is long compared with a call, and short compared with a node's restart.
 pub const SUSPENSIONS: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(30)];
 
 /// The longest pause before redialling a peer that refused a connection as busy.
@@ -321,15 +324,15 @@ pub const CATALOGUE_DIAL: Duration = Duration::from_secs(2);
 /// How long a dial waits for one member before it also dials the next: several handshakes.
 pub const CATALOGUE_STAGGER: Duration = Duration::from_millis(100);
 
-/// How long a dial waits for the other seeds when a new cluster answers that does not list them.
-/// The new cluster may be at the address of a member that lost its disk.
+/// If a new cluster answers a dial and does not list the other seed addresses, the dial waits this
+/// long for those seeds. The answer may come from a catalogue member that lost its disk.
 pub const CATALOGUE_DOUBT: Duration = Duration::from_millis(500);
 
 /// Silence after which a catalogue member is probed with `Hello`: many round trips.
 pub const CATALOGUE_QUIET: Duration = Duration::from_millis(200);
 
-/// Timeout of the probe that follows `CATALOGUE_QUIET`. Together they detect a lost leader at about
-/// the time when the next one is elected.
+/// A catalogue member counts as lost if it does not answer the `Hello` probe within this time. With
+/// `CATALOGUE_QUIET`, this detects a lost leader about when its successor is elected.
 pub const CATALOGUE_SILENCE: Duration = Duration::from_millis(400);
 
 /// Head start of the reported leader before other members are dialled: a handshake on a busy host.
@@ -355,58 +358,60 @@ pub const RDMA_DEPTH: u32 = 256;
 /// device works on one chain while the next is built.
 pub const RDMA_CHAIN_MAX: usize = 32;
 
-/// READs that all large calls of a reader together may have posted. This covers the round trip of a
-/// fast card, and bounds what a small call has to wait behind.
+/// The most READs in flight for all large calls of one RDMA reader together. This keeps a fast card
+/// busy for a round trip, and bounds the queue ahead of a small call.
 pub const RDMA_BULK_READS: usize = 128;
 
-/// Chains of one call that may be posted or waiting to be: one for each node of a large cluster.
+/// The most READ chains that one call has posted or queued: one for each node of a large cluster.
 pub(crate) const RDMA_CALL_CHAINS: usize = 64;
 
-/// Chains in flight from one reader to one node, however short, so that a silent node holds only a
-/// few staging blocks.
+/// The most READ chains, of any length, in flight from one reader to one node. Each holds a staging
+/// block (a buffer for its results), so an unresponsive node ties up only a few blocks.
 pub(crate) const RDMA_PAIR_CHAINS: usize = 16;
 
-/// Number and bytes of the staging blocks that hold a whole chain of Engram rows.
+/// Count and size in bytes of the small staging blocks, the buffers that RDMA READs write to. One
+/// block fits a whole chain of READs of Engram rows.
 pub(crate) const RDMA_SMALL_BLOCKS: (usize, usize) = (64, 12 << 10);
 
-/// Number and bytes of the staging blocks that hold the largest slot. With the small blocks and a
-/// receive queue they stay below half of the 8 MiB that Linux lets a process lock by default.
+/// Count and size in bytes of the large staging blocks, each of which fits the largest row with its
+/// header. With the small blocks and a receive queue they stay below half of the 8 MiB that Linux
+/// lets a process lock by default.
 pub(crate) const RDMA_LARGE_BLOCKS: (usize, usize) = (8, 68 << 10);
 
-/// Large staging blocks that READs from one node may hold. A silent node holds them for seconds.
+/// The most large staging blocks in use for one node. A silent node ties them up for seconds.
 pub const RDMA_PAIR_LARGE_BLOCKS: usize = RDMA_LARGE_BLOCKS.0 / 2;
 
 /// How long a cancelled call waits for READs into its own buffer before it destroys the queue pair.
 /// Destroying the pair takes about as long.
 pub(crate) const RDMA_LATE_READ_WAIT: Duration = Duration::from_millis(1);
 
-/// Failed posts to a send queue with no pending completion, after which the pair is failed.
+/// A queue pair fails once its send queue has refused this many posts with no completion pending.
 pub(crate) const RDMA_POST_TRIES: u32 = 16;
 
 /// How long a client keeps polling with nothing in flight, so that its next call needs no
 /// interrupt.
 pub(crate) const RDMA_IDLE_POLL: Duration = Duration::from_micros(50);
 
-/// Bytes of one segment of a frame: the 48 rows of an Engram step fit one.
+/// Frames travel over RDMA in segments of this size. One fits the 48 rows of an Engram step.
 pub const RDMA_SLOT_BYTES: usize = 16 << 10;
 
 /// Frame segments that one end may have in flight: 128 KiB are 10 µs at 100 Gbit/s.
 pub const RDMA_CREDITS: usize = 8;
 
-/// Slots that a shared receive queue has at first, and gains whenever its pairs have more credits
-/// than it has slots.
+/// A shared receive queue starts with this many buffers. It grows by as many whenever its queue
+/// pairs could have more segments in flight than it has buffers.
 pub const RDMA_RECEIVE_SLOTS: usize = 128;
 
 /// The largest shared receive queue, in multiples of `RDMA_RECEIVE_SLOTS`: 16 MiB, for 128 queue
 /// pairs. When more peers send at once, their devices retry.
 pub const RDMA_RECEIVE_STEPS: usize = 8;
 
-/// The sizes of inline data that a queue pair is asked for, until its device accepts one. A pull of
-/// 16 keys fits the first, and a pull of one key the second.
+/// Inline data sizes to try, in order, when creating a queue pair, until the device accepts one. A
+/// pull of 16 keys fits the first size, and a pull of one key the second.
 #[cfg(feature = "rdma")]
 pub(crate) const RDMA_INLINE_BYTES: [u32; 3] = [220, 96, 0];
 
-/// How long the description of a port is kept while its device reports no event.
+/// How long an RDMA port's attributes are cached, unless its device reports an event first.
 pub(crate) const RDMA_FACTS_KEPT: Duration = Duration::from_secs(5);
 
 /// How often a process looks for devices that have appeared.
@@ -420,7 +425,7 @@ pub(crate) const RDMA_REMOVAL_WAIT: Duration = Duration::from_secs(30);
 #[cfg(feature = "rdma")]
 pub(crate) const RDMA_REMOVAL_POLL: Duration = Duration::from_millis(10);
 
-/// The ports that a client uses for one node. Each costs queue pairs, renewals and locked memory.
+/// The most RDMA ports a client uses per node. Each costs queue pairs, renewals and locked memory.
 pub const RDMA_RAILS_MAX: usize = 4;
 
 /// The smallest memlock limit at which a client uses more than one RDMA port.

@@ -153,13 +153,13 @@ impl Link {
         }))
     }
 
-    /// Raises the peer's limit to `streams_max` requests in flight, once it uses many.
+    /// Sets the stream limit that the peer is granted once it has many requests in flight.
     pub(crate) fn allow_streams(&self, streams_max: u32) {
         self.0.streams_max.store(streams_max, Ordering::Relaxed);
     }
 
-    /// On a link to or from a node: closes it if the peer is gone, and pings a quiet node while
-    /// calls are waiting. Links to the catalogue rely on keep-alives instead.
+    /// Closes the link if the peer has stopped responding, and pings a quiet node while calls are
+    /// waiting. Does nothing on links to the catalogue, which rely on keep-alives.
     pub(crate) fn check_silence(&self) {
         if self.0.wire.server != Server::Node || self.is_closed() {
             return;

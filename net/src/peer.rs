@@ -204,8 +204,8 @@ impl PeerLink {
         self.close_tcp();
     }
 
-    /// Reserves an idle TCP connection. If there is none, one is opened for later calls, unless TCP
-    /// is suspended.
+    /// Reserves an idle TCP connection. If there is none, returns `None` and opens one in the
+    /// background for later calls, unless the circuit breaker has suspended TCP.
     #[must_use]
     pub fn ready_tcp(&self) -> Option<TcpConnection> {
         let idle = self.idle_tcp();
@@ -221,7 +221,7 @@ impl PeerLink {
         self.0.pool.load().as_ref()?.idle()
     }
 
-    /// Opens a TCP connection for later calls, also while TCP is suspended, and waits for that.
+    /// Adds a TCP connection to the pool and waits until it is open, even if TCP is suspended.
     ///
     /// # Errors
     /// [`NoLink`].
@@ -232,8 +232,8 @@ impl PeerLink {
         opened.unwrap_or(Err(NoLink::Deadline("a TCP connection")))
     }
 
-    /// Opens a TCP connection for this call, unless TCP is suspended. One that opens only after
-    /// `deadline` serves later calls.
+    /// Opens and returns a TCP connection. Returns `None` if TCP is suspended or none opens by
+    /// `deadline`. A connection that opens late joins the pool.
     pub async fn new_tcp(&self, deadline: Instant) -> Option<TcpConnection> {
         let open = || self.untracked().spawn(self.clone().open_tcp());
         let opening = self.0.tcp.may_open().then(open)?;
@@ -261,8 +261,9 @@ impl PeerLink {
         self.0.pool.store(None);
     }
 
-    /// A separate tracker for tasks that open TCP connections. A firewall can stall them for
-    /// seconds, and a blocking client must not hand its runtime to another thread for that long.
+    /// Returns a separate task tracker for opening TCP connections, which a firewall can stall for
+    /// seconds. On the endpoint's tracker, such a task would make a blocking client hand its
+    /// runtime to another thread for that long.
     fn untracked(&self) -> Background {
         self.0.endpoint.background().beside()
     }

@@ -21,8 +21,8 @@ use crate::identity::Identity;
 use crate::limits::RESUMED_PEERS_MAX;
 use crate::tls::{self, Expected, Verdict};
 
-/// Size of one peer's session cache. rustls divides it by eight tickets per server name, and keeps
-/// the room of one name free.
+/// Capacity of one peer's TLS session cache, in tickets. It exceeds what one peer needs, because
+/// rustls counts eight tickets per server name and always leaves one name's entry unused.
 const TICKETS_KEPT: usize = 32;
 
 /// The address to dial, and the peer that is expected there.

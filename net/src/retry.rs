@@ -25,8 +25,9 @@ pub fn jittered(full: Duration, chance: f64) -> Duration {
     full.mul_f64(0.5 + 0.5 * chance.clamp(0.0, 1.0))
 }
 
-/// The circuit breaker of one path. A failure suspends the path, and each further one for twice as
-/// long. Failures are forgotten when the path has not been suspended for the longest suspension.
+/// The circuit breaker of one path (a transport to a peer). A failure suspends the path, and each
+/// further failure doubles the suspension, up to a maximum. The doubling starts over once the path
+/// has gone that maximum time without a suspension.
 #[derive(Debug)]
 pub struct Breaker {
     suspensions: [Duration; 2],
@@ -97,9 +98,8 @@ impl Breaker {
         }
     }
 
-    /// Records that the path works after its suspension has ended, but remembers its failures. A
-    /// network that passes handshakes and drops large frames is thus suspended for longer each
-    /// time.
+    /// Marks the path as working if its suspension has ended, but keeps its failure count. A
+    /// network that passes handshakes and drops large frames is thus suspended longer each time.
     pub fn resume(&self, now_ns: u64) {
         let if_ended = |until_ns| (1..=now_ns).contains(&until_ns).then_some(0);
         // An error only says that there was nothing to resume.
@@ -120,9 +120,9 @@ impl Breaker {
     }
 }
 
-/// Makes a hedged request. If `first` fails, or is unfinished at `hedged_at`, `second` starts and
-/// receives the error, if any. A late `first` keeps running, and still wins if the peer was slow
-/// rather than the path.
+/// Runs `first`, and starts `second` if `first` fails (passing it the error) or is unfinished at
+/// `hedged_at`. Returns the earlier result. A slow `first` keeps running, because the delay may lie
+/// with the peer and not with the path.
 pub async fn hedge<T, E, F: Future<Output = T>>(
     first: impl Future<Output = Result<T, E>>,
     hedged_at: Instant,

@@ -51,7 +51,7 @@ impl BatchSender {
         })
     }
 
-    /// Sends or holds the packets. After [`ErrorKind::WouldBlock`] it has done neither.
+    /// Sends the packets or adds them to the batch. On [`ErrorKind::WouldBlock`] it does neither.
     pub(crate) fn try_send(self: &Arc<Self>, transmit: &Transmit<'_>) -> io::Result<()> {
         let mut batch = lock(&self.held);
         if self.can_append(&batch, transmit) {
@@ -94,8 +94,8 @@ impl BatchSender {
             && self.fits(batch.bytes.len() + bytes, segment_bytes)
     }
 
-    /// Whether `transmit` has quinn's maximum length, and another of that length would fit the
-    /// batch. `batch_bytes` includes `transmit`.
+    /// Whether to hold the batch for more packets: `transmit` has quinn's maximum length, so more
+    /// may follow, and another such send would fit. `batch_bytes` includes `transmit`.
     fn may_continue(&self, transmit: &Transmit<'_>, batch_bytes: usize) -> bool {
         let bytes = transmit.contents.len();
         transmit.segment_size.is_some_and(|size| {

@@ -25,8 +25,8 @@ fn spoken() -> impl Iterator<Item = (&'static [u8], u16)> {
     untranslated.into_iter().chain(released)
 }
 
-/// The cluster versions that this process speaks. Unoptimized builds take another highest version
-/// from `MNEME_TEST_CLUSTER_VERSION`, so that tests can stage an upgrade.
+/// Returns the range of cluster versions that this process supports. In debug and simulation
+/// builds, `MNEME_TEST_CLUSTER_VERSION` overrides the highest, so that tests can stage an upgrade.
 #[must_use]
 pub fn cluster_versions() -> Versions {
     let staged = mneme_host::variable("MNEME_TEST_CLUSTER_VERSION");
@@ -66,7 +66,7 @@ pub(crate) struct Wire {
 }
 
 impl Wire {
-    /// Returns the wire of a link in `version` on which a principal of the role `server` answers.
+    /// Returns the wire format for a link that speaks `version` to a server of the role `server`.
     pub(crate) fn of(version: u16, server: Role) -> Self {
         let server = match server {
             Role::Catalogue => Server::Catalogue,

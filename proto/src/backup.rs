@@ -87,8 +87,8 @@ pub struct SnapshotNote {
 #[serializable]
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BackupStage {
-    /// The snapshot has begun. If no backup ever completes, the first attempt starts the time after
-    /// which a backup counts as overdue.
+    /// The snapshot has begun. Until a backup completes, the time until one is overdue is measured
+    /// from this first attempt.
     Begun,
     /// It is complete, but lacks these tables.
     Complete(Vec<TableId>),

@@ -91,7 +91,7 @@ impl CacheGeometry {
         pieces.min(CACHE_VALUE_PIECES_MAX) * u64::from(self.piece_bytes)
     }
 
-    /// The number of pieces for a value. It is at least 1, which bounds the directory (I-12).
+    /// The pieces that a value takes. Even an empty value takes one, to bound the directory (I-12).
     #[must_use]
     pub fn pieces_of(&self, length: u64) -> u64 {
         length.div_ceil(self.piece_bytes.into()).max(1)

@@ -18,8 +18,8 @@ pub struct MemoryNeed {
     pub bytes: u64,
 }
 
-/// Returns the first need that is not met, and the free bytes of its nodes. `free` has the free
-/// bytes of each live node. A need whose nodes are all absent from `free` is skipped.
+/// Returns the first of `needs` whose nodes have too little free memory, and how much they have.
+/// `free` has the free bytes of each live node. Needs that name no live node are skipped.
 #[must_use]
 pub fn unmet<'a>(
     needs: &'a [MemoryNeed],

@@ -70,9 +70,8 @@ pub enum Held {
     },
     /// A mutable shard that never took a push since its last reset: nothing can be lost.
     Untouched,
-    /// Mutable rows that were created in this epoch (see
-    /// [`ShardEntry::began`](crate::map::ShardEntry)), in the reporting process's memory or on its
-    /// disk.
+    /// Mutable rows, in the node's memory or on its disk. `began` is the epoch in which they were
+    /// created (see [`ShardEntry::began`](crate::map::ShardEntry)).
     Rows { began: Epoch },
 }
 
@@ -102,8 +101,8 @@ pub struct NodeRegistration {
     pub media: Vec<Medium>,
     /// What survived in its data directory.
     pub held: Vec<HeldShard>,
-    /// The incarnation that is known to have ended, because this process holds the lock on its data
-    /// directory. Any other incarnation is replaced only after it is declared dead.
+    /// The node's previous incarnation, which must have exited because this process now holds the
+    /// data directory's lock. Any other incarnation is replaced only after it is declared dead.
     pub succeeds: Option<Incarnation>,
 }
 
@@ -200,9 +199,9 @@ pub enum CatalogueRequest {
     DropTable { table: TableRef },
     /// Empty a mutable or lost table: a new epoch, no rows.
     ResetTable { table: TableRef },
-    /// Allocate a generation to load, or to seal a mutable table into. With `stand_ins`, each shard
-    /// of a dead node gets a stand-in replica on a live node. The map lists the stand-in last and
-    /// as lost. It takes the shard over if the generation is published with it.
+    /// Allocate a table generation for a load or a seal. With `stand_ins`, each shard of a dead
+    /// node also gets a substitute replica on a live node, which the map lists last and marks as
+    /// lost. The substitute takes over the shard if `Publish` includes it.
     BeginLoad { table: TableRef, stand_ins: bool },
     /// Switch the table to a sealed generation, if every replica matches `replicas` (I-8).
     Publish {
@@ -241,7 +240,7 @@ pub enum CatalogueRequest {
         disk: u64,
         address: String,
     },
-    /// Admit the new disk that asks to join as this member, and finish any interrupted membership
+    /// Admit a member that has asked to join with a new disk, and finish any interrupted membership
     /// change.
     AddMember { member: u64 },
     /// Remove a member from the Raft group permanently.
@@ -322,8 +321,8 @@ pub enum CatalogueRequest {
     /// The table's copies that were removed from their replica sets, but that live nodes still
     /// keep.
     ListRemovedCopies { table: TableRef },
-    /// Make each of these removed copies the only copy in its replica set, if the set is still in
-    /// the given epoch. Later pushes, which only the set's current copies have, are lost.
+    /// Make each of these removed copies the only replica of its shard, if the shard is still in
+    /// the given epoch. Pushes made since the copy's removal are lost.
     RestoreRemovedCopies {
         table: TableRef,
         copies: Vec<CopyRemoval>,
@@ -449,9 +448,9 @@ pub enum CatalogueResponse {
     Generations { first: Generation, count: u32 },
     /// The answer to `CreateTable`, `ResetTable`, `GetMap`: an archived `TableMap`.
     Map(Vec<u8>),
-    /// The answer to `NodeTables`: archived `TableMap`s at this revision, in order of id, as many
-    /// as fit into an answer; empty when there are no more. They have the regions of the node's own
-    /// shards, and the epochs of the others.
+    /// The answer to `NodeTables`: one page of archived `TableMap`s at this revision, ordered by
+    /// table id. An empty page ends the list. The maps include regions only for the asking node's
+    /// shards, and epochs for all shards.
     Maps {
         revision: Revision,
         maps: Vec<Vec<u8>>,

@@ -408,8 +408,9 @@ pub struct PushHeader {
     pub reserved: u8,
 }
 
-/// One shard's part of a push: the next `keys` of the keys and of the payload, keys strictly
-/// ascending (duplicates were merged by the client). Atomic; exactly once by (session, sequence).
+/// The header of one shard's part of a push, which covers the next `keys` keys and payloads. Keys
+/// are strictly ascending, because the client merges duplicates. The part is applied atomically,
+/// and exactly once for its session and sequence number.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub struct PushPart {

@@ -86,10 +86,10 @@ impl<'a> Grantee<'a> {
         }
     }
 
-    /// Whether setting this grantee's `level` on a table of the tenant `owner` replaces the
-    /// existing grant `held`. A lower level for a bare `NAME` also replaces the admin grant to
-    /// `owner/NAME` that the table's creator got, so that the effect is the same as in cluster
-    /// version 1.
+    /// Whether granting `level` to this grantee (`None` revokes) replaces the existing grant `held`
+    /// on a table of the tenant `owner`. It does if the grantee is the same. Revoking a bare `NAME`
+    /// also removes every `TENANT/NAME`. Granting it less than admin also removes the creator's
+    /// admin grant to `owner/NAME`, which keeps the behaviour of cluster version 1.
     #[must_use]
     pub fn replaces(self, level: Option<Level>, owner: &str, held: (Grantee<'_>, Level)) -> bool {
         let is_creators = held.0.tenant() == Some(owner) && held.1 == Level::Admin;

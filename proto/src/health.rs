@@ -46,7 +46,7 @@ impl Sickness {
 pub struct NodeHealth {
     /// What is wrong with its disk. The heartbeat's disk report has the details.
     pub disk: Option<Sickness>,
-    /// The nodes of unreachable backups, from replica sets in which this primary reaches no backup.
+    /// The backups' nodes of each shard for which this node is primary and can reach no backup.
     pub unreached: Vec<NodeId>,
     /// The nodes that the catalogue asked this node to probe, and that have just answered.
     pub reached: Vec<NodeId>,

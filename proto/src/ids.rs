@@ -107,7 +107,7 @@ impl std::fmt::Display for ShardId {
 }
 
 impl Revision {
-    /// How often the catalogue had been rebuilt when it was at this revision.
+    /// The number of times that the catalogue had been rebuilt as of this revision.
     #[must_use]
     pub const fn term(self) -> u64 {
         self.0 >> crate::limits::TERM_NUMBERS_BITS
@@ -115,7 +115,7 @@ impl Revision {
 }
 
 impl Generation {
-    /// The first generation that the catalogue never assigns. A node that loads sealed shards
-    /// before it can register draws their generations at random from here upwards (I-6).
+    /// The catalogue assigns only region generations below this. A node that loads sealed shards
+    /// before it can register picks random ones from here upwards, so the two never collide (I-6).
     pub const SELF_DRAWN: Self = Self(1 << 63);
 }

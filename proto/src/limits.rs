@@ -1,17 +1,18 @@
 //! Every bound of the protocol, with its reason. A peer that goes over one gets a typed error
 //! before anything is allocated (I-12).
 
-/// The largest body of one frame. Batches above it are split by the client. Large enough that a
-/// frame's fixed costs vanish, small enough that a few of them fit any node's reply budget.
+/// The largest body of one frame; clients split larger calls. It is large enough to make per-frame
+/// overhead negligible, and small enough that several answers fit a node's memory for replies.
 pub const FRAME_BODY_BYTES_MAX: u32 = 16 << 20;
 
-/// Keys in one frame: with the 264 B rows of an Engram table an answer then fills one frame.
+/// The most keys in one frame. With typical Engram rows of 264 B, the answer is about one full
+/// frame.
 pub const FRAME_KEYS_MAX: u32 = 65_536;
 
-/// Shard groups in one frame: a frame may touch every shard of a table once.
+/// The most per-shard groups of keys in one frame: enough to address every shard of a table.
 pub const FRAME_GROUPS_MAX: u32 = SHARDS_MAX;
 
-/// Requests in one batch frame. A node works on all of them at once.
+/// The most requests in one batch frame. It bounds the work, as a node runs them all concurrently.
 pub const BATCH_ITEMS_MAX: u32 = 256;
 
 /// The most bytes of rows that the pulls of one batch frame may ask for. The rest of the answering
@@ -30,32 +31,33 @@ pub const REPLICAS_MAX: u32 = 7;
 /// The shards per node that a large table gets if its creator does not give a number.
 pub const SHARDS_PER_NODE_DEFAULT: u32 = 16;
 
-/// Bytes of one row. A row must fit a frame many times over.
+/// The largest row, in bytes. It is small enough that many rows fit one frame.
 pub const ROW_BYTES_MAX: u32 = 64 << 10;
 
-/// The longest string id. It fits the key of an object store, and the longest word of GloVe.
+/// The longest string id: enough for an S3 object key, or the longest word in GloVe's vocabulary.
 pub const ID_BYTES_MAX: usize = 1024;
 
-/// The largest push payload for one key: an fp8 row with a master copy, Adam's two moments and
-/// step.
+/// The largest push payload for one key. In the worst case each 1-byte fp8 value comes with three
+/// f32 (a master copy and Adam's two moments), and the row with a 4-byte step count.
 pub const PUSH_VALUE_BYTES_MAX: u32 = ROW_BYTES_MAX * 13 + 4;
 
-/// Planes of one row.
+/// The most planes (column groups with one dtype each) in a row.
 pub const PLANES_MAX: usize = 16;
 
-/// Rows of a dense table: local rows stay below the 48-bit slots of the index.
+/// The most rows of a dense table, so that a row's position in its shard fits a 48-bit slot number.
 pub const DENSE_ROWS_MAX: u64 = 1 << 48;
 
-/// Length of a table's, tenant's, plane's or node's name.
+/// The longest name of a table, tenant, plane or node.
 pub const NAME_BYTES_MAX: usize = 128;
 
-/// The tenants that have a record in the catalogue. Every heartbeat's answer may list them all.
+/// The most tenants in the catalogue. It bounds the answer to a heartbeat, which may list them all.
 pub const TENANTS_MAX: usize = 1024;
 
-/// The largest weight of a tenant. The smallest is 1.
+/// The largest weight of a tenant, which sets its share of a busy node. The smallest is 1.
 pub const TENANT_WEIGHT_MAX: u32 = 1000;
 
-/// The size limit of a dense block, which holds the largest power of two of rows that fits.
+/// A dense table's rows go to its shards round-robin, in blocks of at most this size. The number of
+/// rows in a block is the largest power of two that fits.
 pub const DENSE_BLOCK_BYTES: u64 = 2 << 20;
 
 /// The most pushes in flight for one session and shard. A node remembers as many outcomes.
@@ -65,14 +67,14 @@ pub const SESSION_WINDOW: u64 = 64;
 /// that outcome in a `u32`, one bit per key, so that a retry gets the same answer (I-2).
 pub const BY_KEY_PART_KEYS_MAX: u32 = u32::BITS;
 
-/// The low bits of a scan's cursor, which hold the slot of a mutable hashed row. The high bits
-/// identify the region. 39 suffice: a slab has at most 2^43 bytes, and a slot more than 16.
+/// A scan cursor of a mutable hashed shard holds the slot number in this many low bits, and
+/// identifies the region in the rest. A shard has at most 2^43 bytes of slots, each over 16 bytes.
 pub const CURSOR_SLOT_BITS: u32 = 39;
 
 /// The most file descriptors in one answer over a local socket. Linux passes 253 at a time.
 pub const LOCAL_FILES_MAX: usize = 250;
 
-/// Queue pairs of one RDMA session: at least one for each I/O thread of its client.
+/// The most queue pairs in one RDMA session: enough for one per I/O thread of the client.
 pub const RDMA_SESSION_PAIRS_MAX: usize = 64;
 
 /// The memory that a node registers for an RDMA network test: as large as the largest row.
@@ -89,51 +91,51 @@ pub const HASHED_ROW_OVERHEAD_BYTES: u64 = 48;
 /// The bytes that a dense row counts in addition to its values and state: only its slot header.
 pub const DENSE_ROW_OVERHEAD_BYTES: u64 = 24;
 
-/// The number of standard deviations by which a node may exceed its share of a table's limit, since
-/// hashing is uneven. With four, one table in tens of thousands reaches its limit a little early.
+/// Keys hash unevenly, so a node may exceed its share of a table's size limit by this many standard
+/// deviations. With 4, one table in tens of thousands refuses rows slightly below its limit.
 pub const SHARE_DEVIATIONS: f64 = 4.0;
 
-/// Digest granularity of a sealed region.
+/// A sealed shard has one CRC for each chunk of this size. It is part of the file format.
 pub const DIGEST_CHUNK_BYTES: u64 = 64 << 20;
 
-/// The size at which a chunk of a snapshot's rows is full. It stays in the processor's cache while
-/// it is hashed and written.
+/// A snapshot writes rows in chunks of about this size, which is small enough to stay in the CPU
+/// cache while the chunk is hashed and written.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 
-/// Tokens of the longest n-gram of an Engram table: models use three or four.
+/// The most tokens in an n-gram of an Engram table. Real models use three or four.
 pub const ENGRAM_ORDER_MAX: u32 = 16;
 
 /// The most heads of an Engram table, over all layers. Each adds 16 B to every table map. This is
 /// enough for 24 heads in each of 80 layers.
 pub const ENGRAM_HEADS_MAX: u32 = 2048;
 
-/// The largest vocabulary of an Engram table, far above any real one. It keeps the range from which
-/// the multipliers are drawn above 32 bits.
+/// The largest vocabulary of an Engram table, far above any real one. Hash multipliers are drawn
+/// below `2^62 / vocab`, and our port of numpy's generator needs that bound to exceed 2^32.
 pub const ENGRAM_VOCAB_MAX: u64 = 1 << 28;
 
 /// The allowed sizes of a cache's pieces, the fixed-size rows into which values are split. Smaller
 /// pieces would cost more in requests than they save in memory.
 pub const CACHE_PIECE_BYTES: std::ops::RangeInclusive<u64> = 4 << 10..=ROW_BYTES_MAX as u64;
 
-/// A shard of a cache holds at least this many of its largest values, so that one put evicts only a
-/// small part of it.
+/// A cached value may take at most 1/8 of its shard, so that one put evicts only a small part of
+/// the shard.
 pub const CACHE_VALUES_PER_SHARD_MIN: u64 = 8;
 
 /// The most pieces of one cached value: 1 GiB with the smallest piece size, 16 GiB with the
 /// largest.
 pub const CACHE_VALUE_PIECES_MAX: u64 = 1 << 18;
 
-/// The most pieces in one answer to `Locate`. They take half of a control message.
+/// The most piece numbers in an answer to a cache's `Locate`: at 4 B each, half a control message.
 pub const CACHE_LOCATED_PIECES_MAX: u64 = CONTROL_BODY_BYTES_MAX as u64 / 8;
 
-/// The most items of one request to a cache: one for each shard that a node may have.
+/// The most items in one cache request: enough to name every shard once.
 pub const CACHE_NAMES_MAX: usize = SHARDS_MAX as usize;
 
 /// The longest JSON layout of a cache. It is in every table map, and may name each layer of a
 /// model.
 pub const CACHE_LAYOUT_BYTES_MAX: usize = 16 << 10;
 
-/// Keys that an error message names before it says "and N more".
+/// An error message lists at most this many keys, followed by "and N more".
 pub const ERROR_KEYS_NAMED_MAX: usize = 10;
 
 /// Buckets of a latency histogram. With two for each power of two they reach from 64 ns to 17 s.
@@ -145,12 +147,12 @@ pub const READS_REPORTED_EVERY_MS: u64 = 1000;
 /// The time over which a node averages its rates. A viewer that asks every second misses nothing.
 pub const TRAFFIC_WINDOW_MS: u64 = 2000;
 
-/// Each term of the catalogue has its own range of 2^40 ids, generations, epochs and revisions.
-/// That leaves room for 2^24 rebuilds.
+/// Ids, generations, epochs and revisions count up in this many low bits. The other 24 bits count
+/// the rebuilds of the catalogue (its *term*), so a rebuilt catalogue never reuses a number.
 pub const TERM_NUMBERS_BITS: u32 = 40;
 
-/// The most leaders that a catalogue's history lists. A node that has missed more elections than
-/// this rejects the catalogue until an operator readmits the node.
+/// The catalogue remembers this many past leaders, by which nodes recognise its history. A node
+/// that has missed more elections rejects the catalogue until an operator readmits the node.
 pub const LEADERS_KEPT: usize = 4096;
 
 /// The highest admission threshold (pushes until a key gets a row): its counter is one byte.
@@ -162,14 +164,15 @@ pub const SKETCH_BYTES_DEFAULT: u64 = 16 << 20;
 /// The allowed sizes of a table's admission sketch.
 pub const SKETCH_BYTES: std::ops::RangeInclusive<u64> = 4096..=1 << 40;
 
-/// The allowed times to live: from the precision of expiry to ten years, which row timestamps hold.
+/// The allowed range of a table's time to live. The minimum is the precision of expiry, and the
+/// maximum of ten years fits a row's timestamp.
 pub const TTL: std::ops::RangeInclusive<std::time::Duration> =
     std::time::Duration::from_secs(1)..=std::time::Duration::from_secs(3650 * 86_400);
 
 /// Eviction keeps 1/100 of a table's row limit free, so that pushes seldom wait for it.
 pub const EVICTED_AHEAD_ONE_IN: u64 = 100;
 
-/// The cap on that free margin, in rows. The fastest pushes fill it in tens of milliseconds.
+/// Eviction keeps at most this many rows free: tens of milliseconds of pushes at the highest rate.
 pub const EVICTED_AHEAD_ROWS_MAX: u64 = 1 << 18;
 
 // A full pull answer of the largest rows must be splittable: one row always fits a frame.

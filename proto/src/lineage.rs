@@ -78,9 +78,8 @@ impl Lineage {
         !self.continues(other) && !other.continues(self)
     }
 
-    /// Whether this catalogue was rebuilt from a prefix of `own`, the history of a node that took
-    /// no part in the rebuild. That node accepts the catalogue, because an operator chose to
-    /// rebuild.
+    /// Whether this catalogue was rebuilt, without the node whose history is `own`, from a prefix
+    /// of that history. The node then accepts the catalogue, because an operator chose to rebuild.
     #[must_use]
     pub fn was_rebuilt_without(&self, own: &Self) -> bool {
         let term = own.revision.term();
@@ -107,8 +106,8 @@ pub struct NodeCall {
 /// The answer to a [`NodeCall`]. Refusals and redirections are not wrapped in it.
 #[derive(Debug, Clone, PartialEq, Archive, Serialize, Deserialize)]
 pub struct NodeReply {
-    /// The catalogue's history. If the call was carried out and named the newest leader, only that
-    /// leader is listed.
+    /// The catalogue's history. To a node that already knows the current leader and whose call was
+    /// carried out, only that leader is sent.
     pub lineage: Lineage,
     /// In the answer to a heartbeat: the peers whose reachability the node must test.
     pub probe: Vec<NodeEntry>,

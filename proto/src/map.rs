@@ -151,15 +151,15 @@ pub struct ShardEntry {
     pub epoch: Epoch,
     /// The replicas: the primary first, if there is one. For a sealed shard a live copy is first.
     pub replicas: Vec<ReplicaEntry>,
-    /// The [`CopyId`] of the shard's mutable rows on the node that receives the
-    /// map, or else on the first replica. Unless the rows were copied, it is the epoch in which
-    /// they were created. It stays the same in later epochs.
+    /// The [`CopyId`] of the receiving node's mutable copy, or of the first replica if the receiver
+    /// has none. For rows that were not copied from another node, it is the epoch in which they
+    /// were created. Later epochs do not change it.
     pub began: Epoch,
 }
 
 impl ShardEntry {
-    /// The replica that orders the shard's pushes. A set of several copies has none between the
-    /// end of a primary and the promotion of the next.
+    /// Returns the replica that orders the shard's pushes, or `None` during a fail-over, before a
+    /// backup is promoted.
     #[must_use]
     pub fn primary(&self) -> Option<&ReplicaEntry> {
         let first = self.replicas.first();

@@ -26,8 +26,8 @@ pub struct MapMoves {
     pub regions_from: Generation,
 }
 
-/// Whether a region was made before `regions_from` was set. A node that started without its
-/// catalogue draws random region generations, whose age is unknown, so they count as outdated.
+/// Whether a region must be replaced because its generation is older than `regions_from` (0: no
+/// cut-off). Random generations from a start without the catalogue have no age, and count as older.
 #[must_use]
 pub fn is_outdated(region: Generation, regions_from: Generation) -> bool {
     regions_from.0 > 0 && !(regions_from..Generation::SELF_DRAWN).contains(&region)

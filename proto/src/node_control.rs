@@ -79,8 +79,8 @@ pub enum NodeRequest {
     /// The first request on each connection to the local socket. It presents the ticket from
     /// `LocalAccess`, or on further connections the token from `LocalSession`.
     LocalHello { ticket: [u8; 32] },
-    /// Over the local socket: renew the session's lease. `applied` acknowledges a `Lease` answer by
-    /// its `drained` number: the newest one whose `detach` regions no running pull uses any more.
+    /// Over the local socket: renew the session's lease. `applied` is the `drained` number of the
+    /// newest `Lease` answer whose `detach` regions the client has stopped reading.
     Renew { applied: u64 },
     /// Over the local socket: the regions of a sealed generation's shards, or with generation 0 of
     /// the mutable ones; at most `LOCAL_FILES_MAX` shards.
@@ -161,7 +161,7 @@ pub enum NodeRequest {
     },
     /// Report or ask for counts of pulls and pushes.
     Traffic(TrafficRequest),
-    /// How many rows of the table's primaries were not pushed to for `ms`.
+    /// Count the rows in this node's primary shards of the table that had no push in the last `ms`.
     CountIdleRows { table: TableId, ms: u64 },
     /// Verify the table's files on this node, and rewrite the damaged ones.
     Scrub { table: TableId },
@@ -219,8 +219,8 @@ pub enum NodeResponse {
         drained: u64,
         detach: Vec<RegionId>,
     },
-    /// The answer to `Attach`, in request order, with the files in the same order. If the client
-    /// has seen a newer `drained` by then, the answer is stale and the client must ask again.
+    /// The answer to `Attach`: shards and their file descriptors, in request order. If a `Lease`
+    /// with a higher `drained` number arrived first, this is stale and the client must ask again.
     Attached {
         drained: u64,
         shards: Vec<AttachedShard>,

@@ -110,7 +110,7 @@ impl TableSpec {
             return pairs.for_each(|(row, to)| self.schema.widen_row(row, to));
         };
         quantization.decode(dim, rows, to);
-        // A bias of f16 may have rounded the default value.
+        // Int4 stores the bias as f16, which may round the default value. Restore it exactly.
         if quantization == Quantization::Int4 && self.default_value != 0.0 {
             let tail = quantization.default_tail(self.default_value);
             for (row, to) in each.zip(to.chunks_exact_mut(dim)) {

@@ -82,8 +82,8 @@ impl QuotaCost {
         (rows.saturating_mul(self.row_bytes)).saturating_add(self.fixed_bytes)
     }
 
-    /// A sealed shard's quota cost in rows. Only its node knows the size of its string ids, so a
-    /// shard with ids is charged at least the memory that it takes.
+    /// Returns the number of rows that a sealed shard is charged as. With string ids, whose size
+    /// only the node knows, that is at least the shard's memory use converted to rows.
     #[must_use]
     pub fn rows_of_shard(self, spec: &TableSpec, region: &Descriptor) -> u64 {
         let beyond = region.bytes.saturating_sub(self.shard_bytes);

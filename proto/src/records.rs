@@ -111,8 +111,8 @@ impl From<&TableMap> for TableRecord {
 }
 
 impl TableRecord {
-    /// Converts the record back to a table map, without regions. A set of several copies has no
-    /// primary in it: only the catalogue can name one (I-3).
+    /// Converts the record back to a table map, without regions. If a shard has several replicas,
+    /// all are marked as backups, because only the catalogue may choose a primary (I-3).
     #[must_use]
     pub fn map(&self, cluster: ClusterId) -> TableMap {
         let replica = |copies: usize, replica: &ReplicaRecord| ReplicaEntry {
@@ -212,8 +212,8 @@ pub struct PlannedNode {
     pub address: String,
     /// Whether the node sent its records. If not, it is known only from other nodes' records.
     pub answered: bool,
-    /// Whether the process that the lost catalogue knew still runs, and so still has its mutable
-    /// rows.
+    /// Whether the node's process has not restarted since the catalogue was lost, and so still has
+    /// its mutable rows.
     pub lives: bool,
 }
 

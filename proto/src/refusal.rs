@@ -275,8 +275,8 @@ impl Refusal {
         }
     }
 
-    /// Puts `name` in place of the table's id, or of its name without the tenant. A request that
-    /// names a table by id is refused with that id, but its caller knows the table by name.
+    /// Replaces a table id (`#…`) or a name without tenant in this refusal with `name`, so that the
+    /// message shows the table as the user knows it.
     #[must_use]
     pub fn of_table(mut self, name: &str) -> Self {
         if let Self::UnknownTable { table }
@@ -338,9 +338,8 @@ impl Refusal {
         }
     }
 
-    /// The refusal that replaces [`Refusal::OverQuota`] in wire versions that lack it. Their
-    /// clients retry the replacement for an exceeded rate, and treat that for other quotas as
-    /// final.
+    /// Converts [`Refusal::OverQuota`] for older clients, which lack it. An exceeded rate becomes a
+    /// refusal that they retry, and any other quota a final one. `None` for other refusals.
     pub(crate) fn released_quota(&self) -> Option<Self> {
         let Self::OverQuota {
             tenant,

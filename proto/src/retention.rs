@@ -59,8 +59,8 @@ pub struct Retention {
 pub struct AgeClock {
     /// The current time, as a stamp.
     pub now: u64,
-    /// The stamp at which switching an option on reset all ages; no row counts as older. 0 if the
-    /// shard has had its options from the start.
+    /// When all ages were last reset by enabling a retention option, or 0 if never. Rows with an
+    /// earlier stamp are aged from this one.
     pub since: u64,
 }
 
@@ -289,8 +289,8 @@ impl Retention {
     }
 }
 
-/// How many rows to evict in advance, given `rows` rows and a `limit`. It is 0 while a margin below
-/// the limit is free, and otherwise enough to free twice that margin.
+/// Returns how many of `rows` rows to evict before the table reaches `limit`. Eviction starts
+/// within a small margin of the limit, and then goes down to twice that margin below it.
 #[must_use]
 pub fn rows_to_evict(rows: u64, limit: u64) -> u64 {
     let margin = (limit / EVICTED_AHEAD_ONE_IN).min(EVICTED_AHEAD_ROWS_MAX);
@@ -470,8 +470,8 @@ impl From<[u64; 4]> for RetentionCounts {
 }
 
 impl RetentionReport {
-    /// The probability that a key is counted together with another one, and so gets its row early.
-    /// A key is compared with those of one 64-byte bucket, by 24 bits of its hash.
+    /// Estimates the probability that a key shares a counter with another key, and so is admitted
+    /// early. That happens if two keys in one 64-byte bucket have the same 24-bit fingerprint.
     #[must_use]
     pub fn sketch_error_rate(&self) -> f64 {
         self.sketch_keys as f64 / (self.sketch_bytes / 64).max(1) as f64 / f64::from(1 << 24)

@@ -66,8 +66,8 @@ fn need(version: u32) {
     WRITING.set((writing, needed.max(version)));
 }
 
-/// Whether the record that is being written lacks a field of version `SINCE`. Unless the field has
-/// its default, the record is written again in that version.
+/// For `skip_serializing_if`: true if the version being written is older than `SINCE`. A field with
+/// a non-default value also makes `writing` start over in version `SINCE`.
 pub fn omits<const SINCE: u32, T: Default + PartialEq>(field: &T) -> bool {
     if *field != T::default() {
         need(SINCE);
@@ -100,8 +100,8 @@ where
     version_or::<SINCE, T, D>(from, T::default())
 }
 
-/// Deserialises a field that records have since version `SINCE`, and that is `before` in older
-/// ones.
+/// Deserialises a field that was added in version `SINCE`. For an older record it reads nothing and
+/// returns `before`.
 ///
 /// # Errors
 /// If the field cannot be deserialised.

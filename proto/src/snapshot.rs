@@ -299,9 +299,9 @@ pub enum SnapshotRequest {
     Poll { lane: u64 },
     /// Forget the lane, and stop writing it.
     End { lane: u64 },
-    /// Read some chunks of a snapshot's shard from a repository, and store the rows that belong to
-    /// the shards in `targets`. With generation 0 they are assigned to the mutable table. Otherwise
-    /// they are loaded into that sealed version, and each target has its row count so far.
+    /// Restore some chunks of a snapshot's shard from a repository, keeping the rows that belong to
+    /// `targets`. Table generation 0 means the mutable table. Any other is a sealed version being
+    /// loaded, for which `targets` also gives the rows that each shard has received so far.
     Restore {
         repository: String,
         source: StoredShard,
@@ -444,9 +444,9 @@ pub enum Probed {
 }
 
 impl PlaceRequest {
-    /// Describes the request if it needs the role `admin`, and is `None` otherwise. A catalogue
-    /// backup needs that role because it names all tenants and grants, and its writer decides the
-    /// tenants and grants of a cluster that is restored from it (I-13).
+    /// If the request needs the role `admin`, returns its action as worded in the refusal.
+    /// Catalogue backups need that role: reading one reveals all tenants and grants, and writing
+    /// one sets them for any cluster that is restored from it (I-13).
     #[must_use]
     pub const fn only_for_admins(&self) -> Option<&'static str> {
         match self {

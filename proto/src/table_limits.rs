@@ -125,7 +125,7 @@ impl TableSpec {
         rows.into_iter().chain(bytes).min_by_key(|max| max.rows)
     }
 
-    /// A limit must leave room for a row, and for all rows of a dense table.
+    /// Checks that the limits allow at least one row, or all rows of a dense table.
     pub(crate) fn validate_limits(&self) -> Result<(), SchemaError> {
         let Some(max) = self.rows_max() else {
             return Ok(());

@@ -23,8 +23,8 @@ pub const TENANT_DEFAULT: &str = "default";
 /// A grant to `tenant:NAME` is for every principal of that tenant. No principal's name has a colon.
 pub const TENANT_PREFIX: &str = "tenant:";
 
-/// The maps of nodes list the admins of a table's tenant as grants to `admin:NAME`, so that a
-/// rebuild of the catalogue can tell them from the table's own grants.
+/// In table maps sent to nodes, a tenant's admins appear as grants to `admin:NAME`. The prefix lets
+/// a rebuild of the catalogue distinguish them from the table's own grants.
 pub const ADMIN_PREFIX: &str = "admin:";
 
 /// Splits `TENANT/TABLE` into its parts. A name without a slash is in the tenant `own`.
@@ -33,8 +33,8 @@ pub fn split_name<'a>(name: &'a str, own: &'a str) -> (&'a str, &'a str) {
     name.split_once('/').unwrap_or((own, name))
 }
 
-/// `TENANT/TABLE` for a name that a client of the tenant `own` has given. Errors and suggested
-/// commands use it, because it means the same table to everybody.
+/// Returns `name` as `TENANT/TABLE`, with the tenant `own` if it has none. Errors and suggested
+/// commands use this form, because it means the same table to every client.
 #[must_use]
 pub fn full_name(name: &str, own: &str) -> String {
     let (tenant, name) = split_name(name, own);
@@ -347,9 +347,9 @@ pub enum TenantRequest {
         incarnation: Incarnation,
         claim: Claim,
     },
-    /// Whether nodes have this much memory free for a table, which need not exist. Nothing is
-    /// reserved. The answer is `Done`, or a `Refusal::Limit` that says what was asked and where,
-    /// but not what is free (I-13).
+    /// Check that nodes have enough free memory for a table, which need not exist. Nothing is
+    /// reserved. The answer is `Done` or a `Refusal::Limit`, which gives the requested size and the
+    /// nodes but does not reveal their free memory (I-13).
     CheckMemory {
         tenant: String,
         table: String,

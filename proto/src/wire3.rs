@@ -30,8 +30,8 @@ fn is_by_key(push: &[u8]) -> bool {
     push.get(offset_of!(PushHeader, flags)) == Some(&PUSH_BY_KEY)
 }
 
-/// Whether a request has the option `padded`, which a catalogue of this version would drop, or
-/// is about a quantized table or the disk tier.
+/// Whether a request uses a table setting that version 3 lacks: quantization, the disk tier, or
+/// `padded`, which its catalogue would silently drop.
 fn has_later_option(body: &[Bytes]) -> bool {
     match CatalogueRequest::from_bytes(&body.concat()) {
         Ok(CatalogueRequest::CreateTable { spec, options, .. }) => {

@@ -9,8 +9,8 @@ use std::ops::Range;
 
 use crate::limits::SPAN_PER_ID_MAX;
 
-/// The distinct ids in ascending order, and each id's position among them. Padding is left out, and
-/// has the position after the last.
+/// Returns the sorted distinct ids, and for each input id its index in that list. Padding ids are
+/// not in the list, and get the list's length as their index.
 pub fn distinct<K: Ord + Clone>(ids: &[K], padding: &[K]) -> (Vec<K>, Vec<usize>) {
     let numbered = ids.iter().cloned().zip(0..);
     let mut order: Vec<(K, usize)> = numbered.filter(|(id, _)| !padding.contains(id)).collect();
@@ -170,8 +170,8 @@ impl Bags {
         }
     }
 
-    /// Sets each element of `largest` to its maximum in a bag, and of `from` to the position of the
-    /// first row that has it. Returns whether the bag has any row.
+    /// Writes the element-wise maximum of a bag's rows to `largest`, and the position of the first
+    /// row with each maximum to `from`. Returns false if the bag is empty.
     fn maximum(&self, bag: usize, rows: &Rows, largest: &mut [f32], from: &mut [usize]) -> bool {
         let mut members = self.members(bag, rows);
         let Some((_, first)) = members.next() else {

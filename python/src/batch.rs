@@ -75,7 +75,7 @@ pub struct Batch {
     outputs: Vec<Output>,
 }
 
-/// The error of arguments that `mneme.torch.lookup` never gives.
+/// The error for inconsistent arguments, which `mneme.torch.lookup` should never pass.
 fn misfit(py: Python<'_>, what: &str) -> PyErr {
     errors::plain(py, "InvalidError", format!("{what} do not fit the lookup"))
 }
@@ -213,8 +213,8 @@ impl Batch {
         Ok((Self { parts, outputs }, opened))
     }
 
-    /// Pulls the rows with one call of each client. Raises the first error, with the rest in its
-    /// `others`.
+    /// Pulls the rows of all tables, in one call per client. If pulls fail, raises the first
+    /// exception, whose attribute `others` lists the remaining exceptions.
     fn pull(&mut self, py: Python<'_>, tables: &[Use<'_>], opened: &[Arc<Opened>]) -> PyResult<()> {
         let mut left: Vec<_> = self.parts.iter_mut().zip(tables).zip(opened).collect();
         let mut failures = Vec::new();

@@ -19,5 +19,6 @@ pub const DEADLINE_MAX_S: f64 = 86_400.0;
 /// The bytes of an array that a load copies at a time.
 pub const LOADED_BYTES_AT_ONCE: usize = 16 << 20;
 
-/// Marking a batch's ids in a bitmap is faster than sorting them, up to this many bits for each id.
+/// Ids are deduplicated in a bitmap if it needs at most this many bits per id. For sparser ids,
+/// sorting is faster.
 pub const SPAN_PER_ID_MAX: u64 = 256;

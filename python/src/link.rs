@@ -43,7 +43,7 @@ enum Connection {
 pub type Live = ProcessLocal<blocking::Client>;
 
 impl Link {
-    /// The links of this process; a forked child makes its own at the first call.
+    /// Returns the connected client. It connects on first use, and again in a forked child.
     ///
     /// # Errors
     /// The client is closed, or connecting fails.

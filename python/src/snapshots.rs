@@ -39,8 +39,8 @@ fn raise(py: Python<'_>, error: &SnapshotError) -> PyErr {
     errors::plain(py, class, line)
 }
 
-/// Calls `work` without the GIL. The function that it gets runs Python's signal handlers, and tells
-/// it to stop if one raises.
+/// Calls `work` without the GIL, and passes it a progress callback. The callback runs Python's
+/// signal handlers, and stops `work` if a handler raises an exception.
 fn call<T: Send>(
     py: Python<'_>,
     link: &Link,

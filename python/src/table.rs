@@ -178,7 +178,7 @@ impl Table {
     }
 }
 
-/// A deadline in seconds.
+/// Converts a deadline in seconds to a `Duration`.
 ///
 /// # Errors
 /// `InvalidError` unless `seconds` is positive and at most `DEADLINE_MAX_S`.

@@ -34,7 +34,7 @@ pub struct Directory {
     free: Vec<u32>,
     /// The pieces of reservations, which cannot be evicted.
     reserved: u64,
-    /// Counts tickets and uses.
+    /// A logical clock that numbers tickets and orders the uses of values.
     counter: u64,
     usage: CacheUsage,
 }
@@ -79,8 +79,8 @@ impl Directory {
         }
     }
 
-    /// Gives a new value its pieces, and evicts the least recently used values for that. Nothing
-    /// is evicted unless the answer is a new ticket.
+    /// Allocates the pieces of a new value, evicting the least recently used values if necessary.
+    /// Nothing is evicted unless the answer is a new ticket.
     pub fn reserve(&mut self, wanted: &Reservation, now_ms: u64) -> Reserved {
         self.expire(now_ms);
         if let Some(&number) = self.names.get(&wanted.digest) {
@@ -132,8 +132,8 @@ impl Directory {
         Reserved::Ticket(self.ticket(number))
     }
 
-    /// Takes the `bytes` bytes of a value's piece at `position`. Calls `write` with the shard's
-    /// piece that must hold them, unless the ticket has ended or that piece was written before.
+    /// Accepts piece number `position` of a value, which is `bytes` long. Calls `write` with the
+    /// row that must store it, unless the ticket has ended or the piece was written before.
     ///
     /// # Errors
     /// [`Refusal::Malformed`] if the value has no such piece, or one of another size.
@@ -184,8 +184,8 @@ impl Directory {
         Ok(Filled::Published)
     }
 
-    /// Finds a complete value, and counts that as its use. Its pieces are listed if it has at most
-    /// `room` bytes.
+    /// Looks up a complete value and marks it as recently used. The result lists the value's pieces
+    /// only if the value is at most `room` bytes long.
     pub fn locate(&mut self, digest: &Digest, room: u64) -> Option<Located> {
         let number = self.names.get(digest).copied();
         let Some(number) = number.filter(|number| self.is_published(*number)) else {
@@ -228,7 +228,8 @@ impl Directory {
         Some(Fetched::Inline(bytes))
     }
 
-    /// Counts a use of a name, but no hit or miss. Returns whether it has a complete value.
+    /// Marks a name as recently used, counting no hit or miss. Returns whether it has a complete
+    /// value.
     pub fn touch(&mut self, digest: &Digest) -> bool {
         let Some(&number) = self.names.get(digest) else {
             return false;
@@ -254,7 +255,7 @@ impl Directory {
         was_published
     }
 
-    /// What the shard holds, and what it has done.
+    /// Ends expired reservations, and returns the shard's occupancy and counters.
     pub fn usage(&mut self, now_ms: u64) -> CacheUsage {
         self.expire(now_ms);
         let used = self.geometry.shard_pieces() - self.free.len() as u64;

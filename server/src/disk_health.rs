@@ -30,8 +30,8 @@ pub(crate) struct Stalls {
 }
 
 impl Stalls {
-    /// Counts one periodic check. `probed` is the result of the last probe that ended. A disk that
-    /// completes any write of the log is slow, not hung.
+    /// Updates the stall times at a periodic check, and returns the disk's health. `probed` is the
+    /// last test write's fault, if any. A disk that completes any log write is slow, not hung.
     pub(crate) fn check(
         &mut self,
         (probe_waits, log_waits): (bool, bool),

@@ -38,7 +38,7 @@
 //!   their own memory budget (I-12).
 
 #![forbid(unsafe_code)]
-// The simulation runs this crate, which therefore takes what varies from `mneme_host`.
+// The simulation runs this crate, so time, randomness and fsyncs must come from `mneme_host`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod caches;

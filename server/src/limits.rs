@@ -17,14 +17,14 @@ pub use rdma::*;
 pub use scrub::*;
 pub use snapshots::*;
 
-/// Push sessions of one shard, in bytes: 40,000 clients that push to every shard fit twice.
+/// The most memory for one shard's push sessions: twice what 40,000 pushing clients need.
 pub const SESSIONS_BYTES_MAX: u64 = 8 << 20;
 
 /// On each node, the push sessions of a tenant with a byte quota may take the quota divided by
 /// this, and at least [`TENANT_SESSIONS_BYTES_MIN`].
 pub(crate) const TENANT_SESSIONS_QUOTA_PART: u64 = 4;
 
-/// Room for 1,000 clients that push to 20 tables of 16 shards.
+/// A tenant's least session memory on a node: enough for 1,000 clients on 20 tables of 16 shards.
 pub(crate) const TENANT_SESSIONS_BYTES_MIN: u64 = 32 << 20;
 
 /// The memory accounted for one session: 48 bytes in a hash map that is half empty after it has
@@ -35,8 +35,8 @@ pub const SESSION_BYTES: u64 = 96;
 /// sessions are rare.
 pub const SESSIONS_EXPIRED_PART: usize = 8;
 
-/// Bytes of one shard's session notes, the details of push outcomes: enough for the reasons of tens
-/// of thousands of refusals. Beyond it, a repeat is told that its push was refused, but not why.
+/// The most memory in which one shard keeps details of push outcomes: enough for tens of thousands
+/// of refusals. Beyond it, a retried push learns that it was refused, but not why.
 pub const SESSION_NOTES_BYTES_MAX: u64 = 4 << 20;
 
 /// The memory accounted for a session note, in addition to its text.
@@ -57,8 +57,8 @@ pub const SEGMENT_BYTES_MIN: u64 = if cfg!(test) { 32 << 10 } else { 1 << 20 };
 /// The size that segments grow to. Creating one then costs a hundredth of the fsyncs of filling it.
 pub const SEGMENT_BYTES_MAX: u64 = 64 << 20;
 
-/// The default minimum of log between two checkpoints of a shard. This much is replayed within a
-/// second.
+/// By default the log grows by at least this much between two checkpoints of a shard. A recovery
+/// replays this much within a second.
 pub const LOG_BUDGET_BYTES_MIN: u64 = 256 << 20;
 
 /// Bytes of entries that wait for the disk; more pushes wait before they are ordered (I-12).
@@ -75,7 +75,7 @@ pub const LOG_TICK: Duration = Duration::from_millis(500);
 pub const DISK_RESERVE_BYTES: u64 = 2 << 20;
 
 /// Bytes of rows that a checkpoint copies each time it takes a shard's lock. Pulls on the same core
-/// wait for a piece too: four times this size more than doubles their p99.
+/// also wait for each copy: four times this size more than doubles their p99 latency.
 pub const CHECKPOINT_PIECE_BYTES: u64 = if cfg!(test) { 2 << 10 } else { 64 << 10 };
 
 /// A checkpoint is fsynced each time it grows by this, which bounds its delay of the log's fsyncs.
@@ -98,8 +98,8 @@ pub const RECOVERY_PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 /// How long one request waits for the first checkpoints of a table.
 pub const PERSIST_WAIT: Duration = Duration::from_secs(3600);
 
-/// A session that was used more recently is never expired to make room: above any deadline of a
-/// push and its retries.
+/// A push session must be idle for this long before it is expired to make room for a new one. The
+/// time exceeds the deadline of any push, including its retries.
 pub const SESSION_IDLE_MS_MIN: u64 = 30_000;
 
 /// Bytes of replies in flight, over all links (I-12). They are accounted separately from the pools,
@@ -109,9 +109,9 @@ pub const REPLY_BYTES_MAX: usize = 512 << 20;
 /// Reply memory is accounted in multiples of this size.
 pub const REPLY_UNIT_BYTES: usize = 4096;
 
-/// Where a reply starts in its buffer, which is often page-aligned. The kernel copies it to just
-/// behind a frame's header at the start of a page. On AMD Zen 3 that copy takes 15 times as long if
-/// the target lies 1 to 31 bytes further into its page than the source.
+/// A reply starts at this offset in its often page-aligned buffer, to avoid a slow copy. The kernel
+/// copies the reply to just behind a frame header at the start of a page, and AMD Zen 3 takes 15
+/// times as long if the target's page offset is 1 to 31 bytes above the source's.
 pub(crate) const REPLY_OFFSET_BYTES: usize = 128;
 
 /// Bytes of idle answer buffers that a serving thread keeps for its next pulls.
@@ -168,11 +168,11 @@ pub const SERVING_THREADS_PER_HANDSHAKE_THREAD: usize = 4;
 /// The stripes (cache lines) of a shared counter. Threads beyond this number share stripes.
 pub const COUNTER_STRIPES: usize = 64;
 
-/// Links that a node serves for each of its threads. Each holds a few windows' worth of buffers at
-/// most.
+/// The most QUIC links that a node accepts per serving thread. Each link buffers at most a few
+/// flow-control windows.
 pub const LINKS_PER_THREAD: usize = 16_384;
 
-/// Links of a node, however many threads it has: idle, they take some gigabytes.
+/// The most QUIC links of a node with any number of threads. Even idle, they take some gigabytes.
 pub const LINKS_MAX: usize = 8 * LINKS_PER_THREAD;
 
 /// The most links that a node with `threads` serving threads accepts.
@@ -181,8 +181,8 @@ pub fn links_max(threads: usize) -> usize {
     (threads * LINKS_PER_THREAD).min(LINKS_MAX)
 }
 
-/// TCP connections of a node, if its limit of open files is at least twice as high. Clients that
-/// get none use QUIC.
+/// The most TCP connections of a node; half its limit of open files applies if that is lower.
+/// Further clients use QUIC.
 pub const TCP_CONNECTIONS_MAX: usize = 65_536;
 
 /// Free UDP ports that a node tries until it finds one whose number is free for TCP too.
@@ -191,16 +191,16 @@ pub const FREE_PORT_TRIES: u32 = 8;
 /// Accepted local or TCP connections queued for one serving thread. More wait to be accepted.
 pub const LOCAL_ARRIVALS_MAX: usize = 16;
 
-/// Rows of one scan answer, in bytes: half a control frame leaves room for keys and archive.
+/// The most row bytes in a scan answer. The frame's other half is left for keys and encoding.
 pub const SCAN_BYTES_MAX: usize = CONTROL_BODY_BYTES_MAX as usize / 2;
 
-/// A load that gets no rows for this long is forgotten, so that a client that died does not hold
-/// memory, nor keep a table from taking pushes.
+/// The load of a new table version is aborted if no rows arrive for this long, so that a dead
+/// client neither holds memory nor blocks the table's pushes.
 pub const LOAD_IDLE: Duration = Duration::from_secs(120);
 
-/// A seal whose rows are copied is aborted if it is neither published nor requested again within
-/// this time. Its table takes no pushes until then. Clients repeat the request while they wait for
-/// slower nodes.
+/// After a node has copied a table's rows for `table seal`, it aborts the seal unless that is
+/// published or requested again within this time, because the table takes no pushes meanwhile.
+/// Clients repeat the request while they wait for slower nodes.
 pub const SEAL_IDLE: Duration = Duration::from_secs(20);
 
 /// Rows copied at a time when a mutable shard is sealed: the shard's lock is held for well under
@@ -219,7 +219,7 @@ pub const INDEX_STEPS_AT_ONCE: u32 = 32;
 /// has to wait for the machine's processors only once.
 pub const GATHERED_BYTES_AT_ONCE: u64 = 64 << 20;
 
-/// Loads under way on one node.
+/// The most table versions that one node loads at the same time.
 pub const LOADS_MAX: usize = 64;
 
 /// How often the node renews its lease.
@@ -235,18 +235,19 @@ pub const NODE_LEASE_HELD: Duration = Duration::from_millis(2250);
 /// waits at most this long.
 pub const CLIENT_LEASE: Duration = Duration::from_secs(2);
 
-/// How often the node checks that the holders of views still have access. With a heartbeat for the
-/// change to arrive and [`VIEW_GRANTS_WITHIN`], a holder is told within [`CLIENT_LEASE`].
+/// How often the node rechecks the grants of clients that hold zero-copy views. Even with one
+/// heartbeat and [`VIEW_GRANTS_WITHIN`] added, they learn of a revocation within [`CLIENT_LEASE`].
 pub const VIEWS_CHECKED_EVERY: Duration = Duration::from_millis(250);
 
 /// How long the access check of views waits for the grants of a table that the node no longer has.
 pub const VIEW_GRANTS_WITHIN: Duration = Duration::from_millis(750);
 
-/// The lease of a view of a device. A view that loses it is invalid for good, so it is longer than
-/// [`CLIENT_LEASE`]. A drop can wait for a dead holder's lease within a client's default deadline.
+/// The lease of a client's zero-copy view of device memory. Expiry invalidates the view for good,
+/// so the lease is longer than [`CLIENT_LEASE`]. It is short enough that dropping a table can wait
+/// out a dead client's lease within the default deadline.
 pub(crate) const VIEW_LEASE: Duration = Duration::from_secs(4);
 
-/// Views that are held by leases. Each has a link of its own.
+/// The most zero-copy views of device memory that clients may lease. Each has its own QUIC link.
 pub(crate) const LEASED_VIEWS_MAX: usize = LINKS_PER_THREAD;
 
 /// A put into a cache ends when none of its pieces has arrived for this long. Until then its name
@@ -272,8 +273,8 @@ pub const BACKUP_TCP_WAIT: Duration = Duration::from_millis(500);
 /// with each further failure, up to 30 s.
 pub const BACKUP_TCP_PAUSE: Duration = Duration::from_secs(10);
 
-/// A primary that has just read its copy from disk waits at least this long for a sign of life.
-/// After a power failure the other nodes are starting too.
+/// A primary that has just recovered its shard from disk waits at least this long before it has a
+/// silent backup removed. After a power failure the other nodes are starting too.
 pub const BACKUP_START_SILENCE: Duration = Duration::from_secs(15);
 
 /// How long a backup may be silent while no request waits, or while `--min-replicas` needs it:
@@ -285,8 +286,8 @@ pub const BACKUP_IDLE_SILENCE: Duration = Duration::from_secs(600);
 /// include reading or writing all rows of the table.
 pub const BACKUP_BUSY: Duration = Duration::from_secs(60);
 
-/// How long a backup whose node answers may confirm nothing. It is longer than [`LOG_STALL`], for
-/// which a busy backup waits for its own disk.
+/// A backup whose node is alive but that confirms no entry for this long is removed. The time
+/// exceeds [`LOG_STALL`], for which a busy backup waits for its own disk.
 pub const BACKUP_STALL: Duration = Duration::from_secs(15);
 
 /// How often a primary checks on a backup that owes it an answer.
@@ -302,14 +303,14 @@ pub const BACKUP_MAP_WAIT: Duration = Duration::from_millis(200);
 /// again.
 pub const BACKUP_SHORTAGE_KEPT: Duration = Duration::from_millis(500);
 
-/// The most rows that a backup reserves memory for ahead, in one shard: two of the largest pushes.
+/// The most new rows for which a backup shard reserves memory in advance: two maximal pushes.
 pub const BACKUP_ROOM_ROWS_MAX: u64 = 2 * FRAME_KEYS_MAX as u64;
 
 /// Under a byte quota, a backup reserves memory ahead for its shard's row count divided by this.
 pub(crate) const BACKUP_ROOM_QUOTA_PART: u64 = 16;
 
-/// How often a request is ordered again after backups have reserved memory for it. Other requests
-/// may have used that memory first.
+/// How many times a primary retries a request after its backups have reserved memory for the new
+/// rows. Other requests may have used that memory first.
 pub const ROOM_TRIES: u32 = 8;
 
 /// Bytes of entries in one frame to a backup. A larger entry travels in several frames.
@@ -341,8 +342,8 @@ pub(crate) const COPY_PAUSE_FACTOR: u32 = 3;
 /// The longest pause of copying, so that one slow target does not stop the node's other moves.
 pub(crate) const COPY_PAUSE_MAX: Duration = Duration::from_millis(50);
 
-/// A pull of up to this many bytes has its rows prefetched across its shards. They fit the
-/// processor's first cache.
+/// A pull of up to this many bytes prefetches its rows from all its shards. This much fits the
+/// processor's L1 cache.
 pub(crate) const PREFETCHED_PULL_BYTES_MAX: usize = 32 << 10;
 
 /// How long a primary that hands over waits for its last entries to commit. Clients retry the
@@ -356,7 +357,7 @@ pub const STOP_ANNOUNCE_WAIT: Duration = Duration::from_millis(1500);
 /// How long a primary tries to connect to a backup's node.
 pub const BACKUP_DIAL: Duration = Duration::from_secs(3);
 
-/// How long a copy waits for its primary to begin a seal. Its client then asks again.
+/// How long a backup waits for the log entry that begins a seal. The client then asks again.
 pub const SEAL_ENTRY_WAIT: Duration = Duration::from_secs(10);
 
 /// How long a request waits for its shard's new primary to start serving.
@@ -368,7 +369,7 @@ pub const COMMIT_WAIT: Duration = Duration::from_secs(30);
 /// The background runtime gets one extra thread for replication per this many serving threads.
 pub const SERVING_THREADS_PER_SENDING_THREAD: usize = 4;
 
-/// Regions that one session may have attached: several tables of the largest number of shards.
+/// The most regions that one client session may map: several tables with the most shards.
 pub const REGIONS_PER_SESSION_MAX: usize = 65_536;
 
 /// Connections to the local socket. Each is a file of this process, and so is each region.
@@ -380,10 +381,11 @@ pub const LOCAL_STRANGERS_MAX: usize = 256;
 /// Further unauthenticated connections that wait for their turn. Each holds a file descriptor.
 pub const LOCAL_STRANGERS_WAITING_MAX: usize = 1024;
 
-/// How long a ticket for the local socket is valid. A client uses it immediately.
+/// How long a ticket, which authenticates a client on the local socket, is valid. It is used at
+/// once.
 pub const TICKET_LIFE: Duration = Duration::from_secs(10);
 
-/// Unused tickets of one principal. Further tickets replace its oldest ones.
+/// The most unused local-socket tickets of one principal. A new ticket replaces the oldest.
 pub const TICKETS_PER_PRINCIPAL_MAX: usize = 64;
 
 /// A local session without a connection is forgotten after this time. A cancelled call closes its
@@ -397,11 +399,11 @@ pub const LOCAL_SESSIONS_MAX: usize = 2 * LOCAL_CONNECTIONS_MAX;
 /// hosts, each with as many clients as a local socket takes.
 pub const POOL_SESSIONS_MAX: usize = 16 * LOCAL_CONNECTIONS_MAX;
 
-/// Memory that is taken for a moment to probe a pool: less than an extent, and eight cache lines
-/// for each row that is read.
+/// The memory that is allocated briefly to measure a pool's read cost. It is less than one extent
+/// of a device, and has eight cache lines for each row that is read.
 pub const PROBE_BYTES: u64 = 1 << 20;
 
-/// Rows read in each step of a probe.
+/// The rows that are read in each step of measuring a pool's read cost.
 pub const PROBE_ROWS: usize = 2048;
 
 /// The bytes that a snapshot copies while it holds a shard's lock, which takes some tens of µs.
@@ -414,8 +416,8 @@ pub const BACKGROUND_THREADS: usize = 2;
 /// How long a stopping node waits for its peers to learn that their links are closed.
 pub const CLOSE_WAIT: Duration = Duration::from_millis(500);
 
-/// How many different `--memory` configurations a node remembers its shards' pools for: enough for
-/// a few attempts by an operator.
+/// A node records which pool holds each shard for this many different `--memory` configurations, so
+/// that an operator can try a few and return to the first.
 pub const POOL_SETS_RECORDED: usize = 4;
 
 /// How often a node checks that it still owns its devices, by reading one cache line of each.
@@ -433,12 +435,12 @@ pub const EXPIRY_SWEEPS_PER_TTL: u64 = 100;
 /// The longest time between two sweeps for expired rows. A sweep reads 8 B of each row.
 pub const EXPIRY_SWEEP_MS_MAX: u64 = 60_000;
 
-/// The least and the most time after which an idle shard with a time to live logs its time. A
-/// restart or a fail-over makes its rows younger by up to that much.
+/// The shortest and longest interval at which an idle shard with a time to live logs its clock. A
+/// restart or fail-over resumes from the logged time, so rows get younger by up to one interval.
 pub const TIME_LOGGED_EVERY_MS: [u64; 2] = [500, 60_000];
 
-/// The slots whose age and push count a sweep reads under one hold of a shard's lock. That, like
-/// one batch of removals, takes about as long as a push of as many rows as such a batch removes.
+/// The slots that a sweep for expired or evictable rows examines each time it locks a shard. This
+/// takes about as long as removing, or pushing, `REMOVED_ROWS_AT_ONCE` rows.
 pub const SWEPT_SLOTS_AT_ONCE: u64 = 16_384;
 /// The rows that are removed under one hold of a shard's lock: see [`SWEPT_SLOTS_AT_ONCE`].
 pub const REMOVED_ROWS_AT_ONCE: u64 = 512;
@@ -455,15 +457,15 @@ pub const EVICTED_AMONG_ONE_IN: u64 = 32;
 /// The most rows that background eviction removes from one table before it goes on to the next.
 pub const EVICTED_ROWS_PER_TURN: u64 = 8192;
 
-/// How often rows are counted and idle loads looked for.
+/// How often a node recounts its tables' rows and looks for abandoned loads of versions.
 pub const TICK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How often a node reports its log positions, at most. An older data directory is detected only if
-/// it lacks entries that were reported.
+/// The minimum interval at which a node reports its log positions to the catalogue. A stale data
+/// directory is detected only if it lacks entries that were reported.
 pub const POSITIONS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// In a large cluster the interval between reports of log positions is this for each node: the
-/// catalogue then writes 20 reports a second, however many nodes there are.
+/// In a large cluster, nodes report their log positions at this interval times the number of nodes.
+/// The catalogue then writes 20 reports a second, however many nodes there are.
 pub const POSITIONS_INTERVAL_PER_NODE: Duration = Duration::from_millis(50);
 
 /// The deadline of one request to the catalogue. It is longer than a leader election.
@@ -472,17 +474,17 @@ pub const CATALOGUE_DEADLINE: Duration = Duration::from_secs(5);
 /// How long the catalogue may hold a watch open.
 pub const WATCH_WAIT: Duration = Duration::from_secs(10);
 
-/// First and last pause between tries of something that failed.
+/// The initial and the maximum back-off between retries of a failed operation.
 pub const RETRY_PAUSE: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(2)];
 
 /// Tables whose maps a starting node applies concurrently. Their reports share entries of the
 /// catalogue's log.
 pub const TABLES_AT_ONCE: usize = 32;
 
-/// How long the change of one table may delay the next change.
+/// How long a node waits for one table's new map to be applied before it starts on the next change.
 pub const CHANGE_WAIT: Duration = Duration::from_secs(1);
 
-/// How long a node that has tables waits for its catalogue before it serves sealed rows without.
+/// How long a restarted node waits for the catalogue before it serves its sealed tables anyway.
 pub const MAJORITY_WAIT: Duration = Duration::from_millis(500);
 
 /// A starting node reports that its catalogue is silent after this time.
@@ -526,15 +528,15 @@ pub const METRIC_TABLES_MAX: usize = 1000;
 /// Tenants with series of their own on `/metrics`.
 pub(crate) const METRIC_TENANTS_MAX: usize = 256;
 
-/// Recent counts that are kept for rates: one for each table of each reporting client and second.
-/// Further ones count in the totals only.
+/// The limit on recent traffic samples, which are kept to compute rates. A reporting client adds
+/// one per table and second. Further samples count only in the totals.
 pub const TRAFFIC_SLICES_MAX: usize = 1 << 16;
 
 /// Tables in one answer about traffic, so that it fits a control frame.
 pub const TRAFFIC_TABLES_MAX: usize = 2048;
 
-/// Clients of one table that a thread tells apart between two collections of its counts. The
-/// requests of further clients count only for the table.
+/// The most clients per table whose traffic a thread counts separately between two collections of
+/// its counters. Requests of further clients count only in the table's total.
 pub(crate) const TRAFFIC_CLIENTS_COUNTED_MAX: usize = 1024;
 
 /// Clients in one answer about traffic, so that it fits a control frame.

@@ -144,8 +144,8 @@ impl NodeSettings {
 }
 
 impl NodeOptions {
-    /// Serving threads for each of `nodes` nodes that share the cores which this process may use,
-    /// by its affinity and its cgroup's quota.
+    /// The serving threads per node if `nodes` nodes share this process's cores equally. The number
+    /// of cores follows from the CPU affinity and the cgroup's quota.
     #[must_use]
     pub fn threads_among(nodes: usize) -> usize {
         (cores() / nodes.max(1)).clamp(1, SERVING_THREADS_MAX)
@@ -464,8 +464,8 @@ impl NodeHandle {
         self.serving.take().into_iter().for_each(Thread::join);
         self.finish_log();
         if let Some((background, tasks)) = self.background.take() {
-            // Waited for, so that the data directory is free when this returns; on a thread of
-            // its own, since the caller's may be a runtime's, which must not wait for another.
+            // Wait for the tasks, so that the data directory is free on return. Use a new thread,
+            // because the caller may be inside a runtime, which must not block on another runtime.
             let end = move || end_background(background, tasks);
             Thread::spawn("mneme-end", end)
                 .expect("the system starts one more thread")

@@ -29,8 +29,8 @@ pub(crate) const HASHES_READ_BYTES: u64 = 4 << 20;
 /// the chunks of several shards, and reading the gap is faster than a second S3 request.
 pub(crate) const GAP_BYTES_MAX: u64 = 2 << 20;
 
-/// The memory for each row of an earlier snapshot's shard while the rows are compared with it: its
-/// hashes, one and a half slots of a table of positions, a flag and the index's bits.
+/// The memory that an incremental snapshot needs per row of the earlier shard that it compares
+/// with: the row's hashes, 1.5 hash table slots, an "unchanged" flag and the index's bits.
 pub const BASE_BYTES_PER_ROW: u64 = 40;
 
 /// An incremental snapshot uses an earlier file only while at least one in this many of the rows
@@ -64,8 +64,8 @@ pub(crate) const S3_PARTS_MAX: u64 = 10_000;
 #[cfg(feature = "s3")]
 pub(crate) const S3_PARTS_AT_ONCE: usize = 8;
 
-/// The time after which a failed request to S3 is not repeated. It outlasts a server that is away
-/// for a minute, and it is well below the 15 minutes for which a signature holds.
+/// How long a failing request to S3 is retried. This outlasts a one-minute outage, and is well
+/// below the 15 minutes for which the request's signature is valid.
 pub const S3_RETRIED_FOR: Duration = Duration::from_secs(120);
 
 /// The retry limit for a server that has never answered, whose address is more likely wrong.

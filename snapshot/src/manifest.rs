@@ -167,9 +167,9 @@ impl StoredTable {
     }
 }
 
-/// Relates the shards of one table under two shard counts. Returns the group of `shard`, one of
-/// `spec.shards`. A key is in the same group under both counts, and there are as many groups as the
-/// smaller count has shards.
+/// Returns the group of `shard`, for matching a table with `spec.shards` shards to the same table
+/// with `other_count`. Each group is one shard under the smaller count, so a key is in the same
+/// group under both counts.
 #[must_use]
 pub fn group_of(spec: &TableSpec, shard: u32, other_count: u32) -> u32 {
     let groups = spec.shards.min(other_count);
@@ -180,8 +180,8 @@ pub fn group_of(spec: &TableSpec, shard: u32, other_count: u32) -> u32 {
 }
 
 impl Manifest {
-    /// Whether both snapshots hold the same tables. A table that has the name of an earlier one but
-    /// other rows is another table.
+    /// Whether both snapshots hold the same tables. Two tables are the same if their tenant, name,
+    /// columns and kind of keys agree.
     pub(crate) fn has_tables_like(&self, other: &Self) -> bool {
         let is_in_other = |own: &StoredTable| {
             other.tables.iter().any(|StoredTable { spec, .. }| {

@@ -234,8 +234,8 @@ impl Store {
         }
     }
 
-    /// Checks that a file which was listed and then not found has been deleted. A server that is
-    /// starting may answer "not found" by mistake, and the files that it names must not be freed.
+    /// Lists again to confirm that a manifest or announcement that was not found is really deleted.
+    /// A starting server may answer "not found" by mistake, which must not free a snapshot's data.
     fn check_gone(&self, file: &str) -> Result<(), Error> {
         if self.list("")?.iter().all(|(other, _)| other != file) {
             return Ok(());
@@ -274,8 +274,8 @@ impl Store {
         }
         let age = |manifest: &Manifest| (manifest.created_ms, manifest.name.clone());
         contents.complete.sort_by_key(age);
-        // A job that was killed may have taken its snapshot again. Its first attempt then goes by
-        // its id, so that deleting one never deletes the other.
+        // A killed job may have retaken its snapshot under the same name. List the unfinished
+        // attempt under its id instead, so that deleting one never deletes the other.
         for (id, announced) in &mut contents.unfinished {
             let mut complete = contents.complete.iter();
             if complete.any(|other| other.name == announced.name && other.id != *id) {
@@ -354,8 +354,9 @@ impl Store {
         Ok(removed)
     }
 
-    /// The snapshots older than the newest `keep` intact ones of their series, oldest first, and a
-    /// warning if one of the newest is damaged. Kept snapshots that displace others are verified.
+    /// Returns the snapshots that a prune deletes, oldest first: those older than the newest `keep`
+    /// intact snapshots of their series. Snapshots that are kept in place of others are verified
+    /// first; the second result warns if one is damaged.
     fn surplus<'a>(
         &self,
         complete: &'a [Manifest],

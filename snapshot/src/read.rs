@@ -137,8 +137,8 @@ const fn end_of(chunk: &ChunkRef) -> u64 {
     chunk.offset.saturating_add(chunk.bytes as u64)
 }
 
-/// The end offset of one read for the first of `chunks` and those nearby. A read from S3 ends where
-/// a part of the upload does, also within a chunk, because servers load whole parts.
+/// Returns where a read should end that covers the first of `chunks` and its close successors. An
+/// S3 read stops at the end of an upload part, even mid-chunk, because servers load whole parts.
 fn end_of_read(chunks: &[ChunkRef], batch_bytes: u64) -> u64 {
     let first = &chunks[0];
     let is_aligned = batch_bytes == S3_PART_BYTES;

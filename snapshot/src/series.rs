@@ -1,5 +1,5 @@
-//! Snapshots of all tables. Their tables change from one to the next, so they form a series by who
-//! took them, and of which cluster. Each may have a backup of the catalogue beside it.
+//! Snapshots of all tables, which may include a backup of the catalogue. Their set of tables
+//! changes over time, so `prune` groups them into *series* by creator and cluster instead.
 
 use std::collections::BTreeMap;
 
@@ -89,10 +89,10 @@ impl Store {
 
 /// The snapshots of one series that may be deleted, newest first. `series` is oldest first.
 ///
-/// The newest `keep` intact snapshots stay. A table that one of these has left out keeps its own
-/// newest `keep`, so a table that is lost for long does not lose its last snapshots too. The same
-/// holds for the catalogue.
-/// `is_intact` is asked only about snapshots that stay, and about none if there are at most `keep`.
+/// The newest `keep` intact snapshots stay. If one of them left a table out, the newest `keep`
+/// snapshots that hold this table stay too, so a long-lost table can still be restored. The same
+/// holds for the catalogue. `is_intact` is called only for snapshots that stay, and not at all if
+/// the series has at most `keep`.
 ///
 /// # Errors
 /// The error of `is_intact`.

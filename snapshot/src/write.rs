@@ -60,8 +60,8 @@ struct OpenShard {
 struct Base {
     index: Index,
     hashes: Vec<RowHashes>,
-    /// A table with linear probing of the rows that may be used again. A slot holds a position in
-    /// `hashes` plus 1, or 0. The row's hash chooses the slot, since only equal rows are sought.
+    /// A hash table (linear probing) of the reusable rows. A slot holds a position in `hashes` plus
+    /// 1, or 0 if empty. It is keyed by the row's hash, since only equal rows are sought.
     slots: Vec<u32>,
     /// For each position, whether the row has turned out to be unchanged.
     is_unchanged: Vec<bool>,
@@ -238,8 +238,8 @@ impl<'a> LaneWriter<'a> {
         Some(self.bases.swap_remove(at))
     }
 
-    /// Reads a shard's base, as its first walked piece otherwise does. That may take long, so
-    /// `between` is called now and then, and may add saved rows.
+    /// Loads a shard's base now, instead of when the shard's first walked piece arrives. That may
+    /// take long, so `between` is called periodically, and may add saved rows.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::Damaged`], or that of `between`.

@@ -36,7 +36,7 @@ pub fn metric(dev: &mut Dev, name: &str) -> u64 {
     http::total(&text, &name) as u64
 }
 
-/// Rows that name their key and their version.
+/// Builds rows whose elements alternate between `version` and the row's key.
 fn values(keys: impl IntoIterator<Item = u64>, version: u32) -> Vec<f32> {
     let row = |key| [[version as f32, key as f32]; DIM / 2];
     keys.into_iter().flat_map(row).flatten().collect()
@@ -125,8 +125,8 @@ pub fn look_up_engram(mneme: &Mneme, client: &Client) {
     assert_eq!(out[..], f32_bytes(&values(ENGRAM_ROWS, 1)));
 }
 
-/// Imports, reads, and kills the node in an import, in a release and while a table grows. The
-/// device has at least 32 MiB.
+/// Checks that imported tables survive when the node is killed during an import, the release of a
+/// version, and a table's growth. `device` must have at least 32 MiB.
 pub fn survives_kills(device: &Path) {
     let memory = format!("dax:{},size=32MiB,trust=shared", device.display());
     let mut dev = Dev::start_with(&["--memory", &memory]);
@@ -169,7 +169,7 @@ fn loads_equal_frames(dev: &mut Dev) {
     }
 }
 
-/// Damages the rows of all sealed files under `path`, and counts them.
+/// Corrupts the rows of all sealed files under `path`, and returns the number of files.
 fn spoil_copies(path: &Path) -> usize {
     if let Ok(entries) = path.read_dir() {
         return entries

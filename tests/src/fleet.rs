@@ -28,7 +28,7 @@ pub struct NodeSetup {
     pub data: Option<PathBuf>,
     /// A shell command that runs before the node starts, in the same process.
     pub before: Option<String>,
-    /// The name in its certificate, if not its own.
+    /// The name of the certificate to use, if it differs from the node's name.
     pub cert: Option<&'static str>,
     /// Further options of `mneme server`.
     pub options: &'static str,
@@ -306,7 +306,7 @@ impl Fleet {
         &mut self.setups[node].0
     }
 
-    /// Starts a process for a node that has ended, and leaves it to the caller.
+    /// Starts a stopped node and returns the process, which the fleet does not track.
     #[must_use]
     pub fn launch(&self, node: usize) -> Process {
         let data = self.setups[node].0.data.clone();

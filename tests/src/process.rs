@@ -59,8 +59,8 @@ fn built(what: &str) -> PathBuf {
     })
 }
 
-/// A command of the binary whose environment is free of the user's: no `MNEME_*`, a home of its
-/// own.
+/// Builds a `mneme` command that is isolated from the user's settings: it has no `MNEME_*`
+/// variables, and `home` is its home directory.
 #[must_use]
 pub fn command(home: &Path) -> Command {
     command_of(&binary(), None, home)

@@ -96,8 +96,8 @@ pub struct Rows {
 }
 
 impl Rows {
-    /// Makes the table, and waits for it beyond the client's deadline: a busy machine takes seconds
-    /// to give a large one its memory.
+    /// Creates the table, retrying when the client's deadline expires. A busy machine takes seconds
+    /// to allocate a large table.
     ///
     /// # Panics
     /// If that is refused.

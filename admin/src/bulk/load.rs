@@ -27,8 +27,8 @@ pub(crate) struct Load {
 }
 
 impl Load {
-    /// Has the nodes reserve memory: for `rows` rows of a dense table, or for `rows_per_shard` of a
-    /// hashed one.
+    /// Begins a load, for which the nodes reserve memory. A dense table is sized by `rows`, and a
+    /// hashed table by `rows_per_shard`.
     pub(crate) fn begin(
         table: &Table,
         rows: u64,
@@ -74,8 +74,8 @@ impl Load {
         }?)
     }
 
-    /// Has the nodes seal the rows, which may take long. A `fill` calls it only if it has something
-    /// to check at the last moment before the version is published.
+    /// Seals the rows on the nodes, which may take long. `run` does this itself, so its `fill`
+    /// callback calls this only to make a last check between sealing and publishing.
     pub(crate) fn seal(&mut self) -> Result<(), ClientError> {
         if !self.is_sealed {
             self.loader.finish()?;
@@ -84,8 +84,8 @@ impl Load {
         Ok(())
     }
 
-    /// Returns a function that keeps the load open at all its nodes, if it is called often. It is
-    /// for sources that go shard by shard, and so leave nodes without rows for a long time.
+    /// Returns a function to call often, which keeps the nodes from discarding the load as idle. A
+    /// source that goes shard by shard needs it, because a node may get no rows for a long time.
     pub(crate) fn keep_alive<'a>(&self, client: &'a Client) -> impl FnMut() + use<'a> {
         let generation = self.loader.generation();
         let request = NodeRequest::Snapshot {

@@ -39,7 +39,7 @@ pub(crate) trait RowSource<E> {
     fn send_to(&mut self, sink: RowSink<'_, E>) -> Result<(), E>;
 }
 
-/// A row's key is its position. The next batch is read while the sink has this one.
+/// A row's key is its position in the file. The next batch is read while the sink is working.
 impl RowSource<ImportError> for RowFile {
     fn total_rows(&self) -> u64 {
         self.rows()

@@ -69,7 +69,7 @@ impl Quantizer {
         })
     }
 
-    /// Begins a pass over all rows. Returns a sink that quantizes each batch for `sink`.
+    /// Resets the error statistics, and returns a sink that passes quantized batches to `sink`.
     pub(crate) fn before(
         &mut self,
         sink: RowSink<'_, ImportError>,
@@ -78,7 +78,7 @@ impl Quantizer {
         move |batch| sink(&Batch::new(batch.keys.clone(), self.quantize(batch)?))
     }
 
-    /// The errors of the last pass.
+    /// Returns the largest and the mean quantization error of the last pass over the rows.
     pub(crate) fn report(&self) -> Quantized {
         Quantized {
             to: self.quantization,
@@ -126,8 +126,8 @@ impl Quantizer {
     }
 }
 
-/// What to do about rows of the schema `given`, if they differ from a table's in their quantization
-/// and not in their width.
+/// Returns advice for an error message if the schemas `table` and `given` have the same width but
+/// different quantizations. Otherwise returns `None`.
 pub(crate) fn quantize_remedy(table: &RowSchema, given: &RowSchema) -> Option<String> {
     if table.quantization() == given.quantization() || table.dim() != given.dim() {
         return None;

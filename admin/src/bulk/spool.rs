@@ -27,7 +27,7 @@ fn failed(file: &Path) -> impl Fn(std::io::Error) -> FileError {
 }
 
 impl Spool {
-    /// The temporary file lies beside `file`, and has no name.
+    /// Creates an empty spool, backed by an unnamed temporary file in the folder of `file`.
     pub(crate) fn new(file: &Path) -> Result<Self, FileError> {
         let folder = file.parent().filter(|folder| *folder != Path::new(""));
         let rows = tempfile::tempfile_in(folder.unwrap_or(Path::new("."))).map_err(failed(file))?;
@@ -92,8 +92,8 @@ impl<E: From<FileError>> RowSource<E> for SpooledRows {
     }
 }
 
-/// The position of each distinct key, in the order of the keys. The last duplicate wins: a scan
-/// finds a key twice if it was removed and came back.
+/// Returns the position of each key's last occurrence, sorted by key. A scan yields a key twice if
+/// the key was deleted and inserted again meanwhile.
 pub(crate) fn last_of_each<K: Ord>(keys: &[K]) -> Vec<usize> {
     let mut order = Vec::from_iter((0..keys.len()).rev());
     order.sort_by_key(|at| &keys[*at]);

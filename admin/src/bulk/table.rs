@@ -28,8 +28,8 @@ pub(crate) struct PulledRows<'a> {
 }
 
 impl<'a> PulledRows<'a> {
-    /// `spec` is that of the version that is read, because a dense table's next one may have
-    /// another number of rows.
+    /// Creates a source for `keys`, or for all rows of a dense table. `spec` must describe the
+    /// version being read, because versions of a dense table may differ in their row count.
     pub(crate) fn new(
         table: &'a Table,
         spec: &TableSpec,
@@ -170,8 +170,8 @@ pub(crate) fn assign_to<E: From<ClientError>>(
     }
 }
 
-/// Drops a table that was created for a failed transfer of rows. It stays if it has a version:
-/// another caller may have published meanwhile, or only the answer may have been lost.
+/// Drops the table `created` after filling it has failed, unless it has a published version.
+/// Another caller may have published meanwhile, or our own publish may only have lost its reply.
 pub(crate) fn drop_if_unpublished(client: &Client, name: &str, created: &Table) {
     let is_unused = |found: Table| found.id() == created.id() && found.map().generation.0 == 0;
     if client.table(name).is_ok_and(is_unused) {

@@ -36,7 +36,8 @@ pub(crate) struct Incoming {
 }
 
 impl Incoming {
-    /// `rows` rows, with these keys if the table is hashed. `ids` are some or all of their ids.
+    /// Counts how many of `keys` fall into each shard, if the table is hashed. `ids` is a sample of
+    /// the string ids, from which their mean size is estimated.
     pub(crate) fn of<'k>(
         table: &Table,
         rows: u64,
@@ -60,7 +61,7 @@ impl Incoming {
     }
 }
 
-/// The memory that new rows need beyond what their table frees for them.
+/// The net memory that new rows need: their size, less what their table frees for them.
 #[derive(Clone, Default)]
 pub(crate) struct Growth {
     on_nodes: BTreeMap<NodeId, u64>,
@@ -107,7 +108,7 @@ impl Growth {
     }
 }
 
-/// Refuses to assign rows of these keys to a mutable table if a node has no room for its part.
+/// Checks that each node of a mutable table has enough free memory for its share of `keys`.
 ///
 /// # Errors
 /// [`ImportError::Refused`], which names the node, the bytes that it needs and the bytes that it
@@ -187,8 +188,8 @@ pub(crate) fn make_room_for_version(
     Ok(())
 }
 
-/// The checks of [`for_version`], which change nothing. Returns by how much the table grows, and
-/// the memory that the version needs if the previous one is to be released.
+/// Runs the checks of [`for_version`] without changing anything. Returns the table's net memory
+/// growth and, if the previous version must be released first, the free memory needed after that.
 pub(crate) fn plan_version(
     client: &Client,
     table: &Table,
@@ -260,7 +261,7 @@ pub(crate) fn plan_version(
         };
         beyond_previous.subtract(replica.node, held);
         if map.options.previous_on_disk {
-            // The node finishes moving these rows out before it begins the load.
+            // The node moves the previous version to disk before the load, which frees its memory.
             wanted.subtract(replica.node, held.saturating_sub(index));
         }
     }
@@ -397,8 +398,8 @@ pub(crate) fn for_replacement(
     wanted.check(client, spec, REMEDY).map(|()| wanted)
 }
 
-/// The memory of one copy of each shard that has any. Nodes do not describe a lost table, so its
-/// shards are taken to be of one size.
+/// Returns the bytes that one copy of each shard holds, by shard number. Nodes report no sizes for
+/// a lost table, so each of its shards is estimated as the mean of the surviving shards.
 fn held_bytes(map: &TableMap, report: &TableReport, status: &ClusterStatus) -> BTreeMap<u32, u64> {
     if map.state != TableState::Lost {
         let shards = report.shards.iter();

@@ -50,13 +50,14 @@ pub(crate) fn within_limits(
         .into())
 }
 
-/// What a table's mutable rows, or one of its versions, count towards its tenant's quota.
+/// Returns the formula by which the table's mutable or sealed rows count towards a quota.
 pub(crate) fn quota_cost(map: &TableMap, is_sealed: bool) -> QuotaCost {
     QuotaCost::of(&map.spec, &map.options, is_sealed, &map.nodes)
 }
 
-/// The quota bytes that a mutable table gains if `rows` rows, which include string ids, replace its
-/// rows. Its current ids count at their minimum size, and deleted rows not at all.
+/// Returns how many more quota bytes the table uses if `rows` mutable rows replace its contents.
+/// `rows` must include the charge for string ids (see `with_ids`). The table's current ids are
+/// estimated at their minimum size, and its deleted rows are not counted.
 pub(crate) fn replacement_bytes(table: &Table, listed: &TableSummary, rows: u64) -> u64 {
     let map = table.map();
     let is_sealed = listed.generation.0 != 0;
@@ -78,7 +79,7 @@ pub(crate) fn replacement_bytes(table: &Table, listed: &TableSummary, rows: u64)
     quota_cost(&map, false).bytes(rows).saturating_sub(now)
 }
 
-/// The rows charged to the quota for `rows` rows that each have a string id of `id_bytes`.
+/// Returns `rows` plus the extra rows that a quota charges for string ids of `id_bytes` each.
 pub(crate) fn with_ids(spec: &TableSpec, rows: u64, id_bytes: u64, is_sealed: bool) -> u64 {
     rows.saturating_add(spec.quota_rows_for_ids(rows.saturating_mul(id_bytes), is_sealed))
 }

@@ -114,8 +114,8 @@ pub(crate) fn check_needs(
     })
 }
 
-/// Makes a check for memory, and repeats it for a while if the table was just emptied. A node frees
-/// the memory of emptied shards only when their readers have let go of them.
+/// Runs the memory check `check`. If the table was just emptied, it retries for a while, because a
+/// node frees the old shards only after their readers have released them.
 pub(crate) fn retry_if_emptied<T>(
     is_emptied: bool,
     mut check: impl FnMut() -> Result<T, ImportError>,

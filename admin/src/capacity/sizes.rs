@@ -66,7 +66,7 @@ pub(super) fn takes_shards(node: &NodeStatus, tier: TierChoice) -> bool {
     node.alive && is_writable && capacity::free_bytes(&node.pools, tier).is_some()
 }
 
-/// Refuses several copies if fewer live nodes offer the tier.
+/// Checks that enough live nodes offer `tier` to hold `copies` replicas. One copy always passes.
 ///
 /// # Errors
 /// [`SchemaError`] with the remedy.
@@ -88,7 +88,7 @@ pub fn check_copies(
     }
 }
 
-/// What the pools of a tier have left on all nodes that are alive.
+/// Sums the free bytes of a tier's pools over all live nodes.
 #[must_use]
 pub fn free_bytes(cluster: &ClusterStatus, tier: TierChoice) -> u64 {
     let alive = cluster.nodes.iter().filter(|node| node.alive);

@@ -26,7 +26,7 @@ pub(super) struct ModelConfig {
 }
 
 impl ModelConfig {
-    /// Returns `None` if there is no such file, or if it is that of an unknown type of model.
+    /// Reads a `config.json`. Returns `None` if the file is missing or the model type is unknown.
     pub(super) fn read(path: &Path) -> Result<Option<Self>, ImportError> {
         if !path.is_file() {
             return Ok(None);
@@ -36,7 +36,7 @@ impl ModelConfig {
             .map_err(|why| ImportError::Mismatch(format!("{}: {why}", path.display())))
     }
 
-    /// The defaults are those of transformers' `Qwen4ExpTextConfig`.
+    /// Parses a `config.json`, with defaults from transformers' `Qwen4ExpTextConfig`.
     fn parse(json: &[u8]) -> Result<Option<Self>, String> {
         let whole: Value = serde_json::from_slice(json).map_err(|error| error.to_string())?;
         let text = whole.get("text_config").unwrap_or(&whole);

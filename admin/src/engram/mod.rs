@@ -217,7 +217,7 @@ impl EngramImport {
         Ok(())
     }
 
-    /// The hash parameters of the table that exists, if the options agree with it.
+    /// Returns the existing table's hash parameters. Fails if the options contradict that table.
     fn numbers_of(&self, spec: &TableSpec) -> Result<Option<EngramSpec>, ImportError> {
         let name = spec.full_name();
         if self.base.create || self.optimizer.is_some() {
@@ -307,8 +307,8 @@ impl EngramImport {
     }
 }
 
-/// The warning for rows whose source has another [padding rule](TableOptions::pad_ends_text) than
-/// the table.
+/// Returns a warning if the source of the rows and the table differ in their [padding
+/// rule](TableOptions::pad_ends_text): whether n-grams restart after the end-of-text id.
 pub(crate) fn other_rule(table: &TableMap, pad_ends_text: bool) -> Option<String> {
     (table.options.pad_ends_text != pad_ends_text).then(|| {
         let how = if pad_ends_text {

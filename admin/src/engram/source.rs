@@ -37,7 +37,7 @@ pub(super) struct EngramRows<'a> {
 }
 
 impl<'a> EngramRows<'a> {
-    /// `known` are the hash parameters of the table or of the caller.
+    /// Opens and checks the tensors. `known` has the table's or the caller's hash parameters.
     pub(super) fn open(
         import: &'a EngramImport,
         known: Option<EngramSpec>,
@@ -54,7 +54,7 @@ impl<'a> EngramRows<'a> {
             .as_ref()
             .map(qwen4_modules)
             .unwrap_or_default();
-        // A file of other tensors may lie in a model's folder by chance.
+        // Ignore `config.json` for an unrelated tensor file that merely lies in a model's folder.
         let reads_config = !import.raw_index
             && (source.numbers.is_none() || !modules.is_empty() || import.base.file.is_dir());
         let relies_on_config = source.numbers.is_none();
@@ -161,7 +161,8 @@ impl<'a> EngramRows<'a> {
         Ok(())
     }
 
-    /// A loaded model hashes with the buffers of its checkpoint, whatever its configuration says.
+    /// Checks that the multipliers, primes and offsets in the checkpoint match `layer`. A loaded
+    /// model hashes with these stored values, whatever its configuration says.
     fn check_module(&mut self, module: &str, layer: &EngramLayer) -> Result<(), ImportError> {
         let Some(checkpoint) = &mut self.checkpoint else {
             return Ok(());
@@ -233,7 +234,7 @@ impl<'a> EngramRows<'a> {
         }
     }
 
-    /// Opens the next tensor. Without a name it is `weight` with `scale`, or the only one.
+    /// Opens and appends a tensor: by default `weight` with `scale`, or the file's only tensor.
     fn add(&mut self, tensor: Option<&str>, scale: Option<&str>) -> Result<(), ImportError> {
         let names = tensor.map_or(Ok(Vec::new()), |name| self.shards_of(name))?;
         let scales = scale.map_or(Ok(Vec::new()), |name| self.shards_of(name))?;

@@ -122,7 +122,7 @@ impl Export {
         pub fn min_count(u32);
     }
 
-    /// Refuses a minimum count that the table cannot compare.
+    /// Refuses `min_count` if the table keeps no push counts, or cannot count that high.
     fn check_min_count(&self, map: &TableMap) -> Result<(), ExportError> {
         let name = &map.spec.full_name();
         let most = Usage::COUNT_MAX;
@@ -251,8 +251,8 @@ impl Export {
         })
     }
 
-    /// Scans shards into a temporary file. It is for rows that cannot be listed first and pulled
-    /// later: they may vanish meanwhile, or only the frequent ones are wanted.
+    /// Scans `shards` into a temporary file. This replaces listing keys and then pulling them when
+    /// rows may vanish between those steps, or when `min_count` filters the rows.
     fn spool(
         &self,
         table: &Table,

@@ -10,8 +10,8 @@ use super::Export;
 use crate::ExportError;
 use crate::bulk::{Batch, RowSink, RowSource, record_bytes, scanned_rows};
 
-/// The rows of some shards, shard by shard. They are scanned twice instead of being spooled, so a
-/// rescue needs no more disk than its file.
+/// The rows of the readable shards. Each shard is scanned twice, for its keys and then its rows, so
+/// the export needs no disk space for a temporary copy.
 pub(super) struct ShardRows<'a> {
     export: &'a Export,
     table: &'a Table,
@@ -20,7 +20,7 @@ pub(super) struct ShardRows<'a> {
 }
 
 impl<'a> ShardRows<'a> {
-    /// Reads the keys, because a file begins with the number of its rows and the width of its keys.
+    /// Scans the keys of the `readable` shards. The file's header needs their count and width.
     pub(super) fn list(
         export: &'a Export,
         table: &'a Table,

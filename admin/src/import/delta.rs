@@ -387,7 +387,7 @@ fn sum(hashes: &[u64]) -> u64 {
     hashes.iter().copied().fold(0, u64::wrapping_add)
 }
 
-/// Why the table cannot take the delta, whatever its rows are.
+/// Returns why the table's definition or state rules the delta out, if so. It reads no rows.
 fn misfit(import: &Import, note: &DeltaNote, table: &TableSummary) -> Option<String> {
     let spec = &table.spec;
     let is_sealed = table.generation.0 != 0;

@@ -40,7 +40,7 @@ pub struct CheckedImport<'a> {
     client: &'a Client,
     /// The Redis keys that were skipped during the download.
     skipped: redis::Skipped,
-    /// Whether the rows are padded, and the table does not say so yet.
+    /// Whether the import must set the table's option `padded`, because it stores padded rows.
     records_padding: bool,
     existing: Option<TableSummary>,
     contents: Contents,
@@ -246,8 +246,8 @@ fn sealing_warning(import: &Import, table: &TableSummary) -> Option<String> {
     })
 }
 
-/// Returns the rows of a table that a sealed version is about to replace, and whether a rollback
-/// will find all its shards. Returns `None` for a table that is not mutable or has no rows.
+/// Counts the rows of the mutable table that a sealed version will replace. The flag is true if no
+/// shard is missing for a rollback. Returns `None` if the table is not mutable, or whole but empty.
 fn mutable_rows(table: &Table, listed: Option<&TableSummary>) -> Option<(u64, bool)> {
     let map = table.map();
     if map.generation.0 != 0 || !matches!(map.state, TableState::Mutable | TableState::Lost) {

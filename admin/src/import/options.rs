@@ -153,7 +153,7 @@ impl Import {
         self
     }
 
-    /// Stores each Redis value behind its length, as the gateway does in a padded table.
+    /// Stores each Redis value with a length prefix, as the gateway does in a padded table.
     pub fn padded(mut self, padded: bool) -> Self {
         self.redis.is_padded = padded;
         self

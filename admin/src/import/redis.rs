@@ -50,7 +50,7 @@ struct Download<'a> {
     server: String,
     prefix: &'a str,
     key_type: Option<KeyType>,
-    /// Known from the table, or else from the first value.
+    /// The size of a row, taken from the existing table or else from the first value.
     row_bytes: Option<usize>,
     spool: Spool,
     ids: Vec<String>,
@@ -107,7 +107,7 @@ impl Import {
         }
     }
 
-    /// Copies the rows if they are in Redis. `spec` is that of the existing table.
+    /// Downloads the rows if the source is a Redis URL. `spec` describes the existing table.
     pub(super) fn copy_from_redis(
         &self,
         spec: Option<&TableSpec>,
@@ -246,8 +246,8 @@ impl Download<'_> {
         Ok(())
     }
 
-    /// Rejects the values that are too large for any row, before they are fetched (I-12). Redis
-    /// allows 512 MiB for each. A key whose value's length Redis does not report is kept.
+    /// Returns `keys` without those whose values are too large for any row, so these values (up to
+    /// 512 MiB each) are never fetched (I-12). A key stays if Redis reports no length for it.
     fn without_large(
         &mut self,
         keys: Vec<Vec<u8>>,

@@ -214,7 +214,7 @@ impl Imported {
         }
     }
 
-    /// Makes the text name the table with its tenant. `client` is the one that has imported.
+    /// Sets the table names for the text report, using the tenant of the importing `client`.
     pub fn name_for(&mut self, client: &Client) {
         self.listed_name = as_listed(client, &self.table);
         self.full_name = in_full(client, &self.table);
@@ -252,7 +252,7 @@ impl Imported {
         }
     }
 
-    /// Adds what is known of the values once all rows have been read.
+    /// Adds the warning about non-finite values and the quantization error. Call it after reading.
     pub(super) fn note_values(&mut self, source: &FileRows) {
         self.warnings.extend(source.non_finite_warning());
         self.quantized = source.quantizer.as_ref().map(Quantizer::report);

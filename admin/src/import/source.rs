@@ -93,7 +93,7 @@ impl FileRows {
         Ok(source)
     }
 
-    /// Refuses to take the codes of a raw export for values, unless the user has named them.
+    /// Refuses to import quantized codes as plain values, unless the user selected that column.
     fn check_not_bare_codes(&self, import: &Import) -> Result<(), ImportError> {
         let columns = &self.file.selection().value_columns[..];
         let are_codes = matches!(columns, [only] if only.starts_with("codes@int"));
@@ -179,7 +179,7 @@ impl FileRows {
         Ok(())
     }
 
-    /// The position in the file of a row that was not skipped.
+    /// Converts an index among the rows that were not skipped into a position in the file.
     fn position(&self, row: usize) -> usize {
         let skipped = &self.file.selection().skipped_rows;
         skipped
@@ -485,7 +485,7 @@ fn open_file(
     })
 }
 
-/// The keys in a file of their own, without those of skipped rows.
+/// Reads the keys from a separate key file, and leaves out the keys of skipped rows.
 fn keys_of_file(path: &Path, rows: &RowFile, import: &Import) -> Result<RowKeys, ImportError> {
     let keys = files::keys_of(path)?;
     let selection = rows.selection();

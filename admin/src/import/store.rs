@@ -10,8 +10,8 @@ use crate::bulk::{self, Load, LoadEnd, RowSource};
 use crate::progress::OnProgress;
 
 impl Import {
-    /// Sends all rows. Returns their generation, which is 0 in a mutable table. Only a version of a
-    /// hashed table needs `rows_per_shard`.
+    /// Sends all rows to `table`. Returns the new sealed version's number, or 0 for a mutable
+    /// table. `rows_per_shard` is used only for a sealed version of a hashed table.
     pub(crate) fn send(
         &self,
         source: &mut dyn RowSource<ImportError>,
@@ -38,8 +38,8 @@ impl Import {
     }
 }
 
-/// Adds an explanation to the refusal of a load. A load needs `write`, but a table's first version
-/// needs `admin`, because it ends the table's pushes.
+/// Converts the error of a load that could not begin, and explains a missing `admin` grant. A load
+/// needs only `write`, but the first version needs `admin`, because it makes the table read-only.
 fn not_begun(error: ClientError, name: &str) -> ImportError {
     let ends_pushes = matches!(
         error.refusal(),

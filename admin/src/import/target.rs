@@ -79,7 +79,7 @@ fn incoming(table: &Table, source: &FileRows) -> Result<Incoming, ClientError> {
     Incoming::of(table, source.rows(), source.kept_keys(), ids(source))
 }
 
-/// The number of rows that the source is charged in a quota, including its string ids.
+/// Returns the source's row count plus the extra rows that a quota charges for its string ids.
 fn counted_rows(import: &Import, spec: &TableSpec, source: &FileRows) -> u64 {
     let id_bytes = capacity::mean_id_bytes(ids(source));
     capacity::with_ids(spec, source.rows(), id_bytes, import.seal)
@@ -153,8 +153,8 @@ pub(super) fn open(
     })
 }
 
-/// Checks that each of the table's nodes has room for its part of the rows. For a version it
-/// returns the rows of each shard.
+/// Checks that each of the table's nodes has memory for its share of the rows. For a sealed import
+/// it returns each shard's row count, and releases the previous version if asked to.
 pub(super) fn fits_nodes(
     import: &Import,
     client: &Client,
@@ -278,8 +278,8 @@ fn new_spec(import: &Import, client: &Client, source: &FileRows) -> TableSpec {
     }
 }
 
-/// Refuses a dry run whose real import the catalogue would refuse: one that replaces the rows of a
-/// protected table, or that ends a mutable table without the grant `admin`.
+/// Makes a dry run fail where the catalogue would refuse the real import: if it replaces the rows
+/// of a protected table, or replaces a mutable table without the grant `admin`.
 fn may_replace(import: &Import, client: &Client, found: &TableSummary) -> Result<(), ImportError> {
     if !(import.replace || import.seal) || found.state == TableState::Loading {
         return Ok(());

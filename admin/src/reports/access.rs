@@ -41,8 +41,8 @@ pub struct AccessEntry {
     pub level: Level,
     /// Why the principal has this access.
     pub reason: AccessReason,
-    /// The time in UTC up to which the certificates that were issued to it are revoked. Only the
-    /// role `admin` is shown this.
+    /// The principal's certificates issued up to this UTC time are revoked. Only callers with the
+    /// role `admin` see this field.
     pub revoked_until: Option<String>,
 }
 
@@ -123,7 +123,7 @@ pub(super) fn admins_of(client: &Client, tenant: &str) -> Result<Option<Vec<Stri
 }
 
 impl Access {
-    /// Asks the catalogue, and the nodes for their views. It needs the grant `admin`.
+    /// Collects the table's grants, admins and open views. The caller needs the grant `admin`.
     ///
     /// # Errors
     /// As [`Client::grants`].

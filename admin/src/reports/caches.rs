@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::text::{bytes, columns, count, fields, rate};
 
-/// A cache: its settings, what it holds, and what it has done since its shards were made.
+/// A cache's settings, its current usage, and its counters since its shards were created.
 #[derive(Debug, Serialize)]
 pub struct CacheDescription {
     name: String,
@@ -26,7 +26,7 @@ pub struct CacheDescription {
 }
 
 impl CacheDescription {
-    /// Asks the cache's nodes.
+    /// Describes a cache, with the usage that its nodes report now.
     ///
     /// # Errors
     /// As [`Cache::describe`].
@@ -131,7 +131,7 @@ pub struct CacheLine {
     pub tenant: String,
     /// The cache's capacity in bytes.
     pub bytes: u64,
-    /// What it holds, and what it has done since its shards were made.
+    /// The cache's current usage, and its counters since its shards were created.
     #[serde(flatten)]
     pub usage: CacheUsage,
     /// The nodes whose shards are not counted.

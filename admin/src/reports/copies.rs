@@ -16,8 +16,8 @@ use crate::text::{columns, count, of};
 pub(super) struct Copies {
     pub(super) replicas: u32,
     pub(super) min_replicas: u32,
-    /// Shards with fewer live copies than `replicas`. A table with one copy has none: its shards
-    /// are unavailable instead.
+    /// The number of shards with fewer live copies than `replicas`. It is 0 for an unreplicated
+    /// table, whose shards count as unavailable instead.
     under_replicated_shards: u32,
     /// Under-replicated shards that refuse pushes: they have fewer copies than `min_replicas`.
     shards_below_min_replicas: u32,
@@ -211,7 +211,7 @@ impl Verification {
             .filter(move |s| s.verdict == verdict.word())
     }
 
-    /// One line that says why the copies are not known to be equal, unless they are.
+    /// Returns an error line if copies differ or could not be compared; `None` if all are equal.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
         let shards = |verdict| self.with(verdict).count() as u64;

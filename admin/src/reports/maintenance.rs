@@ -11,7 +11,7 @@ use serde::Serialize;
 use crate::limits::MOVE_GROUPS_SHOWN;
 use crate::text::{bytes, columns, count, fields, of};
 
-/// The cluster's upkeep as it is printed.
+/// The report on the cluster's shard moves, repair settings and versions.
 #[derive(Debug, Serialize)]
 pub struct Upkeep {
     cluster_version: u32,
@@ -48,8 +48,8 @@ pub struct Obstacle {
 }
 
 impl Obstacle {
-    /// The obstacles to a stop of `node`. They have tenants if the client has the setting
-    /// `full_names`.
+    /// Lists the tables that prevent stopping `node`. Each entry names its tenant only if the
+    /// client has the setting `full_names`.
     ///
     /// # Errors
     /// As [`Client::stop_obstacles`].
@@ -116,7 +116,7 @@ impl From<MaintenanceStatus> for Upkeep {
 }
 
 impl Upkeep {
-    /// The report with the names of tables as lists show them to a client of the tenant `own`.
+    /// Creates the report, with table names formatted for a client of the tenant `own`.
     #[must_use]
     pub fn for_tenant(status: MaintenanceStatus, own: &str) -> Self {
         Self {
@@ -232,7 +232,7 @@ impl Upkeep {
     }
 }
 
-/// A time in the largest unit of which it has at least two.
+/// Formats a duration: in seconds below 2 minutes, in minutes below 2 hours, and else in hours.
 pub(super) fn time(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),

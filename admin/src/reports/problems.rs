@@ -11,7 +11,7 @@ use crate::text::plain;
 pub struct NodeProblems {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     problems: Vec<NodeProblem>,
-    /// The fault in the node's report on its disk, unless a problem says more about that.
+    /// The disk fault that the node reports. `None` if `problems` already has a disk problem.
     #[serde(skip)]
     disk_fault: Option<String>,
 }

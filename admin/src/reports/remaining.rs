@@ -33,7 +33,7 @@ struct Search<'a> {
 }
 
 impl Remaining {
-    /// After [`Client::grant`]: what gives `principal` more than `level` on the table.
+    /// Lists what still gives `principal` more than `level` on a table after [`Client::grant`].
     #[must_use]
     pub fn on_table(client: &Client, table: &str, principal: &str, level: Option<Level>) -> Self {
         Self::search(client, principal, level, |search| {
@@ -46,7 +46,7 @@ impl Remaining {
         })
     }
 
-    /// After a grant on a repository: what gives `principal` more than `level` on it.
+    /// Lists what still gives `principal` more than `level` on a repository after a grant change.
     #[must_use]
     pub fn on_repository(
         client: &Client,
@@ -65,7 +65,7 @@ impl Remaining {
         })
     }
 
-    /// After `principal` was taken off the admins of a tenant: its access to the tenant's tables.
+    /// Lists the access to a tenant's tables that `principal` keeps after its removal as admin.
     #[must_use]
     pub fn in_tenant(client: &Client, tenant: &str, principal: &str) -> Self {
         Self::search(client, principal, None, |search| {
@@ -80,7 +80,7 @@ impl Remaining {
         })
     }
 
-    /// After certificates of `principal` were revoked: its open views.
+    /// Lists the views that `principal` still has open after its certificates were revoked.
     #[must_use]
     pub fn of_certificates(client: &Client, principal: &str) -> Self {
         Self::search(client, principal, None, |search| {
@@ -88,7 +88,7 @@ impl Remaining {
         })
     }
 
-    /// After a tenant was dropped: its certificates, and the open views of its clients.
+    /// Lists the access that outlives a dropped tenant: its certificates and its clients' views.
     #[must_use]
     pub fn of_tenant(client: &Client, tenant: &str) -> Self {
         let mut remaining = Self::of_certificates(client, &Grantee::Tenant(tenant).to_string());
@@ -151,7 +151,7 @@ impl Remaining {
 }
 
 impl Search<'_> {
-    /// Looks at the grants of the table `TENANT/TABLE`, and at these admins of its tenant.
+    /// Adds a line for each grant on the table `name`, or entry of `admins`, that gives access.
     fn in_table(&mut self, name: &str, admins: &[String]) -> Result<(), ClientError> {
         let grants = self.client.grants(name)?.into_iter();
         let admins = admins.iter().cloned().map(AccessEntry::of_admin);

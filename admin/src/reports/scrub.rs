@@ -50,7 +50,7 @@ impl Scrub {
         })
     }
 
-    /// One line that says why the files are not known to be intact, unless they are.
+    /// Returns an error line if files remain damaged or were not checked; `None` if all are intact.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
         let names = |is_meant: fn(&NodeLine) -> bool| {

@@ -29,7 +29,7 @@ pub struct Status {
     /// The tenants that the client may see; none while `default` without settings is the only one.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     tenants: Vec<TenantLine>,
-    /// Nodes that remember a catalogue which lost its disks.
+    /// Nodes that wait for `mneme catalogue rebuild`, because their catalogue has lost its disks.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     awaiting_rebuild: Vec<WaitingNode>,
     /// Moves, settings and versions. `None` for a cluster of release 0.2.0 or older.

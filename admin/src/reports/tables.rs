@@ -80,7 +80,7 @@ impl TableLine {
         lines(client, &client.status()?, client.health()?)
     }
 
-    /// Adds what the table's map says of dead nodes.
+    /// Fetches the table's map, and sets `outage` if dead nodes make shards unavailable.
     fn find_outage(&mut self, client: &Client, summary: &TableSummary) -> Result<(), ClientError> {
         match client.table_by_id(summary.table) {
             Ok(table) => self.outage = Outage::of(&table.map(), &[]),

@@ -130,7 +130,7 @@ pub struct ClientRates {
     pub name: String,
     /// `client` or `admin`.
     pub role: String,
-    /// Its open links to all nodes. It is 0 unless an admin or the client itself has asked.
+    /// The client's open connections to all nodes. Only admins and that client see more than 0.
     pub links: u32,
     /// The IP addresses that these links come from. Each node names at most 8.
     pub hosts: BTreeSet<String>,
@@ -223,8 +223,8 @@ pub struct Traffic {
     pub unanswered: Vec<String>,
     /// All caches, also idle ones. The other lists count each piece of a cached value as a row.
     pub caches: Vec<CacheLine>,
-    /// By client, also idle ones that are connected. Each node names its 256 busiest. Without the
-    /// role `admin`, other clients appear only with their use of the tables that one administers.
+    /// The rates by client, including idle connected ones. Each node reports its 256 busiest. A
+    /// caller without the role `admin` sees other clients' use only of tables that it administers.
     pub clients: Vec<ClientRates>,
     /// The nodes that reported their traffic but not their clients, as release 0.3.0 does.
     pub clients_unknown_at: Vec<String>,
@@ -257,7 +257,7 @@ fn by_name(all: &BTreeMap<&str, Flows>) -> Vec<NamedRates> {
 }
 
 impl Traffic {
-    /// Asks all nodes, and waits for them until the client's deadline.
+    /// Collects the traffic of all nodes, waiting for them until the client's deadline.
     ///
     /// # Errors
     /// As [`Client::status`].
@@ -265,7 +265,7 @@ impl Traffic {
         Self::within(client, &client.status()?, client.config().deadline)
     }
 
-    /// Asks the nodes of `status`, and waits for them for this `time`.
+    /// Collects the traffic of the nodes in `status`, waiting at most `time` for them.
     ///
     /// # Errors
     /// [`ClientError::Interrupted`], [`ClientError::Catalogue`].

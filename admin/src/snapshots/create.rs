@@ -97,9 +97,9 @@ impl Snapshot {
         Self { deadline, ..self }
     }
 
-    /// Returns as soon as the point of every shard is fixed. The snapshot has all pushes that were
-    /// acknowledged before the call, and none that is made after it. Unlike [`Snapshot::run`], it
-    /// is therefore never taken again.
+    /// Starts the snapshot, and returns once every shard has fixed its point in time. The snapshot
+    /// has all pushes acknowledged before the call, and none made after it. A retry would break
+    /// that promise, so unlike [`Snapshot::run`] this never retries.
     ///
     /// # Errors
     /// A table, the place or the base does not exist or is not granted; the name is taken; a shard
@@ -233,7 +233,7 @@ impl Snapshot {
         group.map_or(Ok(()), |group| snapshots.share(group))
     }
 
-    /// Parses `since`, which is a name, or a snapshot with this snapshot's place.
+    /// Parses the base snapshot `since`: a bare name, or `PLACE@NAME` in this snapshot's place.
     fn base_of(&self, since: &str) -> Result<SnapshotRef, SnapshotError> {
         if since == LATEST || !since.contains(['@', '/']) {
             return Ok(self.place.at(since));

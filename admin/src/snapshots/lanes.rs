@@ -43,7 +43,7 @@ struct Lane {
     /// The number by which the node knows the lane.
     number: u64,
     file: FileId,
-    /// Whether all its rows have arrived here, so that the node no longer matters.
+    /// Whether this process has received all the lane's rows, and no longer needs its node.
     is_read: AtomicBool,
     rows: u64,
 }
@@ -105,8 +105,8 @@ impl Lanes {
         ids
     }
 
-    /// Numbers the files from `first`, because other lanes of the snapshot have written before.
-    /// Returns the next free number.
+    /// Numbers the lanes' files from `first`, since earlier rounds of the snapshot have used the
+    /// lower numbers. Returns the next free number.
     pub(super) fn number_files(&mut self, first: u32) -> u32 {
         for (lane, number) in self.lanes.iter_mut().zip(first..) {
             lane.file.lane = number;

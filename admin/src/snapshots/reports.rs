@@ -133,8 +133,8 @@ pub struct Restored {
     /// Whether the catalogue was filled from the snapshot's backup of it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub catalogue: bool,
-    /// Where a table's tenant or settings differ from the snapshot's although no option asked for
-    /// that, and which options remove restored rows.
+    /// Warnings about a tenant or setting that unexpectedly differs from the snapshot's, and about
+    /// a time to live or eviction that removes restored rows.
     pub warnings: Vec<String>,
 }
 

@@ -62,7 +62,7 @@ pub fn list_repositories(client: &Client) -> Result<Vec<ListedRepository>, Snaps
     Ok(all.into_iter().map(listed).collect())
 }
 
-/// Runs a [`NewRepository`] without options, and returns the number of nodes that can read it.
+/// Adds a [`NewRepository`] with default options, and returns how many nodes can read it.
 ///
 /// # Errors
 /// As [`NewRepository::run`].
@@ -140,7 +140,7 @@ impl NewRepository {
             warnings.extend(warning(name, node, nodes[0].name(), worst));
         }
         let was_read_only = client.read_only_repositories()?.contains(name);
-        // Only a test of all nodes makes it writable again.
+        // A read-only repository stays read-only unless the write test has run on all nodes.
         read_only |= was_read_only && found.is_empty();
         if read_only != was_read_only {
             match client.set_read_only(name, read_only) {
@@ -169,7 +169,7 @@ impl NewRepository {
             return Ok(marked);
         }
         let found = ask(nodes, Probe::Write(mark));
-        // `Probe::Write` has reported a node that cannot delete.
+        // Ignore a failed cleanup: `Probe::Write` already reports a node that cannot delete.
         let _ = ask(&nodes[..1], Probe::Unmark(mark));
         found
     }

@@ -17,8 +17,8 @@ fn check_readable(listed: &[SnapshotInfo], hence: &str) -> Result<(), Error> {
     fault.map_or(Ok(()), |why| Err(Error::Refused(format!("{why}; {hence}"))))
 }
 
-/// Another snapshot that the user may have meant instead of `all[at]`, with the reason. `all` has
-/// the newest snapshot first.
+/// Returns the name of another snapshot that the user may have meant instead of `all[at]`, with the
+/// reason, or `None` if the choice is unambiguous. `all` is sorted newest first.
 fn rival(all: &[Manifest], at: usize) -> Option<(&str, &'static str)> {
     let own = all.get(at)?.all.as_ref()?;
     let oldest = all
@@ -61,8 +61,8 @@ impl Snapshots {
         series.next().transpose()
     }
 
-    /// The newest snapshot of all tables that `client` has taken, of any cluster. Those without a
-    /// table come last, because a job may have run in the new cluster before it is restored.
+    /// Returns the newest snapshot of all tables that `client` took of any cluster. Empty snapshots
+    /// rank last, because a backup job may have run in a new cluster before its restore.
     pub(super) fn newest_of_all(&self, client: Option<&str>) -> Result<Manifest, SnapshotError> {
         let listed = self.list()?;
         let place = self.place();

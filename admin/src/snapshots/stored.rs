@@ -128,8 +128,8 @@ impl Snapshots {
         self.execute_at(0, request)
     }
 
-    /// Executes a request. `turn` spreads requests over the nodes of a repository. If the node
-    /// is gone, a request that only reads goes to the next one.
+    /// Executes a request, locally for a directory or on a node for a repository. `turn` selects
+    /// the node, to spread the load. If that node is gone, a read is retried on the next node.
     pub(super) fn execute_at(
         &self,
         turn: usize,
@@ -216,9 +216,9 @@ impl Snapshots {
     }
 
     /// Deletes all but the newest `keep` intact snapshots of each set of tables, and unfinished
-    /// snapshots that are older than a day. One caller's snapshots of all tables of one cluster are
-    /// one set. It first reads those that it keeps. A damaged one among them stays, does not count,
-    /// and is named in the warning.
+    /// snapshots older than a day. One caller's `--all` snapshots of one cluster count as one set.
+    /// The snapshots to be kept are verified first. A damaged one is not deleted, does not count
+    /// towards `keep`, and is named in the warning.
     ///
     /// # Errors
     /// `keep` is 0, or the place cannot be changed.
@@ -304,7 +304,7 @@ impl Snapshots {
         verified.map(drop)
     }
 
-    /// A snapshot of this place as text.
+    /// Formats a snapshot's name as `PLACE@NAME`.
     pub(super) fn reference(&self, name: &str) -> String {
         format!("{}@{name}", self.place)
     }
@@ -377,8 +377,8 @@ impl Snapshots {
         })
     }
 
-    /// The name of the last complete snapshot in a list that has all of `tables`. Those of other
-    /// tenants count only if the client's tenant has none in the place.
+    /// Returns the name of the newest complete snapshot in `all` that has every table of `tables`.
+    /// For bare table names, other tenants' snapshots count only if the client's tenant has none.
     pub(super) fn newest_of(
         &self,
         mut all: Vec<SnapshotInfo>,
@@ -408,8 +408,8 @@ impl Snapshots {
         all.into_iter().rfind(fits).map(|info| info.name)
     }
 
-    /// Keeps the files of a snapshot from being freed until the result is dropped. The place lists
-    /// an unfinished snapshot meanwhile. Returns `None` if the caller cannot write there.
+    /// Protects a snapshot's files from deletion until the guard is dropped, by beginning an
+    /// unfinished snapshot that is based on it. Returns `None` if the caller cannot write there.
     pub(super) fn hold(&self, name: &str) -> Option<HoldGuard<'_>> {
         let id = SnapshotId(rand::random());
         let base = Some(name.to_owned());

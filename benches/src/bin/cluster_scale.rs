@@ -149,8 +149,8 @@ fn work_of(member: &Process) -> (f64, f64) {
     )
 }
 
-/// Runs `event` while pushing to a node that it does not affect, and prints the failures. Pushes
-/// also stand for pulls of mutable rows, which need the same lease.
+/// Runs `event` while pushing to a node that it should not affect, and prints the failures. Pulls
+/// of mutable rows need the same lease as pushes, so they are not probed separately.
 fn beside_pushes(fleet: &mut Fleet, name: &str, event: impl FnOnce(&mut Fleet)) {
     let (mneme, over, before) = (fleet.mneme(), AtomicBool::new(false), work_of(&fleet.meta));
     let push = [

@@ -64,7 +64,7 @@ fn shards(fleet: &Fleet) -> [u64; NODES] {
     std::array::from_fn(|node| fleet.node(node)["shards"].as_u64().expect("a number"))
 }
 
-/// Prints a line about `event`. A call that fails ends the benchmark.
+/// Times `event` and the concurrent client calls, and prints a result row. Panics if a call fails.
 fn measure(fleet: &Fleet, all: u64, what: &str, has_clients: bool, event: impl FnOnce()) {
     let (is_over, before) = (AtomicBool::new(!has_clients), shards(fleet)[0]);
     let clients =

@@ -79,7 +79,7 @@ impl Mneme {
         })?)
     }
 
-    /// A figure counts only if no copy was removed meanwhile, and all are equal.
+    /// Checks that no copy was removed and that all are equal. Otherwise the result is invalid.
     fn check(&self) -> Result<()> {
         let table = self.0.client().table("t")?;
         ensure!(table.verify(None)?.is_equal(), "the copies differ");

@@ -162,7 +162,7 @@ fn create(client: &Client, args: &CreateArgs) -> anyhow::Result<Cache> {
     options.shards = args.shards;
     options.tier = args.tier;
     if let Some(path) = &args.layout {
-        // The file may be indented, unlike what the cluster keeps.
+        // Allow a larger file than the cluster's limit, because its JSON may be indented.
         let text = files::read_json(path, "layout", 8 * CACHE_LAYOUT_BYTES_MAX as u64)?;
         options.layout = String::from_utf8(text).with_context(|| named(path))?;
     }

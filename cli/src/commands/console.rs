@@ -58,7 +58,7 @@ struct Ready<'a> {
 /// # Errors
 /// The cluster does not answer, or the address, a certificate or the token cannot be used.
 pub fn console(args: ConsoleArgs, session: &Session) -> anyhow::Result<()> {
-    // Not left to clap, for which a key of the configuration file does not count as given.
+    // Checked here, because clap does not count options from the configuration file as given.
     if args.tls_cert.is_some() != args.tls_key.is_some() {
         bail!(Usage("give both --tls-cert and --tls-key".into()));
     }

@@ -122,8 +122,8 @@ pub fn run(args: &GrantArgs, session: &Session) -> anyhow::Result<()> {
         .print(&granted, || text + &granted.remaining.text())?)
 }
 
-/// Says what a client or a tenant is granted now. A mistyped name must not look like a revocation,
-/// so with `had_none` it says that nothing has changed.
+/// Formats the result of a grant or revocation. With `had_none`, the text says that there was no
+/// grant before, so that a mistyped name does not look like a successful revocation.
 pub(super) fn granted_text(
     to: Grantee<'_>,
     level: Option<Level>,

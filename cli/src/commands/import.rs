@@ -153,8 +153,8 @@ impl ImportArgs {
 }
 
 impl From<&ImportArgs> for Import {
-    /// Programs fill the fields without clap's checks, so an option that needs another one has no
-    /// effect without it, and a file of keys takes precedence over `no_keys`.
+    /// Converts the arguments, which library callers fill in without clap's checks. An option is
+    /// ignored if an option that it needs is missing, and a key file overrides `no_keys`.
     fn from(args: &ImportArgs) -> Self {
         let keys = args
             .keys

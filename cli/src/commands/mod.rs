@@ -69,7 +69,7 @@ impl Session {
         Ok(self.client_settings()?.config)
     }
 
-    /// The tenant in which names without one are looked up, as a connected client has it.
+    /// Returns the tenant in which a client would look up bare table names, without connecting.
     ///
     /// # Errors
     /// As [`Session::client_config`].
@@ -170,7 +170,7 @@ impl std::str::FromStr for Keys {
     }
 }
 
-/// One key.
+/// Parses one integer key.
 ///
 /// # Errors
 /// The text is not an unsigned 64-bit integer.
@@ -205,7 +205,7 @@ impl From<MissingPolicy> for Missing {
     }
 }
 
-/// `k=v`.
+/// Parses `NAME=VALUE` into the name and the value.
 ///
 /// # Errors
 /// The text lacks the `=`, the name or the value.

@@ -127,7 +127,7 @@ pub fn revoke(args: &RevokeArgs, session: &Session) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The open views of the revoked name. It also warns of a tenant that may be mistyped.
+/// Lists the views that the revoked principal still has open. Warns if its tenant looks mistyped.
 fn remaining(args: &RevokeArgs, session: &Session) -> Remaining {
     let may_read = |role| !Role::from(role).may_serve();
     // Connecting may fail, because the command may have revoked its own certificate.

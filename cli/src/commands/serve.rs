@@ -43,7 +43,7 @@ impl MetaArgs {
     }
 }
 
-/// What is required is there when no subcommand is given: clap sees to it.
+/// Without a subcommand, clap ensures that the required options are present.
 #[derive(Debug, Args)]
 struct MemberArgs {
     /// The member's number. It is stored in the data directory and cannot change.
@@ -162,7 +162,7 @@ enum ServerCommand {
     Check(check::CheckArgs),
 }
 
-// What a node is told of RDMA. A doc comment would be the help of the commands that take it.
+// A node's RDMA options. This is no doc comment, which clap would show as the command's help.
 #[derive(Debug, Args)]
 pub struct RdmaArgs {
     /// The RDMA devices: `auto` for all, or names joined by `+`; then any of

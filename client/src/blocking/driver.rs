@@ -136,8 +136,8 @@ impl Driver {
         self.hand_over_tasks();
     }
 
-    /// Notes a call that has used a TCP connection without the runtime. The background thread must
-    /// not take over, because each answer would wake it.
+    /// Records a call that bypassed the runtime and read its TCP socket itself. This keeps the
+    /// background thread from driving the runtime, where each TCP answer would wake that thread.
     pub(super) fn called_directly(&self) {
         self.pause.end();
         self.maintain(now_ns());

@@ -31,7 +31,7 @@ impl Client {
         (own.role != Role::Admin).then(|| format!("{tenant}/{}", own.name))
     }
 
-    /// The value of an error's `table` for this client.
+    /// Returns the table's name as this client's errors show it, with the tenant where needed.
     #[doc(hidden)]
     #[must_use]
     pub fn name_in_errors(&self, spec: &TableSpec) -> String {

@@ -40,7 +40,7 @@ impl Client {
         self.wait_for_all(calls)
     }
 
-    /// Refuses a table whose runtime this client's calls do not drive.
+    /// Returns the async handle of `table`. Fails if it belongs to another client's runtime.
     fn own<'t>(&self, table: &'t Table) -> Result<&'t crate::Table, Refusal> {
         match Arc::ptr_eq(&self.driver, &table.driver) {
             true => Ok(&table.inner),

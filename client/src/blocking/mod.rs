@@ -100,7 +100,7 @@ impl Client {
         Self::connect_with_settings(config.into())
     }
 
-    /// Like [`Client::connect`], with settings of a type that later releases extend.
+    /// Like [`Client::connect`], but takes `ClientSettings`, which has further options.
     ///
     /// # Errors
     /// As [`Client::connect`].

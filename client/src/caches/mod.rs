@@ -310,7 +310,7 @@ impl Cache {
         self.report(deadline).await
     }
 
-    /// Asks the nodes of the current map.
+    /// Sums the cache's usage over the nodes in the cached map, and lists unreachable nodes.
     async fn report(&self, deadline: Instant) -> Result<CacheReport, ClientError> {
         let regions = self.regions();
         let mut asking = Vec::new();
@@ -357,7 +357,7 @@ impl Cache {
         known.clone()
     }
 
-    /// A node, unless the catalogue has declared it dead.
+    /// Returns a handle for requests to a node. For a dead node, records a failure instead.
     fn peer<'a>(
         &'a self,
         regions: &'a Regions,
@@ -455,8 +455,8 @@ impl Cache {
         answered
     }
 
-    /// Refreshes the map in the background (I-9). If the catalogue denies it, the next call asks
-    /// again and fails: an unresponsive node would never report the denial.
+    /// Refreshes the map in the background (I-9). If the catalogue denies access, the next call
+    /// asks it again and fails. Otherwise an unresponsive node would hide the denial behind misses.
     fn refresh_soon(&self, seen: &Arc<Router>) {
         if self.shared.is_refreshing.swap(true, Ordering::Relaxed) {
             return;
@@ -494,7 +494,7 @@ impl Cache {
         Ok(())
     }
 
-    /// Runs the tasks that have no outcome yet under one map.
+    /// Runs the tasks that are new or need a newer map, routed by the map in `regions`.
     async fn run_stale<T: Operation>(
         &self,
         regions: &Regions,
@@ -537,7 +537,7 @@ fn are_some(outcomes: &[Option<u64>]) -> Vec<bool> {
     outcomes.iter().map(Option::is_some).collect()
 }
 
-/// The time of a get by what this client has observed: `Locate`, the pull and `Confirm`.
+/// Predicts the time of a get (`Locate`, the pull and `Confirm`) from this client's measurements.
 fn predict_ns(link: &NodeLink, path: Transport, pieces: u64, bytes: u64) -> u64 {
     let (cost, observed) = match (path, link.local.load_cost()) {
         (Transport::Local, Some(cost)) => (cost, &link.local.rows),

@@ -24,7 +24,7 @@ use crate::error::ClientError;
 use crate::limits::{CACHE_MADE_FACTOR, CACHE_SHARD_BYTES, made_within};
 use crate::table::Table;
 
-/// The name of a cache's only plane. Lists of tables have specs only, and find caches by it.
+/// The name of a cache table's only plane (column group). It identifies caches in table lists.
 const PLANE: &str = "piece";
 
 /// How a cache is created.
@@ -158,8 +158,8 @@ impl Client {
         }
     }
 
-    /// Opens a cache of the client's tenant. With a `layout`, which is a JSON object, the cache's
-    /// own must be the same.
+    /// Opens a cache of the client's tenant. If `layout`, a JSON object, is given, it must equal
+    /// the layout that the cache was created with.
     ///
     /// # Errors
     /// [`Refusal::Schema`] naming the first field that differs, or if the table is not a cache;

@@ -242,14 +242,16 @@ impl<'a> Put<'a> {
 }
 
 impl Operation for Put<'_> {
-    /// A batch is reserved at once, so it is small: reservations expire, and evict values early.
+    /// Returns the bytes that this value reserves, and the limit for a batch. A batch is reserved
+    /// all at once, so it is kept small: reservations expire, and evict other values early.
     fn weight(&self, geometry: &CacheGeometry) -> (u64, u64) {
         let bytes = geometry.pieces_of(self.length) * geometry.piece_bytes() as u64;
         (bytes, CACHE_RESERVED_BYTES.min(geometry.value_bytes_max()))
     }
 
-    /// A put of several batches runs forwards, so that the leading blocks are stored if a deadline
-    /// cuts it short. A put larger than a shard does not, since it could evict those blocks itself.
+    /// Returns true if the put needs several batches but fits one shard. Sending it in request
+    /// order stores the first values even if it times out. A larger put could evict those values
+    /// itself.
     fn goes_forwards(tasks: &[&mut Task<Self>], geometry: &CacheGeometry) -> bool {
         let weights = tasks.iter().map(|task| task.work.weight(geometry));
         let (bytes, batch) = weights.fold((0, 0), |(sum, _), (own, most)| (sum + own, most));
@@ -332,7 +334,7 @@ impl Get<'_, '_> {
         None
     }
 
-    /// Pulls the pieces of the values that were found, and returns the tasks for which that failed.
+    /// Pulls the pieces of the found values. Returns each pull's task indices and result.
     async fn read(
         peer: &impl Peer,
         tasks: &mut [&mut Task<Self>],

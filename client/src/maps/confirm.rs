@@ -18,8 +18,8 @@ use crate::retry::{Backoff, Retry, fault_to_report, retry_at};
 use crate::router::NodeRoute;
 
 impl CachedMap {
-    /// Waits until each node has confirmed what the catalogue had stored before this call, or has
-    /// been declared dead. A dead node serves mutable rows again only by a newer map.
+    /// Waits until each node has applied all earlier changes to the table, or is declared dead. A
+    /// dead node cannot miss them: it needs a newer map before it serves mutable rows again.
     ///
     /// # Errors
     /// [`ClientError::Unavailable`] with the nodes that did neither by `deadline`.

@@ -54,8 +54,8 @@ impl CachedMap {
     }
 }
 
-/// Measures one node after the other, so that no probe waits for another, and routes by the result.
-/// Returns `None` if the table was closed meanwhile.
+/// Measures each node's round-trip time, and routes reads to the nearest replicas. Probes run
+/// sequentially, so that none delays another. Returns `None` if the table was closed meanwhile.
 async fn measure(map: Weak<CachedMap>) -> Option<()> {
     let open = || map.upgrade().filter(|map| !map.cluster.is_closed());
     let rounds = open()?.distances.rounds.fetch_add(1, Ordering::Relaxed);

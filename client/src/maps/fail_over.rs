@@ -72,7 +72,8 @@ impl CachedMap {
                 if ended.load(Ordering::Relaxed) != before {
                     continue;
                 }
-                // A node that answers a probe only waits for its disk, and refuses if that hangs.
+                // Disk reads may be slow, so wait on if the node answers a probe. If its disk
+                // hangs, the node refuses the read itself.
                 let probe = NodeRequest::Describe {
                     table: router.table,
                 };
@@ -149,8 +150,8 @@ impl CachedMap {
     }
 }
 
-/// Asks an avoided node with growing pauses until it serves the table again or is replaced, so that
-/// no read has to find that out.
+/// Probes a failed node, with back-off, until it serves the table again or is replaced. Reads avoid
+/// the node meanwhile, so none of them has to test whether it is back.
 async fn probe(map: Weak<CachedMap>, route: Arc<NodeRoute>) {
     let process = (route.id, route.incarnation);
     for failures in 0.. {

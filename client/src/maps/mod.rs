@@ -225,8 +225,8 @@ impl CachedMap {
         Ok(router)
     }
 
-    /// Returns a router of the table in a state that is served. Asks the catalogue only if `router`
-    /// is in another state.
+    /// Returns `router` if it shows the table as being served. Otherwise fetches a newer map, waits
+    /// if the table is being created, and fails if the table is still not served.
     pub(crate) async fn served(
         &self,
         router: Arc<Router>,

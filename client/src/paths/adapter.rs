@@ -163,8 +163,7 @@ impl Adapter {
         Ok(&mut all[at])
     }
 
-    /// Creates `per_thread` queue pairs for READs on each runtime: first one on each, then the
-    /// next.
+    /// Creates `per_thread` queue pairs for READs on each runtime, listed round-robin by runtime.
     pub(crate) fn read_pairs(
         &self,
         device: &Device,
@@ -206,8 +205,8 @@ impl Adapter {
         ports.iter().map(FramePort::pair).collect()
     }
 
-    /// Registers `memory`, so that READs write into it directly for as long as the result lives. A
-    /// device that the client uses later registers it then.
+    /// Registers `memory`, so that RDMA READs write into it directly until the result is dropped.
+    /// Devices that the client starts to use later register the memory at their first use.
     pub(crate) fn register(self: &Arc<Self>, memory: Memory) -> Result<Arc<Landing>, RdmaError> {
         let usable = self.usable()?;
         let mut all = lock(&self.parts);

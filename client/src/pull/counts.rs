@@ -42,8 +42,8 @@ fn take(count: &AtomicU64) -> u64 {
 }
 
 impl ReadCounts {
-    /// Counts one read of `keys` keys. `key_at` gives a key by its position, or `None` if the read
-    /// left it to its node.
+    /// Counts one direct read of `keys` keys. `key_at` returns the key at a position, or `None` if
+    /// that key was not read directly and must be requested from its node.
     #[inline]
     pub(crate) fn count(
         &self,

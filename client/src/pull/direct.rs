@@ -36,8 +36,9 @@ pub(crate) enum DirectPull {
 }
 
 impl Puller {
-    /// Pulls `keys` if all their nodes have an idle TCP connection that a frame would take anyway.
-    /// The pull has the time `within`, and polls as `busy` says.
+    /// Pulls `keys` on the calling thread, if TCP is the best path to each node and has an idle
+    /// connection. `within` is the pull's timeout, and `busy` controls busy polling for the
+    /// answers.
     pub(crate) fn pull_direct(
         &self,
         keys: &[u64],

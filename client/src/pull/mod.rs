@@ -102,7 +102,7 @@ impl RetryLimit {
                 retry => retry,
             }
         };
-        // A partial pull retries while any row may still come, an ordinary one only while all may.
+        // A partial pull retries while any failure is retryable, a full pull only while all are.
         let retries = failed.iter().map(of);
         let retry = if self.waits_for_dead {
             retries.min()
@@ -317,8 +317,8 @@ impl Puller {
         Ok((clock::now() < deadline).then(|| self.map.router()))
     }
 
-    /// Avoids the nodes at which sealed rows have failed. Returns the router for an immediate
-    /// retry, if it sends any of their shards to a copy that has not failed.
+    /// Routes reads of a replicated sealed table away from the nodes in `failed`. Returns the new
+    /// router for an immediate retry if any of their shards now goes to a healthy replica.
     fn other_copies(&self, router: &Router, failed: &[Failed]) -> Option<Arc<Router>> {
         if !router.reads_any_copy() {
             return None;
@@ -337,8 +337,8 @@ impl Puller {
     }
 }
 
-/// The deadline for attaching to a node in a try from `now` to `deadline`. A silent node must leave
-/// time for another copy.
+/// Returns the deadline for setting up direct reads of a node's memory. It is shortened for a
+/// replicated sealed table, so that an unresponsive node leaves time to try another replica.
 fn attach_deadline(router: &Router, now: Instant, deadline: Instant) -> Instant {
     match router.reads_any_copy() {
         true => deadline.min(now + COPY_SILENT_AFTER),
@@ -361,9 +361,9 @@ async fn complete(
     Ok(Vec::new())
 }
 
-/// Keeps the row cache hits of a pull whose try of `pending` has `failed` in part. A node's answer
-/// for any key confirms the hits. Without an answer, a partial pull requests the expired hits from
-/// the nodes, and adds those that fail too to `failed`.
+/// Revalidates the row cache hits of a pull in which some keys failed. If a node answered any key,
+/// the cache's lease is renewed. Otherwise a partial pull requests the expired hits from the nodes,
+/// and adds the keys that fail there to `failed`.
 async fn confirm_hits(
     call: Attempt<'_>,
     cached: &mut Lookup,
@@ -400,8 +400,8 @@ async fn confirm_hits(
     Ok(())
 }
 
-/// The keys that a pull reports as unavailable, including cached rows that no node confirmed in
-/// time. A pull that needs all rows and was only throttled fails with that refusal instead.
+/// Lists the keys that a pull could not deliver, including expired row cache hits. If the pull
+/// needs all rows and every failure was a rate limit, returns the rate limit's error instead.
 fn unavailable(
     router: &Router,
     mut failed: Vec<Failed>,
@@ -420,8 +420,8 @@ fn unavailable(
     Ok(failed.into_iter().map(|f| named(router, f)).collect())
 }
 
-/// Replaces each timeout by the cause that an earlier try found at that node. `causes` has the
-/// faults of the last try, by node.
+/// Replaces each timeout in `failed` by a more specific fault from the previous try at that node,
+/// if `causes` has one. Then stores this try's faults in `causes`.
 fn keep_causes(causes: &mut Vec<(u32, NodeFault)>, failed: &mut [Failed]) {
     for failed in &mut *failed {
         let cause = causes.iter().find(|(node, _)| *node == failed.node);
@@ -473,7 +473,7 @@ fn named(router: &Router, failed: Failed) -> UnavailableKeys {
     }
 }
 
-/// Names up to ten of the keys without a row, each once.
+/// With `Missing::Error`, fails if any key has no row. The error lists up to ten distinct keys.
 ///
 /// # Errors
 /// [`Refusal::MissingKeys`], if that is what `missing` asks for.

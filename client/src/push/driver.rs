@@ -100,7 +100,8 @@ impl Pusher {
         (id, completion)
     }
 
-    /// Whether a sequence is being voided on a shard of `push`, which another pusher is to send.
+    /// Whether another pusher's `push` must wait because this pusher is still voiding (cancelling
+    /// at the node) a part on one of its shards.
     pub(super) fn has_voids_before(self: &Arc<Self>, push: &Push, deadline: Instant) -> bool {
         self.step(|state, _| {
             let has_voids = !state.is_stopped && state.dispatcher.hasten_voids(push, deadline);
@@ -109,8 +110,8 @@ impl Pusher {
         })
     }
 
-    /// Waits until no sequence is being voided on a shard of `push`. Returns false if `deadline`
-    /// passes first.
+    /// Waits until this pusher has cancelled its abandoned parts on all shards of `push`. Returns
+    /// false if `deadline` passes first.
     pub(super) async fn wait_for_voids(self: &Arc<Self>, push: &Push, deadline: Instant) -> bool {
         loop {
             let progress = self.progress.notified();
@@ -167,8 +168,9 @@ impl Pusher {
         background.spawn(task.in_current_span());
     }
 
-    /// The timer does not keep the pusher alive, and does not count as background work: a blocking
-    /// client would otherwise wake its background thread after every push.
+    /// Spawns a timer that polls the dispatcher at `at`. The timer does not keep the pusher alive.
+    /// Nor does it count as background work, or a blocking client would wake its background thread
+    /// after every push.
     fn spawn_timer(self: &Arc<Self>, at: Instant, abort: AbortRegistration) {
         let guard = StopGuard::new(self);
         self.map.cluster.runtime.spawn(boxed(async move {

@@ -65,9 +65,9 @@ impl<E: Into<ClientError>> From<E> for NotPushed {
     }
 }
 
-/// Sends a push. It takes its place in the order of pushes at the first poll, and goes on without
-/// further polls until the future is dropped. A delete by key adds to `deleted` whether each key of
-/// its applied parts had a row.
+/// Sends a push. The first poll fixes its order among other pushes. It then runs without further
+/// polls, and is cancelled if the future is dropped. For a delete with per-key results, `deleted`
+/// receives whether each key of the applied parts had a row.
 ///
 /// # Errors
 /// [`ClientError::Refused`] and [`ClientError::Unavailable`] if nothing was applied;
@@ -158,8 +158,8 @@ pub(crate) async fn resume(
         .ok_or_else(|| report::failure(&pusher.map.router(), &failed.push, parts, failed.clone()))
 }
 
-/// Starts a submitted push if `admission` returns true, and cancels it otherwise. A task does that,
-/// so that later pushes do not depend on a future that nobody polls.
+/// Starts a submitted push if `admission` returns true, and cancels it otherwise. This runs in a
+/// spawned task, so that a caller who stops polling cannot block later pushes.
 async fn start_after<E: From<ClientError> + Send + 'static>(
     pusher: &Arc<Pusher>,
     id: PushId,
@@ -184,7 +184,8 @@ async fn outcomes(completion: Completion) -> Result<Vec<Outcome>, ClientError> {
     completion.await.map_err(|_| ClientError::Interrupted)
 }
 
-/// Whether the second client's voids on the shards of `push` have ended by `deadline`.
+/// Waits until a paired client (`share_push_order`) has cancelled its abandoned parts on the shards
+/// of `push`. Returns false if `deadline` passes first.
 async fn wait_for_peer(peer: Option<Arc<Pusher>>, push: &Push, deadline: Instant) -> bool {
     match peer {
         Some(peer) => peer.wait_for_voids(push, deadline).await,
@@ -219,8 +220,8 @@ async fn admit(map: &CachedMap, push: &Push, deadline: Instant) -> Result<(), No
     over_limit(&router, push).map_or(Ok(()), Err)
 }
 
-/// Refuses a push of more keys than the table may have rows. Some of its parts would fit, and
-/// would be applied if it were sent.
+/// Returns an error if the push alone has more keys than the table's row limit. Without this check
+/// the nodes would apply some of its parts and refuse the rest.
 fn over_limit(router: &Router, push: &Push) -> Option<NotPushed> {
     let is_limited = router.dense().is_none() && push.mode != PushMode::Delete;
     let max = router.spec.rows_max().filter(|_| is_limited)?;

@@ -120,8 +120,7 @@ impl Order {
             .is_some_and(|entry| entry.depends_on > 0)
     }
 
-    /// Removes a part that can no longer take effect. Returns the parts that it was the last
-    /// dependency of.
+    /// Removes a part that can no longer take effect. Returns the parts that this unblocks.
     pub(crate) fn finish(&mut self, number: u64) -> Vec<u64> {
         let mut unblocked = Vec::new();
         let mut finished = Vec::new();

@@ -60,7 +60,7 @@ impl Pushers {
         PushOrder(Arc::downgrade(self))
     }
 
-    /// Makes the pushes of each client wait for the parts that the other one has given up.
+    /// Pairs two clients, so that each one's pushes wait for the other's abandoned parts.
     pub(crate) fn share_order(self: &Arc<Self>, other: &PushOrder) {
         if let Some(other) = other.0.upgrade() {
             self.peer.get_or_init(|| Arc::downgrade(&other));

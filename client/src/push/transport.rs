@@ -25,8 +25,8 @@ use crate::paths::frames::links::NodeLink;
 use crate::paths::frames::{Exchanged, Outgoing};
 use crate::router::Router;
 
-/// Encodes the frame of a push at once, so that it can enter a batch of the caller. The returned
-/// future makes the request.
+/// Returns a future that sends `request` and decodes the reply. A push frame is encoded before this
+/// returns, so that it can join the caller's batch of frames for several tables.
 pub(super) fn perform(
     map: &Arc<CachedMap>,
     request: Request,
@@ -74,8 +74,8 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Like `make`, but stops waiting for a node that is no longer the primary of the request's
-    /// shards. Its parts are then in doubt, and are repeated under their sequences (I-2).
+    /// Like `make`, but stops waiting if the node ceases to be the primary of the request's shards.
+    /// The parts are then in doubt, and are resent with the same sequence numbers (I-2).
     async fn make_at_primary(
         self,
         operation: &Operation,

@@ -100,8 +100,8 @@ impl RowCaches {
         }
     }
 
-    /// Gives `slot` an empty cache for the map's generation. Caches that are larger than their new
-    /// share are dropped, and made again by their next pull.
+    /// Returns the cache in `slot`, after creating an empty one if the table's version has changed.
+    /// Other tables' caches that exceed their new memory share are dropped until their next pull.
     fn allot(&self, slot: &Arc<Slot>, router: &Router) -> Arc<Version> {
         let mut tables = lock(&self.tables);
         if let Some(made) = slot
@@ -236,8 +236,8 @@ impl Lookup {
         valid.fetch_max(until_ns, Ordering::Relaxed);
     }
 
-    /// For a pull that has failed in part: turns its hits into misses if they were read after the
-    /// end of the lease, and returns their positions.
+    /// If the cache's lease had expired when this pull read its hits, turns them into misses and
+    /// returns their positions. It is called when some keys of the pull have failed.
     pub(crate) fn take_expired_hits(&mut self) -> Vec<u32> {
         if self.read_ns < self.version.valid_until_ns.load(Ordering::Relaxed) {
             return Vec::new();

@@ -142,7 +142,7 @@ impl RowCache {
         misses
     }
 
-    /// Offers the rows that were found at `positions` of `out`.
+    /// Tries to cache the found rows at `positions` of `out`. A full set may reject a row.
     pub(super) fn insert(&self, keys: &[u64], positions: &[u32], out: &Out<'_>) {
         if self.sets.is_empty() || positions.is_empty() {
             return;
@@ -192,8 +192,8 @@ impl RowCache {
         if set.sequence.load(Relaxed) != hit.sequence {
             return false;
         }
-        // A hot row's count is not written to, so that threads can share its cache line. A
-        // concurrent hit may be lost, which is acceptable.
+        // Do not write a saturated count, so that threads can share a hot set's cache line. A race
+        // may lose an increment, which is acceptable.
         if let used @ ..ROW_CACHE_USES_MAX = set.uses[hit.way].load(Relaxed) {
             set.uses[hit.way].store(used + 1, Relaxed);
         }

@@ -33,8 +33,8 @@ pub struct TableReport {
     pub rows: u64,
     /// The bytes that `shards` take, including headers and indexes.
     pub bytes: u64,
-    /// Every shard with its node and region, in order of shards. Of a replicated shard it has the
-    /// primary, or the sealed copy that this client reads; [`Table::map`] has all copies.
+    /// Every shard with its node and region, in order. A replicated shard is represented by its
+    /// primary, or by the sealed replica that this client reads. [`Table::map`] lists all replicas.
     pub shards: Vec<ShardReport>,
     /// The names of dead nodes. Their shards are missing from `shards`.
     pub dead: Vec<String>,
@@ -69,8 +69,8 @@ impl TableReport {
         Err(Refusal::unavailable(why))
     }
 
-    /// The rows that the table would evict to keep to a limit of `rows_max`. Each node keeps to
-    /// its own part of the limit.
+    /// Returns how many rows the table would evict under a limit of `rows_max`. Each node enforces
+    /// a share of the limit in proportion to its number of shards.
     #[must_use]
     pub fn rows_to_evict(&self, rows_max: u64) -> u64 {
         let mut nodes = BTreeMap::<_, (u64, u128)>::new();
@@ -148,8 +148,8 @@ pub struct ShardReport {
 
 #[mneme_macros::blocking]
 impl Table {
-    /// The table with its rows and bytes, as its nodes count them now. It waits briefly for a
-    /// fail-over that is under way. [`TableReport::uncounted`] names the nodes that it lacks.
+    /// Asks the nodes for the table's current row and byte counts. It waits briefly for a running
+    /// fail-over. [`TableReport::uncounted`] names the nodes whose counts are missing.
     ///
     /// # Errors
     /// [`ClientError::Unavailable`], or the refusal of a node.

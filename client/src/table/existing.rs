@@ -4,7 +4,7 @@ use mneme_proto::map::TableMap;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Optimizer, TableKind, TableSpec};
 
-/// Refuses the first setting in which the tables differ, of those that are fixed at creation.
+/// Compares the settings that are fixed at creation, and fails at the first difference.
 pub(crate) fn check_same(
     found: &TableMap,
     wanted: &TableSpec,

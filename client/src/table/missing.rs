@@ -89,8 +89,8 @@ impl Table {
         Ok(missing)
     }
 
-    /// Asks each node that is not dead about the shards that are routed to it, and returns the
-    /// router that was used. If a node of a replicated table fails, its successors are asked.
+    /// Asks each live node for the state of its shards, and returns the answers with the router
+    /// that was used. If a node of a replicated table fails, the nodes that take over are asked.
     pub(super) async fn inspect_all(
         &self,
         deadline: Instant,

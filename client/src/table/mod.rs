@@ -425,7 +425,7 @@ impl Table {
             .await
     }
 
-    /// Like [`Table::push`], with settings of a type that later releases extend.
+    /// Like [`Table::push`], but takes `PushSettings`, which can also set a learning rate.
     ///
     /// # Errors
     /// As [`Table::push`].

@@ -257,8 +257,8 @@ impl Table {
                     why: "its listed copies are lost, and this one was removed before".into(),
                     rows,
                     has_files: true,
-                    // Zero means unknown: the catalogue's index lags, and a missed push has usually
-                    // caused the removal.
+                    // Report a difference of zero as unknown: the catalogue's log index lags, and a
+                    // copy is usually removed because it missed a push.
                     entries_lost: (copy.committed.0.checked_sub(index.0)).filter(|lost| *lost > 0),
                     checkpoint_damaged: false,
                 };
@@ -302,8 +302,9 @@ impl Table {
 /// A live node, and the shards that it may salvage. `None` means all of its shards.
 type Candidate = (Arc<NodeRoute>, Option<Vec<ShardIndex>>);
 
-/// The copies that may be salvaged: of a replicated shard, the sole copy that is not lost, or all
-/// copies if all are lost. Any other salvage would discard rows that another copy has.
+/// Lists each node's shards that may be salvaged. A replica qualifies if it is its shard's only
+/// copy that is not lost, or if all are lost. Otherwise a salvage would discard another copy's
+/// rows.
 fn candidates(router: &Router) -> Vec<Candidate> {
     let mut nodes: Vec<Candidate> = match router.is_replicated {
         true => router
@@ -380,7 +381,7 @@ fn on_dead_nodes(router: &Router, is_listed: impl Fn(&str) -> bool) -> RecoveryR
             .replicas
             .iter()
             .map(|copy| (copy, &router.nodes[copy.node as usize]));
-        // In an unreplicated table, a second entry is only a load's stand-in for a dead node.
+        // In an unreplicated table, a second entry only replaces a dead node during a load.
         let members = if router.is_replicated { usize::MAX } else { 1 };
         let nodes: Vec<_> = nodes.take(members).collect();
         let is_lost = shard.replicas.iter().all(|copy| copy.lost);

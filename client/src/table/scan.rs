@@ -128,8 +128,8 @@ impl Scan {
         Self { with_state, ..self }
     }
 
-    /// Leaves out the mutable rows that were pushed to fewer than `min_count` times. A row counts 1
-    /// if its table has no [`Retention`](crate::Retention), or had none at its last push.
+    /// Skips mutable rows that have received fewer than `min_count` pushes. A row's count is 1 if
+    /// its table has no [`Retention`](crate::Retention), or had none at the row's last push.
     #[must_use]
     pub fn min_count(self, min_count: u32) -> Self {
         Self { min_count, ..self }
@@ -148,8 +148,8 @@ impl Scan {
         self.cursor = 0;
     }
 
-    /// Where the scan of one shard stands: its next slot, and a mark that changes when the shard's
-    /// rows get other slots. `None` at its end. It is for the Redis gateway.
+    /// Returns the next slot to scan and a layout tag, or `None` at the end of the scan. The tag
+    /// changes when the shard's rows move to other slots. It is for the Redis gateway.
     #[doc(hidden)]
     #[must_use]
     #[blocking(skip)]
@@ -161,8 +161,9 @@ impl Scan {
         })
     }
 
-    /// Goes to a slot that [`Scan::position`] gave, possibly to another client. The caller compares
-    /// the marks. The scan stays at the start of a shard that has at most one row by now.
+    /// Resumes at a slot from [`Scan::position`], possibly another client's. The caller must check
+    /// that the layout tag is unchanged. A shard that now has at most one row is scanned from its
+    /// start.
     ///
     /// # Errors
     /// As [`Scan::next`].
@@ -180,7 +181,7 @@ impl Scan {
         Ok(())
     }
 
-    /// Whether cursors name their region, as those of mutable hashed rows do.
+    /// Whether cursors carry a tag of the shard's memory region: true for mutable hashed tables.
     fn has_marked_cursor(&self) -> bool {
         self.router.generation.0 == 0 && self.router.dense().is_none()
     }
@@ -296,9 +297,9 @@ impl Scan {
         }
     }
 
-    /// Makes one step in a replicated table, and follows the shard to the copy that serves it.
-    /// Returns `None` once the map is of another version: only the scan's own map then says where
-    /// its rows are.
+    /// Fetches the next batch of a shard from whichever replica serves it now. Returns `None` if
+    /// the table's version has changed. The caller must then route by the scan's own map, which
+    /// alone locates the scanned version.
     async fn step_at_any_copy(
         &mut self,
         shard: u32,
@@ -348,8 +349,9 @@ impl Scan {
         }
     }
 
-    /// Goes on with a newer router of the same version. All copies of sealed and of dense rows have
-    /// the same slots, but a cursor into other rows is valid only in the process that gave it.
+    /// Switches to a newer router of the same table version. Fails if a partly scanned mutable
+    /// hashed shard is now in another node process, where the cursor is invalid. Sealed and dense
+    /// rows have the same slots in all replicas.
     fn follow(&mut self, shard: u32, fresh: Arc<Router>) -> Result<(), Refusal> {
         let has_moved = process(&fresh, shard) != process(&self.router, shard);
         let has_same_slots =

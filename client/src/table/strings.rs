@@ -136,7 +136,7 @@ impl Table {
             .await
     }
 
-    /// Like [`Table::push_strings`], with settings of a type that later releases extend.
+    /// Like [`Table::push_strings`], but takes `PushSettings`, which can also set a learning rate.
     ///
     /// # Errors
     /// As [`Table::push_strings`].

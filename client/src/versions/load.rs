@@ -100,8 +100,8 @@ impl Table {
         self.begin_load(rows, dense, deadline).await
     }
 
-    /// [`Table::load`] of a version of a dense table that has `rows` rows, more or fewer than the
-    /// published one. The table has that many rows while this version is published.
+    /// Like [`Table::load`] for a dense table, but the new version has `rows` rows, which may
+    /// differ from the current number. The table has that size while this version is published.
     ///
     /// # Errors
     /// As [`Table::load`]; [`Refusal::Schema`] if the table's limits, padding key or Engram

@@ -19,8 +19,8 @@ use crate::table::Table;
 
 #[mneme_macros::blocking]
 impl Table {
-    /// Makes a sealed table the mutable table again that it was before its first version, with the
-    /// rows and optimizer state that it had then. Returns the number of rows that were restored.
+    /// Turns a sealed table back into the mutable table that its first version replaced, with the
+    /// rows and optimizer state of that time. Returns the number of restored rows.
     ///
     /// The published version becomes a staged one, which [`Table::publish`] brings back. A version
     /// before it is released. Push sessions of the mutable table have ended. Needs the grant
@@ -54,8 +54,8 @@ impl Table {
         done(self.cached().ask(request, until).await?)
     }
 
-    /// Returns how many rows a rollback would restore, once all nodes have written them; `None` if
-    /// no mutable table is kept.
+    /// Waits until the nodes have saved the replaced mutable table to disk, and returns its row
+    /// count. Returns `None` if no such table is kept.
     pub(super) async fn replaced_rows(&self, until: Instant) -> Result<Option<u64>, ClientError> {
         let cached = self.cached();
         cached.fetch(until).await?;

@@ -26,8 +26,8 @@ impl Changes {
     }
 }
 
-/// The changes, oldest first. All were seen at the same time, so each cause is put before its
-/// effects: an election before the catalogue's answer, the end of moves before a table's repair.
+/// Lists the changes between two overviews. Their true order is unknown, so causes come before
+/// effects: an election before the catalogue's return, the end of moves before a table's repair.
 pub(super) fn between(before: &Overview, now: &Overview) -> Vec<(Option<Severity>, String)> {
     let mut changes = Changes::default();
     let leader = |of: &Overview| {

@@ -126,7 +126,7 @@ pub(crate) struct Move {
     pub(crate) shards_left: u32,
     pub(crate) running: u32,
     pub(crate) bytes_left: u64,
-    /// The totals for progress: the most that remained since the console first saw these moves.
+    /// The total for the progress bar: the highest number of remaining shards seen for these moves.
     pub(crate) shards: u32,
     pub(crate) bytes: u64,
     pub(crate) waits_for: Option<String>,
@@ -206,7 +206,7 @@ pub(crate) struct Table {
     pub(crate) on_disk: bool,
     /// The nodes whose current rows are not included in `rows`.
     pub(crate) uncounted: Vec<String>,
-    /// Set if the table is a cache. Its `rows` are then its values.
+    /// Set if the table is a cache. `rows` then counts the cached values.
     pub(crate) cache: Option<CacheLine>,
     pub(crate) rates: Rates,
 }

@@ -44,7 +44,7 @@ pub(crate) struct Viewer {
     /// The principal of the certificate, such as `client 'ann'`.
     pub(crate) principal: String,
     pub(crate) is_admin: bool,
-    /// Tables of this tenant are named without it.
+    /// The viewer's tenant. Its tables are shown without the `TENANT/` prefix.
     pub(crate) tenant: String,
 }
 

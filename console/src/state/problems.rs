@@ -264,7 +264,7 @@ fn of_tables(now: &Overview, found: &mut Found) {
     }
 }
 
-/// A cache without some shards costs only misses.
+/// Reports caches with unavailable shards. That is only a warning, since it just causes misses.
 fn of_caches(now: &Overview, found: &mut Found) {
     let caches = now.tables.iter().filter(|table| table.cache.is_some());
     let cut_off = caches.filter(|cache| cache.unavailable_shards > 0);

@@ -11,7 +11,7 @@ use ratatui::widgets::{Paragraph, Row, Sparkline, Table, Wrap};
 
 use crate::state::{self, Chart, Overview, Severity};
 
-/// The lists, by what a line stands for.
+/// The lists that the user can switch between, each named after what its lines show.
 pub(super) const LISTS: [&str; 6] = ["table", "node", "path", "tenant", "cache", "client"];
 
 /// What the lines can be sorted by.
@@ -20,8 +20,8 @@ pub(super) const ORDERS: [&str; 4] = ["rows/s", "p99", "memory", "name"];
 /// The width of a column of figures.
 const FIGURE_WIDTH: u16 = 9;
 
-/// The figures in the order in which they are kept on a narrow screen, as indexes into
-/// [`Rates::HEADER`] or [`CacheLine::HEADER`], followed by the memory.
+/// The columns by priority: a narrow screen drops the last ones. Each is an index into
+/// [`Rates::HEADER`] or [`CacheLine::HEADER`], and 7 is the memory column.
 const FIGURES_BY_USE: [usize; 8] = [0, 1, 4, 6, 7, 3, 5, 2];
 
 /// What the user has chosen.
@@ -201,7 +201,7 @@ impl Screen {
         frame.render_widget(Line::from(help.dim()), keys);
     }
 
-    /// Returns the length of the whole list.
+    /// Draws the visible part of the selected list, and returns the length of the whole list.
     fn draw_list(&mut self, frame: &mut Frame<'_>, area: Rect, now: &Overview) -> usize {
         let mut entries = entries(now, self.list);
         let weight = |Entry { rates, bytes, .. }: &Entry<'_>| match ORDERS[self.order] {

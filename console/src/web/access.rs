@@ -14,8 +14,8 @@ use axum::response::{IntoResponse, Response};
 
 use super::assets;
 
-/// The page runs only its own files, talks only to its own server, and cannot turn a string into
-/// markup.
+/// The Content Security Policy: the page loads only its own files, connects only to its own server,
+/// and cannot turn a string into markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
                       connect-src 'self'; base-uri 'none'; form-action 'none'; \
                       frame-ancestors 'none'; require-trusted-types-for 'script'";

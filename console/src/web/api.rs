@@ -61,7 +61,7 @@ enum Order {
     Pushed,
 }
 
-/// Waits for a recent overview other than the one of `after_ms`, or else returns the last.
+/// Waits for a recent overview whose time is not `after_ms`. On a timeout, returns the latest.
 async fn fresh(monitor: &Monitor, after_ms: u64) -> Arc<Overview> {
     monitor.want();
     let (mut overviews, since_ms) = (monitor.subscribe(), now_ms() - SAMPLE_FRESH_MS);

@@ -39,7 +39,7 @@ fn copies(map: &TableMap, set: &ShardEntry) -> Vec<(u32, &'static str)> {
     set.replicas.iter().map(|c| (c.node, role(c))).collect()
 }
 
-/// Where the copies are and how busy each shard is. No node is asked, so a dead one delays nothing.
+/// Returns each shard's copies and row rate. It asks no node, so a dead node causes no delay.
 pub(super) fn shards(table: &Table, overview: &Overview) -> Value {
     let map = table.map();
     let busy = overview.traffic.tables.iter().find(|t| t.id == map.table);
@@ -97,7 +97,7 @@ pub(super) fn snapshots(client: &Client, table: &Table) -> Result<Value, Failure
     Ok(json!({ "repositories": all }))
 }
 
-/// What the table's keys are, and some of them. A table that cannot be read offers none.
+/// Describes the table's keys, with a few examples if the table can be scanned.
 pub(super) fn example_keys(table: &Table, overview: &Overview) -> Result<Value, Failure> {
     let (spec, mut keys) = (table.spec(), Vec::new());
     if let Ok(mut scan) = table.scan_partial(None) {

@@ -20,7 +20,7 @@ pub enum KeysFrom<'a> {
     Position,
 }
 
-/// The column of the keys, among those that are not `taken`.
+/// Returns the index of the key column, if any, ignoring the columns marked in `taken`.
 pub(super) fn find(
     fields: &[Field],
     taken: &[bool],
@@ -189,7 +189,7 @@ fn by_position(fields: &[Field], free: &[usize]) -> Result<Option<usize>, String
     }
 }
 
-/// The refusal of a first column of integers, which may be ids or values.
+/// The error message for a leading integer column, which could hold either ids or values.
 pub(super) fn may_hold_keys(name: &str) -> String {
     let argument = match name.contains(' ') {
         true => format!("'{name}'"),
@@ -238,9 +238,9 @@ pub(super) fn warning(key: Option<&Field>, rest: &[&Field]) -> Option<String> {
     })
 }
 
-/// Looks for the keys among the columns of a table in memory: their names, each with numpy's letter
-/// for its kind (`i`, `u`, `f`, `U` or another). Returns the index of the column with the keys, and
-/// the names of those that are left out.
+/// Chooses the key column of an in-memory table. `columns` has each column's name and numpy kind
+/// letter (`i`, `u`, `f`, `U` or another). Returns the key column's index, if any, and the names of
+/// the columns that are left out.
 ///
 /// # Errors
 /// Fails as [`choose_key`] does, and also if the key column holds floats.

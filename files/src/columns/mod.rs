@@ -1,8 +1,8 @@
 //! The one rule that chooses keys and values among named columns. CSV, TSV, parquet, npz and data
 //! frames all describe their columns as [`Field`]s and call [`choose`]. It reads no file.
 //!
-//! A table with wrong rows looks like any other, so columns that can be read in two ways are
-//! refused, and the message names the option that decides.
+//! A wrong guess would import wrong rows unnoticed. Ambiguous columns are therefore an error, whose
+//! message names the option that resolves the ambiguity.
 
 mod keys;
 pub(crate) mod names;
@@ -158,7 +158,7 @@ pub fn choose(fields: &[Field], request: &Request<'_>) -> Result<Choice, String>
     Ok(choice.with_rest(fields, request))
 }
 
-/// Chooses the key column among the columns beside the values.
+/// Chooses only the key column, for callers that need no value columns from `fields`.
 ///
 /// # Errors
 /// As [`choose`].

@@ -18,7 +18,7 @@ const ENTITIES: [&str; 20] = [
     "record",
 ];
 
-/// Things that many rows share. An id of one of them is a foreign key more often than a key.
+/// Nouns for groups of rows. An id column named after one is usually a foreign key, not the key.
 const GROUPS: [&str; 40] = [
     "category",
     "subcategory",
@@ -153,7 +153,7 @@ pub(crate) fn may_hold_keys(name: &str) -> bool {
     id_name(name).is_some()
 }
 
-/// What an id column identifies: `category` of `item_category_id`.
+/// Returns the noun that an id column's name refers to: `category` for `item_category_id`.
 fn subject(name: &str) -> Option<String> {
     let mut words = words(name);
     words.retain(|word| {
@@ -254,7 +254,7 @@ pub(super) fn is_reference_list(name: &str) -> bool {
     is_one_of(words(name).last(), &lists)
 }
 
-/// The stem and the number of `emb_12`, `emb[12]` or `12`.
+/// Splits a name such as `emb_12`, `emb[12]` or `12` into its prefix (the stem) and its number.
 pub(crate) fn numbered(name: &str) -> Option<(&str, u64)> {
     let name = name.strip_suffix([']', ')']).unwrap_or(name);
     let stem = name.trim_end_matches(|c: char| c.is_ascii_digit());

@@ -1,5 +1,5 @@
-//! Which columns hold the values: one vector column, else the numbered columns of one stem, else
-//! all numeric columns except keys, row counters and labels.
+//! Chooses the value columns: one vector column, else numbered columns with a common prefix or
+//! "stem" (`emb_0`, `emb_1`), else all numeric columns except keys, row counters and labels.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -7,7 +7,7 @@ use super::keys::{is_named_like_ids, may_hold_keys};
 use super::{Field, KeysFrom, Kind, Origin, Request, names, names_of};
 use crate::{listed, state};
 
-/// The columns that the user or the table's planes name.
+/// Returns the indexes of the columns that the user or the table's planes select by name, if any.
 pub(super) fn named(fields: &[Field], request: &Request<'_>) -> Result<Option<Vec<usize>>, String> {
     let index: HashMap<&str, usize> = fields.iter().map(|f| f.name.as_str()).zip(0..).collect();
     let matching = |name: &str, prefix: Option<&str>| {
@@ -101,8 +101,8 @@ pub(super) fn find(
     Ok(chosen)
 }
 
-/// The vector column. One that is named like a vector is chosen even if it cannot be read: the
-/// reader then refuses the file with its name, and no other column takes its place.
+/// Finds the column that holds whole vectors; several candidates are an error. A column named like
+/// a vector is chosen even if unreadable, so that the import fails instead of using a wrong column.
 fn vector(fields: &[Field], free: &[usize]) -> Result<Option<usize>, String> {
     let is_vector = |at: usize| fields[at].kind == Kind::Vector;
     let has_named_vector = free
@@ -159,7 +159,7 @@ fn groups<'a>(fields: &'a [Field], free: &[usize]) -> BTreeMap<&'a str, Vec<usiz
     groups
 }
 
-/// Which columns are elements of a numbered group, and cannot be its ids.
+/// Flags each column that is a numbered vector element, such as `emb_3`, and so cannot hold keys.
 pub(super) fn numbered_elements(fields: &[Field], free: &[usize]) -> Vec<bool> {
     let mut elements = vec![false; fields.len()];
     let has_index = fields
@@ -175,8 +175,8 @@ pub(super) fn numbered_elements(fields: &[Field], free: &[usize]) -> Vec<bool> {
     elements
 }
 
-/// The numbered columns of one stem. A column of the group that holds no numbers is kept, so that
-/// the reader refuses it.
+/// Finds value columns that are numbered, such as `emb_0`, `emb_1`. A non-numeric column in the
+/// series is included, so that the reader reports it as an error.
 fn numbered(
     fields: &[Field],
     free: &[usize],
@@ -237,7 +237,7 @@ fn numbered(
     Ok(Some(group))
 }
 
-/// All numeric columns, unless another column may be the vector.
+/// The last resort: chooses the numeric columns, or a single other column that looks like a vector.
 fn numeric(
     fields: &[Field],
     free: &[usize],
@@ -287,7 +287,7 @@ fn numeric(
             names_of(fields, &numbers)
         ));
     }
-    // An existing table's dim can single out the columns of one float type from years and prices.
+    // If only the float columns match the table's dim, drop the others, such as years and prices.
     let fits = |found: &Vec<usize>| Some(found.len()) == dim.map(|dim| dim as usize);
     let floats = those(&|f| is_value(f) && f.kind != Kind::Integer);
     let narrow = those(&|f| is_value(f) && f.kind == Kind::Float);
@@ -313,8 +313,8 @@ fn warn_of_mixed_types(fields: &[Field], numbers: &[usize]) -> Option<String> {
     })
 }
 
-/// Columns without any value may be elements that were lost. They are refused if the table has
-/// more than the `found` elements, and give a warning if there is no table to tell.
+/// Checks the `empty` columns, which may be vector elements whose data was lost. Fails if the
+/// `found` value columns are fewer than the table's `dim`. Without `dim`, returns a warning.
 fn check_empty(
     fields: &[Field],
     empty: &[usize],

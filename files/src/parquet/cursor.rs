@@ -12,7 +12,8 @@ use crate::bad_rows::BadRows;
 use crate::limits::{PARQUET_BATCH_ROWS, PARQUET_LIST_SLACK, PARQUET_PIECE_BYTES};
 use crate::rows::Decoder;
 
-/// The file is open only while it is being read, so that a folder may have any number of parts.
+/// Reads a file's rows in order. It keeps the file open only while reading, so that a folder of
+/// many files does not exhaust file descriptors.
 pub(super) struct Cursor {
     path: PathBuf,
     /// The file's bytes and rows when it was checked.

@@ -14,7 +14,7 @@ use crate::{FileError, RowKeys};
 
 const REMEDY: &str = "name another column by --keys, or say --no-keys";
 
-/// The refusal of keys that would take more than `budget` bytes.
+/// The error for a file whose keys would take more than `budget` bytes of memory.
 pub(super) fn too_many(file: &ParquetFile, budget: u64) -> FileError {
     let rows = file.rows;
     let bytes = file.source.bytes;

@@ -239,8 +239,8 @@ impl LeafReader {
         }
     }
 
-    /// The indexes of the next row's values. `None` stands for a null, a list with a null, or an
-    /// empty list.
+    /// Advances to the next row, and returns the index range of its values in the buffers. Returns
+    /// `None` for a null, a list with a null, or an empty list.
     pub fn next(&mut self, file: &ParquetFile) -> Result<Option<Range<usize>>, String> {
         if self.rows == 0 {
             self.decode(file)
@@ -288,7 +288,7 @@ impl LeafReader {
         }
     }
 
-    /// The values of that row as one slice, for a leaf of FLOAT.
+    /// Returns the values in a range from `next` as one slice. The leaf must be of type FLOAT.
     pub fn floats(&self, values: Range<usize>) -> &[f32] {
         &self.buffers.floats[values]
     }

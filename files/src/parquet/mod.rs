@@ -39,7 +39,7 @@ struct PlaneNote {
     dim: u32,
 }
 
-/// What an export has noted under this name in the file's metadata.
+/// Returns the value of the key `name` in the file's metadata, if it is present.
 pub(super) fn note(path: &Path, name: &str) -> Result<Option<String>, FileError> {
     Ok(footer::ParquetFile::open(path)?
         .note(name)

@@ -1,6 +1,5 @@
-//! Hands the pages of a column chunk to the decoder, each after its claims have been checked. A few
-//! bytes can claim gigabytes: by a page's size, by a run of levels, or by a count of strings
-//! (I-12).
+//! Checks the sizes that each page of a column chunk declares before the decoder sees the page. A
+//! few bytes can declare gigabytes: as a page size, a run of levels, or a count of strings (I-12).
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -225,7 +224,8 @@ impl CheckedPages {
         (0..blocks).try_for_each(|_| skip_lengths(&mut walker, values.min(PARQUET_ENTRIES_MAX)))
     }
 
-    /// Refuses a list that is too long. A level has one bit, and 0 begins a row.
+    /// Scans the repetition levels, and fails if a list is too long. Each is one bit; 0 begins a
+    /// row.
     fn check_lists(&mut self, levels: &[u8], mut left: u64) -> Walked<()> {
         let mut walker = Walker(levels);
         let limit = self.limits.list_values;

@@ -23,9 +23,9 @@ pub(super) struct Range {
 }
 
 impl Index {
-    /// The index of a file of `rows` rows. Returns `None` if the index only numbers the rows. It
-    /// also returns `None` for a range of another length, because other tools keep pandas' metadata
-    /// when they filter a file.
+    /// Reads the pandas index from a file's metadata. Returns `None` if it only numbers the rows,
+    /// or if it is a range whose length is not `rows`. Such a range is stale: other tools keep
+    /// pandas' metadata when they filter a file.
     pub(super) fn of(metadata: &ParquetMetaData, rows: u64) -> Option<Self> {
         #[derive(Deserialize)]
         struct Note {

@@ -35,7 +35,7 @@ pub(super) struct Context<'a> {
     pub partition: &'a [(String, String)],
     /// The value columns of the first part. The same columns are read in that order.
     pub order: &'a [String],
-    /// The number of parts, which share the memory that a file may claim regardless of its size.
+    /// The number of files in the folder. They split the allowance `CLAIM_FREE_BYTES` equally.
     pub parts: u64,
 }
 
@@ -137,8 +137,9 @@ impl<'a> Table<'a> {
         FileError::unsuitable(&self.file.source.path, why)
     }
 
-    /// Finds the columns of strings that hold vectors. Beside a typed vector, only columns that are
-    /// named like vectors count, and only if the typed one is not clearly named as the embedding.
+    /// Samples the string columns to detect vectors written as text. If the file has a native
+    /// vector column, only columns with vector-like names are sampled, and none if the native
+    /// column is clearly named as the embedding.
     fn sample_strings(&mut self) {
         let typed = || {
             self.fields

@@ -31,7 +31,7 @@ impl Fault {
     }
 }
 
-/// A part of each row, and where it comes from.
+/// The bytes that one parquet column contributes to each row, and the leaves they are read from.
 #[derive(Debug, Clone)]
 pub(super) struct Slot {
     /// The column's name.
@@ -73,7 +73,7 @@ impl Slot {
             .collect()
     }
 
-    /// Appends the values of the next row to `out`. The readers advance whatever the cell holds.
+    /// Appends the values of the next row to `out`. The readers advance even if the cell is bad.
     pub fn read(
         &self,
         file: &ParquetFile,

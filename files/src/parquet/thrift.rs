@@ -82,9 +82,9 @@ impl<'a> Walker<'a> {
         })
     }
 
-    /// Walks a struct. `read` either consumes a field and returns true, or returns false to have
-    /// the field skipped. The `parquet` crate reads a field by its id, whatever type the field
-    /// claims, so `types` lists the expected types from id 1 on.
+    /// Walks a struct. `read` either consumes a field and returns true, or returns false to skip
+    /// it. Fails if a field's type differs from `types`, which starts at field id 1: the `parquet`
+    /// crate ignores declared types, so it would parse such a field differently.
     pub fn fields(
         &mut self,
         types: &[u8],

@@ -210,8 +210,8 @@ impl Sheet<'_> {
             .is_some_and(|header| header.cells().eq(cells))
     }
 
-    /// Whether the first line was taken as a row, although its values may be column names:
-    /// ascending integers above fractions.
+    /// Whether the first line, which was read as data, may really be a header: its values are
+    /// ascending integers, while all later lines hold fractions.
     fn may_have_header(&self, values: &[usize]) -> Result<bool, FileError> {
         let is_odd = |at: &usize| self.surveys[*at].has_one_integer();
         if self.header.is_some() || values.len() < 2 || !values.iter().all(is_odd) {
@@ -290,8 +290,8 @@ fn has_total_label(record: &Record) -> bool {
     first_words.any(|word| TOTALS.iter().any(|total| total.eq_ignore_ascii_case(word)))
 }
 
-/// Whether a row holds the sums or the means of the `rows` rows above it, up to rounding. A word
-/// list may well end in "total", so the label alone decides nothing.
+/// Whether `row` holds the sums or means of the `rows` rows above it, up to rounding. The label
+/// "total" alone does not prove a line of totals, since it may be the last word of a vocabulary.
 fn sums_up(row: &[f32], sums: &[f64], rows: u64) -> bool {
     let is_near = |divisor: f64| {
         row.iter().zip(sums).all(|(value, sum)| {

@@ -95,7 +95,7 @@ enum State {
     Closed,
 }
 
-/// The records of a file that have a cell that is not empty.
+/// Reads a file's records, and skips those whose cells are all empty.
 pub(super) struct Records<'a> {
     path: &'a Path,
     reader: Box<dyn BufRead>,
@@ -276,8 +276,9 @@ impl<'a> Records<'a> {
         Ok((text, ends))
     }
 
-    /// Whether two lines are whole rows if quotes are ordinary characters: both have the file's
-    /// number of cells, and numbers in the same column.
+    /// Whether `first` and `last` look like two separate rows rather than one multi-line quoted
+    /// cell. Ignoring quotes, both must have the file's number of cells, and numbers in the same
+    /// column.
     fn are_rows(&self, first: &[u8], last: &[u8]) -> bool {
         let numbers = |line: &[u8]| -> Vec<bool> {
             let is_number = |cell: &str| cells::is_number(cell) || cells::list_kind(cell).is_some();

@@ -181,7 +181,8 @@ impl<'a> Sheet<'a> {
         if uses_quotes || quoting != Quoting::Doubled && ragged > 0 {
             return Err(Fault::Quotes("its quotes follow no rule".into()));
         }
-        // Skipping most rows would be no remedy: the first line is at fault.
+        // If most rows differ in width from the first line, blame that line instead of skipping
+        // them.
         if let Some((line, found)) = first_ragged.filter(|_| 2 * ragged > rows) {
             let why = format!("line {line} has {found} fields, the first line {width}");
             return Err(FileError::unsuitable(path, why).into());

@@ -15,7 +15,7 @@ use tokio::task::{JoinHandle, JoinSet, spawn_local};
 
 use super::host;
 
-/// An ordinary task has no stack of its own, so its work takes no time.
+/// Runs `work` inline, in no virtual time: an ordinary task has no stack to suspend.
 pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
     work()
 }
@@ -57,7 +57,7 @@ impl Thread {
         Ok(Self(spawn_blocking(work)))
     }
 
-    /// The caller cannot wait, so the thread ends where it is suspended.
+    /// Aborts the thread where it is suspended, because a simulated caller cannot block.
     pub fn join(self) {
         self.0.abort();
     }

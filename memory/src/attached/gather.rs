@@ -14,9 +14,9 @@ use crate::layout::slot::{SLOT_HEADER_BYTES, SlotHeader, SlotRead};
 use crate::layout::words;
 use crate::limits::{ATTACHED_TRIES, PREFETCH_ROWS, READ_SPINS_MAX};
 
-/// The status of a key that the client must request from the node. The key may be in the index's
-/// private overflow (spill) map or in a bucket that moved to a larger index, every read of it may
-/// have been torn, or its shard is not attached or not live.
+/// The status of a key that could not be read in place, so the client must ask the node. Causes:
+/// the key may be in the node's private overflow map, the index is growing, every read raced with a
+/// write, or the shard is not mapped or was released.
 pub const UNSETTLED: u8 = 0;
 
 const _: () = assert!(Status::Found as u8 != UNSETTLED && Status::Missing as u8 != UNSETTLED);
@@ -97,7 +97,7 @@ pub fn gather<P: BatchKeys + ?Sized>(
             0
         }
     };
-    // Usually all regions are live, which takes one pass over them and no work for each row.
+    // Fast path: if all regions are still live, no row needs a check of its own.
     let is_live = batch.all(|shard| shard.inner.coherent && shard.seems_live()) || {
         batch.refetch_headers();
         batch.all(Attached::seems_live)
@@ -365,8 +365,9 @@ impl<'a> PendingLookup<'a> {
 }
 
 impl Inner {
-    /// Looks up a key that was not in the guessed slot. The key is reported as missing only if both
-    /// buckets were stable, neither is flagged as moved or spilled, and the index is still live.
+    /// Searches the index for a key that was not in the prefetched slot, copies its row, and
+    /// returns its status. A miss gives `UNSETTLED` unless the index is still live and both buckets
+    /// were stable and not flagged as moved or overflowed.
     #[inline(never)]
     fn look_up<S: Slots>(&self, key: u64, out: &mut [u8]) -> u8 {
         let mut spins = 0;

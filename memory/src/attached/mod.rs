@@ -181,7 +181,7 @@ impl Attached {
         self.seems_live()
     }
 
-    /// Like `is_live`, but accepts the header as this host's CPU caches hold it.
+    /// Like `is_live`, but without a cache flush, so a non-coherent host may see a stale header.
     #[inline(always)]
     fn seems_live(&self) -> bool {
         // Relies on the order in which the node releases a region: it marks the header dead before
@@ -191,9 +191,9 @@ impl Attached {
         views.page().snapshot().still_matches(&views.snapshot)
     }
 
-    /// The address of the first slot, for readers that do their own addressing. It is mapped until
-    /// the last clone is dropped. The owner may clear the memory at any time, so what was read
-    /// counts only if the region is live afterwards.
+    /// Returns the address of slot 0, for callers that compute row addresses themselves. It stays
+    /// mapped until the last clone is dropped. The node may clear the memory at any time, so check
+    /// `is_live` after reading.
     #[must_use]
     pub fn first_slot(&self) -> Option<*const u8> {
         self.inner.views.current().slot(0, 0)

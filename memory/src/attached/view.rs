@@ -86,7 +86,7 @@ impl Views {
         let view = grown.map(&source, header)?;
         let slab = grown.slab.first().expect("a view has a slab");
         let (page, kept) = match &source {
-            // Close the file if the region cannot grow: a process may have few descriptors.
+            // Close the file if the region cannot grow, to save file descriptors.
             Source::File(_) => (
                 slab.map.base().cast_const(),
                 header.kind == LayoutKind::MutableHashed,
@@ -256,8 +256,8 @@ impl Mappings {
     }
 }
 
-/// Returns a part that covers `bytes` bytes from `offset`, and maps a new one if necessary. It
-/// never maps past the end of the file, where a read would kill the process.
+/// Returns a mapping that covers `bytes` bytes from `offset`, and adds one to `parts` if necessary.
+/// Fails for a range past the file's `length`, where a read would kill the process.
 fn ensure_mapped<'a>(
     parts: &'a mut Vec<Part>,
     source: &Source,

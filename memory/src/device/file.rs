@@ -32,7 +32,7 @@ impl DeviceFile {
         let sysfs = Sysfs::default();
         let shown = path.display();
         let about = path.metadata().map_err(|error| {
-            // Only a device in mode devdax has a file.
+            // The file may be missing because the device is not in devdax mode.
             let mut devices = sysfs.dax_devices().into_iter();
             let unfit = devices
                 .find(|d| d.path() == path)

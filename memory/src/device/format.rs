@@ -45,7 +45,7 @@ pub(super) struct Geometry {
 }
 
 impl Geometry {
-    /// A region has at least one extent, so there are never more regions than extents.
+    /// The number of directory entries. Each region needs an extent, so more would go unused.
     pub(super) fn entries(self) -> u32 {
         self.extents.min(DEVICE_ENTRIES_MAX)
     }
@@ -147,9 +147,9 @@ impl RawSuperblock {
 }
 
 impl Contents {
-    /// Like [`Contents::read`], but for a caller that would format an empty device. The device
-    /// counts as empty only if its whole first extent is zeros: btrfs begins with more than two
-    /// pages of zeros, and so may a padded matrix.
+    /// Like [`Contents::read`], but stricter, because the caller formats a device that is reported
+    /// as empty. The whole first extent must be zeros, not only the superblock pages: btrfs or a
+    /// padded matrix can also begin with several pages of zeros.
     pub(super) fn read_to_claim(directory: &impl Directory) -> Self {
         let is_blank = || {
             let mut extent = vec![0; EXTENT_BYTES as usize];
@@ -178,9 +178,9 @@ impl Contents {
 }
 
 impl Superblock {
-    /// Writes an empty pool. `entries` entries are cleared first, so that readers of an earlier
-    /// pool see that their regions are gone before any extent is reused (I-6). A crash leaves the
-    /// earlier superblock, none, or this one.
+    /// Formats the device as an empty pool with this superblock. It first clears `entries`
+    /// directory entries, so that readers of the old pool see that their regions are gone before an
+    /// extent is reused (I-6). A crash leaves the old superblock, none, or the new one.
     pub(super) fn format(&self, directory: &mut impl Directory, entries: u32) {
         (0..entries).for_each(|entry| clear_entry(directory, entry));
         let mut raw = RawSuperblock {
@@ -247,7 +247,7 @@ pub(super) enum State {
     #[default]
     Free,
     Loading,
-    /// Includes the header, because a crash may tear the only copy of the header page.
+    /// Holds a copy of the region's header, because a crash may tear the header page itself.
     Sealed(Box<RegionHeader>),
     Mutable,
     /// The region is released, but its extents stay allocated while it may have readers.

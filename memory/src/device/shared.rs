@@ -58,7 +58,7 @@ impl SharedDevice {
         )
     }
 
-    /// Nothing beyond `bytes` is ever mapped, because a load from there would kill the process.
+    /// Opens the pool in `file`. It maps nothing past `bytes`, where a read would kill the process.
     fn new(file: File, bytes: u64) -> io::Result<Arc<Self>> {
         if bytes >= DEVICE_BYTES_MIN
             && let start = MappedDirectory::new(&file, 0..ENTRY_BYTES, Access::Read)?

@@ -24,8 +24,8 @@ pub(super) struct ExtentTable<D> {
     /// A stack of free entry numbers.
     unused: Vec<u32>,
     free: FreeList,
-    /// For each entry, the unused extents that follow its last run. They are in no record and count
-    /// as free: other regions take them if no better range is free.
+    /// For each entry, the extents after its last run that are set aside for its growth. They still
+    /// count as free, and other regions take them if no better range is free.
     spare: BTreeMap<u32, Range<u32>>,
 }
 
@@ -134,8 +134,8 @@ impl<D: Directory> ExtentTable<D> {
         Ok(entry)
     }
 
-    /// Allocates the extents of `range`, of which the region may have the first ones already.
-    /// Returns the new extents, which are not zeroed.
+    /// Allocates the extents in `range` that the region does not have yet, and returns their
+    /// positions in the region. They are not zeroed.
     pub(super) fn grow(
         &mut self,
         entry: u32,
@@ -196,8 +196,9 @@ impl<D: Directory> ExtentTable<D> {
         Some(Run { at, first, count })
     }
 
-    /// Takes up to `wanted` consecutive extents. Only half of a spare range is taken unless more is
-    /// `needed`, so that regions which fill a pool together do not interleave extent by extent.
+    /// Allocates up to `wanted` consecutive extents. If no free range is that long, it may take
+    /// half of the largest `spare` range, or more if `needed`. Leaving the other half keeps regions
+    /// that grow at the same time from interleaving extent by extent.
     fn take(&mut self, needed: u32, wanted: u32) -> Option<Range<u32>> {
         if self.free.longest() < wanted
             && let Some(spare) = self.spare.values_mut().max_by_key(|spare| spare.len())
@@ -213,8 +214,8 @@ impl<D: Directory> ExtentTable<D> {
         self.free.take(wanted)
     }
 
-    /// Frees a part of a region that no read depends on. If that would split a run and the record
-    /// has no space for another, the part stays allocated until the region is released.
+    /// Frees the extents in `range`, which readers must no longer need. If that would split a run
+    /// and the record is full, they stay allocated until the region is released.
     pub(super) fn shrink(&mut self, entry: u32, range: Range<u32>) {
         let part = |range: Range<u32>| {
             let runs = self.record(entry).runs.iter();

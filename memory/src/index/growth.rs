@@ -391,7 +391,7 @@ impl IndexWriter {
             Growth::Populating(piece) if piece.span().page_bytes() == EXTENT_BYTES => {
                 GROWTH_INSERTS_PER_EXTENT
             }
-            // Step at every insert: at the slower pace, a small table would overflow first.
+            // Grow at every insert, or a small table would overflow before its successor is ready.
             Growth::Populating(piece) if piece.bytes() <= PIECE_BYTES => 1,
             Growth::Populating(_) => GROWTH_INSERTS_PER_PIECE,
             Growth::Moving { .. } | Growth::Respilling { .. } => GROWTH_INSERTS_PER_BUCKET,

@@ -188,8 +188,8 @@ impl Table {
         }
     }
 
-    /// Frees the last `bytes` of the table. Returns false without freeing if no more than that is
-    /// left; dropping the table frees the rest. `&mut self` proves that it has no readers.
+    /// Frees the last `bytes` of the table. If at most `bytes` remain, it returns false and leaves
+    /// them for the drop to free. `&mut self` proves that the table has no readers.
     #[cfg(not(loom))]
     pub(crate) fn free_tail(&mut self, bytes: u64) -> bool {
         // Mark the table dead before its memory is freed (I-6).

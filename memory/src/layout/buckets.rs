@@ -207,8 +207,8 @@ impl Buckets {
         true
     }
 
-    /// Replaces one of the key's fourteen candidate entries, chosen by `turn`, and returns the
-    /// evicted slot. Only the writer may call this, and only while there are no readers.
+    /// Stores `slot` over an entry in the key's two buckets (cuckoo eviction), and returns the
+    /// evicted slot. `turn` selects one of the 14 entries. Writer only, while there are no readers.
     #[cfg(not(loom))]
     pub(crate) fn displace(&self, place: &CandidateBuckets, slot: u64, turn: u64) -> u64 {
         let bucket = self.bucket(place.buckets[turn as usize & 1]);

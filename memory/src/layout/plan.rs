@@ -33,9 +33,9 @@ const fn largest_step(bytes: u64) -> u64 {
     }
 }
 
-/// The bytes before the first slot of optimizer state, in a pool whose pages have `page` bytes.
-/// That region is private, so it has a header only if the pool may be a device, whose directory
-/// needs one.
+/// Returns the header size of an optimizer-state region in a pool with pages of `page` bytes. No
+/// client reads that region, so the size is 0 unless pages are whole extents (2 MiB). Such a pool
+/// may be a DAX device, whose directory needs a header for every region.
 pub(crate) const fn state_header_bytes(page: u64) -> u64 {
     if page < EXTENT_BYTES {
         0
@@ -57,9 +57,9 @@ pub const fn sealed_stride(row_bytes: u32, keyed: bool) -> u64 {
     padded(row_bytes as usize) as u64 + key_bytes as u64
 }
 
-/// Bytes of the index that a shard of `rows` hashed rows has, having grown row by row. Sizes
-/// double from one page to 64 KiB, and then go up by half, so that the load stays between about
-/// 0.53 and 0.8.
+/// Returns the size in bytes of a mutable shard's index after `rows` inserts. The index doubles
+/// from one page to 64 KiB and then grows by half, which keeps its load factor between about 0.53
+/// and 0.8.
 #[must_use]
 pub const fn index_bytes(rows: u64) -> u64 {
     let mut bytes = PAGE_BYTES;
@@ -137,15 +137,15 @@ pub const fn sealed_bytes_on(page: u64, rows: u64, row_bytes: u32, keyed: bool) 
         + index.next_multiple_of(page)
 }
 
-/// Bytes of memory that one sealed shard on disk takes, without its string ids: for each hashed row
-/// its key, its slot, and a byte of the index's directory.
+/// Returns the bytes of memory for the index of a shard that is served from disk. A hashed row
+/// takes 13: key (8), slot number (4) and lookup directory (1). String ids are not included.
 #[must_use]
 pub const fn disk_index_bytes(rows: u64, keyed: bool) -> u64 {
     if keyed { rows.saturating_mul(13) } else { 0 }
 }
 
-/// Bytes that the sealed file and the checksum file of one shard take on the disk at most, without
-/// its string ids. It saturates, because a loader may claim any number of rows.
+/// Returns an upper bound on the disk space of a shard's sealed file and checksum file, without
+/// string ids. The arithmetic saturates, because `rows` comes from a client.
 #[must_use]
 pub const fn disk_bytes(rows: u64, row_bytes: u32, keyed: bool) -> u64 {
     let slab = rows.saturating_mul(sealed_stride(row_bytes, keyed));

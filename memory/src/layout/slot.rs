@@ -139,12 +139,13 @@ pub(crate) fn slot_crc(key: u64, seq: u64, flags: u32, row: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&head), row)
 }
 
-/// From this row length on, the `crc32c` crate is faster: it checksums three parts in parallel.
+/// For rows of this size or more, the `crc32c` crate is faster than `short_slot_crc`, because it
+/// checksums three parts in parallel.
 #[cfg(all(target_arch = "x86_64", not(miri), not(loom)))]
 const SHORT_ROW_BYTES: usize = 768;
 
-/// [`slot_crc`] in one pass. For a short row, the two calls of the `crc32c` crate and their
-/// alignment steps take as long as the sum itself.
+/// Computes [`slot_crc`] directly with SSE 4.2 instructions. For a short row, the overhead of two
+/// calls into the `crc32c` crate would take as long as the checksum itself.
 #[cfg(all(target_arch = "x86_64", not(miri), not(loom)))]
 #[target_feature(enable = "sse4.2")]
 fn short_slot_crc(key: u64, seq: u64, flags: u32, row: &[u8]) -> u32 {

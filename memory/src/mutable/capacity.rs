@@ -30,7 +30,7 @@ impl MutableWriter {
         self.take(slots, new_rows)
     }
 
-    /// Takes memory for `slots` slots and `more` keys, all of it or none.
+    /// Grows the slabs to `slots` slots and the index by `more` keys. A full pool changes nothing.
     fn take(&mut self, slots: u64, more: u64) -> Result<(), PoolError> {
         let pool = &self.pool;
         let shared = &self.shared;
@@ -89,8 +89,8 @@ impl MutableWriter {
         Ok(())
     }
 
-    /// Writes a new index's offset to the header page at once. Readers in other processes find the
-    /// index there, and miss new keys in the old one. The old one is freed only afterwards (I-6).
+    /// Rewrites the header page if the index has moved to a new table. Until then, other processes
+    /// use the old table and miss new keys. The old table is freed only afterwards (I-6).
     #[inline(always)]
     pub(super) fn follow_index(&mut self) {
         if self.index.extent().0 != self.index_named {
@@ -144,9 +144,9 @@ impl MutableWriter {
         self.advance_growth(steps)
     }
 
-    /// Returns up to `most` bytes of full extents of rows, state or index that use small pages.
-    /// Each extent is returned once. When idle, the caller can collapse them into huge pages
-    /// without holding the writer.
+    /// Returns the next range of up to `most` bytes of rows, state or index that can be collapsed
+    /// into huge pages. No range is returned twice. The result does not borrow the writer, so the
+    /// caller can collapse it when idle.
     pub fn small_pages(&mut self, most: u64) -> Option<SmallPages> {
         let state = self.state.as_ref();
         let of_rows = self.shared.rows.small_pages(most);

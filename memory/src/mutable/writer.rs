@@ -119,7 +119,7 @@ impl MutableWriter {
         self.state.as_ref().map_or(0, |state| state.bytes)
     }
 
-    /// Bytes that the shard has taken from its pool: rows, state and index.
+    /// The bytes that the shard has taken from its pool: rows, state, index and string ids.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         let state = self.state.as_ref().map_or(0, |state| state.slab.bytes());
@@ -278,7 +278,7 @@ impl MutableWriter {
         self.store(slot.0, header.key(), row, state);
     }
 
-    /// Changes a slot's row and state in place: `change` gets copies, which are then stored.
+    /// Lets `change` modify a copy of the row, which is then stored, and the state in place.
     ///
     /// # Panics
     /// If the slot holds no row.

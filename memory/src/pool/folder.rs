@@ -267,8 +267,8 @@ fn read_sealed_header(file: &File) -> Result<Option<RegionHeader>, String> {
     Ok(Some(header))
 }
 
-/// The pool bytes of a sealed region whose file has `length` bytes. The header alone does not give
-/// them, because earlier releases rounded sizes up further.
+/// Returns the bytes that a sealed region counts against its pool: the size that `header` implies,
+/// or the file's `length` if that is larger, because earlier releases rounded sizes up further.
 fn kept_bytes(header: &RegionHeader, length: u64) -> u64 {
     let slab = plan::slab_bytes(header.slots, header.stride_bytes);
     slab.saturating_add(header.index_bytes).max(length)

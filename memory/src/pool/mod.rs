@@ -245,8 +245,8 @@ impl Pool {
         plan::rounded(bytes).next_multiple_of(self.page_bytes())
     }
 
-    /// Leaves the pool to a later process: sealed regions in its folder or on its device stay when
-    /// they are dropped from now on.
+    /// Prepares for shutdown: from now on, dropping a sealed region leaves its data in the folder
+    /// or on the device, for the node's next process to adopt.
     pub fn leave(&self) {
         self.left.store(true, Ordering::Relaxed);
     }
@@ -335,7 +335,7 @@ impl Pool {
         }
     }
 
-    /// Counts `asked` more bytes, or refuses and changes nothing (I-12).
+    /// Reserves `asked` bytes of the pool's limit. If they do not fit, nothing changes (I-12).
     pub(crate) fn take(self: &Arc<Self>, asked: u64) -> Result<Reservation, PoolError> {
         let limit = self.limit_bytes;
         let more = |used: u64| used.checked_add(asked).filter(|sum| *sum <= limit);

@@ -195,8 +195,8 @@ impl Region {
             || self.pool.check_claim().is_err()
     }
 
-    /// Announces that a range will be populated, so that a device can allocate it as one run. The
-    /// caller has already taken its bytes from the pool.
+    /// On a DAX device, allocates the range now so that it can be contiguous; elsewhere it does
+    /// nothing. The caller has already counted the bytes against the pool.
     pub(crate) fn reserve(&self, offset: u64, bytes: u64) -> Result<(), PoolError> {
         let reserved = self
             .backing

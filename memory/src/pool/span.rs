@@ -109,7 +109,7 @@ impl Span {
         if let Backing::Anonymous { populated } = &self.region.backing {
             populated.fetch_add(to - from, Ordering::Relaxed);
         }
-        // Misplaced pages are freed only with the region, because the first page may hold rows.
+        // If this check fails, the pages stay until the region is freed: the first may hold rows.
         self.check_placement(from, to)
     }
 
@@ -205,9 +205,9 @@ impl Span {
             unsafe { rustix::mm::madvise(address, (to - from) as usize, Advice::LinuxHugepage) };
     }
 
-    /// Backs whole extents of a file with huge pages before they hold data. Unless configured to,
-    /// the kernel gives files no huge pages, but on request it collapses an extent that has at
-    /// least one small page. Extents that it refuses are populated with small pages afterwards.
+    /// Tries to back the still empty range `[from, to)` of a file with huge pages. By default the
+    /// kernel gives files none, so this populates one small page in each 2 MiB extent and asks the
+    /// kernel to collapse the extent. If it refuses, the extent gets small pages later.
     fn populate_huge(&self, from: u64, to: u64) {
         for extent in (from..to).step_by(EXTENT_BYTES as usize) {
             let page = self.base().wrapping_add(extent as usize).cast();
@@ -309,8 +309,8 @@ impl Piece {
         Ok(to == self.span.bytes())
     }
 
-    /// Permanently frees the last `bytes` populated bytes. Returns false without freeing if no more
-    /// than that is left.
+    /// Permanently frees the last `bytes` populated bytes. If at most `bytes` are populated, it
+    /// frees nothing and returns false.
     pub(crate) fn free_tail(&mut self, bytes: u64) -> bool {
         if self.populated <= bytes {
             return false;

@@ -21,9 +21,9 @@ use crate::pool::span::Piece;
 use crate::slab::Slab;
 
 impl Inner {
-    /// Makes the region durable. Returns the combined digest and the CRC of the index, by which a
-    /// later process recognises it. Both are zero if the region will not be adopted, such as one of
-    /// region generation 0, which is only made to probe the pool.
+    /// Makes the region durable, and returns the digest of the rows and the CRC of the index, by
+    /// which the node recognises it after a restart. Returns zeros if the region cannot outlive the
+    /// process, or only serves to probe the pool (region generation 0).
     pub(super) fn persist(&self) -> (u64, u32) {
         let wanted = self.header.get().generation != Generation(0);
         match self.slab.region() {
@@ -123,8 +123,8 @@ impl SealedShard {
 }
 
 impl SealedInfo {
-    /// Whether a region that an earlier process left holds this file's rows, laid out as this
-    /// process would. An earlier release may have made the index larger.
+    /// Whether the region with `header`, left by an earlier process, holds this file's rows in the
+    /// expected layout. A larger index is accepted, because earlier releases allocated more.
     fn is_of(&self, header: &RegionHeader, load: &LoadAs, pool: &Pool) -> bool {
         let kind = if self.keyed {
             LayoutKind::SealedHashed

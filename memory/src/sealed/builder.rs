@@ -313,9 +313,9 @@ fn header_of(spec: &SealedSpec, stride: u64, slab: &Slab, index: Option<&Piece>)
     }
 }
 
-/// Enters every key of a loaded shard into `table`. There is no spill map, because another process,
-/// or this one after a restart, sees only the region. The shard has no readers yet, so keys can be
-/// displaced to their other bucket to make space.
+/// Builds a loaded shard's index in `table`. All keys must fit the table itself: a private overflow
+/// map would be invisible to clients and lost at a restart. There are no readers yet, so keys can
+/// be moved to their other bucket to make space.
 fn build_index(inner: &Inner, mut table: Table) -> Result<Table, SealError> {
     while !enter_all(inner, &table)? {
         // Very unlikely at this load. Retry with another hash seed.

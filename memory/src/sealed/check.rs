@@ -16,10 +16,10 @@ use super::{HEAD_BYTES, SealedShard, content_offset};
 use crate::limits::{CHECKED_BYTES_AT_ONCE, HEADER_PAGE_BYTES};
 
 impl SealedShard {
-    /// Checks every byte of a file that [`SealedShard::save`] wrote, and returns its combined
-    /// digest. It drops the file from the page cache, so that it reads the disk. It does so chunk
-    /// by chunk, because a shard on disk is served from that cache. `between` is called
-    /// with the size of each piece that was read.
+    /// Verifies a file that [`SealedShard::save`] wrote, and returns its combined digest. Each
+    /// chunk is evicted from the page cache so that the check reads the disk. Evicting the whole
+    /// file at once would slow a shard that is served from it. `between` is called after each read,
+    /// with the number of bytes read.
     ///
     /// # Errors
     /// [`SealedFileError`], also for an error of `between`.

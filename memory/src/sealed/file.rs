@@ -190,8 +190,8 @@ impl SealedShard {
             .each_piece(self, |piece, _| out.write_all(piece))
     }
 
-    /// The image of the shard's file, or `None` if its rows or string ids are damaged in memory.
-    /// It reads all of them. Rows on disk are checked when a piece is read instead.
+    /// Verifies all rows and string ids in memory, and returns the image of the shard's file, or
+    /// `None` if any are damaged. Rows on disk are verified later, as they are read.
     #[must_use]
     pub fn checked_image(&self) -> Option<FileImage> {
         let are_rows_intact = self.disk().is_some() || self.verify();

@@ -233,7 +233,7 @@ impl SealedShard {
         self.inner.keyed
     }
 
-    /// Bytes that it has taken from its pool: rows and index.
+    /// The bytes that the shard has taken from its pool: rows, index and string ids.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.inner.slab.bytes() + self.inner.index_bytes + self.inner.ids.bytes()

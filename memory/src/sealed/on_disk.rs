@@ -32,8 +32,8 @@ impl SealedShard {
         Ok(builder.finish_with(rows))
     }
 
-    /// Makes a shard on disk read from the file `path`, which may have replaced the one that it has
-    /// open. Nothing changes unless the file's head names the same rows.
+    /// Switches a shard on disk to the file now at `path`, such as the replacement of a damaged
+    /// file. Does nothing unless that file's digests equal the shard's.
     pub fn reopen(&self, path: &Path) {
         let header = self.header();
         let found = SealedInfo::open(path, &LoadAs::to_check(header.cluster, header.shard));

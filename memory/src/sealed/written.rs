@@ -5,8 +5,8 @@ use std::ops::Range;
 
 const GROUP_ROWS: u64 = 512;
 
-/// A set of rows. It has bits only for the groups of rows that have arrived, at least in part,
-/// behind the first missing row. A load in order therefore takes constant memory.
+/// The set of rows written so far. It keeps bitmaps only for the groups of rows that were written
+/// to after the first gap, so an in-order load takes constant memory.
 #[derive(Debug, Default)]
 pub(super) struct WrittenRows {
     /// The number of leading groups that are complete.

@@ -152,6 +152,7 @@ fn dax_device(folder: &Path) -> Option<DaxDevice> {
     })
 }
 
+/// Parses `/proc/zoneinfo` for the percentage of a NUMA node's pages that are in the movable zone.
 /// Each zone starts with a line `Node 1, zone Movable` and has a line `managed PAGES`.
 fn movable_percent(zoneinfo: &str, node: u32) -> Option<u64> {
     let mut all = 0;

@@ -44,10 +44,10 @@ impl LogStore {
         self.store.has_room()
     }
 
-    /// Makes a member that was the leader when its process ended win a new election first. openraft
-    /// would let it continue in its old term, and answer before the entries at the end of its log
-    /// are committed. It could then renew the lease of a node whose death is in such an entry
-    /// (I-3).
+    /// If the stored vote says that `member` is the leader, marks it uncommitted, which forces an
+    /// election after a restart. Otherwise openraft would resume the old term and answer before the
+    /// log's last entries are committed. The member could then renew the lease of a node that one
+    /// of those entries declares dead (I-3).
     ///
     /// # Errors
     /// [`StoreError`]: the disk cannot be read or written.

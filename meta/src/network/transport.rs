@@ -174,8 +174,8 @@ impl Transport {
         }
     }
 
-    /// Whether a member has replied to this one `within` that time. A leader writes to all members
-    /// many times a second.
+    /// Whether `member` is this member, or has replied in the last `within`. On a leader the answer
+    /// is current, because it sends to all members many times a second.
     pub(crate) fn has_answered(&self, member: MemberId, within: Duration) -> bool {
         let last = self.answered().get(&member).copied();
         member == self.0.me || last.is_some_and(|last| last.elapsed() < within)

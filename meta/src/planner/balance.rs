@@ -1,5 +1,5 @@
-//! Rebalancing: copies go from the fullest nodes to the emptiest, and then primaries go from the
-//! nodes with the most to their backups. Every move makes the cluster more even, so it ends.
+//! Rebalancing. Copies move from the fullest nodes to the emptiest. Then nodes with many primaries
+//! hand some over to backups. Every move makes the cluster more even, so rebalancing terminates.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns the shards that move.
+    /// Plans moves that even out the nodes' use of `store`, and returns the shards that move.
     fn balance_store(&mut self, settled: &[Shard<'a>], store: Store) -> BTreeSet<ShardId> {
         let mut held = BTreeMap::<NodeId, Vec<Shard<'a>>>::new();
         for shard in settled.iter().filter(|shard| shard.store() == store) {
@@ -58,8 +58,8 @@ impl<'a> Planner<'a> {
         moved
     }
 
-    /// The largest of `shards` that has not `moved`, and whose move to the emptiest possible node
-    /// is worth its cost.
+    /// Picks a shard to move off `from`, and its destination: the emptiest node to which a move
+    /// clearly improves the balance, and the largest shard not yet `moved` that does so.
     fn best_move(
         &self,
         from: NodeId,

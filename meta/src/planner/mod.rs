@@ -87,7 +87,7 @@ pub struct Task {
 pub enum TaskState {
     /// It has begun.
     Running,
-    /// The copy gets a new region on its own node, which does that by itself.
+    /// The copy's node relocates it to a new region, without a command from the leader.
     Local,
     /// The move can begin once its nodes are below their limit of concurrent moves.
     Ready,
@@ -129,7 +129,7 @@ impl<'a> Shard<'a> {
         }
     }
 
-    /// Whether `node` has the primary of mutable rows.
+    /// Whether the shard is mutable and its primary is on `node`.
     fn is_led_by(&self, node: NodeId) -> bool {
         self.table.takes_pushes() && self.set.primary().is_some_and(|copy| copy.node == node)
     }
@@ -225,7 +225,7 @@ impl<'a> Planner<'a> {
         });
     }
 
-    /// Why a move that is possible would probably do harm or fail.
+    /// Returns a reason to postpone a move: copying keeps failing, or the primary's disk is faulty.
     fn risk(&self, shard: Shard<'a>, plan: MovePlan) -> Option<String> {
         if let Some(why) = plan.joiner.and(self.observed.failing.get(&shard.id())) {
             return Some(format!("its copying keeps failing: {why}"));

@@ -73,7 +73,7 @@ impl<'a> Planner<'a> {
             successor: successor.map(|copy| copy.node),
             ..shard.moving(MoveCause::Trim, leaver, None)
         };
-        // The other copies must be in service, not only on nodes that run.
+        // A remaining copy counts only if it serves. It is not enough that its node is alive.
         let is_served = |copy: &ReplicaRecord| {
             shard.table.loading || copy.region(shard.table.generation).is_some()
         };
@@ -169,8 +169,8 @@ impl<'a> Planner<'a> {
             && previous.is_none_or(|m| m.is_disk() == previous_on_disk)
     }
 
-    /// Moves a copy off a node that is draining, has a lasting disk fault or lacks the table's
-    /// tier. Also lists the copies that get new regions on their own nodes.
+    /// Plans to move a copy off a node that is draining, has a lasting disk fault or lacks the
+    /// table's tier. Also adds a task for each copy that its node must relocate to a new region.
     fn move_misplaced(&mut self, shard: Shard<'a>) {
         let table = shard.table;
         let mut leaving = None;

@@ -84,7 +84,7 @@ impl Node<'_> {
         copies.any(|copy| copy.node == self.record.entry.node && !copy.gone)
     }
 
-    /// Its free bytes in the shard's tier, if it has that tier.
+    /// The node's unreserved free bytes in the shard's tier, or `None` if it lacks that tier.
     fn free(&self, shard: Shard<'_>) -> Option<u64> {
         let free = match shard.store() {
             Store::Memory => free_bytes(&self.facts.pools, shard.table.spec.tier)?,
@@ -147,7 +147,7 @@ impl<'a> Nodes<'a> {
         self.0.get(&node).is_some_and(|n| n.record.is_draining)
     }
 
-    /// Counts a move as done.
+    /// Updates the nodes' usage as if the move had finished.
     pub(super) fn account(&mut self, shard: Shard<'_>, plan: MovePlan) {
         if let Some(node) = plan.leaver.and_then(|node| self.0.get_mut(&node)) {
             let usage = &mut node.usage[shard.store() as usize];
@@ -168,7 +168,7 @@ impl<'a> Nodes<'a> {
         }
     }
 
-    /// How many copies of the shard, apart from that on `without`, are in the domain of `node`.
+    /// Counts the shard's copies in the failure domain of `node`, ignoring the copy on `without`.
     pub(super) fn beside(&self, shard: Shard<'_>, node: NodeId, without: Option<NodeId>) -> usize {
         let domain = |node| self.0.get(&node).map(|n| n.record.entry.domain.as_str());
         let others = shard.set.members().filter(|copy| !copy.gone);
@@ -178,8 +178,8 @@ impl<'a> Nodes<'a> {
             .count()
     }
 
-    /// Chooses the node of a new copy that takes the place of that on `leaver`. A node that had a
-    /// copy before comes first, so that a restart leaves the placement as it was.
+    /// Chooses the node for a new copy, which replaces the copy on `leaver` if given. A node that
+    /// held the shard before is preferred, so that a restart leaves the placement as it was.
     ///
     /// # Errors
     /// Why no node can take it.

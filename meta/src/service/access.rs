@@ -230,8 +230,8 @@ fn administers(peer: &Caller, tenant: &str, state: &State) -> bool {
         .is_some_and(|t| t.has_admin(peer.grantee()))
 }
 
-/// A client creates tables in the tenant of its certificate. Without one, it does so in tenants
-/// that were not created explicitly, and in those that it administers.
+/// Checks that `peer` may create tables in `tenant`. A client whose certificate names a tenant may
+/// do so only there. Other clients may in tenants that they administer or that nobody has created.
 fn may_create(peer: &Caller, tenant: &str, state: &State) -> Result<(), Refusal> {
     let why = match (peer.role, peer.tenant.as_deref()) {
         (Role::Admin, _) => return Ok(()),
@@ -352,10 +352,10 @@ fn permitted(
     })
 }
 
-/// Returns the table's id if the principal may replace its rows by a version. Write access suffices
-/// to load a version or to roll back. But the first version of a mutable table ends pushes for
-/// everybody, as a seal does, so publishing it needs admin access. So does loading it, so that
-/// nobody uploads rows that will be refused.
+/// Returns the table's id if `peer` may replace the table's rows with a sealed version. Loads and
+/// rollbacks normally need write access. A mutable table needs admin access, because its first
+/// version ends pushes for everybody. The load is checked as well as the publish, so that nobody
+/// uploads rows that will be refused.
 fn may_replace(
     peer: &Caller,
     table: &TableRef,

@@ -84,8 +84,8 @@ fn identity(number: u64, request: &CatalogueRequest) -> u64 {
 }
 
 impl Member {
-    /// Answers one request of `peer`, whose certificate names no tenant. A repeat of it has the
-    /// same `number`.
+    /// Answers one request of `peer`, whose certificate names no tenant. A retry of the request
+    /// must have the same `number`.
     pub async fn answer(
         self: &Arc<Self>,
         peer: &Principal,

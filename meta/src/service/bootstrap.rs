@@ -91,9 +91,8 @@ impl Member {
         self.until_ready().await
     }
 
-    /// Assigns the cluster id and the newest version if there is no id: a crash may have come
-    /// between founding the group and writing it. Returns whether a quorum confirmed this member as
-    /// leader.
+    /// If the cluster has no id yet, writes one with the newest cluster version. A crash after
+    /// founding can leave it without. Returns whether a quorum confirmed this member as leader.
     async fn name_cluster(&self) -> Result<bool, String> {
         let named = async {
             self.linearizable().await?;
@@ -206,7 +205,7 @@ impl Catalogue {
         }
     }
 
-    /// Returns only if Raft cannot be initialised, with the reason.
+    /// Founds the cluster once all other members report having none. Returns only with an error.
     async fn found_among_new(&self) -> String {
         while !self.are_all_new().await {
             sleep(OFFER_INTERVAL).await;

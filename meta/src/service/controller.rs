@@ -37,7 +37,7 @@ pub fn died(state: &State, leases: &mut Leases, now: Duration) -> Vec<(NodeId, I
         .collect()
 }
 
-/// The tables of which a shard waits for a primary.
+/// The mutable tables that have a shard without a primary.
 fn vacant(state: &State) -> impl Iterator<Item = &TableRecord> {
     state
         .tables()
@@ -45,7 +45,10 @@ fn vacant(state: &State) -> impl Iterator<Item = &TableRecord> {
 }
 
 /// Chooses a primary for each shard that has none and whose last primary's lease is over (I-3). Any
-/// copy in the replica set holds all acknowledged pushes (I-1), so the choice only spreads load.
+/// copy in the replica set holds all acknowledged pushes (I-1), but only recovered copies on
+/// responsive nodes are candidates. The choice prefers, in this order, a node with a writable disk
+/// (if the table needs its log), one that is not sick, one that is not draining, and the one with
+/// the fewest of the table's primaries.
 #[must_use]
 pub fn promotions(state: &State, leases: &Leases, now: Duration) -> Vec<Promotion> {
     let mut chosen = Vec::new();
@@ -58,8 +61,8 @@ pub fn promotions(state: &State, leases: &Leases, now: Duration) -> Vec<Promotio
         let is_fit = |copy: &&ReplicaRecord| {
             state.is_promotable(copy) && leases.is_responsive(copy.node, copy.incarnation, now)
         };
-        // A copy on a full disk still serves pulls, so it is the last choice. A copy whose log has
-        // failed is marked gone, and is no candidate.
+        // A copy on a full disk can serve only pulls, so it is the last choice. A copy whose log
+        // has failed is marked gone, and is no candidate.
         let has_fault = |copy: &ReplicaRecord| needs_log && leases.fault(copy.node).is_some();
         for (shard, index) in table.shards.iter().zip(0..) {
             let id = ShardId {

@@ -66,8 +66,8 @@ impl Counts {
         (rows, bytes)
     }
 
-    /// The names of the nodes whose present rows [`Counts::sum`] lacks: they are dead or silent, or
-    /// have sent no count since they got their current primaries.
+    /// Names the nodes for which [`Counts::sum`] has no current row count of `table`. They are dead
+    /// or silent, or have sent no count since they got their current primaries.
     pub(super) fn uncounted(
         &self,
         state: &State,

@@ -17,8 +17,8 @@ use crate::state::command::Command;
 use crate::state::history::HistoryChange;
 
 impl Member {
-    /// Records a random id for this term, unless that is done. Otherwise the changes of a catalogue
-    /// that was started from an old copy would pass for those of its last leader.
+    /// Appends a random leader id to the history, once per Raft term. Without it, nodes could not
+    /// tell the changes of a catalogue restarted from old files from the original leader's changes.
     pub(super) async fn record_leader(&self) -> Result<(), Declined> {
         let due_in = || {
             let (leases, _) = self.leases();
@@ -33,7 +33,8 @@ impl Member {
         }
         let _alone = self.recording.lock().await;
         if let Some(term) = due_in() {
-            // With the top bit set, every id is encoded in as many bytes, which a simulation needs.
+            // The top bit gives every id the same encoded length, which keeps simulations
+            // repeatable.
             let leads = HistoryChange::Leads(mneme_host::random::<u64>() | 1 << 63);
             self.propose(Command::History(leads)).await?;
             let (mut leases, _) = self.leases();

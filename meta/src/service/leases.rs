@@ -110,7 +110,7 @@ impl Leases {
         now >= end.unwrap_or(self.since + NODE_LEASE)
     }
 
-    /// Whether this leader has just heard from this process.
+    /// Whether this incarnation of the node has sent a heartbeat within `PROMOTED_HEARD_WITHIN`.
     #[must_use]
     pub fn is_responsive(&self, node: NodeId, incarnation: Incarnation, now: Duration) -> bool {
         self.heard.get(&node).is_some_and(|heard| {
@@ -221,7 +221,7 @@ impl Leases {
         heard.map_or(&node.pools, |h| &h.pools)
     }
 
-    /// What a node has left in a tier, if it has that tier.
+    /// A node's free bytes in `tier`, or `None` if it lacks that tier.
     pub(super) fn free_bytes(&self, node: &NodeRecord, tier: TierChoice) -> Option<u64> {
         match tier {
             TierChoice::Disk => Some(self.disk(node.entry.node).map_or(0, |disk| disk.free_bytes)),

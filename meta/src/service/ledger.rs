@@ -44,7 +44,7 @@ struct Load {
     kept_bytes: u64,
 }
 
-/// What a tenant's tables take.
+/// The quota usage of a tenant's tables.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Stored {
     pub(super) bytes: u64,
@@ -115,7 +115,7 @@ impl Costs {
     }
 }
 
-/// The rows that a sealed version counts as, as far as its nodes have reported it.
+/// Sums the rows charged to the quota for a sealed version, over the shards reported so far.
 fn version_rows(table: &TableRecord, version: TableGeneration, cost: QuotaCost) -> u64 {
     let rows = |shard: &ShardRecord| {
         let regions = shard.replicas.iter().filter_map(|r| r.region(version));
@@ -136,8 +136,8 @@ fn primary_nodes(table: &TableRecord) -> BTreeSet<NodeId> {
 }
 
 impl Ledger {
-    /// Records the counts of a heartbeat, and forgets those that are outdated. A table with a
-    /// quota keeps its count, since a heartbeat has none during a claim.
+    /// Records a heartbeat's row counts, and forgets outdated counts and loads. A table under a
+    /// quota keeps its last count, because heartbeats omit a table while a claim is pending.
     pub(super) fn record(&mut self, state: &State, process: Process, counts: &[RowCount]) {
         counts.iter().for_each(|count| self.count(process, *count));
         let table = |id: &TableId| state.table(&TableRef::Id(*id)).ok();
@@ -179,7 +179,7 @@ impl Ledger {
         }
     }
 
-    /// What all tables of a tenant take.
+    /// Sums the quota usage of a tenant's tables, including memory that only views keep alive.
     pub(super) fn stored(&self, state: &State, counts: &Counts, tenant: &str) -> Stored {
         let mut stored = Stored {
             bytes: self.viewed_bytes(state, tenant),
@@ -217,8 +217,8 @@ impl Ledger {
         mutable.saturating_add(sum(sealed))
     }
 
-    /// The bytes by which a request makes a table larger. For a rollback, the nodes have already
-    /// counted the returning rows, when the client asked for them.
+    /// Returns the bytes that `request` would add to the table's quota usage. A rollback uses the
+    /// counts of the restored rows that the nodes made earlier, at the client's request.
     pub(super) fn growth(
         &self,
         known @ (state, counts): (&State, &Counts),
@@ -272,7 +272,8 @@ impl Ledger {
         sum(nodes.map(|node| self.rows_on(counts, table, node)))
     }
 
-    /// The mutable rows of a node's primaries, by the freshest source that knows these copies.
+    /// Counts the table's mutable rows whose primary is on `node`. It uses the ledger's count if
+    /// that is current, else the count in `counts`, else the node's shard reports.
     fn rows_on(&self, counts: &Counts, table: &TableRecord, node: NodeId) -> u64 {
         let primaries = || table.shards.iter().map(|shard| shard.replicas.first());
         let is_current = |count: &&RowCount| {
@@ -314,7 +315,7 @@ impl Ledger {
         }
     }
 
-    /// Lets a node add `more` rows to a mutable table. Returns the rows that it may add after them.
+    /// Reserves quota for `more` rows. Returns how many further rows the node may add unclaimed.
     pub(super) fn claim_rows(
         &mut self,
         (state, counts): (&State, &Counts),
@@ -337,7 +338,7 @@ impl Ledger {
         Ok(stored.spare_rows(limit, table))
     }
 
-    /// Lets a node make its part of a sealed version, which has `rows` rows.
+    /// Reserves quota for the `rows` rows that one node holds of a version being loaded.
     pub(super) fn claim_version(
         &mut self,
         (state, counts): (&State, &Counts),

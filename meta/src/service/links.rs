@@ -47,7 +47,7 @@ pub(super) async fn serve(member: Arc<Member>, endpoint: Endpoint) {
     }
 }
 
-/// The number of requests under way is bounded by the link's streams.
+/// Serves each request of a link in its own task. The link's stream limit bounds their number.
 async fn serve_link(member: Arc<Member>, link: Link, _place: FairPermit) {
     let mut requests = JoinSet::new();
     loop {

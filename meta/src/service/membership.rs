@@ -140,9 +140,9 @@ impl RaftGroup {
         membership.get_joint_config().len() > 1 || new_votes(voters, standbys) > 0
     }
 
-    /// Waits until no standby is due for promotion after this member has joined. Before that, a
-    /// group of three does not survive the loss of member 1. The wait is bounded, because a standby
-    /// that does not answer gets no vote.
+    /// Waits, up to `VOTES_WAIT`, until every standby that should vote has become a voter. Until
+    /// then a new group of three does not survive the loss of member 1. The timeout is needed
+    /// because an unreachable standby is never promoted.
     pub(super) async fn until_votes_are_given(&self) {
         let mut metrics = self.raft.metrics();
         let given = async { while self.wants_change() && metrics.changed().await.is_ok() {} };

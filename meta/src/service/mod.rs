@@ -165,8 +165,8 @@ impl Catalogue {
         Self::start_boxed(options).await
     }
 
-    /// The body of an `async fn` is compiled in each crate that awaits it. This one spawns Raft and
-    /// the whole service, so it is boxed here and compiled once.
+    /// Boxes the start-up future, so that Raft and the service are compiled once, in this crate.
+    /// The body of a plain `async fn` is compiled again in each crate that awaits it.
     #[inline(never)]
     fn start_boxed(
         options: CatalogueOptions,

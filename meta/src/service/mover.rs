@@ -70,8 +70,8 @@ impl MoveReports {
         paused.map(|(shard, f)| (*shard, f.why.clone())).collect()
     }
 
-    /// The tables with a load that somebody still works on, or that is staged. The load of a client
-    /// that has died stays in the catalogue, and must not keep its table from moving.
+    /// Returns the tables that must not move because a version is being loaded or is staged. A load
+    /// that no node reports is soon ignored: a dead client leaves its load open in the catalogue.
     fn loading(&mut self, state: &State, now: Duration) -> BTreeSet<TableId> {
         let reported = self.activity.iter().filter(|(n, _)| !state.is_dead(**n));
         let reported: BTreeSet<_> = reported.flat_map(|(_, a)| &a.loading).copied().collect();
@@ -158,8 +158,8 @@ pub(super) fn move_copies(member: Weak<Member>, woken: Arc<Notify>) {
 }
 
 impl Member {
-    /// What a plan is made from. The state is a copy that shares the tables' records, so that
-    /// nothing is locked during a plan, which may take long.
+    /// Returns the planner's inputs: a cheap copy of the state, and the leader's observations.
+    /// Planning may take long, and with a copy it holds no lock.
     pub(super) fn observe(&self) -> (State, Observed) {
         let state = self.view.read(State::placement);
         let (mut leases, now) = self.leases();

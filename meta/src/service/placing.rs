@@ -37,7 +37,7 @@ fn check_padded(state: &State, spec: &TableSpec) -> Result<(), Refusal> {
     state.check_second_version(TableOptions::PADDED)
 }
 
-/// Refuses options that bring more of a table from disk into memory than one of its nodes has free.
+/// Refuses options that would load a table from disk onto a node with too little free memory.
 fn check_fits_memory(
     state: &State,
     leases: &Leases,
@@ -69,7 +69,7 @@ fn check_fits_memory(
         let on_disk = regions.filter(|region| node.entry.has_on_disk(region));
         let need = needs.entry(copy.node).or_default();
         *need = on_disk.fold(*need, |sum, region| sum.saturating_add(region.bytes));
-        // The free bytes are not named, because they tell of other tenants (I-13).
+        // The refusal omits the free bytes, which would reveal other tenants' usage (I-13).
         if leases
             .free_bytes(node, tier)
             .is_some_and(|free| free < *need)
@@ -220,7 +220,7 @@ impl Member {
         })
     }
 
-    /// Refuses a new version of a table that has a shard only on disks that hang.
+    /// Refuses to load a new version if all live copies of some shard are on hung disks.
     pub(super) fn check_loadable(&self, table: &TableRef) -> Result<(), Refusal> {
         self.view.read(|state| {
             let table = state.table(table)?;
@@ -243,7 +243,7 @@ impl Member {
         })
     }
 
-    /// Live nodes for the shards of a table that are on dead ones.
+    /// Chooses a live node for each shard of the table whose copies are all on dead nodes.
     ///
     /// # Errors
     /// [`Refusal::UnknownTable`]; [`Refusal::NoNodes`] if there are such shards and no such nodes.
@@ -265,8 +265,8 @@ impl Member {
         })
     }
 
-    /// New nodes for the chosen replica sets of a replicated table: live nodes in place of the dead
-    /// ones, and of the copies that were removed. `None` if the table has one copy.
+    /// Chooses live nodes to fill the replica sets that `choose` selects, in place of dead or
+    /// removed copies. Returns `None` if the table is not replicated.
     ///
     /// # Errors
     /// [`Refusal::UnknownTable`]; [`Refusal::NoNodes`] if a replica set would be empty.

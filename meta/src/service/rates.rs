@@ -61,7 +61,8 @@ impl Rates {
     }
 }
 
-/// The share of a node that reports `own`, where `all` has the reports of some of the `nodes`.
+/// Returns one node's share of the rate `limit`. `own` is that node's reported use, and `all` has
+/// the reports received from the cluster's `nodes` nodes.
 ///
 /// What the nodes want is met by max-min fairness. The rest goes to the nodes that have throttled
 /// requests, or else to all. The shares of all nodes add up to `limit`.

@@ -89,8 +89,8 @@ impl RebuildRecords {
         whole.map(records).collect()
     }
 
-    /// The longest history that a node has followed, which must continue those of all others.
-    /// Nodes that disagree are forgotten once an operator has stopped them.
+    /// Returns the longest sequence of catalogue leaders that a node has followed, and fails unless
+    /// it extends every other node's. On a conflict, stopped nodes are forgotten first.
     fn history(&mut self, now: Duration) -> Result<Lineage, Refusal> {
         let longest = |told: &BTreeMap<String, ReceivedRecords>| {
             let lineages = told.values().map(|told| &told.lineage);
@@ -149,7 +149,7 @@ fn drop_former_admins(backup: &mut CatalogueBackup, records: &[NodeRecords]) {
 }
 
 impl Member {
-    /// A backup of what the nodes do not record.
+    /// Answers with a backup of the catalogue data that the nodes' records cannot restore.
     pub(super) fn backup(&self) -> Answer {
         self.check_no_rebuild_pending()?;
         let backup = self.view.read(State::backup);
@@ -267,8 +267,8 @@ impl Member {
         Ok(CatalogueResponse::Rebuilt(plan))
     }
 
-    /// The command that rebuilds the catalogue. The cluster has version 2 afterwards if its nodes
-    /// have followed a history, and otherwise version 1.
+    /// Returns the rebuild command and its plan. The rebuilt cluster has version 2 if the nodes
+    /// have recorded any catalogue leaders, and otherwise version 1.
     fn plan_rebuild(
         &self,
         records: &[NodeRecords],

@@ -70,7 +70,7 @@ impl HealthHistory {
         };
         self.well_since = now;
         let has_lasted = now >= *self.wrong_since.get_or_insert(now) + SICK_AFTER;
-        // Other nodes have confirmed that a node is cut off.
+        // `CutOff` counts at once, because other nodes have already confirmed it.
         if !has_lasted && sickness != Sickness::CutOff {
             return recorded;
         }
@@ -192,8 +192,8 @@ impl Leases {
         Some((sickness, now.saturating_sub(since.unwrap_or(now))))
     }
 
-    /// The nodes that `node` is to probe: those that it has not reached, and its fellow backups
-    /// under a primary that reaches none of them.
+    /// Returns the nodes that `node` should probe: the peers that it failed to reach, and other
+    /// backups of its shards whose primary reaches no backup.
     #[must_use]
     pub fn probes(&self, state: &State, node: NodeId) -> Vec<NodeEntry> {
         let unreached = self.health_of(node).into_iter().flat_map(|h| &h.unreached);
@@ -205,9 +205,9 @@ impl Leases {
             .collect()
     }
 
-    /// Whether a primary may have a copy removed from its replica set. A primary with a sick disk
-    /// may not remove a live copy, which should take over from it. The exception is a primary that
-    /// can probably keep working, and a copy that could not take over.
+    /// Whether `primary` may have `copy` removed from its replica set. If the primary's disk is
+    /// sick, a live copy must stay so that it can take over. Removal is then allowed only if the
+    /// primary can probably keep working and the copy could not take over.
     #[must_use]
     pub fn may_remove(
         &self,
@@ -284,8 +284,8 @@ impl Leases {
         })
     }
 
-    /// The sets whose primary reaches none of its backups while two of these reach each other.
-    /// Backups are asked to find that out.
+    /// Returns the shards whose primary is cut off: it reaches no backup, yet two backups reach
+    /// each other. Also updates the probes by which backups test their links to each other.
     fn cut_off_primaries(&mut self, state: &State, now: Duration) -> Vec<(ShardId, Epoch, NodeId)> {
         let mut found = Vec::new();
         let mut probes = BTreeMap::<_, BTreeSet<_>>::new();

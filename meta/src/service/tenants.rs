@@ -74,7 +74,7 @@ impl Leases {
         usage
     }
 
-    /// A new leader knows the use of a byte quota only when the nodes have reported to it.
+    /// Fails while a new leader still awaits the nodes' first reports of quota usage.
     fn check_heard(&self, state: &State, now: Duration) -> Result<(), Refusal> {
         let is_heard = |node: &NodeId| self.quotas.applied.contains_key(node);
         if self.led_for(now) >= NODE_LEASE || self.live_nodes(state, now).iter().all(is_heard) {
@@ -287,7 +287,8 @@ impl Member {
         })
     }
 
-    /// Refuses memory that the live nodes lack. The refusal does not say what they have (I-13).
+    /// Refuses `needs` if the live nodes lack the memory, without revealing their free bytes
+    /// (I-13).
     fn check_memory(&self, tier: TierChoice, needs: &[MemoryNeed]) -> Result<(), Refusal> {
         let (leases, now) = self.leases();
         self.view.read(|state| {
@@ -309,7 +310,7 @@ impl Member {
         })
     }
 
-    /// Refuses a number of replicas that would end the last copies of a shard.
+    /// Refuses to lower `replicas` to `copies` if that could delete a shard's last surviving copy.
     async fn check_fewer_copies(&self, table: &TableRef, copies: u64) -> Result<(), Refusal> {
         let check = |silent: &dyn Fn(NodeId) -> bool| {
             let check = |state: &State| state.check_removed_stay(table, copies, silent);
@@ -351,8 +352,8 @@ impl Member {
     }
 
     /// Refuses a reset, a rollback to mutable rows or a change of settings that would exceed the
-    /// tenant's quota, and a change that would end the last copies of a shard. The caller keeps the
-    /// returned lock until it has written the command.
+    /// tenant's quota or could delete a shard's last copy. The caller must hold the returned lock
+    /// until it has written the command.
     pub(super) async fn check_growth(
         &self,
         request: &CatalogueRequest,

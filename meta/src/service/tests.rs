@@ -158,8 +158,8 @@ async fn thousands_of_watchers_share_one_map() {
     assert_eq!(map.spec.limits.max_rows, Some(7));
 }
 
-/// A watcher that was away for more changes than are kept is told to reload, and from where to
-/// watch on.
+/// A watcher that has missed more changes than are kept is told to reload, and gets the revision
+/// from which to resume.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_gap_in_the_changes_is_told() {
     let folder = tempfile::tempdir().unwrap();

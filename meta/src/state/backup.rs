@@ -1,4 +1,4 @@
-//! Backups of what nodes do not record, and their use in a new catalogue.
+//! Backs up and restores the catalogue data that cannot be rebuilt from the nodes' records.
 
 use mneme_proto::backup::{CatalogueBackup, TableBackup};
 use mneme_proto::grant::Grant;
@@ -21,10 +21,10 @@ use crate::state::revocations::merged;
 /// What a new catalogue is filled with.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Restoration {
-    /// What the nodes have recorded, with the cluster version and the history that they had
-    /// followed. None if the cluster is new as well.
+    /// The state rebuilt from the nodes' records, the cluster version, and the earlier catalogue
+    /// leaders. `None` when a backup is restored into a new cluster.
     pub rebuilt: Option<(Rebuilt, u32, Vec<Leader>)>,
-    /// What nodes do not record.
+    /// The backup of the data that nodes do not record, such as settings and tenants.
     pub backup: Option<CatalogueBackup>,
 }
 
@@ -103,8 +103,8 @@ impl State {
         Ok(self.done())
     }
 
-    /// Applies a backup. Only a new cluster takes its grants and revocations, since existing nodes
-    /// have newer ones. A new cluster skips its drains, because it has different nodes.
+    /// Applies a backup. Its grants and revocations apply only to a new cluster, since existing
+    /// nodes have newer ones. Its drains apply only to a rebuilt cluster, which has the same nodes.
     fn take_backup(&mut self, backup: CatalogueBackup, is_new_cluster: bool) {
         self.upkeep.settings = backup.settings;
         self.tenants.merge_backup(backup.tenants);
@@ -133,8 +133,8 @@ impl State {
         }
     }
 
-    /// Takes the grants that a backup has left for the first table of this name. They stay until
-    /// a restore has ended, because one that fails drops its tables and is repeated.
+    /// Returns the backed-up grants for a new table of this name, and forgets them unless
+    /// `is_restoring`. A failed restore drops its tables, so its retry needs the grants again.
     pub(super) fn take_awaited_grants(
         &mut self,
         name: &(String, String),
@@ -194,7 +194,7 @@ mod tests {
         assert!(state.awaited_grants.is_empty());
     }
 
-    /// I-12: the term after the last one would give out the numbers of the first again.
+    /// I-12: a term that overflows would reuse the ids of the first term.
     #[test]
     fn a_backup_with_impossible_counts_is_refused() {
         let is_taken = |change: fn(&mut CatalogueBackup)| {

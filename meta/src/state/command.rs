@@ -58,8 +58,8 @@ pub enum Command {
         /// Drawn at random by whoever initialised the catalogue.
         cluster: ClusterId,
     },
-    /// [`Command::Register`] as logs up to format 3 record it. It also drops the previous version
-    /// of every table whose part of that version the node does not hold.
+    /// The form of [`Command::Register`] in logs up to format 3. Unlike that command, it drops a
+    /// table's previous version if the node no longer holds its shards of that version.
     RegisterV3(NodeRegistration),
     /// A node takes a block of region generations.
     TakeGenerations {
@@ -358,8 +358,8 @@ pub enum Outcome {
     Refused(Refusal),
 }
 
-/// The region generations `first..first + count`. They belong to one node and are never given out
-/// again (I-6).
+/// The region generations `first..first + count`, with which one node numbers its memory regions.
+/// They are never given out again (I-6).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GenerationBlock {
     /// The first of them.

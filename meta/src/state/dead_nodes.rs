@@ -48,8 +48,9 @@ impl State {
         found.map(|(index, _)| ShardIndex(index)).collect()
     }
 
-    /// The copies that stay when a replica set restarts empty: none on dead nodes, and no backups
-    /// on sick disks if there are others. A running primary has a lease, and must stay (I-3).
+    /// Returns the copies to keep when a replica set is emptied. It drops copies on dead nodes, and
+    /// backups on sick disks unless all disks are sick. A live primary holds a lease and stays
+    /// (I-3).
     pub(crate) fn staying<'a>(
         &'a self,
         set: &'a ShardRecord,
@@ -216,8 +217,8 @@ impl State {
             .retain(|_, node| !node.removed || node.shards > 0);
     }
 
-    /// Applies a change that may add or remove replicas of a table, and notifies the nodes that
-    /// followed the table before or must do so afterwards.
+    /// Applies a change that may add or remove replicas of a table, and updates the nodes' shard
+    /// counts. Notifies every node that needs the table's map before or after the change.
     pub(super) fn reshape(&mut self, id: TableId, change: impl FnOnce(&mut TableRecord)) {
         let forgets_early = self.forgets_removed_early();
         let table = self.tables.get_mut(&id).expect("its caller found it");

@@ -31,8 +31,9 @@ pub struct Promotion {
 }
 
 impl ShardRecord {
-    /// Ends the primary's epoch. A shard's only copy stays its primary. All copies of a sealed
-    /// shard serve reads, so a sealed shard with several copies keeps its epoch.
+    /// Handles the loss of the primary. A shard with one copy gets a new epoch and keeps its
+    /// primary. With several copies, a mutable shard gets a new epoch and the `vacancy`; a sealed
+    /// shard is unchanged, since all its copies serve reads.
     pub(super) fn end_primary(&mut self, takes_pushes: bool, vacancy: Vacancy) {
         if !self.has_several_copies() {
             self.epoch.0 += 1;
@@ -57,7 +58,7 @@ impl State {
         !copy.gone && !self.is_dead(copy.node)
     }
 
-    /// The state of a table's replica sets.
+    /// Summarises how many live copies the table's shards have.
     #[must_use]
     pub fn copies(&self, table: &TableRecord) -> TableCopies {
         // A node reports a sealed copy only when it has loaded it.
@@ -69,14 +70,14 @@ impl State {
         TableCopies::count(table.id, &table.options, table.takes_pushes(), live)
     }
 
-    /// The failure domains of the nodes that are meant to hold copies, dead ones included.
+    /// Counts the failure domains of all nodes that are not draining, including dead nodes.
     #[must_use]
     pub fn domains(&self) -> usize {
         let nodes = self.nodes().filter(|node| !node.is_draining);
         BTreeSet::from_iter(nodes.map(|node| &node.entry.domain)).len()
     }
 
-    /// Whether copies of a set share a failure domain, although the cluster has `domains`.
+    /// Whether a replica set spans fewer failure domains than the cluster's `domains` would allow.
     #[must_use]
     pub fn shares_domain(&self, set: &ShardRecord, domains: usize) -> bool {
         let copies = || set.members().filter(|copy| !copy.gone);

@@ -62,7 +62,7 @@ impl State {
         feed.map_or(Since::Changes(Vec::new()), |feed| feed.since(from))
     }
 
-    /// A node's shards of the tables that changed for it after `from` (I-3).
+    /// Lists the node's shards in each table that changed for the node after revision `from` (I-3).
     #[must_use]
     pub fn assignments(&self, node: NodeId, from: Revision) -> Assignments {
         let table_of = |change| match change {

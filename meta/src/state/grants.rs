@@ -11,8 +11,8 @@ use crate::state::command::Outcome;
 use crate::state::{State, limit_reached};
 
 impl State {
-    /// Checks whom a grant is for. A grant is given only within a tenant that exists, and can be
-    /// taken from any.
+    /// Validates a grantee's name. If the request `gives` access, the grantee's tenant must also
+    /// exist. Removing a grant does not require that.
     pub(super) fn check_grantee(&self, grantee: Grantee<'_>, gives: bool) -> Result<(), Refusal> {
         grantee.validate("principal")?;
         self.check_form(grantee)?;
@@ -20,7 +20,7 @@ impl State {
         tenant.map_or(Ok(()), |tenant| self.check_tenant(tenant))
     }
 
-    /// Refuses a name within a tenant as long as nodes and members may not understand it.
+    /// Refuses a `TENANT/NAME` grantee before cluster version 2: older servers cannot interpret it.
     ///
     /// # Errors
     /// [`Refusal::Schema`] with the remedy.

@@ -158,7 +158,7 @@ impl State {
         Ok(self.done())
     }
 
-    /// Records a refusal, and ends the primaries of the node's sets, which may have old rows.
+    /// Records a refusal. Deposes the primaries of the node's replica sets, whose rows may be old.
     fn note_refusal(&mut self, name: String, position: Position) {
         let node = self.node_named(&name).map(|n| n.entry.node);
         let is_taken_back = false;
@@ -178,8 +178,8 @@ impl State {
         }
     }
 
-    /// Takes a node's copies out of the sets that have others, because they may hold pushes of the
-    /// other history.
+    /// Readmits a node that refused the catalogue. Its mutable copies leave every replica set that
+    /// has another copy, because they may hold pushes of the other history.
     fn take_back(&mut self, name: &str) -> Result<(), Refusal> {
         if !self.refusing().contains_key(name) {
             let why = match self.node_named(name) {

@@ -109,7 +109,7 @@ impl State {
         Ok(self.done())
     }
 
-    /// The highest version that all processes speak, dead nodes included.
+    /// Returns the highest cluster version that all members and nodes support, even dead nodes.
     ///
     /// # Errors
     /// Some processes speak a higher version, and the others keep the cluster where it is.
@@ -132,7 +132,8 @@ impl State {
         }
     }
 
-    /// Records the versions of a process. No map shows them, so the revision stays.
+    /// Records the cluster versions that a process supports, without raising the revision, since no
+    /// table map shows them.
     ///
     /// # Errors
     /// [`Refusal::Conflict`] if it does not speak the cluster version.
@@ -154,9 +155,9 @@ impl State {
         Ok(self.done())
     }
 
-    /// The tables that a stop of the node would leave without service in some shard, each as
-    /// `TENANT/TABLE`. The copies on the `silent` nodes do not count, nor do mutable ones on sick
-    /// disks.
+    /// Returns the tables (as `TENANT/TABLE`) in which a shard would become unavailable if the node
+    /// stopped. Copies on `silent` nodes and mutable copies on sick disks do not count as
+    /// substitutes.
     ///
     /// # Errors
     /// [`Refusal::Schema`] if there is no such node.

@@ -91,7 +91,7 @@ pub struct State {
     creates: VecDeque<Creation>,
     answered: Answers,
     events: Events,
-    /// How often the catalogue was rebuilt. Numbers given out since are above all earlier ones.
+    /// How often the catalogue was rebuilt. Each rebuild starts a higher range of ids.
     term: u64,
     #[serde(deserialize_with = "mneme_proto::since::version::<2, _, _>")]
     revocations: Revocations,
@@ -391,8 +391,8 @@ impl State {
         }
     }
 
-    /// The changes after `from`. A revision in the future belongs to another history, so its
-    /// watcher must reload.
+    /// Returns the changes after revision `from`. A future revision must come from another copy of
+    /// the catalogue, so that watcher is told to reload.
     #[must_use]
     pub fn since(&self, from: Revision) -> Since {
         if from > self.revision {
@@ -402,7 +402,7 @@ impl State {
     }
 }
 
-/// The refusal of one more of `what`, of which there are `used` already (I-12).
+/// Builds the refusal for adding one more `what` when `used` has reached `limit` (I-12).
 fn limit_reached(what: &str, used: usize, limit: usize) -> Refusal {
     Refusal::Limit {
         what: what.into(),

@@ -45,8 +45,8 @@ pub struct ShardMove {
     pub epoch: Epoch,
     /// The joiner's process.
     incarnation: Incarnation,
-    /// The table's published and last allocated generations when the move began. A version that is
-    /// begun or published meanwhile would be missing at the joiner.
+    /// The table's published and newest allocated version numbers when the move began. If either
+    /// changes, the move cannot finish, because the joiner would lack a version.
     generations: (TableGeneration, TableGeneration),
 }
 
@@ -94,7 +94,7 @@ impl TableRecord {
         joiners.chain(removed.map(|(node, _)| *node))
     }
 
-    /// Ends all moves. Their primaries may have stopped for a hand-over, and go on in a new epoch.
+    /// Cancels all moves. Their shards get new epochs, so primaries paused for a hand-over resume.
     pub(super) fn end_moves(&mut self) {
         for (index, ended) in std::mem::take(&mut self.changes.moves) {
             let shard = &mut self.shards[index.0 as usize];
@@ -102,8 +102,8 @@ impl TableRecord {
         }
     }
 
-    /// Forgets the moves whose epochs have ended, and the removed copies of full sets that
-    /// `can_do_without` them.
+    /// Forgets the moves whose epochs have ended. Also forgets the removed copies of each replica
+    /// set that is full again and for which `can_do_without` returns true.
     pub(super) fn forget_finished_changes(
         &mut self,
         can_do_without: impl Fn(&ShardRecord) -> bool,
@@ -157,9 +157,9 @@ impl State {
         self.change_sets(changed)
     }
 
-    /// Whether a move may begin in a replica set with a stand-in (a load's substitute for a dead
-    /// node's copy), and removes it. A failed load leaves its stand-ins behind. Release 0.3.0
-    /// begins no such move, and all catalogue members must decide alike.
+    /// Whether starting a move removes a stand-in (a load's substitute for a dead node's copy) that
+    /// a failed load left behind. Before cluster version 2 the stand-in blocks the move instead, as
+    /// in release 0.3.0, because all catalogue members must decide alike.
     pub(crate) const fn moves_drop_stand_ins(&self) -> bool {
         self.upkeep().version >= CLUSTER_VERSION_SECOND
     }
@@ -255,8 +255,8 @@ impl State {
             && running.plan.joiner.is_none_or(runs)
     }
 
-    /// Ends moves at the request of their primary or their joiner. The epoch rises even if the set
-    /// stays as it is: a primary that has asked waits for that.
+    /// Ends moves at the request of their primary or joiner. The epoch rises even if the replica
+    /// set is unchanged, because the requesting primary waits for a new epoch.
     pub(super) fn finish_moves(
         &mut self,
         (node, incarnation): (NodeId, Incarnation),
@@ -358,7 +358,7 @@ impl State {
         self.done()
     }
 
-    /// What `node` is told of a table's moves.
+    /// Builds the part of a table's map that lists the moves and removed copies involving `node`.
     pub(super) fn moves_on(&self, table: &TableRecord, node: NodeId) -> MapMoves {
         let entry = |index: &ShardIndex| {
             let running = table.move_of(*index)?;
@@ -402,8 +402,8 @@ impl ShardRecord {
 }
 
 impl ReplicaRecord {
-    /// Records those of a joiner's `versions` that are `wanted` and have the digests of the set's
-    /// other copies (I-8).
+    /// Records the sealed `versions` that this joiner holds. A version is accepted only if it is
+    /// `wanted` and its digest matches another copy's in `set` (I-8).
     fn take_versions(
         &mut self,
         set: &ShardRecord,

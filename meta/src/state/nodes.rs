@@ -117,9 +117,9 @@ impl State {
         }
     }
 
-    /// Records as removed the copies that a rebuild missed because their node was down, if their
-    /// sets are under-replicated. `table recover` then finds them. A set that was reset since the
-    /// rebuild has only copy ids of the current term.
+    /// Finds copies on `node` that a catalogue rebuild missed because the node was down. If their
+    /// sets are under-replicated, records them as removed copies for `table recover`. Sets that
+    /// were reset since the rebuild are skipped: all their copy ids are from the current term.
     fn note_forgotten_copies(&mut self, node: NodeId, held: &HeldByShard) {
         let term = self.term;
         let mut found = BTreeMap::<_, Vec<_>>::new();
@@ -181,8 +181,8 @@ impl State {
         Ok(self.done())
     }
 
-    /// Marks a node dead whose process has ended its own lease and those of its readers, so that
-    /// other copies are promoted without waiting (I-3).
+    /// Marks a node dead at its own request. It has already ended its lease and its readers'
+    /// leases, so other copies are promoted without waiting (I-3).
     pub(super) fn node_stopped(
         &mut self,
         node: NodeId,
@@ -208,8 +208,8 @@ impl State {
             let allocated = table.allocated;
             for shard in &mut table.shards {
                 if dead && shard.is_led_by(node) {
-                    // A process that stops soon after its start does not end the lease of the
-                    // process before it (I-3).
+                    // Keep an existing vacancy: the lease of the node's previous process may still
+                    // run (I-3).
                     shard.end_primary(takes_pushes, shard.vacancy.unwrap_or_default());
                 } else if !dead && let Some(copy) = shard.replica_mut(node) {
                     copy.loads_missed = allocated;
@@ -330,9 +330,9 @@ impl TableRecord {
         previous_held
     }
 
-    /// The sets of a table that is being created whose copy on `node` was never reported. They have
-    /// committed nothing: that copy has not served, and none is removed before the table is made.
-    /// Other sets may have, because released clients do not wait for the end of a reset.
+    /// While a table is being created or reset, returns the shards whose copy on `node` was never
+    /// reported. They cannot have committed a push: that copy has not served, and no copy is
+    /// removed during creation. Other shards may have, as older clients push before a reset ends.
     fn unused_sets(&self, node: NodeId) -> Vec<usize> {
         let is_unmade = |copy: &ReplicaRecord| !copy.gone && !copy.contents.contains_key(&MUTABLE);
         let is_unused = |set: &ShardRecord| set.replica(node).is_some_and(is_unmade);
@@ -356,21 +356,21 @@ impl TableRecord {
 /// How a table's mutable copies are judged when their node restarts.
 #[derive(Clone, Copy)]
 struct RowRules {
-    /// True for copies on disk. Such a copy keeps its id while it is gone, since nothing commits
-    /// without every copy of the set. A start over the wrong directory thus loses no rows.
+    /// Whether a lost copy keeps its id and may return, so that a start in the wrong directory
+    /// loses no rows. True for copies on disk. It is safe because no push commits without them.
     may_return: bool,
-    /// Set for a replicated table, whose copies receive entries without any report of that. An
-    /// empty copy must not pass for a whole one (I-1).
+    /// Whether a missing copy must be assumed to have had rows. True for replicated tables, whose
+    /// copies receive pushes without reporting it. An empty copy must not count as complete (I-1).
     is_touched: bool,
     /// Set for a cache, whose shards are empty instead of gone.
     is_cache: bool,
 }
 
 impl ReplicaRecord {
-    /// Returns whether the node's new process holds the copy's mutable rows. If not, they ended
-    /// with the old process, and the copy gets the new id `next`. It is then empty if the old copy
-    /// was, and otherwise gone. A copy that was never reported has no rows, because a node serves
-    /// it only after reporting it.
+    /// Updates a mutable copy after its node restarts, and returns whether the node still holds the
+    /// rows. If not, the copy is marked gone unless it was empty or is a cache's. It gets the id
+    /// `next` unless it is gone and may return. A copy that was never reported was empty, because a
+    /// node serves only after reporting.
     fn keep_rows(&mut self, held: &[Held], next: CopyId, rules: RowRules) -> bool {
         let began = Epoch(self.copy.0);
         let kept = held.contains(&Held::Rows { began });

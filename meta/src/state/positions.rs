@@ -1,5 +1,5 @@
-//! Log positions: the last log entry reported for each mutable copy. A node that starts with less
-//! has an older directory, and does not serve those shards (I-1).
+//! Log positions: the last log entry reported for each mutable copy. A node that starts with a
+//! shorter log has an outdated data directory, and does not serve those shards (I-1).
 //!
 //! No map shows a position, so a report of positions does not move the revision.
 
@@ -15,9 +15,9 @@ use crate::state::command::Outcome;
 use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
 
 impl State {
-    /// Raises the positions of a node's copies. If a shard's only copy is marked gone and reports a
-    /// higher position, its node has salvaged it, and it counts again. In a replica set of several
-    /// copies, a salvaged copy replaces all others.
+    /// Records higher log positions for a node's copies. If a shard's only copy is lost and reports
+    /// one, it was salvaged from damaged files and is served again. In a larger replica set, a
+    /// salvaged copy becomes the only copy if all others are lost.
     pub(super) fn report_positions(
         &mut self,
         node: NodeId,
@@ -47,7 +47,7 @@ impl State {
         table.shards.get_mut(shard.shard.0 as usize)
     }
 
-    /// What a starting node compares its data directory with.
+    /// Returns the log positions and ids by which a starting node detects an outdated directory.
     #[must_use]
     pub fn node_state(&self, node: NodeId) -> NodeState {
         let mut positions = Vec::new();

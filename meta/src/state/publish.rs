@@ -113,8 +113,8 @@ impl State {
         })
     }
 
-    /// The replicas that must hold a generation: the stand-in for a dead node's replica if `holds`
-    /// is true of it, otherwise the copies that are not excused. There is at least one.
+    /// Returns the shard's replicas that must hold `generation` for a publish, at least one. That
+    /// is the stand-in if it `holds` the generation and is needed, or else all copies not excused.
     fn holders<'a>(
         &self,
         table: &TableRecord,
@@ -173,9 +173,9 @@ impl State {
 }
 
 impl TableRecord {
-    /// Brings the named copies of a replicated table up to date. It leaves out those that were
-    /// removed or whose processes have ended since they were sealed, and a stand-in whose shard
-    /// does not need it. It adds those whose nodes were away and are back with the generation.
+    /// Updates `named`, a publish request's list of sealed copies, for a replicated table. Drops
+    /// copies that were removed or whose node restarted since the seal, and unneeded stand-ins.
+    /// Adds copies whose node was away during the load but has returned with the generation.
     fn update_named(&self, generation: TableGeneration, named: &mut Named) {
         if !self.is_replicated() {
             return;

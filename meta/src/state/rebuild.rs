@@ -270,9 +270,9 @@ impl<'a> Sources<'a> {
         newest.into_values().collect()
     }
 
-    /// Whether the table still exists. A node that answered and has no record of it was told that
-    /// the table is dropped, never created its shards, or was removed from all its sets. The last
-    /// is assumed as long as every shard has another copy.
+    /// Whether the table should be rebuilt. If a node answered without a record of it, the table
+    /// was dropped, was never fully created, or lost its copies on that node. Only a replicated
+    /// table survives that, and only if every shard may still have a copy elsewhere.
     fn is_there(&self, record: &records::TableRecord) -> bool {
         let may_have = |node: &NodeEntry| {
             !self.answered.contains_key(&node.node)
@@ -296,8 +296,8 @@ impl<'a> Sources<'a> {
         copies.any(|copy| self.answered.contains_key(&copy.node))
     }
 
-    /// Makes the running copy with the highest index the primary of a set of several. If no copy is
-    /// running, the controller promotes one when it is back.
+    /// Makes the running copy with the highest log index the primary. If no copy is running, the
+    /// shard has no primary until one returns and the controller promotes it.
     fn choose_primary(&self, shard: &mut ShardRecord) {
         let runs = |copy: &ReplicaRecord| {
             let node = self.answered.get(&copy.node);

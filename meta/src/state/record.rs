@@ -89,8 +89,8 @@ pub struct ReplicaRecord {
     /// The log position of the mutable rows in the node's last report. It never decreases.
     #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
     pub position: LogPosition,
-    /// The newest table generation that was allocated when the node last restarted or came back
-    /// after being declared dead. A load up to this one may have gone on without the node.
+    /// The table's newest version number when the node last restarted or returned from being dead.
+    /// The node may have missed the loads of all versions up to this number.
     #[serde(deserialize_with = "mneme_proto::since::version::<4, _, _>")]
     pub loads_missed: TableGeneration,
     /// Whether a sealed copy is known to lack the mutable rows that the first version replaced.
@@ -101,8 +101,8 @@ pub struct ReplicaRecord {
 /// The state of a replica set between the end of a primary and the promotion of the next.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vacancy {
-    /// The last primary, if its lease may still be running. Its clients may read its memory for
-    /// that long, so no promotion happens before (I-3).
+    /// The last primary, if its lease may still be running. No copy is promoted until that lease
+    /// ends, because clients may still read the old primary's memory (I-3).
     pub leased_to: Option<(NodeId, Incarnation)>,
 }
 
@@ -304,8 +304,8 @@ impl ShardRecord {
         self.replicas.iter_mut().find(|r| r.node == node)
     }
 
-    /// The copy's id as maps and records carry it: that of the copy on node `reader`, otherwise
-    /// that of the first copy. A node drops its copy if the map shows a different id.
+    /// Returns the copy id to put in a map or record: the id of the copy on node `reader`, or else
+    /// of the first copy. A node drops its copy if the map shows a different id.
     pub(super) fn began(&self, reader: Option<NodeId>) -> Epoch {
         let own = reader.and_then(|node| self.replica(node));
         let copy = own.or(self.replicas.first()).map(|replica| replica.copy);

@@ -62,8 +62,8 @@ impl State {
         }
     }
 
-    /// Checks that a table with `copies` replicas would forget no removed copy of a shard whose
-    /// listed copies may be lost. A `silent` node is not known to be dead yet.
+    /// Refuses to set `replicas` to `copies` if that would delete a removed copy of a shard with no
+    /// usable listed copy. Copies on `silent` nodes, which may be dead, count as unusable.
     ///
     /// # Errors
     /// [`Refusal::TableState`]; [`Refusal::UnknownTable`].
@@ -116,9 +116,9 @@ impl State {
         copies
     }
 
-    /// Makes removed copies the only members of their sets. An operator has accepted the loss of
-    /// what was pushed after their removal. Each is promoted once its node has read it, and the
-    /// last primary's lease is over (I-3).
+    /// Replaces each shard's replica set with the given removed copy. An operator has accepted the
+    /// loss of all pushes since its removal. The copy is promoted once its node has loaded it and
+    /// the last primary's lease is over (I-3).
     pub(super) fn restore_removed(
         &mut self,
         table: &TableRef,

@@ -170,8 +170,8 @@ impl TableRecord {
 }
 
 impl ShardRecord {
-    /// Marks a mutable copy gone that its node has stopped serving. The last copy stays as it is:
-    /// its node tells clients what is wrong with it.
+    /// Marks the mutable copy on `node` as gone, after the node stopped serving it. A shard's last
+    /// copy is not marked, so that clients still reach the node and get its error.
     fn lose_rows(&mut self, node: NodeId) -> Effect {
         if !self.has_copy_beside(node) {
             return Effect::None;
@@ -193,8 +193,8 @@ impl ShardRecord {
         !self.replica(node).is_some_and(takes_part) && self.members().any(carries_on)
     }
 
-    /// Forgets a node's copy of the previous version. Returns `None` if it is the last one, so that
-    /// the version ends instead.
+    /// Forgets a node's copy of the previous version. If no other copy holds that version, changes
+    /// nothing and returns `None`: the caller must then drop the whole version.
     fn lose_previous(&mut self, node: NodeId, generation: TableGeneration) -> Option<Effect> {
         let holds = |copy: &ReplicaRecord| copy.contents.contains_key(&generation);
         let is_spare = self

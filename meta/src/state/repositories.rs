@@ -72,9 +72,9 @@ impl Repositories {
         self.0.iter_mut().map(|repository| &mut repository.grants)
     }
 
-    /// Adds the repositories of a backup, and returns the names of those that are new. One that
-    /// exists keeps the name and the URL that the operator has just given it. It gets the grants of
-    /// the backup's repository with its URL, or else of the one with its name.
+    /// Adds a backup's repositories, and returns the names of those added. An existing repository
+    /// keeps its name and URL, and takes the grants of the backup's entry with the same URL, or
+    /// else with the same name.
     pub(super) fn merge_backup(&mut self, old: &[Repository]) -> Vec<String> {
         for own in &mut self.0 {
             let same = old.iter().find(|old| old.url == own.url);

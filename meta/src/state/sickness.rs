@@ -78,8 +78,8 @@ impl State {
         Some(next)
     }
 
-    /// Takes the copies on sick disks out of a table's sets before a new version is made, where a
-    /// healthy copy holds all that they hold.
+    /// Before a new version is loaded, removes copies on sick disks from the table's replica sets.
+    /// A copy is removed only if a healthy copy holds all of its data.
     pub(super) fn leave_out_sick_copies(&mut self, id: TableId) {
         let table = &self.tables[&id];
         let keeps_mutable = table.options.replaced.is_some();

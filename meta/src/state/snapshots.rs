@@ -33,7 +33,7 @@ pub struct SnapshotTimes {
 }
 
 impl SnapshotTimes {
-    /// Times only grow, so a note that is repeated or late hides no newer snapshot.
+    /// Records a snapshot. Times never decrease, so a late or repeated report hides no newer one.
     fn note(&mut self, noted: NotedSnapshot, exists: impl Fn(&TableId) -> bool) {
         for &table in &noted.tables {
             let last_ms = self.tables.entry(table).or_default();

@@ -45,7 +45,7 @@ fn rdma_reads<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
     since::version_or::<3, _, _>(from, true)
 }
 
-/// Tables of earlier versions are in memory, whatever the default of new ones is.
+/// Decodes the durability. Formats before 3 lack it and mean `memory`, whatever today's default.
 fn durability<'de, D: Deserializer<'de>>(from: D) -> Result<Durability, D::Error> {
     since::version_or::<3, _, _>(from, Durability::Memory)
 }

@@ -383,7 +383,8 @@ impl TableRecord {
     }
 
     /// Validates new settings for admission, expiry and eviction, and records in `settings` whether
-    /// row ages restart. Clients count the rows that a change removes, and confirm it if none are.
+    /// row ages restart. A change that may remove rows needs `is_confirmed`, which a client sets by
+    /// itself if it finds that no row would be removed.
     fn follow_retention(
         &self,
         spec: &TableSpec,

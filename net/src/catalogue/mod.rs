@@ -319,7 +319,8 @@ impl CatalogueLink {
         while let Some(greeted) = next_until(&mut dialling, until).await {
             let greeted = greeted.unwrap_or_else(|e| Err(AttemptError::Member(e.to_string())));
             match greeted.and_then(|greeted| self.known(greeted)) {
-                // A second new catalogue is no more credible than the first.
+                // If several catalogues without any table answer, keep only the first as a
+                // fallback.
                 Ok((_, hello)) if hello.young && doubted.is_some() => {}
                 Ok(known) if self.is_doubtful(&known.1) => {
                     until = Some(clock::now() + CATALOGUE_DOUBT);
@@ -349,8 +350,9 @@ impl CatalogueLink {
         *lock(&self.inner.link) = Some(MemberLink { link, until });
     }
 
-    /// Whether to wait for the other seeds before trusting this member. A member that lost its disk
-    /// and founded a new cluster does not list the other seeds as members.
+    /// Whether to wait for the other seeds before trusting this member. It may have lost its disk
+    /// and founded a new cluster if it has never had a table and does not list all seeds as
+    /// members. Always false once the link is bound to a cluster.
     fn is_doubtful(&self, hello: &Hello) -> bool {
         let knows = |seed: &HostPort| hello.members.contains(&seed.to_string());
         let unbound = self.inner.cluster.get().is_none();
@@ -379,7 +381,7 @@ impl CatalogueLink {
                 let why = "is of the catalogue that was lost and rebuilt: end it";
                 return Err(AttemptError::Member(format!("{at} {why}")));
             }
-            // A new cluster that is not bound must not replace the term known for another one.
+            // While the link is unbound, do not overwrite the term recorded for another cluster.
             if known.is_some() || newest.is_none() || self.inner.cluster.get().is_some() {
                 *newest = Some((cluster, hello.term));
             }

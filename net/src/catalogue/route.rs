@@ -81,8 +81,8 @@ impl Route {
         now.saturating_duration_since(since) >= CATALOGUE_ELECTION
     }
 
-    /// Returns the time for a retry that should wait at least `pause`. Retries keep a minimum gap,
-    /// so that many waiting callers do not multiply the load during an outage.
+    /// Reserves and returns the time of a retry, at least `pause` after `now`. Retries keep a
+    /// minimum gap, so that many waiting callers do not multiply the load during an outage.
     pub(super) fn turn(&mut self, now: Instant, pause: Duration) -> Instant {
         let free = self.last_retry.map(|last| last + CATALOGUE_RETRY_GAP);
         let turn = (now + pause).max(free.unwrap_or(now));

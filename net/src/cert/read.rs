@@ -39,7 +39,7 @@ impl Certificate {
         self.tenant.as_deref().unwrap_or(TENANT_DEFAULT)
     }
 
-    /// The principal within its tenant, as grants and revocations are matched against it.
+    /// Returns the tenant and name against which grants and revocations are matched.
     #[must_use]
     pub fn grantee(&self) -> Grantee<'_> {
         let tenant = self.tenant_name();
@@ -73,8 +73,8 @@ impl Certificate {
     }
 }
 
-/// The principal that a certificate names, if it names exactly one, and no more tenants than its
-/// role allows.
+/// Returns the principal that a certificate names. `None` if it names none or several, or too many
+/// tenants: a client may have one tenant, other roles none.
 pub(crate) fn principal_of(cert: &EndEntityCert<'_>) -> Option<Principal> {
     let mut found = cert.valid_dns_names().filter_map(Principal::from_dns_name);
     let first = found.next()?;

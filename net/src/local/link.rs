@@ -174,7 +174,8 @@ impl LocalLink {
         self.0.closed.load(Ordering::Relaxed)
     }
 
-    /// Keeps the link's idle connections open, without a runtime and for no further call.
+    /// Duplicates the sockets of the idle connections, so that they stay open without a runtime.
+    /// The returned `HeldLink` cannot make calls.
     ///
     /// # Errors
     /// [`NetError::Local`] if this process has too many open files.

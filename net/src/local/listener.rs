@@ -175,7 +175,7 @@ impl LocalRequests {
         self.next_in_pieces(&Unpaced).await
     }
 
-    /// Like [`LocalRequests::next`], but reads a large request in pieces.
+    /// Like [`LocalRequests::next`], but awaits `pace` between the reads of a large request.
     ///
     /// # Errors
     /// As [`LocalRequests::next`].

@@ -120,8 +120,8 @@ impl Device {
         }
     }
 
-    /// Whether [`Device::port`] has found that the device has had a fatal event or is being
-    /// removed. Its objects never work again.
+    /// Whether a call of [`Device::port`] has found the device failed or being removed. Its queues
+    /// and memory registrations then never work again.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.0.has_ended.load(Ordering::Relaxed)

@@ -240,8 +240,8 @@ impl Port {
         Polled::Completions
     }
 
-    /// Applies `change` to a pair, if it still exists, and then sends what it can. An error closes
-    /// the pair.
+    /// Applies `change` to the queue pair `id`, if it still exists, and then posts as many of its
+    /// queued segments as flow control allows. An error closes the pair.
     fn change(
         self: &Arc<Self>,
         state: &mut State,

@@ -25,7 +25,7 @@ unsafe impl<T: Send> Send for Extent<T> {}
 // SAFETY: as above.
 unsafe impl<T: Sync> Sync for Extent<T> {}
 
-/// Memory that stays where it is for as long as this lives.
+/// A range of memory with its owner, which keeps it at a fixed address until this value is dropped.
 pub struct Memory {
     extent: Extent<u8>,
     owner: Arc<dyn Send + Sync>,

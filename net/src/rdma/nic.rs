@@ -115,7 +115,7 @@ pub(super) struct Completion {
 pub(super) trait Nic: Debug + Send + Sync {
     fn limits(&self) -> DeviceLimits;
 
-    /// The port at this moment.
+    /// Queries the port's current state and attributes.
     fn port(&self) -> Result<PortFacts, RdmaError>;
 
     /// Reads the device's events, and returns how many changes of its ports they have reported so

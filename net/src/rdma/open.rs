@@ -61,7 +61,7 @@ impl Default for Rdma {
 }
 
 impl Rdma {
-    /// Opens the best port for an unknown peer. It may be down.
+    /// Opens the port that ranks best when the peer is not known yet. The port may be down.
     ///
     /// # Errors
     /// `RdmaError` if RDMA is turned off, the host has no device, or the named one does not exist.
@@ -99,8 +99,8 @@ impl Rdma {
         }
     }
 
-    /// Whether the process may lock enough memory to use several cards at once. A small limit is
-    /// better spent on one.
+    /// Whether the process may lock enough memory to use several RDMA cards at once. Under a low
+    /// memlock limit, it is better to give all locked memory to one card.
     #[must_use]
     pub fn may_use_several(&self) -> bool {
         let limit = getrlimit(Resource::Memlock).current;

@@ -144,7 +144,8 @@ impl Reader {
         self.pair_within(Share::new())
     }
 
-    /// New pairs to one node. Together they hold no more staging blocks than a single pair.
+    /// Creates `count` queue pairs to one node, which share a single pair's quota of staging
+    /// blocks.
     ///
     /// # Errors
     /// As [`Reader::pair`].
@@ -316,8 +317,8 @@ impl Port {
             .for_each(PairState::destroy);
     }
 
-    /// Destroys a pair on another thread. That takes seconds if its device is being removed, and
-    /// this thread also serves the fallback.
+    /// Takes a queue pair out of use and destroys it on a blocking thread. Destroying takes seconds
+    /// if the device is being removed, and the calling thread must serve the fallback transport.
     fn fail(&self, id: u64, why: &str) {
         if let Some(pair) = self.remove(id, why) {
             self.runtime.spawn_blocking(|| pair.destroy());

@@ -70,8 +70,8 @@ impl Receives {
         )
     }
 
-    /// The first `bytes` bytes of a slot. They may be read only between its completion and
-    /// [`Receives::post`].
+    /// Returns a pointer to the first `bytes` bytes of a slot. They may be read only after the
+    /// slot's receive has completed, and before [`Receives::post`] reposts it.
     pub(super) fn segment(&self, slot: usize, bytes: usize) -> *mut [u8] {
         let (memory, offset) = self.locate(slot);
         memory.part(offset, bytes)

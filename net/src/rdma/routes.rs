@@ -163,8 +163,8 @@ pub fn port_toward<'a>(devices: &'a [Device], peer: &PairAddress) -> Option<&'a 
     devices.iter().find(|device| **device == best.device)
 }
 
-/// Removes and returns the routes to try next: the first, and others of equal grade that `may_join`
-/// accepts. Each has its own device, and they spread over NUMA nodes and remote ports.
+/// Removes and returns the routes to try next in parallel: the first, and others of equal rank that
+/// `may_join` accepts. No two share a device, and they spread over NUMA nodes and remote ports.
 pub fn next_routes(routes: &mut Vec<Route>, may_join: impl Fn(&Route) -> bool) -> Vec<Route> {
     let mut taken = Vec::from_iter(routes.drain(..routes.len().min(1)));
     while (1..RDMA_RAILS_MAX).contains(&taken.len()) {

@@ -1,5 +1,5 @@
-//! Registered staging blocks that READs write to. A block has one owner at a time: first its chain,
-//! until that completes (even if the call has ended long before), and then the call.
+//! Registered buffers (staging blocks) that RDMA READs write to. A chain of READs owns its block
+//! until it completes, even if the call was cancelled long before. Only then does the call get it.
 
 use std::sync::{Arc, Mutex};
 

@@ -12,7 +12,7 @@ use crate::buffers::Buffer;
 use crate::frames::{BadFrame, check_body, check_claim, malformed, parse_header};
 use crate::limits::LOCAL_BUFFER_BYTES_MIN;
 
-/// The bytes of a header that the checksum covers in the clear: all but the checksum itself.
+/// Without TLS, the checksum covers this many header bytes: all but the checksum field itself.
 pub(super) const CHECKED_HEADER_BYTES: usize = offset_of!(FrameHeader, body_crc);
 
 /// A frame that arrived: its header, its kind and its body.
@@ -28,7 +28,7 @@ pub(super) struct Arriving {
     plain: usize,
     opened: usize,
     received: usize,
-    /// In the clear: the CRC32C of the frame so far.
+    /// The CRC32C of the bytes received so far. It is used only without TLS.
     crc: u32,
     head: Option<(FrameHeader, FrameKind)>,
 }

@@ -16,9 +16,9 @@ use crate::limits::LOCAL_BUFFER_BYTES_MIN;
 /// The most records of a frame, which bounds the time for an input.
 const RECORDS_MAX: usize = 256;
 
-/// Reads `data` as the bytes of a connection, and as the content of records. It then uses them as
-/// the sizes of a valid frame, of its records, of their padding and of the reads. That frame must
-/// arrive as it was sent, and must not arrive if one bit is changed.
+/// Feeds `data` to the receiver, both as raw bytes and inside TLS records. Then builds a valid
+/// frame, taking the sizes of the frame, its records, their padding and the reads from `data`. That
+/// frame must arrive intact, and must be rejected if one bit is flipped.
 ///
 /// # Panics
 /// If a check fails.

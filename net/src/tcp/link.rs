@@ -54,8 +54,8 @@ struct Inner {
 #[derive(Debug)]
 struct Open {
     stream: FrameStream,
-    /// The QUIC link's peer certificate when this connection was opened. The link gets a new
-    /// allocation each time it is renewed.
+    /// The QUIC link's peer certificate when this connection was opened. Renewing the link replaces
+    /// its `Arc`, which reveals that this connection is outdated.
     beside: Arc<Certificate>,
     /// The certificate of the TLS handshake. It may be newer than that of the QUIC link.
     shown: Option<Certificate>,
@@ -221,8 +221,8 @@ impl TcpLink {
         })))
     }
 
-    /// Describes the limit, of the node or of this process's files, that kept a connection from
-    /// being opened within the last [`TCP_LIMIT_PAUSE`]. None is opened during that time.
+    /// Describes the limit on connections or open files, at the node or in this process, that was
+    /// hit within the last [`TCP_LIMIT_PAUSE`], if any. No connection is opened during that time.
     #[must_use]
     pub fn limit_reached(&self) -> Option<String> {
         let limited = lock(&self.0.limited);
@@ -309,7 +309,7 @@ impl Inner {
 }
 
 impl TcpConnection {
-    /// Like [`TcpConnection::call`], but it ends with the QUIC link.
+    /// Like [`TcpConnection::call`], but also fails when the QUIC link to the same node closes.
     ///
     /// # Errors
     /// Those of [`TcpConnection::call`], and [`NetError::Closed`] as soon as the QUIC link closes.
@@ -369,8 +369,8 @@ impl TcpConnection {
         self.end(open, request, received)
     }
 
-    /// Sends a small request without a runtime. Returns `None` if the kernel does not take it at
-    /// once, or for any error, which [`TcpConnection::call`] would name.
+    /// Sends a small request without blocking or using a runtime. Returns `None` if the send would
+    /// block or fails; use [`TcpConnection::call`] to get the error.
     #[must_use]
     pub fn send_now(mut self, kind: FrameKind, request: u64, body: Vec<Bytes>) -> Option<SentCall> {
         let wire = self.link.0.quic.wire();
@@ -408,8 +408,8 @@ impl TcpConnection {
 }
 
 impl SentCall {
-    /// Blocks the thread until the answer arrives, and polls for as long as `busy` allows. The wait
-    /// cannot be cancelled, so `until` should be soon.
+    /// Blocks the thread until the answer arrives or `until` passes, busy-polling while `busy`
+    /// allows. The wait cannot be cancelled, so `until` should be soon.
     ///
     /// # Errors
     /// [`NetError::Closed`] if the connection broke or the answer is late; [`NetError::Frame`].
@@ -427,8 +427,8 @@ impl Drop for TcpConnection {
     }
 }
 
-/// Fails once half of the process's file descriptors are in use. QUIC needs none per node, so TCP
-/// must not take those that the program needs.
+/// Fails once half of the process's file descriptors are in use. The rest is left to the
+/// application, since calls can fall back to QUIC, which needs no descriptor per node.
 fn check_spare_files(socket: &TcpStream) -> Result<(), NotOpened> {
     match files_limit_reached(socket, |limit| limit / 2) {
         Some(limit) => Err(NotOpened::Limit(format!(

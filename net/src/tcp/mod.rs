@@ -63,7 +63,7 @@ impl TcpMode {
         }
     }
 
-    /// The mode of the node that has this pool, and its predicted cost. `None` if TCP is off there.
+    /// Returns the TCP mode and predicted cost that `pool`'s node advertises; `None` if TCP is off.
     #[must_use]
     pub fn offered(pool: &Medium) -> Option<(Self, PathCost)> {
         pool.paths
@@ -89,8 +89,8 @@ impl FromStr for TcpMode {
     }
 }
 
-/// Returns the process's limit on open files if the new `socket` is beyond the `share` of it that
-/// TCP may use. The kernel gives out the lowest free number, which therefore counts the open files.
+/// Returns the process's limit on open files if more than `share(limit)` files are open. The new
+/// `socket`'s descriptor number serves as the count, since the kernel assigns the lowest free one.
 fn files_limit_reached(socket: &impl AsRawFd, share: impl Fn(u64) -> u64) -> Option<u64> {
     let limit = getrlimit(Resource::Nofile).current?;
     (socket.as_raw_fd() as u64 >= share(limit)).then_some(limit)

@@ -65,8 +65,8 @@ struct Peer {
 }
 
 impl Timer {
-    /// Returns `None` if `work` waits for longer than `limit`. Work that ends at once does not
-    /// touch the timer.
+    /// Runs `work` with a timeout of `limit`, and returns `None` if it times out. The timer is not
+    /// reset if `work` is ready at once.
     async fn within<T>(&mut self, limit: Duration, work: impl Future<Output = T>) -> Option<T> {
         let late = async {
             self.0.as_mut().reset((clock::now() + limit).into());
@@ -170,7 +170,7 @@ impl TcpRequests {
         self.next_in_pieces(&Unpaced).await
     }
 
-    /// Like [`TcpRequests::next`], but reads a large request in pieces.
+    /// Like [`TcpRequests::next`], but awaits `pace` between the reads of a large request.
     ///
     /// # Errors
     /// As [`TcpRequests::next`].
@@ -250,7 +250,8 @@ impl TcpRequests {
         }
     }
 
-    /// Refuses the request as a whole, or the connection in place of the greeting.
+    /// Sends a refusal as the request's answer. Sent before the greeting, it refuses the
+    /// connection.
     ///
     /// # Errors
     /// As [`TcpRequests::answer`].

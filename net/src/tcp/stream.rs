@@ -96,8 +96,8 @@ impl FrameStream {
         matches!(peeked, Err(Errno::AGAIN))
     }
 
-    /// Ends the connection, which closing alone does not while a forked child has its descriptor.
-    /// With `discard`, closing also drops the bytes that the kernel has not sent yet.
+    /// Shuts the connection down. A close alone would leave it open while a forked child holds the
+    /// descriptor. With `discard`, the later close also drops the kernel's unsent bytes.
     pub(super) fn shut_down(&self, discard: bool) {
         // These calls fail only if the connection has ended already.
         let socket = SockRef::from(&self.socket);
@@ -192,8 +192,8 @@ impl FrameStream {
         self.finish(arriving, body_max, &Unpaced).await
     }
 
-    /// Receives a whole frame without a runtime. The thread polls the socket for as long as `busy`
-    /// says, and then sleeps on it, `until` at the latest.
+    /// Receives a whole frame without a runtime. The thread busy-polls the socket while `busy`
+    /// allows, and then blocks on it. Fails if the deadline `until` passes.
     pub(super) fn receive_blocking(
         &mut self,
         busy: &BusyPoll,

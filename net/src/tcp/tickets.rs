@@ -1,5 +1,5 @@
-//! Tickets that admit TCP connections in the clear. Such a connection shows no certificate, so a
-//! ticket that was issued over an encrypted link carries the principal to it.
+//! One-time tickets that authenticate unencrypted TCP connections, which present no certificate. A
+//! dialer fetches a ticket over an encrypted link, and the ticket identifies its principal.
 
 use std::sync::Mutex;
 use std::time::Instant;

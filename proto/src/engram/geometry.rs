@@ -131,7 +131,7 @@ impl EngramGeometry {
 
     /// The multipliers of `layer`, which has `rank` Engram layers before it.
     fn multipliers(&self, model: EngramModel, rank: usize, layer: u32) -> Vec<i64> {
-        // So that a token times a multiplier stays within an i64.
+        // This bound keeps the product of a token id and a multiplier within an i64.
         let half = (i64::MAX as u64 / self.vocab) / 2;
         let tokens = 0..u64::from(self.orders.last().copied().unwrap_or_default());
         let seed = |index: u128| u128::from(self.seed) + LAYER_SEEDS * index;

@@ -68,8 +68,8 @@ impl Quantization {
     }
 }
 
-/// The value that `beats` all others. Zeros of both signs are equal, so the order of the
-/// comparisons decides the sign of a bias: the last wins within a lane, and otherwise the first.
+/// Returns the minimum or maximum of `values`, as `beats` defines it. Ties matter because 0.0
+/// equals -0.0: as in FBGEMM, the last value wins within a SIMD lane, and otherwise the first.
 #[inline(always)]
 fn extreme(values: &[f32], worst: f32, beats: impl Fn(f32, f32) -> bool) -> f32 {
     let (vectors, rest) = values.as_chunks::<LANES>();

@@ -40,8 +40,8 @@ pub const TRANSLATION: Translation = Translation {
     table_record: translation::table_record::<tables::TableRecord>,
 };
 
-/// Tables that this version stored have durability `memory`, but a table that one of its clients
-/// creates gets the current default.
+/// Converts a version 1 request to the current version. `CreateTable` gets the current default
+/// durability, whereas the plain conversion gives `memory`, as stored version 1 tables need.
 fn catalogue_request(archive: &[u8]) -> Result<Option<Bytes>, CodecError> {
     let mut today = codec::decode::<control::CatalogueRequest>(archive)?.today();
     if let Some(CatalogueRequest::CreateTable { spec, .. }) = &mut today {
@@ -50,7 +50,7 @@ fn catalogue_request(archive: &[u8]) -> Result<Option<Bytes>, CodecError> {
     Ok(today.as_ref().map(codec::encode_bytes))
 }
 
-/// Refuses to create a table whose settings a catalogue of this version would silently drop.
+/// Converts a request to version 1. `None` also if that would drop a setting of a new table.
 fn frozen_catalogue_request(archive: &[u8]) -> Result<Option<Bytes>, CodecError> {
     let request = codec::decode(archive)?;
     if let CatalogueRequest::CreateTable { spec, options, .. } = &request

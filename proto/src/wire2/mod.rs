@@ -31,7 +31,7 @@ pub const TRANSLATION: Translation = Translation {
     table_record: translation::table_record::<tables::TableRecord>,
 };
 
-/// Refuses to create a table whose options a catalogue of this version would silently drop.
+/// Converts a request to version 2. `None` also if that would drop an option of a new table.
 fn frozen_catalogue_request(archive: &[u8]) -> Result<Option<Bytes>, CodecError> {
     let request = codec::decode(archive)?;
     if let CatalogueRequest::CreateTable { options, .. } = &request

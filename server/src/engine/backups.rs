@@ -167,7 +167,7 @@ fn is_backup_of(role: &ShardRole, sender: &str) -> bool {
     matches!(role, ShardRole::Backup(Some(primary)) if primary == sender)
 }
 
-/// The copy that takes a message, if `sender` is its primary in the message's epoch (I-3).
+/// Returns the local copy for `append`, if `sender` is its primary in the append's epoch (I-3).
 fn backup_for<'t>(
     table: Option<&'t Table>,
     is_fetching: bool,

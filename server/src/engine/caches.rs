@@ -40,8 +40,8 @@ impl CacheShard<'_> {
         Some(work(directory.get_or_insert_with(new), &mut core))
     }
 
-    /// Writes a part, one piece for each hold of the lock. The ticket is checked under each hold,
-    /// so that no piece is written after it has got another owner (I-14).
+    /// Writes part of a value, locking the shard once per piece. The writer's reservation (ticket)
+    /// is rechecked each time, so a piece reassigned to another value is never overwritten (I-14).
     fn fill(self, part: &FillPart, bytes: &[u8], now_ms: u64) -> Result<Filled, Refusal> {
         let piece_bytes = self.geometry.piece_bytes();
         let mut filled = Filled::Gone;
@@ -149,7 +149,7 @@ impl Engine {
     }
 }
 
-/// Answers each item from the directory of its shard, or else with the default.
+/// Calls `answer` for each item with its shard's directory. A missing shard gives `T::default()`.
 fn each<I, T: Default>(
     shards: &[Option<CacheShard<'_>>],
     items: &[I],

@@ -28,8 +28,8 @@ pub(crate) struct DiskReads {
     pub(crate) metrics: DiskMetrics,
     /// Started by the first pull that needs them.
     threads: OnceLock<NiceThreads>,
-    /// Serving threads read nothing before this time. On recent kernels a read that refuses to wait
-    /// still asks the disk for its block, and that does wait while the disk's queue is full.
+    /// Until this time, serving threads leave all reads to disk threads. On recent kernels even a
+    /// non-blocking read submits I/O on a cache miss, which blocks if the disk's queue is full.
     inline_from_ms: Arc<AtomicU64>,
 }
 
@@ -76,7 +76,7 @@ impl DiskReads {
                 Err(_) => break,
             }
         }
-        // While the disk hangs and pulls come, the next refusal renews this pause in time.
+        // Pause for two stall timeouts, so that the next timeout renews the pause before it ends.
         let pause_ms = 2 * DISK_READ_STALL.as_millis() as u64;
         inline_from_ms.store(now_ms() + pause_ms, Ordering::Relaxed);
         let seconds = DISK_READ_STALL.as_secs();

@@ -121,7 +121,7 @@ impl Engine {
         self.lease.left_ms(now_ms())
     }
 
-    /// Why the disk takes no writes, or is about to be full.
+    /// Returns the kind of fault and its message if the disk fails, hangs or is nearly full.
     pub(crate) fn disk_fault(&self) -> Option<(Sickness, String)> {
         let log = self.log.as_ref()?;
         let probed = self.disk_health.borrow().fault.clone();
@@ -177,8 +177,8 @@ impl Engine {
         }
     }
 
-    /// Delays a request while the primary here of any of `shards` is still taking over or is
-    /// handing over. The request is refused afterwards if that takes too long.
+    /// Waits until this node's primaries among `shards` have finished any change of primary. On a
+    /// timeout it just returns, and the shard then refuses the request.
     pub(crate) async fn until_open(&self, table: &Table, shards: impl Iterator<Item = u32>) {
         if !table.is_replicated && !table.is_moving {
             return;
@@ -434,8 +434,8 @@ impl Engine {
             let moment = self.moment();
             let mut commit = Commit::default();
             let mut latest = match (&check, scheduler) {
-                // No room yet, or a claim went unanswered. No sequence is used, so the client
-                // retries.
+                // The table has no space yet, or a quota request went unanswered. The parts'
+                // sequence numbers stay unused, so the client retries.
                 (Err(refusal), _) if refusal.is_transient() => {
                     vec![Err(refusal.clone()); view.parts.len()]
                 }
@@ -448,7 +448,8 @@ impl Engine {
                     push::order_parts(table, view, &check, moment, &mut commit, scratch)
                 }
             };
-            // The commit may wait for a map without a dead backup, and a map waits for permits.
+            // Release the permit first: the commit may wait for a map that removes a dead backup,
+            // and applying a map waits for all permits.
             drop(admission);
             // A part that an earlier try has settled keeps its outcome.
             for (latest, earlier) in latest.iter_mut().zip(settled) {

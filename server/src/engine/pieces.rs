@@ -14,8 +14,8 @@ use crate::shard::session::Outcome;
 use crate::tables::{Commit, Table};
 
 impl Engine {
-    /// Reads the rows of a pull. Returns `None` if the node's lease was over at any piece: the
-    /// caller then reads all rows at once, which refuses the mutable ones (I-3).
+    /// Reads a pull's rows, one piece per turn. Returns `None` if the node's lease has expired at
+    /// any piece. The caller then redoes the read in one pass, which refuses mutable rows (I-3).
     pub(super) async fn read_in_pieces(
         &self,
         mut ask: PullContext<'_>,

@@ -46,8 +46,8 @@ pub struct Pulled {
     pub missing: usize,
     /// Why groups were refused.
     pub refusals: Vec<Refusal>,
-    /// The rows that count as found, and must still be read from the disk. Their tags are the
-    /// numbers of their groups.
+    /// Pending disk reads for rows that are already counted in `found`. Each read is tagged with
+    /// the index of its group.
     pub(super) on_disk: Option<Box<RowReads>>,
 }
 
@@ -89,8 +89,8 @@ pub fn layout(table: &Table, view: &PullView<'_>) -> Result<Layout, Refusal> {
     })
 }
 
-/// How a pull treats keys without a row. It creates no rows in a table that admits a key only after
-/// several pushes.
+/// Returns the pull's policy for missing keys. `Init` becomes `Default` if the table admits a key
+/// only after several pushes, so that pulls create no rows there.
 pub(super) fn missing(rules: &TableRules, view: &PullView<'_>) -> Missing {
     match view.missing {
         Missing::Init if rules.retention.filters_keys() => Missing::Default,
@@ -130,8 +130,8 @@ pub fn answer(
     pulled
 }
 
-/// Does the part of [`answer`] that concerns the keys in `piece`, and adds its outcome to `pulled`.
-/// Pieces must come in order. A group that one of them refuses is refused as a whole.
+/// Like [`answer`], but only for the key range `piece`; adds the outcome to `pulled`. Ranges must
+/// come in order. If any range refuses a group, the whole group is refused.
 pub(super) fn answer_piece(
     ask: PullContext<'_>,
     made: &[Result<(), Refusal>],

@@ -17,7 +17,7 @@ pub(super) struct TokenBucket {
     /// The tokens that were added since the last report. A full bucket adds none.
     added: f64,
     is_throttled: bool,
-    /// When all refused requests that were told to come back will have been served.
+    /// The expected time by which all refused requests will have been retried and served.
     promised_until: Instant,
 }
 
@@ -59,8 +59,8 @@ impl TokenBucket {
         Duration::try_from_secs_f64(tokens / self.per_s).unwrap_or(Duration::MAX)
     }
 
-    /// The retry delay for a refused request: until its wait is short enough to be held, and after
-    /// those refused earlier. If all retried at once, one would win and the others might starve.
+    /// Returns the retry delay for a refused request. The retry comes when at most `RATE_HOLD_MAX`
+    /// of debt remains, and after earlier retries. If all retried at once, some might starve.
     pub(super) fn retry_after(&mut self, tokens: u64, now: Instant) -> Duration {
         let earliest = self.wait(now).saturating_sub(RATE_HOLD_MAX);
         let after = earliest.max(self.promised_until.saturating_duration_since(now));

@@ -19,8 +19,8 @@ use crate::tables::eviction::evict_ahead;
 use crate::tables::row_limit::{Admission, share};
 use crate::tables::{Commit, Table};
 
-/// Whether a frame of several parts has more keys than an evicting table has room for on this node.
-/// A client puts pushes that wait into one frame, and each of them may fit.
+/// Whether a multi-part push has more keys than this node's share of an evicting table's row limit.
+/// Clients combine queued pushes into one frame, so each part alone may still fit.
 #[inline]
 pub(super) fn overfills(table: &Table, view: &PushView<'_>) -> bool {
     let is_over = |max| view.keys.len() as u64 > share(table, max);
@@ -30,7 +30,7 @@ pub(super) fn overfills(table: &Table, view: &PushView<'_>) -> bool {
 }
 
 impl Engine {
-    /// Orders and commits each part before the next, which may then evict its rows.
+    /// Commits the parts one at a time, so that a later part can evict the rows of an earlier one.
     pub(super) async fn push_part_by_part(
         &self,
         sent: (Sent, Option<&RequestScheduler>),
@@ -51,8 +51,8 @@ impl Engine {
         Ok(settled)
     }
 
-    /// Calls `admit` for a permit to insert rows. If an evicting table has only rows with
-    /// uncommitted pushes, it waits for these and calls it again.
+    /// Calls `admit` for a permit to insert rows. If nothing can be evicted because all rows have
+    /// uncommitted pushes, waits for those commits and retries.
     pub(super) async fn admitted<'t, F: Future<Output = Result<Admission<'t>, Refusal>>>(
         &self,
         table: &Table,

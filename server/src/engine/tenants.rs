@@ -1,5 +1,5 @@
-//! The tenants as a node sees them: what their principals ask of it, their shares of its budgets,
-//! and its share of their rates (I-12, I-13). Heartbeats report the use and bring the limits.
+//! Per-tenant state on a node: usage counters, shares of the node's memory budgets, and rate limits
+//! (I-12, I-13). Heartbeats report the usage, and their answers carry the limits.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -71,8 +71,8 @@ pub(crate) struct Tenants {
 
 #[derive(Debug, Default)]
 struct Known {
-    /// The tenants that have limits or have sent requests. Admins and the cluster's authority make
-    /// their names, which bounds their number.
+    /// The tenants that have limits or have sent requests. The map is bounded, because only admins
+    /// and the certificate authority can create tenant names.
     tenants: BTreeMap<String, Arc<Tenant>>,
     /// The byte quotas of the tenants that have tables here.
     quotas: BTreeMap<String, Arc<ByteQuota>>,
@@ -97,7 +97,7 @@ impl Tenant {
         Ok(hold)
     }
 
-    /// Counts rows and bytes that an admitted request has turned out to take.
+    /// Charges rows and bytes after the fact, for a request whose size was unknown at admission.
     pub(crate) fn charge(&self, taken: [u64; 2]) {
         lock(&self.rates).take(taken);
         self.count(taken);
@@ -186,7 +186,7 @@ impl Rates {
 }
 
 impl Known {
-    /// The tenant of this name. `default` has the budget `replies`.
+    /// Looks up or creates a tenant. The tenant `default` uses `replies` as its reply budget.
     fn tenant(&mut self, name: &str, replies: &Arc<Replies>, now: Instant) -> Arc<Tenant> {
         if let Some(tenant) = self.tenants.get(name) {
             return Arc::clone(tenant);
@@ -232,7 +232,7 @@ impl Known {
 }
 
 impl Engine {
-    /// The tenant of this name. Serving threads keep the result.
+    /// Looks up or creates a tenant, and redivides the budgets. Serving threads cache the result.
     pub(crate) fn tenant(&self, name: &str) -> Arc<Tenant> {
         let (mut known, now) = (lock(&self.tenants.known), clock::now());
         let tenant = known.tenant(name, &self.replies, now);

@@ -62,7 +62,7 @@ impl<T> Deficits<T> {
         *deficit = (*deficit - cost_bytes as i64).max(-GATE_DEBT_BYTES_MAX);
     }
 
-    /// Whether new work may begin without waiting. It is charged if so.
+    /// Charges the cost and returns true if the queue is empty and has a positive deficit.
     pub(super) fn try_pass(&mut self, queue: usize, cost_bytes: usize) -> bool {
         let own = &self.queues[queue];
         let passes = own.waiting.is_empty() && own.deficit > 0;

@@ -118,7 +118,7 @@ impl Gate {
         }
     }
 
-    /// Gives the turns of one round of the runtime. Returns whether there were any.
+    /// Wakes queued requests worth about `GATE_ROUND_BYTES`. Returns whether it woke any.
     fn give_turns(&self, now: Instant) -> bool {
         let (mut deficits, mut unsent) = (self.deficits.borrow_mut(), self.unsent.borrow_mut());
         unsent.forget(now);
@@ -161,7 +161,7 @@ impl RequestScheduler {
         unsent.track(self.queue.index, piece, clock::now(), &self.gate.wake);
     }
 
-    /// Charges work that does not wait. The tenant's next turn is later by as much.
+    /// Charges the tenant for work that did not queue, which delays its next turn accordingly.
     pub(crate) fn charge(&self, cost_bytes: usize) {
         let mut deficits = self.gate.deficits.borrow_mut();
         deficits.charge(self.queue.index, cost_bytes);

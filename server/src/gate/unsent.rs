@@ -73,8 +73,8 @@ impl Unsent {
             .retain(|p| p.in_link.strong_count() > 0 && now < p.since + UNSENT_FORGOTTEN);
     }
 
-    /// Whether the tenant of `queue` may send another piece. The pieces of a slow reader soon count
-    /// against its own tenant only (I-13).
+    /// Whether the tenant of `queue` may send another piece. Only recent pieces count against the
+    /// thread's limit, so a slow reader soon blocks no tenant but its own (I-13).
     pub(super) fn has_room(&self, queue: usize, now: Instant) -> bool {
         let mut recent = 0;
         let mut own = 0;

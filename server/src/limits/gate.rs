@@ -32,11 +32,11 @@ pub(crate) const GATE_QUANTUM_BYTES: i64 = 16 << 10;
 /// The credit that an idle tenant may save up, so that a few requests pass without waiting.
 pub(crate) const GATE_BURST_BYTES: i64 = 256 << 10;
 
-/// The most that a tenant owes at the gate: the largest frame.
+/// The most debt (negative credit) that a tenant can run up: the cost of the largest frame.
 pub(crate) const GATE_DEBT_BYTES_MAX: i64 = FRAME_BODY_BYTES_MAX as i64;
 
-/// The most recently sent bytes that may be unacknowledged on one thread's links. It fills 25
-/// Gbit/s at a round trip of 300 µs.
+/// The limit on recently sent, unacknowledged bytes over all links of one thread. It is enough to
+/// fill 25 Gbit/s at a round trip of 300 µs.
 pub(crate) const UNSENT_THREAD_BYTES: usize = 1 << 20;
 
 /// A sent piece counts as recent for this long, which is several acknowledgement delays.

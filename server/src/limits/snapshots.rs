@@ -7,15 +7,16 @@ use std::time::Duration;
 /// of this on, the lane writes saved rows before it scans further.
 pub const LANE_SAVED_BYTES_MAX: usize = 32 << 20;
 
-/// The rows that all lanes of a node may have saved. Beyond it, each lane may only have its
-/// [`LANE_SAVED_BYTES_MIN`]. From half of it on, lanes write saved rows first.
+/// The most bytes of saved rows over all lanes of a node. Beyond it, each lane is limited to
+/// [`LANE_SAVED_BYTES_MIN`]. From half of it on, lanes write saved rows before they scan further.
 pub(crate) const SAVED_BYTES_MAX: usize = 128 << 20;
 
-/// The rows that a lane may save however many the others have, so that every table takes pushes.
+/// The bytes of rows that a lane may save even at the node's limit, so every table takes pushes.
 pub(crate) const LANE_SAVED_BYTES_MIN: usize = 256 << 10;
 
-/// Each of the three shares of memory for writing snapshots is one part in this many of the pools,
-/// within these bounds. With the saved rows they fit into what a cgroup leaves beside the pools.
+/// Snapshots have three memory budgets: for filling upload parts, for sending them, and for row
+/// hashes. Each is the pools' total size divided by this, clamped to `SNAPSHOT_SHARE_BYTES`.
+/// Together with the saved rows they fit into what a cgroup leaves beside the pools.
 pub(crate) const SNAPSHOT_SHARE_PART: u64 = 32;
 pub(crate) const SNAPSHOT_SHARE_BYTES: [u64; 2] = [16 << 20, 64 << 20];
 
@@ -26,9 +27,9 @@ pub(crate) const LANES_WORKING_MAX: usize = 8;
 /// How often a lane or a push looks whether other lanes have freed the memory that it waits for.
 pub(crate) const LANE_MEMORY_PAUSE: Duration = Duration::from_millis(10);
 
-/// How long pushes wait for a full lane, also counted from its client's last request. The snapshot
-/// then fails. It is below the default deadline of a push, so that a stalled destination or a
-/// paused backup job fails no push.
+/// A snapshot fails if pushes wait for a lane at its limit of saved rows, and either that wait or
+/// the silence of the lane's client lasts this long. The time is below a push's default deadline,
+/// so that a stalled destination or a paused backup job fails no push.
 pub const LANE_FULL_MAX_MS: u64 = 3_000;
 
 /// How long a lane is kept after its client's last request, while no push waits for it.

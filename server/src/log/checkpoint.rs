@@ -111,8 +111,8 @@ fn copy(
     ))
 }
 
-/// Writes a copy's head, then all rows, a piece for each call of `locked`, and then the encoded
-/// entries of `tail`. Returns the file's length.
+/// Writes a checkpoint file: `head`, all rows, and then the encoded entries of `tail`. It calls
+/// `locked` to lock the shard anew for each batch of rows. Returns the file's length.
 pub(super) fn write_copy<'a>(
     file: &dyn DiskFile,
     journal: JournalId,

@@ -37,8 +37,8 @@ impl Log {
         checkpoint::check(&*file, NO_JOURNAL, between).map(drop)
     }
 
-    /// Has the checkpointer write a journal's checkpoint now, unless its rows are damaged in
-    /// memory: a checkpoint would give them valid checksums.
+    /// Requests a new checkpoint of a shard and waits for it. It first verifies the rows in memory,
+    /// because a checkpoint would give damaged rows valid checksums.
     ///
     /// # Errors
     /// Why there is no new checkpoint.

@@ -21,8 +21,8 @@ use crate::shard::record::PREFIX_BYTES;
 /// Groups begin at multiples of this.
 pub(super) const PAGE_BYTES: u64 = 4096;
 
-/// If the log's last files may be missing, it continues in a new segment at a group number that is
-/// a multiple of this. No number is then reused, whatever the missing files hold.
+/// If the log's last files may be missing, writing resumes in a new segment at a group number that
+/// is a multiple of this. The jump ensures that no number in the missing files is reused.
 pub(super) const RESTART_STEP: u64 = 1 << 32;
 
 pub(super) const HEADER_BYTES: usize = size_of::<Header>();

@@ -23,8 +23,8 @@ pub struct JournalId(pub u64);
 pub struct JournalRecord {
     /// The journal's id.
     pub id: JournalId,
-    /// The shard's last entry before the journal began. Unless it is 0, the shard is on disk only
-    /// from its first checkpoint on.
+    /// The index of the shard's last entry before the journal began. If it is not 0, the shard
+    /// cannot be recovered until its first checkpoint is written.
     pub base: LogIndex,
 }
 

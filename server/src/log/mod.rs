@@ -123,9 +123,9 @@ pub struct LogThreads {
 }
 
 impl Log {
-    /// Opens the log in `folder`, with the journals that the data directory records. It removes
-    /// no file. The segments are read in the background. `budget_bytes` is how much log
-    /// is written between two checkpoints of a shard, if an operator says so.
+    /// Opens the log in `folder` with the journals that the data directory records, and starts its
+    /// threads, which read the segments. It removes no file. `budget_bytes` overrides how much log
+    /// is written between two checkpoints of a shard.
     ///
     /// # Errors
     /// [`LogError`]: the folder cannot be used, or the manifest is of a newer format.
@@ -165,7 +165,7 @@ impl Log {
         Ok((Arc::new(log), opened))
     }
 
-    /// The log of a folder. It changes no file.
+    /// Builds the log's state from the manifest and file names in a folder. It changes no file.
     fn read(disk: Arc<dyn Disk>, records: &[JournalRecord]) -> Result<(Self, Opened), LogError> {
         let files = disk.list()?;
         let (mut manifest, manifest_fault) = Manifest::load(&*disk, &files)?.unwrap_or_else(|| {
@@ -176,8 +176,8 @@ impl Log {
             )
         });
         if manifest_fault.is_some() && manifest.segments.is_empty() && !records.is_empty() {
-            // The log was removed. A listed segment that is missing makes its journals damaged
-            // instead of empty.
+            // The log's files were deleted. List a segment that does not exist, so that recovery
+            // reports the journals as damaged instead of empty.
             let bytes = SEGMENT_BYTES_MIN;
             manifest.segments.push(SegmentFile { id: 1, bytes });
         }
@@ -319,7 +319,7 @@ impl Log {
         self.queue.flush(last).await
     }
 
-    /// Lets a request order entries; waits while the disk is behind.
+    /// Back-pressure: waits until the disk has caught up enough for a request to add entries.
     ///
     /// # Errors
     /// [`Refusal::Unavailable`]: the disk is full, has failed, or stays behind.
@@ -333,7 +333,7 @@ impl Log {
         self.queue.state().fault()
     }
 
-    /// Whether records wait for nothing but the disk.
+    /// Whether the log is running and has records that are not durable yet.
     pub(crate) fn waits_for_disk(&self) -> bool {
         let is_open = self.found.get().is_some() && self.acknowledged.get().is_some();
         let state = self.queue.state();

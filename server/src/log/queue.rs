@@ -113,7 +113,7 @@ impl Queue {
         self.changed.notify_waiters();
     }
 
-    /// Waits until `look` finds something.
+    /// Calls `look` after each change of the queue until it returns `Some`, and returns that value.
     pub(super) async fn until<T>(&self, mut look: impl FnMut() -> Option<T>) -> T {
         loop {
             let changed = self.changed.notified();

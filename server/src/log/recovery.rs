@@ -1,8 +1,8 @@
 //! Recovery of one shard from its *journal*: its checkpoint, then its log entries. It restores all
 //! that was acknowledged, or fails naming file and record; never an older state (I-1).
 //!
-//! It takes no more memory than the shard had, and takes it at once, so that no index has to grow:
-//! a pool that was full holds its rows again.
+//! Recovery reserves its memory up front, so that no index has to grow, and takes no more than the
+//! shard had before. The rows of a full pool therefore fit again.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};

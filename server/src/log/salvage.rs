@@ -18,9 +18,9 @@ use super::{JournalId, JournalRecord, Log, LogError, Primary};
 use crate::shard::Unfit;
 use crate::shard::work::Work;
 
-/// How many indexes a salvaged shard skips after its last known entry. Every earlier copy of the
-/// shard's files is then older than the position that the catalogue knows, even a copy with entries
-/// that were never reported.
+/// A salvaged shard's log index jumps ahead by this much. If old files of the shard are put back
+/// later, they end before the position that the catalogue knows and are detected as stale, even if
+/// they have entries that were never reported.
 const ENTRIES_SKIPPED: u64 = 1 << 32;
 
 type Take<'a> = dyn FnMut(&mut Work) -> Result<()> + 'a;
@@ -48,7 +48,7 @@ pub(crate) struct LogCheck {
 }
 
 impl Log {
-    /// Whether the log or a checkpoint has anything of a journal that is not recovered.
+    /// Whether an unrecovered journal has any log record or a checkpoint file to salvage.
     pub(crate) fn has_remains(&self, id: JournalId) -> bool {
         let logged = self.found.get().map(|found| found.records_of(id).len());
         logged > Some(0) || matches!(self.disk.open(&checkpoint::name(id)), Ok(Some(_)))

@@ -72,7 +72,7 @@ impl Schedule {
         }
         let is_idle = now_ms - self.end.1 >= CHECKPOINT_IDLE_MS;
         let live = || journals.iter().filter(|journal| journal.is_live);
-        // The fsyncs of a small checkpoint cost as much as a few pieces.
+        // Count a minimum size for each checkpoint, because even a small one needs fsyncs.
         let cost = |journal: &JournalUsage| match journal.pin {
             Some(_) => journal.shard_bytes.max(4 * CHECKPOINT_PIECE_BYTES),
             None => journal.shard_bytes,

@@ -70,8 +70,8 @@ pub(super) struct Segments {
 }
 
 impl Segments {
-    /// The log as a scan has found it. `starts` has the position of each segment's first byte.
-    /// Nothing may be written before [`Segments::resume`] or [`Segments::restart`].
+    /// Builds the writer's state from a scan. `starts` has the log position of each segment's first
+    /// byte. Nothing may be written before [`Segments::resume`] or [`Segments::restart`].
     pub(super) fn new(
         disk: Arc<dyn Disk>,
         opened: Opened,

@@ -91,8 +91,8 @@ impl Writer {
         })
     }
 
-    /// Chooses where writing resumes, and returns whether that is decided. A log that lacks
-    /// acknowledged entries is untouched until there is a record, and then continues in new files.
+    /// Chooses where writing resumes, or returns false if it is too early. A log that lacks
+    /// acknowledged entries stays untouched until a new record arrives, which goes to a new file.
     fn decide(&mut self) -> Result<bool> {
         let Some(end) = &self.undecided else {
             return Ok(true);

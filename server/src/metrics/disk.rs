@@ -26,7 +26,7 @@ impl DiskMetrics {
         }
     }
 
-    /// The metrics as text, without the mark that ends an exposition.
+    /// The metrics as Prometheus text, without the closing `# EOF` line.
     pub(crate) fn text(&self) -> String {
         let mut text = String::new();
         encode_registry(&mut text, &self.registry).expect("writing to a string cannot fail");

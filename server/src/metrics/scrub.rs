@@ -35,7 +35,7 @@ impl ScrubMetrics {
         }
     }
 
-    /// The metrics as text, without the mark that ends an exposition.
+    /// The metrics as Prometheus text, without the closing `# EOF` line.
     pub(crate) fn text(&self, remaining: usize) -> String {
         self.remaining.set(remaining as i64);
         let mut text = String::new();

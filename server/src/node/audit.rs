@@ -8,7 +8,8 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{PlaceRequest, PlaceResponse, SnapshotRequest, StoredFile};
 use mneme_snapshot::Manifest;
 
-/// Describes a request that belongs in the log. `table` is the name of its table, if it has one.
+/// Returns the audit text for a request, or `None` if such requests are not audited. `table` is the
+/// name of the request's table, if it has one.
 pub(super) fn describe(request: &NodeRequest, table: &str) -> Option<String> {
     let what = match request {
         NodeRequest::FinishLoad { generation, .. } => format!("loaded version {generation} of"),

@@ -38,7 +38,7 @@ impl Node {
         answer
     }
 
-    /// The name that a refusal suggests for a grant to `peer`.
+    /// The name for `peer` in the grant that a permission error suggests.
     pub(crate) fn grantee_of(&self, peer: &Certificate) -> String {
         self.catalogue.grantee_of(peer)
     }
@@ -143,7 +143,7 @@ impl Node {
     async fn inspect(&self, table: TableId) -> Result<NodeResponse, Refusal> {
         let table = self.local_copies.table(table).await?;
         if table.rules.retention.removes_rows() {
-            // No request waits for removals, so they may be committed and not applied yet.
+            // Apply committed row removals now: no request waits for them and would apply them.
             table.primaries().for_each(|(_, shard)| shard.commit());
         }
         let places = (0..).zip(&table.places);

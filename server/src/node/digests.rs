@@ -26,8 +26,8 @@ impl Node {
     }
 }
 
-/// Sums a hash of each row, since copies keep their rows in different slots. The shard is locked
-/// for a piece at a time.
+/// Computes a copy's digest as the sum of its row hashes. A sum ignores the order of the rows,
+/// which differs between copies. The shard's lock is released between batches of rows.
 fn digest(table: TableId, index: ShardIndex, shard: &MutableShard) -> CopyDigest {
     shard.commit();
     let position = position_of(table, index, shard).position;
@@ -36,7 +36,7 @@ fn digest(table: TableId, index: ShardIndex, shard: &MutableShard) -> CopyDigest
     let mut sum = 0_u64;
     while let Some(from) = cursor {
         let core = shard.core();
-        // Rows have other slots in another region.
+        // Stop if the shard has changed, or has moved to a region with other slot numbers.
         if core.last() != position.index || core.rows().header().generation != shard.generation {
             break;
         }

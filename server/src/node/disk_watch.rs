@@ -66,7 +66,7 @@ impl Node {
     }
 }
 
-/// Checks that the disk has room and, if it `writes`, that it completes a write.
+/// Returns a fault if the disk is full, or if `writes` is set and a test write fails.
 fn check(directory: &DataDir, writes: bool) -> Fault {
     if let Err(full) = check_disk(directory.root()) {
         return Some((Sickness::DiskFull, full));

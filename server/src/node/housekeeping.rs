@@ -50,7 +50,7 @@ impl Node {
         }
     }
 
-    /// Removes the rows that are too old or too many for their tables.
+    /// Expires and evicts rows until the node stops.
     pub(crate) async fn remove_rows(self: Arc<Self>) {
         self.engine().remove_rows().await;
     }
@@ -93,7 +93,7 @@ impl Node {
     }
 }
 
-/// Rows and bytes of a table, if it has mutable primaries here.
+/// Counts the rows and bytes in a table's primaries on this node; `None` if there are none.
 fn count(table: &Table) -> Option<TableCount> {
     let (shard, first) = table.primaries().next()?;
     let bytes = table.primaries().map(|(_, s)| s.core().rows().bytes());
@@ -106,8 +106,8 @@ fn count(table: &Table) -> Option<TableCount> {
     })
 }
 
-/// Finishes index resizes that no push is advancing, since both tables would otherwise stay
-/// allocated until the next push. Then converts some newly grown memory to huge pages.
+/// Finishes index resizes that no push is advancing, since the old and the new index would both
+/// stay allocated until the next push. Then converts some newly grown memory to huge pages.
 fn maintain_memory(table: &Table) {
     for (shard, mutable) in table.shards() {
         let maintain = || {

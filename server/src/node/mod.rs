@@ -113,7 +113,7 @@ pub(crate) struct Process {
 }
 
 impl Node {
-    /// Registers a process as a node, if its catalogue is there.
+    /// Starts a node and registers it. It starts unregistered if its catalogue is unavailable.
     ///
     /// # Errors
     /// [`NodeError`]: the data directory, the log or a pool cannot be used, or the catalogue is

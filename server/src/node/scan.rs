@@ -16,7 +16,7 @@ use crate::shard::rules::TableRules;
 use crate::tables::{MutableShard, Source};
 
 impl Node {
-    /// Answers `NodeRequest::CountIdleRows`. A shard is locked for a piece at a time.
+    /// Counts the rows that have been idle for `ms`. Shard locks are released between batches.
     pub(super) async fn count_idle_rows(
         &self,
         table: TableId,
@@ -95,7 +95,8 @@ impl Node {
     }
 }
 
-/// Visits `rows_max` rows, and adds those with `min_count` pushes. Returns the next cursor.
+/// Scans up to `rows_max` rows, and calls `add` for each that has had at least `min_count` pushes.
+/// Returns the next cursor.
 fn scan_mutable(
     rules: &TableRules,
     shard: ShardIndex,

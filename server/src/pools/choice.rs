@@ -17,8 +17,8 @@ pub struct PoolChoice<'a> {
 }
 
 impl<'a> PoolChoice<'a> {
-    /// Selects the pools of `tier`. A node that was restarted without such a pool serves the table
-    /// from its other pools, except shared ones, which every client can read (I-13).
+    /// Selects the pools of `tier`. If the node was restarted without such a pool, selects its
+    /// other pools instead, but no shared pool, because every client can read those (I-13).
     pub(super) fn new(all: &'a [Arc<Pool>], tier: TierChoice) -> Self {
         let of_tier = |pool: &Arc<Pool>| tier.admits(pool.spec().tier);
         let has_tier = all.iter().any(of_tier);

@@ -41,8 +41,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         }
     }
 
-    /// Takes a message from the node that the catalogue names as primary in the message's epoch.
-    /// The verdict may be sent once the store holds all entries durably.
+    /// Appends and commits a message's entries. The caller must check that the sender is the
+    /// primary of that epoch, and may send the verdict only once the entries are durable.
     pub fn accept(&mut self, append: &Append<'_>, work: &mut Work) -> Verdict {
         let is_backup = matches!(self.role, Role::Backup(_));
         let epoch = self.shard.epoch();
@@ -109,8 +109,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         }
     }
 
-    /// Takes a joiner's next rows. A piece that was delayed may be older than applied entries; it
-    /// is skipped, and the reply asks for it again.
+    /// Stores the next batch of rows on a joiner. A delayed batch may be older than the applied
+    /// entries; it is then skipped, and the reply asks for those rows again.
     fn take_piece(&mut self, part: CopyPart<'_>, work: &mut Work) -> Result<(), Verdict> {
         let CopyPart::Rows { from, next, piece } = part else {
             return Ok(());
@@ -128,8 +128,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         Ok(())
     }
 
-    /// Checks an entry of the primary against what is committed here. Epochs never fall along a
-    /// log, so a later epoch at a committed index means that the primary has other entries there.
+    /// Fails with `Verdict::Ahead` if the primary's entry `theirs` conflicts with the committed log
+    /// here. Epochs never fall along a log, so a later epoch at an earlier index is a conflict.
     fn check_committed(&self, theirs: EntryId) -> Result<(), Verdict> {
         let ours = self.shard.applied();
         let is_later = theirs.index < ours.index && theirs.epoch > ours.epoch;
@@ -146,8 +146,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         self.commit(work);
     }
 
-    /// Reserves the wanted memory, or else the largest of its half, its quarter and so on that
-    /// fits. Returns what is reserved, and the refusal of the next larger amount.
+    /// Reserves memory for new rows, halving `wanted` until it fits. Returns the amount reserved,
+    /// and the refusal of the last attempt that failed.
     fn grant(&mut self, wanted: Room) -> (Room, Option<Refusal>) {
         let mut room = wanted;
         let mut shortage = None;

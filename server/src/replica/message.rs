@@ -97,8 +97,8 @@ struct Head {
 }
 
 impl<'a> Append<'a> {
-    /// Appends the message to `out`, with `entries` in place of its own. It takes no further entry
-    /// once `out` has `bytes_max` bytes, but always the first one.
+    /// Encodes the message into `out`, with `entries` instead of `self.entries`. It stops once
+    /// `out` has `bytes_max` bytes, but always includes the first entry.
     pub fn write_with<'e>(
         &self,
         entries: impl Iterator<Item = &'e Entry>,

@@ -170,7 +170,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         }
     }
 
-    /// The shard, for changes that are not entries: its rules, the upkeep of its memory.
+    /// The shard, for changes that need no log entry, such as new options or index growth.
     pub const fn unlogged(&mut self) -> &mut Shard<R> {
         &mut self.shard
     }
@@ -342,8 +342,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         }
     }
 
-    /// Orders a push part, or finds what became of it before (I-2). `check` is that of
-    /// [`Shard::order_push`].
+    /// Gives a push part its log entry and returns its outcome. A retried part gets its first
+    /// outcome (I-2). `check` is passed to [`Shard::order_push`].
     ///
     /// # Errors
     /// As [`Shard::order_push`]; [`Refusal::Unavailable`] unless the copy serves, and while
@@ -373,7 +373,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         Ok(outcome)
     }
 
-    /// Voids a sequence unless it has an outcome already. Returns its outcome, which is final.
+    /// Cancels a session's push number `sequence` unless it has an outcome. Returns the final
+    /// outcome.
     ///
     /// # Errors
     /// As [`Shard::order_void`].
@@ -405,7 +406,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         self.shard.order_eviction(now_ms, work).map(drop)
     }
 
-    /// Opens a session. `draw` is that of [`Shard::order_open`].
+    /// Opens a push session. `draw` supplies random ids to [`Shard::order_open`].
     ///
     /// # Errors
     /// As [`Shard::check_open`] and [`Shard::order_eviction`].
@@ -464,9 +465,9 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         Ok(())
     }
 
-    /// Refuses pushes while `load` is copied from the rows, or takes them again: see
-    /// [`Shard::order_seal`]. The entry is written even if no request waits for it. A backup
-    /// orders nothing.
+    /// If `seals` is true, blocks pushes while the rows are copied into the table version `load`;
+    /// otherwise lifts that block: see [`Shard::order_seal`]. Only a primary adds this entry. It is
+    /// written to disk even if no request waits for it.
     pub fn seal(&mut self, load: TableGeneration, seals: bool, now_ms: u64) {
         let work = &mut Work::default();
         self.commit(work);

@@ -142,7 +142,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
                 moving.phase = Phase::Copying(held);
                 self.backups.push(Progress::of_joiner(node));
             }
-            // A full backup refuses pushes. A joiner must not.
+            // Fail the move: a joiner that is short of memory would make the primary refuse pushes.
             Verdict::Holds {
                 shortage: Some(refusal),
                 ..
@@ -165,9 +165,10 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         }
     }
 
-    /// Advances the move; call it at every `MOVE_LOOK_INTERVAL`. Returns what the catalogue is to
-    /// be told, again and again until [`Replica::lead`] or [`Replica::follow`] brings a later
-    /// epoch. If the copy has stopped serving, readers by RDMA must be fenced first.
+    /// Advances the move; call it at every `MOVE_LOOK_INTERVAL`. Once the move has a result for the
+    /// catalogue, every call returns it, until [`Replica::lead`] or [`Replica::follow`] brings a
+    /// later epoch. If the copy has stopped serving, fence RDMA readers before reporting the
+    /// result.
     pub fn advance_move(&mut self, now_ms: u64) -> Option<MoveEnd> {
         let moving = self.moving.as_ref()?;
         let joiner = self.backups.iter().find(|backup| backup.is_joiner);

@@ -31,7 +31,7 @@ pub struct Member {
 
 impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// Makes the copy the primary of `epoch`, unless it knows a later epoch. `members` are the
-    /// other listed copies. A copy that was not their primary before appends its opening entry.
+    /// other listed copies. A newly promoted copy appends an empty *opening entry* to its log.
     pub fn lead(&mut self, epoch: Epoch, members: &[Member], min_copies: u32, now_ms: u64) {
         if epoch < self.shard.epoch() || self.shard.is_replaced() || self.is_outdated() {
             return;
@@ -94,8 +94,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     }
 
     fn open(&mut self, now_ms: u64, work: &mut Work) {
-        // A listed copy holds every committed entry. If it has applied all that it holds, its rows
-        // are current. One that was just read from disk could be from an old backup of the files.
+        // A listed copy holds every committed entry, so its rows are current once it has applied
+        // its whole log. But a copy just read from disk may stem from restored, older files.
         let is_checked = !self.is_starting || self.backups.is_empty();
         let is_current = is_checked && !self.shard.has_uncommitted();
         if !self.backups.is_empty() {
@@ -279,8 +279,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         // A joiner cannot be completed while entries wait for the backup that it replaces.
         let is_replaced = self.backups.iter().any(|backup| backup.is_joiner);
         let may_return = !removal.is_final() && !is_too_long && !is_replaced;
-        // Below the minimum no push is taken, with or without this backup, and it may come back.
-        // But a primary that is opening serves no reads either.
+        // Keep a backup that may return if the set is below `min_copies`: pushes fail either way.
+        // The exception is a new primary, which serves no reads while it waits for the backup.
         let is_needed = self.working_copies() < self.min_copies && self.is_serving();
         (!(may_return && is_needed)).then_some(removal)
     }
@@ -294,8 +294,9 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         }
     }
 
-    /// The backups whose nodes run, if there are several and none of them answers. The fault may
-    /// then be the primary's own. Backups that wait for their disks answer more often than this.
+    /// Returns the live backups if there are several and all have been silent for `BACKUP_SILENCE`;
+    /// otherwise an empty list. The primary itself may then be cut off. A backup that only waits
+    /// for its disk is never silent for that long.
     #[must_use]
     pub fn unreached_backups(&self) -> Vec<NodeId> {
         self.all_unreached_for(BACKUP_SILENCE)
@@ -366,8 +367,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         self.backups.iter().any(|b| b.asking != MemoryRequest::No)
     }
 
-    /// The memory that backups are to reserve. Under a quota that is what waiting requests need,
-    /// and otherwise a small part of the shard (I-12).
+    /// The memory that backups are asked to reserve for new rows. Under a byte quota it is capped
+    /// at a small fraction of the shard, unless waiting requests need more (I-12).
     fn wanted_of_backups(&self) -> Room {
         if !self.has_quota {
             return self.wanted;
@@ -380,9 +381,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         }
     }
 
-    /// Checks that every backup has memory for the entry that was just ordered. The inner error is
-    /// the refusal of a backup that is full. The outer error means that the backups are being
-    /// asked.
+    /// Checks that every backup has reserved memory for the entry just ordered. `Ok(Err(_))` means
+    /// that a backup is full. `Err(_)` means that backups are being asked for more: retry later.
     #[inline]
     pub(super) fn check_room(
         &mut self,

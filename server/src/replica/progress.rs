@@ -135,9 +135,9 @@ impl Progress {
         }
     }
 
-    /// Counts the time for which the backup has owed an answer, and decides whether it is overdue.
-    /// While no request waits, a copy is worth more than a prompt removal, so a node that is
-    /// restarted in a quiet moment keeps its copies.
+    /// Updates how long the backup has owed an answer, and sets `removal` if it is overdue. The
+    /// timeout is much longer while no request waits, so that a node that is restarted in a quiet
+    /// moment keeps its copies.
     pub(super) fn check_silence(&mut self, now_ms: u64, is_awaited: bool, is_starting: bool) {
         let silence = &mut self.silence;
         silence.add(now_ms, is_awaited);

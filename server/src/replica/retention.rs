@@ -71,11 +71,11 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     }
 }
 
-/// Evicts the lowest rows of `shards` primaries of one table, and returns how many it has evicted.
-/// `lock` gives a primary by its number; none is held for long, and never two.
+/// Evicts the lowest-ranked rows across a table's primaries, and returns their number. `lock(i)`
+/// locks primary `i` of `shards`. Each lock is held briefly, and never two at once.
 ///
-/// `excess` rows are to go in all, and at most `most` of them in this call. It evicts fewer if
-/// other rows are spared or have uncommitted pushes, or if the shards take no entries.
+/// The table has `excess` rows too many, of which this call evicts up to `most`. It evicts fewer if
+/// the remaining rows are spared or have uncommitted pushes, or if the shards take no entries.
 pub fn evict<R: Rows, S: LogStore<R>, G: DerefMut<Target = Replica<R, S>>>(
     (shards, mut lock): (usize, impl FnMut(usize) -> G),
     (policy, excess, most): (Eviction, u64, u64),

@@ -1,7 +1,7 @@
-//! Admits a request for rows on behalf of its sender's tenant: the tenant's rates, its share of the
-//! log's queue, and the request's first turn at the thread's gate, its scheduler among tenants
-//! (I-12, I-13). A client's large frame also takes turns while it is read from a socket.
-//! Replication never waits here.
+//! Admission control for row requests, by tenant (I-12, I-13). A request waits for its tenant's
+//! rate limits, its share of the log's queue, and a *turn* (time slice) from the *gate*, the
+//! thread's fair scheduler among tenants. Reading a large frame from a socket is scheduled in turns
+//! too. Replication never waits here.
 
 use std::cell::{OnceCell, RefCell};
 use std::rc::Rc;
@@ -70,7 +70,7 @@ impl Admissions {
         self.is_fair.then(|| self.gate.enter(&own.queue))?
     }
 
-    /// Must be called within the thread's `LocalSet`.
+    /// Creates the gate and spawns its task. Must be called within the thread's `LocalSet`.
     pub(super) fn start(is_fair: bool) -> Self {
         let gate = Rc::new(Gate::default());
         tokio::task::spawn_local(Rc::clone(&gate).run());
@@ -104,8 +104,8 @@ impl<B: Background> Service<B> {
         new
     }
 
-    /// Waits until a request for these rows and bytes may begin. `cost_bytes` is the cost of what
-    /// it does in its first turn.
+    /// Waits until the tenant's rate limits allow the `asked` rows and bytes, and then for the
+    /// request's first turn. `cost_bytes` is the work that is charged for that turn.
     ///
     /// # Errors
     /// [`Refusal::OverQuota`], which says when to try again.
@@ -128,8 +128,8 @@ impl<B: Background> Service<B> {
         Ok(())
     }
 
-    /// Waits for room in the tenant's share of the pushes that wait for the disk, so that the push
-    /// of another tenant has few bytes ahead of it. The only active tenant never waits.
+    /// Reserves `bytes` of the tenant's share of the log's write queue, so that no tenant's pushes
+    /// queue behind another's backlog. Returns `None` at once if no other tenant is active.
     ///
     /// # Errors
     /// [`Refusal::Unavailable`] if that takes too long.

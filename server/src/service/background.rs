@@ -33,7 +33,7 @@ pub(crate) trait Background: Send + Sync + 'static {
         request: NodeRequest,
     ) -> impl Future<Output = Result<NodeResponse, Refusal>> + Send;
 
-    /// The name that a refusal suggests for a grant to `peer`.
+    /// The name for `peer` in the grant that a permission error suggests.
     fn grantee_of(&self, peer: &Certificate) -> String;
 
     /// Answers the node `joiner`, which asks for the files of a sealed shard.

@@ -43,7 +43,7 @@ impl<B: Background> Service<B> {
         Ok(control_answer(&NodeResponse::Cache(filled)))
     }
 
-    /// Values that come with the answer count towards the tenant's rates, as pulled ones do.
+    /// Answers a cache request. Values returned inline count towards the tenant's rate limits.
     pub(super) async fn answer_cache(
         &self,
         context: &RequestContext<'_>,

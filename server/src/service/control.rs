@@ -1,5 +1,5 @@
-//! Dispatches control requests. The one table of cases in [`Service::control`] has all that serving
-//! threads handle, and passes the slow remainder to [`Background::control`].
+//! Dispatches control requests. [`Service::control`] handles the quick ones on the serving thread,
+//! and passes the slow ones to [`Background::control`].
 
 use std::sync::Arc;
 
@@ -169,15 +169,15 @@ impl<B: Background> Service<B> {
             .await
     }
 
-    /// Answers a scan or a read of a snapshot in the background. Both are admitted like pulls, and
-    /// counted when their size is known.
+    /// Answers a scan or a snapshot read in the background. The request is rate-limited like a
+    /// pull, but the tenant is charged afterwards, when the answer's size is known.
     async fn read_in_background(
         &self,
         context: &RequestContext<'_>,
         request: NodeRequest,
     ) -> Result<NodeResponse, Refusal> {
         let own = self.tenant_of(context.caller.certificate);
-        // A snapshot that holds up the table's pushes must not also wait for its reader's rate.
+        // Skip the rate limit if the snapshot's buffer is full, since that blocks pushes.
         let is_full = |table: &TableId| self.engine.lanes.is_full(*table);
         if !matches!(&request, NodeRequest::Snapshot { table, .. } if is_full(table)) {
             self.admit(context, &own, [0, 0], 0).await?;
@@ -212,8 +212,8 @@ impl<B: Background> Service<B> {
         })
     }
 
-    /// Fetches a table's map and follows it. Without a lease the node may have answered from its
-    /// own record instead, so it confirms nothing then.
+    /// Confirms that the node has fetched and applied the table's newest map. Fails without a
+    /// lease, because the map may then have come from the node's own, possibly stale, record.
     async fn confirm_change(&self, table: TableId) -> Result<NodeResponse, Refusal> {
         self.newer(table).await?;
         self.engine.lease.moment().check_lease()?;

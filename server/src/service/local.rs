@@ -184,9 +184,9 @@ async fn serve_connection<B: Background>(
     }
 }
 
-/// Keeps the connection of a view whose session has ended, until the holder closes it or sends
-/// anything. A revocation is sent as a refusal that nobody asked for. An expiry is not: only the
-/// holder knows whether it has a renewed certificate.
+/// Keeps a view's connection open after its session has ended, until the client closes it or sends
+/// anything. If access is revoked, sends an unsolicited refusal. Certificate expiry sends nothing,
+/// because only the client knows whether it has renewed its certificate.
 async fn keep_view(
     peer: &LocalPeer,
     mut is_denied: watch::Receiver<bool>,

@@ -204,7 +204,7 @@ impl<B: Background> Service<B> {
         Answer::new(FrameKind::Refused, vec![refusal.to_bytes()])
     }
 
-    /// Every request of a client asks [`Service::permitted`] for its table before it does anything.
+    /// Dispatches a frame by kind. Handlers of client requests call [`Service::permitted`] first.
     async fn work(
         &self,
         context: &RequestContext<'_>,

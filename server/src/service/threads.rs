@@ -52,7 +52,7 @@ pub(crate) struct Bound {
     pub(crate) endpoint: Endpoint,
     /// The name of the local socket, if the node has one.
     pub(crate) socket: Option<String>,
-    /// What the node offers over TCP: `Off` also if it could not have the port.
+    /// The TCP mode in effect. It is `Off` if the TCP port could not be bound.
     pub(crate) tcp: TcpMode,
 }
 
@@ -217,8 +217,8 @@ async fn run<B: Background>(
         .await;
 }
 
-/// Binds the UDP port, and the TCP port of the same number. If only the latter is in use, the node
-/// serves without TCP. Where any free port will do, it tries others first.
+/// Binds the UDP port and the TCP port of the same number. If only the TCP port is taken, the node
+/// serves without TCP. With port 0, it first retries with other free ports.
 fn bind(
     listen: &Listen,
     runtimes: &[Handle],

@@ -55,7 +55,7 @@ impl<B: Background> Service<B> {
         self.engine.traffic.count(table, served, parts);
     }
 
-    /// The pieces of a cache's values count as pushed rows.
+    /// Records a cache write as a push, with one row for each row-sized piece of a value.
     pub(super) fn count_fill(&self, caller: Caller<'_>, table: &Table, view: &FillView<'_>) {
         let bytes = |part: &FillPart| part.bytes.get() as usize;
         let served = caller.served(Operation::Push, view.parts.iter().map(bytes).sum());
@@ -64,8 +64,8 @@ impl<B: Background> Service<B> {
         self.engine.traffic.count(table, served, parts);
     }
 
-    /// The pieces of values that came with an answer count as pulled rows. Returns these rows and
-    /// their bytes, if there are any.
+    /// Records the cache values returned inline as a pull, with one row for each row-sized piece.
+    /// Returns the row and byte counts, or `None` if no value was inline.
     pub(super) fn count_fetch(
         &self,
         caller: Caller<'_>,
@@ -94,9 +94,9 @@ impl<B: Background> Service<B> {
         Some([rows, bytes as u64])
     }
 
-    /// Tables that the peer may not read are omitted, whether or not they exist (I-13). It learns
-    /// of another client only through the tables whose grants it may list, and of that client's
-    /// links only if it has the role `admin`.
+    /// Answers a query for traffic statistics. Tables that `peer` may not read are omitted like
+    /// nonexistent ones (I-13). `peer` sees other clients only on tables whose grants it may list,
+    /// and sees their links only if it has the role `admin`.
     pub(super) async fn answer_traffic(
         &self,
         peer: &Certificate,

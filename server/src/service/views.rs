@@ -48,8 +48,8 @@ impl<B: Background> Service<B> {
         self.in_background(free).await
     }
 
-    /// Lists the views of `only` or of all tables, as far as the caller administers them (I-13).
-    /// With `revoke` it first ends those that keep memory of shards that the node has dropped.
+    /// Lists the views of the tables that the caller administers (I-13), limited to `only` if set.
+    /// With `revoke`, first ends the views that still pin the memory of dropped shards.
     pub(super) async fn view_holders(
         &self,
         caller: Caller<'_>,
@@ -77,7 +77,7 @@ impl<B: Background> Service<B> {
             }
             let sharing = Arc::clone(&self.sharing);
             let free = async move {
-                // Readers under a lease keep the memory too. It is cleared before the answer.
+                // Wait for leased readers too, so that the memory is cleared before the answer.
                 let _ = timeout(2 * CLIENT_LEASE, sharing.until_drained()).await;
                 block_in_place(|| drop(ended));
                 Ok(())

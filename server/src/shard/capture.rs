@@ -160,8 +160,8 @@ impl<R: Rows> Shard<R> {
 }
 
 impl Shard<MutableWriter> {
-    /// Begins a capture: the rows as they are now end up in `saved`, or are given by
-    /// [`Shard::walk`].
+    /// Begins a capture of the current rows. Each row is later either copied to `saved` before an
+    /// entry changes it, or returned unchanged by [`Shard::walk`].
     pub(crate) fn capture(&mut self, saved: &Arc<SavedRows>) {
         self.captures.retain(|capture| !capture.saved.is_closed());
         let slots = self.rows.iter().size_hint().1.unwrap_or_default();

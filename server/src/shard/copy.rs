@@ -210,7 +210,7 @@ impl Applied {
 }
 
 impl<R: Rows> Shard<R> {
-    /// Appends the head of a copy of what is applied.
+    /// Encodes the head of a copy, as of the last applied entry, into `out`.
     pub fn copy_head(&self, out: &mut Vec<u8>) {
         self.applied.encode(out);
     }
@@ -286,9 +286,9 @@ impl<R: Rows> Shard<R> {
         Ok(())
     }
 
-    /// Removes the rows that `work.entry` will set or remove when it is replayed. A fuzzy copy may
-    /// hold rows that never existed at the same time; without these rows it never has more than the
-    /// original shard had.
+    /// Removes the rows that replaying `work.entry` will set or remove anyway. A copy made during
+    /// pushes may hold rows that never existed together. Removing these first keeps the copy from
+    /// ever having more rows than the original shard had.
     pub fn clear_for(&mut self, work: &Work) {
         for place in &work.entry.effects.places {
             self.rows.remove(*place);
@@ -296,8 +296,8 @@ impl<R: Rows> Shard<R> {
         }
     }
 
-    /// Puts the rows of a piece, `work.entry`, into a copy. Pieces come in one sequence with the
-    /// log's entries, so that none is older than what is applied here.
+    /// Stores the batch of copied rows in `work.entry`. Batches arrive in order with the log's
+    /// entries, so a batch that is older than the last applied entry is refused.
     ///
     /// # Errors
     /// [`Unfit`]; no row is changed.

@@ -38,8 +38,8 @@ impl Shard<MutableWriter> {
         self.rows.rest()
     }
 
-    /// Overwrites a piece of a cache. A cache has no log, no copies and no snapshots, so this takes
-    /// no entry.
+    /// Overwrites one row of a cache table directly. No log entry is needed, because a cache has no
+    /// log, no replicas and no snapshots.
     pub(crate) fn write_piece(&mut self, place: u64, row: &[u8]) {
         self.rows.write(Slot::hint(place), row, &[]);
     }
@@ -81,7 +81,7 @@ impl Shard<MutableWriter> {
     /// If the stores differ in their number of rows.
     pub fn exchange_rows(&mut self, mut rows: MutableWriter) -> MutableWriter {
         assert_eq!(self.rows.len(), rows.len(), "rows would be lost");
-        // A capture knows rows by their slots, so its snapshot must fail rather than go on (I-11).
+        // Fail running snapshots: they track rows by slot, and the slots change here (I-11).
         self.captures.clear();
         let since = self.rows.header().primary_since;
         rows.set_served(Some(since).filter(|since| since.0 > 0));
@@ -175,8 +175,8 @@ impl Rows for MutableWriter {
     }
 
     fn set_served(&mut self, since: Option<Epoch>) {
-        // Released clients attach a region of any `primary_since`, but none that is draining. The
-        // node's own reads go on in both states.
+        // Clients of earlier releases ignore `primary_since` when they attach a region, but refuse
+        // one that is draining. The node's own reads work in both states.
         self.set_primary_since(since.unwrap_or_default());
         self.set_state(match since {
             Some(_) => RegionState::Mutable,

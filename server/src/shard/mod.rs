@@ -528,8 +528,8 @@ impl<R: Rows> Shard<R> {
         }
     }
 
-    /// The outcome that the client of a just-ordered push receives once all waiting entries are
-    /// committed.
+    /// Returns the answer to a push that was just ordered. It may be sent to the client only once
+    /// all uncommitted entries are committed.
     pub fn outcome_of(&self, ordered: &Ordered, work: &Work, data: PartData<'_>) -> Outcome {
         match self.settled_by(ordered, work) {
             (Settled::Applied { missing }, index) if data.extras.by_key => Outcome::Applied {
@@ -562,8 +562,8 @@ impl<R: Rows> Shard<R> {
         }
     }
 
-    /// What the client of a push of `keys` is told when its sequence is settled and the log is
-    /// applied up to `index`.
+    /// Converts the recorded outcome of a push of `keys` into the client's answer, adding the row
+    /// counts. `index` is the log position that the answer reports.
     pub fn outcome(&self, settled: &Settled, index: LogIndex, keys: &[U64]) -> Outcome {
         match settled {
             Settled::Applied { missing } => {

@@ -106,8 +106,9 @@ impl<R: Rows> Shard<R> {
         &self.rules
     }
 
-    /// The shard's time. A table with a time to live asks for it several times a second while it
-    /// takes pushes, so a long gap is a pause or an outage, in which its rows must not age.
+    /// Converts the host's clock to the shard's time. With a time to live this is called several
+    /// times a second, so a long gap means a pause or outage, and is capped so that rows do not
+    /// age.
     pub(super) fn time_at(&mut self, now_ms: u64) -> u64 {
         let gap_ms_max = self
             .rules
@@ -211,8 +212,8 @@ impl<R: Rows> Shard<R> {
         self.order_removal(Body::ExpireRows, next, now_ms, work)
     }
 
-    /// Counts the rows in the next piece from `cursor` on that were not pushed to for `ms`. Returns
-    /// them with the next cursor.
+    /// Scans one batch of slots from `cursor`. Returns the number of rows that have had no push for
+    /// `ms`, and the next cursor.
     pub(crate) fn count_idle(&mut self, cursor: u64, ms: u64, now_ms: u64) -> (u64, Option<u64>) {
         let clock = self.age_clock_at(now_ms);
         let mut rows = 0;
@@ -226,8 +227,8 @@ impl<R: Rows> Shard<R> {
         (rows, next)
     }
 
-    /// Appends the ranks of about `rows` rows that could be evicted to `ranks`. Returns the stamp
-    /// at which they have these ranks.
+    /// Samples about `rows` rows, and appends the eviction ranks of the evictable ones to `ranks`.
+    /// Ranks depend on the time, so it returns the stamp for which they were computed.
     pub(crate) fn sample_ranks(
         &mut self,
         policy: Eviction,
@@ -269,7 +270,7 @@ impl<R: Rows> Shard<R> {
         self.waiting.removals() < REMOVALS_WAITING_MAX
     }
 
-    /// Makes the next rows for which `is_victim` holds the effects of `work`. Returns the cursor.
+    /// Collects up to `most` rows that match `is_victim` in `work`. Returns the next cursor.
     fn find_victims(
         &mut self,
         cursor: u64,

@@ -106,7 +106,7 @@ impl TableRules {
         mneme_proto::tenant::split_name(&self.name, "").1
     }
 
-    /// Whether these are the rules of the same spec with `options`.
+    /// Whether these rules are still up to date, given the table's current `options`.
     #[must_use]
     pub fn are_those_of(&self, spec: &TableSpec, options: &TableOptions) -> bool {
         self.seed == options.row_seed_of(self.table, spec)
@@ -116,7 +116,8 @@ impl TableRules {
             && self.previous_on_disk == options.previous_on_disk
     }
 
-    /// Whether a key without a row must have been pushed before to get one from a push of `mode`.
+    /// Whether a push of `mode` is subject to admission: a new key needs several pushes to get a
+    /// row.
     #[must_use]
     pub const fn filters(&self, mode: PushMode) -> bool {
         self.retention.filters_keys() && matches!(mode, PushMode::Gradient | PushMode::Add)

@@ -57,7 +57,7 @@ pub enum Outcome {
 pub enum Settled {
     /// A push that was applied.
     Applied {
-        /// The number of keys of a delete that had no row, or a bit for each if it asked by key.
+        /// How many keys of a delete had no row, or a bit mask of them if the client asked which.
         missing: u32,
     },
     /// A push that was refused and changed nothing.

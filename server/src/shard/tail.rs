@@ -24,7 +24,7 @@ impl<R: Rows> Shard<R> {
         self.waiting.last().map_or(self.applied(), Entry::id)
     }
 
-    /// How many rows a piece of a copy has that takes about `bytes`; at least one.
+    /// How many rows, with their keys and optimizer state, fit into `bytes`; at least one.
     pub(crate) fn rows_in(&self, bytes: usize) -> usize {
         let row = size_of::<u64>() + self.rules.row_bytes + self.rules.state_bytes;
         (bytes / row).clamp(1, mneme_proto::limits::FRAME_KEYS_MAX as usize)
@@ -72,7 +72,7 @@ impl<R: Rows> Shard<R> {
         }
     }
 
-    /// Keeps those of `places` that would get a row from a push of `mode` that is ordered next.
+    /// Reduces `places` (keys) to those for which a push of `mode` would now insert a row.
     pub(crate) fn keep_new(&mut self, places: &mut Vec<u64>, mode: PushMode) {
         let mut slots = Vec::new();
         self.rows.locate_each(places, &mut slots);
@@ -152,9 +152,9 @@ impl<R: Rows> Shard<R> {
         self.apply(&work.entry);
     }
 
-    /// Takes `work.entry`, the next entry of the shard's own log on disk. It commits what the entry
-    /// shows to be committed, and everything up to `committed`. The rest stays uncommitted, because
-    /// a later primary may have replaced it (I-4).
+    /// Replays `work.entry`, the next entry of the shard's log on disk. Commits up to `committed`
+    /// or the commit point recorded in the entry, whichever is later. Entries beyond that stay
+    /// uncommitted, because a later primary may have replaced them (I-4).
     ///
     /// # Errors
     /// [`Unfit`]; no row is changed.

@@ -430,8 +430,8 @@ impl Work {
         act(&mut self.values, state) && narrow.store(key, salt, &self.values, row, master)
     }
 
-    /// Makes the state of effect `at` agree with its row, which was set or added to. False if the
-    /// state is not finite then.
+    /// Updates the optimizer state that is derived from the row of effect `at`, after an assign or
+    /// an add. Returns false if the new state is not finite.
     fn agree(&mut self, rules: &TableRules, at: usize) -> bool {
         let (row, state) = self.entry.effects.words_mut(at);
         let Some(narrow) = &rules.narrow else {

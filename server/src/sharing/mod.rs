@@ -72,8 +72,8 @@ pub enum Dropped {
 }
 
 impl Dropped {
-    /// Returns the region's header, which tells readers to stop. A sealed shard is marked here; a
-    /// mutable one was marked by `replace`.
+    /// Marks the region's header so that readers stop, and returns the header. A mutable shard was
+    /// already marked by `replace`.
     fn close(&self) -> RegionHeader {
         match self {
             Self::Mutable(shard) => shard.reader.header(),

@@ -116,7 +116,7 @@ impl Viewer {
 /// One view. Dropping it may free much memory, which takes long.
 #[derive(Debug)]
 pub(crate) struct View {
-    /// The table without its shards. It says who may end the view after the table is dropped.
+    /// The table without its shards. Its grants decide who may end the view after a table drop.
     table: Table,
     generation: TableGeneration,
     viewer: Viewer,
@@ -129,9 +129,9 @@ pub(crate) struct View {
 
 impl Drop for Views {
     fn drop(&mut self) {
-        // A node that stops would clear the memory under its readers. The kernel frees it instead,
-        // when the last of them has unmapped it. Leases end with the node, which must unlock its
-        // devices.
+        // Leak the views held by connections: dropping them would clear memory that clients still
+        // read. The kernel frees it after the last unmap. Leased views are dropped, because a
+        // stopping node must unlock its devices.
         std::mem::forget(take(&mut lock(&self.0), |view| !view.viewer.is_leasing()));
     }
 }
@@ -175,7 +175,7 @@ fn refused(why: String) -> Refusal {
     Refusal::mode("a view", why)
 }
 
-/// A shard that can be viewed. `None` if the viewer's host cannot reach it.
+/// Returns the shard if it can be viewed, or `None` if the viewer's host cannot reach its memory.
 fn viewed<'a>(
     viewer: &Viewer,
     table: &'a Table,
@@ -205,13 +205,13 @@ fn viewed<'a>(
              option, or move the table with `mneme table set {name} --tier dram`"
         )));
     }
-    // Only the user of an earlier client sees this. A current one then asks for a lease.
+    // Only users of older clients see this error. A current client retries with a lease.
     if pool.device.is_some() && !viewer.is_leasing() {
         return Err(refused(format!(
             "'{name}' is in a dax: pool, whose views need a lease: upgrade this client"
         )));
     }
-    // Reading a released huge page needs a free one, and ends the reader with SIGBUS without it.
+    // Reading a released huge page allocates a new one, and raises SIGBUS if none is free.
     if pool.huge {
         return Err(refused(format!(
             "'{name}' is in a pool with huge=2M: pull its rows"
@@ -346,15 +346,15 @@ impl SharedRegions {
         )
     }
 
-    /// If the session has a view: whether its holder's access is revoked, now and later.
+    /// Subscribes to the flag that says that access to `peer`'s view is revoked, if it has a view.
     pub(crate) fn view_denial(&self, peer: &LocalPeer) -> Option<watch::Receiver<bool>> {
         let views = lock(&self.views.0);
         let view = views.get(&ViewId::Session(peer.session))?;
         Some(view.is_denied.subscribe())
     }
 
-    /// Ends the sessions of the views whose holders have lost access. `grants_of` gives the grants
-    /// of a table that the node has. Returns the other tables whose grants still matter.
+    /// Ends the sessions of views whose holders have lost access. Returns the viewed tables that
+    /// `grants_of` does not know, whose grants the caller must fetch from the catalogue.
     pub(crate) fn check_views(
         &self,
         is_revoked: impl Fn(&Certificate) -> bool,
@@ -380,7 +380,7 @@ impl SharedRegions {
         unknown
     }
 
-    /// Gives the views of a table that the node no longer has its current grants.
+    /// Updates the grants in a table's views. Used for tables that are no longer on this node.
     pub(crate) fn set_view_grants(&self, table: TableId, grants: &Arc<Grants>) {
         self.for_views_of(table, |view| view.table.grants = Arc::clone(grants));
     }
@@ -408,7 +408,7 @@ impl SharedRegions {
         wanted.map(|view| view.holder(with_tenants)).collect()
     }
 
-    /// What views hold of each version. A shard counts once, however many views it has.
+    /// Sums the bytes that views hold of each version. A shard in several views counts once.
     pub(crate) fn viewed(&self) -> Vec<Viewed> {
         let mut versions = BTreeMap::new();
         let mut counted = BTreeSet::new();

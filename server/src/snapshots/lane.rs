@@ -117,7 +117,7 @@ impl Lane {
         Ok(lane)
     }
 
-    /// Takes the next piece. Returns `None` after the end of the last shard.
+    /// Returns the next batch of rows or a shard's end marker, or `None` after the last shard.
     ///
     /// # Errors
     /// [`Refusal::Snapshot`] if the lane has failed, or a shard has left this node.
@@ -130,7 +130,7 @@ impl Lane {
         lock(&self.points).front().map(|point| point.shard)
     }
 
-    /// As [`Lane::next`]. Unless it `may_walk`, it takes only saved rows, if there are many.
+    /// As [`Lane::next`]. If `may_walk` is false, it returns only saved rows that are due.
     pub(crate) fn next_if(
         &self,
         tables: &Tables,
@@ -292,8 +292,8 @@ impl Lane {
         own >= LANE_SAVED_BYTES_MAX || all >= SAVED_BYTES_MAX && own >= LANE_SAVED_BYTES_MIN
     }
 
-    /// Returns how much longer a push may wait for room. `None` means that it may go on: there is
-    /// room, or the lane has failed because pushes have waited too long.
+    /// Returns how many more milliseconds a push may wait for this lane to drain its saved rows.
+    /// `None` lets the push proceed: the lane is not full, has ended, or has now timed out.
     pub(super) fn patience_ms(&self, now_ms: u64) -> Option<u64> {
         let mut status = lock(&self.status);
         if !self.is_full() || status.outcome.is_some() {

@@ -81,8 +81,8 @@ impl<'a> Commit<'a> {
         ordered
     }
 
-    /// Whether a shard may have refused the request only until its backups have reserved memory.
-    /// They have answered when the commit is finished, so the request is worth ordering again.
+    /// Whether a shard may have refused the request only because its backups must first reserve
+    /// memory. If so, retry the request after this commit has finished, which awaits their answers.
     #[must_use]
     pub fn awaits_room(&self) -> bool {
         self.shards.iter().any(|pending| pending.awaits_room)

@@ -13,7 +13,7 @@ use crate::limits::EVICTED_ROWS_PER_TURN;
 use crate::replica::evict;
 use crate::shard::work::Work;
 
-/// Which rows the table evicts at present.
+/// The table's eviction policy; `None` if it has none or is being restored.
 pub(super) fn policy(table: &Table) -> Option<Eviction> {
     table
         .rules
@@ -56,7 +56,7 @@ pub(crate) fn evict_ahead(table: &Table, work: &mut Work) -> bool {
     evicted == EVICTED_ROWS_PER_TURN
 }
 
-/// Evicts `rows` rows for a frame, but none of its own `keys`.
+/// Evicts `rows` rows to make room for a request, sparing that request's `keys`.
 ///
 /// # Errors
 /// [`Refusal::Unavailable`] if too many of the other rows have uncommitted pushes, or are in shards

@@ -170,8 +170,8 @@ impl MutableShard {
         self.signals.waiting.load(Ordering::Relaxed) > 0
     }
 
-    /// Calls `look` with the locked core until it returns something: at once, when the core's
-    /// entries are on disk, and after every change. `look` must commit what it waits for.
+    /// Calls `look` with the locked core until it returns `Some`: now, after the pending fsync, and
+    /// after every change of the core. This function commits no entries, so `look` must do that.
     ///
     /// # Errors
     /// The log has failed.
@@ -202,8 +202,9 @@ impl MutableShard {
         }
     }
 
-    /// Moves the shard into the empty store `rows` if it holds unused memory. Returns the shard to
-    /// serve from then on, which has the same log and sessions, and one that owns the old memory.
+    /// Switches an empty shard that holds unused memory to the empty store `rows`. Returns the
+    /// shard to serve from now on, with the same log and sessions, and a second shard that owns the
+    /// old memory. Returns `None` if no switch is due.
     pub fn move_if_empty(
         &self,
         rows: MutableWriter,

@@ -18,7 +18,7 @@ use crate::tables::row_limit::ShardKeys;
 pub(super) struct NewRows(BTreeMap<u32, Room>);
 
 impl NewRows {
-    /// Looks the keys up. Each counts once. `ids` has the string id of each key, or none.
+    /// Counts the distinct `keys` that would get a new row. `ids` has their string ids, if any.
     pub(super) fn of<'k>(
         table: &Table,
         mode: PushMode,
@@ -68,14 +68,14 @@ pub(super) fn room_taken(table: &Table) -> u64 {
     NewRows::default().room_of_table(table)
 }
 
-/// The rows of the node's primaries. Uncommitted ones count too: their requests have dropped their
-/// permits.
+/// Counts the rows in this node's primary shards of the table. Uncommitted inserts are included,
+/// because their requests no longer hold the permits that accounted for them.
 pub(super) fn count_rows(table: &Table) -> u64 {
     let shards = table.primaries();
     shards.map(|(_, shard)| shard.core().pending_rows()).sum()
 }
 
-/// The sum of `rooms`, with string ids as the number of rows of their size.
+/// Sums `rooms` into a row count, converting the bytes of string ids into rows of equal size.
 pub(super) fn in_rows(table: &Table, rooms: impl IntoIterator<Item = Room>) -> u64 {
     let sum = |(rows, ids), room: Room| (rows + room.rows, ids + room.id_bytes);
     let (rows, id_bytes) = rooms.into_iter().fold((0, 0), sum);

@@ -11,11 +11,11 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 /// The value of [`ByteQuota::limit`] that stands for no limit.
 const NO_LIMIT: u64 = u64::MAX;
 
-/// A claim, and where its outcome goes: the rows that may be added after it without another one.
+/// A quota request with its reply channel. The reply says how many more rows need no new request.
 pub(crate) type PendingClaim = (Claim, oneshot::Sender<Result<u64, Refusal>>);
 
-/// The claims that wait to be sent. A table has one claim for rows at a time, and loads are
-/// bounded, which bounds the queue.
+/// The queue of quota requests for the catalogue. It needs no limit of its own: each table has one
+/// request for new rows at a time, and the number of versions being loaded is bounded.
 #[derive(Debug)]
 pub(crate) struct Claims {
     sender: mpsc::UnboundedSender<PendingClaim>,
@@ -75,7 +75,7 @@ impl ByteQuota {
         self.claims.sequence.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Claims room at the catalogue. Returns the rows that may be added after it.
+    /// Asks the catalogue for quota. Returns how many further rows may be added without asking.
     ///
     /// # Errors
     /// [`Refusal::OverQuota`]; [`Refusal::Unavailable`] if the catalogue does not answer.

@@ -187,9 +187,9 @@ impl Allowance {
         );
         let look_up = || NewRows::of(table, mode, keys.clone(), ids);
         let shared = self.share.read().await;
-        // If a key that was counted as present is deleted, the deletion frees the quota for
-        // inserting it again. Where keys are filtered, a count holds only while no push runs. Where
-        // rows are evicted, counting them is cheaper and finds new room.
+        // Spending credit on new keys only is safe under the shared lock: if an existing key is
+        // deleted meanwhile, that frees the quota to insert it again. With admission, though, other
+        // pushes can change which keys are new. With eviction, a recount is cheaper and finds room.
         let is_plain = !table.rules.filters(mode) && table.rules.retention.evict.is_none();
         if self.credit_limit.load(Ordering::Relaxed) == limit
             && (self.spend(most) || is_plain && self.spend(look_up().room(table)))
@@ -245,8 +245,8 @@ impl Allowance {
         Some((quota, quota.limit()?))
     }
 
-    /// Claims room for new rows unless it was granted before. Returns the room that is left after
-    /// them. The caller holds `share` exclusively.
+    /// Requests quota for the `new` rows from the catalogue, unless an earlier grant covers them.
+    /// Returns how many more rows the grant allows. The caller holds `share` exclusively.
     async fn claim_room(
         &self,
         (quota, limit): (&ByteQuota, u64),
@@ -284,7 +284,7 @@ impl Allowance {
         Ok(spare)
     }
 
-    /// A count for the catalogue, which supersedes all earlier ones.
+    /// Builds a report of `rows` for the catalogue, numbered so that it supersedes earlier reports.
     fn numbered(&self, quota: (&ByteQuota, u64), table: &Table, rows: u64) -> Option<RowCount> {
         let (shard, first) = table.primaries().next()?;
         let sequence = quota.0.next_sequence();
@@ -298,8 +298,8 @@ impl Allowance {
         })
     }
 
-    /// Counts the room of a table at a tick, so that heartbeats lock no shard of a tenant without
-    /// a quota.
+    /// Periodically recounts the table's room and caches it in `reviewed_room`, so that heartbeats
+    /// need not lock the shards of a tenant without a quota.
     pub(crate) fn review(&self, table: &Table) {
         let has_quota = self.limited_quota().is_some();
         (table.shards()).for_each(|(_, shard)| shard.core().has_quota = has_quota);
@@ -307,8 +307,8 @@ impl Allowance {
         (self.reviewed_room).store(room.unwrap_or(0), Ordering::Relaxed);
     }
 
-    /// The count for a heartbeat, if the table counts towards a quota or takes more room than its
-    /// rows. There is none during a claim, which reports the room itself.
+    /// The table's room, to report in a heartbeat. `None` unless the table has a quota or takes
+    /// more room than its rows. Also `None` during a claim, which reports the room itself.
     pub(crate) fn quota_count(&self, table: &Table) -> Option<RowCount> {
         let grows = table.is_mutable() && table.rules.dense.is_none();
         let quota = self.quota.as_deref().filter(|_| grows)?;
@@ -320,8 +320,8 @@ impl Allowance {
         }
     }
 
-    /// Tells the catalogue the `room` that a rollback to a sealed table's mutable rows would take
-    /// for this node's primaries, if the tenant has a byte quota.
+    /// Reports to the catalogue the `room` that this node's primaries would need if the sealed
+    /// table were rolled back to its mutable rows. Does nothing unless the tenant has a byte quota.
     ///
     /// # Errors
     /// [`Refusal::Unavailable`] if the catalogue does not answer.
@@ -346,7 +346,7 @@ impl Allowance {
         }
     }
 
-    /// Takes in the answer to a heartbeat's `count`, unless a later count has superseded it.
+    /// Records the `spare_rows` granted in reply to a heartbeat, unless its `count` is outdated.
     pub(crate) fn allow_spare(&self, count: &RowCount, spare_rows: u64) {
         let mut granted = lock(&self.granted);
         if granted.sequence == count.sequence {
@@ -397,9 +397,9 @@ impl Granted {
     }
 }
 
-/// Evicts rows so that `new` ones fit beside `rows`, but none of the frame's `own` keys. Returns
-/// how many; `None` if the table does not evict, or if the frame has more keys than the node's
-/// share.
+/// Evicts enough of the node's `rows` rows to insert `new` more, sparing the frame's `own` keys.
+/// Returns the number evicted, or `None` if the table has no eviction or the frame has more keys
+/// than the node's share of the limit.
 fn evict_for(
     table: &Table,
     max: RowsMax,

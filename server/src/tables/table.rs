@@ -237,8 +237,8 @@ impl Table {
         asked == self.generation || self.sealed.contains_key(&asked)
     }
 
-    /// Whether a request about `shard` at `epoch` can be answered as the table is: it comes from
-    /// no newer map than the node's, and the shard is not about to be recovered.
+    /// Whether a request for `shard` at `epoch` can be answered without waiting. False if the node
+    /// may need a newer map for it, or if the shard is still being recovered.
     #[must_use]
     pub fn knows_epoch(&self, shard: u32, epoch: u64) -> bool {
         self.places.get(shard as usize).is_none_or(|p| {
@@ -415,8 +415,8 @@ impl Table {
         }
     }
 
-    /// The copies that this node had, and that their replica sets lack: lost, out of service or
-    /// removed ones. A lost table has none, because no repair brings it back.
+    /// Counts this node's copies that await repair: those that are lost, out of service or removed
+    /// from their replica sets. Returns 0 for an unreplicated or lost table, which has no repair.
     #[must_use]
     pub fn awaited_copies(&self) -> usize {
         let is_awaited = |place: &&LocalShard| match place.mine {

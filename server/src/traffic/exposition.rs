@@ -8,8 +8,8 @@ use mneme_proto::traffic::{Flows, Tally, latency_bound_ns};
 
 use super::ledger::Ledger;
 
-/// The metric families, without the line that ends an exposition. Names of tenants and tables hold
-/// no character that a label would have to escape.
+/// Renders the traffic totals without the closing `# EOF` line. Labels are not escaped, because
+/// names of tenants and tables contain no character that needs it.
 pub(super) fn text(ledger: &Ledger, tables: &[(TableId, (String, String))]) -> String {
     let mut text = String::new();
     write(&mut text, ledger, tables).expect("writing to a string cannot fail");

@@ -73,8 +73,8 @@ impl Ledger {
         self.of_tables.retain(|table, _| keeps(*table));
     }
 
-    /// The counts in the window that ends with the last collection. Each comes with the factor that
-    /// turns it into its part of a rate per second.
+    /// Yields the counts of the last `TRAFFIC_WINDOW_MS` before the latest collection, each with a
+    /// weight. The weighted sum of the counts is the rate per second.
     fn window(&self) -> impl Iterator<Item = (&Counts, f64)> {
         let window = self.collected_ms.saturating_sub(TRAFFIC_WINDOW_MS)..self.collected_ms;
         self.recent.iter().filter_map(move |slice| {

@@ -152,8 +152,8 @@ impl Traffic {
         self.collect().rates(shown)
     }
 
-    /// The busiest clients. The two functions say whose links may be shown, and whose traffic at
-    /// which table.
+    /// Lists the busiest clients. `shows_links` selects the clients whose links the caller may see,
+    /// and `shows_rates` the pairs of client and table whose traffic it may see.
     pub(crate) fn clients(
         &self,
         shows_links: impl Fn(&Principal) -> bool,

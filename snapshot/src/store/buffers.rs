@@ -1,9 +1,8 @@
 //! The memory for the parts of uploads, which all uploads of a node share.
 //!
-//! A part takes memory from one share while it is filled, and from another while it is sent. Every
-//! writer of a snapshot must make progress, or pushes would wait. So a part that finds the first
-//! share used up spills to a temporary file. It may wait for the second, because each request ends
-//! by itself.
+//! There are two budgets (*shares*): one for parts being filled, and one for parts being sent. If
+//! the first is used up, a part spills to a temporary file, because a blocked snapshot writer would
+//! block pushes. Waiting for the second is safe, because each request in flight ends by itself.
 
 // Only uploads to S3 have parts.
 #![cfg_attr(not(feature = "s3"), allow(dead_code))]

@@ -26,8 +26,8 @@ const MODE: u32 = 0o7777;
 /// The list of this host's groups.
 const GROUPS: &str = "/etc/group";
 
-/// Whether a directory of this mode is shared. One that is open to all, as those of projects and
-/// of Kubernetes volumes often are, says nothing about its group.
+/// Whether a directory of this mode is shared. A directory that anyone may enter is not: project
+/// folders and Kubernetes volumes often have such a mode without anyone choosing their group.
 const fn is_shared(mode: u32) -> bool {
     mode & (SHARED | 0o001) == SHARED
 }
@@ -105,8 +105,8 @@ pub fn make_directory(path: &Path) -> io::Result<()> {
     parents.try_for_each(mneme_host::disk::sync_folder)
 }
 
-/// Shares a directory, with the snapshots that it has, with a group of users. What belongs to
-/// another user is passed over, and that user repeats the call for it.
+/// Gives a group of users access to a directory and its snapshots. Files that another user owns are
+/// skipped; that user must repeat the call to share them.
 pub(super) fn share(root: &Path, group: &str) -> io::Result<()> {
     let gid = group_id(group)?;
     let about = fs::metadata(root)?;

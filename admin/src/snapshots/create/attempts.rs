@@ -117,7 +117,8 @@ pub(super) fn wait(pause: Duration, progress: OnProgress<'_>) -> Result<(), Snap
     Ok(())
 }
 
-/// Whether another attempt may succeed. A node that is dead from the start is not waited for.
+/// Whether `error` is transient, so that a retry may succeed. An unavailable table counts only
+/// after the first attempt, so a node that was dead from the start fails the snapshot at once.
 pub(super) fn passes(error: &SnapshotError, is_repeated: bool) -> bool {
     match (error.root(), error.refusal()) {
         (_, Some(Refusal::Snapshot { why })) => [TAKE_AGAIN, PUSHES_WAITED, LANE_FORGOTTEN]

@@ -34,8 +34,8 @@ impl Restore {
         Err(SnapshotError::Options(why))
     }
 
-    /// Fills a new cluster's catalogue from the snapshot, if that is asked for. Returns whether it
-    /// has, and warnings about what the restore does not bring back.
+    /// Restores a new cluster's catalogue from the snapshot, if the options ask for it. Returns
+    /// whether the catalogue was restored, and warnings about what the restore leaves out.
     pub(super) fn begin_with_catalogue(
         &self,
         client: &Client,
@@ -85,8 +85,8 @@ impl Restore {
     }
 }
 
-/// Keeps the quotas of existing tenants, and returns a warning for each that differs. An operator
-/// may have raised one for this restore.
+/// Overwrites the quotas in `backup` with the current quotas of existing tenants, which an operator
+/// may have raised for this restore. Returns a warning for each tenant that differed.
 fn keep_quotas(present: &CatalogueBackup, backup: &mut CatalogueBackup) -> Vec<String> {
     let mut warnings = Vec::new();
     for tenant in &mut backup.tenants {

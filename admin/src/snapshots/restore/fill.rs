@@ -173,8 +173,8 @@ impl Filler<'_> {
         self.tally.run(&tasks, threads, shown, work).map(drop)
     }
 
-    /// Runs a task. If its shards are mutable and get other primaries meanwhile, it is repeated
-    /// there, because assigning a row twice changes nothing.
+    /// Runs a task. If it fails because mutable shards have changed their primary, it is repeated
+    /// on the new primaries. That is safe, because assigning rows is idempotent.
     fn run_task(
         &self,
         target: &Target<'_>,

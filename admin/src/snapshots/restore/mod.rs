@@ -236,9 +236,9 @@ impl Restore {
         Ok(targets)
     }
 
-    /// The name of a table that is not renamed. It keeps its tenant if the client may create tables
-    /// there. Otherwise it gets the client's, and a warning. `is_in_full` says whether the caller
-    /// has named it with its tenant.
+    /// Chooses the target name of a table that is not renamed. The table keeps its tenant if the
+    /// client may create tables there. Otherwise it moves to the client's tenant, and a warning is
+    /// returned too. `is_in_full` says whether the caller named it as `TENANT/TABLE`.
     fn own_name(
         &self,
         client: &Client,

@@ -125,7 +125,8 @@ impl<'a> Target<'a> {
         Ok(target)
     }
 
-    /// Raises the limits of a new table to its rows. Several nodes may exceed a limit slightly.
+    /// Raises a new table's limits until the snapshot's rows fit. The original table may have
+    /// exceeded its limit slightly if it was spread over several nodes.
     fn raise_limits(&mut self) {
         let rows = self.stored.rows();
         while let Some(max) = self.spec.rows_max().filter(|max| max.rows < rows) {
@@ -281,7 +282,7 @@ impl<'a> Target<'a> {
             .collect()
     }
 
-    /// Whether the restore destroys rows before it has read the snapshot's.
+    /// Whether the restore deletes existing rows before it has read the snapshot's rows.
     pub(super) fn loses_rows(&self) -> bool {
         self.existing.is_some() && (!self.is_sealed || self.replace_previous)
     }
@@ -303,8 +304,8 @@ impl<'a> Target<'a> {
         (0..to.shards).map(rows).collect()
     }
 
-    /// Checks the table's limit, and that each of its nodes has room for its part of the rows.
-    /// Returns by how much it grows, and whether the previous version must be released first.
+    /// Checks the table's limit, and that each node has memory for its share of the rows. Returns
+    /// the additional memory needed, and whether the previous version must be released first.
     fn check_nodes(&self, client: &Client, table: &Table) -> Result<(Growth, bool), ImportError> {
         let rows = self.stored.rows();
         let counts = self.rows_per_shard();
@@ -370,7 +371,7 @@ impl<'a> Target<'a> {
         if self.stored.previous_on_disk && self.is_first_fill {
             options.push(flag(TableOptions::PREVIOUS_ON_DISK, true));
         }
-        // An older snapshot of a padded table does not say so, so the option is never taken away.
+        // Only set `padded`, never clear it: older snapshots do not record that option.
         if self.stored.padded && self.existing.is_some() {
             options.push(flag(TableOptions::PADDED, true));
         }
@@ -386,7 +387,7 @@ impl<'a> Target<'a> {
         ids.filter(|_| self.stored.shape().has_ids).sum()
     }
 
-    /// The number of rows that the table is charged in a quota, including its string ids.
+    /// Returns the table's row count plus the extra rows that a quota charges for its string ids.
     fn counted_rows(&self) -> u64 {
         let ids = (self.spec).quota_rows_for_ids(self.id_bytes(), self.is_sealed);
         self.stored.rows().saturating_add(ids)

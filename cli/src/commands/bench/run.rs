@@ -112,7 +112,8 @@ impl Job {
                 let start = &start;
                 let shared = &shared;
                 scope.spawn(move || {
-                    // The keys of an earlier run would still be in the page cache of a disk table.
+                    // Seed randomly: for a table on disk, an earlier run's rows may still be
+                    // cached.
                     let mut rng = StdRng::seed_from_u64(rand::random());
                     let drawn = BENCH_KEYS_DRAWN.next_multiple_of(self.batch);
                     let keys = keys.draw(space, drawn, &mut rng);

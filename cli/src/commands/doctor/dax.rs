@@ -58,7 +58,8 @@ fn diagnose(device: &DaxDevice, host: &Host) -> Finding {
     }
 }
 
-/// CXL memory starts as system RAM, and the kernel or udev may bring it online at once.
+/// Checks a DAX device in system-RAM mode. CXL memory starts in that mode, and the kernel or udev
+/// may bring it online at once.
 fn judge_ram(device: &DaxDevice, host: &Host, found: Finding, reconfigure: &str) -> Finding {
     const AT_BOOT: &str = "boot with memhp_default_state=offline, and enable mneme-cxl@.service";
     let node = device.numa.and_then(|node| host.sysfs().numa_node(node));

@@ -8,7 +8,7 @@ use crate::output::{bytes, count};
 
 const CHECK: &str = "rdma";
 
-/// Below this a large shard takes hundreds of memory regions.
+/// If a device's largest memory region is below this, a large shard needs hundreds of regions.
 const REGION_BYTES_WANTED: u64 = 1 << 30;
 
 pub(super) fn check(host: &Host, rdma: &Rdma) -> Vec<Finding> {

@@ -8,7 +8,7 @@ use crate::commands::Session;
 
 const CHECK: &str = "rdma-test";
 
-/// A READ on a card takes a few microseconds, also across switches.
+/// The acceptable time to read a row. An RDMA READ takes a few microseconds, even across switches.
 const ROW_US_WANTED: f64 = 20.0;
 
 /// The fraction of the link's speed that the test should reach with its 256 KiB in flight.

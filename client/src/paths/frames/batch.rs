@@ -166,8 +166,8 @@ impl Batch {
     }
 }
 
-/// The outcome of each frame of a batch. A node of an earlier release refuses the batch as a whole,
-/// and then gets each frame alone.
+/// Splits a batch's answer into one outcome per frame. `None` means that the frame must be resent
+/// alone, as when a node of an earlier release refuses the whole batch.
 fn split(exchanged: Exchanged, wanted: &[FrameKind]) -> Vec<Option<Exchanged>> {
     let all = |outcome: &dyn Fn() -> Option<Exchanged>| wanted.iter().map(|_| outcome()).collect();
     let fault = match exchanged {

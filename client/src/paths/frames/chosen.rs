@@ -68,8 +68,8 @@ impl ChosenPath {
         Ok(classify(answer?, send.want))
     }
 
-    /// Records that the path has carried `send` and its answer, with the time of a pull that was
-    /// served.
+    /// Records a successful exchange on this path. `took_ns`, the duration of a served pull,
+    /// updates the path's cost estimate.
     pub(super) fn worked(&self, to: &NodeLink, send: &Outgoing, took_ns: Option<u64>) {
         let (cost, observed, is_typical) = match self {
             Self::Tcp { .. } => return to.tcp.answered(send.rows, send.bytes, took_ns),
@@ -87,8 +87,8 @@ impl ChosenPath {
         }
     }
 
-    /// Records that a call has failed with `error`, or had no answer at `hedged_at`. Returns its
-    /// outcome so far.
+    /// Records a failed call against this path's health, and returns its outcome before any retry
+    /// over QUIC. `error` is `None` if the call timed out at `hedged_at`.
     pub(super) fn failed(
         &self,
         to: &NodeLink,
@@ -129,8 +129,8 @@ impl ChosenPath {
         }
     }
 
-    /// Whether a frame of this kind is sent again over QUIC after this fault. After a fault of the
-    /// socket, only a pull with the path `auto` is.
+    /// Whether to resend a failed frame over QUIC. After TCP or RDMA that is always done. After the
+    /// Unix socket, only a pull with the path `auto` that has not timed out is resent.
     pub(super) fn repeats(&self, path: PathChoice, kind: FrameKind, why: &NodeFault) -> bool {
         let is_local = matches!(self, Self::Local { .. });
         !is_local || path == PathChoice::Auto && kind == FrameKind::Pull && !why.is_deadline()

@@ -54,8 +54,8 @@ pub(crate) struct NodeLink {
     pub(super) links: Box<[PeerLink]>,
     /// Answers received on all links. It distinguishes a slow node from a silent one.
     answers: AtomicU64,
-    /// Reads of replicated sealed rows that have ended, on any path. While this number grows, the
-    /// node is slow and not silent.
+    /// Counts the finished reads of replicated sealed rows, on any path. While the count grows, a
+    /// waiting read treats the node as slow and does not switch to another replica.
     pub(crate) reads_ended: AtomicU64,
     requests: AtomicU64,
     /// The choice among all paths for frames.
@@ -262,8 +262,8 @@ impl NodeLink {
         }
     }
 
-    /// Drops `link`, unless it was replaced already, and those of the other endpoints with it: a
-    /// node that was cut off would otherwise cost a call one timeout for each link.
+    /// Drops the links of all endpoints to this node, unless `link` was already replaced. Otherwise
+    /// a call to an unreachable node would time out once on each link.
     pub(crate) fn forget(&self, link: &Link) {
         let found = Vec::from_iter(self.links.iter().map(PeerLink::last));
         if found.iter().flatten().any(|found| found.is_same(link)) {

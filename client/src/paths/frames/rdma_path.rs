@@ -77,8 +77,8 @@ impl NodeLink {
         }
     }
 
-    /// The costs of READs, and of the cheapest frames. One gathered answer may be cheaper than a
-    /// READ for each of many small rows.
+    /// Estimates a pull's cost by RDMA READs, and by a request over the cheapest path. For many
+    /// small rows, one request may be cheaper than one READ per row.
     fn estimate_reads(&self, rows: u64, bytes: u64) -> [Option<PathEstimate>; 2] {
         let frames = &self.rdma.frames;
         let now_ns = now_ns();
@@ -92,7 +92,7 @@ impl NodeLink {
         ]
     }
 
-    /// Chooses whether a pull takes READs, or has them set up.
+    /// Returns whether READs are cheapest for this pull, counting their amortized set-up cost.
     pub(crate) fn chooses_reads(&self, rows: u64, bytes: u64) -> bool {
         let ways = self.estimate_reads(rows, bytes);
         lock(&self.rdma.chooser).choose(&ways) == Some(Transport::Rdma)

@@ -199,7 +199,7 @@ impl<P: Pair> Rail<P> {
         &self.pairs[self.turn.fetch_add(1, Ordering::Relaxed) % self.pairs.len()]
     }
 
-    /// Divides a call's READs evenly among the fewest pairs of one thread that hold all in flight.
+    /// Splits `reads` evenly over as few of one thread's queue pairs as can run them all at once.
     pub(crate) fn spread<'a>(
         &'a self,
         reads: &'a [Read],

@@ -6,9 +6,9 @@ use mneme_proto::frame::{FrameKind, PushedView};
 use super::Exchanged;
 use crate::error::NodeFault;
 
-/// Sending a push twice is safe, because each sequence takes effect once (I-2). But if one copy was
-/// refused or not sent, the other may still have been applied, so the outcome is in doubt. `lost`
-/// is the fault of the first copy.
+/// Returns the outcome of a frame that failed with `lost` and was resent with the result
+/// `repeated`. Resending a push is safe, because it is applied at most once (I-2). But unless the
+/// second attempt was fully applied, the push is in doubt: the first attempt may have been applied.
 pub(super) fn of_repeated(kind: FrameKind, repeated: Exchanged, lost: NodeFault) -> Exchanged {
     let is_accepted = match kind {
         FrameKind::Push => is_applied,

@@ -192,8 +192,8 @@ pub(super) async fn reserve(to: &Arc<NodeLink>, deadline: Instant) -> Reserved {
     Ok(Some((connection, ChosenPath::Local { is_new })))
 }
 
-/// Like [`reserve`], for a frame that may take another path. Unless it `waits`, the session is only
-/// opened for later frames.
+/// Like [`reserve`], but returns `None` if the socket is unusable, so that the frame takes another
+/// path. If `waits` is false, it opens the session in the background and returns `None` at once.
 pub(super) async fn reserve_if_usable(
     to: &Arc<NodeLink>,
     waits: bool,

@@ -54,8 +54,8 @@ impl Trial {
         self.measured.load(Ordering::Relaxed) * u32::from(is_recent)
     }
 
-    /// The time of a call as the ranking sees it. The ranking changes paths only to save a fifth,
-    /// so during a trial this is below four fifths of QUIC's time.
+    /// Returns TCP's cost for the ranking of paths: `call_ns`, capped during a trial at 75 % of
+    /// `quic_ns`. The cap makes TCP win, because the ranking switches paths only to save 20 %.
     fn weigh(&self, call_ns: u64, quic_ns: u64, now_ns: u64) -> u64 {
         match self.measured(now_ns) < TCP_TRIAL_PULLS {
             true => call_ns.min(quic_ns / 4 * 3),
@@ -63,7 +63,7 @@ impl Trial {
         }
     }
 
-    /// A concurrent answer may go uncounted, which only makes the trial longer.
+    /// Records an answer over TCP. A race may lose a count, which only lengthens the trial.
     fn answered(&self, is_measured: bool, now_ns: u64) {
         let measured = TCP_TRIAL_PULLS.min(self.measured(now_ns) + u32::from(is_measured));
         self.measured.store(measured, Ordering::Relaxed);
@@ -148,8 +148,8 @@ impl NodeLink {
         }
     }
 
-    /// Whether a pull may take TCP without the runtime. It may not if it could read in place or use
-    /// RDMA, which only an ordinary pull considers, or if I/O threads own the connections.
+    /// Whether a pull may use TCP directly, bypassing the runtime. False if I/O threads own the
+    /// connections, or if the pull could use mapped memory or RDMA, which the bypass never tries.
     pub(crate) fn has_only_frames(&self, path: PathChoice) -> bool {
         let has_others = self.local.load_cost().is_some() || self.may_take_rdma(path);
         self.may_take_tcp(path)

@@ -119,8 +119,8 @@ impl NodeWindows {
         }
     }
 
-    /// Requests and stores the windows. `is_required` means that a call waits for them, and will
-    /// itself report if nothing was registered.
+    /// Requests the windows from the node and stores them. A failed memory registration is logged,
+    /// unless there is no window at all and a waiting call (`is_required`) will report that itself.
     async fn attach(self: Arc<Self>, session: RdmaReadSession, is_required: bool) {
         if let Some(mut attached) = self.ask(session).await {
             let has_windows = (0..attached.rails.len()).any(|rail| attached.has_windows(rail));

@@ -63,9 +63,9 @@ impl MappedTable {
         here.is_none_or(|here| here.flush_bytes.is_some())
     }
 
-    /// The decision for shared pools. They exist to be read directly, so the first pull waits for
-    /// them to be mapped. Later attempts repair failures, perhaps at a silent node, so no pull
-    /// waits for those.
+    /// Decides whether a pull maps shards in memory pools shared with other hosts, and waits for
+    /// that. Such pools exist to be read directly, so the first pull waits. No pull waits for later
+    /// attempts, because they follow a failure and the node may be unresponsive.
     fn decide_for_pools(
         &self,
         router: &Arc<Router>,

@@ -11,8 +11,8 @@ use crate::push::part::Outcome;
 use crate::retry::Backoff;
 
 impl Dispatcher {
-    /// Gives up the parts of a push whose deadline has passed. A request that times out by then is
-    /// waited for: its reply is imminent, and tells whether it was sent at all.
+    /// Gives up the parts of a push whose deadline has passed. It skips parts whose request times
+    /// out by `deadline` too: that request is about to report whether the part was ever sent.
     pub(super) fn expire(&mut self, id: PushId, deadline: Instant, cx: &Context<'_>) {
         for number in self.awaited_parts(id) {
             let part = &self.parts[&number];

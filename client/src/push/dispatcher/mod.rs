@@ -189,9 +189,8 @@ impl Dispatcher {
         }
     }
 
-    /// Runs a failed push until its shards have reported the outcome of every part that is in
-    /// doubt, at most until `deadline`. Nothing is applied by this. [`Action::Finish`] reports its
-    /// end.
+    /// Asks the shards whether they applied the in-doubt parts of a failed push, and retries until
+    /// `deadline`. This applies nothing. [`Action::Finish`] reports the outcomes.
     pub(super) fn resolve(&mut self, id: PushId, deadline: Instant) {
         let Some(state) = self.pushes.get_mut(&id) else {
             return;
@@ -308,8 +307,8 @@ impl Dispatcher {
         self.parts.is_empty()
     }
 
-    /// Whether a sequence is being voided on a shard of `push`, which another dispatcher is to
-    /// send. Such voids are then retried until `deadline`.
+    /// Returns whether this dispatcher is voiding a part on any shard of `push`, and if so retries
+    /// those voids until `deadline`. `push` belongs to another dispatcher, and waits for them.
     pub(super) fn hasten_voids(&mut self, push: &Push, deadline: Instant) -> bool {
         let voiding = self.parts.values().filter(|state| state.is_voiding);
         let mut shards: Vec<u32> = voiding.map(|state| state.part.shard()).collect();

@@ -114,8 +114,8 @@ impl Dispatcher {
         }
     }
 
-    /// The retry loop of all parts: after a failure a part waits for a newer map if that may help,
-    /// then for its back-off, and is queued again.
+    /// Schedules the retry of a failed part. The part waits for a newer map if that may help, then
+    /// for its back-off, and is then queued again.
     pub(super) fn retry(&mut self, number: u64, fault: NodeFault, cx: &Context<'_>) {
         if matches!(fault, NodeFault::Refused(Refusal::UnknownSession { .. })) {
             self.end_session(number);
@@ -189,9 +189,8 @@ impl Dispatcher {
         }
     }
 
-    /// Finishes a part whose sequence cannot be voided. Whatever made the shard refuse the void
-    /// also stops a late frame. The session ends, because its window cannot move past that
-    /// sequence.
+    /// Finishes a part whose void was refused. That is safe: the shard would refuse a late frame
+    /// too. Also drops the push session, whose sliding window cannot advance past this part.
     fn abandon(&mut self, number: u64, fault: NodeFault) {
         self.end_session(number);
         let state = self.part_mut(number);

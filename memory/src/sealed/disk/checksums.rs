@@ -93,7 +93,7 @@ impl ChecksumFile {
         }
     }
 
-    /// Reads the salt and the index. Returns `None` unless they are intact and of these rows.
+    /// Loads the salt and the index. Returns `None` if they are damaged or belong to other rows.
     fn read(mut self, shape: Shape, digests: &Digests) -> Option<Self> {
         let mut head = Head::new_zeroed();
         self.file.read_exact_at(head.as_mut_bytes(), 0).ok()?;
@@ -148,7 +148,7 @@ fn allocate(file: &File, path: &Path, bytes: u64) -> Result<(), SealedFileError>
     }
 }
 
-/// Writes the slab of a sealed file in any order, and computes its checksum file from the front.
+/// Writes rows into a sealed file in any order, and writes the block checksums in file order.
 ///
 /// Blocks are read back as soon as all rows up to them have arrived. In a load that is roughly in
 /// order they are then still in the page cache, so the disk sees each row once.
@@ -162,7 +162,7 @@ pub(in crate::sealed) struct DiskWriter {
     checksums: ChecksumFile,
     /// The number of blocks whose checksums are written.
     summed: u64,
-    /// The CRC32C of each chunk, as far as its blocks are summed.
+    /// The running CRC32C of each chunk, over the blocks that are checksummed so far.
     chunks: Vec<u32>,
     shared: Arc<SharedDisk>,
 }
@@ -214,7 +214,7 @@ impl DiskWriter {
     pub(in crate::sealed) fn write(&mut self, first: u64, slots: &[u8]) -> io::Result<()> {
         let summed = self.shape.in_file(0..self.summed);
         let offset = summed.start + first * self.shape.stride;
-        // A repeated frame brings the same bytes again. Others make the checksums wrong.
+        // A retry rewrites the same bytes. If checksummed bytes change, restart the checksums.
         let mut before = vec![0; slots.len().min(summed.end.saturating_sub(offset) as usize)];
         self.file.read_exact_at(&mut before, offset)?;
         if !slots.starts_with(&before) {
@@ -224,13 +224,13 @@ impl DiskWriter {
         disk::write_at(&self.file, offset, &[slots])
     }
 
-    /// Sums further blocks of the first `rows` rows, which have all arrived.
+    /// Checksums up to `CATCH_UP_BLOCKS` more blocks. The first `rows` rows must have been written.
     pub(in crate::sealed) fn catch_up(&mut self, rows: u64) -> io::Result<()> {
         let whole = (rows * self.shape.stride / BLOCK_BYTES).min(self.summed + CATCH_UP_BLOCKS);
         self.sum_to(whole - whole % BLOCKS_AT_ONCE)
     }
 
-    /// Reads the blocks before `end` that are not summed yet, for their checksums and their keys.
+    /// Reads back the remaining blocks before `end`, writes their checksums and indexes their keys.
     fn sum_to(&mut self, end: u64) -> io::Result<()> {
         let shape = self.shape;
         let ChecksumFile { file, salt, index } = &mut self.checksums;

@@ -27,13 +27,13 @@ pub(super) const ENTRY_BYTES: u64 = size_of::<Entry>() as u64;
 #[derive(Debug)]
 pub(super) struct KeyIndex {
     entries: Vec<Entry>,
-    /// The hashes are divided into equal ranges. This has the first entry of each, and the end.
+    /// The position of the first entry in each equal-sized hash range, then the number of entries.
     starts: Vec<u32>,
     _charge: Charge,
 }
 
-/// No two keys have the same hash. It mixes twice, because the upper bits of `mix64(key)` choose
-/// the shard, and so are alike for all keys of one.
+/// The collision-free hash by which entries are sorted. It mixes twice, because the upper bits of
+/// `mix64(key)` select the shard and so are the same for all keys in this index.
 const fn hash(key: u64) -> u64 {
     mix64(mix64(key))
 }
@@ -55,7 +55,7 @@ impl KeyIndex {
         })
     }
 
-    /// Sets the key of the slot after the last, or begins again at an earlier slot.
+    /// Records the key of `slot`, and discards entries of later slots. Slots must be set in order.
     pub(super) fn set(&mut self, slot: u64, key: u64) {
         self.entries.truncate(slot as usize);
         self.entries.push(Entry {
@@ -69,7 +69,7 @@ impl KeyIndex {
         self.entries.as_bytes()
     }
 
-    /// Room for `rows` entries that are read from the checksum file.
+    /// Resizes the index to `rows` entries, and returns their bytes to fill from the checksum file.
     pub(super) fn bytes_mut(&mut self, rows: u64) -> &mut [u8] {
         self.entries.resize(rows as usize, Entry::new_zeroed());
         self.entries.as_mut_bytes()

@@ -1,5 +1,5 @@
-//! Mending a shard on disk in place. Either a block is bad, and another copy has its bytes, or its
-//! checksum is bad, and the CRC32C of its chunk vouches for the block.
+//! Repairs a shard on disk in place. A damaged 4 KiB block is overwritten from another replica. A
+//! damaged block checksum is recomputed if the enclosing 64 MiB chunk still matches its CRC32C.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -67,8 +67,8 @@ impl DiskRows {
         read.is_ok()
     }
 
-    /// Writes `bytes` of another copy's file over `block` and the blocks behind it, as far as they
-    /// match their checksums (I-8). Returns whether `block` does.
+    /// Overwrites the blocks from `block` on with `bytes` from another replica, and stops at the
+    /// first whose new bytes fail their checksum (I-8). Returns whether `block` was repaired.
     ///
     /// # Errors
     /// The file cannot be written.
@@ -80,7 +80,7 @@ impl DiskRows {
         let good_bytes = good.map(|(_, bytes)| bytes.len()).sum();
         if good_bytes > 0 {
             let file = self.file.load();
-            // The modification time is that of the last scrub, which this must not put off.
+            // Preserve the modification time: it records the last scrub, and so schedules the next.
             let scrubbed = file.metadata()?.modified()?;
             disk::write_at(&file, rest.start, &[&bytes[..good_bytes]])?;
             file.set_modified(scrubbed)?;
@@ -90,8 +90,8 @@ impl DiskRows {
         Ok(good_bytes > 0)
     }
 
-    /// Writes the checksums of a block's chunk again if the chunk matches its CRC32C, and returns
-    /// whether it does. One that does not is not read again before [`DiskRows::forget_failures`].
+    /// Rewrites the block checksums of the chunk that contains `block`, if the chunk matches its
+    /// CRC32C. Otherwise returns false, and skips the chunk until [`DiskRows::forget_failures`].
     ///
     /// # Errors
     /// A file cannot be read or written.

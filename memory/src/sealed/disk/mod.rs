@@ -43,8 +43,8 @@ pub use reads::RowReads;
 
 /// What all shards on one disk share.
 pub struct SharedDisk {
-    /// Checksums that were read lately, which saves a system call for each block. Entries have no
-    /// tags: a checksum depends on its file and its block, so that of another one does not match.
+    /// A direct-mapped cache of block checksums, which saves a system call per block. It needs no
+    /// tags: checksums are salted by file and block, so another block's entry is just a miss.
     checksums: ZeroedSlice<AtomicU32>,
     /// Where the entries of the next shard begin in `checksums`.
     next_entry: AtomicU64,
@@ -54,8 +54,8 @@ pub struct SharedDisk {
 }
 
 impl SharedDisk {
-    /// `wake` is called when a shard has [bad blocks](DiskRows::take_bad_blocks), and when there is
-    /// work for [`SharedDisk::close_files`].
+    /// Creates the shared state. It calls `wake` when a shard has
+    /// [bad blocks](DiskRows::take_bad_blocks) or files wait for [`SharedDisk::close_files`].
     pub fn new(wake: impl Fn() + Send + Sync + 'static) -> Self {
         Self {
             // Without this memory, every checksum is read from its file.
@@ -79,8 +79,8 @@ impl std::fmt::Debug for SharedDisk {
     }
 }
 
-/// A file that [`SharedDisk::close_files`] closes. Closing a deleted file waits for the disk, and
-/// this may be dropped by a serving thread or under a lock.
+/// A file whose drop defers the close to [`SharedDisk::close_files`]. Closing a deleted file waits
+/// for the disk, which must not happen on a serving thread or under a lock.
 #[derive(Debug)]
 struct DiskFile(Option<File>, Arc<SharedDisk>);
 
@@ -148,7 +148,7 @@ impl Shape {
         slots.start * self.stride / BLOCK_BYTES..(slots.end * self.stride).div_ceil(BLOCK_BYTES)
     }
 
-    /// The bytes that these blocks have in the sealed file. The last block ends with the slab.
+    /// The byte range of `blocks` in the sealed file, cut off at the end of the rows.
     fn in_file(self, blocks: Range<u64>) -> Range<u64> {
         let slab = content_offset(self.bytes().div_ceil(DIGEST_CHUNK_BYTES));
         let offset = |block| slab + self.bytes().min(block * BLOCK_BYTES);
@@ -172,7 +172,7 @@ impl TemporaryName {
 
 impl Drop for TemporaryName {
     fn drop(&mut self) {
-        // It fails if the file was renamed.
+        // Ignore the error: the name no longer exists if the file was renamed.
         let _ = fs::remove_file(&self.0);
     }
 }
@@ -196,7 +196,7 @@ fn open(path: &Path) -> Result<File, SealedFileError> {
     file.map_err(io_at("opening", path))
 }
 
-/// Advises the kernel of a range. One without bytes stands for the rest of the file.
+/// Calls `fadvise` on a byte range. An empty range means up to the end of the file.
 pub(super) fn advise(file: &File, bytes: Range<u64>, advice: Advice) {
     let length = NonZero::new(bytes.end - bytes.start);
     // This is only advice, so a file system may reject it.
@@ -207,7 +207,7 @@ pub(super) fn advise(file: &File, bytes: Range<u64>, advice: Advice) {
 fn read_cached_at(file: &File, out: &mut [u8], offset: u64) -> io::Result<()> {
     let wanted = out.len();
     let out = &mut [IoSliceMut::new(out)];
-    // What the page cache holds differs between two runs of a simulation.
+    // Always miss in a simulation, because the page cache would make it nondeterministic.
     match !cfg!(mneme_simulation) && preadv2(file, out, offset, ReadWriteFlags::NOWAIT)? == wanted {
         true => Ok(()),
         false => Err(io::ErrorKind::WouldBlock.into()),
@@ -224,7 +224,7 @@ pub struct DiskRows {
     /// The sealed file. It is exchanged when a damaged file is replaced.
     file: ArcSwap<DiskFile>,
     checksums: DiskFile,
-    /// A random number of the checksum file, on which all its checksums depend.
+    /// The random salt of all block checksums, stored in the checksum file.
     salt: u64,
     /// The CRC32C of each chunk, as sealed.
     chunks: Vec<u32>,

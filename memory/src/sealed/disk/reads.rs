@@ -38,8 +38,8 @@ struct Run {
 }
 
 impl RowReads {
-    /// Adds rows of one shard, each as a slot that [`DiskRows::locate`] returned and an offset in
-    /// the output. If they cannot be read, `tag` comes back with the error.
+    /// Queues rows of one shard for reading. Each is a slot from [`DiskRows::locate`] and an offset
+    /// in the output buffer. `tag` identifies the shard in the errors that `read` returns.
     pub fn add(
         &mut self,
         disk: &Arc<DiskRows>,
@@ -79,7 +79,7 @@ impl RowReads {
         runs.map(|run| run.blocks.end - run.blocks.start).sum()
     }
 
-    /// Reads rows from the page cache, up to the first that it lacks. Returns whether all are read.
+    /// Reads rows from the page cache until the first miss. Returns whether all rows are read.
     pub fn read_cached(&mut self, out: &mut [u8]) -> bool {
         while let Some(run) = self.runs.pop() {
             if !self.try_run(&run, out) {
@@ -90,8 +90,8 @@ impl RowReads {
         true
     }
 
-    /// Reads the remaining rows, and waits for the disk. `on_miss` is told the number of blocks of
-    /// each read that the page cache could not answer, when it has ended.
+    /// Reads the remaining rows into `out`, blocking on the disk. After each read that missed the
+    /// page cache, it calls `on_miss` with the number of blocks.
     ///
     /// Returns the bad blocks, each with the tag of its shard. Their rows are not written.
     pub fn read(mut self, out: &mut [u8], on_miss: impl Fn(u64)) -> Vec<(usize, BadBlock)> {

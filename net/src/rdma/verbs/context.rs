@@ -40,7 +40,7 @@ unsafe impl Send for Context {}
 // SAFETY: libibverbs and its drivers may be called from several threads at once.
 unsafe impl Sync for Context {}
 
-/// The result of a verb that returns 0, or an error's number, or -1 with `errno`.
+/// Converts a verb's return code: 0 is success, -1 refers to `errno`, others are error numbers.
 pub(super) fn check(code: c_int) -> io::Result<()> {
     match code {
         0 => Ok(()),
@@ -49,7 +49,7 @@ pub(super) fn check(code: c_int) -> io::Result<()> {
     }
 }
 
-/// The result of a verb that returns null with `errno`.
+/// Converts the pointer that a verb returned: null becomes the error in `errno`.
 pub(super) fn made<T>(pointer: *mut T) -> io::Result<*mut T> {
     match pointer.is_null() {
         true => Err(io::Error::last_os_error()),
@@ -58,8 +58,8 @@ pub(super) fn made<T>(pointer: *mut T) -> io::Result<*mut T> {
 }
 
 impl Context {
-    /// Opens the InfiniBand and RoCE devices that this process may use and that are `wanted`. It
-    /// returns none only if the host has devices, and none of them is wanted.
+    /// Opens the accessible InfiniBand and RoCE devices whose names `wanted` accepts. The list is
+    /// empty only if the host has devices and `wanted` rejects them all.
     pub(super) fn all(wanted: &dyn Fn(&str) -> bool) -> Result<Vec<Self>, RdmaError> {
         let library = Library::get()?;
         let mut why = "if the host has one, load its driver and pass /dev/infiniband to containers"
@@ -179,7 +179,8 @@ impl Context {
 
     /// Waits until the kernel has destroyed a removed device's objects. False if that is not known.
     pub(super) fn wait_for_removal(&self) -> bool {
-        // mlx5 also answers EIO if its firmware refuses a command.
+        // EIO alone does not prove a removal: mlx5 also returns it if its firmware refuses a
+        // command.
         while self.verbs_folder.is_removed() == Some(true)
             && self.folder.is_removed() == Some(false)
             && self.removal_seen.get_or_init(Instant::now).elapsed() < RDMA_REMOVAL_WAIT

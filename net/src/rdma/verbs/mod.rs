@@ -476,8 +476,8 @@ impl Nic for Verbs {
                 Kind::Completions => {
                     let channel = (*raw::<ibv_cq>(handle)).channel;
                     if let Err(error) = check((library.ibv_destroy_cq)(raw(handle))) {
-                        // The library keeps the channel of a queue that it could not destroy, and
-                        // never closes its descriptor. Nobody uses that again: a handle is
+                        // Close the channel's descriptor, which libibverbs leaks when it cannot
+                        // destroy the queue. The descriptor is never used again: a handle is
                         // destroyed once, and the poller has a duplicate.
                         drop(OwnedFd::from_raw_fd((*channel).fd));
                         return Err(error);

@@ -84,8 +84,8 @@ fn one_failed_call_loses_nothing() {
     fail_every_call(1);
 }
 
-/// Starts twice over a spoiled file. Each shard is exact or refused, never older. Answers how many
-/// are refused.
+/// Restarts twice with the damaged file `name`, and checks that each shard either recovers all
+/// acknowledged entries or fails to recover. Returns the number of shards that fail.
 fn spoiled(before: &Rig, disk: &FakeDisk, model: &Model, name: &str, case: &str) -> usize {
     let [first, second] = [true, false].map(|is_first| {
         let named = |error: LogError| {

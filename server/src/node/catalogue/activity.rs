@@ -56,7 +56,8 @@ impl ActivityBoard {
         self.lock().loading = tables;
     }
 
-    /// The report for a heartbeat. `received_bytes` have been copied here since the last one.
+    /// Builds a heartbeat's activity report. `received_bytes`, the bytes copied to this node since
+    /// the last report, update the moving average of the copy rate.
     pub(super) fn report(&self, received_bytes: u64) -> Activity {
         let mut board = self.lock();
         let rate = (received_bytes as f64 / HEARTBEAT_INTERVAL.as_secs_f64()) as u64;

@@ -12,7 +12,7 @@ use super::{CatalogueConnection, unexpected};
 use crate::limits::CLAIM_DEADLINE;
 
 impl CatalogueConnection {
-    /// Sends claims side by side, until the node stops.
+    /// Sends the queued claims concurrently, until the node stops.
     pub(crate) async fn deliver_claims(self: Arc<Self>) {
         let mut sending = JoinSet::new();
         while let Some((claim, outcome)) = self.engine.tenants.claims.next().await {

@@ -88,7 +88,7 @@ impl Follower {
         }
     }
 
-    /// Forgets a history that the node has only just met, and must not follow.
+    /// Clears the history in memory, when a newly contacted catalogue turns out to be outdated.
     pub(super) fn forget_history(&self) {
         lock(&self.followed).1 = Lineage::default();
     }
@@ -103,7 +103,7 @@ impl Follower {
         lock(&self.followed).1.end()
     }
 
-    /// Writes the history to the data directory, unless it is there. It blocks.
+    /// Writes the history to the data directory if it has changed since the last write. Blocks.
     pub(crate) fn store(&self) -> Result<(), DataError> {
         let mut stored = lock(&self.stored);
         if self
@@ -117,8 +117,8 @@ impl Follower {
         Ok(())
     }
 
-    /// Obeys another history from now on, and keeps a copy of all rows aside first. Nothing else
-    /// may be writing to the directory.
+    /// Copies the data directory to its folder `aside` as a backup, then adopts and stores the
+    /// history `lineage`. Nothing else may be writing to the directory.
     pub(super) fn change_history(&self, lineage: Lineage) -> Result<(), DataError> {
         let folder = self.directory.copy_all_aside()?;
         let folder = folder.display();
@@ -168,14 +168,14 @@ impl Follower {
                 (None, Some(position)) if !self.adopt_rebuilt(&reply.lineage) => {
                     return Err(self.refuse(position, reply.lineage, deadline).await);
                 }
-                // The catalogue has checked a position that the node has left meanwhile.
+                // Retry: the node's position has advanced past the one the catalogue checked.
                 _ => {}
             }
         }
     }
 
-    /// Adopts the history `told`, which is known to include the position `sent`. Returns false
-    /// unless it provably includes the node's current position too.
+    /// Merges the catalogue's history `told` into the node's. `told` is known to include the
+    /// request's position `sent`. Returns false if the two histories may have diverged.
     fn advance(&self, sent: Option<Position>, told: &Lineage) -> bool {
         let (_, own) = &mut *lock(&self.followed);
         let leader = |lineage: &Lineage| lineage.end().map(|end| end.leader);
@@ -184,7 +184,7 @@ impl Follower {
         } else if sent == own.end() || told.continues(own) {
             own.clone_from(told);
         } else {
-            // The late answer of an earlier leader is still one of this history.
+            // Accept a late answer from an earlier leader in the node's own history.
             return told.end().is_some() && own.continues(told);
         }
         true
@@ -199,7 +199,8 @@ impl Follower {
         is_chosen
     }
 
-    /// Tells the catalogue of the refusal, so that it promotes no copy that may be older.
+    /// Reports that the node rejects the catalogue's history, so that the catalogue promotes no
+    /// possibly stale copy. Returns `TakenBack` if an operator has told the node to rejoin.
     async fn refuse(&self, position: Position, told: Lineage, deadline: Instant) -> AskError {
         let name = self.name.clone();
         let refuses = CatalogueRequest::Refuses { name, position };

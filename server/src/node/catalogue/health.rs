@@ -1,4 +1,4 @@
-//! What the node says of its links to other nodes and of its files, for the next heartbeat.
+//! Collects unreachable peers and problems with files, for the next heartbeat.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -18,7 +18,7 @@ pub(crate) struct HealthBoard(Mutex<Board>);
 
 #[derive(Debug, Default)]
 struct Board {
-    /// The backups of replica sets in which the primary here reaches no backup.
+    /// The backup nodes of each shard whose primary is here and reaches none of its backups.
     unreached: BTreeSet<NodeId>,
     /// The nodes that the catalogue wants probed.
     probe: Vec<NodeEntry>,
@@ -48,8 +48,8 @@ impl HealthBoard {
         lock(&self.0).probe.clone()
     }
 
-    /// Stores the nodes that a heartbeat's answer wants probed. A node that the heartbeat reported
-    /// as `unreached` and that is not among them is dead.
+    /// Stores the nodes that the catalogue wants probed. If the heartbeat reported a node as
+    /// `unreached` and `probe` omits it, that node is dead and is no longer reported.
     pub(super) fn set_probes(&self, unreached: &[NodeId], probe: Vec<NodeEntry>) {
         let mut board = lock(&self.0);
         let is_probed = |node: &NodeId| probe.iter().any(|entry| entry.node == *node);
@@ -57,7 +57,7 @@ impl HealthBoard {
         board.probe = probe;
     }
 
-    /// Sets or clears what an operator is told for this cause.
+    /// Sets or clears the problem message that operators see for `cause`.
     pub(crate) fn set_problem(&self, cause: &'static str, what: Option<String>) {
         match what {
             Some(what) => lock(&self.0).problems.insert(cause, what),

@@ -32,8 +32,8 @@ struct KnownAssignments {
 }
 
 impl KnownAssignments {
-    /// Applies the assignments to `table`. Returns `None` unless they are newer than its map and
-    /// change it.
+    /// Returns a copy of `table` with the assignments applied. Returns `None` if the assignments
+    /// are no newer than the table's map, or change nothing.
     fn cut(&self, table: &Table) -> Option<Arc<Table>> {
         let (revision, kept) = match self.tables.get(&table.id) {
             Some((revision, kept)) => (*revision, kept.as_slice()),

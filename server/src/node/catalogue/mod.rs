@@ -130,8 +130,8 @@ impl CatalogueConnection {
         self.version.load(Ordering::Relaxed) >= CLUSTER_VERSION_SECOND
     }
 
-    /// The name that a refusal suggests for a grant to `peer`. A cluster of version 1 accepts no
-    /// tenant-qualified names.
+    /// The name for `peer` in the grant that a permission error suggests. It omits the tenant at
+    /// cluster version 1, which accepts no tenant-qualified names.
     pub(super) fn grantee_of(&self, peer: &Certificate) -> String {
         match self.has_second_version() {
             true => peer.qualified().name,
@@ -158,9 +158,9 @@ impl CatalogueConnection {
         answer.map_err(|error| self.refusal_of(error))
     }
 
-    /// Converts `error`. The node stops if another process has replaced it, or after `node rejoin`.
-    /// If the catalogue has another history, the node runs on without a lease, and so keeps its
-    /// rows in memory.
+    /// Converts `error` to a refusal, and stops the node if another process has replaced it or
+    /// after `node rejoin`. If the catalogue's history has diverged from the node's, the node keeps
+    /// running without a lease, so that its rows stay in memory.
     fn refusal_of(&self, error: AskError) -> Refusal {
         let why = match error {
             AskError::Catalogue(CatalogueError::Refused(refusal)) => {
@@ -206,8 +206,8 @@ impl CatalogueConnection {
         Ok(())
     }
 
-    /// Asks for copies to be removed from the replica sets whose primary this process is. The
-    /// catalogue skips those whose epoch has ended. A later map shows what it has done.
+    /// Asks the catalogue to remove copies from replica sets whose primary is this process. The
+    /// catalogue ignores removals that name an outdated epoch. A later map shows the result.
     pub(super) async fn remove_copies(
         &self,
         table: TableId,
@@ -254,7 +254,7 @@ impl CatalogueConnection {
     }
 }
 
-/// An answer of the catalogue that does not fit the question.
+/// Builds the internal error for a catalogue response of the wrong type.
 pub(super) fn unexpected(answer: &CatalogueResponse) -> Refusal {
     Refusal::internal(format!("the catalogue answered with {}", kind_of(answer)))
 }

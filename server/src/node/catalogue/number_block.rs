@@ -26,8 +26,8 @@ impl NumberBlock {
         }
     }
 
-    /// A random range that no catalogue gives out (I-6), for a process that serves without a
-    /// catalogue.
+    /// Returns a random block outside the range that catalogues allocate from (I-6), for a process
+    /// that serves without a catalogue.
     pub(crate) fn of_nobody() -> Self {
         let next = Generation::SELF_DRAWN.0 | mneme_host::random::<u64>() >> 2;
         Self {

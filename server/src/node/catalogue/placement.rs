@@ -12,8 +12,8 @@ use crate::replica::Member;
 use crate::tables::{LocalShard, MoveRole, Peer, ShardRole};
 
 impl Registration {
-    /// The map's shards as seen from this incarnation (process) of the node. A map that names
-    /// another incarnation does not apply, so it must cause no shard to be created or dropped.
+    /// Returns the epoch of each shard in `map` and this node's role in it. Fails if the map names
+    /// another process (incarnation) of this node: such a map must not create or drop shards.
     pub(crate) fn local_shards_of(&self, map: &TableMap) -> Result<Vec<LocalShard>, Refusal> {
         let ours = self.incarnation();
         let own = |node: u32| {
@@ -92,7 +92,8 @@ impl Registration {
 
 /// The role of the copy `own` in the replica set of `shard`.
 fn role_of(map: &TableMap, shard: &ShardEntry, own: &ReplicaEntry) -> ShardRole {
-    // Without replication, a second replica only takes loads for a dead node, and has no log.
+    // In an unreplicated table, a second replica only receives new sealed versions in place of a
+    // dead node, and has no log.
     if !map.options.is_replicated() {
         return ShardRole::default();
     }

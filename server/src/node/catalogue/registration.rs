@@ -193,8 +193,8 @@ impl Registrant<'_> {
         }
     }
 
-    /// The node's pools, after checking that their contents belong to this cluster and, on a
-    /// device, to this node.
+    /// Returns the node's pools after checking that their contents belong to this cluster. Pools on
+    /// a device are also claimed for this node.
     fn pools(&self, cluster: ClusterId) -> Result<Pools, NodeError> {
         for pool in self
             .pools
@@ -262,7 +262,7 @@ fn record(
     }
 }
 
-/// The catalogue, if a majority of its members answers in time.
+/// Returns the catalogue's identity, or `None` unless a majority of its members answers in time.
 pub(crate) async fn find_majority(
     catalogue: &CatalogueLink,
     within: Duration,

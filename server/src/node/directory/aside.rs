@@ -1,5 +1,5 @@
-//! The folder `aside`, where a node keeps rows that the catalogue cannot explain. Nothing here is
-//! ever read or deleted by the node.
+//! The folder `aside`, where a node saves files that the catalogue no longer lists but that may
+//! hold the last copy of some rows. The node never reads or deletes them.
 
 use std::fs::{self, File};
 use std::io;

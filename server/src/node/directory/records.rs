@@ -71,7 +71,7 @@ struct MutableRecord1 {
     touched: bool,
 }
 
-/// The records of a table's mutable shards, of any format.
+/// Decodes the records of a table's mutable shards, converting from format 1 if needed.
 pub(super) fn mutable_records(
     format: u32,
     archive: &[u8],
@@ -88,7 +88,7 @@ pub(super) fn mutable_records(
     Ok(records.into_iter().map(|(s, r)| (s, today(r))).collect())
 }
 
-/// A table's record of any format.
+/// Decodes a table's record, converting from an earlier release's format if needed.
 pub(super) fn table_record(format: u32, archive: &[u8]) -> Result<TableRecord, CodecError> {
     match u16::try_from(format).ok().and_then(Translation::of) {
         Some(released) => released.table_record(archive),
@@ -128,7 +128,7 @@ fn is_newer(path: &Path) -> bool {
     read.is_ok() && start[0] == MAGIC && u32::from_le_bytes(start[1]) > FORMAT
 }
 
-/// A record that is the same in all formats.
+/// Reads a record whose encoding is the same in all formats. Returns `None` if it is missing.
 pub(super) fn read_record<T: Message>(path: &Path) -> Result<Option<T>, DataError> {
     read_record_as(path, |_, archive| codec::decode(archive))
 }

@@ -110,8 +110,8 @@ fn numbered(dir: &Path) -> Result<BTreeMap<u64, PathBuf>, DataError> {
     Ok(numbered.collect())
 }
 
-/// The sealed shards of one version. Files of other names, such as those of interrupted writes,
-/// stay until the version is dropped.
+/// Lists the shard files in a version's folder. Files not named `SHARD.DIGEST`, such as leftovers
+/// of interrupted writes, are skipped and stay until the version is dropped.
 fn sealed_files(dir: &Path) -> Result<BTreeMap<ShardIndex, SealedFile>, DataError> {
     let file = |(name, path): (String, PathBuf)| {
         let (shard, digest) = name.split_once('.')?;

@@ -97,9 +97,9 @@ impl Loads {
         })
     }
 
-    /// Checks that this node's catalogue has an open load of this generation. A client may have the
-    /// number from an outdated catalogue. The current catalogue would reuse the number later, and
-    /// then publish these rows in place of that load's (I-8).
+    /// Checks that `generation` is unpublished and that this node's catalogue lists it as an open
+    /// load. A client may have got the number from an outdated catalogue. The current catalogue
+    /// would later give it to another load, and then publish the wrong rows (I-8).
     pub(super) async fn check_load(
         &self,
         table: &Table,

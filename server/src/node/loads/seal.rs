@@ -25,7 +25,7 @@ use crate::shard::rows::Rows;
 use crate::shard::work::Work;
 use crate::tables::{Commit, LocalShard, MutableShard, Outage, Table};
 
-/// The rows and string ids of this node's mutable shards.
+/// Counts the rows and string-id bytes in the table's mutable shards on this node.
 fn room_of_rows(table: &Table) -> Room {
     let shards = || table.shards().map(|(_, shard)| shard);
     Room {
@@ -175,8 +175,8 @@ fn copy_rows_by_key(
     Ok(())
 }
 
-/// Copies a shard that takes no pushes any more, a piece at a time, so that nobody waits long for
-/// its lock.
+/// Copies the rows of a shard that accepts no more pushes into `builder`. The shard's lock is
+/// released between batches, so that other requests do not wait long.
 fn copy_rows(
     shard: &MutableShard,
     keyed: bool,

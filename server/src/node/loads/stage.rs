@@ -126,8 +126,8 @@ impl Loads {
         // Release the table's lock first, because a full disk may keep the log waiting.
         drop(held);
         if table.is_replicated {
-            // The catalogue may go on with the load at the other copies. Pushes may resume only by
-            // a map that does not list it, or the published version would lack them (I-1).
+            // The seal may still succeed on the other replicas. Pushes may resume only once a map
+            // no longer lists the seal, or the published version would miss those pushes (I-1).
             self.local_copies.refresh(table.id).await?;
         } else if was_sealing {
             let shards = table.shards().map(|(_, shard)| &**shard).collect();
@@ -139,7 +139,7 @@ impl Loads {
     /// Aborts the loads and seals that have been idle for too long. Those that were published
     /// meanwhile are only removed from the list.
     pub(crate) async fn forget_idle_loads(&self) {
-        // A copy also gets a seal from its primary, whose client may never have reached this node.
+        // Also time the seals that arrived by replication: their client may never call this node.
         let tables = self.local_copies.engine.tables.all();
         for table in tables.iter().filter(|table| table.is_replicated) {
             for load in table.shards().flat_map(|(_, s)| s.core().pending_seals()) {

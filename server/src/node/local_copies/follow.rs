@@ -110,8 +110,8 @@ impl LocalCopies {
         Ok(table)
     }
 
-    /// A table's creator pushes as soon as the shards are reported, so a newly started process must
-    /// first wait out the readers of its predecessor.
+    /// Sleeps until clients can no longer be reading the memory of the node's previous process.
+    /// This must precede the report of new shards, since a table's creator then pushes at once.
     async fn outwait_readers(&self) {
         // Yield first: a stopped node has no timers, so its tasks must end here before they sleep.
         yield_now().await;
@@ -162,7 +162,7 @@ impl LocalCopies {
         self.storage.check_resources(new_shards * regions)
     }
 
-    /// Says which shards the catalogue expects here and the data directory does not have.
+    /// Logs how many shards the catalogue expects here that the data directory lacks.
     fn log_lost_shards(&self, table: &Table) {
         let lost = table.places.iter().filter(|p| p.lost && p.outage.is_none());
         let shards = lost.count();
@@ -179,9 +179,9 @@ impl LocalCopies {
         }
     }
 
-    /// Stores the table's record beside its rows, for rebuilding a lost catalogue. A table that is
-    /// already on disk is served even if the disk is too full for the update, unless the map
-    /// removes a copy: a rebuild must not list a copy without which pushes were acknowledged (I-1).
+    /// Stores the table's record, from which a lost catalogue can be rebuilt. A full disk is
+    /// tolerated if an older record exists, unless the map removes a replica. A rebuild from the
+    /// older record would then restore a replica that lacks acknowledged pushes (I-1).
     fn put_record(
         &self,
         map: &TableMap,
@@ -241,7 +241,7 @@ impl LocalCopies {
     }
 }
 
-/// The nodes of a shard's copies in a record.
+/// Returns the nodes that hold a replica of `shard` according to `record`.
 fn members(record: &TableRecord, shard: usize) -> BTreeSet<NodeId> {
     let copies = record
         .shards
@@ -310,8 +310,8 @@ fn bytes_needed(table: &Table, held: &HeldTable) -> u64 {
     rows * (table.rules.row_bytes + table.rules.state_bytes) as u64
 }
 
-/// The most region numbers that creating and loading the table may need: two per shard and three
-/// per file.
+/// An upper bound on the region ids needed to create and load the table: two for each new mutable
+/// shard, and three for each sealed file.
 fn numbers_needed(table: &Table, held: &HeldTable) -> u64 {
     let shards = table.places.iter().filter(|place| place.mine).count();
     let mutable = if table.is_mutable() {

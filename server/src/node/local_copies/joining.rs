@@ -25,7 +25,7 @@ use crate::shard::refusal_of;
 use crate::tables::{LocalShard, MutableShard, Table};
 
 impl LocalCopies {
-    /// Starts the joins that the table's map lists, and shows their shards to the engine.
+    /// Spawns a task for each new joiner in the map, and exposes its shard to the engine.
     pub(super) fn begin_joins(&self, table: &mut Table, held: &mut HeldTable) {
         if held.revision.0 == 0
             && let Err(error) = block_in_place(|| self.storage.directory.clear_joining(table.id))
@@ -49,7 +49,7 @@ impl LocalCopies {
         }
     }
 
-    /// Makes one copy. The map that ends the move also ends this task.
+    /// Builds this node's new copy of `shard`. The task is aborted when a map ends the move.
     async fn join(self: Arc<Self>, table: Arc<Table>, shard: ShardIndex) {
         // The node's own shards come first: they need the memory that a joiner would take.
         let _ = self
@@ -74,14 +74,15 @@ impl LocalCopies {
         }
     }
 
-    /// Returns when the joiner is complete. Its primary then has it added to the replica set.
+    /// Creates a mutable joiner and waits until it is complete. Its primary then asks the catalogue
+    /// to add it to the replica set.
     async fn join_mutable(
         &self,
         table: &Table,
         index: ShardIndex,
         epoch: Epoch,
     ) -> Result<(), Refusal> {
-        // A removed copy of this shard must give up its record first.
+        // An earlier, removed copy of this shard may still occupy the shard's record on disk.
         self.put_removed_away(table.id).await;
         let checked = self.storage.check_resources(2);
         checked.map_err(Refusal::unavailable)?;
@@ -132,7 +133,7 @@ impl LocalCopies {
     }
 }
 
-/// The table without its shards, whose memory a long task must not keep.
+/// Clones `table` without its shards, so that a long task does not keep their memory alive.
 pub(super) fn without_rows(table: &Table) -> Table {
     let empty = |place: &LocalShard| LocalShard {
         mutable: None,

@@ -70,7 +70,7 @@ pub(crate) struct LocalCopies {
     unwritten: Mutex<BTreeSet<TableId>>,
     /// Notified when a table may have rows that need new regions.
     relocation_due: Notify,
-    /// Locked while a sealed shard gets a new region, which a load may ask for too.
+    /// Serializes relocations of sealed shards, which a new load can also trigger.
     relocating_sealed: tokio::sync::Mutex<()>,
     /// The sealed files that a relocation has found damaged. It does not read them again before a
     /// scrub has found them intact or mended them.
@@ -139,8 +139,8 @@ impl LocalCopies {
         }
     }
 
-    /// Drops a table that the catalogue did not list at the revision `missed`, unless a newer map
-    /// of it was followed. An older map does not bring it back.
+    /// Drops a table that was absent from the catalogue at revision `missed`, unless the node has
+    /// applied a newer map of it. An older map that arrives late does not recreate the table.
     pub(crate) async fn forget(&self, table: TableId, missed: Revision) {
         let cell = self.table_cell(table);
         let mut held = cell.lock().await;
@@ -149,10 +149,10 @@ impl LocalCopies {
         }
     }
 
-    /// Drops a table of which the catalogue lists no shard on this node at `revision`. The table's
-    /// files are kept aside if the catalogue may merely have forgotten the table. That is possible
-    /// if the catalogue has been rebuilt since, or if it knows this node by another id. They are
-    /// also kept if they `may_be_last`, a shard's last copy.
+    /// Drops a table that has no shard on this node at `revision`. Its files are moved to the
+    /// folder `aside` instead of deleted if they may be a shard's last copy (`may_be_last`), or if
+    /// the catalogue may merely have forgotten the table: it was rebuilt since, or knows this node
+    /// by another id.
     fn drop_held(
         &self,
         table: TableId,
@@ -178,7 +178,8 @@ impl LocalCopies {
         self.replication.probe_peers().await;
     }
 
-    /// Lets the log remove the files that no shard claims, unless some shard is missing its files.
+    /// Lets the log delete files that belong to no known shard, unless a shard may need them to
+    /// recover missing rows.
     pub(super) fn release_unclaimed(&self) {
         let misses_rows = |table: &Arc<Table>| {
             let on_disk = table.spec.durability == Durability::Disk;

@@ -62,7 +62,8 @@ impl Origin {
         Ok(bytes.unwrap_or(MISSING_BYTES))
     }
 
-    /// A piece of the file. It is empty if the file is damaged, and `None` if its rows are dropped.
+    /// Reads up to `bytes_max` bytes at `offset`. Returns no bytes if the file is damaged, and
+    /// `None` if the version has been dropped from memory.
     fn read(&self, offset: u64, bytes_max: usize) -> Result<Option<Vec<u8>>, Refusal> {
         match self {
             Self::Served(rows, image) => {
@@ -86,8 +87,8 @@ impl Origin {
     }
 }
 
-/// `None` if the file is missing or its disk cannot read it. Another error may be transient, so the
-/// reader must not go on without the file.
+/// Maps the error of a missing or unreadable file to `Ok(None)`. Any other error may be transient
+/// and becomes `Unavailable`, so that the requesting node does not skip the file.
 fn unless_damaged<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>, Refusal> {
     let error = match result {
         Ok(found) => return Ok(Some(found)),
@@ -157,8 +158,8 @@ impl LocalCopies {
         ])
     }
 
-    /// Offers a shard's files, if the catalogue lists the reader as its joiner or as another of its
-    /// copies (I-13).
+    /// Lists a shard's files and makes them available to the requesting node. Refuses unless the
+    /// catalogue lists that node as the shard's joiner or as one of its replicas (I-13).
     async fn make_offer(&self, key: &OfferKey) -> Result<FileList, Refusal> {
         let id = key.0;
         let shard = key.1;
@@ -195,7 +196,8 @@ impl LocalCopies {
         let on_disk = |file| Origin::Disk(self.path_of(id, shard, file));
         let version = |(generation, digest, rows): (_, _, Option<Arc<SealedShard>>)| {
             let file = ShardFile::Version { generation, digest };
-            // A copy that mends a block checks it itself, and may need one beside a bad block.
+            // Serve the raw file to a replica that repairs a block. It verifies the bytes itself,
+            // and may need a block next to one that is bad here.
             let rows = rows.filter(|rows| is_joiner || rows.disk().is_none());
             let served = |rows: Arc<SealedShard>| {
                 Some(Origin::Served(Arc::downgrade(&rows), rows.checked_image()?))
@@ -216,8 +218,8 @@ impl LocalCopies {
         })
     }
 
-    /// A shard's versions, and the state and the file of its replaced rows if the table
-    /// keeps them.
+    /// Returns a shard's sealed versions. If the table keeps its former mutable rows for a
+    /// rollback, also returns the status of those rows and their file.
     async fn contents_of(
         &self,
         map: &TableMap,

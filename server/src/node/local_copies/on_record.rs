@@ -35,7 +35,7 @@ impl LocalCopies {
         if self.catalogue.registration.is_registered() {
             return None;
         }
-        // The last process may have ended before it followed this table.
+        // The record may name an older incarnation, if the last process ended before updating it.
         for replica in map.shards.iter_mut().flat_map(|shard| &mut shard.replicas) {
             replica.incarnation = self.catalogue.registration.incarnation();
         }

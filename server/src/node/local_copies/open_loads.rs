@@ -24,9 +24,9 @@ pub(crate) struct OpenLoad {
     used_ms: AtomicU64,
     shards: BTreeMap<ShardIndex, Mutex<Option<SealedBuilder>>>,
     place: Arc<FairPermit>,
-    /// What it has claimed of its tenant's quota. String ids are claimed as they arrive.
+    /// The tenant quota reserved for this load. Quota for string ids is reserved as they arrive.
     pub(crate) claimed: tokio::sync::Mutex<Room>,
-    /// Why it has ended, if the node has refused it. It then has no shards.
+    /// The refusal with which the node aborted this load, if any. The load then has no shards.
     refusal: Option<Refusal>,
 }
 
@@ -87,7 +87,7 @@ impl OpenLoad {
         shards.try_for_each(|builder| builder.iter().try_for_each(SealedBuilder::check_complete))
     }
 
-    /// Takes all shards, to be finished. The slower copy of a hedged frame may still hold the load.
+    /// Moves the builders out of the load, which a duplicate (hedged) frame may still reference.
     pub(crate) fn take_shards(self: Arc<Self>) -> Vec<(ShardIndex, SealedBuilder)> {
         let shards = self.shards.iter();
         shards
@@ -152,8 +152,8 @@ impl OpenLoads {
         load.refusal.clone().map_or(Ok(load), Err)
     }
 
-    /// Frees the memory of a load. Its frames that are still in flight get the same refusal, since
-    /// the client reports the answer that arrives first.
+    /// Aborts a load and frees its memory. Frames still in flight get the same `refusal`, because
+    /// the client reports whichever answer arrives first.
     pub(crate) fn refuse(&self, key: LoadKey, refusal: Refusal) {
         if let Some(load) = lock(&self.open).get_mut(&key) {
             let mut ended = OpenLoad::new(load.row_bytes, BTreeMap::new(), Arc::clone(&load.place));

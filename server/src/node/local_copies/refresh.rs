@@ -66,8 +66,8 @@ impl LocalCopies {
         }
         match self.catalogue.map_of(table).await {
             Ok(map) => self.follow(map).await,
-            // The watch drops the rows, because it knows the revision at which the table was
-            // dropped.
+            // Only stop serving. The task that watches the catalogue frees the rows, because it
+            // knows the revision at which the table was dropped.
             Err(refusal @ Refusal::UnknownTable { .. }) => {
                 self.engine.tables.remove(table);
                 Err(refusal)

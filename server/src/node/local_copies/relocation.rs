@@ -80,7 +80,7 @@ impl LocalCopies {
         }
     }
 
-    /// Whether a region of a table must be replaced, and this node has a pool for that.
+    /// Whether a region is outdated, or is in the wrong tier while this node has the right one.
     fn is_misplaced(&self, table: &Table, region: Generation, pool: &Pool) -> bool {
         let is_of_tier = |pool: &Pool| table.spec.tier.admits(pool.spec().tier);
         let has_tier = || self.storage.pools.iter().any(|pool| is_of_tier(pool));
@@ -91,8 +91,8 @@ impl LocalCopies {
         self.is_misplaced(table, shard.generation, shard.core().rows().pool())
     }
 
-    /// For each version, a shard that needs a new region. Those that belong on disk come first,
-    /// because the others may need their memory.
+    /// Returns at most one shard of each version that needs a new region. Moves to disk come first,
+    /// because they free memory that the other moves may need.
     fn misplaced_sealed(&self, table: &Table) -> Vec<SealedMove> {
         let is_misplaced = |shard: &SealedShard, to_disk: bool| match shard.disk() {
             Some(_) => !to_disk || is_outdated(shard.header().generation, table.regions_from),
@@ -313,7 +313,8 @@ impl LocalCopies {
         outcome
     }
 
-    /// Gives a sealed shard its new region. Returns when the limit on copying allows the next.
+    /// Moves a sealed shard to a new region. Returns the time at which the copy rate limit allows
+    /// the next move.
     async fn move_sealed(&self, table: &Table, found: SealedMove) -> Result<Instant, Refusal> {
         let SealedMove {
             generation, index, ..

@@ -59,10 +59,9 @@ impl LocalCopies {
         }
     }
 
-    /// Prepares a table's shards for a map that does not keep the replaced rows. It waits for a
-    /// file that is being written. If the table is mutable again, the closed shards that are still
-    /// in memory are written to their files and restored from there like the others, which ends
-    /// their sessions.
+    /// Frees the closed shards still in memory once the map stops keeping replaced rows, after
+    /// waiting for any write in progress. On a rollback, each shard is first written to its file.
+    /// It is later restored from there like the other shards, which ends its push sessions.
     pub(super) async fn end_replacing(
         &self,
         table: &Table,
@@ -169,8 +168,8 @@ impl LocalCopies {
         Ok(NodeResponse::Replaced(shards))
     }
 
-    /// The replaced rows of this node's primaries. The size of their string ids follows from that
-    /// of their files.
+    /// Counts the rows and string-id bytes in the replaced shards for which this node is primary.
+    /// The id bytes are estimated from the size of each shard's file.
     fn replaced_room(&self, table: &Table, held: &HeldTable) -> Room {
         let folder = self.storage.directory.replaced_path(table.id);
         let row_bytes = (size_of::<u64>() + table.rules.row_bytes + table.rules.state_bytes) as u64;
@@ -190,8 +189,8 @@ impl LocalCopies {
         })
     }
 
-    /// Returns why the node could not serve the replaced rows beside the sealed version, or `None`
-    /// if it could. A rollback without enough room would leave the table with neither.
+    /// Returns an error message if the node lacks the memory or disk space to restore the replaced
+    /// rows beside the sealed version. A rollback would then leave the table with neither.
     fn lacks_room(&self, table: &Table, held: &HeldTable) -> Option<String> {
         let rows: u64 = held.replaced.values().map(|file| file.rows).sum();
         let row_bytes = table.spec.row_bytes();
@@ -217,8 +216,8 @@ impl LocalCopies {
         })
     }
 
-    /// Returns whether a sealed table's replaced rows may be in files of the log that no record
-    /// names. It also returns true for a sealed table that is being changed.
+    /// Whether a shard that is kept for a rollback is missing, so that unreferenced log files may
+    /// hold its rows. To be safe, it also returns true for a sealed table that is locked.
     pub(super) fn misses_replaced(&self, table: &Table) -> bool {
         let cell = self.table_cell(table.id);
         let Ok(held) = cell.try_lock() else {

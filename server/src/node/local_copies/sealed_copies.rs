@@ -75,7 +75,7 @@ impl ShardFile {
 
 const NO_OTHER_COPY: &str = "no other copy has it";
 
-/// The length with which a [`FileList`] names a file that is missing.
+/// The sentinel length that marks a file in a [`FileList`] as missing.
 pub(super) const MISSING_BYTES: u64 = 1;
 
 /// A joiner's request: for the [`FileList`], or for bytes of a file from an offset on. An answer
@@ -92,7 +92,7 @@ pub(super) struct FileRequest {
 pub(super) struct FileList {
     /// Each file with its length.
     pub(super) files: Vec<(ShardFile, u64)>,
-    /// Whether a rollback could restore the mutable rows. Those that took no push have no file.
+    /// Whether a rollback could restore the mutable rows. A shard never pushed to needs no file.
     pub(super) has_mutable: bool,
     /// Whether the mutable rows are still being written, so that the joiner must ask again.
     pub(super) is_writing: bool,
@@ -192,7 +192,7 @@ impl LocalCopies {
             .await
     }
 
-    /// Fetches what a source has of the wanted parts.
+    /// Fetches those files in `fetch.wanted` that `source` has, and records the outcome in `fetch`.
     async fn fetch_from(
         &self,
         table: &Table,
@@ -430,8 +430,8 @@ impl LocalCopies {
         block_in_place(|| self.storage.directory.joining_folder(table)).map_err(internal)
     }
 
-    /// Checks every byte of a file. A version is loaded into memory for that, or gets the
-    /// checksums of its blocks.
+    /// Verifies every byte of a downloaded file. A sealed version is verified by loading it into
+    /// memory or, if it is served from disk, while its block checksums are computed.
     async fn check_file(
         &self,
         table: &Table,

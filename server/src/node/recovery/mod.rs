@@ -172,7 +172,7 @@ impl Recovery {
         })
     }
 
-    /// Holds the recovered shards that are still wanted; the next map that is followed serves them.
+    /// Stores the recovered shards that are still wanted. They serve once the next map is applied.
     async fn hold_recovered(&self, table: TableId, recovered: Recovered) {
         // Wait until clients can no longer be reading the previous process's rows in place (I-3).
         sleep(self.local_copies.engine.lease.begins_in(now_ms())).await;

@@ -32,7 +32,7 @@ struct Wanted {
     why: String,
     /// The shard's last position that the catalogue knows.
     known: LogPosition,
-    /// The journal that is read, if anything is left of one.
+    /// The journal to read rows from, or `None` if none of its files survive.
     source: Option<JournalId>,
 }
 
@@ -133,8 +133,8 @@ impl Recovery {
         Ok(wanted)
     }
 
-    /// The newest journal of which anything is left. If the shard's record is missing or outdated,
-    /// the journal's id comes from the catalogue.
+    /// Chooses the journal to salvage from: the newest that still has data on disk. If the shard's
+    /// record is missing or outdated, the journal's id comes from the catalogue.
     fn source(&self, recorded: Option<JournalRecord>, known: LogPosition) -> Option<JournalId> {
         let is_newer = recorded.is_some_and(|journal| journal.base >= known.index);
         let reported = Some(JournalId(known.journal)).filter(|_| !is_newer);
@@ -199,7 +199,7 @@ impl Recovery {
             .report_positions(&Vec::from_iter(positions))
             .await?;
         local_copies.follow_change(table.id).await?;
-        // The catalogue has ignored the regions of shards that it still took for lost.
+        // Report again: the catalogue ignored these shards' regions while it considered them lost.
         local_copies.report_again(table.id).await
     }
 
@@ -213,7 +213,7 @@ impl Recovery {
         let log = &self.storage.log;
         for journal in journals.iter().flatten() {
             log.based(journal.id).await?;
-            // Without room for a segment the record that begins the journal would wait for ever.
+            // Check for log space first: on a full disk, the flush would wait for ever.
             log.admit().await?;
             log.flush().await?;
         }

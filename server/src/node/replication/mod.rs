@@ -53,7 +53,7 @@ impl Shared {
     }
 }
 
-/// The start of a frame with the piece at `offset` of a message of `bytes`.
+/// Encodes the header of a frame that starts at `offset` within a message of length `bytes`.
 fn header(table: TableId, offset: usize, bytes: usize) -> Bytes {
     let header = PieceHeader {
         table: table.0.into(),

@@ -19,8 +19,8 @@ pub(super) async fn run(shared: Arc<Shared>, table: TableId) {
     let (mut progress, mut told) = (BTreeMap::new(), BTreeMap::<_, (Epoch, Instant)>::new());
     loop {
         sleep(MOVE_LOOK_INTERVAL).await;
-        // Until its lease begins, clients may still read the memory of this node's last process. No
-        // successor may serve before then either (I-3).
+        // Until this node's lease begins, clients may still read its previous process's memory. No
+        // shard may be handed to a new primary before then (I-3).
         if !shared.engine.moment().lease_live {
             continue;
         }

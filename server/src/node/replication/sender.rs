@@ -33,7 +33,7 @@ pub(super) struct Sender {
     shards: Vec<ShardIndex>,
     /// Notified when there may be something to send.
     woken: Arc<Notify>,
-    /// Notified when a backup may have begun to owe an answer, or the map has changed.
+    /// Notified when a backup may have new entries to acknowledge, or the map has changed.
     owed: Notify,
     /// Whether a message is in flight. Entries that are ordered meanwhile wait behind it.
     is_sending: AtomicBool,
@@ -47,7 +47,7 @@ struct Message {
     omits_news: bool,
     /// How many shards were visited before the message was full.
     visited: usize,
-    /// Whether it has anything that a commit waits for.
+    /// Whether the message carries entries or a commit point for a backup.
     is_needed: bool,
     /// Whether a joiner needs messages, in this one or later.
     has_joiner: bool,
@@ -96,8 +96,8 @@ impl Sender {
         self.peer.member.node
     }
 
-    /// Calls `visit` with each of the sender's shards that the node still holds, from the one at
-    /// position `first` on.
+    /// Calls `visit` with each of the sender's shards that the node still holds, starting at index
+    /// `first` and wrapping around.
     fn each_shard(&self, first: usize, mut visit: impl FnMut(ShardIndex, &MutableShard)) {
         let Some(table) = self.shared.engine.tables.get(self.table) else {
             return;
@@ -120,7 +120,8 @@ impl Sender {
         loop {
             let began = clock::now();
             let pacer = &self.shared.engine.pacer;
-            // Repairs neither pause for pushes nor start such pauses, which would then never end.
+            // Copying pauses for pushes, except in a repair. A repair also triggers no such pauses,
+            // because they would never end.
             let gives_way = has_joiner && !self.is_repairing();
             let due = match gives_way {
                 true => pacer.after_pause(copy_at),
@@ -182,7 +183,7 @@ impl Sender {
         is_awaited
     }
 
-    /// Whether the table lacks copies. Making them is more urgent than its pushes.
+    /// Whether the table has too few replicas. Copying then has priority over pushes.
     fn is_repairing(&self) -> bool {
         let table = self.shared.engine.tables.get(self.table);
         table.is_some_and(|table| table.lacks_copies)
@@ -193,9 +194,9 @@ impl Sender {
         timeout(most, self.woken.notified()).await.is_err()
     }
 
-    /// Builds the next message from the unconfirmed entries. A new commit point is sent alone only
-    /// `with_news`, and is otherwise piggybacked. With `piece_bytes`, all joiners get a message,
-    /// and the first ones about that many bytes of rows.
+    /// Builds the next message from the unconfirmed entries. A new commit point is piggybacked, or
+    /// sent alone if `with_news` is set. If `piece_bytes` is set, the message also addresses every
+    /// joiner, and carries about that many bytes of rows for them in total.
     fn next_message(&self, first: usize, with_news: bool, piece_bytes: Option<usize>) -> Message {
         let node = self.node();
         let mut message = Message::default();
@@ -222,8 +223,8 @@ impl Sender {
         message
     }
 
-    /// Sends a message, and hands the replies to their shards. If any backup has confirmed it,
-    /// returns how long the peer's bandwidth limit delays the next rows.
+    /// Sends a message and passes each reply to its shard. Returns the delay that the peer's rate
+    /// limit requires before more rows are copied, or `None` if no backup confirmed the message.
     async fn exchange(&self, message: Bytes) -> Option<Duration> {
         let is_full = message.len() >= REPLICATION_FRAME_BYTES;
         let replies = tokio::select! {
@@ -304,7 +305,7 @@ impl Sender {
         self.each_shard(0, |_, shard| shard.core().note_alive(self.node()));
     }
 
-    /// Checks on the backups while they owe an answer, and has those removed that are overdue.
+    /// Monitors outstanding acknowledgements, and asks the catalogue to remove overdue backups.
     async fn watch(&self) {
         loop {
             let node = self.node();

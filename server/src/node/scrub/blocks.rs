@@ -60,7 +60,8 @@ impl Scrubber {
                     match self.mend_block(&shard, block).await {
                         Ok(None) => shard.rows.forget_failures(),
                         Ok(Some(origin)) => {
-                            // The next read of another bad block notes the file again.
+                            // Clear the file's damage mark. Reading another bad block sets it
+                            // again.
                             self.note(table, &path, false);
                             tracing::warn!("{what}: block {block} was mended from {origin}");
                         }
@@ -92,7 +93,7 @@ impl Scrubber {
         found
     }
 
-    /// Reads all blocks of a shard and mends the bad ones. Returns where the last came from.
+    /// Reads all blocks of a shard and mends the bad ones. Returns the source of the last repair.
     pub(super) async fn mend_all(
         &self,
         shard: &OnDisk,
@@ -109,7 +110,7 @@ impl Scrubber {
             if let Err(bad) = block_in_place(|| shard.rows.read_blocks(blocks, &mut buffer)) {
                 match self.mend_block(shard, bad.block).await {
                     Ok(mended) => {
-                        // The task that mends the blocks of pulls may have been quicker.
+                        // `None` means that `mend_blocks` may have repaired the block first.
                         origin = mended.unwrap_or(FROM_A_COPY);
                         next = bad.block + 1;
                     }

@@ -34,7 +34,7 @@ impl Scrubber {
         self.list(table, &*cell.lock().await)
     }
 
-    /// The files that a start has found damaged.
+    /// Returns the table's sealed files that failed to load because they are damaged.
     pub(super) async fn unloadable(&self, table: TableId) -> Vec<PathBuf> {
         let cell = self.local_copies.table_cell(table);
         let held = cell.lock().await;
@@ -93,7 +93,7 @@ impl Scrubber {
         files
     }
 
-    /// Reads all of a file from the disk.
+    /// Reads and verifies a whole file, at the rate that `pass` allows.
     pub(super) fn check(&self, table: TableId, file: &OwnFile, pass: Pass) -> Result<(), LogError> {
         let path = &file.path;
         let shard = file.shard;

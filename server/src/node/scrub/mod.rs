@@ -58,7 +58,7 @@ struct Pass {
 }
 
 impl Node {
-    /// A line about the files that are damaged and could not be written again, if there are any.
+    /// Returns a status message that counts the files that could not be repaired, if there are any.
     /// It names no table, so every principal may read it (I-13).
     pub(super) fn damage(&self) -> Option<String> {
         let files = match self.scrubber.remaining() {
@@ -107,7 +107,7 @@ impl Scrubber {
         }
     }
 
-    /// Answers `NodeRequest::Scrub`, however long that takes while it makes progress.
+    /// Scrubs a table on request. It times out only if the scrub stops making progress.
     pub(super) async fn answer(self: &Arc<Self>, table: TableId) -> Result<NodeResponse, Refusal> {
         let log = &self.local_copies.storage.log;
         let progress = || self.steps.load(Ordering::Relaxed) + log.checkpoint_progress();
@@ -228,7 +228,7 @@ impl Scrubber {
         }
     }
 
-    /// Records whether a file is damaged. Returns whether it was known to be.
+    /// Marks a file as damaged or intact. Returns whether it was marked as damaged before.
     fn note(&self, table: TableId, path: &Path, is_damaged: bool) -> bool {
         if !is_damaged {
             lock(&self.local_copies.unmovable).remove(path);

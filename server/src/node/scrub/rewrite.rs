@@ -112,8 +112,8 @@ impl Scrubber {
         self.install(table, old, version, &temporary).await
     }
 
-    /// Replaces a file by that of another copy, and loads it if it is a version that is not in
-    /// memory.
+    /// Replaces a file with one downloaded from another replica. If the file holds a sealed version
+    /// that is not in memory, also loads it.
     async fn fetch(
         &self,
         table: TableId,
@@ -124,7 +124,7 @@ impl Scrubber {
         let temporary = self.temporary(table, file).await?;
         let check = |offered| {
             let kind = match file.kind {
-                // The rows must be those that this node had.
+                // Verify against this node's digest, not the one that the source offers.
                 Kind::Sealed(ShardFile::Version { .. }) => file.kind,
                 _ => Kind::Sealed(offered),
             };
@@ -146,7 +146,8 @@ impl Scrubber {
         Ok(FROM_A_COPY)
     }
 
-    /// A name for the new file. The table's lock keeps its folder from being made after a drop.
+    /// Returns a temporary path for the new file. It locks the table, so that a dropped table's
+    /// folder is not recreated.
     async fn temporary(&self, table: TableId, file: &OwnFile) -> Result<Temporary, String> {
         let cell = self.local_copies.table_cell(table);
         let held = cell.lock().await;
@@ -157,7 +158,7 @@ impl Scrubber {
         Ok(Temporary::in_folder(&folder.map_err(line)?))
     }
 
-    /// Puts a checked file in the place of `old`, unless the table no longer needs that.
+    /// Replaces `old` with the verified temporary file, unless the table no longer needs `old`.
     async fn install(
         &self,
         table: TableId,

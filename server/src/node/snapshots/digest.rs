@@ -1,5 +1,5 @@
-//! The sum of the hashes of a table's rows. It tells whether the table holds the rows of a
-//! snapshot, however they came there and whatever its shards are.
+//! Sums the hashes of a table's rows, to check whether the table equals a snapshot. The sum does
+//! not depend on how the rows were written or sharded.
 
 use mneme_proto::ids::{ShardIndex, TableGeneration};
 use mneme_proto::refusal::Refusal;
@@ -10,7 +10,7 @@ use crate::node::parallel::parallel_map;
 use crate::shard::rows::Rows;
 use crate::tables::{Source, Table};
 
-/// Answers `SnapshotRequest::Digest`. A mutable shard is locked for a piece at a time.
+/// Sums the row hashes of `shards`. A mutable shard's lock is released between batches of rows.
 pub(super) fn of_shards(
     table: &Table,
     generation: TableGeneration,
@@ -42,7 +42,7 @@ pub(super) fn of_shards(
                 while let Some(mut from) = cursor {
                     let core = mutable.core();
                     let current = core.rows().header().generation;
-                    // Rows that have moved to a new region have other slots.
+                    // Start over if the shard has moved to a new region, where slots differ.
                     if region.replace(current) != Some(current) {
                         sum = 0;
                         from = 0;

@@ -45,7 +45,7 @@ pub(super) enum HashShortage {
 }
 
 impl Memory {
-    /// `folder` takes the parts of uploads that find no memory.
+    /// Sizes the shares from the pools' capacity. Upload parts that do not fit spill to `folder`.
     pub(super) fn new(pools: &[Arc<Pool>], folder: &Path) -> Self {
         let [least, most] = SNAPSHOT_SHARE_BYTES;
         let all: u64 = pools.iter().map(|pool| pool.limit_bytes()).sum();
@@ -67,8 +67,8 @@ impl Memory {
         self.buffers.used_bytes() + hashes.own_bytes + hashes.borrowed_bytes
     }
 
-    /// Reserves memory for hashes from their share. A request larger than the share borrows from a
-    /// pool, provided that the total borrowed stays below what is left for new rows.
+    /// Reserves `bytes` for one shard's hashes. A request larger than the hashes' share borrows
+    /// from a pool, if the pool keeps at least as much free for new rows as is borrowed in total.
     pub(super) fn for_hashes(&self, bytes: u64) -> Result<Granted<'_>, HashShortage> {
         let mut hashes = lock(&self.hashes);
         let borrowed = if bytes <= self.share_bytes {

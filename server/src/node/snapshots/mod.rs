@@ -62,7 +62,7 @@ impl Snapshots {
         }
     }
 
-    /// The memory of saved rows, hashes and the parts of uploads.
+    /// The bytes in use for hashes, upload buffers, and rows saved before a push overwrote them.
     pub(super) fn used_bytes(&self) -> u64 {
         self.memory.used_bytes() + self.local_copies.engine.lanes.saved_bytes() as u64
     }
@@ -87,7 +87,7 @@ impl Snapshots {
             } => {
                 let what = (generation, with_usage);
                 let begun = block_in_place(|| engine.lanes.begin(own(lane), what, &shards))?;
-                // Checked afterwards: a node that was paused may have a successor by now (I-3).
+                // Check the lease last: during a pause, another node may have taken over (I-3).
                 if let (0, Err(refusal)) = (generation.0, engine.moment().check_lease()) {
                     engine.lanes.end(own(lane));
                     return Err(refusal);
@@ -266,8 +266,8 @@ impl Snapshots {
     }
 }
 
-/// Checks that a client's snapshot joins no series but its own. It would push the snapshots of
-/// another series out when that is pruned (I-13).
+/// Refuses a manifest that adds a snapshot to another principal's series, unless `peer` is an
+/// admin. Pruning that series would otherwise delete its owner's snapshots early (I-13).
 fn check_series(peer: &Certificate, manifest: &[u8]) -> Result<(), Refusal> {
     let all = Manifest::decode("the manifest that was sent", manifest)?.all;
     let own = Some(peer.grantee().to_string());

@@ -27,7 +27,7 @@ pub(super) struct Restore {
     engine: Arc<Engine>,
     loads: Loads,
     table: Arc<Table>,
-    /// The load that takes the rows; 0 if they are assigned.
+    /// The sealed version being loaded, or 0 if the rows are pushed into a mutable table.
     generation: TableGeneration,
     targets: Vec<Target>,
     /// The clock of the snapshot's shard, if its rows carry their age and push count.
@@ -44,7 +44,7 @@ struct Target {
     sequence: u64,
 }
 
-/// A store whose errors are refusals, as are those of storing the rows.
+/// Wraps a store so that read errors become `Refusal`s, like the errors of storing rows.
 struct Refusing<'a>(&'a Store);
 
 impl Files for Refusing<'_> {
@@ -213,7 +213,7 @@ impl Restore {
         block_on(assigning)
     }
 
-    /// Puts rows into the load. `local` is the number of the first in its shard, if that is dense.
+    /// Adds rows to the load. For a dense table, `local` is the first row's index in its shard.
     fn load(&self, to: &Target, rows: &[Row<'_>], local: Option<u64>) -> Result<(), Refusal> {
         let header = LoadHeader {
             table: self.table.id.0.into(),
@@ -237,7 +237,8 @@ impl Restore {
     }
 }
 
-/// Appends to the head of a frame the keys, what `append` writes of each record, and the ids.
+/// Completes a frame whose header is in `body`: appends the keys if `has_keys`, each row's bytes as
+/// written by `append`, and the string ids.
 fn frame(
     mut body: Vec<u8>,
     rows: &[Row<'_>],

@@ -72,9 +72,9 @@ impl Writer {
         Ok(())
     }
 
-    /// Waits for the memory to compare a shard with its base, an earlier snapshot. Meanwhile it
-    /// writes the rows saved from overwrites, so that pushes go on. Without that memory, or without
-    /// a base, the shard is written in full.
+    /// Reserves the memory to compare a shard with its base, an earlier snapshot. While waiting, it
+    /// writes out rows saved from overwrites, so that pushes do not block. Returns `None` if there
+    /// is no base or the memory will never be available; the shard is then written in full.
     async fn memory_for(
         &self,
         shard: ShardIndex,

@@ -9,13 +9,13 @@ use mneme_proto::ids::{Epoch, ShardIndex};
 
 use crate::tables::{MutableShard, Outage};
 
-/// Where the rows of a copy are. A copy that a move is still filling has no such state. The shard's
+/// Where a copy's rows are. A copy that a move is still filling has no `CopyState`. The shard's
 /// file of removed or replaced rows is tracked separately, since it may belong to another copy.
 #[derive(Debug)]
 pub(crate) enum CopyState {
     /// In memory. They are served if the map lists the copy and the table takes pushes.
     Loaded(Arc<MutableShard>),
-    /// In memory and closed, until they are written to a file, because the copy left its set.
+    /// Removed from its replica set. The rows stay in memory, closed, until written to a file.
     Removed(Arc<MutableShard>),
     /// Only on disk.
     Out(Outage),
@@ -51,8 +51,8 @@ impl Copies {
         self.0.get(&shard)?.loaded()
     }
 
-    /// Whether the shard's copy is loaded and has these rows. They may have been replaced while the
-    /// table was not locked.
+    /// Whether `rows` is still the shard's loaded copy. The copy may have been replaced while the
+    /// table was unlocked.
     pub(crate) fn has(&self, shard: ShardIndex, rows: &Arc<MutableShard>) -> bool {
         self.rows(shard).is_some_and(|held| Arc::ptr_eq(held, rows))
     }
@@ -82,7 +82,7 @@ impl Copies {
     }
 }
 
-/// What a map wants of one shard on this node. Copies are named by their ids.
+/// The state that a map requires of one shard here. A copy's id is the epoch of its creation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wanted {
     /// The map lists a copy here. If it `is_lost` it must not be recreated, as it would be empty.
@@ -108,11 +108,11 @@ pub(super) struct Found {
     pub(super) file: Option<Epoch>,
 }
 
-/// A [`CopyState`], as far as the steps depend on it.
+/// The facts about a [`CopyState`] that `steps` needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rows {
     Absent,
-    /// The rows must not be served if they lack committed entries, or if their log has failed.
+    /// `is_fit` is false if the copy lacks committed entries or its log failed: it must not serve.
     InMemory {
         copy: Epoch,
         is_fit: bool,

@@ -66,9 +66,9 @@ pub(crate) struct Join {
 }
 
 impl HeldTable {
-    /// Ends the joins that do not go on, and puts their copies among the table's shards. The map
-    /// then decides whether they stay. Returns the mutable joiners that have no record yet: no map
-    /// lists those, and the shard's record may be that of a removed copy.
+    /// Aborts the joins that `goes_on` rejects and adds their copies to the table's shards, for the
+    /// map to keep or drop. Mutable joiners without a record are returned instead: no map lists
+    /// them, and the shard's existing record may belong to a removed copy.
     #[must_use]
     pub(crate) fn end_joins(
         &mut self,
@@ -103,7 +103,8 @@ impl HeldTable {
         join.ok_or(Refusal::NotServed { shard })
     }
 
-    /// A table as an earlier process left it.
+    /// Builds the state from the files of an earlier process, and marks logged shards as
+    /// recovering.
     pub(crate) fn found(found: StoredTable, log: &Log) -> Self {
         let mut records = found.mutable;
         let mut copies = Copies::default();
@@ -175,8 +176,8 @@ impl HeldTable {
         mutable.chain(removed).chain(files).chain(loaded).collect()
     }
 
-    /// Finds the generations that an earlier process had staged: loads that are still open and have
-    /// files for all `shards` of this node.
+    /// Marks as staged each of the open `loads` for which this node has all its `shards`, in files
+    /// left by an earlier process or in memory.
     pub(crate) fn find_staged(&mut self, loads: &[TableGeneration], shards: usize) {
         self.open_loads = loads.to_vec();
         let files = self.files.iter();

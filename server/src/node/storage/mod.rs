@@ -144,8 +144,8 @@ impl Storage {
         }
     }
 
-    /// Drops all shards of a table and removes its files. With `kept_in`, the revision that has
-    /// dropped the table, they are moved to the folder `aside` instead.
+    /// Drops all shards of a table and deletes its files. If `kept_in` is set (to the revision that
+    /// dropped the table), the files are moved to the folder `aside` instead.
     pub(super) fn drop_table(
         &self,
         table: TableId,
@@ -203,8 +203,8 @@ impl Storage {
         Ok(())
     }
 
-    /// Copies the log to `aside` if the table has shards in it. An earlier copy suffices unless the
-    /// table has applied a map since, or `has_run` and may have taken pushes under an old map.
+    /// Backs up the log to the folder `aside` if the table has shards in it. An earlier backup is
+    /// reused, unless the table has applied a map since or may have taken pushes (`has_run`).
     fn copy_log_aside(
         &self,
         held: &HeldTable,

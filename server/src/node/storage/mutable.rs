@@ -79,8 +79,8 @@ impl Storage {
         }
     }
 
-    /// The log's failure, if the copy has a journal. Only a restart can then tell whether its last
-    /// entries are on disk.
+    /// Returns the log's error if the log has failed and this copy writes to it. Only a restart can
+    /// then determine whether the copy's last entries reached the disk.
     fn log_failure(&self, held: &HeldTable, index: ShardIndex) -> Option<LogError> {
         held.records.get(&index)?.journal?;
         self.log.failure()
@@ -158,7 +158,7 @@ impl Storage {
         Ok(())
     }
 
-    /// Moves the table's copies to their epochs and roles (I-3).
+    /// Makes each local copy a primary or a backup, in the epoch that the map gives it (I-3).
     pub(super) fn assign_roles(&self, table: &Table) {
         for (index, shard) in table.shards() {
             let place = &table.places[index.0 as usize];
@@ -185,9 +185,9 @@ impl Storage {
         }
     }
 
-    /// Fills a new shard with the rows that were kept of its copy, and returns whether there were
-    /// any. Fails if the shard then lacks entries that the catalogue knew of when this process
-    /// started (I-1).
+    /// Fills a new shard from its file of replaced or removed rows, and returns whether that file
+    /// exists. Fails if the shard is then behind the log position that the catalogue had recorded
+    /// when this process started (I-1).
     fn restore(
         &self,
         table: TableId,

@@ -17,8 +17,7 @@ use crate::node::error::internal;
 use crate::tables::{MutableShard, Table};
 
 impl Storage {
-    /// Writes a closed shard to its file. A shard that never took a
-    /// push needs none.
+    /// Writes a closed shard to its file. Returns `None` for a shard that never took a push.
     pub(crate) fn write_replaced(
         &self,
         table: TableId,
@@ -83,7 +82,7 @@ impl Storage {
         Ok(())
     }
 
-    /// Fills a new shard with the rows that were kept of its copy. Returns whether there were any.
+    /// Fills a new shard from the saved file of the same copy. Returns false if there is none.
     pub(super) fn restore_replaced(
         &self,
         table: TableId,

@@ -83,7 +83,7 @@ impl Storage {
         let Ok(read) = parallel_map(unread, |(shard, file, mut numbers)| {
             let mut load = |on_disk| maker.load((generation, shard), &file, on_disk, &mut numbers);
             let loaded = match load(on_disk) {
-                // A shard that was on its way from the disk to memory goes on serving from there.
+                // No memory: a shard that was served from disk before keeps being served from disk.
                 Err(SealedFileError::Pool(_)) if checksum_path(&file.path).exists() => load(true),
                 loaded => loaded,
             };

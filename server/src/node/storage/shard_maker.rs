@@ -146,8 +146,8 @@ impl ShardMaker<'_> {
                 None
             }
         };
-        // Skip a pool that held the table only because its tier was missing: it may be shared now
-        // (I-13).
+        // Search only the pools that the table may use now. A fallback pool, used while the table's
+        // tier was missing, may since have become shared (I-13).
         self.choice.iter().find_map(adopt).map(Arc::new)
     }
 
@@ -219,7 +219,7 @@ impl ShardMaker<'_> {
         pool.filter(|pool| self.choice.admits(pool, parts))
     }
 
-    /// Bytes of slab and index.
+    /// Returns the sizes in bytes of the slab and the index of a sealed shard with `rows` rows.
     fn sealed_parts(&self, rows: u64) -> [u64; 2] {
         let keyed = self.rules.dense.is_none();
         let stride = plan::sealed_stride(self.rules.row_bytes as u32, keyed);
@@ -253,8 +253,8 @@ impl ShardMaker<'_> {
         }
     }
 
-    /// Checks that a load names as many rows as a shard of an Engram table has. Versions of other
-    /// dense tables may differ in size: the catalogue checks their shards together.
+    /// For an Engram table, checks that `rows` equals the shard's fixed row count. Other dense
+    /// tables may change size between versions, so the catalogue checks their shards together.
     pub(crate) fn check_rows(&self, shard: ShardIndex, rows: u64) -> Result<(), Refusal> {
         let Some(layout) = self.rules.dense.filter(|_| self.spec.engram.is_some()) else {
             return Ok(());

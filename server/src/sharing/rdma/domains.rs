@@ -54,8 +54,8 @@ fn may_read(reader: &Certificate, table: &Table) -> bool {
 }
 
 impl Members {
-    /// Whether `reader` may read all that is registered. A table that the node no longer has is
-    /// deregistered.
+    /// Whether `reader` may read every table registered in the domain. Tables that the node has
+    /// dropped are ignored, because their memory gets deregistered.
     fn suits(&self, reader: &Certificate, tables: &Tables) -> bool {
         let mut held = self.tables.iter().filter_map(|id| tables.get(*id));
         held.all(|table| may_read(reader, &table))
@@ -159,9 +159,9 @@ impl Domains {
         lock(&self.0).clone()
     }
 
-    /// Retires the domains of ended devices, and those that have had no reader for a long time
-    /// except the last one. Returns the retired ones whose memory is deregistered, for the caller
-    /// to drop where it may block.
+    /// Retires domains whose device has ended, and long-idle domains other than the last one left.
+    /// Removes and returns the retired domains that have no registered memory. Dropping them may
+    /// block.
     pub(super) fn maintain(&self, tables: &Tables, now_ms: u64) -> Vec<Arc<ReadDomain>> {
         let mut domains = lock(&self.0);
         let mut kept = domains.len();

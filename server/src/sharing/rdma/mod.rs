@@ -175,7 +175,7 @@ impl RdmaSharing {
             .expect("nobody closes it")
     }
 
-    /// The windows of shards of a table that `peer` may read. Blocks while they are registered.
+    /// Registers the `wanted` shards for READs by `peer`, and returns their windows. Blocks.
     ///
     /// # Errors
     /// As a pull of these shards; [`Refusal::Mode`] if the table or the session allows no READs.
@@ -294,8 +294,8 @@ impl RdmaSharing {
         domain.windows.deregister(table, region, fence);
     }
 
-    /// Periodically closes expired sessions, those on lost ports and those that reach more than
-    /// they may, and deregisters regions that may not be READ. Runs until the node stops.
+    /// Periodically closes sessions that have expired, lost their port or can reach a forbidden
+    /// table, and deregisters regions that may not be READ. Runs until the node stops.
     pub async fn maintain(&self, tables: &Tables) {
         while self.devices.is_ok() {
             tokio::time::sleep(RDMA_TENDED_EVERY).await;

@@ -94,7 +94,7 @@ impl RdmaSharing {
         Ok(response)
     }
 
-    /// Takes a permit for each pair. Where pairs are short, it leaves the spare ones out of
+    /// Takes a permit for each queue pair. If permits are scarce, removes the optional pairs from
     /// `wanted`.
     fn take_permits(
         &self,

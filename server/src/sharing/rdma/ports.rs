@@ -1,5 +1,5 @@
-//! What a node has on each device apart from rows: the ports of its serving threads for frames, and
-//! a window of zeros for tests. Each is created on first use.
+//! Per-device RDMA resources: each serving thread's port for frames, and a registered range
+//! (*window*) of zeros for test READs. Each is created on first use.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -106,7 +106,7 @@ impl Ports {
         Ok(made)
     }
 
-    /// Drops what is on devices that have ended. Blocks.
+    /// Drops the ports and zero windows of devices that are no longer usable. Blocks.
     pub(super) fn leave_ended(&self) {
         lock(&self.zeros).retain(|zeros| !zeros.targets.domain().device().has_ended());
         for (_, ports) in lock(&self.threads).iter_mut() {

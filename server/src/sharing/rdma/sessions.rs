@@ -35,8 +35,8 @@ pub(super) struct RdmaSession {
     pub(super) pairs: Pairs,
     /// The tables that the session READs.
     pub(super) tables: BTreeSet<TableId>,
-    /// Whether it has asked for a table that other readers of its domain may not read. It ends, and
-    /// its client opens a session in another domain.
+    /// Whether the session asked for a table that others in its protection domain may not read. The
+    /// session then ends, and its client opens a new one in another domain.
     pub(super) has_outgrown_domain: bool,
     pub(super) renewed_ms: u64,
     /// One permit for each queue pair.

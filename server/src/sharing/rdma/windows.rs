@@ -74,8 +74,8 @@ impl Pinned {
 }
 
 impl Windows {
-    /// Registers the part of a slab that is due. Returns all of its windows, and the error if a
-    /// registration failed.
+    /// Registers a slab's uncovered slots, if `Pinned::follows` allows it. Returns all of the
+    /// slab's windows, and the error if a registration failed.
     pub(super) fn register(
         &self,
         domain: &Domain,

@@ -69,8 +69,8 @@ impl Mirror {
         self.fill(&found).map(|()| found.len() == paths.len())
     }
 
-    /// Makes the folders and files of all objects under `path`, and leaves the files empty unless
-    /// they are wanted `with_contents`. Returns whether there are any.
+    /// Creates a local file for each object under `path`, and downloads its contents only if
+    /// `with_contents` is set. Returns whether there are any objects.
     ///
     /// # Errors
     /// S3 or the folder fails.

@@ -1,8 +1,9 @@
 //! Retries HTTP requests after transient failures.
 //!
-//! `object_store` repeats only those that it knows to be idempotent. mneme can repeat all: a
+//! `object_store` retries only requests that it knows to be idempotent. mneme retries all: a
 //! conditional write that finds its own bytes has succeeded, and so has an upload whose object
-//! exists. A repeated deletion would also remove a snapshot that has just taken the same name.
+//! exists. One risk is accepted, not prevented: if a deletion's answer is lost and a new snapshot
+//! takes the same name before the retry, the retry deletes the new snapshot's manifest.
 
 use std::num::NonZeroU32;
 use std::sync::atomic::AtomicBool;

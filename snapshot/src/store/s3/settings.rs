@@ -76,7 +76,7 @@ impl Settings {
             .is_some_and(|value| value.eq_ignore_ascii_case("true"))
     }
 
-    /// `object_store` panics at values that fit no URL or header.
+    /// Rejects values that are invalid in a URL or header, on which `object_store` would panic.
     fn check_values(&self) -> Result<(), String> {
         let is_word = |text: &str| {
             text.chars()

@@ -1,5 +1,5 @@
-//! A machine's disk. Its files are real, in a temporary folder. This module remembers what of them
-//! was synced, and so what a power cut may take.
+//! A simulated machine's disk. The files are real, in a temporary folder. This module tracks which
+//! writes were synced, and so which ones a power cut may lose.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -96,8 +96,8 @@ impl Disk {
         Ok(fs::read_link(path_of(file))?.starts_with(self.root.join(name)))
     }
 
-    /// Whether this is a file of the log, or the one that probes the disk. The others are written
-    /// under locks, and a task that waited for such a lock would stop the whole simulation.
+    /// Whether a sync of `file` may be delayed: true only for the log and the disk probe. Other
+    /// files are written under locks, and a task waiting for such a lock would hang the simulation.
     pub fn may_take_time(&self, file: &File) -> io::Result<bool> {
         Ok(self.holds(file, "wal")? || self.holds(file, "lock")?)
     }

@@ -66,7 +66,7 @@ pub fn storm(world: &mut World, length: Duration) -> Result<(), String> {
     Ok(())
 }
 
-/// Injects one fault of a node, which ends only when the cluster has worked without it.
+/// Injects `fault` into a random node, checks that the cluster still works, then ends the fault.
 ///
 /// # Errors
 /// The first rule that was broken.

@@ -10,8 +10,8 @@ use mneme_proto::ids::TableId;
 use crate::ledger::{Ledger, below};
 use crate::machine::Machine;
 
-/// The end of a segment in which no bit is flipped. Damage to the log's last write looks like a
-/// torn write, and is noticed only if the node has reported those entries.
+/// No bit is flipped in this many bytes at the end of a log segment. Damage there looks like a torn
+/// write, and is noticed only if the node has reported those entries.
 const LAST_WRITE_BYTES: usize = 8 << 10;
 
 /// How many bytes, starting at the damaged one, are compared to see if the damage is still there.

@@ -52,8 +52,8 @@ pub struct Ledger {
     pub is_revoked: Cell<bool>,
     /// Whether a reset has failed, and so may still take effect.
     pub is_reset_in_doubt: Cell<bool>,
-    /// The tables of which a node has replaced a damaged record of its shards, so that the right
-    /// one cannot be put back.
+    /// The tables whose corrupted record a node has overwritten, so that the simulation cannot undo
+    /// the corruption.
     pub lost_records: RefCell<Vec<TableId>>,
     pub order: Cell<Option<Order>>,
     /// The users that have not finished their last call.

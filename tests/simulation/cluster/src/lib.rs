@@ -80,8 +80,8 @@ pub fn run(seed: u64, log: Option<tracing::Level>) -> Result<History, String> {
     run_plan(&plan, log)
 }
 
-/// Runs a history with power cuts, on disks that only pretend to sync what a log writes in place.
-/// No cluster can keep its promises on those.
+/// Runs a history with power cuts, on disks whose syncs do not persist the log's in-place writes.
+/// No cluster can survive that, so the run shows that the checks detect lost data.
 ///
 /// # Errors
 /// As [`run`].

@@ -71,8 +71,8 @@ struct Process {
 /// The simulated host behind `mneme_host`. It answers for the machine whose process is running.
 struct Answers {
     generator: RefCell<StdRng>,
-    /// Certificates are checked against the real date, so a history begins at a midnight near it.
-    /// It is yesterday's, so that the real times of files are always in its future.
+    /// The simulated date at the start: yesterday's midnight. It must be near the real date for
+    /// certificate checks, and before the real modification times of files.
     midnight: SystemTime,
 }
 
@@ -109,7 +109,7 @@ pub fn install(seed: u64) {
     });
 }
 
-/// The first panic of a task. Its runtime would go on without it.
+/// Takes the message of the first task panic, which the task's runtime would otherwise swallow.
 pub fn first_panic() -> Option<String> {
     PANIC.take()
 }
@@ -223,7 +223,8 @@ impl Machine {
         }
     }
 
-    /// Cuts the power. The process runs on until [`Machine::kill`], but that leaves no trace.
+    /// Cuts the power. The process runs until [`Machine::kill`], but its writes and packets are
+    /// lost.
     pub fn lose_power(&self) {
         if !self.has_lost_power.replace(true) {
             tracing::warn!("{} loses power", self.name);

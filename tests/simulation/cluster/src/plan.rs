@@ -220,8 +220,8 @@ impl Plan {
         })
     }
 
-    /// Whether the cluster is known to lose a table in this history. A node loses what it got while
-    /// it ran over a wrong directory, and version 1 loses tables whose creation meets restarts.
+    /// Whether this run is allowed to lose `table`. A node loses the data that it received while
+    /// using an old directory, and cluster version 1 loses tables created during restarts.
     pub fn may_lose(&self, table: &str) -> bool {
         let is_new = ["passing", "emptied"].contains(&table) || table.starts_with("restored");
         self.faults.contains(&Fault::OldDirectory) || self.has(Feature::Upgrade) && is_new

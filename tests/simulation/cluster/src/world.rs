@@ -167,15 +167,15 @@ impl World {
     }
 }
 
-/// The files of a history. Their paths reach packets and the digests of requests, so a seed always
-/// has the same folder. Two histories of one seed run one after the other.
+/// The folder for a history's files. Paths affect packets and request digests, so a seed must
+/// always use the same folder. A lock serialises runs of the same seed.
 struct Folder {
     path: PathBuf,
     _lock: File,
 }
 
 impl Folder {
-    /// An empty folder. Catalogue members really sync, so it is in memory if one per core fits.
+    /// Creates the seed's folder, in `/dev/shm` if space allows, as catalogue members really fsync.
     fn of(seed: u64) -> io::Result<Self> {
         let cores = std::thread::available_parallelism()?.get() as u64;
         let free = rustix::fs::statvfs("/dev/shm").map_or(0, |disk| disk.f_bavail * disk.f_frsize);

@@ -126,8 +126,8 @@ impl History {
         }
         if destroys {
             node.files = None;
-            // A durable table's new copy without files is not excused as destroyed: its primary
-            // must not have asked to add it to the replica set yet.
+            // For a durable table only a lost disk excuses a lost copy. A new copy that has no
+            // files yet must not have been proposed for the replica set.
             if loses_disk || world.durability == Durability::Memory {
                 world.rules.destroyed.insert((id, node.began));
             }

@@ -31,7 +31,7 @@ pub(super) fn begin(world: &World, copy: &mut SimulatedCopy, map: &TableMap) {
 }
 
 impl Node {
-    /// Follows a map that does not list the node: it keeps a copy only as the joiner.
+    /// Applies a map whose replica set lacks this node. The copy is kept only if it is the joiner.
     pub(super) fn join_or_leave(&mut self, world: &mut World, map: &TableMap) {
         let (epoch, own) = (map.shards[0].epoch, (self.id, self.incarnation()));
         let Some(process) = &mut self.process else {
@@ -52,7 +52,7 @@ impl Node {
         }
     }
 
-    /// Gives a filled joiner its files, and completes it once they are synced.
+    /// Writes a fully copied joiner's checkpoint, and finishes the join once that is synced.
     pub(super) fn settle_joiner(&mut self, world: &mut World) {
         let Some(copy) = self.process.as_mut().and_then(|p| p.copy.as_mut()) else {
             return;

@@ -110,8 +110,8 @@ impl Network {
         self.in_flight.insert(due, (from, to, message));
     }
 
-    /// Delivers one old message of each epoch to `host` again. It is one of the epoch's last, which
-    /// have the entries that a fail-over left uncommitted.
+    /// Redelivers one old message of each epoch to `host`. It picks among the epoch's last eight,
+    /// because those carry the entries that a fail-over left uncommitted.
     pub(super) fn repeat_to(&mut self, host: Host) {
         let epochs = self
             .history

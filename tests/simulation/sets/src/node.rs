@@ -61,7 +61,7 @@ pub(super) struct Process {
     /// The lease is valid from the first time to the second.
     pub(super) lease_ms: (u64, u64),
     pub(super) copy: Option<SimulatedCopy>,
-    /// The epoch and the primary's node in the followed map, unless a renewal is ahead of it.
+    /// The epoch and primary in the last applied map; `None` if a lease renewal has outdated them.
     view: Option<(Epoch, Option<NodeId>)>,
     backups: Vec<NodeId>,
     /// The revisions of the followed map and of the applied renewals.

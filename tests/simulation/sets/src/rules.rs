@@ -19,8 +19,8 @@ use super::node::SimulatedCopy;
 pub(super) struct Rules {
     /// The first rule that an actor has seen broken.
     broken: Option<String>,
-    /// For indexes up to which a copy had applied its log: the entry, and the sum of the keys and
-    /// their usages.
+    /// For each log index that a copy has applied: the entry's id, and a checksum of the shard's
+    /// keys and their usage counters at that index.
     committed: BTreeMap<LogIndex, (EntryId, u64)>,
     /// The last entry that a client may have seen.
     seen: LogIndex,
@@ -83,8 +83,8 @@ impl History {
             let (Some(process), Some(copy)) = (&node.process, node.copy()) else {
                 continue;
             };
-            // A joiner that is read from disk may apply entries that its primary ordered alone and
-            // has lost. It was never listed, and deletes its copy with its first map.
+            // Skip a former joiner that restarted from disk: it may apply entries that its primary
+            // has lost. It was never listed, and deletes its copy when it gets a map.
             let counts = process.is_joiner || world.rules.listed.get(&node.id) == Some(&node.began);
             if counts && copy.stage() >= Stage::Filled {
                 world.rules.check_applied(node.id, copy)?;

@@ -135,8 +135,8 @@ impl SnapshotAll {
         }
     }
 
-    /// Verifies a snapshot. An incremental one that is damaged is replaced by a full one, because
-    /// all later ones would share a damaged file of its base too.
+    /// Verifies a new snapshot. If it is incremental and damaged, a full snapshot replaces it: the
+    /// damage may be in a file of its base, which all later incremental snapshots would share.
     fn verified(
         &self,
         client: &Client,
@@ -224,7 +224,7 @@ impl SnapshotAll {
         })
     }
 
-    /// A job that writes no rows itself. It commits what the rounds have added to its manifest.
+    /// Creates the job that commits the manifest. It writes no rows: `rounds` does that.
     fn job(&self, client: &Client, snapshots: Snapshots, base: Option<&Manifest>) -> Job {
         let id = SnapshotId(rand::random());
         let now = SystemTime::now();
@@ -253,8 +253,8 @@ fn open(options: &Snapshot, client: &Client) -> Result<Snapshots, SnapshotError>
     Ok(Snapshots::open(client, &options.place)?.deadline(options.deadline))
 }
 
-/// Writes a backup of the catalogue beside the snapshot, and returns its checksum. A cluster that
-/// may still go back to release 0.3.0 writes none, because that release would never free the file.
+/// Writes a backup of the catalogue beside the snapshot, and returns its checksum. Only warns if
+/// the cluster can still be downgraded to release 0.3.0, which would never delete the file.
 fn write_catalogue(client: &Client, job: &mut Job) -> Result<Option<u32>, SnapshotError> {
     if client.maintenance_status()?.version == CLUSTER_VERSION_FIRST {
         job.warnings.push(NO_CATALOGUE_YET.into());

@@ -177,8 +177,8 @@ impl<'a> Rounds<'a> {
         }
     }
 
-    /// Writes one table, or else says why that has failed. The second attempt does without the
-    /// base, whose files may be damaged.
+    /// Writes one table in a round of its own; the inner error says why that failed. A second
+    /// attempt writes the table in full, because the base snapshot's files may be damaged.
     fn write_alone(
         &mut self,
         table: &TableSummary,
@@ -230,8 +230,8 @@ impl<'a> Rounds<'a> {
         Ok(Some(Served { map, nodes, bytes }))
     }
 
-    /// Returns `Ok` with the error's text if it may affect only some tables. Returns the error
-    /// itself if every table would fail with it, each after a long wait.
+    /// Decides whether the snapshot can go on after `error`, and returns its text if so. Fails
+    /// after an interrupt, or if storage is unreachable: each further table would fail slowly too.
     fn fault_of_tables(
         &self,
         error: SnapshotError,

@@ -86,8 +86,8 @@ pub async fn check(
     Ok(())
 }
 
-/// Checks the counts that were read between two moments. Each holds the pushes that were
-/// acknowledged or seen before (I-1, I-3, I-4), and none that was begun only afterwards (I-2).
+/// Checks counters that were read between two `moments`. Each must include all pushes acknowledged
+/// or seen before the first (I-1, I-3, I-4), and none begun after the second (I-2).
 pub fn check_between(
     moments: [&Counts; 2],
     number: usize,

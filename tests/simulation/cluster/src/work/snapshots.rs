@@ -115,7 +115,7 @@ impl Lanes<'_> {
         self.ask_all(begin).await.map(drop)
     }
 
-    /// Has the nodes write their lanes, after a time in which pushes change the rows.
+    /// Lets pushes change the rows for a while, then has each node write its snapshot files.
     async fn write(&self) -> Outcome<Vec<StoredShard>> {
         pause(2000).await;
         let (lane, snapshot) = (self.lane, SnapshotId(self.lane));

@@ -19,7 +19,7 @@ pub async fn check_alive(client: &Client, ledger: &Ledger) -> Outcome {
     })
 }
 
-/// Runs `table recover` where a repair has no source, as the node of the last copy advises.
+/// Runs `table recover` on each table whose repair lacks a source copy, as its node advises.
 ///
 /// An old directory is still current for a shard without pushes, so its node may go on with it. The
 /// directory that is put back afterwards then lacks entries, but no rows.
