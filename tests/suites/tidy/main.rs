@@ -127,6 +127,11 @@ fn functions_fit_a_screen() {
             if !(head.starts_with("fn ") || head.contains(" fn ")) || bare.starts_with("//") {
                 continue;
             }
+            // A declaration, as in a trait or in `setters!`, has no body to measure.
+            let signature_end = lines[start..].iter().find(|l| l.ends_with(['{', '}', ';']));
+            if signature_end.is_some_and(|l| l.ends_with(';')) {
+                continue;
+            }
             // The code is formatted: the closing brace stands where the function began.
             let close = format!("{}}}", " ".repeat(indent));
             let end = lines[start..].iter().position(|l| *l == close).unwrap_or(0);
