@@ -216,28 +216,14 @@ fn npy_without_rows() {
 #[test]
 fn npy_keys() {
     let dir = Dir::new();
-    let data: Vec<u8> = [-1i64, 7].iter().flat_map(|k| k.to_le_bytes()).collect();
-    let bytes = npy_file(1, &dict("<i8", false, "(2,)"), &data);
-    let keys = read_keys(&dir.file("k.npy", &bytes)).expect("keys");
-    assert_eq!(keys, [u64::MAX, 7]);
-    let data: Vec<u8> = [1u64, 1 << 63]
-        .iter()
-        .flat_map(|k| k.to_be_bytes())
-        .collect();
-    let bytes = npy_file(1, &dict(">u8", false, "(2,)"), &data);
-    let keys = read_keys(&dir.file("k.npy", &bytes)).expect("keys");
-    assert_eq!(keys, [1, 1 << 63]);
+    let signed = [-1i64, 7].map(i64::to_le_bytes).concat();
+    let big_endian = [1u64, 1 << 63].map(u64::to_be_bytes).concat();
+    let narrow = [0xFF, 0xFF, 0xFF, 0xFF, 7, 0, 0, 0];
     for (descr, keys, wanted) in [
-        (
-            "<i4",
-            &[0xFF, 0xFF, 0xFF, 0xFF, 7, 0, 0, 0][..],
-            [u64::MAX, 7],
-        ),
-        (
-            "<u4",
-            &[0xFF, 0xFF, 0xFF, 0xFF, 7, 0, 0, 0],
-            [0xFFFF_FFFF, 7],
-        ),
+        ("<i8", &signed[..], [u64::MAX, 7]),
+        (">u8", &big_endian[..], [1, 1 << 63]),
+        ("<i4", &narrow[..], [u64::MAX, 7]),
+        ("<u4", &narrow[..], [0xFFFF_FFFF, 7]),
         (">i2", &[0xFF, 0xFE, 1, 0], [u64::MAX - 1, 256]),
         ("|i1", &[0x80, 0x7F], [u64::MAX - 127, 127]),
     ] {
@@ -354,6 +340,11 @@ fn column(name: &str, dtype: Dtype, width: u32) -> Column {
     }
 }
 
+#[track_caller]
+fn write_rows(writer: &mut RowWriter, keys: &[u64], rows: &[u8]) {
+    writer.write(&keys.to_vec().into(), rows).expect("written");
+}
+
 /// A dropped writer leaves no temporary file, and does not change an existing target.
 #[test]
 fn unfinished_exports_leave_nothing() {
@@ -363,9 +354,7 @@ fn unfinished_exports_leave_nothing() {
         let path = dir.file(name, b"before");
         let mut writer =
             RowWriter::create(&path, &columns, 2, KeyColumn::Integers).expect("created");
-        writer
-            .write(&[7].to_vec().into(), &[1; 8])
-            .expect("written");
+        write_rows(&mut writer, &[7], &[1; 8]);
         drop(writer);
         assert_eq!(std::fs::read(&path).expect("kept"), b"before");
     }
@@ -390,9 +379,7 @@ fn npz_with_64_bit_records_that_are_not_announced() {
     let path = dir.0.path().join("a.npz");
     let columns = [column("values", Dtype::U8, 2)];
     let mut writer = RowWriter::create(&path, &columns, 2, KeyColumn::Integers).expect("created");
-    writer
-        .write(&[7, 8].to_vec().into(), &[1, 2, 3, 4])
-        .expect("written");
+    write_rows(&mut writer, &[7, 8], &[1, 2, 3, 4]);
     writer.finish().expect("finished");
     let mut bytes = std::fs::read(&path).expect("a file");
     let end = bytes.len() - 22;
@@ -417,27 +404,18 @@ fn written_safetensors_read_by_the_crate() {
         column("scale", Dtype::F32, 1),
     ];
     let mut writer = RowWriter::create(&path, &columns, 2, KeyColumn::Integers).expect("created");
-    writer
-        .write(&[7].to_vec().into(), &[1, 2, 3, 0, 0, 128, 63])
-        .expect("row 0");
-    writer
-        .write(&[u64::MAX].to_vec().into(), &[4, 5, 6, 0, 0, 0, 64])
-        .expect("row 1");
+    write_rows(&mut writer, &[7], &[1, 2, 3, 0, 0, 128, 63]);
+    write_rows(&mut writer, &[u64::MAX], &[4, 5, 6, 0, 0, 0, 64]);
     assert_eq!(
         writer.finish().expect("finished"),
         std::slice::from_ref(&path)
     );
     let bytes = std::fs::read(&path).expect("bytes");
     let tensors = ::safetensors::SafeTensors::deserialize(&bytes).expect("valid");
-    assert_eq!(
-        tensors.tensor("codes").expect("codes").data(),
-        [1, 2, 3, 4, 5, 6]
-    );
-    assert_eq!(
-        tensors.tensor("scale").expect("scale").data(),
-        [0, 0, 128, 63, 0, 0, 0, 64]
-    );
-    let keys = tensors.tensor("keys").expect("keys");
+    let tensor = |name: &str| tensors.tensor(name).expect(name);
+    assert_eq!(tensor("codes").data(), [1, 2, 3, 4, 5, 6]);
+    assert_eq!(tensor("scale").data(), [0, 0, 128, 63, 0, 0, 0, 64]);
+    let keys = tensor("keys");
     assert_eq!(keys.shape(), [2]);
     assert_eq!(
         keys.data(),
@@ -475,12 +453,8 @@ fn planes_there_and_back() {
         let path = dir.0.path().join(name);
         let mut writer =
             RowWriter::create(&path, &columns, 5, KeyColumn::Integers).expect("created");
-        writer
-            .write(&keys[..3].to_vec().into(), &rows[..39])
-            .expect("three");
-        writer
-            .write(&keys[3..].to_vec().into(), &rows[39..])
-            .expect("two");
+        write_rows(&mut writer, &keys[..3], &rows[..39]);
+        write_rows(&mut writer, &keys[3..], &rows[39..]);
         writer.finish().expect("finished");
         let mut file = open(&path, None, Some(&planes)).expect(name);
         assert_eq!(file.columns(), columns, "{name}");

@@ -41,6 +41,10 @@
 // The simulation runs this crate, so time, randomness and fsyncs must come from `mneme_host`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
+#[cfg(test)]
+#[macro_use]
+#[path = "../../tests/src/assertions.rs"]
+mod assertions;
 pub mod caches;
 pub mod clock;
 pub mod contention;

@@ -18,7 +18,7 @@ use mneme_proto::ids::{
 use mneme_proto::map::TableState;
 use mneme_proto::records::TableRecord;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{Dtype, RowSchema, TableKind, TableSpec};
+use mneme_proto::schema::{Dtype, Initializer, Optimizer, RowSchema, TableKind, TableSpec};
 
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::U64;
@@ -26,6 +26,7 @@ use zerocopy::little_endian::U64;
 use crate::engine::Engine;
 use crate::shard::Shard;
 use crate::shard::rules::TableRules;
+use crate::shard::work::PartData;
 use crate::tables::{LocalShard, MutableShard, SealedSet, Table};
 
 /// A hashed f32 table of dim 1 and one shard, without an optimizer.
@@ -34,6 +35,36 @@ pub fn spec(name: &str) -> TableSpec {
         shards: 1,
         tenant: "default".into(),
         ..TableSpec::new(name, TableKind::Hashed, RowSchema::single(Dtype::F32, 1))
+    }
+}
+
+/// Adagrad whose accumulators start at `acc0`.
+pub const fn adagrad(lr: f64, eps: f64, acc0: f64) -> Optimizer {
+    Optimizer::Adagrad { lr, eps, acc0 }
+}
+
+/// Initial values between `low` and `high`.
+pub const fn uniform(low: f32, high: f32) -> Initializer {
+    Initializer::Uniform { low, high }
+}
+
+/// The keys and values of a push part without a step or optional fields.
+pub fn part_data<'a>(mode: PushMode, keys: &'a [U64], payload: &'a [u8]) -> PartData<'a> {
+    PartData {
+        extras: Default::default(),
+        mode,
+        keys,
+        payload,
+        step: 0,
+    }
+}
+
+/// How shard 0 refuses a request of another epoch.
+pub const fn wrong_epoch(asked: Epoch, current: Epoch) -> Refusal {
+    Refusal::WrongEpoch {
+        shard: ShardIndex(0),
+        asked,
+        current,
     }
 }
 

@@ -1,4 +1,4 @@
-//! Assertions that print what they found. The tests of `net` and `meta` include this file by its
+//! Assertions that print what they found. The tests of several crates include this file by its
 //! path, because they cannot depend on this crate.
 
 /// Asserts that a text, or an error's message, contains each of the parts.

@@ -51,14 +51,14 @@ fn sealed(pool: &std::sync::Arc<Pool>, shard: u32, keys: &[u64], keyed: bool) ->
     builder.finish().unwrap()
 }
 
-fn attach_sealed(shard: &SealedShard) -> Attached {
+pub fn attach_sealed(shard: &SealedShard) -> Attached {
     let header = shard.header();
     let wanted = AttachSpec {
         cluster: header.cluster,
         shard: header.shard,
         region: header.region,
         generation: header.generation,
-        row_bytes: 20,
+        row_bytes: shard.row_bytes() as u32,
     };
     Attached::open(shard.share().unwrap(), &wanted).unwrap()
 }
@@ -142,42 +142,18 @@ fn another_region_is_refused_by_what_differs() {
     let open = |wanted: &AttachSpec| Attached::open(reader.share().unwrap(), wanted);
     let good = wanted(16);
     assert!(open(&good).is_ok());
+    let with = |change: fn(&mut AttachSpec)| {
+        let mut other = good;
+        change(&mut other);
+        other
+    };
+    let other_cluster = with(|spec| spec.cluster = ClusterId(2));
     for (other, part) in [
-        (
-            AttachSpec {
-                cluster: ClusterId(2),
-                ..good
-            },
-            "its cluster is 1, 2 was asked",
-        ),
-        (
-            AttachSpec {
-                shard: shard_at(3),
-                ..good
-            },
-            "shard",
-        ),
-        (
-            AttachSpec {
-                region: RegionId(11),
-                ..good
-            },
-            "region",
-        ),
-        (
-            AttachSpec {
-                generation: Generation(11),
-                ..good
-            },
-            "generation",
-        ),
-        (
-            AttachSpec {
-                row_bytes: 24,
-                ..good
-            },
-            "stride",
-        ),
+        (other_cluster, "its cluster is 1, 2 was asked"),
+        (with(|spec| spec.shard = shard_at(3)), "shard"),
+        (with(|spec| spec.region = RegionId(11)), "region"),
+        (with(|spec| spec.generation = Generation(11)), "generation"),
+        (with(|spec| spec.row_bytes = 24), "stride"),
     ] {
         let error = open(&other).unwrap_err().to_string();
         assert!(error.contains(part), "{error}");
@@ -193,10 +169,10 @@ fn another_region_is_refused_by_what_differs() {
     assert!(Attached::open(empty, &good).is_err());
     let noise = tempfile::tempfile().unwrap();
     std::os::unix::fs::FileExt::write_all_at(&noise, &[7; 8192], 0).unwrap();
-    assert!(matches!(
+    assert_matches!(
         Attached::open(noise.into(), &good),
         Err(AttachError::Header(_))
-    ));
+    );
 }
 
 /// I-6: a released region returns no rows, whatever its mapping reads as.

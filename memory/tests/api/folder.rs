@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 
-use mneme_memory::attached::{AttachSpec, Attached};
 use mneme_memory::{
     LoadAs, MutableKind, Pool, PoolError, PoolSpec, RegionHeader, SealedBuilder, SealedShard,
     SealedSpec, mutable,
@@ -15,6 +14,8 @@ use mneme_memory::{
 use mneme_proto::ids::{ClusterId, Generation, RegionId};
 use mneme_proto::mix64::mix64;
 
+use crate::attached::attach_sealed;
+use crate::sealed::load_as;
 use crate::support::{row_of, spec};
 
 const ROWS: u64 = 60_000;
@@ -57,14 +58,13 @@ fn sealed(pool: &Arc<Pool>, keyed: bool) -> SealedShard {
 const fn later(cluster: u64) -> LoadAs {
     LoadAs {
         cluster: ClusterId(cluster),
-        shard: mneme_proto::ids::ShardId {
-            table: mneme_proto::ids::TableId(9),
-            shard: mneme_proto::ids::ShardIndex(2),
-        },
-        region: RegionId(30),
-        generation: Generation(31),
-        seed: 78,
+        ..load_as()
     }
+}
+
+/// Takes over the region of the shard that was saved as `copy`, if the pool has kept it.
+fn adopt(copy: &Path, pool: &Arc<Pool>) -> Option<SealedShard> {
+    SealedShard::adopt(copy, pool, &later(1)).unwrap()
 }
 
 fn check_rows(shard: &SealedShard) {
@@ -132,9 +132,7 @@ fn a_larger_region_of_an_earlier_release_is_taken_over() {
     fs::write(&region, bytes).unwrap();
 
     let pool = open(folder.path());
-    let after = SealedShard::adopt(&copy, &pool, &later(1))
-        .unwrap()
-        .unwrap();
+    let after = adopt(&copy, &pool).unwrap();
     check_rows(&after);
     assert_eq!(pool.used_bytes(), 4 << 20);
     drop(after);
@@ -152,15 +150,7 @@ fn sealed_regions_are_taken_over() {
             let pool = open(folder.path());
             let before = sealed(&pool, keyed);
             before.save(&copy).unwrap();
-            let header = before.header();
-            let wanted = AttachSpec {
-                cluster: header.cluster,
-                shard: header.shard,
-                region: header.region,
-                generation: header.generation,
-                row_bytes: 40,
-            };
-            let reader = Attached::open(before.share().unwrap(), &wanted).unwrap();
+            let reader = attach_sealed(&before);
             let (bytes, used) = (before.bytes(), pool.used_bytes());
             assert_eq!(bytes, used);
             if killed {
@@ -184,20 +174,13 @@ fn sealed_regions_are_taken_over() {
                 SealedShard::adopt(&copy, &pool, &later(2)).is_err(),
                 "another cluster's"
             );
-            let after = SealedShard::adopt(&copy, &pool, &later(1))
-                .unwrap()
-                .unwrap();
+            let after = adopt(&copy, &pool).unwrap();
             assert!(!reader.is_live(), "I-6: it is another region now");
             assert_eq!((after.bytes(), pool.used_bytes()), (bytes, used));
             assert_eq!(after.header().generation, Generation(31));
             check_rows(&after);
             assert!(after.verify());
-            assert!(
-                SealedShard::adopt(&copy, &pool, &later(1))
-                    .unwrap()
-                    .is_none(),
-                "once"
-            );
+            assert!(adopt(&copy, &pool).is_none(), "once");
             pool.discard_kept();
             check_rows(&after);
             drop(after);
@@ -212,12 +195,8 @@ fn what_is_no_complete_sealed_region_is_removed() {
     let strange = folder.path().join("notes.txt");
     fs::write(&strange, "of somebody else").unwrap();
     let pool = open(folder.path());
-    assert!(
-        try_open(folder.path(), 64 << 20)
-            .unwrap_err()
-            .to_string()
-            .contains("another node")
-    );
+    let error = try_open(folder.path(), 64 << 20).unwrap_err();
+    assert_contains!(error, "another node");
     // Mutable rows with optimizer state: the file of the state has no name.
     let (mut writer, reader) = mutable::create(&pool, &spec(MutableKind::Hashed, 16, 8)).unwrap();
     writer.insert(1, &[1; 16], &[2; 8]).unwrap();
@@ -282,7 +261,7 @@ fn damage_is_found() {
         }
         let pool = open(folder.path());
         let damaged = pool.damaged();
-        let after = SealedShard::adopt(&copy, &pool, &later(1)).unwrap();
+        let after = adopt(&copy, &pool);
         if matches!(part, "header" | "length") {
             assert_eq!((damaged.len(), &damaged[0].path), (1, &path), "{part}");
             assert_eq!(pool.damaged_regions(), 1);
@@ -347,8 +326,8 @@ fn fill(folder: &Path) {
             Err(error) => break error,
         }
     };
-    assert!(matches!(error, PoolError::NoRoom { .. }), "{error}");
-    assert!(error.to_string().contains("free some"), "{error}");
+    assert_matches!(error, PoolError::NoRoom { .. });
+    assert_contains!(error, "free some");
     assert!(rows > 1000, "{rows} rows");
     let used = pool.used_bytes();
     let load = SealedSpec {
@@ -358,7 +337,7 @@ fn fill(folder: &Path) {
         ..crate::sealed::spec(10_000, 1024, false)
     };
     let error = SealedBuilder::new(&pool, &load).unwrap_err();
-    assert!(matches!(error, PoolError::NoRoom { .. }), "{error}");
+    assert_matches!(error, PoolError::NoRoom { .. });
     assert_eq!(pool.used_bytes(), used, "what was refused is not counted");
     let mut out = vec![0; 256];
     for key in 0..rows {

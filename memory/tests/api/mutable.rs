@@ -155,10 +155,7 @@ fn full_pool_refuses_and_changes_nothing() {
     assert!(used + asked > limit && limit == 4 << 20);
     assert!(key > 5000, "{key} rows in 4 MiB");
     let before = (writer.len(), writer.bytes(), pool.usage());
-    assert!(matches!(
-        writer.reserve(100_000),
-        Err(PoolError::Full { .. })
-    ));
+    assert_matches!(writer.reserve(100_000), Err(PoolError::Full { .. }));
     assert_eq!((writer.len(), writer.bytes(), pool.usage()), before);
     assert!(pool.usage().resident_bytes <= limit);
     let mut out = vec![0; 256];

@@ -129,14 +129,9 @@ fn refuses_what_is_incomplete_out_of_range_or_twice() {
             })
         );
     }
-    assert!(matches!(
-        builder.put(0, &keys[1..], &rows),
-        Err(SealError::Shape { .. })
-    ));
-    assert!(matches!(
-        builder.put(0, &keys, &rows[1..]),
-        Err(SealError::Shape { .. })
-    ));
+    for (keys, rows) in [(&keys[1..], &rows[..]), (&keys[..], &rows[1..])] {
+        assert_matches!(builder.put(0, keys, rows), Err(SealError::Shape { .. }));
+    }
     assert_eq!(builder.written_rows(), 0);
     builder.put(0, &keys[..70], &rows[..560]).unwrap();
     builder.put(0, &keys[..70], &rows[..560]).unwrap();
@@ -161,7 +156,7 @@ fn refuses_what_is_incomplete_out_of_range_or_twice() {
     );
     assert_eq!(pool.usage().used_bytes, 0);
     let error = SealedBuilder::new(&pool, &spec(1 << 20, 264, false)).unwrap_err();
-    assert!(matches!(error, PoolError::Full { .. }), "{error}");
+    assert_matches!(error, PoolError::Full { .. });
     assert!(SealedBuilder::new(&pool, &spec(u64::MAX, 264, false)).is_err());
     assert_eq!(pool.usage().used_bytes, 0);
 }
@@ -172,13 +167,8 @@ fn shard_without_rows_is_a_shard() {
     let directory = tempfile::tempdir().unwrap();
     for keyed in [false, true] {
         let shard = sealed(&pool, 0, 16, keyed);
-        assert_eq!(
-            shard
-                .read_batch::<[u64]>(&[], &mut [], &mut [])
-                .unwrap()
-                .found,
-            0
-        );
+        let outcome = shard.read_batch::<[u64]>(&[], &mut [], &mut []);
+        assert_eq!(outcome.unwrap().found, 0);
         if keyed {
             assert!(!shard.read_one(0, &mut [0; 16]).unwrap());
         } else {
@@ -295,18 +285,15 @@ fn files_come_back_or_are_refused_by_name() {
             ..load_as()
         };
         let error = SealedShard::load(&path, &pool, &other).unwrap_err();
-        assert!(
-            matches!(error, SealedFileError::OtherShard { .. }),
-            "{error}"
-        );
+        assert_matches!(error, SealedFileError::OtherShard { .. });
     }
     let missing = load(&directory.path().join("none"), &pool).unwrap_err();
-    assert!(matches!(missing, SealedFileError::Io { .. }), "{missing}");
+    assert_matches!(missing, SealedFileError::Io { .. });
     let shard = sealed(&pool, 1, 8, false);
     let nowhere = shard
         .save(&directory.path().join("no/such/place"))
         .unwrap_err();
-    assert!(nowhere.to_string().contains("no/such/place"), "{nowhere}");
+    assert_contains!(nowhere, "no/such/place");
 }
 
 proptest! {

@@ -25,7 +25,7 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
 use mneme_proto::table_options::TableOptions;
 
-use crate::fixture::{Cluster, Process, refusal_of, region, spec, table_of};
+use crate::fixture::{Cluster, Process, refusal_of, region, shard_id, spec, table_of};
 
 const SHARD: ShardIndex = ShardIndex(0);
 const ROWS: Held = Held::Rows { began: Epoch(1) };
@@ -71,14 +71,11 @@ impl Set {
     }
 
     fn id(&self) -> ShardId {
-        ShardId {
-            table: self.table,
-            shard: SHARD,
-        }
+        shard_id(self.table, 0)
     }
 
     fn record(&self) -> &TableRecord {
-        self.cluster.state.table(&TableRef::Id(self.table)).unwrap()
+        self.cluster.record(self.table)
     }
 
     fn shard(&self) -> &ShardRecord {
@@ -138,9 +135,7 @@ impl Set {
             .cluster
             .serving_report(self.table, &mut self.nodes[node]);
         (shards[0].epoch, shards[0].status) = (epoch, ShardStatus::Failed("no disk".into()));
-        let Process {
-            node, incarnation, ..
-        } = self.nodes[node];
+        let (node, incarnation) = self.nodes[node].id();
         self.apply(Command::Report {
             node,
             incarnation,
@@ -149,9 +144,7 @@ impl Set {
     }
 
     fn die(&mut self, node: usize) {
-        let Process {
-            node, incarnation, ..
-        } = self.nodes[node];
+        let (node, incarnation) = self.nodes[node].id();
         self.apply(Command::NodeDied { node, incarnation });
     }
 
@@ -177,7 +170,7 @@ impl Set {
             node: self.nodes[*node].node,
         };
         self.apply(Command::RemoveCopies {
-            by: (self.nodes[by].node, self.nodes[by].incarnation),
+            by: self.nodes[by].id(),
             table: self.table,
             copies: nodes.iter().map(removal).collect(),
         });
@@ -227,13 +220,8 @@ fn a_dead_primary_leaves_a_vacancy_that_its_peers_hear_of() {
     let feed = |node: usize| set.cluster.state.since_on(set.nodes[node].node, before);
     assert_eq!(feed(1), Since::Changes(vec![Change::Table(set.table)]));
     assert_eq!(feed(3), Since::Changes(vec![]));
-    assert_eq!(
-        set.cluster
-            .state
-            .copies(set.record())
-            .under_replicated_shards,
-        1
-    );
+    let copies = set.cluster.state.copies(set.record());
+    assert_eq!(copies.under_replicated_shards, 1);
     for unfit in [0, 3] {
         set.promote(unfit);
         assert_eq!(set.primary(), None);
@@ -246,7 +234,7 @@ fn a_dead_primary_leaves_a_vacancy_that_its_peers_hear_of() {
 #[test]
 fn a_restarted_primary_is_promoted_only_once_it_has_recovered() {
     let mut set = Set::new(Durability::Disk);
-    let old = (set.nodes[0].node, set.nodes[0].incarnation);
+    let old = set.nodes[0].id();
     for _ in 0..2 {
         set.restart(0, &[ROWS]);
         assert_eq!(set.shard().vacancy.unwrap().leased_to, Some(old));
@@ -491,7 +479,7 @@ fn a_rollback_does_not_bring_a_lost_copy_back() {
 fn a_primary_on_a_sick_disk_drops_only_a_copy_that_cannot_take_over() {
     use Sickness::{DiskFull, DiskHung};
     let (mut set, now) = (Set::of(of_version(2), Durability::Disk), Duration::ZERO);
-    let [primary, backup] = [0, 1].map(|at| (set.nodes[at].node, set.nodes[at].incarnation));
+    let [primary, backup] = [0, 1].map(|at| set.nodes[at].id());
     let copy = CopyRemoval {
         shard: SHARD,
         epoch: set.shard().epoch,
@@ -515,11 +503,8 @@ fn a_primary_on_a_sick_disk_drops_only_a_copy_that_cannot_take_over() {
     assert!(may_remove(&set, &[Some(DiskFull), Some(DiskHung)]));
     assert!(!may_remove(&set, &[Some(DiskHung), Some(DiskFull)]));
     // A new leader has heard no heartbeat yet.
-    set.apply(Command::Diagnose(Diagnosis::Node(
-        primary.0,
-        primary.1,
-        Some(DiskHung),
-    )));
+    let diagnosis = Diagnosis::Node(primary.0, primary.1, Some(DiskHung));
+    set.apply(Command::Diagnose(diagnosis));
     assert!(!may_remove(&set, &[]));
 }
 
@@ -529,7 +514,7 @@ fn a_new_version_leaves_out_sick_copies_beside_one_that_has_moved() {
     let mut set = Set::of(of_version(2), Durability::Disk);
     let version = set.cluster.import(set.table, &mut set.nodes);
     let digest = set.shard().replicas[0].contents[&version].digest;
-    let joiner = (set.nodes[3].node, set.nodes[3].incarnation);
+    let joiner = set.nodes[3].id();
     let plan = MovePlan {
         cause: MoveCause::Drain,
         joiner: Some(joiner.0),
@@ -553,7 +538,7 @@ fn a_new_version_leaves_out_sick_copies_beside_one_that_has_moved() {
     });
     set.serve(3);
     for sick in 0..2 {
-        let (node, incarnation) = (set.nodes[sick].node, set.nodes[sick].incarnation);
+        let (node, incarnation) = set.nodes[sick].id();
         let diagnosis = Diagnosis::Node(node, incarnation, Some(Sickness::DiskFull));
         set.apply(Command::Diagnose(diagnosis));
     }

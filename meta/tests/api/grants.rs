@@ -6,22 +6,16 @@ use mneme_meta::state::events::Since;
 use mneme_net::Role;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, Change, TableRef};
 use mneme_proto::grant::{Grant, Level};
-use mneme_proto::ids::TableId;
 use mneme_proto::refusal::Refusal;
 
 use crate::fixture::{Cluster, refusal_of, spec, table_of};
-use crate::site::{Caller, Site, TestNode, create_request, give, named};
+use crate::site::{Caller, Site, TestNode, create_request, get_map, give, named};
 
 fn grant(principal: &str, level: Level) -> Grant {
     Grant {
         principal: principal.into(),
         level,
     }
-}
-
-fn grants(cluster: &Cluster, table: TableId) -> Vec<Grant> {
-    let record = cluster.state.table(&TableRef::Id(table));
-    record.expect("it is there").grants()
 }
 
 #[test]
@@ -36,7 +30,7 @@ fn a_grant_is_given_replaced_and_taken_away() {
     ] {
         let revision = cluster.state.revision();
         cluster.grant(table, "ann", level);
-        assert_eq!(grants(&cluster, table), kept);
+        assert_eq!(cluster.record(table).grants(), kept);
         assert_eq!(cluster.state.revision().0, revision.0 + 1);
         // Repeating the grant changes nothing.
         cluster.grant(table, "ann", level);
@@ -46,7 +40,7 @@ fn a_grant_is_given_replaced_and_taken_away() {
         cluster.state.since(before),
         Since::Changes(vec![Change::Table(table); 3])
     );
-    assert_eq!(grants(&cluster, other), vec![]);
+    assert_eq!(cluster.record(other).grants(), vec![]);
     let before = cluster.state.clone();
     let refused = refusal_of(cluster.grant(table, "no spaces", Some(Level::Read)));
     assert!(refused.to_string().starts_with("principal: "), "{refused}");
@@ -66,13 +60,13 @@ fn grants_are_bounded_and_go_with_their_table() {
     cluster.grant(table, "c7", Some(Level::Write));
     cluster.grant(table, "c8", None);
     cluster.grant(table, "ann", Some(Level::Read));
-    assert_eq!(grants(&cluster, table).len(), GRANTS_MAX);
+    assert_eq!(cluster.record(table).grants().len(), GRANTS_MAX);
 
     cluster.state.apply(Command::DropTable {
         table: TableRef::Id(table),
     });
     let again = cluster.served_table(spec("t"), &mut nodes);
-    assert_eq!(grants(&cluster, again), vec![]);
+    assert_eq!(cluster.record(again).grants(), vec![]);
 }
 
 /// A creator's retry finds its table. The same request number from another creator is a different
@@ -97,7 +91,7 @@ fn a_creator_is_admin_of_what_it_made() {
     assert_eq!(table_of(&create("ann")), table);
     let taken = refusal_of(create("bob"));
     assert_eq!(taken, Refusal::TableExists { table: "t".into() });
-    assert_eq!(grants(&cluster, table), [grant("ann", Level::Admin)]);
+    assert_eq!(cluster.record(table).grants(), [grant("ann", Level::Admin)]);
 }
 
 async fn listed(caller: &Caller) -> Vec<String> {
@@ -115,8 +109,7 @@ async fn done(caller: &Caller, request: CatalogueRequest) {
 /// I-13: what is not granted is answered as what is not there, in lists, maps and watches alike.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_not_granted_is_not_there() {
-    let site = Site::new();
-    let catalogue = site.open(true).await;
+    let (site, catalogue) = Site::founded().await;
     let node = TestNode::enter(&site, &catalogue, "n1").await;
     let from = node.caller.revision().await;
     tokio::spawn(node.run(false));
@@ -129,11 +122,8 @@ async fn what_is_not_granted_is_not_there() {
         (listed(&ann).await, listed(&bob).await),
         (vec!["t".into()], vec![])
     );
-    let of = |table: &str| CatalogueRequest::GetMap {
-        table: named(table),
-    };
-    let hidden = bob.refused(of("t")).await;
-    let absent = bob.refused(of("x")).await;
+    let hidden = bob.refused(get_map("t")).await;
+    let absent = bob.refused(get_map("x")).await;
     assert_eq!(
         hidden
             .to_string()
@@ -184,8 +174,7 @@ async fn what_is_not_granted_is_not_there() {
 /// Grants are as durable as the tables; admins of the cluster need none, nodes get no more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grants_survive_and_admins_need_none() {
-    let site = Site::new();
-    let catalogue = site.open(true).await;
+    let (site, catalogue) = Site::founded().await;
     let node = TestNode::enter(&site, &catalogue, "n1").await;
     tokio::spawn(node.run(false));
     let ops = site.dial(&catalogue, Role::Admin, "ops").await;

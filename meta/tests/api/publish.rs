@@ -2,7 +2,7 @@
 
 use mneme_meta::limits::LOADS_OPEN_MAX;
 use mneme_meta::state::command::Outcome;
-use mneme_proto::control::{SealedReplica, ShardReport, ShardStatus, TableRef};
+use mneme_proto::control::{SealedReplica, ShardReport, ShardStatus};
 use mneme_proto::ids::{Epoch, Generation, ShardIndex, TableGeneration};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
@@ -122,7 +122,7 @@ fn the_generation_before_can_be_published_again() {
     cluster.register("n1", held);
     let map = cluster.map(table);
     assert_eq!((map.state, map.previous), (TableState::Sealed, second));
-    let record = cluster.state.table(&TableRef::Id(table)).unwrap();
+    let record = cluster.record(table);
     assert_eq!(cluster.state.versions(record).previous, None);
 }
 

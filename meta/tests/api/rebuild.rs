@@ -95,11 +95,11 @@ fn rebuild(records: &[NodeRecords]) -> (Cluster, RebuildPlan) {
     (Cluster { state }, plan)
 }
 
-fn fates(plan: &RebuildPlan) -> Vec<(&str, Fate, usize)> {
-    let tables = plan.tables.iter();
-    tables
-        .map(|t| (t.name.as_str(), t.fate, t.missing.len()))
-        .collect()
+/// The fate and the number of missing nodes of the mutable table and of the sealed one.
+fn fates(plan: &RebuildPlan) -> Vec<(Fate, usize)> {
+    let names = Vec::from_iter(plan.tables.iter().map(|t| t.name.as_str()));
+    assert_eq!(names, ["mutable", "sealed"]);
+    Vec::from_iter(plan.tables.iter().map(|t| (t.fate, t.missing.len())))
 }
 
 #[test]
@@ -107,19 +107,13 @@ fn what_living_nodes_remember_comes_back_whole() {
     let mut lost = Lost::new();
     let before = lost.cluster.state.clone();
     let (mut cluster, plan) = rebuild(&[lost.records(0, true), lost.records(1, true)]);
-    assert_eq!(
-        fates(&plan),
-        [("mutable", Fate::Whole, 0), ("sealed", Fate::Whole, 0)]
-    );
+    assert_eq!(fates(&plan), [(Fate::Whole, 0), (Fate::Whole, 0)]);
     assert_eq!((plan.cluster, plan.term), (ClusterId(77), 1));
     assert_eq!(cluster.state.cluster(), Some(ClusterId(77)));
 
     for id in [lost.mutable, lost.sealed] {
-        let table = TableRef::Id(id);
-        let (old, new) = (
-            before.table(&table).unwrap(),
-            cluster.state.table(&table).unwrap(),
-        );
+        let old = before.table(&TableRef::Id(id)).unwrap();
+        let new = cluster.record(id);
         assert_eq!((&old.spec, &old.grants), (&new.spec, &new.grants));
         assert_eq!((old.state(), old.generation), (new.state(), new.generation));
         for (old, new) in old.shards.iter().zip(&new.shards) {
@@ -177,7 +171,7 @@ fn versions_that_wait_are_remembered_by_those_who_hold_them() {
         })
     };
     let loads = |cluster: &Cluster| {
-        let table = cluster.state.table(&TableRef::Id(lost.sealed)).unwrap();
+        let table = cluster.record(lost.sealed);
         table.loads.iter().copied().collect::<Vec<_>>()
     };
     assert_eq!(loads(&rebuild(&records(false)).0), []);
@@ -215,10 +209,7 @@ fn numbers_go_on_above_all_that_were_seen() {
 fn rows_of_a_process_that_ended_are_lost_and_sealed_ones_are_not() {
     let lost = Lost::new();
     let (mut cluster, plan) = rebuild(&[lost.records(0, true), lost.records(1, false)]);
-    assert_eq!(
-        fates(&plan),
-        [("mutable", Fate::Lost, 0), ("sealed", Fate::Whole, 0)]
-    );
+    assert_eq!(fates(&plan), [(Fate::Lost, 0), (Fate::Whole, 0)]);
     let held = lost.cluster.held_sealed(lost.sealed, lost.nodes[1].node);
     let node = cluster.register("n2", held);
     assert_eq!(node.node, lost.nodes[1].node);
@@ -232,10 +223,7 @@ fn a_node_that_has_not_answered_is_named_and_awaited() {
     let (mut cluster, plan) = rebuild(&[lost.records(0, true)]);
     let missing: Vec<_> = plan.missing().map(|node| node.name.as_str()).collect();
     assert_eq!(missing, ["n2"]);
-    assert_eq!(
-        fates(&plan),
-        [("mutable", Fate::Partly, 1), ("sealed", Fate::Partly, 1)]
-    );
+    assert_eq!(fates(&plan), [(Fate::Partly, 1), (Fate::Partly, 1)]);
     // The node's process may still be running, with its rows.
     let [_, n2] = &lost.nodes;
     assert!(cluster.state.node(n2.node).unwrap().entry.dead);
@@ -257,10 +245,7 @@ fn a_table_that_one_of_its_nodes_has_forgotten_was_dropped() {
     let (n1, mut n2) = (lost.records(0, true), lost.records(1, true));
     n2.tables.retain(|table| table.record.table == lost.sealed);
     let (cluster, plan) = rebuild(&[n1, n2]);
-    assert_eq!(
-        fates(&plan),
-        [("mutable", Fate::Dropped, 0), ("sealed", Fate::Whole, 0)]
-    );
+    assert_eq!(fates(&plan), [(Fate::Dropped, 0), (Fate::Whole, 0)]);
     assert!(cluster.state.table(&TableRef::Id(lost.mutable)).is_err());
 }
 
@@ -271,10 +256,10 @@ fn the_newest_record_of_a_table_counts() {
     lost.cluster.import(lost.sealed, &mut lost.nodes);
     lost.cluster.grant(lost.sealed, "ann", None);
     let (cluster, plan) = rebuild(&[old, lost.records(1, true)]);
-    let table = cluster.state.table(&TableRef::Id(lost.sealed)).unwrap();
+    let table = cluster.record(lost.sealed);
     assert_eq!((table.generation.0, table.grants.len()), (2, 0));
     // n1 has the version before: its part of the new one is not there.
-    assert_eq!(fates(&plan)[1], ("sealed", Fate::Lost, 0));
+    assert_eq!(fates(&plan)[1], (Fate::Lost, 0));
 }
 
 #[test]
@@ -321,21 +306,8 @@ fn a_dead_node_comes_back_with_its_rows() {
     assert!(after.nodes.iter().any(|n| n.node == node && n.dead));
     // Nothing is placed on it.
     let table = table_of(&lost.cluster.create(9, spec("new")));
-    assert!(
-        lost.cluster
-            .state
-            .table(&TableRef::Id(table))
-            .unwrap()
-            .is_on(n2.node)
-    );
-    assert!(
-        !lost
-            .cluster
-            .state
-            .table(&TableRef::Id(table))
-            .unwrap()
-            .is_on(node)
-    );
+    assert!(lost.cluster.record(table).is_on(n2.node));
+    assert!(!lost.cluster.record(table).is_on(node));
 
     lost.cluster
         .state

@@ -55,8 +55,7 @@ impl Peer {
 /// Ann has an outcome stored under a number, and asks other things under the same one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_number_is_no_licence() {
-    let site = Site::new();
-    let catalogue = site.open(true).await;
+    let (site, catalogue) = Site::founded().await;
     tokio::spawn(TestNode::enter(&site, &catalogue, "n1").await.run(false));
     let (ann, bob) = (Peer::new(&catalogue, "ann"), Peer::new(&catalogue, "bob"));
     ann.create("hers").await;
@@ -84,12 +83,8 @@ async fn a_number_is_no_licence() {
     }
     // A permitted request is executed, and not mistaken for a retry of the earlier one.
     ann.done(7, give("hers", "eve", None)).await;
-    let grants = ann.ask(
-        7,
-        CatalogueRequest::Grants {
-            table: named("hers"),
-        },
-    );
+    let table = named("hers");
+    let grants = ann.ask(7, CatalogueRequest::Grants { table });
     let CatalogueResponse::Grants(grants) = grants.await else {
         panic!("no grants");
     };
@@ -100,8 +95,7 @@ async fn a_number_is_no_licence() {
 /// retry whose answer would reveal the table's current state is refused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repeat_shows_nothing_new() {
-    let site = Site::new();
-    let catalogue = site.open(true).await;
+    let (site, catalogue) = Site::founded().await;
     tokio::spawn(TestNode::enter(&site, &catalogue, "n1").await.run(false));
     let ann = Peer::new(&catalogue, "ann");
     ann.create("t").await;

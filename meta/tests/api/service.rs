@@ -16,13 +16,12 @@ use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use openraft::storage::RaftLogStorage;
 
-use crate::site::{PATIENCE, Site, TestNode, create_request, named};
+use crate::site::{PATIENCE, Site, TestNode, create_request, get_map, named};
 
 /// The whole way of a table: made by its nodes, loaded, published, dropped.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_table_from_creation_to_drop() {
-    let site = Site::new();
-    let catalogue = site.open(true).await;
+    let (site, catalogue) = Site::founded().await;
     let client = site.dial(&catalogue, Role::Admin, "c").await;
     let none = client.refused(create_request(1, "t")).await;
     assert_eq!(none, Refusal::NoNodes);
@@ -64,26 +63,21 @@ async fn a_table_from_creation_to_drop() {
         .ask(CatalogueRequest::DropTable { table: named("t") })
         .await;
     assert!(matches!(dropped, CatalogueResponse::Done { .. }));
-    let gone = client
-        .refused(CatalogueRequest::GetMap { table: named("t") })
-        .await;
+    let gone = client.refused(get_map("t")).await;
     assert_eq!(gone, Refusal::UnknownTable { table: "t".into() });
     catalogue.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_table_that_does_not_fit_is_refused_and_leaves_no_trace() {
-    let site = Site::new();
-    let catalogue = site.open(true).await;
+    let (site, catalogue) = Site::founded().await;
     let client = site.dial(&catalogue, Role::Admin, "c").await;
     let node = TestNode::enter(&site, &catalogue, "n1").await;
     tokio::spawn(node.run(true));
     let refused = client.refused(create_request(1, "t")).await;
     assert_matches!(refused, Refusal::ShardFailed { .. });
     assert_contains!(refused, "pool dram:1MiB is full");
-    let gone = client
-        .refused(CatalogueRequest::GetMap { table: named("t") })
-        .await;
+    let gone = client.refused(get_map("t")).await;
     assert!(matches!(gone, Refusal::UnknownTable { .. }));
 }
 
@@ -91,8 +85,7 @@ async fn a_table_that_does_not_fit_is_refused_and_leaves_no_trace() {
 /// is what `kill -9` leaves.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_member_comes_back_with_what_it_answered() {
-    let site = Site::new();
-    let catalogue = site.open(true).await;
+    let (site, catalogue) = Site::founded().await;
     let cluster = catalogue.cluster();
     let client = site.dial(&catalogue, Role::Client, "c").await;
     let node = TestNode::enter(&site, &catalogue, "n1").await;
@@ -125,8 +118,7 @@ async fn a_killed_member_comes_back_with_what_it_answered() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_log_is_cut_behind_snapshots_and_nothing_is_lost() {
-    let site = Site::new();
-    let catalogue = site.open(true).await;
+    let (site, catalogue) = Site::founded().await;
     let node = TestNode::enter(&site, &catalogue, "n1").await;
     let last = SNAPSHOT_EVERY_ENTRIES + 100;
     let mut newest = Generation(0);
@@ -176,8 +168,7 @@ async fn directories_are_founded_once_and_used_by_one() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dropped_member_stops_and_lets_its_directory_go() {
-    let site = Site::new();
-    let catalogue = site.open(true).await;
+    let (site, catalogue) = Site::founded().await;
     let client = site.dial(&catalogue, Role::Client, "c").await;
     let revision = client.revision().await;
     drop(catalogue);
@@ -196,8 +187,7 @@ async fn a_dropped_member_stops_and_lets_its_directory_go() {
 /// I-13: the certificate decides who speaks for a node.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nobody_speaks_for_another_node() {
-    let site = Site::new();
-    let catalogue = site.open(true).await;
+    let (site, catalogue) = Site::founded().await;
     let n1 = TestNode::enter(&site, &catalogue, "n1").await;
     let n2 = TestNode::enter(&site, &catalogue, "n2").await;
     let client = site.dial(&catalogue, Role::Client, "c").await;
@@ -217,8 +207,7 @@ async fn nobody_speaks_for_another_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_silent_node_is_suspect_and_gets_no_shards() {
-    let site = Site::new();
-    let catalogue = site.open(true).await;
+    let (site, catalogue) = Site::founded().await;
     let n1 = TestNode::enter(&site, &catalogue, "n1").await;
     let n2 = TestNode::enter(&site, &catalogue, "n2").await;
     let client = site.dial(&catalogue, Role::Client, "c").await;
@@ -245,8 +234,7 @@ async fn a_silent_node_is_suspect_and_gets_no_shards() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watchers_wait_and_are_woken() {
-    let site = Site::new();
-    let catalogue = site.open(true).await;
+    let (site, catalogue) = Site::founded().await;
     let client = site.dial(&catalogue, Role::Client, "c").await;
     let from = client.revision().await;
     let watch = |from, wait_ms| CatalogueRequest::Watch { from, wait_ms };
@@ -274,8 +262,7 @@ async fn watchers_wait_and_are_woken() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_no_control_request_is_refused() {
-    let site = Site::new();
-    let catalogue = site.open(true).await;
+    let (site, catalogue) = Site::founded().await;
     let client = site.dial(&catalogue, Role::Client, "c").await;
     let deadline = Instant::now() + PATIENCE;
     for (kind, body) in [
@@ -297,8 +284,7 @@ async fn what_is_no_control_request_is_refused() {
 async fn health_and_metrics_are_served_over_http() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-    let site = Site::new();
-    let catalogue = site.open(true).await;
+    let (site, catalogue) = Site::founded().await;
     let _node = TestNode::enter(&site, &catalogue, "n1").await;
     let get = async |path: &str| {
         let addr = catalogue.http_addr().unwrap();

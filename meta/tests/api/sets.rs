@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use mneme_meta::state::command::{Command, Outcome};
 use mneme_meta::state::record::{ReplicaRecord, ShardRecord, TableRecord};
 use mneme_meta::state::replica_set::{SetChange, SetStep};
-use mneme_proto::control::{Held, HeldShard, TableRef};
+use mneme_proto::control::{Held, HeldShard};
 use mneme_proto::ids::{CopyId, Epoch, Incarnation, NodeId, ShardId, TableId};
 use mneme_proto::map::TableState;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
 use proptest::prelude::*;
 
-use crate::fixture::{Cluster, Process, refusal_of, shard_id, spec};
+use crate::fixture::{Cluster, Process, refusal_of, reset_command, shard_id, spec};
 
 const NODES: u8 = 4;
 
@@ -61,8 +61,7 @@ impl Sets {
     }
 
     fn record(&self) -> &TableRecord {
-        let table = TableRef::Id(self.table);
-        self.cluster.state.table(&table).unwrap()
+        self.cluster.record(self.table)
     }
 
     fn shard(&self) -> &ShardRecord {
@@ -70,8 +69,7 @@ impl Sets {
     }
 
     fn node(&self, node: u8) -> (NodeId, Incarnation) {
-        let process = &self.nodes[usize::from(node)];
-        (process.node, process.incarnation)
+        self.nodes[usize::from(node)].id()
     }
 
     fn replica(&self, node: u8) -> &ReplicaRecord {
@@ -445,11 +443,9 @@ impl World {
                 self.sets.cluster.state.apply(back);
             }
             Step::Reset => {
-                let (epoch, table) = (self.sets.shard().epoch, TableRef::Id(self.sets.table));
-                self.sets.cluster.state.apply(Command::ResetTable {
-                    table,
-                    moves: vec![],
-                });
+                let epoch = self.sets.shard().epoch;
+                let reset = reset_command(self.sets.table);
+                self.sets.cluster.state.apply(reset);
                 if self.sets.shard().epoch != epoch {
                     self.acknowledged.clear();
                     self.make_empty();

@@ -200,7 +200,7 @@ fn a_table_that_a_node_cannot_make_is_abandoned_whole() {
         status: ShardStatus::Failed("pool dram is full".into()),
     };
     cluster.report(&node, vec![report]);
-    let record = cluster.state.table(&TableRef::Id(table)).unwrap();
+    let record = cluster.record(table);
     assert_eq!(record.failure(), Some((2, node.node, "pool dram is full")));
     cluster.state.apply(Command::AbandonTable { table });
     assert!(cluster.state.table(&TableRef::Id(table)).is_err());

@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::testing::{
-    EPOCH, bytes, engine, floats, pull, pull_body, push, push_body, sealed_table, spec, table,
+    EPOCH, adagrad, bytes, engine, floats, pull, pull_body, push, push_body, sealed_table, spec,
+    table, uniform, wrong_epoch,
 };
 use mneme_proto::codec::decode;
 use mneme_proto::frame::{Missing, PULL_WITH_STATE, PulledView, PushMode, PushedView, Status};
@@ -30,6 +31,14 @@ fn hashed(dim: u32, optimizer: Optimizer) -> TableSpec {
     }
 }
 
+fn with_sgd(dim: u32) -> TableSpec {
+    hashed(dim, Optimizer::sgd(1.0))
+}
+
+fn sharded(shards: u32, spec: TableSpec) -> TableSpec {
+    TableSpec { shards, ..spec }
+}
+
 fn session(engine: &Engine, id: u64, shard: u32) -> SessionId {
     let table = engine.tables.get(TableId(id)).expect("made");
     crate::testing::ended(engine.open_sessions(&table, &[(ShardIndex(shard), EPOCH)]))
@@ -37,7 +46,9 @@ fn session(engine: &Engine, id: u64, shard: u32) -> SessionId {
 }
 
 /// Statuses and rows of a pull, and its refusals.
-fn read(engine: &Engine, body: &[u8]) -> (Vec<u8>, Vec<Vec<f32>>, Vec<Refusal>) {
+type Answer = (Vec<u8>, Vec<Vec<f32>>, Vec<Refusal>);
+
+fn read(engine: &Engine, body: &[u8]) -> Answer {
     let answer = pull(engine, body).expect("answered");
     let view = PulledView::parse(&answer).expect("well formed");
     let row_bytes = view.header.row_bytes.get() as usize;
@@ -56,44 +67,38 @@ fn read(engine: &Engine, body: &[u8]) -> (Vec<u8>, Vec<Vec<f32>>, Vec<Refusal>) 
     )
 }
 
-fn assign(engine: &Engine, session: SessionId, sequence: u64, keys: &[u64], values: &[f32]) {
-    let body = push_body(
-        1,
-        0,
-        session,
-        sequence,
-        PushMode::Assign,
-        keys,
-        &bytes(values),
-    );
-    let answer = push(engine, &body).expect("answered");
+/// Pulls mutable rows from shard 0 of the table `id`.
+fn read_keys(engine: &Engine, id: u64, missing: Missing, keys: &[u64]) -> Answer {
+    read(engine, &pull_body(id, 0, missing, 0, &[(0, 1, keys)]))
+}
+
+/// Pushes one part, and returns the number of its refusal, or 0 if it was applied.
+fn refusal_number(engine: &Engine, body: &[u8]) -> usize {
+    let answer = push(engine, body).expect("answered");
     let view = PushedView::parse(&answer).expect("well formed");
-    assert_eq!(view.outcomes[0].refusal.get(), 0);
+    view.outcomes[0].refusal.get() as usize
+}
+
+fn assign(engine: &Engine, session: SessionId, sequence: u64, keys: &[u64], values: &[f32]) {
+    let payload = bytes(values);
+    let body = push_body(1, 0, session, sequence, PushMode::Assign, keys, &payload);
+    assert_eq!(refusal_number(engine, &body), 0);
 }
 
 /// Present, absent and all-zero rows are told apart. An answer never holds bytes of an earlier one
 /// (I-13), although its buffer is reused.
 #[test]
 fn missing_keys_and_reused_buffers() {
-    let engine = engine(vec![table(1, hashed(2, Optimizer::sgd(1.0)))]);
+    let engine = engine(vec![table(1, with_sgd(2))]);
     let s = session(&engine, 1, 0);
     assign(&engine, s, 1, &[1, 2], &[7.0, 7.0, 0.0, 0.0]);
     let keys = [1, 999, 2, 1];
-    let all = read(
-        &engine,
-        &pull_body(1, 0, Missing::Error, 0, &[(0, 1, &[1, 1, 1, 1])]),
-    );
+    let all = read_keys(&engine, 1, Missing::Error, &[1, 1, 1, 1]);
     assert_eq!(all.1, vec![vec![7.0, 7.0]; 4]);
-    let (statuses, rows, _) = read(
-        &engine,
-        &pull_body(1, 0, Missing::Default, 0, &[(0, 1, &keys)]),
-    );
+    let (statuses, rows, _) = read_keys(&engine, 1, Missing::Default, &keys);
     assert_eq!(statuses, [FOUND, DEFAULT, FOUND, FOUND]);
     assert_eq!(rows, [[7.0, 7.0], [0.5, 0.5], [0.0, 0.0], [7.0, 7.0]]);
-    let (statuses, rows, _) = read(
-        &engine,
-        &pull_body(1, 0, Missing::Error, 0, &[(0, 1, &keys)]),
-    );
+    let (statuses, rows, _) = read_keys(&engine, 1, Missing::Error, &keys);
     assert_eq!((statuses[1], &rows[1][..]), (MISSING, &[0.0, 0.0][..]));
     assert_eq!(engine.tables.get(TableId(1)).expect("made").rows(), 2);
 }
@@ -101,7 +106,7 @@ fn missing_keys_and_reused_buffers() {
 /// Each group is answered for itself, and a refused one holds zeros.
 #[test]
 fn groups_are_refused_one_by_one() {
-    let engine = engine(vec![table(1, hashed(1, Optimizer::sgd(1.0)))]);
+    let engine = engine(vec![table(1, with_sgd(1))]);
     let s = session(&engine, 1, 0);
     assign(&engine, s, 1, &[1], &[7.0]);
     let groups: [(u32, u64, &[u64]); 4] =
@@ -109,79 +114,44 @@ fn groups_are_refused_one_by_one() {
     let (statuses, rows, refusals) = read(&engine, &pull_body(1, 0, Missing::Error, 0, &groups));
     assert_eq!(statuses, [FOUND, 0, 0, 0, FOUND, MISSING]);
     assert_eq!(rows.concat(), [7.0, 0.0, 0.0, 0.0, 7.0, 0.0]);
-    assert!(matches!(
-        refusals[0],
-        Refusal::WrongEpoch {
-            asked: Epoch(9),
-            current: EPOCH,
-            ..
-        }
-    ));
-    assert!(matches!(
-        refusals[1],
-        Refusal::NotServed {
-            shard: ShardIndex(5)
-        }
-    ));
+    assert_eq!(refusals[0], wrong_epoch(Epoch(9), EPOCH));
+    let shard = ShardIndex(5);
+    assert_eq!(refusals[1], Refusal::NotServed { shard });
     assert_eq!(refusals.len(), 2);
 }
 
 /// A key that was sent to another shard than its own is an error, not a missing key.
 #[test]
 fn keys_of_other_shards_are_refused() {
-    let engine = engine(vec![table(
-        1,
-        TableSpec {
-            shards: 2,
-            ..hashed(1, Optimizer::sgd(1.0))
-        },
-    )]);
+    let engine = engine(vec![table(1, sharded(2, with_sgd(1)))]);
     let key = (0..)
         .find(|k| mneme_proto::mix64::shard_of_key(*k, 2) == 1)
         .expect("half of them");
-    let (_, _, refusals) = read(
-        &engine,
-        &pull_body(1, 0, Missing::Default, 0, &[(0, 1, &[key])]),
-    );
+    let (_, _, refusals) = read_keys(&engine, 1, Missing::Default, &[key]);
     assert!(matches!(&refusals[0], Refusal::Malformed { why } if why.contains("shard 1")));
     let s = session(&engine, 1, 0);
     let body = push_body(1, 0, s, 1, PushMode::Gradient, &[key], &bytes(&[1.0]));
-    let answer = push(&engine, &body).expect("answered");
-    assert_eq!(
-        PushedView::parse(&answer).expect("well formed").outcomes[0]
-            .refusal
-            .get(),
-        1
-    );
+    assert_eq!(refusal_number(&engine, &body), 1);
 }
 
 /// Rows at the end of a dense table, one past it, and far past it.
 #[test]
 fn dense_rows_out_of_range_are_named() {
     let kind = TableKind::Dense { rows: 1000 };
-    let init = Initializer::Uniform {
-        low: 0.0,
-        high: 1.0,
-    };
+    let init = uniform(0.0, 1.0);
     let dense = TableSpec {
         kind,
         init,
         default_value: 0.0,
         shards: 1,
-        ..hashed(1, Optimizer::sgd(1.0))
+        ..with_sgd(1)
     };
     let engine = engine(vec![table(1, dense)]);
-    let (statuses, rows, _) = read(
-        &engine,
-        &pull_body(1, 0, Missing::Error, 0, &[(0, 1, &[999, 0])]),
-    );
+    let (statuses, rows, _) = read_keys(&engine, 1, Missing::Error, &[999, 0]);
     assert_eq!(statuses, [FOUND, FOUND]);
     assert_ne!(rows[0], rows[1]);
     for row in [1000, u64::MAX] {
-        let (_, _, refusals) = read(
-            &engine,
-            &pull_body(1, 0, Missing::Error, 0, &[(0, 1, &[0, row])]),
-        );
+        let (_, _, refusals) = read_keys(&engine, 1, Missing::Error, &[0, row]);
         assert_eq!(refusals, [Refusal::RowOutOfRange { row, rows: 1000 }]);
     }
 }
@@ -189,11 +159,7 @@ fn dense_rows_out_of_range_are_named() {
 /// The padding key reads as zeros and counts as found, in every kind of pull.
 #[test]
 fn the_padding_key_reads_as_zeros() {
-    let optimizer = Optimizer::Adagrad {
-        lr: 1.0,
-        eps: 0.0,
-        acc0: 3.0,
-    };
+    let optimizer = adagrad(1.0, 0.0, 3.0);
     let padded = TableSpec {
         padding_key: Some(0),
         ..hashed(1, optimizer)
@@ -218,19 +184,14 @@ fn the_padding_key_reads_as_zeros() {
 /// I-8: a pull reads the generation that it names or is refused; sealed rows need no lease (I-9).
 #[test]
 fn sealed_generations_are_told_apart() {
-    let made = table(1, hashed(1, Optimizer::sgd(1.0)));
+    let made = table(1, with_sgd(1));
     let rows = |value: f32| [(7, bytes(&[value])), (u64::MAX, bytes(&[-value]))];
     let made = sealed_table(sealed_table(made, 1, &rows(1.0)), 2, &rows(2.0));
     let engine = Engine::default();
     engine.tables.put(Arc::new(made));
     for generation in [1, 2] {
-        let body = pull_body(
-            1,
-            generation,
-            Missing::Default,
-            0,
-            &[(0, 9, &[u64::MAX, 8, 7])],
-        );
+        let keys = [u64::MAX, 8, 7];
+        let body = pull_body(1, generation, Missing::Default, 0, &[(0, 9, &keys)]);
         let (statuses, rows, _) = read(&engine, &body);
         let value = generation as f32;
         assert_eq!(statuses, [FOUND, DEFAULT, FOUND]);
@@ -248,86 +209,51 @@ fn sealed_generations_are_told_apart() {
 #[test]
 fn mutable_work_stops_with_the_lease() {
     let engine = Engine::default();
-    engine
-        .tables
-        .put(Arc::new(table(1, hashed(1, Optimizer::sgd(1.0)))));
-    let (_, _, refusals) = read(
-        &engine,
-        &pull_body(1, 0, Missing::Error, 0, &[(0, 1, &[7])]),
-    );
+    engine.tables.put(Arc::new(table(1, with_sgd(1))));
+    let (_, _, refusals) = read_keys(&engine, 1, Missing::Error, &[7]);
     assert!(matches!(refusals[0], Refusal::Unavailable { .. }));
     let made = engine.tables.get(TableId(1)).expect("made");
     assert!(crate::testing::ended(engine.open_sessions(&made, &[(ShardIndex(0), EPOCH)])).is_err());
     let body = push_body(1, 0, SessionId(1), 1, PushMode::Delete, &[7], &[]);
-    let answer = push(&engine, &body).expect("answered");
-    assert_eq!(
-        PushedView::parse(&answer).expect("well formed").outcomes[0]
-            .refusal
-            .get(),
-        1
-    );
+    assert_eq!(refusal_number(&engine, &body), 1);
 }
 
 /// I-12: an answer that would not fit a frame is refused before any of it is made.
 #[test]
 fn an_answer_over_the_limit_is_refused() {
-    let engine = engine(vec![table(1, hashed(16_384, Optimizer::sgd(1.0)))]);
+    let engine = engine(vec![table(1, with_sgd(16_384))]);
     let keys = vec![1; 257];
-    let refusal = pull(
-        &engine,
-        &pull_body(1, 0, Missing::Error, 0, &[(0, 1, &keys)]),
-    );
-    assert!(matches!(refusal, Err(Refusal::Limit { .. })));
+    let body = pull_body(1, 0, Missing::Error, 0, &[(0, 1, &keys)]);
+    assert_matches!(pull(&engine, &body), Err(Refusal::Limit { .. }));
     assert_eq!(engine.replies.used_bytes(), 0);
 }
 
 /// Many threads push to one key: no update is lost, and no row is created twice.
 #[test]
 fn no_update_is_lost_between_threads() {
-    let init = Initializer::Uniform {
-        low: -1.0,
-        high: 1.0,
+    let random = TableSpec {
+        init: uniform(-1.0, 1.0),
+        ..with_sgd(1)
     };
-    let engine = engine(vec![
-        table(1, hashed(4, Optimizer::sgd(1.0))),
-        table(
-            2,
-            TableSpec {
-                init,
-                ..hashed(1, Optimizer::sgd(1.0))
-            },
-        ),
-    ]);
+    let engine = engine(vec![table(1, with_sgd(4)), table(2, random)]);
+    let gradient = bytes(&[-1.0; 4]);
     let keys: Vec<u64> = (0..100).collect();
     std::thread::scope(|scope| {
         for _ in 0..8 {
             scope.spawn(|| {
                 let mine = session(&engine, 1, 0);
                 for sequence in 1..=500 {
-                    let body = push_body(
-                        1,
-                        0,
-                        mine,
-                        sequence,
-                        PushMode::Gradient,
-                        &[42],
-                        &bytes(&[-1.0; 4]),
-                    );
+                    let body =
+                        push_body(1, 0, mine, sequence, PushMode::Gradient, &[42], &gradient);
                     push(&engine, &body).expect("answered");
                 }
-                let (statuses, rows, _) = read(
-                    &engine,
-                    &pull_body(2, 0, Missing::Init, 0, &[(0, 1, &keys)]),
-                );
+                let (statuses, rows, _) = read_keys(&engine, 2, Missing::Init, &keys);
                 assert!(statuses.iter().all(|status| *status == FOUND));
                 rows
             });
         }
     });
-    let (_, rows, _) = read(
-        &engine,
-        &pull_body(1, 0, Missing::Error, 0, &[(0, 1, &[42])]),
-    );
+    let (_, rows, _) = read_keys(&engine, 1, Missing::Error, &[42]);
     assert_eq!(rows[0], [4000.0; 4]);
     assert_eq!(engine.tables.get(TableId(2)).expect("made").rows(), 100);
 }
@@ -337,17 +263,11 @@ fn hostile_engine() -> Engine {
     let dense = TableSpec {
         kind: TableKind::Dense { rows: 100 },
         default_value: 0.0,
-        ..hashed(2, Optimizer::sgd(1.0))
+        ..with_sgd(2)
     };
-    let sealed = table(3, hashed(2, Optimizer::sgd(1.0)));
+    let sealed = table(3, with_sgd(2));
     engine(vec![
-        table(
-            1,
-            TableSpec {
-                shards: 4,
-                ..hashed(2, Optimizer::sgd(1.0))
-            },
-        ),
+        table(1, sharded(4, with_sgd(2))),
         table(2, dense),
         sealed_table(sealed, 1, &[(7, bytes(&[1.0, 2.0]))]),
     ])

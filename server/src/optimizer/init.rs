@@ -91,10 +91,7 @@ mod tests {
     /// seed, table, key or lane gives others.
     #[test]
     fn rows_depend_on_seed_table_and_key_alone() {
-        let uniform = Initializer::Uniform {
-            low: -0.05,
-            high: 0.05,
-        };
+        let uniform = crate::testing::uniform(-0.05, 0.05);
         let base = rows(uniform, 1, 7, 100, 8);
         assert_eq!(base, rows(uniform, 1, 7, 100, 8));
         assert_ne!(base, rows(uniform, 2, 7, 100, 8));
@@ -110,10 +107,7 @@ mod tests {
     /// changed formula would change every table.
     #[test]
     fn pinned_bits() {
-        let uniform = Initializer::Uniform {
-            low: -0.05,
-            high: 0.05,
-        };
+        let uniform = crate::testing::uniform(-0.05, 0.05);
         let normal = Initializer::Normal {
             mean: 0.0,
             std: 1.0,

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::replica::Replica;
-use crate::testing::{bytes, spec};
+use crate::testing::{adagrad, bytes, part_data, spec, uniform, wrong_epoch};
 use mneme_proto::frame::PushMode;
 use mneme_proto::ids::TableId;
 use mneme_proto::limits::SESSION_WINDOW;
@@ -40,14 +40,7 @@ impl Bench {
 
     fn with_rules(rules: TableRules) -> Self {
         let rules = Arc::new(rules);
-        let mut rows = PlainRows::default();
-        if let Some(layout) = &rules.dense {
-            for id in 0..layout.rows() {
-                let (mut row, mut state) = (vec![0; rules.row_bytes], vec![0; rules.state_bytes]);
-                rules.fresh(id, &mut row, &mut state, &mut Vec::new());
-                rows.set(id, None, &row, &state);
-            }
-        }
+        let rows = log::plain(&rules);
         let mut shard = Replica::new(Shard::new(Arc::clone(&rules), 0, EPOCH, rows));
         let session = shard.open_session(EPOCH, 0, || 11).expect("room");
         Self {
@@ -82,13 +75,7 @@ impl Bench {
         };
         let part = self.part(keys.len(), sequence);
         let keys: Vec<U64> = keys.iter().map(|k| (*k).into()).collect();
-        let data = PartData {
-            extras: Default::default(),
-            mode,
-            keys: &keys,
-            payload,
-            step: 0,
-        };
+        let data = part_data(mode, &keys, payload);
         self.shard.push(&part, check, data, 0, &mut self.work)
     }
 
@@ -125,13 +112,7 @@ fn a_delete_by_key_tells_a_repeat_the_same_keys() {
     let mut t = Bench::new(&table(1, sgd(1.0)));
     t.push(PushMode::Assign, &[1, 31], &[1.0, 2.0]);
     let (part, keys) = (t.part(32, 2), Vec::from_iter((0..32).map(U64::new)));
-    let mut data = PartData {
-        extras: Default::default(),
-        mode: PushMode::Delete,
-        keys: &keys,
-        payload: &[],
-        step: 0,
-    };
+    let mut data = part_data(PushMode::Delete, &keys, &[]);
     data.extras.by_key = true;
     for _ in 0..2 {
         let outcome = t.shard.push(&part, Ok(()), data, 0, &mut t.work);
@@ -186,12 +167,7 @@ fn sums_step_once() {
 /// The accumulator is state, and no push is lost.
 #[test]
 fn adagrad_keeps_its_accumulator() {
-    let adagrad = Optimizer::Adagrad {
-        lr: 0.1,
-        eps: 1e-10,
-        acc0: 7.0,
-    };
-    let mut t = Bench::new(&table(1, adagrad));
+    let mut t = Bench::new(&table(1, adagrad(0.1, 1e-10, 7.0)));
     t.push(PushMode::Assign, &[5], &[1.0]);
     assert_eq!(t.state(5), [7.0], "a new row gets fresh state");
     t.push(PushMode::Gradient, &[5], &[3.0]);
@@ -251,17 +227,11 @@ fn what_is_not_finite_is_refused_whole() {
     let before = t.shard.rows().all().clone();
     for bad in [f32::NAN, f32::INFINITY, f32::NEG_INFINITY, f32::MIN] {
         let refusal = refused(t.push(PushMode::Gradient, &[1, 2, 3], &[0.5, bad, 0.5]));
-        assert!(
-            matches!(refusal, Refusal::NonFinite { key: 2, .. }),
-            "{refusal}"
-        );
+        assert_matches!(refusal, Refusal::NonFinite { key: 2, .. });
         assert_eq!(t.shard.rows().all(), &before);
     }
     let refusal = refused(t.push(PushMode::Add, &[2, 9], &[f32::MAX, 1.0]));
-    assert!(
-        matches!(refusal, Refusal::NonFinite { key: 2, .. }),
-        "{refusal}"
-    );
+    assert_matches!(refusal, Refusal::NonFinite { key: 2, .. });
     assert_eq!(t.shard.rows().all(), &before);
     t.push(PushMode::Assign, &[7], &[f32::NAN]);
     assert!(t.row(7)[0].is_nan(), "an assign is stored as it is");
@@ -270,11 +240,7 @@ fn what_is_not_finite_is_refused_whole() {
 /// Each element of a row, at any dim, is updated as it would be in a table of dim 1.
 #[test]
 fn lanes_do_not_depend_on_the_dim() {
-    let adagrad = Optimizer::Adagrad {
-        lr: 0.1,
-        eps: 1e-10,
-        acc0: 0.5,
-    };
+    let adagrad = adagrad(0.1, 1e-10, 0.5);
     let run = |dim: usize| {
         let mut t = Bench::new(&table(dim as u32, adagrad));
         for _ in 0..100 {
@@ -312,10 +278,7 @@ fn the_padding_key_is_ignored_and_counted() {
 /// A new row is the initializer's, whichever call makes it.
 #[test]
 fn new_rows_are_the_initializers() {
-    let init = Initializer::Uniform {
-        low: -1.0,
-        high: 1.0,
-    };
+    let init = uniform(-1.0, 1.0);
     let mut t = Bench::new(&TableSpec {
         init,
         ..table(3, sgd(1.0))
@@ -343,14 +306,7 @@ fn a_dense_row_is_reset_by_delete_and_out_of_range_is_named() {
     let mut t = Bench::new(&TableSpec {
         kind: TableKind::Dense { rows: 4 },
         init,
-        ..table(
-            1,
-            Optimizer::Adagrad {
-                lr: 1.0,
-                eps: 1e-10,
-                acc0: 0.5,
-            },
-        )
+        ..table(1, adagrad(1.0, 1e-10, 0.5))
     });
     t.push(PushMode::Gradient, &[3], &[1.0]);
     assert_ne!((t.row(3)[0], t.state(3)[0]), (2.5, 0.5));
@@ -371,16 +327,12 @@ fn byte_planes_take_assign_and_delete() {
     let assigned = t.deliver(1, PushMode::Assign, &[1, 2], &[1, 2, 3, 4, 5, 6]);
     assert_eq!(applied(&assigned.expect("ordered")), (2, 0));
     assert_eq!(t.shard.rows().all()[&2].0, [4, 5, 6]);
-    let refusal = refused(
-        t.deliver(2, PushMode::Add, &[1], &[0; 12])
-            .expect("ordered"),
-    );
-    assert!(matches!(refusal, Refusal::Mode { .. }), "{refusal}");
-    let refusal = refused(
-        t.deliver(3, PushMode::Assign, &[1], &[0; 4])
-            .expect("ordered"),
-    );
-    assert!(matches!(refusal, Refusal::Shape { .. }), "{refusal}");
+    let outcome = t.deliver(2, PushMode::Add, &[1], &[0; 12]);
+    let refusal = refused(outcome.expect("ordered"));
+    assert_matches!(refusal, Refusal::Mode { .. });
+    let outcome = t.deliver(3, PushMode::Assign, &[1], &[0; 4]);
+    let refusal = refused(outcome.expect("ordered"));
+    assert_matches!(refusal, Refusal::Shape { .. });
 }
 
 /// I-12: memory that is short refuses the part; what was there stays.
@@ -392,17 +344,14 @@ fn a_full_pool_refuses_the_part() {
     rows.room = Some(2);
     t.shard.rows = rows;
     let refusal = refused(t.push(PushMode::Gradient, &[1, 2, 3], &[1.0; 3]));
-    assert!(
-        matches!(
-            refusal,
-            Refusal::Limit {
-                asked: 2,
-                used: 1,
-                limit: 2,
-                ..
-            }
-        ),
-        "{refusal}"
+    assert_matches!(
+        refusal,
+        Refusal::Limit {
+            asked: 2,
+            used: 1,
+            limit: 2,
+            ..
+        }
     );
     assert_eq!((t.row(1), t.shard.rows().all().len()), (vec![-1.0], 1));
 }
@@ -412,7 +361,7 @@ fn keys_must_ascend() {
     let mut t = Bench::new(&table(1, sgd(1.0)));
     for keys in [[2, 1], [2, 2]] {
         let refusal = refused(t.push(PushMode::Gradient, &keys, &[1.0; 2]));
-        assert!(matches!(refusal, Refusal::Malformed { .. }), "{refusal}");
+        assert_matches!(refusal, Refusal::Malformed { .. });
     }
     assert!(t.shard.rows().all().is_empty());
     assert_eq!(applied(&t.push(PushMode::Gradient, &[], &[])), (0, 0));
@@ -424,50 +373,20 @@ fn a_wrong_epoch_is_told_the_right_one() {
     let mut t = Bench::new(&table(1, sgd(1.0)));
     let mut part = t.part(1, 1);
     part.epoch = 2.into();
-    let data = PartData {
-        extras: Default::default(),
-        mode: PushMode::Gradient,
-        keys: &[U64::new(1)],
-        payload: &[0; 4],
-        step: 0,
-    };
-    let refusal = t
-        .shard
-        .push(&part, Ok(()), data, 0, &mut t.work)
-        .expect_err("refused");
+    let keys = [U64::new(1)];
+    let data = part_data(PushMode::Gradient, &keys, &[0; 4]);
+    let pushed = t.shard.push(&part, Ok(()), data, 0, &mut t.work);
+    assert_eq!(pushed, Err(wrong_epoch(Epoch(2), EPOCH)));
     let shard = ShardIndex(0);
-    assert_eq!(
-        refusal,
-        Refusal::WrongEpoch {
-            shard,
-            asked: Epoch(2),
-            current: EPOCH
-        }
-    );
+    let repeat = |t: &mut Bench| t.deliver(1, PushMode::Gradient, &[1], &[0; 4]);
     t.shard.replace(Epoch(4));
-    let refusal = t
-        .deliver(1, PushMode::Gradient, &[1], &[0; 4])
-        .expect_err("refused");
-    assert_eq!(
-        refusal,
-        Refusal::WrongEpoch {
-            shard,
-            asked: EPOCH,
-            current: Epoch(4)
-        }
-    );
+    assert_eq!(repeat(&mut t), Err(wrong_epoch(EPOCH, Epoch(4))));
     // The shard was sealed or its table dropped, so its epoch is unchanged.
     t.shard.replace(EPOCH);
-    let refusal = t
-        .deliver(1, PushMode::Gradient, &[1], &[0; 4])
-        .expect_err("refused");
-    assert_eq!(refusal, Refusal::NotServed { shard });
+    assert_eq!(repeat(&mut t), Err(Refusal::NotServed { shard }));
     t.shard.replaced = None;
     t.shard.seal(TableGeneration(1), true, 0);
-    let refusal = t
-        .deliver(1, PushMode::Gradient, &[1], &[0; 4])
-        .expect_err("refused");
-    assert!(matches!(refusal, Refusal::TableState { .. }), "{refusal}");
+    assert_matches!(repeat(&mut t), Err(Refusal::TableState { .. }));
     t.shard.seal(TableGeneration(1), false, 0);
     t.push(PushMode::Gradient, &[1], &[1.0]);
 }
@@ -498,12 +417,8 @@ fn a_voided_sequence_never_takes_effect() {
     assert_eq!(late, Outcome::Voided);
     assert!(t.shard.rows().all().is_empty());
     let unknown = t.shard.void(SessionId(99), 1, 0).expect_err("unknown");
-    assert_eq!(
-        unknown,
-        Refusal::UnknownSession {
-            shard: ShardIndex(0)
-        }
-    );
+    let shard = ShardIndex(0);
+    assert_eq!(unknown, Refusal::UnknownSession { shard });
 }
 
 #[derive(Debug, Clone)]

@@ -35,13 +35,6 @@ fn load(world: &World, client: &Client, generation: u64) {
     }
 }
 
-fn finish(generation: u64) -> NodeRequest {
-    NodeRequest::FinishLoad {
-        table: TABLE,
-        generation: TableGeneration(generation),
-    }
-}
-
 /// An import that runs into its deadline gives its load up while the node is still sealing it.
 #[test]
 fn a_load_given_up_while_it_is_sealed_leaves_nothing() {
@@ -54,7 +47,7 @@ fn a_load_given_up_while_it_is_sealed_leaves_nothing() {
         load(&world, &client, generation);
         assert!(used(&node) > before);
         let other = world.client(&node);
-        let sealing = thread::spawn(move || other.control(finish(generation)));
+        let sealing = thread::spawn(move || other.finish(generation));
         let abandon = NodeRequest::AbandonLoad {
             table: TABLE,
             generation: TableGeneration(generation),
@@ -76,12 +69,12 @@ fn a_load_that_the_catalogue_gave_up_is_dropped() {
     for generation in [1, 2] {
         load(&world, &client, generation);
     }
-    client.control(finish(1)).unwrap();
+    client.finish(1).unwrap();
     let (both, one) = (used(&node), (used(&node) - before) / 2);
     world.change(|map| map.loads = vec![TableGeneration(2)]);
     until("one of them to go", || used(&node) <= both - one);
     // The other may still be finished.
-    client.control(finish(2)).unwrap();
+    client.finish(2).unwrap();
     world.change(|map| map.loads.clear());
     until("all to go", || used(&node) == before);
 }
@@ -101,10 +94,7 @@ fn rows_live_on_in_a_later_epoch() {
     // Declared dead, and back: the lease counts once the node follows the new epoch.
     world.change(|map| map.shards[0].epoch = Epoch(2));
     until("the new epoch", || client.open(2).is_ok());
-    assert_eq!(
-        client.pull(2, 0, Missing::Error, &[7]).unwrap(),
-        [(FOUND, vec![1.0])]
-    );
+    assert_eq!(client.row(2, 0, 7), Ok((FOUND, vec![1.0])));
     assert!(matches!(add(1, 2), Err(Refusal::WrongEpoch { .. })));
     // I-2: a repeat is known, a new push is applied.
     add(2, 1).unwrap();

@@ -1,7 +1,7 @@
 //! Grants at a node: each kind of frame, and what happens when a grant comes or goes (I-13).
 
 use mneme_net::Role;
-use mneme_proto::control::{NodeRequest, NodeResponse};
+use mneme_proto::control::NodeRequest;
 use mneme_proto::frame::{Missing, PushMode, Status};
 use mneme_proto::grant::{Grant, Level};
 use mneme_proto::ids::{SessionId, ShardIndex, TableGeneration};
@@ -40,13 +40,7 @@ fn frames(client: &Client, session: SessionId) -> Vec<(Level, &'static str, Resu
             "pull with state",
             client.pull_state(1, &[7]).map(drop),
         ),
-        (
-            Level::Write,
-            "push",
-            client
-                .push(1, session, 1, PushMode::Assign, &[7], &bytes(&[1.0]))
-                .map(drop),
-        ),
+        (Level::Write, "push", client.assign_one(1, session, 1)),
         control(NodeRequest::OpenSessions {
             table,
             shards: vec![],
@@ -213,29 +207,19 @@ fn a_grant_comes_and_goes_under_a_link() {
     };
     push(&owner, 1, 1.0).unwrap();
     let ann = world.peer(&node, Role::Client, "ann");
-    assert!(matches!(
-        ann.pull(1, 0, Missing::Error, &[7]).unwrap_err(),
-        Refusal::NotPermitted { has: None, .. }
-    ));
+    let refusal = ann.row(1, 0, 7).unwrap_err();
+    assert_matches!(refusal, Refusal::NotPermitted { has: None, .. });
     grant(&world, &[("c1", Level::Admin), ("ann", Level::Write)]);
     // No waiting: the catalogue has answered, so the node must know.
     let row = vec![(Status::Found as u8, vec![1.0])];
     assert_eq!(ann.pull(1, 0, Missing::Error, &[7]).unwrap(), row);
-    let NodeResponse::Sessions(own) = ann
-        .control(NodeRequest::OpenSessions {
-            table: TABLE,
-            shards: vec![(SHARD, 1.into())],
-        })
-        .unwrap()
-    else {
-        panic!("no session");
-    };
+    let own = ann.open(1).unwrap();
     grant(&world, &[("c1", Level::Admin), ("ann", Level::Read)]);
     let mut sequence = 0;
     until("pushes to end", || {
         sequence += 1;
         let payload = bytes(&[2.0]);
-        let pushed = ann.push(1, own[0], sequence, PushMode::Assign, &[7], &payload);
+        let pushed = ann.push(1, own, sequence, PushMode::Assign, &[7], &payload);
         matches!(
             pushed,
             Err(Refusal::NotPermitted {
@@ -244,7 +228,7 @@ fn a_grant_comes_and_goes_under_a_link() {
             })
         )
     });
-    assert!(ann.pull(1, 0, Missing::Error, &[7]).is_ok());
+    assert!(ann.row(1, 0, 7).is_ok());
     grant(&world, &[("c1", Level::Admin)]);
     until("pulls to end", || {
         let pulled = ann.pull(1, 0, Missing::Error, &[7]);
@@ -260,5 +244,5 @@ fn a_known_grant_needs_no_catalogue() {
     until("the shard", || world.reports_of(1, 0) == 1);
     owner.open(1).unwrap();
     world.script.lock().unwrap().silent = true;
-    assert!(owner.pull(1, 0, Missing::Error, &[7]).is_ok());
+    assert!(owner.row(1, 0, 7).is_ok());
 }

@@ -49,9 +49,7 @@ fn filled(world: &World, client: &Client) -> (Client, mneme_proto::ids::SessionI
     world.create(spec(1, sgd(1.0)));
     let here = client.local();
     let session = here.open(1).expect("a session");
-    let value = bytes(&[1.0]);
-    here.push(1, session, 1, PushMode::Assign, &[7], &value)
-        .expect("pushed");
+    here.assign_one(1, session, 1).expect("pushed");
     (here, session)
 }
 
@@ -65,18 +63,15 @@ fn both_doors_lead_to_the_same_rows() {
         assert_eq!(rows, [(found[0], vec![1.0]), (found[1], vec![0.5])]);
         let again = door.push(1, session, 1, PushMode::Assign, &[7], &bytes(&[9.0]));
         assert!(again.is_ok(), "a repeat is answered and not applied (I-2)");
-        let refusal = door.pull(9, 0, Missing::Error, &[7]).unwrap_err();
-        assert!(matches!(refusal, Refusal::WrongEpoch { .. }), "{refusal}");
+        let refusal = door.row(9, 0, 7).unwrap_err();
+        assert_matches!(refusal, Refusal::WrongEpoch { .. });
     }
     assert!(metric(&node, "mneme_answered_total") > 0);
     assert_eq!(metric(&node, "mneme_local_connections"), 1);
 
     // The node says where, and what it costs there.
-    let answer = client.control(NodeRequest::Describe { table: TABLE });
-    let Ok(NodeResponse::Shards(shards)) = answer else {
-        panic!("{answer:?}");
-    };
-    let path = &world.medium(&shards[0].1).paths[0];
+    let region = client.region();
+    let path = &world.medium(&region).paths[0];
     let host = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap();
     assert_eq!(
         (path.kind, path.locator.as_str()),
@@ -104,12 +99,9 @@ fn rows_are_read_in_place_as_they_change() {
 
     // Only over the socket, and only what is there.
     let refusal = client.attach(0).unwrap_err();
-    assert!(matches!(refusal, Refusal::Mode { .. }), "{refusal}");
+    assert_matches!(refusal, Refusal::Mode { .. });
     let refusal = here.attach(4).unwrap_err();
-    assert!(
-        matches!(refusal, Refusal::GenerationGone { .. }),
-        "{refusal}"
-    );
+    assert_matches!(refusal, Refusal::GenerationGone { .. });
 }
 
 /// I-3: when the successor of a shard answers, nobody can read the old one in place any more.
@@ -178,11 +170,7 @@ fn a_superseded_generation_drains() {
         .unwrap();
         let value = 10.0 * generation as f32;
         here.load(generation, 0, Some(&[7]), &[value], 1).unwrap();
-        here.control(NodeRequest::FinishLoad {
-            table,
-            generation: id,
-        })
-        .unwrap();
+        here.finish(generation).unwrap();
         assert!(here.attach(generation).is_err(), "it is not published");
         world.change(|map| {
             map.state = TableState::Sealed;
@@ -226,7 +214,7 @@ fn without_a_grant_there_is_no_lease_on_its_regions() {
         here.renew(0).2 == [shard.region.region]
     });
     let refusal = here.attach(0).unwrap_err();
-    assert!(matches!(refusal, Refusal::NotPermitted { .. }), "{refusal}");
+    assert_matches!(refusal, Refusal::NotPermitted { .. });
     let (_, drained, _) = here.renew(0);
     assert_eq!(here.renew(drained).2, []);
     world.change(|map| map.grants = grants);
@@ -241,10 +229,7 @@ fn only_holders_of_a_ticket_are_let_in() {
     world.create(spec(1, sgd(1.0)));
     let other = world.peer(&node, Role::Node, "n2");
     let refusal = other.control(NodeRequest::LocalAccess).unwrap_err();
-    assert!(
-        matches!(refusal, Refusal::PermissionDenied { .. }),
-        "{refusal}"
-    );
+    assert_matches!(refusal, Refusal::PermissionDenied { .. });
 
     let client = world.client(&node);
     let access = client.control(NodeRequest::LocalAccess).unwrap();
@@ -266,11 +251,8 @@ fn only_holders_of_a_ticket_are_let_in() {
     let node = world.start_with(false);
     let client = world.client(&node);
     let refusal = client.control(NodeRequest::LocalAccess).unwrap_err();
-    assert!(refusal.to_string().contains("--no-local"), "{refusal}");
-    let answer = client.control(NodeRequest::Describe { table: TABLE });
-    let Ok(NodeResponse::Shards(shards)) = answer else {
-        panic!("{answer:?}");
-    };
-    let paths = world.medium(&shards[0].1).paths;
+    assert_contains!(refusal, "--no-local");
+    let region = client.region();
+    let paths = world.medium(&region).paths;
     assert!(paths.iter().all(|path| path.kind == PathKind::Quic));
 }

@@ -3,6 +3,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is a failed test")]
 
+#[macro_use]
+#[path = "../../../tests/src/assertions.rs"]
+mod assertions;
 mod changes;
 mod grants;
 mod local;

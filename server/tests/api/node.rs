@@ -15,6 +15,19 @@ const DEFAULT: u8 = Status::Default as u8;
 const MISSING: u8 = Status::Missing as u8;
 const SHARD: ShardIndex = ShardIndex(0);
 
+const EPOCH_1_IS_OVER: Refusal = Refusal::WrongEpoch {
+    shard: SHARD,
+    asked: Epoch(1),
+    current: Epoch(2),
+};
+
+const fn gone(asked: u64, current: u64) -> Refusal {
+    Refusal::GenerationGone {
+        asked: TableGeneration(asked),
+        current: TableGeneration(current),
+    }
+}
+
 /// Pushes and pulls end to end: exactly once (I-2), missing keys, and optimizer state.
 #[test]
 fn pushes_are_applied_once_and_pulled() {
@@ -38,12 +51,8 @@ fn pushes_are_applied_once_and_pulled() {
     assert_eq!((first.rows.get(), first.ignored.get()), (2, 0));
     let again = push(1, PushMode::Assign, &bytes(&[9.0; 4])).unwrap();
     assert_eq!(again.index.get(), first.index.get());
-    push(
-        2,
-        PushMode::Gradient,
-        &bytes(&[3.0f32.sqrt(), 0.0, 0.0, 0.0]),
-    )
-    .unwrap();
+    let gradient = bytes(&[3.0f32.sqrt(), 0.0, 0.0, 0.0]);
+    push(2, PushMode::Gradient, &gradient).unwrap();
 
     let rows = client
         .pull(1, 0, Missing::Default, &[u64::MAX, 3, 4, 3])
@@ -51,10 +60,7 @@ fn pushes_are_applied_once_and_pulled() {
     assert_eq!(rows[0], (FOUND, vec![1.0, 1.0]));
     assert_eq!(rows[2], (DEFAULT, vec![0.5, 0.5]));
     assert_eq!(rows[1], rows[3]);
-    assert_eq!(
-        client.pull(1, 0, Missing::Error, &[4]).unwrap(),
-        [(MISSING, vec![0.0, 0.0])]
-    );
+    assert_eq!(client.row(1, 0, 4), Ok((MISSING, vec![0.0, 0.0])));
     let state = client.pull_state(1, &[u64::MAX, 4]).unwrap();
     assert_eq!(
         state,
@@ -63,10 +69,7 @@ fn pushes_are_applied_once_and_pulled() {
     assert!(client.pull(1, 0, Missing::Default, &[]).unwrap().is_empty());
 
     let refusal = push(3, PushMode::Gradient, &bytes(&[0.0, f32::NAN, 0.0, 0.0])).unwrap_err();
-    assert!(
-        matches!(refusal, Refusal::NonFinite { key: 3, .. }),
-        "{refusal}"
-    );
+    assert_matches!(refusal, Refusal::NonFinite { key: 3, .. });
     let unknown = client
         .push(1, SessionId(99), 1, PushMode::Delete, &[3], &[])
         .unwrap_err();
@@ -80,51 +83,31 @@ fn pushes_are_applied_once_and_pulled() {
     assert_eq!(client.control(void).unwrap(), NodeResponse::Done);
     assert!(push(4, PushMode::Assign, &ones).is_err());
 
-    let answer = client.control(NodeRequest::Scan {
-        table: TABLE,
-        shard: SHARD,
-        generation: TableGeneration(0),
-        cursor: 0,
-        rows_max: 1,
-        with_state: false,
-        min_count: 0,
-    });
-    let Ok(NodeResponse::Rows {
-        keys,
-        next: Some(next),
-        ..
-    }) = answer
-    else {
-        panic!()
+    let scan = |cursor, rows_max| {
+        let answer = client.control(NodeRequest::Scan {
+            table: TABLE,
+            shard: SHARD,
+            generation: TableGeneration(0),
+            cursor,
+            rows_max,
+            with_state: false,
+            min_count: 0,
+        });
+        match answer {
+            Ok(NodeResponse::Rows {
+                keys, rows, next, ..
+            }) => (keys, rows, next),
+            other => panic!("{other:?}"),
+        }
     };
+    let (keys, _, next) = scan(0, 1);
     assert_eq!(keys, [3]);
-    let answer = client.control(NodeRequest::Scan {
-        table: TABLE,
-        shard: SHARD,
-        generation: TableGeneration(0),
-        cursor: next,
-        rows_max: 10,
-        with_state: false,
-        min_count: 0,
-    });
-    let Ok(NodeResponse::Rows {
-        keys,
-        rows,
-        next: None,
-        ..
-    }) = answer
-    else {
-        panic!()
-    };
-    assert_eq!((keys, rows), (vec![u64::MAX], bytes(&[1.0, 1.0])));
+    let rest = scan(next.unwrap(), 10);
+    assert_eq!(rest, (vec![u64::MAX], bytes(&[1.0, 1.0]), None));
 
-    let Ok(NodeResponse::Shards(shards)) = client.control(NodeRequest::Describe { table: TABLE })
-    else {
-        panic!()
-    };
-    let region = &shards[0].1;
+    let region = client.region();
     assert_eq!((region.rows, region.state), (2, RegionState::Mutable));
-    let quic = world.medium(region).path(PathKind::Quic).cloned();
+    let quic = world.medium(&region).path(PathKind::Quic).cloned();
     assert_eq!(quic.unwrap().locator, node.local_addr().to_string());
 }
 
@@ -134,36 +117,16 @@ fn a_reset_begins_a_new_epoch() {
     let (world, _node, client) = World::with_client();
     world.create(spec(1, sgd(1.0)));
     let session = client.open(1).unwrap();
-    client
-        .push(1, session, 1, PushMode::Assign, &[7], &bytes(&[1.0]))
-        .unwrap();
+    client.assign_one(1, session, 1).unwrap();
     world.change(|map| begin(map, 2));
     // The client's map is newer than the node's: the node looks, and serves it.
-    assert_eq!(
-        client.pull(2, 0, Missing::Error, &[7]).unwrap()[0].0,
-        MISSING
-    );
-    let refusal = client
-        .push(1, session, 2, PushMode::Assign, &[7], &bytes(&[1.0]))
-        .unwrap_err();
-    let wrong = Refusal::WrongEpoch {
-        shard: SHARD,
-        asked: Epoch(1),
-        current: Epoch(2),
-    };
-    assert_eq!(refusal, wrong);
-    assert_eq!(client.pull(1, 0, Missing::Error, &[7]).unwrap_err(), wrong);
-    let refusal = client
-        .push(2, session, 2, PushMode::Assign, &[7], &bytes(&[1.0]))
-        .unwrap_err();
+    assert_eq!(client.row(2, 0, 7).unwrap().0, MISSING);
+    let refusal = client.assign_one(1, session, 2).unwrap_err();
+    assert_eq!(refusal, EPOCH_1_IS_OVER);
+    assert_eq!(client.row(1, 0, 7).unwrap_err(), EPOCH_1_IS_OVER);
+    let refusal = client.assign_one(2, session, 2).unwrap_err();
     assert_eq!(refusal, Refusal::UnknownSession { shard: SHARD });
-    assert_eq!(
-        client.pull(1, 5, Missing::Error, &[7]).unwrap_err(),
-        Refusal::GenerationGone {
-            asked: TableGeneration(5),
-            current: TableGeneration(0),
-        }
-    );
+    assert_eq!(client.row(1, 5, 7).unwrap_err(), gone(5, 0));
 }
 
 /// I-3: a renewal takes effect only after the node has stopped serving its reassigned shards,
@@ -173,19 +136,14 @@ fn a_renewal_does_not_outlive_what_was_taken() {
     let (world, node, client) = World::with_client();
     world.create(spec(1, sgd(1.0)));
     let session = client.open(1).unwrap();
-    let push = |sequence| client.push(1, session, sequence, PushMode::Assign, &[7], &bytes(&[1.0]));
+    let push = |sequence| client.assign_one(1, session, sequence);
     push(1).unwrap();
     world.script.lock().unwrap().deaf = true;
     world.change(|map| map.shards[0].epoch = Epoch(2));
-    let wrong = Refusal::WrongEpoch {
-        shard: SHARD,
-        asked: Epoch(1),
-        current: Epoch(2),
-    };
     until("the shard to be let go of", || {
-        client.pull(1, 0, Missing::Default, &[7]) == Err(wrong.clone())
+        client.pull(1, 0, Missing::Default, &[7]) == Err(EPOCH_1_IS_OVER)
     });
-    assert_eq!(push(2).unwrap_err(), wrong);
+    assert_eq!(push(2).unwrap_err(), EPOCH_1_IS_OVER);
     assert!(node.ready(), "its lease goes on");
 }
 
@@ -207,25 +165,19 @@ fn a_compacted_watch_reloads_the_maps() {
 /// A pull with `init` inserts the initializer's row, which is the same after a restart.
 #[test]
 fn initial_rows_are_inserted_by_a_pull() {
-    let world = World::new();
-    let node = world.start();
     let init = Initializer::Uniform {
         low: -0.05,
         high: 0.05,
     };
-    world.create(in_memory(TableSpec {
+    let (world, node, client) = World::with_table(in_memory(TableSpec {
         init,
         ..spec(4, sgd(1.0))
     }));
-    let client = world.client(&node);
     until("the table", || client.open(1).is_ok());
     let read = client.pull(1, 0, Missing::Init, &[5, 12345, 5]).unwrap();
     assert!(read.iter().all(|(status, _)| *status == FOUND));
     assert_eq!(read[0], read[2]);
-    assert_eq!(
-        client.pull(1, 0, Missing::Error, &[12345]).unwrap()[0],
-        read[1]
-    );
+    assert_eq!(client.row(1, 0, 12345).unwrap(), read[1]);
     drop(client);
     node.shutdown();
 
@@ -253,9 +205,7 @@ fn initial_rows_are_inserted_by_a_pull() {
 fn lost_rows_are_refused_until_a_reset() {
     let (world, node, client) = World::with_table(in_memory(spec(1, sgd(1.0))));
     let session = client.open(1).unwrap();
-    client
-        .push(1, session, 1, PushMode::Assign, &[7], &bytes(&[1.0]))
-        .unwrap();
+    client.assign_one(1, session, 1).unwrap();
     drop(client);
     node.shutdown();
 
@@ -284,47 +234,34 @@ fn lost_rows_are_refused_until_a_reset() {
 /// before is kept, older ones are not.
 #[test]
 fn sealed_generations_are_published_kept_and_dropped() {
-    let world = World::new();
-    let node = world.start();
-    world.create(TableSpec {
+    let (world, node, client) = World::with_table(TableSpec {
         kind: TableKind::Dense { rows: 3 },
         default_value: 0.0,
         ..spec(1, sgd(1.0))
     });
-    let client = world.client(&node);
     until("the table", || client.open(1).is_ok());
-    assert_eq!(
-        client.pull(1, 0, Missing::Error, &[2]).unwrap(),
-        [(FOUND, vec![0.0])]
-    );
+    assert_eq!(client.row(1, 0, 2), Ok((FOUND, vec![0.0])));
 
     let begin = |generation| NodeRequest::BeginLoad {
         table: TABLE,
         generation: world.begin_load(generation),
         shards: vec![(SHARD, 3)],
     };
-    let finish = |generation| NodeRequest::FinishLoad {
-        table: TABLE,
-        generation: TableGeneration(generation),
-    };
     client.control(begin(1)).unwrap();
     client.load(1, 1, None, &[2.0, 3.0], 2).unwrap();
-    let refusal = client.control(finish(1)).unwrap_err();
-    assert!(refusal.to_string().contains("row 0"), "{refusal}");
+    let refusal = client.finish(1).unwrap_err();
+    assert_contains!(refusal, "row 0");
     assert!(client.load(1, 2, None, &[2.0, 3.0], 2).is_err());
     client.load(1, 0, None, &[1.0], 1).unwrap();
-    let Ok(NodeResponse::Sealed(replicas)) = client.control(finish(1)) else {
+    let Ok(NodeResponse::Sealed(replicas)) = client.finish(1) else {
         panic!()
     };
     assert_eq!(
-        client.control(finish(1)).unwrap(),
+        client.finish(1).unwrap(),
         NodeResponse::Sealed(replicas.clone())
     );
     assert_eq!((replicas.len(), replicas[0].region.rows), (1, 3));
-    assert!(
-        client.pull(1, 1, Missing::Error, &[2]).is_err(),
-        "not published yet"
-    );
+    assert!(client.row(1, 1, 2).is_err(), "not published yet");
 
     let publish = |generation, previous| {
         world.change(|map| {
@@ -336,35 +273,25 @@ fn sealed_generations_are_published_kept_and_dropped() {
     publish(1, 0);
     let rows = client.pull(1, 1, Missing::Error, &[2, 0]).unwrap();
     assert_eq!(rows, [(FOUND, vec![3.0]), (FOUND, vec![1.0])]);
-    let refusal = client.pull(1, 1, Missing::Error, &[3]).unwrap_err();
+    let refusal = client.row(1, 1, 3).unwrap_err();
     assert_eq!(refusal, Refusal::RowOutOfRange { row: 3, rows: 3 });
-    let refusal = client.pull(1, 0, Missing::Error, &[2]).unwrap_err();
-    let gone = |asked, current| Refusal::GenerationGone {
-        asked: TableGeneration(asked),
-        current: TableGeneration(current),
-    };
+    let refusal = client.row(1, 0, 2).unwrap_err();
     assert_eq!(refusal, gone(0, 1));
     let refusal = client.open(1).unwrap_err();
-    assert!(matches!(refusal, Refusal::TableState { .. }), "{refusal}");
+    assert_matches!(refusal, Refusal::TableState { .. });
 
     for generation in [2, 3] {
         client.control(begin(generation)).unwrap();
         client
             .load(generation, 0, None, &[generation as f32; 3], 3)
             .unwrap();
-        client.control(finish(generation)).unwrap();
+        client.finish(generation).unwrap();
         publish(generation, generation - 1);
         let rows = client.pull(1, generation, Missing::Error, &[1]).unwrap();
         assert_eq!(rows, [(FOUND, vec![generation as f32])]);
     }
-    assert_eq!(
-        client.pull(1, 2, Missing::Error, &[1]).unwrap(),
-        [(FOUND, vec![2.0])]
-    );
-    assert_eq!(
-        client.pull(1, 1, Missing::Error, &[1]).unwrap_err(),
-        gone(1, 3)
-    );
+    assert_eq!(client.row(1, 2, 1), Ok((FOUND, vec![2.0])));
+    assert_eq!(client.row(1, 1, 1).unwrap_err(), gone(1, 3));
     drop(client);
     node.shutdown();
 
@@ -379,14 +306,8 @@ fn sealed_generations_are_published_kept_and_dropped() {
         .collect();
     assert_eq!(generations, [(2, true), (3, true)]);
     let client = world.client(&node);
-    assert_eq!(
-        client.pull(2, 3, Missing::Error, &[1]).unwrap(),
-        [(FOUND, vec![3.0])]
-    );
-    assert_eq!(
-        client.pull(2, 2, Missing::Error, &[1]).unwrap(),
-        [(FOUND, vec![2.0])]
-    );
+    assert_eq!(client.row(2, 3, 1), Ok((FOUND, vec![3.0])));
+    assert_eq!(client.row(2, 2, 1), Ok((FOUND, vec![2.0])));
     assert_eq!(world.reports_of(2, 3), 1);
 }
 
@@ -445,30 +366,21 @@ fn a_lease_ends_and_a_stale_process_stops() {
     until("the table", || client.open(1).is_ok());
     world.script.lock().unwrap().silent = true;
     until("the end of the lease", || {
-        matches!(
-            client.pull(1, 0, Missing::Error, &[1]),
-            Err(Refusal::Unavailable { .. })
-        )
+        matches!(client.row(1, 0, 1), Err(Refusal::Unavailable { .. }))
     });
     world.script.lock().unwrap().silent = false;
-    until("a new lease", || {
-        client.pull(1, 0, Missing::Error, &[1]).is_ok()
-    });
+    until("a new lease", || client.row(1, 0, 1).is_ok());
 
-    {
-        let mut script = world.script.lock().unwrap();
-        script.maps.clear();
-        script.revision += 1;
-    }
+    world.drop_table();
     until("the table to go", || {
         matches!(
-            client.pull(1, 0, Missing::Error, &[1]),
+            client.row(1, 0, 1),
             Err(Refusal::NotPermitted { has: None, .. })
         )
     });
     world.script.lock().unwrap().stale_below = 99;
     let error = world.runtime.block_on(node.failed());
-    assert!(error.to_string().contains("registered again"), "{error}");
+    assert_contains!(error, "registered again");
 }
 
 /// I-12: bytes that are no request are refused, and the link goes on.
@@ -495,27 +407,17 @@ fn hostile_requests_are_refused() {
     }
     for kind in [FrameKind::Pulled, FrameKind::Pushed] {
         let refusal = client.call(kind, vec![0; 64]).unwrap_err();
-        assert!(
-            refusal.to_string().contains("an answer, not a request"),
-            "{refusal}"
-        );
+        assert_contains!(refusal, "an answer, not a request");
     }
     let unknown = NodeRequest::Describe {
         table: TableId(404),
     };
-    assert!(matches!(
-        client.control(unknown.clone()).unwrap_err(),
-        Refusal::NotPermitted { .. }
-    ));
+    let refusal = client.control(unknown.clone()).unwrap_err();
+    assert_matches!(refusal, Refusal::NotPermitted { .. });
     let admin = world.peer(&node, Role::Admin, "ops");
-    assert!(matches!(
-        admin.control(unknown).unwrap_err(),
-        Refusal::UnknownTable { .. }
-    ));
-    assert_eq!(
-        client.pull(1, 0, Missing::Error, &[1]).unwrap()[0].0,
-        MISSING
-    );
+    let refusal = admin.control(unknown).unwrap_err();
+    assert_matches!(refusal, Refusal::UnknownTable { .. });
+    assert_eq!(client.row(1, 0, 1).unwrap().0, MISSING);
 }
 
 /// Principals with the node or catalogue role have no access to rows.
@@ -525,11 +427,8 @@ fn other_principals_are_denied() {
     let node = world.start();
     world.create(spec(1, sgd(1.0)));
     let other = world.peer(&node, Role::Node, "n2");
-    let refusal = other.pull(1, 0, Missing::Error, &[1]).unwrap_err();
-    assert!(
-        matches!(refusal, Refusal::PermissionDenied { .. }),
-        "{refusal}"
-    );
+    let refusal = other.row(1, 0, 1).unwrap_err();
+    assert_matches!(refusal, Refusal::PermissionDenied { .. });
 }
 
 /// The counter of non-finite pushes, and the node's health, over HTTP.
@@ -538,11 +437,8 @@ fn http_tells_health_and_metrics() {
     let (_world, node, client) = World::with_table(spec(1, sgd(1.0)));
     let session = client.open(1).unwrap();
     let nan = bytes(&[f32::NAN]);
-    assert!(
-        client
-            .push(1, session, 1, PushMode::Gradient, &[7], &nan)
-            .is_err()
-    );
+    let pushed = client.push(1, session, 1, PushMode::Gradient, &[7], &nan);
+    assert!(pushed.is_err());
     client
         .push(1, session, 2, PushMode::Gradient, &[7], &bytes(&[1.0]))
         .unwrap();

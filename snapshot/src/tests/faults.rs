@@ -49,13 +49,8 @@ fn has_failed() -> bool {
 #[test]
 fn every_file_is_durable_before_the_manifest_has_its_name() {
     let (folder, _) = place();
-    take(
-        &failing(folder.path(), usize::MAX, false),
-        1,
-        None,
-        &changed(),
-    )
-    .unwrap();
+    let store = failing(folder.path(), usize::MAX, false);
+    take(&store, 1, None, &changed()).unwrap();
     let steps = STEPS.take();
     let is_ordering = |step: &Step| !matches!(step, Step::Create | Step::Write);
     let order = steps.iter().filter(|(step, _)| is_ordering(step));
@@ -153,12 +148,8 @@ fn any_flipped_bit_and_a_missing_last_byte_are_found() {
     }
     fs::remove_file(folder.path().join("data/0000000000000001.0.rows")).unwrap();
     let on_missing_rows = take(&store, 2, Some(1), &rows(0..20, 1));
-    assert!(
-        on_missing_rows
-            .unwrap_err()
-            .to_string()
-            .ends_with("it is missing")
-    );
+    let line = on_missing_rows.unwrap_err().to_string();
+    assert!(line.ends_with("it is missing"), "{line}");
 }
 
 #[test]
@@ -277,11 +268,7 @@ fn the_hashes_of_a_shard_take_one_read_although_others_lie_between() {
     }
     let (_folder, store) = place();
     let id = SnapshotId(9);
-    let name = "mixed".into();
-    let base = None;
-    store
-        .execute("ann", PlaceRequest::Begin { id, name, base })
-        .unwrap();
+    begin(&store, id, "mixed").unwrap();
     let file = FileId {
         snapshot: id,
         lane: 0,

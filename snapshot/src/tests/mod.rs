@@ -125,6 +125,13 @@ fn write(store: &Store, number: u64, since: Option<u64>, model: &Model) -> Resul
     })
 }
 
+/// Begins a snapshot without a base.
+fn begin(store: &Store, id: SnapshotId, name: &str) -> Result<PlaceResponse, Error> {
+    let name = name.to_owned();
+    let base = None;
+    store.execute("ann", PlaceRequest::Begin { id, name, base })
+}
+
 fn commit(store: &Store, manifest: &Manifest) -> Result<(), Error> {
     let manifest = manifest.encode()?;
     store
@@ -292,12 +299,8 @@ fn a_snapshot_that_is_deleted_while_unfinished_cannot_be_committed() {
     let (_folder, store) = place();
     let manifest = write(&store, 1, None, &changed()).unwrap();
     let by_other = store.execute("bob", PlaceRequest::Abandon { id: manifest.id });
-    assert!(
-        by_other
-            .unwrap_err()
-            .to_string()
-            .contains("another principal")
-    );
+    let line = by_other.unwrap_err().to_string();
+    assert!(line.contains("another principal"), "{line}");
     delete(&store, 1).unwrap();
     assert!(commit(&store, &manifest).is_err());
     assert_eq!((list(&store), data_files(&store)), (vec![], 0));
@@ -307,10 +310,7 @@ fn a_snapshot_that_is_deleted_while_unfinished_cannot_be_committed() {
 fn an_unfinished_snapshot_is_deleted_apart_from_its_second_attempt() {
     let (folder, store) = place();
     let id = SnapshotId(9);
-    let name = "s1".to_owned();
-    let base = None;
-    let first_attempt = PlaceRequest::Begin { id, name, base };
-    store.execute("ann", first_attempt).unwrap();
+    begin(&store, id, "s1").unwrap();
     take(&store, 1, None, &changed()).unwrap();
     std::fs::write(folder.path().join("._s1.snapshot"), "not ours").unwrap();
     let names = || Vec::from_iter(list(&store).into_iter().map(|info| info.name));
@@ -325,18 +325,13 @@ fn an_unfinished_snapshot_is_deleted_apart_from_its_second_attempt() {
 fn names_are_not_reused_and_stay_in_their_place() {
     let (folder, store) = place();
     take(&store, 1, None, &changed()).unwrap();
-    let begin = |name: &str| {
-        let id = SnapshotId(9);
-        let name = name.to_owned();
-        let base = None;
-        store.execute("ann", PlaceRequest::Begin { id, name, base })
-    };
     for (name, why) in [
         ("s1", "exists"),
         ("latest", "newest"),
         ("../x", "not a name"),
     ] {
-        assert!(begin(name).unwrap_err().to_string().contains(why), "{name}");
+        let refused = begin(&store, SnapshotId(9), name).unwrap_err();
+        assert!(refused.to_string().contains(why), "{name}");
     }
     let foreign = folder.path().join("data/0000000000000001.notes");
     std::fs::write(&foreign, "not ours").unwrap();

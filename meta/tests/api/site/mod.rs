@@ -42,6 +42,13 @@ impl Site {
         site
     }
 
+    /// Creates a temporary site with a running member, which has founded a cluster.
+    pub async fn founded() -> (Self, Catalogue) {
+        let site = Self::new();
+        let catalogue = site.open(true).await;
+        (site, catalogue)
+    }
+
     /// Creates a site in `path`.
     pub fn make(path: &Path) {
         init_authority(&path.join("ca")).unwrap();
@@ -159,8 +166,7 @@ impl Caller {
     }
 
     pub async fn table(&self, name: &str) -> TableMap {
-        self.map(CatalogueRequest::GetMap { table: named(name) })
-            .await
+        self.map(get_map(name)).await
     }
 
     pub async fn revision(&self) -> Revision {
@@ -294,6 +300,10 @@ impl TestNode {
             vitals: Default::default(),
         }
     }
+}
+
+pub fn get_map(name: &str) -> CatalogueRequest {
+    CatalogueRequest::GetMap { table: named(name) }
 }
 
 pub fn give(table: &str, principal: &str, level: Option<Level>) -> CatalogueRequest {

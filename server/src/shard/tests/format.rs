@@ -14,14 +14,7 @@ use mneme_proto::table_options::TableOptions;
 fn entries() -> Vec<(&'static str, Entry)> {
     let mut t = Bench::new(&TableSpec {
         schema: RowSchema::single(Dtype::Bf16, 3),
-        ..table(
-            3,
-            Optimizer::Adagrad {
-                lr: 0.5,
-                eps: 1e-8,
-                acc0: 0.25,
-            },
-        )
+        ..table(3, adagrad(0.5, 1e-8, 0.25))
     });
     let mut entries = Vec::new();
     let (ones, session) = ([0x80, 0x3F].repeat(6), t.session);

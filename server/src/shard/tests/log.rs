@@ -88,6 +88,13 @@ impl<R: Rows> Member<R> {
             .order_push(&part, check, data, now_ms, &mut self.work)
     }
 
+    /// Orders a push that must become a new entry, holds the entry and returns its bytes.
+    #[track_caller]
+    fn hold_push(&mut self, push: &Push, now_ms: u64) -> Vec<u8> {
+        assert_eq!(self.order(push, now_ms), Ok(Ordered::Entry));
+        self.hold()
+    }
+
     pub(super) fn push(&mut self, push: &Push, now_ms: u64) -> Result<Outcome, Refusal> {
         let (part, keys) = (push.part(), keys_of(&push.keys));
         let data = push.data(&keys);
@@ -118,13 +125,7 @@ impl Push {
     }
 
     pub(super) fn data<'a>(&'a self, keys: &'a [U64]) -> PartData<'a> {
-        PartData {
-            extras: Default::default(),
-            mode: self.mode,
-            keys,
-            payload: &self.payload,
-            step: 0,
-        }
+        part_data(self.mode, keys, &self.payload)
     }
 
     pub(super) fn check(&self, rules: &TableRules) -> Result<(), Refusal> {
@@ -159,8 +160,7 @@ fn a_repeat_of_a_push_in_flight_waits_for_it() {
     let mut t = Member::new(&counter(), PlainRows::default());
     let session = opened(&mut t, 3);
     let push = add(session, 1, &[5]);
-    assert_eq!(t.order(&push, 0), Ok(Ordered::Entry));
-    t.hold();
+    t.hold_push(&push, 0);
     let index = LogIndex(2);
     assert_eq!(t.order(&push, 0), Ok(Ordered::InFlight(index)));
     let void = t.shard.order_void(session, 1, 0, &mut t.work);
@@ -194,8 +194,7 @@ fn parts_of_one_group_build_on_each_other() {
         add(session, 5, &[5, 6]),
     ];
     for push in &pushes {
-        assert_eq!(t.order(push, 0), Ok(Ordered::Entry));
-        t.hold();
+        t.hold_push(push, 0);
     }
     t.commit(LogIndex(u64::MAX));
     let rows = [5, 6, 7].map(|key| t.shard.rows().get(key).expect("a row").0[0]);
@@ -210,14 +209,13 @@ fn parts_of_one_group_build_on_each_other() {
 fn a_session_that_ends_takes_no_push() {
     let mut t = Member::new(&counter(), PlainRows::default());
     let (idle, busy) = (opened(&mut t, 3), opened(&mut t, 4));
-    assert_eq!(t.order(&add(busy, 1, &[5]), 100_000), Ok(Ordered::Entry));
-    t.hold();
+    t.hold_push(&add(busy, 1, &[5]), 100_000);
     let until_ms = t.shard.waiting.first().expect("it waits").time_ms - 1;
     t.shard
         .order(&mut t.work, 100_001, Body::Expire { until_ms });
     t.hold();
     let refusal = t.order(&add(idle, 1, &[6]), 100_002).expect_err("it ends");
-    assert!(matches!(refusal, Refusal::Unavailable { .. }), "{refusal}");
+    assert_matches!(refusal, Refusal::Unavailable { .. });
     t.commit(LogIndex(u64::MAX));
     let shard = ShardIndex(0);
     let refusal = t.push(&add(idle, 1, &[6]), 100_003);
@@ -247,17 +245,13 @@ fn entries_that_wait_do_not_share_their_room() {
             payload: bytes(&vec![1.0; 500 * 64]),
             ..add(session, held / 500 + 1, &keys)
         };
-        assert_eq!(primary.order(&push, 0), Ok(Ordered::Entry));
-        let entry = primary.hold();
+        let entry = primary.hold_push(&push, 0);
         match backup.receive(&entry) {
             Ok(()) => held += 500,
             Err(refusal) => break refusal,
         }
     };
-    assert!(
-        matches!(refusal, Unfit::Room(Refusal::Limit { .. })),
-        "{refusal}"
-    );
+    assert_matches!(refusal, Unfit::Room(Refusal::Limit { .. }));
     assert!((1000..4000).contains(&held), "{held} rows in 1 MiB");
     assert_eq!(backup.shard.rows().len(), 0);
     backup.commit(LogIndex(u64::MAX));
@@ -267,11 +261,7 @@ fn entries_that_wait_do_not_share_their_room() {
     let session = opened(&mut full, 3);
     full.shard.rows.room = Some(3);
     for (sequence, keys) in [(1, [1, 2]), (2, [3, 4]), (3, [2, 3])] {
-        assert_eq!(
-            full.order(&add(session, sequence, &keys), 0),
-            Ok(Ordered::Entry)
-        );
-        full.hold();
+        full.hold_push(&add(session, sequence, &keys), 0);
     }
     full.commit(LogIndex(u64::MAX));
     let rows: Vec<u64> = full.shard.rows().all().keys().copied().collect();
@@ -294,11 +284,7 @@ fn a_later_epoch_replaces_what_waits() {
     old.commit(LogIndex(1));
     let mut lost = Vec::new();
     for sequence in 1..=3 {
-        assert_eq!(
-            old.order(&add(session, sequence, &[9]), 0),
-            Ok(Ordered::Entry)
-        );
-        lost.push(old.hold());
+        lost.push(old.hold_push(&add(session, sequence, &[9]), 0));
     }
     let gap = backup.receive(&lost[1]).expect_err("a gap");
     let (expected, found) = (LogIndex(2), LogIndex(3));
@@ -308,10 +294,7 @@ fn a_later_epoch_replaces_what_waits() {
     new.shard.epoch = Epoch(EPOCH.0 + 1);
     backup.receive(&lost[0]).expect("it is there");
     assert_eq!(backup.shard.next(), LogIndex(5), "what is behind it stays");
-    let push = Push {
-        keys: vec![5],
-        ..add(session, 1, &[5])
-    };
+    let push = add(session, 1, &[5]);
     let mut part = push.part();
     part.epoch = new.shard.epoch().0.into();
     let keys = keys_of(&push.keys);
@@ -323,7 +306,7 @@ fn a_later_epoch_replaces_what_waits() {
     let early = backup
         .receive(&entry)
         .expect_err("I-3: it has no such epoch");
-    assert!(matches!(early, Unfit::Epoch { .. }), "{early}");
+    assert_matches!(early, Unfit::Epoch { .. });
     for replica in [&mut backup, &mut old] {
         replica.shard.enter(new.shard.epoch());
         replica.receive(&entry).expect("it replaces three");
@@ -361,7 +344,7 @@ fn many_clients_push_to_one_shard() {
             break refusal;
         }
     };
-    assert!(matches!(refusal, Refusal::Limit { .. }), "{refusal}");
+    assert_matches!(refusal, Refusal::Limit { .. });
     open(100_000).expect("the others are idle");
 }
 
@@ -374,20 +357,13 @@ fn rows_of_another_shape_are_refused() {
     };
     let rules = Arc::new(TableRules::new(TableId(7), &dense));
     let mut t = Member::new(&rules, memory(&rules));
-    let mut other = Member::new(&counter(), PlainRows::default());
-    other
-        .shard
-        .init(EPOCH, &keys_of(&[4]), 0, &mut other.work)
-        .expect("room");
-    let mut entry = Vec::new();
-    other.work.entry.encode(&mut entry);
-    assert_eq!(t.receive(&entry), Err(Unfit::Shape(LogIndex(1))));
-    let mut wide = Member::new(&counter(), PlainRows::default());
-    wide.shard.rules = Arc::new(TableRules::new(TableId(7), &table(2, sgd(1.0))));
-    wide.shard
-        .init(EPOCH, &keys_of(&[3]), 0, &mut wide.work)
-        .expect("room");
-    entry.clear();
-    wide.work.entry.encode(&mut entry);
-    assert_eq!(t.receive(&entry), Err(Unfit::Shape(LogIndex(1))));
+    for (dim, key) in [(1, 4), (2, 3)] {
+        let other = Arc::new(TableRules::new(TableId(7), &table(dim, sgd(1.0))));
+        let mut other = Member::new(&other, PlainRows::default());
+        let Member { shard, work } = &mut other;
+        shard.init(EPOCH, &keys_of(&[key]), 0, work).expect("room");
+        let mut entry = Vec::new();
+        work.entry.encode(&mut entry);
+        assert_eq!(t.receive(&entry), Err(Unfit::Shape(LogIndex(1))));
+    }
 }

@@ -49,15 +49,8 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// Tables whose rows are kept in different ways.
 fn tables() -> [TableSpec; 4] {
-    let adagrad = Optimizer::Adagrad {
-        lr: 0.5,
-        eps: 1e-8,
-        acc0: 0.1,
-    };
-    let init = Initializer::Uniform {
-        low: -1.0,
-        high: 1.0,
-    };
+    let adagrad = adagrad(0.5, 1e-8, 0.1);
+    let init = uniform(-1.0, 1.0);
     [
         TableSpec {
             init,

@@ -12,6 +12,7 @@ use mneme_proto::frame::{
     PulledView, PushHeader, PushMode, PushPart, PushedView,
 };
 use mneme_proto::ids::{Epoch, RegionId, SessionId, TableGeneration};
+use mneme_proto::map::Descriptor;
 use mneme_proto::refusal::Refusal;
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::U64;
@@ -163,6 +164,36 @@ impl Client {
             n => Err(decode::<Vec<Refusal>>(view.refusals)
                 .unwrap()
                 .remove(n as usize - 1)),
+        }
+    }
+
+    /// Assigns 1.0 to key 7.
+    pub fn assign_one(&self, epoch: u64, session: SessionId, sequence: u64) -> Result<(), Refusal> {
+        let value = bytes(&[1.0]);
+        let pushed = self.push(epoch, session, sequence, PushMode::Assign, &[7], &value);
+        pushed.map(drop)
+    }
+
+    /// Pulls the status and the row of one key, with `Missing::Error`.
+    pub fn row(&self, epoch: u64, generation: u64, key: u64) -> Result<(u8, Vec<f32>), Refusal> {
+        let mut rows = self.pull(epoch, generation, Missing::Error, &[key])?;
+        assert_eq!(rows.len(), 1);
+        Ok(rows.remove(0))
+    }
+
+    /// Finishes the load of a generation.
+    pub fn finish(&self, generation: u64) -> Result<NodeResponse, Refusal> {
+        self.control(NodeRequest::FinishLoad {
+            table: TABLE,
+            generation: TableGeneration(generation),
+        })
+    }
+
+    /// The region of shard 0, as the node describes it.
+    pub fn region(&self) -> Descriptor {
+        match self.control(NodeRequest::Describe { table: TABLE }) {
+            Ok(NodeResponse::Shards(mut shards)) => shards.remove(0).1,
+            other => panic!("{other:?}"),
         }
     }
 
