@@ -144,6 +144,15 @@ pub(crate) const BLOCK_BYTES: u64 = 4096;
 /// to which the kernel may truncate a longer `POSIX_FADV_WILLNEED`.
 pub(crate) const BLOCKS_AT_ONCE: u64 = 32;
 
+/// The size of the buffers of a load to disk. They are on the stack: a load passes over many
+/// threads, and the allocator would keep megabytes for each.
+pub(crate) const LOAD_BUFFER_BYTES: usize = (BLOCKS_AT_ONCE * BLOCK_BYTES) as usize;
+const _: () = assert!(LOAD_BUFFER_BYTES >= mneme_proto::limits::ROW_BYTES_MAX as usize + 8);
+
+/// A system call of a pull from disk takes about as long as work on so many bytes. That decides how
+/// often a disk thread yields its core.
+pub(crate) const SYSTEM_CALL_BYTES: usize = 16 << 10;
+
 /// The most reads that a pull prefetches (`POSIX_FADV_WILLNEED`) before it waits for them. With
 /// more, a small page cache could drop the first blocks before they are used.
 pub(crate) const READS_IN_FLIGHT: usize = 4096;
@@ -152,8 +161,8 @@ pub(crate) const READS_IN_FLIGHT: usize = 4096;
 /// checksummed in order, so one late frame can release a large backlog.
 pub(crate) const CATCH_UP_BLOCKS: u64 = 8192;
 
-/// The checksums of blocks that a node keeps in memory: 4 MiB of them, for 4 GiB of rows.
-pub(crate) const CACHED_CHECKSUMS: usize = 1 << 20;
+/// The pages of checksum files that a node keeps in memory: 4 MiB, for 4 GiB of rows.
+pub(crate) const CACHED_CHECKSUM_PAGES: usize = 1024;
 
 /// The most damaged blocks of a shard queued for repair. Others are queued at their next read.
 pub(crate) const BAD_BLOCKS_MAX: usize = 256;

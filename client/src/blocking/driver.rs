@@ -61,7 +61,7 @@ impl Pause {
 
 impl Drop for Driver {
     fn drop(&mut self) {
-        // Close the channel first, so that the thread cannot begin another pause.
+        // Close the channel first, so that the woken thread exits instead of driving again.
         self.thread = sync_channel(0).0;
         self.pause.over.notify_one();
     }

@@ -17,7 +17,7 @@ fn beside(dir: &Dir, name: &str, dtype: &str, shape: &str, bytes: u64) -> Result
     open_wanted(&path, &wanted).map_err(|error| error.to_string())
 }
 
-/// Integers under a name of keys are keys, floats are a tensor like any other.
+/// An integer tensor with a name such as `keys` supplies the keys. A float tensor never does.
 #[test]
 fn keys_are_told_by_name_and_type() {
     let dir = Dir::new();

@@ -17,7 +17,7 @@ use crate::keys::KeySource;
 use crate::layout::buckets::Probe;
 use crate::layout::header::{LayoutKind, LiveHeader, RegionHeader, RegionState};
 use crate::layout::plan;
-use crate::limits::{DISPLACEMENTS_MAX, PREFETCH_ROWS, SLOTS_MAX};
+use crate::limits::{DISPLACEMENTS_MAX, LOAD_BUFFER_BYTES, PREFETCH_ROWS, SLOTS_MAX};
 use crate::pool::region::Region;
 use crate::pool::span::Piece;
 use crate::pool::{Pool, PoolError};
@@ -183,27 +183,30 @@ impl SealedBuilder {
         };
         let stride = self.inner.stride;
         let keyed = self.inner.keyed;
-        let mut slots = Vec::new();
-        let content = match self.file {
-            Some(_) => {
-                slots.resize(count * stride, 0);
-                &mut slots[..]
+        // Copies the rows from `from` on, with their keys, until `slots` is full.
+        let fill = |from: usize, slots: &mut [u8]| {
+            for (index, mut slot) in (from..).zip(slots.chunks_exact_mut(stride)) {
+                if keyed {
+                    let (key, rest) = slot.split_at_mut(KEY_BYTES);
+                    key.copy_from_slice(&keys.key(index).to_le_bytes());
+                    slot = rest;
+                }
+                slot[..row_bytes].copy_from_slice(&rows[index * row_bytes..][..row_bytes]);
+                yielding::count(row_bytes);
             }
-            None => &mut self.inner.content_mut()[first as usize * stride..],
         };
-        for (index, row) in rows.chunks_exact(row_bytes).enumerate() {
-            let mut slot = &mut content[index * stride..][..stride];
-            if keyed {
-                let (key, rest) = slot.split_at_mut(KEY_BYTES);
-                key.copy_from_slice(&keys.key(index).to_le_bytes());
-                slot = rest;
-            }
-            slot[..row_bytes].copy_from_slice(row);
-            yielding::count(row_bytes);
-        }
         if let Some(file) = &mut self.file {
             file.catch_up(self.written.first_missing())?;
-            file.write(first, &slots)?;
+            let mut buffer = [0; LOAD_BUFFER_BYTES];
+            let step = LOAD_BUFFER_BYTES / stride;
+            for from in (0..count).step_by(step) {
+                let slots = &mut buffer[..step.min(count - from) * stride];
+                fill(from, slots);
+                file.write(first + from as u64, slots)?;
+            }
+        } else {
+            let content = self.inner.content_mut();
+            fill(0, &mut content[first as usize * stride..][..count * stride]);
         }
         self.written.add(first..end);
         Ok(())

@@ -272,8 +272,8 @@ impl Ledger {
         sum(nodes.map(|node| self.rows_on(counts, table, node)))
     }
 
-    /// Counts the table's mutable rows whose primary is on `node`. It uses the ledger's count if
-    /// that is current, else the count in `counts`, else the node's shard reports.
+    /// Counts the table's mutable rows whose primary is on `node`. It prefers the node's last claim
+    /// or heartbeat, then a count that a client has asked for, then the node's shard reports.
     fn rows_on(&self, counts: &Counts, table: &TableRecord, node: NodeId) -> u64 {
         let primaries = || table.shards.iter().map(|shard| shard.replicas.first());
         let is_current = |count: &&RowCount| {

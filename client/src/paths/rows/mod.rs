@@ -72,7 +72,7 @@ pub(crate) struct MappedTable {
     chooser: Mutex<Chooser>,
     /// Trips when a request for shards brings none.
     breaker: Breaker,
-    /// Which nodes and pools of the latest map are reachable from this host.
+    /// The nodes and pools of the latest table map whose memory this host can map.
     here: ArcSwapOption<ReachableNodes>,
     /// The mappings of all of this client's tables.
     all: Arc<MappedTables>,

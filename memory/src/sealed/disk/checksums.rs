@@ -27,7 +27,9 @@ use super::index::{ENTRY_BYTES, KeyIndex};
 use super::{
     DiskFile, DiskRows, Shape, SharedDisk, TemporaryName, advise, checksum_path, open, with_suffix,
 };
-use crate::limits::{BLOCK_BYTES, BLOCKS_AT_ONCE, CATCH_UP_BLOCKS, WRITE_BACK_BYTES};
+use crate::limits::{
+    BLOCK_BYTES, BLOCKS_AT_ONCE, CATCH_UP_BLOCKS, LOAD_BUFFER_BYTES, WRITE_BACK_BYTES,
+};
 use crate::pool::Pool;
 use crate::sealed::error::{SealedFileError, io_at};
 use crate::sealed::{Digests, SealError, SealedSpec};
@@ -234,20 +236,20 @@ impl DiskWriter {
     fn sum_to(&mut self, end: u64) -> io::Result<()> {
         let shape = self.shape;
         let ChecksumFile { file, salt, index } = &mut self.checksums;
-        let mut piece = Vec::new();
+        let mut buffer = [0; LOAD_BUFFER_BYTES];
         while self.summed < end {
             let blocks = self.summed..end.min(self.summed + BLOCKS_AT_ONCE);
             let bytes = shape.in_file(blocks.clone());
-            piece.resize((bytes.end - bytes.start) as usize, 0);
-            self.file.read_exact_at(&mut piece, bytes.start)?;
-            let sums = checksums(*salt, blocks.start, &piece);
+            let piece = &mut buffer[..(bytes.end - bytes.start) as usize];
+            self.file.read_exact_at(piece, bytes.start)?;
+            let sums = checksums(*salt, blocks.start, piece);
             disk::write_at(file, checksum_offset(blocks.start), &[sums.as_bytes()])?;
 
             let from = blocks.start * BLOCK_BYTES;
             let to = from + piece.len() as u64;
             let chunk = (from / DIGEST_CHUNK_BYTES) as usize;
             self.chunks.resize(chunk + 1, 0);
-            self.chunks[chunk] = crc32c::crc32c_append(self.chunks[chunk], &piece);
+            self.chunks[chunk] = crc32c::crc32c_append(self.chunks[chunk], piece);
             if let Some(index) = index {
                 for slot in from.div_ceil(shape.stride)..to.div_ceil(shape.stride) {
                     let key = piece[(slot * shape.stride - from) as usize..].first_chunk();

@@ -29,11 +29,12 @@ use mneme_host::sync::lock;
 use mneme_proto::limits::DIGEST_CHUNK_BYTES;
 use rustix::fs::{Advice, fadvise};
 use rustix::io::{ReadWriteFlags, preadv2};
+use zerocopy::FromZeros;
 
 use super::error::{SealedFileError, io_at};
 use super::{KEY_BYTES, SealedSpec, content_offset};
 use crate::layout::plan;
-use crate::limits::{BAD_BLOCKS_MAX, BLOCK_BYTES, CACHED_CHECKSUMS};
+use crate::limits::{BAD_BLOCKS_MAX, BLOCK_BYTES, CACHED_CHECKSUM_PAGES};
 use crate::system::zeroed::ZeroedSlice;
 use checksums::{checksum, checksum_offset};
 use index::KeyIndex;
@@ -43,14 +44,22 @@ pub use reads::RowReads;
 
 /// What all shards on one disk share.
 pub struct SharedDisk {
-    /// A direct-mapped cache of block checksums, which saves a system call per block. It needs no
-    /// tags: checksums are salted by file and block, so another block's entry is just a miss.
-    checksums: ZeroedSlice<AtomicU32>,
-    /// Where the entries of the next shard begin in `checksums`.
-    next_entry: AtomicU64,
+    /// A direct-mapped cache of pages of checksum files, which saves a system call per block.
+    checksums: ZeroedSlice<CachedPage>,
+    /// The number that the first page of the next checksum file gets.
+    next_page: AtomicU64,
     /// The files of dropped shards and loads.
     unclosed: Mutex<Vec<File>>,
     wake: Box<dyn Fn() + Send + Sync>,
+}
+
+/// A page of a checksum file. It needs no lock: checksums are salted by file and block, so a word
+/// of another page is just a miss.
+#[derive(FromZeros)]
+struct CachedPage {
+    /// The number of the page that was stored last. It is only a hint.
+    number: AtomicU64,
+    words: [AtomicU32; BLOCK_BYTES as usize / 4],
 }
 
 impl SharedDisk {
@@ -59,8 +68,8 @@ impl SharedDisk {
     pub fn new(wake: impl Fn() + Send + Sync + 'static) -> Self {
         Self {
             // Without this memory, every checksum is read from its file.
-            checksums: ZeroedSlice::new(CACHED_CHECKSUMS).unwrap_or_default(),
-            next_entry: AtomicU64::new(0),
+            checksums: ZeroedSlice::new(CACHED_CHECKSUM_PAGES).unwrap_or_default(),
+            next_page: AtomicU64::new(1),
             unclosed: Mutex::default(),
             wake: Box::new(wake),
         }
@@ -230,8 +239,8 @@ pub struct DiskRows {
     chunks: Vec<u32>,
     index: Option<KeyIndex>,
     shared: Arc<SharedDisk>,
-    /// The entry of block 0 in the shared cache of checksums.
-    first_entry: u64,
+    /// The number of the checksum file's first page in the shared cache.
+    first_page: u64,
     /// The names of a load's checksum file and sealed file, until the shard is saved.
     unsaved: Mutex<Vec<TemporaryName>>,
     /// The blocks that reads have found bad, and that wait to be mended.
@@ -251,7 +260,7 @@ impl DiskRows {
         // Without this, the kernel would read ahead of each row.
         advise(&file, 0..0, Advice::Random);
         advise(&checksums.file, 0..0, Advice::Random);
-        let entries = &shared.next_entry;
+        let pages = checksum_offset(shape.blocks()).div_ceil(BLOCK_BYTES);
         Self {
             shape,
             file: ArcSwap::from_pointee(file),
@@ -260,7 +269,7 @@ impl DiskRows {
             chunks,
             index: checksums.index,
             shared: Arc::clone(shared),
-            first_entry: entries.fetch_add(shape.blocks(), Ordering::Relaxed),
+            first_page: shared.next_page.fetch_add(pages, Ordering::Relaxed),
             unsaved: Mutex::default(),
             bad_blocks: Mutex::default(),
             bad_chunks: Mutex::default(),
@@ -313,20 +322,39 @@ impl DiskRows {
         })
     }
 
+    /// The number of the page that has a block's checksum, and that page's entry in the cache.
+    fn page_of(&self, block: u64) -> (u64, Option<&CachedPage>) {
+        let number = self.first_page + checksum_offset(block) / BLOCK_BYTES;
+        let entry = number as usize % CACHED_CHECKSUM_PAGES;
+        (number, self.shared.checksums.get(entry))
+    }
+
     /// Compares the bytes of a block with its checksum.
     fn check(&self, block: u64, bytes: &[u8], read_at: ReadAt) -> io::Result<()> {
         let computed = checksum(self.salt, block, bytes);
-        let entry = (self.first_entry + block) as usize % CACHED_CHECKSUMS;
-        let cached = self.shared.checksums.get(entry);
-        if cached.is_some_and(|cached| cached.load(Ordering::Relaxed) == computed) {
+        let offset = checksum_offset(block);
+        let word = (offset % BLOCK_BYTES / 4) as usize;
+        let (number, cached) = self.page_of(block);
+        if cached.is_some_and(|page| page.words[word].load(Ordering::Relaxed) == computed) {
             return Ok(());
         }
-        let mut stored = [0; 4];
-        read_at(&self.checksums, &mut stored, checksum_offset(block))?;
-        if u32::from_le_bytes(stored) != computed {
+        let start = offset - offset % BLOCK_BYTES;
+        let length = BLOCK_BYTES.min(checksum_offset(self.blocks()) - start) as usize;
+        let mut stored = [[0; 4]; BLOCK_BYTES as usize / 4];
+        read_at(
+            &self.checksums,
+            &mut stored.as_flattened_mut()[..length],
+            start,
+        )?;
+        if u32::from_le_bytes(stored[word]) != computed {
             return Err(io::ErrorKind::InvalidData.into());
         }
-        cached.inspect(|cached| cached.store(computed, Ordering::Relaxed));
+        if let Some(page) = cached {
+            page.number.store(number, Ordering::Relaxed);
+            for (word, stored) in page.words.iter().zip(stored) {
+                word.store(u32::from_le_bytes(stored), Ordering::Relaxed);
+            }
+        }
         Ok(())
     }
 

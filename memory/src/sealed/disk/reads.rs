@@ -6,6 +6,7 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mneme_host::{clock, yielding};
@@ -13,7 +14,7 @@ use rustix::fs::Advice;
 
 use super::checksums::checksum_offset;
 use super::{BadBlock, DiskRows, advise, read_cached_at};
-use crate::limits::{BLOCK_BYTES, BLOCKS_AT_ONCE, READS_IN_FLIGHT};
+use crate::limits::{BLOCK_BYTES, BLOCKS_AT_ONCE, READS_IN_FLIGHT, SYSTEM_CALL_BYTES};
 
 /// Rows that are to be read, each with its place in an output buffer.
 #[derive(Debug, Default)]
@@ -107,11 +108,13 @@ impl RowReads {
                 let bytes = disk.shape.in_file(run.blocks.clone());
                 advise(&disk.file.load(), bytes, Advice::WillNeed);
                 let sums = checksum_offset(run.blocks.start)..checksum_offset(run.blocks.end);
-                let page = (run.shard, (sums.end - 1) / BLOCK_BYTES);
-                if last_page.replace(page) != Some(page) {
+                let (page, cached) = disk.page_of(run.blocks.end - 1);
+                let is_cached = cached.is_some_and(|c| c.number.load(Ordering::Relaxed) == page);
+                if !is_cached && last_page.replace(page) != Some(page) {
                     advise(&disk.checksums, sums, Advice::WillNeed);
                 }
                 missed.push(run);
+                yielding::count(SYSTEM_CALL_BYTES);
             }
             for run in missed {
                 let (disk, tag) = &self.shards[run.shard];
@@ -120,7 +123,7 @@ impl RowReads {
                     Err(block) => bad.push((*tag, block)),
                 }
                 on_miss(run.blocks.end - run.blocks.start);
-                yielding::count(self.buffer.len());
+                yielding::count(SYSTEM_CALL_BYTES + self.buffer.len());
             }
         }
         bad
@@ -130,7 +133,7 @@ impl RowReads {
     fn try_run(&mut self, run: &Run, out: &mut [u8]) -> bool {
         let disk = &self.shards[run.shard].0;
         let read = disk.read_checked(run.blocks.clone(), &mut self.buffer, read_cached_at);
-        yielding::count(self.buffer.len());
+        yielding::count(SYSTEM_CALL_BYTES + self.buffer.len());
         read.map(|()| self.copy_rows(run, out)).is_ok()
     }
 

@@ -14,8 +14,8 @@ use crate::node::error::internal;
 use crate::tables::Table;
 
 impl LocalCopies {
-    /// Durably records that these shards accept pushes, before the first push is ordered. After a
-    /// restart, the record tells the next process that rows were lost.
+    /// Durably records that these shards accept pushes, before the first push is ordered. If a
+    /// restart finds no rows, the record tells lost rows from a shard that was always empty.
     ///
     /// # Errors
     /// [`Refusal::Internal`] when the data directory cannot be written.

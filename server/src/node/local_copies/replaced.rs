@@ -115,7 +115,7 @@ impl LocalCopies {
             }
         }
         if table.is_replicated && !held.journals().is_empty() {
-            // The uncommitted entries of the files are in the log, not in the checkpoints.
+            // Uncommitted entries from these files went to the log, so flush it before they go.
             self.storage.log.admit().await?;
             self.storage.log.flush().await?;
         }

@@ -69,7 +69,7 @@ impl SnapshotAll {
         Self { options, ..self }
     }
 
-    /// Opens the place to a group of users first: see [`Snapshots::share`].
+    /// Gives this Unix group access to the directory before writing: see [`Snapshots::share`].
     pub fn group<'a>(self, group: impl Into<Option<&'a str>>) -> Self {
         let options = self.options.group(group);
         Self { options, ..self }
