@@ -6,6 +6,7 @@ use mneme_client::ClientError;
 use mneme_client::blocking::Table;
 use mneme_files::{FileError, KeysError};
 use mneme_proto::cache::not_for_caches;
+use mneme_proto::map::{TableMap, TierChoice};
 use mneme_proto::refusal::Refusal;
 
 /// A refusal that the import predicted without asking the cluster, with a message about the import.
@@ -131,4 +132,20 @@ pub(crate) fn check_not_cache(table: &Table, what: &str) -> Result<(), ClientErr
         Some(_) => Err(not_for_caches(what, &table.spec().full_name()).into()),
         None => Ok(()),
     }
+}
+
+/// Refuses a `--tier` that an existing table does not have.
+pub(crate) fn check_same_tier(
+    target: &TableMap,
+    tier: Option<TierChoice>,
+) -> Result<(), ImportError> {
+    let has = target.options.tier_of(&target.spec);
+    let Some(wanted) = tier.filter(|tier| *tier != has) else {
+        return Ok(());
+    };
+    let name = target.spec.full_name();
+    Err(ImportError::Mismatch(format!(
+        "table '{name}' has the tier {has}: leave --tier out, or run `mneme table set {name} \
+         --tier {wanted}`"
+    )))
 }

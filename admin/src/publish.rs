@@ -17,7 +17,7 @@ use serde::Serialize;
 
 use crate::bulk::{self, Batch, Keys, Load, LoadEnd, PulledRows, Quantizer, RowSink, RowSource};
 use crate::engram::other_rule;
-use crate::error::check_not_cache;
+use crate::error::{check_not_cache, check_same_tier};
 use crate::import::{elements, find};
 use crate::limits::LONG_STEP_DEADLINE;
 use crate::progress::OnProgress;
@@ -204,7 +204,7 @@ impl Publish {
         let existing = find(client, &self.name)?.map(|found| client.table_by_id(found.table));
         let existing = existing.transpose()?;
         if let Some(target) = &existing {
-            self.check_tier(&target.map())?;
+            check_same_tier(&target.map(), self.tier)?;
             self.check_target(target, &spec, &begun)?;
         }
         let keys = bulk::sorted_keys(&table, self.deadline)?;
@@ -282,18 +282,6 @@ impl Publish {
             rdma_reads: from.rdma_reads,
             ..TableSpec::new(self.name.clone(), from.kind, schema)
         })
-    }
-
-    fn check_tier(&self, target: &TableMap) -> Result<(), ImportError> {
-        let has = target.options.tier_of(&target.spec);
-        let Some(wanted) = self.tier.filter(|tier| *tier != has) else {
-            return Ok(());
-        };
-        let name = target.spec.full_name();
-        Err(ImportError::Mismatch(format!(
-            "table '{name}' has the tier {has}: leave --tier out, or run `mneme table set {name} \
-             --tier {wanted}`"
-        )))
     }
 
     /// Refuses a table that is being trained, or whose keys or rows differ from `wanted`.

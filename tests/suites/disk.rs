@@ -86,7 +86,8 @@ fn a_dense_table_larger_than_the_pool_works_like_any_sealed_one() {
     let data = |name| read_npy(&fleet.path(name)).1;
     assert!(data("out.npy") == data("t.npy"), "the export differs");
 
-    import(&fleet, LARGE, 2, "");
+    fleet.refused("import t t.npy --seal --tier dram", &["table set"]);
+    import(&fleet, LARGE, 2, "--tier disk");
     fleet.stop(0);
     fleet.start_again(0).line("ready");
     check(&fleet, "t", LARGE, 2);
@@ -209,6 +210,19 @@ fn a_rollback_loads_its_version_although_the_other_cannot_go_to_disk() {
     fleet.ok("table scrub t");
     let checksums = format!("{}.sums", file.display());
     wait_until(SOON, "rows on disk", || Path::new(&checksums).exists());
+}
+
+#[test]
+fn a_rollback_succeeds_while_its_version_moves_to_disk() {
+    let fleet = Fleet::start(&[POOL_MIB; 2]);
+    import(&fleet, 1024, 1, "--create --shards 32 --replicas 2");
+    import(&fleet, 1024, 2, "");
+    fleet.ok("table set t --previous-on-disk true");
+    let table = fleet.client().table("t").unwrap();
+    for _ in 0..101 {
+        table.rollback(None).unwrap();
+    }
+    check(&fleet, "t", 1024, 1);
 }
 
 #[test]

@@ -111,7 +111,7 @@ impl Import {
         pub fn replace_previous(bool);
         /// The shards of the new table, a power of two. Needs `create`.
         pub fn shards(impl Into<Option<NonZeroU32>>);
-        /// The tier of the new table. Needs `create`, and `disk` needs `seal`.
+        /// The tier of the new table; `disk` needs `seal`. A later version may repeat it.
         pub fn tier(impl Into<Option<TierChoice>>);
         /// The copies of each shard of the new table, 1 by default. Needs `create`.
         pub fn replicas(impl Into<Option<u32>>);
@@ -252,7 +252,10 @@ impl Import {
                 self.shards.is_some() && !self.create,
                 "--shards needs --create",
             ),
-            (self.tier.is_some() && !self.create, "--tier needs --create"),
+            (
+                self.tier.is_some() && !self.create && (self.delta || !self.seal),
+                "--tier needs --create",
+            ),
             (
                 self.tier == Some(TierChoice::Disk) && !self.seal,
                 "--tier disk is for sealed rows: give --seal",

@@ -14,6 +14,7 @@ use mneme_proto::tenant::split_name;
 use super::Import;
 use super::source::FileRows;
 use crate::capacity::{self, Incoming, check_cluster};
+use crate::error::check_same_tier;
 use crate::progress::OnProgress;
 use crate::{ImportError, Refused, bulk};
 
@@ -56,6 +57,7 @@ pub(super) fn fits(
     }
     fits_quota(import, client, found, source)?;
     let table = client.table(&import.name)?;
+    check_same_tier(&table.map(), import.tier)?;
     let fits = match import {
         _ if empties(import, found) => {
             capacity::for_replacement(client, &table, &incoming(&table, source)?).map(drop)

@@ -120,7 +120,7 @@ pub struct ImportArgs {
     pub shards: Option<NonZeroU32>,
     /// The memory that the rows of the new table lie in [default: auto, which is any].
     /// disk serves sealed rows from their files. It needs --seal.
-    #[arg(long, value_name = "dram|cxl|disk|auto", requires = "create")]
+    #[arg(long, value_name = "dram|cxl|disk|auto")]
     pub tier: Option<TierChoice>,
     /// What to do when a key stands twice.
     #[arg(long, value_enum, value_name = "HOW", default_value = "refuse")]
@@ -173,7 +173,7 @@ impl From<&ImportArgs> for Import {
             .no_publish(args.no_publish && args.seal)
             .replace_previous(args.replace_previous && args.seal)
             .shards(args.shards.filter(|_| args.create))
-            .tier(args.tier.filter(|_| args.create))
+            .tier(args.tier)
             .on_duplicate(args.on_duplicate)
     }
 }

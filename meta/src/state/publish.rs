@@ -40,6 +40,9 @@ impl State {
             })?;
         record.check_publishable(generation)?;
         record.update_named(generation, &mut named);
+        if self.has_second_version() {
+            record.follow_relocations(generation, &mut named);
+        }
         for ((_, node), replica) in &named {
             let node = self.check_incarnation(*node, replica.incarnation)?;
             check_region(node, &replica.region, self.given.generation.0)?;
@@ -201,6 +204,26 @@ impl TableRecord {
                 && shard.members().any(|copy| named.contains_key(&key(copy)))
             {
                 named.remove(&key(stand_in));
+            }
+        }
+    }
+
+    /// Replaces the regions in `named` by those that the same rows have moved to since. Directly
+    /// after a publish, nodes may be moving the version that a rollback names to their disks.
+    fn follow_relocations(&self, generation: TableGeneration, named: &mut Named) {
+        if self.loads.contains(&generation) {
+            return;
+        }
+        for (&(shard, node), sealed) in named {
+            let copy = self
+                .shards
+                .get(shard.0 as usize)
+                .and_then(|set| set.replica(node));
+            if let Some(now) = copy.and_then(|copy| copy.region(generation))
+                && now.digest == sealed.region.digest
+                && now.generation > sealed.region.generation
+            {
+                sealed.region = now.clone();
             }
         }
     }
