@@ -143,7 +143,7 @@ impl Gateway {
 
     /// Closes the port, answers the commands that have arrived, and waits until the threads have
     /// left the cluster. Each connection is closed between two commands, or else after
-    /// [`DRAIN_MAX`]. A write that has not been answered then is applied once or not at all.
+    /// 15 s. A write that has not been answered then is applied once or not at all.
     pub async fn shutdown(mut self) {
         self.shared.drains.store(true, Ordering::Relaxed);
         self.accepting.abort();

@@ -23,9 +23,9 @@ def test_the_reference_has_the_metrics_that_start_empty() -> None:
     """A family without series is left out of /metrics, so the generator has to cause one."""
     page = (ROOT / "docs/reference/metrics.md").read_text()
     source = "".join(path.read_text() for path in (ROOT / "server/src").rglob("*.rs"))
-    families = re.findall(r'\bfamily\(\s*\w+,\s*"(\w+)"', source)
+    families = re.findall(r'\b(?:family|metric|with_unit)\(\s*\w+,\s*"(\w+)"', source)
     assert families
-    missing = [name for name in families if f"| `mneme_{name}" not in page]
+    missing = [name for name in families if not re.search(rf"`mneme_(disk_)?{name}", page)]
     assert not missing, "extend make_all_series_appear in scripts/reference.py"
 
 
