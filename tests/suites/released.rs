@@ -309,7 +309,7 @@ fn the_end_of_text_rule_waits_for_cluster_version_2() {
 }
 
 #[test]
-fn quantized_tables_wait_for_cluster_version_2() {
+fn quantized_tables_and_the_disk_tier_wait_for_cluster_version_2() {
     let dev = Dev::over(
         unpack("0.3.0", "cluster"),
         None,
@@ -319,10 +319,22 @@ fn quantized_tables_wait_for_cluster_version_2() {
     admin.ok("table create floats --kind dense --rows 2 --dtype f32 --dim 2 --shards 1");
     let publish = "table publish small --from floats --quantize int8";
     admin.refused(1, publish, &["quantize", "mneme cluster finalize"]);
+    admin.ok("table publish served --from floats");
+    let on_disk = [
+        "table publish stored --from floats --tier disk",
+        "table set served --tier disk",
+        "table set served --previous-on-disk true",
+    ];
+    for line in on_disk {
+        admin.refused(1, line, &["mneme cluster finalize"]);
+    }
     mneme_tests::wait_until(mneme_tests::limits::SOON, "cluster version 2", || {
         admin.run("cluster finalize").code == 0
     });
     admin.ok(publish);
+    for line in on_disk {
+        admin.ok(line);
+    }
 }
 
 #[test]

@@ -432,7 +432,8 @@ class Client(Caches):
         version; with `no_publish` it waits for `mneme table publish`. `dtype` says what bytes
         without a type are, `on_duplicate` which row of a key counts: "refuse", "first" or "last".
         `deadline` is that of each step, in seconds. `replicas` and `min_replicas` are those of
-        `create_table`, and need `create`. So does `tier`, where "disk" also needs `seal`.
+        `create_table`, and need `create`. `tier` is that of a new table, and a later sealed version
+        may repeat it; "disk" needs `seal`.
 
         `cast` converts the values to a dtype: "f32" for the float64 of pandas. Ids that are strings
         make a table of string ids, unless `key_type` says otherwise. `state` sets the optimizer
