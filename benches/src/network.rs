@@ -4,7 +4,7 @@
 
 use anyhow::Result;
 use mneme_client::{PathChoice, TcpMode};
-use mneme_tests::Dev;
+use mneme_tests::Fleet;
 
 use crate::cores;
 use crate::peers::bare_tcp::BareTcp;
@@ -90,7 +90,7 @@ impl Network {
     }
 
     /// Starts a cluster with a sealed table. Also returns a workload of 1024 uniform keys per pull.
-    fn start(&self, row_bytes: usize, polls: bool) -> Result<(Dev, Workload)> {
+    fn start(&self, row_bytes: usize, polls: bool) -> Result<(Fleet, Workload)> {
         let bytes = self.rows * ROW_BYTES[0] as u64;
         let rows = (bytes / row_bytes as u64).max(1);
         let options: &[&str] = if polls { &[] } else { &["--busy-poll-us", "0"] };
@@ -167,7 +167,7 @@ impl Network {
     }
 }
 
-fn paths(dev: &Dev) -> [Mneme<'_>; 3] {
+fn paths(dev: &Fleet) -> [Mneme<'_>; 3] {
     [
         Mneme::by(dev, "mneme quic", PathChoice::Quic),
         Mneme::by(dev, "mneme tcp", PathChoice::Tcp),
@@ -177,7 +177,7 @@ fn paths(dev: &Dev) -> [Mneme<'_>; 3] {
 
 /// The peers to measure: all with one caller, or a subset for server cost under many callers.
 fn peers(
-    dev: &Dev,
+    dev: &Fleet,
     rows: u64,
     row_bytes: usize,
     is_alone: bool,

@@ -157,15 +157,27 @@ impl Mneme {
         self.ok(&all).json()
     }
 
+    /// A table's entry in `table list`.
+    #[must_use]
+    pub fn listed_table(&self, name: &str) -> Option<Value> {
+        let list = self.json("table list");
+        let tables = list["tables"].as_array().expect("a list");
+        tables.iter().find(|table| table["name"] == name).cloned()
+    }
+
+    /// Checks that `table list` is empty.
+    #[track_caller]
+    pub fn assert_no_tables(&self) {
+        assert_eq!(self.json("table list")["tables"], Value::Array(vec![]));
+    }
+
     /// The state of a table, as `table list` shows it.
     ///
     /// # Panics
     /// If the table is not listed.
     #[must_use]
     pub fn table_state(&self, name: &str) -> String {
-        let list = self.json("table list");
-        let mut tables = list["tables"].as_array().expect("a list").iter();
-        let table = tables.find(|t| t["name"] == name).expect("it is listed");
+        let table = self.listed_table(name).expect("it is listed");
         table["state"].as_str().expect("a word").to_owned()
     }
 

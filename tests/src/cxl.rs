@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::files::{Tensor, f32_bytes, write_npy, write_safetensors};
 use crate::limits::SOON;
 use crate::rows::{Rows, dense, hashed, with_shards};
-use crate::{Dev, Mneme, http, wait_until};
+use crate::{Dev, Fleet, Mneme, http, wait_until};
 
 /// Rows of the tables that [`import`] makes.
 pub const ROWS: u64 = 10_000;
@@ -21,13 +21,8 @@ const DIM: usize = 8;
 /// The row ids for the tokens 5, 9 and 2 in the table that [`import_engram`] creates.
 pub const ENGRAM_ROWS: [u64; 4] = [42, 147, 260, 374];
 
-/// Runs a command, whose words have no spaces, with `--json`.
-pub fn run(mneme: &Mneme, line: &str) -> Value {
-    mneme.json(&line.split_whitespace().collect::<Vec<_>>())
-}
-
 /// The sum of a metric over all nodes. `name` omits the prefix `mneme_`.
-pub fn metric(dev: &mut Dev, name: &str) -> u64 {
+pub fn metric(dev: &mut Fleet, name: &str) -> u64 {
     let (text, name) = (dev.process().metrics(), format!("mneme_{name}"));
     assert!(
         text.lines().any(|line| line.starts_with(&name)),
@@ -43,8 +38,8 @@ fn values(keys: impl IntoIterator<Item = u64>, version: u32) -> Vec<f32> {
 }
 
 /// Imports a sealed version of the table `dense` or `hashed`; version 1 makes the table.
-pub fn import(dev: &Dev, table: &str, version: u32) {
-    let (rows, keys) = (dev.data().join("rows.npy"), dev.data().join("keys.npy"));
+pub fn import(dev: &Fleet, table: &str, version: u32) {
+    let (rows, keys) = (dev.path("rows.npy"), dev.path("keys.npy"));
     write_npy(
         &rows,
         "<f4",
@@ -63,10 +58,7 @@ pub fn import(dev: &Dev, table: &str, version: u32) {
     } else {
         ""
     };
-    run(
-        &dev.mneme().in_folder(dev.data()),
-        &format!("import {table} rows.npy --seal {keys} {create}"),
-    );
+    dev.ok(&format!("import {table} rows.npy --seal {keys} {create}"));
 }
 
 /// Pulls all rows of an imported table, checks that they have one version (I-5, I-8), and returns
@@ -93,23 +85,23 @@ pub fn viewed_version(view: &View) -> u32 {
 }
 
 /// The views of the table `dense`.
-pub fn holders(dev: &Dev) -> Vec<Value> {
-    let listed = run(&dev.mneme(), "table views dense");
+pub fn holders(dev: &Fleet) -> Vec<Value> {
+    let listed = dev.ok("table views dense");
     listed["views"].as_array().expect("a list").clone()
 }
 
 /// Imports the Engram table `engram`.
-pub fn import_engram(dev: &Dev) {
+pub fn import_engram(dev: &Fleet) {
     let rows = Tensor::f32("emb", &[420, DIM], values(0..420, 1));
-    write_safetensors(&dev.data().join("model.safetensors"), &[rows]);
+    write_safetensors(&dev.path("model.safetensors"), &[rows]);
     let line = "engram import engram model.safetensors --create --tier cxl \
                 --vocab 1000 --heads 2 --sizes 100,100 --pad 2 --layers 1";
-    run(&dev.mneme().in_folder(dev.data()), line);
+    dev.ok(line);
 }
 
 /// Looks tokens up in the table `engram`, with the command and with a prefetch.
 pub fn look_up_engram(mneme: &Mneme, client: &Client) {
-    let found = run(mneme, "engram lookup engram --tokens 5,9,2");
+    let found = mneme.json("engram lookup engram --tokens 5,9,2");
     assert_eq!(
         found["layers"][0]["values"][2],
         json!(ENGRAM_ROWS.map(|row| values([row], 1)))
@@ -134,9 +126,9 @@ pub fn survives_kills(device: &Path) {
         import(&dev, table, 1);
     }
     let sealed_bytes = metric(&mut dev, "pool_used_bytes");
-    assert_eq!(run(&dev.mneme(), "where dense 7")["tier"], "cxl");
+    assert_eq!(dev.ok("where dense 7")["tier"], "cxl");
     // From here on the rows can come from the device alone.
-    assert_eq!(spoil_copies(&dev.data().join("nodes/node-1/tables")), 3);
+    assert_eq!(spoil_copies(&dev.path("nodes/node-1/tables")), 3);
     for kill in [kill_in_an_import, kill_in_a_release, kill_while_growing] {
         kill(&mut dev);
         wait_until(SOON, "nothing is leaked", || {
@@ -156,7 +148,7 @@ pub fn survives_kills(device: &Path) {
     loads_equal_frames(&mut dev);
 }
 
-fn loads_equal_frames(dev: &mut Dev) {
+fn loads_equal_frames(dev: &mut Fleet) {
     for path in [PathChoice::Local, PathChoice::Quic] {
         let client = dev.client_by(path);
         let tables = ["dense", "hashed"].map(|name| Rows::open(&client, name));
@@ -186,17 +178,16 @@ fn spoil_copies(path: &Path) -> usize {
     1
 }
 
-fn kill_in_an_import(dev: &mut Dev) {
+fn kill_in_an_import(dev: &mut Fleet) {
     let table = dev.client().table("dense").expect("it was imported");
     let mut loader = table.load(LoadRows::Dense, None).expect("room");
     loader
         .put(LoadAt::Row(0), &f32_bytes(&values(0..ROWS / 2, 2)))
         .expect("rows");
-    dev.process().kill();
-    dev.restart();
+    dev.restart_all();
 }
 
-fn kill_in_a_release(dev: &mut Dev) {
+fn kill_in_a_release(dev: &mut Fleet) {
     let client = dev.client_by(PathChoice::Local);
     wait_until(SOON, "a release waits for its reader", || {
         let rows = Rows::create(
@@ -214,12 +205,11 @@ fn kill_in_a_release(dev: &mut Dev) {
         });
         drains
     });
-    dev.process().kill();
-    dev.restart();
+    dev.restart_all();
 }
 
 /// I-1: what was acknowledged comes back from the log, into extents that held other rows.
-fn kill_while_growing(dev: &mut Dev) {
+fn kill_while_growing(dev: &mut Fleet) {
     const BATCH: u64 = 32;
     const WIDE: usize = 1024;
     let wide = |keys: &[u64]| {
@@ -245,8 +235,7 @@ fn kill_while_growing(dev: &mut Dev) {
         wait_until(SOON, "a second extent", || {
             acknowledged.load(Ordering::Relaxed) > 512
         });
-        dev.process().kill();
-        dev.restart();
+        dev.restart_all();
     });
     let (client, count) = (dev.client(), acknowledged.into_inner());
     let (rows, keys) = (Rows::open(&client, "grows"), (0..count).collect::<Vec<_>>());

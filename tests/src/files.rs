@@ -1,6 +1,7 @@
 //! Writes and reads safetensors and npy files without the product's code, as an independent check
 //! of the formats.
 
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value, json};
@@ -158,4 +159,13 @@ pub fn files_below(folder: &Path) -> Vec<PathBuf> {
     }
     found.sort();
     found
+}
+
+/// Flips the lowest bit of the byte at offset `at`, in place.
+pub fn flip_bit(path: &Path, at: u64) {
+    let file = std::fs::File::options().read(true).write(true).open(path);
+    let file = file.expect("a file");
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, at).expect("long enough");
+    file.write_all_at(&[byte[0] ^ 1], at).expect("writable");
 }

@@ -1,5 +1,7 @@
-//! A cluster of separate processes: catalogue members and nodes, each with its own memory, disk and
-//! limits. It is started by the command line only, so it runs with the binary of any release.
+//! A running cluster. It is started by the command line only, so it runs with the binary of any
+//! release. Its catalogue members and nodes are separate processes, each with its own memory, disk
+//! and limits, unless [`Dev`](crate::Dev) has started them all in one `mneme dev`. Methods that
+//! start or end a single member or node need separate processes.
 //!
 //! Methods take a member's id, which starts at 1, and a node's index, which starts at 0. All of
 //! them panic on failure.
@@ -8,13 +10,16 @@ use std::ops::Deref;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
+use tempfile::TempDir;
 
 use crate::command::{Mneme, Output};
+use crate::dev::DevSetup;
 use crate::folder::ClusterFolder;
 use crate::hosts::{Hosts, SmallDisk};
-use crate::limits::{READY, SOON};
+use crate::http;
+use crate::limits::{CLEAN_END, READY, SOON};
 use crate::ports::{free_address, free_port};
-use crate::process::{Process, Signal, binary};
+use crate::process::{Process, binary};
 use crate::wait::{wait_for, wait_until};
 
 /// How a node is started.
@@ -171,18 +176,21 @@ impl Group {
     }
 }
 
-/// `mneme meta` as `m1`, `m2` and so on, and `mneme server` as `n0`, `n1` and so on.
+/// `mneme meta` as `m1`, `m2` and so on, and `mneme server` as `n0`, `n1` and so on; or one
+/// `mneme dev`.
 pub struct Fleet {
-    /// Member 1.
+    /// The process that runs member 1.
     pub meta: Process,
     other_members: Vec<Process>,
-    /// The nodes.
+    /// The nodes that have a process of their own.
     pub nodes: Vec<Process>,
     /// The hosts and the disk that the processes use.
     pub topology: Topology,
     /// The number in the name of the first node.
     first_node: usize,
     setups: Vec<(NodeSetup, u16)>,
+    /// Set if `meta` is a `mneme dev`, which runs the other members and the nodes too.
+    dev: Option<DevSetup>,
     files: ClusterFolder,
 }
 
@@ -253,7 +261,23 @@ impl Fleet {
             topology,
             first_node: 0,
             setups: Vec::new(),
+            dev: None,
             files,
+        }
+    }
+
+    pub(crate) fn of_dev(data: TempDir, namespace: Option<String>, options: &[&str]) -> Self {
+        let options = options.iter().map(|&option| option.to_owned()).collect();
+        let dev = DevSetup { options, namespace };
+        Self {
+            meta: dev.start(data.path()),
+            other_members: Vec::new(),
+            nodes: Vec::new(),
+            topology: Topology::default(),
+            first_node: 0,
+            setups: Vec::new(),
+            dev: Some(dev),
+            files: ClusterFolder::of_dev(data),
         }
     }
 
@@ -291,8 +315,7 @@ impl Fleet {
 
     /// Stops a node cleanly.
     pub fn stop(&mut self, node: usize) {
-        self.nodes[node].signal(Signal::TERM);
-        assert!(self.nodes[node].wait(SOON).success());
+        self.nodes[node].stop(SOON);
     }
 
     /// Starts a node that has ended, without waiting for it.
@@ -368,13 +391,13 @@ impl Fleet {
         self.ok("node list")["nodes"][node].clone()
     }
 
-    /// Runs commands as the client `admin`.
+    /// Runs commands as an administrator.
     #[must_use]
     pub fn mneme(&self) -> Mneme {
         self.mneme_at(CLIENT_HOST)
     }
 
-    /// Runs commands as the client `admin` on `host`.
+    /// Runs commands as an administrator on `host`.
     #[must_use]
     pub fn mneme_at(&self, host: u32) -> Mneme {
         let mneme = Mneme::on(self.config()).in_folder(self.folder());
@@ -384,12 +407,18 @@ impl Fleet {
         }
     }
 
+    /// Runs commands with a new client's certificate, which names `tenant` if one is given.
+    #[must_use]
+    pub fn mneme_as(&self, name: &str, tenant: Option<&str>) -> Mneme {
+        Mneme::on(self.principal_in(name, tenant)).in_folder(self.folder())
+    }
+
     /// Runs commands that know only these members' addresses.
     #[must_use]
     pub fn mneme_of(&self, members: &[u64]) -> Mneme {
         let address = |id: &u64| self.addresses[*id as usize - 1].clone();
         let addresses: Vec<_> = members.iter().map(address).collect();
-        Mneme::on(self.write_config("some", "admin", &addresses))
+        Mneme::on(self.write_config("some", &addresses))
     }
 
     /// Runs a command that must succeed, and parses what it prints with `--json`.
@@ -400,6 +429,83 @@ impl Fleet {
     /// Runs a command that must be refused with a line that has all of `parts`.
     pub fn refused(&self, line: &str, parts: &[&str]) -> Output {
         self.mneme().refused(1, line, parts)
+    }
+}
+
+/// All processes together.
+impl Fleet {
+    /// The only process of a `mneme dev`.
+    pub fn process(&mut self) -> &mut Process {
+        assert!(self.dev.is_some(), "this fleet has separate processes");
+        &mut self.meta
+    }
+
+    /// The nodes come first, so that the catalogue still answers while they stop.
+    fn processes(&mut self) -> impl Iterator<Item = &mut Process> {
+        let members = self.other_members.iter_mut().chain([&mut self.meta]);
+        self.nodes.iter_mut().chain(members)
+    }
+
+    /// Kills every process.
+    pub fn kill_all(&mut self) {
+        self.processes().for_each(Process::kill);
+    }
+
+    /// Stops every process cleanly.
+    pub fn stop_all(&mut self) {
+        self.processes().for_each(|process| process.stop(CLEAN_END));
+    }
+
+    /// Starts every process again after all have ended, and waits until they serve.
+    pub fn start_all(&mut self) {
+        let have_ended = self.processes().all(|process| process.ended().is_some());
+        assert!(have_ended, "end it before it is started again");
+        if let Some(dev) = &self.dev {
+            self.meta = dev.start(self.files.folder());
+            return;
+        }
+        // A member may wait for a majority, so all are started before the first is awaited.
+        let members = 1..=self.addresses.len() as u64;
+        for id in members.clone() {
+            self.launch_member(id, Start::FromDisk);
+        }
+        for id in members {
+            self.member(id).line("ready");
+        }
+        for node in 0..self.nodes.len() {
+            self.start_again(node).line("ready");
+        }
+    }
+
+    /// Like [`Fleet::start_all`], with other options of `mneme dev` from now on.
+    pub fn start_all_with(&mut self, options: &[&str]) {
+        let dev = self.dev.as_mut().expect("a `mneme dev`");
+        dev.options = options.iter().map(|&option| option.to_owned()).collect();
+        self.start_all();
+    }
+
+    /// Kills every process, starts them again, and waits until they serve.
+    pub fn restart_all(&mut self) {
+        self.kill_all();
+        self.start_all();
+    }
+
+    /// The metrics of all members and nodes.
+    #[must_use]
+    pub fn metrics(&self) -> String {
+        let page = |port| http::get(port, "/metrics").expect("an answer").body;
+        self.http_ports().into_iter().map(page).collect()
+    }
+
+    /// The ports that answer `/healthz`, ascending for each process. There must be one.
+    #[must_use]
+    pub fn http_ports(&self) -> Vec<u16> {
+        let members = std::iter::once(&self.meta).chain(&self.other_members);
+        let ports = Vec::from_iter(members.chain(&self.nodes).flat_map(Process::tcp_ports));
+        let answers = |port: &u16| http::get(*port, "/healthz").is_some_and(|r| r.status == 200);
+        let found: Vec<u16> = ports.iter().copied().filter(answers).collect();
+        assert!(!found.is_empty(), "none of {ports:?} answers /healthz");
+        found
     }
 }
 
@@ -464,7 +570,7 @@ impl Fleet {
         self.files.addresses.push(free_address());
         let id = self.addresses.len() as u64;
         self.issue("catalogue", &format!("m{id}"));
-        self.write_config("client", "admin", &self.addresses);
+        self.write_config("client", &self.addresses);
         let member = self.topology.launch_member(self, id, Start::Join, "true");
         self.other_members.push(member.ready());
     }
@@ -472,7 +578,7 @@ impl Fleet {
     /// Gives a member another address for its next start. Commands know it; running nodes do not.
     pub fn readdress(&mut self, id: u64) {
         self.files.addresses[id as usize - 1] = free_address();
-        self.write_config("client", "admin", &self.addresses);
+        self.write_config("client", &self.addresses);
     }
 
     /// Starts a second process with a member's id, on another directory and port.

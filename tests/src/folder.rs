@@ -1,18 +1,26 @@
-//! What all clusters of separate processes share: a folder with an authority, certificates and a
-//! `client.toml`, and the clients that use them. Everything here panics on failure.
+//! A cluster's folder with an authority, certificates and a `client.toml`, and the clients that use
+//! them. Everything here panics on failure.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use mneme_client::blocking::Client;
 use mneme_client::{ClientConfig, PathChoice};
 use tempfile::TempDir;
 
 use crate::command::Mneme;
+use crate::limits::SOON;
 
 /// The files of one cluster. `Fleet` adds the processes, and dereferences to this.
 pub struct ClusterFolder {
-    /// The addresses of the catalogue's members.
+    /// The addresses of the catalogue's members. Empty for `mneme dev`, which chooses its own.
     pub(crate) addresses: Vec<String>,
+    /// The authority's folder, relative to this one.
+    authority: &'static str,
+    /// The folder of the certificate that `config` names, relative to this one.
+    identity: &'static str,
+    /// The deadline of clients, if not that of `config`.
+    deadline: Option<Duration>,
     config: PathBuf,
     folder: TempDir,
 }
@@ -25,33 +33,78 @@ impl ClusterFolder {
         let config = folder.path().join("client.toml");
         let files = Self {
             addresses,
+            authority: "ca",
+            identity: "certs/admin",
+            deadline: None,
             config,
             folder,
         };
         files.issue("admin", "admin");
-        files.write_config("client", "admin", &files.addresses);
+        files.write_config("client", &files.addresses);
         files
+    }
+
+    /// The data directory of a `mneme dev`, which writes the files itself.
+    pub(crate) fn of_dev(folder: TempDir) -> Self {
+        Self {
+            addresses: Vec::new(),
+            authority: "certs/authority",
+            identity: "certs/client",
+            // A large call takes an unoptimized build on a busy machine more than the default.
+            deadline: Some(SOON),
+            config: folder.path().join("client.toml"),
+            folder,
+        }
     }
 
     /// Issues a certificate into `certs/NAME`.
     pub fn issue(&self, role: &str, name: &str) {
-        let line = format!("cert issue {name} --authority ca --role {role} --out certs/{name}");
+        self.issue_with(name, &format!("--role {role}"));
+    }
+
+    fn issue_with(&self, name: &str, options: &str) {
+        let authority = self.authority;
+        let line =
+            format!("cert issue {name} --authority {authority} --out certs/{name} {options}");
         Mneme::new().in_folder(self.folder()).ok(&line);
     }
 
-    /// Writes `NAME.toml` for a client with the certificate `cert`, and returns its path.
-    pub(crate) fn write_config(&self, name: &str, cert: &str, members: &[String]) -> PathBuf {
+    /// Writes `NAME.toml` for an administrator who knows these members, and returns its path.
+    pub(crate) fn write_config(&self, name: &str, members: &[String]) -> PathBuf {
         let config = self.path(&format!("{name}.toml"));
-        let text = format!("catalogue = {members:?}\nidentity = \"certs/{cert}\"\n");
+        let text = format!("catalogue = {members:?}\nidentity = {:?}\n", self.identity);
         std::fs::write(&config, text).expect("writable");
         config
+    }
+
+    /// Copies `client.toml` to `NAME.toml` with `from` replaced by `to`, and returns its path.
+    #[must_use]
+    pub fn changed_config(&self, name: &str, from: &str, to: &str) -> PathBuf {
+        let text = std::fs::read_to_string(&self.config).expect("a client.toml");
+        let config = self.path(&format!("{name}.toml"));
+        std::fs::write(&config, text.replace(from, to)).expect("writable");
+        config
+    }
+
+    /// Writes `NAME.toml` for a client with the certificate in `certs/NAME`, and returns its path.
+    #[must_use]
+    pub fn config_for(&self, name: &str) -> PathBuf {
+        self.changed_config(name, self.identity, &format!("certs/{name}"))
     }
 
     /// Issues a certificate of the role client, and returns a configuration file that uses it.
     #[must_use]
     pub fn principal(&self, name: &str) -> PathBuf {
         self.issue("client", name);
-        self.write_config(name, name, &self.addresses)
+        self.config_for(name)
+    }
+
+    /// Like [`ClusterFolder::principal`], with `tenant` in the certificate but not in the file.
+    #[must_use]
+    pub fn principal_in(&self, name: &str, tenant: Option<&str>) -> PathBuf {
+        let option = tenant.map_or_else(String::new, |tenant| format!("--tenant {tenant}"));
+        self.issue_with(name, &option);
+        self.config_for(name)
     }
 
     /// `--data` and `--cert` with absolute paths, quoted for a shell.
@@ -60,7 +113,7 @@ impl ClusterFolder {
         format!("--data '{}' --cert '{}'", data.display(), cert.display())
     }
 
-    /// The folder itself; `certs/NAME` and `ca` are in it.
+    /// The folder itself, in which commands run. For `mneme dev` it is the data directory.
     #[must_use]
     pub fn folder(&self) -> &Path {
         self.folder.path()
@@ -72,22 +125,25 @@ impl ClusterFolder {
         self.folder().join(name)
     }
 
-    /// The `client.toml` of the client `admin`.
+    /// The `client.toml` of an administrator.
     #[must_use]
     pub fn config(&self) -> &Path {
         &self.config
     }
 
-    /// A new client with the certificate `admin`.
+    /// A new client with an administrator's certificate.
     #[must_use]
     pub fn client(&self) -> Client {
         self.client_by(PathChoice::Auto)
     }
 
-    /// A new client with the certificate `admin` that uses this path.
+    /// A new client with an administrator's certificate that uses this path.
     #[must_use]
     pub fn client_by(&self, path: PathChoice) -> Client {
-        connect_with(&self.config, |config| config.path = path)
+        connect_with(&self.config, |config| {
+            config.path = path;
+            config.deadline = self.deadline.unwrap_or(config.deadline);
+        })
     }
 }
 

@@ -17,7 +17,7 @@ use std::thread::JoinHandle;
 use mneme_client::ClientConfig;
 use tempfile::TempDir;
 
-use crate::dev::Dev;
+use crate::Fleet;
 use crate::limits::GUEST;
 use crate::process::binary;
 use crate::wait::wait_until;
@@ -251,7 +251,7 @@ impl Peer {
     }
 
     /// Sends the `client.toml` and the certificates of a cluster that listens on 10.78.0.N.
-    pub fn send_cluster(&self, dev: &Dev) {
+    pub fn send_cluster(&self, dev: &Fleet) {
         let config = ClientConfig::load(dev.config()).expect("dev wrote a valid client.toml");
         let (file, certs) = (dev.config().display(), config.identity.display());
         shell(&format!("tar cf {EXCHANGE}/cluster.tar {file} {certs}"));

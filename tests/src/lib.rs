@@ -2,9 +2,9 @@
 //! bytes, and reads what it prints. The tests themselves are in `suites/`.
 //!
 //! * [`process`]: one child process, its output kept for failures, and signals to it.
-//! * [`dev`]: a `mneme dev` with free ports over a directory of its own.
+//! * [`fleet`]: [`Fleet`], a running cluster. [`Trio`] and [`Group`] are presets that start one.
+//! * [`dev`]: the preset [`Dev`], which starts a fleet as one `mneme dev`.
 //! * [`folder`]: the certificates, configuration and clients of a fleet.
-//! * [`fleet`]: members and nodes as separate processes. [`Trio`] and [`Group`] are two presets.
 //! * [`hosts`]: hosts that can be partitioned from each other, and disks that fill up.
 //! * [`guest`]: emulated machines with RDMA and CXL devices, for the tests in `vm/`.
 //! * [`command`]: `mneme` commands that end: exit code, stdout (JSON), stderr.

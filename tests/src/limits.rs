@@ -1,6 +1,7 @@
 //! Deadlines of the harness. Generous: a machine with two busy cores must pass, and what hangs
 //! must fail before the runner's own limit.
 
+use std::str::FromStr;
 use std::time::Duration;
 
 /// How long a process may take to print that it is ready.
@@ -26,3 +27,14 @@ pub const GUEST_SLOWDOWN: u32 = 5;
 pub const POLL: Duration = Duration::from_millis(10);
 
 const _: () = assert!(POLL.as_millis() < CLEAN_END.as_millis() / 10);
+
+/// The number in an environment variable, such as the seed or the rounds of a long run.
+///
+/// # Panics
+/// If the variable is set to anything else.
+#[must_use]
+pub fn env_number<T: FromStr>(name: &str) -> Option<T> {
+    let text = std::env::var(name).ok()?;
+    let number = text.parse::<T>();
+    Some(number.unwrap_or_else(|_| panic!("{name}={text} is no number")))
+}

@@ -235,6 +235,21 @@ impl Process {
         }
     }
 
+    /// Sends SIGTERM, and checks that it ends in time with code 0.
+    pub fn stop(&mut self, within: Duration) {
+        self.signal(Signal::TERM);
+        assert_eq!(self.wait(within).code(), Some(0), "{}", self.name);
+    }
+
+    /// Checks that it soon ends with a failure, and has written all of `parts` to stderr.
+    pub fn assert_fails(&mut self, parts: &[&str]) {
+        assert!(!self.wait(SOON).success(), "{} succeeded", self.name);
+        let said = self.stderr();
+        for part in parts {
+            assert!(said.contains(part), "'{part}' is not in: {said}");
+        }
+    }
+
     /// Stops it (SIGSTOP) and waits until the kernel says so.
     pub fn pause(&self) {
         self.signal(Signal::STOP);

@@ -200,7 +200,7 @@ fn status_shows_when_certificates_end() {
     let trio = Trio::start();
     let year = |end: &serde_json::Value| end.as_str().map(|text| text.ends_with(" UTC"));
     wait_until(limits::SOON, "all ends", || {
-        let status = trio.mneme().json("status");
+        let status = trio.ok("status");
         let all = ["members", "nodes"].map(|kind| status[kind].as_array().cloned());
         let mut all = all.into_iter().flatten().flatten();
         all.all(|one| year(&one["certificate_expires"]) == Some(true))

@@ -175,8 +175,7 @@ fn a_node_at_the_wrong_catalogue_is_refused() {
     trio.start_again(1).line("ready");
     let _table = Rows::create(&trio.client(), hashed("other", 1, sgd(1.0)));
     let mut lost = trio.launch(0);
-    assert!(!lost.wait(limits::SOON).success());
-    assert_contains!(lost.stderr(), "has tables of cluster");
+    lost.assert_fails(&["has tables of cluster"]);
 }
 
 /// A silent node is declared dead within its lease plus a second, and returns with its rows.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use mneme_client::{LoadAt, LoadRows};
 use mneme_proto::frame::{Missing, Status};
-use mneme_tests::files::{f32_bytes, files_below, read_npy, write_f32_npy};
+use mneme_tests::files::{f32_bytes, files_below, flip_bit, read_npy, write_f32_npy};
 use mneme_tests::fleet::NodeSetup;
 use mneme_tests::limits::{COMMAND, SOON};
 use mneme_tests::rows::Rows;
@@ -69,10 +69,7 @@ fn sealed_file(fleet: &Fleet, node: &str) -> PathBuf {
 
 /// Flips a bit of the last row.
 fn flip(path: &Path) {
-    let bytes = fs::read(path).unwrap();
-    let last = bytes.len() - 1;
-    let file = fs::File::options().write(true).open(path).unwrap();
-    file.write_all_at(&[bytes[last] ^ 1], last as u64).unwrap();
+    flip_bit(path, fs::metadata(path).unwrap().len() - 1);
 }
 
 #[test]

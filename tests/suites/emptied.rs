@@ -30,8 +30,8 @@ fn another_table_gets_the_memory_of_deleted_rows() {
     first.assign(&[5], &[2.0; 256]);
     assert_eq!((in_place.lane(5), first.count()), (2.0, 1));
 
-    dev.process().kill();
-    dev.restart_with(&["--memory", "dram:64MiB"]);
+    dev.kill_all();
+    dev.start_all_with(&["--memory", "dram:64MiB"]);
     let first = Rows::open(&dev.client(), "a");
     assert_eq!((first.lane(5), first.count()), (2.0, 1));
 }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 fn kill_dev_and_start_again() {
     let mut dev = Dev::start();
     let values: Vec<f32> = (0..64_000).map(|i| i as f32 * 0.1).collect();
-    let path = dev.data().join("real.safetensors");
+    let path = dev.path("real.safetensors");
     write_safetensors(&path, &[Tensor::f32("w", &[1000, 64], values.clone())]);
     let file = path.to_str().expect("UTF-8").to_owned();
     let before = {
@@ -24,8 +24,7 @@ fn kill_dev_and_start_again() {
         pushed.gradient(&[1, 2], &[1.0; 4]);
         schema(&mneme.json("table describe pushed"))
     };
-    dev.process().kill();
-    dev.restart();
+    dev.restart_all();
 
     let ids: Vec<u64> = (0..1000).collect();
     let client = dev.client();
@@ -98,7 +97,7 @@ fn tables_made_while_a_node_starts_take_pushes() {
 #[test]
 fn lost_rows_can_be_imported_again() {
     let mut dev = Dev::start();
-    let path = dev.data().join("t.safetensors");
+    let path = dev.path("t.safetensors");
     write_safetensors(
         &path,
         &[Tensor::f32("w", &[10, 2], (0..20).map(|i| i as f32))],
@@ -106,8 +105,7 @@ fn lost_rows_can_be_imported_again() {
     let file = path.to_str().expect("UTF-8").to_owned();
     let _ = Rows::create(&dev.client(), in_memory(dense("t", 10, 2, sgd(1.0))));
     dev.mneme().ok(&["import", "t", &file]);
-    dev.process().kill();
-    dev.restart();
+    dev.restart_all();
     assert_eq!(dev.mneme().table_state("t"), "lost");
     dev.mneme().ok(&["import", "t", &file]);
     assert_eq!(Rows::open(&dev.client(), "t").pull(&[9]), [18.0, 19.0]);
@@ -117,7 +115,7 @@ fn lost_rows_can_be_imported_again() {
 #[test]
 fn a_load_cut_short_leaves_the_old_version() {
     let mut dev = Dev::start();
-    let path = dev.data().join("t.safetensors");
+    let path = dev.path("t.safetensors");
     let file = path.to_str().expect("UTF-8").to_owned();
     let version = |v: f32| Tensor::f32("w", &[20_000, 64], (0..20_000 * 64).map(move |_| v));
     write_safetensors(&path, &[version(1.0)]);
@@ -133,9 +131,9 @@ fn a_load_cut_short_leaves_the_old_version() {
         wait_until(limits::SOON, "some of the load", || {
             loading.is_finished() || dev.process().resident_bytes() > used + (round << 20)
         });
-        dev.process().kill();
+        dev.kill_all();
         let published = loading.join().expect("no panic").code == 0;
-        dev.restart();
+        dev.start_all();
         assert_eq!(dev.mneme().table_state("t"), "sealed");
         let ids: Vec<u64> = (0..20_000).collect();
         let rows = Rows::open(&dev.client(), "t").pull(&ids);
@@ -163,8 +161,7 @@ fn killed_again_and_again_it_starts_again() {
         for _ in 0..20 {
             rows.gradient(&[1], &[-1.0]);
         }
-        dev.process().kill();
-        dev.restart();
+        dev.restart_all();
         let rows = Rows::open(&dev.client(), "t");
         let error = rows
             .push(PushMode::Gradient, &[1], &[-1.0])
@@ -178,8 +175,8 @@ fn killed_again_and_again_it_starts_again() {
 fn after_a_clean_end_mutable_rows_are_lost_too() {
     let mut dev = Dev::start();
     Rows::create(&dev.client(), in_memory(hashed("t", 1, sgd(1.0)))).gradient(&[1], &[-1.0]);
-    dev.stop();
-    dev.restart();
+    dev.stop_all();
+    dev.start_all();
     assert_eq!(dev.mneme().table_state("t"), "lost");
 }
 
@@ -192,19 +189,16 @@ fn a_nodes_place_is_taken_when_it_is_free() {
     let keys = [0, 200_000, 500_000, (1 << 20) - 1];
     table.assign(&keys, &[5.0; 16]);
     let mut twin = trio.launch_twin(0, "twin");
-    assert!(!twin.wait(limits::SOON).success());
-    let said = twin.stderr();
     let runs = format!("node 'n1' runs at {}", trio.address(0));
-    assert_contains!(said, &runs, "cert issue");
+    twin.assert_fails(&[&runs, "cert issue"]);
     assert_eq!(table.pull(&keys), [5.0; 16]);
 
     trio.nodes[0].kill();
     let mut next = trio.launch_twin(0, "next");
     next.line("ready");
-    let list = trio.mneme().json("table list");
+    let list = trio.ok("table list");
     assert_eq!(list["tables"][0]["state"], "lost");
     // The old disk comes too late.
     let mut late = trio.launch(0);
-    assert!(!late.wait(limits::SOON).success());
-    assert_contains!(late.stderr(), "node 'n1' runs at");
+    late.assert_fails(&["node 'n1' runs at"]);
 }

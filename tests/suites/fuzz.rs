@@ -7,6 +7,7 @@
 use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use mneme_tests::limits::env_number;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -15,14 +16,6 @@ const RUNS: u64 = 1500;
 
 /// The longest input that mutation makes.
 const INPUT_BYTES_MAX: usize = 1 << 16;
-
-fn variable(name: &str) -> Option<u64> {
-    let text = std::env::var(name).ok()?;
-    Some(
-        text.parse()
-            .unwrap_or_else(|_| panic!("{name}={text} is no number")),
-    )
-}
 
 fn corpus(target: &str) -> Vec<Vec<u8>> {
     let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR"))
@@ -92,9 +85,9 @@ fn mutate(input: &mut Vec<u8>, corpus: &[Vec<u8>], rng: &mut StdRng) {
 /// Runs a target over its corpus and mutations of it.
 fn run(target: &str, parse: fn(&[u8])) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
-    let seed =
-        variable("MNEME_FUZZ_SEED").unwrap_or_else(|| now.map_or(0, |now| now.as_micros() as u64));
-    let runs = variable("MNEME_FUZZ_RUNS").unwrap_or(RUNS);
+    let seed = env_number::<u64>("MNEME_FUZZ_SEED")
+        .unwrap_or_else(|| now.map_or(0, |now| now.as_micros() as u64));
+    let runs = env_number::<u64>("MNEME_FUZZ_RUNS").unwrap_or(RUNS);
     println!("fuzz target {target}: MNEME_FUZZ_SEED={seed} MNEME_FUZZ_RUNS={runs}");
     let corpus = corpus(target);
     let mut rng = StdRng::seed_from_u64(seed);

@@ -61,9 +61,7 @@ fn until_awaited(fleet: &Fleet, nodes: usize) {
 
 fn until_refused(fleet: &mut Fleet, node: usize) {
     let process = fleet.start_again(node);
-    assert!(!process.wait(SOON).success());
-    let said = process.stderr();
-    assert_contains!(said, "the catalogue is older than this node");
+    process.assert_fails(&["the catalogue is older than this node"]);
 }
 
 /// A pair of which `n0` has stopped with one push, and `n1` with two. The folder `old` has the

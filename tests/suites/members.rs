@@ -4,8 +4,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use mneme_tests::fleet::Group;
+use mneme_tests::limits::env_number;
 use mneme_tests::rows::{Rows, dense, hashed, sgd};
-use mneme_tests::{Dev, Signal, limits, wait_until};
+use mneme_tests::{Dev, Fleet, Signal, limits, wait_until};
 
 /// The goal for the longest time without a successful command. Only `make soak`, on an idle
 /// machine, enforces it. Other runs print the time, and require that commands meet their deadline.
@@ -13,8 +14,7 @@ const OUTAGE_GOAL: Duration = Duration::from_secs(3);
 
 /// How often `make soak` kills the leader.
 fn soak_kills() -> Option<u64> {
-    let kills = std::env::var("MNEME_KILLS").ok()?;
-    Some(kills.parse().expect("a number"))
+    env_number("MNEME_KILLS")
 }
 
 fn check_outage(outage: Duration) {
@@ -77,7 +77,7 @@ fn commands_go_on_when_members_are_killed_or_restarted() {
         maker.join().expect("every command succeeds")
     });
     // None lost, none twice.
-    let list = group.mneme().json("table list");
+    let list = group.ok("table list");
     let tables = list["tables"].as_array().expect("a list").len() as u64;
     assert_eq!(tables, made.load(Ordering::Relaxed) + 1);
     check_outage(longest);
@@ -148,8 +148,8 @@ fn a_minority_answers_no_command() {
 #[test]
 fn dev_has_three_members() {
     let mut dev = Dev::start_with(&["--members", "3", "--memory", "dram:256MiB"]);
-    let votes = |dev: &Dev| {
-        let list = dev.mneme().json("meta list");
+    let votes = |dev: &Fleet| {
+        let list = dev.ok("meta list");
         let members = list["members"].as_array().expect("a list").clone();
         members
             .iter()
@@ -158,11 +158,10 @@ fn dev_has_three_members() {
     };
     assert_eq!(votes(&dev), 3);
     let _ = Rows::create(&dev.client(), hashed("t", 1, sgd(1.0)));
-    dev.process().kill();
-    dev.restart();
+    dev.restart_all();
     assert_eq!(votes(&dev), 3);
     dev.client().table("t").expect("it is there");
-    let last = dev.mneme().json("meta remove 3");
+    let last = dev.ok("meta remove 3");
     assert_eq!(last["members"].as_array().expect("a list").len(), 2);
 }
 
@@ -176,18 +175,18 @@ fn a_cluster_in_one_process_outlives_members_that_were_taken_out() {
         for id in removed {
             mneme.ok(&["meta", "remove", id]);
         }
-        dev.process().kill();
-        dev.restart_with(&["--memory", "dram:64MiB"]);
-        let members = |dev: &Dev| {
-            let list = dev.mneme().json("meta list")["members"].clone();
+        dev.kill_all();
+        dev.start_all_with(&["--memory", "dram:64MiB"]);
+        let members = |dev: &Fleet| {
+            let list = dev.ok("meta list")["members"].clone();
             let members = list.as_array().expect("a list").clone();
             assert!(members.iter().all(|m| m["answers"] == true), "{list:#}");
             members.len()
         };
         assert_eq!(members(&dev), 3 - removed.len(), "without {removed:?}");
         let _ = Rows::create(&dev.client(), hashed("t", 1, sgd(1.0)));
-        dev.stop();
-        dev.restart_with(&["--members", "3", "--memory", "dram:64MiB"]);
+        dev.stop_all();
+        dev.start_all_with(&["--members", "3", "--memory", "dram:64MiB"]);
         assert_eq!(members(&dev), 3, "in place of {removed:?}");
         let _ = Rows::open(&dev.client(), "t");
     }

@@ -193,7 +193,7 @@ fn who_founds_anew_misleads_nobody() {
     group.wipe_member(1);
     group.start_member(1);
     for _ in 0..3 {
-        let tables = group.mneme().json("table list");
+        let tables = group.ok("table list");
         assert_contains!(tables, "\"t\"");
     }
     let alone = group.mneme_of(&[1]).json("table list");

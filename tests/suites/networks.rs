@@ -6,7 +6,7 @@ use mneme_client::{ClientError, PathChoice};
 use mneme_tests::hosts::Hosts;
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::{Rows, dense, sgd};
-use mneme_tests::{Dev, wait_until};
+use mneme_tests::{Dev, Fleet, wait_until};
 
 /// The host of a whole cluster.
 const CLUSTER: u32 = 1;
@@ -26,7 +26,7 @@ const LARGE: &str = "meta length > 1400 counter name seen;";
 
 struct Far {
     hosts: Hosts,
-    dev: Dev,
+    dev: Fleet,
 }
 
 impl Far {

@@ -1,14 +1,14 @@
 //! Pools in files: what a cluster that was killed or stopped serves when it starts again.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use mneme_tests::files::{Tensor, files_below, write_npy, write_safetensors};
+use mneme_tests::files::{Tensor, files_below, flip_bit, write_npy, write_safetensors};
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::{Rows, bits};
-use mneme_tests::{Dev, Mneme, http, wait_until};
+use mneme_tests::{Dev, Fleet, Mneme, http, wait_until};
 use tempfile::TempDir;
 
 const ROWS: usize = 40_000;
@@ -16,7 +16,7 @@ const DIM: usize = 16;
 
 /// A cluster with a file pool in `/dev/shm`, and its two sealed tables.
 struct Kept {
-    dev: Dev,
+    dev: Fleet,
     pool: TempDir,
     values: Vec<f32>,
 }
@@ -27,12 +27,12 @@ impl Kept {
         let memory = format!("file:{},size=64MiB", pool.path().display());
         let dev = Dev::start_with(&["--nodes", "2", "--memory", &memory]);
         let values: Vec<f32> = (0..ROWS * DIM).map(|i| i as f32 * 0.1).collect();
-        let file = dev.data().join("t.safetensors");
+        let file = dev.path("t.safetensors");
         write_safetensors(&file, &[Tensor::f32("w", &[ROWS, DIM], values.clone())]);
         let file = file.to_str().expect("UTF-8");
         dev.mneme()
             .ok(&["import", "dense", file, "--create", "--seal"]);
-        let keys = dev.data().join("keys.npy");
+        let keys = dev.path("keys.npy");
         let named: Vec<u8> = (0..ROWS as u64).flat_map(u64::to_le_bytes).collect();
         write_npy(&keys, "<u8", &[ROWS], &named);
         let keys = keys.to_str().expect("UTF-8");
@@ -79,13 +79,12 @@ fn sealed_rows_stay_where_they_are() {
     let mut kept = Kept::start();
     let before = kept.regions();
     assert!(before.len() >= 2, "{before:?}");
-    kept.dev.process().kill();
-    kept.dev.restart();
+    kept.dev.restart_all();
     assert_eq!(kept.regions(), before, "nothing was loaded again");
     kept.check_rows("dense");
     kept.check_rows("hashed");
-    kept.dev.stop();
-    kept.dev.restart();
+    kept.dev.stop_all();
+    kept.dev.start_all();
     assert_eq!(kept.regions(), before, "nor after a clean end");
     kept.check_rows("dense");
     kept.check_rows("hashed");
@@ -96,29 +95,17 @@ fn sealed_rows_stay_where_they_are() {
     wait_until(SOON, "the regions are gone", || kept.regions().is_empty());
 }
 
-/// Flips a byte in the middle of a file.
-fn damage(path: &Path, at: u64) {
-    let file = File::options()
-        .read(true)
-        .write(true)
-        .open(path)
-        .expect("a file");
-    let mut byte = [0];
-    file.read_exact_at(&mut byte, at).expect("long enough");
-    file.write_all_at(&[byte[0] ^ 1], at).expect("writable");
-}
-
 /// A damaged region is reported and replaced by the copy in the data directory; without a copy its
 /// table is lost, and never answers with what is damaged.
 #[test]
 fn a_damaged_region_is_not_served() {
     let mut kept = Kept::start();
-    kept.dev.process().kill();
+    kept.dev.kill_all();
     let regions = kept.regions();
     for path in regions.keys() {
-        damage(path, 4096 + 100 * 64);
+        flip_bit(path, 4096 + 100 * 64);
     }
-    kept.dev.restart();
+    kept.dev.start_all();
     let all = regions.len() as f64;
     wait_until(SOON, "all damage is found", || kept.damaged() == all);
     wait_until(SOON, "all is loaded again", || {
@@ -137,7 +124,7 @@ fn a_damaged_region_is_not_served() {
     kept.check_rows("dense");
     kept.check_rows("hashed");
     let said = || {
-        let status = kept.dev.mneme().json("status");
+        let status = kept.dev.ok("status");
         let nodes = status["nodes"].as_array().expect("nodes").iter();
         let seen = nodes.filter_map(|node| node["pools"][0]["damaged_regions"].as_u64());
         seen.sum::<u64>()
@@ -147,15 +134,15 @@ fn a_damaged_region_is_not_served() {
     });
 
     // The copies too, this time.
-    kept.dev.process().kill();
+    kept.dev.kill_all();
     kept.regions()
         .keys()
-        .for_each(|path| damage(path, 4096 + 100 * 64));
-    for path in copies(&kept.dev.data().join("nodes")) {
+        .for_each(|path| flip_bit(path, 4096 + 100 * 64));
+    for path in copies(&kept.dev.path("nodes")) {
         let end = fs::metadata(&path).expect("it is there").len();
-        damage(&path, end - 1000);
+        flip_bit(&path, end - 1000);
     }
-    kept.dev.restart();
+    kept.dev.start_all();
     let mneme = kept.dev.mneme();
     let lost = |name: &str| mneme.table_state(name) == "lost";
     wait_until(SOON, "both are lost", || lost("dense") && lost("hashed"));

@@ -14,8 +14,8 @@ use mneme_proto::control::{CatalogueRequest, CatalogueResponse, TableRef};
 use mneme_proto::frame::{FRAME_HEADER_BYTES, FrameHeader, FrameKind};
 use mneme_proto::released::RELEASED;
 use mneme_proto::translation::{Server, Translation};
-use mneme_tests::dev::Dev;
 use mneme_tests::raw::{self, Exchange};
+use mneme_tests::{Dev, Fleet};
 use mneme_tests::{Mneme, http};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -133,7 +133,7 @@ fn differences(at: &str, then: &Value, now: &Value, found: &mut Vec<String>) {
 }
 
 /// Runs every recorded command, in its order.
-fn ask_again(version: &str, record: &str, dev: &Dev) -> Vec<String> {
+fn ask_again(version: &str, record: &str, dev: &Fleet) -> Vec<String> {
     let files = unpack(version, "files");
     let mneme = dev.mneme().in_folder(files.path());
     let mut found = Vec::new();
@@ -195,7 +195,7 @@ fn missing_options(names: &Value) -> Vec<String> {
 
 fn check_release(version: &str) {
     let options = ["--memory", "dram:256MiB"];
-    let dev = Dev::over(unpack(version, "cluster"), None, &options);
+    let dev = Dev::over(unpack(version, "cluster"), &options);
     let names = recorded(version, "names.json");
     for route in names["routes"].as_array().expect("a list") {
         let route = route.as_str().expect("a text");
@@ -232,11 +232,7 @@ fn version_0_3_0() {
 /// I-1: replicas, tenants, retention, a cache, a replaced table, a chain of snapshots and a delta.
 #[test]
 fn a_shared_cluster_of_version_0_3_0() {
-    let dev = Dev::over(
-        unpack("0.3.0", "shared"),
-        None,
-        &["--memory", "dram:256MiB"],
-    );
+    let dev = Dev::over(unpack("0.3.0", "shared"), &["--memory", "dram:256MiB"]);
     let mut found = ask_again("0.3.0", SHARED, &dev);
     let names = recorded("0.3.0", "names.json");
     found.extend(missing_metrics(&names["shared_metrics"], &dev.metrics()));
@@ -246,21 +242,17 @@ fn a_shared_cluster_of_version_0_3_0() {
 /// A process of release 0.3.0 may still come back, and it knows no name within a tenant.
 #[test]
 fn names_within_tenants_wait_for_cluster_version_2() {
-    let dev = Dev::over(
-        unpack("0.3.0", "cluster"),
-        None,
-        &["--memory", "dram:256MiB"],
-    );
+    let dev = Dev::over(unpack("0.3.0", "cluster"), &["--memory", "dram:256MiB"]);
     let admin = dev.mneme();
     admin.ok("tenant create green");
-    let gil = Mneme::on(crate::grants::tenants::member(&dev, "gil", Some("green")));
+    let gil = dev.mneme_as("gil", Some("green"));
     let grants_of = |name| {
         let create = format!("table create {name} --kind hashed --dtype f32 --dim 1");
         gil.ok(&create);
         gil.json(&["table", "describe", name])["grants"].clone()
     };
     assert_eq!(grants_of("old"), serde_json::json!({ "gil": "admin" }));
-    admin.ok(&["repository", "add", "r", dev.data().to_str().unwrap()]);
+    admin.ok(&["repository", "add", "r", dev.folder().to_str().unwrap()]);
     let new = [
         "grant green/old green/gil read",
         "tenant set green --admin green/gil",
@@ -286,11 +278,7 @@ fn names_within_tenants_wait_for_cluster_version_2() {
 /// Until then the command works as in release 0.3.0, and says what the table lacks.
 #[test]
 fn the_end_of_text_rule_waits_for_cluster_version_2() {
-    let dev = Dev::over(
-        unpack("0.3.0", "cluster"),
-        None,
-        &["--memory", "dram:256MiB"],
-    );
+    let dev = Dev::over(unpack("0.3.0", "cluster"), &["--memory", "dram:256MiB"]);
     let admin = dev.mneme();
     let create = |name: &str| {
         let line = format!(
@@ -310,11 +298,7 @@ fn the_end_of_text_rule_waits_for_cluster_version_2() {
 
 #[test]
 fn quantized_tables_and_the_disk_tier_wait_for_cluster_version_2() {
-    let dev = Dev::over(
-        unpack("0.3.0", "cluster"),
-        None,
-        &["--memory", "dram:256MiB"],
-    );
+    let dev = Dev::over(unpack("0.3.0", "cluster"), &["--memory", "dram:256MiB"]);
     let admin = dev.mneme();
     admin.ok("table create floats --kind dense --rows 2 --dtype f32 --dim 2 --shards 1");
     let publish = "table publish small --from floats --quantize int8";
@@ -342,7 +326,7 @@ fn devices_of_releases() {
     for version in ["0.2.0", "0.3.0"] {
         let device = unpack(version, "device");
         let pool = format!("dax:{}", device.path().join("dax").display());
-        let dev = Dev::over(unpack(version, "on_device"), None, &["--memory", &pool]);
+        let dev = Dev::over(unpack(version, "on_device"), &["--memory", &pool]);
         let found = ask_again(version, "on_device.json", &dev);
         assert!(found.is_empty(), "{version}: {found:#?}");
     }
@@ -392,7 +376,7 @@ fn configurations_of_releases_are_read() {
         "path = \"auto\"".into(),
         "segmentation_offload = true".into(),
     ];
-    let config = dev.data().join("old.toml");
+    let config = dev.path("old.toml");
     let added_until_0_3_0 = r#"
         io_threads = 1
         rdma = "off"
@@ -424,12 +408,12 @@ fn recorded_requests(name: &str) -> Vec<Bytes> {
 /// frames, in their current form.
 async fn ask_in(
     wire: &Translation,
-    dev: &Dev,
+    dev: &Fleet,
     server: Server,
     at: SocketAddr,
     requests: &[Bytes],
 ) -> Vec<Bytes> {
-    let config = raw::client(Some(&dev.data().join("certs/client")), wire.alpn);
+    let config = raw::client(Some(&dev.path("certs/client")), wire.alpn);
     let endpoint = quinn::Endpoint::client(([127, 0, 0, 1], 0).into()).expect("a free port");
     let connecting = endpoint.connect_with(config, at, "mneme");
     let connection = connecting.expect("a configuration").await;
@@ -466,7 +450,7 @@ async fn ask_in(
 #[test]
 fn recorded_requests_are_answered_in_their_version() {
     let dev = Dev::start();
-    let status = dev.mneme().json("status");
+    let status = dev.ok("status");
     let written = std::fs::read_to_string(dev.config()).expect("dev wrote it");
     let catalogue = written.split('"').nth(1).expect("an address");
     let node = status["nodes"][0]["address"].as_str().expect("an address");

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use mneme_client::{Initializer, Optimizer, PushMode, TableSpec};
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::{Rows, bits, dense, hashed, in_memory, optimizer, with_shards};
-use mneme_tests::{Dev, wait_until};
+use mneme_tests::{Dev, Fleet, wait_until};
 
 const KEYS: [u64; 3] = [0, 1, 2];
 
@@ -15,7 +15,7 @@ fn adagrad(name: &str) -> TableSpec {
 }
 
 /// Publishes a version of `rows` rows that are all `value`. Returns what the command printed.
-fn import(dev: &Dev, name: &str, rows: usize, value: f32) -> String {
+fn import(dev: &Fleet, name: &str, rows: usize, value: f32) -> String {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("rows.csv");
     let lines: String = (0..rows).map(|key| format!("{key},{value:.1}\n")).collect();
@@ -26,16 +26,16 @@ fn import(dev: &Dev, name: &str, rows: usize, value: f32) -> String {
 }
 
 /// The files in the folders called `folder` below the cluster's first node.
-fn files(dev: &Dev, folder: &str) -> Vec<PathBuf> {
+fn files(dev: &Fleet, folder: &str) -> Vec<PathBuf> {
     let list = |path: PathBuf| std::fs::read_dir(path).into_iter().flatten().flatten();
-    let tables = list(dev.data().join("nodes/node-1/tables"));
+    let tables = list(dev.path("nodes/node-1/tables"));
     tables
         .flat_map(|table| list(table.path().join(folder)))
         .map(|file| file.path())
         .collect()
 }
 
-fn trained(dev: &Dev, spec: TableSpec) -> Rows {
+fn trained(dev: &Fleet, spec: TableSpec) -> Rows {
     let rows = Rows::create(&dev.client(), spec);
     rows.gradient(&KEYS, &[1.0, 2.0, 3.0]);
     rows.gradient(&KEYS, &[3.0, -1.0, 0.5]);
@@ -70,14 +70,13 @@ fn a_rollback_restores_rows_and_state() {
     assert_eq!(KEYS.map(|key| before[2].row_and_state(key)), expected);
     assert_eq!(files(&dev, "replaced"), Vec::<PathBuf>::new());
 
-    dev.process().kill();
-    dev.restart();
+    dev.restart_all();
     for name in ["dense", "hashed"] {
         let rows = Rows::open(&dev.client(), name);
         assert_eq!(KEYS.map(|key| rows.row_and_state(key)), expected, "{name}");
     }
-    assert_eq!(dev.mneme().json("table describe dense")["rows"], 5);
-    dev.mneme().refused(1, "pull memory --keys 1", &["lost"]);
+    assert_eq!(dev.ok("table describe dense")["rows"], 5);
+    dev.refused("pull memory --keys 1", &["lost"]);
 }
 
 /// I-1. The first kill comes before the rows are written, the second one after.
@@ -86,13 +85,12 @@ fn replaced_rows_outlive_kills_and_later_versions() {
     let mut dev = Dev::start_with(&[]);
     let expected = trained(&dev, dense("t", 5, 1, optimizer("adagrad", "lr=0.5"))).pull(&KEYS);
     import(&dev, "t", 3, 8.0);
-    dev.process().kill();
-    dev.restart();
+    dev.restart_all();
     wait_until(
         SOON,
         "the rows are written and the log has let them go",
         || {
-            let wal = std::fs::read_dir(dev.data().join("nodes/node-1/wal")).unwrap();
+            let wal = std::fs::read_dir(dev.path("nodes/node-1/wal")).unwrap();
             let is_checkpoint = |name: &str| name.ends_with(".checkpoint");
             let mut names = wal.flatten().map(|file| file.file_name());
             !files(&dev, "replaced").is_empty()
@@ -100,8 +98,7 @@ fn replaced_rows_outlive_kills_and_later_versions() {
         },
     );
     import(&dev, "t", 4, 9.0);
-    dev.process().kill();
-    dev.restart();
+    dev.restart_all();
     let (mneme, pull) = (dev.mneme(), || Rows::open(&dev.client(), "t").pull(&KEYS));
     mneme.ok("table rollback t");
     assert_eq!(pull(), [8.0; 3]);
@@ -120,8 +117,7 @@ fn a_rollback_needs_rows_to_go_back_to() {
     let mut dev = Dev::start_with(&[]);
     dev.client().create_table(adagrad("empty")).unwrap();
     assert!(!import(&dev, "empty", 3, 9.0).contains("replaced"));
-    dev.mneme()
-        .refused(1, "table rollback empty", &["no version"]);
+    dev.refused("table rollback empty", &["no version"]);
 
     trained(&dev, adagrad("released"));
     dev.mneme().ok("table seal released");
@@ -141,11 +137,10 @@ fn a_rollback_needs_rows_to_go_back_to() {
     wait_until(SOON, "rows are kept", || {
         files(&dev, "replaced").iter().any(is_whole)
     });
-    dev.stop();
+    dev.stop_all();
     std::fs::remove_file(&files(&dev, "replaced")[0]).unwrap();
-    dev.restart();
-    dev.mneme()
-        .refused(1, "table rollback removed", &["cannot be restored"]);
+    dev.start_all();
+    dev.refused("table rollback removed", &["cannot be restored"]);
     assert_eq!(Rows::open(&dev.client(), "removed").pull(&KEYS), [9.0; 3]);
 }
 
@@ -164,16 +159,15 @@ fn a_rollback_needs_memory_for_the_rows() {
     wait_until(SOON, "another table takes the memory", || {
         other.push(PushMode::Assign, &keys, &values).is_ok()
     });
-    dev.mneme()
-        .refused(1, "table rollback t", &["of memory", "--memory"]);
-    assert_eq!(dev.mneme().json("table describe t")["state"], "sealed");
+    dev.refused("table rollback t", &["of memory", "--memory"]);
+    assert_eq!(dev.ok("table describe t")["state"], "sealed");
 }
 
 #[test]
 fn a_protected_table_keeps_its_rows() {
     let dev = Dev::start_with(&[]);
     let (mneme, rows) = (dev.mneme(), trained(&dev, adagrad("t")));
-    let file = dev.data().join("rows.csv");
+    let file = dev.path("rows.csv");
     std::fs::write(&file, "id,value\n1,0.5\n").unwrap();
     let import = ["import", "t", file.to_str().unwrap(), "--seal"];
     mneme.ok(&[&import[..], &["--no-publish"]].concat());
@@ -222,8 +216,8 @@ fn a_directory_with_sealed_and_replaced_shards_is_checked() {
     let mut dev = Dev::start_with(&[]);
     trained(&dev, with_shards(1, adagrad("t")));
     import(&dev, "t", 3, 9.0);
-    dev.stop();
-    let (mneme, data) = (dev.mneme(), dev.data().join("nodes/node-1"));
+    dev.stop_all();
+    let (mneme, data) = (dev.mneme(), dev.path("nodes/node-1"));
     let check = ["server", "check", "--data", data.to_str().unwrap()];
     mneme.ok(&check);
     let sealed = std::fs::read_dir(&files(&dev, "sealed")[0])

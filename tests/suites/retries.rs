@@ -40,9 +40,7 @@ fn an_outage_is_no_storm_and_ends_soon() {
     rows.table
         .pull_f32(&KEYS, &mut [0.0; 16], &within(100))
         .expect_err("nobody is there");
-    trio.restart_meta();
-    trio.start_again(0).line("ready");
-    trio.start_again(1).line("ready");
+    trio.restart_all();
     let back = Instant::now();
     wait_until(limits::SOON, "rows of both nodes", || {
         let mut out = [0.0; 16];
@@ -144,7 +142,7 @@ fn a_bad_certificate_is_counted_and_not_used() {
         .map(|name| http::series(text, name).expect(name))
     };
     let before = ends(&dev.metrics());
-    let certs = dev.data().join("certs");
+    let certs = dev.path("certs");
     for part in ["catalogue", "node-1"] {
         std::fs::write(certs.join(part).join("cert.pem"), "half a ").expect("writable");
     }

@@ -7,20 +7,20 @@ use mneme_client::{ClientConfig, Missing, PathChoice, PushMode};
 use mneme_proto::schema::Optimizer;
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::{Rows, hashed, sgd};
-use mneme_tests::{Dev, http, wait_until};
+use mneme_tests::{Dev, Fleet, http, wait_until};
 
 const THREADS: usize = 4;
 
-fn node() -> Dev {
+fn node() -> Fleet {
     Dev::start_with(&["--nodes", "1", "--threads", &THREADS.to_string()])
 }
 
 /// A series of the node's metrics.
-fn metric(dev: &Dev, name: &str) -> f64 {
+fn metric(dev: &Fleet, name: &str) -> f64 {
     http::series(&dev.metrics(), name).expect(name)
 }
 
-fn answered(dev: &Dev) -> [f64; THREADS] {
+fn answered(dev: &Fleet) -> [f64; THREADS] {
     std::array::from_fn(|n| {
         metric(
             dev,

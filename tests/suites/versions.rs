@@ -9,7 +9,7 @@ use mneme_proto::frame::PushMode;
 use mneme_proto::ids::TableGeneration;
 use mneme_tests::dev::Dev;
 use mneme_tests::files::{f32_bytes, write_f32_npy};
-use mneme_tests::limits::SOON;
+use mneme_tests::limits::{SOON, env_number};
 use mneme_tests::rows::{Rows, dense, hashed, sgd, with_shards};
 use mneme_tests::{Mneme, wait_until};
 
@@ -41,10 +41,7 @@ fn read_batches(client: &Client, stop: &AtomicBool, read: &AtomicU64) {
 
 /// How often the table is flipped: a hundred times, or as `MNEME_TEST_FLIPS` says.
 fn flips() -> u32 {
-    let set = std::env::var("MNEME_TEST_FLIPS").ok();
-    set.map_or(100, |text| {
-        text.parse().expect("MNEME_TEST_FLIPS: a number")
-    })
+    env_number("MNEME_TEST_FLIPS").unwrap_or(100)
 }
 
 /// I-8: rollbacks back and forth, publishes between them, and no batch of any reader mixes two
@@ -152,7 +149,7 @@ fn by_the_command_line() {
     let mut dev = Dev::start_with(&["--nodes", "2"]);
     let mneme = dev.mneme();
     let file = |name: &str, stamp: f32| {
-        let path = dev.data().join(name);
+        let path = dev.path(name);
         write_f32_npy(&path, &[100, 2], &[stamp; 200]);
         path.to_str().expect("UTF-8").to_owned()
     };
@@ -161,8 +158,8 @@ fn by_the_command_line() {
     mneme.ok(&["import", "t", &one, "--create", "--seal"]);
     mneme.refused(1, "table rollback t", &["no version to go back to"]);
     mneme.ok(&["import", "t", &two, "--seal", "--no-publish"]);
-    dev.stop();
-    dev.restart();
+    dev.stop_all();
+    dev.start_all();
     assert_eq!(value(), 1.0);
     mneme.ok("table publish t");
     assert_eq!(value(), 2.0);
@@ -182,7 +179,7 @@ fn a_table_made_to_be_loaded() {
     let mneme = dev.mneme();
     // 80 MiB: twice that is more than the nodes have.
     let (rows, dim) = (20 << 10, 1 << 10);
-    let path = dev.data().join("rows.npy");
+    let path = dev.path("rows.npy");
     write_f32_npy(&path, &[rows, dim], &vec![3.0; rows * dim]);
     let file = path.to_str().expect("UTF-8");
     mneme.ok(&["import", "t", file, "--create", "--seal", "--no-publish"]);
@@ -205,8 +202,8 @@ fn a_table_made_to_be_loaded() {
         nodes.all(|node| node["pools"][0]["used_bytes"] == 0)
     });
     mneme.ok(&["import", "t", file, "--create", "--seal", "--no-publish"]);
-    dev.stop();
-    dev.restart();
+    dev.stop_all();
+    dev.start_all();
     let mneme = dev.mneme();
     assert_eq!(state(&mneme), "loading");
     mneme.ok("table reset t");

@@ -7,8 +7,8 @@ use mneme_client::ClientConfig;
 use mneme_client::blocking::Client;
 use mneme_memory::Pool;
 use mneme_tests::cxl::{
-    ENGRAM_ROWS, holders, import, import_engram, look_up_engram, metric, run, survives_kills,
-    version, viewed_version,
+    ENGRAM_ROWS, holders, import, import_engram, look_up_engram, metric, survives_kills, version,
+    viewed_version,
 };
 use mneme_tests::files::write_npy;
 use mneme_tests::guest::{DAX_DEVICE, Dax, Guest, python, shell};
@@ -30,23 +30,14 @@ fn can_be_pinned(memory: &str) -> bool {
     pool.expect("the guest has it").can_be_pinned()
 }
 
-fn refused(memory: &str, words: &[&str]) {
-    let data = tempfile::tempdir().expect("a folder");
-    let arguments = Dev::arguments(
-        &data.path().join("dev"),
-        &["--memory".into(), memory.into()],
-    );
-    Mneme::new().refused(1, &arguments, words);
-}
-
 /// I-1, I-6, I-8: a pool on a real DAX device survives kills of its node.
 #[test]
 fn a_device_survives_kills() {
     Guest::new().cxl(256).run(|| {
         assert!(can_be_pinned("dax:/dev/dax0.0"));
         survives_kills(Path::new(DAX_DEVICE));
-        refused("dax:/dev/dax0.0", &["another cluster", "erase="]);
-        refused("dax:/dev/dax0.0,size=1GiB", &["the device has 268435456"]);
+        Dev::refuses_pool("dax:/dev/dax0.0", &["another cluster", "erase="]);
+        Dev::refuses_pool("dax:/dev/dax0.0,size=1GiB", &["the device has 268435456"]);
     });
 }
 
@@ -135,19 +126,16 @@ fn both_hosts_view_a_shared_device() {
 fn pages_of_a_numa_pool_are_on_its_node() {
     Guest::new().cxl(256).dax(Dax::SystemRam).run(|| {
         assert!(can_be_pinned("numa:1,size=64MiB"));
-        refused(
+        Dev::refuses_pool(
             "dax:/dev/dax0.0",
             &["numa:1,size=", "daxctl reconfigure-device"],
         );
-        refused("numa:1,size=1GiB", &["NUMA node 1 has"]);
+        Dev::refuses_pool("numa:1,size=1GiB", &["NUMA node 1 has"]);
         let mut dev = Dev::start_with(&["--memory", "numa:1,size=64MiB"]);
         import(&dev, "hashed", 1);
-        run(
-            &dev.mneme(),
-            "table create t --kind dense --rows 2100 --dtype f32 --dim 256 --optimizer adagrad",
-        );
+        dev.ok("table create t --kind dense --rows 2100 --dtype f32 --dim 256 --optimizer adagrad");
         assert_eq!(version(&Rows::open(&dev.client(), "hashed")), 1);
-        assert_eq!(run(&dev.mneme(), "where t 7")["tier"], "cxl");
+        assert_eq!(dev.ok("where t 7")["tier"], "cxl");
         let maps = shell(&format!(
             "grep bind:1 /proc/{}/numa_maps",
             dev.process().pid()
@@ -182,17 +170,13 @@ fn bulk_rows_come_back_from_a_device() {
             .map(|key| key.to_le_bytes().repeat(ROW_BYTES / 8))
             .collect();
         write_npy(
-            &dev.data().join("rows.npy"),
+            &dev.path("rows.npy"),
             "|u1",
             &[ROWS, ROW_BYTES],
             &rows.concat(),
         );
-        run(
-            &dev.mneme().in_folder(dev.data()),
-            "import t rows.npy --create --seal --deadline 60s",
-        );
-        dev.process().kill();
-        dev.restart();
+        dev.ok("import t rows.npy --create --seal --deadline 60s");
+        dev.restart_all();
         let table = Rows::open(&dev.client(), "t");
         for (keys, rows) in keys.chunks(512).zip(rows.chunks(512)) {
             assert!(table.stored(keys) == rows.concat());

@@ -1,7 +1,7 @@
 //! RDMA through the kernel's verbs, on soft-RoCE. `suites/rdma` has the faults that a guest cannot
 //! provoke.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use mneme_tests::guest::{Guest, python, shell};
 use mneme_tests::limits::SOON;
 use mneme_tests::process::{binary, program};
 use mneme_tests::rows::{Rows, adagrad, bits, dense, hashed, in_memory, sgd, with_shards};
-use mneme_tests::{Dev, Mneme, Process, http, wait_until};
+use mneme_tests::{Dev, Fleet, Mneme, Process, http, wait_until};
 
 const NODE: [&str; 5] = ["--no-local", "--memory", "dram:512MiB", "--threads", "1"];
 
@@ -28,22 +28,8 @@ fn client(config: &Path, path: PathChoice, rdma: &str) -> Client {
     Client::connect(config).expect("the cluster is ready")
 }
 
-fn changed_config(dev: &Dev, from: &str, to: &str) -> PathBuf {
-    let text = std::fs::read_to_string(dev.config()).expect("a client.toml");
-    let copy = dev.config().with_file_name("changed.toml");
-    std::fs::write(&copy, text.replace(from, to)).expect("a copy");
-    copy
-}
-
 fn metric(process: &Process, series: &str) -> f64 {
-    let pages = process
-        .tcp_ports()
-        .into_iter()
-        .filter_map(|port| http::get(port, "/metrics"));
-    pages
-        .into_iter()
-        .find_map(|page| http::series(&page.body, series))
-        .expect(series)
+    http::series(&process.metrics(), series).expect(series)
 }
 
 #[test]
@@ -63,9 +49,9 @@ fn rows_are_served_and_trained_over_rdma() {
 }
 
 /// Sealed rows come by READ alone, even through a send queue of depth 16.
-fn sealed_rows_come_by_read(dev: &mut Dev) {
+fn sealed_rows_come_by_read(dev: &mut Fleet) {
     const ROWS: u64 = 100_000;
-    let file = dev.data().join("words.safetensors");
+    let file = dev.path("words.safetensors");
     write_safetensors(
         &file,
         &[Tensor::f32(
@@ -74,7 +60,7 @@ fn sealed_rows_come_by_read(dev: &mut Dev) {
             (0..ROWS * 16).map(|at| at as f32),
         )],
     );
-    let config = changed_config(dev, "path = \"auto\"", "path = \"rdma\"");
+    let config = dev.changed_config("changed", "path = \"auto\"", "path = \"rdma\"");
     let file = file.to_str().expect("UTF-8");
     Mneme::on(&config).ok(&[
         "import",
@@ -101,7 +87,7 @@ fn sealed_rows_come_by_read(dev: &mut Dev) {
     );
 }
 
-fn training_goes_by_frames(dev: &mut Dev) {
+fn training_goes_by_frames(dev: &mut Fleet) {
     let train = |path: PathChoice| {
         let client = client(dev.config(), path, "auto");
         let table = Rows::create(
@@ -125,7 +111,7 @@ fn training_goes_by_frames(dev: &mut Dev) {
 }
 
 /// I-4, I-5: rows of 4 KiB whose elements are all the same, and only ever grow.
-fn torn_rows_are_rejected(dev: &Dev) {
+fn torn_rows_are_rejected(dev: &Fleet) {
     let [writer, reader] = [(); 2].map(|()| client(dev.config(), PathChoice::Rdma, "auto"));
     let spec = in_memory(with_shards(1, hashed("hot", 1024, sgd(1.0))));
     let (written, keys) = (Rows::create(&writer, spec), Vec::from_iter(0..4));
@@ -302,12 +288,12 @@ fn killed_clients_and_a_small_memlock_do_no_harm() {
     });
 }
 
-fn killed_clients_leave_nothing(dev: &mut Dev) {
+fn killed_clients_leave_nothing(dev: &mut Fleet) {
     // The windows and the thread's receive queue are made once.
     let first = client(dev.config(), PathChoice::Rdma, "auto");
     assert_eq!(Rows::open(&first, "t").lane(0), 7.0);
     first.close();
-    let config = changed_config(dev, "busy_poll_us = 1000", "busy_poll_us = 0");
+    let config = dev.changed_config("changed", "busy_poll_us = 1000", "busy_poll_us = 0");
     // Five readers set up their sessions at once, on one emulated processor.
     let text = std::fs::read_to_string(&config).expect("it was written");
     let others = text.lines().filter(|line| !line.starts_with("deadline"));
@@ -344,7 +330,7 @@ fn killed_clients_leave_nothing(dev: &mut Dev) {
     assert!(killed.elapsed() < Duration::from_secs(15));
 }
 
-fn a_small_memlock_ends_in_quic(dev: &Dev) {
+fn a_small_memlock_ends_in_quic(dev: &Fleet) {
     let limited = |words: String| {
         let line = format!(
             "--bounding-set -ipc_lock prlimit --memlock=65536 {} {words}",

@@ -13,8 +13,8 @@ use clap::Parser;
 use mneme_benches::cores;
 use mneme_client::blocking::Table;
 use mneme_client::{Optimizer, PathChoice, PullOptions, Status};
-use mneme_tests::Dev;
 use mneme_tests::rows::{dense, in_memory};
+use mneme_tests::{Dev, Fleet};
 
 // As in `c_pulls.c`.
 const ROWS: u64 = 1 << 18;
@@ -77,7 +77,7 @@ fn compile(prefix: &Path, folder: &Path) -> Result<PathBuf> {
 
 /// The medians of Rust's rate, C's rate and their ratio.
 fn compare(
-    dev: &Dev,
+    dev: &Fleet,
     program: &Path,
     path: PathChoice,
     batch: usize,

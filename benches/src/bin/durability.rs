@@ -15,7 +15,7 @@ use mneme_benches::workload::Keys;
 use mneme_client::{PathChoice, PullOptions};
 use mneme_proto::frame::PushMode;
 use mneme_proto::schema::{Durability, Optimizer, TableSpec};
-use mneme_tests::Dev;
+use mneme_tests::Fleet;
 use mneme_tests::rows::{Rows, hashed, in_memory, sgd};
 use rustix::fs::{Advice, fadvise};
 
@@ -137,7 +137,7 @@ fn pushes(args: &Args) -> Result<()> {
 }
 
 /// Starts a cluster with twice the memory that `rows` rows of [`trained`] need.
-fn start_for(rows: u64) -> Dev {
+fn start_for(rows: u64) -> Fleet {
     start(&format!("dram:{}MiB", 256 + rows / 1024))
 }
 
@@ -158,7 +158,7 @@ fn evict(folder: &Path) -> Result<[u64; 2]> {
     Ok(bytes)
 }
 
-fn peak_bytes(dev: &mut Dev) -> Result<u64> {
+fn peak_bytes(dev: &mut Fleet) -> Result<u64> {
     let status = fs::read_to_string(format!("/proc/{}/status", dev.process().pid()))?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
     let kilobytes = line.and_then(|line| line.split_whitespace().next());
@@ -179,10 +179,10 @@ fn recovery(args: &Args) -> Result<()> {
         let rows = Rows::open(&dev.client(), "t");
         fill(&rows, args.rows);
         let last = rows.row_and_state(args.rows - 1);
-        dev.process().kill();
-        let [log, checkpoints] = evict(&dev.data().join("nodes/node-1/wal"))?.map(gigabytes);
+        dev.kill_all();
+        let [log, checkpoints] = evict(&dev.path("nodes/node-1/wal"))?.map(gigabytes);
         let began = Instant::now();
-        dev.restart();
+        dev.start_all();
         let rows = Rows::open(&dev.client(), "t");
         ensure!(rows.row_and_state(args.rows - 1) == last, "another row");
         let taken = began.elapsed();
@@ -201,7 +201,7 @@ fn pulls(args: &Args) -> Result<()> {
     let client = dev.client_by(PathChoice::Quic);
     let rows = Rows::create(&client, in_memory(trained()));
     fill(&rows, args.rows);
-    let written = dev.data().join("nodes/node-1/wal/checkpoint.tmp");
+    let written = dev.path("nodes/node-1/wal/checkpoint.tmp");
     let set = |durability: Durability| {
         // The short deadline makes the command return while the checkpoints are still running.
         let to = durability.word();

@@ -125,13 +125,12 @@ impl Valkey {
     }
 
     fn run(&self, client: u64, batch: usize, seconds: f64) -> Result<Figure> {
-        let (wait, keys) = (
-            (self.servers.len() as u32 - 1, self.is_synced),
-            Keys::new(ROWS, client),
-        );
+        let replicas = self.servers.len() as u32 - 1;
+        let is_synced = self.is_synced;
+        let keys = Keys::new(ROWS, client);
         Ok(self.servers[0]
             .0
-            .run_replicated_mset(wait, keys, batch, seconds)?)
+            .run_replicated_mset(replicas, is_synced, keys, batch, seconds)?)
     }
 }
 

@@ -7,7 +7,7 @@ use mneme_client::{
 };
 use mneme_proto::frame::{PushMode, Status};
 use mneme_proto::schema::{Dtype, Durability, Optimizer, RowSchema, TableKind, TableSpec};
-use mneme_tests::dev::Dev;
+use mneme_tests::{Dev, Fleet};
 
 use super::{Peer, Reader};
 use crate::cores::start_server;
@@ -25,13 +25,13 @@ const TABLE: &str = "sealed";
 
 /// A cluster of one node, on the servers' cores.
 #[must_use]
-pub fn start(pool: &str) -> Dev {
+pub fn start(pool: &str) -> Fleet {
     start_with(pool, &[])
 }
 
 /// Like [`start`], with further options of `mneme dev`.
 #[must_use]
-pub fn start_with(pool: &str, options: &[&str]) -> Dev {
+pub fn start_with(pool: &str, options: &[&str]) -> Fleet {
     let own = ["--nodes", "1", "--memory", pool, "--tcp", "clear"];
     start_server(|| Dev::start_with(&[&own, options].concat()))
 }
@@ -72,7 +72,7 @@ pub fn sealed_table(client: &Client, rows: u64, row_bytes: usize) -> Result<()> 
 
 /// A running `mneme dev` with one sealed table of all rows, read by one path.
 pub struct Mneme<'a> {
-    dev: &'a Dev,
+    dev: &'a Fleet,
     name: &'static str,
     path: PathChoice,
     tcp: TcpMode,
@@ -83,7 +83,7 @@ pub struct Mneme<'a> {
 impl<'a> Mneme<'a> {
     /// One peer for each path of the client. All read the table that [`sealed_table`] creates.
     #[must_use]
-    pub fn paths(dev: &'a Dev) -> Vec<Self> {
+    pub fn paths(dev: &'a Fleet) -> Vec<Self> {
         vec![
             Self::by(dev, "mneme quic", PathChoice::Quic),
             Self::by(dev, "mneme tcp", PathChoice::Tcp),
@@ -93,7 +93,7 @@ impl<'a> Mneme<'a> {
 
     /// The peer whose clients take `path`, with default settings otherwise.
     #[must_use]
-    pub const fn by(dev: &'a Dev, name: &'static str, path: PathChoice) -> Self {
+    pub const fn by(dev: &'a Fleet, name: &'static str, path: PathChoice) -> Self {
         Self {
             dev,
             name,
@@ -160,7 +160,7 @@ impl Peer for Mneme<'_> {
     }
 
     fn server(&self) -> Option<u32> {
-        Some(self.dev.pid())
+        Some(self.dev.meta.pid())
     }
 
     fn reader(&self) -> Result<Box<dyn Reader + '_>> {

@@ -170,7 +170,8 @@ impl Redis {
     /// I/O, a refusal, or replicas that do not confirm.
     pub fn run_replicated_mset(
         &self,
-        (replicas, is_synced): (u32, bool),
+        replicas: u32,
+        is_synced: bool,
         mut keys: Keys,
         batch: usize,
         seconds: f64,

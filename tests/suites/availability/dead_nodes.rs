@@ -12,8 +12,8 @@ use super::{HASHED, assert_rows, write_rows};
 /// Two nodes with tables on both, whose rows are 1.
 fn fleet(mutable: &[&str], sealed: &[&str]) -> Fleet {
     let fleet = Fleet::start(&[256, 256]);
-    write_rows(&fleet, "ones", [100, 1], 1.0);
-    write_rows(&fleet, "twos", [100, 1], 2.0);
+    write_rows(&fleet, "ones", 100, 1, 1.0);
+    write_rows(&fleet, "twos", 100, 1, 2.0);
     for (tables, how) in [(mutable, ""), (sealed, "--seal")] {
         for table in tables {
             fleet.ok(&format!("table create {table} {HASHED} --shards 4"));

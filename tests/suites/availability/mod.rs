@@ -14,7 +14,7 @@ use mneme_tests::fleet::Fleet;
 const HASHED: &str = "--kind hashed --dtype f32 --dim 1";
 
 /// Writes `NAME.npy`, whose every element is `value`, and its keys from 0 on as `keys.npy`.
-fn write_rows(fleet: &Fleet, name: &str, [rows, dim]: [usize; 2], value: f32) {
+fn write_rows(fleet: &Fleet, name: &str, rows: usize, dim: usize, value: f32) {
     write_filled_npy(&fleet.path(&format!("{name}.npy")), &[rows, dim], value);
     let keys: Vec<u8> = (0..rows as u64).flat_map(u64::to_le_bytes).collect();
     write_npy(&fleet.path("keys.npy"), "<u8", &[rows], &keys);

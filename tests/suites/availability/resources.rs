@@ -25,7 +25,7 @@ fn rows_go_where_there_is_room_or_nowhere() {
     ));
     fleet.add_ready(NodeSetup::with_mib(64));
     until_used(&fleet, 50);
-    write_rows(&fleet, "rows", [24_000, 256], 1.0);
+    write_rows(&fleet, "rows", 24_000, 256, 1.0);
     fleet.refused(
         "import old rows.npy --keys keys.npy",
         &["node 'n0'", "free"],
@@ -39,7 +39,7 @@ fn rows_go_where_there_is_room_or_nowhere() {
 fn a_small_table_is_on_one_node_unless_it_is_given_shards() {
     let fleet = Fleet::start(&[64, 64]);
     let shards = || json!([fleet.node(0)["shards"], fleet.node(1)["shards"]]);
-    write_rows(&fleet, "rows", [100, 1], 1.0);
+    write_rows(&fleet, "rows", 100, 1, 1.0);
     fleet.ok("import a rows.npy --keys keys.npy --create --seal");
     assert_eq!(shards(), json!([1, 0]));
     fleet.ok(&format!("table create b {HASHED} --expected-rows 1000"));
@@ -54,11 +54,11 @@ fn a_third_version_takes_the_room_of_the_first() {
     let fleet = Fleet::start(&[32]);
     let first = || fleet.ok("pull t --keys 0")["rows"][0]["values"][0].clone();
     for (value, how) in [(1.0, "--create"), (2.0, "")] {
-        write_rows(&fleet, "rows", [12_000, 256], value);
+        write_rows(&fleet, "rows", 12_000, 256, value);
         fleet.ok(&format!("import t rows.npy --seal {how}"));
     }
     until_used(&fleet, 23);
-    write_rows(&fleet, "rows", [12_000, 256], 3.0);
+    write_rows(&fleet, "rows", 12_000, 256, 3.0);
     fleet.refused("import t rows.npy --seal", &["--replace-previous"]);
     fleet.ok("import t rows.npy --seal --replace-previous");
     assert_eq!(first(), 3.0);
@@ -128,7 +128,7 @@ fn a_pool_keeps_to_its_cgroup() {
         &format!("table create t --kind dense --rows 300000 {WIDE}"),
         &["full"],
     );
-    write_rows(&fleet, "rows", [64_000, 256], 1.0);
+    write_rows(&fleet, "rows", 64_000, 256, 1.0);
     fleet.ok("import t rows.npy --create --seal");
     assert_eq!(fleet.nodes[0].ended(), None);
 }

@@ -85,7 +85,7 @@ fn a_nodes_death_and_restart_cost_other_nodes_no_map() {
 fn a_node_serves_sealed_rows_before_it_can_register() {
     let mut fleet = Fleet::start(&[64]);
     for (value, how) in [(1.0, "--create"), (2.0, "--no-publish")] {
-        write_rows(&fleet, "rows", [100, 1], value);
+        write_rows(&fleet, "rows", 100, 1, value);
         fleet.ok(&format!("import t rows.npy --seal {how}"));
     }
     fleet.ok("import mutable rows.npy --create");
@@ -122,7 +122,7 @@ fn a_node_serves_sealed_rows_before_it_can_register() {
 #[test]
 fn a_table_that_loads_slowly_holds_no_other_up() {
     let mut fleet = Fleet::start(&[64]);
-    write_rows(&fleet, "rows", [100, 1], 1.0);
+    write_rows(&fleet, "rows", 100, 1, 1.0);
     fleet.ok("import slow rows.npy --create --seal");
     for file in fleet
         .path("n0/tables/1/sealed/1")

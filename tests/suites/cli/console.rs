@@ -191,7 +191,7 @@ fn a_client_sees_its_tables_and_their_reads_in_place() {
     let pushed = |of: &Value| of["pushed_rows_per_s"].as_f64().unwrap();
     assert!((pushed(&for_ann) - pushed(&for_ann["tables"][0])).abs() < 0.1);
     assert_eq!(for_ann["hosts"], json!([]));
-    let for_admin = busiest(&|| trio.mneme().json("top"));
+    let for_admin = busiest(&|| trio.ok("top"));
     assert!(for_admin["tables"].to_string().contains("secret"));
     assert_eq!(for_admin["hosts"], json!(["127.0.0.1"]));
     assert_eq!(page.json("/api/clients?node=none&")["matching"], 0);

@@ -2,10 +2,10 @@
 
 use std::process::Command;
 
-use mneme_tests::{Dev, process};
+use mneme_tests::{Dev, Fleet, process};
 
 /// Runs an example on `dev`, and returns what it printed.
-fn run(dev: &Dev, name: &str, args: &[&str]) -> String {
+fn run(dev: &Fleet, name: &str, args: &[&str]) -> String {
     let output = Command::new(process::example(name))
         .args(args)
         .env("MNEME_CONFIG", dev.config())
@@ -38,10 +38,10 @@ fn examples_run() {
 #[test]
 fn a_program_imports_a_file_with_the_admin_library() {
     let dev = Dev::start();
-    let file = dev.data().join("items.csv");
+    let file = dev.path("items.csv");
     std::fs::write(&file, "id,e0,e1\n7,0.5,2\n").expect("written");
     let said = run(&dev, "import", &["items", file.to_str().expect("UTF-8")]);
     assert_contains!(said, "keys from 'id'");
-    let pulled = dev.mneme().json("pull items --keys 7");
+    let pulled = dev.ok("pull items --keys 7");
     assert_eq!(pulled["rows"][0]["values"], serde_json::json!([0.5, 2.0]));
 }

@@ -5,8 +5,7 @@ use std::path::{Path, PathBuf};
 use mneme_tests::files::{
     Tensor, f32_bytes, read_npy, read_safetensors, write_f32_npy, write_npy, write_safetensors,
 };
-use mneme_tests::{Dev, Mneme};
-use serde_json::Value;
+use mneme_tests::{Dev, Fleet, Mneme};
 
 /// Rows whose every element differs, odd bits among them.
 fn sample(rows: usize, dim: usize) -> Vec<f32> {
@@ -16,8 +15,8 @@ fn sample(rows: usize, dim: usize) -> Vec<f32> {
 }
 
 /// A folder for files, and the path of one in it.
-fn path(dev: &Dev, name: &str) -> (PathBuf, String) {
-    let path = dev.data().join(name);
+fn path(dev: &Fleet, name: &str) -> (PathBuf, String) {
+    let path = dev.path(name);
     let text = path.to_str().expect("UTF-8").to_owned();
     (path, text)
 }
@@ -156,7 +155,7 @@ fn duplicate_keys_in_a_file() {
         "import", "t", &from_text, "--keys", &key_text, "--create", "--seal",
     ];
     mneme.refused(1, &import, &["key 1", "0", "2"]);
-    assert_eq!(mneme.json("table list")["tables"], Value::Array(vec![]));
+    mneme.assert_no_tables();
     for (policy, wanted) in [("first", 10.0), ("last", 30.0)] {
         mneme.ok(&[&import[..], &["--on-duplicate", policy]].concat());
         let rows = mneme.json("pull t --keys 1,2");
@@ -203,7 +202,7 @@ fn what_does_not_fit_is_refused_first() {
     let rows = 40_000;
     write_npy(&file, "<f4", &[rows, 256], &vec![0; rows * 1024]);
     mneme.refused(1, &["import", "t", &text, "--create", "--seal"], &[]);
-    assert_eq!(mneme.json("table list")["tables"], Value::Array(vec![]));
+    mneme.assert_no_tables();
     let status = mneme.json("status");
     let used = status.to_string();
     assert!(used.contains("used_bytes"), "{status:#}");

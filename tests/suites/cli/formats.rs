@@ -24,7 +24,7 @@ fn refused(mneme: &Mneme, what: &str, file: &str) {
 fn broken_safetensors_are_refused() {
     let dev = Dev::start();
     let mneme = dev.mneme();
-    let path = dev.data().join("bad.safetensors");
+    let path = dev.path("bad.safetensors");
     let file = path.to_str().expect("UTF-8");
     let entry = |name: &str, dtype: &str, shape: &str, from: usize, to: usize| {
         format!(r#""{name}":{{"dtype":"{dtype}","shape":{shape},"data_offsets":[{from},{to}]}}"#)
@@ -85,7 +85,7 @@ fn broken_safetensors_are_refused() {
 fn broken_npy_files_are_refused() {
     let dev = Dev::start();
     let mneme = dev.mneme();
-    let path = dev.data().join("bad.npy");
+    let path = dev.path("bad.npy");
     let file = path.to_str().expect("UTF-8");
     let header = |descr: &str, order: &str, shape: &str| {
         format!("{{'descr': {descr}, 'fortran_order': {order}, 'shape': {shape}, }}")
@@ -126,7 +126,7 @@ fn broken_npy_files_are_refused() {
 fn npy_variants_hold_the_same_rows() {
     let dev = Dev::start();
     let mneme = dev.mneme();
-    let path = dev.data().join("v.npy");
+    let path = dev.path("v.npy");
     let file = path.to_str().expect("UTF-8");
     let c_order: Vec<f32> = (0..12).map(|i| i as f32).collect();
     let fortran: Vec<f32> = (0..4)

@@ -13,8 +13,8 @@ fn signals_end_it_cleanly() {
     let mneme = dev.mneme();
     mneme.ok("table create t --kind hashed --dtype f32 --dim 2");
     mneme.ok("push t --mode assign --keys 1 --values [[1,2]]");
-    dev.stop();
-    dev.restart();
+    dev.stop_all();
+    dev.start_all();
     dev.process().signal(Signal::INT);
     assert_eq!(dev.process().wait(limits::CLEAN_END).code(), Some(0));
 }
@@ -47,7 +47,7 @@ fn clients_do_not_hold_up_its_end() {
     let mut dev = Dev::start();
     let client = dev.client();
     client.list_tables().expect("a list");
-    dev.stop();
+    dev.stop_all();
     drop(client);
 }
 
@@ -57,7 +57,8 @@ fn the_ready_line_names_the_configuration() {
     let mut dev = Dev::start();
     let line = format!("ready config={}", dev.config().display());
     assert_eq!(dev.process().stdout().lines().last(), Some(line.as_str()));
-    assert_eq!(dev.config(), dev.data().join("client.toml"));
+    let named = dev.process().line("ready config=");
+    assert_eq!(Path::new(&named), dev.path("client.toml"));
     dev.mneme().ok("status");
     let config = dev.config().to_str().expect("UTF-8").to_owned();
     Mneme::new().ok(&["--config", &config, "status"]);
@@ -67,8 +68,8 @@ fn the_ready_line_names_the_configuration() {
 #[test]
 fn a_second_dev_on_the_directory_is_refused() {
     let dev = Dev::start();
-    let arguments = Dev::arguments(dev.data(), &[]);
-    let data = dev.data().to_str().expect("UTF-8");
+    let arguments = Dev::arguments(dev.folder(), &[]);
+    let data = dev.folder().to_str().expect("UTF-8");
     Mneme::new().refused(1, &arguments, &[data, "in use", "--data"]);
     dev.mneme().ok("status");
 }
@@ -118,7 +119,7 @@ fn without_a_cluster_the_error_names_the_address() {
         .nth(1)
         .expect("the catalogue's address")
         .to_owned();
-    dev.process().kill();
+    dev.kill_all();
     mneme.refused(1, "--deadline 1s table list", &[&address]);
     Mneme::on("/nowhere/client.toml").refused(1, "table list", &["/nowhere/client.toml"]);
 }

@@ -85,7 +85,7 @@ fn an_import_over_a_limit_is_refused_before_its_first_row() {
     let (mneme, client) = (dev.mneme(), dev.client());
     let write = |name: &str, count: u64| {
         let path = |what: &str| {
-            let path = dev.data().join(format!("{name}.{what}.npy"));
+            let path = dev.path(&format!("{name}.{what}.npy"));
             path.to_str().expect("UTF-8").to_owned()
         };
         let (rows, keys) = (path("rows"), path("keys"));
@@ -112,7 +112,7 @@ fn an_import_over_a_limit_is_refused_before_its_first_row() {
 #[test]
 fn an_import_in_rust_names_its_own_table_without_the_tenant() {
     let dev = Dev::start_with(&["--nodes", "1"]);
-    let (client, path) = (dev.client(), dev.data().join("rows.npy"));
+    let (client, path) = (dev.client(), dev.path("rows.npy"));
     client.create_table(limited("t", 1)).unwrap();
     write_f32_npy(&path, &[2, 1], &[1.0; 2]);
     let refused = Import::new("t", path)

@@ -41,22 +41,19 @@ fn other_users_cannot_read_a_cluster() {
     let core = limits.lines().find(|l| l.starts_with("Max core file size"));
     let soft = core.and_then(|line| line.split_whitespace().nth(4));
     assert_eq!(soft, Some("0"), "{limits}");
-    assert_eq!(others_may(dev.data()), 0);
+    assert_eq!(others_may(dev.folder()), 0);
     let holds_rows = |path: &PathBuf| path.is_file() && !path.to_string_lossy().contains("certs/");
-    for path in all_of(&dev.data().join("nodes"))
-        .iter()
-        .filter(|p| holds_rows(p))
-    {
+    for path in all_of(&dev.path("nodes")).iter().filter(|p| holds_rows(p)) {
         assert_eq!(others_may(path), 0, "{}", path.display());
     }
 
-    dev.stop();
-    for path in all_of(dev.data()) {
+    dev.stop_all();
+    for path in all_of(dev.folder()) {
         let mode = if path.is_dir() { 0o755 } else { 0o644 };
         fs::set_permissions(path, Permissions::from_mode(mode)).expect("changed");
     }
-    dev.restart();
-    for path in all_of(dev.data()) {
+    dev.start_all();
+    for path in all_of(dev.folder()) {
         assert_eq!(others_may(&path), 0, "{}", path.display());
     }
     assert!(dev.process().stderr().contains("other users could read"));
@@ -92,7 +89,7 @@ fn a_certificate_says_its_role_and_its_end() {
 #[test]
 fn an_open_private_key_is_named() {
     let dev = Dev::start();
-    let key = dev.data().join("certs/client/key.pem");
+    let key = dev.path("certs/client/key.pem");
     fs::set_permissions(&key, Permissions::from_mode(0o644)).expect("changed");
     let output = dev.mneme().ok("status");
     let remedy = format!("chmod 600 {}", key.display());

@@ -165,14 +165,13 @@ fn progress_comes_before_each_stored_batch_and_after_each_exported_one() {
 fn a_table_that_exists_is_accepted_if_it_is_the_same() {
     let dev = Dev::start();
     let create = "table create t --kind hashed --dtype f32 --optimizer adagrad --exist-ok";
-    let made = dev.mneme().json(&format!("{create} --dim 4"));
-    let again = dev.mneme().json(&format!("{create} --dim 4 --opt lr=0.5"));
+    let made = dev.ok(&format!("{create} --dim 4"));
+    let again = dev.ok(&format!("{create} --dim 4 --opt lr=0.5"));
     assert_eq!(
         (&made["id"], &made["optimizer"]),
         (&again["id"], &again["optimizer"])
     );
     for (other, said) in [("--dim 8", "f32:4"), ("--dim 4 --opt eps=0.1", "eps=0.1")] {
-        dev.mneme()
-            .refused(1, &format!("{create} {other}"), &["exists with", said]);
+        dev.refused(&format!("{create} {other}"), &["exists with", said]);
     }
 }

@@ -6,11 +6,11 @@ use mneme_client::{PathChoice, Quantization};
 use mneme_proto::schema::TableSpec;
 use mneme_tests::limits::COMMAND;
 use mneme_tests::rows::{Rows, hashed, sgd};
-use mneme_tests::{Dev, Process};
+use mneme_tests::{Dev, Fleet, Process};
 use serde_json::json;
 
 /// A cluster whose table `live` has one row of int4, which it took from `train`.
-fn published() -> Dev {
+fn published() -> Fleet {
     let dev = Dev::start();
     let client = dev.client();
     let spec = TableSpec {
@@ -45,8 +45,8 @@ fn commands_report_the_error_and_show_decoded_values() {
     let push = "push live --mode assign --keys 7 --values [[1,2,3,4]]";
     mneme.refused(1, push, &["is quantized", "--quantize int4"]);
 
-    dev.stop();
-    dev.restart();
+    dev.stop_all();
+    dev.start_all();
     for path in [PathChoice::Local, PathChoice::Quic] {
         let rows = Rows::open(&dev.client_by(path), "live").pull(&[7, 8]);
         assert_eq!(rows, [1.0, 3.0, 5.0, 16.0, 0.1, 0.1, 0.1, 0.1]);
@@ -64,8 +64,7 @@ fn a_quantized_table_never_becomes_mutable() {
     let refused = client.create_table(spec.clone()).unwrap_err();
     assert!(refused.to_string().contains("only sealed versions"));
     client.create_table_to_load(spec).unwrap();
-    dev.mneme()
-        .refused(1, "table reset other", &["only sealed versions"]);
+    dev.refused("table reset other", &["only sealed versions"]);
 }
 
 #[test]

@@ -229,7 +229,7 @@ fn batches_come_from_files() {
         ));
     }
     mneme.ok("push a --mode assign --keys 3,9 --values [[1,2],[3,4]]");
-    let file = dev.data().join("batch.npz");
+    let file = dev.path("batch.npz");
     let file = file.to_str().expect("UTF-8");
     mneme.ok(&["export", "a", file]);
     let values = || {
@@ -247,7 +247,7 @@ fn batches_come_from_files() {
 
     // A delete needs no values, in whichever format its keys come.
     let keys: Vec<u8> = [3_u64, 9].into_iter().flat_map(u64::to_le_bytes).collect();
-    let named = |name: &str| dev.data().join(name);
+    let named = |name: &str| dev.path(name);
     write_npy(&named("keys.npy"), "<u8", &[2], &keys);
     let tensor = Tensor::new("keys", "U64", &[2], keys);
     write_safetensors(&named("keys.safetensors"), &[tensor]);

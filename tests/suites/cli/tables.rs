@@ -1,7 +1,6 @@
 //! `mneme table`: create, list, describe, drop, reset, seal.
 
 use mneme_tests::{Dev, Mneme, limits, wait_until};
-use serde_json::Value;
 
 fn hashed(mneme: &Mneme, name: &str) {
     mneme.ok(&[
@@ -9,23 +8,16 @@ fn hashed(mneme: &Mneme, name: &str) {
     ]);
 }
 
-/// The entry of a table in the list.
-fn listed(mneme: &Mneme, name: &str) -> Option<Value> {
-    let list = mneme.json("table list");
-    let tables = list["tables"].as_array().expect("a list").clone();
-    tables.into_iter().find(|t| t["name"] == name)
-}
-
 #[test]
 fn tables_come_and_go() {
     let dev = Dev::start();
     let mneme = dev.mneme();
-    assert_eq!(mneme.json("table list")["tables"], Value::Array(vec![]));
+    mneme.assert_no_tables();
     hashed(&mneme, "a");
     mneme.ok("table create b --kind dense --rows 10 --dtype u8 --dim 3");
     let (a, b) = (
-        listed(&mneme, "a").expect("a"),
-        listed(&mneme, "b").expect("b"),
+        mneme.listed_table("a").expect("a"),
+        mneme.listed_table("b").expect("b"),
     );
     assert_eq!(
         (&a["kind"], &a["state"]),
@@ -41,7 +33,7 @@ fn tables_come_and_go() {
         &["'default/a'", "exists"],
     );
     mneme.ok("table drop a");
-    assert!(listed(&mneme, "a").is_none());
+    assert!(mneme.listed_table("a").is_none());
     mneme.refused(1, "table drop a", &["'a'"]);
     mneme.refused(1, "table describe a", &["'a'"]);
     mneme.refused(1, "pull a --keys 1", &["'a'"]);
@@ -118,7 +110,7 @@ fn bad_schemas_are_refused_by_name() {
         let output = mneme.run(&args);
         assert!(matches!(output.code, 1 | 2), "{output:#?}");
     }
-    assert_eq!(mneme.json("table list")["tables"], Value::Array(vec![]));
+    mneme.assert_no_tables();
 }
 
 #[test]
@@ -129,7 +121,7 @@ fn seal_makes_rows_immutable() {
     let push = "push t --mode assign --keys 1,2 --values [[1,2,3,4],[5,6,7,8]]";
     mneme.ok(push);
     mneme.ok("table seal t");
-    assert_eq!(listed(&mneme, "t").expect("t")["state"], "sealed");
+    assert_eq!(mneme.listed_table("t").expect("t")["state"], "sealed");
     mneme.refused(1, push, &["sealed"]);
     let rows = mneme.json("pull t --keys 2,3");
     assert_eq!(

@@ -3,22 +3,12 @@
 use std::os::unix::fs::FileExt;
 
 use mneme_client::PathChoice;
+use mneme_tests::Dev;
 use mneme_tests::cxl::{import, metric, survives_kills, version};
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
-use mneme_tests::{Dev, Mneme};
 
 use super::{device, pool};
-
-/// Starts a cluster with a pool that must be refused, and returns the error message.
-fn refused(memory: &str, words: &[&str]) -> String {
-    let data = tempfile::tempdir().unwrap();
-    let arguments = Dev::arguments(
-        &data.path().join("dev"),
-        &["--memory".into(), memory.into()],
-    );
-    Mneme::new().refused(1, &arguments, words).stderr
-}
 
 /// I-1, I-6, I-8: a pool on a device survives kills of its node.
 #[test]
@@ -30,18 +20,18 @@ fn kills_leave_nothing_wrong_and_leak_nothing() {
 #[test]
 fn misuse_is_named_with_its_remedy() {
     let (odd, folder) = (device(9 << 20), tempfile::tempdir().unwrap());
-    refused(&pool(&odd, ""), &["2 MiB", "needs 10485760", "size=8MiB"]);
-    refused(&pool(&odd, ",size=5MiB"), &["needs 6291456"]);
-    refused(&pool(&odd, ",size=1GiB"), &["the device has 9437184"]);
-    refused(&pool(&device(0), ""), &["needs 4194304"]);
+    Dev::refuses_pool(&pool(&odd, ""), &["2 MiB", "needs 10485760", "size=8MiB"]);
+    Dev::refuses_pool(&pool(&odd, ",size=5MiB"), &["needs 6291456"]);
+    Dev::refuses_pool(&pool(&odd, ",size=1GiB"), &["the device has 9437184"]);
+    Dev::refuses_pool(&pool(&device(0), ""), &["needs 4194304"]);
     for path in [folder.path(), &folder.path().join("dax9.9")] {
-        refused(
+        Dev::refuses_pool(
             &format!("dax:{}", path.display()),
             &["daxctl reconfigure-device"],
         );
     }
-    refused("numa:999,size=1GiB", &["no NUMA node 999", "--no-movable"]);
-    refused("numa:0,size=900TiB", &["NUMA node 0 has"]);
+    Dev::refuses_pool("numa:999,size=1GiB", &["no NUMA node 999", "--no-movable"]);
+    Dev::refuses_pool("numa:0,size=900TiB", &["NUMA node 0 has"]);
 }
 
 #[test]
@@ -51,20 +41,20 @@ fn nothing_is_formatted_over_without_the_operators_word() {
     // Some file systems begin with zeros, and so does a matrix whose first row is padding.
     for offset in [65_536, 0] {
         device.as_file().write_all_at(b"a model", offset).unwrap();
-        refused(&pool(&device, ""), &["no pool", "erase=foreign"]);
+        Dev::refuses_pool(&pool(&device, ""), &["no pool", "erase=foreign"]);
     }
     let memory = pool(&device, ",erase=foreign");
     let mut first = Dev::start_with(&["--memory", &memory]);
     import(&first, "dense", 1);
-    refused(&memory, &["another node uses"]);
-    first.stop();
+    Dev::refuses_pool(&memory, &["another node uses"]);
+    first.stop_all();
     let before = bytes();
-    let line = refused(&memory, &["node-1", "another cluster"]);
-    refused(&pool(&device, ",erase=1"), &["another cluster"]);
+    let line = Dev::refuses_pool(&memory, &["node-1", "another cluster"]);
+    Dev::refuses_pool(&pool(&device, ",erase=1"), &["another cluster"]);
     assert!(bytes() == before, "a refusal writes nothing");
-    first.restart();
+    first.start_all();
     assert_eq!(version(&Rows::open(&first.client(), "dense")), 1);
-    first.stop();
+    first.stop_all();
 
     let word = line
         .split(' ')
@@ -95,7 +85,7 @@ fn damaged_entries_are_reported_and_loaded_from_disk() {
     let device = device(16 << 20);
     let mut dev = Dev::start_with(&["--memory", &pool(&device, "")]);
     import(&dev, "hashed", 1);
-    dev.process().kill();
+    dev.kill_all();
     // The first superblock, and both records of the first entry.
     for page in [0, 4, 5] {
         device
@@ -103,7 +93,7 @@ fn damaged_entries_are_reported_and_loaded_from_disk() {
             .write_all_at(b"damage", page * 4096 + 30)
             .unwrap();
     }
-    dev.restart();
+    dev.start_all();
     assert_eq!(version(&Rows::open(&dev.client(), "hashed")), 1);
     assert_eq!(metric(&mut dev, "pool_damaged_regions"), 1);
 }

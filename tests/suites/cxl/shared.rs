@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 
 use mneme_client::ClientConfig;
 use mneme_client::blocking::Client;
-use mneme_tests::cxl::{import, import_engram, look_up_engram, metric, run, version};
+use mneme_tests::cxl::{import, import_engram, look_up_engram, metric, version};
 use mneme_tests::limits::SOON;
 use mneme_tests::ports::free_port;
 use mneme_tests::rows::{Rows, dense, pull_within, sgd};
-use mneme_tests::{Dev, Mneme, wait_until};
+use mneme_tests::{Dev, Fleet, Mneme, wait_until};
 use tempfile::NamedTempFile;
 
 use super::{device, pool};
 
 struct Shared {
-    dev: Dev,
+    dev: Fleet,
     config: PathBuf,
     _devices: [NamedTempFile; 2],
 }
@@ -27,7 +27,7 @@ impl Shared {
         let memory = pool(&own, &format!(",trust=shared,coherence={coherence}"));
         let listen = format!("127.0.0.1:{}", free_port());
         let dev = Dev::start_with(&["--no-local", "--memory", &memory, "--listen", &listen]);
-        let (name, config) = (dev.data().join("dax7.0"), dev.data().join("reader.toml"));
+        let (name, config) = (dev.path("dax7.0"), dev.path("reader.toml"));
         std::os::unix::fs::symlink(own.path(), &name).unwrap();
         let mut reader = ClientConfig::load(dev.config()).unwrap();
         reader.devices = Some(vec![other.path().into(), name]);
@@ -71,7 +71,7 @@ fn readers_see_whole_versions_by_load() {
             version(&rows) == 1 && begun.elapsed().as_secs() >= 3
         });
     }));
-    let place = run(&mneme, "where hashed 7");
+    let place = mneme.json("where hashed 7");
     let path = &place["paths"][0];
     assert!(
         path["name"] == "local" && path["chosen"] == true && path["observed_us"].is_f64(),
@@ -123,14 +123,14 @@ fn a_reader_outlives_the_owners_process() {
     import(&shared.dev, "hashed", 1);
     let rows = Rows::open(&shared.client(|_| {}), "hashed");
     assert_eq!(version(&rows), 1);
-    shared.dev.process().kill();
+    shared.dev.kill_all();
     let killed = Instant::now();
     wait_until(SOON, "the lease ends", || {
         let (late, answered) = (killed.elapsed().as_secs() >= 2, answers(&rows));
         assert!(!(late && answered));
         late
     });
-    shared.dev.restart();
+    shared.dev.start_all();
     wait_until(SOON, "loads again", || {
         answers(&rows) && shared.is_by_load(|| assert_eq!(version(&rows), 1))
     });
@@ -141,17 +141,14 @@ fn a_reader_outlives_the_owners_process() {
 fn loads_end_with_the_grant() {
     let mut shared = Shared::start("sealed-only");
     import(&shared.dev, "dense", 1);
-    let admin = shared.dev.mneme().in_folder(shared.dev.data());
-    run(
-        &admin,
-        "cert issue red --authority certs/authority --role client --out red",
-    );
-    run(&admin, "grant dense red read");
+    let admin = shared.dev.mneme();
+    admin.json("cert issue red --authority certs/authority --role client --out red");
+    admin.json("grant dense red read");
     let rows = Rows::open(
-        &shared.client(|c| c.identity = shared.dev.data().join("red")),
+        &shared.client(|c| c.identity = shared.dev.path("red")),
         "dense",
     );
     assert!(shared.is_by_load(|| assert_eq!(version(&rows), 1)));
-    run(&admin, "grant dense red none");
+    admin.json("grant dense red none");
     wait_until(SOON, "pulls are refused", || !answers(&rows));
 }

@@ -86,9 +86,9 @@ fn a_table_of_tier_dram_leaves_a_device_that_becomes_shared() {
     dev.mneme().ok(create);
     dev.mneme().ok("table seal t");
     let mut tier_with = |options: &[&str]| {
-        dev.stop();
-        dev.restart_with(options);
-        dev.mneme().json("where t 1")["tier"].clone()
+        dev.stop_all();
+        dev.start_all_with(options);
+        dev.ok("where t 1")["tier"].clone()
     };
     assert_eq!(tier_with(&["--memory", &pool(&device, "")]), "cxl");
     let shared = pool(&device, ",trust=shared");

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientConfig, View};
-use mneme_tests::cxl::{holders, import, metric, run, viewed_version};
+use mneme_tests::cxl::{holders, import, metric, viewed_version};
 use mneme_tests::files::write_npy;
 use mneme_tests::fleet::{Fleet, NodeSetup};
 use mneme_tests::limits::SOON;
@@ -22,7 +22,7 @@ const LEASE: Duration = Duration::from_secs(4);
 
 /// A node with version 1 of the table `dense` on its device.
 struct Owner {
-    dev: Dev,
+    dev: Fleet,
     device: NamedTempFile,
 }
 
@@ -46,10 +46,6 @@ impl Owner {
     /// A view of `dense`, which outlives its client.
     fn view(&self) -> View {
         self.table("dense", |_| {}).view().unwrap()
-    }
-
-    fn run(&self, line: &str) {
-        run(&self.dev.mneme().in_folder(self.dev.data()), line);
     }
 }
 
@@ -87,7 +83,7 @@ fn a_drop_waits_for_a_view_unless_it_is_forced() {
         let waited = owner.dev.mneme().run("table drop dense --deadline 1s");
         assert_contains!(waited.stderr, "held by views");
         assert_eq!(viewed_version(&view), 1);
-        owner.run("table drop dense --force");
+        owner.dev.ok("table drop dense --force");
         assert!(!view.is_valid());
         import(&owner.dev, "dense", 1);
         assert!(!view.is_valid() && !view.read(7, &mut [0; 32]));
@@ -119,8 +115,7 @@ fn a_restart_ends_all_views() {
     let released = owner.view();
     (2..=3).for_each(|next| import(&owner.dev, "dense", next));
     let current = owner.view();
-    owner.dev.process().kill();
-    owner.dev.restart();
+    owner.dev.restart_all();
     assert!(!released.is_valid());
     let table = owner.table("dense", |_| {});
     wait_until(SOON, "a new view", || {
@@ -136,12 +131,14 @@ fn a_view_ends_with_its_grant_or_certificate() {
     let kept = owner.view();
     for (name, revoke) in [("red", "grant dense red none"), ("ann", "cert revoke ann")] {
         let options = "--authority certs/authority --role client";
-        owner.run(&format!("cert issue {name} {options} --out {name}"));
-        owner.run(&format!("grant dense {name} read"));
-        let table = owner.table("dense", |c| c.identity = owner.dev.data().join(name));
+        owner
+            .dev
+            .ok(&format!("cert issue {name} {options} --out {name}"));
+        owner.dev.ok(&format!("grant dense {name} read"));
+        let table = owner.table("dense", |c| c.identity = owner.dev.path(name));
         let view = table.view().unwrap();
         assert_eq!(viewed_version(&view), 1);
-        owner.run(revoke);
+        owner.dev.ok(revoke);
         let revoked = Instant::now();
         wait_until(SOON, "an invalid view", || !view.is_valid());
         assert!(revoked.elapsed() < Duration::from_secs(2), "{revoke}");

@@ -7,10 +7,10 @@ use mneme_client::{ClientError, PushOptions};
 use mneme_proto::frame::PushMode;
 use mneme_tests::hosts::SmallDisk;
 use mneme_tests::rows::{Rows, adagrad, hashed, in_memory, sgd, with_shards};
-use mneme_tests::{Dev, limits, wait_until};
+use mneme_tests::{Dev, Fleet, limits, wait_until};
 use tempfile::TempDir;
 
-fn wait_for_fault(dev: &Dev, words: &str) {
+fn wait_for_fault(dev: &Fleet, words: &str) {
     wait_until(limits::SOON, "the fault in `status`", || {
         dev.mneme().ok("status").stdout.contains(words)
     });
@@ -23,7 +23,7 @@ fn a_full_disk_refuses_pushes_and_loses_nothing() {
     let disk = SmallDisk::new(24);
     let data = TempDir::new().expect("a folder");
     std::os::unix::fs::symlink(disk.path(), data.path().join("nodes")).expect("a link");
-    let mut dev = Dev::over(data, None, &[]);
+    let mut dev = Dev::over(data, &[]);
     let rows = Rows::create(&dev.client(), hashed("t", 256, sgd(1.0)));
     let other = Rows::create(&dev.client(), in_memory(hashed("other", 1, sgd(1.0))));
     other.assign(&[1], &[1.0]);
@@ -55,8 +55,7 @@ fn a_full_disk_refuses_pushes_and_loses_nothing() {
     assert!(rows.lane(0) >= 150.0, "pulls go on");
     fs::remove_file(filler).expect("it is there");
     wait_until(limits::SOON, "a push", || push_within(None).is_ok());
-    dev.process().kill();
-    dev.restart();
+    dev.restart_all();
     let after = Rows::open(&dev.client(), "t").pull(&keys);
     assert!(after.iter().all(|value| *value == done), "{done}");
 }
@@ -75,8 +74,7 @@ fn a_pool_that_was_full_holds_its_rows_again() {
         };
         assert_eq!((0..100).filter(is_refused).take(8).count(), 8);
         let count = rows.count();
-        dev.process().kill();
-        dev.restart();
+        dev.restart_all();
         assert_eq!(Rows::open(&dev.client(), "t").count(), count, "{log}");
     }
 }
@@ -91,24 +89,24 @@ fn a_shard_that_cannot_be_recovered_says_why() {
         .assign(&keys, &vec![1.0; 5000 * 1024]);
     dev.mneme().ok("table set t --durability disk");
     Rows::create(&dev.client(), one_shard("other", 1)).assign(&[1], &[2.0]);
-    dev.stop();
+    dev.stop_all();
     let pull = "pull t --keys 1";
-    dev.restart_with(&["--memory", "dram:16MiB"]);
+    dev.start_all_with(&["--memory", "dram:16MiB"]);
     dev.mneme()
         .refused(1, pull, &["shard 0 of 'default/t'", "more --memory"]);
-    dev.stop();
-    dev.restart_with(&[]);
+    dev.stop_all();
+    dev.start_all_with(&[]);
     assert_eq!(Rows::open(&dev.client(), "t").lane(4999), 1.0);
-    dev.stop();
+    dev.stop_all();
 
-    let path = &super::files(&dev.data().join("nodes/node-1"), "checkpoint")[0];
+    let path = &super::files(&dev.path("nodes/node-1"), "checkpoint")[0];
     let mut bytes = fs::read(path).expect("a checkpoint");
     bytes[1 << 20] ^= 1;
     fs::write(path, bytes).expect("it is ours");
-    dev.restart();
+    dev.start_all();
     let words = [path.to_str().expect("UTF-8"), "record at byte", "reset"];
     dev.mneme().refused(1, pull, &words);
-    let export = dev.data().join("t.npz");
+    let export = dev.path("t.npz");
     dev.mneme()
         .refused(1, &["export", "t", export.to_str().expect("UTF-8")], &words);
     wait_for_fault(&dev, words[0]);

@@ -6,8 +6,9 @@ use std::time::Duration;
 use mneme_client::{PathChoice, PullOptions};
 use mneme_proto::frame::PushMode;
 use mneme_proto::mix64::mix64;
+use mneme_tests::limits::env_number;
 use mneme_tests::rows::{Rows, adagrad, bits, hashed, in_memory, push_within, sgd, with_shards};
-use mneme_tests::{Dev, Trio, limits, wait_until};
+use mneme_tests::{Dev, Fleet, Trio, limits, wait_until};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -15,10 +16,6 @@ const CLIENTS: u64 = 4;
 const KEYS_EACH: u64 = 2048;
 const DIM: usize = 32;
 const SHARD_BITS: u32 = 3;
-
-fn variable(name: &str) -> Option<u64> {
-    Some(std::env::var(name).ok()?.parse().expect("a number"))
-}
 
 /// Gradients for keys of one client and one shard. The first key is a marker that no other push
 /// has: its row is 1 after one step.
@@ -45,7 +42,7 @@ impl Push {
 }
 
 /// Has all clients push until the cluster is killed. Answers their pushes, each one's in order.
-fn push_until_killed(dev: &mut Dev, rng: &mut StdRng) -> Vec<Push> {
+fn push_until_killed(dev: &mut Fleet, rng: &mut StdRng) -> Vec<Push> {
     let (done, killed) = (&AtomicU64::new(0), &AtomicBool::new(false));
     std::thread::scope(|scope| {
         let start = |client: u64| {
@@ -69,7 +66,7 @@ fn push_until_killed(dev: &mut Dev, rng: &mut StdRng) -> Vec<Push> {
         wait_until(limits::SOON, "pushes", || {
             done.load(Ordering::Relaxed) >= point
         });
-        dev.process().kill();
+        dev.kill_all();
         killed.store(true, Ordering::Relaxed);
         let ended = clients.into_iter().map(|client| client.join());
         ended.flat_map(|pushes| pushes.expect("no panic")).collect()
@@ -89,7 +86,7 @@ fn rows_and_state(rows: &Rows, keys: &[u64]) -> Vec<u32> {
 /// I-1, I-2, I-10: rows and optimizer state are those of a cluster that was never killed.
 #[test]
 fn every_acknowledged_push_is_there_once() {
-    let seed = variable("MNEME_SEED").unwrap_or_else(rand::random);
+    let seed = env_number::<u64>("MNEME_SEED").unwrap_or_else(rand::random);
     println!("MNEME_SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
     let (mut dev, other) = (
@@ -104,9 +101,9 @@ fn every_acknowledged_push_is_there_once() {
     let _ = Rows::create(&dev.client(), spec);
     let mut keys: Vec<u64> = (0..CLIENTS * KEYS_EACH).collect();
     let (mut acknowledged, mut failed) = (0, [0, 0]);
-    for round in 0..variable("MNEME_KILLS").unwrap_or(4) {
+    for round in 0..env_number::<u64>("MNEME_KILLS").unwrap_or(4) {
         let pushes = push_until_killed(&mut dev, &mut rng);
-        dev.restart();
+        dev.start_all();
         let rows = Rows::open(&dev.client(), "t");
         for push in pushes {
             let marker = rows.lane(push.keys[0]);
@@ -127,7 +124,7 @@ fn every_acknowledged_push_is_there_once() {
     println!(
         "{acknowledged} acknowledged; of those that failed, not applied and applied: {failed:?}"
     );
-    assert!(!super::files(&dev.data().join("nodes/node-1"), "checkpoint").is_empty());
+    assert!(!super::files(&dev.path("nodes/node-1"), "checkpoint").is_empty());
 }
 
 /// I-2: sessions are recovered too. A push that the kill has left without an answer is repeated at

@@ -7,7 +7,7 @@ use mneme_tests::fleet::{Fleet, NodeSetup};
 use mneme_tests::hosts::SmallDisk;
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::{Rows, dense, hashed, in_memory, sgd, with_shards};
-use mneme_tests::{Process, wait_until};
+use mneme_tests::wait_until;
 
 use super::{contents, replace, values};
 
@@ -26,12 +26,6 @@ fn assert_rows(fleet: &Fleet, name: &str, value: f32) {
     assert_eq!(values(fleet, name, &KEYS).expect(name), [value; 8]);
 }
 
-fn assert_refused(node: &mut Process, words: &[&str]) {
-    assert!(!node.wait(SOON).success());
-    let said = node.stderr();
-    assert!(words.iter().all(|word| said.contains(word)), "{said}");
-}
-
 #[test]
 fn a_directory_is_refused_to_another_node_until_it_is_renamed() {
     let mut fleet = Fleet::start(&[32]);
@@ -45,14 +39,14 @@ fn a_directory_is_refused_to_another_node_until_it_is_renamed() {
     // The second time it is a directory as release 0.2.0 left it.
     for _ in 0..2 {
         let before = contents(&folder);
-        assert_refused(fleet.start_again(0), &words);
+        fleet.start_again(0).assert_fails(&words);
         assert!(contents(&folder) == before, "a file was changed");
         let _ = fs::remove_file(folder.join("owner"));
     }
     wait_until(SOON, "a dead node", || fleet.node(0)["state"] == "dead");
     fleet.ok("node rename n0 other");
     fleet.setup(0).cert = None;
-    assert_refused(fleet.start_again(0), &["of node 'other'"]);
+    fleet.start_again(0).assert_fails(&["of node 'other'"]);
     fleet.setup(0).cert = Some("other");
     fleet.start_again(0).line("ready");
     assert_rows(&fleet, "t", 1.0);
@@ -185,10 +179,9 @@ fn an_older_catalogue_is_not_followed() {
     for number in 0..12 {
         fleet.ok(&format!("cert revoke someone-{number}"));
     }
-    assert_refused(
-        fleet.start_again(0),
-        &["the catalogue is older", "its newest --data"],
-    );
+    fleet
+        .start_again(0)
+        .assert_fails(&["the catalogue is older", "its newest --data"]);
     fleet.meta.kill();
     replace(&folder, &newest);
     fleet.start_meta();

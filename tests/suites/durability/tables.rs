@@ -37,8 +37,7 @@ fn tables_come_back_as_they_were_left() {
     to_disk.assign(&[2], &[7.0]);
     let wrong = "table set back --durability tape";
     mneme.refused(2, wrong, &["neither memory nor disk"]);
-    dev.process().kill();
-    dev.restart();
+    dev.restart_all();
 
     let (client, mneme) = (dev.client(), dev.mneme());
     mneme.refused(1, "pull to-memory --keys 1", &["lost"]);
@@ -59,7 +58,7 @@ fn tables_come_back_as_they_were_left() {
         mneme.ok(&["table", "drop", name]);
     }
     wait_until(limits::SOON, "no checkpoint is left", || {
-        super::files(&dev.data().join("nodes/node-1"), "checkpoint").is_empty()
+        super::files(&dev.path("nodes/node-1"), "checkpoint").is_empty()
     });
 }
 
@@ -72,7 +71,7 @@ fn rows_are_back_after_a_start_over_the_wrong_directory() {
     trio.nodes[0].kill();
     let mut wrong = trio.launch_twin(0, "empty");
     wrong.line("ready");
-    trio.mneme().refused(1, "pull t --keys 1", &["lost"]);
+    trio.refused("pull t --keys 1", &["lost"]);
     wrong.kill();
     trio.start_again(0).line("ready");
     assert_eq!(Rows::open(&trio.client(), "t").pull(&keys), [3.0; 256]);

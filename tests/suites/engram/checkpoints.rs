@@ -6,9 +6,9 @@ use std::path::Path;
 use mneme_admin::{EngramImport, ImportError};
 use mneme_client::CreateOptions;
 use mneme_proto::schema::{Optimizer, TableSpec};
-use mneme_tests::Dev;
 use mneme_tests::files::{Tensor, write_safetensors};
 use mneme_tests::rows::Rows;
+use mneme_tests::{Dev, Fleet};
 use serde_json::{Map, Value, json};
 
 use super::files::halves;
@@ -39,8 +39,8 @@ fn config() -> Value {
 }
 
 /// Writes a checkpoint of several files, and returns its folder.
-fn save(dev: &Dev, config: &Value, tensors: &[Tensor]) -> String {
-    let folder = dev.data().join("model");
+fn save(dev: &Fleet, config: &Value, tensors: &[Tensor]) -> String {
+    let folder = dev.path("model");
     std::fs::create_dir_all(&folder).expect("writable");
     let mut files = Map::new();
     for (at, own) in tensors.chunks(7).enumerate() {
@@ -54,14 +54,14 @@ fn save(dev: &Dev, config: &Value, tensors: &[Tensor]) -> String {
     folder.to_str().expect("UTF-8").to_owned()
 }
 
-fn check_rows(dev: &Dev, name: &str) {
+fn check_rows(dev: &Fleet, name: &str) {
     let rows = Rows::open(&dev.client(), name).pull(&Vec::from_iter(0..928));
     let expected = Vec::from_iter((0..2 * 928_u16).map(|i| f32::from(i) / 2.0));
     assert_eq!(rows, expected, "{name}");
 }
 
 /// Whether the token after the end of a text has the rows of a first token.
-fn begins_anew(dev: &Dev, name: &str) -> bool {
+fn begins_anew(dev: &Fleet, name: &str) -> bool {
     let ids = |text| {
         let found = dev
             .mneme()
@@ -80,9 +80,7 @@ fn shards_are_joined_without_their_padding() {
     let nested = json!({ "model_type": "qwen4_moe", "text_config": config() });
     let folder = save(&dev, &nested, &shards());
     let import = |name: &str, options: &str| {
-        let report = dev
-            .mneme()
-            .json(&format!("engram import {name} {folder} {options}"));
+        let report = dev.ok(&format!("engram import {name} {folder} {options}"));
         check_rows(&dev, name);
         report["state"].clone()
     };
@@ -164,7 +162,7 @@ fn a_checkpoint_that_does_not_fit_changes_nothing() {
         let stopped = import.run_with(&dev.client(), &mut |_| ControlFlow::Break(()));
         assert!(matches!(stopped, Err(ImportError::Interrupted)));
     }
-    assert_eq!(mneme.json("table list")["tables"], json!([]));
+    mneme.assert_no_tables();
 
     import.run(&dev.client()).unwrap();
     refused(json!({"seed": 0}), &all, "from table 't' in its seed");
@@ -211,8 +209,8 @@ fn a_table_keeps_its_rule_and_hands_it_to_its_copies() {
         "engram create deepseek {deepseek} --layers 3 {row}"
     ));
 
-    dev.stop();
-    dev.restart();
+    dev.stop_all();
+    dev.start_all();
     for name in ["new", "new.copy", "new.restored", "created", "described"] {
         assert!(begins_anew(&dev, name), "{name}");
     }

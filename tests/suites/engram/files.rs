@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use mneme_tests::Dev;
+use mneme_tests::Fleet;
 use mneme_tests::files::{Tensor, write_safetensors};
 use serde_json::Value;
 
@@ -20,8 +20,8 @@ pub fn parameters(layers: &'static str) -> Vec<&'static str> {
 }
 
 /// Writes tensors to a file of the cluster's directory; returns its path.
-pub fn write(dev: &Dev, name: &str, tensors: &[Tensor]) -> String {
-    let path: PathBuf = dev.data().join(name);
+pub fn write(dev: &Fleet, name: &str, tensors: &[Tensor]) -> String {
+    let path: PathBuf = dev.path(name);
     write_safetensors(&path, tensors);
     path.to_str().expect("UTF-8").to_owned()
 }

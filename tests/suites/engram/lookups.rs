@@ -147,7 +147,7 @@ fn codes_and_scales_become_one_row() {
         client.close();
     }
     // An export returns the imported bytes, as one tensor for each plane.
-    let out = dev.data().join("out.safetensors");
+    let out = dev.path("out.safetensors");
     mneme.ok(&["export", "two", out.to_str().expect("UTF-8")]);
     let codes = [&tensors[0].bytes[..], &tensors[2].bytes].concat();
     let back = read_safetensors(&out);
@@ -169,7 +169,7 @@ fn a_made_table_is_loaded_and_loaded_again() {
     let printed = mneme
         .ok(&words(&words(&create, &parameters("1")), &["--json"]))
         .stdout;
-    let numbers = dev.data().join("numbers.json");
+    let numbers = dev.path("numbers.json");
     std::fs::write(&numbers, printed).expect("writable");
     let numbers = numbers.to_str().expect("UTF-8");
     for salt in [0, 1] {
@@ -198,7 +198,7 @@ fn a_vocabulary_map_belongs_to_its_table() {
     let dev = Dev::start();
     let mneme = dev.mneme();
     let map = |name: &str, entries: &[i64]| {
-        let path = dev.data().join(name);
+        let path = dev.path(name);
         let bytes: Vec<u8> = entries.iter().flat_map(|id| id.to_le_bytes()).collect();
         write_npy(&path, "<i8", &[entries.len()], &bytes);
         path.to_str().expect("UTF-8").to_owned()

@@ -1,13 +1,9 @@
 //! Missing or wrong hash parameters, and tables that do not fit, are refused and create nothing.
 
-use mneme_tests::{Dev, Mneme};
+use mneme_tests::Dev;
 use serde_json::{Value, json};
 
 use super::files::{golden, halves, parameters, write};
-
-fn no_tables(mneme: &Mneme) {
-    assert_eq!(mneme.json("table list")["tables"], json!([]));
-}
 
 fn without(layer: &mut Value, field: &str) {
     layer.as_object_mut().expect("a map").remove(field);
@@ -37,7 +33,7 @@ fn missing_and_wrong_numbers_are_refused_by_name() {
     let refused = |change: fn(&mut Value), says: &[&str]| {
         let mut wrong = numbers.clone();
         change(&mut wrong["layers"][0]);
-        let path = dev.data().join("numbers.json");
+        let path = dev.path("numbers.json");
         std::fs::write(&path, wrong.to_string()).expect("writable");
         let path = path.to_str().expect("UTF-8");
         mneme.refused(1, &[&import[..], &["--metadata", path]].concat(), says);
@@ -51,7 +47,7 @@ fn missing_and_wrong_numbers_are_refused_by_name() {
     refused(|l| without(l, "multipliers"), &["multipliers"]);
     refused(|l| without(l, "primes"), &["primes"]);
     refused(|l| without(l, "offsets"), &["offsets"]);
-    no_tables(&mneme);
+    mneme.assert_no_tables();
 
     // With `--raw-index` the rows are imported as a plain table, and pulled by row id.
     mneme.ok(&[&import[..], &["--raw-index"]].concat());
@@ -86,7 +82,7 @@ fn what_finds_no_room_is_refused_with_both_numbers() {
     assert!(numbers.iter().any(|&n| n >= 384_006_168 * 264), "{error}");
     let free = 1 << 30..=2 << 30;
     assert!(numbers.iter().any(|n| free.contains(n)), "{error}");
-    no_tables(&mneme);
+    mneme.assert_no_tables();
 
     let file = write(&dev, "rows.safetensors", &[halves("emb", 0, 420)]);
     mneme.ok(&[&["engram", "import", "t", &file][..], &parameters("1")].concat());
@@ -136,7 +132,7 @@ fn wrong_parameters_are_named() {
     );
     let both = [&["engram", "create", "t", "--metadata", "x.json"][..], &row].concat();
     mneme.refused(2, &both, &["--metadata"]);
-    no_tables(&mneme);
+    mneme.assert_no_tables();
 
     let file = write(
         &dev,
@@ -155,5 +151,5 @@ fn wrong_parameters_are_named() {
         &["--scale names 2 tensors, --tensor 1"],
     );
     import(&["--tensor", "a,b"], &["2 tensors for 1 layers"]);
-    no_tables(&mneme);
+    mneme.assert_no_tables();
 }

@@ -12,12 +12,12 @@ mod strings;
 
 use std::path::PathBuf;
 
-use mneme_tests::{Dev, Mneme};
+use mneme_tests::{Dev, Fleet, Mneme};
 use serde_json::Value;
 
 /// A running cluster and its folder.
 struct Site {
-    dev: Dev,
+    dev: Fleet,
     mneme: Mneme,
 }
 
@@ -31,14 +31,14 @@ impl Site {
         Self::of(Dev::start_with(&["--nodes", "1", "--memory", memory]))
     }
 
-    fn of(dev: Dev) -> Self {
+    fn of(dev: Fleet) -> Self {
         let mneme = dev.mneme();
         Self { dev, mneme }
     }
 
     /// A path for a file of the test.
     fn path(&self, name: &str) -> PathBuf {
-        let folder = self.dev.data().join("files");
+        let folder = self.dev.path("files");
         std::fs::create_dir_all(&folder).expect("a folder");
         folder.join(name)
     }
@@ -77,10 +77,7 @@ impl Site {
     fn refused(&self, file: &str, more: &[&str], words: &[&str]) {
         let import = [&["import", "bad", file, "--create", "--seal"], more].concat();
         self.mneme.refused(1, &import, words);
-        let tables = &self.mneme.json("table list")["tables"];
-        let named = |table: &Value| table["name"] == "bad";
-        let tables = tables.as_array().expect("a list");
-        assert!(!tables.iter().any(named), "{file} left a table: {tables:?}");
+        assert_eq!(self.mneme.listed_table("bad"), None, "{file} left a table");
     }
 }
 

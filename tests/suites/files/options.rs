@@ -37,7 +37,7 @@ fn a_dry_run_says_what_would_be_taken_and_stores_nothing() {
     assert_eq!(said, wanted);
     let said = site.line("import t x.csv --create --dry-run --values price,e0");
     assert_contains!(said, "9.5 0.5", "nothing was stored");
-    assert_eq!(site.mneme.json("table list")["tables"], json!([]));
+    site.mneme.assert_no_tables();
     let said = site.line("import t x.csv --create");
     assert_contains!(said, "values from 'e0', 'e1': dim 2 (2 x f32), 1 file");
     assert_contains!(said, "NaN or infinity in 1 row");

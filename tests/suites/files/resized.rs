@@ -39,8 +39,8 @@ fn a_version_has_its_own_number_of_rows() {
     assert_eq!(site.mneme.json("table describe t")["rows"], 300);
     site.mneme.ok("table publish t");
     site.mneme.refused(1, "pull t --keys 2", &["has 2 rows"]);
-    site.dev.stop();
-    site.dev.restart();
+    site.dev.stop_all();
+    site.dev.start_all();
     site.mneme.ok("table rollback t");
     assert_eq!(site.values("t", "299")[0][0], json!(300.0));
 }

@@ -27,8 +27,7 @@ fn the_step_after_an_import_and_a_restart_is_the_same() {
             site.line(&format!("import {copy} {copy} --state{dtype}"));
         }
     }
-    site.dev.process().kill();
-    site.dev.restart();
+    site.dev.restart_all();
     let stepped = |table: &str| {
         site.line(&format!("push {table} {step}"));
         site.line(&format!("pull {table} --keys 1,2 --state --bits"))

@@ -40,8 +40,7 @@ fn ids_come_back_from_files_and_after_restarts() {
     site.line("export t t.npy");
     site.line("import npy t.npy --keys t.keys.npy --create");
     site.line("table seal npy");
-    site.dev.process().kill();
-    site.dev.restart();
+    site.dev.restart_all();
     for table in ["t", "npz", "safetensors", "parquet", "npy"] {
         assert_eq!(ids(&site, table), ["a,b", "new", "ü"], "{table}");
         assert_eq!(site.values(table, "ü,new"), [json!([12.0]), json!([7.0])]);
@@ -61,8 +60,7 @@ fn ids_are_in_checkpoints() {
             .push_strings(PushMode::Add, ids, &[1.0; 200], &PushOptions::default())
             .expect("pushed");
     }
-    site.dev.process().kill();
-    site.dev.restart();
+    site.dev.restart_all();
     let scan = site
         .dev
         .client()

@@ -9,16 +9,16 @@ use mneme_net::cert::issue_in_tenant;
 use mneme_net::{Principal, Role};
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::{Rows, dense};
-use mneme_tests::{Dev, Mneme, wait_until};
+use mneme_tests::{Dev, Fleet, Mneme, wait_until};
 use serde_json::{Value, json};
 
 const CREATE: &str = "table create t --kind dense --rows 5 --dtype f32 --dim 1";
 
 /// Issues a certificate for `TENANT/NAME` that lasts so long, and returns its configuration.
-fn issue(dev: &Dev, client: &str, lasts: Duration) -> PathBuf {
+fn issue(dev: &Fleet, client: &str, lasts: Duration) -> PathBuf {
     let (tenant, name) = client.split_once('/').unwrap();
     let (role, name, folder) = (Role::Client, name.into(), format!("{tenant}-{name}"));
-    let certs = dev.data().join("certs");
+    let certs = dev.path("certs");
     let (authority, out, now) = (
         certs.join("authority"),
         certs.join(&folder),
@@ -34,20 +34,13 @@ fn issue(dev: &Dev, client: &str, lasts: Duration) -> PathBuf {
         now + lasts,
     )
     .unwrap();
-    let text = std::fs::read_to_string(dev.config()).unwrap();
-    let config = dev.data().join(format!("{folder}.toml"));
-    std::fs::write(
-        &config,
-        text.replace("certs/client", &format!("certs/{folder}")),
-    )
-    .unwrap();
-    config
+    dev.config_for(&folder)
 }
 
 /// A cluster with the tenants `red` and `blue`, its admin, and the client `trainer` of each.
-fn two_trainers(options: &[&str]) -> (Dev, [Mneme; 3]) {
+fn two_trainers(options: &[&str]) -> (Fleet, [Mneme; 3]) {
     let dev = Dev::start_with(options);
-    let admin = dev.mneme().in_folder(dev.data());
+    let admin = dev.mneme();
     let [red, blue] = ["red", "blue"].map(|tenant| {
         admin.ok(&["tenant", "create", tenant]);
         let config = issue(
@@ -55,7 +48,7 @@ fn two_trainers(options: &[&str]) -> (Dev, [Mneme; 3]) {
             &format!("{tenant}/trainer"),
             Duration::from_secs(3600),
         );
-        Mneme::on(config).in_folder(dev.data())
+        Mneme::on(config).in_folder(dev.folder())
     });
     (dev, [admin, red, blue])
 }
@@ -142,10 +135,10 @@ fn two_tenants_each_have_a_trainer() {
     admin.ok("grant red/t trainer read");
     says(&admin, "cert revoke bleu/trainer", &["no tenant 'bleu'"]);
     admin.ok("cert revoke blue/trainer");
-    dev.stop();
-    dev.restart();
+    dev.stop_all();
+    dev.start_all();
     let [red, blue] = ["red", "blue"].map(|tenant| {
-        let config = dev.data().join(format!("{tenant}-trainer.toml"));
+        let config = dev.path(&format!("{tenant}-trainer.toml"));
         let text = std::fs::read_to_string(dev.config()).unwrap();
         let own = text.replace("certs/client", &format!("certs/{tenant}-trainer"));
         std::fs::write(&config, own).unwrap();
@@ -187,8 +180,8 @@ fn snapshots_are_private_and_every_change_is_logged() {
             .grant("red/t", &format!("user{number}"), level)
             .unwrap();
     }
-    let (own, shared) = (dev.data().join("own"), dev.data().join("shared"));
-    let group = dev.data().metadata().unwrap().gid();
+    let (own, shared) = (dev.path("own"), dev.path("shared"));
+    let group = dev.folder().metadata().unwrap().gid();
     red.ok("snapshot create t --to ./own");
     assert_modes(&own, 0o700, 0o600);
     red.refused(
@@ -349,6 +342,6 @@ fn a_view_is_invalid_once_its_access_has_ended() {
     assert!(red.is_valid());
     admin.ok("grant t trainer none");
     ends(&red);
-    dev.stop();
+    dev.stop_all();
     assert!(renewed.is_valid());
 }

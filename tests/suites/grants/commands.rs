@@ -31,7 +31,7 @@ fn a_level_allows_what_it_says() {
             ],
         );
     }
-    assert_eq!(ann.json("table list")["tables"], json!([]));
+    ann.assert_no_tables();
     assert_eq!(ann.json("status")["tables"], json!([]));
 
     let granted = admin.json("grant emb ann read");
@@ -123,10 +123,7 @@ fn a_writer_ends_nobodys_pushes() {
 #[test]
 fn tables_of_all_tenants_are_counted_apart() {
     let dev = Dev::start();
-    let text = std::fs::read_to_string(dev.config()).expect("a file");
-    let text = text.replace("tenant = \"default\"", "tenant = \"red\"");
-    let other = dev.data().join("red.toml");
-    std::fs::write(&other, text).expect("writable");
+    let other = dev.changed_config("red", "tenant = \"default\"", "tenant = \"red\"");
     Rows::create(&dev.client(), hashed("emb", 2, sgd(1.0))).assign(&[1], &[1.0; 2]);
     let mut spec = hashed("emb", 2, sgd(1.0));
     spec.tenant = "red".into();
@@ -204,21 +201,7 @@ fn grants_outlive_the_catalogue_and_end_under_a_warm_client() {
 fn the_client_of_dev_is_admin() {
     let dev = Dev::start();
     Rows::create(&dev.client(), hashed("emb", 2, sgd(1.0))).assign(&[7], &[1.0, 2.0]);
-    let path = |name: &str| dev.data().join(name).to_str().expect("UTF-8").to_owned();
-    let (authority, out) = (path("certs/authority"), path("certs/ann"));
-    Mneme::new().ok(&[
-        "cert",
-        "issue",
-        "ann",
-        "--authority",
-        &authority,
-        "--out",
-        &out,
-    ]);
-    let config = dev.data().join("ann.toml");
-    let text = std::fs::read_to_string(dev.config()).expect("a file");
-    std::fs::write(&config, text.replace("certs/client", "certs/ann")).expect("writable");
-    let ann = Mneme::on(config);
+    let ann = dev.mneme_as("ann", None);
     let pull = "pull emb --keys 7";
     ann.refused(1, pull, &["permission denied"]);
     dev.mneme().ok("grant emb ann read");

@@ -8,4 +8,4 @@ mod names;
 mod quotas;
 mod requests;
 mod samples;
-pub mod tenants;
+mod tenants;

@@ -4,7 +4,7 @@ use mneme_client::{Refusal, StopObstacle};
 use mneme_tests::fleet::Fleet;
 use mneme_tests::{Dev, Mneme};
 
-use super::tenants::{connect, member};
+use super::tenants::connect;
 
 const NEW: &str = "--kind hashed --dtype f32 --dim 1";
 
@@ -26,7 +26,7 @@ fn suggested_commands_mean_the_same_table_to_everybody() {
     let dev = Dev::start_with(&["--nodes", "1"]);
     let admin = dev.mneme();
     admin.ok("tenant create red");
-    let config = member(&dev, "ann", Some("red"));
+    let config = dev.principal_in("ann", Some("red"));
     let ann = Mneme::on(&config);
     admin.ok(&format!("table create items {NEW}"));
     admin.ok("grant items ann read");
@@ -103,7 +103,7 @@ fn moves_and_obstacles_tell_tables_of_one_name_apart() {
 #[test]
 fn a_restore_keeps_the_tenant_if_the_caller_may_create_tables_there() {
     let dev = Dev::start_with(&["--nodes", "1"]);
-    let admin = dev.mneme().in_folder(dev.data());
+    let admin = dev.mneme();
     for line in [
         "tenant create red".into(),
         "tenant create blue".into(),
@@ -121,7 +121,7 @@ fn a_restore_keeps_the_tenant_if_the_caller_may_create_tables_there() {
     admin.ok("snapshot restore ./s --table items --replace");
     admin.refused(1, "table describe items", &["no table"]);
 
-    let bob = Mneme::on(member(&dev, "bob", Some("blue"))).in_folder(dev.data());
+    let bob = dev.mneme_as("bob", Some("blue"));
     let said = bob.ok(restore).stdout;
     assert_contains!(said, "'red/items' was restored as 'blue/items'");
     let replace = "snapshot restore ./s --table items --replace";

@@ -2,19 +2,19 @@
 
 use mneme_client::blocking::Client;
 use mneme_client::{ClientError, LoadRows, PushMode, PushOptions, string_key};
-use mneme_tests::limits::SOON;
-use mneme_tests::{Dev, Mneme, wait_until};
+use mneme_tests::limits::{SOON, env_number};
+use mneme_tests::{Dev, Fleet, Mneme, wait_until};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
-use super::tenants::{connect, member};
+use super::tenants::connect;
 
 const QUOTA: u64 = 3 << 20;
 
 /// The tenant `red` on two nodes, with one client.
 struct Red {
-    dev: Dev,
+    dev: Fleet,
     client: Client,
     ann: Mneme,
 }
@@ -23,7 +23,7 @@ impl Red {
     fn new() -> Self {
         let dev = Dev::start_with(&["--nodes", "2"]);
         (dev.mneme()).ok(&format!("tenant create red --max-bytes {QUOTA}"));
-        let config = member(&dev, "ann", Some("red"));
+        let config = dev.principal_in("ann", Some("red"));
         let (client, ann) = (connect(&config), Mneme::on(&config));
         Self { dev, client, ann }
     }
@@ -47,7 +47,8 @@ impl Red {
     /// Assigns or deletes rows. With an `id_bytes` above 0 the keys are strings of that length.
     fn push(
         &self,
-        (name, id_bytes): (&str, usize),
+        name: &str,
+        id_bytes: usize,
         mode: PushMode,
         keys: std::ops::Range<u64>,
     ) -> Result<(), ClientError> {
@@ -63,17 +64,17 @@ impl Red {
     }
 
     /// Adds rows from key `first` on until the quota refuses. Returns the key after the last tried.
-    fn fill(&self, table: (&str, usize), first: u64) -> u64 {
-        let row_bytes = self.client.table(table.0).unwrap().spec().row_bytes();
-        let batch = QUOTA / 16 / (u64::from(row_bytes) + 48 + table.1 as u64);
+    fn fill(&self, name: &str, id_bytes: usize, first: u64) -> u64 {
+        let row_bytes = self.client.table(name).unwrap().spec().row_bytes();
+        let batch = QUOTA / 16 / (u64::from(row_bytes) + 48 + id_bytes as u64);
         let batches = (0..20).map(|at| first + at * batch..first + (at + 1) * batch);
         for keys in batches {
-            if let Err(error) = self.push(table, PushMode::Assign, keys.clone()) {
+            if let Err(error) = self.push(name, id_bytes, PushMode::Assign, keys.clone()) {
                 assert!(error.over_quota().is_some(), "{error}");
                 return keys.end;
             }
         }
-        panic!("{table:?} takes more rows than the quota has room for");
+        panic!("{name} takes more rows than the quota has room for");
     }
 
     /// Runs a command that nothing but the quota may refuse. Returns whether it succeeded.
@@ -118,20 +119,20 @@ fn take_room(red: &Red, name: &str, rng: &mut StdRng) {
     if kind != "dense" {
         let at_once = QUOTA / 3 / (4 * dim.parse::<u64>().unwrap() + 100 + id_bytes as u64);
         let end = match rng.random() {
-            true => red.fill((name, id_bytes), 0),
+            true => red.fill(name, id_bytes, 0),
             false => {
-                (red.push((name, id_bytes), PushMode::Assign, 0..at_once)).map_or(0, |()| at_once)
+                (red.push(name, id_bytes, PushMode::Assign, 0..at_once)).map_or(0, |()| at_once)
             }
         };
         if rng.random() {
-            (red.push((name, id_bytes), PushMode::Delete, end / 20..end)).unwrap();
+            (red.push(name, id_bytes, PushMode::Delete, end / 20..end)).unwrap();
         }
         if rng.random()
             && red.attempt(&format!(
                 "table set {name} --admit-after 2 --sketch-bytes {sketch}"
             ))
         {
-            let pushed = red.push((name, id_bytes), PushMode::Add, 1 << 40..(1 << 40) + 900);
+            let pushed = red.push(name, id_bytes, PushMode::Add, 1 << 40..(1 << 40) + 900);
             assert!(pushed.is_ok() || pushed.unwrap_err().over_quota().is_some());
         }
     }
@@ -143,7 +144,7 @@ fn take_room(red: &Red, name: &str, rng: &mut StdRng) {
 /// I-12: the margin is the one that docs/tenants.md states.
 #[test]
 fn random_tables_stay_within_their_quota() {
-    let seeds = std::env::var("MNEME_QUOTA_SEEDS").map_or(3, |seeds| seeds.parse().unwrap());
+    let seeds = env_number("MNEME_QUOTA_SEEDS").unwrap_or(3);
     let (mut red, mut most) = (Red::new(), 0);
     for seed in 0..seeds {
         let mut rng = StdRng::seed_from_u64(seed);
@@ -169,11 +170,11 @@ fn backups_keep_little_memory_ready() {
     let mut red = Red::new();
     let create = "table create t --kind hashed --dtype f32 --dim 250 --shards 1 --replicas 2";
     red.ann.ok(create);
-    red.push(("t", 0), PushMode::Assign, 0..1400).unwrap();
+    red.push("t", 0, PushMode::Assign, 0..1400).unwrap();
     assert!(red.memory() <= QUOTA + QUOTA / 4, "{}", red.memory());
-    red.push(("t", 0), PushMode::Delete, 1..1400).unwrap();
+    red.push("t", 0, PushMode::Delete, 1..1400).unwrap();
     red.ann.ok("table compact t --wait");
-    red.push(("t", 0), PushMode::Assign, 0..2).unwrap();
+    red.push("t", 0, PushMode::Assign, 0..2).unwrap();
     wait_until(SOON, "two small shards", || red.memory() < QUOTA / 16);
 }
 
@@ -182,9 +183,9 @@ fn backups_keep_little_memory_ready() {
 fn a_change_of_settings_keeps_no_emptied_shard_in_memory() {
     let mut red = Red::new();
     (red.ann).ok("table create t --kind hashed --dtype f32 --dim 250");
-    red.push(("t", 0), PushMode::Assign, 0..2000).unwrap();
+    red.push("t", 0, PushMode::Assign, 0..2000).unwrap();
     red.ann.ok("table set t --max-rows 9000");
-    red.push(("t", 0), PushMode::Delete, 0..2000).unwrap();
+    red.push("t", 0, PushMode::Delete, 0..2000).unwrap();
     wait_until(SOON, "empty pools", || red.memory() == 0);
 }
 
@@ -193,11 +194,9 @@ fn a_refused_push_evicts_nothing() {
     let red = Red::new();
     let create = "table create t --kind hashed --dtype f32 --dim 1 --key-type string --shards 1";
     red.ann.ok(&format!("{create} --max-rows 20 --evict lru"));
-    red.push(("t", 8), PushMode::Assign, 0..10).unwrap();
+    red.push("t", 8, PushMode::Assign, 0..10).unwrap();
     (red.dev.mneme()).ok("tenant set red --max-bytes 1");
-    let refused = red
-        .push(("t", 900), PushMode::Assign, 100..120)
-        .unwrap_err();
+    let refused = red.push("t", 900, PushMode::Assign, 100..120).unwrap_err();
     assert!(refused.over_quota().is_some(), "{refused}");
     assert_eq!(red.client.table("t").unwrap().describe().unwrap().rows, 10);
 }
@@ -208,7 +207,7 @@ fn a_rollback_needs_room_for_its_string_ids() {
     let create = "--kind hashed --dtype f32 --dim 1 --key-type string --shards 2";
     for name in ["a", "b"] {
         red.ann.ok(&format!("table create {name} {create}"));
-        red.push((name, 1000), PushMode::Assign, 0..2000).unwrap();
+        red.push(name, 1000, PushMode::Assign, 0..2000).unwrap();
         let table = red.client.table(name).unwrap();
         let mut loader = table
             .load(LoadRows::Keys(&[string_key("x")]), None)
@@ -233,7 +232,7 @@ fn a_dry_run_shows_what_a_table_counts() {
     assert!(!red.attempt(&large) && !red.attempt(&format!("{create} --shards 1024")));
     red.ann.ok(&admitting);
     assert!(!red.attempt("table set t --sketch-bytes 120MiB"));
-    red.push(("t", 0), PushMode::Assign, 0..200).unwrap();
+    red.push("t", 0, PushMode::Assign, 0..200).unwrap();
     counts(&red, &plan["quota_bytes"]);
     assert!(red.memory() <= plan["shards"].as_u64().unwrap() * (16 << 10));
     red.ann.ok("table seal t");
@@ -242,7 +241,7 @@ fn a_dry_run_shows_what_a_table_counts() {
     // The mutable rows are on disk now. They come back only where there is room for them.
     red.ann
         .ok("table create other --kind hashed --dtype f32 --dim 100");
-    red.fill(("other", 0), 0);
+    red.fill("other", 0, 0);
     assert!(!red.attempt("table rollback t"));
     red.client.drop_table("other").unwrap();
     red.ann.ok("table rollback t");
@@ -251,20 +250,21 @@ fn a_dry_run_shows_what_a_table_counts() {
 #[test]
 fn deleted_rows_count_until_they_are_compacted() {
     let red = Red::new();
-    let (ids, other) = (("t", 300), ("other", 0));
+    let id_bytes = 300;
     let create = "--kind hashed --dtype f32 --dim 1 --shards 2";
     (red.ann).ok(&format!("table create t {create} --key-type string"));
     red.ann.ok(&format!("table create other {create}"));
-    let end = red.fill(ids, 0);
+    let end = red.fill("t", id_bytes, 0);
     assert!(end < QUOTA / 300, "{end}");
-    red.push(ids, PushMode::Delete, 100..end).unwrap();
+    red.push("t", id_bytes, PushMode::Delete, 100..end).unwrap();
     // The same happens to a tenant whose quota an upgrade makes too small.
     let admin = red.dev.mneme();
     admin.ok("tenant set red --max-bytes 1MiB");
     assert!(red.counted() > QUOTA * 3 / 4);
-    red.push(ids, PushMode::Add, 0..100).unwrap();
-    red.push(ids, PushMode::Assign, end..end + 1000).unwrap();
-    let refused = red.push(other, PushMode::Assign, 0..1).unwrap_err();
+    red.push("t", id_bytes, PushMode::Add, 0..100).unwrap();
+    red.push("t", id_bytes, PushMode::Assign, end..end + 1000)
+        .unwrap();
+    let refused = red.push("other", 0, PushMode::Assign, 0..1).unwrap_err();
     assert_contains!(refused, "compact");
 
     admin.ok("tenant set red --max-bytes none");
@@ -274,7 +274,7 @@ fn deleted_rows_count_until_they_are_compacted() {
     admin.ok("tenant set red --max-bytes 1MiB");
     red.ann.ok("table compact t --wait");
     wait_until(SOON, "the room is free", || red.counted() < 1 << 20);
-    red.push(other, PushMode::Assign, 0..1000).unwrap();
+    red.push("other", 0, PushMode::Assign, 0..1000).unwrap();
 }
 
 #[test]

@@ -159,7 +159,7 @@ fn a_grant_on_one_table_reaches_nothing_of_another() {
     b.assign(&keys, &[2.0; 400]);
     let _config = trio.principal("ann");
     trio.mneme().ok("grant a ann admin");
-    let before = trio.mneme().json("table describe b");
+    let before = trio.ok("table describe b");
 
     let ann = Ann::new(&trio);
     let links = [0, 1].map(|index| ann.node(&trio, index));
@@ -188,7 +188,7 @@ fn a_grant_on_one_table_reaches_nothing_of_another() {
         }
     }
     assert_eq!(b.pull(&keys), [2.0; 400]);
-    assert_eq!(trio.mneme().json("table describe b"), before);
+    assert_eq!(trio.ok("table describe b"), before);
 
     // As a control, the same requests succeed for the table that is granted.
     let of = &targets(&a.table.spec(), a.table.id())[1];

@@ -1,6 +1,5 @@
 //! Tenants as teams use them: who may do what, quotas, and the sharing of a node (I-12, I-13).
 
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -19,21 +18,6 @@ const ROW_BYTES: u64 = 16 + 48;
 
 /// What the shards of such a table count on the two nodes of `mneme dev`.
 const SHARDS_BYTES: u64 = 32 * (12 << 10);
-
-/// Issues a client's certificate, and returns its configuration. That keeps `tenant = "default"`.
-pub fn member(dev: &Dev, name: &str, tenant: Option<&str>) -> PathBuf {
-    let option = tenant.map_or_else(String::new, |tenant| format!(" --tenant {tenant}"));
-    let issue = format!("cert issue {name} --authority certs/authority --out certs/{name}{option}");
-    dev.mneme().in_folder(dev.data()).ok(&issue);
-    let text = std::fs::read_to_string(dev.config()).unwrap();
-    let config = dev.data().join(format!("{name}.toml"));
-    std::fs::write(
-        &config,
-        text.replace("certs/client", &format!("certs/{name}")),
-    )
-    .unwrap();
-    config
-}
 
 pub(super) fn connect(config: &std::path::Path) -> Client {
     let mut config = ClientConfig::load(config).unwrap();
@@ -60,7 +44,7 @@ fn quota_of(error: &ClientError) -> (Quota, u64, u64) {
 #[test]
 fn two_teams_share_one_table_and_nothing_else() {
     let mut dev = Dev::start_with(&["--nodes", "2", "--log", "mneme::audit=info"]);
-    let admin = dev.mneme().in_folder(dev.data());
+    let admin = dev.mneme();
     admin.ok("tenant create red");
     admin.ok("tenant create blue");
     admin.refused(1, "tenant create red", &["exists already"]);
@@ -72,7 +56,7 @@ fn two_teams_share_one_table_and_nothing_else() {
         ("eve", None),
         ("tim", Some("rde")),
     ];
-    let [ann, bob, eve, tim] = team.map(|(name, tenant)| Mneme::on(member(&dev, name, tenant)));
+    let [ann, bob, eve, tim] = team.map(|(name, tenant)| dev.mneme_as(name, tenant));
     let create = |name: &str| format!("table create {name} --kind hashed --dtype f32 --dim 1");
     let seen = || {
         let (status, tenants) = (bob.json("status"), bob.json("tenant list"));
@@ -137,9 +121,9 @@ fn two_teams_share_one_table_and_nothing_else() {
     ] {
         assert!(log.contains(line), "{line}: {log}");
     }
-    dev.stop();
-    dev.restart();
-    let red = dev.mneme().json("tenant describe red");
+    dev.stop_all();
+    dev.start_all();
+    let red = dev.ok("tenant describe red");
     assert_eq!(
         [&red["limits"]["max_tables"], &red["used"]["tables"]],
         [2, 2]
@@ -153,8 +137,8 @@ fn nothing_grows_at_the_byte_quota() {
     let (admin, limit) = (dev.client(), 20_000 * ROW_BYTES + 2 * SHARDS_BYTES);
     let settings = TenantChange::default().limit(Quota::Bytes, limit);
     admin.create_tenant("red", settings).unwrap();
-    let config = member(&dev, "ann", Some("red"));
-    let (client, ann) = (connect(&config), Mneme::on(&config).in_folder(dev.data()));
+    let config = dev.principal_in("ann", Some("red"));
+    let (client, ann) = (connect(&config), Mneme::on(&config).in_folder(dev.folder()));
     let rows = Rows::create(&client, in_memory(hashed("t", 4, Optimizer::None)));
     let other = Rows::create(&client, in_memory(hashed("other", 4, Optimizer::None)));
     assign(&rows, 0..100).unwrap();
@@ -193,7 +177,7 @@ fn nothing_grows_at_the_byte_quota() {
         bytes: [7_u64, 778].map(u64::to_le_bytes).concat(),
     };
     let tensors = [keys, Tensor::f32("values", &[2, 4], [9.0; 8])];
-    write_safetensors(&dev.data().join("rows.safetensors"), &tensors);
+    write_safetensors(&dev.path("rows.safetensors"), &tensors);
     ann.ok("snapshot create t --to ./saved");
     for line in [
         "table create new --kind hashed --dtype f32 --dim 4",
@@ -230,7 +214,7 @@ fn a_rate_holds_over_two_nodes() {
     admin.create_tenant("blue", settings).unwrap();
     let table = Rows::create(&admin, in_memory(hashed("t", 4, Optimizer::None)));
     admin.grant("t", "tenant:blue", Some(Level::Write)).unwrap();
-    let config = member(&dev, "bob", Some("blue"));
+    let config = dev.principal_in("bob", Some("blue"));
     let rows = Rows::open(&connect(&config), "default/t");
     let keys = Vec::from_iter(0..200);
     let rate = |seconds| {
@@ -277,7 +261,7 @@ fn take_turns(path: PathChoice, tcp: TcpMode) {
     let dev = Dev::start_with(&["--threads", "1", "--tcp", "clear"]);
     let admin = dev.client();
     admin.create_tenant("red", TenantChange::default()).unwrap();
-    let mut settings = ClientSettings::load(&member(&dev, "ann", Some("red"))).unwrap();
+    let mut settings = ClientSettings::load(&dev.principal_in("ann", Some("red"))).unwrap();
     settings.config.path = path;
     settings.config.deadline = limits::SOON;
     settings.tcp = tcp;
@@ -312,14 +296,14 @@ fn take_turns(path: PathChoice, tcp: TcpMode) {
 #[test]
 fn a_cache_is_its_tenants_like_a_table() {
     let mut dev = Dev::start();
-    let admin = dev.mneme().in_folder(dev.data());
+    let admin = dev.mneme();
     admin.ok("tenant create red --max-bytes 12MiB");
     admin.ok("tenant create blue");
-    let [ann, bob] = [("ann", "red"), ("bob", "blue")]
-        .map(|(name, tenant)| Mneme::on(member(&dev, name, Some(tenant))).in_folder(dev.data()));
+    let [ann, bob] =
+        [("ann", "red"), ("bob", "blue")].map(|(name, tenant)| dev.mneme_as(name, Some(tenant)));
     admin.ok("cache create red/kv --bytes 8MiB");
     ann.refused(1, "cache create more --bytes 8MiB", &["max-bytes"]);
-    std::fs::write(dev.data().join("value"), vec![7; 200_000]).unwrap();
+    std::fs::write(dev.path("value"), vec![7; 200_000]).unwrap();
     let put = "cache put red/kv first value";
     bob.refused(1, put, &["no table 'red/kv'"]);
     admin.ok("grant red/kv tenant:blue write");
@@ -335,7 +319,7 @@ fn a_cache_is_its_tenants_like_a_table() {
         .filter_map(|line| http::series(line, served));
     assert!(of_nodes.any(|bytes| bytes >= 200_000.0), "{metrics}");
     // A small value comes with the answer to its lookup.
-    std::fs::write(dev.data().join("value"), [7; 1234]).unwrap();
+    std::fs::write(dev.path("value"), [7; 1234]).unwrap();
     bob.ok("cache put red/kv small value");
     admin.ok("grant red/kv red/ann read");
     ann.ok("cache get kv small value");

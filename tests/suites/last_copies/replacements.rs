@@ -11,8 +11,6 @@ use mneme_tests::limits::SOON;
 use mneme_tests::rows::Rows;
 use mneme_tests::{Dev, Mneme, wait_until};
 
-use crate::grants::tenants::member;
-
 const HASHED: &str = "--kind hashed --dtype f32 --dim 256";
 
 /// Writes rows of 1 KiB.
@@ -22,13 +20,13 @@ fn write_rows(path: &Path, rows: usize, value: f32) {
 
 /// A node of 32 MiB with two tenants, and the commands of `ann` in `red`. `small.npy` has 10 rows,
 /// and `large.npy` 12 MiB.
-fn two_tenants() -> (Dev, Mneme) {
+fn two_tenants() -> (Fleet, Mneme) {
     let dev = Dev::start_with(&["--nodes", "1", "--memory", "dram:32MiB"]);
     dev.mneme().ok("tenant create red");
     dev.mneme().ok("tenant create blue");
-    write_rows(&dev.data().join("small.npy"), 10, 1.0);
-    write_rows(&dev.data().join("large.npy"), 12 << 10, 2.0);
-    let ann = Mneme::on(member(&dev, "ann", Some("red"))).in_folder(dev.data());
+    write_rows(&dev.path("small.npy"), 10, 1.0);
+    write_rows(&dev.path("large.npy"), 12 << 10, 2.0);
+    let ann = dev.mneme_as("ann", Some("red"));
     (dev, ann)
 }
 

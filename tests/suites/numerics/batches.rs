@@ -118,7 +118,7 @@ fn sealed_bits_are_served_as_they_are() {
         0x7F80_0000,
     ];
     let dev = Dev::start();
-    let path = dev.data().join("odd.safetensors");
+    let path = dev.path("odd.safetensors");
     let tensor = Tensor::f32("odd", &[2, 4], odd.map(f32::from_bits));
     write_safetensors(&path, &[tensor]);
     let file = path.to_str().expect("UTF-8");

@@ -3,8 +3,8 @@
 
 use mneme_proto::frame::PushMode;
 use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableSpec};
-use mneme_tests::Dev;
 use mneme_tests::rows::{Rows, hashed, optimizer, with_shards, within_ulps};
+use mneme_tests::{Dev, Fleet};
 use serde_json::Value;
 
 /// Reference steps: made by numpy in f32, one lane.
@@ -38,7 +38,7 @@ fn bits(case: &Value, name: &str) -> u32 {
 }
 
 /// Runs one entry of the reference on a server.
-fn replay(dev: &Dev, name: &str, entry: &Value) {
+fn replay(dev: &Fleet, name: &str, entry: &Value) {
     let word = name.split('_').next().expect("a word");
     let text = |v: &Value| v.as_str().map_or(v.to_string(), str::to_owned);
     let hyper = entry["hyper"].as_object().expect("an object");

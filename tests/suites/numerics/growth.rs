@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use mneme_client::ClientError;
 use mneme_proto::frame::{Missing, PushMode, Status};
 use mneme_proto::refusal::Refusal;
-use mneme_tests::Dev;
 use mneme_tests::rows::{Rows, adagrad, hashed};
+use mneme_tests::{Dev, Fleet};
 
 const DIM: usize = 16;
 /// The bytes of a row and its optimizer state.
@@ -30,7 +30,7 @@ fn delete(rows: &Rows, keys: std::ops::Range<u64>) {
 }
 
 /// Reads existing keys until `stop` is set, and checks that each is found with its own row.
-fn read_hot(dev: &Dev, stop: &AtomicBool) -> u64 {
+fn read_hot(dev: &Fleet, stop: &AtomicBool) -> u64 {
     let client = dev.client();
     let (rows, hot) = (Rows::open(&client, "t"), (0..1000).collect::<Vec<u64>>());
     let mut batches = 0;
@@ -71,7 +71,7 @@ fn a_table_grows_under_readers_by_what_was_planned() {
     assert_eq!(rows.count(), ROWS);
 
     let bytes = || rows.table.describe().expect("a description").bytes;
-    let plan = dev.mneme().json(&format!(
+    let plan = dev.ok(&format!(
         "table create plan --kind hashed --dtype f32 --dim 16 --optimizer adagrad \
          --rows {ROWS} --dry-run"
     ));

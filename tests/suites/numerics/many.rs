@@ -6,7 +6,7 @@ use mneme_client::{
 };
 use mneme_proto::frame::Missing;
 use mneme_tests::rows::{Rows, bits, hashed, optimizer, sgd};
-use mneme_tests::{Dev, http};
+use mneme_tests::{Dev, Fleet, http};
 
 fn create(client: &Client, count: usize) -> Vec<Table> {
     let create = |at| {
@@ -18,7 +18,7 @@ fn create(client: &Client, count: usize) -> Vec<Table> {
 }
 
 /// The frames that the node has answered over TCP, and its fsyncs.
-fn counts(dev: &Dev) -> [u64; 2] {
+fn counts(dev: &Fleet) -> [u64; 2] {
     let text = dev.metrics();
     [
         r#"mneme_answered_total{path="tcp"}"#,

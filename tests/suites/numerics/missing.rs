@@ -85,8 +85,8 @@ fn absent_keys_answer_the_same_for_ever() {
     }
     assert_eq!(bits(&first), bits(&second));
     // The row is the same after a restart, because it depends only on seed, table and key.
-    dev.stop();
-    dev.restart();
+    dev.stop_all();
+    dev.start_all();
     let client = dev.client();
     client.reset_table("t").expect("a reset");
     let third = Rows::open(&client, "t")

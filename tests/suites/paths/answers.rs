@@ -4,8 +4,8 @@ use mneme_client::blocking::{Client, Table};
 use mneme_client::{ClientError, PathChoice, PullOptions};
 use mneme_proto::frame::{Missing, Status};
 use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableSpec};
-use mneme_tests::Dev;
 use mneme_tests::rows::{Rows, adagrad, dense, hashed};
+use mneme_tests::{Dev, Fleet};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -20,7 +20,7 @@ fn pull(table: &Table, keys: &[u64], options: PullOptions) -> Answer {
 }
 
 /// Pulls the same by both paths, over and over, and compares.
-fn compare(dev: &Dev, name: &str, mut draw: impl FnMut(&mut StdRng) -> u64) {
+fn compare(dev: &Fleet, name: &str, mut draw: impl FnMut(&mut StdRng) -> u64) {
     let clients = [PathChoice::Local, PathChoice::Quic].map(|path| dev.client_by(path));
     let [local, quic] = clients
         .each_ref()

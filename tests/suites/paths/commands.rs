@@ -1,8 +1,8 @@
 //! Paths on the command line: `bench --path`, `bench connect`, `where`.
 
-use mneme_tests::Dev;
+use mneme_tests::{Dev, Fleet};
 
-fn table(dev: &Dev) {
+fn table(dev: &Fleet) {
     dev.mneme()
         .ok("table create t --kind dense --rows 1000 --dtype f32 --dim 4");
 }
@@ -51,7 +51,7 @@ fn connecting_is_paid_once() {
     assert_eq!((calls("connect"), calls("first_pull")), (3, 3));
     assert_eq!((calls("map"), calls("first_pull_of_next_table")), (12, 9));
     assert!(report["cold_to_warm"].as_f64() > Some(1.0), "{report:#}");
-    let tables = dev.mneme().json("table list");
+    let tables = dev.ok("table list");
     assert_eq!(tables["tables"], serde_json::json!([]), "it tidies up");
 }
 
@@ -59,7 +59,7 @@ fn connecting_is_paid_once() {
 fn where_says_what_each_path_costs_and_why_one_is_taken() {
     let dev = Dev::start();
     table(&dev);
-    let place = dev.mneme().json("where t 7");
+    let place = dev.ok("where t 7");
     let paths = place["paths"].as_array().expect("a list");
     let names: Vec<&str> = paths.iter().filter_map(|p| p["name"].as_str()).collect();
     assert_eq!(names, ["local", "quic", "tcp"], "{place:#}");

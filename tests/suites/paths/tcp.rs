@@ -8,22 +8,22 @@ use mneme_proto::frame::Status;
 use mneme_tests::hosts::Hosts;
 use mneme_tests::limits::SOON;
 use mneme_tests::rows::{Rows, dense, hashed, in_memory, pull_within, sgd};
-use mneme_tests::{Dev, Trio, http, wait_until};
+use mneme_tests::{Dev, Fleet, Trio, http, wait_until};
 use tracing_subscriber::fmt::format::FmtSpan;
 
 /// A node whose clients are like those of another host.
-fn far(tcp: &str) -> Dev {
+fn far(tcp: &str) -> Fleet {
     Dev::start_with(&["--nodes", "1", "--no-local", "--tcp", tcp])
 }
 
-fn client(dev: &Dev, path: PathChoice, tcp: TcpMode) -> Client {
+fn client(dev: &Fleet, path: PathChoice, tcp: TcpMode) -> Client {
     let mut settings = ClientSettings::load(dev.config()).unwrap();
     (settings.config.path, settings.tcp) = (path, tcp);
     Client::connect_with_settings(settings).unwrap()
 }
 
 /// Requests answered by `tcp` and by `tcp-clear`.
-fn answered(dev: &mut Dev) -> [f64; 2] {
+fn answered(dev: &mut Fleet) -> [f64; 2] {
     let metrics = dev.process().metrics();
     let series = |path| format!("mneme_answered_total{{path=\"{path}\"}}");
     ["tcp", "tcp-clear"].map(|path| http::series(&metrics, &series(path)).unwrap())
@@ -73,13 +73,13 @@ fn rows_travel_in_the_clear_only_if_both_ends_allow_it() {
             );
             assert_eq!(chosen(&rows), Some(expected));
         }
-        assert_eq!(dev.mneme().json("status")["nodes"][0]["tcp"], node);
+        assert_eq!(dev.ok("status")["nodes"][0]["tcp"], node);
         let status = dev.mneme().ok("status").stdout;
         assert_eq!(status.contains("tcp clear"), node == "clear", "{status}");
 
         let text = std::fs::read_to_string(dev.config()).unwrap();
         std::fs::write(dev.config(), text + "tcp = 'clear'\n").unwrap();
-        let place = dev.mneme().json("where t 1");
+        let place = dev.ok("where t 1");
         assert_eq!(place["paths"][1]["name"], cases[1].1.word(), "{place:#}");
         assert!(place["paths"][1]["observed_us"].is_number(), "{place:#}");
     }
@@ -191,7 +191,7 @@ fn only_small_pulls_with_time_to_spare_skip_the_runtime_and_they_have_spans() {
     let spec = in_memory(dense("t", 3000, 1, sgd(1.0)));
     let rows = Rows::create(&client(&dev, PathChoice::Auto, TcpMode::Tls), spec);
     let is_direct = |keys: usize, deadline_ms: u64| {
-        let log = dev.data().join("spans");
+        let log = dev.path("spans");
         let subscriber = tracing_subscriber::fmt()
             .with_env_filter("mneme_client::pull::direct=debug")
             .with_span_events(FmtSpan::NEW)

@@ -2,11 +2,12 @@
 
 use std::process::Command;
 
+use mneme_tests::Fleet;
 use mneme_tests::dev::Dev;
 use mneme_tests::process::program;
 
 /// Runs an example twice: the second time it finds the tables of the first.
-fn run(dev: &Dev, name: &str, words: &[&str]) {
+fn run(dev: &Fleet, name: &str, words: &[&str]) {
     for _ in 0..2 {
         let path = program(&format!("examples/released_{name}"));
         let mut command = Command::new(path);

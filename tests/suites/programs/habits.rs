@@ -69,7 +69,7 @@ fn scans_are_iterators_and_streams() {
 #[test]
 fn each_call_has_a_span() {
     let dev = Dev::start();
-    let path = dev.data().join("spans");
+    let path = dev.path("spans");
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter("mneme_client=debug")
         .with_span_events(FmtSpan::NEW)

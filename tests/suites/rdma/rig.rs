@@ -14,6 +14,7 @@ use mneme_proto::frame::FrameKind;
 use mneme_proto::rdma::{RdmaRequest, RdmaResponse};
 use mneme_proto::refusal::Refusal;
 use mneme_server::{Node, NodeHandle, NodeOptions};
+use mneme_tests::limits::env_number;
 use mneme_tests::rows::Rows;
 use mneme_tests::wait_until;
 use tempfile::TempDir;
@@ -67,8 +68,7 @@ impl Rig {
         }));
         let catalogue = catalogue.expect("a catalogue");
         runtime.block_on(catalogue.ready()).expect("it leads");
-        let seed = std::env::var("MNEME_SEED")
-            .map_or_else(|_| rand::random(), |s| s.parse().expect("a number"));
+        let seed = env_number("MNEME_SEED").unwrap_or_else(rand::random);
         let mut rig = Self {
             nodes: Vec::new(),
             address: catalogue

@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use mneme_client::PathChoice;
 use mneme_tests::fleet::Fleet;
-use mneme_tests::limits::SOON;
+use mneme_tests::limits::{SOON, env_number};
 use mneme_tests::rows::Rows;
 use mneme_tests::wait_until;
 use serde_json::Value;
@@ -46,7 +46,7 @@ fn create(fleet: &Fleet, name: &str, options: &str) -> Value {
 
 /// The rounds of a long run, or `short`.
 fn rounds(short: usize) -> usize {
-    std::env::var("MNEME_KILLS").map_or(short, |n| n.parse().expect("a number"))
+    env_number("MNEME_KILLS").unwrap_or(short)
 }
 
 /// Starts a node that has ended, and waits until it serves.

@@ -24,8 +24,7 @@ fn restart_node(fleet: &mut Fleet, node: usize, before: &str) {
 }
 
 fn restart_member(fleet: &mut Fleet, id: u64, before: &str) {
-    fleet.member(id).signal(Signal::TERM);
-    assert!(fleet.member(id).wait(SOON).success());
+    fleet.member(id).stop(SOON);
     fleet.start_member_after(id, before);
 }
 
@@ -61,8 +60,7 @@ fn all_processes_are_upgraded_one_by_one_under_load() {
     fleet.stop(0);
     fleet.setup(0).before = None;
     let older = fleet.start_again(0);
-    assert!(!older.wait(SOON).success());
-    assert_contains!(older.stderr(), "start the newer release again");
+    older.assert_fails(&["start the newer release again"]);
 }
 
 #[test]
