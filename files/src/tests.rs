@@ -372,6 +372,18 @@ fn unfinished_exports_leave_nothing() {
     assert_eq!(dir.names(), ["a.npy", "a.npz", "a.safetensors"]);
 }
 
+/// Ctrl-C ends a process without running its destructors.
+#[test]
+fn an_export_that_is_never_dropped_leaves_nothing() {
+    let dir = Dir::new();
+    let columns = [column("values", Dtype::F32, 2)];
+    let path = dir.0.path().join("a.npy");
+    let mut writer = RowWriter::create(&path, &columns, 2, KeyColumn::Integers).expect("created");
+    write_rows(&mut writer, &[7], &[1; 8]);
+    std::mem::forget(writer);
+    assert_eq!(dir.names(), Vec::<String>::new());
+}
+
 /// Python ends containers from 2 GiB on with 64-bit records, and says so only from 4 GiB on.
 #[test]
 fn npz_with_64_bit_records_that_are_not_announced() {
