@@ -1,18 +1,24 @@
-//! Writes a file under a temporary name, then syncs and renames it. A failed export leaves no file
-//! behind.
+//! Writes a file that gets its name only when it is complete. A failed export leaves no file
+//! behind. Nor does a killed one, if the file system has `O_TMPFILE`.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat};
 
 use super::FileError;
 use crate::limits::LINKS_MAX;
 
-/// A file that is written under a temporary name, and removed unless it is finished. Errors name
-/// the final path, because the temporary one means nothing to the user.
+/// A file that is removed unless it is finished. Errors name the final path, because the temporary
+/// one means nothing to the user.
 #[derive(Debug)]
 pub(crate) struct Pending {
     file: File,
+    /// The file's link in `/proc`, if it was created without a name.
+    unnamed: Option<PathBuf>,
+    /// Its name before the rename. An unnamed file needs one too: a link cannot replace a file.
     temporary: PathBuf,
     path: PathBuf,
     /// `path` with symbolic links resolved, so that the rename does not replace a link.
@@ -24,17 +30,16 @@ impl Pending {
     /// Begins a file.
     pub fn create(path: &Path, header: &[u8]) -> Result<Self, FileError> {
         let target = behind_links(path).map_err(FileError::io(path))?;
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
         // A random name and `create_new` keep the rows out of a file that somebody else planted.
-        let temporary =
-            target.with_file_name(format!(".{name}.{:016x}.tmp", rand::random::<u64>()));
-        let file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .open(&temporary)
-            .map_err(FileError::io(path))?;
+        let temporary = target.with_file_name(format!(".mneme.{:016x}.tmp", rand::random::<u64>()));
+        let (file, unnamed) = create_unnamed(folder_of(&target)).unzip();
+        let file = match file {
+            Some(file) => file,
+            None => File::create_new(&temporary).map_err(FileError::io(path))?,
+        };
         let pending = Self {
             file,
+            unnamed,
             temporary,
             path: path.to_owned(),
             target,
@@ -66,16 +71,36 @@ impl Pending {
     pub fn finish(mut self) -> Result<PathBuf, FileError> {
         let io = FileError::io;
         self.file.sync_all().map_err(io(&self.path))?;
+        if let Some(link) = &self.unnamed {
+            linkat(CWD, link, CWD, &self.temporary, AtFlags::SYMLINK_FOLLOW)
+                .map_err(std::io::Error::from)
+                // The link count has changed since the rows were synced.
+                .and_then(|()| self.file.sync_all())
+                .map_err(io(&self.path))?;
+        }
         std::fs::rename(&self.temporary, &self.target).map_err(io(&self.path))?;
         self.finished = true;
-        let folder = match self.target.parent() {
-            Some(parent) if !parent.as_os_str().is_empty() => parent,
-            _ => Path::new("."),
-        };
+        let folder = folder_of(&self.target);
         File::open(folder)
             .and_then(|folder| folder.sync_all())
             .map_err(io(folder))?;
         Ok(self.path.clone())
+    }
+}
+
+/// Creates a file that the kernel removes when it is closed, and returns it with the link by which
+/// it can get a name. Returns `None` if that fails, as on NFS or without `/proc`.
+fn create_unnamed(folder: &Path) -> Option<(File, PathBuf)> {
+    let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+    let file = File::from(rustix::fs::open(folder, flags, Mode::from_raw_mode(0o666)).ok()?);
+    let link = PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()));
+    link.exists().then_some((file, link))
+}
+
+fn folder_of(path: &Path) -> &Path {
+    match path.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        _ => Path::new("."),
     }
 }
 
