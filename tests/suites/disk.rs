@@ -105,6 +105,7 @@ fn a_hashed_table_larger_than_the_pool_has_its_padding_and_default_rows() {
     fleet.ok(&format!(
         "table create t --kind hashed --shards 2 --tier disk {row}"
     ));
+    fleet.refused("pull t --keys 1", &["--seal", "unless it is on disk"]);
     let table = fleet.client().table("t").unwrap();
     let keys = Vec::from_iter(0..LARGE);
     let mut loader = table.load(LoadRows::Keys(&keys), None).unwrap();

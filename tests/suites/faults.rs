@@ -46,7 +46,7 @@ fn kill_dev_and_start_again() {
         &["lost", "import", "table reset"],
     );
     let push = "push pushed --mode gradient --keys 1 --values [[1,1]]";
-    mneme.refused(1, push, &["lost", "import", "table reset"]);
+    mneme.refused(1, push, &["lost", "import", "table reset", "on disk"]);
     mneme.ok("table reset pushed");
     mneme.ok(push);
     let pull = || mneme.json("pull pushed --keys 1,2");

@@ -65,6 +65,10 @@ fn a_quantized_table_never_becomes_mutable() {
     assert!(refused.to_string().contains("only sealed versions"));
     client.create_table_to_load(spec).unwrap();
     dev.refused("table reset other", &["only sealed versions"]);
+    dev.refused(
+        "pull other --keys 1",
+        &["unless it is on disk or quantized"],
+    );
 }
 
 #[test]
