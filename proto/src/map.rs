@@ -40,8 +40,8 @@ pub enum TableState {
 }
 
 /// What to do about a table that is [`TableState::Loading`].
-pub const LOADING_REMEDY: &str =
-    "nothing is published yet: load it (import --seal), or make it mutable (table reset)";
+pub const LOADING_REMEDY: &str = "nothing is published yet: load it (import --seal), or make it \
+     mutable (table reset) unless it is on disk or quantized";
 
 /// State of a region, as in its header page.
 #[serializable]

@@ -53,7 +53,8 @@ pub enum Refusal {
         "the rows of table '{table}' are lost with a node: if its --data or a file there is only \
          misplaced, put that back and restart the node. Else `mneme table recover {table}` keeps \
          what is left of a mutable table. `mneme import` of all rows and `mneme table reset \
-         {table}` drop what is left, which `export --partial` saves"
+         {table}` drop what is left, which `export --partial` saves. A table that is on disk or \
+         quantized cannot be reset: import or publish a new version"
     )]
     TableLost { table: String },
     /// No node can hold a shard.

@@ -296,7 +296,7 @@ impl FileRows {
             let name = &spec.full_name();
             refuse!(
                 Mismatch,
-                "{file} has no rows: `mneme table reset {name}` empties the table"
+                "{file} has no rows: `mneme table reset {name}` empties a mutable table"
             );
         }
         match (spec.kind, &self.keys) {

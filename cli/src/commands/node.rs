@@ -307,7 +307,7 @@ struct Removed<'a> {
 impl Removed<'_> {
     fn text(&self) -> String {
         let lost = "save what is left with `mneme export --partial`, then recover (`mneme table \
-                    recover`), import or reset the lost tables";
+                    recover`), import or, unless on disk or quantized, reset the lost tables";
         let others = "before a recovery, run the nodes that keep earlier copies of these";
         let earlier = "it kept earlier copies, which may have been the last, of";
         let parts = [

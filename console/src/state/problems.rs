@@ -230,7 +230,8 @@ fn of_tables(now: &Overview, found: &mut Found) {
             ),
             format!(
                 "Start the node that has the rows, or see what `mneme table recover {name}` can \
-                 save. Otherwise restore a snapshot, import the rows, or reset the table."
+                 save. Otherwise restore a snapshot, import the rows, or reset the table unless \
+                 it is on disk or quantized."
             ),
         );
     }

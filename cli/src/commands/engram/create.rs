@@ -18,7 +18,7 @@ use crate::output::{bytes, count, fields};
 /// offsets.
 ///
 /// The table takes no memory until `engram import` (or `import --seal`) loads its rows. To train
-/// them, make it mutable by `table reset`.
+/// them, make it mutable by `table reset`, which needs a tier other than disk.
 #[derive(Debug, Args)]
 pub struct CreateArgs {
     /// Its name: letters, digits, '_', '-' and '.'.
