@@ -116,6 +116,22 @@ def test_a_flush_that_times_out_forgets_no_push(own_cluster: mneme.Embedded) -> 
     assert table.pull([1]).tolist() == [[5]]
 
 
+def test_a_pull_says_that_its_client_was_closed(own_cluster: mneme.Embedded) -> None:
+    own_cluster.create_table("t", dim=1)
+    client = mneme.connect(own_cluster.config, path="quic", deadline=60)
+    table = client.table("t")
+    table.pull([1])
+    own_cluster._process.send_signal(signal.SIGSTOP)
+    os.waitpid(own_cluster._process.pid, os.WUNTRACED)
+    try:
+        call = table.pull_async([1])
+        client.close()
+        with pytest.raises(mneme.UnavailableError, match="t': the client was closed"):
+            call.result(30)
+    finally:
+        own_cluster._process.send_signal(signal.SIGCONT)
+
+
 def test_a_signal_handler_can_flush_during_a_blocking_call(own_cluster: mneme.Embedded) -> None:
     table = own_cluster.create_table("t", dim=1)
 
