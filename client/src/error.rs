@@ -242,6 +242,9 @@ pub enum NodeFault {
         "the change is stored, but the node has not confirmed it ({0}): repeat the call to wait"
     )]
     Unconfirmed(Box<Self>),
+    /// The client was closed before the node answered a pull.
+    #[error("the client was closed during the call")]
+    ClientClosed,
 }
 
 impl NodeFault {
@@ -317,6 +320,10 @@ impl fmt::Display for Unavailable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "table '{}':", self.table)?;
         for (at, fault) in self.faults.iter().enumerate().take(ERROR_KEYS_NAMED_MAX) {
+            if fault.why == NodeFault::ClientClosed {
+                // All keys of the call have this cause, and no node is at fault.
+                return write!(f, " {}", fault.why);
+            }
             let comma = if at == 0 { "" } else { ";" };
             write!(f, "{comma} node '{}' ({})", fault.node, fault.address)?;
             if !fault.positions.is_empty() {

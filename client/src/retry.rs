@@ -87,9 +87,10 @@ impl Retry {
             | NodeFault::Lost(_)
             | NodeFault::Dead => Self::UntilDeadline,
             NodeFault::Malformed(_) | NodeFault::Rejected(_) => Self::Briefly,
-            NodeFault::NoPath { .. } | NodeFault::Forgotten | NodeFault::Unconfirmed(_) => {
-                Self::Never
-            }
+            NodeFault::NoPath { .. }
+            | NodeFault::Forgotten
+            | NodeFault::Unconfirmed(_)
+            | NodeFault::ClientClosed => Self::Never,
             NodeFault::Refused(refusal) => match refusal {
                 Refusal::TableState { .. }
                 | Refusal::UnknownTable { .. }

@@ -269,9 +269,15 @@ impl Puller {
         if let Some(refusal) = failed.iter().find_map(permanent) {
             return Err(refusal.clone().of_table(&router.name));
         }
+        if self.cluster.is_closed() {
+            for failed in failed {
+                failed.why = NodeFault::ClientClosed;
+            }
+            return Ok(None);
+        }
         keep_causes(&mut retries.causes, failed);
         let retry = retries.limit.retry(router, failed);
-        if !retries.backoff.failed(retry) || self.cluster.is_closed() {
+        if !retries.backoff.failed(retry) {
             return Ok(None);
         }
         let fresh = self
