@@ -107,7 +107,12 @@ fn a_drain_shows_its_progress_keeps_its_limit_and_is_cancelled() {
     });
     let shown = fleet.mneme().ok("status").stdout;
     assert_contains!(shown, "draining", "left to copy, about");
+    let listed = fleet.mneme().ok("node list").stdout;
+    assert_contains!(listed, "node 'n0' is draining");
+    assert_eq!(fleet.node(0)["state"], "alive");
+    assert_eq!(fleet.node(0)["draining"], true);
     fleet.ok("node undrain n0");
+    assert_eq!(fleet.node(0)["draining"], false);
     heal(&fleet);
     wait_until(SOON, "the joiner's end", || {
         fleet.node(1)["used_bytes"] == 0
