@@ -3,7 +3,7 @@
 use anyhow::bail;
 use clap::{Args, Subcommand};
 use mneme_admin::{Awaited, Views};
-use mneme_client::{Maintenance, MoveCause};
+use mneme_client::{ClientError, Maintenance, MoveCause, Refusal};
 use mneme_proto::control::{CatalogueRequest, NodeStatus, PoolReport};
 use mneme_proto::health::ClusterHealth;
 use mneme_proto::tenant::split_name;
@@ -99,6 +99,8 @@ struct Node {
     used_bytes: u64,
     limit_bytes: u64,
     shards: u32,
+    /// Whether the node is being drained, or has been.
+    draining: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     fault: Option<String>,
     #[serde(flatten)]
@@ -106,7 +108,7 @@ struct Node {
 }
 
 impl Node {
-    fn new(node: &NodeStatus, health: &ClusterHealth) -> Self {
+    fn new(node: &NodeStatus, health: &ClusterHealth, draining: &[String]) -> Self {
         let sum = |of: fn(&PoolReport) -> u64| node.pools.iter().map(of).sum();
         Self {
             name: node.entry.name.clone(),
@@ -117,6 +119,7 @@ impl Node {
             used_bytes: sum(|pool| pool.used_bytes),
             limit_bytes: sum(|pool| pool.limit_bytes),
             shards: node.shards,
+            draining: draining.contains(&node.entry.name),
             fault: node.disk.as_ref().and_then(|disk| disk.fault.clone()),
             problems: NodeProblems::of(node, health),
         }
@@ -141,7 +144,14 @@ impl Nodes {
             "node", "id", "domain", "state", "address", "used", "memory", "shards",
         ];
         let faults = String::from_iter(self.nodes.iter().map(|n| n.problems.text(&n.name)));
-        columns(&header, self.nodes.iter().map(line)) + &faults
+        let drains = self.nodes.iter().filter(|n| n.draining).map(|node| {
+            let state = match node.shards {
+                0 => "drained: it gets no shards until `mneme node undrain`",
+                _ => "draining: `mneme status` shows the progress",
+            };
+            format!("\n\nnode '{}' is {state}", node.name)
+        });
+        columns(&header, self.nodes.iter().map(line)) + &String::from_iter(drains) + &faults
     }
 }
 
@@ -343,9 +353,15 @@ fn list(session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
     let status = client.status()?;
     let health = client.health()?;
+    let draining = match client.maintenance_status() {
+        // A cluster of release 0.2.0 has no drains.
+        Err(ClientError::Refused(Refusal::Version { .. })) => Vec::new(),
+        maintenance => maintenance?.draining,
+    };
     client.close();
+    let node = |node| Node::new(node, &health, &draining);
     let nodes = Nodes {
-        nodes: status.nodes.iter().map(|n| Node::new(n, &health)).collect(),
+        nodes: status.nodes.iter().map(node).collect(),
     };
     session.output.print(&nodes, || nodes.text())?;
     Ok(())
