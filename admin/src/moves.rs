@@ -55,7 +55,7 @@ pub struct MoveWait {
     unblocked: Instant,
     begun: Instant,
     /// Whether each node has sent a heartbeat since `begun`, or is dead.
-    has_heard_all: bool,
+    has_all_heartbeats: bool,
 }
 
 impl MoveWait {
@@ -67,13 +67,13 @@ impl MoveWait {
             awaited,
             unblocked: now,
             begun: now,
-            has_heard_all: false,
+            has_all_heartbeats: false,
         }
     }
 
-    /// Sets `has_heard_all` if every node is dead or has sent a heartbeat since the wait began.
+    /// Sets `has_all_heartbeats` if every node is dead or has sent a heartbeat since the wait began.
     /// Until then a node may have died unnoticed, so that its repairs are not planned yet.
-    fn hear_nodes(&mut self, client: &Client) -> Result<(), ClientError> {
+    fn check_heartbeats(&mut self, client: &Client) -> Result<(), ClientError> {
         let waited = self.begun.elapsed();
         let mut nodes = client.status()?.nodes.into_iter();
         match nodes.find(|n| !n.entry.dead && u128::from(n.silent_ms) >= waited.as_millis()) {
@@ -82,7 +82,7 @@ impl MoveWait {
                 let why = format!("node '{name}' sends no heartbeats: see `mneme node list`");
                 return Err(blocked(&why));
             }
-            silent => self.has_heard_all = silent.is_none(),
+            silent => self.has_all_heartbeats = silent.is_none(),
         }
         Ok(())
     }
@@ -94,8 +94,8 @@ impl MoveWait {
     /// [`Refusal::Unavailable`] with the obstacle if the moves have been blocked for some seconds,
     /// or were cancelled; [`ClientError::Catalogue`].
     pub fn poll(&mut self, client: &Client) -> Result<Option<u64>, ClientError> {
-        if !self.has_heard_all {
-            self.hear_nodes(client)?;
+        if !self.has_all_heartbeats {
+            self.check_heartbeats(client)?;
         }
         let status = client.maintenance_status()?;
         let tenant = &client.config().tenant;
@@ -117,7 +117,7 @@ impl MoveWait {
             _ => own().next().is_some(),
         };
         if !is_left {
-            return Ok((!self.has_heard_all).then_some(0));
+            return Ok((!self.has_all_heartbeats).then_some(0));
         }
         let obstacle = own().find_map(|g| Some((g.listed_name(tenant), g.waits_for.as_ref()?)));
         match obstacle.filter(|_| own().all(|group| group.waits_for.is_some())) {

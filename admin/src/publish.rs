@@ -362,7 +362,7 @@ impl Publish {
             // Read and convert all rows first, so that a fault does not cost the previous version.
             bulk::copy(source, &mut |_| Ok(()), progress)?;
         }
-        capacity::make_room_for_version(client, target, &incoming, self.replace_previous)?;
+        capacity::ensure_version_fits(client, target, &incoming, self.replace_previous)?;
         let load = Load::begin(target, rows, &incoming.counts, self.deadline)?;
         let generation = load.run(LoadEnd::Publish, |load| {
             bulk::copy(source, &mut |batch| load.put(batch), progress)?;

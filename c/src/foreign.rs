@@ -43,13 +43,18 @@ pub fn array<T>(name: &str, first: *const T, count: usize) -> Result<NonNull<[T]
     Ok(NonNull::slice_from_raw_parts(first, count))
 }
 
-/// The first `needed` elements of an output that has room for `room`.
+/// The first `needed` elements of an output that can hold `capacity`.
 #[inline]
-pub fn output<T>(name: &str, first: *mut T, room: usize, needed: usize) -> Result<NonNull<[T]>> {
+pub fn output<T>(
+    name: &str,
+    first: *mut T,
+    capacity: usize,
+    needed: usize,
+) -> Result<NonNull<[T]>> {
     let array = array(name, first, needed)?;
-    if room < needed {
+    if capacity < needed {
         let unit = if size_of::<T>() == 1 { "B" } else { "elements" };
-        let message = format!("`{name}` has {room} {unit}, but the call needs {needed} {unit}");
+        let message = format!("`{name}` has {capacity} {unit}, but the call needs {needed} {unit}");
         return Err(Error::new(MNEME_ERROR_BUFFER_TOO_SMALL, message));
     }
     Ok(array)

@@ -409,7 +409,7 @@ pub struct PushFailure {
     pub table: String,
     /// The outcome of each part, ordered by shard.
     pub parts: Vec<PartFate>,
-    source: Source,
+    source: RetainedPush,
 }
 
 /// The push behind a [`PushFailure`].
@@ -422,23 +422,23 @@ pub(crate) trait PushSource: Any + Send + Sync {
 
 /// The failed push, kept for resuming it. Comparing and printing a failure ignore it.
 #[derive(Clone)]
-struct Source(Option<Arc<dyn PushSource>>);
+struct RetainedPush(Option<Arc<dyn PushSource>>);
 
-impl PartialEq for Source {
+impl PartialEq for RetainedPush {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl fmt::Debug for Source {
+impl fmt::Debug for RetainedPush {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("..")
     }
 }
 
 // The shared state is behind locks, so errors may cross `catch_unwind`.
-impl UnwindSafe for Source {}
-impl RefUnwindSafe for Source {}
+impl UnwindSafe for RetainedPush {}
+impl RefUnwindSafe for RetainedPush {}
 
 impl PartFate {
     /// What became of `keys` keys of a shard.
@@ -452,7 +452,7 @@ impl PushFailure {
     /// Creates the failure of a push to `table` from its parts' outcomes, ordered by shard.
     #[must_use]
     pub const fn new(table: String, parts: Vec<PartFate>) -> Self {
-        let source = Source(None);
+        let source = RetainedPush(None);
         Self {
             table,
             parts,
@@ -461,7 +461,7 @@ impl PushFailure {
     }
 
     pub(crate) fn with_source(mut self, source: Arc<dyn PushSource>) -> Self {
-        self.source = Source(Some(source));
+        self.source = RetainedPush(Some(source));
         self
     }
 

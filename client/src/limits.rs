@@ -29,7 +29,7 @@ pub const fn made_within(bytes: u64) -> Duration {
 
 /// Nodes get this multiple of [`made_within`] to create a cache. A cache often takes most of a
 /// node's memory, which the kernel must first reclaim from the page cache.
-pub(crate) const CACHE_MADE_FACTOR: u32 = 4;
+pub(crate) const CACHE_CREATION_FACTOR: u32 = 4;
 
 /// How long one attempt to reach a node may take. A handshake is a few round trips, so a node that
 /// is silent for this long is unreachable.

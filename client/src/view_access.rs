@@ -15,7 +15,7 @@ use crate::clock::now_ns;
 use crate::limits::VIEW_ACCESS_KEPT;
 use crate::view_lease::ViewLease;
 
-/// The value of `look_at_ns` once the access has ended.
+/// The value of `next_check_ns` once the access has ended.
 const ENDED: u64 = u64::MAX;
 
 /// The connections and leases of a view, and what is known of its holder's access.
@@ -27,7 +27,7 @@ pub(crate) struct ViewAccess {
     /// When the newest certificate that was seen ends, in seconds since 1970.
     ends_s: AtomicU64,
     /// When the access is next checked. It never decreases.
-    look_at_ns: AtomicU64,
+    next_check_ns: AtomicU64,
 }
 
 fn seconds(time: SystemTime) -> u64 {
@@ -42,7 +42,7 @@ impl ViewAccess {
             links: Vec::new(),
             leases: Vec::new(),
             ends_s: seconds(identity.certificate().ends()).into(),
-            look_at_ns: AtomicU64::new(0),
+            next_check_ns: AtomicU64::new(0),
             identity,
         }
     }
@@ -58,18 +58,18 @@ impl ViewAccess {
     /// Whether the holder may still read the view. Once false, it stays so.
     pub(crate) fn lasts(&self) -> bool {
         let now_ns = now_ns();
-        let look_at_ns = self.look_at_ns.load(Ordering::Relaxed);
+        let next_check_ns = self.next_check_ns.load(Ordering::Relaxed);
         if !self.leases.iter().all(|lease| lease.is_valid(now_ns)) {
             return false;
         }
-        if now_ns < look_at_ns {
-            return look_at_ns != ENDED;
+        if now_ns < next_check_ns {
+            return next_check_ns != ENDED;
         }
         let next_ns = match self.has_certificate() && !self.links.iter().any(HeldLink::has_notice) {
             true => now_ns + VIEW_ACCESS_KEPT.as_nanos() as u64,
             false => ENDED,
         };
-        let before_ns = self.look_at_ns.fetch_max(next_ns, Ordering::Relaxed);
+        let before_ns = self.next_check_ns.fetch_max(next_ns, Ordering::Relaxed);
         before_ns.max(next_ns) != ENDED
     }
 

@@ -78,7 +78,7 @@ impl InputFile {
     }
 
     /// Calls `each` with all bytes of a range, in order.
-    pub fn pass(
+    pub fn for_each_piece(
         &self,
         offset: u64,
         bytes: u64,
@@ -176,7 +176,7 @@ impl Array {
         self.check_key_memory(count.saturating_mul(8))?;
         let mut keys = Vec::with_capacity(rows);
         self.source
-            .pass(self.offset, count * u64::from(bytes), |piece| {
+            .for_each_piece(self.offset, count * u64::from(bytes), |piece| {
                 let words = piece.chunks_exact(bytes as usize);
                 keys.extend(words.map(|word| widen(word, signed, self.swap)));
             })?;

@@ -12,7 +12,7 @@ use super::cells::float_key;
 use super::columns::{self, Field, Kind, names};
 use super::element::Element;
 use super::limits::FILE_CHUNK_BYTES;
-use super::options::Member;
+use super::options::PlaneColumn;
 use super::rows::{Body, Decoder, KeySource, Keys, Selection, VALUES, width_of};
 use super::{Column, FileError, Form, KeysFrom, ReadOptions, RowFile, state};
 
@@ -133,7 +133,7 @@ fn plane(
             format!("{why}; --values names the arrays of the rows"),
         )
     };
-    let members = arrays.iter().map(|array| Member {
+    let members = arrays.iter().map(|array| PlaneColumn {
         name: &array.name,
         element: array.element,
         written: &array.written,

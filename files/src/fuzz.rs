@@ -101,13 +101,13 @@ fn alone(name: &str, data: &[u8]) {
     beside(&[(name, data)], |folder| read(&folder.join(name)));
 }
 
-/// Writes these files into a temporary folder and calls `look` with it.
-fn beside(files: &[(&str, &[u8])], look: impl FnOnce(&Path)) {
+/// Writes these files into a temporary folder and calls `check` with it.
+fn beside(files: &[(&str, &[u8])], check: impl FnOnce(&Path)) {
     let folder = tempfile::tempdir().expect("a fuzzer's machine has room for a folder");
     for (name, data) in files {
         std::fs::write(folder.path().join(name), data).expect("and for small files");
     }
-    look(folder.path());
+    check(folder.path());
 }
 
 /// Opens a file with several sets of options, and reads what it then offers.

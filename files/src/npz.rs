@@ -12,7 +12,7 @@ use std::sync::Arc;
 use flate2::read::DeflateDecoder;
 
 use super::array::{Array, InputFile};
-use super::zip::{self, Member, Method};
+use super::zip::{self, Method, ZipMember};
 use super::{FileError, npy};
 use crate::limits::DEFLATE_RATIO_MAX;
 
@@ -32,7 +32,7 @@ pub(crate) fn arrays(path: &Path) -> Result<Vec<Array>, FileError> {
     arrays.collect()
 }
 
-fn array(source: &Arc<InputFile>, member: &Member, name: &str) -> Result<Array, FileError> {
+fn array(source: &Arc<InputFile>, member: &ZipMember, name: &str) -> Result<Array, FileError> {
     let damaged = |why: String| {
         let why = format!("member '{}' {why}", member.name);
         FileError::malformed(&source.path, "npz", why)
@@ -40,7 +40,7 @@ fn array(source: &Arc<InputFile>, member: &Member, name: &str) -> Result<Array, 
     let mut crc = crc32fast::Hasher::new();
     let (placed, offset) = match member.method {
         Method::Stored => {
-            source.pass(member.span.start, member.bytes, |piece| crc.update(piece))?;
+            source.for_each_piece(member.span.start, member.bytes, |piece| crc.update(piece))?;
             (Arc::clone(source), member.span.start)
         }
         Method::Deflated => (unpack(source, member, &mut crc)?, 0),
@@ -56,7 +56,7 @@ fn array(source: &Arc<InputFile>, member: &Member, name: &str) -> Result<Array, 
 /// Unpacks a member into an anonymous temporary file.
 fn unpack(
     source: &InputFile,
-    member: &Member,
+    member: &ZipMember,
     crc: &mut crc32fast::Hasher,
 ) -> Result<Arc<InputFile>, FileError> {
     let damaged = |why: &str| {

@@ -83,7 +83,7 @@ impl<'a> Deref for ReadOptions<'a> {
 }
 
 /// A column that is part of a plane.
-pub(crate) struct Member<'a> {
+pub(crate) struct PlaneColumn<'a> {
     pub name: &'a str,
     pub element: Element,
     /// The element type as the format names it.
@@ -107,10 +107,14 @@ impl<'a> ReadOptions<'a> {
     /// Chooses one dtype and form for the columns `members`. If all have the same storable type,
     /// they are read unchanged. Other integers and mixed types are read as f64 and then rounded,
     /// like numbers in text.
-    pub(crate) fn plane_of_all(&self, members: &[Member<'_>]) -> Result<(Dtype, Form), String> {
-        let about =
-            |member: &Member<'_>, why| format!("column '{}' has elements that {why}", member.name);
-        let alone = |member: &Member<'_>| {
+    pub(crate) fn plane_of_all(
+        &self,
+        members: &[PlaneColumn<'_>],
+    ) -> Result<(Dtype, Form), String> {
+        let about = |member: &PlaneColumn<'_>, why| {
+            format!("column '{}' has elements that {why}", member.name)
+        };
+        let alone = |member: &PlaneColumn<'_>| {
             self.plane_of(member.element, member.written, self.dtype)
                 .map_err(|why| about(member, why))
         };

@@ -178,7 +178,7 @@ fn beside(
             return Err(malformed(why));
         };
         let mut crc = 0;
-        source.pass(0, source.bytes, |piece| {
+        source.for_each_piece(0, source.bytes, |piece| {
             crc = crc32c::crc32c_append(crc, piece)
         })?;
         if crc != want {

@@ -39,7 +39,7 @@ pub(crate) enum Method {
 
 /// A member of a container.
 #[derive(Debug, Clone)]
-pub(crate) struct Member {
+pub(crate) struct ZipMember {
     /// The member's name.
     pub name: String,
     /// How it is kept.
@@ -90,7 +90,7 @@ struct Directory {
 /// # Errors
 /// [`FileError::Malformed`] if it is not a zip file, or has bad bounds, overlapping members, a
 /// duplicate name or an unknown compression method.
-pub(crate) fn members(source: &InputFile) -> Result<Vec<Member>, FileError> {
+pub(crate) fn members(source: &InputFile) -> Result<Vec<ZipMember>, FileError> {
     let malformed = |why: String| FileError::malformed(&source.path, "npz", why);
     let directory = directory(source)?;
     let limit = ZIP_DIRECTORY_BYTES_MAX;
@@ -189,7 +189,7 @@ fn directory(source: &InputFile) -> Result<Directory, FileError> {
 struct Entry {
     header: u64,
     kept: u64,
-    member: Member,
+    member: ZipMember,
 }
 
 fn entry(bytes: &[u8]) -> Result<(Entry, &[u8]), String> {
@@ -220,7 +220,7 @@ fn entry(bytes: &[u8]) -> Result<(Entry, &[u8]), String> {
     };
     let [bytes, kept, header] = extended([fixed.u32(24), fixed.u32(20), fixed.u32(42)], extra)
         .ok_or_else(|| format!("member '{name}' lacks its 64-bit sizes"))?;
-    let member = Member {
+    let member = ZipMember {
         name,
         method,
         span: 0..0,
@@ -258,7 +258,7 @@ fn extended(mut fields: [u64; 3], mut extra: &[u8]) -> Option<[u64; 3]> {
 }
 
 /// Finds the bytes of a member behind its local header. Returns where that header starts, too.
-fn locate(source: &InputFile, entry: Entry, end: u64) -> Result<(u64, Member), FileError> {
+fn locate(source: &InputFile, entry: Entry, end: u64) -> Result<(u64, ZipMember), FileError> {
     let Entry {
         header,
         kept,

@@ -76,7 +76,7 @@ struct Queued {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Batch {
+pub(crate) struct CommandBatch {
     commands: Vec<Queued>,
     /// The group and position of each key. A key beyond a dense table has no position.
     positions: Vec<(usize, Option<Position>)>,
@@ -88,7 +88,7 @@ pub(crate) struct Batch {
     spare: Vec<Stage>,
 }
 
-impl Batch {
+impl CommandBatch {
     /// Whether the batch must run before it takes another command.
     pub(crate) fn is_full(&self) -> bool {
         let is_deep = self.groups.iter().any(|g| g.stages.len() >= STAGES_MAX);
@@ -339,7 +339,7 @@ impl Group {
                     let calls = calls.map(|(kind, call)| call.run(kind, target, tables));
                     Box::pin(together(calls)).await;
                     let [_, assign, delete] = stage;
-                    if assign.lacked_room && !delete.keys.is_empty() {
+                    if assign.lacked_capacity && !delete.keys.is_empty() {
                         Box::pin(assign.assign_singly(true, target, tables)).await;
                     }
                 }

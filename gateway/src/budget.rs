@@ -114,11 +114,11 @@ impl<'a> Share<'a> {
     #[inline]
     pub(crate) async fn reserve(&self, what: Use, bytes: usize) {
         if !self.try_reserve(what, bytes) {
-            Box::pin(self.wait_for_room(what, bytes)).await;
+            Box::pin(self.wait_for_capacity(what, bytes)).await;
         }
     }
 
-    async fn wait_for_room(&self, what: Use, bytes: usize) {
+    async fn wait_for_capacity(&self, what: Use, bytes: usize) {
         let waiting = &self.budget.waiting;
         waiting.send_modify(|count| *count += 1);
         let _counted = OnDrop(|| waiting.send_modify(|count| *count -= 1));

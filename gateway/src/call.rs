@@ -31,7 +31,7 @@ pub(crate) struct Call {
     /// For each assigned key, the number of its command and whether a later one reads its row.
     pub(crate) writers: Vec<(usize, bool)>,
     /// Whether keys were refused that may fit after a delete, as at a limit or a quota.
-    pub(crate) lacked_room: bool,
+    pub(crate) lacked_capacity: bool,
     statuses: Vec<Status>,
     had_rows: Vec<Option<bool>>,
     /// Why each key has failed. It is empty if none has.
@@ -48,7 +48,7 @@ impl Call {
         self.writers.clear();
         self.failures.clear();
         self.unchanged.clear();
-        self.lacked_room = false;
+        self.lacked_capacity = false;
     }
 
     pub(crate) const fn held_bytes(&self) -> usize {
@@ -87,8 +87,8 @@ impl Call {
         self.fail(kind, &error);
         if kind == Kind::Assign && !Failure::from(&error).is_transient {
             let is_shared = self.writers.first().map(|w| w.0) != self.writers.last().map(|w| w.0);
-            self.lacked_room = is_about_keys(&error);
-            self.assign_singly(self.lacked_room && is_shared, target, tables)
+            self.lacked_capacity = is_about_keys(&error);
+            self.assign_singly(self.lacked_capacity && is_shared, target, tables)
                 .await;
         }
     }

@@ -227,7 +227,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
     async fn send(&mut self, mut bytes: &[u8], waiting_max: usize) -> io::Result<()> {
         let share = self.share;
         let mut stall = None;
-        let mut room = None;
+        let mut reservation = None;
         poll_fn(|cx| {
             loop {
                 let stream = Pin::new(&mut self.stream);
@@ -253,10 +253,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
                 while !self.try_grow() {
                     let wanted = self.wanted_capacity() + self.parser.held_bytes();
                     let reserve = || Box::pin(share.reserve(Use::Input, wanted));
-                    ready!(room.get_or_insert_with(reserve).poll_unpin(cx));
-                    room = None;
+                    ready!(reservation.get_or_insert_with(reserve).poll_unpin(cx));
+                    reservation = None;
                 }
-                room = None;
+                reservation = None;
                 let received = pin!(self.stream.read_buf(&mut self.input)).poll(cx)?;
                 self.count(ready!(received));
             }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::batch::Batch;
+use crate::batch::CommandBatch;
 use crate::budget::{Share, Use};
 use crate::command::{Command, RowCommand};
 use crate::failure::Failure;
@@ -34,7 +34,7 @@ pub(crate) struct Session<'a> {
     name: Option<Vec<u8>>,
     is_logged_in: bool,
     shared: &'a Shared,
-    batch: Batch,
+    batch: CommandBatch,
     transaction: Option<Transaction>,
 }
 
@@ -67,7 +67,7 @@ impl<'a> Session<'a> {
             shared,
             share,
             tables,
-            batch: Batch::default(),
+            batch: CommandBatch::default(),
             transaction: None,
         }
     }
@@ -102,7 +102,7 @@ impl<'a> Session<'a> {
             replies.shrink_to_fit();
         }
         if self.batch.held_bytes() > kept_max {
-            self.batch = Batch::default();
+            self.batch = CommandBatch::default();
         }
         let queued = self.transaction.as_ref().map_or(0, |own| own.bytes.len());
         (queued, replies.capacity() + self.batch.held_bytes())

@@ -356,7 +356,7 @@ impl Endpoint {
     /// [`CertError`] if the new files are invalid; the old identity stays in use.
     pub fn reload(&self) -> Result<bool, CertError> {
         self.0
-            .reload(|reloader, current| reloader.look(current, clock::wall()))
+            .reload(|reloader, current| reloader.check_now(current, clock::wall()))
     }
 
     /// Returns the endpoint's statistics.
@@ -423,10 +423,10 @@ impl Inner {
 
     fn reload(
         &self,
-        look: impl FnOnce(&mut Reloader, &Identity) -> Reload,
+        check: impl FnOnce(&mut Reloader, &Identity) -> Reload,
     ) -> Result<bool, CertError> {
         let current = read_lock(&self.identity).clone();
-        let found = look(&mut lock(&self.reloader), &current);
+        let found = check(&mut lock(&self.reloader), &current);
         let refused = match found {
             Reload::Unchanged => return Ok(false),
             Reload::Refused(error) => error,
@@ -488,10 +488,10 @@ async fn watch_files(endpoint: Weak<Inner>, interval: Duration) {
         let Some(inner) = endpoint.upgrade() else {
             return;
         };
-        let look = move || {
+        let check = move || {
             inner.reload(|reloader, current| reloader.poll(current, clock::now(), clock::wall()))
         };
-        match spawn_blocking(look).await {
+        match spawn_blocking(check).await {
             Ok(Ok(true)) => tracing::info!("new certificates are in use"),
             Ok(Err(error)) => tracing::warn!(%error, "new certificates refused, old ones kept"),
             Ok(Ok(false)) | Err(_) => {}

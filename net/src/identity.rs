@@ -152,11 +152,11 @@ impl Reloader {
             return Reload::Unchanged;
         }
         self.next = now + self.interval;
-        self.look(current, wall)
+        self.check_now(current, wall)
     }
 
     /// Checks the files immediately, as on SIGHUP.
-    pub fn look(&mut self, current: &Identity, wall: SystemTime) -> Reload {
+    pub fn check_now(&mut self, current: &Identity, wall: SystemTime) -> Reload {
         // A file that is missing for a moment, between two renames, counts as a change.
         let stamp = stamp_of(&current.dir).unwrap_or_default();
         if stamp == current.stamp || self.refused == Some(stamp) {

@@ -9,14 +9,14 @@ use crate::limits::RECEIVED_PIECE_BYTES;
 pub(crate) fn split(parts: Vec<Bytes>, piece_bytes: usize) -> Vec<Vec<Bytes>> {
     let mut pieces = Vec::new();
     let mut piece = Vec::new();
-    let mut room = piece_bytes;
+    let mut free_bytes = piece_bytes;
     for mut part in parts {
-        while part.len() > room {
-            piece.extend((room > 0).then(|| part.split_to(room)));
+        while part.len() > free_bytes {
+            piece.extend((free_bytes > 0).then(|| part.split_to(free_bytes)));
             pieces.push(std::mem::take(&mut piece));
-            room = piece_bytes;
+            free_bytes = piece_bytes;
         }
-        room -= part.len();
+        free_bytes -= part.len();
         piece.push(part);
     }
     pieces.push(piece);

@@ -82,12 +82,12 @@ impl KnownPeers {
 /// A server's session tickets. They are encrypted with keys that only this value holds, so the
 /// server stores no state per dialer (I-12).
 #[derive(Debug)]
-pub(crate) struct Tickets {
+pub(crate) struct ResumptionTicketer {
     sealed: Arc<dyn ProducesTickets>,
     redeemed: Arc<AtomicU64>,
 }
 
-impl Tickets {
+impl ResumptionTicketer {
     /// Generates new ticket keys. `redeemed` counts the valid tickets that dialers present.
     pub(crate) fn new(redeemed: Arc<AtomicU64>) -> Result<Self, rustls::Error> {
         let sealed = Ticketer::new()?;
@@ -95,7 +95,7 @@ impl Tickets {
     }
 }
 
-impl ProducesTickets for Tickets {
+impl ProducesTickets for ResumptionTicketer {
     fn enabled(&self) -> bool {
         true
     }

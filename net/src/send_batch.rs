@@ -23,12 +23,12 @@ use crate::steering::CONNECTION_ID_BYTES;
 pub(crate) struct BatchSender {
     socket: Arc<dyn AsyncUdpSocket>,
     runtime: Handle,
-    held: Mutex<Batch>,
+    held: Mutex<PacketBatch>,
 }
 
 /// Packets that wait to be sent. All but the last have `segment_bytes`.
 #[derive(Debug, Default)]
-struct Batch {
+struct PacketBatch {
     /// `None` if there are no packets.
     route: Option<Route>,
     segment_bytes: usize,
@@ -78,7 +78,7 @@ impl BatchSender {
         Ok(())
     }
 
-    fn can_append(&self, batch: &Batch, transmit: &Transmit<'_>) -> bool {
+    fn can_append(&self, batch: &PacketBatch, transmit: &Transmit<'_>) -> bool {
         let segment_bytes = batch.segment_bytes;
         let bytes = transmit.contents.len();
         let has_same_segments = match transmit.segment_size {
@@ -108,7 +108,7 @@ impl BatchSender {
     }
 
     /// Sends the batch. It stays held only after [`ErrorKind::WouldBlock`].
-    fn flush(&self, batch: &mut Batch) -> io::Result<()> {
+    fn flush(&self, batch: &mut PacketBatch) -> io::Result<()> {
         let Some((destination, src_ip, ecn)) = batch.route else {
             return Ok(());
         };

@@ -2,7 +2,7 @@
 //! waiting and unsent answers release their memory. It does no I/O and uses only the link's
 //! datagram counters.
 
-use crate::limits::SILENT_LOOKS_MAX;
+use crate::limits::SILENT_CHECKS_MAX;
 
 /// The result of one check of a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,7 +42,7 @@ impl Silence {
         self.suspected += u32::from(self.unanswered >= 2);
         self.unanswered += u32::from(sent != self.sent);
         self.sent = sent;
-        match self.suspected >= SILENT_LOOKS_MAX {
+        match self.suspected >= SILENT_CHECKS_MAX {
             true => Peer::Gone,
             false => Peer::Quiet,
         }

@@ -7,7 +7,7 @@ use mneme_proto::capacity::MemoryNeed;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{TableKind, TableSpec, TierChoice};
 
-use super::room::check_needs;
+use super::free_memory::check_needs;
 use super::sizes::{check_copies, check_tier, disk_table_bytes, table_bytes};
 use crate::ImportError;
 use crate::text::of;

@@ -15,8 +15,8 @@ use mneme_proto::map::{NodeEntry, TableMap, TableState};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, TableSpec, TierChoice};
 
+use super::free_memory::{await_heartbeats, check_needs, shortage};
 use super::quota::{mean_id_bytes, missing, quota_cost, with_ids, within_limits};
-use super::room::{await_heartbeats, check_needs, shortage};
 use super::sizes::{page_bytes, takes_shards};
 use crate::text::of;
 use crate::{ImportError, Views};
@@ -169,11 +169,11 @@ pub fn for_version<'k>(
     replace_previous: bool,
 ) -> Result<(), ImportError> {
     let incoming = Incoming::of(table, rows, keys, None)?;
-    make_room_for_version(client, table, &incoming, replace_previous)
+    ensure_version_fits(client, table, &incoming, replace_previous)
 }
 
 /// Like [`for_version`], for rows that are already counted.
-pub(crate) fn make_room_for_version(
+pub(crate) fn ensure_version_fits(
     client: &Client,
     table: &Table,
     incoming: &Incoming,

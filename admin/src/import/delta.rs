@@ -309,7 +309,7 @@ impl Delta {
             .map_or(counts.iter().sum(), |layout| layout.rows());
         let ids = self.changes.keys.strings.as_deref();
         let incoming = capacity::Incoming::counted(rows, counts, ids);
-        capacity::make_room_for_version(client, table, &incoming, import.replace_previous)?;
+        capacity::ensure_version_fits(client, table, &incoming, import.replace_previous)?;
         let load = Load::begin(table, rows, &incoming.counts, Some(self.deadline))?;
         let mut source = PatchedRows {
             delta: self,

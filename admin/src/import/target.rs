@@ -165,7 +165,7 @@ pub(super) fn fits_nodes(
 ) -> Result<Vec<u64>, ImportError> {
     if import.seal {
         let incoming = incoming(table, source)?;
-        capacity::make_room_for_version(client, table, &incoming, import.replace_previous)?;
+        capacity::ensure_version_fits(client, table, &incoming, import.replace_previous)?;
         return Ok(incoming.counts);
     }
     if let Some(keys) = source.keys.as_ref().filter(|_| import.create) {

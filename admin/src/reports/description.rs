@@ -299,7 +299,7 @@ impl Description {
     /// The lines about shards that are not served. For each node, only the reason of its first such
     /// shard is shown.
     fn missing_lines(&self) -> Vec<(&'static str, String)> {
-        let mut lines = Vec::from_iter(self.outage.iter().map(|o| ("unavailable", o.place())));
+        let mut lines = Vec::from_iter(self.outage.iter().map(|o| ("unavailable", o.nodes_text())));
         if !self.uncounted.is_empty() {
             lines.push(("not counted", self.uncounted.join(", ")));
         }

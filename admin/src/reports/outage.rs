@@ -36,7 +36,7 @@ impl Outage {
     }
 
     /// Names the affected nodes, as in `on n2, n3`.
-    pub(super) fn place(&self) -> String {
+    pub(super) fn nodes_text(&self) -> String {
         let names: Vec<&str> = self.unavailable.iter().map(String::as_str).collect();
         format!("on {}", names.join(", "))
     }

@@ -104,7 +104,7 @@ impl Remaining {
         client: &'a Client,
         principal: &'a str,
         level: Option<Level>,
-        look: impl FnOnce(&mut Search<'a>) -> Result<(), ClientError>,
+        run: impl FnOnce(&mut Search<'a>) -> Result<(), ClientError>,
     ) -> Self {
         let of = Grantee::of(principal);
         let lines = Vec::new();
@@ -118,7 +118,7 @@ impl Remaining {
             level,
             lines,
         };
-        match look(&mut search) {
+        match run(&mut search) {
             Ok(()) => {}
             Err(ClientError::Refused(Refusal::NotPermitted { .. })) => {
                 search

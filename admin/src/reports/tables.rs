@@ -96,7 +96,7 @@ impl TableLine {
             Some(outage) => format!(
                 "{} {}",
                 outage.state(self.state, self.shards),
-                outage.place()
+                outage.nodes_text()
             ),
             None => self.state.into(),
         };

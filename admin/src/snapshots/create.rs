@@ -15,7 +15,7 @@ use mneme_proto::snapshot::{PlaceRequest, SnapshotId, SnapshotState, StoredShard
 use mneme_proto::tenant::split_name;
 use mneme_snapshot::{LATEST, Manifest, StoredTable, make_directory};
 
-use super::lanes::Lanes;
+use super::lanes::RemoteLanes;
 use super::parallel::{Tally, no_thread};
 use super::{Created, Place, SnapshotError, SnapshotRef, Snapshots, THREAD_NAME};
 use crate::Progress;
@@ -54,7 +54,7 @@ struct Job {
     snapshots: Snapshots,
     /// The manifest, still without shards.
     manifest: Manifest,
-    lanes: Lanes,
+    lanes: RemoteLanes,
     warnings: Vec<String>,
 }
 
@@ -186,7 +186,7 @@ impl Snapshot {
         let base = base.transpose()?;
         let id = SnapshotId(rand::random());
         let now = SystemTime::now();
-        let mut lanes = Lanes::new(client, id, self.deadline);
+        let mut lanes = RemoteLanes::new(client, id, self.deadline);
         let mut tables = Vec::new();
         let mut warnings = Vec::new();
         for (map, nodes) in served {
@@ -199,7 +199,7 @@ impl Snapshot {
                 }
                 None => &[],
             };
-            let each = Lanes::per_node(&snapshots, self.tables.len(), nodes.len());
+            let each = RemoteLanes::per_node(&snapshots, self.tables.len(), nodes.len());
             lanes.add(tables.len(), &map, nodes, each, bases);
             tables.push(table);
         }

@@ -22,16 +22,17 @@ use crate::limits::{
 };
 
 /// All lanes of one snapshot.
-pub(super) struct Lanes {
+pub(super) struct RemoteLanes {
     client: Client,
     id: SnapshotId,
     deadline: Duration,
-    lanes: Vec<Lane>,
+    lanes: Vec<RemoteLane>,
     /// Whether nodes may have lanes of this snapshot.
     are_open: bool,
 }
 
-struct Lane {
+/// The client's handle to a lane that a node holds.
+struct RemoteLane {
     /// The table's position in the snapshot.
     position: usize,
     table: (TableId, String),
@@ -48,7 +49,7 @@ struct Lane {
     rows: u64,
 }
 
-impl Lanes {
+impl RemoteLanes {
     pub(super) fn new(client: &Client, id: SnapshotId, deadline: Option<Duration>) -> Self {
         Self {
             client: client.clone(),
@@ -78,7 +79,7 @@ impl Lanes {
         for node in nodes {
             for shards in node.shards().chunks(node.shards().len().div_ceil(each)) {
                 let base = |shard: &ShardIndex| bases.get(shard.0 as usize).cloned();
-                self.lanes.push(Lane {
+                self.lanes.push(RemoteLane {
                     position,
                     table: (map.table, map.spec.full_name()),
                     generation: map.generation,
@@ -117,19 +118,19 @@ impl Lanes {
     /// Sends a request for each of these lanes at once, and returns their answers in order.
     fn ask<'a>(
         &self,
-        lanes: impl IntoIterator<Item = &'a Lane>,
+        lanes: impl IntoIterator<Item = &'a RemoteLane>,
         deadline: Duration,
-        request: impl Fn(&Lane) -> SnapshotRequest,
+        request: impl Fn(&RemoteLane) -> SnapshotRequest,
     ) -> Result<Vec<SnapshotResponse>, SnapshotError> {
         let lanes = Vec::from_iter(lanes);
-        let addressed = |lane: &&'a Lane| {
+        let addressed = |lane: &&'a RemoteLane| {
             let table = lane.table.0;
             let request = request(lane);
             (&lane.node, NodeRequest::Snapshot { table, request })
         };
         let requests = Vec::from_iter(lanes.iter().map(addressed));
         let answers = self.client.ask_nodes(&requests, deadline)?;
-        let answer = |(lane, answer): (&&Lane, _)| match answer {
+        let answer = |(lane, answer): (&&RemoteLane, _)| match answer {
             Ok(NodeResponse::Snapshot(answer)) => Ok(answer),
             Ok(_) => Err(SnapshotError::unexpected(lane.node.name())),
             Err(NodeFault::Refused(refusal @ Refusal::UnknownTable { .. })) => {
@@ -144,7 +145,7 @@ impl Lanes {
     /// Fixes the snapshot's point in time on all shards, and returns the number of rows.
     pub(super) fn begin(&mut self) -> Result<u64, SnapshotError> {
         self.are_open = true;
-        let begin = |lane: &Lane| SnapshotRequest::Begin {
+        let begin = |lane: &RemoteLane| SnapshotRequest::Begin {
             lane: lane.number,
             generation: lane.generation,
             shards: lane.shards.clone(),
@@ -162,7 +163,7 @@ impl Lanes {
     /// Closes the lanes at the nodes. A node that misses the request closes them after a minute.
     pub(super) fn end(&mut self) {
         if std::mem::take(&mut self.are_open) {
-            let end = |lane: &Lane| SnapshotRequest::End { lane: lane.number };
+            let end = |lane: &RemoteLane| SnapshotRequest::End { lane: lane.number };
             let _ = self.ask(&self.lanes, self.client.config().deadline, end);
         }
     }
@@ -189,7 +190,7 @@ impl Lanes {
             }
             Ok(())
         };
-        let write = |lane: &Lane| Ok((lane.position, self.write_here(lane, store, tally)?));
+        let write = |lane: &RemoteLane| Ok((lane.position, self.write_here(lane, store, tally)?));
         tally.run(&self.lanes, self.lanes.len(), renew, write)
     }
 
@@ -214,7 +215,7 @@ impl Lanes {
 
     fn write_here(
         &self,
-        lane: &Lane,
+        lane: &RemoteLane,
         store: &Store,
         tally: &Tally,
     ) -> Result<Written, SnapshotError> {
@@ -224,7 +225,7 @@ impl Lanes {
             (lane.shape, lane.rows),
             lane.bases.clone(),
         )?;
-        let read = |lane: &Lane| SnapshotRequest::Read { lane: lane.number };
+        let read = |lane: &RemoteLane| SnapshotRequest::Read { lane: lane.number };
         while let [SnapshotResponse::Piece(Some(piece))] =
             &self.ask([lane], self.deadline, read)?[..]
         {
@@ -271,6 +272,6 @@ impl Lanes {
     }
 }
 
-const fn poll(lane: &Lane) -> SnapshotRequest {
+const fn poll(lane: &RemoteLane) -> SnapshotRequest {
     SnapshotRequest::Poll { lane: lane.number }
 }

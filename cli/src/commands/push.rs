@@ -139,7 +139,7 @@ pub fn run(args: &PushArgs, session: &Session) -> anyhow::Result<()> {
         .spec()
         .check_not_quantized()
         .map_err(ClientError::from)?;
-    let batch = Batch::of(args, &table.spec())?;
+    let batch = PushInput::of(args, &table.spec())?;
     let values = match (args.mode, batch.dtype) {
         (Mode::Delete, _) => Values::None,
         (_, Some(dtype)) => Values::Of(dtype, &batch.values),
@@ -193,14 +193,14 @@ pub fn run(args: &PushArgs, session: &Session) -> anyhow::Result<()> {
 }
 
 /// The keys and values of a push.
-struct Batch {
+struct PushInput {
     keys: RowKeys,
     values: Vec<u8>,
     /// The values' dtype. `None` if they are already encoded as the table expects.
     dtype: Option<Dtype>,
 }
 
-impl Batch {
+impl PushInput {
     fn of(args: &PushArgs, spec: &TableSpec) -> anyhow::Result<Self> {
         if let Some(path) = &args.file {
             return Self::of_file(path, args.mode, spec);

@@ -21,7 +21,7 @@ use serde_json::{Map, Value};
 use super::{Cache, CacheReport};
 use crate::client::Client;
 use crate::error::ClientError;
-use crate::limits::{CACHE_MADE_FACTOR, CACHE_SHARD_BYTES, made_within};
+use crate::limits::{CACHE_CREATION_FACTOR, CACHE_SHARD_BYTES, made_within};
 use crate::table::Table;
 
 /// The name of a cache table's only plane (column group). It identifies caches in table lists.
@@ -135,7 +135,7 @@ impl Client {
         spec.validate().map_err(Refusal::from)?;
         cache::validate(&spec, &settings).map_err(Refusal::from)?;
         let deadline =
-            self.cluster().deadline(None) + CACHE_MADE_FACTOR * made_within(options.bytes);
+            self.cluster().deadline(None) + CACHE_CREATION_FACTOR * made_within(options.bytes);
         let request = CatalogueRequest::CreateTable {
             request: mneme_host::random(),
             spec: spec.clone(),

@@ -187,11 +187,11 @@ impl<'a> Put<'a> {
         let (frame_bytes, _) = peer.batch_bytes();
         let mut frames = Vec::new();
         let mut frame = Vec::new();
-        let mut room = frame_bytes;
+        let mut free_bytes = frame_bytes;
         for &(task, ticket, length) in tickets {
             let mut offset = 0;
             loop {
-                let bytes = room.min(length as usize - offset);
+                let bytes = free_bytes.min(length as usize - offset);
                 frame.push(Part {
                     task,
                     ticket,
@@ -199,10 +199,10 @@ impl<'a> Put<'a> {
                     bytes,
                 });
                 offset += bytes;
-                room -= bytes.max(1).next_multiple_of(piece);
-                if room == 0 {
+                free_bytes -= bytes.max(1).next_multiple_of(piece);
+                if free_bytes == 0 {
                     frames.push(std::mem::take(&mut frame));
-                    room = frame_bytes;
+                    free_bytes = frame_bytes;
                 }
                 if offset as u64 == length {
                     break;
@@ -307,7 +307,7 @@ impl Operation for Put<'_> {
 pub struct Get<'a, 'b>(pub &'a mut [&'b mut [u8]]);
 
 impl Get<'_, '_> {
-    fn room(&self) -> u64 {
+    fn capacity(&self) -> u64 {
         self.0.iter().map(|buffer| buffer.len() as u64).sum()
     }
 
@@ -315,7 +315,7 @@ impl Get<'_, '_> {
     fn accept(peer: &impl Peer, task: &mut Task<Self>, value: Fetched) -> Option<Located> {
         let length = value.length();
         task.outcome = match value {
-            _ if length > task.work.room() => Err(Fault::TooLong),
+            _ if length > task.work.capacity() => Err(Fault::TooLong),
             Fetched::Inline(bytes) => {
                 scatter(&bytes, task.work.0);
                 Ok(Some(length))
@@ -366,12 +366,12 @@ impl Get<'_, '_> {
 
 impl Operation for Get<'_, '_> {
     fn weight(&self, geometry: &CacheGeometry) -> (u64, u64) {
-        let longest = self.room().min(geometry.value_bytes_max());
+        let longest = self.capacity().min(geometry.value_bytes_max());
         (geometry.pieces_of(longest), CACHE_LOCATED_PIECES_MAX)
     }
 
     async fn run(peer: &impl Peer, tasks: &mut [&mut Task<Self>]) -> Result<(), Fault> {
-        let wanted = Vec::from_iter(tasks.iter().map(|t| (t.at, t.digest, t.work.room())));
+        let wanted = Vec::from_iter(tasks.iter().map(|t| (t.at, t.digest, t.work.capacity())));
         let fetched = fetch(peer, wanted).await?;
         let mut found = Vec::with_capacity(tasks.len());
         for (task, value) in tasks.iter_mut().zip(fetched) {

@@ -29,7 +29,7 @@ use crate::paths::remote::{RemoteShards, RemoteTable};
 use crate::router::Router;
 
 /// A node whose rows a pull can READ.
-struct Source<'a> {
+struct ReadableNode<'a> {
     node: &'a Arc<NodeWindows>,
     session: RdmaReadSession,
     attached: Arc<Attached>,
@@ -123,7 +123,7 @@ impl Puller {
     async fn fetch(
         &self,
         shards: &RemoteShards,
-        sources: &[Source<'_>],
+        sources: &[ReadableNode<'_>],
         reads: &[Read],
         keys: &[u64],
         out: &mut Out<'_>,
@@ -162,7 +162,8 @@ impl Puller {
         // I-7: the rows are valid only if the leases and the map are still valid after the READs.
         let ended_ns = now_ns();
         let rows = reads.len() as u64;
-        let is_leased = |source: &Source<'_>| source.session.lease.is_valid(shards.rows, ended_ns);
+        let is_leased =
+            |source: &ReadableNode<'_>| source.session.lease.is_valid(shards.rows, ended_ns);
         let counts = sources.iter().all(is_leased) && self.map.is_current(&shards.router);
         if counts {
             adapter.counts.rows_read.fetch_add(found, Ordering::Relaxed);
@@ -182,7 +183,7 @@ impl Puller {
             }
         } else {
             adapter.fell_back();
-            for Source { node, session, .. } in sources {
+            for ReadableNode { node, session, .. } in sources {
                 let way = &node.link.rdma.reads;
                 way.record_incomplete(session, begun_ns, deadline);
             }
@@ -197,7 +198,7 @@ async fn sources<'a>(
     plan: &'a Plan,
     path: PathChoice,
     deadline: Instant,
-) -> Result<Vec<Source<'a>>, ClientError> {
+) -> Result<Vec<ReadableNode<'a>>, ClientError> {
     let router = &*shards.router;
     let is_required = path == PathChoice::Rdma;
     let mut asked = Vec::new();
@@ -237,7 +238,7 @@ async fn sources<'a>(
                 return Err(ClientError::Unavailable(Unavailable::new(table, faults)));
             }
         } else if !attached.rails[0].is_empty() {
-            sources.push(Source {
+            sources.push(ReadableNode {
                 node,
                 session,
                 attached,
@@ -249,7 +250,7 @@ async fn sources<'a>(
     Ok(sources)
 }
 
-impl Source<'_> {
+impl ReadableNode<'_> {
     /// Adds a READ for each of its keys that has an address. A large pull is divided among rails.
     fn locate(&mut self, shards: &RemoteShards, plan: &Plan, reads: &mut Vec<Read>) {
         let keys = self.groups[0].keys.start..self.groups[self.groups.len() - 1].keys.end;

@@ -108,8 +108,8 @@ impl Plan {
         }
         self.lay_groups(router);
         match pending {
-            None => self.place(keys, 0..keys.len() as u32),
-            Some(positions) => self.place(keys, positions.iter().copied()),
+            None => self.arrange(keys, 0..keys.len() as u32),
+            Some(positions) => self.arrange(keys, positions.iter().copied()),
         }
         self.cut(pull_frame_keys(row_bytes));
         Ok(())
@@ -172,7 +172,7 @@ impl Plan {
     }
 
     /// Second pass: puts keys and positions into frame order.
-    fn place(&mut self, keys: &[u64], positions: impl Iterator<Item = u32>) {
+    fn arrange(&mut self, keys: &[u64], positions: impl Iterator<Item = u32>) {
         for (position, &rank) in positions.zip(&self.ranks) {
             if rank == DUPLICATE {
                 continue;

@@ -270,7 +270,7 @@ impl Scan {
                 Err(error) => error,
             };
             let stale = error.refusal().is_some_and(Refusal::wants_new_map);
-            let passing = error.refusal().is_none_or(Refusal::is_transient);
+            let transient = error.refusal().is_none_or(Refusal::is_transient);
             let mut pause = cluster.retry_pause(&mut backoff, deadline);
             // A shard's move, or the repair of a block on disk, may outlast the retries.
             let will_pass = match error.refusal() {
@@ -283,7 +283,7 @@ impl Scan {
                 backoff = Backoff::default();
                 pause = Some(SCAN_MOVE_PAUSE);
             }
-            let Some(pause) = pause.filter(|_| stale || passing) else {
+            let Some(pause) = pause.filter(|_| stale || transient) else {
                 return Err(error);
             };
             tokio::time::sleep(pause).await;

@@ -25,7 +25,7 @@ impl ParquetFile {
     pub fn open(path: &Path) -> Result<Self, FileError> {
         let malformed = |why: String| FileError::malformed(path, "parquet", why);
         let source = InputFile::open(path)?;
-        let Some(room) = source.bytes.checked_sub(12) else {
+        let Some(available) = source.bytes.checked_sub(12) else {
             return Err(malformed(format!("it has only {} B", source.bytes)));
         };
         let [a, b, c, d, magic @ ..] = source.read_array::<8>(source.bytes - 8)?;
@@ -35,7 +35,7 @@ impl ParquetFile {
                 "it does not end in PAR1: it is cut off, encrypted, or of another format".into(),
             ));
         }
-        if length > room.min(PARQUET_FOOTER_BYTES_MAX) {
+        if length > available.min(PARQUET_FOOTER_BYTES_MAX) {
             return Err(malformed(format!(
                 "it claims a footer of {length} B, over its size or the limit of \
                  {PARQUET_FOOTER_BYTES_MAX} B"

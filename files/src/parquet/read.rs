@@ -23,7 +23,7 @@ use crate::limits::{
     CLAIM_FREE_BYTES, CLAIM_RATIO_MAX, PARQUET_DECODED_RATIO_MAX, SAMPLE_ROWS, SKIPPED_ROW_BYTES,
     STRING_KEY_BYTES,
 };
-use crate::options::Member;
+use crate::options::PlaneColumn;
 use crate::row_keys::integer;
 use crate::rows::{Body, KeySource, Keys, ROW_SEED, Selection, VALUES, width_of};
 use crate::{Column, FileError, Form, ReadOptions, RowFile, RowKeys, state};
@@ -402,7 +402,7 @@ impl<'a> Table<'a> {
     ) -> Result<(Dtype, Form), FileError> {
         // A binary value is a whole row: any dtype may be in it.
         let of_bytes = note.map(|note| note.dtype).or(self.options.dtype);
-        let members: Vec<Member<'_>> = slots
+        let members: Vec<PlaneColumn<'_>> = slots
             .iter()
             .map(|slot| {
                 let leaf = slot.values();
@@ -411,7 +411,7 @@ impl<'a> Table<'a> {
                     (Scalar::Bytes(_), Some(dtype)) => Element::Row(dtype),
                     (scalar, _) => scalar.element(),
                 };
-                Member {
+                PlaneColumn {
                     name: &slot.name,
                     element,
                     written: &leaf.written,
@@ -419,7 +419,7 @@ impl<'a> Table<'a> {
                 }
             })
             .collect();
-        if let Some(Member { name, written, .. }) = members
+        if let Some(PlaneColumn { name, written, .. }) = members
             .iter()
             .find(|m| matches!(m.element, Element::Untyped(_)))
         {

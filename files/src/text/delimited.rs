@@ -139,7 +139,7 @@ impl KeyColumn {
 }
 
 impl Sheet<'_> {
-    fn place(&self, record: &Record, at: usize, why: &str) -> String {
+    fn field_error(&self, record: &Record, at: usize, why: &str) -> String {
         format!(
             "line {} (column '{}') {why}",
             record.line, self.fields[at].name
@@ -176,9 +176,9 @@ impl Sheet<'_> {
             } else {
                 cells::number(cell).map(|value| row.push(value))
             };
-            pushed.map_err(|why| self.place(record, at, &why))?;
+            pushed.map_err(|why| self.field_error(record, at, &why))?;
             if row.len() > crate::limits::COLUMNS_MAX {
-                return Err(self.place(record, at, "has more numbers than a row may have"));
+                return Err(self.field_error(record, at, "has more numbers than a row may have"));
             }
         }
         Ok(())
@@ -327,7 +327,7 @@ fn read(
         }
         let keyed = key.as_mut().map_or(Ok(()), |key| {
             key.push(&record)
-                .map_err(|why| sheet.place(&record, key.at, &why))
+                .map_err(|why| sheet.field_error(&record, key.at, &why))
         });
         let is_total = number + 1 == sheet.rows && has_total_label(&record);
         let line = record.line;
@@ -337,7 +337,7 @@ fn read(
             .and_then(|()| {
                 if row.len() != dim {
                     let why = format!("has {} numbers, the other rows {dim}", row.len());
-                    return Err(sheet.place(&record, choice.values[0], &why));
+                    return Err(sheet.field_error(&record, choice.values[0], &why));
                 }
                 match is_total && sums_up(&row, &sums, number) {
                     true => Err(format!("line {line} sums up the rows above it")),
@@ -399,7 +399,7 @@ pub(crate) fn keys(path: &Path) -> Result<Option<RowKeys>, FileError> {
             .parse(&record, &[], &mut Vec::new())
             .map_err(unsuitable)?;
         key.push(&record)
-            .map_err(|why| unsuitable(sheet.place(&record, at, &why)))?;
+            .map_err(|why| unsuitable(sheet.field_error(&record, at, &why)))?;
     }
     Ok(Some(key.finish()))
 }

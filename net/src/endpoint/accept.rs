@@ -26,7 +26,7 @@ use crate::limits::{
 };
 use crate::link::Link;
 use crate::options::{End, LinkOptions, Transports};
-use crate::resumption::Tickets;
+use crate::resumption::ResumptionTicketer;
 use crate::semaphore::{FairSemaphore, Party};
 use crate::socket::{Driver, with_driver};
 use crate::steering::{Steering, redirect};
@@ -112,7 +112,7 @@ impl Serving {
     ) {
         while let Some(incoming) = socket.accept().await {
             let addr = incoming.remote_address();
-            let is_full = |links: &FairSemaphore| !links.has_room(&[Party::at(addr.ip())]);
+            let is_full = |links: &FairSemaphore| !links.has_capacity(&[Party::at(addr.ip())]);
             if self.links.as_ref().is_some_and(is_full) {
                 self.failed(addr, "its host has as many links as it may");
                 incoming.refuse();
@@ -194,7 +194,7 @@ fn crypto(
 ) -> Result<Arc<QuicServerConfig>, CertError> {
     let refused = |error: rustls::Error| CertError::Make(error.to_string());
     let mut config = tls::server_config(identity, guard.clone()).map_err(refused)?;
-    config.ticketer = Arc::new(Tickets::new(counts.resumed.clone()).map_err(refused)?);
+    config.ticketer = Arc::new(ResumptionTicketer::new(counts.resumed.clone()).map_err(refused)?);
     let crypto = QuicServerConfig::try_from(config).map_err(|e| CertError::Make(e.to_string()))?;
     Ok(Arc::new(crypto))
 }

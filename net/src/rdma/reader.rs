@@ -173,12 +173,12 @@ impl Reader {
             lock(&port.state)
                 .pairs
                 .insert(id, PairState { queue, chains });
-            let room = Arc::new(Semaphore::new(spec.depth as usize));
+            let queue_slots = Arc::new(Semaphore::new(spec.depth as usize));
             ReadPair {
                 port,
                 id,
                 health,
-                room,
+                queue_slots,
                 share,
             }
         }))
@@ -343,7 +343,7 @@ pub struct ReadPair {
     id: u64,
     health: Arc<Health>,
     /// Permits for the entries of the send queue.
-    room: Arc<Semaphore>,
+    queue_slots: Arc<Semaphore>,
     share: Share,
 }
 
@@ -387,7 +387,12 @@ impl ReadPair {
             false => None,
         };
         let turn = self.share.chains.clone().acquire_owned().await.ok();
-        let room = self.room.clone().acquire_many_owned(count).await.ok();
+        let queue_slots = self
+            .queue_slots
+            .clone()
+            .acquire_many_owned(count)
+            .await
+            .ok();
         let block = blocks.take().await;
         let (done, ended) = oneshot::channel();
         let landing = shape.direct.as_ref().map(|(landing, _)| landing.clone());
@@ -401,7 +406,7 @@ impl ReadPair {
             Chain {
                 block,
                 landing,
-                _permits: [room, turn, large],
+                _permits: [queue_slots, turn, large],
                 done,
             },
         ) {

@@ -92,8 +92,8 @@ impl FairSemaphore {
 
     /// Whether [`FairSemaphore::try_take`] would succeed at this moment.
     #[must_use]
-    pub fn has_room(&self, parties: &[Party]) -> bool {
-        self.lock().shares.has_room(parties)
+    pub fn has_capacity(&self, parties: &[Party]) -> bool {
+        self.lock().shares.has_capacity(parties)
     }
 
     /// Waits for a permit. A released permit goes to the first waiter that is below its share.

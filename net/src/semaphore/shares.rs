@@ -25,7 +25,7 @@ impl<P: Hash + Eq + Clone> Shares<P> {
     }
 
     /// Whether each of `parties` may take one more permit.
-    pub(super) fn has_room(&self, parties: &[P]) -> bool {
+    pub(super) fn has_capacity(&self, parties: &[P]) -> bool {
         let most = self.free.saturating_mul(TIMES_FREE);
         let held = |party| self.held.get(party).copied().unwrap_or(0);
         self.free > 0 && parties.iter().all(|party| held(party) < most)
@@ -33,7 +33,7 @@ impl<P: Hash + Eq + Clone> Shares<P> {
 
     /// Takes a permit and charges it to all of `parties`, if each may take one more.
     pub(super) fn try_take(&mut self, parties: &[P]) -> bool {
-        if !self.has_room(parties) {
+        if !self.has_capacity(parties) {
             return false;
         }
         self.free -= 1;

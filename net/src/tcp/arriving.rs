@@ -51,7 +51,7 @@ impl Arriving {
     }
 
     /// The free part of the buffer, for the next bytes. It is never empty.
-    pub(super) fn room(&mut self) -> &mut [u8] {
+    pub(super) fn unfilled(&mut self) -> &mut [u8] {
         let frame_bytes = self.frame_bytes();
         let overhead = frame_bytes / CONTENT_BYTES_MAX * OVERHEAD_BYTES + RECORD_BYTES_MAX;
         let wanted = (frame_bytes + overhead).next_multiple_of(LOCAL_BUFFER_BYTES_MIN);

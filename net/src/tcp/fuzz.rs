@@ -68,10 +68,10 @@ fn receive(
     let mut arriving = Arriving::new(Arc::new(Buffers::default()).take());
     let least = sent.len() / (4 * RECORDS_MAX) + 1;
     while !arriving.advance(records.as_mut(), u32::MAX)? {
-        let room = arriving.room();
-        assert!(!room.is_empty(), "a read of nothing looks like the end");
-        let (piece, rest) = sent.split_at((least + number()).min(room.len()).min(sent.len()));
-        room[..piece.len()].copy_from_slice(piece);
+        let unfilled = arriving.unfilled();
+        assert!(!unfilled.is_empty(), "a read of nothing looks like the end");
+        let (piece, rest) = sent.split_at((least + number()).min(unfilled.len()).min(sent.len()));
+        unfilled[..piece.len()].copy_from_slice(piece);
         arriving.add(piece.len())?;
         sent = rest;
     }

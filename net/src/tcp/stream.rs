@@ -160,7 +160,7 @@ impl FrameStream {
         poll_fn(|cx| {
             ready!(self.socket.poll_read_ready(cx))?;
             let mut arriving = Arriving::new(self.buffers.take());
-            let mut free = ReadBuf::new(ReadLimit::FIRST_PIECE.of(arriving.room()));
+            let mut free = ReadBuf::new(ReadLimit::FIRST_PIECE.of(arriving.unfilled()));
             ready!(Pin::new(&mut self.socket).poll_read(cx, &mut free))?;
             let received = free.filled().len();
             Poll::Ready(arriving.add(received).map(|()| arriving))
@@ -179,7 +179,7 @@ impl FrameStream {
         limit.count(arriving.received());
         while !arriving.advance(self.records.as_deref_mut(), body_max)? {
             limit.renew(pace).await;
-            let received = self.socket.read(limit.of(arriving.room())).await?;
+            let received = self.socket.read(limit.of(arriving.unfilled())).await?;
             limit.count(received);
             arriving.add(received)?;
         }
@@ -209,7 +209,7 @@ impl FrameStream {
                     false => sleep_until_readable(&self.socket, left),
                 }
             }
-            match recv(&self.socket, arriving.room(), RecvFlags::empty()) {
+            match recv(&self.socket, arriving.unfilled(), RecvFlags::empty()) {
                 Ok((received, _)) => arriving.add(received)?,
                 Err(Errno::AGAIN) if !left.is_zero() => {
                     is_pending = true;

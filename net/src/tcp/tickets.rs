@@ -15,12 +15,12 @@ use crate::semaphore::{FairPermit, FairSemaphore, Party};
 /// The unused tickets of one listener.
 #[derive(Debug)]
 pub struct TcpTickets {
-    unused: Mutex<HashMap<[u8; 32], Ticket>>,
+    unused: Mutex<HashMap<[u8; 32], TcpTicket>>,
     permits: FairSemaphore,
 }
 
 #[derive(Debug)]
-struct Ticket {
+struct TcpTicket {
     certificate: Certificate,
     until: Instant,
     _permit: FairPermit,
@@ -40,10 +40,10 @@ impl TcpTickets {
     pub fn issue(&self, certificate: &Certificate, now: Instant) -> Option<[u8; 32]> {
         let mut unused = lock(&self.unused);
         let parties = vec![Party::Principal(certificate.qualified())];
-        if !self.permits.has_room(&parties) {
+        if !self.permits.has_capacity(&parties) {
             unused.retain(|_, ticket| now < ticket.until);
         }
-        let ticket = Ticket {
+        let ticket = TcpTicket {
             _permit: self.permits.try_take(parties)?,
             certificate: certificate.clone(),
             until: now + TCP_TICKET_LIFE,

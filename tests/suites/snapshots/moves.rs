@@ -15,14 +15,14 @@ use super::*;
 const WIDE: &str = "--kind hashed --dtype f32 --dim 512 --optimizer adagrad";
 
 /// A snapshot of the first node's shards of table `t`, which the test reads piece by piece.
-struct Lane {
+struct TestLane {
     client: Client,
     table: TableId,
     node: Node,
     taken: Contents,
 }
 
-impl Lane {
+impl TestLane {
     /// Fixes the points, and reads the first piece.
     fn begin(client: &Client) -> Self {
         let (map, nodes) = client.table("t").unwrap().serving_nodes().unwrap();
@@ -83,7 +83,7 @@ fn a_compaction_waits_for_a_snapshot_of_its_shard() {
             .remove(0)
     };
     let (at_point, region) = (contents(&client, "t"), shard().region);
-    let mut lane = Lane::begin(&client);
+    let mut lane = TestLane::begin(&client);
     fleet.ok("table compact t");
     wait_until(SOON, "all rows in a new region", || {
         used() >= region.bytes + 1000 * 4096 || shard().region.generation != region.generation
@@ -104,7 +104,7 @@ fn a_hand_over_aborts_a_snapshot_and_a_new_copy_does_not() {
     fleet.ok(&format!("table create t {WIDE} --shards 1"));
     train(&client, "t", 0..1000, 1);
     let at_point = contents(&client, "t");
-    let mut lane = Lane::begin(&client);
+    let mut lane = TestLane::begin(&client);
     fleet.ok("table set t --replicas 2 --wait");
     train(&client, "t", 900..1000, 2);
     while lane.read().unwrap() {}
@@ -112,7 +112,7 @@ fn a_hand_over_aborts_a_snapshot_and_a_new_copy_does_not() {
     lane.ask(SnapshotRequest::End { lane: 1 }).unwrap();
 
     fleet.ok("table set t --replicas 1 --wait");
-    let mut lane = Lane::begin(&client);
+    let mut lane = TestLane::begin(&client);
     fleet.ok(&format!("node drain {} --wait", lane.node.name()));
     let line = lane.read().unwrap_err();
     assert_contains!(line, "shard 0 has changed its primary or moved");

@@ -55,7 +55,7 @@ impl Snapshot {
                 Err(error) => error,
             };
             let is_repeated = !warnings.is_empty();
-            let Some(pause) = pauses.next().filter(|_| passes(&error, is_repeated)) else {
+            let Some(pause) = pauses.next().filter(|_| is_transient(&error, is_repeated)) else {
                 let attempts = format!("attempt {} has failed too", warnings.len() + 1);
                 return Err(if is_repeated {
                     error.during(attempts)
@@ -100,7 +100,7 @@ fn follow(pending: PendingSnapshot, progress: OnProgress<'_>) -> Result<Created,
     }
     pending
         .wait()
-        .map_err(|error| match is_cancelled && passes(&error, true) {
+        .map_err(|error| match is_cancelled && is_transient(&error, true) {
             true => SnapshotError::Interrupted,
             false => error,
         })
@@ -119,7 +119,7 @@ pub(super) fn wait(pause: Duration, progress: OnProgress<'_>) -> Result<(), Snap
 
 /// Whether `error` is transient, so that a retry may succeed. An unavailable table counts only
 /// after the first attempt, so a node that was dead from the start fails the snapshot at once.
-pub(super) fn passes(error: &SnapshotError, is_repeated: bool) -> bool {
+pub(super) fn is_transient(error: &SnapshotError, is_repeated: bool) -> bool {
     match (error.root(), error.refusal()) {
         (_, Some(Refusal::Snapshot { why })) => [TAKE_AGAIN, PUSHES_WAITED, LANE_FORGOTTEN]
             .iter()

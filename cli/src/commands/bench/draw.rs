@@ -76,7 +76,7 @@ impl Distribution {
                 let spread = Spread::over(n);
                 let draw = |_| {
                     let rank = (ranks.sample(rng) as u64).clamp(1, n) - 1;
-                    space.key(spread.place(rank))
+                    space.key(spread.permute(rank))
                 };
                 (0..count).map(draw).collect()
             }
@@ -103,7 +103,7 @@ impl Spread {
         Self { n, factor }
     }
 
-    fn place(self, rank: u64) -> u64 {
+    fn permute(self, rank: u64) -> u64 {
         (u128::from(rank) * u128::from(self.factor) % u128::from(self.n)) as u64
     }
 }
@@ -140,7 +140,7 @@ mod tests {
     fn spreading_is_a_permutation() {
         for n in [1, 2, 3, 4, 10, 97, 1000, 4096] {
             let spread = Spread::over(n);
-            let mut seen: Vec<u64> = (0..n).map(|rank| spread.place(rank)).collect();
+            let mut seen: Vec<u64> = (0..n).map(|rank| spread.permute(rank)).collect();
             seen.sort_unstable();
             assert!(seen.iter().copied().eq(0..n), "{n}");
         }

@@ -25,7 +25,7 @@ use crate::options::PathChoice;
 
 tokio::task_local! {
     /// The batches that are being filled, one for each node and path.
-    static OPEN: RefCell<Vec<Batch>>;
+    static OPEN: RefCell<Vec<FrameBatch>>;
 }
 
 /// Runs pulls and pushes concurrently, and lets them share frames. They are first polled in their
@@ -40,7 +40,9 @@ pub async fn together<F: Future>(calls: impl IntoIterator<Item = F>) -> Vec<F::O
             for call in &mut all {
                 let _ = call.as_mut().poll(cx);
             }
-            OPEN.with(RefCell::take).into_iter().for_each(Batch::send);
+            OPEN.with(RefCell::take)
+                .into_iter()
+                .for_each(FrameBatch::send);
         });
         Poll::Ready(())
     })
@@ -81,17 +83,18 @@ impl Sending {
         sending
     }
 
-    fn enter(&self, open: &mut Vec<Batch>) -> Option<oneshot::Receiver<Option<Exchanged>>> {
+    fn enter(&self, open: &mut Vec<FrameBatch>) -> Option<oneshot::Receiver<Option<Exchanged>>> {
         // A frame over RDMA has too small a fixed cost to be worth a batch.
         if self.frame.bytes > BATCH_BYTES / 2 || self.to.may_take_rdma(self.path) {
             return None;
         }
-        let is_own = |batch: &Batch| Arc::ptr_eq(&batch.to, &self.to) && batch.path == self.path;
+        let is_own =
+            |batch: &FrameBatch| Arc::ptr_eq(&batch.to, &self.to) && batch.path == self.path;
         let mut found = open.iter().position(is_own).map(|at| open.swap_remove(at));
         if let Some(full) = found.take_if(|batch| !batch.accepts(&self.frame)) {
             full.send();
         }
-        let mut batch = found.unwrap_or_else(|| Batch {
+        let mut batch = found.unwrap_or_else(|| FrameBatch {
             to: Arc::clone(&self.to),
             path: self.path,
             deadline: self.deadline,
@@ -121,7 +124,7 @@ impl Sending {
     }
 }
 
-struct Batch {
+struct FrameBatch {
     to: Arc<NodeLink>,
     path: PathChoice,
     /// The earliest deadline of its frames.
@@ -130,7 +133,7 @@ struct Batch {
     frames: Vec<(Outgoing, oneshot::Sender<Option<Exchanged>>)>,
 }
 
-impl Batch {
+impl FrameBatch {
     fn accepts(&self, frame: &Outgoing) -> bool {
         self.bytes + frame.bytes <= BATCH_BYTES && self.frames.len() < BATCH_ITEMS_MAX as usize
     }

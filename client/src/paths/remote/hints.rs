@@ -39,8 +39,9 @@ impl SlotHints {
     /// The slot of a key in the region of this generation.
     pub(crate) fn get(&self, key: u64, generation: Generation) -> Option<u64> {
         let young = self.young(self.added.load(Ordering::Relaxed));
-        let look = |half: usize| self.halves[half].get(&key).map(|hint| *hint);
-        let hint = look(young).or_else(|| look(1 - young).inspect(|hint| self.add(key, *hint)))?;
+        let lookup = |half: usize| self.halves[half].get(&key).map(|hint| *hint);
+        let hint =
+            lookup(young).or_else(|| lookup(1 - young).inspect(|hint| self.add(key, *hint)))?;
         let slot = hint ^ generation.0 << SLOT_BITS;
         (slot >> SLOT_BITS == 0).then_some(slot)
     }

@@ -79,10 +79,10 @@ impl MappedTable {
             }
             nodes.push((node, session));
         }
-        let brought = !fresh.is_empty();
+        let has_new_shards = !fresh.is_empty();
         self.install(router, nodes, fresh, is_partial);
         // Shards that have no memory yet are requested again, with growing pauses.
-        match brought || !is_partial {
+        match has_new_shards || !is_partial {
             true => self.breaker.worked(),
             false => self.breaker.failed(now_ns()),
         }

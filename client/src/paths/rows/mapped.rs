@@ -74,7 +74,7 @@ impl MappedShards {
                     gather(&self.shards, &places, out.row_bytes, rows, bytes)
                 }
             };
-            let mut batch = Batch {
+            let mut batch = MappedRead {
                 keys,
                 rows,
                 statuses,
@@ -224,14 +224,14 @@ impl MappedShards {
 }
 
 /// Keys that are read at once.
-struct Batch<'a, 'b> {
+struct MappedRead<'a, 'b> {
     keys: &'a [u64],
     rows: &'b mut [u8],
     statuses: &'b mut [Status],
     row_bytes: usize,
 }
 
-impl Batch<'_, '_> {
+impl MappedRead<'_, '_> {
     /// Sets the statuses, and fills in the rows of absent keys as a node would. Returns the indices
     /// of the keys that could not be resolved in place.
     fn resolve<'s>(

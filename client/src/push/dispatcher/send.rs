@@ -43,7 +43,7 @@ impl Frame {
 
 /// The requests that one dispatch makes to a node.
 #[derive(Debug, Default)]
-struct Batch {
+struct NodeRequests {
     /// How many more frames and voids the node may get.
     allowed: usize,
     frames: Vec<Frame>,
@@ -67,9 +67,9 @@ impl Dispatcher {
         // Each running push may have its own frames in flight.
         let limit = FRAMES_IN_FLIGHT * self.deadlines.len().max(1);
         let in_flight = self.nodes.entry(node).or_default().in_flight;
-        let mut batch = Batch {
+        let mut batch = NodeRequests {
             allowed: limit.saturating_sub(in_flight),
-            ..Batch::default()
+            ..NodeRequests::default()
         };
         let mut from = (0, false, 0);
         while let Some(&entry) = self.nodes[&node].queue.range(from..).next() {
@@ -113,7 +113,7 @@ impl Dispatcher {
     }
 
     /// Puts a queued part into a request, if its shard and its node allow that.
-    fn admit(&mut self, number: u64, batch: &mut Batch, cx: &Context<'_>) -> Admission {
+    fn admit(&mut self, number: u64, batch: &mut NodeRequests, cx: &Context<'_>) -> Admission {
         let state = &self.parts[&number];
         if !self.can_have_sequence(number) {
             let shard = &self.shards[&state.part.shard()];

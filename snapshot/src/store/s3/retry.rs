@@ -58,7 +58,7 @@ impl HttpConnector for Retries {
 }
 
 /// Whether an answer means that the same request may succeed later.
-fn is_passing(status: u16, is_post: bool, body: &[u8]) -> bool {
+fn is_transient(status: u16, is_post: bool, body: &[u8]) -> bool {
     let has = |code: &str| String::from_utf8_lossy(body).contains(&format!("<Code>{code}<"));
     match status {
         // The end of an upload may fail after its status was sent.
@@ -82,8 +82,8 @@ impl Retrying {
         };
         match answer.await {
             Ok((head, body)) => {
-                let passes = is_passing(head.status.as_u16(), request.method() == "POST", &body);
-                let why = passes.then(|| head.status.to_string());
+                let retries = is_transient(head.status.as_u16(), request.method() == "POST", &body);
+                let why = retries.then(|| head.status.to_string());
                 (Ok(HttpResponse::from_parts(head, body.into())), why)
             }
             Err(error) => {
@@ -159,25 +159,26 @@ mod tests {
     }
 
     #[test]
-    fn only_passing_failures_are_repeated() {
-        let passes = |(status, is_post, code): (u16, bool, &str)| {
-            is_passing(status, is_post, format!("<Code>{code}</Code>").as_bytes())
+    fn only_transient_failures_are_repeated() {
+        let retries = |(status, is_post, code): (u16, bool, &str)| {
+            is_transient(status, is_post, format!("<Code>{code}</Code>").as_bytes())
         };
         assert!(
-            [(200, true, "InternalError"), (400, false, "RequestTimeout")].map(passes) == [true; 2]
+            [(200, true, "InternalError"), (400, false, "RequestTimeout")].map(retries)
+                == [true; 2]
         );
         assert!(
-            [(200, false, "InternalError"), (400, false, "BadDigest")].map(passes) == [false; 2]
+            [(200, false, "InternalError"), (400, false, "BadDigest")].map(retries) == [false; 2]
         );
         assert!(
             [409, 500, 503]
                 .iter()
-                .all(|status| passes((*status, false, "")))
+                .all(|status| retries((*status, false, "")))
         );
         assert!(
             ![403, 404, 412, 501]
                 .iter()
-                .any(|status| passes((*status, false, "")))
+                .any(|status| retries((*status, false, "")))
         );
     }
 }

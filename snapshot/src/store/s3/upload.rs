@@ -120,15 +120,15 @@ impl NewObject {
 impl Upload for NewObject {
     fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
-            let room = self.part_bytes - self.bytes % self.part_bytes;
-            let (now, later) = bytes.split_at(bytes.len().min(room as usize));
+            let free_bytes = self.part_bytes - self.bytes % self.part_bytes;
+            let (now, later) = bytes.split_at(bytes.len().min(free_bytes as usize));
             let part = match &mut self.part {
                 Some(part) => part,
                 none => none.insert(Part::new(self.part_bytes)?),
             };
             self.buffers.append(part, now)?;
             self.bytes += now.len() as u64;
-            if now.len() as u64 == room {
+            if now.len() as u64 == free_bytes {
                 self.send_part()?;
             }
             bytes = later;

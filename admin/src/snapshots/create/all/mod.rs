@@ -19,7 +19,7 @@ use mneme_snapshot::{Coverage, Manifest};
 
 use super::{Job, Snapshot, name_at};
 use crate::progress::OnProgress;
-use crate::snapshots::lanes::Lanes;
+use crate::snapshots::lanes::RemoteLanes;
 use crate::snapshots::parallel::Tally;
 use crate::snapshots::{CreatedAll, Place, SnapshotError, Snapshots};
 use rounds::Rounds;
@@ -242,7 +242,7 @@ impl SnapshotAll {
                 tables: Vec::new(),
                 all: None,
             },
-            lanes: Lanes::new(client, id, self.options.deadline),
+            lanes: RemoteLanes::new(client, id, self.options.deadline),
             warnings: Vec::new(),
         }
     }

@@ -21,7 +21,7 @@ use crate::limits::{
 };
 use crate::progress::{OnProgress, report};
 use crate::snapshots::create::{attempts, comparable};
-use crate::snapshots::lanes::Lanes;
+use crate::snapshots::lanes::RemoteLanes;
 use crate::snapshots::parallel::Tally;
 use crate::snapshots::{LeftOut, Place, Snapshot, SnapshotError};
 
@@ -34,7 +34,7 @@ pub(super) struct Rounds<'a> {
     /// The number of the next lane's files.
     next_file: u32,
     /// The space that is left in the manifest.
-    room_bytes: usize,
+    free_bytes: usize,
     done_rows: u64,
     pub(super) taken: Vec<TableId>,
     pub(super) left_out: Vec<(TableId, LeftOut)>,
@@ -87,7 +87,7 @@ impl<'a> Rounds<'a> {
             base,
             status,
             next_file: 0,
-            room_bytes: (MANIFEST_BYTES_MAX * 63 / 64).saturating_sub(names.sum()),
+            free_bytes: (MANIFEST_BYTES_MAX * 63 / 64).saturating_sub(names.sum()),
             done_rows: 0,
             taken: Vec::new(),
             left_out: Vec::new(),
@@ -149,13 +149,13 @@ impl<'a> Rounds<'a> {
         let mut pauses = SNAPSHOT_PAUSES.into_iter();
         loop {
             let mut served = Vec::new();
-            let mut room_bytes = self.room_bytes;
+            let mut free_bytes = self.free_bytes;
             for table in std::mem::take(&mut round) {
                 self.show(0, progress)?;
-                match self.look_up(table, room_bytes) {
+                match self.look_up(table, free_bytes) {
                     Ok(None) => {}
                     Ok(Some(found)) => {
-                        room_bytes -= found.bytes;
+                        free_bytes -= found.bytes;
                         served.push(found);
                         round.push(table);
                     }
@@ -165,7 +165,10 @@ impl<'a> Rounds<'a> {
             let Err(error) = self.attempt(&served, true, manifest, progress) else {
                 return Ok(rest);
             };
-            let Some(pause) = pauses.next().filter(|_| attempts::passes(&error, true)) else {
+            let Some(pause) = pauses
+                .next()
+                .filter(|_| attempts::is_transient(&error, true))
+            else {
                 self.fault_of_tables(error, manifest)?;
                 rest.append(&mut round);
                 return Ok(rest);
@@ -188,7 +191,7 @@ impl<'a> Rounds<'a> {
         let mut outcome = Ok(());
         for with_base in [true, false] {
             self.show(0, progress)?;
-            let served = match self.look_up(table, self.room_bytes) {
+            let served = match self.look_up(table, self.free_bytes) {
                 Ok(served) => Vec::from_iter(served),
                 Err(error) => return Ok(Err(error.to_string())),
             };
@@ -210,7 +213,7 @@ impl<'a> Rounds<'a> {
     fn look_up(
         &mut self,
         table: &TableSummary,
-        room_bytes: usize,
+        free_bytes: usize,
     ) -> Result<Option<Served>, SnapshotError> {
         let name = table.spec.full_name();
         let table = self.client.table(&name)?;
@@ -223,7 +226,7 @@ impl<'a> Rounds<'a> {
         let (map, nodes) = served?;
         let shards_bytes = map.spec.shards as usize * MANIFEST_SHARD_BYTES_MAX;
         let bytes = json_bytes(&StoredTable::of(&map)) + shards_bytes;
-        if bytes > room_bytes {
+        if bytes > free_bytes {
             let why = "the snapshot has no room for more shards: take one of this table by name";
             return Err(SnapshotError::Options(why.into()));
         }
@@ -278,7 +281,7 @@ impl<'a> Rounds<'a> {
             return Ok(());
         }
         let snapshots = open(self.options, self.client)?;
-        let mut lanes = Lanes::new(self.client, manifest.id, self.options.deadline);
+        let mut lanes = RemoteLanes::new(self.client, manifest.id, self.options.deadline);
         let mut tables = Vec::new();
         let mut warnings = Vec::new();
         for Served { map, nodes, .. } in served {
@@ -287,7 +290,7 @@ impl<'a> Rounds<'a> {
             let base = self.base.as_ref().filter(|_| with_base).filter(has_it);
             let bases = base.map_or(Ok(&[][..]), |base| comparable(base, &table));
             let bases = bases.map_err(|why| warnings.push(why)).unwrap_or_default();
-            let each = Lanes::per_node(&snapshots, served.len(), nodes.len());
+            let each = RemoteLanes::per_node(&snapshots, served.len(), nodes.len());
             lanes.add(tables.len(), map, nodes.clone(), each, bases);
             tables.push(table);
         }
@@ -308,7 +311,7 @@ impl<'a> Rounds<'a> {
             manifest.written_bytes += written.bytes;
         }
         let bytes = tables.iter().map(json_bytes).sum();
-        self.room_bytes = self.room_bytes.saturating_sub(bytes);
+        self.free_bytes = self.free_bytes.saturating_sub(bytes);
         self.done_rows += tables.iter().map(StoredTable::rows).sum::<u64>();
         self.points += 1;
         self.taken.extend(lanes.table_ids());
