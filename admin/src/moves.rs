@@ -71,7 +71,7 @@ impl MoveWait {
         }
     }
 
-    /// Sets `has_all_heartbeats` if every node is dead or has sent a heartbeat since the wait began.
+    /// Sets `has_all_heartbeats` if every node is dead or has sent a heartbeat during the wait.
     /// Until then a node may have died unnoticed, so that its repairs are not planned yet.
     fn check_heartbeats(&mut self, client: &Client) -> Result<(), ClientError> {
         let waited = self.begun.elapsed();

@@ -170,10 +170,8 @@ impl LocalCopy {
             ImportError::File(
                 FileError::Malformed { path, why, .. } | FileError::Unsuitable { path, why },
             ) => {
-                (*path, *why) = (
-                    self.in_words(&path.to_string_lossy()).into(),
-                    self.in_words(why),
-                )
+                *path = self.in_words(&path.to_string_lossy()).into();
+                *why = self.in_words(why);
             }
             ImportError::File(FileError::Io { path, .. }) => {
                 *path = self.in_words(&path.to_string_lossy()).into();

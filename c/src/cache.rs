@@ -75,7 +75,7 @@ pub unsafe extern "C" fn mneme_cache_put(
 ) -> c_int {
     // SAFETY: the conventions.
     unsafe {
-        call(cache, names, count, ("stored", stored), |cache, names| {
+        call(cache, names, count, "stored", stored, |cache, names| {
             let all = slices("values", values, total_parts(count, parts)?)?;
             let values = Vec::from_iter(all.chunks(parts));
             Ok(cache.put(names, &values, deadline(deadline_us))?)
@@ -97,7 +97,7 @@ pub unsafe extern "C" fn mneme_cache_get(
 ) -> c_int {
     // SAFETY: the conventions, by which the buffers do not overlap.
     unsafe {
-        call(cache, names, count, ("lengths", lengths), |cache, names| {
+        call(cache, names, count, "lengths", lengths, |cache, names| {
             let mut all = Vec::new();
             for buffer in foreign::slice("buffers", buffers, total_parts(count, parts)?)? {
                 all.push(foreign::slice_mut(
@@ -128,7 +128,7 @@ pub unsafe extern "C" fn mneme_cache_exists(
 ) -> c_int {
     // SAFETY: the conventions.
     unsafe {
-        call(cache, names, count, ("found", found), |cache, names| {
+        call(cache, names, count, "found", found, |cache, names| {
             Ok(cache.exists(names, deadline(deadline_us))?)
         })
     }
@@ -145,7 +145,7 @@ pub unsafe extern "C" fn mneme_cache_touch(
 ) -> c_int {
     // SAFETY: the conventions.
     unsafe {
-        call(cache, names, count, ("found", found), |cache, names| {
+        call(cache, names, count, "found", found, |cache, names| {
             Ok(cache.touch(names, deadline(deadline_us))?)
         })
     }
@@ -162,7 +162,7 @@ pub unsafe extern "C" fn mneme_cache_delete(
 ) -> c_int {
     // SAFETY: the conventions.
     unsafe {
-        call(cache, names, count, ("found", found), |cache, names| {
+        call(cache, names, count, "found", found, |cache, names| {
             Ok(cache.delete(names, deadline(deadline_us))?)
         })
     }
@@ -181,7 +181,8 @@ unsafe fn call<Answer, Output: From<Answer>>(
     cache: *const mneme_cache,
     names: *const mneme_bytes,
     count: usize,
-    (outputs_name, outputs): (&str, *mut Output),
+    outputs_name: &str,
+    outputs: *mut Output,
     make: impl FnOnce(&blocking::Cache, &[&[u8]]) -> Result<Vec<Answer>>,
 ) -> c_int {
     // SAFETY: the same contract.

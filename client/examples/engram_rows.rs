@@ -49,7 +49,9 @@ fn run() -> Result<(), ClientError> {
     }
     took_us.sort_by(f64::total_cmp);
     let at = |share: f64| took_us[(TOKENS as f64 * share) as usize];
-    let (per_token, p50, p99) = (rows.len() / ROW_BYTES, at(0.5), at(0.99));
+    let per_token = rows.len() / ROW_BYTES;
+    let p50 = at(0.5);
+    let p99 = at(0.99);
     println!("{per_token} rows a token: p50 {p50:.0} us, p99 {p99:.0} us");
     client.close();
     Ok(())

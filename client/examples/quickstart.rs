@@ -5,7 +5,8 @@ use mneme_client::{ClientSettings, PullOptions, PushMode, PushOptions, blocking:
 fn main() -> Result<(), mneme_client::ClientError> {
     let client = Client::connect_with_settings(ClientSettings::discover()?)?;
     let items = client.table("items")?;
-    let (keys, gradients) = ([7, 42], [0.5_f32; 8]);
+    let keys = [7, 42];
+    let gradients = [0.5_f32; 8];
     let options = PushOptions::default();
     items.push(PushMode::Gradient, &keys, &gradients, &options)?;
     let mut rows = [0.0; 8];

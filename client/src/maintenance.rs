@@ -41,7 +41,8 @@ impl Client {
     /// # async fn drain(client: mneme_client::Client) -> Result<(), mneme_client::ClientError> {
     /// use mneme_client::Maintenance;
     ///
-    /// let (node, drains) = ("n3".into(), true);
+    /// let node = "n3".into();
+    /// let drains = true;
     /// let status = client.maintain(Maintenance::Drain { node, drains }).await?;
     /// println!("{} groups of shards will move", status.moves.len());
     /// # Ok(())

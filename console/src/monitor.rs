@@ -56,7 +56,8 @@ impl Monitor {
     /// Starts the thread. With `on_demand` it connects and asks only after [`Monitor::want`].
     pub(crate) fn start(mut settings: ClientSettings, on_demand: bool) -> io::Result<Running> {
         // The console needs no low latency, and must show rows from the nodes, not from a cache.
-        (settings.config.busy_poll_us, settings.config.io_threads) = (0, 0);
+        settings.config.busy_poll_us = 0;
+        settings.config.io_threads = 0;
         settings.cache_bytes = 0;
         let identity = Identity::load(&settings.config.identity).map_err(io::Error::other)?;
         let tenant = match settings.config.tenant.as_str() {
@@ -82,7 +83,8 @@ impl Monitor {
             }),
             changed: Condvar::new(),
         });
-        let (own, thread) = (monitor.clone(), std::thread::Builder::new());
+        let own = monitor.clone();
+        let thread = std::thread::Builder::new();
         thread
             .name("mneme-monitor".into())
             .spawn(move || own.run())?;
@@ -121,7 +123,8 @@ impl Monitor {
     }
 
     fn run(&self) {
-        let (mut sampler, mut due) = (Sampler::default(), Instant::now());
+        let mut sampler = Sampler::default();
+        let mut due = Instant::now();
         while self.wait(due) {
             due = Instant::now() + SAMPLE_INTERVAL;
             let last = self.latest();
@@ -186,12 +189,11 @@ impl Sampler {
             let traffic = Traffic::within(client, &known, TRAFFIC_WAIT);
             (traffic, members.and_then(|asking| asking.join().ok()))
         });
-        let (traffic, members) = (traffic?, optional(members.unwrap_or(Ok(Vec::new())))?);
+        let traffic = traffic?;
+        let members = optional(members.unwrap_or(Ok(Vec::new())))?;
         let status = client.status()?;
-        let (upkeep, copies) = (
-            optional(client.maintenance_status())?,
-            client.list_copies()?,
-        );
+        let upkeep = optional(client.maintenance_status())?;
+        let copies = client.list_copies()?;
         self.search_outages(client, &status)?;
         self.status = Some(status.clone());
         Ok(Observation {

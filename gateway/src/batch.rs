@@ -106,7 +106,8 @@ impl CommandBatch {
         &mut self,
         command: RowCommand,
         request: Request<'_>,
-        (tables, share): (&Tables, &Share<'_>),
+        tables: &Tables,
+        share: &Share<'_>,
         replies: &Replies,
     ) -> Result<(), Invalid> {
         let groups = self.groups.len();

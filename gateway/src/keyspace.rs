@@ -179,7 +179,7 @@ impl<'a> Scan<'a> {
             .flat_map(|table| (0..table.shards).map(move |at| (*table, at)));
         let (table, shard) = all.nth(index as usize).expect("it is below their number");
         let read = match tables.listed(table).await {
-            Ok(target) => self.read((table, &target), shard, slot, tables).await,
+            Ok(target) => self.read(table, &target, shard, slot, tables).await,
             Err(error) => Err(error),
         };
         let next = match read {
@@ -203,7 +203,8 @@ impl<'a> Scan<'a> {
     /// Scans part of a shard. Returns the next slot and the shard's mark, or `None` at its end.
     async fn read(
         &mut self,
-        (table, target): (&Listed, &Target),
+        table: &Listed,
+        target: &Target,
         shard: u32,
         slot: u64,
         tables: &Tables,

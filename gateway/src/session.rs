@@ -170,8 +170,13 @@ impl<'a> Session<'a> {
     }
 
     async fn rows(&mut self, command: RowCommand, request: Request<'_>) {
-        let needs = (self.tables, self.share);
-        let mut added = self.batch.add(command, request, needs, &self.replies).await;
+        let tables = self.tables;
+        let share = self.share;
+        let replies = &self.replies;
+        let mut added = self
+            .batch
+            .add(command, request, tables, share, replies)
+            .await;
         if let Some(target) = added
             .as_ref()
             .err()
@@ -179,7 +184,8 @@ impl<'a> Session<'a> {
             && Box::pin(self.tables.was_replaced(&target)).await
         {
             Box::pin(self.flush()).await;
-            added = Box::pin(self.batch.add(command, request, needs, &self.replies)).await;
+            let replies = &self.replies;
+            added = Box::pin(self.batch.add(command, request, tables, share, replies)).await;
         }
         if let Err(invalid) = added {
             self.reserve(invalid.failure.line.len()).await;

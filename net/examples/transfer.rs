@@ -93,7 +93,8 @@ async fn measure(addr: SocketAddr, identity: Identity, repeats: usize) -> Outcom
         let repeats = (repeats * 1024 / rows.max(64)).clamp(20, repeats * 4);
         // The first tenth warms up.
         shape(&link, rows, depth, repeats / 10 + 1).await?;
-        let (start, cpu_start) = (Instant::now(), cpu_us());
+        let start = Instant::now();
+        let cpu_start = cpu_us();
         let mut times_us = shape(&link, rows, depth, repeats).await?;
         let elapsed_s = start.elapsed().as_secs_f64();
         let cpu_each_us = (cpu_us() - cpu_start) / times_us.len() as f64;

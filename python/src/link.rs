@@ -229,8 +229,14 @@ impl Link {
         })
     }
 
-    fn release(&self, py: Python<'_>, name: &str, what: (bool, bool, bool)) -> PyResult<()> {
-        let (mutable, previous, staged) = what;
+    fn release(
+        &self,
+        py: Python<'_>,
+        name: &str,
+        mutable: bool,
+        previous: bool,
+        staged: bool,
+    ) -> PyResult<()> {
         self.call(py, Some(name), |client| {
             let table = client.table(name)?;
             mutable.then(|| table.release_mutable()).transpose()?;

@@ -228,11 +228,12 @@ impl Snapshots {
         py: Python<'_>,
         table: &str,
         path: PathBuf,
-        between: (String, String),
+        since: &str,
+        until: &str,
         state: bool,
     ) -> PyResult<String> {
-        let since = self.place.at(&between.0);
-        let until = self.place.at(&between.1);
+        let since = self.place.at(since);
+        let until = self.place.at(until);
         let export = DeltaExport::new(table, path, since, until).state(state);
         self.run(py, |client, _| export.run(Some(client)))
     }

@@ -130,17 +130,18 @@ pub fn wait_for_views(
     Ok(())
 }
 
-/// Creates a dense table of u8 rows that waits for its first version. `shape` is rows and bytes.
+/// Creates a dense table of u8 rows that waits for its first version.
 #[pyfunction]
 pub fn create_to_load(
     py: Python<'_>,
     link: &Link,
     name: &str,
-    shape: (u64, u32),
+    rows: u64,
+    row_bytes: u32,
     replicas: u32,
 ) -> PyResult<()> {
-    let kind = TableKind::Dense { rows: shape.0 };
-    let spec = TableSpec::new(name, kind, RowSchema::single(Dtype::U8, shape.1));
+    let kind = TableKind::Dense { rows };
+    let spec = TableSpec::new(name, kind, RowSchema::single(Dtype::U8, row_bytes));
     let options = CreateOptions::default().to_load(true).replicas(replicas);
     link.call(py, Some(name), |client| {
         client.create_table_with(spec, options).map(drop)

@@ -184,7 +184,7 @@ impl Puller {
                 pending = Box::pin(self.read(&router, keys, options, out, try_deadline)).await?;
             }
             if whole {
-                cached = self.read_cached(&router, options, (keys, &mut pending), out);
+                cached = self.read_cached(&router, options, keys, &mut pending, out);
             }
             let mut hints = None;
             let may_read = cached.as_ref().is_none_or(|c| !c.must_confirm);
@@ -247,15 +247,17 @@ impl Puller {
         &self,
         router: &Arc<Router>,
         options: FrameOptions,
-        wanted: (&[u64], &mut Option<Vec<u32>>),
+        keys: &[u64],
+        pending: &mut Option<Vec<u32>>,
         out: &mut Out<'_>,
     ) -> Option<Lookup> {
         // A sealed table refuses `init`, whether or not it has the rows.
         if !self.cluster.row_caches.is_on() || options.missing == Missing::Init {
             return None;
         }
-        let map = (&**router, self.map.is_current(router));
-        self.row_cache.read(map, wanted, out, now_ns)
+        let is_current = self.map.is_current(router);
+        self.row_cache
+            .read(router, is_current, keys, pending, out, now_ns)
     }
 
     /// Records a failed try and backs off. Returns the map for the next try, or `None` if the pull

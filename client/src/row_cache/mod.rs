@@ -168,8 +168,10 @@ impl TableCache {
     /// is the table's latest map. `clock` is read after the copy (I-7).
     pub(crate) fn read(
         &self,
-        (router, is_current): (&Router, bool),
-        (keys, pending): (&[u64], &mut Option<Vec<u32>>),
+        router: &Router,
+        is_current: bool,
+        keys: &[u64],
+        pending: &mut Option<Vec<u32>>,
         out: &mut Out<'_>,
         clock: impl Fn() -> u64,
     ) -> Option<Lookup> {

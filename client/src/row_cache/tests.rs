@@ -27,7 +27,7 @@ fn pull(cache: &TableCache, map: (&Router, bool), now_ns: u64) -> (usize, Option
         statuses: &mut [Status::Missing; 4],
         row_bytes: 4,
     };
-    let lookup = cache.read(map, (&KEYS, &mut pending), &mut out, || now_ns);
+    let lookup = cache.read(map.0, map.1, &KEYS, &mut pending, &mut out, || now_ns);
     let asked = pending.unwrap_or(vec![0, 1, 2, 3]);
     for at in asked.iter().map(|at| *at as usize) {
         out.rows[at * 4..][..4].fill(byte);
@@ -59,7 +59,7 @@ fn hits_count_only_soon_after_a_node_has_answered() {
             statuses: &mut [Status::Missing; 4],
             row_bytes: 4,
         };
-        let lookup = cache.read(map, (&KEYS, &mut None), &mut out, || now_ns);
+        let lookup = cache.read(map.0, map.1, &KEYS, &mut None, &mut out, || now_ns);
         lookup.unwrap()
     };
     let ends_ns = LEASE_NS / 2 + LEASE_NS;

@@ -46,13 +46,12 @@ pub(crate) struct History {
 impl History {
     /// Adds the rates of an overview, and forgets those that are too old.
     pub(crate) fn add(&mut self, now: &Overview) {
-        let (time_ms, traffic) = (now.time_ms, &now.traffic);
+        let time_ms = now.time_ms;
+        let traffic = &now.traffic;
         let mut add = |grouping, name: String, rates: &Rates| {
             let [pulled, pushed] = [rates.pulled_rows_per_s, rates.pushed_rows_per_s].map(Some);
-            let (pulls, pushes) = (
-                (rates.pull_p50_us, rates.pull_p99_us),
-                (rates.push_p50_us, rates.push_p99_us),
-            );
+            let pulls = (rates.pull_p50_us, rates.pull_p99_us);
+            let pushes = (rates.push_p50_us, rates.push_p99_us);
             let values = [pulled, pushed, pulls.0, pulls.1, pushes.0, pushes.1];
             let values = values.map(|value| value.unwrap_or(f64::NAN) as f32);
             let lines = self.series.entry(grouping).or_default();

@@ -236,7 +236,8 @@ pub(super) fn tables(seen: &Observation, viewer: &Viewer) -> Vec<Table> {
     let rates: BTreeMap<_, _> = busy.map(|table| (table.id, table.rates)).collect();
     let caches: BTreeMap<_, _> = seen.traffic.caches.iter().map(|c| (c.id, c)).collect();
     let table = |summary: &TableSummary| {
-        let (id, spec) = (summary.table, &summary.spec);
+        let id = summary.table;
+        let spec = &summary.spec;
         let is_served = matches!(summary.state, TableState::Mutable | TableState::Sealed);
         let short = copies.get(&id).filter(|_| is_served);
         let notes = notes.get(&id).copied().cloned().unwrap_or_default();
@@ -303,7 +304,8 @@ struct QuotaUse {
 
 impl From<&TenantStatus> for Account {
     fn from(status: &TenantStatus) -> Self {
-        let (limits, usage) = (status.limits, status.usage);
+        let limits = status.limits;
+        let usage = status.usage;
         Self {
             quotas: Quota::ALL.map(|quota| QuotaUse {
                 name: quota.word(),

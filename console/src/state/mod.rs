@@ -182,7 +182,8 @@ impl<'a> Subject<'a> {
         if let [name] = self.names[..] {
             return format!("{} {name} {one}.", self.noun);
         }
-        let (all, noun) = (self.names.len(), self.noun.to_lowercase());
+        let all = self.names.len();
+        let noun = self.noun.to_lowercase();
         let mut names = self.names[..all.min(NAMES_LISTED_MAX)].join(", ");
         if all > NAMES_LISTED_MAX {
             names += &format!(" and {} more", all - NAMES_LISTED_MAX);

@@ -326,7 +326,8 @@ fn of_copies(now: &Overview, found: &mut Found) {
     let others = now.moves.iter().filter(|m| !is_repair(m) && m.running == 0);
     let blocked = others.filter_map(|group| Some((group, group.waits_for.as_ref()?)));
     for (group, why) in blocked.take(PROBLEMS_OF_A_KIND_MAX) {
-        let (table, cause) = (&group.label, group.cause.word());
+        let table = &group.label;
+        let cause = group.cause.word();
         found.add(
             Severity::Warning,
             format!("Copies of table {table} cannot move ({cause}): {why}."),

@@ -27,7 +27,8 @@ pub fn top(settings: ClientSettings, stop: &AtomicBool) -> io::Result<()> {
 }
 
 fn show(terminal: &mut DefaultTerminal, monitor: &Monitor, stop: &AtomicBool) -> io::Result<()> {
-    let (mut screen, mut drawn_ms) = (Screen::default(), None);
+    let mut screen = Screen::default();
+    let mut drawn_ms = None;
     while !stop.load(Ordering::Relaxed) {
         let overview = monitor.latest();
         if drawn_ms.replace(overview.time_ms) != Some(overview.time_ms) {
@@ -52,7 +53,9 @@ fn show(terminal: &mut DefaultTerminal, monitor: &Monitor, stop: &AtomicBool) ->
 }
 
 fn press(screen: &mut Screen, key: KeyCode) {
-    let (list, first, page) = (screen.list, screen.first, screen.page_lines);
+    let list = screen.list;
+    let first = screen.first;
+    let page = screen.page_lines;
     match key {
         KeyCode::Tab | KeyCode::Right => screen.list = (list + 1) % LISTS.len(),
         KeyCode::BackTab | KeyCode::Left => screen.list = (list + LISTS.len() - 1) % LISTS.len(),

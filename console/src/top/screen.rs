@@ -89,7 +89,8 @@ fn entries(overview: &Overview, list: usize) -> Vec<Entry<'_>> {
         "table" => overview.tables.iter().map(table_entry).collect(),
         "cache" => overview.tables.iter().filter_map(cache_entry).collect(),
         "node" => Vec::from_iter(overview.nodes.iter().map(|n| {
-            let (state, used) = (n.state.to_owned(), Some(n.used_bytes));
+            let state = n.state.to_owned();
+            let used = Some(n.used_bytes);
             entry(n.name.as_str(), state, n.state != "alive", used, n.rates)
         })),
         "client" => Vec::from_iter(
@@ -113,7 +114,8 @@ fn summary(now: &Overview) -> Vec<Line<'static>> {
     let alive = now.nodes.iter().filter(|n| n.state == "alive").count();
     let used = bytes(now.tiers.iter().map(|tier| tier.used_bytes).sum());
     let limit = bytes(now.tiers.iter().map(|tier| tier.limit_bytes).sum());
-    let (nodes, tables) = (now.nodes.len(), of(now.totals.tables as u64, "table"));
+    let nodes = now.nodes.len();
+    let tables = of(now.totals.tables as u64, "table");
     let [pulled, pushed, moved, _, pull_p99, _, push_p99] = now.rates.cells();
     let mut lines = vec![
         Line::from(vec![
@@ -128,7 +130,8 @@ fn summary(now: &Overview) -> Vec<Line<'static>> {
     if !now.moves.is_empty() {
         let shards = now.moves.iter().map(|group| u64::from(group.shards_left));
         let left = bytes(now.moves.iter().map(|group| group.bytes_left).sum());
-        let (shards, speed) = (of(shards.sum(), "shard"), bytes(now.copied_bytes_per_s));
+        let shards = of(shards.sum(), "shard");
+        let speed = bytes(now.copied_bytes_per_s);
         lines.push(format!("moves: {shards} and {left} left, at {speed}/s").into());
     }
     if !now.unanswered.is_empty() {
@@ -174,7 +177,9 @@ fn draw_history(frame: &mut Frame<'_>, area: Rect, history: &Chart) {
 
 impl Screen {
     pub(super) fn draw(&mut self, frame: &mut Frame<'_>, now: &Overview, history: &Chart) {
-        let (area, summary, problems) = (frame.area(), summary(now), problems(now));
+        let area = frame.area();
+        let summary = summary(now);
+        let problems = problems(now);
         // Wrapping at words leaves some columns of each line empty.
         let columns = usize::from(area.width.saturating_sub(8).max(1));
         let wrapped: usize = problems.iter().map(|l| l.width().div_ceil(columns)).sum();

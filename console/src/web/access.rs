@@ -91,7 +91,8 @@ pub(super) async fn check(
                    with its ?token=\n";
         (StatusCode::FORBIDDEN, why).into_response()
     } else if ![Method::GET, Method::HEAD].contains(request.method()) {
-        let (allowed, why) = ([(header::ALLOW, "GET, HEAD")], "the console only reads\n");
+        let allowed = [(header::ALLOW, "GET, HEAD")];
+        let why = "the console only reads\n";
         (StatusCode::METHOD_NOT_ALLOWED, allowed, why).into_response()
     } else {
         let cookie = (request.uri().path() == "/").then(|| secrets.set_cookie());

@@ -64,7 +64,8 @@ enum Order {
 /// Waits for a recent overview whose time is not `after_ms`. On a timeout, returns the latest.
 async fn fresh(monitor: &Monitor, after_ms: u64) -> Arc<Overview> {
     monitor.want();
-    let (mut overviews, since_ms) = (monitor.subscribe(), now_ms() - SAMPLE_FRESH_MS);
+    let mut overviews = monitor.subscribe();
+    let since_ms = now_ms() - SAMPLE_FRESH_MS;
     let is_new = |overview: &Arc<Overview>| {
         let is_outage = overview.time_ms != overview.answered_ms;
         overview.time_ms != after_ms && (overview.time_ms > since_ms || is_outage)
@@ -100,7 +101,8 @@ async fn clients(State(monitor): Shared, Query(asked): Query<Asked>) -> Json<Val
 }
 
 async fn tables(State(monitor): Shared, Query(asked): Query<Asked>) -> Json<Value> {
-    let (overview, filter) = (fresh(&monitor, 0).await, asked.filter.to_lowercase());
+    let overview = fresh(&monitor, 0).await;
+    let filter = asked.filter.to_lowercase();
     let is_wanted = |table: &&Table| {
         let of_tenant = asked.tenant.as_ref().is_none_or(|t| *t == table.tenant);
         of_tenant && table.label.to_lowercase().contains(filter.trim())

@@ -59,7 +59,8 @@ pub(super) fn shards(table: &Table, overview: &Overview) -> Value {
 
 /// The settings and grants as `mneme table describe` has them, and the sealed versions.
 pub(super) fn settings(client: &Client, table: &Table) -> Result<Value, Failure> {
-    let (description, versions) = (Description::of(client, table)?, table.versions()?);
+    let description = Description::of(client, table)?;
+    let versions = table.versions()?;
     let version = |state: &str, version: &SealedVersion| {
         let mut shards: Vec<_> = version.replicas.iter().collect();
         shards.sort_by_key(|copy| copy.shard);
@@ -82,7 +83,8 @@ pub(super) fn settings(client: &Client, table: &Table) -> Result<Value, Failure>
 
 /// The table's snapshots in each repository that the principal may read.
 pub(super) fn snapshots(client: &Client, table: &Table) -> Result<Value, Failure> {
-    let (spec, mut all) = (table.spec(), Vec::new());
+    let spec = table.spec();
+    let mut all = Vec::new();
     for name in client.repositories()?.into_iter().map(|found| found.name) {
         let place = Snapshots::open(client, &Place::Repository(name.clone()));
         let deadline = Some(client.config().deadline);
@@ -99,7 +101,8 @@ pub(super) fn snapshots(client: &Client, table: &Table) -> Result<Value, Failure
 
 /// Describes the table's keys, with a few examples if the table can be scanned.
 pub(super) fn example_keys(table: &Table, overview: &Overview) -> Result<Value, Failure> {
-    let (spec, mut keys) = (table.spec(), Vec::new());
+    let spec = table.spec();
+    let mut keys = Vec::new();
     if let Ok(mut scan) = table.scan_partial(None) {
         while let Some(left @ 1..) = EXAMPLE_KEYS.checked_sub(keys.len() as u32)
             && let Ok(Some(rows)) = scan.next(left)
@@ -117,7 +120,8 @@ pub(super) fn example_keys(table: &Table, overview: &Overview) -> Result<Value, 
 /// A key's row, its copies, and the cost of each path to it from the console's host. A row that
 /// cannot be pulled is still located. The pull creates no row.
 pub(super) fn row(client: &Client, table: &Table, text: &str) -> Result<Value, Failure> {
-    let (spec, options) = (table.spec(), PullOptions::default());
+    let spec = table.spec();
+    let options = PullOptions::default();
     let mut values = vec![0.0; spec.schema.dim() as usize];
     let key = match spec.key_type {
         KeyType::String => string_key(text),
@@ -127,7 +131,8 @@ pub(super) fn row(client: &Client, table: &Table, text: &str) -> Result<Value, F
         })?,
     };
     let located = table.where_key(key)?;
-    let (map, shard) = (table.map(), located.shard as usize);
+    let map = table.map();
+    let shard = located.shard as usize;
     let set = map.shards.get(shard).map(|set| copies(&map, set));
     let named = |(node, role): (u32, _)| Some((&map.nodes.get(node as usize)?.name, role));
     let set: Vec<_> = set.into_iter().flatten().filter_map(named).collect();

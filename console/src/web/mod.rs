@@ -95,7 +95,8 @@ pub enum ConsoleError {
 }
 
 fn unusable(path: &Path, why: impl ToString) -> ConsoleError {
-    let (path, why) = (path.to_owned(), why.to_string());
+    let path = path.to_owned();
+    let why = why.to_string();
     ConsoleError::File { path, why }
 }
 
@@ -175,7 +176,8 @@ impl Console {
 
 fn read_token(path: &Path) -> Result<String, ConsoleError> {
     let text = std::fs::read_to_string(path).map_err(|error| unusable(path, error))?;
-    let (token, (least, most)) = (text.trim(), TOKEN_BYTES.into_inner());
+    let token = text.trim();
+    let (least, most) = TOKEN_BYTES.into_inner();
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
     if !TOKEN_BYTES.contains(&token.len()) || !token.chars().all(is_plain) {
         let why = format!("a token has {least} to {most} letters, digits, '-' and '_'");

@@ -74,7 +74,8 @@ impl Poller {
     /// Calls `poll` whenever `queue` may have completions, and polls for up to `busy_poll`.
     pub(super) fn spawn(
         runtime: &Handle,
-        (queue, file): (Arc<Completions>, OwnedFd),
+        queue: Arc<Completions>,
+        file: OwnedFd,
         busy_poll: Duration,
         poll: impl FnMut() -> Polled + Send + 'static,
     ) -> Self {

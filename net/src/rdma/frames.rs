@@ -97,18 +97,20 @@ impl FramePort {
     pub fn new(domain: &Domain, runtime: &Handle, busy_poll: Duration) -> Result<Self, RdmaError> {
         let receives = Receives::new(domain)?;
         let entries = receives.slots_max() + RDMA_PORT_PAIRS * RDMA_CREDITS;
-        let queue = Completions::new(domain.device(), entries)?;
+        let (queue, file) = Completions::new(domain.device(), entries)?;
         let port = Arc::new(Port {
             domain: domain.clone(),
             runtime: runtime.clone(),
-            completions: queue.0.clone(),
+            completions: queue.clone(),
             receives,
             places: Arc::new(Semaphore::new(RDMA_PORT_PAIRS)),
             state: Mutex::default(),
         });
         Ok(Self {
             port: port.clone(),
-            _poller: Poller::spawn(runtime, queue, busy_poll, move || port.poll_completions()),
+            _poller: Poller::spawn(runtime, queue, file, busy_poll, move || {
+                port.poll_completions()
+            }),
         })
     }
 

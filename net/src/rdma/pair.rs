@@ -86,7 +86,8 @@ impl<P> Unconnected<P> {
         let device = &self.queue.object.device;
         let port = device.port().unwrap_or_default();
         if let Some(gid) = device.choice().gid_toward(&port, peer, is_infiniband) {
-            (self.queue.address.gid, self.queue.gid) = (gid.address.octets(), gid.index);
+            self.queue.address.gid = gid.address.octets();
+            self.queue.gid = gid.index;
         }
     }
 

@@ -120,11 +120,11 @@ impl Reader {
         let large = Blocks::new(domain, RDMA_LARGE_BLOCKS)?;
         // A failed pair generates a completion for every request, and these may outlive the pair.
         let entries = 2 * (RDMA_SMALL_BLOCKS.0 + RDMA_LARGE_BLOCKS.0) * RDMA_CHAIN_MAX;
-        let queue = Completions::new(domain.device(), entries)?;
+        let (queue, file) = Completions::new(domain.device(), entries)?;
         let port = Arc::new(Port {
             domain: domain.clone(),
             runtime: runtime.clone(),
-            completions: queue.0.clone(),
+            completions: queue.clone(),
             small,
             large,
             bulk: Semaphore::new(RDMA_BULK_READS),
@@ -132,7 +132,9 @@ impl Reader {
         });
         Ok(Self {
             port: port.clone(),
-            _poller: Poller::spawn(runtime, queue, busy_poll, move || port.poll_completions()),
+            _poller: Poller::spawn(runtime, queue, file, busy_poll, move || {
+                port.poll_completions()
+            }),
         })
     }
 

@@ -44,7 +44,8 @@ pub fn fuzz_records(data: &[u8]) {
 
 /// Cuts `plain` into records with padding.
 fn seal(mut plain: &[u8], number: &mut impl FnMut() -> usize) -> Vec<u8> {
-    let (mut records, mut sent) = (Records::looped(0), Vec::new());
+    let mut records = Records::looped(0);
+    let mut sent = Vec::new();
     let least = plain.len() / RECORDS_MAX + 1;
     while !plain.is_empty() {
         let content = (least + number()).min(CONTENT_BYTES_MAX).min(plain.len());

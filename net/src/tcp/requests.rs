@@ -189,7 +189,8 @@ impl TcpRequests {
         let (refusal, error) = match received.ok_or(NetError::Deadline { waiting_for })? {
             _ if !self.peer.is_valid() => return Ok(None),
             Ok((header, kind, body)) => {
-                (self.id, self.wire.version) = (header.request.get(), header.version.get());
+                self.id = header.request.get();
+                self.wire.version = header.version.get();
                 match self.wire.request_today(kind, body) {
                     Ok(body) => return Ok(Some((kind, body))),
                     Err(refusal) => (refusal.clone(), refused_request(&refusal)),

@@ -279,7 +279,7 @@ class Snapshots:
         `Client.import_file(delta=True)` applies it. `state` includes the optimizer state.
         """
         [name] = _names(table)
-        report = self._native.export_delta(name, os.fspath(path), (since, until), state)
+        report = self._native.export_delta(name, os.fspath(path), since, until, state)
         return dict(json.loads(report))
 
 

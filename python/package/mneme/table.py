@@ -391,7 +391,7 @@ class Table(_mneme.Table):
         """
         if not (mutable or previous or staged):
             raise ValueError("say what to release: mutable=True, previous=True or staged=True")
-        self._client._link.release(self.name, (mutable, previous, staged))
+        self._client._link.release(self.name, mutable, previous, staged)
 
     def recover(
         self, *, accept_loss: bool = False, deadline: Optional[float] = None

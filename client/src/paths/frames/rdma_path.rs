@@ -277,7 +277,8 @@ impl<P: Pair> RdmaPath<P> {
         let review = tokio::spawn(boxed(outdated(
             node.clone(),
             Arc::downgrade(&session),
-            (self.make, purpose),
+            self.make,
+            purpose,
         )));
         while let Some(to) = node.upgrade() {
             if session.broken().is_none()

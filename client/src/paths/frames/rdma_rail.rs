@@ -119,7 +119,8 @@ impl<P: Pair> Rail<P> {
     /// Opens a rail. A node that is short of queue pairs refuses one that `is_spare`.
     pub(super) async fn open(
         to: &Arc<NodeLink>,
-        (make, purpose): (MakePairs<P>, Purpose),
+        make: MakePairs<P>,
+        purpose: Purpose,
         route: Route,
         is_spare: bool,
     ) -> Result<Self, NodeFault> {

@@ -83,7 +83,8 @@ impl Ports {
     pub(super) async fn open_rails<P: Pair>(
         &self,
         to: &Arc<NodeLink>,
-        (make, purpose): (MakePairs<P>, Purpose),
+        make: MakePairs<P>,
+        purpose: Purpose,
     ) -> Result<Vec<Rail<P>>, NodeFault> {
         let mut routes = self.routes(to).await?;
         let failed_routes = &to.rdma.failed_routes;
@@ -101,9 +102,8 @@ impl Ports {
             let round = next_routes(&mut routes, |route| {
                 several && failed_routes.since(route).is_none()
             });
-            let open = |(at, route): (usize, &Route)| {
-                Rail::open(to, (make, purpose), route.clone(), at > 0)
-            };
+            let open =
+                |(at, route): (usize, &Route)| Rail::open(to, make, purpose, route.clone(), at > 0);
             let opened = join_all(round.iter().enumerate().map(open)).await;
             let mut rails = Vec::new();
             for (route, opened) in round.iter().zip(opened) {
@@ -139,7 +139,8 @@ impl Ports {
 pub(super) async fn outdated<P: Pair>(
     node: Weak<NodeLink>,
     session: Weak<RdmaSession<P>>,
-    usage: (MakePairs<P>, Purpose),
+    make: MakePairs<P>,
+    purpose: Purpose,
 ) {
     let mut pause = RDMA_PORTS_COMPARED_EVERY;
     let mut probed = clock::now();
@@ -165,7 +166,7 @@ pub(super) async fn outdated<P: Pair>(
         });
         for route in missed.into_iter().take(RDMA_ROUTE_ROUNDS) {
             let names = names(&route);
-            if let Ok(rail) = Rail::open(&to, usage, route, true).await {
+            if let Ok(rail) = Rail::open(&to, make, purpose, route, true).await {
                 lock(&failed_routes.0).remove(&names);
                 return rail.close(&to).await;
             }

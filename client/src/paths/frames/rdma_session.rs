@@ -42,7 +42,7 @@ impl<P: Pair> RdmaSession<P> {
         purpose: Purpose,
     ) -> Result<Option<Self>, NodeFault> {
         let ports = Ports::of(to).await?;
-        let rails = ports.open_rails(to, (make, purpose)).await?;
+        let rails = ports.open_rails(to, make, purpose).await?;
         Ok((!rails.is_empty()).then(|| Self {
             ports,
             rails,

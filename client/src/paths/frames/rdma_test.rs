@@ -113,13 +113,7 @@ async fn with_rail<T>(
     route: &Route,
     work: impl AsyncFnOnce(&Rail<ReadPair>) -> T,
 ) -> Result<T, NodeFault> {
-    let rail = Rail::open(
-        to,
-        (Adapter::read_pairs, Purpose::Test),
-        route.clone(),
-        false,
-    )
-    .await?;
+    let rail = Rail::open(to, Adapter::read_pairs, Purpose::Test, route.clone(), false).await?;
     rail.window.ok_or_else(unexpected)?;
     let done = work(&rail).await;
     rail.close(to).await;

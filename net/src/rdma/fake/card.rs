@@ -230,9 +230,11 @@ impl Nic for Card {
             wire.busy.insert(pair.1);
             let is_too_long = |work: &Work| work.is_inline && work.local[0].bytes > INLINE_BYTES;
             wire.forbid(chain.iter().any(is_too_long), "over max_inline_data");
-            let (now, pair) = (wire.now, wire.pair(pair.1));
+            let now = wire.now;
+            let pair = wire.pair(pair.1);
             let overruns = pair.taken + chain.len() > pair.spec.depth as usize;
-            (pair.id, pair.taken) = (id, pair.taken + posted);
+            pair.id = id;
+            pair.taken += posted;
             pair.work
                 .extend(chain[..posted].iter().map(|work| (*work, now)));
             wire.forbid(overruns, "more work than the send queue has room for");
@@ -285,7 +287,8 @@ impl Nic for Card {
     }
 
     unsafe fn destroy(&self, handle: Handle) -> io::Result<()> {
-        let (mut wire, Handle(kind, number)) = (self.hardware.wire(), handle);
+        let mut wire = self.hardware.wire();
+        let Handle(kind, number) = handle;
         let uses = |spec: PairSpec| {
             [Some(spec.domain), Some(spec.completions), spec.receives].contains(&Some(handle))
         };

@@ -178,7 +178,8 @@ impl Host {
                 ..
             },
         ): (usize, &Slot)| {
-            let (port, hardware) = (&profile.port, Arc::clone(&self.hardware));
+            let port = &profile.port;
+            let hardware = Arc::clone(&self.hardware);
             let card = Card {
                 hardware,
                 limits: port.limits,

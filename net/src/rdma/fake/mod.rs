@@ -102,7 +102,8 @@ impl Drop for Fabric {
             .thread
             .take()
             .is_some_and(|thread| thread.join().is_ok());
-        let (seed, misuse) = (self.seed, self.hardware.wire().misuse.clone());
+        let seed = self.seed;
+        let misuse = self.hardware.wire().misuse.clone();
         if std::thread::panicking() {
             eprintln!("the fabric's seed is {seed}; misuse: {misuse:?}");
         } else {

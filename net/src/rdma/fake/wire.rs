@@ -156,8 +156,10 @@ impl Wire {
     }
 
     fn step_pair(&mut self, number: usize) -> bool {
-        let (pair, peer) = (&self.pairs[&number], self.peer_of(number));
-        let (spec, id) = (pair.spec, pair.id);
+        let pair = &self.pairs[&number];
+        let peer = self.peer_of(number);
+        let spec = pair.spec;
+        let id = pair.id;
         let last = pair.work.iter().position(|(work, _)| work.signalled);
         let Some(last) = last.filter(|_| self.slots[pair.card.0].life == pair.card.1) else {
             return false;
@@ -247,7 +249,8 @@ impl Wire {
     }
 
     fn execute(&mut self, domain: usize, peer: usize, work: Work) -> Result<(), &'static str> {
-        let (theirs, [first, second]) = (self.pairs[&peer].spec, work.local);
+        let theirs = self.pairs[&peer].spec;
+        let [first, second] = work.local;
         let Some((address, key)) = work.remote else {
             let bytes = self.load(domain, first, false)?;
             let queue = theirs

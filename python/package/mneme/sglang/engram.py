@@ -164,7 +164,7 @@ class EngramStorage(HiCacheEngramStorage):
         link, until = self._client._link, time.monotonic() + _LOAD_SECONDS
         if self._describe(name) is None:
             with contextlib.suppress(TableExistsError):
-                _mneme.create_to_load(link, name, (len(rows), rows.shape[1]), self._replicas)
+                _mneme.create_to_load(link, name, len(rows), rows.shape[1], self._replicas)
         if self._client.describe(name)["state"] == "loading":
             log.warning(
                 "table '%s' has no version, so SGLang's first forward pass waits for its upload: "
