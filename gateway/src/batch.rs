@@ -69,7 +69,7 @@ struct Checked {
 #[derive(Debug)]
 struct Queued {
     command: RowCommand,
-    /// The command's range in [`Batch::positions`].
+    /// The command's range in [`CommandBatch::positions`].
     positions: Range<usize>,
     /// The offset at which its reply is inserted among the replies to unbatched commands.
     reply_at: usize,

@@ -169,13 +169,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
     /// Grows `input` for the next read. Returns false if the memory budget is exhausted.
     fn try_grow(&mut self) -> bool {
         let wanted = self.wanted_capacity();
-        let has_room = self
+        let has_capacity = self
             .share
             .try_reserve(Use::Input, wanted + self.parser.held_bytes());
-        if has_room {
+        if has_capacity {
             self.input.reserve_exact(wanted - self.input.len());
         }
-        has_room
+        has_capacity
     }
 
     fn count(&mut self, received: usize) {

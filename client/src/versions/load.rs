@@ -446,14 +446,14 @@ impl Loader {
         let frame_rows = self.frame_rows();
         let mut open: Vec<Option<usize>> = vec![None; self.router.shards() as usize];
         let mut frames: Vec<(LoadFrame, Vec<u8>)> = Vec::new();
-        let has_room =
+        let has_capacity =
             |frame: &LoadFrame| frame.count < frame_rows && frame.ids.len() < PUSH_FRAME_BYTES;
         let mut ids = ids.iter();
         for (&key, row) in keys.iter().zip(rows.chunks_exact(row_bytes)) {
             let shard = self.router.shard(key).map_err(Refusal::from)?;
             let next = &mut self.put[shard as usize];
             let place = match open[shard as usize] {
-                Some(place) if has_room(&frames[place].0) => place,
+                Some(place) if has_capacity(&frames[place].0) => place,
                 _ => {
                     let frame = LoadFrame {
                         shard,

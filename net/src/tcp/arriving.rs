@@ -66,7 +66,7 @@ impl Arriving {
         &mut bytes[self.received..]
     }
 
-    /// Notes that a read has put `bytes` bytes into [`Arriving::room`].
+    /// Notes that a read has put `bytes` bytes into [`Arriving::unfilled`].
     pub(super) const fn add(&mut self, bytes: usize) -> Result<(), Fault> {
         self.received += bytes;
         match bytes {
