@@ -73,7 +73,6 @@ pub struct ClientConfig {
     /// The number of dedicated threads for network I/O and encryption, each with its own link to a
     /// node. With 0 the callers' runtime does the I/O over one link, at the lowest latency but with
     /// one core's throughput. Not serialised when 0, because older clients refuse unknown keys.
-    // Not serialised when 0, because older clients refuse unknown keys.
     #[serde(default, skip_serializing_if = "is_default")]
     pub io_threads: usize,
     /// The path of calls whose options name none.

@@ -174,6 +174,8 @@ impl State {
             for (sender, token) in progress.waiters.drain(..) {
                 sender.notify(token);
             }
+            // A waiter that is woken under the lock would have to sleep again.
+            drop(progress);
             self.ended.notify_all();
         }
     }

@@ -36,13 +36,13 @@ pub(crate) struct Driver {
     maintain_at_ns: AtomicU64,
     /// Asks the background thread to drive until no task is left. At most one request waits.
     thread: SyncSender<Background>,
-    pause: Arc<Pause>,
+    pub(super) pause: Arc<Pause>,
 }
 
 /// Tells the background thread when calls pause and when they resume. A race only costs time:
 /// several threads may wait on the runtime, and one of them drives it.
 #[derive(Default)]
-struct Pause {
+pub(super) struct Pause {
     /// Whether a call was made since the background thread last checked.
     called: AtomicBool,
     /// Whether the background thread is driving the runtime. It stops when `over` is notified.
@@ -51,7 +51,7 @@ struct Pause {
 }
 
 impl Pause {
-    fn end(&self) {
+    pub(super) fn end(&self) {
         self.called.store(true, Ordering::Relaxed);
         if self.begun.load(Ordering::Relaxed) {
             self.over.notify_one();
@@ -115,14 +115,18 @@ impl Driver {
         output
     }
 
-    /// Has the background thread drive the tasks that a call has left unfinished.
+    /// Has another thread drive the tasks that a call has left unfinished.
     pub(super) fn hand_over_tasks(&self) {
-        if !self.background.is_idle() {
-            self.pause.end();
-            // If the channel is full, the request that waits there covers these tasks too. If there
-            // is no background thread, the work continues during the next call.
-            let _ = self.thread.try_send(self.background.clone());
+        if !self.background.is_idle() && !self.jobs.are_running() {
+            self.wake_background_thread();
         }
+    }
+
+    fn wake_background_thread(&self) {
+        self.pause.end();
+        // If the channel is full, the request that waits there covers the new tasks too. If there
+        // is no background thread, the work continues during the next call.
+        let _ = self.thread.try_send(self.background.clone());
     }
 
     /// Drives a call to its end, ignoring interrupts.
@@ -133,7 +137,7 @@ impl Driver {
     /// Has the background thread drive the runtime until the sender of `channel` is dropped.
     pub(super) fn drive_until_closed(&self, channel: oneshot::Receiver<()>) {
         self.background.spawn(channel);
-        self.hand_over_tasks();
+        self.wake_background_thread();
     }
 
     /// Records a call that bypassed the runtime and read its TCP socket itself. This keeps the
@@ -207,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ended_job_is_freed_while_other_tasks_go_on() {
+    fn an_ended_prefetch_is_freed_while_other_tasks_go_on() {
         let runtime = tokio::runtime::Builder::new_current_thread().build();
         let runtime = Arc::new(runtime.expect("a runtime"));
         let pause = Arc::<Pause>::default();
@@ -225,12 +229,12 @@ mod tests {
         driver.background.spawn(task);
         driver.hand_over_tasks();
 
-        let (job, mut ended) = oneshot::channel::<()>();
+        let (prefetch, mut ended) = oneshot::channel::<()>();
         let (probe, events) = mpsc::channel();
         let waker = Waker::from(Arc::new(Probe(probe)));
         let polled = Pin::new(&mut ended).poll(&mut Context::from_waker(&waker));
         assert!(polled.is_pending());
-        drop((waker, job));
+        drop((waker, prefetch));
         assert_eq!(events.try_recv(), Ok(()));
         driver.drive_until_closed(ended);
         let freed = events.recv_timeout(Duration::from_secs(10));

@@ -3,21 +3,26 @@
 //!
 //! A job uses the client's links, maps, row cache and order of pushes. It is polled by a thread of
 //! its own instead of being a task of the runtime, where merging or copying its rows would delay
-//! the blocking calls.
+//! the blocking calls. Between polls that thread drives the runtime, so that an answer reaches its
+//! job without waking another thread.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, mpsc};
+use std::task::{Context, Poll, Wake, Waker};
 use std::thread;
 
-use futures::channel::mpsc::{UnboundedSender, unbounded};
+use futures::channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
 use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
+use mneme_host::clock;
 use tokio::runtime::Runtime;
-use tokio::task::coop::unconstrained;
+use tokio::sync::Notify;
 
 use super::{Client, Driver, Table};
+use crate::limits::JOB_BURST_MAX;
 
 type Job = BoxFuture<'static, ()>;
 
@@ -27,6 +32,15 @@ pub(super) struct Jobs {
     queue: OnceLock<UnboundedSender<Job>>,
     /// The number of jobs that have not been polled yet.
     queued: AtomicUsize,
+    /// The number of jobs that have been polled and have not ended.
+    running: AtomicUsize,
+}
+
+impl Jobs {
+    /// Whether the jobs' thread drives the runtime. The last job to end hands over what is left.
+    pub(super) fn are_running(&self) -> bool {
+        self.running.load(Ordering::SeqCst) > 0
+    }
 }
 
 impl Client {
@@ -35,7 +49,7 @@ impl Client {
     /// goes on when the client is dropped.
     #[doc(hidden)]
     pub fn spawner(&self) -> io::Result<impl Fn(Job)> {
-        let Jobs { queue, queued } = &self.driver.jobs;
+        let Jobs { queue, queued, .. } = &self.driver.jobs;
         let queue = match queue.get() {
             Some(queue) => queue,
             None => {
@@ -76,12 +90,57 @@ impl Table {
 /// Starts the thread, which ends when the returned queue is dropped.
 fn start(runtime: Arc<Runtime>) -> io::Result<UnboundedSender<Job>> {
     let (queue, jobs) = unbounded::<Job>();
-    // Tokio's coop budget could cut a job's first poll short, letting a later push overtake it.
-    let all = unconstrained(jobs.for_each_concurrent(None, |job| job));
     let builder = thread::Builder::new().name("mneme-jobs".into());
-    // A handle's `block_on` uses the runtime's sockets and timers without driving them.
-    builder.spawn(move || runtime.handle().block_on(all))?;
+    builder.spawn(move || poll_jobs(&runtime, jobs))?;
     Ok(queue)
+}
+
+/// Notified when a job arrives or can make progress.
+struct Woken(Notify);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
+    }
+}
+
+/// Polls the jobs outside `block_on`. There a blocking call can take the runtime over, and tokio's
+/// coop budget cannot cut a job's first poll short, which would let a later push overtake it.
+fn poll_jobs(runtime: &Runtime, mut queue: UnboundedReceiver<Job>) {
+    let _within = runtime.enter();
+    let woken = Arc::new(Woken(Notify::new()));
+    let waker = Waker::from(Arc::clone(&woken));
+    let cx = &mut Context::from_waker(&waker);
+    let mut jobs = FuturesUnordered::new();
+    let mut drive_at = clock::now();
+    loop {
+        let next = if jobs.is_empty() {
+            // A handle's `block_on` does not drive the runtime.
+            let first = runtime.handle().block_on(queue.next());
+            drive_at = clock::now() + JOB_BURST_MAX;
+            Poll::Ready(first)
+        } else {
+            queue.poll_next_unpin(cx)
+        };
+        let may_sleep = next.is_pending();
+        match next {
+            Poll::Ready(Some(job)) => jobs.push(job),
+            // No job is left, since each keeps the queue open.
+            Poll::Ready(None) => return,
+            Poll::Pending => {}
+        }
+        while jobs.poll_next_unpin(cx) == Poll::Ready(Some(())) {}
+        if !jobs.is_empty() && (may_sleep || clock::now() >= drive_at) {
+            runtime.block_on(async {
+                // Sockets and timers get a turn even if a job is always ready.
+                tokio::task::yield_now().await;
+                if may_sleep {
+                    woken.0.notified().await;
+                }
+            });
+            drive_at = clock::now() + JOB_BURST_MAX;
+        }
+    }
 }
 
 async fn run(driver: Arc<Driver>, job: Job) {
@@ -90,9 +149,10 @@ async fn run(driver: Arc<Driver>, job: Job) {
     let has_ended = futures::poll!(&mut job).is_ready();
     driver.jobs.queued.fetch_sub(1, Ordering::Release);
     if !has_ended {
-        let (_running, ended) = tokio::sync::oneshot::channel();
-        driver.drive_until_closed(ended);
+        driver.jobs.running.fetch_add(1, Ordering::SeqCst);
+        driver.pause.end();
         let _ = job.await;
+        driver.jobs.running.fetch_sub(1, Ordering::SeqCst);
     }
     driver.hand_over_tasks();
 }
