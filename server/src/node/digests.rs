@@ -11,8 +11,7 @@ use mneme_proto::refusal::Refusal;
 use super::Node;
 use super::parallel::parallel_map;
 use super::positions::position_of;
-use crate::limits::ROWS_PER_COPY;
-use crate::shard::rows::Rows;
+use crate::log::Primary;
 use crate::tables::MutableShard;
 
 impl Node {
@@ -31,31 +30,23 @@ impl Node {
 fn digest(table: TableId, index: ShardIndex, shard: &MutableShard) -> CopyDigest {
     shard.commit();
     let position = position_of(table, index, shard).position;
-    let mut cursor = Some(0);
     let mut rows = 0;
     let mut sum = 0_u64;
-    while let Some(from) = cursor {
-        let core = shard.core();
-        // Stop if the shard has changed, or has moved to a region with other slot numbers.
-        if core.last() != position.index || core.rows().header().generation != shard.generation {
-            break;
-        }
-        let store = core.rows();
-        cursor = store.each_from(from, ROWS_PER_COPY, &mut |place, row, state| {
-            let id = store.ids.get(place).unwrap_or_default();
-            let crc = crc32c_append(crc32c_append(crc32c(row), state), id.as_bytes());
-            let slot = (store.usage_bytes() > 0)
-                .then(|| store.locate(place))
-                .flatten();
-            let usage = slot.map_or(0, |slot| store.usage(slot).0);
-            sum = sum.wrapping_add(mix64(mix64(place).wrapping_add(usage) ^ u64::from(crc)));
-            rows += 1;
-        });
-    }
+    // Stop if the shard has changed, or has moved to a region with other slot numbers.
+    let is_unchanged = |core: &Primary| {
+        core.last() == position.index && core.rows().header().generation == shard.generation
+    };
+    let is_complete = shard.visit_rows(is_unchanged, |row| {
+        let id = row.string_id().unwrap_or_default();
+        let crc = crc32c_append(crc32c_append(crc32c(row.values), row.state), id.as_bytes());
+        let hash = mix64(row.local_key).wrapping_add(row.usage().0) ^ u64::from(crc);
+        sum = sum.wrapping_add(mix64(hash));
+        rows += 1;
+    });
     CopyDigest {
         shard: index,
         position,
         rows,
-        digest: cursor.is_none().then_some(sum),
+        digest: is_complete.then_some(sum),
     }
 }

@@ -1,7 +1,6 @@
 //! Scans: the rows of one shard, a page at a time, and the number of rows above an age.
 
 use mneme_host::blocking::block_in_place;
-use mneme_memory::{Slot, StringIds};
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::limits::CURSOR_SLOT_BITS;
@@ -13,6 +12,7 @@ use super::Node;
 use crate::clock::now_ms;
 use crate::limits::SCAN_BYTES_MAX;
 use crate::shard::rules::TableRules;
+use crate::shard::walk::{StoredRow, visit_batch};
 use crate::tables::{MutableShard, Source};
 
 impl Node {
@@ -66,17 +66,22 @@ impl Node {
         let rows_max = (rows_max as usize).clamp(1, (SCAN_BYTES_MAX / bytes).max(1));
         let moment = self.engine().moment();
         let mut page = RowBatch::default();
-        let mut add = |place, row: &[u8], state: &[u8], ids: &StringIds| {
+        let mut add = |place, row: &[u8], state: &[u8], id: Option<&str>| {
             let key = rules.key_of(shard.0, place);
-            page.push(key, row, &state[..state_bytes], ids.get(key));
+            page.push(key, row, &state[..state_bytes], id);
         };
         let next = block_in_place(|| match table.current_source(generation, shard)? {
             Source::Mutable(mutable) => {
                 moment.check_lease()?;
-                scan_mutable(rules, shard, mutable, cursor, rows_max, min_count, add)
+                scan_mutable(rules, shard, mutable, cursor, rows_max, |row| {
+                    // A row without a push count has had at least the push that created it.
+                    if row.usage().count().max(1) >= min_count {
+                        add(row.local_key, row.values, row.state, row.string_id());
+                    }
+                })
             }
             Source::Sealed(sealed) => {
-                let each = |place, row: &[u8]| add(place, row, &[], sealed.ids());
+                let each = |place, row: &[u8]| add(place, row, &[], sealed.ids().get(place));
                 let walked = sealed.each_from(cursor, rows_max, each);
                 walked.map_err(|bad| table.bad_block(shard.0, &bad))
             }
@@ -95,16 +100,14 @@ impl Node {
     }
 }
 
-/// Scans up to `rows_max` rows, and calls `add` for each that has had at least `min_count` pushes.
-/// Returns the next cursor.
+/// Visits up to `rows_max` rows from a client's cursor on. Returns the next cursor.
 fn scan_mutable(
     rules: &TableRules,
     shard: ShardIndex,
     mutable: &MutableShard,
     cursor: u64,
     rows_max: usize,
-    min_count: u32,
-    mut add: impl FnMut(u64, &[u8], &[u8], &StringIds),
+    visit: impl FnMut(StoredRow<'_>),
 ) -> Result<Option<u64>, Refusal> {
     // Hashed rows have other slots in another copy and after a recovery from disk, so a cursor also
     // identifies the region that it belongs to.
@@ -120,17 +123,5 @@ fn scan_mutable(
             "it was reset or moved, or its node restarted, during the scan: begin again",
         ));
     }
-    let mut found = core.rows().iter_from(slot);
-    for _ in 0..rows_max {
-        let Some((place, row, state)) = found.next() else {
-            return Ok(None);
-        };
-        let usage = core.rows().usage(Slot::hint(found.next_slot() - 1));
-        // A row without a push count has had at least the push that created it.
-        if usage.count().max(1) >= min_count {
-            add(place, row, state, &core.rows().ids);
-        }
-    }
-    let next = mark | found.next_slot();
-    Ok(found.next().map(|_| next))
+    Ok(visit_batch(core.rows(), slot, rows_max, visit).map(|next| mark | next))
 }

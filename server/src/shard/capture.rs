@@ -15,6 +15,7 @@ use mneme_proto::snapshot::RowBatch;
 use super::Shard;
 use super::effects::Effects;
 use super::rows::Rows;
+use super::walk::rows_from;
 use crate::contention::lock;
 use crate::limits::{CAPTURED_BYTES_AT_ONCE, ROWS_PER_COPY};
 
@@ -180,24 +181,23 @@ impl Shard<MutableWriter> {
         let capture = &mut self.captures[at];
         let until = batch.bytes() + CAPTURED_BYTES_AT_ONCE;
         let end = capture.skipped.len() * 64;
-        let mut rows = self.rows.iter_from(capture.cursor);
+        let mut rows = rows_from(&self.rows, capture.cursor);
         for _ in 0..ROWS_PER_COPY {
             if batch.is_full() || batch.bytes() >= until {
                 break;
             }
-            let Some((place, row, state)) = rows.next().filter(|_| rows.next_slot() <= end as u64)
-            else {
+            let Some(row) = rows.next().filter(|row| row.slot < end as u64) else {
                 self.captures.swap_remove(at);
                 return Some(true);
             };
-            if capture.claim(rows.next_slot() - 1) {
-                let key = self.rules.key_of(self.shard, place);
-                batch.push(key, row, state, self.rows.ids.get(place));
+            if capture.claim(row.slot) {
+                let key = self.rules.key_of(self.shard, row.local_key);
+                batch.push(key, row.values, row.state, row.string_id());
                 if saved.with_usage {
-                    batch.push_usage(self.rows.usage(Slot::hint(rows.next_slot() - 1)));
+                    batch.push_usage(row.usage());
                 }
             }
-            capture.cursor = rows.next_slot();
+            capture.cursor = row.slot + 1;
         }
         Some(false)
     }

@@ -30,6 +30,7 @@ mod sketch;
 mod tail;
 mod time;
 mod waiting;
+pub(crate) mod walk;
 pub mod work;
 
 pub use memory_rows::refusal_of;

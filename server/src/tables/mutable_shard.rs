@@ -8,9 +8,11 @@ use mneme_proto::ids::{Epoch, Generation, ShardIndex};
 use tokio::sync::Notify;
 
 use crate::caches::Directory;
+use crate::limits::ROWS_PER_COPY;
 use crate::log::{LogError, Primary};
 use crate::shard::Shard;
 use crate::shard::rules::TableRules;
+use crate::shard::walk::{StoredRow, visit_batch};
 use crate::shard::work::Work;
 
 /// One mutable shard: lock-free reads, and pushes one at a time.
@@ -78,6 +80,24 @@ impl MutableShard {
         // Poisoning is ignored: a panic under the lock leaves an entry unapplied and its caller
         // unanswered.
         crate::contention::lock(&self.core)
+    }
+
+    /// Visits all rows, and releases the lock between batches so that pushes do not wait long.
+    /// Stops and returns false if `is_valid` rejects the core before a batch.
+    pub(crate) fn visit_rows(
+        &self,
+        is_valid: impl Fn(&Primary) -> bool,
+        mut visit: impl FnMut(StoredRow<'_>),
+    ) -> bool {
+        let mut cursor = Some(0);
+        while let Some(from) = cursor {
+            let core = self.core();
+            if !is_valid(&core) {
+                return false;
+            }
+            cursor = visit_batch(core.rows(), from, ROWS_PER_COPY, &mut visit);
+        }
+        true
     }
 
     /// Locks the directory of a cache. The caller must have locked the core.

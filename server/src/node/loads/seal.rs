@@ -11,6 +11,7 @@ use mneme_memory::SealedBuilder;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::ids::{TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
+use mneme_proto::snapshot::RowBatch;
 use mneme_proto::string_ids::IdList;
 use tokio::time::timeout;
 
@@ -21,7 +22,7 @@ use crate::log::Primary;
 use crate::node::parallel::parallel_map;
 use crate::shard::refusal_of;
 use crate::shard::rows::Room;
-use crate::shard::rows::Rows;
+use crate::shard::walk::visit_batch;
 use crate::shard::work::Work;
 use crate::tables::{Commit, LocalShard, MutableShard, Outage, Table};
 
@@ -148,29 +149,26 @@ fn copy_rows_by_key(
     builder: &mut SealedBuilder,
 ) -> Result<(), Refusal> {
     let mut all = Vec::new();
-    let mut cursor = Some(0);
-    while let Some(from) = cursor {
-        let core = shard.core();
-        let rows = core.rows();
-        cursor = rows.each_from(from, ROWS_PER_COPY, &mut |key, _, _| all.push(key));
-    }
+    shard.visit_rows(|_| true, |row| all.push(row.local_key));
     all.sort_unstable();
-    for (keys, first) in all.chunks(ROWS_PER_COPY).zip((0..).step_by(ROWS_PER_COPY)) {
-        let mut bytes = vec![0; keys.len() * row_bytes];
+    for keys in all.chunks(ROWS_PER_COPY) {
+        let mut batch = RowBatch {
+            keys: keys.to_vec(),
+            records: vec![0; keys.len() * row_bytes],
+            ids: Vec::new(),
+        };
         let mut statuses = vec![0; keys.len()];
-        let read = shard.reader.read_batch(keys, &mut bytes, &mut statuses);
+        let read = shard
+            .reader
+            .read_batch(keys, &mut batch.records, &mut statuses);
         if !read.is_ok_and(|read| read.found == keys.len()) {
             return Err(Refusal::Conflict {
                 what: "the seal".into(),
                 why: "it was given up while its rows were copied".into(),
             });
         }
-        let mut ids = Vec::new();
-        shard.core().rows().ids.list(keys, &mut ids);
-        let added = builder.ids_mut().add(IdList(&ids));
-        added.map_err(|error| refusal_of(&error))?;
-        let put = builder.put(first, keys, &bytes);
-        put.map_err(|error| seal_refused(&error))?;
+        shard.core().rows().ids.list(keys, &mut batch.ids);
+        append(builder, &batch)?;
     }
     Ok(())
 }
@@ -182,33 +180,24 @@ fn copy_rows(
     keyed: bool,
     builder: &mut SealedBuilder,
 ) -> Result<(), Refusal> {
-    let mut cursor = 0;
-    let mut first = 0;
-    loop {
-        let core = shard.core();
-        let mut rows = core.rows().iter_from(cursor);
-        let mut keys = Vec::new();
-        let mut bytes = Vec::new();
-        for (key, row, _) in rows.by_ref().take(ROWS_PER_COPY) {
-            keys.push(key);
-            bytes.extend_from_slice(row);
+    let mut cursor = Some(0);
+    while let Some(from) = cursor {
+        let mut batch = RowBatch::default();
+        cursor = visit_batch(shard.core().rows(), from, ROWS_PER_COPY, |row| {
+            batch.push(row.local_key, row.values, &[], row.string_id());
+        });
+        if !keyed {
+            batch.keys.clear();
         }
-        cursor = rows.next_slot();
-        let mut ids = Vec::new();
-        core.rows().ids.list(&keys, &mut ids);
-        drop(core);
-        builder
-            .ids_mut()
-            .add(IdList(&ids))
-            .map_err(|error| refusal_of(&error))?;
-        let count = keys.len() as u64;
-        if count == 0 {
-            return Ok(());
-        }
-        let keys = if keyed { keys } else { Vec::new() };
-        builder
-            .put(first, &keys, &bytes)
-            .map_err(|error| seal_refused(&error))?;
-        first += count;
+        append(builder, &batch)?;
     }
+    Ok(())
+}
+
+/// Writes a batch after the rows that `builder` has.
+fn append(builder: &mut SealedBuilder, batch: &RowBatch) -> Result<(), Refusal> {
+    let added = builder.ids_mut().add(IdList(&batch.ids));
+    added.map_err(|error| refusal_of(&error))?;
+    let put = builder.put(builder.written_rows(), &batch.keys, &batch.records);
+    put.map_err(|error| seal_refused(&error))
 }

@@ -5,9 +5,8 @@ use mneme_proto::ids::{ShardIndex, TableGeneration};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::snapshot::{row_hash, state_hash};
 
-use crate::limits::{ROWS_PER_COPY, SCAN_BYTES_MAX};
+use crate::limits::SCAN_BYTES_MAX;
 use crate::node::parallel::parallel_map;
-use crate::shard::rows::Rows;
 use crate::tables::{Source, Table};
 
 /// Sums the row hashes of `shards`. A mutable shard's lock is released between batches of rows.
@@ -36,22 +35,18 @@ pub(super) fn of_shards(
                     cursor = walked.map_err(|bad| table.bad_block(shard.0, &bad))?;
                 }
             }
-            Source::Mutable(mutable) => {
-                let mut cursor = Some(0);
-                let mut region = None;
-                while let Some(mut from) = cursor {
-                    let core = mutable.core();
-                    let current = core.rows().header().generation;
-                    // Start over if the shard has moved to a new region, where slots differ.
-                    if region.replace(current) != Some(current) {
-                        sum = 0;
-                        from = 0;
-                    }
-                    let mut each =
-                        |place: u64, row: &[u8], state: &[u8]| add(&mut sum, place, row, state);
-                    cursor = core.rows().each_from(from, ROWS_PER_COPY, &mut each);
+            Source::Mutable(mutable) => loop {
+                let region = mutable.core().rows().header().generation;
+                let is_complete = mutable.visit_rows(
+                    |core| core.rows().header().generation == region,
+                    |row| add(&mut sum, row.local_key, row.values, row.state),
+                );
+                if is_complete {
+                    break;
                 }
-            }
+                // Start over: the shard has moved to a new region, where slots differ.
+                sum = 0;
+            },
         }
         Ok::<_, Refusal>(sum)
     };
