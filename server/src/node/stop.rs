@@ -6,11 +6,12 @@
 
 use mneme_host::clock;
 use mneme_proto::control::CatalogueRequest;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::Node;
-use crate::limits::{HAND_OVER_WAIT, MOVE_LOOK_INTERVAL, STOP_ANNOUNCE_WAIT};
+use crate::limits::{HAND_OVER_WAIT, STOP_ANNOUNCE_WAIT};
 use crate::log::Primary;
+use crate::shard::work::Work;
 
 impl Node {
     /// Stops serving mutable rows for good, and tells the catalogue.
@@ -36,10 +37,16 @@ impl Node {
         }
         let quiet = async {
             for shard in shards {
-                while !shard.core().is_quiet() {
-                    sleep(MOVE_LOOK_INTERVAL).await;
-                    shard.commit();
-                }
+                let is_quiet = |core: &mut Primary| {
+                    let before = core.last();
+                    core.commit(&mut Work::default());
+                    if core.last() > before {
+                        shard.wake_senders();
+                    }
+                    core.is_quiet().then_some(())
+                };
+                // A shard whose log has failed commits nothing more.
+                let _ = shard.until(is_quiet).await;
             }
         };
         // Entries still uncommitted after this wait are in doubt, and their clients retry them.

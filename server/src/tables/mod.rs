@@ -17,6 +17,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use mneme_proto::ids::TableId;
 use rustc_hash::FxHashMap;
+use tokio::sync::Notify;
 
 pub use commit::{Commit, InDoubt};
 pub use mutable_shard::MutableShard;
@@ -31,6 +32,7 @@ pub use table::LocalShard as Place;
 #[derive(Debug, Default)]
 pub struct Tables {
     map: ArcSwap<FxHashMap<TableId, Arc<Table>>>,
+    changed: Notify,
 }
 
 impl Tables {
@@ -47,6 +49,7 @@ impl Tables {
             map.insert(table.id, Arc::clone(&table));
             map
         });
+        self.changed.notify_waiters();
     }
 
     /// Replaces several tables at once. Tables that were removed meanwhile are not added again.
@@ -61,6 +64,7 @@ impl Tables {
             }
             map
         });
+        self.changed.notify_waiters();
     }
 
     /// Removes a table.
@@ -70,6 +74,18 @@ impl Tables {
             map.remove(&table);
             map
         });
+        self.changed.notify_waiters();
+    }
+
+    /// Waits until `condition` holds for a table, or the table is removed.
+    pub(crate) async fn until(&self, id: TableId, condition: fn(&Table) -> bool) {
+        loop {
+            let changed = self.changed.notified();
+            if self.get(id).is_none_or(|table| condition(&table)) {
+                return;
+            }
+            changed.await;
+        }
     }
 
     /// All tables.

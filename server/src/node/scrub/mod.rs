@@ -30,8 +30,7 @@ use super::Node;
 use super::error::internal;
 use super::local_copies::LocalCopies;
 use crate::limits::{
-    RETRY_PAUSE, SCRUB_BYTES_PER_S, SCRUB_PAUSE, SCRUB_REPAIR_WAIT, SCRUB_REQUESTED_BYTES_PER_S,
-    SCRUB_STALL,
+    SCRUB_BYTES_PER_S, SCRUB_PAUSE, SCRUB_REPAIR_WAIT, SCRUB_REQUESTED_BYTES_PER_S, SCRUB_STALL,
 };
 use crate::log::LogError;
 use crate::metrics::scrub::ScrubMetrics;
@@ -131,17 +130,14 @@ impl Scrubber {
 
     async fn scrub_now(self: Arc<Self>, id: TableId) -> Result<ScrubReport, Refusal> {
         let _turn = self.turn.lock().await;
-        let table = || self.local_copies.engine.tables.get(id);
+        let tables = &self.local_copies.engine.tables;
+        let table = || tables.get(id);
         // This waits for the table's recovery. A node whose disk has failed may follow no map.
         if let Err(refusal) = self.local_copies.refresh(id).await {
             table().ok_or(refusal)?;
         }
-        let began = clock::now();
-        while table().is_some_and(|table| table.awaited_copies() > 0)
-            && clock::since(began) < SCRUB_REPAIR_WAIT
-        {
-            sleep(RETRY_PAUSE[0]).await;
-        }
+        let repaired = tables.until(id, |table| table.awaited_copies() == 0);
+        let _ = timeout(SCRUB_REPAIR_WAIT, repaired).await;
         let pass = Pass {
             interval: Duration::ZERO,
             bytes_per_s: SCRUB_REQUESTED_BYTES_PER_S,
