@@ -34,7 +34,8 @@ impl Stalls {
     /// last test write's fault, if any. A disk that completes any log write is slow, not hung.
     pub(crate) fn check(
         &mut self,
-        (probe_waits, log_waits): (bool, bool),
+        probe_waits: bool,
+        log_waits: bool,
         has_synced: bool,
         probed: Option<&(Sickness, String)>,
     ) -> DiskHealth {
@@ -62,7 +63,7 @@ mod tests {
     /// The health after `time`, during which the writes that `waits` selects are stalled.
     fn after(stalls: &mut Stalls, time: Duration, waits: (bool, bool)) -> DiskHealth {
         let looks = 0..time.as_millis() / DISK_LOOK_INTERVAL.as_millis();
-        let all = looks.map(|_| stalls.check(waits, false, None));
+        let all = looks.map(|_| stalls.check(waits.0, waits.1, false, None));
         all.fold(DiskHealth::default(), |_, last| last)
     }
 
@@ -73,7 +74,7 @@ mod tests {
         let hung = after(stalls, DISK_LOOK_INTERVAL, both);
         assert!(hung.hangs() && !hung.gives_up);
         assert!(after(stalls, HUNG_BACKUP_WAIT, both).gives_up);
-        assert!(!stalls.check((false, false), false, None).hangs());
+        assert!(!stalls.check(false, false, false, None).hangs());
         assert!(after(stalls, LOG_HUNG_AFTER, (false, true)).hangs());
     }
 
@@ -82,7 +83,7 @@ mod tests {
         let stalls = &mut Stalls::default();
         for _ in 0..10 {
             assert!(!after(stalls, DISK_HUNG_AFTER / 2, (true, true)).hangs());
-            stalls.check((true, true), true, None);
+            stalls.check(true, true, true, None);
         }
     }
 }

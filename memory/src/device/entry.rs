@@ -85,13 +85,14 @@ impl Entry {
     /// Reserves contiguous addresses for a range, and maps the extents that it has so far.
     pub(crate) fn window(&self, range: &Range<u64>) -> Result<Mapping, DeviceError> {
         let window = Mapping::window(range.end - range.start).map_err(DeviceError::Mapping)?;
-        self.map((&window, range.start), range)?;
+        self.map(&window, range.start, range)?;
         Ok(window)
     }
 
-    fn map(&self, window: (&Mapping, u64), range: &Range<u64>) -> Result<bool, DeviceError> {
+    fn map(&self, window: &Mapping, origin: u64, range: &Range<u64>) -> Result<bool, DeviceError> {
         let runs = self.device.table()?.record(self.number).runs.clone();
-        map_runs(self.file(), &runs, window, range, Access::Write).map_err(DeviceError::Mapping)
+        map_runs(self.file(), &runs, window, origin, range, Access::Write)
+            .map_err(DeviceError::Mapping)
     }
 
     /// Allocates a range and maps it into `window`, which begins at the region's byte `origin`. New
@@ -104,7 +105,7 @@ impl Entry {
     ) -> Result<(), DeviceError> {
         self.grow(range, Fit::Doubling)?;
         assert!(
-            self.map((window, origin), range)?,
+            self.map(window, origin, range)?,
             "it has just got these extents"
         );
         let mut dirty = lock(&self.dirty);

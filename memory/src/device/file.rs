@@ -72,7 +72,8 @@ pub(super) const fn extents_of(bytes: &Range<u64>) -> Range<u32> {
 pub(super) fn map_runs(
     file: &File,
     runs: &[Run],
-    (window, origin): (&Mapping, u64),
+    window: &Mapping,
+    origin: u64,
     range: &Range<u64>,
     access: Access,
 ) -> io::Result<bool> {

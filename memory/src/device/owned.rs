@@ -196,7 +196,8 @@ impl OwnedDevice {
     pub(super) fn table(
         &self,
     ) -> Result<MutexGuard<'_, ExtentTable<MappedDirectory>>, DeviceError> {
-        let (table, mut claim) = (lock(&self.table), [0; 8]);
+        let table = lock(&self.table);
+        let mut claim = [0; 8];
         table.directory().read(CLAIM_OFFSET, &mut claim);
         (claim == self.claim)
             .then_some(table)

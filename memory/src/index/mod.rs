@@ -121,7 +121,8 @@ impl Table {
     pub(crate) fn content(&self) -> &[u8] {
         match &self.memory {
             Memory::Mapped(piece) => {
-                let (base, bytes) = (piece.span().base(), piece.bytes() as usize);
+                let base = piece.span().base();
+                let bytes = piece.bytes() as usize;
                 // SAFETY: the piece is mapped and populated as long as `self`; the caller says that
                 // nobody writes it.
                 unsafe { std::slice::from_raw_parts(base, bytes) }

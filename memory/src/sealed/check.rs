@@ -25,7 +25,8 @@ impl SealedShard {
     /// [`SealedFileError`], also for an error of `between`.
     pub fn check_file(
         path: &Path,
-        (cluster, shard): (ClusterId, ShardId),
+        cluster: ClusterId,
+        shard: ShardId,
         between: &dyn Fn(u64) -> io::Result<()>,
     ) -> Result<u64, SealedFileError> {
         let cached = std::fs::File::open(path).map_err(io_at("opening", path))?;

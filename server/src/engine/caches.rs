@@ -31,7 +31,8 @@ impl CacheShard<'_> {
     /// Calls `work` with the directory and the rows, under the shard's lock. Returns `None` if the
     /// shard was dropped or has moved to another region, of which this directory knows nothing.
     fn locked<T>(self, work: impl FnOnce(&mut Directory, &mut Primary) -> T) -> Option<T> {
-        let (mut core, generation) = (self.rows.core(), self.rows.generation);
+        let mut core = self.rows.core();
+        let generation = self.rows.generation;
         if core.is_replaced() || core.rows().header().generation != generation {
             return None;
         }

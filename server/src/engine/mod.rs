@@ -383,7 +383,7 @@ impl Engine {
         view: &PushView<'_>,
         scratch: &RefCell<Scratch>,
     ) -> Option<Vec<Bytes>> {
-        self.push_sent((Sent::Alone, None), table, view, scratch)
+        self.push_sent(Sent::Alone, None, table, view, scratch)
             .await
     }
 
@@ -391,7 +391,8 @@ impl Engine {
     /// few parts at a time, so that other tenants can run in between.
     pub(crate) async fn push_sent(
         &self,
-        sent: (Sent, Option<&RequestScheduler>),
+        sent: Sent,
+        scheduler: Option<&RequestScheduler>,
         table: &Table,
         view: &PushView<'_>,
         scratch: &RefCell<Scratch>,
@@ -399,12 +400,12 @@ impl Engine {
         self.lanes.until_room(table.id).await;
         let settled = match self.room_in_log(table).await {
             Ok(()) if retention::overfills(table, view) => {
-                Box::pin(self.push_part_by_part(sent, table, view, scratch))
+                Box::pin(self.push_part_by_part(sent, scheduler, table, view, scratch))
                     .await
                     .ok()?
             }
             Ok(()) => self
-                .order_and_commit(sent, table, view, scratch)
+                .order_and_commit(sent, scheduler, table, view, scratch)
                 .await
                 .ok()?,
             Err(refusal) => vec![Err(refusal); view.parts.len()],
@@ -422,7 +423,8 @@ impl Engine {
     /// Orders and commits the parts of a push.
     async fn order_and_commit(
         &self,
-        (sent, scheduler): (Sent, Option<&RequestScheduler>),
+        sent: Sent,
+        scheduler: Option<&RequestScheduler>,
         table: &Table,
         view: &PushView<'_>,
         scratch: &RefCell<Scratch>,
@@ -440,7 +442,7 @@ impl Engine {
                     vec![Err(refusal.clone()); view.parts.len()]
                 }
                 (_, Some(scheduler)) => {
-                    self.order_in_pieces((table, view), &check, &mut commit, scratch, scheduler)
+                    self.order_in_pieces(table, view, &check, &mut commit, scratch, scheduler)
                         .await
                 }
                 (_, None) => {

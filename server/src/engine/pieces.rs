@@ -47,7 +47,8 @@ impl Engine {
     /// Orders the parts of a push, as [`push::order_parts`] does.
     pub(super) async fn order_in_pieces<'t>(
         &self,
-        (table, view): (&'t Table, &PushView<'_>),
+        table: &'t Table,
+        view: &PushView<'_>,
         check: &Result<(), Refusal>,
         commit: &mut Commit<'t>,
         scratch: &RefCell<Scratch>,

@@ -39,7 +39,8 @@ impl TokenBucket {
         let full = self.per_s * RATE_BURST.as_secs_f64();
         let tokens = (self.tokens + self.per_s * since.as_secs_f64()).min(full);
         self.added += (tokens - self.tokens).max(0.0);
-        (self.tokens, self.refilled_at) = (tokens, self.refilled_at.max(now));
+        self.tokens = tokens;
+        self.refilled_at = self.refilled_at.max(now);
     }
 
     /// Changes the rate. A debt stays.

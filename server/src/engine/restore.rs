@@ -24,7 +24,7 @@ impl Engine {
         self.lanes.until_room(table.id).await;
         self.room_in_log(table).await?;
         let settled = self
-            .order_and_commit((Sent::Alone, None), table, view, scratch)
+            .order_and_commit(Sent::Alone, None, table, view, scratch)
             .await?;
         let refusal = Pushed::of(view, settled).refusals.into_iter().next();
         refusal.map_or(Ok(()), Err)

@@ -33,19 +33,24 @@ impl Engine {
     /// Commits the parts one at a time, so that a later part can evict the rows of an earlier one.
     pub(super) async fn push_part_by_part(
         &self,
-        sent: (Sent, Option<&RequestScheduler>),
+        sent: Sent,
+        scheduler: Option<&RequestScheduler>,
         table: &Table,
         view: &PushView<'_>,
         scratch: &RefCell<Scratch>,
     ) -> Result<Vec<Result<Outcome, Refusal>>, InDoubt> {
-        let (mut rest, mut settled) = (*view, Vec::<Result<Outcome, Refusal>>::new());
+        let mut rest = *view;
+        let mut settled = Vec::<Result<Outcome, Refusal>>::new();
         for part in view.parts {
             let own = split_off_parts(&mut rest, 1);
             // An unsettled part is sent again, so the later parts of its shard must wait.
             let mut earlier = view.parts.iter().zip(&settled);
             match earlier.find(|(other, settled)| other.shard == part.shard && settled.is_err()) {
                 Some((_, open)) => settled.push(open.clone()),
-                None => settled.extend(self.order_and_commit(sent, table, &own, scratch).await?),
+                None => settled.extend(
+                    self.order_and_commit(sent, scheduler, table, &own, scratch)
+                        .await?,
+                ),
             }
         }
         Ok(settled)

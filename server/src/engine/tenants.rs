@@ -234,7 +234,8 @@ impl Known {
 impl Engine {
     /// Looks up or creates a tenant, and redivides the budgets. Serving threads cache the result.
     pub(crate) fn tenant(&self, name: &str) -> Arc<Tenant> {
-        let (mut known, now) = (lock(&self.tenants.known), clock::now());
+        let mut known = lock(&self.tenants.known);
+        let now = clock::now();
         let tenant = known.tenant(name, &self.replies, now);
         known.share_budgets(now);
         tenant
@@ -250,7 +251,8 @@ impl Engine {
 
     /// The tenants' part of a heartbeat.
     pub(crate) fn tenant_report(&self, viewed: Vec<Viewed>) -> TenantReport {
-        let (mut known, now) = (lock(&self.tenants.known), clock::now());
+        let mut known = lock(&self.tenants.known);
+        let now = clock::now();
         let interval = now - *known.reported_at.get_or_insert(now);
         // Heartbeats that were held up may follow each other too closely to measure a rate.
         if interval >= TENANT_REPORTS_APART {
@@ -276,7 +278,8 @@ impl Engine {
 
     /// Applies the limits in a heartbeat's answer, unless a newer answer was applied already.
     pub(crate) fn follow_tenants(&self, shares: TenantShares) {
-        let (mut known, now) = (lock(&self.tenants.known), clock::now());
+        let mut known = lock(&self.tenants.known);
+        let now = clock::now();
         if shares.revision < known.applied {
             return;
         }

@@ -120,7 +120,8 @@ impl Gate {
 
     /// Wakes queued requests worth about `GATE_ROUND_BYTES`. Returns whether it woke any.
     fn give_turns(&self, now: Instant) -> bool {
-        let (mut deficits, mut unsent) = (self.deficits.borrow_mut(), self.unsent.borrow_mut());
+        let mut deficits = self.deficits.borrow_mut();
+        let mut unsent = self.unsent.borrow_mut();
         unsent.forget(now);
         let mut given_bytes = 0;
         while given_bytes < GATE_ROUND_BYTES

@@ -107,7 +107,7 @@ fn copy(
     drop(shard);
     Ok((
         index,
-        write_copy(file, journal.id, (head, Vec::new()), locked, between)?,
+        write_copy(file, journal.id, head, Vec::new(), locked, between)?,
     ))
 }
 
@@ -116,7 +116,8 @@ fn copy(
 pub(super) fn write_copy<'a>(
     file: &dyn DiskFile,
     journal: JournalId,
-    (head, tail): (Vec<u8>, Vec<Vec<u8>>),
+    head: Vec<u8>,
+    tail: Vec<Vec<u8>>,
     locked: impl Fn() -> Result<MutexGuard<'a, Primary>>,
     between: &mut Between<'_>,
 ) -> Result<u64> {

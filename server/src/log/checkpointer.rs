@@ -107,11 +107,13 @@ impl Checkpointer {
     /// Makes checkpoints until it is time for the next plan.
     fn make_paced(&self, plan: &Plan, due: &[Arc<Journal>]) -> Result<()> {
         let queue = &self.log.queue;
-        let (began, start, mut written) = (clock::now(), queue.state().end, 0);
+        let began = clock::now();
+        let start = queue.state().end;
+        let mut written = 0;
         let mut pace = |bytes| {
             written += bytes;
             let end = queue.state().end;
-            blocking::sleep(plan.pause(written, clock::since(began), (start, end)));
+            blocking::sleep(plan.pause(written, clock::since(began), start, end));
             Ok(())
         };
         let mut in_time = due.iter().take_while(|_| clock::since(began) < LOG_TICK);

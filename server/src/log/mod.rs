@@ -197,7 +197,8 @@ impl Log {
                 let journal = Journal::new(*record, &queue);
                 journals.insert(record.id, Arc::clone(&journal));
                 let mut state = journal.state();
-                (state.pin, state.checkpointed) = (Some(0), index.unwrap_or_default());
+                state.pin = Some(0);
+                state.checkpointed = index.unwrap_or_default();
                 state.checkpoint_bytes = bytes.unwrap_or(0);
             }
         }

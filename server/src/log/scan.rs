@@ -191,7 +191,8 @@ impl Scanner<'_> {
             let error = short.unwrap_or_else(|| self.damaged(lost, why));
             self.scan.gap = Some(Gap { end: here, error });
         }
-        (self.scan.end, self.scan.next_group) = (here, header.number.get());
+        self.scan.end = here;
+        self.scan.next_group = header.number.get();
         self.marked = header.bytes == 0;
     }
 

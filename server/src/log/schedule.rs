@@ -111,7 +111,8 @@ impl Plan {
         &self,
         written: u64,
         taken: Duration,
-        (start, end): (Position, Position),
+        start: Position,
+        end: Position,
     ) -> Duration {
         if end >= self.limit {
             return Duration::ZERO;
@@ -169,7 +170,7 @@ mod tests {
     #[test]
     fn checkpoints_keep_their_rate_unless_the_log_grows() {
         let plan = Schedule::new(None).plan(&[shard(0)], GB, ROOM, 0);
-        let pause = |bytes, end| plan.pause(bytes, Duration::ZERO, (GB, end));
+        let pause = |bytes, end| plan.pause(bytes, Duration::ZERO, GB, end);
         assert_eq!(pause(CHECKPOINT_BYTES_PER_S, GB), Duration::from_secs(1));
         assert_eq!(pause(GB, GB + GB / 2), Duration::ZERO);
         assert_eq!(pause(9 * GB, plan.limit), Duration::ZERO);

@@ -103,7 +103,7 @@ impl Segments {
 
     /// Makes the last group durable: it may be in the page cache only (I-1). It is written anew,
     /// not only synced, because its pages may be those that a failed fsync left clean.
-    pub(super) fn rewrite_tail(&self, (location, bytes): (Location, u64)) -> Result<()> {
+    pub(super) fn rewrite_tail(&self, location: Location, bytes: u64) -> Result<()> {
         let file = self
             .disk
             .expect(&self.manifest.segments[location.segment].name())?;

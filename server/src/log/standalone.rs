@@ -47,7 +47,8 @@ impl Log {
         checkpoint::write_copy(
             &*file,
             NO_JOURNAL,
-            (head, tail),
+            head,
+            tail,
             || Ok(lock(shard)),
             &mut between,
         )

@@ -76,8 +76,8 @@ impl Writer {
         };
         let found = Found::new(&opened.manifest, &mut scan);
         let segments = Segments::new(Arc::clone(&log.disk), opened, &scan, &found.starts);
-        if let Some(tail) = scan.tail.filter(|_| !scan.lacks_end) {
-            segments.rewrite_tail(tail)?;
+        if let Some((location, bytes)) = scan.tail.filter(|_| !scan.lacks_end) {
+            segments.rewrite_tail(location, bytes)?;
         }
         log.counters
             .log_bytes

@@ -75,8 +75,10 @@ impl TenantMetrics {
             let is_named = at < METRIC_TENANTS_MAX;
             let name = if is_named { &own.tenant } else { "(others)" };
             let sum = sums.entry(name).or_default();
-            (sum.rows, sum.bytes) = (sum.rows + own.rows, sum.bytes + own.bytes);
-            (sum.queued, sum.throttled) = (sum.queued + own.queued, sum.throttled + own.throttled);
+            sum.rows += own.rows;
+            sum.bytes += own.bytes;
+            sum.queued += own.queued;
+            sum.throttled += own.throttled;
             if let Some((limits, usage)) = own.quotas.filter(|_| is_named) {
                 self.set_quotas(name, &limits, &usage);
             }

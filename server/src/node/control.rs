@@ -77,11 +77,7 @@ impl Node {
                 min_count,
             } => {
                 self.scan(
-                    table,
-                    shard,
-                    generation,
-                    (cursor, rows_max),
-                    (with_state, min_count),
+                    table, shard, generation, cursor, rows_max, with_state, min_count,
                 )
                 .await
             }

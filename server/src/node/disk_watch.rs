@@ -25,7 +25,8 @@ impl Node {
         let mut stalls = Stalls::default();
         let mut probed = None;
         let mut syncs = 0;
-        let (mut probe, mut due): (Option<JoinHandle<Fault>>, _) = (None, clock::now());
+        let mut probe: Option<JoinHandle<Fault>> = None;
+        let mut due = clock::now();
         let mut has_synced = false;
         loop {
             if probe.is_none() && clock::now() >= due {
@@ -40,8 +41,8 @@ impl Node {
             }
             let now = self.log().figures().syncs;
             has_synced = std::mem::replace(&mut syncs, now) != now;
-            let waits = (probe.is_some(), self.log().waits_for_disk());
-            let health = stalls.check(waits, has_synced, probed.as_ref());
+            let log_waits = self.log().waits_for_disk();
+            let health = stalls.check(probe.is_some(), log_waits, has_synced, probed.as_ref());
             let before = self.engine().disk_health.send_replace(health.clone());
             let kind = |fault: &Fault| fault.as_ref().map(|fault| fault.0);
             match health.fault {

@@ -82,7 +82,8 @@ impl Node {
         let roster = self.catalogue.roster.lock().await.clone();
         RememberedTables::new(
             &self.catalogue.registration,
-            (term, self.catalogue.follower.lineage()),
+            term,
+            self.catalogue.follower.lineage(),
             pools,
             tables,
             revoked,

@@ -38,13 +38,16 @@ impl Node {
         Ok(NodeResponse::IdleRows(rows))
     }
 
+    #[allow(clippy::too_many_arguments, reason = "the fields of the request")]
     pub(super) async fn scan(
         &self,
         table: TableId,
         shard: ShardIndex,
         generation: TableGeneration,
-        (cursor, rows_max): (u64, u32),
-        (with_state, min_count): (bool, u32),
+        cursor: u64,
+        rows_max: u32,
+        with_state: bool,
+        min_count: u32,
     ) -> Result<NodeResponse, Refusal> {
         let known = self
             .engine()

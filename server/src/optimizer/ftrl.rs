@@ -86,7 +86,8 @@ impl Ftrl {
                     return z;
                 }
             }
-            (up, down) = (up.next_up(), down.next_down());
+            up = up.next_up();
+            down = down.next_down();
         }
         solved
     }

@@ -100,7 +100,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             (Stage::Empty, CopyPart::Head(head)) => {
                 let taken = self.shard.take_head(head);
                 taken.map_err(|error| Verdict::Unready(error.to_string()))?;
-                (self.role, self.stage) = (Role::Backup(self.shard.last()), Stage::Rows(0));
+                self.role = Role::Backup(self.shard.last());
+                self.stage = Stage::Rows(0);
                 Ok(())
             }
             (Stage::Empty, _) => Err(Verdict::Empty),

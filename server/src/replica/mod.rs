@@ -201,7 +201,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
     /// neither serves nor commits until it is given its role.
     pub fn recovered_from(&mut self, mut store: S) {
         store.applied(&self.shard);
-        (self.store, self.durable) = (Some(store), self.shard.held().index);
+        self.store = Some(store);
+        self.durable = self.shard.held().index;
         self.await_role();
     }
 

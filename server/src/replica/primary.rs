@@ -211,7 +211,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
                 shortage,
                 stage: _,
             } => {
-                (backup.confirmed, backup.told) = (last, commit.max(backup.told));
+                backup.confirmed = last;
+                backup.told = commit.max(backup.told);
                 backup.granted = granted;
                 backup.shortage = shortage.map(|refusal| (*refusal, now_ms));
                 if backup.asking == MemoryRequest::Sent {

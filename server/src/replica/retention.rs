@@ -55,7 +55,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
 
     fn evict_rows(
         &mut self,
-        wanted: (Cutoff, u64),
+        cutoff: Cutoff,
+        most: u64,
         is_spared: &dyn Fn(u64) -> bool,
         now_ms: u64,
         work: &mut Work,
@@ -63,7 +64,9 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         if !self.may_remove(work) {
             return Swept::NOTHING;
         }
-        let swept = self.shard.order_evictions(wanted, is_spared, now_ms, work);
+        let swept = self
+            .shard
+            .order_evictions(cutoff, most, is_spared, now_ms, work);
         if swept.rows > 0 {
             self.propose_unawaited(work);
         }
@@ -90,7 +93,8 @@ pub fn evict<R: Rows, S: LogStore<R>, G: DerefMut<Target = Replica<R, S>>>(
         let rows = sizes.iter().sum::<u64>().max(1);
         let mut ranks = Vec::new();
         let sample = |(at, size): (usize, &u64)| {
-            let (mut shard, own) = (lock(at), (EVICTION_SAMPLE_ROWS * size).div_ceil(rows));
+            let mut shard = lock(at);
+            let own = (EVICTION_SAMPLE_ROWS * size).div_ceil(rows);
             let is_open = shard.may_remove(work);
             is_open.then(|| {
                 (
@@ -113,15 +117,13 @@ pub fn evict<R: Rows, S: LogStore<R>, G: DerefMut<Target = Replica<R, S>>>(
         while evicted < most && !open.is_empty() {
             open.retain_mut(|(at, now, ends)| {
                 if evicted < most {
-                    let wanted = (
-                        Cutoff {
-                            policy,
-                            now: *now,
-                            rank,
-                        },
-                        most - evicted,
-                    );
-                    let swept = lock(*at).evict_rows(wanted, is_spared, now_ms, work);
+                    let cutoff = Cutoff {
+                        policy,
+                        now: *now,
+                        rank,
+                    };
+                    let left = most - evicted;
+                    let swept = lock(*at).evict_rows(cutoff, left, is_spared, now_ms, work);
                     evicted += swept.rows;
                     *ends += u32::from(swept.has_ended);
                 }

@@ -51,7 +51,8 @@ pub(super) async fn serve<B: Background>(
                 continue;
             }
         };
-        let (service, strangers) = (Rc::clone(service), service.limits.strangers.clone());
+        let service = Rc::clone(service);
+        let strangers = service.limits.strangers.clone();
         let stranger = strangers.take(vec![Party::User(requests.user())]);
         tokio::task::spawn_local(async move {
             let Some(stranger) = stranger.await else {

@@ -299,12 +299,7 @@ impl<B: Background> Service<B> {
         self.engine.until_open(&table, shards).await;
         let body = self
             .engine
-            .push_sent(
-                (sent, context.scheduler.get()),
-                &table,
-                &view,
-                &self.scratch,
-            )
+            .push_sent(sent, context.scheduler.get(), &table, &view, &self.scratch)
             .await;
         self.count_push(context.caller, &table, &view);
         Ok(body.map(|body| Answer::new(FrameKind::Pushed, body)))

@@ -70,7 +70,7 @@ impl Effects {
     }
 
     /// Clears the effects and sets the row and state sizes for the next ones.
-    pub(super) fn begin(&mut self, (row_bytes, state_bytes): (usize, usize)) {
+    pub(super) fn begin(&mut self, row_bytes: usize, state_bytes: usize) {
         self.places.clear();
         self.slots.clear();
         self.ids.clear();

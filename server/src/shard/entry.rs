@@ -247,8 +247,7 @@ impl Entry {
         self.epoch = Epoch(head.epoch.get());
         self.index = LogIndex(head.index.get());
         self.time_ms = head.time_ms.get();
-        self.effects
-            .begin((row_bytes as usize, state_bytes as usize));
+        self.effects.begin(row_bytes as usize, state_bytes as usize);
         self.effects.read(rows, removes, effects);
         self.effects
             .usages

@@ -18,7 +18,8 @@ pub const TARGETS: &[Target] = &[("entry", entry), ("copy", copy)];
 pub fn entry(data: &[u8]) {
     let mut entry = Entry::default();
     if entry.decode(&sealed(data)).is_ok() {
-        let (mut once, mut again) = (Vec::new(), Vec::new());
+        let mut once = Vec::new();
+        let mut again = Vec::new();
         entry.encode(&mut once);
         entry.decode(&once).expect("what was read can be written");
         entry.encode(&mut again);

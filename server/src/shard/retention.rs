@@ -147,10 +147,11 @@ impl<R: Rows> Shard<R> {
     /// What the shard has admitted and removed, and the memory for that.
     pub fn retention_report(&self) -> RetentionReport {
         let mut report = RetentionReport::default();
-        (report.counts, report.usage_bytes) =
-            (self.applied.retained.counts, self.rows.usage_bytes());
+        report.counts = self.applied.retained.counts;
+        report.usage_bytes = self.rows.usage_bytes();
         if let Some(sketch) = &self.upkeep.sketch {
-            (report.sketch_bytes, report.sketch_keys) = (sketch.bytes(), sketch.keys());
+            report.sketch_bytes = sketch.bytes();
+            report.sketch_keys = sketch.keys();
         }
         report
     }
@@ -251,7 +252,8 @@ impl<R: Rows> Shard<R> {
     /// Orders the removal of up to `most` of the next rows within `cutoff`.
     pub(crate) fn order_evictions(
         &mut self,
-        (cutoff, most): (Cutoff, u64),
+        cutoff: Cutoff,
+        most: u64,
         is_spared: &dyn Fn(u64) -> bool,
         now_ms: u64,
         work: &mut Work,

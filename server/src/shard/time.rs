@@ -16,10 +16,8 @@ impl ShardTime {
     pub(super) fn at(&mut self, host_ms: u64, last_ms: u64, gap_ms_max: u64) -> u64 {
         let (read_ms, time_ms) = self.latest.get_or_insert((host_ms, last_ms));
         let gap_ms = host_ms.saturating_sub(*read_ms).min(gap_ms_max);
-        (*read_ms, *time_ms) = (
-            host_ms.max(*read_ms),
-            last_ms.max(time_ms.saturating_add(gap_ms)),
-        );
+        *read_ms = host_ms.max(*read_ms);
+        *time_ms = last_ms.max(time_ms.saturating_add(gap_ms));
         *time_ms
     }
 

@@ -116,8 +116,7 @@ impl Work {
 
     /// Empties the entry's effects, for rows of a table's shape.
     pub(super) fn begin(&mut self, rules: &TableRules) {
-        let shape = (rules.row_bytes, rules.state_bytes);
-        self.entry.effects.begin(shape);
+        self.entry.effects.begin(rules.row_bytes, rules.state_bytes);
         self.entry.committed = None;
         self.inserts = 0;
         self.keys.clear();

@@ -69,7 +69,8 @@ impl Lane {
     /// Fixes the point of each shard, one after the other, under the shard's lock (I-11).
     pub(super) fn begin(
         table: &Table,
-        (generation, with_usage): (TableGeneration, bool),
+        generation: TableGeneration,
+        with_usage: bool,
         shards: &[ShardIndex],
         node_saved_bytes: &Arc<AtomicUsize>,
     ) -> Result<Self, Refusal> {

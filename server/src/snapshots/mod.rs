@@ -40,8 +40,11 @@ impl Lanes {
     /// [`Refusal::Limit`]; those of [`Table::source`].
     pub(crate) fn begin(
         &self,
-        (table, peer, number): (&Table, &Principal, u64),
-        (generation, with_usage): (TableGeneration, bool),
+        table: &Table,
+        peer: &Principal,
+        number: u64,
+        generation: TableGeneration,
+        with_usage: bool,
         shards: &[ShardIndex],
     ) -> Result<Arc<Lane>, Refusal> {
         let key = (table.id, peer.to_string(), number);
@@ -50,7 +53,8 @@ impl Lanes {
         }
         let lane = Arc::new(Lane::begin(
             table,
-            (generation, with_usage),
+            generation,
+            with_usage,
             shards,
             &self.saved_bytes,
         )?);
@@ -84,7 +88,9 @@ impl Lanes {
     /// [`Refusal::Snapshot`] if there is none.
     pub(crate) fn get(
         &self,
-        (table, peer, number): (&Table, &Principal, u64),
+        table: &Table,
+        peer: &Principal,
+        number: u64,
     ) -> Result<Arc<Lane>, Refusal> {
         let key = (table.id, peer.to_string(), number);
         let lane = lock(&self.open).get(&key).cloned();
@@ -96,7 +102,7 @@ impl Lanes {
     }
 
     /// Ends a lane, if it exists.
-    pub(crate) fn end(&self, (table, peer, number): (&Table, &Principal, u64)) {
+    pub(crate) fn end(&self, table: &Table, peer: &Principal, number: u64) {
         let key = (table.id, peer.to_string(), number);
         self.end_where(|of, _| *of == key);
     }

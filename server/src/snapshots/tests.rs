@@ -78,10 +78,14 @@ impl Rig {
     }
 
     fn begin(&self, number: u64) -> Result<Arc<Lane>, Refusal> {
-        let key = (&*self.table, &self.peer, number);
-        self.engine
-            .lanes
-            .begin(key, (TableGeneration(0), false), &SHARDS)
+        self.engine.lanes.begin(
+            &self.table,
+            &self.peer,
+            number,
+            TableGeneration(0),
+            false,
+            &SHARDS,
+        )
     }
 
     /// Adds the lane's next piece to `taken`. Returns false after the last.
@@ -249,8 +253,8 @@ fn lanes_are_bounded_and_belong_to_their_principal() {
         name: "bob".into(),
         ..rig.peer.clone()
     };
-    assert!(rig.engine.lanes.get((&rig.table, &bob, 1)).is_err());
+    assert!(rig.engine.lanes.get(&rig.table, &bob, 1).is_err());
     rig.engine.lanes.forget_idle(now_ms() + LANE_IDLE_MS + 1);
-    assert!(rig.engine.lanes.get((&rig.table, &rig.peer, 1)).is_err());
+    assert!(rig.engine.lanes.get(&rig.table, &rig.peer, 1).is_err());
     assert!(rig.begin(99).is_ok());
 }

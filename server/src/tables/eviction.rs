@@ -69,7 +69,8 @@ pub(super) fn make_room(
 ) -> Result<(), Refusal> {
     let shards = serving(table);
     let work = &mut Work::default();
-    let (lock, is_own) = (|at: usize| shards[at].core(), |key| keys.contains(&key));
+    let lock = |at: usize| shards[at].core();
+    let is_own = |key| keys.contains(&key);
     let evicted = evict(
         (shards.len(), lock),
         (policy, rows, rows),

@@ -210,8 +210,8 @@ impl Allowance {
         let exceeded = max.filter(|_| new > alone.saturating_sub(rows));
         let spare = match quota.zip(found) {
             // The claim comes before the eviction, since a refused frame must remove no row.
-            Some((quota, found)) if exceeded.is_none() || evicts_at.is_some() => {
-                self.claim_room(quota, table, &found).await?
+            Some(((quota, limit), found)) if exceeded.is_none() || evicts_at.is_some() => {
+                self.claim_room(quota, limit, table, &found).await?
             }
             _ => u64::MAX,
         };
@@ -249,7 +249,8 @@ impl Allowance {
     /// Returns how many more rows the grant allows. The caller holds `share` exclusively.
     async fn claim_room(
         &self,
-        (quota, limit): (&ByteQuota, u64),
+        quota: &ByteQuota,
+        limit: u64,
         table: &Table,
         new: &NewRows,
     ) -> Result<u64, Refusal> {

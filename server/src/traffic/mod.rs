@@ -123,7 +123,8 @@ impl Traffic {
 
     /// Moves the threads' counts into the ledger, and returns that.
     fn collect(&self) -> MutexGuard<'_, Ledger> {
-        let (mut ledger, mut all) = (lock(&self.ledger), Vec::new());
+        let mut ledger = lock(&self.ledger);
+        let mut all = Vec::new();
         for stripe in &self.stripes {
             let taken = std::mem::take(&mut *lock(&stripe.0));
             all.extend(taken.into_iter().map(|(table, pending)| {

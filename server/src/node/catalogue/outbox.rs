@@ -26,7 +26,9 @@ pub(super) struct Outbox {
 impl Outbox {
     /// Takes the reports for the next message, with the channels that wait for its answer.
     fn take(&self) -> (Vec<ShardReport>, Vec<Sender>) {
-        let (mut waiting, mut shards, mut senders) = (lock(&self.waiting), Vec::new(), Vec::new());
+        let mut waiting = lock(&self.waiting);
+        let mut shards = Vec::new();
+        let mut senders = Vec::new();
         while shards.len() < REPORTED_SHARDS_AT_ONCE
             && let Some((more, sender)) = waiting.pop_front()
         {

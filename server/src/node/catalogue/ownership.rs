@@ -132,15 +132,12 @@ impl Ownership {
                 }
                 Ok(OwnCatalogue::Found(found.cluster, Some(last.incarnation)))
             }
-            Some(found) if !found.young && self.has_tables => {
-                let (path, found, wanted) = (self.root.clone(), last.cluster, found.cluster);
-                Err(DataError::OtherCluster {
-                    path,
-                    found,
-                    wanted,
-                }
-                .into())
+            Some(found) if !found.young && self.has_tables => Err(DataError::OtherCluster {
+                path: self.root.clone(),
+                found: last.cluster,
+                wanted: found.cluster,
             }
+            .into()),
             Some(found) if !found.young => Ok(OwnCatalogue::Found(found.cluster, None)),
             _ => Ok(offline.map(|()| OwnCatalogue::Away(last))?),
         }

@@ -49,7 +49,8 @@ impl RememberedTables {
     /// Collects the node's records of its cluster in `term`.
     pub(crate) fn new(
         registration: &Registration,
-        (term, lineage): (u64, Lineage),
+        term: u64,
+        lineage: Lineage,
         pools: &Pools,
         tables: Vec<RememberedTable>,
         revoked: Vec<Revocation>,

@@ -343,7 +343,7 @@ impl LocalCopies {
             // Rebuilding the checksums verifies the file before the rows in memory are freed.
             block_in_place(remove_checksums);
         }
-        let load = || maker.load((generation, index), &file, found.to_disk, &mut numbers);
+        let load = || maker.load(generation, index, &file, found.to_disk, &mut numbers);
         let loaded = block_in_place(|| yielding::scope(load));
         let loaded = loaded.map_err(|error| match load_error(&file.path, error) {
             error if error.is_damage() => {

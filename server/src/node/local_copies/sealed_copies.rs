@@ -73,6 +73,14 @@ impl ShardFile {
     }
 }
 
+/// A file that another copy of a shard has listed, with its length.
+struct RemoteFile {
+    shard: ShardIndex,
+    epoch: Epoch,
+    file: ShardFile,
+    bytes: u64,
+}
+
 const NO_OTHER_COPY: &str = "no other copy has it";
 
 /// The sentinel length that marks a file in a [`FileList`] as missing.
@@ -168,7 +176,7 @@ impl LocalCopies {
         loop {
             for source in sources {
                 if !fetch.wanted.is_empty() {
-                    self.fetch_from(table, (shard, epoch), source, &mut fetch)
+                    self.fetch_from(table, shard, epoch, source, &mut fetch)
                         .await;
                 }
             }
@@ -196,11 +204,12 @@ impl LocalCopies {
     async fn fetch_from(
         &self,
         table: &Table,
-        set: (ShardIndex, Epoch),
+        shard: ShardIndex,
+        epoch: Epoch,
         source: &Peer,
         fetch: &mut Fetch,
     ) {
-        let mut list = match self.list_of(table.id, set, source).await {
+        let mut list = match self.list_of(table.id, shard, epoch, source).await {
             Ok(list) if list.is_writing => {
                 fetch.is_writing = true;
                 return;
@@ -222,7 +231,7 @@ impl LocalCopies {
         list.files
             .retain(|(file, _)| fetch.wanted.contains(&file.part()));
         let fetched = self
-            .fetch_files(table, set, source, list.files, fetch)
+            .fetch_files(table, shard, epoch, source, list.files, fetch)
             .await;
         fetch.obstacle = fetched.err().or(fetch.obstacle.take());
     }
@@ -231,21 +240,27 @@ impl LocalCopies {
     async fn fetch_files(
         &self,
         table: &Table,
-        (shard, epoch): (ShardIndex, Epoch),
+        shard: ShardIndex,
+        epoch: Epoch,
         source: &Peer,
         files: Vec<(ShardFile, u64)>,
         fetch: &mut Fetch,
     ) -> Result<(), Refusal> {
         let all = files.iter().fold(0, |sum, file| file.1.saturating_add(sum));
-        let folder = self.joining_folder(table.id, (shard, epoch), all).await?;
+        let folder = self.joining_folder(table.id, shard, epoch, all).await?;
         let activity = &self.catalogue.activity;
         let progress = activity.copying(table.rules.shard_id(shard.0));
         let mut done = 0;
         for (file, bytes) in files {
             let temporary = Temporary::in_folder(&folder);
             let show = |offset| progress.set(done + offset, all);
-            let from = (table.id, (shard, epoch), source);
-            self.download(from, (file, bytes), &temporary, &show)
+            let remote = RemoteFile {
+                shard,
+                epoch,
+                file,
+                bytes,
+            };
+            self.download(table.id, source, remote, &temporary, &show)
                 .await?;
             done = done.saturating_add(bytes);
             match self.check_file(table, shard, file, &temporary).await? {
@@ -271,25 +286,33 @@ impl LocalCopies {
     /// Why no copy has given it.
     pub(crate) async fn fetch_part(
         &self,
-        (id, shard, part): (TableId, ShardIndex, Part),
+        id: TableId,
+        shard: ShardIndex,
+        part: Part,
         temporary: &Temporary,
         progress: &(dyn Fn(u64) + Sync),
         check: &(dyn Fn(ShardFile) -> Result<(), LogError> + Sync),
     ) -> Result<ShardFile, String> {
         let (sources, epoch) = self.other_copies(id, shard).await?;
-        let set = (shard, epoch);
         let mut failure = NO_OTHER_COPY.to_owned();
         for source in &sources {
             let fetched = async {
-                let mut files = self.list_of(id, set, source).await?.files.into_iter();
-                let Some(listed) = files.find(|(file, _)| file.part() == part) else {
+                let list = self.list_of(id, shard, epoch, source).await?;
+                let mut files = list.files.into_iter();
+                let Some((file, bytes)) = files.find(|(file, _)| file.part() == part) else {
                     return Ok(None);
                 };
-                self.check_room(listed.1)?;
-                self.download((id, set, source), listed, temporary, progress)
+                self.check_room(bytes)?;
+                let remote = RemoteFile {
+                    shard,
+                    epoch,
+                    file,
+                    bytes,
+                };
+                self.download(id, source, remote, temporary, progress)
                     .await?;
-                let is_intact = block_in_place(|| check(listed.0)).is_ok();
-                Ok::<_, Refusal>(is_intact.then_some(listed.0))
+                let is_intact = block_in_place(|| check(file)).is_ok();
+                Ok::<_, Refusal>(is_intact.then_some(file))
             };
             match fetched.await {
                 Ok(Some(file)) => return Ok(file),
@@ -361,7 +384,8 @@ impl LocalCopies {
     async fn list_of(
         &self,
         table: TableId,
-        (shard, epoch): (ShardIndex, Epoch),
+        shard: ShardIndex,
+        epoch: Epoch,
         source: &Peer,
     ) -> Result<FileList, Refusal> {
         let read = None;
@@ -373,11 +397,18 @@ impl LocalCopies {
     /// told how many bytes have arrived.
     async fn download(
         &self,
-        (table, (shard, epoch), source): (TableId, (ShardIndex, Epoch), &Peer),
-        (file, bytes): (ShardFile, u64),
+        table: TableId,
+        source: &Peer,
+        remote: RemoteFile,
         Temporary(path): &Temporary,
         progress: &(dyn Fn(u64) + Sync),
     ) -> Result<(), Refusal> {
+        let RemoteFile {
+            shard,
+            epoch,
+            file,
+            bytes,
+        } = remote;
         let failed = |error| internal(format!("{}: {error}", path.display()));
         let mut written = block_in_place(|| private::create(path)).map_err(failed)?;
         let mut offset = 0;
@@ -417,7 +448,8 @@ impl LocalCopies {
     async fn joining_folder(
         &self,
         table: TableId,
-        (shard, epoch): (ShardIndex, Epoch),
+        shard: ShardIndex,
+        epoch: Epoch,
         bytes: u64,
     ) -> Result<PathBuf, Refusal> {
         let checked = self.storage.check_resources(2);
@@ -451,7 +483,7 @@ impl LocalCopies {
         };
         let on_disk = table.keeps_on_disk(generation);
         let loaded =
-            block_in_place(|| maker.load((generation, shard), &stored, on_disk, &mut numbers));
+            block_in_place(|| maker.load(generation, shard, &stored, on_disk, &mut numbers));
         Ok(match loaded {
             Ok(loaded) if loaded.digests().combined == digest => Ok(Some(loaded)),
             Ok(_) => Err(LogError::invalid(
@@ -474,7 +506,8 @@ impl LocalCopies {
     ) -> Result<MoveEnd, Refusal> {
         let cell = self.table_cell(table);
         let directory = &self.storage.directory;
-        let (mut held, mut versions) = (cell.lock().await, Vec::new());
+        let mut held = cell.lock().await;
+        let mut versions = Vec::new();
         held.join(shard, epoch)?;
         for (file, temporary, rows) in arrived {
             let path = match file {

@@ -160,7 +160,7 @@ impl Recovery {
         let shards = wanted.into_iter().map(|shard| (shard, numbers.split(2)));
         block_in_place(|| {
             parallel_map(shards, |((index, began, journal), mut numbers)| {
-                let made = maker.mutable(index, (began, began), &mut numbers);
+                let made = maker.mutable(index, began, began, &mut numbers);
                 let made = made.map_err(|error| LogError::Memory(refusal_of(&error)));
                 let recovered = made.and_then(|shard| {
                     let done = &self.progress.done_bytes;

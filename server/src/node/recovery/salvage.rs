@@ -88,7 +88,8 @@ impl Recovery {
         only: Option<&[ShardIndex]>,
     ) -> Result<Vec<Wanted>, Refusal> {
         let cell = self.local_copies.table_cell(table.id);
-        let (held, mut wanted) = (cell.lock().await, Vec::new());
+        let held = cell.lock().await;
+        let mut wanted = Vec::new();
         let places = (0..).zip(&table.places);
         let places = places.filter(|(at, _)| only.is_none_or(|o| o.contains(&ShardIndex(*at))));
         for (index, place) in places.filter(|(_, p)| p.mine && p.mutable.is_none()) {
@@ -152,7 +153,7 @@ impl Recovery {
         numbers: &mut NumberBlock,
     ) -> Result<(Salvaged, Arc<MutableShard>), Refusal> {
         let place = &table.places[wanted.shard.0 as usize];
-        let rows = maker.mutable(wanted.shard, (place.epoch, place.began), numbers);
+        let rows = maker.mutable(wanted.shard, place.epoch, place.began, numbers);
         let rows = rows.map_err(|error| refusal_of(&error))?;
         let losses = self
             .storage

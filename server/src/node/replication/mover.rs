@@ -16,7 +16,8 @@ use crate::node::catalogue::CopyProgress;
 
 /// Runs until it is aborted, when the table has no move on this node.
 pub(super) async fn run(shared: Arc<Shared>, table: TableId) {
-    let (mut progress, mut told) = (BTreeMap::new(), BTreeMap::<_, (Epoch, Instant)>::new());
+    let mut progress = BTreeMap::new();
+    let mut told = BTreeMap::<_, (Epoch, Instant)>::new();
     loop {
         sleep(MOVE_LOOK_INTERVAL).await;
         // Until this node's lease begins, clients may still read its previous process's memory. No

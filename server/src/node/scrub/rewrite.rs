@@ -134,10 +134,9 @@ impl Scrubber {
         };
         // The limit on copying paces the transfer.
         let progress = |_| drop(self.pace(0, pass));
-        let wanted = (table, file.shard, part);
         let fetching = self
             .local_copies
-            .fetch_part(wanted, &temporary, &progress, &check);
+            .fetch_part(table, file.shard, part, &temporary, &progress, &check);
         self.install(table, file, fetching.await?, &temporary)
             .await?;
         if let Err(refusal) = self.local_copies.refresh(table).await {

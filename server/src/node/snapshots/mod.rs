@@ -77,7 +77,6 @@ impl Snapshots {
         let engine = &self.local_copies.engine;
         let table = self.local_copies.table(table).await?;
         let owner = peer.qualified();
-        let own = |lane| (&*table, &owner, lane);
         match request {
             SnapshotRequest::Begin {
                 lane,
@@ -85,17 +84,20 @@ impl Snapshots {
                 shards,
                 with_usage,
             } => {
-                let what = (generation, with_usage);
-                let begun = block_in_place(|| engine.lanes.begin(own(lane), what, &shards))?;
+                let begun = block_in_place(|| {
+                    engine
+                        .lanes
+                        .begin(&table, &owner, lane, generation, with_usage, &shards)
+                })?;
                 // Check the lease last: during a pause, another node may have taken over (I-3).
                 if let (0, Err(refusal)) = (generation.0, engine.moment().check_lease()) {
-                    engine.lanes.end(own(lane));
+                    engine.lanes.end(&table, &owner, lane);
                     return Err(refusal);
                 }
                 Ok(SnapshotResponse::Rows(begun.rows))
             }
             SnapshotRequest::Read { lane } => {
-                let lane = engine.lanes.get(own(lane))?;
+                let lane = engine.lanes.get(&table, &owner, lane)?;
                 block_in_place(|| lane.next(&engine.tables)).map(SnapshotResponse::Piece)
             }
             SnapshotRequest::Write {
@@ -106,16 +108,16 @@ impl Snapshots {
             } => {
                 let writer = Writer {
                     repository: self.open(peer, &repository, Level::Write).await?,
-                    lane: engine.lanes.get(own(lane))?,
+                    lane: engine.lanes.get(&table, &owner, lane)?,
                     engine: Arc::clone(engine),
                     memory: Arc::clone(&self.memory),
                 };
                 writer.start(file, bases);
                 Ok(SnapshotResponse::Done)
             }
-            SnapshotRequest::Poll { lane } => engine.lanes.get(own(lane))?.poll().await,
+            SnapshotRequest::Poll { lane } => engine.lanes.get(&table, &owner, lane)?.poll().await,
             SnapshotRequest::End { lane } => {
-                engine.lanes.end(own(lane));
+                engine.lanes.end(&table, &owner, lane);
                 Ok(SnapshotResponse::Done)
             }
             SnapshotRequest::RenewLoad { generation } => {

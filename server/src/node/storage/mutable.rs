@@ -144,7 +144,7 @@ impl Storage {
         }
         let place = &table.places[index.0 as usize];
         let made = maker
-            .mutable(index, (place.epoch, place.began), numbers)
+            .mutable(index, place.epoch, place.began, numbers)
             .map_err(|error| (error.to_string(), LogError::Memory(refusal_of(&error))))?;
         let had_rows = self.restore(table.id, held, index, &made);
         let record = MutableRecord {

@@ -57,7 +57,8 @@ impl Storage {
         let mut records = held.records.clone();
         let mut journal = None;
         if let Some(record) = records.get_mut(&index) {
-            (journal, record.touched) = (record.journal.take(), file.is_some());
+            journal = record.journal.take();
+            record.touched = file.is_some();
         }
         self.directory
             .put_mutable(table, &records)

@@ -81,7 +81,7 @@ impl Storage {
             held.add_sealed(generation, shard, sealed);
         }
         let Ok(read) = parallel_map(unread, |(shard, file, mut numbers)| {
-            let mut load = |on_disk| maker.load((generation, shard), &file, on_disk, &mut numbers);
+            let mut load = |on_disk| maker.load(generation, shard, &file, on_disk, &mut numbers);
             let loaded = match load(on_disk) {
                 // No memory: a shard that was served from disk before keeps being served from disk.
                 Err(SealedFileError::Pool(_)) if checksum_path(&file.path).exists() => load(true),
@@ -170,7 +170,7 @@ pub(crate) fn check_version(
     between: &dyn Fn(u64) -> Result<(), LogError>,
 ) -> Result<(), LogError> {
     let between = |bytes| between(bytes).map_err(std::io::Error::other);
-    let found = SealedShard::check_file(path, (cluster, shard), &between);
+    let found = SealedShard::check_file(path, cluster, shard, &between);
     if found.map_err(|error| load_error(path, error))? != digest {
         let why = "it holds other rows than its name says";
         return Err(LogError::invalid(path, why));

@@ -61,7 +61,8 @@ impl ShardMaker<'_> {
     pub(crate) fn mutable(
         &self,
         shard: ShardIndex,
-        (epoch, began): (Epoch, Epoch),
+        epoch: Epoch,
+        began: Epoch,
         numbers: &mut NumberBlock,
     ) -> Result<Arc<MutableShard>, PoolError> {
         let mut writer = self.mutable_store(shard, numbers)?;
@@ -154,7 +155,8 @@ impl ShardMaker<'_> {
     /// Loads a sealed shard from its file and checks the file's bytes, or opens it `on_disk`.
     pub(crate) fn load(
         &self,
-        (generation, shard): (TableGeneration, ShardIndex),
+        generation: TableGeneration,
+        shard: ShardIndex,
         file: &SealedFile,
         on_disk: bool,
         numbers: &mut NumberBlock,
