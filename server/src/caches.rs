@@ -219,11 +219,11 @@ impl Directory {
             return Some(Fetched::Located(value));
         }
         let mut bytes = vec![0; value.length as usize];
-        for (part, place) in bytes
+        for (part, slot) in bytes
             .chunks_mut(self.geometry.piece_bytes())
             .zip(value.pieces)
         {
-            part.copy_from_slice(&piece(place)[..part.len()]);
+            part.copy_from_slice(&piece(slot)[..part.len()]);
         }
         Some(Fetched::Inline(bytes))
     }

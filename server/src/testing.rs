@@ -143,7 +143,7 @@ pub fn table(id: u64, spec: TableSpec) -> Table {
     spec.validate().expect("a valid spec");
     let rules = Arc::new(TableRules::new(TableId(id), &spec));
     let pool = Pool::open(PoolSpec::dram(64 << 20)).expect("a pool");
-    let place = |shard: u32| {
+    let local = |shard: u32| {
         let writer = store(&rules, shard, &pool);
         let core = Shard::new(Arc::clone(&rules), shard, EPOCH, writer);
         let mutable = Some(Arc::new(MutableShard::new(core, EPOCH, Generation(1))));
@@ -165,7 +165,7 @@ pub fn table(id: u64, spec: TableSpec) -> Table {
         grants: Arc::default(),
         allowance: Arc::default(),
         id: TableId(id),
-        places: (0..spec.shards).map(place).collect(),
+        places: (0..spec.shards).map(local).collect(),
         spec: Arc::new(spec),
         rules: Arc::clone(&rules),
         generation: TableGeneration(0),
@@ -293,9 +293,9 @@ pub fn pull(engine: &Engine, body: &[u8]) -> Result<Vec<u8>, Refusal> {
     let view = PullView::parse(body).map_err(|e| Refusal::malformed(e.to_string()))?;
     let table = known_table(engine, view.header.table.get())?;
     let layout = crate::engine::pull::layout(&table, &view)?;
-    let place = engine.replies.try_reserve(layout.bytes)?;
+    let permit = engine.replies.try_reserve(layout.bytes)?;
     let scratch = RefCell::default();
-    Ok(ended(engine.pull(&table, &view, layout, place, &scratch))?.concat())
+    Ok(ended(engine.pull(&table, &view, layout, permit, &scratch))?.concat())
 }
 
 /// What the service does with a push's body, without a network.

@@ -56,27 +56,27 @@ pub struct Gathered {
     pub unsettled: usize,
 }
 
-/// Reads a batch of rows into `out`, `row_bytes` each, in the order of `places`.
+/// Reads a batch of rows into `out`, `row_bytes` each, in the order of `keys`.
 ///
 /// `status` receives one byte per key: [`Status::Found`], [`Status::Missing`] or [`UNSETTLED`]. For
 /// keys that were not found, the contents of `out` are unspecified. `shards` holds one table's
 /// shards by index. Each row is read atomically, but the batch as a whole is not.
 ///
 /// # Panics
-/// If `out` or `status` does not have the size that `places` needs.
+/// If `out` or `status` does not have the size that `keys` needs.
 pub fn gather<P: BatchKeys + ?Sized>(
     shards: &[Option<Attached>],
-    places: &P,
+    keys: &P,
     row_bytes: usize,
     out: &mut [u8],
     status: &mut [u8],
 ) -> Gathered {
-    let count = places.count();
+    let count = keys.count();
     assert_eq!(out.len(), count * row_bytes, "bytes of the row buffer");
     assert_eq!(status.len(), count, "bytes of the status buffer");
     let mut batch = Batch {
         shards,
-        places,
+        keys,
         out,
         status,
         shape: Shape {
@@ -196,7 +196,7 @@ fn read_retrying<S: Slots>(slot: *const u8, key: u64, out: &mut [u8]) -> SlotRea
 
 struct Batch<'a, P: ?Sized> {
     shards: &'a [Option<Attached>],
-    places: &'a P,
+    keys: &'a P,
     out: &'a mut [u8],
     status: &'a mut [u8],
     shape: Shape,
@@ -213,7 +213,7 @@ impl<'a, P: BatchKeys + ?Sized> Batch<'a, P> {
     /// Copies the rows of a dense table, where the key is the slot number. Returns how many it
     /// found.
     fn dense<S: Slots>(&mut self) -> usize {
-        let count = self.places.count();
+        let count = self.keys.count();
         let row_bytes = self.shape.row_bytes as usize;
         let mut ring = [(std::ptr::null(), 0); PREFETCH_ROWS];
         let mut found = 0;
@@ -232,7 +232,7 @@ impl<'a, P: BatchKeys + ?Sized> Batch<'a, P> {
                 found += usize::from(whole);
             }
             if turn < count {
-                let (shard, key) = self.places.place(turn);
+                let (shard, key) = self.keys.place(turn);
                 let region = self.region(shard);
                 let slot = region.and_then(|region| region.slot(region.views.current(), key));
                 let slot = slot.unwrap_or(std::ptr::null());
@@ -248,7 +248,7 @@ impl<'a, P: BatchKeys + ?Sized> Batch<'a, P> {
     /// the row.
     fn hashed<S: Slots>(&mut self) -> usize {
         const RING: usize = 2 * PREFETCH_ROWS;
-        let count = self.places.count();
+        let count = self.keys.count();
         let row_bytes = self.shape.row_bytes as usize;
         let mut ring: [Option<PendingLookup<'a>>; RING] = [const { None }; RING];
         let mut found = 0;
@@ -268,7 +268,7 @@ impl<'a, P: BatchKeys + ?Sized> Batch<'a, P> {
                 sought.guess(S::ROW_AT + row_bytes);
             }
             if turn < count {
-                let (shard, key) = self.places.place(turn);
+                let (shard, key) = self.keys.place(turn);
                 let region = self.region(shard);
                 ring[turn % RING] = region.and_then(|region| PendingLookup::new(region, key));
             }
@@ -279,7 +279,7 @@ impl<'a, P: BatchKeys + ?Sized> Batch<'a, P> {
     /// Whether `holds` is true for every region that the batch may have read.
     #[inline(always)]
     fn all(&self, holds: impl Fn(&Attached) -> bool) -> bool {
-        match self.places.count() {
+        match self.keys.count() {
             few if few < self.shards.len() => (0..few).filter_map(|at| self.shard(at)).all(holds),
             _ => self.shards.iter().flatten().all(holds),
         }
@@ -287,7 +287,7 @@ impl<'a, P: BatchKeys + ?Sized> Batch<'a, P> {
 
     /// Refetches all headers together, so that a batch waits for the device once, not per shard.
     fn refetch_headers(&self) {
-        match self.places.count() {
+        match self.keys.count() {
             few if few < self.shards.len() => {
                 refetch_headers((0..few).filter_map(|at| self.shard(at)))
             }
@@ -296,14 +296,12 @@ impl<'a, P: BatchKeys + ?Sized> Batch<'a, P> {
     }
 
     fn shard(&self, index: usize) -> Option<&'a Attached> {
-        self.shards
-            .get(self.places.place(index).0 as usize)?
-            .as_ref()
+        self.shards.get(self.keys.place(index).0 as usize)?.as_ref()
     }
 
     /// Marks the keys of regions that are not live as unsettled.
     fn withdraw_dead(&mut self) {
-        for index in 0..self.places.count() {
+        for index in 0..self.keys.count() {
             if !self.shard(index).is_some_and(Attached::seems_live) {
                 self.status[index] = UNSETTLED;
             }
@@ -322,7 +320,7 @@ impl Inner {
 struct PendingLookup<'a> {
     region: &'a Inner,
     view: &'a View,
-    place: CandidateBuckets,
+    candidates: CandidateBuckets,
     key: u64,
     guess: Option<*const u8>,
 }
@@ -332,12 +330,12 @@ impl<'a> PendingLookup<'a> {
     fn new(region: &'a Inner, key: u64) -> Option<Self> {
         let view = region.views.current();
         let buckets = &view.index.as_ref()?.buckets;
-        let place = buckets.place(key);
-        buckets.prefetch(&place);
+        let candidates = buckets.candidates(key);
+        buckets.prefetch(&candidates);
         Some(Self {
             region,
             view,
-            place,
+            candidates,
             key,
             guess: None,
         })
@@ -346,7 +344,7 @@ impl<'a> PendingLookup<'a> {
     #[inline(always)]
     fn guess(&mut self, bytes: usize) {
         let index = self.view.index.as_ref();
-        let slot = index.and_then(|index| index.buckets.guess(&self.place));
+        let slot = index.and_then(|index| index.buckets.guess(&self.candidates));
         self.guess = slot.and_then(|slot| self.region.slot(self.view, slot));
         if let Some(slot) = self.guess {
             words::prefetch(slot, bytes);
@@ -386,7 +384,10 @@ impl Inner {
                 doubt |= read == SlotRead::Torn;
                 (read == SlotRead::Whole).then_some(())
             };
-            match index.buckets.probe(&index.buckets.place(key), &mut check) {
+            match index
+                .buckets
+                .probe(&index.buckets.candidates(key), &mut check)
+            {
                 Probe::Hit(()) => return Status::Found as u8,
                 // A freed index may look permanently mid-write, so switch to its successor.
                 Probe::Changing if self.views.renew(view) => spins += READ_SPINS_MAX,

@@ -326,7 +326,7 @@ impl IndexWriter {
         }
         // Each key costs two cache misses. Prefetching lets those of all keys overlap.
         for slot in table.slots_of(bucket) {
-            next.prefetch(&next.place(keys.key(slot)));
+            next.prefetch(&next.candidates(keys.key(slot)));
         }
         for slot in table.slots_of(bucket) {
             self.put(next, keys.key(slot), slot);
@@ -344,26 +344,26 @@ impl IndexWriter {
         let Some(slot) = spill.get(&key).copied() else {
             return;
         };
-        let place = next.place(key);
-        if next.put(&place, slot) {
+        let candidates = next.candidates(key);
+        if next.put(&candidates, slot) {
             // The key is in the table before it leaves the map, so readers always find it.
             spill.remove(&key);
         } else {
-            next.mark_spilled(&place);
+            next.mark_spilled(&candidates);
         }
     }
 
     /// Enters a key into a table, or into the spill map.
     fn put(&self, table: &Table, key: u64, slot: u64) {
-        let place = table.place(key);
-        if !table.put(&place, slot) {
+        let candidates = table.candidates(key);
+        if !table.put(&candidates, slot) {
             let mut spill = self
                 .shared
                 .spill
                 .write()
                 .unwrap_or_else(PoisonError::into_inner);
             spill.insert(key, slot);
-            table.mark_spilled(&place);
+            table.mark_spilled(&candidates);
         }
     }
 
@@ -373,7 +373,7 @@ impl IndexWriter {
         match &self.growth {
             Growth::Idle | Growth::Populating(_) => Some(Arc::clone(table)),
             Growth::Moving { next, .. } => {
-                for bucket in table.place(key).buckets {
+                for bucket in table.candidates(key).buckets {
                     self.move_bucket(bucket, keys);
                 }
                 Some(Arc::clone(next))
@@ -409,13 +409,17 @@ impl IndexWriter {
 
     fn enter(&self, key: u64, slot: u64, keys: &impl SlotKeys) {
         if let (Growth::Moving { next, .. }, Some(table)) = (&self.growth, &self.table) {
-            let place = table.place(key);
+            let candidates = table.candidates(key);
             // If either bucket has moved, readers continue in the next table.
-            if place.buckets.iter().any(|bucket| table.is_moved(*bucket)) {
+            if candidates
+                .buckets
+                .iter()
+                .any(|bucket| table.is_moved(*bucket))
+            {
                 return self.put(next, key, slot);
             }
             // Otherwise the key can stay in the old table until its bucket is moved.
-            if table.put(&place, slot) {
+            if table.put(&candidates, slot) {
                 return;
             }
         }
@@ -429,7 +433,7 @@ impl IndexWriter {
         let Some(home) = self.table_for(key, keys) else {
             return;
         };
-        if !home.remove(&home.place(key), slot) {
+        if !home.remove(&home.candidates(key), slot) {
             let mut spill = self
                 .shared
                 .spill

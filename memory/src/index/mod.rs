@@ -162,7 +162,7 @@ impl Table {
         let mut table = self;
         let mut spilled = false;
         loop {
-            match table.probe(&table.place(key), check) {
+            match table.probe(&table.candidates(key), check) {
                 Probe::Hit(hit) => return Lookup::Hit(hit),
                 Probe::Changing => {
                     spin_loop();
@@ -239,10 +239,10 @@ mod tests {
         let keys: Vec<u64> = (0..358).map(|i| mix64(i) & !7).collect();
         let mut full = 0;
         for (slot, key) in keys.iter().enumerate() {
-            let place = table.place(*key);
-            assert_ne!(place.buckets[0], place.buckets[1]);
-            if !table.put(&place, slot as u64) {
-                table.mark_spilled(&place);
+            let candidates = table.candidates(*key);
+            assert_ne!(candidates.buckets[0], candidates.buckets[1]);
+            if !table.put(&candidates, slot as u64) {
+                table.mark_spilled(&candidates);
                 full += 1;
             }
         }
@@ -255,7 +255,7 @@ mod tests {
                 Lookup::Hit(found) => assert_eq!(found, slot as u64),
                 other => assert_eq!(other, Lookup::Spilled),
             }
-            table.remove(&table.place(*key), slot as u64);
+            table.remove(&table.candidates(*key), slot as u64);
             assert!(!matches!(find(&table, *key, &keys), Lookup::Hit(_)));
         }
     }
@@ -264,7 +264,7 @@ mod tests {
     fn every_key_has_a_fingerprint_even_of_an_empty_table() {
         let table = Table::heap(2, 0);
         for key in [0, 1, u64::MAX, 1 << 63] {
-            assert_ne!(table.place(key).fingerprint(), 0);
+            assert_ne!(table.candidates(key).fingerprint(), 0);
             assert_eq!(find(&table, key, &[]), Lookup::Missing);
         }
     }
@@ -273,10 +273,10 @@ mod tests {
     fn moved_sends_readers_on_and_spilled_is_remembered_on_the_way() {
         let (old, next) = (Table::heap(2, 1), Arc::new(Table::heap(4, 1)));
         let keys = [10, 11];
-        old.put(&old.place(10), 0);
-        old.mark_spilled(&old.place(11));
+        old.put(&old.candidates(10), 0);
+        old.mark_spilled(&old.candidates(11));
         old.set_next(Arc::clone(&next));
-        next.put(&next.place(10), 0);
+        next.put(&next.candidates(10), 0);
         for index in 0..2 {
             old.mark_moved(index);
             assert!(old.is_moved(index));
@@ -303,12 +303,12 @@ mod loom_tests {
     fn loom_standing_key_is_never_missed() {
         loom::model(|| {
             let table = Arc::new(Table::heap(2, 0));
-            table.put(&table.place(100), 0);
+            table.put(&table.candidates(100), 0);
             let writer = {
                 let table = Arc::clone(&table);
                 thread::spawn(move || {
-                    table.put(&table.place(101), 1);
-                    table.remove(&table.place(101), 1);
+                    table.put(&table.candidates(101), 1);
+                    table.remove(&table.candidates(101), 1);
                 })
             };
             assert_eq!(find(&table, 100), Lookup::Hit(0));
@@ -323,7 +323,7 @@ mod loom_tests {
     fn loom_growth_misses_nothing() {
         loom::model(|| {
             let old = Arc::new(Table::heap(2, 0));
-            old.put(&old.place(100), 0);
+            old.put(&old.candidates(100), 0);
             let put = Arc::new(AtomicU64::new(0));
             let writer = {
                 let (old, put) = (Arc::clone(&old), Arc::clone(&put));
@@ -332,11 +332,11 @@ mod loom_tests {
                     old.set_next(Arc::clone(&next));
                     for index in 0..2 {
                         for slot in old.slots_of(index) {
-                            next.put(&next.place(slot + 100), slot);
+                            next.put(&next.candidates(slot + 100), slot);
                         }
                         old.mark_moved(index);
                     }
-                    next.put(&next.place(101), 1);
+                    next.put(&next.candidates(101), 1);
                     put.store(1, Ordering::Release);
                 })
             };

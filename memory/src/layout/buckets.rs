@@ -108,7 +108,7 @@ impl Buckets {
 
     /// Derives the two buckets and the fingerprint of `key` from one seeded hash.
     #[inline(always)]
-    pub(crate) fn place(&self, key: u64) -> CandidateBuckets {
+    pub(crate) fn candidates(&self, key: u64) -> CandidateBuckets {
         let hash = mix64(key ^ self.seed);
         let reduce = |half: u64| (half * self.count) >> 32;
         let first = reduce(hash & 0xFFFF_FFFF);
@@ -130,8 +130,8 @@ impl Buckets {
     /// Prefetches both buckets.
     #[cfg(not(loom))]
     #[inline(always)]
-    pub(crate) fn prefetch(&self, place: &CandidateBuckets) {
-        for index in place.buckets {
+    pub(crate) fn prefetch(&self, candidates: &CandidateBuckets) {
+        for index in candidates.buckets {
             crate::layout::words::prefetch(self.first.wrapping_add(index as usize).cast(), 1);
         }
     }
@@ -139,11 +139,11 @@ impl Buckets {
     /// The slot of the first entry with the key's fingerprint: a guess worth prefetching.
     #[cfg(not(loom))]
     #[inline(always)]
-    pub(crate) fn guess(&self, place: &CandidateBuckets) -> Option<u64> {
-        for index in place.buckets {
+    pub(crate) fn guess(&self, candidates: &CandidateBuckets) -> Option<u64> {
+        for index in candidates.buckets {
             for entry in &self.bucket(index).entries {
                 let entry = entry.load(Ordering::Relaxed);
-                if entry & !SLOT_MASK == place.fingerprint {
+                if entry & !SLOT_MASK == candidates.fingerprint {
                     // The slot was written before its entry.
                     fence(Ordering::Acquire);
                     return Some(entry & SLOT_MASK);
@@ -158,16 +158,16 @@ impl Buckets {
     #[inline(always)]
     pub(crate) fn probe<T>(
         &self,
-        place: &CandidateBuckets,
+        candidates: &CandidateBuckets,
         check: &mut impl FnMut(u64) -> Option<T>,
     ) -> Probe<T> {
-        let pair = place.buckets.map(|index| self.bucket(index));
+        let pair = candidates.buckets.map(|index| self.bucket(index));
         let before = pair.map(|bucket| bucket.header.load(Ordering::Relaxed));
         fence(Ordering::Acquire);
         for bucket in pair {
             for entry in &bucket.entries {
                 let entry = entry.load(Ordering::Relaxed);
-                if entry & !SLOT_MASK != place.fingerprint {
+                if entry & !SLOT_MASK != candidates.fingerprint {
                     continue;
                 }
                 // The slot was written before its entry.
@@ -191,9 +191,11 @@ impl Buckets {
     }
 
     /// Adds an entry for a key's slot. Returns false if both buckets are full. Writer only.
-    pub(crate) fn put(&self, place: &CandidateBuckets, slot: u64) -> bool {
+    pub(crate) fn put(&self, candidates: &CandidateBuckets, slot: u64) -> bool {
         debug_assert!(slot <= SLOT_MASK);
-        let free = place.buckets.map(|index| self.bucket(index).free_entries());
+        let free = candidates
+            .buckets
+            .map(|index| self.bucket(index).free_entries());
         let (choice, free_first) = if free[0].1 >= free[1].1 {
             (0, free[0].0)
         } else {
@@ -202,19 +204,21 @@ impl Buckets {
         let Some(entry) = free_first else {
             return false;
         };
-        let bucket = self.bucket(place.buckets[choice]);
-        bucket.change(|| bucket.entries[entry].store(place.fingerprint | slot, Ordering::Release));
+        let bucket = self.bucket(candidates.buckets[choice]);
+        bucket.change(|| {
+            bucket.entries[entry].store(candidates.fingerprint | slot, Ordering::Release)
+        });
         true
     }
 
     /// Stores `slot` over an entry in the key's two buckets (cuckoo eviction), and returns the
     /// evicted slot. `turn` selects one of the 14 entries. Writer only, while there are no readers.
     #[cfg(not(loom))]
-    pub(crate) fn displace(&self, place: &CandidateBuckets, slot: u64, turn: u64) -> u64 {
-        let bucket = self.bucket(place.buckets[turn as usize & 1]);
+    pub(crate) fn displace(&self, candidates: &CandidateBuckets, slot: u64, turn: u64) -> u64 {
+        let bucket = self.bucket(candidates.buckets[turn as usize & 1]);
         let entry = &bucket.entries[(turn >> 1) as usize % BUCKET_ENTRIES];
         let before = entry.load(Ordering::Relaxed);
-        bucket.change(|| entry.store(place.fingerprint | slot, Ordering::Release));
+        bucket.change(|| entry.store(candidates.fingerprint | slot, Ordering::Release));
         before & SLOT_MASK
     }
 
@@ -233,9 +237,9 @@ impl Buckets {
     }
 
     /// Removes a key's entry. Returns false if it has none here. Writer only.
-    pub(crate) fn remove(&self, place: &CandidateBuckets, slot: u64) -> bool {
-        let wanted = place.fingerprint | slot;
-        for index in place.buckets {
+    pub(crate) fn remove(&self, candidates: &CandidateBuckets, slot: u64) -> bool {
+        let wanted = candidates.fingerprint | slot;
+        for index in candidates.buckets {
             let bucket = self.bucket(index);
             for entry in &bucket.entries {
                 if entry.load(Ordering::Relaxed) == wanted {
@@ -248,9 +252,9 @@ impl Buckets {
     }
 
     /// Flags both buckets, so that their readers also search the spill map. Writer only.
-    pub(crate) fn mark_spilled(&self, place: &CandidateBuckets) {
+    pub(crate) fn mark_spilled(&self, candidates: &CandidateBuckets) {
         // Readers check both flags, but a concurrent reader may already have passed either bucket.
-        for index in place.buckets {
+        for index in candidates.buckets {
             self.bucket(index).flag(SPILLED);
         }
     }

@@ -227,20 +227,20 @@ impl MutableReader {
                 missing: count,
             };
         };
-        let mut places: [Option<CandidateBuckets>; RING] = [None; RING];
+        let mut prefetched: [Option<CandidateBuckets>; RING] = [None; RING];
         let mut guesses = [None; RING];
         let mut found = 0;
         for turn in 0..count + RING {
             if turn < count {
-                let place = table.place(keys.key(turn));
-                table.prefetch(&place);
-                places[turn % RING] = Some(place);
+                let candidates = table.candidates(keys.key(turn));
+                table.prefetch(&candidates);
+                prefetched[turn % RING] = Some(candidates);
             }
             let turn = turn.wrapping_sub(PREFETCH_ROWS);
             if turn < count
-                && let Some(place) = &places[turn % RING]
+                && let Some(candidates) = &prefetched[turn % RING]
             {
-                let guess = table.guess(place);
+                let guess = table.guess(candidates);
                 if let Some(slot) = guess {
                     words::prefetch(shared.rows.address(slot), shared.slot_bytes());
                 }

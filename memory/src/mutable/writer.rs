@@ -190,11 +190,11 @@ impl MutableWriter {
         };
         for turn in 0..keys.len() + 2 * AHEAD {
             if let Some(key) = keys.get(turn) {
-                table.prefetch(&table.place(*key));
+                table.prefetch(&table.candidates(*key));
             }
             let turn = turn.wrapping_sub(AHEAD);
             if let Some(key) = keys.get(turn)
-                && let Some(slot) = table.guess(&table.place(*key))
+                && let Some(slot) = table.guess(&table.candidates(*key))
             {
                 words::prefetch(self.shared.rows.address(slot), 1);
             }

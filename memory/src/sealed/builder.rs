@@ -333,11 +333,11 @@ fn enter_all(inner: &Inner, table: &Table) -> Result<bool, SealError> {
         yielding::count(inner.row_bytes);
         let ahead = slot + PREFETCH_ROWS as u64;
         if ahead < inner.rows {
-            table.prefetch(&table.place(inner.key(ahead)));
+            table.prefetch(&table.candidates(inner.key(ahead)));
         }
         let key = inner.key(slot);
         let mut check = |slot| (inner.key(slot) == key).then_some(slot);
-        if let Probe::Hit(first) = table.probe(&table.place(key), &mut check) {
+        if let Probe::Hit(first) = table.probe(&table.candidates(key), &mut check) {
             return Err(SealError::DuplicateKey {
                 key,
                 first,
@@ -354,11 +354,11 @@ fn enter_all(inner: &Inner, table: &Table) -> Result<bool, SealError> {
 /// Enters a slot by cuckoo insertion: an evicted slot is entered again, and may evict another.
 fn enter(inner: &Inner, table: &Table, mut slot: u64) -> bool {
     for turn in 0..DISPLACEMENTS_MAX {
-        let place = table.place(inner.key(slot));
-        if table.put(&place, slot) {
+        let candidates = table.candidates(inner.key(slot));
+        if table.put(&candidates, slot) {
             return true;
         }
-        slot = table.displace(&place, slot, mix64(slot ^ turn << 48));
+        slot = table.displace(&candidates, slot, mix64(slot ^ turn << 48));
     }
     false
 }

@@ -465,20 +465,20 @@ impl Inner {
                 missing: count,
             };
         };
-        let mut places: [Option<CandidateBuckets>; RING] = [None; RING];
+        let mut prefetched: [Option<CandidateBuckets>; RING] = [None; RING];
         let mut guesses = [None; RING];
         let mut found = 0;
         for turn in 0..count + RING {
             if turn < count {
-                let place = table.place(keys.key(turn));
-                table.prefetch(&place);
-                places[turn % RING] = Some(place);
+                let candidates = table.candidates(keys.key(turn));
+                table.prefetch(&candidates);
+                prefetched[turn % RING] = Some(candidates);
             }
             let turn = turn.wrapping_sub(PREFETCH_ROWS);
             if turn < count
-                && let Some(place) = &places[turn % RING]
+                && let Some(candidates) = &prefetched[turn % RING]
             {
-                let guess = table.guess(place).filter(|slot| *slot < self.rows);
+                let guess = table.guess(candidates).filter(|slot| *slot < self.rows);
                 if let Some(slot) = guess {
                     words::prefetch(self.slot(slot), KEY_BYTES + self.row_bytes);
                 }
@@ -509,7 +509,7 @@ impl Inner {
             return Some(slot);
         }
         let mut check = |slot| self.is_key(slot, key).then_some(slot);
-        match table.probe(&table.place(key), &mut check) {
+        match table.probe(&table.candidates(key), &mut check) {
             Probe::Hit(slot) => Some(slot),
             // A sealed index never changes, so a bucket that seems to change is damaged.
             Probe::Absent { .. } | Probe::Changing => None,

@@ -176,25 +176,25 @@ fn backup_for<'t>(
 ) -> Result<&'t MutableShard, Verdict> {
     let shard = append.shard.0;
     let epoch = append.epoch;
-    let place = table.and_then(|table| table.places.get(shard as usize));
+    let local = table.and_then(|table| table.places.get(shard as usize));
     let no_backup = || Verdict::Unready(format!("it is no backup in epoch {epoch}"));
-    if place.is_some_and(|place| matches!(place.outage, Some(Outage::Recovering))) {
+    if local.is_some_and(|local| matches!(local.outage, Some(Outage::Recovering))) {
         return Err(Verdict::Recovering);
     }
     if is_fetching && !table.is_some_and(|table| table.knows_set(shard, epoch)) {
         return Err(Verdict::Busy);
     }
-    let place = place.filter(|place| {
+    let local = local.filter(|local| {
         let is_current =
-            (place.mine || place.joins()) && place.epoch == epoch && !place.is_ahead_of_map;
-        is_current && is_backup_of(&place.role, sender)
+            (local.mine || local.joins()) && local.epoch == epoch && !local.is_ahead_of_map;
+        is_current && is_backup_of(&local.role, sender)
     });
-    let place = place.ok_or_else(no_backup)?;
-    match &place.outage {
+    let local = local.ok_or_else(no_backup)?;
+    match &local.outage {
         Some(outage) => Err(Verdict::Unready(format!("it is {outage}"))),
         None => {
-            let joiner = place.joiner.as_ref().and_then(|slot| slot.get());
-            let copy = place.mutable.as_ref().or(joiner);
+            let joiner = local.joiner.as_ref().and_then(|slot| slot.get());
+            let copy = local.mutable.as_ref().or(joiner);
             copy.map(|copy| &**copy).ok_or_else(no_backup)
         }
     }

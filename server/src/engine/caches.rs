@@ -53,7 +53,7 @@ impl CacheShard<'_> {
                 row.to_mut().resize(piece_bytes, 0);
             }
             let written = self.locked(|directory, core| {
-                let write = |place: u32| core.unlogged().write_piece(place.into(), &row);
+                let write = |slot: u32| core.unlogged().write_piece(slot.into(), &row);
                 directory.fill(part.ticket(), piece, now_ms, write)
             });
             filled = written.transpose()?.unwrap_or(Filled::Gone);
@@ -117,8 +117,8 @@ impl Engine {
         table: &Table,
         view: &FillView<'_>,
     ) -> Result<CacheResponse, Refusal> {
-        let places = Vec::from_iter(view.parts.iter().map(FillPart::at));
-        let shards = self.cache_shards(table, &places)?;
+        let targets = Vec::from_iter(view.parts.iter().map(FillPart::at));
+        let shards = self.cache_shards(table, &targets)?;
         let now_ms = self.moment().now_ms;
         let mut filled = Vec::new();
         for (shard, (part, bytes)) in shards.into_iter().zip(view.contents()) {
@@ -135,18 +135,18 @@ impl Engine {
     fn cache_shards<'a>(
         &self,
         table: &'a Table,
-        places: &[ShardAt],
+        targets: &[ShardAt],
     ) -> Result<Vec<Option<CacheShard<'a>>>, Refusal> {
         let geometry = table.rules.cache;
         let geometry = geometry.ok_or_else(|| cache::no_cache(&table.spec.full_name()))?;
-        check_limit("names", places.len() as u64, CACHE_NAMES_MAX as u64)?;
+        check_limit("names", targets.len() as u64, CACHE_NAMES_MAX as u64)?;
         self.moment().check_lease()?;
         let shard = |at: &ShardAt| match table.mutable(at.shard.0, at.epoch) {
             Ok(rows) => Ok(Some(CacheShard { rows, geometry })),
             Err(refusal) if refusal.is_transient() => Ok(None),
             Err(refusal) => Err(refusal),
         };
-        places.iter().map(shard).collect()
+        targets.iter().map(shard).collect()
     }
 }
 
@@ -172,7 +172,7 @@ fn fetch(
         let inline_bytes = left_bytes.min(INLINE_VALUE_BYTES_MAX);
         let found = (*shard)?.locked(|directory, core| {
             let rows = core.rows();
-            let piece = |place: u32| rows.row(Slot::hint(place.into()));
+            let piece = |slot: u32| rows.row(Slot::hint(slot.into()));
             directory.fetch(name, *room, inline_bytes, piece)
         })?;
         if let Some(Fetched::Inline(bytes)) = &found {

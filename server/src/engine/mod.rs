@@ -51,7 +51,7 @@ use replies::{Replies, ReplyBuffers, ReplyPermit};
 #[derive(Debug, Default)]
 pub struct Scratch {
     replies: Arc<ReplyBuffers>,
-    pub(crate) places: Vec<u64>,
+    pub(crate) local_keys: Vec<u64>,
     pub(crate) slots: Vec<Option<Slot>>,
     pub(crate) work: Work,
 }
@@ -184,8 +184,8 @@ impl Engine {
             return;
         }
         let places = shards.filter_map(|shard| table.places.get(shard as usize));
-        let primaries = places.filter(|place| place.is_primary());
-        let copies = primaries.filter_map(|place| place.mutable.as_deref());
+        let primaries = places.filter(|local| local.is_primary());
+        let copies = primaries.filter_map(|local| local.mutable.as_deref());
         let opening: Vec<_> = copies.filter(|shard| !shard.is_serving()).collect();
         if opening.is_empty() {
             return;
@@ -240,25 +240,25 @@ impl Engine {
         table: &Table,
         view: &PullView<'_>,
         layout: Layout,
-        place: ReplyPermit,
+        permit: ReplyPermit,
         scratch: &RefCell<Scratch>,
     ) -> Result<Vec<Bytes>, Refusal> {
         let tenant = self.tenant(&table.spec.tenant);
-        self.pull_in_turns(table, view, layout, place, scratch, (&tenant, None))
+        self.pull_scheduled(table, view, layout, permit, scratch, (&tenant, None))
             .await
     }
 
     /// Like [`Engine::pull`], for a client of `tenant`. With `scheduler` it reads in pieces.
-    pub(crate) async fn pull_in_turns(
+    pub(crate) async fn pull_scheduled(
         &self,
         table: &Table,
         view: &PullView<'_>,
         layout: Layout,
-        place: ReplyPermit,
+        permit: ReplyPermit,
         scratch: &RefCell<Scratch>,
         (tenant, scheduler): (&tenants::Tenant, Option<&RequestScheduler>),
     ) -> Result<Vec<Bytes>, Refusal> {
-        let mut reply = scratch.borrow().replies.take(place);
+        let mut reply = scratch.borrow().replies.take(permit);
         let bytes = reply.bytes_mut();
         let ask = || PullContext {
             table,
@@ -523,8 +523,8 @@ impl Engine {
                 limit: log.figures().free_bytes,
             });
         }
-        let place = table.places.get(shard.0 as usize);
-        let epoch = place.map_or(Epoch(0), |place| place.epoch);
+        let local = table.places.get(shard.0 as usize);
+        let epoch = local.map_or(Epoch(0), |local| local.epoch);
         let resolving = self.resolve_sequence(table, shard, epoch, session, sequence);
         resolving.await.map(drop)
     }

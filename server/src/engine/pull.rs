@@ -312,19 +312,19 @@ fn read_group(
     let generation = TableGeneration(view.header.generation.get());
     let source = table.source(generation, shard, epoch)?;
     let rules = &*table.rules;
-    let places = match (&source, rules.dense) {
+    let local_keys = match (&source, rules.dense) {
         (Source::Sealed(sealed), Some(layout)) if generation != table.generation => {
             // The previous version may have a different row count, so take it from that version's
             // shard.
             let mut rules = rules.clone();
             rules.dense = Some(layout.with_rows(layout.row_of(shard, sealed.rows())));
-            places(&rules, shard, part.keys, &mut scratch.places)?
+            local_keys(&rules, shard, part.keys, &mut scratch.local_keys)?
         }
-        _ => places(rules, shard, part.keys, &mut scratch.places)?,
+        _ => local_keys(rules, shard, part.keys, &mut scratch.local_keys)?,
     };
     let mut read = match source {
-        Source::Sealed(sealed) => match (sealed.disk(), places) {
-            (Some(disk), _) => Ok(locate_on_disk(rules, disk, &mut part, places)),
+        Source::Sealed(sealed) => match (sealed.disk(), local_keys) {
+            (Some(disk), _) => Ok(locate_on_disk(rules, disk, &mut part, local_keys)),
             (None, Some(locals)) => sealed.read_batch(locals, part.rows, part.statuses),
             (None, None) => sealed.read_batch(part.keys, part.rows, part.statuses),
         }
@@ -332,9 +332,9 @@ fn read_group(
         Source::Mutable(mutable) => {
             moment.check_lease()?;
             if part.row_bytes > rules.row_bytes {
-                read_with_state(rules, mutable, &mut part, &mut scratch.slots, places)
+                read_with_state(rules, mutable, &mut part, &mut scratch.slots, local_keys)
             } else {
-                match places {
+                match local_keys {
                     Some(locals) => mutable.reader.read_batch(locals, part.rows, part.statuses),
                     None => mutable
                         .reader
@@ -378,7 +378,7 @@ fn locate_on_disk(
 }
 
 /// Checks that the keys belong to the shard. For a dense table, returns their local row numbers.
-fn places<'a>(
+fn local_keys<'a>(
     rules: &TableRules,
     shard: u32,
     keys: &[U64],
@@ -407,7 +407,7 @@ fn read_with_state(
     locals: Option<&Vec<u64>>,
 ) -> BatchOutcome {
     let keys;
-    let places = match locals {
+    let local_keys = match locals {
         Some(locals) => locals,
         None => {
             keys = part.keys.iter().map(|key| key.get()).collect();
@@ -415,7 +415,7 @@ fn read_with_state(
         }
     };
     let core = shard.core();
-    core.rows().locate_each(places, slots);
+    core.rows().locate_each(local_keys, slots);
     let mut read = BatchOutcome::default();
     let rows = part.rows.chunks_exact_mut(part.row_bytes);
     for ((slot, out), status) in slots.iter().zip(rows).zip(part.statuses.iter_mut()) {

@@ -31,8 +31,8 @@ pub struct Pushed {
 pub fn untouched(table: &Table, view: &PushView<'_>) -> Vec<ShardIndex> {
     let shards = view.parts.iter().map(|part| part.shard.get());
     let untouched = |shard: &u32| {
-        let place = table.places.get(*shard as usize);
-        place
+        let local = table.places.get(*shard as usize);
+        local
             .and_then(|p| p.mutable.as_ref())
             .is_some_and(|m| !m.is_touched())
     };

@@ -73,14 +73,14 @@ pub(super) fn record(
     if let Some(entry) = entry {
         entry.encode(&mut bytes);
     }
-    let (place, entry) = bytes.split_at_mut(size_of::<RecordHead>());
+    let (head_bytes, entry) = bytes.split_at_mut(size_of::<RecordHead>());
     let head = RecordHead {
         journal: journal.0.into(),
         index: index.0.into(),
         rows: rows.into(),
         entry_bytes: (entry.len() as u64).into(),
     };
-    place.copy_from_slice(head.as_bytes());
+    head_bytes.copy_from_slice(head.as_bytes());
     bytes
 }
 

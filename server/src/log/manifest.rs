@@ -141,14 +141,14 @@ impl Manifest {
 
     /// Whether this manifest lists all segments that are in use, in the order of their groups.
     fn lists(&self, found: &[FoundSegment]) -> bool {
-        let place = |id| self.segments.iter().position(|listed| listed.id == id);
+        let position = |id| self.segments.iter().position(|listed| listed.id == id);
         let in_use = |s: &&FoundSegment| {
             s.first
                 .is_some_and(|(log, group)| log == self.log && group >= self.first_group)
         };
-        let places = found.iter().filter(in_use).map(|s| place(s.file.id));
-        let places: Option<Vec<_>> = places.collect();
-        places.is_some_and(|places| places.is_sorted())
+        let positions = found.iter().filter(in_use).map(|s| position(s.file.id));
+        let positions: Option<Vec<_>> = positions.collect();
+        positions.is_some_and(|positions| positions.is_sorted())
     }
 
     /// Builds a manifest from `segments`. Segments without a group come last, as spare ones.

@@ -300,7 +300,7 @@ impl Log {
     /// Why its first checkpoint cannot be made at present.
     pub async fn based(&self, id: JournalId) -> Result<(), LogError> {
         self.queue.checkpointer.ring();
-        let look = || match self.journal(id) {
+        let check = || match self.journal(id) {
             Some(journal) if journal.state().checkpointed < journal.base => {
                 let failure = self.failure();
                 let error = failure.or_else(|| self.queue.state().no_checkpoint.clone());
@@ -308,7 +308,7 @@ impl Log {
             }
             _ => Some(Ok(())),
         };
-        self.queue.until(look).await
+        self.queue.until(check).await
     }
 
     /// Waits until all records that are queued are durable.

@@ -113,11 +113,11 @@ impl Queue {
         self.changed.notify_waiters();
     }
 
-    /// Calls `look` after each change of the queue until it returns `Some`, and returns that value.
-    pub(super) async fn until<T>(&self, mut look: impl FnMut() -> Option<T>) -> T {
+    /// Calls `check` after each change of the queue until it gives `Some`, and returns that value.
+    pub(super) async fn until<T>(&self, mut check: impl FnMut() -> Option<T>) -> T {
         loop {
             let changed = self.changed.notified();
-            if let Some(found) = look() {
+            if let Some(found) = check() {
                 return found;
             }
             changed.await;
@@ -136,16 +136,18 @@ impl Queue {
 
     /// Back-pressure: waits while the writer or the checkpointer is too far behind (I-12).
     pub(super) async fn admit(&self) -> Result<(), Refusal> {
-        let look = || {
+        let check = || {
             let state = self.state();
             let limit = state.limit.min(self.durable() + LOG_BACKLOG_BYTES_MAX);
             let room = (state.end < limit).then_some(Ok(()));
             state.fault().map(Err).or(room)
         };
-        let mut admitted = look();
+        let mut admitted = check();
         if admitted.is_none() {
             self.checkpointer.ring();
-            admitted = tokio::time::timeout(LOG_STALL, self.until(look)).await.ok();
+            admitted = tokio::time::timeout(LOG_STALL, self.until(check))
+                .await
+                .ok();
         }
         let behind = || Err("the node's disk does not keep up with the pushes".into());
         let admitted = admitted.unwrap_or_else(behind);

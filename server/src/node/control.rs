@@ -111,7 +111,7 @@ impl Node {
     async fn describe(&self, table: TableId) -> Result<NodeResponse, Refusal> {
         let table = self.local_copies.table(table).await?;
         // The shards of a backup that is out of service are described by their primaries.
-        let mut out = table.places.iter().filter(|place| place.outage.is_some());
+        let mut out = table.places.iter().filter(|local| local.outage.is_some());
         if !table.is_mutable() || out.any(LocalShard::is_primary) {
             table.check_in_service()?;
         }
@@ -143,8 +143,8 @@ impl Node {
             table.primaries().for_each(|(_, shard)| shard.commit());
         }
         let places = (0..).zip(&table.places);
-        let out_of_service = places.filter_map(|(shard, place)| {
-            let outage = place.outage.as_ref()?;
+        let out_of_service = places.filter_map(|(shard, local)| {
+            let outage = local.outage.as_ref()?;
             Some(ShardOutage {
                 shard: ShardIndex(shard),
                 why: table.outage_line(shard, outage),

@@ -17,7 +17,7 @@ use super::positions::position_of;
 use crate::limits::REMEMBER_INTERVAL;
 
 /// Logs that the node waits for a rebuild of the catalogue.
-pub(super) fn say_that_it_waits() {
+pub(super) fn log_awaiting_rebuild() {
     tracing::error!(
         "the catalogue is a new one and knows nothing of this node's tables: if the old one is \
          lost, run `mneme catalogue rebuild`"
@@ -52,7 +52,7 @@ impl Node {
                 continue;
             }
             if !awaits_rebuild.swap(true, Ordering::Relaxed) {
-                say_that_it_waits();
+                log_awaiting_rebuild();
             }
             match self.remembered().await.tell(&catalogue).await {
                 Ok(()) => other = Some(catalogue),

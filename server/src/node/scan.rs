@@ -69,8 +69,8 @@ impl Node {
         let rows_max = (rows_max as usize).clamp(1, (SCAN_BYTES_MAX / bytes).max(1));
         let moment = self.engine().moment();
         let mut page = RowBatch::default();
-        let mut add = |place, row: &[u8], state: &[u8], id: Option<&str>| {
-            let key = rules.key_of(shard.0, place);
+        let mut add = |local_key, row: &[u8], state: &[u8], id: Option<&str>| {
+            let key = rules.key_of(shard.0, local_key);
             page.push(key, row, &state[..state_bytes], id);
         };
         let next = block_in_place(|| match table.current_source(generation, shard)? {
@@ -84,7 +84,8 @@ impl Node {
                 })
             }
             Source::Sealed(sealed) => {
-                let each = |place, row: &[u8]| add(place, row, &[], sealed.ids().get(place));
+                let each =
+                    |local_key, row: &[u8]| add(local_key, row, &[], sealed.ids().get(local_key));
                 let walked = sealed.each_from(cursor, rows_max, each);
                 walked.map_err(|bad| table.bad_block(shard.0, &bad))
             }

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::catalogue::{Ownership, RememberedTables, find_majority};
-use super::rebuild::say_that_it_waits;
+use super::rebuild::log_awaiting_rebuild;
 use super::{Node, NodeError};
 use crate::limits::{CATALOGUE_DEADLINE, REMEMBER_INTERVAL};
 
@@ -67,7 +67,7 @@ impl Node {
                 .into());
         }
         if !awaits_rebuild.swap(true, Ordering::Relaxed) {
-            say_that_it_waits();
+            log_awaiting_rebuild();
         }
         if let Err(error) = remembered.tell(&link).await {
             tracing::warn!(%error, "the new catalogue was not told everything");

@@ -7,7 +7,7 @@ use mneme_proto::refusal::Refusal;
 use super::{Append, CopyPart, LogStore, Replica, Role, Stage, Verdict};
 use crate::limits::BACKUP_ROOM_ROWS_MAX;
 use crate::shard::entry::EntryId;
-use crate::shard::rows::{Room, Rows};
+use crate::shard::rows::{Capacity, Rows};
 use crate::shard::work::Work;
 
 impl<R: Rows, S: LogStore<R>> Replica<R, S> {
@@ -149,7 +149,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
 
     /// Reserves memory for new rows, halving `wanted` until it fits. Returns the amount reserved,
     /// and the refusal of the last attempt that failed.
-    fn grant(&mut self, wanted: Room) -> (Room, Option<Refusal>) {
+    fn grant(&mut self, wanted: Capacity) -> (Capacity, Option<Refusal>) {
         let mut room = wanted;
         let mut shortage = None;
         room.rows = room.rows.min(BACKUP_ROOM_ROWS_MAX);
@@ -160,6 +160,6 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             }
             room = room.map(|figure| figure / 2);
         }
-        (Room::NONE, shortage)
+        (Capacity::NONE, shortage)
     }
 }

@@ -11,7 +11,7 @@ use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::shard::entry::{Entry, EntryId};
-use crate::shard::rows::Room;
+use crate::shard::rows::Capacity;
 
 /// A primary's message to a backup about one shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub struct Append<'a> {
     /// The sender's commit point.
     pub commit: LogIndex,
     /// The memory that the backup is asked to keep ready for later entries.
-    pub wanted: Room,
+    pub wanted: Capacity,
     /// What a joiner gets beside the entries.
     pub part: CopyPart<'a>,
     /// Consecutive encoded entries. There may be none.
@@ -182,7 +182,7 @@ impl<'a> Append<'a> {
                     index: LogIndex(head.previous_index.get()),
                 },
                 commit: LogIndex(head.commit.get()),
-                wanted: Room {
+                wanted: Capacity {
                     rows: head.wanted_rows.get(),
                     id_bytes: head.wanted_id_bytes.get(),
                 },
@@ -229,7 +229,7 @@ pub enum Verdict {
         /// How far the backup knows the log to be committed.
         commit: LogIndex,
         /// The memory that the backup has reserved for entries after `last`.
-        granted: Room,
+        granted: Capacity,
         /// Why `granted` is less than the primary asked for.
         shortage: Option<Box<Refusal>>,
         /// How much of the shard it has.

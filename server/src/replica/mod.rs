@@ -34,7 +34,7 @@ use zerocopy::little_endian::U64;
 
 use crate::limits::SESSION_IDLE_MS_MIN;
 use crate::shard::entry::Entry;
-use crate::shard::rows::{Room, Rows};
+use crate::shard::rows::{Capacity, Rows};
 use crate::shard::session::{Outcome, Settled};
 use crate::shard::work::{PartData, Work};
 use crate::shard::{Ordered, Shard};
@@ -89,9 +89,9 @@ pub struct Replica<R, S = Infallible> {
     /// Pushes are refused while the set has fewer copies.
     min_copies: usize,
     /// The memory that backups are asked to keep ready for new rows.
-    wanted: Room,
+    wanted: Capacity,
     /// The largest need among the requests that wait for backups to reserve memory.
-    needed: Room,
+    needed: Capacity,
     /// Whether the table's tenant has a byte quota, which does not count what backups keep ready.
     pub(crate) has_quota: bool,
     /// How often this copy has stopped being the primary.
@@ -159,8 +159,8 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
             role: Role::Primary,
             backups: Vec::new(),
             min_copies: 1,
-            wanted: Room::NONE,
-            needed: Room::NONE,
+            wanted: Capacity::NONE,
+            needed: Capacity::NONE,
             has_quota: false,
             demotions: 0,
             is_starting: false,

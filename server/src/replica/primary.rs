@@ -15,7 +15,7 @@ use super::progress::{MemoryRequest, Progress, Removal};
 use super::{Append, CopyPart, LogStore, Replica, Reply, Role, Stage, Verdict};
 use crate::limits::{BACKUP_ROOM_QUOTA_PART, BACKUP_SHORTAGE_KEPT, BACKUP_SILENCE, CUT_OFF_WAIT};
 use crate::shard::entry::Entry;
-use crate::shard::rows::{Room, Rows};
+use crate::shard::rows::{Capacity, Rows};
 use crate::shard::work::Work;
 
 /// A backup as the catalogue lists it.
@@ -252,11 +252,16 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         self.note_alive(node);
     }
 
+    #[doc(hidden)]
+    pub fn look(&mut self, node: NodeId, now_ms: u64, is_awaited: bool) -> Option<Removal> {
+        self.check_backup(node, now_ms, is_awaited)
+    }
+
     /// Checks on the backup on `node`; call it at every `BACKUP_LOOK_INTERVAL` while the backup
     /// owes an answer. `is_awaited` says whether a request waits for the shard. Returns the reason
     /// if the catalogue is to be asked to remove the backup. Entries still need the backup until
     /// [`Replica::lead`] is given a set without it.
-    pub fn look(&mut self, node: NodeId, now_ms: u64, is_awaited: bool) -> Option<Removal> {
+    pub fn check_backup(&mut self, node: NodeId, now_ms: u64, is_awaited: bool) -> Option<Removal> {
         let is_owed = self.is_owed_by(node);
         let is_starting = self.is_starting;
         // A move cannot end while entries wait, so it counts as a request.
@@ -370,11 +375,11 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
 
     /// The memory that backups are asked to reserve for new rows. Under a byte quota it is capped
     /// at a small fraction of the shard, unless waiting requests need more (I-12).
-    fn wanted_of_backups(&self) -> Room {
+    fn wanted_of_backups(&self) -> Capacity {
         if !self.has_quota {
             return self.wanted;
         }
-        let most = (self.shard.pending_room()).map(|figure| figure / BACKUP_ROOM_QUOTA_PART);
+        let most = (self.shard.pending_capacity()).map(|figure| figure / BACKUP_ROOM_QUOTA_PART);
         let ready = self.wanted.zip(most, u64::min);
         match self.is_asking() {
             true => ready.zip(self.needed, u64::max),
@@ -396,7 +401,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         // Twice the recent demand is kept ready, so that a steady stream of new rows never waits.
         let needed = work.room();
         let recent = match self.shard.rows().is_empty() && needed.rows == 0 {
-            true => Room::NONE,
+            true => Capacity::NONE,
             false => self.wanted.map(|figure| figure - figure / 16),
         };
         self.wanted = recent.zip(needed + needed, u64::max);
@@ -409,7 +414,7 @@ impl<R: Rows, S: LogStore<R>> Replica<R, S> {
         };
         let mut checked = Ok(Ok(()));
         for backup in &mut self.backups {
-            let promised = self.shard.room_after(backup.confirmed);
+            let promised = self.shard.capacity_after(backup.confirmed);
             if backup.granted.covers(promised + needed) {
                 continue;
             }

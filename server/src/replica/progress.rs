@@ -10,7 +10,7 @@ use crate::limits::{
     BACKUP_BUSY, BACKUP_IDLE_SILENCE, BACKUP_LOOK_INTERVAL, BACKUP_SILENCE, BACKUP_STALL,
     BACKUP_START_SILENCE, JOINER_STALL,
 };
-use crate::shard::rows::Room;
+use crate::shard::rows::Capacity;
 
 /// Why a primary wants a backup removed from its set.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -62,7 +62,7 @@ pub(super) struct Progress {
     /// The commit point that the backup knows.
     pub(super) told: LogIndex,
     /// The memory that the backup has reserved for entries after `confirmed`.
-    pub(super) granted: Room,
+    pub(super) granted: Capacity,
     /// Why the backup granted less than was wanted, and when.
     pub(super) shortage: Option<(Refusal, u64)>,
     pub(super) asking: MemoryRequest,
@@ -77,7 +77,7 @@ pub(super) struct Progress {
 /// that was paused does not blame its backups for the pause.
 #[derive(Debug, Default)]
 pub(super) struct Silence {
-    looked_ms: Option<u64>,
+    checked_ms: Option<u64>,
     /// The time without a sign of life.
     unheard: Duration,
     /// The part of `unheard` in which a request waited.
@@ -109,8 +109,8 @@ impl Silence {
     }
 
     fn add(&mut self, now_ms: u64, is_awaited: bool) {
-        let looked_ms = self.looked_ms.replace(now_ms).unwrap_or(now_ms);
-        let passed = Duration::from_millis(now_ms.saturating_sub(looked_ms));
+        let checked_ms = self.checked_ms.replace(now_ms).unwrap_or(now_ms);
+        let passed = Duration::from_millis(now_ms.saturating_sub(checked_ms));
         let passed = passed.min(2 * BACKUP_LOOK_INTERVAL);
         self.unheard += passed;
         if is_awaited {

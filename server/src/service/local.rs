@@ -106,7 +106,7 @@ async fn greet<B: Background>(
                 .local
                 .try_take(vec![Party::User(requests.user())])
             {
-                Some(place) => service.sharing.enter(&ticket).map(|p| (p, place)),
+                Some(permit) => service.sharing.enter(&ticket).map(|p| (p, permit)),
                 None => Err(Refusal::unavailable(
                     "the node serves as many local connections of this user as it may",
                 )),
@@ -115,7 +115,7 @@ async fn greet<B: Background>(
         Ok(other) => Err(Refusal::malformed(format!("{other:?} before a hello"))),
         Err(refusal) => Err(refusal),
     };
-    let (peer, place) = match entered {
+    let (peer, permit) = match entered {
         Ok(entered) => entered,
         Err(refusal) => {
             service.engine.metrics.refused(&refusal);
@@ -133,7 +133,7 @@ async fn greet<B: Background>(
         return Err(error);
     }
     service.busy.begin();
-    Ok(Some((peer, place)))
+    Ok(Some((peer, permit)))
 }
 
 async fn serve_connection<B: Background>(

@@ -265,7 +265,7 @@ impl<B: Background> Service<B> {
         let turns = (&*own.tenant, context.scheduler.get());
         let pulling =
             self.engine
-                .pull_in_turns(&table, &view, layout, permit, &self.scratch, turns);
+                .pull_scheduled(&table, &view, layout, permit, &self.scratch, turns);
         let body = pulling.await?;
         self.count_pull(context.caller, &table, &view);
         Ok(Answer::new(FrameKind::Pulled, body))

@@ -25,7 +25,7 @@ pub(super) async fn serve<B: Background>(
         let host = link.peer_addr().ip();
         let peer = link.certificate().qualified();
         let parties = vec![Party::at(host), Party::Principal(peer.clone())];
-        let Some(place) = service.limits.links.try_take(parties) else {
+        let Some(permit) = service.limits.links.try_take(parties) else {
             link.close("the node serves as many links of this client as it may: try again later");
             continue;
         };
@@ -36,7 +36,7 @@ pub(super) async fn serve<B: Background>(
             serve_link(&service, &link).await;
             service.engine.traffic.links.closed(peer, host);
             service.engine.metrics.links.dec();
-            drop(place);
+            drop(permit);
         });
     }
 }
@@ -44,8 +44,8 @@ pub(super) async fn serve<B: Background>(
 /// Serves a link's requests concurrently, up to `REQUESTS_PER_LINK`. Further requests wait in their
 /// streams, where QUIC flow control applies back-pressure.
 async fn serve_link<B: Background>(service: &Rc<Service<B>>, link: &Link) {
-    let places = Arc::new(Semaphore::new(REQUESTS_PER_LINK));
-    while let Ok(place) = Arc::clone(&places).acquire_owned().await {
+    let permits = Arc::new(Semaphore::new(REQUESTS_PER_LINK));
+    while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
         let Some(request) = link.next().await else {
             return;
         };
@@ -55,7 +55,7 @@ async fn serve_link<B: Background>(service: &Rc<Service<B>>, link: &Link) {
             if let Err(error) = serve_request(&service, request).await {
                 tracing::debug!(%error, "a request ended without its answer");
             }
-            drop(place);
+            drop(permit);
         });
     }
 }

@@ -111,11 +111,11 @@ impl<R: Rows> Shard<R> {
     pub(super) fn apply_captured(&mut self, effects: &Effects) {
         self.captures.retain(|capture| !capture.saved.is_closed());
         let mut slots = Vec::new();
-        self.rows.locate_each(&effects.places, &mut slots);
-        self.save(&effects.places, &slots);
+        self.rows.locate_each(&effects.local_keys, &mut slots);
+        self.save(&effects.local_keys, &slots);
         effects.apply(&mut self.rows);
         if !effects.removes && slots.contains(&None) {
-            self.rows.locate_each(&effects.places, &mut slots);
+            self.rows.locate_each(&effects.local_keys, &mut slots);
             for slot in slots.iter().flatten() {
                 for capture in &mut self.captures {
                     capture.claim(slot.number());
@@ -124,7 +124,7 @@ impl<R: Rows> Shard<R> {
         }
     }
 
-    fn save(&mut self, places: &[u64], slots: &[Option<Slot>]) {
+    fn save(&mut self, local_keys: &[u64], slots: &[Option<Slot>]) {
         let rules = &self.rules;
         let shard = self.shard;
         let mut row = vec![0; rules.row_bytes];
@@ -136,7 +136,7 @@ impl<R: Rows> Shard<R> {
             if saved.is_closed() {
                 continue;
             }
-            for (place, slot) in places.iter().zip(slots) {
+            for (local_key, slot) in local_keys.iter().zip(slots) {
                 let Some(slot) = slot.filter(|slot| capture.claim(slot.number())) else {
                     continue;
                 };
@@ -146,9 +146,9 @@ impl<R: Rows> Shard<R> {
                 }
                 let batch = batches.last_mut().expect("one was just added");
                 let before = batch.bytes();
-                let id = self.rows.ids().get(*place);
+                let id = self.rows.ids().get(*local_key);
                 self.rows.read(slot, &mut row, &mut state);
-                batch.push(rules.key_of(shard, *place), &row, &state, id);
+                batch.push(rules.key_of(shard, *local_key), &row, &state, id);
                 if saved.with_usage {
                     batch.push_usage(self.rows.usage(slot));
                 }

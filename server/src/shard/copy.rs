@@ -244,15 +244,17 @@ impl<R: Rows> Shard<R> {
         entry.time_ms = self.applied.time_ms;
         entry.body = Body::Rows;
         let effects = &mut entry.effects;
-        let next = self.rows.each_from(cursor, most, &mut |place, row, state| {
-            effects.push(place, row, state);
-            if let Some(id) = self.rows.ids().get(place) {
-                effects.push_id(id);
-            }
-        });
+        let next = self
+            .rows
+            .each_from(cursor, most, &mut |local_key, row, state| {
+                effects.push(local_key, row, state);
+                if let Some(id) = self.rows.ids().get(local_key) {
+                    effects.push_id(id);
+                }
+            });
         if self.rows.usage_bytes() > 0 {
             let mut slots = Vec::new();
-            self.rows.locate_each(&effects.places, &mut slots);
+            self.rows.locate_each(&effects.local_keys, &mut slots);
             effects
                 .usages
                 .extend(slots.iter().flatten().map(|slot| self.rows.usage(*slot)));
@@ -290,9 +292,9 @@ impl<R: Rows> Shard<R> {
     /// pushes may hold rows that never existed together. Removing these first keeps the copy from
     /// ever having more rows than the original shard had.
     pub fn clear_for(&mut self, work: &Work) {
-        for place in &work.entry.effects.places {
-            self.rows.remove(*place);
-            self.rows.ids_mut().remove(*place);
+        for local_key in &work.entry.effects.local_keys {
+            self.rows.remove(*local_key);
+            self.rows.ids_mut().remove(*local_key);
         }
     }
 
@@ -313,8 +315,8 @@ impl<R: Rows> Shard<R> {
         Ok(())
     }
 
-    /// Sets or removes the rows of `work.entry`, whatever its place in the log. It is for a shard
-    /// that is salvaged from damaged files; sessions and seals are left out.
+    /// Sets or removes the rows of `work.entry`, whatever its position in the log. It is for a
+    /// shard that is salvaged from damaged files; sessions and seals are left out.
     pub(crate) fn take_effects(&mut self, work: &mut Work) -> Result<(), Unfit> {
         self.admit(work)?;
         // The rows' timestamps must not lie in the future.

@@ -12,14 +12,14 @@ use super::rows::Rows;
 /// seen.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// The *place* of each row, by which the store looks it up: its key, or its local row number in
-    /// a dense table.
-    pub(super) places: Vec<u64>,
+    /// The *local key* of each row, by which the store looks it up: its key, or its local row
+    /// number in a dense table.
+    pub(super) local_keys: Vec<u64>,
     /// The slot in which each row was found, or `None` if it did not exist. These are hints, which
     /// the store validates. They are not encoded with the entry, and are empty until this replica
     /// has looked the rows up.
     pub(super) slots: Vec<Option<Slot>>,
-    /// Row, then state, of each place, both rounded up to whole words. Never shrinks and is not
+    /// Row, then state, of each local key, both rounded up to whole words. Never shrinks and is not
     /// cleared: every byte of an effect is written before it is read.
     words: Vec<f32>,
     row_words: usize,
@@ -28,7 +28,8 @@ pub struct Effects {
     state_bytes: usize,
     /// Whether the rows are removed rather than set. `words` is then unused.
     pub(super) removes: bool,
-    /// The string id of each place that is set, as an [`IdList`]; empty where keys are integers.
+    /// The string id of each local key that is set, as an [`IdList`]; empty where keys are
+    /// integers.
     ids: Vec<u8>,
     /// The offset of each id in `ids`.
     id_starts: Vec<u32>,
@@ -44,13 +45,13 @@ impl Effects {
     /// How many rows change.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.places.len()
+        self.local_keys.len()
     }
 
     /// Whether nothing changes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.places.is_empty()
+        self.local_keys.is_empty()
     }
 
     /// Bytes of a row and of its state.
@@ -61,9 +62,9 @@ impl Effects {
 
     /// Approximately how much memory the buffers hold.
     pub(super) fn held_bytes(&self) -> usize {
-        let place = size_of::<u64>() + size_of::<Option<Slot>>();
+        let key_bytes = size_of::<u64>() + size_of::<Option<Slot>>();
         size_of::<Self>()
-            + self.places.capacity() * place
+            + self.local_keys.capacity() * key_bytes
             + self.ids.capacity()
             + self.usages.capacity() * Usage::BYTES
             + self.words.capacity() * size_of::<f32>()
@@ -71,7 +72,7 @@ impl Effects {
 
     /// Clears the effects and sets the row and state sizes for the next ones.
     pub(super) fn begin(&mut self, row_bytes: usize, state_bytes: usize) {
-        self.places.clear();
+        self.local_keys.clear();
         self.slots.clear();
         self.ids.clear();
         self.id_starts.clear();
@@ -85,9 +86,9 @@ impl Effects {
         self.state_words = state_bytes.div_ceil(4);
     }
 
-    /// Grows `words` to hold a row and its state for every place.
+    /// Grows `words` to hold a row and its state for every local key.
     pub(super) fn make_words(&mut self) {
-        let words = self.places.len() * (self.row_words + self.state_words);
+        let words = self.local_keys.len() * (self.row_words + self.state_words);
         if self.words.len() < words {
             self.words.resize(words, 0.0);
         }
@@ -123,16 +124,16 @@ impl Effects {
     }
 
     /// Appends an effect that sets a row.
-    pub(super) fn push(&mut self, place: u64, row: &[u8], state: &[u8]) {
-        let at = self.places.len();
-        self.places.push(place);
+    pub(super) fn push(&mut self, local_key: u64, row: &[u8], state: &[u8]) {
+        let at = self.local_keys.len();
+        self.local_keys.push(local_key);
         self.make_words();
         let (to_row, to_state) = self.get_mut(at);
         to_row.copy_from_slice(row);
         to_state.copy_from_slice(state);
     }
 
-    /// Appends the string id of the first place that has none yet.
+    /// Appends the string id of the first local key that has none yet.
     pub(super) fn push_id(&mut self, id: &str) {
         self.id_starts.push(self.ids.len() as u32);
         string_ids::append(&mut self.ids, id);
@@ -154,19 +155,19 @@ impl Effects {
     /// Sets or removes the rows.
     pub(super) fn apply(&self, rows: &mut impl Rows) {
         if self.removes {
-            return self.places.iter().for_each(|place| {
-                rows.remove(*place);
-                rows.ids_mut().remove(*place);
+            return self.local_keys.iter().for_each(|local_key| {
+                rows.remove(*local_key);
+                rows.ids_mut().remove(*local_key);
             });
         }
-        for (id, place) in IdList(&self.ids).zip(&self.places) {
-            rows.ids_mut().set(*place, id);
+        for (id, local_key) in IdList(&self.ids).zip(&self.local_keys) {
+            rows.ids_mut().set(*local_key, id);
         }
         let has_usages = !self.usages.is_empty() || rows.usage_bytes() > 0;
-        for (at, place) in self.places.iter().enumerate() {
+        for (at, local_key) in self.local_keys.iter().enumerate() {
             let hint = self.slots.get(at).copied().flatten();
             let (row, state) = self.get(at);
-            let slot = rows.set(*place, hint, row, state);
+            let slot = rows.set(*local_key, hint, row, state);
             if has_usages {
                 rows.set_usage(slot, self.usages.get(at).copied().unwrap_or_default());
             }
@@ -180,20 +181,24 @@ impl Effects {
         } else {
             self.row_bytes + self.state_bytes
         };
-        self.places.len() * (8 + row) + self.usages.len() * Usage::BYTES + self.ids.len()
+        self.local_keys.len() * (8 + row) + self.usages.len() * Usage::BYTES + self.ids.len()
     }
 
-    /// Writes places, then row and state of each without padding, then usages and string ids.
+    /// Writes local keys, then row and state of each without padding, then usages and string ids.
     pub(super) fn write(&self, out: &mut Vec<u8>) {
-        out.extend(self.places.iter().flat_map(|place| place.to_le_bytes()));
+        out.extend(
+            self.local_keys
+                .iter()
+                .flat_map(|local_key| local_key.to_le_bytes()),
+        );
         if self.removes {
             return;
         }
         let stride = self.row_words + self.state_words;
         if stride * 4 == self.row_bytes + self.state_bytes {
-            out.extend_from_slice(self.words[..self.places.len() * stride].as_bytes());
+            out.extend_from_slice(self.words[..self.local_keys.len() * stride].as_bytes());
         } else {
-            for at in 0..self.places.len() {
+            for at in 0..self.local_keys.len() {
                 let (row, state) = self.get(at);
                 out.extend_from_slice(row);
                 out.extend_from_slice(state);
@@ -206,10 +211,13 @@ impl Effects {
     /// Decodes `count` rows that [`Effects::write`] encoded. Call [`Effects::begin`] first. `bytes`
     /// must have exactly the size of those rows.
     pub(super) fn read(&mut self, count: usize, removes: bool, bytes: &[u8]) {
-        let (places, rows) = bytes.split_at(count * 8);
-        let (places, _) = places.as_chunks::<8>();
-        self.places
-            .extend(places.iter().map(|place| u64::from_le_bytes(*place)));
+        let (local_keys, rows) = bytes.split_at(count * 8);
+        let (local_keys, _) = local_keys.as_chunks::<8>();
+        self.local_keys.extend(
+            local_keys
+                .iter()
+                .map(|local_key| u64::from_le_bytes(*local_key)),
+        );
         self.removes = removes;
         if removes || rows.is_empty() {
             return;

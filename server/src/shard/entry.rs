@@ -36,7 +36,7 @@ const WHAT: &str = "log entry";
 pub struct EntryId {
     /// The epoch in which the entry was ordered.
     pub epoch: Epoch,
-    /// The entry's place in the log.
+    /// The entry's position in the log.
     pub index: LogIndex,
 }
 
@@ -45,7 +45,7 @@ pub struct EntryId {
 pub struct Entry {
     /// The epoch in which the entry was ordered. Epoch and index together identify it.
     pub epoch: Epoch,
-    /// The entry's place in the log, from 1, without gaps.
+    /// The entry's position in the log, from 1, without gaps.
     pub index: LogIndex,
     /// The shard's time when it was ordered.
     pub time_ms: u64,
@@ -255,7 +255,7 @@ impl Entry {
         self.effects.admitted = extension.admitted.get();
         self.effects.refused = extension.refused.get();
         if !ids.is_empty() {
-            let ids = IdList::of_keys(ids, self.effects.places.iter().copied());
+            let ids = IdList::of_keys(ids, self.effects.local_keys.iter().copied());
             ids.filter(|_| !removes)
                 .ok_or_else(misfit)?
                 .for_each(|id| self.effects.push_id(id));

@@ -7,7 +7,7 @@ use mneme_proto::refusal::{POOL_BYTES, Refusal};
 use mneme_proto::retention::Usage;
 
 use super::Shard;
-use super::rows::{Room, Rows, TakeRow};
+use super::rows::{Capacity, Rows, TakeRow};
 
 impl Shard<MutableWriter> {
     /// Advances a resize of the index by `steps` bounded steps. Returns false when no work is left.
@@ -40,8 +40,8 @@ impl Shard<MutableWriter> {
 
     /// Overwrites one row of a cache table directly. No log entry is needed, because a cache has no
     /// log, no replicas and no snapshots.
-    pub(crate) fn write_piece(&mut self, place: u64, row: &[u8]) {
-        self.rows.write(Slot::hint(place), row, &[]);
+    pub(crate) fn write_piece(&mut self, local_key: u64, row: &[u8]) {
+        self.rows.write(Slot::hint(local_key), row, &[]);
     }
 
     /// The approximate size of the rows in a copy of the shard.
@@ -52,9 +52,9 @@ impl Shard<MutableWriter> {
 
     /// The rows and id bytes that the shard occupies once all entries are committed and `new` rows
     /// are added. The space of deleted rows still counts, and new rows reuse it first.
-    pub(crate) fn room_with(&self, new: Room) -> Room {
-        let pending = self.pending_room();
-        Room {
+    pub(crate) fn capacity_with(&self, new: Capacity) -> Capacity {
+        let pending = self.pending_capacity();
+        Capacity {
             rows: (pending.rows + new.rows).max(self.rows.used_slots()),
             id_bytes: (pending.id_bytes + new.id_bytes).max(self.rows.ids.bytes()),
         }
@@ -103,8 +103,8 @@ impl Rows for MutableWriter {
         Self::len(self)
     }
 
-    fn locate_each(&self, places: &[u64], slots: &mut Vec<Option<Slot>>) {
-        self.locate_batch(places, slots);
+    fn locate_each(&self, local_keys: &[u64], slots: &mut Vec<Option<Slot>>) {
+        self.locate_batch(local_keys, slots);
     }
 
     #[inline(always)]
@@ -121,8 +121,9 @@ impl Rows for MutableWriter {
     }
 
     #[inline]
-    fn set(&mut self, place: u64, hint: Option<Slot>, row: &[u8], state: &[u8]) -> Slot {
-        Self::set(self, place, hint, row, state).expect("memory was reserved when it was ordered")
+    fn set(&mut self, local_key: u64, hint: Option<Slot>, row: &[u8], state: &[u8]) -> Slot {
+        Self::set(self, local_key, hint, row, state)
+            .expect("memory was reserved when it was ordered")
     }
 
     #[inline]
@@ -170,8 +171,8 @@ impl Rows for MutableWriter {
         Charge::new(self.pool(), bytes).map_err(|error| refusal_of(&error))
     }
 
-    fn remove(&mut self, place: u64) {
-        self.delete(place);
+    fn remove(&mut self, local_key: u64) {
+        self.delete(local_key);
     }
 
     fn set_served(&mut self, since: Option<Epoch>) {
@@ -187,8 +188,8 @@ impl Rows for MutableWriter {
     fn each_from(&self, cursor: u64, most: usize, give: &mut TakeRow<'_>) -> Option<u64> {
         let mut rows = self.iter_from(cursor);
         let mut given = 0;
-        for (place, row, state) in rows.by_ref().take(most) {
-            give(place, row, state);
+        for (local_key, row, state) in rows.by_ref().take(most) {
+            give(local_key, row, state);
             given += 1;
         }
         (given == most).then(|| rows.next_slot())

@@ -57,10 +57,14 @@ impl Rows for PlainRows {
         self.slots.len() as u64
     }
 
-    fn locate_each(&self, places: &[u64], slots: &mut Vec<Option<Slot>>) {
-        let slot = |place: &u64| self.slots.contains_key(place).then_some(Slot::hint(*place));
+    fn locate_each(&self, local_keys: &[u64], slots: &mut Vec<Option<Slot>>) {
+        let slot = |local_key: &u64| {
+            self.slots
+                .contains_key(local_key)
+                .then_some(Slot::hint(*local_key))
+        };
         slots.clear();
-        slots.extend(places.iter().map(slot));
+        slots.extend(local_keys.iter().map(slot));
     }
 
     fn prefetch(&self, _slot: Slot) {}
@@ -84,14 +88,14 @@ impl Rows for PlainRows {
         }
     }
 
-    fn set(&mut self, place: u64, _hint: Option<Slot>, row: &[u8], state: &[u8]) -> Slot {
-        self.slots.insert(place, (row.to_vec(), state.to_vec()));
+    fn set(&mut self, local_key: u64, _hint: Option<Slot>, row: &[u8], state: &[u8]) -> Slot {
+        self.slots.insert(local_key, (row.to_vec(), state.to_vec()));
         let used = self.slots.len() as u64;
         assert!(
             self.room.is_none_or(|limit| used <= limit),
             "memory was reserved when the row was ordered"
         );
-        Slot::hint(place)
+        Slot::hint(local_key)
     }
 
     fn usage(&self, slot: Slot) -> Usage {
@@ -116,31 +120,31 @@ impl Rows for PlainRows {
         is_wanted: impl Fn(Usage) -> bool,
         mut give: impl FnMut(u64) -> bool,
     ) -> Option<u64> {
-        let mut places = self.slots.range(cursor..).map(|(place, _)| *place);
-        for place in places.by_ref().take(slots as usize) {
-            if is_wanted(self.usage(Slot::hint(place))) && !give(place) {
+        let mut local_keys = self.slots.range(cursor..).map(|(local_key, _)| *local_key);
+        for local_key in local_keys.by_ref().take(slots as usize) {
+            if is_wanted(self.usage(Slot::hint(local_key))) && !give(local_key) {
                 break;
             }
         }
-        places.next()
+        local_keys.next()
     }
 
     fn sample(&self, _rows: u64, _seed: u64, mut give: impl FnMut(u64, Usage)) {
         self.slots
             .keys()
-            .for_each(|place| give(*place, self.usage(Slot::hint(*place))));
+            .for_each(|local_key| give(*local_key, self.usage(Slot::hint(*local_key))));
     }
 
-    fn remove(&mut self, place: u64) {
-        self.usages.remove(&place);
-        self.slots.remove(&place);
+    fn remove(&mut self, local_key: u64) {
+        self.usages.remove(&local_key);
+        self.slots.remove(&local_key);
     }
 
     fn each_from(&self, cursor: u64, most: usize, give: &mut TakeRow<'_>) -> Option<u64> {
         let mut rows = self.slots.range(cursor..);
-        for (place, (row, state)) in rows.by_ref().take(most) {
-            give(*place, row, state);
+        for (local_key, (row, state)) in rows.by_ref().take(most) {
+            give(*local_key, row, state);
         }
-        rows.next().map(|(place, _)| *place)
+        rows.next().map(|(local_key, _)| *local_key)
     }
 }

@@ -289,9 +289,9 @@ impl<R: Rows> Shard<R> {
         self.rows
             .each_by_usage(cursor, SWEPT_SLOTS_AT_ONCE, is_victim, |key| {
                 if self.waiting.row(key) == PendingEffect::Untouched && !is_spared(key) {
-                    effects.places.push(key);
+                    effects.local_keys.push(key);
                 }
-                (effects.places.len() as u64) < most
+                (effects.local_keys.len() as u64) < most
             })
     }
 
@@ -304,7 +304,8 @@ impl<R: Rows> Shard<R> {
     ) -> Swept {
         let effects = &mut work.entry.effects;
         // A lookup of all keys at once brings their buckets into the cache for the removal.
-        self.rows.locate_each(&effects.places, &mut effects.slots);
+        self.rows
+            .locate_each(&effects.local_keys, &mut effects.slots);
         let rows = effects.len() as u64;
         self.number(work, now_ms, body);
         Swept {

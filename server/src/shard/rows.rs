@@ -10,14 +10,17 @@ use mneme_proto::retention::Usage;
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, rkyv::Archive, rkyv::Serialize, rkyv::Deserialize,
 )]
-pub struct Room {
+pub struct Capacity {
     /// The number of rows.
     pub rows: u64,
     /// The bytes that their string ids take.
     pub id_bytes: u64,
 }
 
-impl Room {
+#[doc(hidden)]
+pub use self::Capacity as Room;
+
+impl Capacity {
     /// No memory.
     pub const NONE: Self = Self {
         rows: 0,
@@ -46,7 +49,7 @@ impl Room {
     }
 }
 
-impl std::ops::Add for Room {
+impl std::ops::Add for Capacity {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
@@ -54,13 +57,13 @@ impl std::ops::Add for Room {
     }
 }
 
-/// A callback that receives a place with its row and state.
+/// A callback that receives a local key with its row and state.
 pub type TakeRow<'a> = dyn FnMut(u64, &[u8], &[u8]) + 'a;
 
 /// Rows with their optimizer state, in slots that never move. One writer.
 ///
-/// A *place* is what a row is looked up by: the key in a hashed shard, or the local row number in a
-/// dense shard, where every row always exists. Setting and removing are idempotent.
+/// A *local key* is what a row is looked up by: the key in a hashed shard, or the local row number
+/// in a dense shard, where every row always exists. Setting and removing are idempotent.
 pub trait Rows {
     /// The string ids of the rows.
     fn ids(&self) -> &StringIds;
@@ -76,8 +79,8 @@ pub trait Rows {
         self.len() == 0
     }
 
-    /// The slot of each place, in order; `slots` is cleared first.
-    fn locate_each(&self, places: &[u64], slots: &mut Vec<Option<Slot>>);
+    /// The slot of each local key, in order; `slots` is cleared first.
+    fn locate_each(&self, local_keys: &[u64], slots: &mut Vec<Option<Slot>>);
 
     /// Asks the processor for the row and state of a slot that will be read soon.
     fn prefetch(&self, slot: Slot);
@@ -92,9 +95,9 @@ pub trait Rows {
     /// [`Refusal::Limit`] with the pool's figures; nothing has changed.
     fn reserve(&mut self, rows: u64) -> Result<(), Refusal>;
 
-    /// Sets a place's row and state, atomically for readers (I-5). `hint` is the slot in which the
-    /// row was last found. Memory for a new row must have been reserved. Returns its slot.
-    fn set(&mut self, place: u64, hint: Option<Slot>, row: &[u8], state: &[u8]) -> Slot;
+    /// Sets a local key's row and state, atomically for readers (I-5). `hint` is the slot in which
+    /// the row was last found. Memory for a new row must have been reserved. Returns its slot.
+    fn set(&mut self, local_key: u64, hint: Option<Slot>, row: &[u8], state: &[u8]) -> Slot;
 
     /// The usage (age and push count) of a slot's row; 0 if none was set.
     fn usage(&self, slot: Slot) -> Usage;
@@ -105,8 +108,8 @@ pub trait Rows {
     /// The memory of the usages; 0 if no row has ever had one.
     fn usage_bytes(&self) -> u64;
 
-    /// Calls `give` with the place of each row whose usage `is_wanted`, from `cursor` on, until it
-    /// returns false or `slots` slots were looked at. Cursors are those of [`Rows::each_from`].
+    /// Calls `give` with the local key of each row whose usage `is_wanted`, from `cursor` on, until
+    /// it returns false or `slots` slots were looked at. Cursors are those of [`Rows::each_from`].
     fn each_by_usage(
         &self,
         cursor: u64,
@@ -115,8 +118,8 @@ pub trait Rows {
         give: impl FnMut(u64) -> bool,
     ) -> Option<u64>;
 
-    /// Calls `give` with the place and usage of about `rows` rows, which `seed` picks at random, or
-    /// of all rows if there are no more.
+    /// Calls `give` with the local key and usage of about `rows` rows, which `seed` picks at
+    /// random, or of all rows if there are no more.
     fn sample(&self, rows: u64, seed: u64, give: impl FnMut(u64, Usage));
 
     /// Counts `bytes` of ordinary memory against the store's pool.
@@ -127,14 +130,14 @@ pub trait Rows {
         Ok(Charge::default())
     }
 
-    /// Removes the row at `place`, if there is one. A dense shard keeps the row.
-    fn remove(&mut self, place: u64);
+    /// Removes the row at `local_key`, if there is one. A dense shard keeps the row.
+    fn remove(&mut self, local_key: u64);
 
     /// Tells readers in other processes the epoch since which this copy serves the shard. `None`
     /// tells them to stop reading (I-3).
     fn set_served(&mut self, _since: Option<Epoch>) {}
 
-    /// Calls `give` with the place, row and state of up to `most` rows from `cursor` on, in an
+    /// Calls `give` with the local key, row and state of up to `most` rows from `cursor` on, in an
     /// order that the store chooses. The first cursor is 0. Returns the next cursor, or `None` at
     /// the end. A row that changes after the cursor has passed it is not visited again.
     fn each_from(&self, cursor: u64, most: usize, give: &mut TakeRow<'_>) -> Option<u64>;

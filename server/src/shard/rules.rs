@@ -143,12 +143,12 @@ impl TableRules {
         }
     }
 
-    /// The key by which clients name the row at `place` of a shard.
+    /// The key by which clients name the row at `local_key` of a shard.
     #[inline]
     #[must_use]
-    pub fn key_of(&self, shard: u32, place: u64) -> u64 {
+    pub fn key_of(&self, shard: u32, local_key: u64) -> u64 {
         self.dense
-            .map_or(place, |layout| layout.row_of(shard, place))
+            .map_or(local_key, |layout| layout.row_of(shard, local_key))
     }
 
     /// Words of the optimizer's state: the rest of the state is the master copy.
@@ -253,7 +253,7 @@ impl TableRules {
         let (found, local) = match &self.dense {
             None => (shard_of_key(key, self.shards), 0),
             Some(layout) => match layout.locate(key) {
-                Some(place) => place,
+                Some(found) => found,
                 None => {
                     return Err(Refusal::RowOutOfRange {
                         row: key,

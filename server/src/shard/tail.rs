@@ -5,7 +5,7 @@ use mneme_proto::ids::{LogIndex, TableGeneration};
 use mneme_proto::refusal::Refusal;
 
 use super::entry::{Body, Entry, EntryId};
-use super::rows::{Room, Rows};
+use super::rows::{Capacity, Rows};
 use super::sketch::is_admitted;
 use super::waiting::{PendingEffect, Waiting};
 use super::work::Work;
@@ -65,40 +65,40 @@ impl<R: Rows> Shard<R> {
     }
 
     /// The rows and string ids once all entries are committed.
-    pub(crate) fn pending_room(&self) -> Room {
-        Room {
+    pub(crate) fn pending_capacity(&self) -> Capacity {
+        Capacity {
             rows: self.pending_rows(),
             id_bytes: self.rows.ids().used_bytes() + self.waiting.promised_id_bytes(),
         }
     }
 
-    /// Reduces `places` (keys) to those for which a push of `mode` would now insert a row.
-    pub(crate) fn keep_new(&mut self, places: &mut Vec<u64>, mode: PushMode) {
+    /// Reduces `local_keys` to those for which a push of `mode` would now insert a row.
+    pub(crate) fn keep_new(&mut self, local_keys: &mut Vec<u64>, mode: PushMode) {
         let mut slots = Vec::new();
-        self.rows.locate_each(places, &mut slots);
+        self.rows.locate_each(local_keys, &mut slots);
         self.waiting.map();
         let mut slots = slots.into_iter();
         let sketch = self.upkeep.sketch.as_ref();
-        places.retain(|place| {
-            let is_new = match (self.waiting.row(*place), slots.next().flatten()) {
+        local_keys.retain(|local_key| {
+            let is_new = match (self.waiting.row(*local_key), slots.next().flatten()) {
                 (PendingEffect::Untouched, slot) => slot.is_none(),
                 (earlier, _) => earlier == PendingEffect::Removed,
             };
-            is_new && (!self.rules.filters(mode) || is_admitted(&self.rules, sketch, *place))
+            is_new && (!self.rules.filters(mode) || is_admitted(&self.rules, sketch, *local_key))
         });
     }
 
     /// The memory that the uncommitted entries after `index` take.
-    pub(crate) fn room_after(&self, index: LogIndex) -> Room {
-        self.waiting.room_after(index)
+    pub(crate) fn capacity_after(&self, index: LogIndex) -> Capacity {
+        self.waiting.capacity_after(index)
     }
 
-    /// Reserves `room` beyond what the uncommitted entries take.
-    pub(crate) fn reserve_ahead(&mut self, room: Room) -> Result<(), Refusal> {
-        let id_bytes = self.waiting.promised_id_bytes() + room.id_bytes.min(u32::MAX.into());
+    /// Reserves `capacity` beyond what the uncommitted entries take.
+    pub(crate) fn reserve_ahead(&mut self, capacity: Capacity) -> Result<(), Refusal> {
+        let id_bytes = self.waiting.promised_id_bytes() + capacity.id_bytes.min(u32::MAX.into());
         let reserved = self.rows.ids_mut().reserve(id_bytes);
         reserved.map_err(|error| refusal_of(&error))?;
-        self.rows.reserve(self.waiting.promised() + room.rows)
+        self.rows.reserve(self.waiting.promised() + capacity.rows)
     }
 
     /// Appends the entry that was just ordered to the uncommitted entries.
@@ -185,10 +185,10 @@ impl<R: Rows> Shard<R> {
         let effects = &work.entry.effects;
         let shape = (self.rules.row_bytes, self.rules.state_bytes);
         let dense = self.rules.dense.as_ref();
-        let places = dense.map(|layout| layout.rows_of_shard(self.shard));
-        let is_out = |place: &u64| places.is_some_and(|places| *place >= places);
+        let rows = dense.map(|layout| layout.rows_of_shard(self.shard));
+        let is_out = |local_key: &u64| rows.is_some_and(|rows| *local_key >= rows);
         let is_set = !effects.is_empty() && !effects.removes;
-        if is_set && effects.shape() != shape || effects.places.iter().any(is_out) {
+        if is_set && effects.shape() != shape || effects.local_keys.iter().any(is_out) {
             return Err(Unfit::Shape(work.entry.index));
         }
         Ok(work.admit(self)?)

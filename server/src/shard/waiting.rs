@@ -9,7 +9,7 @@ use mneme_proto::ids::{LogIndex, SessionId};
 use rustc_hash::FxHashMap;
 
 use super::entry::{Body, Entry};
-use super::rows::Room;
+use super::rows::Capacity;
 
 /// The effect of the uncommitted entries on one row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -112,9 +112,13 @@ impl Waiting {
             self.unmap();
         } else if !self.rows.is_empty() {
             // A busy shard always has a waiting entry, so the map must shrink entry by entry.
-            for place in &entry.effects.places {
-                if self.rows.get(place).is_some_and(|by| by.0 == entry.index.0) {
-                    self.rows.remove(place);
+            for local_key in &entry.effects.local_keys {
+                if self
+                    .rows
+                    .get(local_key)
+                    .is_some_and(|by| by.0 == entry.index.0)
+                {
+                    self.rows.remove(local_key);
                 }
             }
         }
@@ -148,8 +152,8 @@ impl Waiting {
     /// Adds the entries appended since the last call to the maps. Call it before ordering an entry.
     pub(super) fn map(&mut self) {
         for Held { entry, .. } in self.held.range(self.mapped..) {
-            let places = entry.effects.places.iter();
-            let effects = places.zip(0..).map(|(at, n)| (*at, (entry.index.0, n)));
+            let local_keys = entry.effects.local_keys.iter();
+            let effects = local_keys.zip(0..).map(|(at, n)| (*at, (entry.index.0, n)));
             self.rows.extend(effects);
             if let Some(key) = in_flight(entry) {
                 self.in_flight.insert(key, entry.index);
@@ -161,9 +165,9 @@ impl Waiting {
         self.mapped = self.held.len();
     }
 
-    /// The effect of the uncommitted entries on the row at `place`.
-    pub(super) fn row(&self, place: u64) -> PendingEffect {
-        match self.rows.get(&place) {
+    /// The effect of the uncommitted entries on the row at `local_key`.
+    pub(super) fn row(&self, local_key: u64) -> PendingEffect {
+        match self.rows.get(&local_key) {
             Some(&(index, effect)) => match self.entry(index) {
                 Some(entry) if entry.effects.removes => PendingEffect::Removed,
                 Some(_) => PendingEffect::Set { index, effect },
@@ -187,12 +191,14 @@ impl Waiting {
     }
 
     /// The memory that was reserved for the entries after `index`.
-    pub(super) fn room_after(&self, index: LogIndex) -> Room {
-        let room = |held: &Held| Room {
+    pub(super) fn capacity_after(&self, index: LogIndex) -> Capacity {
+        let capacity = |held: &Held| Capacity {
             rows: held.inserts,
             id_bytes: held.entry.effects.new_id_bytes(),
         };
-        self.held_after(index).map(room).fold(Room::NONE, Room::add)
+        self.held_after(index)
+            .map(capacity)
+            .fold(Capacity::NONE, Capacity::add)
     }
 
     fn held_after(&self, index: LogIndex) -> impl Iterator<Item = &Held> {

@@ -1,6 +1,6 @@
 //! Computes the effects of a push. All of them are computed before any is written, so that a part
-//! is applied whole or not at all. The buffers are reused. A row's *place* is its key, or its local
-//! row number in a dense shard.
+//! is applied whole or not at all. The buffers are reused. A row's *local key* is its key, or its
+//! local row number in a dense shard.
 
 mod usage;
 
@@ -12,7 +12,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::entry::Entry;
 use super::narrow::Salt;
-use super::rows::{Room, Rows};
+use super::rows::{Capacity, Rows};
 use super::rules::TableRules;
 use super::sketch::Sketch;
 use super::waiting::{PendingEffect, Waiting};
@@ -69,7 +69,7 @@ pub struct Work {
     pub entry: Entry,
     /// The number of new rows that the entry inserts.
     pub(super) inserts: u64,
-    /// Row ids of a dense shard; empty where places are the keys.
+    /// Row ids of a dense shard; empty where local keys are the keys.
     keys: Vec<u64>,
     /// Which key of the part each effect comes from.
     sources: Vec<u32>,
@@ -92,8 +92,8 @@ impl Work {
     }
 
     /// The memory that the entry's new rows take.
-    pub(crate) fn room(&self) -> Room {
-        Room {
+    pub(crate) fn room(&self) -> Capacity {
+        Capacity {
             rows: self.inserts,
             id_bytes: self.entry.effects.new_id_bytes(),
         }
@@ -178,22 +178,22 @@ impl Work {
         let rules = view.rules;
         rules.check_ids(false)?;
         self.begin(rules);
-        let places = &mut self.entry.effects.places;
+        let local_keys = &mut self.entry.effects.local_keys;
         for key in keys.iter().map(|k| k.get()) {
             rules.place(key, view.shard)?;
             if rules.padding_key != Some(key) && rules.dense.is_none() {
-                places.push(key);
+                local_keys.push(key);
             }
         }
-        places.sort_unstable();
-        places.dedup();
+        local_keys.sort_unstable();
+        local_keys.dedup();
         self.look_up(view);
         self.initialize(rules);
         self.stamp(view, None);
         self.reserve(view)
     }
 
-    /// Keeps the places without a row, and gives each its initial row. A table that admits keys
+    /// Keeps the local keys without a row, and gives each its initial row. A table that admits keys
     /// only after several pushes creates none.
     fn initialize(&mut self, rules: &TableRules) {
         self.retain(|work, at| !work.has_row(at) && !rules.retention.filters_keys());
@@ -216,9 +216,9 @@ impl Work {
     }
 
     /// Refuses a string id whose key already belongs to another id, counting uncommitted entries.
-    /// Tables with string ids have no padding key, so ids and places correspond one to one.
+    /// Tables with string ids have no padding key, so ids and local keys correspond one to one.
     fn check_ids<R: Rows>(&self, view: &ShardView<'_, R>, ids: IdList<'_>) -> Result<(), Refusal> {
-        for (at, (pushed, key)) in ids.zip(&self.entry.effects.places).enumerate() {
+        for (at, (pushed, key)) in ids.zip(&self.entry.effects.local_keys).enumerate() {
             let stored = match self.earlier.get(at) {
                 None | Some(PendingEffect::Untouched) => view.rows.ids().get(*key),
                 Some(PendingEffect::Removed) => None,
@@ -241,28 +241,29 @@ impl Work {
         let effects = &mut self.entry.effects;
         let mut kept = 0;
         for (id, key) in part.extras.ids.zip(part.keys) {
-            if !effects.removes && effects.places.get(kept) == Some(&key.get()) {
+            if !effects.removes && effects.local_keys.get(kept) == Some(&key.get()) {
                 effects.push_id(id);
                 kept += 1;
             }
         }
     }
 
-    /// Looks the places up in the store and in the uncommitted entries.
+    /// Looks the local keys up in the store and in the uncommitted entries.
     fn look_up<R: Rows>(&mut self, view: &ShardView<'_, R>) {
         let effects = &mut self.entry.effects;
-        view.rows.locate_each(&effects.places, &mut effects.slots);
+        view.rows
+            .locate_each(&effects.local_keys, &mut effects.slots);
         if !view.waiting.is_empty() {
             self.look_up_in(view.waiting);
         }
     }
 
-    /// Looks the places up in the uncommitted entries. A row that one of them removes loses its
+    /// Looks the local keys up in the uncommitted entries. A row that one of them removes loses its
     /// slot here, because it needs memory again.
     fn look_up_in(&mut self, waiting: &Waiting) {
         let effects = &mut self.entry.effects;
-        for (place, slot) in effects.places.iter().zip(&mut effects.slots) {
-            let earlier = waiting.row(*place);
+        for (local_key, slot) in effects.local_keys.iter().zip(&mut effects.slots) {
+            let earlier = waiting.row(*local_key);
             slot.take_if(|_| earlier == PendingEffect::Removed);
             self.earlier.push(earlier);
         }
@@ -277,7 +278,9 @@ impl Work {
         self.inserts = 0;
         self.earlier.clear();
         let effects = &mut self.entry.effects;
-        shard.rows.locate_each(&effects.places, &mut effects.slots);
+        shard
+            .rows
+            .locate_each(&effects.local_keys, &mut effects.slots);
         let may_insert = effects.slots.contains(&None) || shard.waiting.removals() > 0;
         if !shard.waiting.is_empty() && may_insert {
             // A new row that several uncommitted entries set must count once, as at the primary.
@@ -296,7 +299,7 @@ impl Work {
         }
     }
 
-    /// Keeps the places of a hashed shard for which `is_kept` holds, before they have values.
+    /// Keeps the local keys of a hashed shard for which `is_kept` holds, before they have values.
     fn retain(&mut self, mut is_kept: impl FnMut(&mut Self, usize) -> bool) {
         let mut kept = 0;
         for at in 0..self.entry.effects.len() {
@@ -304,7 +307,7 @@ impl Work {
                 continue;
             }
             let effects = &mut self.entry.effects;
-            effects.places[kept] = effects.places[at];
+            effects.local_keys[kept] = effects.local_keys[at];
             effects.slots[kept] = effects.slots[at];
             if let Some(earlier) = self.earlier.get(at).copied() {
                 self.earlier[kept] = earlier;
@@ -315,7 +318,7 @@ impl Work {
             kept += 1;
         }
         self.sources.truncate(kept);
-        self.entry.effects.places.truncate(kept);
+        self.entry.effects.local_keys.truncate(kept);
         self.entry.effects.slots.truncate(kept);
         self.earlier.truncate(kept);
     }
@@ -334,10 +337,10 @@ impl Work {
                 continue;
             }
             if rules.dense.is_some() {
-                self.entry.effects.places.push(local);
+                self.entry.effects.local_keys.push(local);
                 self.keys.push(key);
             } else {
-                self.entry.effects.places.push(key);
+                self.entry.effects.local_keys.push(key);
             }
             self.sources.push(at as u32);
         }
@@ -348,7 +351,7 @@ impl Work {
     /// The key of effect `at`.
     fn key(&self, at: usize) -> u64 {
         let keys = self.keys.get(at);
-        *keys.unwrap_or(&self.entry.effects.places[at])
+        *keys.unwrap_or(&self.entry.effects.local_keys[at])
     }
 
     fn step<R: Rows>(

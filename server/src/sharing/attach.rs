@@ -54,8 +54,8 @@ impl SharedRegions {
         let mut attached = Vec::new();
         let mut files = Vec::new();
         for shard in shards {
-            let place = table.places.get(shard.0 as usize);
-            let epoch = place.map_or(Epoch(0), |place| place.epoch);
+            let local = table.places.get(shard.0 as usize);
+            let epoch = local.map_or(Epoch(0), |local| local.epoch);
             let moment = lease.moment();
             let source = table.source(generation, shard.0, epoch)?;
             let (region, memory) = match source {

@@ -209,8 +209,8 @@ impl Lane {
         let all = (point.rows as usize).saturating_mul(self.shape.record_bytes());
         batch.records.reserve(most.min(all));
         if self.generation.0 == 0 {
-            let place = table.places.get(point.shard.0 as usize)?;
-            let mutable = place.mutable.as_ref()?;
+            let local = table.places.get(point.shard.0 as usize)?;
+            let mutable = local.mutable.as_ref()?;
             while !point.is_walked && !batch.is_full() {
                 point.is_walked = mutable.core().unlogged().walk(&self.saved, &mut batch)?;
             }
@@ -218,10 +218,10 @@ impl Lane {
         }
         let sealed = table.sealed.get(&self.generation)?.get(&point.shard)?;
         let rows_max = most / (self.shape.record_bytes() + size_of::<u64>()) + 1;
-        let walked = sealed.each_from(point.cursor, rows_max, |place, row| {
+        let walked = sealed.each_from(point.cursor, rows_max, |local_key, row| {
             if !batch.is_full() {
-                let key = table.rules.key_of(point.shard.0, place);
-                batch.push(key, row, &[], sealed.ids().get(place));
+                let key = table.rules.key_of(point.shard.0, local_key);
+                batch.push(key, row, &[], sealed.ids().get(local_key));
             }
         });
         point.cursor += batch.keys.len() as u64;
@@ -295,7 +295,7 @@ impl Lane {
 
     /// Returns how many more milliseconds a push may wait for this lane to drain its saved rows.
     /// `None` lets the push proceed: the lane is not full, has ended, or has now timed out.
-    pub(super) fn patience_ms(&self, now_ms: u64) -> Option<u64> {
+    pub(super) fn wait_left_ms(&self, now_ms: u64) -> Option<u64> {
         let mut status = lock(&self.status);
         if !self.is_full() || status.outcome.is_some() {
             status.full_since_ms = None;
@@ -319,7 +319,7 @@ impl Lane {
     pub(super) async fn until_room(&self) {
         loop {
             let changed = self.changed.notified();
-            let Some(left_ms) = self.patience_ms(now_ms()) else {
+            let Some(left_ms) = self.wait_left_ms(now_ms()) else {
                 return;
             };
             // Poll, because other lanes free memory without notifying this one.

@@ -216,8 +216,8 @@ fn a_lane_fails_when_pushes_have_waited_too_long() {
         let (rig, lane) = full();
         lane.note_request();
         let now_ms = now_ms();
-        assert!(lane.patience_ms(now_ms + 1 - waited_ms).is_some());
-        assert_eq!(lane.patience_ms(now_ms + 1 + silent_ms), None);
+        assert!(lane.wait_left_ms(now_ms + 1 - waited_ms).is_some());
+        assert_eq!(lane.wait_left_ms(now_ms + 1 + silent_ms), None);
         assert!(!lane.is_full(), "its memory is free");
         let refusal = lane.next(&rig.engine.tables).unwrap_err();
         assert!(refusal.to_string().contains(why), "{refusal}");

@@ -122,7 +122,7 @@ impl<'a> Commit<'a> {
             flush.wait().await?;
         }
         for pending in &self.shards {
-            let look = |core: &mut Primary| {
+            let check = |core: &mut Primary| {
                 commit(core);
                 match pending.ticket.map(|ticket| core.fate(ticket)) {
                     Some(Fate::Waiting) => None,
@@ -131,7 +131,7 @@ impl<'a> Commit<'a> {
                     Some(Fate::Committed) | None => Some(Ok(())),
                 }
             };
-            pending.shard.until(look).await??;
+            pending.shard.until(check).await??;
         }
         Ok(())
     }

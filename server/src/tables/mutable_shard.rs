@@ -190,22 +190,22 @@ impl MutableShard {
         self.signals.waiting.load(Ordering::Relaxed) > 0
     }
 
-    /// Calls `look` with the locked core until it returns `Some`: now, after the pending fsync, and
-    /// after every change of the core. This function commits no entries, so `look` must do that.
+    /// Calls `check` with the locked core until it returns `Some`: now, after a pending fsync, and
+    /// after every change of the core. This function commits no entries, so `check` must do that.
     ///
     /// # Errors
     /// The log has failed.
     pub(crate) async fn until<T>(
         &self,
-        mut look: impl FnMut(&mut Primary) -> Option<T>,
+        mut check: impl FnMut(&mut Primary) -> Option<T>,
     ) -> Result<T, LogError> {
         loop {
             let changed = self.signals.changed.notified();
             let flush = {
                 let mut core = self.core();
-                // Taken before `look`, which would miss an fsync that ends in between.
+                // Taken before `check`, which would miss an fsync that ends in between.
                 let flush = core.flush().filter(|flush| !flush.is_done());
-                let found = look(&mut core);
+                let found = check(&mut core);
                 self.publish_role(&core);
                 if let Some(found) = found {
                     return Ok(found);

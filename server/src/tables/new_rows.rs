@@ -9,13 +9,13 @@ use mneme_proto::frame::PushMode;
 use mneme_proto::string_ids::IdList;
 use rustc_hash::FxHashMap;
 
-use crate::shard::rows::Room;
+use crate::shard::rows::Capacity;
 use crate::tables::Table;
 use crate::tables::row_limit::ShardKeys;
 
 /// The rows of a frame that neither exist nor are about to, by shard.
 #[derive(Debug, Default)]
-pub(super) struct NewRows(BTreeMap<u32, Room>);
+pub(super) struct NewRows(BTreeMap<u32, Capacity>);
 
 impl NewRows {
     /// Counts the distinct `keys` that would get a new row. `ids` has their string ids, if any.
@@ -25,7 +25,7 @@ impl NewRows {
         keys: impl Iterator<Item = ShardKeys<'k>>,
         mut ids: IdList<'_>,
     ) -> Self {
-        let mut all = BTreeMap::<u32, Room>::new();
+        let mut all = BTreeMap::<u32, Capacity>::new();
         for (shard, keys) in keys {
             let mut keys: Vec<u64> = keys.iter().map(|key| key.get()).collect();
             let costs = ids.split_off_first(keys.len()).map(StringIds::cost);
@@ -33,9 +33,9 @@ impl NewRows {
             keys.retain(|key| table.rules.padding_key != Some(*key));
             keys.sort_unstable();
             keys.dedup();
-            let place = table.places.get(shard as usize);
+            let local = table.places.get(shard as usize);
             // A shard that is not here refuses its part anyway.
-            if let Some(mutable) = place.and_then(|place| place.mutable.as_ref()) {
+            if let Some(mutable) = local.and_then(|local| local.mutable.as_ref()) {
                 mutable.core().unlogged().keep_new(&mut keys, mode);
                 let new = all.entry(shard).or_default();
                 new.rows += keys.len() as u64;
@@ -59,7 +59,10 @@ impl NewRows {
     pub(super) fn room_of_table(&self, table: &Table) -> u64 {
         let new = |shard: u32| self.0.get(&shard).copied().unwrap_or_default();
         let shards = table.primaries();
-        in_rows(table, shards.map(|(at, s)| s.core().room_with(new(at.0))))
+        in_rows(
+            table,
+            shards.map(|(at, s)| s.core().capacity_with(new(at.0))),
+        )
     }
 }
 
@@ -76,8 +79,8 @@ pub(super) fn count_rows(table: &Table) -> u64 {
 }
 
 /// Sums `rooms` into a row count, converting the bytes of string ids into rows of equal size.
-pub(super) fn in_rows(table: &Table, rooms: impl IntoIterator<Item = Room>) -> u64 {
-    let sum = |(rows, ids), room: Room| (rows + room.rows, ids + room.id_bytes);
+pub(super) fn in_rows(table: &Table, rooms: impl IntoIterator<Item = Capacity>) -> u64 {
+    let sum = |(rows, ids), room: Capacity| (rows + room.rows, ids + room.id_bytes);
     let (rows, id_bytes) = rooms.into_iter().fold((0, 0), sum);
     rows + table.spec.quota_rows_for_ids(id_bytes, false)
 }

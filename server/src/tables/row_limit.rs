@@ -34,7 +34,7 @@ use zerocopy::little_endian::U64;
 use crate::clock::now_ms;
 use crate::contention::lock;
 use crate::limits::CLAIM_DEADLINE;
-use crate::shard::rows::Room;
+use crate::shard::rows::Capacity;
 use crate::tables::new_rows::{NewRows, count_rows, in_rows, room_taken};
 use crate::tables::quota::ByteQuota;
 use crate::tables::{Table, eviction};
@@ -180,7 +180,7 @@ impl Allowance {
         let id_bytes = ids.map(StringIds::cost).sum();
         let most = in_rows(
             table,
-            [Room {
+            [Capacity {
                 rows: all,
                 id_bytes,
             }],
@@ -326,17 +326,21 @@ impl Allowance {
     ///
     /// # Errors
     /// [`Refusal::Unavailable`] if the catalogue does not answer.
-    pub(crate) async fn report_replaced(&self, table: &Table, room: Room) -> Result<(), Refusal> {
+    pub(crate) async fn report_replaced(
+        &self,
+        table: &Table,
+        room: Capacity,
+    ) -> Result<(), Refusal> {
         let first = (0..)
             .zip(&table.places)
-            .find(|(_, place)| place.is_primary());
-        let (Some((quota, _)), Some((shard, place))) = (self.limited_quota(), first) else {
+            .find(|(_, local)| local.is_primary());
+        let (Some((quota, _)), Some((shard, local))) = (self.limited_quota(), first) else {
             return Ok(());
         };
         let count = RowCount {
             table: table.id,
             shard: ShardIndex(shard),
-            began: place.began,
+            began: local.began,
             rows: in_rows(table, [room]),
             sequence: quota.next_sequence(),
         };
@@ -364,7 +368,7 @@ impl Allowance {
         &self,
         table: &Table,
         generation: TableGeneration,
-        room: Room,
+        room: Capacity,
     ) -> Result<(), Refusal> {
         let Some((quota, _)) = self.limited_quota() else {
             return Ok(());
@@ -429,7 +433,7 @@ pub fn check_load(table: &Table, rows: u64) -> Result<(), Refusal> {
     let Some(max) = table.spec.rows_max() else {
         return Ok(());
     };
-    let here = table.places.iter().filter(|place| place.mine).count();
+    let here = table.places.iter().filter(|local| local.mine).count();
     match max.share(here as u32, table.places.len() as u32) {
         share if rows > share => Err(max.refusal(&table.spec.name, rows, 0, share)),
         _ => Ok(()),

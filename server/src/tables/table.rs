@@ -250,8 +250,8 @@ impl Table {
     /// Like [`Table::knows_epoch`], for a primary's message, which a joiner takes too.
     #[must_use]
     pub fn knows_set(&self, shard: u32, epoch: Epoch) -> bool {
-        let place = self.places.get(shard as usize);
-        place.is_some_and(|p| p.joins() && p.epoch == epoch) || self.knows_epoch(shard, epoch.0)
+        let local = self.places.get(shard as usize);
+        local.is_some_and(|p| p.joins() && p.epoch == epoch) || self.knows_epoch(shard, epoch.0)
     }
 
     /// The rows that a pull of `shard` reads: those of the generation that it names (I-8), or of
@@ -275,13 +275,13 @@ impl Table {
         if asked.0 == 0 || !self.is_sealed() || (set.is_none() && asked != current) {
             return Err(Refusal::GenerationGone { asked, current });
         }
-        let place = self.local_shard(shard)?;
+        let local = self.local_shard(shard)?;
         match set.and_then(|set| set.get(&ShardIndex(shard))) {
             Some(sealed) => Ok(Source::Sealed(sealed)),
-            None if place.outage.is_some() && asked == current => {
-                Err(self.unavailable(shard, place))
+            None if local.outage.is_some() && asked == current => {
+                Err(self.unavailable(shard, local))
             }
-            None if place.lost && (!self.is_replicated || self.is_lost) => Err(self.lost()),
+            None if local.lost && (!self.is_replicated || self.is_lost) => Err(self.lost()),
             None => Err(Refusal::NotServed {
                 shard: ShardIndex(shard),
             }),
@@ -290,8 +290,8 @@ impl Table {
 
     /// The epoch of a shard in the newest map that the node has seen.
     pub(crate) fn epoch_of(&self, shard: ShardIndex) -> Epoch {
-        let place = self.places.get(shard.0 as usize);
-        place.map(|place| place.epoch).unwrap_or_default()
+        let local = self.places.get(shard.0 as usize);
+        local.map(|local| local.epoch).unwrap_or_default()
     }
 
     /// [`Table::source`] for a request that names no epoch.
@@ -308,24 +308,24 @@ impl Table {
     /// # Errors
     /// As [`Table::source`].
     pub fn mutable(&self, shard: u32, asked: Epoch) -> Result<&MutableShard, Refusal> {
-        let place = self.local_shard(shard)?;
+        let local = self.local_shard(shard)?;
         let index = ShardIndex(shard);
         // Another copy may take over from a lost one, and the client then finds it in the map.
-        if place.lost && (!self.is_replicated || self.is_lost) {
+        if local.lost && (!self.is_replicated || self.is_lost) {
             return Err(self.lost());
         }
-        if asked != place.epoch {
+        if asked != local.epoch {
             return Err(Refusal::WrongEpoch {
                 shard: index,
                 asked,
-                current: place.epoch,
+                current: local.epoch,
             });
         }
-        match place.mutable.as_deref() {
-            _ if !place.is_primary() => Err(not_serving(&self.rules.name, index)),
+        match local.mutable.as_deref() {
+            _ if !local.is_primary() => Err(not_serving(&self.rules.name, index)),
             Some(mutable) if mutable.is_serving() => Ok(mutable),
             Some(_) => Err(not_serving(&self.rules.name, index)),
-            None => Err(self.unavailable(shard, place)),
+            None => Err(self.unavailable(shard, local)),
         }
     }
 
@@ -333,15 +333,15 @@ impl Table {
     /// may have made it the primary.
     #[must_use]
     pub fn knows_role(&self, shard: u32) -> bool {
-        let is_primary = |place: &LocalShard| place.is_primary() && !place.is_ahead_of_map;
-        let place = self.places.get(shard as usize);
-        let may_change = self.is_replicated || place.is_some_and(|place| !place.mine);
-        !(may_change && self.is_mutable()) || place.is_none_or(is_primary)
+        let is_primary = |local: &LocalShard| local.is_primary() && !local.is_ahead_of_map;
+        let local = self.places.get(shard as usize);
+        let may_change = self.is_replicated || local.is_some_and(|local| !local.mine);
+        !(may_change && self.is_mutable()) || local.is_none_or(is_primary)
     }
 
-    fn unavailable(&self, shard: u32, place: &LocalShard) -> Refusal {
+    fn unavailable(&self, shard: u32, local: &LocalShard) -> Refusal {
         let name = &self.spec.full_name();
-        let why = match &place.outage {
+        let why = match &local.outage {
             Some(outage) => self.outage_line(shard, outage),
             None => format!("shard {shard} of '{name}' is being made"),
         };
@@ -376,7 +376,7 @@ impl Table {
     /// [`Refusal::Unavailable`].
     pub fn check_in_service(&self) -> Result<(), Refusal> {
         let out = (0..).zip(&self.places).find(|(_, p)| p.outage.is_some());
-        out.map_or(Ok(()), |(shard, place)| Err(self.unavailable(shard, place)))
+        out.map_or(Ok(()), |(shard, local)| Err(self.unavailable(shard, local)))
     }
 
     /// Refuses pushes to a table that is sealed, or waits for its first generation.
@@ -419,9 +419,9 @@ impl Table {
     /// from their replica sets. Returns 0 for an unreplicated or lost table, which has no repair.
     #[must_use]
     pub fn awaited_copies(&self) -> usize {
-        let is_awaited = |place: &&LocalShard| match place.mine {
-            true => place.lost || place.outage.is_some(),
-            false => place.kept.is_some(),
+        let is_awaited = |local: &&LocalShard| match local.mine {
+            true => local.lost || local.outage.is_some(),
+            false => local.kept.is_some(),
         };
         match self.is_replicated && !self.is_lost {
             true => self.places.iter().filter(is_awaited).count(),
@@ -469,7 +469,7 @@ impl Table {
     fn local_shard(&self, shard: u32) -> Result<&LocalShard, Refusal> {
         self.places
             .get(shard as usize)
-            .filter(|place| place.mine)
+            .filter(|local| local.mine)
             .ok_or(Refusal::NotServed {
                 shard: ShardIndex(shard),
             })

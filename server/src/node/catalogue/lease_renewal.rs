@@ -58,29 +58,29 @@ fn keep_only(table: &Table, kept: &[AssignedShard]) -> Option<Table> {
         if now == Some((before.epoch, before.began)) {
             continue;
         }
-        let place = &mut changed.get_or_insert_with(|| table.clone()).places[index];
+        let local = &mut changed.get_or_insert_with(|| table.clone()).places[index];
         match now {
-            Some(now) => (place.epoch, place.began) = now,
-            None => place.mine = false,
+            Some(now) => (local.epoch, local.began) = now,
+            None => local.mine = false,
         }
-        if place.mine && place.began == before.began {
-            place.is_ahead_of_map = true;
+        if local.mine && local.began == before.began {
+            local.is_ahead_of_map = true;
             let is_backup = table.is_replicated && found.is_ok_and(|at| !kept[at].is_primary);
             if is_backup {
-                place.role = ShardRole::Backup(None);
+                local.role = ShardRole::Backup(None);
             }
-            if let Some(rows) = &place.mutable {
+            if let Some(rows) = &local.mutable {
                 rows.change(|core| match is_backup {
-                    true => core.follow(place.epoch),
-                    false => core.enter_alone(place.epoch),
+                    true => core.follow(local.epoch),
+                    false => core.enter_alone(local.epoch),
                 });
             }
             continue;
         }
-        place.lost = false;
-        place.outage = None;
-        if let Some(rows) = place.mutable.take() {
-            rows.replace(place.epoch);
+        local.lost = false;
+        local.outage = None;
+        if let Some(rows) = local.mutable.take() {
+            rows.replace(local.epoch);
         }
     }
     changed

@@ -21,7 +21,7 @@ impl Registration {
                 .get(node as usize)
                 .is_some_and(|n| n.node == self.node)
         };
-        let place = |shard: &ShardEntry| {
+        let local = |shard: &ShardEntry| {
             let replica = shard.replicas.iter().find(|r| own(r.node));
             if let Some(replica) = replica.filter(|r| r.incarnation != ours) {
                 let found = replica.incarnation;
@@ -40,35 +40,35 @@ impl Registration {
                 ..LocalShard::default()
             })
         };
-        let mut places: Vec<_> = map.shards.iter().map(place).collect::<Result<_, _>>()?;
+        let mut places: Vec<_> = map.shards.iter().map(local).collect::<Result<_, _>>()?;
         // Ignore the moves that began before the current version was published.
         let moves = map.moves.moves.iter();
         for entry in moves.filter(|entry| entry.generation == map.generation) {
             let at = entry.shard.0 as usize;
-            if let (Some(place), Some(shard)) = (places.get_mut(at), map.shards.get(at)) {
-                self.assign_move_role(place, map, shard, entry);
+            if let (Some(local), Some(shard)) = (places.get_mut(at), map.shards.get(at)) {
+                self.assign_move_role(local, map, shard, entry);
             }
         }
         for (shard, copy) in map.moves.kept.iter().filter(|_| map.generation.0 == 0) {
-            if let Some(place) = places.get_mut(shard.0 as usize) {
-                place.kept = Some(Epoch(copy.0));
+            if let Some(local) = places.get_mut(shard.0 as usize) {
+                local.kept = Some(Epoch(copy.0));
             }
         }
         Ok(places)
     }
 
-    /// Records in `place` which role this node has in the shard's move, if any.
+    /// Records in `local` which role this node has in the shard's move, if any.
     fn assign_move_role(
         &self,
-        place: &mut LocalShard,
+        local: &mut LocalShard,
         map: &TableMap,
         shard: &ShardEntry,
         entry: &MoveEntry,
     ) {
         let own = (self.node, self.incarnation());
         let joiner = entry.joiner.as_ref();
-        if place.mine {
-            place.moving = Some(Arc::new(MoveRole::Member {
+        if local.mine {
+            local.moving = Some(Arc::new(MoveRole::Member {
                 joiner: joiner.map(|node| peer(node, false)),
                 hands_over: entry.hands_over,
             }));
@@ -84,8 +84,8 @@ impl Registration {
             let primary = shard
                 .primary()
                 .and_then(|copy| map.nodes.get(copy.node as usize));
-            place.role = ShardRole::Backup(primary.map(|node| node.name.clone()));
-            place.moving = Some(Arc::new(MoveRole::Joiner { sources }));
+            local.role = ShardRole::Backup(primary.map(|node| node.name.clone()));
+            local.moving = Some(Arc::new(MoveRole::Joiner { sources }));
         }
     }
 }

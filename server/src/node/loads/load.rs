@@ -19,7 +19,7 @@ use crate::engine::load_of;
 use crate::node::local_copies::OpenLoad;
 use crate::node::parallel::parallel_map;
 use crate::shard::refusal_of;
-use crate::shard::rows::Room;
+use crate::shard::rows::Capacity;
 use crate::tables::Table;
 use crate::tables::row_limit::check_load;
 
@@ -49,7 +49,7 @@ impl Loads {
             if !table
                 .places
                 .get(shard.0 as usize)
-                .is_some_and(|place| place.mine)
+                .is_some_and(|local| local.mine)
             {
                 return Err(Refusal::NotServed { shard: *shard });
             }
@@ -57,8 +57,8 @@ impl Loads {
         }
         let rows: u64 = shards.iter().map(|(_, rows)| *rows).sum();
         check_load(&table, rows)?;
-        let room = Room { rows, id_bytes: 0 };
-        (table.allowance.claim_version(&table, generation, room)).await?;
+        let capacity = Capacity { rows, id_bytes: 0 };
+        (table.allowance.claim_version(&table, generation, capacity)).await?;
         let bytes = rows.saturating_mul(table.rules.row_bytes as u64);
         self.storage.wait_for_memory(&table, bytes).await;
         let mut numbers = self.catalogue.numbers(shards.len() as u64).await?;
@@ -76,7 +76,7 @@ impl Loads {
         })?;
         let shards = shards.into_iter().collect();
         let load = OpenLoad::new(table.rules.row_bytes as u32, shards, permit);
-        *load.claimed.lock().await = room;
+        *load.claimed.lock().await = capacity;
         self.open.insert((table.id, generation), load);
         if self.local_copies.engine.tables.get(table.id).is_none() {
             // The table was dropped during the allocation, so the load will never be finished.
@@ -137,16 +137,16 @@ impl Loads {
         if !view.ids.0.is_empty() {
             let mut claimed = load.claimed.lock().await;
             let id_bytes = claimed.id_bytes + view.ids.map(StringIds::cost).sum::<u64>();
-            let room = Room {
+            let capacity = Capacity {
                 id_bytes,
                 ..*claimed
             };
-            let granted = table.allowance.claim_version(&table, key.1, room).await;
+            let granted = table.allowance.claim_version(&table, key.1, capacity).await;
             if let Err(refusal @ Refusal::OverQuota { .. }) = &granted {
                 // The catalogue no longer counts this load.
                 block_in_place(|| self.open.refuse(key, refusal.clone()));
             }
-            *claimed = granted.map(|()| room)?;
+            *claimed = granted.map(|()| capacity)?;
         }
         let fill = |builder: &mut SealedBuilder| {
             builder

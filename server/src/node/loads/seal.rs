@@ -21,15 +21,15 @@ use crate::limits::{ROWS_PER_COPY, SEAL_ENTRY_WAIT};
 use crate::log::Primary;
 use crate::node::parallel::parallel_map;
 use crate::shard::refusal_of;
-use crate::shard::rows::Room;
+use crate::shard::rows::Capacity;
 use crate::shard::walk::visit_batch;
 use crate::shard::work::Work;
 use crate::tables::{Commit, LocalShard, MutableShard, Outage, Table};
 
 /// Counts the rows and string-id bytes in the table's mutable shards on this node.
-fn room_of_rows(table: &Table) -> Room {
+fn capacity_of_rows(table: &Table) -> Capacity {
     let shards = || table.shards().map(|(_, shard)| shard);
-    Room {
+    Capacity {
         rows: shards().map(|shard| shard.reader.rows()).sum(),
         id_bytes: shards().map(|s| s.core().rows().ids.used_bytes()).sum(),
     }
@@ -54,16 +54,16 @@ impl Loads {
         self.check_load(&table, generation).await?;
         table.check_mutable()?;
         // A failed replica is skipped, and the publish removes it from its replica set.
-        let is_recovering = |place: &LocalShard| matches!(place.outage, Some(Outage::Recovering));
+        let is_recovering = |local: &LocalShard| matches!(local.outage, Some(Outage::Recovering));
         if !table.is_replicated || table.is_lost || table.places.iter().any(is_recovering) {
             table.check_in_service()?;
-            if table.places.iter().any(|place| place.lost) {
+            if table.places.iter().any(|local| local.lost) {
                 return Err(table.lost());
             }
         }
         self.check_resources(table.shards().count())?;
         (table.allowance)
-            .claim_version(&table, generation, room_of_rows(&table))
+            .claim_version(&table, generation, capacity_of_rows(&table))
             .await?;
         self.storage.wait_for_memory(&table, table.bytes()).await;
         let mut numbers = self.catalogue.numbers(table.places.len() as u64).await?;

@@ -105,10 +105,10 @@ impl Loads {
         }
         // A report on one shard suffices for the catalogue to abort the load and tell all nodes.
         let mut places = table.places.iter().zip(0..);
-        if let Some((place, shard)) = places.find(|(place, _)| place.mine) {
+        if let Some((local, shard)) = places.find(|(local, _)| local.mine) {
             let report = ShardReport {
                 shard: table.rules.shard_id(shard),
-                epoch: place.epoch,
+                epoch: local.epoch,
                 generation,
                 status: ShardStatus::Failed("its load was given up".into()),
             };

@@ -46,7 +46,7 @@ impl LocalCopies {
                 .ok_or(Refusal::UnknownTable { table });
         }
         let mut table = self.table_of(&map)?;
-        let is_here = |place: &LocalShard| place.mine || place.joins() || place.kept.is_some();
+        let is_here = |local: &LocalShard| local.mine || local.joins() || local.kept.is_some();
         let may_be_last = loses_rows(&map, &table, &held);
         if !table.places.iter().any(is_here) {
             block_in_place(|| self.drop_held(map.table, &mut held, map.revision, may_be_last));
@@ -79,7 +79,7 @@ impl LocalCopies {
         table.allowance.set(share.unwrap_or(u64::MAX)).await;
         let mut failures = block_in_place(|| {
             self.drop_unwanted_loads(&map, &mut held);
-            let mine = table.places.iter().filter(|place| place.mine).count();
+            let mine = table.places.iter().filter(|local| local.mine).count();
             held.find_staged(&map.loads, mine);
             let failures = self.storage.reconcile(&mut table, &mut held, numbers)?;
             end_unwanted_seals(&map, &table);
@@ -146,7 +146,7 @@ impl LocalCopies {
             is_lost: map.state == TableState::Lost,
             is_replicated: map.options.is_replicated(),
             lacks_copies: map.copies().under_replicated_shards > 0,
-            is_moving: places.iter().any(|place| place.moving.is_some()),
+            is_moving: places.iter().any(|local| local.moving.is_some()),
             regions_from: map.moves.regions_from,
             min_copies: map.options.min_copies(),
             places,
@@ -156,7 +156,7 @@ impl LocalCopies {
 
     /// Checks that there are enough disk space and file descriptors for a new table.
     fn can_make(&self, table: &Table, held: &HeldTable) -> Result<(), String> {
-        let shards = table.places.iter().filter(|place| place.mine).count();
+        let shards = table.places.iter().filter(|local| local.mine).count();
         let regions = 1 + u64::from(table.rules.state_bytes > 0);
         let new_shards = shards.saturating_sub(held.copies.loaded().count()) as u64;
         self.storage.check_resources(new_shards * regions)
@@ -274,7 +274,7 @@ pub(super) fn is_wanted(map: &TableMap, generation: TableGeneration) -> bool {
 fn failed_copies(table: &Table) -> Failures {
     let places = (0..).map(ShardIndex).zip(&table.places);
     let listed = places.filter(|(_, p)| table.is_replicated && table.is_mutable() && !p.lost);
-    let failed = listed.filter_map(|(shard, place)| match &place.outage {
+    let failed = listed.filter_map(|(shard, local)| match &local.outage {
         Some(Outage::Failed(error)) => Some(((TableGeneration(0), shard), error.to_string())),
         Some(Outage::Recovering) | None => None,
     });
@@ -284,9 +284,9 @@ fn failed_copies(table: &Table) -> Failures {
 /// Whether the node must create mutable shards that the data directory has no record of. This is
 /// the case for a new table and for a table that was reset.
 fn begins(table: &Table, held: &HeldTable) -> bool {
-    let known = |shard: u32, place: &LocalShard| {
+    let known = |shard: u32, local: &LocalShard| {
         let record = held.records.get(&ShardIndex(shard));
-        record.is_some_and(|record| record.began == place.began)
+        record.is_some_and(|record| record.began == local.began)
     };
     let mut places = (0..).zip(&table.places);
     table.is_mutable() && places.any(|(shard, p)| p.mine && !p.lost && !known(shard, p))
@@ -298,13 +298,13 @@ fn bytes_needed(table: &Table, held: &HeldTable) -> u64 {
     let Some(layout) = table.rules.dense.as_ref().filter(|_| table.is_mutable()) else {
         return 0;
     };
-    let made = |shard: &u32, place: &LocalShard| {
+    let made = |shard: &u32, local: &LocalShard| {
         let held = held.copies.rows(ShardIndex(*shard));
-        held.is_some_and(|mutable| mutable.began == place.began)
+        held.is_some_and(|mutable| mutable.began == local.began)
     };
     let places = (0..).zip(&table.places);
     let rows: u64 = places
-        .filter(|(shard, place)| place.mine && !place.lost && !made(shard, place))
+        .filter(|(shard, local)| local.mine && !local.lost && !made(shard, local))
         .map(|(shard, _)| layout.rows_of_shard(shard))
         .sum();
     rows * (table.rules.row_bytes + table.rules.state_bytes) as u64
@@ -313,7 +313,7 @@ fn bytes_needed(table: &Table, held: &HeldTable) -> u64 {
 /// An upper bound on the region ids needed to create and load the table: two for each new mutable
 /// shard, and three for each sealed file.
 fn numbers_needed(table: &Table, held: &HeldTable) -> u64 {
-    let shards = table.places.iter().filter(|place| place.mine).count();
+    let shards = table.places.iter().filter(|local| local.mine).count();
     let mutable = if table.is_mutable() {
         shards.saturating_sub(held.copies.loaded().count())
     } else {

@@ -37,15 +37,15 @@ impl LocalCopies {
         };
         let described = Arc::new(without_rows(table));
         let places = (0..).map(ShardIndex).zip(&mut table.places);
-        for (index, place) in places.filter(|(_, place)| place.joins()) {
+        for (index, local) in places.filter(|(_, local)| local.joins()) {
             let join = held.joins.entry(index).or_insert_with(|| Join {
-                epoch: place.epoch,
+                epoch: local.epoch,
                 mutable: Arc::default(),
                 sealed: Vec::new(),
                 task: tokio::spawn(Arc::clone(&this).join(Arc::clone(&described), index))
                     .abort_handle(),
             });
-            place.joiner = Some(Arc::clone(&join.mutable));
+            local.joiner = Some(Arc::clone(&join.mutable));
         }
     }
 
@@ -135,10 +135,10 @@ impl LocalCopies {
 
 /// Clones `table` without its shards, so that a long task does not keep their memory alive.
 pub(super) fn without_rows(table: &Table) -> Table {
-    let empty = |place: &LocalShard| LocalShard {
+    let empty = |local: &LocalShard| LocalShard {
         mutable: None,
         joiner: None,
-        ..place.clone()
+        ..local.clone()
     };
     Table {
         places: table.places.iter().map(empty).collect(),

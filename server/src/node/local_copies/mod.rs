@@ -183,10 +183,10 @@ impl LocalCopies {
     pub(super) fn release_unclaimed(&self) {
         let misses_rows = |table: &Arc<Table>| {
             let on_disk = table.spec.durability == Durability::Disk;
-            let mut own = table.places.iter().filter(|place| place.mine);
+            let mut own = table.places.iter().filter(|local| local.mine);
             self.misses_replaced(table)
                 || table.is_mutable()
-                    && own.any(|place| place.outage.is_some() || place.lost && on_disk)
+                    && own.any(|local| local.outage.is_some() || local.lost && on_disk)
         };
         let has_all_tables = *self.followed.borrow() && self.recovering.is_empty();
         if has_all_tables && !self.engine.tables.all().iter().any(misses_rows) {

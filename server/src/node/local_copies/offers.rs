@@ -167,15 +167,15 @@ impl LocalCopies {
         let reader = &key.3;
         let map = self.catalogue.map_of(id).await?;
         let places = self.catalogue.registration.local_shards_of(&map)?;
-        let place = places.get(shard.0 as usize).filter(|place| place.mine);
-        let place = place.ok_or(Refusal::NotServed { shard })?;
-        let joiner = place.joining_peer().filter(|_| place.epoch == epoch);
+        let local = places.get(shard.0 as usize).filter(|local| local.mine);
+        let local = local.ok_or(Refusal::NotServed { shard })?;
+        let joiner = local.joining_peer().filter(|_| local.epoch == epoch);
         let is_joiner = map.generation.0 != 0 && joiner.is_some_and(|peer| peer.name == *reader);
         let is_reader = |copy: &ReplicaEntry| map.nodes[copy.node as usize].name == *reader;
         if !is_joiner && !map.shards[shard.0 as usize].replicas.iter().any(is_reader) {
             return Err(Refusal::NotServed { shard });
         }
-        let (mut versions, replaced) = self.contents_of(&map, shard, place.began).await;
+        let (mut versions, replaced) = self.contents_of(&map, shard, local.began).await;
         let mut list = FileList {
             files: Vec::new(),
             has_mutable: matches!(replaced, Some((ReplacedShard::Kept(_), _))),

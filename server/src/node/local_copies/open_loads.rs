@@ -15,7 +15,7 @@ use mneme_proto::tenant::{TENANT_DEFAULT, TENANT_PREFIX};
 
 use crate::clock::now_ms;
 use crate::limits::{LOAD_IDLE, LOADS_MAX, SEAL_IDLE};
-use crate::shard::rows::Room;
+use crate::shard::rows::Capacity;
 
 /// A load that takes rows. Its shards are filled in parallel.
 #[derive(Debug)]
@@ -23,9 +23,9 @@ pub(crate) struct OpenLoad {
     row_bytes: u32,
     used_ms: AtomicU64,
     shards: BTreeMap<ShardIndex, Mutex<Option<SealedBuilder>>>,
-    place: Arc<FairPermit>,
+    permit: Arc<FairPermit>,
     /// The tenant quota reserved for this load. Quota for string ids is reserved as they arrive.
-    pub(crate) claimed: tokio::sync::Mutex<Room>,
+    pub(crate) claimed: tokio::sync::Mutex<Capacity>,
     /// The refusal with which the node aborted this load, if any. The load then has no shards.
     refusal: Option<Refusal>,
 }
@@ -37,7 +37,7 @@ pub(crate) type LoadKey = (TableId, TableGeneration);
 #[derive(Debug)]
 pub(crate) struct OpenLoads {
     /// Limits the concurrent loads and shares them fairly among tenants and principals (I-13).
-    places: FairSemaphore,
+    permits: FairSemaphore,
     open: Mutex<BTreeMap<LoadKey, Arc<OpenLoad>>>,
     /// The seals that block pushes until they are published or aborted, each with the time since
     /// which it has been idle, or `None` while its rows are copied. A finished load blocks nothing
@@ -51,14 +51,14 @@ impl OpenLoad {
     pub(crate) fn new(
         row_bytes: u32,
         shards: BTreeMap<ShardIndex, Mutex<Option<SealedBuilder>>>,
-        place: Arc<FairPermit>,
+        permit: Arc<FairPermit>,
     ) -> Self {
         Self {
             row_bytes,
             used_ms: now_ms().into(),
             shards,
-            place,
-            claimed: Room::default().into(),
+            permit,
+            claimed: Capacity::default().into(),
             refusal: None,
         }
     }
@@ -99,7 +99,7 @@ impl OpenLoad {
 impl Default for OpenLoads {
     fn default() -> Self {
         Self {
-            places: FairSemaphore::new(LOADS_MAX, 0),
+            permits: FairSemaphore::new(LOADS_MAX, 0),
             open: Mutex::default(),
             seals: Mutex::default(),
             finishing: Mutex::default(),
@@ -119,7 +119,7 @@ impl OpenLoads {
         tenant: &str,
     ) -> Result<Arc<FairPermit>, Refusal> {
         if let Some(load) = lock(&self.open).get(&key) {
-            return Ok(Arc::clone(&load.place));
+            return Ok(Arc::clone(&load.permit));
         }
         let mut parties = vec![Party::Principal(loader.clone())];
         // Principals of the tenant `default` are unrelated, so each gets its own share.
@@ -128,11 +128,11 @@ impl OpenLoads {
             let name = format!("{TENANT_PREFIX}{tenant}");
             parties.push(Party::Principal(Principal { role, name }));
         }
-        let place = self.places.try_take(parties);
-        place.map(Arc::new).ok_or_else(|| Refusal::Limit {
+        let permit = self.permits.try_take(parties);
+        permit.map(Arc::new).ok_or_else(|| Refusal::Limit {
             what: "loads under way on the node".into(),
             asked: 1,
-            used: self.places.taken() as u64,
+            used: self.permits.taken() as u64,
             limit: LOADS_MAX as u64,
         })
     }
@@ -156,7 +156,8 @@ impl OpenLoads {
     /// the client reports whichever answer arrives first.
     pub(crate) fn refuse(&self, key: LoadKey, refusal: Refusal) {
         if let Some(load) = lock(&self.open).get_mut(&key) {
-            let mut ended = OpenLoad::new(load.row_bytes, BTreeMap::new(), Arc::clone(&load.place));
+            let mut ended =
+                OpenLoad::new(load.row_bytes, BTreeMap::new(), Arc::clone(&load.permit));
             ended.refusal = Some(refusal);
             *load = Arc::new(ended);
         }
@@ -310,7 +311,7 @@ mod tests {
         };
         let pool = Pool::open(PoolSpec::dram(8 << 20)).unwrap();
         let builder = Mutex::new(SealedBuilder::new(&pool, &spec).ok());
-        let permit = OpenLoads::default().places.try_take(Vec::new()).unwrap();
+        let permit = OpenLoads::default().permits.try_take(Vec::new()).unwrap();
         let load = Arc::new(OpenLoad::new(4, [(shard, builder)].into(), permit.into()));
         let put = |builder: &mut SealedBuilder| {
             builder.put(0, &[7_u64][..], &[1; 4]).unwrap();
@@ -351,8 +352,8 @@ mod tests {
         let (ann, bob) = (client("ann"), client("bob"));
         let key = |table| (TableId(table), TableGeneration(1));
         let begin = |table, loader| {
-            let place = loads.permit(key(table), loader, TENANT_DEFAULT)?;
-            loads.insert(key(table), OpenLoad::new(4, BTreeMap::new(), place));
+            let permit = loads.permit(key(table), loader, TENANT_DEFAULT)?;
+            loads.insert(key(table), OpenLoad::new(4, BTreeMap::new(), permit));
             Ok::<_, Refusal>(())
         };
         let begun = (0..)

@@ -37,21 +37,21 @@ impl Lookup {
 impl Lookups {
     /// Forgets the latest lookup of a changed table, so that the next one need not wait.
     pub(super) fn forget(&self, table: TableId) {
-        let mut looks = lock(&self.0);
-        looks.remove(&table);
+        let mut lookups = lock(&self.0);
+        lookups.remove(&table);
     }
 
     /// The cell for a table's latest lookup. Old cells are dropped, so that requests for unknown
     /// ids leave nothing behind (I-12).
     fn at(&self, table: TableId) -> LookupCell {
-        let mut looks = lock(&self.0);
-        looks.retain(|_, cell| {
+        let mut lookups = lock(&self.0);
+        lookups.retain(|_, cell| {
             let recent = cell
                 .try_lock()
-                .map(|look| look.as_ref().is_some_and(Lookup::is_recent));
+                .map(|lookup| lookup.as_ref().is_some_and(Lookup::is_recent));
             Arc::strong_count(cell) > 1 || recent.unwrap_or(true)
         });
-        Arc::clone(looks.entry(table).or_default())
+        Arc::clone(lookups.entry(table).or_default())
     }
 }
 
@@ -106,19 +106,19 @@ impl LocalCopies {
         self.recovering.wait_for(table).await;
         let asked = clock::now();
         let cell = self.lookups.at(table);
-        let mut look = cell.lock().await;
-        if let Some(look) = &*look {
-            if look.begun > asked
-                && let Some(table) = look.found.clone()?.upgrade()
+        let mut lookup = cell.lock().await;
+        if let Some(lookup) = &*lookup {
+            if lookup.begun > asked
+                && let Some(table) = lookup.found.clone()?.upgrade()
             {
                 return Ok(table);
             }
-            let due = look.begun + REFRESH_INTERVAL;
+            let due = lookup.begun + REFRESH_INTERVAL;
             tokio::time::sleep_until(due.into()).await;
         }
         let begun = clock::now();
         let found = self.fetch(table).await;
-        *look = Some(Lookup {
+        *lookup = Some(Lookup {
             begun,
             found: found.as_ref().map(Arc::downgrade).map_err(Clone::clone),
         });

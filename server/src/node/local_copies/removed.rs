@@ -64,8 +64,8 @@ impl LocalCopies {
         let files = self.table_cell(id).lock().await.replaced.clone();
         let folder = self.storage.directory.replaced_path(id);
         let places = (0..).map(ShardIndex).zip(&table.places);
-        let readable = places.filter_map(|(shard, place)| {
-            let file = files.get(&shard).filter(|f| Some(f.began) == place.kept)?;
+        let readable = places.filter_map(|(shard, local)| {
+            let file = files.get(&shard).filter(|f| Some(f.began) == local.kept)?;
             let index = Log::check_standalone(&folder, &file.name(shard));
             let index = index.inspect_err(|error| tracing::warn!("{error}")).ok()?;
             let rows = file.rows;

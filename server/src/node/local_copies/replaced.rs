@@ -18,7 +18,7 @@ use super::LocalCopies;
 use crate::limits::DISK_RESERVE_BYTES;
 use crate::node::directory::ReplacedFile;
 use crate::node::storage::HeldTable;
-use crate::shard::rows::Room;
+use crate::shard::rows::Capacity;
 use crate::tables::{MutableShard, Outage, Table};
 
 /// Returns a shard that was closed by a publish and is still in memory.
@@ -134,8 +134,8 @@ impl LocalCopies {
         let held = cell.lock().await;
         let places = (0..).map(ShardIndex).zip(&table.places);
         let shards = places
-            .filter(|(_, place)| place.mine)
-            .map(|(index, place)| (index, state_of(&held, index, place.began)));
+            .filter(|(_, local)| local.mine)
+            .map(|(index, local)| (index, state_of(&held, index, local.began)));
         let mut shards: Vec<_> = shards.collect();
         let failure = self.write_failure(table.id);
         let is_written = !shards
@@ -160,22 +160,22 @@ impl LocalCopies {
         if let (Some(why), Some((_, state))) = (obstacle, shards.first_mut()) {
             *state = ReplacedShard::Missing(why);
         }
-        let room = self.replaced_room(&table, &held);
+        let capacity = self.replaced_capacity(&table, &held);
         drop(held);
         if is_written && table.is_sealed() {
-            table.allowance.report_replaced(&table, room).await?;
+            table.allowance.report_replaced(&table, capacity).await?;
         }
         Ok(NodeResponse::Replaced(shards))
     }
 
     /// Counts the rows and string-id bytes in the replaced shards for which this node is primary.
     /// The id bytes are estimated from the size of each shard's file.
-    fn replaced_room(&self, table: &Table, held: &HeldTable) -> Room {
+    fn replaced_capacity(&self, table: &Table, held: &HeldTable) -> Capacity {
         let folder = self.storage.directory.replaced_path(table.id);
         let row_bytes = (size_of::<u64>() + table.rules.row_bytes + table.rules.state_bytes) as u64;
         let files = held.replaced.iter();
         let own = files.filter(|(index, _)| table.places[index.0 as usize].is_primary());
-        own.fold(Room::NONE, |room, (index, file)| {
+        own.fold(Capacity::NONE, |capacity, (index, file)| {
             let id_bytes = match table.spec.key_type {
                 KeyType::U64 => 0,
                 KeyType::String => {
@@ -185,7 +185,7 @@ impl LocalCopies {
                 }
             };
             let rows = file.rows;
-            room + Room { rows, id_bytes }
+            capacity + Capacity { rows, id_bytes }
         })
     }
 
@@ -226,11 +226,11 @@ impl LocalCopies {
         let mut own = (0..)
             .map(ShardIndex)
             .zip(&table.places)
-            .filter(|(_, place)| place.mine);
+            .filter(|(_, local)| local.mine);
         held.keeps_replaced()
-            && own.any(|(index, place)| {
+            && own.any(|(index, local)| {
                 matches!(
-                    state_of(&held, index, place.began),
+                    state_of(&held, index, local.began),
                     ReplacedShard::Missing(_)
                 )
             })

@@ -21,12 +21,12 @@ impl LocalCopies {
         for ((generation, shard), why) in failures {
             let name = table.spec.full_name();
             tracing::warn!(table = %name, %shard, %why, "a shard could not be made");
-            let Some(place) = table.places.get(shard.0 as usize) else {
+            let Some(local) = table.places.get(shard.0 as usize) else {
                 continue;
             };
             reports.push(ShardReport {
                 shard: table.rules.shard_id(shard.0),
-                epoch: place.epoch,
+                epoch: local.epoch,
                 generation: *generation,
                 status: ShardStatus::Failed(why.clone()),
             });
@@ -57,10 +57,10 @@ impl LocalCopies {
 
     /// Tells the catalogue that this node cannot make its shards of a new table.
     pub(super) async fn report_unmade(&self, table: &Table, why: String) -> Refusal {
-        let here = (0..).zip(&table.places).filter(|(_, place)| place.mine);
-        let reports = here.take(1).map(|(shard, place)| ShardReport {
+        let here = (0..).zip(&table.places).filter(|(_, local)| local.mine);
+        let reports = here.take(1).map(|(shard, local)| ShardReport {
             shard: table.rules.shard_id(shard),
-            epoch: place.epoch,
+            epoch: local.epoch,
             generation: TableGeneration(0),
             status: ShardStatus::Failed(why.clone()),
         });

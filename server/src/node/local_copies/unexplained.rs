@@ -18,24 +18,24 @@ pub(super) fn loses_rows(map: &TableMap, table: &Table, held: &HeldTable) -> boo
     // Whether the map drops a shard's rows (`is_kept` is false) without explaining why.
     let is_lost = |shard: &ShardIndex, is_kept: &dyn Fn(&LocalShard) -> bool| {
         let at = shard.0 as usize;
-        let (Some(set), Some(place)) = (map.shards.get(at), table.places.get(at)) else {
+        let (Some(set), Some(local)) = (map.shards.get(at), table.places.get(at)) else {
             return true;
         };
-        (is_rebuilt || map.live_copies(set).next().is_none()) && !is_kept(place)
+        (is_rebuilt || map.live_copies(set).next().is_none()) && !is_kept(local)
     };
     let has_mutable = table.is_mutable() || map.options.replaced.is_some();
     let journals = held.records.iter().filter(|(_, r)| r.journal.is_some());
     let journals = journals.map(|(shard, record)| (shard, record.began));
     let files = held.replaced.iter().map(|(shard, f)| (shard, f.began));
     let loses_mutable = journals.chain(files).any(|(shard, began)| {
-        is_lost(shard, &|place| {
-            place.mine && has_mutable && place.began == began
-                || place.kept == Some(began)
-                || place.joins() && place.epoch == began
+        is_lost(shard, &|local| {
+            local.mine && has_mutable && local.began == began
+                || local.kept == Some(began)
+                || local.joins() && local.epoch == began
         })
     });
     let loses_sealed = |generation: &TableGeneration, shard| {
-        is_lost(shard, &|place| place.mine && is_wanted(map, *generation))
+        is_lost(shard, &|local| local.mine && is_wanted(map, *generation))
     };
     let mut unread = held.files.iter();
     let mut loaded = held.sealed.iter();

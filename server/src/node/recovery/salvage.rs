@@ -92,16 +92,16 @@ impl Recovery {
         let mut wanted = Vec::new();
         let places = (0..).zip(&table.places);
         let places = places.filter(|(at, _)| only.is_none_or(|o| o.contains(&ShardIndex(*at))));
-        for (index, place) in places.filter(|(_, p)| p.mine && p.mutable.is_none()) {
+        for (index, local) in places.filter(|(_, p)| p.mine && p.mutable.is_none()) {
             // A salvaged copy would replace another copy that has all rows.
             let set = held
                 .record
                 .iter()
                 .flat_map(|r| &r.shards[index as usize].replicas);
-            if set.filter(|replica| !replica.lost).count() > usize::from(!place.lost) {
+            if set.filter(|replica| !replica.lost).count() > usize::from(!local.lost) {
                 continue;
             }
-            let why = match &place.outage {
+            let why = match &local.outage {
                 Some(outage @ Outage::Recovering) => {
                     return Err(Refusal::unavailable(table.outage_line(index, outage)));
                 }
@@ -113,14 +113,14 @@ impl Recovery {
                     ));
                 }
                 Some(Outage::Failed(error)) => error.to_string(),
-                None if place.lost => "its node does not hold it".into(),
+                None if local.lost => "its node does not hold it".into(),
                 None => continue,
             };
             let shard = ShardIndex(index);
             let id = table.rules.shard_id(index);
             let copy = known
                 .iter()
-                .find(|c| c.shard == id && c.began == place.began);
+                .find(|c| c.shard == id && c.began == local.began);
             let known = copy.map(|copy| copy.position).unwrap_or_default();
             let recorded = held.records.get(&shard).and_then(|record| record.journal);
             let source = self.source(recorded, known);
@@ -152,8 +152,8 @@ impl Recovery {
         wanted: Wanted,
         numbers: &mut NumberBlock,
     ) -> Result<(Salvaged, Arc<MutableShard>), Refusal> {
-        let place = &table.places[wanted.shard.0 as usize];
-        let rows = maker.mutable(wanted.shard, place.epoch, place.began, numbers);
+        let local = &table.places[wanted.shard.0 as usize];
+        let rows = maker.mutable(wanted.shard, local.epoch, local.began, numbers);
         let rows = rows.map_err(|error| refusal_of(&error))?;
         let losses = self
             .storage

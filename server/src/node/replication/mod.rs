@@ -135,7 +135,7 @@ impl Replication {
             shard.set_senders(senders.map(|sender| sender.waker()).collect());
         }
         tasks.senders.values().for_each(|(sender, _)| sender.wake());
-        let has_move = |place: &LocalShard| place.is_primary() && place.moving.is_some();
+        let has_move = |local: &LocalShard| local.is_primary() && local.moving.is_some();
         let needs_mover = table.is_mutable() && table.places.iter().any(has_move);
         let start = || Task::spawn(mover::run(Arc::clone(&self.shared), table.id));
         tasks.mover = needs_mover.then(|| tasks.mover.take().unwrap_or_else(start));
@@ -191,10 +191,10 @@ impl Replication {
 
 /// The backups and the joiner of a shard whose primary is here.
 fn peers_of(table: &Table, shard: ShardIndex) -> impl Iterator<Item = &Peer> {
-    let place = &table.places[shard.0 as usize];
-    let backups = match &place.role {
+    let local = &table.places[shard.0 as usize];
+    let backups = match &local.role {
         ShardRole::Primary(backups) => &backups[..],
         ShardRole::Backup(_) => &[],
     };
-    backups.iter().chain(place.joining_peer())
+    backups.iter().chain(local.joining_peer())
 }

@@ -250,8 +250,8 @@ impl Sender {
         let now_ms = now_ms();
         let mut confirmed = None;
         for reply in replies {
-            let place = table.places.get(reply.shard.0 as usize);
-            let Some(shard) = place.and_then(|place| place.mutable.as_ref()) else {
+            let local = table.places.get(reply.shard.0 as usize);
+            let Some(shard) = local.and_then(|local| local.mutable.as_ref()) else {
                 continue;
             };
             if matches!(reply.verdict, Verdict::Holds { .. } | Verdict::Empty) {
@@ -322,7 +322,7 @@ impl Sender {
                     is_owed |= core.is_owed_by(node);
                     let shard = index;
                     let epoch = core.epoch();
-                    let why = core.look(node, now_ms, is_awaited);
+                    let why = core.check_backup(node, now_ms, is_awaited);
                     let why = why.filter(|_| !(can_be_deposed && core.awaits_verdict(node)));
                     removals.extend(why.map(|why| (CopyRemoval { shard, epoch, node }, why)));
                     unreached.append(&mut core.unreached_backups());

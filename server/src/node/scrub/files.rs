@@ -52,7 +52,7 @@ impl Scrubber {
         };
         let mut files = Vec::new();
         let places = (0..).map(ShardIndex).zip(&table.places);
-        for (shard, place) in places.filter(|(_, p)| p.mine && !p.lost || p.kept.is_some()) {
+        for (shard, local) in places.filter(|(_, p)| p.mine && !p.lost || p.kept.is_some()) {
             let mut add = |kind, path| files.push(OwnFile { shard, kind, path });
             let mut add_missing = |part, folder: PathBuf| {
                 add(Kind::Missing(part), folder.join(format!("{shard}.*")));
@@ -77,7 +77,7 @@ impl Scrubber {
                 let began = file.began;
                 let rows = file.rows;
                 let file = ShardFile::Replaced { began, rows };
-                let kind = match held.keeps_replaced() && began == place.began {
+                let kind = match held.keeps_replaced() && began == local.began {
                     true => Kind::Sealed(file),
                     false => Kind::Removed,
                 };

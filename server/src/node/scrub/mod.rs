@@ -256,10 +256,10 @@ impl Scrubber {
 
 /// A report line for each shard that is out of service, and so has no rows to rewrite a file from.
 fn unserved(table: &Table) -> Vec<String> {
-    let own = (0..).zip(&table.places).filter(|(_, place)| place.mine);
-    let lines = own.filter_map(|(shard, place)| match &place.outage {
+    let own = (0..).zip(&table.places).filter(|(_, local)| local.mine);
+    let lines = own.filter_map(|(shard, local)| match &local.outage {
         Some(outage) => Some(table.outage_line(shard, outage)),
-        None => place.lost.then(|| {
+        None => local.lost.then(|| {
             let name = table.spec.full_name();
             format!("shard {shard} of '{name}' is lost on this node: see `mneme status`")
         }),

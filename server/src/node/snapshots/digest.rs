@@ -18,8 +18,8 @@ pub(super) fn of_shards(
 ) -> Result<u64, Refusal> {
     let of_shard = |shard: &ShardIndex| {
         let mut sum = 0_u64;
-        let add = |sum: &mut u64, place: u64, row: &[u8], state: &[u8]| {
-            let key = table.rules.key_of(shard.0, place);
+        let add = |sum: &mut u64, local_key: u64, row: &[u8], state: &[u8]| {
+            let key = table.rules.key_of(shard.0, local_key);
             if Some(key) != table.rules.padding_key {
                 let state = state_hash(key, if with_state { state } else { &[] });
                 *sum = sum.wrapping_add(row_hash(key, row)).wrapping_add(state);
@@ -30,7 +30,7 @@ pub(super) fn of_shards(
                 let rows_max = SCAN_BYTES_MAX.div_ceil(sealed.row_bytes() + size_of::<u64>());
                 let mut cursor = Some(0);
                 while let Some(from) = cursor {
-                    let each = |place, row: &[u8]| add(&mut sum, place, row, &[]);
+                    let each = |local_key, row: &[u8]| add(&mut sum, local_key, row, &[]);
                     let walked = sealed.each_from(from, rows_max, each);
                     cursor = walked.map_err(|bad| table.bad_block(shard.0, &bad))?;
                 }

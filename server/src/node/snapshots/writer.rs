@@ -35,7 +35,7 @@ impl Writer {
     }
 
     /// Waits for a permit to use a thread and a buffer of rows, and then calls `work`.
-    async fn in_turn<T>(&self, work: impl FnOnce() -> T) -> T {
+    async fn with_permit<T>(&self, work: impl FnOnce() -> T) -> T {
         let _turn = self.repository.permits.acquire().await;
         block_in_place(work)
     }
@@ -44,7 +44,7 @@ impl Writer {
         let lane = &self.lane;
         let store = &self.repository.store;
         let begin = || LaneWriter::new(store, file, (lane.shape, lane.rows), bases);
-        let mut to = self.in_turn(begin).await?;
+        let mut to = self.with_permit(begin).await?;
         let walked = self.walk(&mut to).await;
         // Report a failure to the client without waiting for a permit.
         let walked = walked.inspect_err(|refusal| lane.finish(Err(refusal.clone())));
@@ -56,7 +56,7 @@ impl Writer {
             }
             Ok(written)
         };
-        self.in_turn(finish).await
+        self.with_permit(finish).await
     }
 
     async fn walk(&self, to: &mut LaneWriter<'_>) -> Result<(), Refusal> {
@@ -66,7 +66,7 @@ impl Writer {
                 self.read_base(shard, to).await?;
             }
             while self.lane.walked_shard() == Some(shard) {
-                self.in_turn(|| self.step(to, true)).await?;
+                self.with_permit(|| self.step(to, true)).await?;
             }
         }
         Ok(())
@@ -86,7 +86,7 @@ impl Writer {
         loop {
             match self.memory.for_hashes(bytes) {
                 Ok(granted) => return Ok(Some(granted)),
-                Err(HashShortage::ForNow) if self.in_turn(|| self.step(to, false)).await? => {}
+                Err(HashShortage::ForNow) if self.with_permit(|| self.step(to, false)).await? => {}
                 Err(HashShortage::ForNow) => tokio::time::sleep(LANE_MEMORY_PAUSE).await,
                 Err(HashShortage::ForGood) => break,
             }

@@ -20,14 +20,14 @@ impl Storage {
     /// want here. A removed copy that the map wants kept is closed, and waits to be written to a
     /// file.
     pub(crate) fn follow_membership(&self, table: &Table, held: &mut HeldTable) {
-        let place = |index: &ShardIndex| &table.places[index.0 as usize];
-        let goes_on = |at, join: &Join| place(&at).joins() && place(&at).epoch == join.epoch;
+        let local = |index: &ShardIndex| &table.places[index.0 as usize];
+        let goes_on = |at, join: &Join| local(&at).joins() && local(&at).epoch == join.epoch;
         for unfinished in held.end_joins(goes_on) {
             self.drop_shard(table.id, unfinished, None);
         }
 
         // A recovery may list a removed copy again before it was written to its file.
-        let listed = held.copies.removed().filter(|(at, _)| place(at).mine);
+        let listed = held.copies.removed().filter(|(at, _)| local(at).mine);
         for (index, rows) in Vec::from_iter(listed.map(|(at, rows)| (at, Arc::clone(rows)))) {
             held.copies.set(index, CopyState::Loaded(rows));
         }
@@ -39,9 +39,9 @@ impl Storage {
             .chain(held.replaced.keys())
             .chain(sealed)
             .chain(files);
-        let foreign: BTreeSet<_> = all.filter(|index| !place(index).mine).copied().collect();
+        let foreign: BTreeSet<_> = all.filter(|index| !local(index).mine).copied().collect();
         for index in foreign {
-            let kept = place(&index).kept.filter(|_| table.is_mutable());
+            let kept = local(&index).kept.filter(|_| table.is_mutable());
             let joiner = held.joins.get(&index).map(|join| join.epoch);
             for step in steps(Wanted::Unlisted { kept, joiner }, self.found(held, index)) {
                 self.take_step(table, held, index, step);

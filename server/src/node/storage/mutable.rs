@@ -31,11 +31,11 @@ impl Storage {
         let rules = Arc::clone(&table.rules);
         let maker = self.shard_maker(&spec, &rules).by_record(&held.pools);
         for index in (0..table.places.len() as u32).map(ShardIndex) {
-            let place = &table.places[index.0 as usize];
-            let copy = place.began;
-            let is_lost = place.lost;
+            let local = &table.places[index.0 as usize];
+            let copy = local.began;
+            let is_lost = local.lost;
             let wanted = match table.is_mutable() {
-                true if place.mine => Wanted::Listed { copy, is_lost },
+                true if local.mine => Wanted::Listed { copy, is_lost },
                 // `follow_membership` has handled this shard.
                 true => continue,
                 false if held.keeps_replaced() => Wanted::Replaced,
@@ -51,10 +51,10 @@ impl Storage {
                 }
             }
             if table.is_mutable() {
-                let place = &mut table.places[index.0 as usize];
+                let local = &mut table.places[index.0 as usize];
                 let rows = held.copies.rows(index);
-                place.outage = outage.or_else(|| held.copies.outage(index).cloned());
-                place.mutable = rows.cloned();
+                local.outage = outage.or_else(|| held.copies.outage(index).cloned());
+                local.mutable = rows.cloned();
                 rows.inspect(|rows| rows.core().unlogged().set_rules(Arc::clone(&rules)));
             }
         }
@@ -142,13 +142,13 @@ impl Storage {
         if let Some(error) = self.log.failure().filter(|_| is_on_disk) {
             return Err(with_line(error));
         }
-        let place = &table.places[index.0 as usize];
+        let local = &table.places[index.0 as usize];
         let made = maker
-            .mutable(index, place.epoch, place.began, numbers)
+            .mutable(index, local.epoch, local.began, numbers)
             .map_err(|error| (error.to_string(), LogError::Memory(refusal_of(&error))))?;
         let had_rows = self.restore(table.id, held, index, &made);
         let record = MutableRecord {
-            began: place.began,
+            began: local.began,
             // A replica gets entries from its primary, with no local push to set this flag.
             touched: had_rows.map_err(with_line)? || table.is_replicated,
             journal: None,
@@ -161,20 +161,20 @@ impl Storage {
     /// Makes each local copy a primary or a backup, in the epoch that the map gives it (I-3).
     pub(super) fn assign_roles(&self, table: &Table) {
         for (index, shard) in table.shards() {
-            let place = &table.places[index.0 as usize];
+            let local = &table.places[index.0 as usize];
             let is_serving = shard.change(|core| {
-                match &place.role {
+                match &local.role {
                     ShardRole::Primary(backups) => {
                         let members = Vec::from_iter(backups.iter().map(|peer| peer.member));
-                        core.lead(place.epoch, &members, table.min_copies, now_ms());
+                        core.lead(local.epoch, &members, table.min_copies, now_ms());
                         if let Some(MoveRole::Member { joiner, hands_over }) =
-                            place.moving.as_deref()
+                            local.moving.as_deref()
                         {
                             let joiner = joiner.as_ref().map(|peer| peer.member.node);
-                            core.begin_move(place.epoch, joiner, *hands_over, now_ms());
+                            core.begin_move(local.epoch, joiner, *hands_over, now_ms());
                         }
                     }
-                    ShardRole::Backup(_) => core.follow(place.epoch),
+                    ShardRole::Backup(_) => core.follow(local.epoch),
                 }
                 core.is_serving()
             });

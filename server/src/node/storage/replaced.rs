@@ -109,11 +109,11 @@ impl Storage {
             return Ok(());
         }
         for (index, file) in held.replaced.clone() {
-            let place = &table.places[index.0 as usize];
+            let local = &table.places[index.0 as usize];
             let is_unread =
-                table.is_mutable() && place.began == file.began && place.mutable.is_none();
+                table.is_mutable() && local.began == file.began && local.mutable.is_none();
             // `follow_membership` decides about the files of removed copies.
-            let is_wanted = is_unread || !place.mine;
+            let is_wanted = is_unread || !local.mine;
             if !is_wanted {
                 self.directory
                     .remove_replaced(table.id, &file.name(index))

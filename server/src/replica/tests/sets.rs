@@ -65,7 +65,7 @@ fn patience(primary: &mut Logged, is_awaited: bool, between: impl Fn(&mut Logged
     let times = (0..1_000_000).step_by(BACKUP_LOOK_INTERVAL.as_millis() as usize);
     let mut overdue = times.filter(|now_ms| {
         between(primary);
-        primary.look(OTHER, *now_ms, is_awaited).is_some()
+        primary.check_backup(OTHER, *now_ms, is_awaited).is_some()
     });
     overdue.next().map(u128::from)
 }
@@ -128,7 +128,7 @@ fn new_rows_are_refused_when_the_backup_is_full() {
     let full: Vec<_> = outcomes.iter().map(is_full).collect();
     assert_eq!(full, [false, false, true, true]);
     assert!(!is_full(&insert(&mut primary, &mut backup, 6, KEY, 0)));
-    assert_eq!(primary.look(OTHER, 0, true), None);
+    assert_eq!(primary.check_backup(OTHER, 0, true), None);
     let later_ms = BACKUP_SHORTAGE_KEPT.as_millis() as u64;
     assert!(add_to(&mut primary, 7, 200, later_ms).is_err() && primary.awaits_room());
 }
@@ -155,7 +155,7 @@ fn a_silent_backup_is_removed_sooner_while_a_request_waits() {
     assert_eq!(patience(&mut pair(1, None).0, true, silent), None);
     let mut paused = owed();
     assert_eq!(
-        [0, 60_000].map(|ms| paused.look(OTHER, ms, true)),
+        [0, 60_000].map(|ms| paused.check_backup(OTHER, ms, true)),
         [None, None]
     );
 }
@@ -212,7 +212,7 @@ fn a_backup_that_has_applied_its_whole_log_serves_without_removing_anybody() {
     exchange(&mut old, &mut new);
     new.lead(Epoch(2), &[dead], 2, 0);
     assert!(new.is_serving() && add_to(&mut new, 2, KEY, 0).is_err());
-    assert_eq!(new.look(OTHER, 0, true), None);
+    assert_eq!(new.check_backup(OTHER, 0, true), None);
 
     let (_, mut restarted) = pair(1, None);
     restarted.await_role();

@@ -3,7 +3,7 @@
 use super::*;
 use crate::replica::{Append, CopyPart, Reply, Stage, Verdict};
 use crate::shard::record::FormatError;
-use crate::shard::rows::Room;
+use crate::shard::rows::Capacity;
 use crate::testing::check_golden;
 use mneme_proto::codec;
 use mneme_proto::ids::ShardIndex;
@@ -190,7 +190,7 @@ fn messages_to_backups_are_written_as_the_release_wrote_them() {
             epoch: Epoch(4),
             previous: entry.id(),
             commit: LogIndex(5),
-            wanted: Room {
+            wanted: Capacity {
                 rows: 6,
                 id_bytes: 7,
             },
@@ -209,7 +209,7 @@ fn replies_of_backups_are_written_as_the_release_wrote_them() {
     let holds = |stage| Verdict::Holds {
         last: LogIndex(1),
         commit: LogIndex(2),
-        granted: Room {
+        granted: Capacity {
             rows: 3,
             id_bytes: 4,
         },

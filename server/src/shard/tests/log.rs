@@ -43,9 +43,9 @@ impl<R: Rows> Member<R> {
     pub(super) fn state(&self) -> (Vec<u8>, Content) {
         let (mut head, mut rows) = (Vec::new(), Content::new());
         self.shard.copy_head(&mut head);
-        let mut give = |place: u64, row: &[u8], state: &[u8]| {
-            let before = rows.insert(place, (row.to_vec(), state.to_vec()));
-            assert!(before.is_none(), "{place} is given twice");
+        let mut give = |local_key: u64, row: &[u8], state: &[u8]| {
+            let before = rows.insert(local_key, (row.to_vec(), state.to_vec()));
+            assert!(before.is_none(), "{local_key} is given twice");
         };
         let mut cursor = Some(0);
         while let Some(from) = cursor {

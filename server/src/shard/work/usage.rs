@@ -25,7 +25,7 @@ impl Work {
             *view.sketch = Some(Sketch::new(view.rules, &*view.rows)?);
         }
         self.retain(|work, at| {
-            let key = work.entry.effects.places[at];
+            let key = work.entry.effects.local_keys[at];
             let is_kept = work.has_row(at) || is_admitted(view.rules, view.sketch.as_ref(), key);
             if !is_kept {
                 work.refused.push(key);
@@ -43,7 +43,7 @@ impl Work {
     /// Updates the admission sketch with the entry's keys, once the entry is sure to be logged.
     pub(in crate::shard) fn count_in(&self, sketch: &mut Sketch) {
         self.refused.iter().for_each(|key| sketch.add(*key));
-        for (at, key) in self.entry.effects.places.iter().enumerate() {
+        for (at, key) in self.entry.effects.local_keys.iter().enumerate() {
             if !self.has_row(at) {
                 sketch.remove(*key);
             }

@@ -52,7 +52,7 @@ pub struct RdmaSharing {
     is_up: AtomicBool,
     sessions: Mutex<Sessions>,
     /// Permits for queue pairs, shared fairly among principals.
-    places: FairSemaphore,
+    pair_permits: FairSemaphore,
     ports: Ports,
     domains: Domains,
     /// Bounds the concurrent blocking calls of each [`DeviceWork`].
@@ -126,7 +126,7 @@ impl RdmaSharing {
                 .into(),
             first_port: first.map(|device| device.name().into()),
             sessions: Mutex::default(),
-            places: FairSemaphore::new(RDMA_PAIRS_MAX, 0),
+            pair_permits: FairSemaphore::new(RDMA_PAIRS_MAX, 0),
             ports: Ports::default(),
             domains: Domains::default(),
             permits: [RDMA_CALLS_AT_ONCE; 2].map(Semaphore::new),
@@ -348,7 +348,7 @@ impl RdmaSharing {
         RdmaFigures {
             domains: domains.len() as u64,
             is_offered: self.is_up.load(Ordering::Relaxed),
-            pairs: self.places.taken() as u64,
+            pairs: self.pair_permits.taken() as u64,
             windows: domains.iter().map(|domain| domain.windows.count()).sum(),
             registered_bytes: self
                 .devices

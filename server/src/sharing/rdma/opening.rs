@@ -71,12 +71,12 @@ impl RdmaSharing {
         if let Err(why) = &self.devices {
             return unavailable(why.to_string());
         }
-        let places = match self.take_permits(&certificate, &mut wanted) {
-            Ok(places) => places,
+        let permits = match self.take_permits(&certificate, &mut wanted) {
+            Ok(permits) => permits,
             Err(why) if wanted.needed == 0 => return unavailable(why.to_string()),
             Err(why) => return unavailable(self.failed(&why)),
         };
-        let made = match self.make_session(certificate, &mut wanted, places, tables) {
+        let made = match self.make_session(certificate, &mut wanted, permits, tables) {
             Ok(made) => made,
             Err(why) => return unavailable(self.failed(&why)),
         };
@@ -103,16 +103,17 @@ impl RdmaSharing {
     ) -> Result<Vec<FairPermit>, RdmaError> {
         let take = |count| {
             let party = || vec![Party::Principal(certificate.qualified())];
-            let places: Option<Vec<_>> =
-                (0..count).map(|_| self.places.try_take(party())).collect();
-            places.filter(|places| !places.is_empty())
+            let permits: Option<Vec<_>> = (0..count)
+                .map(|_| self.pair_permits.try_take(party()))
+                .collect();
+            permits.filter(|permits| !permits.is_empty())
         };
         let all = wanted.pairs.len();
-        let taken = self.places.taken();
+        let taken = self.pair_permits.taken();
         let with_spares = (taken + all <= RDMA_SPARE_PAIRS_BELOW)
             .then(|| take(all))
             .flatten();
-        let places =
+        let permits =
             with_spares
                 .or_else(|| take(wanted.needed.min(all)))
                 .ok_or(RdmaError::Limit {
@@ -120,8 +121,8 @@ impl RdmaSharing {
                     asked: (taken + all) as u64,
                     limit: RDMA_PAIRS_MAX as u64,
                 })?;
-        wanted.pairs.truncate(places.len());
-        Ok(places)
+        wanted.pairs.truncate(permits.len());
+        Ok(permits)
     }
 
     fn port_for(&self, wanted: &Wanted) -> Result<Device, RdmaError> {
@@ -140,7 +141,7 @@ impl RdmaSharing {
         &self,
         certificate: Arc<Certificate>,
         wanted: &mut Wanted,
-        places: Vec<FairPermit>,
+        permits: Vec<FairPermit>,
         tables: &Tables,
     ) -> Result<RdmaSession, RdmaError> {
         let device = self.port_for(wanted)?;
@@ -174,7 +175,7 @@ impl RdmaSharing {
             tables: table.into_iter().collect(),
             has_outgrown_domain: false,
             renewed_ms: now_ms(),
-            _places: places,
+            _pair_permits: permits,
         })
     }
 }

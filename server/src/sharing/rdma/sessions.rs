@@ -40,7 +40,7 @@ pub(super) struct RdmaSession {
     pub(super) has_outgrown_domain: bool,
     pub(super) renewed_ms: u64,
     /// One permit for each queue pair.
-    pub(super) _places: Vec<FairPermit>,
+    pub(super) _pair_permits: Vec<FairPermit>,
 }
 
 impl RdmaSession {

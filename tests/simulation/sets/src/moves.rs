@@ -8,7 +8,7 @@ use mneme_proto::map::TableMap;
 use mneme_proto::moves::{FinishedMove, MoveEnd};
 use mneme_proto::schema::Durability;
 use mneme_server::replica::{Replica, Reply, Stage, Verdict};
-use mneme_server::shard::rows::Room;
+use mneme_server::shard::rows::Capacity;
 use mneme_server::shard::{PlainRows, Shard};
 use rand::Rng;
 
@@ -114,7 +114,7 @@ fn confirm_for_joiner(world: &World, copy: &mut SimulatedCopy, epoch: Epoch) {
     let verdict = Verdict::Holds {
         last: copy.held().index,
         commit: copy.last(),
-        granted: Room::NONE.map(|_| 1 << 20),
+        granted: Capacity::NONE.map(|_| 1 << 20),
         shortage: None,
         stage: Stage::Complete,
     };

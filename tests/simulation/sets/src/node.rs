@@ -305,7 +305,7 @@ impl Node {
             return;
         };
         for &node in &process.backups {
-            let removal = copy.look(node, world.now_ms(), true);
+            let removal = copy.check_backup(node, world.now_ms(), true);
             let is_kept = world.plague.is_some() && copy.awaits_verdict(node);
             if removal.is_some() && !is_kept && (world.is_calm() || !world.is_patient) {
                 let id = world.rules.listed[&node];
