@@ -3,11 +3,14 @@
 use std::thread;
 
 use mneme_proto::control::{NodeRequest, NodeResponse};
-use mneme_proto::frame::{Missing, PushMode, Status};
+use mneme_proto::frame::{FrameKind, LoadHeader, Missing, PushMode, Status};
 use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration};
 use mneme_proto::limits::FRAME_KEYS_MAX;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::string_ids::{self, KeyType, string_key};
+use mneme_proto::tenant::{TenantLimits, TenantShare};
 use mneme_server::NodeHandle;
+use zerocopy::IntoBytes;
 
 use crate::support::{Client, TABLE, World, bytes, metric, sgd, spec, until};
 
@@ -33,6 +36,57 @@ fn load(world: &World, client: &Client, generation: u64) {
         let sent = client.load(generation, first, Some(&keys), &rows, FRAME_KEYS_MAX);
         sent.unwrap();
     }
+}
+
+/// I-12: a client repeats a frame whose answer is late or lost.
+#[test]
+fn a_repeated_load_frame_is_charged_once() {
+    let world = World::new();
+    let mut limits = TenantLimits::default();
+    limits.max_bytes = Some(1 << 30);
+    world.script.lock().unwrap().tenants.tenants = vec![TenantShare {
+        name: "default".into(),
+        limits,
+        usage: Default::default(),
+        rates: [None; 2],
+    }];
+    let node = world.start();
+    let mut spec = spec(1, sgd(1.0));
+    spec.key_type = KeyType::String;
+    world.create(spec);
+    let client = world.client(&node);
+    let generation = world.begin_load(1);
+    let claimed_rows = || world.script.lock().unwrap().claimed_rows;
+    until("a load under the quota", || {
+        let begin = NodeRequest::BeginLoad {
+            table: TABLE,
+            generation,
+            shards: vec![(ShardIndex(0), 2)],
+        };
+        client.control(begin).is_ok() && claimed_rows() > 0
+    });
+    let charged_after = |row: u64| {
+        let header = LoadHeader {
+            table: TABLE.0.into(),
+            generation: generation.0.into(),
+            first: row.into(),
+            shard: 0.into(),
+            rows: 1.into(),
+            keyed: 1,
+            reserved: [0; 7],
+        };
+        let id = row.to_string().repeat(200);
+        let mut body = header.as_bytes().to_vec();
+        body.extend(string_key(&id).to_le_bytes());
+        body.extend(bytes(&[1.0]));
+        string_ids::append(&mut body, &id);
+        client.call(FrameKind::Load, body).unwrap();
+        (claimed_rows(), used(&node))
+    };
+    let first = charged_after(0);
+    assert_eq!(charged_after(0), first);
+    let second = charged_after(1);
+    assert!(second.0 > first.0 && second.1 > first.1);
 }
 
 /// An import that runs into its deadline gives its load up while the node is still sealing it.

@@ -16,6 +16,7 @@ use mneme_proto::lineage::{Lineage, NodeReply};
 use mneme_proto::map::{Medium, TableMap};
 use mneme_proto::recovery::NodeState;
 use mneme_proto::refusal::Refusal;
+use mneme_proto::tenant::{Claim, TenantRequest, TenantShares};
 
 use super::{CLUSTER, TABLE};
 
@@ -39,6 +40,9 @@ pub struct Script {
     pub compacted: u64,
     /// Heartbeats of incarnations below this one are refused.
     pub stale_below: u64,
+    pub tenants: TenantShares,
+    /// The quota that the node last claimed for a sealed version.
+    pub claimed_rows: u64,
 }
 
 /// Answers a link's requests.
@@ -168,7 +172,7 @@ impl Script {
                 roster: None,
                 version: 1,
                 settings: Default::default(),
-                tenants: Default::default(),
+                tenants: self.tenants.clone(),
             },
             Ask::Report { shards, .. } => {
                 self.reports.extend(shards);
@@ -217,6 +221,12 @@ impl Script {
                 allocated: Vec::new(),
             }),
             Ask::ReportPositions { .. } => CatalogueResponse::Done { revision },
+            Ask::Tenant(TenantRequest::Claim { claim, .. }) => {
+                if let Claim::Version { rows, .. } = claim {
+                    self.claimed_rows = rows;
+                }
+                CatalogueResponse::Claimed { spare_rows: 0 }
+            }
             other => panic!("a node does not ask {other:?}"),
         }
     }
