@@ -98,12 +98,20 @@ impl StringIds {
         }
     }
 
+    /// An upper bound of the bytes that adding `ids` takes, which is 0 for a repeated list. Only
+    /// leading ids are looked up, so that a new list needs one lookup.
+    #[must_use]
+    pub fn cost_of_adding(&self, ids: IdList<'_>) -> u64 {
+        let new = ids.skip_while(|id| self.get(string_key(id)) == Some(*id));
+        new.map(Self::cost).sum()
+    }
+
     /// Reserves room for ids and sets them.
     ///
     /// # Errors
     /// As [`StringIds::reserve`].
     pub fn add(&mut self, ids: IdList<'_>) -> Result<(), PoolError> {
-        self.reserve(ids.map(Self::cost).sum())?;
+        self.reserve(self.cost_of_adding(ids))?;
         ids.for_each(|id| self.set(string_key(id), id));
         Ok(())
     }

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use mneme_host::blocking::block_in_place;
 use mneme_host::yielding;
 use mneme_memory::SealedBuilder;
-use mneme_memory::StringIds;
 use mneme_net::Principal;
 use mneme_proto::control::NodeResponse;
 use mneme_proto::frame::{FrameError, LoadView};
@@ -134,9 +133,16 @@ impl Loads {
             .table(TableId(view.header.table.get()))
             .await?;
         table.rules.check_ids(!view.ids.0.is_empty())?;
+        let of_shard = load.claimed_id_bytes.get(&shard);
+        let mut of_shard = of_shard.ok_or(Refusal::NotServed { shard })?.lock().await;
         if !view.ids.0.is_empty() {
+            let with_frame = |builder: &mut SealedBuilder| {
+                let stored = builder.ids_mut();
+                Ok(stored.used_bytes() + stored.cost_of_adding(view.ids))
+            };
+            let needed: u64 = load.fill(shard, with_frame)?;
             let mut claimed = load.claimed.lock().await;
-            let id_bytes = claimed.id_bytes + view.ids.map(StringIds::cost).sum::<u64>();
+            let id_bytes = claimed.id_bytes - *of_shard + needed;
             let capacity = Capacity {
                 id_bytes,
                 ..*claimed
@@ -147,6 +153,7 @@ impl Loads {
                 block_in_place(|| self.open.refuse(key, refusal.clone()));
             }
             *claimed = granted.map(|()| capacity)?;
+            *of_shard = needed;
         }
         let fill = |builder: &mut SealedBuilder| {
             builder

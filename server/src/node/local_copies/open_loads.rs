@@ -26,6 +26,9 @@ pub(crate) struct OpenLoad {
     permit: Arc<FairPermit>,
     /// The tenant quota reserved for this load. Quota for string ids is reserved as they arrive.
     pub(crate) claimed: tokio::sync::Mutex<Capacity>,
+    /// Each shard's part of the claimed id bytes. A frame holds the lock until its ids are stored,
+    /// so that a concurrent repeat of the frame finds them.
+    pub(crate) claimed_id_bytes: BTreeMap<ShardIndex, tokio::sync::Mutex<u64>>,
     /// The refusal with which the node aborted this load, if any. The load then has no shards.
     refusal: Option<Refusal>,
 }
@@ -56,6 +59,10 @@ impl OpenLoad {
         Self {
             row_bytes,
             used_ms: now_ms().into(),
+            claimed_id_bytes: shards
+                .keys()
+                .map(|shard| (*shard, Default::default()))
+                .collect(),
             shards,
             permit,
             claimed: Capacity::default().into(),
@@ -71,11 +78,11 @@ impl OpenLoad {
     ///
     /// # Errors
     /// [`Refusal::NotServed`] if the shard was not named when the load began, or has been taken.
-    pub(crate) fn fill(
+    pub(crate) fn fill<T>(
         &self,
         shard: ShardIndex,
-        fill: impl FnOnce(&mut SealedBuilder) -> Result<(), Refusal>,
-    ) -> Result<(), Refusal> {
+        fill: impl FnOnce(&mut SealedBuilder) -> Result<T, Refusal>,
+    ) -> Result<T, Refusal> {
         let builder = self.shards.get(&shard);
         let filled = builder.and_then(|builder| lock(builder).as_mut().map(fill));
         filled.unwrap_or(Err(Refusal::NotServed { shard }))
