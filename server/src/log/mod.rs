@@ -197,7 +197,8 @@ impl Log {
                 let journal = Journal::new(*record, &queue);
                 journals.insert(record.id, Arc::clone(&journal));
                 let mut state = journal.state();
-                (state.pin, state.checkpointed) = (Some(0), index.unwrap_or_default());
+                state.pin = Some(0);
+                state.checkpointed = index.unwrap_or_default();
                 state.checkpoint_bytes = bytes.unwrap_or(0);
             }
         }
@@ -299,7 +300,7 @@ impl Log {
     /// Why its first checkpoint cannot be made at present.
     pub async fn based(&self, id: JournalId) -> Result<(), LogError> {
         self.queue.checkpointer.ring();
-        let look = || match self.journal(id) {
+        let check = || match self.journal(id) {
             Some(journal) if journal.state().checkpointed < journal.base => {
                 let failure = self.failure();
                 let error = failure.or_else(|| self.queue.state().no_checkpoint.clone());
@@ -307,7 +308,7 @@ impl Log {
             }
             _ => Some(Ok(())),
         };
-        self.queue.until(look).await
+        self.queue.until(check).await
     }
 
     /// Waits until all records that are queued are durable.

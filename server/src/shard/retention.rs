@@ -147,10 +147,11 @@ impl<R: Rows> Shard<R> {
     /// What the shard has admitted and removed, and the memory for that.
     pub fn retention_report(&self) -> RetentionReport {
         let mut report = RetentionReport::default();
-        (report.counts, report.usage_bytes) =
-            (self.applied.retained.counts, self.rows.usage_bytes());
+        report.counts = self.applied.retained.counts;
+        report.usage_bytes = self.rows.usage_bytes();
         if let Some(sketch) = &self.upkeep.sketch {
-            (report.sketch_bytes, report.sketch_keys) = (sketch.bytes(), sketch.keys());
+            report.sketch_bytes = sketch.bytes();
+            report.sketch_keys = sketch.keys();
         }
         report
     }
@@ -251,7 +252,8 @@ impl<R: Rows> Shard<R> {
     /// Orders the removal of up to `most` of the next rows within `cutoff`.
     pub(crate) fn order_evictions(
         &mut self,
-        (cutoff, most): (Cutoff, u64),
+        cutoff: Cutoff,
+        most: u64,
         is_spared: &dyn Fn(u64) -> bool,
         now_ms: u64,
         work: &mut Work,
@@ -287,9 +289,9 @@ impl<R: Rows> Shard<R> {
         self.rows
             .each_by_usage(cursor, SWEPT_SLOTS_AT_ONCE, is_victim, |key| {
                 if self.waiting.row(key) == PendingEffect::Untouched && !is_spared(key) {
-                    effects.places.push(key);
+                    effects.local_keys.push(key);
                 }
-                (effects.places.len() as u64) < most
+                (effects.local_keys.len() as u64) < most
             })
     }
 
@@ -302,7 +304,8 @@ impl<R: Rows> Shard<R> {
     ) -> Swept {
         let effects = &mut work.entry.effects;
         // A lookup of all keys at once brings their buckets into the cache for the removal.
-        self.rows.locate_each(&effects.places, &mut effects.slots);
+        self.rows
+            .locate_each(&effects.local_keys, &mut effects.slots);
         let rows = effects.len() as u64;
         self.number(work, now_ms, body);
         Swept {
