@@ -180,7 +180,7 @@ pub fn plan(state: &State, observed: &Observed, rebalances: bool) -> Vec<Task> {
         state,
         observed,
         nodes: Nodes::new(state, observed, shards()),
-        domains: state.domains(),
+        domains: state.node_registry().domains(),
         tasks: Vec::new(),
     };
     for shard in shards() {
@@ -253,7 +253,8 @@ impl<'a> Planner<'a> {
         };
         let has_stand_in = shard.set.replicas.iter().any(|copy| copy.stand_in);
         let is_loading = self.observed.loading.contains(&shard.table.id);
-        let keeps_stand_in = has_stand_in && (is_loading || !self.state.moves_drop_stand_ins());
+        let keeps_stand_in =
+            has_stand_in && (is_loading || !self.state.upkeep().moves_drop_stand_ins());
         (!has_source || keeps_stand_in).then(|| "no node serves the shard at present".into())
     }
 
@@ -322,12 +323,17 @@ fn is_wanted(state: &State, table: &TableRecord, set: &ShardRecord, running: &Sh
         record.is_some_and(|record| record.is_draining)
     };
     let live = set.members().filter(|copy| state.is_live(copy)).count();
-    let is_sick = |node: Option<NodeId>| node.is_some_and(|node| state.sickness(node).is_some());
+    let is_sick = |node: Option<NodeId>| {
+        node.is_some_and(|node| state.node_registry().sickness(node).is_some())
+    };
     let has_cause = match running.plan.cause {
         MoveCause::Repair => live < table.options.copies() as usize || is_sick(running.plan.leaver),
         MoveCause::Drain => is_draining(running.plan.leaver),
         MoveCause::Rebalance => {
-            state.upkeep().is_rebalancing || state.shares_domain(set, state.domains())
+            state.upkeep().is_rebalancing
+                || state
+                    .node_registry()
+                    .shares_domain(set, state.node_registry().domains())
         }
         _ => true,
     };

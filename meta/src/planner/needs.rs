@@ -44,7 +44,7 @@ impl<'a> Planner<'a> {
     fn trim(&mut self, shard: Shard<'a>, failed: Option<NodeId>) {
         let worth = |copy: &&ReplicaRecord| {
             let is_placed = !self.nodes.is_draining(copy.node)
-                && self.state.sickness(copy.node).is_none()
+                && self.state.node_registry().sickness(copy.node).is_none()
                 && self.is_in_tier(shard, copy);
             let holds = (
                 copy.contents.contains_key(&shard.table.previous),
@@ -100,7 +100,9 @@ impl<'a> Planner<'a> {
     fn is_given_up(&self, node: NodeId) -> bool {
         let facts = self.nodes.0.get(&node).map(|node| node.facts);
         let is_faulty = facts.is_some_and(|facts| facts.fault.is_some());
-        is_faulty && self.state.has_sick_disk(node) && self.awaited_for(node).is_none()
+        is_faulty
+            && self.state.node_registry().has_sick_disk(node)
+            && self.awaited_for(node).is_none()
     }
 
     fn wait_line(&self, node: NodeId, left: Duration) -> String {
@@ -218,7 +220,11 @@ impl<'a> Planner<'a> {
             let chosen = self.nodes.choose(shard, Some(from));
             let plan = shard.moving(cause, from, chosen.as_ref().ok().copied());
             self.add_unless(shard, plan, chosen.err().or_else(|| self.obstacle(shard)));
-        } else if self.state.shares_domain(shard.set, self.domains) {
+        } else if self
+            .state
+            .node_registry()
+            .shares_domain(shard.set, self.domains)
+        {
             self.spread(shard);
         }
     }

@@ -171,7 +171,9 @@ impl Member {
                 // Each node gets a map with its own shards, which cannot be shared.
                 Role::Node => encode(),
                 _ => {
-                    state.check_undisputed(record)?;
+                    state
+                        .history()
+                        .check_undisputed(record, state.node_registry())?;
                     self.maps.get(state.revision(), record.id, encode)
                 }
             })
@@ -362,7 +364,8 @@ impl Member {
                 read_only,
             } => {
                 let what = "a read-only repository";
-                self.view.read(|state| state.check_second_version(what))?;
+                self.view
+                    .read(|state| state.upkeep().check_second_version(what))?;
                 Command::SetReadOnly(repository, read_only)
             }
             Ask::RenameNode { from, to } => Command::RenameNode { from, to },

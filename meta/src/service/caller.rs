@@ -69,7 +69,7 @@ impl Caller {
     pub(super) fn recorded(&self, state: &State) -> Principal {
         let tenant = self.tenant.as_deref();
         self.principal
-            .within(tenant.filter(|_| state.has_second_version()))
+            .within(tenant.filter(|_| state.upkeep().has_second_version()))
     }
 
     /// The tenant that it belongs to.

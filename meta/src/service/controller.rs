@@ -76,15 +76,19 @@ pub fn promotions(state: &State, leases: &Leases, now: Duration) -> Vec<Promotio
             let is_open = shard
                 .vacancy
                 .is_some_and(|v| v.leased_to.is_none_or(has_ended));
-            if !is_open || state.is_disputed(shard) {
+            if !is_open || state.history().is_disputed(shard, state.node_registry()) {
                 continue;
             }
             let fit = shard.members().filter(is_fit);
             let rank = |copy: &&ReplicaRecord| {
                 let is_draining = state.node(copy.node).is_some_and(|node| node.is_draining);
-                let is_sick = state.sickness(copy.node).is_some();
+                let is_sick = state.node_registry().sickness(copy.node).is_some();
                 let was_deposed = is_sick && copy.node == shard.replicas[0].node;
-                let health = (state.has_sick_disk(copy.node), was_deposed, is_sick);
+                let health = (
+                    state.node_registry().has_sick_disk(copy.node),
+                    was_deposed,
+                    is_sick,
+                );
                 (
                     has_fault(copy),
                     health,

@@ -29,15 +29,16 @@ impl Member {
         self.view.read(|state| {
             health.nodes = node_problems(state, &leases, now);
             let readable = state.tables().filter(|t| access::may_read(peer, t, state));
-            let domains = state.domains();
+            let domains = state.node_registry().domains();
             let notes = |table: &TableRecord| {
                 let mut notes = TableNotes::default();
                 notes.is_on_disk = table.options.on_disk;
                 notes.is_restoring = table.options.restoring;
                 notes.uncounted = leases.counts.uncounted(state, table, is_silent);
                 let sets = table.shards.iter();
-                notes.shards_in_one_domain =
-                    sets.filter(|set| state.shares_domain(set, domains)).count() as u32;
+                notes.shards_in_one_domain = sets
+                    .filter(|set| state.node_registry().shares_domain(set, domains))
+                    .count() as u32;
                 let has_any = notes != TableNotes::default();
                 notes.table = table.id;
                 has_any.then_some(notes)
@@ -144,7 +145,12 @@ impl Member {
 /// The problems of all nodes. Every principal may read them, so they name no table (I-13).
 pub(super) fn node_problems(state: &State, leases: &Leases, now: Duration) -> Vec<NodeProblem> {
     let mut problems = Vec::new();
-    for (name, _) in state.refusing().iter().filter(|(_, r)| !r.is_taken_back) {
+    for (name, _) in state
+        .history()
+        .refusing()
+        .iter()
+        .filter(|(_, r)| !r.is_taken_back)
+    {
         let what = format!(
             "it has followed another history of the catalogue, so its tables may not be \
              served: start the catalogue over its newest --data, or rebuild it; if the node is the \
@@ -156,12 +162,12 @@ pub(super) fn node_problems(state: &State, leases: &Leases, now: Duration) -> Ve
         let node = entry.node;
         let health = leases.health_of(entry.node);
         let reported = health.and_then(|health| health.disk);
-        if let Some(sickness) = reported.or(state.sickness(node)) {
+        if let Some(sickness) = reported.or(state.node_registry().sickness(node)) {
             let is_wrong = leases
                 .sickness(state, node, now)
                 .is_some_and(|s| !s.1.is_zero());
             let what = match leases.fault(node) {
-                Some(fault) if state.has_second_version() => fault.into(),
+                Some(fault) if state.upkeep().has_second_version() => fault.into(),
                 Some(fault) => {
                     format!("{fault}; other copies take over only after `mneme cluster finalize`")
                 }

@@ -22,10 +22,11 @@ impl Member {
     pub(super) async fn record_leader(&self) -> Result<(), Declined> {
         let due_in = || {
             let (leases, _) = self.leases();
-            let is_recorded = |state: &State| leases.is_recorded && !state.leaders().is_empty();
+            let is_recorded =
+                |state: &State| leases.is_recorded && !state.history().leaders().is_empty();
             let is_due = self
                 .view
-                .read(|s| s.has_second_version() && !is_recorded(s));
+                .read(|s| s.upkeep().has_second_version() && !is_recorded(s));
             is_due.then(|| leases.term())
         };
         if due_in().is_none() {
@@ -56,8 +57,8 @@ impl Member {
         let (is_known, has_leader, has_refused) = self.view.read(|state| {
             (
                 position.is_none_or(|position| state.went_through(position)),
-                !state.leaders().is_empty(),
-                state.refusing().contains_key(&peer.name),
+                !state.history().leaders().is_empty(),
+                state.history().refusing().contains_key(&peer.name),
             )
         });
         if !has_leader {
@@ -102,9 +103,10 @@ impl Member {
     /// Records that a node rejects this history, and answers whether an operator has readmitted it.
     pub(super) async fn note_refusal(&self, name: String, position: Position) -> Answer {
         let (known, is_recordable) = self.view.read(|state| {
-            let known = state.refusing().get(&name).copied();
-            let has_room = known.is_some() || state.refusing().len() < NODES_MAX;
-            let is_recordable = state.has_second_version() && !state.went_through(position);
+            let known = state.history().refusing().get(&name).copied();
+            let has_room = known.is_some() || state.history().refusing().len() < NODES_MAX;
+            let is_recordable =
+                state.upkeep().has_second_version() && !state.went_through(position);
             (known, is_recordable && has_room)
         });
         let known = known.filter(|known| known.position == position);
@@ -120,7 +122,8 @@ impl Member {
 
     /// Readmits a node that has followed another history, at an operator's request.
     pub(super) async fn rejoin_node(&self, origin: &RequestOrigin<'_>, name: String) -> Answer {
-        self.view.read(|s| s.check_second_version("node rejoin"))?;
+        self.view
+            .read(|s| s.upkeep().check_second_version("node rejoin"))?;
         let command = Command::History(HistoryChange::TakeBack(name));
         let outcome = self.write(origin.once(command)).await?;
         self.wake_for_promotions();

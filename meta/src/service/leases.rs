@@ -236,7 +236,8 @@ impl Leases {
         tier: TierChoice,
         now: Duration,
     ) -> Vec<Target<'a>> {
-        let is_well = |node| self.fault(node).is_none() && state.sickness(node).is_none();
+        let is_well =
+            |node| self.fault(node).is_none() && state.node_registry().sickness(node).is_none();
         let is_fit = |node| self.is_alive(node, now) && is_well(node);
         let fit = state
             .nodes()

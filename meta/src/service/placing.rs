@@ -34,7 +34,7 @@ type Choose = fn(&State, &TableRecord) -> Vec<ShardIndex>;
 /// Refuses `padded` if the rows cannot be padded, or an old catalogue member might not store it.
 fn check_padded(state: &State, spec: &TableSpec) -> Result<(), Refusal> {
     TableOptions::check_paddable(spec)?;
-    state.check_second_version(TableOptions::PADDED)
+    state.upkeep().check_second_version(TableOptions::PADDED)
 }
 
 /// Refuses options that would load a table from disk onto a node with too little free memory.
@@ -102,17 +102,17 @@ impl Member {
         options.set_tier(&mut spec, tier);
         if options.on_disk || options.previous_on_disk {
             self.view
-                .read(|state| state.check_second_version(DISK_TIER))?;
+                .read(|state| state.upkeep().check_second_version(DISK_TIER))?;
         }
         if options.padded {
             self.view.read(|state| check_padded(state, &spec))?;
         }
         if spec.schema.quantization().is_some() {
             self.view
-                .read(|state| state.check_second_version(Quantization::OPTION))?;
+                .read(|state| state.upkeep().check_second_version(Quantization::OPTION))?;
         }
         // An older catalogue member could not store this option. The client warns if it is dropped.
-        options.pad_ends_text &= self.view.read(|state| state.has_second_version());
+        options.pad_ends_text &= self.view.read(|state| state.upkeep().has_second_version());
         let name = (spec.tenant.clone(), spec.name.clone());
         let copies = options.copies();
         options.replaced = None;
@@ -195,7 +195,7 @@ impl Member {
                 check_padded(state, &table.spec)?;
             }
             if options.iter().any(TableOptions::is_about_disk) {
-                state.check_second_version(DISK_TIER)?;
+                state.upkeep().check_second_version(DISK_TIER)?;
             }
             if table.state() == TableState::Sealed {
                 check_fits_memory(state, &leases, table, options)?;
@@ -224,7 +224,7 @@ impl Member {
     pub(super) fn check_loadable(&self, table: &TableRef) -> Result<(), Refusal> {
         self.view.read(|state| {
             let table = state.table(table)?;
-            let hangs = |node| state.sickness(node) == Some(Sickness::DiskHung);
+            let hangs = |node| state.node_registry().sickness(node) == Some(Sickness::DiskHung);
             for (set, index) in table.shards.iter().zip(0..) {
                 let live = || set.members().filter(|copy| state.is_live(copy));
                 let hung = live()
@@ -278,7 +278,10 @@ impl Member {
                 return Ok(None);
             }
             let staying = |shard: &ShardRecord| -> Vec<NodeId> {
-                state.staying(shard).map(|copy| copy.node).collect()
+                shard
+                    .staying(state.node_registry())
+                    .map(|copy| copy.node)
+                    .collect()
             };
             let before: Vec<_> = table.shards.iter().map(staying).collect();
             let mut sets = before.clone();

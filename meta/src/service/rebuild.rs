@@ -285,7 +285,8 @@ impl Member {
         if version == CLUSTER_VERSION_FIRST && !has_history && backup.is_none() {
             return Ok((Command::Rebuild(rebuilt), plan));
         }
-        self.view.read(|s| s.check_second_version("this rebuild"))?;
+        self.view
+            .read(|s| s.upkeep().check_second_version("this rebuild"))?;
         if let Some(backup) = &backup {
             let is_same_term = backup.lineage.revision.term() == lineage.revision.term();
             if is_same_term && backup.lineage.diverges_from(&lineage) {
@@ -313,7 +314,8 @@ impl Member {
 
     /// Fills a new cluster from a backup. The answer is a plan without nodes.
     async fn fill(&self, backup: CatalogueBackup, dry_run: bool) -> Answer {
-        self.view.read(|s| s.check_second_version("--from"))?;
+        self.view
+            .read(|s| s.upkeep().check_second_version("--from"))?;
         backup::check(&backup)?;
         if !dry_run {
             let rebuilt = None;

@@ -96,7 +96,7 @@ fn led_sets(state: &State) -> impl Iterator<Item = (ShardId, &ShardRecord, NodeI
 /// before [`promotions`](super::promotions), which relies on the vacancies that it notes.
 pub fn diagnose(state: &State, leases: &mut Leases, now: Duration) -> Vec<Command> {
     leases.note_vacancies(state, now);
-    if !state.has_second_version() {
+    if !state.upkeep().has_second_version() {
         return Vec::new();
     }
     let mut deposed = leases.cut_off_primaries(state, now);
@@ -184,10 +184,10 @@ impl Leases {
         now: Duration,
     ) -> Option<(Sickness, Duration)> {
         let watched = self.health.nodes.get(&node);
-        let reported = watched.filter(|_| state.has_second_version());
+        let reported = watched.filter(|_| state.upkeep().has_second_version());
         let sickness = reported
             .and_then(|w| w.health.disk)
-            .or(state.sickness(node))?;
+            .or(state.node_registry().sickness(node))?;
         let since = watched.and_then(|watched| watched.wrong_since);
         Some((sickness, now.saturating_sub(since.unwrap_or(now))))
     }
@@ -219,13 +219,13 @@ impl Leases {
         let is_sick = match self.health.nodes.get(&primary) {
             Some(watched) => (watched.disk_fault_at).is_some_and(|at| now < at + SICK_AFTER),
             // This leader has no health report from the primary yet.
-            None => state.has_sick_disk(primary),
+            None => state.node_registry().has_sick_disk(primary),
         };
         let table = state.table(&TableRef::Id(table)).ok();
         let set = table.and_then(|table| table.shards.get(copy.shard.0 as usize));
         let mut members = set.into_iter().flat_map(ShardRecord::members);
         let member = members.find(|member| member.node == copy.node && state.is_live(member));
-        let Some(member) = member.filter(|_| is_sick && state.has_second_version()) else {
+        let Some(member) = member.filter(|_| is_sick && state.upkeep().has_second_version()) else {
             return true;
         };
         let disk = |node| self.health_of(node).and_then(|health| health.disk);
@@ -279,7 +279,7 @@ impl Leases {
         set.members().skip(1).filter(move |copy| {
             state.is_promotable(copy)
                 && self.is_responsive(copy.node, copy.incarnation, now)
-                && !state.has_sick_disk(copy.node)
+                && !state.node_registry().has_sick_disk(copy.node)
                 && self.health_of(copy.node).is_none_or(|h| h.disk.is_none())
         })
     }

@@ -47,7 +47,8 @@ impl Member {
             };
             let says_anything = !noted.tables.is_empty() || noted.backup.is_some();
             let takes_snapshots = matches!(peer.role, Role::Admin | Role::Client);
-            (state.has_second_version() && says_anything && takes_snapshots).then_some(noted)
+            (state.upkeep().has_second_version() && says_anything && takes_snapshots)
+                .then_some(noted)
         });
         done(match noted {
             Some(noted) => self.write(Command::NoteSnapshot(noted)).await?,
@@ -66,7 +67,7 @@ impl Member {
                     begun_ms,
                     age_ms: now_ms().saturating_sub(begun_ms),
                 },
-                None if state.has_second_version() => LastSnapshot::Never,
+                None if state.upkeep().has_second_version() => LastSnapshot::Never,
                 None => LastSnapshot::Unknown,
             })
         })?;

@@ -1,7 +1,6 @@
 //! Backs up and restores the catalogue data that cannot be rebuilt from the nodes' records.
 
 use mneme_proto::backup::{CatalogueBackup, TableBackup};
-use mneme_proto::grant::Grant;
 use mneme_proto::limits::{LEADERS_KEPT, TENANTS_MAX};
 use mneme_proto::lineage::Leader;
 use mneme_proto::maintenance::ClusterSettings;
@@ -15,6 +14,8 @@ use crate::limits::{
 };
 use crate::state::State;
 use crate::state::command::Outcome;
+use crate::state::grants::AwaitedGrants;
+use crate::state::history::History;
 use crate::state::rebuild::Rebuilt;
 use crate::state::revocations::merged;
 
@@ -65,10 +66,10 @@ impl State {
             name: name.clone(),
             grants,
         };
-        let existing = self.names.iter();
-        let existing = existing.map(|(name, id)| table(Some(*id), name, self.tables[id].grants()));
-        let awaited = self.awaited_grants.iter();
-        let awaited = awaited.filter(|(name, _)| !self.names.contains_key(name));
+        let existing = self.tables.names().iter();
+        let existing = existing.map(|(name, id)| table(Some(*id), name, self.tables[*id].grants()));
+        let awaited = self.awaited_grants.all();
+        let awaited = awaited.filter(|(name, _)| !self.tables.names().contains_key(name));
         let awaited = awaited.map(|(name, grants)| table(None, name, grants.clone()));
         let draining = self.nodes().filter(|node| node.is_draining);
         let mut backup = CatalogueBackup::default();
@@ -93,7 +94,7 @@ impl State {
             Some((rebuilt, version, leaders)) => {
                 self.rebuild(rebuilt)?;
                 self.upkeep.version = version;
-                self.history.leaders = leaders;
+                self.history = History::new(leaders);
             }
             None => drop(self.advance()),
         }
@@ -113,12 +114,12 @@ impl State {
         self.read_only.extend(added);
         if is_new_cluster {
             // An earlier attempt may have taken another backup.
-            self.awaited_grants.clear();
+            self.awaited_grants = AwaitedGrants::default();
         }
         for table in backup.tables {
             let name = (table.tenant, table.name);
             let is_awaited = is_new_cluster || table.id.is_none();
-            if is_awaited && !table.grants.is_empty() && !self.names.contains_key(&name) {
+            if is_awaited && !table.grants.is_empty() && !self.tables.names().contains_key(&name) {
                 self.awaited_grants.insert(name, table.grants);
             }
         }
@@ -127,29 +128,14 @@ impl State {
             let changed = self.revision;
             self.revocations = Revocations { changed, list };
         } else {
-            for node in self.nodes.values_mut() {
-                node.is_draining = backup.draining.contains(&node.entry.name);
-            }
-        }
-    }
-
-    /// Returns the backed-up grants for a new table of this name, and forgets them unless
-    /// `is_restoring`. A failed restore drops its tables, so its retry needs the grants again.
-    pub(super) fn take_awaited_grants(
-        &mut self,
-        name: &(String, String),
-        is_restoring: bool,
-    ) -> Vec<Grant> {
-        match is_restoring {
-            true => self.awaited_grants.get(name).cloned().unwrap_or_default(),
-            false => self.awaited_grants.remove(name).unwrap_or_default(),
+            self.nodes.set_draining(&backup.draining);
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use mneme_proto::grant::Level;
+    use mneme_proto::grant::{Grant, Level};
     use mneme_proto::repository::Repository;
     use mneme_proto::tenant::TenantEdit;
 
@@ -157,7 +143,7 @@ mod tests {
     use crate::state::command::Command;
 
     #[test]
-    fn grants_follow_the_place_and_go_with_their_tenant() {
+    fn grants_follow_the_url_and_go_with_their_tenant() {
         let repository = |name: &str, url: &str, principals: &[&str]| Repository {
             name: name.into(),
             url: url.into(),
@@ -186,12 +172,13 @@ mod tests {
             state.repositories(),
             [repository("backups", "/all", &["ann"])]
         );
-        assert!(awaited(&mut state).is_none());
+        assert_eq!(state.awaited_grants, AwaitedGrants::default());
+        awaited(&mut state);
         let name = "red".into();
         let change = TenantChange::default();
         state.apply(Command::EditTenant(TenantEdit::Create { name, change }));
         state.apply(Command::EditTenant(TenantEdit::Drop { name: "red".into() }));
-        assert!(state.awaited_grants.is_empty());
+        assert_eq!(state.awaited_grants, AwaitedGrants::default());
     }
 
     /// I-12: a term that overflows would reuse the ids of the first term.

@@ -5,7 +5,7 @@ use mneme_proto::cache;
 use mneme_proto::ids::{CopyId, NodeId};
 use mneme_proto::refusal::Refusal;
 
-use crate::state::State;
+use crate::state::node_registry::NodeRegistry;
 use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
 
 impl TableRecord {
@@ -24,15 +24,15 @@ impl TableRecord {
     }
 }
 
-impl State {
+impl ShardRecord {
     /// The replica set of a cache's shard that restarts empty on `node`; `None` if that is dead.
     ///
     /// The old node serves until it gets the new map. That breaks no promise of a cache: a value's
     /// ticket names its region, and a client reads only the region that its map names (I-14).
-    pub(super) fn empty_set_on(&self, shard: &ShardRecord, node: NodeId) -> Option<ShardRecord> {
-        let incarnation = self.node(node).filter(|n| !n.entry.dead)?.entry.incarnation;
-        let mut set = ShardRecord {
-            epoch: shard.epoch,
+    pub(super) fn empty_set_on(&self, node: NodeId, nodes: &NodeRegistry) -> Option<Self> {
+        let incarnation = nodes.get(node).filter(|n| !n.entry.dead)?.entry.incarnation;
+        let mut set = Self {
+            epoch: self.epoch,
             replicas: vec![ReplicaRecord::new(node, incarnation, CopyId::default())],
             vacancy: None,
         };

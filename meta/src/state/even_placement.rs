@@ -9,16 +9,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mneme_proto::ids::NodeId;
 use mneme_proto::limits::{SHARDS_MAX, SHARDS_PER_NODE_DEFAULT};
+use mneme_proto::refusal::Refusal;
+
+use crate::state::command::Candidate;
+use crate::state::node_registry::NodeRegistry;
 
 /// A node that may take shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NodeLoad<'a> {
+struct NodeLoad<'a> {
     /// The node's failure domain.
-    pub domain: &'a str,
+    domain: &'a str,
     /// The number of shards on the node, over all tables.
-    pub held: u32,
+    held: u32,
     /// Free space in the node's pools.
-    pub free_bytes: u64,
+    free_bytes: u64,
 }
 
 /// A node's sort key for the next shard of its domain; the smallest wins. It compares the node's
@@ -27,19 +31,17 @@ pub struct NodeLoad<'a> {
 type Claim = (u32, Reverse<u64>, u32, NodeId);
 
 /// The default number of shards of a table: 16 per node, rounded up to a power of two.
-#[must_use]
-pub fn shards_default(nodes: usize) -> u32 {
+fn shards_default(nodes: usize) -> u32 {
     let wanted = (nodes as u64).saturating_mul(u64::from(SHARDS_PER_NODE_DEFAULT));
     wanted.min(u64::from(SHARDS_MAX)).next_power_of_two() as u32
 }
 
 /// Chooses a node for each of `shards`. There must be a candidate.
-#[must_use]
-pub fn place(shards: u32, nodes: &BTreeMap<NodeId, NodeLoad<'_>>) -> Vec<NodeId> {
+fn spread(shards: u32, nodes: &BTreeMap<NodeId, NodeLoad<'_>>) -> Vec<NodeId> {
     let mut domains = BTreeMap::<&str, BTreeSet<Claim>>::new();
-    for (node, place) in nodes {
-        let claim = (0, Reverse(place.free_bytes), place.held, *node);
-        domains.entry(place.domain).or_default().insert(claim);
+    for (node, load) in nodes {
+        let claim = (0, Reverse(load.free_bytes), load.held, *node);
+        domains.entry(load.domain).or_default().insert(claim);
     }
     // The next shard goes to the domain with the fewest shards of this table, then with the best
     // claim.
@@ -58,6 +60,29 @@ pub fn place(shards: u32, nodes: &BTreeMap<NodeId, NodeLoad<'_>>) -> Vec<NodeId>
     (0..shards)
         .map(|_| next().expect("there is a candidate"))
         .collect()
+}
+
+/// Spreads shards over the candidates that are registered and not dead.
+pub(super) fn place_evenly(
+    registry: &NodeRegistry,
+    shards: u32,
+    candidates: &[Candidate],
+) -> Result<Vec<NodeId>, Refusal> {
+    let living = |candidate: &Candidate| {
+        let record = registry.get(candidate.node)?;
+        let load = NodeLoad {
+            domain: &record.entry.domain,
+            held: record.shards,
+            free_bytes: candidate.free_bytes,
+        };
+        (!record.entry.dead).then_some((record.entry.node, load))
+    };
+    let nodes: BTreeMap<_, _> = candidates.iter().filter_map(living).collect();
+    match (nodes.len(), shards) {
+        (0, _) => Err(Refusal::NoNodes),
+        (count, 0) => Ok(spread(shards_default(count), &nodes)),
+        _ => Ok(spread(shards, &nodes)),
+    }
 }
 
 #[cfg(test)]
@@ -96,7 +121,7 @@ mod tests {
             (NodeId(2), at("a", 0, 99)),
             (NodeId(3), at("a", 7, 10)),
         ]);
-        let placed = place(64, &nodes);
+        let placed = spread(64, &nodes);
         let counts = counts(&placed);
         assert!(counts.values().all(|c| (21..=22).contains(c)), "{counts:?}");
         // The remaining shard goes to the node with the most free memory.
@@ -111,7 +136,7 @@ mod tests {
             (NodeId(3), at("a", 0, 10)),
             (NodeId(4), at("b", 0, 10)),
         ]);
-        let counts = counts(&place(12, &nodes));
+        let counts = counts(&spread(12, &nodes));
         let each = [(1, 2), (2, 2), (3, 2), (4, 6)];
         assert_eq!(counts, each.map(|(n, c)| (NodeId(n), c)).into());
     }
@@ -124,6 +149,6 @@ mod tests {
             (NodeId(3), at("a", 0, 20)),
             (NodeId(4), at("a", 0, 20)),
         ]);
-        assert_eq!(place(4, &nodes), [3, 4, 2, 1].map(NodeId));
+        assert_eq!(spread(4, &nodes), [3, 4, 2, 1].map(NodeId));
     }
 }

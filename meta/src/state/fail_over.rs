@@ -14,6 +14,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::State;
 use crate::state::command::Outcome;
+use crate::state::history::History;
+use crate::state::node_registry::NodeRegistry;
 use crate::state::record::{MUTABLE, ReplicaRecord, ShardRecord, TableRecord, Vacancy};
 use crate::state::replica_set::SetStep;
 
@@ -45,19 +47,6 @@ impl ShardRecord {
 }
 
 impl State {
-    /// Whether a copy may become the primary as far as the state knows: its node is not dead, and
-    /// the running process has recovered the copy and reported its region.
-    #[must_use]
-    pub fn is_promotable(&self, copy: &ReplicaRecord) -> bool {
-        self.is_live(copy) && copy.region(MUTABLE).is_some()
-    }
-
-    /// Whether a copy is held by a node that is not dead.
-    #[must_use]
-    pub fn is_live(&self, copy: &ReplicaRecord) -> bool {
-        !copy.gone && !self.is_dead(copy.node)
-    }
-
     /// Summarises how many live copies the table's shards have.
     #[must_use]
     pub fn copies(&self, table: &TableRecord) -> TableCopies {
@@ -70,64 +59,34 @@ impl State {
         TableCopies::count(table.id, &table.options, table.takes_pushes(), live)
     }
 
-    /// Counts the failure domains of all nodes that are not draining, including dead nodes.
-    #[must_use]
-    pub fn domains(&self) -> usize {
-        let nodes = self.nodes().filter(|node| !node.is_draining);
-        BTreeSet::from_iter(nodes.map(|node| &node.entry.domain)).len()
-    }
-
-    /// Whether a replica set spans fewer failure domains than the cluster's `domains` would allow.
-    #[must_use]
-    pub fn shares_domain(&self, set: &ShardRecord, domains: usize) -> bool {
-        let copies = || set.members().filter(|copy| !copy.gone);
-        let domain = |copy: &ReplicaRecord| Some(&self.node(copy.node)?.entry.domain);
-        let possible = copies().count().min(domains);
-        possible > 1 && BTreeSet::from_iter(copies().map(domain)).len() < possible
-    }
-
     /// Carries out the promotions that are still valid, and skips the others.
     pub(super) fn promote(&mut self, promotions: &[Promotion]) -> Outcome {
         let mut told = BTreeMap::<TableId, BTreeSet<NodeId>>::new();
         for promotion in promotions {
-            let Some(next) = self.promoted(promotion) else {
+            let ShardId { table, shard } = promotion.shard;
+            let promoted = |t: &TableRecord| t.promoted(promotion, &self.nodes, &self.history);
+            let Some(next) = self.tables.get(table).and_then(promoted) else {
                 continue;
             };
-            let ShardId { table, shard } = promotion.shard;
             let nodes = next.replicas.iter().map(|replica| replica.node);
             told.entry(table).or_default().extend(nodes);
-            let table = self.tables.get_mut(&table).expect("`promoted` found it");
-            table.shards[shard.0 as usize] = next;
+            self.tables[table].shards[shard.0 as usize] = next;
         }
         if !told.is_empty() {
             self.advance();
         }
         for (id, nodes) in told {
-            self.tables.entry(id).and_modify(|table| table.count());
+            self.tables[id].count();
             self.note_to(nodes, Change::Table(id));
         }
         self.done()
     }
 
-    /// The replica set after a promotion, or `None` if the promotion is stale (I-3).
-    fn promoted(&self, promotion: &Promotion) -> Option<ShardRecord> {
-        let node = promotion.node;
-        let incarnation = promotion.incarnation;
-        let table = self.tables.get(&promotion.shard.table)?;
-        let shard = table.shards.get(promotion.shard.shard.0 as usize)?;
-        let copy = shard.replica(node)?;
-        let is_due = table.takes_pushes() && shard.vacancy.is_some() && !self.is_disputed(shard);
-        let is_current = shard.epoch == promotion.epoch && copy.incarnation == incarnation;
-        if !(is_due && is_current && self.is_promotable(copy)) {
-            return None;
-        }
-        shard.after(SetStep::Promote { node, incarnation }).ok()
-    }
-
     /// Removes copies from the sets that `primary` still leads in the epochs that it names.
     pub(super) fn remove_copies(
         &mut self,
-        (primary, incarnation): (NodeId, Incarnation),
+        primary: NodeId,
+        incarnation: Incarnation,
         table: TableId,
         copies: &[CopyRemoval],
     ) -> Result<Outcome, Refusal> {
@@ -167,15 +126,26 @@ impl State {
         }
         Ok(self.done())
     }
+}
 
-    /// Tells the nodes that share a replica set with `node` that its entry in their maps changed.
-    pub(super) fn notify_peers(&mut self, node: NodeId) {
-        for table in self.tables.values().filter(|table| table.is_replicated()) {
-            let sets = table.shards.iter().filter(|s| s.replica(node).is_some());
-            let members = sets.flat_map(ShardRecord::members).map(|copy| copy.node);
-            let peers = members.filter(|peer| *peer != node).collect();
-            self.feeds
-                .push(peers, self.revision, &Change::Table(table.id));
+impl TableRecord {
+    /// The replica set after a promotion, or `None` if the promotion is stale (I-3).
+    fn promoted(
+        &self,
+        promotion: &Promotion,
+        nodes: &NodeRegistry,
+        history: &History,
+    ) -> Option<ShardRecord> {
+        let node = promotion.node;
+        let incarnation = promotion.incarnation;
+        let shard = self.shards.get(promotion.shard.shard.0 as usize)?;
+        let copy = shard.replica(node)?;
+        let is_due =
+            self.takes_pushes() && shard.vacancy.is_some() && !history.is_disputed(shard, nodes);
+        let is_current = shard.epoch == promotion.epoch && copy.incarnation == incarnation;
+        if !(is_due && is_current && nodes.is_promotable(copy)) {
+            return None;
         }
+        shard.after(SetStep::Promote { node, incarnation }).ok()
     }
 }

@@ -8,11 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mneme_proto::control::Change;
 use mneme_proto::heartbeat::{AssignedShard, Assignments, Roster};
-use mneme_proto::ids::{NodeId, Revision, ShardIndex, TableId};
+use mneme_proto::ids::{NodeId, Revision, ShardIndex};
 use mneme_proto::mix64::mix64;
 
 use crate::state::State;
 use crate::state::events::{Events, Since};
+use crate::state::record::{ShardRecord, TableRecord};
+use crate::state::table_registry::TableRegistry;
 
 /// One feed for each node.
 #[derive(Debug, Clone, Default)]
@@ -48,6 +50,21 @@ impl Feeds {
             feed.push(revision, change.clone());
         }
     }
+
+    /// Tells the nodes that share a replica set with `node` that its entry in their maps changed.
+    pub(super) fn notify_peers(
+        &mut self,
+        node: NodeId,
+        revision: Revision,
+        tables: &TableRegistry,
+    ) {
+        for table in tables.all().filter(|table| table.is_replicated()) {
+            let sets = table.shards.iter().filter(|s| s.replica(node).is_some());
+            let members = sets.flat_map(ShardRecord::members).map(|copy| copy.node);
+            let peers = members.filter(|peer| *peer != node).collect();
+            self.push(peers, revision, &Change::Table(table.id));
+        }
+    }
 }
 
 impl State {
@@ -76,7 +93,10 @@ impl State {
                 (true, here.map(|table| table.id).collect())
             }
         };
-        let assigned = |table| (table, self.assigned(table, node));
+        let assigned = |id| {
+            let shards = self.tables.get(id).map(|table| table.assigned(node));
+            (id, shards.unwrap_or_default())
+        };
         let tables = tables.into_iter().map(assigned).collect();
         Assignments { complete, tables }
     }
@@ -95,10 +115,13 @@ impl State {
                 .collect(),
         })
     }
+}
 
-    fn assigned(&self, table: TableId, node: NodeId) -> Vec<AssignedShard> {
-        let shards = self.tables.get(&table).map_or(&[][..], |t| &t.shards);
-        let here = (0..).zip(shards).filter(|(_, s)| s.replica(node).is_some());
+impl TableRecord {
+    fn assigned(&self, node: NodeId) -> Vec<AssignedShard> {
+        let here = (0..)
+            .zip(&self.shards)
+            .filter(|(_, s)| s.replica(node).is_some());
         here.map(|(index, shard)| AssignedShard {
             shard: ShardIndex(index),
             epoch: shard.epoch,

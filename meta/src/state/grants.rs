@@ -1,36 +1,63 @@
 //! Grants: what clients may do with a table (I-13). They are stored in the table's record and are
 //! dropped with it.
 
+use std::collections::BTreeMap;
+
 use mneme_proto::control::{Change, TableRef};
-use mneme_proto::grant::Level;
+use mneme_proto::grant::{Grant, Level};
 use mneme_proto::grantee::Grantee;
 use mneme_proto::refusal::Refusal;
+use serde::{Deserialize, Serialize};
 
 use crate::limits::GRANTS_MAX;
 use crate::state::command::Outcome;
+use crate::state::table_registry::TableName;
 use crate::state::{State, limit_reached};
+
+/// The grants from a backup for tables that have yet to be restored.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(super) struct AwaitedGrants(BTreeMap<TableName, Vec<Grant>>);
+
+impl AwaitedGrants {
+    pub(super) fn all(&self) -> impl Iterator<Item = (&TableName, &Vec<Grant>)> {
+        self.0.iter()
+    }
+
+    pub(super) fn insert(&mut self, name: TableName, grants: Vec<Grant>) {
+        self.0.insert(name, grants);
+    }
+
+    pub(super) fn remove(&mut self, name: &TableName) {
+        self.0.remove(name);
+    }
+
+    /// Returns the backed-up grants for a new table of this name, and forgets them unless
+    /// `is_restoring`. A failed restore drops its tables, so its retry needs the grants again.
+    pub(super) fn take(&mut self, name: &TableName, is_restoring: bool) -> Vec<Grant> {
+        match is_restoring {
+            true => self.0.get(name).cloned().unwrap_or_default(),
+            false => self.0.remove(name).unwrap_or_default(),
+        }
+    }
+
+    /// Forgets the grants on a tenant's tables, and those to the tenant or its principals.
+    pub(super) fn drop_tenant(&mut self, name: &str) {
+        self.0.retain(|(tenant, _), _| tenant != name);
+        for grants in self.0.values_mut() {
+            grants.retain(|grant| Grantee::of(&grant.principal).tenant() != Some(name));
+        }
+    }
+}
 
 impl State {
     /// Validates a grantee's name. If the request `gives` access, the grantee's tenant must also
     /// exist. Removing a grant does not require that.
     pub(super) fn check_grantee(&self, grantee: Grantee<'_>, gives: bool) -> Result<(), Refusal> {
         grantee.validate("principal")?;
-        self.check_form(grantee)?;
+        self.upkeep.check_form(grantee)?;
         let tenant = grantee.tenant().filter(|_| gives);
         tenant.map_or(Ok(()), |tenant| self.check_tenant(tenant))
-    }
-
-    /// Refuses a `TENANT/NAME` grantee before cluster version 2: older servers cannot interpret it.
-    ///
-    /// # Errors
-    /// [`Refusal::Schema`] with the remedy.
-    pub fn check_form(&self, grantee: Grantee<'_>) -> Result<(), Refusal> {
-        match grantee {
-            Grantee::InTenant { .. } => {
-                self.check_second_version(&format!("the name within a tenant '{grantee}'"))
-            }
-            Grantee::Name(_) | Grantee::Tenant(_) => Ok(()),
-        }
     }
 
     /// Sets the access level of a client or a tenant, or removes it if `level` is `None`. Nodes
@@ -57,8 +84,7 @@ impl State {
         }
         let id = record.id;
         self.advance();
-        let record = self.tables.get_mut(&id).expect("it was found above");
-        record.grants = grants;
+        self.tables[id].grants = grants;
         self.note(Change::Table(id));
         Ok(self.done())
     }

@@ -10,20 +10,20 @@ use std::collections::BTreeMap;
 use mneme_proto::ids::{ClusterId, NodeId, ShardIndex};
 use mneme_proto::lineage::{self, Leader, Lineage, Position};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::version::CLUSTER_VERSION_SECOND;
 use serde::{Deserialize, Serialize};
 
 use crate::state::State;
 use crate::state::command::Outcome;
+use crate::state::node_registry::NodeRegistry;
 use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
 
 /// All leaders so far, and the nodes that refuse this history. Empty in cluster version 1.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(super) struct History {
-    pub(super) leaders: Vec<Leader>,
+pub(crate) struct History {
+    leaders: Vec<Leader>,
     /// The nodes that have followed another history and so refuse this catalogue. They are listed
     /// by name, because the catalogue may not know the node.
-    pub(super) refusing: BTreeMap<String, Refusing>,
+    refusing: BTreeMap<String, Refusing>,
 }
 
 /// A node that has followed another history.
@@ -50,67 +50,34 @@ pub enum HistoryChange {
     Obeys(String),
 }
 
-impl State {
-    /// Whether the cluster has version 2 or a later one.
-    #[must_use]
-    pub const fn has_second_version(&self) -> bool {
-        self.upkeep.version >= CLUSTER_VERSION_SECOND
-    }
-
-    /// Refuses `what` in a cluster of version 1.
-    ///
-    /// # Errors
-    /// [`Refusal::Schema`] with the remedy.
-    pub fn check_second_version(&self, what: &str) -> Result<(), Refusal> {
-        if self.has_second_version() {
-            return Ok(());
-        }
-        Err(Refusal::schema(
-            what,
-            "it needs cluster version 2: upgrade all nodes and members, and run `mneme \
-                  cluster finalize`",
-        ))
+impl History {
+    pub(super) fn new(leaders: Vec<Leader>) -> Self {
+        let refusing = BTreeMap::new();
+        Self { leaders, refusing }
     }
 
     /// The leaders so far, oldest first.
-    #[must_use]
-    pub fn leaders(&self) -> &[Leader] {
-        &self.history.leaders
-    }
-
-    /// Whether the history went through `position`.
-    #[must_use]
-    pub fn went_through(&self, position: Position) -> bool {
-        lineage::contains(self.leaders(), self.revision, position)
-    }
-
-    /// The history to send to a node: only the newest leader if that is `known`, otherwise all.
-    #[must_use]
-    pub fn lineage(&self, known: Option<u64>) -> Lineage {
-        let leaders = match self.leaders() {
-            [.., last] if Some(last.id) == known => vec![*last],
-            all => all.to_vec(),
-        };
-        let revision = self.revision;
-        Lineage { leaders, revision }
+    pub(crate) fn leaders(&self) -> &[Leader] {
+        &self.leaders
     }
 
     /// The nodes that have followed another history, by name.
-    #[must_use]
-    pub const fn refusing(&self) -> &BTreeMap<String, Refusing> {
-        &self.history.refusing
+    pub(crate) const fn refusing(&self) -> &BTreeMap<String, Refusing> {
+        &self.refusing
     }
 
     /// Whether a node of the set refuses the catalogue.
-    #[must_use]
-    pub fn is_disputed(&self, set: &ShardRecord) -> bool {
-        !self.refusing().is_empty() && set.members().any(|copy| self.is_refused_by(copy.node))
+    pub(crate) fn is_disputed(&self, set: &ShardRecord, nodes: &NodeRegistry) -> bool {
+        !self.refusing.is_empty()
+            && set
+                .members()
+                .any(|copy| self.is_refused_by(copy.node, nodes))
     }
 
-    fn is_refused_by(&self, node: NodeId) -> bool {
-        let refusing = self
-            .node(node)
-            .and_then(|n| self.refusing().get(&n.entry.name));
+    fn is_refused_by(&self, node: NodeId, nodes: &NodeRegistry) -> bool {
+        let refusing = nodes
+            .get(node)
+            .and_then(|n| self.refusing.get(&n.entry.name));
         refusing.is_some_and(|refusing| !refusing.is_taken_back)
     }
 
@@ -119,10 +86,16 @@ impl State {
     ///
     /// # Errors
     /// [`Refusal::Unavailable`] if only such nodes can serve one of its shards.
-    pub fn check_undisputed(&self, table: &TableRecord) -> Result<(), Refusal> {
-        let is_obeyed = |copy: &ReplicaRecord| self.is_live(copy) && !self.is_refused_by(copy.node);
-        let is_refused = |set: &ShardRecord| self.is_disputed(set) && !set.members().any(is_obeyed);
-        if self.refusing().is_empty() || !table.shards.iter().any(is_refused) {
+    pub(crate) fn check_undisputed(
+        &self,
+        table: &TableRecord,
+        nodes: &NodeRegistry,
+    ) -> Result<(), Refusal> {
+        let is_obeyed =
+            |copy: &ReplicaRecord| nodes.is_live(copy) && !self.is_refused_by(copy.node, nodes);
+        let is_refused =
+            |set: &ShardRecord| self.is_disputed(set, nodes) && !set.members().any(is_obeyed);
+        if self.refusing.is_empty() || !table.shards.iter().any(is_refused) {
             return Ok(());
         }
         let why = format!(
@@ -133,6 +106,47 @@ impl State {
         Err(Refusal::unavailable(why))
     }
 
+    /// Records that a node has followed another history. Returns whether that is news.
+    fn record_refusal(&mut self, name: String, position: Position) -> bool {
+        let is_new = self.refusing.get(&name).map(|r| r.position) != Some(position);
+        if is_new {
+            let refusing = Refusing {
+                position,
+                is_taken_back: false,
+            };
+            self.refusing.insert(name, refusing);
+        }
+        is_new
+    }
+
+    /// Forgets a node's refusal. Returns whether there was one.
+    pub(super) fn forget_refusal(&mut self, name: &str) -> bool {
+        self.refusing.remove(name).is_some()
+    }
+}
+
+impl State {
+    pub(crate) const fn history(&self) -> &History {
+        &self.history
+    }
+
+    /// Whether the history went through `position`.
+    #[must_use]
+    pub fn went_through(&self, position: Position) -> bool {
+        lineage::contains(self.history.leaders(), self.revision, position)
+    }
+
+    /// The history to send to a node: only the newest leader if that is `known`, otherwise all.
+    #[must_use]
+    pub fn lineage(&self, known: Option<u64>) -> Lineage {
+        let leaders = match self.history.leaders() {
+            [.., last] if Some(last.id) == known => vec![*last],
+            all => all.to_vec(),
+        };
+        let revision = self.revision;
+        Lineage { leaders, revision }
+    }
+
     pub(super) fn change_history(&mut self, change: HistoryChange) -> Result<Outcome, Refusal> {
         match change {
             HistoryChange::Found(cluster, version) => {
@@ -141,7 +155,7 @@ impl State {
                 }
                 return Ok(self.found(cluster));
             }
-            _ if !self.has_second_version() => {}
+            _ if !self.upkeep.has_second_version() => {}
             HistoryChange::Leads(id) => {
                 let from = self.revision;
                 let term = self.term;
@@ -150,7 +164,7 @@ impl State {
             HistoryChange::Refuses(name, position) => self.note_refusal(name, position),
             HistoryChange::TakeBack(name) => self.take_back(&name)?,
             HistoryChange::Obeys(name) => {
-                if self.history.refusing.remove(&name).is_some() {
+                if self.history.forget_refusal(&name) {
                     self.advance();
                 }
             }
@@ -161,15 +175,9 @@ impl State {
     /// Records a refusal. Deposes the primaries of the node's replica sets, whose rows may be old.
     fn note_refusal(&mut self, name: String, position: Position) {
         let node = self.node_named(&name).map(|n| n.entry.node);
-        let is_taken_back = false;
-        let refusing = Refusing {
-            position,
-            is_taken_back,
-        };
-        if self.refusing().get(&name).map(|r| r.position) == Some(position) {
+        if !self.history.record_refusal(name, position) {
             return;
         }
-        self.history.refusing.insert(name, refusing);
         self.advance();
         if let Some(node) = node {
             self.change_shared_sets(node, |table, index| {
@@ -181,7 +189,7 @@ impl State {
     /// Readmits a node that refused the catalogue. Its mutable copies leave every replica set that
     /// has another copy, because they may hold pushes of the other history.
     fn take_back(&mut self, name: &str) -> Result<(), Refusal> {
-        if !self.refusing().contains_key(name) {
+        if !self.history.refusing.contains_key(name) {
             let why = match self.node_named(name) {
                 Some(node) if node.entry.dead => "it has not refused this catalogue: start it once",
                 Some(_) => "it has not refused this catalogue, and is in use",
@@ -192,7 +200,7 @@ impl State {
                 format!("{why}; see `mneme status`"),
             ));
         }
-        let known = self.node_named(name).map(|_| self.dead_node_named(name));
+        let known = self.node_named(name).map(|_| self.nodes.dead_named(name));
         let node = known.transpose()?;
         self.advance();
         let refusing = self.history.refusing.entry(name.into());

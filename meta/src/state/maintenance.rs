@@ -2,16 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use mneme_proto::grantee::Grantee;
 use mneme_proto::ids::{Incarnation, NodeId};
 use mneme_proto::maintenance::{ClusterSettings, Maintenance, StopObstacle, Versions};
 use mneme_proto::readable::bytes;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::version::CLUSTER_VERSION_FIRST;
+use mneme_proto::version::{CLUSTER_VERSION_FIRST, CLUSTER_VERSION_SECOND};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::TEXT_BYTES_MAX;
 use crate::state::State;
 use crate::state::command::Outcome;
+use crate::state::node_registry::NodeRegistry;
 use crate::state::record::{ReplicaRecord, TableRecord};
 
 /// The cluster's settings and version, and the maintenance that operators have asked for.
@@ -53,6 +55,75 @@ impl Upkeep {
     pub fn member(&self, id: u64) -> Versions {
         self.members.get(&id).cloned().unwrap_or_default()
     }
+
+    /// Whether the cluster has version 2 or a later one.
+    pub(crate) const fn has_second_version(&self) -> bool {
+        self.version >= CLUSTER_VERSION_SECOND
+    }
+
+    /// Refuses `what` in a cluster of version 1.
+    ///
+    /// # Errors
+    /// [`Refusal::Schema`] with the remedy.
+    pub(crate) fn check_second_version(&self, what: &str) -> Result<(), Refusal> {
+        if self.has_second_version() {
+            return Ok(());
+        }
+        Err(Refusal::schema(
+            what,
+            "it needs cluster version 2: upgrade all nodes and members, and run `mneme \
+                  cluster finalize`",
+        ))
+    }
+
+    /// Refuses a `TENANT/NAME` grantee before cluster version 2: older servers cannot interpret it.
+    ///
+    /// # Errors
+    /// [`Refusal::Schema`] with the remedy.
+    pub(crate) fn check_form(&self, grantee: Grantee<'_>) -> Result<(), Refusal> {
+        match grantee {
+            Grantee::InTenant { .. } => {
+                self.check_second_version(&format!("the name within a tenant '{grantee}'"))
+            }
+            Grantee::Name(_) | Grantee::Tenant(_) => Ok(()),
+        }
+    }
+
+    /// Whether starting a move removes a stand-in (a load's substitute for a dead node's copy) that
+    /// a failed load left behind. Before cluster version 2 the stand-in blocks the move instead, as
+    /// in release 0.3.0, because all catalogue members must decide alike.
+    pub(crate) const fn moves_drop_stand_ins(&self) -> bool {
+        self.has_second_version()
+    }
+
+    /// Whether a full replica set forgets its removed copies even if no listed copy is live.
+    /// Release 0.3.0 does that, and all catalogue members must decide alike.
+    pub(super) const fn forgets_removed_early(&self) -> bool {
+        !self.has_second_version()
+    }
+
+    /// Returns the highest cluster version that all members and nodes support, even dead nodes.
+    ///
+    /// # Errors
+    /// Some processes speak a higher version, and the others keep the cluster where it is.
+    fn common_version(&self, members: &[u64], nodes: &NodeRegistry) -> Result<u32, Refusal> {
+        let nodes = nodes.all();
+        let nodes = nodes.map(|n| (n.versions.max, format!("node '{}'", n.entry.name)));
+        let member = |id: &u64| (self.member(*id).max, format!("member {id}"));
+        let all: Vec<_> = nodes.chain(members.iter().map(member)).collect();
+        let current = self.version;
+        match (all.iter().min(), all.iter().max()) {
+            (Some((lowest, who)), Some((highest, _)))
+                if *lowest <= current && *highest > current =>
+            {
+                Err(Refusal::conflict(
+                    format!("the upgrade to version {highest}"),
+                    format!("{who} speaks up to version {lowest}: upgrade it, or remove it"),
+                ))
+            }
+            (lowest, _) => Ok(lowest.map_or(current, |(lowest, _)| current.max(*lowest))),
+        }
+    }
 }
 
 impl State {
@@ -88,7 +159,9 @@ impl State {
                 settings.repair_after_ms = repair_after_ms.unwrap_or(settings.repair_after_ms);
                 settings.copy_bytes_per_s = copy_bytes_per_s.unwrap_or(settings.copy_bytes_per_s);
             }
-            Maintenance::Finalize => upkeep.version = self.common_version(members)?,
+            Maintenance::Finalize => {
+                upkeep.version = upkeep.common_version(members, &self.nodes)?;
+            }
         }
         if upkeep != self.upkeep {
             self.advance();
@@ -98,38 +171,13 @@ impl State {
     }
 
     fn drain(&mut self, name: &str, drains: bool) -> Result<Outcome, Refusal> {
-        let record = self.existing_node(name)?;
+        let record = self.nodes.existing(name)?;
         if record.is_draining != drains {
             let node = record.entry.node;
             self.advance();
-            self.nodes
-                .entry(node)
-                .and_modify(|n| n.is_draining = drains);
+            self.nodes[node].is_draining = drains;
         }
         Ok(self.done())
-    }
-
-    /// Returns the highest cluster version that all members and nodes support, even dead nodes.
-    ///
-    /// # Errors
-    /// Some processes speak a higher version, and the others keep the cluster where it is.
-    fn common_version(&self, members: &[u64]) -> Result<u32, Refusal> {
-        let nodes = self.nodes();
-        let nodes = nodes.map(|n| (n.versions.max, format!("node '{}'", n.entry.name)));
-        let member = |id: &u64| (self.upkeep.member(*id).max, format!("member {id}"));
-        let all: Vec<_> = nodes.chain(members.iter().map(member)).collect();
-        let current = self.upkeep.version;
-        match (all.iter().min(), all.iter().max()) {
-            (Some((lowest, who)), Some((highest, _)))
-                if *lowest <= current && *highest > current =>
-            {
-                Err(Refusal::conflict(
-                    format!("the upgrade to version {highest}"),
-                    format!("{who} speaks up to version {lowest}: upgrade it, or remove it"),
-                ))
-            }
-            (lowest, _) => Ok(lowest.map_or(current, |(lowest, _)| current.max(*lowest))),
-        }
     }
 
     /// Records the cluster versions that a process supports, without raising the revision, since no
@@ -148,7 +196,7 @@ impl State {
         match who {
             Announcer::Node(node, incarnation) => {
                 self.check_incarnation(node, incarnation)?;
-                self.nodes.entry(node).and_modify(|n| n.versions = versions);
+                self.nodes[node].versions = versions;
             }
             Announcer::Member(id) => drop(self.upkeep.members.insert(id, versions)),
         }
@@ -166,13 +214,13 @@ impl State {
         name: &str,
         silent: &[NodeId],
     ) -> Result<Vec<StopObstacle>, Refusal> {
-        let node = self.existing_node(name)?.entry.node;
+        let node = self.nodes.existing(name)?.entry.node;
         let obstacle = |table: &TableRecord| {
             let stays = |copy: &&ReplicaRecord| {
                 copy.node != node
                     && !silent.contains(&copy.node)
                     && self.is_live(copy)
-                    && !(table.takes_pushes() && self.has_sick_disk(copy.node))
+                    && !(table.takes_pushes() && self.nodes.has_sick_disk(copy.node))
                     && copy.region(table.generation).is_some()
             };
             let least = table.options.min_copies() as usize;

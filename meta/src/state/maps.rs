@@ -27,12 +27,12 @@ impl State {
         let is_named = map.nodes.iter().any(|entry| entry.node == node);
         if !is_named && table.is_followed_by(node) {
             // A node recognises its record of a table by its own entry.
-            map.nodes.push(self.nodes[&node].entry.clone());
+            map.nodes.push(self.nodes[node].entry.clone());
         }
         TableMap {
             grants: self.tenants.enforced_grants(table),
             loads: table.loads.iter().copied().collect(),
-            moves: self.moves_on(table, node),
+            moves: table.moves_on(node, &self.nodes),
             ..map
         }
     }
@@ -43,7 +43,7 @@ impl State {
         let mut indexes: BTreeMap<NodeId, u32> = BTreeMap::new();
         let mut index_of = |replica: &ReplicaRecord| {
             *indexes.entry(replica.node).or_insert_with(|| {
-                nodes.push(self.nodes[&replica.node].entry.clone());
+                nodes.push(self.nodes[replica.node].entry.clone());
                 nodes.len() as u32 - 1
             })
         };

@@ -21,6 +21,7 @@ pub mod history;
 pub mod maintenance;
 mod maps;
 pub mod moves;
+mod node_registry;
 pub(crate) mod nodes;
 mod positions;
 mod publish;
@@ -35,28 +36,30 @@ mod revocations;
 pub mod sickness;
 pub mod snapshots;
 mod stored_spec;
+mod table_registry;
 mod tables;
 pub mod tenants;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
 use mneme_proto::control::{Change, TableRef};
-use mneme_proto::grant::Grant;
 use mneme_proto::ids::{ClusterId, Generation, Incarnation, NodeId, Revision, TableId};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::revocation::Revocations;
 use serde::{Deserialize, Serialize};
 
 use crate::state::answers::Answers;
-use crate::state::command::{Command, Outcome};
-use crate::state::compact::Shared;
+use crate::state::command::{Command, GenerationBlock, Outcome};
 use crate::state::events::{Events, Since};
 use crate::state::feeds::Feeds;
+use crate::state::grants::AwaitedGrants;
 use crate::state::history::History;
 use crate::state::maintenance::Upkeep;
-use crate::state::record::{NodeRecord, TableRecord};
+use crate::state::node_registry::NodeRegistry;
+use crate::state::record::{NodeRecord, ReplicaRecord, TableRecord};
 use crate::state::repositories::Repositories;
 use crate::state::snapshots::SnapshotTimes;
+use crate::state::table_registry::{Creation, TableRegistry};
 use crate::state::tenants::Tenants;
 
 /// The last number given out of each kind (I-6).
@@ -68,27 +71,26 @@ struct LastIds {
     generation: Generation,
 }
 
-/// A table creation, remembered for retries. The same request number from another creator is a
-/// different request.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-struct Creation {
-    creator: Option<String>,
-    request: u64,
-    table: TableId,
+impl LastIds {
+    /// The only place that hands region generations out, each once (I-6).
+    fn take_generations(&mut self, count: u32) -> GenerationBlock {
+        let first = Generation(self.generation.0 + 1);
+        self.generation.0 += u64::from(count);
+        GenerationBlock { first, count }
+    }
 }
 
-/// Everything that the catalogue knows.
+/// Everything that the catalogue knows. Each part keeps its own invariants; `State` applies the
+/// commands, which span the parts and move the revision.
+///
+/// The order of the fields, including those of the parts, is the stored format.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct State {
     cluster: Option<ClusterId>,
     revision: Revision,
     given: LastIds,
-    nodes: BTreeMap<NodeId, NodeRecord>,
-    tables: BTreeMap<TableId, Shared<TableRecord>>,
-    /// Tables by tenant and name.
-    names: BTreeMap<(String, String), TableId>,
-    /// The newest creations, oldest first.
-    creates: VecDeque<Creation>,
+    nodes: NodeRegistry,
+    tables: TableRegistry,
     answered: Answers,
     events: Events,
     /// How often the catalogue was rebuilt. Each rebuild starts a higher range of ids.
@@ -106,12 +108,11 @@ pub struct State {
         skip_serializing_if = "mneme_proto::since::omits::<5, _>"
     )]
     history: History,
-    /// The grants from a backup for tables that have yet to be restored, by tenant and name.
     #[serde(
         deserialize_with = "mneme_proto::since::version::<5, _, _>",
         skip_serializing_if = "mneme_proto::since::omits::<5, _>"
     )]
-    awaited_grants: BTreeMap<(String, String), Vec<Grant>>,
+    awaited_grants: AwaitedGrants,
     /// The names of the repositories whose files the nodes must not change.
     #[serde(
         deserialize_with = "mneme_proto::since::version::<5, _, _>",
@@ -138,7 +139,7 @@ impl State {
     pub fn placement(&self) -> Self {
         Self {
             nodes: self.nodes.clone(),
-            tables: self.tables.clone(),
+            tables: self.tables.without_names(),
             upkeep: self.upkeep.clone(),
             tenants: self.tenants.clone(),
             ..Self::default()
@@ -158,8 +159,8 @@ impl State {
                 placed,
                 options,
             } => {
-                let table = (spec, options);
-                self.create_table(creator, request, table, loading, &candidates, placed)
+                let creation = Creation { creator, request };
+                self.create_table(creation, spec, options, loading, &candidates, placed)
             }
             Command::AbandonTable { table } => self.abandon_table(table),
             Command::DropTable { table } => self.drop_table(&table),
@@ -181,17 +182,27 @@ impl State {
                 level,
             } => self.grant(&table, &principal, level),
             Command::Rebuild(rebuilt) => self.rebuild(rebuilt),
-            Command::Revoke { revocation, now_ms } => self.revoke(revocation, now_ms),
-            Command::Unrevoke { name } => self.unrevoke(&name),
+            Command::Revoke { revocation, now_ms } => {
+                let list = revocations::with(&self.revocations.list, revocation, now_ms)?;
+                Ok(self.set_revocations(list))
+            }
+            Command::Unrevoke { name } => {
+                let list = revocations::without(&self.revocations.list, &name)?;
+                Ok(self.set_revocations(list))
+            }
             Command::ChangeRepository(change) => self.change_repository(change),
             Command::SetReadOnly(name, read_only) => self.set_read_only(name, read_only),
             Command::EditTenant(edit) => self.edit_tenant(edit),
             Command::ChangeSet(change) => self.change_set(change),
             Command::Promote(promotions) => Ok(self.promote(&promotions)),
-            Command::RemoveCopies { by, table, copies } => self.remove_copies(by, table, &copies),
+            Command::RemoveCopies { by, table, copies } => {
+                self.remove_copies(by.0, by.1, table, &copies)
+            }
             Command::MoveShards { table, moves } => self.move_shards(table, &moves),
             Command::StartMoves(plans) => Ok(self.start_moves(&plans)),
-            Command::FinishMoves { by, table, moves } => self.finish_moves(by, table, &moves),
+            Command::FinishMoves { by, table, moves } => {
+                self.finish_moves(by.0, by.1, table, &moves)
+            }
             Command::CancelMoves(moves) => Ok(self.cancel_moves(&moves)),
             Command::RestoreRemoved { table, copies } => self.restore_removed(&table, &copies),
             Command::NodeStopped { node, incarnation } => self.node_stopped(node, incarnation),
@@ -224,12 +235,13 @@ impl State {
             } => self.report(node, incarnation, shards),
             Command::NodeDied { node, incarnation } => self.node_died(node, incarnation),
             Command::NodeReturned { node, incarnation } => self.node_returned(node, incarnation),
-            Command::RenameNode { from, to } => self.rename_node(&from, to),
-            Command::RemoveNode { name } => {
-                let removed = self.remove_node(&name)?;
-                self.history.refusing.remove(&name);
-                Ok(removed)
+            Command::RenameNode { from, to } => {
+                let node = self.nodes.rename(&from, to)?;
+                self.advance();
+                self.note(Change::Node(node));
+                Ok(self.done())
             }
+            Command::RemoveNode { name } => self.remove_node(&name),
             Command::Diagnose(diagnosis) => self.diagnose(diagnosis),
         }
     }
@@ -269,10 +281,10 @@ impl State {
     /// Notes a change at the current revision, for clients and for the nodes that it is about.
     fn note(&mut self, change: Change) {
         let nodes = match change {
-            Change::Table(id) | Change::Dropped(id) => self.tables.get(&id).map(|t| t.followers()),
+            Change::Table(id) | Change::Dropped(id) => self.tables.get(id).map(|t| t.followers()),
             Change::Node(node) => {
                 self.feeds.restart(node, self.revision);
-                self.notify_peers(node);
+                self.feeds.notify_peers(node, self.revision, &self.tables);
                 None
             }
         };
@@ -283,6 +295,26 @@ impl State {
     fn note_to(&mut self, nodes: BTreeSet<NodeId>, change: Change) {
         self.feeds.push(nodes, self.revision, &change);
         self.events.push(self.revision, change);
+    }
+
+    /// Applies a change that may add or remove replicas of a table, and updates the nodes' shard
+    /// counts. Notifies every node that needs the table's map before or after the change.
+    fn reshape(&mut self, id: TableId, change: impl FnOnce(&mut TableRecord)) {
+        let forgets_early = self.upkeep.forgets_removed_early();
+        let table = &mut self.tables[id];
+        let mut nodes = table.followers();
+        self.nodes.count_replicas(table, -1);
+        change(table);
+        if table.loads.is_empty() {
+            let sets = table.shards.iter_mut().map(|shard| &mut shard.replicas);
+            sets.for_each(|set| set.retain(|replica| !replica.stand_in));
+        }
+        table.forget_finished_changes(|set| forgets_early || set.has_rows_in(&self.nodes));
+        table.count();
+        self.nodes.count_replicas(table, 1);
+        nodes.append(&mut table.followers());
+        self.note_to(nodes, Change::Table(id));
+        self.nodes.forget_removed();
     }
 
     fn done(&self) -> Outcome {
@@ -321,34 +353,30 @@ impl State {
         &self.revocations
     }
 
+    pub(crate) const fn node_registry(&self) -> &NodeRegistry {
+        &self.nodes
+    }
+
     /// All nodes.
     pub fn nodes(&self) -> impl Iterator<Item = &NodeRecord> {
-        self.nodes.values().filter(|node| !node.removed)
+        self.nodes.all()
     }
 
     /// The node of this name.
     #[must_use]
     pub fn node_named(&self, name: &str) -> Option<&NodeRecord> {
-        self.nodes().find(|node| node.entry.name == name)
-    }
-
-    /// The node of this name, or a refusal that says where the names are listed.
-    fn existing_node(&self, name: &str) -> Result<&NodeRecord, Refusal> {
-        self.node_named(name).ok_or_else(|| Refusal::Schema {
-            field: format!("node '{name}'"),
-            why: "there is none: see `mneme node list`".into(),
-        })
+        self.nodes.named(name)
     }
 
     /// A node.
     #[must_use]
     pub fn node(&self, node: NodeId) -> Option<&NodeRecord> {
-        self.nodes.get(&node)
+        self.nodes.get(node)
     }
 
     /// All tables, by id.
     pub fn tables(&self) -> impl Iterator<Item = &TableRecord> {
-        self.tables.values().map(|table| &**table)
+        self.tables.all()
     }
 
     /// A table.
@@ -356,17 +384,7 @@ impl State {
     /// # Errors
     /// [`Refusal::UnknownTable`].
     pub fn table(&self, table: &TableRef) -> Result<&TableRecord, Refusal> {
-        let id = match table {
-            TableRef::Id(id) => Some(*id),
-            TableRef::Name { tenant, name } => {
-                self.names.get(&(tenant.clone(), name.clone())).copied()
-            }
-        };
-        id.and_then(|id| self.tables.get(&id))
-            .map(|table| &**table)
-            .ok_or_else(|| Refusal::UnknownTable {
-                table: table.to_string(),
-            })
+        self.tables.find(table)
     }
 
     /// Checks that `incarnation` is the node's running one.
@@ -378,17 +396,7 @@ impl State {
         node: NodeId,
         incarnation: Incarnation,
     ) -> Result<&NodeRecord, Refusal> {
-        match self.nodes.get(&node) {
-            Some(record) if record.entry.incarnation == incarnation && !record.removed => {
-                Ok(record)
-            }
-            Some(record) => Err(Refusal::StaleIncarnation {
-                node: record.entry.name.clone(),
-            }),
-            None => Err(Refusal::StaleIncarnation {
-                node: format!("#{node}"),
-            }),
-        }
+        self.nodes.check_incarnation(node, incarnation)
     }
 
     /// Returns the changes after revision `from`. A future revision must come from another copy of
@@ -399,6 +407,25 @@ impl State {
             return Since::Compacted;
         }
         self.events.since(from)
+    }
+
+    /// Whether a node is dead, or not known at all.
+    #[must_use]
+    pub fn is_dead(&self, node: NodeId) -> bool {
+        self.nodes.is_dead(node)
+    }
+
+    /// Whether a copy is held by a node that is not dead.
+    #[must_use]
+    pub fn is_live(&self, copy: &ReplicaRecord) -> bool {
+        self.nodes.is_live(copy)
+    }
+
+    /// Whether a copy may become the primary as far as the state knows: its node is not dead, and
+    /// the running process has recovered the copy and reported its region.
+    #[must_use]
+    pub fn is_promotable(&self, copy: &ReplicaRecord) -> bool {
+        self.nodes.is_promotable(copy)
     }
 }
 

@@ -16,11 +16,12 @@ use mneme_proto::maintenance::MoveCause;
 use mneme_proto::map::{NodeEntry, TableState};
 use mneme_proto::moves::{FinishedMove, MapMoves, MoveEnd, MoveEntry};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::version::CLUSTER_VERSION_SECOND;
 use serde::{Deserialize, Serialize};
 
 use crate::state::State;
 use crate::state::command::Outcome;
+use crate::state::maintenance::Upkeep;
+use crate::state::node_registry::NodeRegistry;
 use crate::state::record::{Contents, MUTABLE, ReplicaRecord, ShardRecord, TableRecord};
 
 /// A change of one replica set.
@@ -134,57 +135,29 @@ impl TableRecord {
             self.forget_previous();
         }
     }
-}
-
-/// The sets that a command changes, by table, each with the move that begins in its new epoch.
-pub(super) type Changed = BTreeMap<TableId, BTreeMap<ShardIndex, (ShardRecord, Option<ShardMove>)>>;
-
-impl State {
-    /// Begins the moves whose sets are still in the epochs that the controller saw.
-    pub(super) fn start_moves(&mut self, plans: &[(ShardId, Epoch, MovePlan)]) -> Outcome {
-        let mut changed = Changed::new();
-        for (id, epoch, plan) in plans {
-            let started = self.tables.get(&id.table).and_then(|table| {
-                let shard = table.shards.get(id.shard.0 as usize)?;
-                let is_due = shard.epoch == *epoch && table.move_of(id.shard).is_none();
-                self.started(table, Some(shard).filter(|_| is_due)?, *plan)
-            });
-            if let Some(started) = started {
-                let sets = changed.entry(id.table).or_default();
-                sets.insert(id.shard, started);
-            }
-        }
-        self.change_sets(changed)
-    }
-
-    /// Whether starting a move removes a stand-in (a load's substitute for a dead node's copy) that
-    /// a failed load left behind. Before cluster version 2 the stand-in blocks the move instead, as
-    /// in release 0.3.0, because all catalogue members must decide alike.
-    pub(crate) const fn moves_drop_stand_ins(&self) -> bool {
-        self.upkeep().version >= CLUSTER_VERSION_SECOND
-    }
 
     /// The replica set at the start of a move, and the move itself unless it is done at once.
     fn started(
         &self,
-        table: &TableRecord,
         shard: &ShardRecord,
         mut plan: MovePlan,
+        nodes: &NodeRegistry,
+        upkeep: &Upkeep,
     ) -> Option<(ShardRecord, Option<ShardMove>)> {
-        if table.is_cache() {
-            return Some((self.empty_set_on(shard, plan.joiner?)?, None));
+        if self.is_cache() {
+            return Some((shard.empty_set_on(plan.joiner?, nodes)?, None));
         }
-        let has_primary = shard.primary().is_some_and(|copy| self.is_live(copy));
-        let is_settled = table.state() != TableState::Creating
-            && (self.moves_drop_stand_ins() || shard.replicas.iter().all(|copy| !copy.stand_in))
-            && (has_primary || !table.takes_pushes());
-        if !is_settled || !table.is_replicated() && plan.leaver.is_none() {
+        let has_primary = shard.primary().is_some_and(|copy| nodes.is_live(copy));
+        let is_settled = self.state() != TableState::Creating
+            && (upkeep.moves_drop_stand_ins() || shard.replicas.iter().all(|copy| !copy.stand_in))
+            && (has_primary || !self.takes_pushes());
+        if !is_settled || !self.is_replicated() && plan.leaver.is_none() {
             return None;
         }
         let mut next = shard.next_epoch();
         next.replicas.retain(|copy| !copy.stand_in);
         let incarnation = match plan.joiner {
-            Some(node) if self.is_dead(node) => return None,
+            Some(node) if nodes.is_dead(node) => return None,
             Some(node) => {
                 // A node that has lost its copy gets a new one.
                 next.replicas.retain(|copy| copy.node != node || !copy.gone);
@@ -192,23 +165,23 @@ impl State {
                 if next.replica(node).is_some() || next.replicas.is_empty() {
                     return None;
                 }
-                self.nodes[&node].entry.incarnation
+                nodes[node].entry.incarnation
             }
             None => Incarnation::default(),
         };
-        if table.loading || plan.joiner.is_none() && plan.successor.is_none() {
+        if self.loading || plan.joiner.is_none() && plan.successor.is_none() {
             let copy = CopyId(next.epoch.0);
             let empty = |node| ReplicaRecord {
-                loads_missed: table.allocated,
+                loads_missed: self.allocated,
                 ..ReplicaRecord::new(node, incarnation, copy)
             };
-            return Some((self.moved(table, next, plan, plan.joiner.map(empty))?, None));
+            return Some((self.moved(next, plan, plan.joiner.map(empty), nodes)?, None));
         }
         let running = ShardMove {
             plan,
             epoch: next.epoch,
             incarnation,
-            generations: (table.generation, table.allocated),
+            generations: (self.generation, self.allocated),
         };
         Some((next, Some(running)))
     }
@@ -216,23 +189,23 @@ impl State {
     /// Applies `plan` to a set. Returns `None` if the set would be left without a primary.
     fn moved(
         &self,
-        table: &TableRecord,
         mut set: ShardRecord,
         plan: MovePlan,
         joined: Option<ReplicaRecord>,
+        nodes: &NodeRegistry,
     ) -> Option<ShardRecord> {
-        let live = |set: &ShardRecord| set.members().filter(|c| self.is_live(c)).count();
-        let needed = live(&set).clamp(1, table.options.copies() as usize);
+        let live = |set: &ShardRecord| set.members().filter(|c| nodes.is_live(c)).count();
+        let needed = live(&set).clamp(1, self.options.copies() as usize);
         set.replicas.extend(joined);
         if let Some(node) = plan.successor {
-            let is_successor = |copy: &ReplicaRecord| copy.node == node && self.is_live(copy);
+            let is_successor = |copy: &ReplicaRecord| copy.node == node && nodes.is_live(copy);
             let at = set.replicas.iter().position(is_successor)?;
             set.replicas[..=at].rotate_right(1);
         }
         let Some(leaver) = plan.leaver else {
             return Some(set);
         };
-        if table.takes_pushes() && set.is_led_by(leaver) {
+        if self.takes_pushes() && set.is_led_by(leaver) {
             return None;
         }
         let mut smaller = set.clone();
@@ -245,21 +218,116 @@ impl State {
     }
 
     /// Whether a move can still lead to the set that was planned.
-    #[must_use]
-    pub fn can_finish(&self, table: &TableRecord, running: &ShardMove) -> bool {
+    fn can_finish(&self, running: &ShardMove, nodes: &NodeRegistry) -> bool {
         let runs = |node| {
-            let record = self.check_incarnation(node, running.incarnation);
+            let record = nodes.check_incarnation(node, running.incarnation);
             record.is_ok_and(|record| !record.entry.dead)
         };
-        running.generations == (table.generation, table.allocated)
+        running.generations == (self.generation, self.allocated)
             && running.plan.joiner.is_none_or(runs)
+    }
+
+    /// The replica set after a move, or `None` if the move's preconditions no longer hold.
+    fn finished(
+        &self,
+        set: &ShardRecord,
+        running: &ShardMove,
+        end: &MoveEnd,
+        nodes: &NodeRegistry,
+    ) -> Option<ShardRecord> {
+        if !self.can_finish(running, nodes) {
+            return None;
+        }
+        let copy = CopyId(running.epoch.0);
+        let incarnation = running.incarnation;
+        let joined = running.plan.joiner.map(|node| {
+            let mut joined = match end {
+                MoveEnd::Copied {
+                    versions,
+                    has_mutable,
+                } => {
+                    let mut joined = ReplicaRecord::new(node, incarnation, copy);
+                    joined.lacks_mutable = !has_mutable;
+                    joined.take_versions(set, [self.generation, self.previous], versions);
+                    joined
+                }
+                _ => ReplicaRecord::with_rows(node, incarnation, copy),
+            };
+            joined.loads_missed = self.allocated;
+            joined
+        });
+        let holds = |joined: &ReplicaRecord| joined.contents.contains_key(&self.generation);
+        if !joined.as_ref().is_none_or(holds) {
+            return None;
+        }
+        self.moved(set.next_epoch(), running.plan, joined, nodes)
+    }
+
+    /// Builds the part of a table's map that lists the moves and removed copies involving `node`.
+    pub(super) fn moves_on(&self, node: NodeId, nodes: &NodeRegistry) -> MapMoves {
+        let entry = |index: &ShardIndex| {
+            let running = self.move_of(*index)?;
+            let is_member = self.shards[index.0 as usize].replica(node).is_some();
+            let joiner = match running.plan.joiner {
+                Some(joiner) => Some(NodeEntry {
+                    incarnation: running.incarnation,
+                    ..nodes.get(joiner)?.entry.clone()
+                }),
+                None => None,
+            };
+            (is_member || running.plan.joiner == Some(node)).then_some(MoveEntry {
+                shard: *index,
+                generation: running.generations.0,
+                joiner,
+                leaver: running.plan.leaver,
+                hands_over: running.plan.successor.is_some(),
+            })
+        };
+        let own = |(index, removed): (&ShardIndex, &Vec<(NodeId, CopyId)>)| {
+            let (_, copy) = removed.iter().find(|(keeper, _)| *keeper == node)?;
+            Some((*index, *copy))
+        };
+        MapMoves {
+            moves: self.changes.moves.keys().filter_map(entry).collect(),
+            kept: self.changes.removed.iter().filter_map(own).collect(),
+            regions_from: self.changes.regions_from,
+        }
+    }
+}
+
+/// The sets that a command changes, by table, each with the move that begins in its new epoch.
+pub(super) type Changed = BTreeMap<TableId, BTreeMap<ShardIndex, (ShardRecord, Option<ShardMove>)>>;
+
+impl State {
+    /// Begins the moves whose sets are still in the epochs that the controller saw.
+    pub(super) fn start_moves(&mut self, plans: &[(ShardId, Epoch, MovePlan)]) -> Outcome {
+        let mut changed = Changed::new();
+        for (id, epoch, plan) in plans {
+            let started = self.tables.get(id.table).and_then(|table| {
+                let shard = table.shards.get(id.shard.0 as usize)?;
+                let is_due = shard.epoch == *epoch && table.move_of(id.shard).is_none();
+                table.started(is_due.then_some(shard)?, *plan, &self.nodes, &self.upkeep)
+            });
+            if let Some(started) = started {
+                let sets = changed.entry(id.table).or_default();
+                sets.insert(id.shard, started);
+            }
+        }
+        self.change_sets(changed)
+    }
+
+    /// Whether a move can still lead to the set that was planned.
+    #[must_use]
+    pub fn can_finish(&self, table: &TableRecord, running: &ShardMove) -> bool {
+        table.can_finish(running, &self.nodes)
     }
 
     /// Ends moves at the request of their primary or joiner. The epoch rises even if the replica
     /// set is unchanged, because the requesting primary waits for a new epoch.
     pub(super) fn finish_moves(
         &mut self,
-        (node, incarnation): (NodeId, Incarnation),
+        node: NodeId,
+        incarnation: Incarnation,
         id: TableId,
         moves: &[FinishedMove],
     ) -> Result<Outcome, Refusal> {
@@ -275,9 +343,9 @@ impl State {
             let is_primary = is_mutable && set.is_led_by(node);
             let is_joiner = running.plan.joiner == Some(node);
             let next = match end {
-                MoveEnd::Ready if is_primary => self.finished(table, set, running, end),
+                MoveEnd::Ready if is_primary => table.finished(set, running, end, &self.nodes),
                 MoveEnd::Copied { .. } if is_joiner && !is_mutable => {
-                    self.finished(table, set, running, end)
+                    table.finished(set, running, end, &self.nodes)
                 }
                 MoveEnd::Failed(_) if is_primary || is_joiner => None,
                 _ => continue,
@@ -288,47 +356,11 @@ impl State {
         Ok(self.change_sets(changed))
     }
 
-    /// The replica set after a move, or `None` if the move's preconditions no longer hold.
-    fn finished(
-        &self,
-        table: &TableRecord,
-        set: &ShardRecord,
-        running: &ShardMove,
-        end: &MoveEnd,
-    ) -> Option<ShardRecord> {
-        if !self.can_finish(table, running) {
-            return None;
-        }
-        let copy = CopyId(running.epoch.0);
-        let incarnation = running.incarnation;
-        let joined = running.plan.joiner.map(|node| {
-            let mut joined = match end {
-                MoveEnd::Copied {
-                    versions,
-                    has_mutable,
-                } => {
-                    let mut joined = ReplicaRecord::new(node, incarnation, copy);
-                    joined.lacks_mutable = !has_mutable;
-                    joined.take_versions(set, [table.generation, table.previous], versions);
-                    joined
-                }
-                _ => ReplicaRecord::with_rows(node, incarnation, copy),
-            };
-            joined.loads_missed = table.allocated;
-            joined
-        });
-        let holds = |joined: &ReplicaRecord| joined.contents.contains_key(&table.generation);
-        if !joined.as_ref().is_none_or(holds) {
-            return None;
-        }
-        self.moved(table, set.next_epoch(), running.plan, joined)
-    }
-
     /// Cancels moves. A move whose epoch has already ended is only forgotten.
     pub(super) fn cancel_moves(&mut self, moves: &[(ShardId, Epoch)]) -> Outcome {
         let mut changed = Changed::new();
         for (id, epoch) in moves {
-            let Some(table) = self.tables.get(&id.table) else {
+            let Some(table) = self.tables.get(id.table) else {
                 continue;
             };
             if table.changes.moves.get(&id.shard).map(|m| m.epoch) != Some(*epoch) {
@@ -356,37 +388,6 @@ impl State {
             });
         }
         self.done()
-    }
-
-    /// Builds the part of a table's map that lists the moves and removed copies involving `node`.
-    pub(super) fn moves_on(&self, table: &TableRecord, node: NodeId) -> MapMoves {
-        let entry = |index: &ShardIndex| {
-            let running = table.move_of(*index)?;
-            let is_member = table.shards[index.0 as usize].replica(node).is_some();
-            let joiner = match running.plan.joiner {
-                Some(joiner) => Some(NodeEntry {
-                    incarnation: running.incarnation,
-                    ..self.node(joiner)?.entry.clone()
-                }),
-                None => None,
-            };
-            (is_member || running.plan.joiner == Some(node)).then_some(MoveEntry {
-                shard: *index,
-                generation: running.generations.0,
-                joiner,
-                leaver: running.plan.leaver,
-                hands_over: running.plan.successor.is_some(),
-            })
-        };
-        let own = |(index, removed): (&ShardIndex, &Vec<(NodeId, CopyId)>)| {
-            let (_, copy) = removed.iter().find(|(keeper, _)| *keeper == node)?;
-            Some((*index, *copy))
-        };
-        MapMoves {
-            moves: table.changes.moves.keys().filter_map(entry).collect(),
-            kept: table.changes.removed.iter().filter_map(own).collect(),
-            regions_from: table.changes.regions_from,
-        }
     }
 }
 

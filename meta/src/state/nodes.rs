@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use mneme_proto::control::{Change, Held, HeldShard, NodeRegistration, PoolReport};
 use mneme_proto::ids::{
-    CopyId, Epoch, Generation, Incarnation, NodeId, Revision, ShardId, ShardIndex, TableGeneration,
+    CopyId, Epoch, Incarnation, NodeId, Revision, ShardId, ShardIndex, TableGeneration,
 };
 use mneme_proto::map::{Medium, NodeEntry, TableState};
 use mneme_proto::recovery::LogPosition;
@@ -13,12 +13,11 @@ use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Durability, validate_name};
 
 use crate::limits::{
-    GENERATIONS_AT_REGISTRATION, GENERATIONS_BLOCK_MAX, NODES_MAX, PATHS_MAX, POOLS_MAX,
-    TEXT_BYTES_MAX,
+    GENERATIONS_AT_REGISTRATION, GENERATIONS_BLOCK_MAX, PATHS_MAX, POOLS_MAX, TEXT_BYTES_MAX,
 };
-use crate::state::command::{GenerationBlock, Outcome};
+use crate::state::State;
+use crate::state::command::Outcome;
 use crate::state::record::{MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord, Vacancy};
-use crate::state::{State, limit_reached};
 
 /// What a node reports holding, by shard. A sealed shard may be held in several generations.
 type HeldByShard = BTreeMap<ShardId, Vec<Held>>;
@@ -37,22 +36,7 @@ impl State {
         keeps_previous: bool,
     ) -> Result<Outcome, Refusal> {
         check_registration(&node)?;
-        let last = self.nodes.values().find(|n| n.entry.name == node.name);
-        if let Some(NodeRecord { entry, .. }) = last
-            && !entry.dead
-            && node.succeeds != Some(entry.incarnation)
-        {
-            return Err(Refusal::NodeRuns {
-                node: node.name,
-                address: entry.address.clone(),
-            });
-        }
-        let known = last.map(|n| n.entry.node);
-        let shards = last.map_or(0, |n| n.shards);
-        let is_draining = last.is_some_and(|n| n.is_draining);
-        if known.is_none() && self.nodes.len() == NODES_MAX {
-            return Err(limit_reached("nodes", NODES_MAX, NODES_MAX));
-        }
+        let known = self.nodes.admit(&node)?;
         let revision = self.advance();
         let id = known.unwrap_or_else(|| {
             self.given.node.0 += 1;
@@ -60,7 +44,7 @@ impl State {
         });
         self.given.incarnation.0 += 1;
         let incarnation = self.given.incarnation;
-        let generations = self.give_generations(GENERATIONS_AT_REGISTRATION);
+        let generations = self.given.take_generations(GENERATIONS_AT_REGISTRATION);
         let held = by_shard(node.held);
         let entry = NodeEntry {
             node: id,
@@ -71,15 +55,11 @@ impl State {
             dead: false,
             media: node.media,
         };
-        let record = NodeRecord {
-            shards,
-            is_draining,
-            ..NodeRecord::new(entry, node.pools, generations.first)
-        };
-        self.nodes.insert(id, record);
+        let record = NodeRecord::new(entry, node.pools, generations.first);
+        self.nodes.register(record);
         self.note(Change::Node(id));
         self.rejoin_tables(id, incarnation, &held, keeps_previous);
-        if self.has_second_version() {
+        if self.upkeep.has_second_version() {
             self.note_forgotten_copies(id, &held);
         }
         Ok(Outcome::Registered {
@@ -99,8 +79,8 @@ impl State {
         keeps_previous: bool,
     ) {
         let mut without_previous = Vec::new();
-        let has_second_version = self.has_second_version();
-        for table in self.tables.values_mut().filter(|t| t.is_on(id)) {
+        let has_second_version = self.upkeep.has_second_version();
+        for table in self.tables.filter_mut(|t| t.is_on(id)) {
             let previous = table.previous;
             let mut unused = table.unused_sets(id);
             // Release 0.3.0 restarts no replica set, and all catalogue members must decide alike.
@@ -125,7 +105,7 @@ impl State {
         let mut found = BTreeMap::<_, Vec<_>>::new();
         let is_earlier = |copy: CopyId| Revision(copy.0).term() < term;
         for (id, held) in held {
-            let table = self.tables.get(&id.table).filter(|t| t.is_replicated());
+            let table = self.tables.get(id.table).filter(|t| t.is_replicated());
             let set = table.and_then(|table| table.shards.get(id.shard.0 as usize));
             let (Some(table), Some(set), Some(copy)) = (table, set, mutable_copy(held)) else {
                 continue;
@@ -175,7 +155,7 @@ impl State {
             return Err(Refusal::unavailable(why));
         }
         self.set_dead(node, false);
-        for table in Vec::from_iter(self.tables.keys().copied()) {
+        for table in Vec::from_iter(self.tables().map(|table| table.id)) {
             self.release_removed(table);
         }
         Ok(self.done())
@@ -189,51 +169,22 @@ impl State {
         incarnation: Incarnation,
     ) -> Result<Outcome, Refusal> {
         self.node_died(node, incarnation)?;
-        self.nodes.entry(node).and_modify(|n| n.has_stopped = true);
+        self.nodes[node].has_stopped = true;
         Ok(self.done())
     }
 
     fn set_dead(&mut self, node: NodeId, dead: bool) {
-        let record = self.nodes.get_mut(&node);
-        let Some(record) = record.filter(|record| record.entry.dead != dead) else {
+        if self.is_dead(node) == dead {
             return;
-        };
-        record.entry.dead = dead;
+        }
+        self.nodes[node].entry.dead = dead;
         self.advance();
         self.note(Change::Node(node));
         let is_affected =
             |table: &TableRecord| (dead || table.is_replicated()) && table.is_on(node);
-        for table in self.tables.values_mut().filter(|table| is_affected(table)) {
-            let takes_pushes = table.takes_pushes();
-            let allocated = table.allocated;
-            for shard in &mut table.shards {
-                if dead && shard.is_led_by(node) {
-                    // Keep an existing vacancy: the lease of the node's previous process may still
-                    // run (I-3).
-                    shard.end_primary(takes_pushes, shard.vacancy.unwrap_or_default());
-                } else if !dead && let Some(copy) = shard.replica_mut(node) {
-                    copy.loads_missed = allocated;
-                }
-            }
-            table.count();
+        for table in self.tables.filter_mut(is_affected) {
+            table.set_node_dead(node, dead);
         }
-    }
-
-    /// Renames a dead node. Its data directory adopts the new name when the node is started with a
-    /// certificate of that name.
-    pub(super) fn rename_node(&mut self, from: &str, to: String) -> Result<Outcome, Refusal> {
-        let node = self.dead_node_named(from)?;
-        validate_name("node", &to)?;
-        if self.nodes.values().any(|other| other.entry.name == to) {
-            return Err(Refusal::schema(
-                format!("node '{to}'"),
-                "the name is taken: choose another",
-            ));
-        }
-        self.advance();
-        self.nodes.entry(node).and_modify(|n| n.entry.name = to);
-        self.note(Change::Node(node));
-        Ok(self.done())
     }
 
     pub(super) fn take_generations(
@@ -251,14 +202,7 @@ impl State {
             ));
         }
         self.advance();
-        Ok(Outcome::Generations(self.give_generations(count)))
-    }
-
-    /// The only place that hands region generations out, each once (I-6).
-    fn give_generations(&mut self, count: u32) -> GenerationBlock {
-        let first = Generation(self.given.generation.0 + 1);
-        self.given.generation.0 += u64::from(count);
-        GenerationBlock { first, count }
+        Ok(Outcome::Generations(self.given.take_generations(count)))
     }
 }
 
@@ -347,6 +291,21 @@ impl TableRecord {
             let set = &mut self.shards[*index];
             if set.members().any(|copy| copy.gone) {
                 set.begin();
+            }
+        }
+        self.count();
+    }
+
+    /// Ends the primaries of a node that has died, or notes the loads that a returned one missed.
+    fn set_node_dead(&mut self, node: NodeId, dead: bool) {
+        let takes_pushes = self.takes_pushes();
+        for shard in &mut self.shards {
+            if dead && shard.is_led_by(node) {
+                // Keep an existing vacancy: the lease of the node's previous process may still
+                // run (I-3).
+                shard.end_primary(takes_pushes, shard.vacancy.unwrap_or_default());
+            } else if !dead && let Some(copy) = shard.replica_mut(node) {
+                copy.loads_missed = self.allocated;
             }
         }
         self.count();

@@ -27,7 +27,7 @@ impl State {
         self.check_incarnation(node, incarnation)?;
         let mut restored = BTreeSet::new();
         for copy in positions {
-            let shard = self.mutable_shard(copy.shard);
+            let shard = self.tables.mutable_shard(copy.shard);
             if shard.is_some_and(|shard| shard.advance_copy(node, copy)) {
                 restored.insert(copy.shard.table);
             }
@@ -39,12 +39,6 @@ impl State {
             self.reshape(table, |_| {});
         }
         Ok(self.done())
-    }
-
-    fn mutable_shard(&mut self, shard: ShardId) -> Option<&mut ShardRecord> {
-        let table = self.tables.get_mut(&shard.table);
-        let table = table.filter(|table| table.takes_pushes())?;
-        table.shards.get_mut(shard.shard.0 as usize)
     }
 
     /// Returns the log positions and ids by which a starting node detects an outdated directory.

@@ -15,6 +15,7 @@ use mneme_proto::table_options::ReplacedTable;
 
 use crate::state::State;
 use crate::state::command::Outcome;
+use crate::state::node_registry::NodeRegistry;
 use crate::state::record::{Contents, MUTABLE, ReplicaRecord, ShardRecord, TableRecord};
 use crate::state::report::check_region;
 
@@ -34,20 +35,20 @@ impl State {
         let mut named = by_replica(replicas)?;
         let record = self
             .tables
-            .get(&table)
+            .get(table)
             .ok_or_else(|| Refusal::UnknownTable {
                 table: format!("#{table}"),
             })?;
         record.check_publishable(generation)?;
         record.update_named(generation, &mut named);
-        if self.has_second_version() {
+        if self.upkeep.has_second_version() {
             record.follow_relocations(generation, &mut named);
         }
         for ((_, node), replica) in &named {
             let node = self.check_incarnation(*node, replica.incarnation)?;
             check_region(node, &replica.region, self.given.generation.0)?;
         }
-        self.check_named(record, generation, &named)?;
+        record.check_named(generation, &named, &self.nodes)?;
         if record.generation == generation {
             return Ok(self.done());
         }
@@ -65,6 +66,22 @@ impl State {
         });
         Ok(self.done())
     }
+
+    /// A table's published generation, and its previous and staged ones that are complete.
+    #[must_use]
+    pub fn versions(&self, table: &TableRecord) -> TableVersions {
+        let staged = table.loads.iter();
+        TableVersions {
+            table: table.id,
+            published: table.generation,
+            previous: Some(table.previous)
+                .filter(|previous| *previous != MUTABLE)
+                .and_then(|previous| table.version(previous, &self.nodes)),
+            staged: staged
+                .filter_map(|g| table.version(*g, &self.nodes))
+                .collect(),
+        }
+    }
 }
 
 fn by_replica(replicas: Vec<SealedReplica>) -> Result<Named, Refusal> {
@@ -79,100 +96,6 @@ fn by_replica(replicas: Vec<SealedReplica>) -> Result<Named, Refusal> {
         }
     }
     Ok(named)
-}
-
-impl State {
-    /// A table's published generation, and its previous and staged ones that are complete.
-    #[must_use]
-    pub fn versions(&self, table: &TableRecord) -> TableVersions {
-        let staged = table.loads.iter();
-        TableVersions {
-            table: table.id,
-            published: table.generation,
-            previous: Some(table.previous)
-                .filter(|previous| *previous != MUTABLE)
-                .and_then(|previous| self.version(table, previous)),
-            staged: staged.filter_map(|g| self.version(table, *g)).collect(),
-        }
-    }
-
-    /// The replicas of a generation, as `Publish` lists them. `None` if any has not been reported.
-    fn version(&self, table: &TableRecord, generation: TableGeneration) -> Option<SealedVersion> {
-        let mut replicas = Vec::new();
-        for (shard, index) in table.shards.iter().zip(0..) {
-            let holds = |replica: &ReplicaRecord| replica.region(generation).is_some();
-            for replica in self.holders(table, shard, generation, holds) {
-                replicas.push(SealedReplica {
-                    shard: ShardIndex(index),
-                    node: replica.node,
-                    incarnation: replica.incarnation,
-                    region: replica.region(generation)?.clone(),
-                });
-            }
-        }
-        Some(SealedVersion {
-            generation,
-            replicas,
-        })
-    }
-
-    /// Returns the shard's replicas that must hold `generation` for a publish, at least one. That
-    /// is the stand-in if it `holds` the generation and is needed, or else all copies not excused.
-    fn holders<'a>(
-        &self,
-        table: &TableRecord,
-        shard: &'a ShardRecord,
-        generation: TableGeneration,
-        holds: impl Fn(&ReplicaRecord) -> bool,
-    ) -> Vec<&'a ReplicaRecord> {
-        let is_held = shard.members().any(&holds);
-        if let Some(stand_in) = shard.replicas.iter().find(|r| r.stand_in && holds(r))
-            && !(is_held && table.is_replicated())
-        {
-            return vec![stand_in];
-        }
-        let may_lack =
-            |r: &ReplicaRecord| generation <= r.loads_missed || generation == table.previous;
-        let is_excused = |r: &ReplicaRecord| {
-            !self.is_live(r) || may_lack(r) && !r.contents.contains_key(&generation)
-        };
-        let must_hold = |r: &&ReplicaRecord| !is_held || holds(r) || !is_excused(r);
-        shard.members().filter(must_hold).collect()
-    }
-
-    /// Checks that `named` lists exactly the replicas that must hold the generation, that those of
-    /// one shard agree, and that none has changed since it was sealed.
-    fn check_named(
-        &self,
-        table: &TableRecord,
-        generation: TableGeneration,
-        named: &Named,
-    ) -> Result<(), Refusal> {
-        let mut replicas = 0;
-        for (shard, index) in table.shards.iter().zip(0..) {
-            let of = |replica: &ReplicaRecord| named.get(&(ShardIndex(index), replica.node));
-            let mut digest = None;
-            for replica in self.holders(table, shard, generation, |r| of(r).is_some()) {
-                replicas += 1;
-                let what = || format!("shard {index} on node {}", replica.node);
-                let sealed =
-                    of(replica).ok_or_else(|| Refusal::conflict(what(), "it is not named"))?;
-                replica
-                    .check_sealed(generation, sealed)
-                    .map_err(|why| Refusal::conflict(what(), why))?;
-                if *digest.get_or_insert(sealed.region.digest) != sealed.region.digest {
-                    let why = "its rows differ from those of another copy: load them again";
-                    return Err(Refusal::conflict(what(), why));
-                }
-            }
-        }
-        if replicas == named.len() {
-            return Ok(());
-        }
-        let why = format!("{} replicas are named, it has {replicas}", named.len());
-        let what = format!("table '{}'", table.spec.full_name());
-        Err(Refusal::conflict(what, why))
-    }
 }
 
 impl TableRecord {
@@ -316,6 +239,84 @@ impl TableRecord {
                 },
             );
         }
+    }
+
+    /// The replicas of a generation, as `Publish` lists them. `None` if any has not been reported.
+    fn version(&self, generation: TableGeneration, nodes: &NodeRegistry) -> Option<SealedVersion> {
+        let mut replicas = Vec::new();
+        for (shard, index) in self.shards.iter().zip(0..) {
+            let holds = |replica: &ReplicaRecord| replica.region(generation).is_some();
+            for replica in self.holders(shard, generation, nodes, holds) {
+                replicas.push(SealedReplica {
+                    shard: ShardIndex(index),
+                    node: replica.node,
+                    incarnation: replica.incarnation,
+                    region: replica.region(generation)?.clone(),
+                });
+            }
+        }
+        Some(SealedVersion {
+            generation,
+            replicas,
+        })
+    }
+
+    /// Returns the shard's replicas that must hold `generation` for a publish, at least one. That
+    /// is the stand-in if it `holds` the generation and is needed, or else all copies not excused.
+    fn holders<'a>(
+        &self,
+        shard: &'a ShardRecord,
+        generation: TableGeneration,
+        nodes: &NodeRegistry,
+        holds: impl Fn(&ReplicaRecord) -> bool,
+    ) -> Vec<&'a ReplicaRecord> {
+        let is_held = shard.members().any(&holds);
+        if let Some(stand_in) = shard.replicas.iter().find(|r| r.stand_in && holds(r))
+            && !(is_held && self.is_replicated())
+        {
+            return vec![stand_in];
+        }
+        let may_lack =
+            |r: &ReplicaRecord| generation <= r.loads_missed || generation == self.previous;
+        let is_excused = |r: &ReplicaRecord| {
+            !nodes.is_live(r) || may_lack(r) && !r.contents.contains_key(&generation)
+        };
+        let must_hold = |r: &&ReplicaRecord| !is_held || holds(r) || !is_excused(r);
+        shard.members().filter(must_hold).collect()
+    }
+
+    /// Checks that `named` lists exactly the replicas that must hold the generation, that those of
+    /// one shard agree, and that none has changed since it was sealed.
+    fn check_named(
+        &self,
+        generation: TableGeneration,
+        named: &Named,
+        nodes: &NodeRegistry,
+    ) -> Result<(), Refusal> {
+        let mut replicas = 0;
+        for (shard, index) in self.shards.iter().zip(0..) {
+            let of = |replica: &ReplicaRecord| named.get(&(ShardIndex(index), replica.node));
+            let mut digest = None;
+            for replica in self.holders(shard, generation, nodes, |r| of(r).is_some()) {
+                replicas += 1;
+                let what = || format!("shard {index} on node {}", replica.node);
+                let sealed =
+                    of(replica).ok_or_else(|| Refusal::conflict(what(), "it is not named"))?;
+                replica
+                    .check_sealed(generation, sealed)
+                    .map_err(|why| Refusal::conflict(what(), why))?;
+                if *digest.get_or_insert(sealed.region.digest) != sealed.region.digest {
+                    let why = "its rows differ from those of another copy: load them again";
+                    return Err(Refusal::conflict(what(), why));
+                }
+            }
+        }
+        if replicas == named.len() {
+            return Ok(());
+        }
+        let why = format!("{} replicas are named, it has {replicas}", named.len());
+        let what = format!("table '{}'", self.spec.full_name());
+        Err(Refusal::conflict(what, why))
     }
 }
 

@@ -33,6 +33,7 @@ use crate::state::command::Outcome;
 use crate::state::events::Events;
 use crate::state::feeds::Feeds;
 use crate::state::moves::SetChanges;
+use crate::state::node_registry::NodeRegistry;
 use crate::state::nodes::mutable_copy;
 use crate::state::record::{
     Contents, MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord, Tally, Vacancy,
@@ -73,20 +74,11 @@ impl State {
         self.check_young()?;
         let base = below(rebuilt.term);
         let revision = Revision(base + 1);
-        let mut nodes: BTreeMap<_, _> = rebuilt
-            .nodes
-            .into_iter()
-            .map(|n| (n.entry.node, n))
-            .collect();
-        for replica in rebuilt.tables.iter().flat_map(TableRecord::replicas) {
-            if let Some(node) = nodes.get_mut(&replica.node) {
-                node.shards += 1;
-            }
+        let mut nodes = NodeRegistry::new(rebuilt.nodes);
+        for table in &rebuilt.tables {
+            nodes.count_replicas(table, 1);
         }
-        let named = |table: &TableRecord| {
-            let spec = &table.spec;
-            ((spec.tenant.clone(), spec.name.clone()), table.id)
-        };
+        self.tables.replace_all(rebuilt.tables);
         *self = Self {
             snapshot_times: Default::default(),
             cluster: Some(rebuilt.cluster),
@@ -97,14 +89,8 @@ impl State {
                 table: TableId(base),
                 generation: Generation(base),
             },
-            names: rebuilt.tables.iter().map(named).collect(),
             nodes,
-            tables: rebuilt
-                .tables
-                .into_iter()
-                .map(|t| (t.id, t.into()))
-                .collect(),
-            creates: std::mem::take(&mut self.creates),
+            tables: std::mem::take(&mut self.tables),
             answered: std::mem::take(&mut self.answered),
             repositories: std::mem::take(&mut self.repositories),
             read_only: std::mem::take(&mut self.read_only),
@@ -112,7 +98,7 @@ impl State {
             upkeep: std::mem::take(&mut self.upkeep),
             tenants: std::mem::take(&mut self.tenants),
             history: Default::default(),
-            awaited_grants: BTreeMap::new(),
+            awaited_grants: Default::default(),
             feeds: Feeds::default(),
             term: rebuilt.term,
             revocations: Revocations {
@@ -332,7 +318,7 @@ impl<'a> Sources<'a> {
                 // Records of releases up to 0.2.0 have one id for the shard.
                 let began = Some(Epoch(replica.copy.0)).filter(|id| id.0 > 0);
                 let began = began.unwrap_or(shard.began);
-                let mut rebuilt = self.replica(record, (index, began), replica, node, previous);
+                let mut rebuilt = self.replica(record, index, began, replica, node, previous);
                 rebuilt.stand_in = !record.options.is_replicated() && at > 0 && replica.lost;
                 for &load in &loads {
                     let digest = self.digest(node.node, record.table, index, load);
@@ -461,17 +447,18 @@ impl<'a> Sources<'a> {
     fn replica(
         &self,
         table: &records::TableRecord,
-        (index, copy): (ShardIndex, Epoch),
+        index: ShardIndex,
+        copy: Epoch,
         replica: &records::ReplicaRecord,
         node: &NodeEntry,
         previous: TableGeneration,
     ) -> ReplicaRecord {
         let answered = self.answered.get(&node.node);
-        let last_life = answered.map(|node| node.entry.incarnation);
-        let last_life = last_life.or_else(|| Some(self.missing.get(&node.node)?.incarnation));
+        let incarnation = answered.map(|node| node.entry.incarnation);
+        let incarnation = incarnation.or_else(|| Some(self.missing.get(&node.node)?.incarnation));
         let mut rebuilt = ReplicaRecord::new(
             node.node,
-            last_life.unwrap_or(replica.incarnation),
+            incarnation.unwrap_or(replica.incarnation),
             CopyId(copy.0),
         );
         let is_replicated = table.options.is_replicated();

@@ -2,24 +2,20 @@
 //! the sets are full and served again, so that an operator can fall back on one if all *listed*
 //! copies, those still in the set, are lost.
 
-use std::collections::BTreeMap;
-
 use mneme_proto::control::{CopyRemoval, TableRef};
 use mneme_proto::ids::{NodeId, ShardIndex, TableId};
 use mneme_proto::moves::RemovedCopy;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::version::CLUSTER_VERSION_SECOND;
 
 use crate::state::State;
 use crate::state::command::Outcome;
-use crate::state::record::{MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord};
+use crate::state::node_registry::NodeRegistry;
+use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
 
 impl ShardRecord {
     /// Whether one of `nodes` is not dead, and has reported the mutable rows of a listed copy.
-    pub(super) fn has_rows_in(&self, nodes: &BTreeMap<NodeId, NodeRecord>) -> bool {
-        let runs = |node| nodes.get(&node).is_some_and(|node| !node.entry.dead);
-        self.members()
-            .any(|copy| !copy.gone && copy.region(MUTABLE).is_some() && runs(copy.node))
+    pub(super) fn has_rows_in(&self, nodes: &NodeRegistry) -> bool {
+        self.members().any(|copy| nodes.is_promotable(copy))
     }
 }
 
@@ -40,12 +36,6 @@ impl TableRecord {
 }
 
 impl State {
-    /// Whether a full replica set forgets its removed copies even if no listed copy is live.
-    /// Release 0.3.0 does that, and all catalogue members must decide alike.
-    pub(super) const fn forgets_removed_early(&self) -> bool {
-        self.upkeep().version < CLUSTER_VERSION_SECOND
-    }
-
     /// Forgets the removed copies of a table's full sets that have a live copy again.
     pub(super) fn release_removed(&mut self, id: TableId) {
         let is_due = |table: &TableRecord| {
@@ -56,7 +46,7 @@ impl State {
                         && set.has_rows_in(&self.nodes)
                 })
         };
-        if !self.forgets_removed_early() && self.table(&TableRef::Id(id)).is_ok_and(is_due) {
+        if !self.upkeep.forgets_removed_early() && self.table(&TableRef::Id(id)).is_ok_and(is_due) {
             self.advance();
             self.reshape(id, |_| {});
         }
@@ -78,7 +68,7 @@ impl State {
         let is_last = |shard: &&ShardIndex| {
             let set = &table.shards[shard.0 as usize];
             let is_forgotten = set.members().count() as u64 >= copies
-                && (self.forgets_removed_early() || set.has_rows_in(&self.nodes));
+                && (self.upkeep.forgets_removed_early() || set.has_rows_in(&self.nodes));
             is_forgotten && !set.members().any(is_heard)
         };
         let Some(shard) = table.changes.removed.keys().find(is_last) else {
@@ -104,7 +94,7 @@ impl State {
             let set = &table.shards[shard.0 as usize];
             let committed = set.members().map(|copy| copy.position.index).max();
             let is_served = set.has_rows_in(&self.nodes);
-            let keepers = table.removed_from(shard).filter_map(|n| self.nodes.get(&n));
+            let keepers = table.removed_from(shard).filter_map(|n| self.nodes.get(n));
             let keepers = keepers.filter(|node| !(node.removed || node.entry.dead && is_served));
             copies.extend(keepers.map(|node| RemovedCopy {
                 shard,

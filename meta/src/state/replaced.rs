@@ -58,8 +58,7 @@ impl State {
             record.check_unprotected("left without its mutable rows")?;
             let id = record.id;
             self.advance();
-            let record = self.tables.get_mut(&id).expect("it was found above");
-            record.options.replaced = None;
+            self.tables[id].options.replaced = None;
             self.note(Change::Table(id));
         }
         Ok(self.done())

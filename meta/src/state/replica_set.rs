@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::state::State;
 use crate::state::command::Outcome;
+use crate::state::node_registry::NodeRegistry;
 use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
 
 /// A change of a shard's replica set, conditional on the state that its sender saw.
@@ -84,12 +85,12 @@ impl ShardRecord {
 
     /// The set after `step`, in the next epoch, or the reason why the step is invalid.
     pub(super) fn after(&self, step: SetStep) -> Result<Self, &'static str> {
-        let place = |node| self.replicas.iter().position(|r| r.node == node);
+        let position = |node| self.replicas.iter().position(|r| r.node == node);
         let mut next = self.clone();
         next.epoch.0 += 1;
         match step {
             SetStep::Promote { node, .. } => {
-                let at = place(node).ok_or("it lists no copy of that node")?;
+                let at = position(node).ok_or("it lists no copy of that node")?;
                 if self.replicas[at].gone {
                     return Err("that node has lost its copy");
                 }
@@ -107,13 +108,13 @@ impl ShardRecord {
                 incarnation,
                 copy,
             } => {
-                if place(node).is_some() {
+                if position(node).is_some() {
                     return Err("it lists a copy of that node already");
                 }
                 let joiner = ReplicaRecord::with_rows(node, incarnation, copy);
                 next.replicas.push(joiner);
             }
-            SetStep::Remove { node } => match place(node) {
+            SetStep::Remove { node } => match position(node) {
                 Some(0) => return Err("its primary cannot leave it"),
                 Some(at) => drop(next.replicas.remove(at)),
                 None => return Err("it lists no copy of that node"),
@@ -132,7 +133,7 @@ impl State {
         let table = self.table(&TableRef::Id(id.table))?;
         let shard = table.shards.get(index);
         let shard = shard.ok_or(Refusal::NotServed { shard: id.shard })?;
-        self.check_change(table, shard, change)?;
+        table.check_change(shard, change, &self.nodes)?;
         let next = shard.after(change.step).map_err(|why| Refusal::Conflict {
             what: format!(
                 "the set of shard {} of '{}'",
@@ -146,13 +147,15 @@ impl State {
         self.reshape(id.table, |table| table.shards[index] = next);
         Ok(self.done())
     }
+}
 
+impl TableRecord {
     /// Checks that the epoch and the incarnations that the change names are current.
     fn check_change(
         &self,
-        table: &TableRecord,
         shard: &ShardRecord,
         change: SetChange,
+        nodes: &NodeRegistry,
     ) -> Result<(), Refusal> {
         if shard.epoch != change.epoch {
             return Err(Refusal::WrongEpoch {
@@ -162,19 +165,19 @@ impl State {
             });
         }
         if let Some(primary) = shard.replicas.first() {
-            self.check_incarnation(primary.node, change.primary)?;
+            nodes.check_incarnation(primary.node, change.primary)?;
         }
         match change.step {
-            SetStep::Add { .. } if !table.takes_pushes() => Err(Refusal::table_state(
-                table.spec.name.clone(),
-                table.state().word(),
+            SetStep::Add { .. } if !self.takes_pushes() => Err(Refusal::table_state(
+                self.spec.name.clone(),
+                self.state().word(),
                 "only copies of mutable rows join a set",
             )),
             SetStep::Add {
                 node, incarnation, ..
             }
             | SetStep::Promote { node, incarnation } => {
-                self.check_incarnation(node, incarnation).map(drop)
+                nodes.check_incarnation(node, incarnation).map(drop)
             }
             SetStep::Remove { .. } => Ok(()),
         }

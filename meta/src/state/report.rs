@@ -14,6 +14,7 @@ use mneme_proto::refusal::Refusal;
 use crate::limits::FAILURE_BYTES_MAX;
 use crate::state::State;
 use crate::state::command::Outcome;
+use crate::state::node_registry::NodeRegistry;
 use crate::state::record::{
     Contents, MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord, Tally, Vacancy,
 };
@@ -31,9 +32,6 @@ enum Effect {
     Map,
 }
 
-/// Says whether a node is dead.
-type IsDead<'a> = &'a dyn Fn(NodeId) -> bool;
-
 impl State {
     pub(super) fn report(
         &mut self,
@@ -48,17 +46,16 @@ impl State {
             }
         }
         let mut effects = BTreeMap::new();
-        let is_dead = |node| self.nodes.get(&node).is_none_or(|node| node.entry.dead);
         for report in shards {
             let id = report.shard.table;
-            if let Some(table) = self.tables.get_mut(&id) {
-                let effect = table.accept(node, report, &is_dead);
+            if let Some(table) = self.tables.get_mut(id) {
+                let effect = table.accept(node, report, &self.nodes);
                 let total = effects.entry(id).or_insert(effect);
                 *total = effect.max(*total);
             }
         }
         for table in effects.keys() {
-            if let Some(table) = self.tables.get_mut(table) {
+            if let Some(table) = self.tables.get_mut(*table) {
                 table.note_made();
             }
         }
@@ -89,7 +86,7 @@ impl TableRecord {
         }
     }
 
-    fn accept(&mut self, node: NodeId, report: ShardReport, is_dead: IsDead<'_>) -> Effect {
+    fn accept(&mut self, node: NodeId, report: ShardReport, nodes: &NodeRegistry) -> Effect {
         let index = report.shard.shard.0 as usize;
         let generation = self.generation;
         let tally = |shards: &[ShardRecord]| {
@@ -97,12 +94,12 @@ impl TableRecord {
             shard.map_or_else(Tally::default, |shard| Tally::of(shard, generation))
         };
         let before = tally(&self.shards);
-        let effect = self.record(node, report, is_dead);
+        let effect = self.record(node, report, nodes);
         self.tally.replace(before, tally(&self.shards));
         effect
     }
 
-    fn record(&mut self, node: NodeId, report: ShardReport, is_dead: IsDead<'_>) -> Effect {
+    fn record(&mut self, node: NodeId, report: ShardReport, nodes: &NodeRegistry) -> Effect {
         let generation = report.generation;
         let is_load = self.loads.contains(&generation);
         let current = self.generation;
@@ -127,7 +124,7 @@ impl TableRecord {
                 MUTABLE if current == MUTABLE => Some(shard.lose_rows(node)),
                 _ if generation == current => None,
                 _ if is_load => shard
-                    .loads_without(node, generation, is_dead)
+                    .loads_without(node, generation, nodes)
                     .then_some(Effect::None),
                 _ => shard.lose_previous(node, generation),
             }
@@ -186,10 +183,10 @@ impl ShardRecord {
 
     /// Whether a load continues although this node abandons its part: true if the node was left out
     /// of the load and another live copy takes part. Otherwise the load, or seal, must end.
-    fn loads_without(&self, node: NodeId, load: TableGeneration, is_dead: IsDead<'_>) -> bool {
+    fn loads_without(&self, node: NodeId, load: TableGeneration, nodes: &NodeRegistry) -> bool {
         let takes_part =
             |r: &ReplicaRecord| load > r.loads_missed || r.contents.contains_key(&load);
-        let carries_on = |r: &ReplicaRecord| takes_part(r) && !r.gone && !is_dead(r.node);
+        let carries_on = |r: &ReplicaRecord| takes_part(r) && nodes.is_live(r);
         !self.replica(node).is_some_and(takes_part) && self.members().any(carries_on)
     }
 

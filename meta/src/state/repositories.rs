@@ -143,7 +143,8 @@ impl State {
                 let at = self.repositories.position_of(&name)?;
                 let grantee = Grantee::of(&principal);
                 if let Grantee::Tenant(_) = grantee {
-                    self.check_second_version("a repository's grant to a tenant")?;
+                    self.upkeep
+                        .check_second_version("a repository's grant to a tenant")?;
                 }
                 self.check_grantee(grantee, level.is_some())?;
                 grant(&mut all.0[at], principal, level)?;

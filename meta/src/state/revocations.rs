@@ -33,40 +33,44 @@ pub(super) fn merged<'a>(all: impl Iterator<Item = &'a Revocation>) -> Vec<Revoc
     latest.into_iter().map(revocation).collect()
 }
 
+/// Adds a revocation, and drops those whose certificates have all expired by `now_ms`, the
+/// leader's time.
+pub(super) fn with(
+    before: &[Revocation],
+    new: Revocation,
+    now_ms: u64,
+) -> Result<Vec<Revocation>, Refusal> {
+    let mut list = before.to_vec();
+    list.retain(|old| !is_over(old, now_ms));
+    let key = |r: &Revocation| (r.name.clone(), r.role.clone());
+    match list.binary_search_by_key(&key(&new), key) {
+        Ok(at) => {
+            let until_ms = &mut list[at].issued_until_ms;
+            *until_ms = new.issued_until_ms.max(*until_ms);
+        }
+        Err(_) if list.len() >= REVOCATIONS_MAX => {
+            return Err(limit_reached("revoked names", list.len(), REVOCATIONS_MAX));
+        }
+        Err(at) => list.insert(at, new),
+    }
+    Ok(list)
+}
+
+/// Removes all revocations of a name.
+pub(super) fn without(before: &[Revocation], name: &str) -> Result<Vec<Revocation>, Refusal> {
+    let mut list = before.to_vec();
+    list.retain(|revocation| revocation.name != name);
+    if list.len() == before.len() {
+        return Err(Refusal::schema(
+            format!("certificate of '{name}'"),
+            "it is not revoked: see `mneme cert revoked`",
+        ));
+    }
+    Ok(list)
+}
+
 impl State {
-    /// Adds a revocation, and drops those whose certificates have all expired by `now_ms`, the
-    /// leader's time.
-    pub(super) fn revoke(&mut self, new: Revocation, now_ms: u64) -> Result<Outcome, Refusal> {
-        let mut list = self.revocations.list.clone();
-        list.retain(|old| !is_over(old, now_ms));
-        let place = |r: &Revocation| (r.name.clone(), r.role.clone());
-        match list.binary_search_by_key(&place(&new), place) {
-            Ok(at) => {
-                let until_ms = &mut list[at].issued_until_ms;
-                *until_ms = new.issued_until_ms.max(*until_ms);
-            }
-            Err(_) if list.len() >= REVOCATIONS_MAX => {
-                return Err(limit_reached("revoked names", list.len(), REVOCATIONS_MAX));
-            }
-            Err(at) => list.insert(at, new),
-        }
-        Ok(self.set_revocations(list))
-    }
-
-    /// Removes all revocations of a name.
-    pub(super) fn unrevoke(&mut self, name: &str) -> Result<Outcome, Refusal> {
-        let mut list = self.revocations.list.clone();
-        list.retain(|revocation| revocation.name != name);
-        if list.len() == self.revocations.list.len() {
-            return Err(Refusal::schema(
-                format!("certificate of '{name}'"),
-                "it is not revoked: see `mneme cert revoked`",
-            ));
-        }
-        Ok(self.set_revocations(list))
-    }
-
-    fn set_revocations(&mut self, list: Vec<Revocation>) -> Outcome {
+    pub(super) fn set_revocations(&mut self, list: Vec<Revocation>) -> Outcome {
         if list != self.revocations.list {
             self.revocations.changed = self.advance();
             self.revocations.list = list;

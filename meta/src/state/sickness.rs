@@ -5,14 +5,15 @@
 //! vacancy names its lease, so no copy is promoted before it has stopped (I-3).
 
 use mneme_proto::health::Sickness;
-use mneme_proto::ids::{Epoch, Incarnation, NodeId, ShardId, TableId};
+use mneme_proto::ids::{Epoch, Incarnation, NodeId, ShardId, ShardIndex, TableId};
 use mneme_proto::refusal::Refusal;
 use serde::{Deserialize, Serialize};
 
 use crate::state::State;
 use crate::state::command::Outcome;
 use crate::state::moves::Changed;
-use crate::state::record::{ReplicaRecord, ShardRecord, Vacancy};
+use crate::state::node_registry::NodeRegistry;
+use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord, Vacancy};
 
 /// What the leader has concluded from the nodes' health.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -34,31 +35,21 @@ impl ShardRecord {
 }
 
 impl State {
-    /// What is wrong with a node that runs.
-    #[must_use]
-    pub fn sickness(&self, node: NodeId) -> Option<Sickness> {
-        self.node(node)?.sickness
-    }
-
-    /// Whether a node's disk hangs, is full or has failed, or has only just recovered.
-    #[must_use]
-    pub fn has_sick_disk(&self, node: NodeId) -> bool {
-        self.sickness(node).is_some_and(|s| s != Sickness::CutOff)
-    }
-
     pub(super) fn diagnose(&mut self, diagnosis: Diagnosis) -> Result<Outcome, Refusal> {
         match diagnosis {
             Diagnosis::Node(node, incarnation, sickness) => {
                 if self.check_incarnation(node, incarnation)?.sickness != sickness {
                     self.advance();
-                    self.nodes.entry(node).and_modify(|n| n.sickness = sickness);
+                    self.nodes[node].sickness = sickness;
                 }
                 Ok(self.done())
             }
             Diagnosis::Depose(shards) => {
                 let mut changed = Changed::new();
                 for (id, epoch) in shards {
-                    if let Some(set) = self.deposed(id, epoch) {
+                    if let Some(table) = self.tables.get(id.table)
+                        && let Some(set) = table.deposed(id.shard, epoch, &self.nodes)
+                    {
                         let sets = changed.entry(id.table).or_default();
                         sets.insert(id.shard, (set, None));
                     }
@@ -68,33 +59,23 @@ impl State {
         }
     }
 
-    /// The set without a primary, if it is still in `epoch` and another copy can take over.
-    fn deposed(&self, id: ShardId, epoch: Epoch) -> Option<ShardRecord> {
-        let table = self.tables.get(&id.table).filter(|t| t.takes_pushes())?;
-        let set = table.shards.get(id.shard.0 as usize)?;
-        let has_successor = set.members().skip(1).any(|copy| self.is_promotable(copy));
-        let mut next = (set.epoch == epoch && has_successor).then(|| set.clone())?;
-        next.depose();
-        Some(next)
-    }
-
     /// Before a new version is loaded, removes copies on sick disks from the table's replica sets.
     /// A copy is removed only if a healthy copy holds all of its data.
     pub(super) fn leave_out_sick_copies(&mut self, id: TableId) {
-        let table = &self.tables[&id];
+        let table = &self.tables[id];
         let keeps_mutable = table.options.replaced.is_some();
         let mut leaving = Vec::new();
         for (index, set) in table.shards.iter().enumerate() {
             let replaces = |other: &ReplicaRecord, copy: &ReplicaRecord| {
                 let holds = |generation| other.region(generation).is_some();
                 self.is_live(other)
-                    && !self.has_sick_disk(other.node)
+                    && !self.nodes.has_sick_disk(other.node)
                     && (!keeps_mutable || copy.lacks_mutable || !other.lacks_mutable)
                     && (table.loading || holds(table.generation))
                     && (holds(table.previous) || !copy.contents.contains_key(&table.previous))
             };
             let leaves = |copy: &&ReplicaRecord| {
-                self.has_sick_disk(copy.node)
+                self.nodes.has_sick_disk(copy.node)
                     && !(table.takes_pushes() && set.is_led_by(copy.node))
                     && set.members().any(|other| replaces(other, copy))
             };
@@ -111,5 +92,22 @@ impl State {
                 table.note_removed((index as u32).into(), &copy);
             }
         });
+    }
+}
+
+impl TableRecord {
+    /// The set without a primary, if it is still in `epoch` and another copy can take over.
+    fn deposed(
+        &self,
+        shard: ShardIndex,
+        epoch: Epoch,
+        nodes: &NodeRegistry,
+    ) -> Option<ShardRecord> {
+        let set = self.shards.get(shard.0 as usize);
+        let set = set.filter(|_| self.takes_pushes())?;
+        let has_successor = set.members().skip(1).any(|copy| nodes.is_promotable(copy));
+        let mut next = (set.epoch == epoch && has_successor).then(|| set.clone())?;
+        next.depose();
+        Some(next)
     }
 }

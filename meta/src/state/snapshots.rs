@@ -65,7 +65,7 @@ impl State {
 
     pub(super) fn note_snapshot(&mut self, noted: NotedSnapshot) -> Outcome {
         let mut times = self.snapshot_times.clone();
-        times.note(noted, |id| self.tables.contains_key(id));
+        times.note(noted, |id| self.tables.get(*id).is_some());
         if times != self.snapshot_times {
             self.advance();
             self.snapshot_times = times;

@@ -12,12 +12,13 @@ use mneme_proto::retention::{Retention, Tightening};
 use mneme_proto::schema::{Durability, SchemaError, TableSpec, TierChoice};
 use mneme_proto::table_options::TableOptions;
 
-use crate::limits::{CREATES_KEPT, LOADS_OPEN_MAX, SHARDS_TOTAL_MAX, TABLES_MAX};
+use crate::limits::LOADS_OPEN_MAX;
+use crate::state::State;
 use crate::state::command::{Candidate, Move, Outcome};
-use crate::state::even_placement::{NodeLoad, place, shards_default};
+use crate::state::even_placement::place_evenly;
 use crate::state::moves::SetChanges;
-use crate::state::record::{MUTABLE, ShardRecord, TableRecord, Tally};
-use crate::state::{Creation, State};
+use crate::state::record::{MUTABLE, ReplicaRecord, ShardRecord, TableRecord, Tally};
+use crate::state::table_registry::{Creation, name_of};
 
 impl State {
     /// Creates a table, with the creator as its admin. One command both checks and takes the name,
@@ -25,16 +26,15 @@ impl State {
     /// `TableExists`.
     pub(super) fn create_table(
         &mut self,
-        creator: Option<String>,
-        request: u64,
-        (mut spec, options): (TableSpec, TableOptions),
+        creation: Creation,
+        mut spec: TableSpec,
+        options: TableOptions,
         loading: bool,
         candidates: &[Candidate],
         mut placed: Vec<NodeId>,
     ) -> Result<Outcome, Refusal> {
-        let made = |c: &&Creation| c.request == request && c.creator == creator;
-        if let Some(made) = self.creates.iter().rev().find(made) {
-            let table = self.table(&TableRef::Id(made.table))?.id;
+        if let Some(made) = self.tables.created_by(&creation) {
+            let table = self.table(&TableRef::Id(made))?.id;
             return Ok(self.table_outcome(table));
         }
         spec.validate()?;
@@ -49,40 +49,36 @@ impl State {
         }
         options.retention.validate(&spec)?;
         let copies = options.copies() as usize;
-        let name = (spec.tenant.clone(), spec.name.clone());
-        if self.names.contains_key(&name) {
+        let name = name_of(&spec);
+        if self.tables.names().contains_key(&name) {
             return Err(Refusal::TableExists { table: spec.name });
         }
         if placed.is_empty() && copies == 1 {
-            placed = self.place_evenly(spec.shards, candidates)?;
+            placed = place_evenly(&self.nodes, spec.shards, candidates)?;
         }
         if placed.len() < copies {
             return Err(Refusal::NoNodes);
         }
-        if !placed.iter().all(|node| self.nodes.contains_key(node)) {
+        if !placed.iter().all(|node| self.node(*node).is_some()) {
             let why = "a node was removed while the table was placed";
             return Err(Refusal::unavailable(why));
         }
         spec.shards = (placed.len() / copies) as u32;
-        self.check_room(&spec)?;
+        self.tenants.check_max_tables(&spec.tenant, &self.tables)?;
+        self.tables.check_limits(&spec)?;
 
         self.advance();
         self.given.table.0 += 1;
         let id = self.given.table;
-        let mut take = |node: &NodeId| {
-            let record = self.nodes.get_mut(node).expect("it is a candidate");
-            record.shards += 1;
-            (*node, record.entry.incarnation)
-        };
+        let process = |node: &NodeId| (*node, self.nodes[*node].entry.incarnation);
         let shards = placed
             .chunks_exact(copies)
-            .map(|set| ShardRecord::new(set.iter().map(&mut take)))
+            .map(|set| ShardRecord::new(set.iter().map(process)))
             .collect();
-        let awaited = self.take_awaited_grants(&name, options.restoring);
+        let awaited = self.awaited_grants.take(&name, options.restoring);
         let awaited = awaited
             .into_iter()
             .map(|grant| (grant.principal, grant.level));
-        self.names.insert(name, id);
         let mut record = TableRecord {
             id,
             spec,
@@ -95,72 +91,16 @@ impl State {
             shards,
             tally: Tally::default(),
             grants: awaited
-                .chain(creator.iter().map(|c| (c.clone(), Level::Admin)))
+                .chain(creation.creator.iter().map(|c| (c.clone(), Level::Admin)))
                 .collect(),
             options,
             changes: SetChanges::default(),
         };
         record.count();
-        self.tables.insert(id, record.into());
-        self.remember_creation(creator, request, id);
+        self.nodes.count_replicas(&record, 1);
+        self.tables.insert(record, creation);
         self.note(Change::Table(id));
         Ok(self.table_outcome(id))
-    }
-
-    /// Keeps a creation, so that a repeat of its request is answered with the same table.
-    fn remember_creation(&mut self, creator: Option<String>, request: u64, table: TableId) {
-        if self.creates.len() == CREATES_KEPT {
-            self.creates.pop_front();
-        }
-        self.creates.push_back(Creation {
-            creator,
-            request,
-            table,
-        });
-    }
-
-    /// Spreads shards over the candidates that are registered and not dead.
-    fn place_evenly(&self, shards: u32, candidates: &[Candidate]) -> Result<Vec<NodeId>, Refusal> {
-        let living = |candidate: &Candidate| {
-            let record = self.nodes.get(&candidate.node)?;
-            let place = NodeLoad {
-                domain: &record.entry.domain,
-                held: record.shards,
-                free_bytes: candidate.free_bytes,
-            };
-            (!record.entry.dead).then_some((record.entry.node, place))
-        };
-        let nodes: BTreeMap<_, _> = candidates.iter().filter_map(living).collect();
-        match (nodes.len(), shards) {
-            (0, _) => Err(Refusal::NoNodes),
-            (count, 0) => Ok(place(shards_default(count), &nodes)),
-            _ => Ok(place(shards, &nodes)),
-        }
-    }
-
-    fn check_room(&self, spec: &TableSpec) -> Result<(), Refusal> {
-        self.check_max_tables(&spec.tenant)?;
-        let shards: usize = self.tables.values().map(|t| t.shards.len()).sum();
-        let limits = [
-            ("tables", 1, self.tables.len(), TABLES_MAX),
-            (
-                "shards of all tables",
-                spec.shards as usize,
-                shards,
-                SHARDS_TOTAL_MAX,
-            ),
-        ];
-        for (what, asked, used, limit) in limits {
-            if used + asked > limit {
-                return Err(Refusal::Limit {
-                    what: what.into(),
-                    asked: asked as u64,
-                    used: used as u64,
-                    limit: limit as u64,
-                });
-            }
-        }
-        Ok(())
     }
 
     fn table_outcome(&self, table: TableId) -> Outcome {
@@ -172,9 +112,9 @@ impl State {
 
     /// Undoes a creation whose shards could not be made; its request number may be tried again.
     pub(super) fn abandon_table(&mut self, table: TableId) -> Result<Outcome, Refusal> {
-        let record = self.tables.get(&table);
+        let record = self.tables.get(table);
         if record.is_some_and(|t| t.state() == TableState::Creating) {
-            self.creates.retain(|made| made.table != table);
+            self.tables.forget_creation(table);
             self.remove_table(table);
         }
         Ok(self.done())
@@ -190,16 +130,9 @@ impl State {
     fn remove_table(&mut self, id: TableId) {
         self.advance();
         self.note(Change::Dropped(id));
-        if let Some(table) = self.tables.remove(&id) {
-            for replica in table.replicas() {
-                if let Some(node) = self.nodes.get_mut(&replica.node) {
-                    node.shards -= 1;
-                }
-            }
-            let spec = &table.spec;
-            self.names.remove(&(spec.tenant.clone(), spec.name.clone()));
-        }
-        self.forget_removed();
+        self.nodes.count_replicas(&self.tables[id], -1);
+        self.tables.remove(id);
+        self.nodes.forget_removed();
     }
 
     /// Empties a table by starting a new epoch, which makes nodes recreate the shards and fences
@@ -227,21 +160,9 @@ impl State {
             return Ok(self.table_outcome(id));
         }
         let all = (0..record.shards.len()).filter(|_| record.is_replicated());
-        let sets = self.refilled(record, all, moves);
+        let sets = record.refilled(all, moves, &self.nodes);
         self.advance();
-        self.reshape(id, |record| {
-            for (index, set) in sets {
-                record.shards[index].replicas = set;
-            }
-            record.made = false;
-            record.loading = false;
-            record.generation = MUTABLE;
-            record.previous = MUTABLE;
-            record.loads.clear();
-            record.options.replaced = None;
-            record.changes.removed.clear();
-            record.shards.iter_mut().for_each(ShardRecord::begin);
-        });
+        self.reshape(id, |record| record.reset(sets));
         Ok(self.table_outcome(id))
     }
 
@@ -294,7 +215,7 @@ impl State {
             let id = record.id;
             if !settings.restoring {
                 // Forget the backup's grants: the table received them when it was created.
-                (self.awaited_grants).remove(&(spec.tenant.clone(), spec.name.clone()));
+                self.awaited_grants.remove(&name_of(&spec));
             }
             self.advance();
             self.reshape(id, |record| {
@@ -339,7 +260,7 @@ impl State {
         }
         let id = record.id;
         let revision = self.advance();
-        let record = self.tables.get_mut(&id).expect("it was found above");
+        let record = &mut self.tables[id];
         let oldest = record.loads.first().copied();
         let oldest = oldest.filter(|_| record.loads.len() == LOADS_OPEN_MAX);
         if let Some(oldest) = oldest {
@@ -406,5 +327,20 @@ impl TableRecord {
         }
         settings.age_resets += u32::from(after.restarts_ages(before));
         Ok(())
+    }
+
+    /// Makes the table mutable and empty, with `sets` as the replicas of their shards.
+    fn reset(&mut self, sets: BTreeMap<usize, Vec<ReplicaRecord>>) {
+        for (index, set) in sets {
+            self.shards[index].replicas = set;
+        }
+        self.made = false;
+        self.loading = false;
+        self.generation = MUTABLE;
+        self.previous = MUTABLE;
+        self.loads.clear();
+        self.options.replaced = None;
+        self.changes.removed.clear();
+        self.shards.iter_mut().for_each(ShardRecord::begin);
     }
 }

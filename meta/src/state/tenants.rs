@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::limits::GRANTS_MAX;
 use crate::state::command::Outcome;
 use crate::state::record::TableRecord;
+use crate::state::table_registry::TableRegistry;
 use crate::state::{State, limit_reached};
 
 /// A tenant.
@@ -89,6 +90,29 @@ impl Tenants {
             self.0.insert(tenant.name, record);
         }
     }
+
+    /// Refuses another table of a tenant that has as many as it may (I-12).
+    pub(super) fn check_max_tables(
+        &self,
+        tenant: &str,
+        tables: &TableRegistry,
+    ) -> Result<(), Refusal> {
+        let Some(limit) = self.0.get(tenant).and_then(|t| t.limits.max_tables) else {
+            return Ok(());
+        };
+        let used = tables.of_tenant(tenant).count() as u64;
+        if used < limit {
+            return Ok(());
+        }
+        Err(Refusal::OverQuota {
+            tenant: tenant.into(),
+            quota: Quota::Tables,
+            asked: 1,
+            used,
+            limit,
+            retry_after_ms: None,
+        })
+    }
 }
 
 impl State {
@@ -105,9 +129,7 @@ impl State {
 
     /// The tables of a tenant, ordered by name.
     pub fn tables_of<'a>(&'a self, tenant: &'a str) -> impl Iterator<Item = &'a TableRecord> {
-        let from = self.names.range((tenant.to_owned(), String::new())..);
-        let own = from.take_while(move |((of, _), _)| of == tenant);
-        own.filter_map(|(_, id)| self.tables.get(id).map(|table| &**table))
+        self.tables.of_tenant(tenant)
     }
 
     /// Refuses a tenant that principals cannot belong to, so that a mistyped name gives nobody a
@@ -117,25 +139,6 @@ impl State {
     /// [`Refusal::Schema`] unless the tenant has a record or is `default`.
     pub fn check_tenant(&self, name: &str) -> Result<(), Refusal> {
         self.tenants.check_known(name)
-    }
-
-    /// Refuses another table of a tenant that has as many as it may (I-12).
-    pub(super) fn check_max_tables(&self, tenant: &str) -> Result<(), Refusal> {
-        let Some(limit) = self.tenant(tenant).and_then(|t| t.limits.max_tables) else {
-            return Ok(());
-        };
-        let used = self.tables_of(tenant).count() as u64;
-        if used < limit {
-            return Ok(());
-        }
-        Err(Refusal::OverQuota {
-            tenant: tenant.into(),
-            quota: Quota::Tables,
-            asked: 1,
-            used,
-            limit,
-            retry_after_ms: None,
-        })
     }
 
     pub(super) fn edit_tenant(&mut self, edit: TenantEdit) -> Result<Outcome, Refusal> {
@@ -169,7 +172,7 @@ impl State {
         record.is_closed |= closes;
         change.apply(&mut record.limits, &mut record.admins)?;
         for admin in record.admins.iter().map(|admin| Grantee::of(admin)) {
-            self.check_form(admin)?;
+            self.upkeep.check_form(admin)?;
             let other = admin.tenant().filter(|tenant| *tenant != name);
             other.map_or(Ok(()), |tenant| self.check_tenant(tenant))?;
         }
@@ -212,16 +215,15 @@ impl State {
             all.any(is_gone)
         };
         for id in Vec::from_iter(self.tables().filter(is_changed).map(|table| table.id)) {
-            let table = self.tables.get_mut(&id).expect("it was found above");
+            let table = &mut self.tables[id];
             table.grants.retain(|grantee, _| !is_gone(grantee));
             self.note(Change::Table(id));
         }
         for tenant in self.tenants.0.values_mut() {
             tenant.admins.retain(|admin| !is_gone(admin));
         }
-        self.awaited_grants.retain(|(tenant, _), _| tenant != name);
-        let of_repositories = self.repositories.grants_mut();
-        for grants in of_repositories.chain(self.awaited_grants.values_mut()) {
+        self.awaited_grants.drop_tenant(name);
+        for grants in self.repositories.grants_mut() {
             grants.retain(|grant| !is_gone(&grant.principal));
         }
         Ok(self.done())
