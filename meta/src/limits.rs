@@ -116,7 +116,7 @@ pub const PING_WAIT: Duration = Duration::from_millis(500);
 #[doc(hidden)]
 pub use self::READY_POLL_INTERVAL as SETTLE_INTERVAL;
 
-/// The polling interval while a member waits for its group to be ready, or a rebuild for its nodes.
+/// The polling interval while a member waits for its group to be ready.
 pub const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often a member compares addresses with the stored ones. A member that has moved is not ready
@@ -357,7 +357,8 @@ pub const TENANT_USAGE_KEPT: Duration = Duration::from_millis(250);
 /// How long a change of a tenant waits for nodes that are slow to confirm it: four heartbeats.
 pub const TENANT_CHANGE_WAIT: Duration = Duration::from_secs(2);
 
-/// How often the leader checks whether the nodes have confirmed a change of a tenant.
+/// Unused, and kept because a release exported it.
+#[doc(hidden)]
 pub const TENANT_CHANGE_LOOK: Duration = Duration::from_millis(20);
 
 /// The fraction of a tenant's rate limit that is split equally among all nodes, even idle ones.

@@ -90,9 +90,9 @@ pub fn refill(sets: &mut [Vec<NodeId>], copies: u32, nodes: usize, targets: &[Ta
 /// fewest of the set's copies, and there the node with the fewest copies per free byte. Each set
 /// that a node already shares with this set's primary counts as one more copy on that node.
 fn add_copies(sets: &mut [Vec<NodeId>], copies: usize, targets: &[Target<'_>]) {
-    let places: BTreeMap<_, _> = targets.iter().map(|t| t.node).zip(0_usize..).collect();
+    let indexes: BTreeMap<_, _> = targets.iter().map(|t| t.node).zip(0_usize..).collect();
     let mut held = vec![0_u32; targets.len()];
-    for at in sets.iter().flatten().filter_map(|node| places.get(node)) {
+    for at in sets.iter().flatten().filter_map(|node| indexes.get(node)) {
         held[*at] += 1;
     }
     let mut shared = BTreeMap::<Option<NodeId>, Vec<u32>>::new();
@@ -100,7 +100,7 @@ fn add_copies(sets: &mut [Vec<NodeId>], copies: usize, targets: &[Target<'_>]) {
         while set.len() < copies {
             let shared = shared.entry(set.first().copied());
             let shared = shared.or_insert_with(|| vec![0; targets.len()]);
-            let members = set.iter().filter_map(|node| places.get(node));
+            let members = set.iter().filter_map(|node| indexes.get(node));
             let domains: Vec<_> = members.map(|at| targets[*at].domain).collect();
             let beside = |at: usize| domains.iter().filter(|d| **d == targets[at].domain).count();
             let load = |at: usize| (&targets[at], held[at] + shared[at]);
@@ -145,10 +145,10 @@ fn sized(spec: &TableSpec, rows: u64, ranked: &[Target<'_>]) -> (usize, u32) {
 
 /// How many nodes, from the start of `ranked`, are needed to hold `bytes` with headroom.
 fn nodes_for(bytes: u64, ranked: &[Target<'_>]) -> usize {
-    let mut room = 0;
+    let mut capacity = 0;
     let enough = ranked.iter().position(|target| {
-        room += (target.free_bytes / PLACED_HEADROOM).min(PLACED_NODE_BYTES);
-        room >= bytes
+        capacity += (target.free_bytes / PLACED_HEADROOM).min(PLACED_NODE_BYTES);
+        capacity >= bytes
     });
     enough.map_or(ranked.len(), |last| last + 1)
 }

@@ -46,7 +46,7 @@ impl<'a> Planner<'a> {
             let Some(from) = held.keys().copied().max_by(by_load) else {
                 break;
             };
-            match self.best_move(from, (&held[&from], &moved), mean) {
+            match self.best_move(from, &held[&from], &moved, mean) {
                 Some((shard, to)) => {
                     moved.insert(shard.id());
                     let plan = shard.moving(MoveCause::Rebalance, from, Some(to));
@@ -63,7 +63,8 @@ impl<'a> Planner<'a> {
     fn best_move(
         &self,
         from: NodeId,
-        (shards, moved): (&[Shard<'a>], &BTreeSet<ShardId>),
+        shards: &[Shard<'a>],
+        moved: &BTreeSet<ShardId>,
         mean: f64,
     ) -> Option<(Shard<'a>, NodeId)> {
         let full = &self.nodes.0[&from];

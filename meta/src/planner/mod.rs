@@ -323,17 +323,13 @@ fn is_wanted(state: &State, table: &TableRecord, set: &ShardRecord, running: &Sh
         record.is_some_and(|record| record.is_draining)
     };
     let live = set.members().filter(|copy| state.is_live(copy)).count();
-    let is_sick = |node: Option<NodeId>| {
-        node.is_some_and(|node| state.node_registry().sickness(node).is_some())
-    };
+    let nodes = state.node_registry();
+    let is_sick = |node: Option<NodeId>| node.is_some_and(|node| nodes.sickness(node).is_some());
     let has_cause = match running.plan.cause {
         MoveCause::Repair => live < table.options.copies() as usize || is_sick(running.plan.leaver),
         MoveCause::Drain => is_draining(running.plan.leaver),
         MoveCause::Rebalance => {
-            state.upkeep().is_rebalancing
-                || state
-                    .node_registry()
-                    .shares_domain(set, state.node_registry().domains())
+            state.upkeep().is_rebalancing || nodes.shares_domain(set, nodes.domains())
         }
         _ => true,
     };

@@ -16,9 +16,13 @@ use ring::digest::{Context, SHA256};
 
 use crate::raft::{DiskId, MemberNode};
 use crate::service::caller::Caller;
+use crate::service::leader::LeaderView;
 use crate::service::member::{Declined, Member};
 use crate::service::membership::Change;
+use crate::service::nodes::node_tables;
+use crate::service::placing::check_loadable;
 use crate::service::repositories::{list_read_only, list_repositories};
+use crate::service::snapshots::last_snapshot;
 use crate::service::{access, audit};
 use crate::state::State;
 use crate::state::command::{Command, Outcome};
@@ -39,6 +43,12 @@ fn map_for(state: &State, table: &TableRecord, peer: &Caller) -> Vec<u8> {
         None => state.map(table),
     };
     map.to_bytes().into()
+}
+
+fn list_copies(state: &State, peer: &Caller) -> CatalogueResponse {
+    let shown = |t: &&TableRecord| t.is_replicated() && access::may_read(peer, t, state);
+    let tables = state.tables().filter(shown);
+    CatalogueResponse::Copies(tables.map(|table| state.copies(table)).collect())
 }
 
 /// The answer to a command that only says that it is done.
@@ -171,9 +181,8 @@ impl Member {
                 // Each node gets a map with its own shards, which cannot be shared.
                 Role::Node => encode(),
                 _ => {
-                    state
-                        .history()
-                        .check_undisputed(record, state.node_registry())?;
+                    let nodes = state.node_registry();
+                    state.history().check_undisputed(record, nodes)?;
                     self.maps.get(state.revision(), record.id, encode)
                 }
             })
@@ -253,13 +262,16 @@ impl Member {
             Ask::Report { .. } | Ask::ReportPositions { .. } | Ask::RemoveCopies { .. } => {
                 self.report(request).await
             }
-            Ask::NodeState { node } => Ok(self.node_state(node)),
+            Ask::NodeState { node } => {
+                let known = self.view.read(|state| state.node_state(node));
+                Ok(CatalogueResponse::NodeState(known))
+            }
             Ask::TakeGenerations {
                 node,
                 incarnation,
                 count,
             } => self.take_generations(node, incarnation, count).await,
-            Ask::NodeTables { node, after } => Ok(self.node_tables(node, after)),
+            Ask::NodeTables { node, after } => Ok(self.view.read(|s| node_tables(s, node, after))),
             Ask::CreateTable {
                 request,
                 spec,
@@ -267,24 +279,29 @@ impl Member {
                 expected_rows,
                 options,
             } => {
-                self.create_table(peer, request, (spec, options), loading, expected_rows)
+                self.create_table(peer, request, spec, options, loading, expected_rows)
                     .await
             }
-            Ask::ListTables => Ok(self.list_tables(peer)),
-            Ask::ListCopies => Ok(self.list_copies(peer)),
+            Ask::ListTables => Ok(self.leader.read(|view| view.list_tables(peer))),
+            Ask::ListCopies => Ok(self.view.read(|state| list_copies(state, peer))),
             Ask::ListRepositories => Ok(self.view.read(|state| list_repositories(state, peer))),
             Ask::ListReadOnly => Ok(self.view.read(|state| list_read_only(state, peer))),
-            Ask::Versions { table } => self.versions(&table),
+            Ask::Versions { table } => self.view.read(|state| -> Answer {
+                let versions = state.versions(state.table(&table)?);
+                Ok(CatalogueResponse::Versions(versions))
+            }),
             Ask::GetMap { table } => Ok(CatalogueResponse::Map(self.encoded_map(peer, &table)?)),
             Ask::Watch { from, wait_ms } => self.watch(peer, from, wait_ms).await,
             Ask::Status => self.status(peer),
-            Ask::Health => Ok(self.cluster_health(peer)),
+            Ask::Health => Ok(self.leader.read(|view| view.cluster_health(peer))),
             Ask::NoteExport { .. } => done(Outcome::Done {
                 revision: self.view.revision(),
             }),
             Ask::NoteSnapshot(note) => self.note_snapshot(peer, note).await,
-            Ask::LastSnapshot { table } => self.last_snapshot(&table),
-            Ask::Grants { table } => self.grants(&table),
+            Ask::LastSnapshot { table } => self.view.read(|state| last_snapshot(state, &table)),
+            Ask::Grants { table } => self.view.read(|state| -> Answer {
+                Ok(CatalogueResponse::Grants(state.table(&table)?.grants()))
+            }),
             Ask::Join {
                 member,
                 disk,
@@ -310,7 +327,10 @@ impl Member {
             Ask::RejoinNode { name } => self.rejoin_node(origin, name).await,
             Ask::Revoke(revocation) => self.revoke(origin, revocation).await,
             Ask::Unrevoke { name } => self.unrevoke(origin, name).await,
-            Ask::Revocations => Ok(self.revocations()),
+            Ask::Revocations => {
+                let revocations = self.view.read(|state| state.revocations().clone());
+                Ok(CatalogueResponse::Revocations(revocations))
+            }
             Ask::Tenant(request) => self.answer_tenant_request(origin, request).await,
             Ask::FinishMoves { .. }
             | Ask::NodeStops { .. }
@@ -327,7 +347,8 @@ impl Member {
     /// Executes a client's change. It takes effect once, however often it is retried.
     async fn change_table(&self, origin: &RequestOrigin<'_>, request: CatalogueRequest) -> Answer {
         let turn = self.check_growth(&request).await?;
-        let outcome = self.write(origin.once(self.command_of(request)?)).await?;
+        let command = self.leader.read(|view| view.command_of(request))?;
+        let outcome = self.write(origin.once(command)).await?;
         drop(turn);
         match outcome {
             Outcome::Table { table, .. } => self.until_served(origin.peer, table, false).await,
@@ -341,13 +362,54 @@ impl Member {
         }
     }
 
+    fn hello(&self) -> Answer {
+        let (cluster, revision, term, young) = self
+            .view
+            .read(|s| (s.cluster(), s.revision(), s.term(), s.is_young()));
+        let cluster = cluster.ok_or_else(|| Refusal::Unavailable {
+            why: match self.group.members().is_empty() {
+                true => super::bootstrap::NOT_FOUNDED.into(),
+                false => "the member has not applied its log yet".into(),
+            },
+        })?;
+        Ok(CatalogueResponse::Hello {
+            cluster,
+            revision,
+            leader: self.group.leader(),
+            members: self.group.members().into_iter().map(|(_, at)| at).collect(),
+            term,
+            young,
+        })
+    }
+
+    /// Waits until the nodes have created a table's shards, and returns its map.
+    pub(super) async fn until_served(
+        &self,
+        peer: &Caller,
+        table: TableId,
+        created: bool,
+    ) -> Answer {
+        self.wait_until_served(table, created).await?;
+        let map = self.encoded_map(peer, &TableRef::Id(table))?;
+        Ok(CatalogueResponse::Map(map))
+    }
+
+    fn encoded_map(&self, peer: &Caller, table: &TableRef) -> Result<Vec<u8>, Refusal> {
+        self.view.read(|state| {
+            let record = state.table(table)?;
+            Ok(map_for(state, record, peer))
+        })
+    }
+}
+
+impl LeaderView<'_> {
     fn command_of(&self, request: CatalogueRequest) -> Result<Command, Refusal> {
         use CatalogueRequest as Ask;
         Ok(match request {
             Ask::DropTable { table } => Command::DropTable { table },
             Ask::ResetTable { table } => self.reset_command(table)?,
             Ask::BeginLoad { table, stand_ins } => {
-                self.check_loadable(&table)?;
+                check_loadable(self.state, &table)?;
                 let stand_ins = match stand_ins {
                     true => self.moves(&table)?,
                     false => Vec::new(),
@@ -364,12 +426,14 @@ impl Member {
                 read_only,
             } => {
                 let what = "a read-only repository";
-                self.view
-                    .read(|state| state.upkeep().check_second_version(what))?;
+                self.state.upkeep().check_second_version(what)?;
                 Command::SetReadOnly(repository, read_only)
             }
             Ask::RenameNode { from, to } => Command::RenameNode { from, to },
-            Ask::ReplaceLostShards { table } => self.replace_lost_command(table)?,
+            Ask::ReplaceLostShards { table } => {
+                let moves = self.replacements(&table, State::shards_on_dead_nodes)?;
+                Command::ReplaceLostShards { table, moves }
+            }
             Ask::Publish {
                 table,
                 generation,
@@ -400,75 +464,8 @@ impl Member {
         })
     }
 
-    fn list_copies(&self, peer: &Caller) -> CatalogueResponse {
-        CatalogueResponse::Copies(self.view.read(|state| {
-            let shown = |t: &&TableRecord| t.is_replicated() && access::may_read(peer, t, state);
-            state
-                .tables()
-                .filter(shown)
-                .map(|t| state.copies(t))
-                .collect()
-        }))
-    }
-
     fn list_tables(&self, peer: &Caller) -> CatalogueResponse {
-        let (leases, _) = self.leases();
-        CatalogueResponse::Tables(self.view.read(|state| {
-            let shown = |table: &TableRecord| access::may_read(peer, table, state);
-            leases.counts.summaries(state, shown)
-        }))
-    }
-
-    fn hello(&self) -> Answer {
-        let (cluster, revision, term, young) = self
-            .view
-            .read(|s| (s.cluster(), s.revision(), s.term(), s.is_young()));
-        let cluster = cluster.ok_or_else(|| Refusal::Unavailable {
-            why: match self.group.members().is_empty() {
-                true => super::bootstrap::NOT_FOUNDED.into(),
-                false => "the member has not applied its log yet".into(),
-            },
-        })?;
-        Ok(CatalogueResponse::Hello {
-            cluster,
-            revision,
-            leader: self.group.leader(),
-            members: self.group.members().into_iter().map(|(_, at)| at).collect(),
-            term,
-            young,
-        })
-    }
-
-    fn versions(&self, table: &TableRef) -> Answer {
-        let versions = self
-            .view
-            .read(|state| state.table(table).map(|table| state.versions(table)))?;
-        Ok(CatalogueResponse::Versions(versions))
-    }
-
-    fn grants(&self, table: &TableRef) -> Answer {
-        let grants = self
-            .view
-            .read(|state| state.table(table).map(TableRecord::grants))?;
-        Ok(CatalogueResponse::Grants(grants))
-    }
-
-    /// Waits until the nodes have created a table's shards, and returns its map.
-    pub(super) async fn until_served(
-        &self,
-        peer: &Caller,
-        table: TableId,
-        created: bool,
-    ) -> Answer {
-        self.wait_until_served(table, created).await?;
-        let map = self.encoded_map(peer, &TableRef::Id(table))?;
-        Ok(CatalogueResponse::Map(map))
-    }
-
-    fn encoded_map(&self, peer: &Caller, table: &TableRef) -> Result<Vec<u8>, Refusal> {
-        self.view.read(|state| {
-            let record = state.table(table)?;
-            Ok(map_for(state, record, peer))
-        })
+        let shown = |table: &TableRecord| access::may_read(peer, table, self.state);
+        CatalogueResponse::Tables(self.leases.counts.summaries(self.state, shown))
     }
 }

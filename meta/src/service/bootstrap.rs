@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::limits::{CATCH_UP_WAIT, OFFER_INTERVAL, READY_POLL_INTERVAL, SEEDS_WAIT};
 use crate::service::member::{Declined, Member};
+use crate::service::membership::RaftGroup;
 use crate::service::{Catalogue, CatalogueOpenError};
 use crate::state::command::Command;
 use crate::state::history::HistoryChange;
@@ -143,13 +144,15 @@ impl Member {
             _ => Ok(()),
         }
     }
+}
 
+impl RaftGroup {
     /// Sends join requests to the members at `seeds` until one is accepted. Returns only if the
     /// request is rejected for good, with the reason; after a success it stays pending.
     pub(super) async fn join_via(&self, endpoint: &Endpoint, seeds: Vec<HostPort>) -> String {
         let catalogue = CatalogueLink::new(endpoint.clone(), seeds);
         let (member, node) = self.transport.me();
-        let mut said = String::new();
+        let mut last_error = String::new();
         loop {
             let join = CatalogueRequest::Join {
                 member,
@@ -163,9 +166,9 @@ impl Member {
                 }
                 Err(error) => {
                     let why = error.to_string();
-                    if why != said {
+                    if why != last_error {
                         tracing::warn!(%why, "not let in yet");
-                        said = why;
+                        last_error = why;
                     }
                 }
             }

@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout};
 use crate::limits::{
     CONTROL_INTERVAL, CONTROL_INTERVAL_MIN, NODE_LEASE, PROMOTION_INTERVAL, PROMOTIONS_MAX,
 };
+use crate::service::leader::LeaderView;
 use crate::service::leases::Leases;
 use crate::service::member::Member;
 use crate::service::sickness::diagnose;
@@ -51,6 +52,7 @@ fn vacant(state: &State) -> impl Iterator<Item = &TableRecord> {
 /// the fewest of the table's primaries.
 #[must_use]
 pub fn promotions(state: &State, leases: &Leases, now: Duration) -> Vec<Promotion> {
+    let nodes = state.node_registry();
     let mut chosen = Vec::new();
     for table in vacant(state) {
         let mut led = BTreeMap::<NodeId, u32>::new();
@@ -69,26 +71,22 @@ pub fn promotions(state: &State, leases: &Leases, now: Duration) -> Vec<Promotio
                 table: table.id,
                 shard: ShardIndex(index),
             };
-            let has_ended = |last @ (node, incarnation)| {
+            let has_ended = |(node, incarnation)| {
                 leases.has_ended(node, incarnation, now)
-                    || leases.has_released((id, shard.epoch), last, now)
+                    || leases.has_released(id, shard.epoch, node, incarnation, now)
             };
             let is_open = shard
                 .vacancy
                 .is_some_and(|v| v.leased_to.is_none_or(has_ended));
-            if !is_open || state.history().is_disputed(shard, state.node_registry()) {
+            if !is_open || state.history().is_disputed(shard, nodes) {
                 continue;
             }
             let fit = shard.members().filter(is_fit);
             let rank = |copy: &&ReplicaRecord| {
                 let is_draining = state.node(copy.node).is_some_and(|node| node.is_draining);
-                let is_sick = state.node_registry().sickness(copy.node).is_some();
+                let is_sick = nodes.sickness(copy.node).is_some();
                 let was_deposed = is_sick && copy.node == shard.replicas[0].node;
-                let health = (
-                    state.node_registry().has_sick_disk(copy.node),
-                    was_deposed,
-                    is_sick,
-                );
+                let health = (nodes.has_sick_disk(copy.node), was_deposed, is_sick);
                 (
                     has_fault(copy),
                     health,
@@ -134,11 +132,11 @@ pub(super) fn control(member: Weak<Member>, woken: Arc<Notify>) {
             if !member.group.leads() {
                 continue;
             }
-            if ran.elapsed() >= CONTROL_INTERVAL || member.has_work() {
+            if ran.elapsed() >= CONTROL_INTERVAL || member.leader.read(|view| view.has_work()) {
                 ran = Instant::now();
                 member.control_once().await;
             }
-            pause = member.control_pause();
+            pause = member.leader.read(|view| view.control_pause());
         }
     });
 }
@@ -149,34 +147,13 @@ impl Member {
         self.controller.notify_one();
     }
 
-    /// Whether a lease has ended or a copy can be promoted. It takes no quorum round, so the
-    /// answer is only a hint.
-    fn has_work(&self) -> bool {
-        let (leases, now) = self.leases();
-        self.view.read(|state| {
-            next_expiry(state, &leases, now).is_zero()
-                || !promotions(state, &leases, now).is_empty()
-        })
-    }
-
-    fn control_pause(&self) -> Duration {
-        let (leases, now) = self.leases();
-        self.view.read(|state| {
-            let longest = match vacant(state).next() {
-                Some(_) => PROMOTION_INTERVAL,
-                None => CONTROL_INTERVAL,
-            };
-            next_expiry(state, &leases, now).clamp(CONTROL_INTERVAL_MIN, longest)
-        })
-    }
-
     async fn control_once(self: &Arc<Self>) {
         // Leases are valid only in a term in which a quorum has confirmed this leader.
         if self.linearizable().await.is_err() {
             return;
         }
         let (over, diagnoses, chosen, term) = {
-            let (mut leases, now) = self.leases();
+            let (mut leases, now) = self.leader.leases();
             let over = self.view.read(|state| died(state, &mut leases, now));
             let diagnoses = self.view.read(|state| diagnose(state, &mut leases, now));
             let chosen = self.view.read(|state| promotions(state, &leases, now));
@@ -221,8 +198,8 @@ impl Member {
             }
             (Ok(_), _) => {
                 tracing::warn!("the primaries of sick nodes give way to other copies");
-                let (mut leases, now) = self.leases();
-                self.view.read(|state| leases.note_vacancies(state, now));
+                self.leader
+                    .update(|state, leases, now| leases.note_vacancies(state, now));
             }
             (Err(declined), _) => tracing::debug!(?declined, "a diagnosis was not recorded"),
         }
@@ -236,8 +213,26 @@ impl Member {
             // The node has registered again, or another member has become leader.
             Err(declined) => tracing::debug!(%node, ?declined, "not declared dead"),
         }
-        self.leases().0.acquit(term, node);
+        self.leader.leases().0.acquit(term, node);
         self.wake_for_promotions();
+    }
+}
+
+impl LeaderView<'_> {
+    /// Whether a lease has ended or a copy can be promoted. It takes no quorum round, so the
+    /// answer is only a hint.
+    fn has_work(&self) -> bool {
+        let Self { state, leases, now } = *self;
+        next_expiry(state, leases, now).is_zero() || !promotions(state, leases, now).is_empty()
+    }
+
+    fn control_pause(&self) -> Duration {
+        let Self { state, leases, now } = *self;
+        let longest = match vacant(state).next() {
+            Some(_) => PROMOTION_INTERVAL,
+            None => CONTROL_INTERVAL,
+        };
+        next_expiry(state, leases, now).clamp(CONTROL_INTERVAL_MIN, longest)
     }
 }
 

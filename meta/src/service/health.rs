@@ -14,6 +14,7 @@ use crate::metrics::Gauges;
 use crate::raft::MemberId;
 use crate::service::answer::Answer;
 use crate::service::caller::Caller;
+use crate::service::leader::LeaderView;
 use crate::service::leases::Leases;
 use crate::service::member::Member;
 use crate::service::{access, tenants};
@@ -21,39 +22,12 @@ use crate::state::State;
 use crate::state::record::{NodeRecord, TableRecord};
 
 impl Member {
-    /// Answers `Health`.
-    pub(super) fn cluster_health(&self, peer: &Caller) -> CatalogueResponse {
-        let mut health = ClusterHealth::default();
-        let (leases, now) = self.leases();
-        let is_silent = |node| leases.silent(node, now) > COUNT_CURRENT_FOR;
-        self.view.read(|state| {
-            health.nodes = node_problems(state, &leases, now);
-            let readable = state.tables().filter(|t| access::may_read(peer, t, state));
-            let domains = state.node_registry().domains();
-            let notes = |table: &TableRecord| {
-                let mut notes = TableNotes::default();
-                notes.is_on_disk = table.options.on_disk;
-                notes.is_restoring = table.options.restoring;
-                notes.uncounted = leases.counts.uncounted(state, table, is_silent);
-                let sets = table.shards.iter();
-                notes.shards_in_one_domain = sets
-                    .filter(|set| state.node_registry().shares_domain(set, domains))
-                    .count() as u32;
-                let has_any = notes != TableNotes::default();
-                notes.table = table.id;
-                has_any.then_some(notes)
-            };
-            health.tables = readable.filter_map(notes).collect();
-        });
-        CatalogueResponse::Health(health)
-    }
-
     /// The cluster's status. Every principal sees the members and the nodes, but only the tables
     /// that it may read.
     pub(super) fn status(&self, peer: &Caller) -> Answer {
         let waiting = self.rebuild_records().waiting();
         let certs = self.transport.cert_ends();
-        let (leases, now) = self.leases();
+        let (leases, now) = self.leader.leases();
         let status = self.view.read(|state| {
             let node_status = |node: &NodeRecord| {
                 let id = node.entry.node;
@@ -99,7 +73,7 @@ impl Member {
             TableState::Lost,
             TableState::Loading,
         ];
-        let (leases, now) = self.leases();
+        let (leases, now) = self.leader.leases();
         let (revision, alive, nodes, tables) = self.view.read(|state| {
             let alive = state
                 .nodes()
@@ -145,12 +119,8 @@ impl Member {
 /// The problems of all nodes. Every principal may read them, so they name no table (I-13).
 pub(super) fn node_problems(state: &State, leases: &Leases, now: Duration) -> Vec<NodeProblem> {
     let mut problems = Vec::new();
-    for (name, _) in state
-        .history()
-        .refusing()
-        .iter()
-        .filter(|(_, r)| !r.is_taken_back)
-    {
+    let refusing = state.history().refusing().iter();
+    for (name, _) in refusing.filter(|(_, r)| !r.is_taken_back) {
         let what = format!(
             "it has followed another history of the catalogue, so its tables may not be \
              served: start the catalogue over its newest --data, or rebuild it; if the node is the \
@@ -163,7 +133,7 @@ pub(super) fn node_problems(state: &State, leases: &Leases, now: Duration) -> Ve
         let health = leases.health_of(entry.node);
         let reported = health.and_then(|health| health.disk);
         if let Some(sickness) = reported.or(state.node_registry().sickness(node)) {
-            let is_wrong = leases
+            let is_unhealthy = leases
                 .sickness(state, node, now)
                 .is_some_and(|s| !s.1.is_zero());
             let what = match leases.fault(node) {
@@ -171,7 +141,7 @@ pub(super) fn node_problems(state: &State, leases: &Leases, now: Duration) -> Ve
                 Some(fault) => {
                     format!("{fault}; other copies take over only after `mneme cluster finalize`")
                 }
-                None if sickness == Sickness::CutOff && is_wrong => {
+                None if sickness == Sickness::CutOff && is_unhealthy => {
                     "it reaches the catalogue but not other nodes, which reach each other: check \
                      its network"
                         .into()
@@ -185,4 +155,31 @@ pub(super) fn node_problems(state: &State, leases: &Leases, now: Duration) -> Ve
         }
     }
     problems
+}
+
+impl LeaderView<'_> {
+    /// Answers `Health`.
+    pub(super) fn cluster_health(&self, peer: &Caller) -> CatalogueResponse {
+        let mut health = ClusterHealth::default();
+        let Self { state, leases, now } = *self;
+        let is_silent = |node| leases.silent(node, now) > COUNT_CURRENT_FOR;
+        health.nodes = node_problems(state, leases, now);
+        let readable = state.tables().filter(|t| access::may_read(peer, t, state));
+        let nodes = state.node_registry();
+        let domains = nodes.domains();
+        let notes = |table: &TableRecord| {
+            let mut notes = TableNotes::default();
+            notes.is_on_disk = table.options.on_disk;
+            notes.is_restoring = table.options.restoring;
+            notes.uncounted = leases.counts.uncounted(state, table, is_silent);
+            let sets = table.shards.iter();
+            notes.shards_in_one_domain =
+                sets.filter(|set| nodes.shares_domain(set, domains)).count() as u32;
+            let has_any = notes != TableNotes::default();
+            notes.table = table.id;
+            has_any.then_some(notes)
+        };
+        health.tables = readable.filter_map(notes).collect();
+        CatalogueResponse::Health(health)
+    }
 }

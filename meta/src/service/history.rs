@@ -21,7 +21,7 @@ impl Member {
     /// tell the changes of a catalogue restarted from old files from the original leader's changes.
     pub(super) async fn record_leader(&self) -> Result<(), Declined> {
         let due_in = || {
-            let (leases, _) = self.leases();
+            let (leases, _) = self.leader.leases();
             let is_recorded =
                 |state: &State| leases.is_recorded && !state.history().leaders().is_empty();
             let is_due = self
@@ -38,7 +38,7 @@ impl Member {
             // repeatable.
             let leads = HistoryChange::Leads(mneme_host::random::<u64>() | 1 << 63);
             self.propose(Command::History(leads)).await?;
-            let (mut leases, _) = self.leases();
+            let (mut leases, _) = self.leader.leases();
             leases.is_recorded |= leases.term() == term;
         }
         Ok(())
@@ -74,7 +74,7 @@ impl Member {
                     incarnation,
                     vitals,
                     ..
-                } => Some(((*node, *incarnation), vitals.assigned)),
+                } => Some((*node, *incarnation, vitals.assigned)),
                 _ => None,
             };
             let enters = beat.is_some() || matches!(request, CatalogueRequest::Register(_));
@@ -84,10 +84,10 @@ impl Member {
                 // The next heartbeat tries again.
                 let _ = self.write(Command::History(obeys)).await;
             }
-            if let Some(((process, assigned), health)) = beat.zip(call.health) {
-                let (mut leases, now) = self.leases();
-                leases.record_health(process, assigned, health, now);
-                probe = self.view.read(|state| leases.probes(state, process.0));
+            if let Some(((node, incarnation, assigned), health)) = beat.zip(call.health) {
+                let (mut leases, now) = self.leader.leases();
+                leases.record_health(node, incarnation, assigned, health, now);
+                probe = self.view.read(|state| leases.probes(state, node));
             }
             response = Some(answer.to_bytes().into());
         }

@@ -100,7 +100,8 @@ impl Costs {
     /// The costs of a table with these settings on these nodes.
     pub(super) fn on(
         state: &State,
-        (spec, options): (&TableSpec, &TableOptions),
+        spec: &TableSpec,
+        options: &TableOptions,
         nodes: &BTreeSet<NodeId>,
     ) -> Self {
         let nodes = || nodes.iter().filter_map(|n| Some(&state.node(*n)?.entry));
@@ -111,7 +112,7 @@ impl Costs {
     }
 
     fn of(state: &State, table: &TableRecord) -> Self {
-        Self::on(state, (&table.spec, &table.options), &table.nodes())
+        Self::on(state, &table.spec, &table.options, &table.nodes())
     }
 }
 
@@ -187,7 +188,7 @@ impl Ledger {
         };
         for table in state.tables_of(tenant) {
             stored.tables += 1;
-            let bytes = self.table_bytes((state, counts), table, Costs::of(state, table));
+            let bytes = self.table_bytes(state, counts, table, Costs::of(state, table));
             stored.bytes = stored.bytes.saturating_add(bytes);
             if table.takes_pushes() && table.spec.kind == TableKind::Hashed {
                 stored.growing += primary_nodes(table).len() as u64;
@@ -199,7 +200,8 @@ impl Ledger {
     /// The bytes of all copies and versions of a table, at these costs.
     fn table_bytes(
         &self,
-        (state, counts): (&State, &Counts),
+        state: &State,
+        counts: &Counts,
         table: &TableRecord,
         costs: Costs,
     ) -> u64 {
@@ -221,12 +223,13 @@ impl Ledger {
     /// counts of the restored rows that the nodes made earlier, at the client's request.
     pub(super) fn growth(
         &self,
-        known @ (state, counts): (&State, &Counts),
+        state: &State,
+        counts: &Counts,
         table: &TableRecord,
         request: &CatalogueRequest,
     ) -> u64 {
         let costs = Costs::of(state, table);
-        let now = self.table_bytes(known, table, costs);
+        let now = self.table_bytes(state, counts, table, costs);
         let mutable = |kind, hashed_rows| match kind {
             TableKind::Dense { rows } => costs.mutable.bytes(rows),
             TableKind::Hashed => costs.mutable.bytes(hashed_rows),
@@ -260,8 +263,9 @@ impl Ledger {
                     true => table.nodes(),
                     false => state.nodes().map(|node| node.entry.node).collect(),
                 };
-                let costs = Costs::on(state, (&spec, &settings), &nodes);
-                self.table_bytes(known, table, costs).saturating_sub(now)
+                let costs = Costs::on(state, &spec, &settings, &nodes);
+                self.table_bytes(state, counts, table, costs)
+                    .saturating_sub(now)
             }
             _ => 0,
         }
@@ -318,7 +322,8 @@ impl Ledger {
     /// Reserves quota for `more` rows. Returns how many further rows the node may add unclaimed.
     pub(super) fn claim_rows(
         &mut self,
-        (state, counts): (&State, &Counts),
+        state: &State,
+        counts: &Counts,
         process: Process,
         mut count: RowCount,
         more: u64,
@@ -341,9 +346,11 @@ impl Ledger {
     /// Reserves quota for the `rows` rows that one node holds of a version being loaded.
     pub(super) fn claim_version(
         &mut self,
-        (state, counts): (&State, &Counts),
+        state: &State,
+        counts: &Counts,
         process: Process,
-        (id, version): (TableId, TableGeneration),
+        id: TableId,
+        version: TableGeneration,
         rows: u64,
     ) -> Result<(), Refusal> {
         let table = state.table(&TableRef::Id(id))?;

@@ -27,13 +27,13 @@ pub(super) async fn serve(member: Arc<Member>, endpoint: Endpoint) {
             link = endpoint.accept() => match link {
                 Some(link) => {
                     let peer = link.certificate().qualified();
-                    let places = match peer.role {
+                    let permits = match peer.role {
                         Role::Node | Role::Catalogue => &servers,
                         Role::Client | Role::Admin => &clients,
                     };
                     let host = Party::at(link.peer_addr().ip());
-                    match places.try_take(vec![host, Party::Principal(peer)]) {
-                        Some(place) => drop(links.spawn(serve_link(member.clone(), link, place))),
+                    match permits.try_take(vec![host, Party::Principal(peer)]) {
+                        Some(permit) => drop(links.spawn(serve_link(member.clone(), link, permit))),
                         None => link.close(
                             "the catalogue serves as many links of this client as it may: try \
                              again later",
@@ -48,7 +48,7 @@ pub(super) async fn serve(member: Arc<Member>, endpoint: Endpoint) {
 }
 
 /// Serves each request of a link in its own task. The link's stream limit bounds their number.
-async fn serve_link(member: Arc<Member>, link: Link, _place: FairPermit) {
+async fn serve_link(member: Arc<Member>, link: Link, _permit: FairPermit) {
     let mut requests = JoinSet::new();
     loop {
         tokio::select! {

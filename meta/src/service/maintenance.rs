@@ -13,11 +13,12 @@ use mneme_proto::moves::{FinishedMove, MoveEnd};
 use mneme_proto::refusal::Refusal;
 use tokio::time::sleep;
 
-use crate::limits::{MOVES_INTERVAL, MOVES_INTERVAL_MIN, PROMOTED_HEARD_WITHIN, WRITE_WAIT};
+use crate::limits::{MOVES_INTERVAL, WRITE_WAIT};
 use crate::planner::{self, Task, TaskState};
 use crate::service::access;
 use crate::service::answer::{Answer, RequestOrigin, done};
 use crate::service::caller::Caller;
+use crate::service::leader::LeaderView;
 use crate::service::member::Member;
 use crate::state::State;
 use crate::state::command::Command;
@@ -46,7 +47,7 @@ impl Member {
                 return Ok(self.moves_status(origin.peer, with_rebalance));
             }
             Ask::Stoppable { node } => {
-                let silent = self.silent_nodes().await;
+                let silent = self.leader.silent_nodes().await;
                 let mut obstacles = self
                     .view
                     .read(|state| state.stop_obstacles(&node, &silent))?;
@@ -99,30 +100,8 @@ impl Member {
         done(outcome)
     }
 
-    /// Waits for the next heartbeat of every live node, and returns those that send none in time. A
-    /// node that has just been killed is not dead yet, but must not count as holding a spare copy.
-    pub(super) async fn silent_nodes(&self) -> Vec<NodeId> {
-        let asked = self.leases().1;
-        loop {
-            let (silent, waited) = {
-                let (leases, now) = self.leases();
-                let waited = now.saturating_sub(asked);
-                let silent: Vec<_> = self.view.read(|state| {
-                    let live = state.nodes().filter(|node| !node.entry.dead);
-                    let live = live.map(|node| node.entry.node);
-                    live.filter(|n| leases.silent(*n, now) >= waited).collect()
-                });
-                (silent, waited)
-            };
-            if silent.is_empty() || waited >= PROMOTED_HEARD_WITHIN {
-                return silent;
-            }
-            sleep(MOVES_INTERVAL_MIN).await;
-        }
-    }
-
     fn note_outcomes(&self, table: TableId, moves: &[FinishedMove]) {
-        let (mut leases, now) = self.leases();
+        let (mut leases, now) = self.leader.leases();
         for FinishedMove { shard, epoch, end } in moves {
             let joiner = self.view.read(|state| {
                 let running = state.table(&TableRef::Id(table)).ok()?.move_of(*shard)?;
@@ -140,25 +119,10 @@ impl Member {
         }
     }
 
-    fn progress(&self) -> Progress {
-        let (leases, now) = self.leases();
-        let mut progress = Progress::default();
-        let reports = leases.moves.activity.iter();
-        for (node, activity) in reports.filter(|(node, _)| leases.is_alive(**node, now)) {
-            progress.copied.extend(activity.copying.iter().copied());
-            let problems = activity.problems.iter().cloned();
-            let problems = problems.map(|(table, why)| ((*node, table), why));
-            progress.problems.extend(problems);
-            progress.bytes_per_s = progress
-                .bytes_per_s
-                .saturating_add(activity.copied_bytes_per_s);
-        }
-        progress
-    }
-
     fn moves_status(&self, peer: &Caller, with_rebalance: bool) -> CatalogueResponse {
-        let ((state, observed), progress, members) =
-            (self.observe(), self.progress(), self.group.members());
+        let (state, observed) = self.observe();
+        let progress = self.leader.read(|view| view.progress());
+        let members = self.group.members();
         let upkeep = state.upkeep();
         let mut status = MaintenanceStatus::default();
         let tasks = planner::plan(&state, &observed, with_rebalance || upkeep.is_rebalancing);
@@ -250,4 +214,22 @@ fn groups(state: &State, peer: &Caller, tasks: Vec<Task>, progress: &Progress) -
         }
     }
     groups.into_values().collect()
+}
+
+impl LeaderView<'_> {
+    fn progress(&self) -> Progress {
+        let Self { leases, now, .. } = *self;
+        let mut progress = Progress::default();
+        let reports = leases.moves.activity.iter();
+        for (node, activity) in reports.filter(|(node, _)| leases.is_alive(**node, now)) {
+            progress.copied.extend(activity.copying.iter().copied());
+            let problems = activity.problems.iter().cloned();
+            let problems = problems.map(|(table, why)| ((*node, table), why));
+            progress.problems.extend(problems);
+            progress.bytes_per_s = progress
+                .bytes_per_s
+                .saturating_add(activity.copied_bytes_per_s);
+        }
+        progress
+    }
 }

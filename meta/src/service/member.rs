@@ -1,7 +1,6 @@
 //! A running member: its Raft instance, its view of the state, and the leases that it grants.
 
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
 
 use mneme_host::sync::lock;
 use mneme_proto::control::CatalogueResponse;
@@ -23,7 +22,7 @@ use crate::raft::{DiskId, MemberId, MemberNode, Raft};
 use crate::service::clock::Clock;
 use crate::service::controller::control;
 use crate::service::inbox::Inbox;
-use crate::service::leases::Leases;
+use crate::service::leader::LeaderState;
 use crate::service::membership::{RaftGroup, maintain_membership};
 use crate::service::mover::move_copies;
 use crate::service::rebuild::RebuildRecords;
@@ -57,6 +56,7 @@ pub struct Member {
     pub(super) metrics: Metrics,
     pub(super) maps: SharedMaps,
     pub(super) group: Arc<RaftGroup>,
+    pub(super) leader: LeaderState,
     /// Serialises table creation, so that each placement takes the previous table into account.
     pub(super) placing: tokio::sync::Mutex<()>,
     /// Serialises the recording of the leader's id.
@@ -70,8 +70,6 @@ pub struct Member {
     elections: Arc<Elections>,
     store: CatalogueStore,
     inbox: Inbox,
-    clock: Clock,
-    leases: Mutex<Leases>,
     rebuild_records: Mutex<RebuildRecords>,
     rounds: Rounds,
 }
@@ -121,7 +119,7 @@ impl Member {
             .await
             .map_err(|e| e.to_string())?;
         let elections = Elections::start(raft.clone(), log, transport.clone());
-        let leases = Mutex::new(Leases::new(setup.clock.now()));
+        let leader = LeaderState::new(view.clone(), setup.clock);
         let member = Arc::new(Self {
             id: setup.id,
             inbox: Inbox::new(raft.clone(), transport.clone(), elections.clone()),
@@ -138,8 +136,7 @@ impl Member {
             removed: watch::Sender::new(false),
             controller: Arc::default(),
             mover: Arc::default(),
-            clock: setup.clock,
-            leases,
+            leader,
             rebuild_records: Mutex::default(),
             raft,
         });
@@ -174,13 +171,6 @@ impl Member {
     #[must_use]
     pub fn raft(&self) -> &Raft {
         &self.raft
-    }
-
-    /// Locks the leases and returns them with the current time. Never hold the guard across an
-    /// await.
-    pub(super) fn leases(&self) -> (MutexGuard<'_, Leases>, Duration) {
-        let leases = lock(&self.leases);
-        (leases, self.clock.now())
     }
 
     /// Locks the records that nodes have sent for rebuilding a lost catalogue. Never hold the guard
@@ -226,7 +216,7 @@ impl Member {
             return Err(Declined::NotLeader(None));
         }
         let term = self.rounds.next().await?;
-        let (mut leases, now) = self.leases();
+        let (mut leases, now) = self.leader.leases();
         leases.lead(term, now);
         Ok(())
     }
@@ -248,15 +238,9 @@ impl Member {
         }
     }
 
-    /// The liveness check: fails with the reason if Raft has stopped. Only a restart helps then.
-    pub(super) fn life(&self) -> Result<(), String> {
-        let running = self.raft.metrics().borrow().running_state.clone();
-        running.map_err(|error| format!("stopped: {error}"))
-    }
-
     /// The readiness check: fails with the reason if the member cannot serve.
     pub(super) fn health(&self) -> Result<(), String> {
-        self.life()?;
+        self.group.liveness()?;
         let (state, leader) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();

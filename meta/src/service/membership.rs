@@ -373,6 +373,12 @@ impl RaftGroup {
         let (node, at) = offers.remove(&id)?;
         is_fresh(at).then_some(node)
     }
+
+    /// The liveness check: fails with the reason if Raft has stopped. Only a restart helps then.
+    pub(super) fn liveness(&self) -> Result<(), String> {
+        let running = self.raft.metrics().borrow().running_state.clone();
+        running.map_err(|error| format!("stopped: {error}"))
+    }
 }
 
 /// Returns a channel that says whether this member leads and has recently heard from a quorum. One

@@ -12,6 +12,7 @@ mod counts;
 mod health;
 mod history;
 mod inbox;
+mod leader;
 mod leases;
 mod ledger;
 mod links;
@@ -257,11 +258,12 @@ impl Catalogue {
                 self.member.view.read(maintenance::check_version)?;
                 return self.member.check_seeds(&self.endpoint, &self.join).await;
             }
+            let group = &self.member.group;
             tokio::select! {
                 ready = self.member.until_ready() => ready?,
-                why = self.member.join_via(&self.endpoint, self.join.clone()) => return Err(why),
+                why = group.join_via(&self.endpoint, self.join.clone()) => return Err(why),
             }
-            self.member.group.until_votes_are_given().await;
+            group.until_votes_are_given().await;
             Ok(())
         };
         ready.await.map_err(|why| CatalogueOpenError::Raft {
@@ -413,7 +415,7 @@ struct MemberProbe {
 
 impl Probe for MemberProbe {
     fn life(&self) -> Result<(), String> {
-        self.member.life()
+        self.member.group.liveness()
     }
 
     fn health(&self) -> Result<(), String> {

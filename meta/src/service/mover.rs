@@ -162,7 +162,7 @@ impl Member {
     /// Planning may take long, and with a copy it holds no lock.
     pub(super) fn observe(&self) -> (State, Observed) {
         let state = self.view.read(State::placement);
-        let (mut leases, now) = self.leases();
+        let (mut leases, now) = self.leader.leases();
         let observed = leases.observe(&state, now);
         (state, observed)
     }
@@ -180,7 +180,7 @@ impl Member {
         let is_idle = tasks.is_empty() && !is_rebalancing;
         // A new leader knows the sizes of mutable shards once their nodes have sent counts.
         let knows_sizes = {
-            let (leases, now) = self.leases();
+            let (leases, now) = self.leader.leases();
             let knows_all = leases.led_for(now) >= REPORTED_WITHIN;
             let is_known = |task: &Task| {
                 let source = task.plan.joiner.and(task.source);

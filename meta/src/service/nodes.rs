@@ -1,7 +1,7 @@
 //! The requests by which a node registers, renews its lease, finds its tables and reports on them.
 
 use mneme_proto::control::{
-    CatalogueRequest, CatalogueResponse, CopyRemoval, DiskReport, NodeRegistration, PoolReport,
+    CatalogueRequest, CatalogueResponse, DiskReport, NodeRegistration, PoolReport,
 };
 use mneme_proto::heartbeat::Vitals;
 use mneme_proto::ids::{Incarnation, NodeId, TableId};
@@ -10,11 +10,30 @@ use mneme_proto::refusal::Refusal;
 use crate::limits::MAPS_BYTES;
 use crate::service::access;
 use crate::service::answer::{Answer, done, unexpected};
+use crate::service::leader::LeaderView;
 use crate::service::member::{Declined, Member};
 use crate::state::State;
 use crate::state::command::{Command, Outcome};
 use crate::state::maintenance::Announcer;
 use crate::state::nodes::check_pools;
+
+pub(super) fn node_tables(state: &State, node: NodeId, after: TableId) -> CatalogueResponse {
+    let mut budget = MAPS_BYTES;
+    let here = state
+        .tables()
+        .filter(|table| table.id > after && table.is_followed_by(node));
+    let maps = here.map(|table| state.map_on(table, node).to_bytes().into());
+    // The last map may exceed the budget, so that an answer always holds at least one.
+    let fits = |map: &Vec<u8>| {
+        let fits = budget > 0;
+        budget = budget.saturating_sub(map.len());
+        fits
+    };
+    CatalogueResponse::Maps {
+        revision: state.revision(),
+        maps: maps.take_while(fits).collect(),
+    }
+}
 
 impl Member {
     pub(super) async fn register(&self, registration: NodeRegistration) -> Answer {
@@ -32,8 +51,9 @@ impl Member {
             return Err(unexpected(&outcome));
         };
         tracing::info!(%name, %node, %incarnation, "a node registered");
-        let (mut leases, now) = self.leases();
+        let (mut leases, now) = self.leader.leases();
         leases.record_heartbeat(node, incarnation, now, pools);
+        self.leader.notify_renewal();
         Ok(CatalogueResponse::Registered {
             cluster: self.view.read(|s| s.cluster()).unwrap_or_default(),
             term: self.view.read(State::term),
@@ -80,7 +100,7 @@ impl Member {
         let roster = vitals.roster;
         let (dead, is_announced) = {
             // Check and record under one lock, so that the next registration sees this renewal.
-            let (mut leases, now) = self.leases();
+            let (mut leases, now) = self.leader.leases();
             let known = self.view.read(|state| {
                 let record = state.check_incarnation(node, incarnation)?;
                 Ok::<_, Refusal>((record.entry.dead, record.versions == vitals.versions))
@@ -112,7 +132,10 @@ impl Member {
             self.write(returned).await?;
             tracing::info!(%node, %incarnation, "a dead node is back");
         }
-        let tenants = self.tenant_shares((node, incarnation), vitals.tenants);
+        let tenants = self.leader.update(|state, leases, now| {
+            leases.tenant_shares(state, (node, incarnation), vitals.tenants, now)
+        });
+        self.leader.notify_renewal();
         let members = self.group.members().into_iter().map(|(_, at)| at).collect();
         let alive = self.view.read(|state| {
             state.check_incarnation(node, incarnation)?;
@@ -129,26 +152,6 @@ impl Member {
             })
         });
         Ok(alive?)
-    }
-
-    pub(super) fn node_tables(&self, node: NodeId, after: TableId) -> CatalogueResponse {
-        let mut room = MAPS_BYTES;
-        self.view.read(|state| {
-            let here = state
-                .tables()
-                .filter(|table| table.id > after && table.is_followed_by(node));
-            let maps = here.map(|table| state.map_on(table, node).to_bytes().into());
-            // The last map may exceed the budget, so that an answer always holds at least one.
-            let fits = |map: &Vec<u8>| {
-                let fits = room > 0;
-                room = room.saturating_sub(map.len());
-                fits
-            };
-            CatalogueResponse::Maps {
-                revision: state.revision(),
-                maps: maps.take_while(fits).collect(),
-            }
-        })
     }
 
     /// Records a node's report, or its removal of copies. A repeat changes nothing.
@@ -178,12 +181,10 @@ impl Member {
                 table,
                 mut copies,
             } => {
-                let (leases, now) = self.leases();
-                let may_remove = |state: &State, copy: &CopyRemoval| {
-                    leases.may_remove(state, (node, table), copy, now)
-                };
-                self.view
-                    .read(|s| copies.retain(|copy| may_remove(s, copy)));
+                self.leader.read(|view| {
+                    let LeaderView { state, leases, now } = *view;
+                    copies.retain(|copy| leases.may_remove(state, node, table, copy, now));
+                });
                 if copies.is_empty() {
                     let why = "the primary's own disk is sick";
                     return Err(Refusal::conflict("the removal of copies", why).into());
@@ -199,9 +200,5 @@ impl Member {
         let outcome = self.write(command).await?;
         self.wake_for_promotions();
         done(outcome)
-    }
-
-    pub(super) fn node_state(&self, node: NodeId) -> CatalogueResponse {
-        CatalogueResponse::NodeState(self.view.read(|state| state.node_state(node)))
     }
 }

@@ -19,6 +19,7 @@ use crate::placement::{check_tier, free_bytes, place, place_again, refill, too_f
 use crate::service::access;
 use crate::service::answer::{Answer, unexpected};
 use crate::service::caller::Caller;
+use crate::service::leader::LeaderView;
 use crate::service::leases::Leases;
 use crate::service::member::{Declined, Member};
 use crate::state::State;
@@ -86,12 +87,34 @@ fn check_fits_memory(
     Ok(())
 }
 
+/// Refuses to load a new version if all live copies of some shard are on hung disks.
+pub(super) fn check_loadable(state: &State, table: &TableRef) -> Result<(), Refusal> {
+    let table = state.table(table)?;
+    let hangs = |node| state.node_registry().sickness(node) == Some(Sickness::DiskHung);
+    for (set, index) in table.shards.iter().zip(0..) {
+        let live = || set.members().filter(|copy| state.is_live(copy));
+        let hung = live()
+            .next()
+            .filter(|_| live().all(|copy| hangs(copy.node)));
+        if let Some(node) = hung.and_then(|copy| state.node(copy.node)) {
+            return Err(Refusal::ShardFailed {
+                why: "its disk hangs: mend it, or stop the node and try again".into(),
+                table: table.spec.full_name(),
+                shard: ShardIndex(index),
+                node: node.entry.name.clone(),
+            });
+        }
+    }
+    Ok(())
+}
+
 impl Member {
     pub(super) async fn create_table(
         &self,
         peer: &Caller,
         request: u64,
-        (mut spec, mut options): (TableSpec, TableOptions),
+        mut spec: TableSpec,
+        mut options: TableOptions,
         loading: bool,
         expected_rows: Option<u64>,
     ) -> Answer {
@@ -100,33 +123,30 @@ impl Member {
         options.validate().map_err(Refusal::from)?;
         let tier = options.tier_of(&spec);
         options.set_tier(&mut spec, tier);
+        let upkeep = self.view.read(|state| state.upkeep().clone());
         if options.on_disk || options.previous_on_disk {
-            self.view
-                .read(|state| state.upkeep().check_second_version(DISK_TIER))?;
+            upkeep.check_second_version(DISK_TIER)?;
         }
         if options.padded {
             self.view.read(|state| check_padded(state, &spec))?;
         }
         if spec.schema.quantization().is_some() {
-            self.view
-                .read(|state| state.upkeep().check_second_version(Quantization::OPTION))?;
+            upkeep.check_second_version(Quantization::OPTION)?;
         }
         // An older catalogue member could not store this option. The client warns if it is dropped.
-        options.pad_ends_text &= self.view.read(|state| state.upkeep().has_second_version());
+        options.pad_ends_text &= upkeep.has_second_version();
         let name = (spec.tenant.clone(), spec.name.clone());
         let copies = options.copies();
         options.replaced = None;
         options.was_replicated = false;
         options.row_seed.get_or_insert(RowSeed::of_new_table(&spec));
         let turn = self.placing.lock().await;
-        let placed = {
-            let (leases, now) = self.leases();
-            self.view.read(|state| {
-                let targets = leases.targets(state, tier, now);
-                place(&spec, copies, expected_rows, &targets).concat()
-            })
-        };
-        self.check_creation((&spec, &options), loading, &placed)?;
+        let placed = self.leader.read(|view| {
+            let targets = view.leases.targets(view.state, tier, view.now);
+            let placed = place(&spec, copies, expected_rows, &targets).concat();
+            view.check_creation(&spec, &options, loading, &placed)?;
+            Ok::<_, Refusal>(placed)
+        })?;
         let command = Command::CreateTable {
             creator: (peer.role == Role::Client)
                 .then(|| self.view.read(|state| peer.recorded(state).name)),
@@ -147,179 +167,11 @@ impl Member {
             }
             Ok(other) => Err(unexpected(&other)),
             Err(Declined::Refused(Refusal::NoNodes)) => {
-                Err(self.no_nodes(&name.1, tier, copies).into())
+                let why = self.leader.read(|v| v.no_nodes(&name.1, tier, copies));
+                Err(why.into())
             }
             Err(declined) => Err(declined),
         }
-    }
-
-    /// Explains why a table's shards cannot be placed: there are fewer nodes than copies, no node
-    /// has the tier, or a live node has a disk fault, in which case the refusal names it.
-    fn no_nodes(&self, table: &str, tier: TierChoice, copies: u32) -> Refusal {
-        let (leases, now) = self.leases();
-        let named = self.view.read(|state| {
-            let fit = leases.targets(state, tier, now).len();
-            if (1..copies as usize).contains(&fit) {
-                return Some(too_few_nodes(copies, fit).into());
-            }
-            let live = state.nodes().filter(|node| !node.entry.dead);
-            if let Err(error) = check_tier(tier, live.map(|node| leases.pools(node))) {
-                return Some(error.into());
-            }
-            let nodes = state.nodes().map(|node| &node.entry);
-            nodes.filter(|node| !node.dead).find_map(|node| {
-                Some(Refusal::ShardFailed {
-                    why: leases.fault(node.node)?.into(),
-                    table: table.into(),
-                    shard: 0.into(),
-                    node: node.name.clone(),
-                })
-            })
-        });
-        named.unwrap_or(Refusal::NoNodes)
-    }
-
-    /// Refuses more replicas than there are nodes, and a tier that no node has.
-    pub(super) fn check_placeable(
-        &self,
-        table: &TableRef,
-        options: &[(String, String)],
-    ) -> Result<(), Refusal> {
-        let value = |wanted| options.iter().rfind(|(name, _)| name == wanted);
-        let tier = value(TableOptions::TIER).and_then(|(_, tier)| tier.parse().ok());
-        let copies = value(TableOptions::REPLICAS).and_then(|(_, copies)| copies.parse().ok());
-        let (leases, _) = self.leases();
-        self.view.read(|state| {
-            let table = state.table(table)?;
-            if value(TableOptions::PADDED).is_some() {
-                check_padded(state, &table.spec)?;
-            }
-            if options.iter().any(TableOptions::is_about_disk) {
-                state.upkeep().check_second_version(DISK_TIER)?;
-            }
-            if table.state() == TableState::Sealed {
-                check_fits_memory(state, &leases, table, options)?;
-            }
-            let wanted: (TierChoice, u32) = (
-                tier.unwrap_or(table.spec.tier),
-                copies.unwrap_or(table.options.copies()),
-            );
-            if wanted.0 == table.spec.tier && wanted.1 <= table.options.copies() {
-                return Ok(());
-            }
-            // Nodes that are away count: the moves wait for them.
-            let pools = || state.nodes().map(|node| leases.pools(node));
-            check_tier(wanted.0, pools())?;
-            let fit = pools()
-                .filter_map(|pools| free_bytes(pools, wanted.0))
-                .count();
-            match fit < wanted.1 as usize {
-                true => Err(too_few_nodes(wanted.1, fit).into()),
-                false => Ok(()),
-            }
-        })
-    }
-
-    /// Refuses to load a new version if all live copies of some shard are on hung disks.
-    pub(super) fn check_loadable(&self, table: &TableRef) -> Result<(), Refusal> {
-        self.view.read(|state| {
-            let table = state.table(table)?;
-            let hangs = |node| state.node_registry().sickness(node) == Some(Sickness::DiskHung);
-            for (set, index) in table.shards.iter().zip(0..) {
-                let live = || set.members().filter(|copy| state.is_live(copy));
-                let hung = live()
-                    .next()
-                    .filter(|_| live().all(|copy| hangs(copy.node)));
-                if let Some(node) = hung.and_then(|copy| state.node(copy.node)) {
-                    return Err(Refusal::ShardFailed {
-                        why: "its disk hangs: mend it, or stop the node and try again".into(),
-                        table: table.spec.full_name(),
-                        shard: ShardIndex(index),
-                        node: node.entry.name.clone(),
-                    });
-                }
-            }
-            Ok(())
-        })
-    }
-
-    /// Chooses a live node for each shard of the table whose copies are all on dead nodes.
-    ///
-    /// # Errors
-    /// [`Refusal::UnknownTable`]; [`Refusal::NoNodes`] if there are such shards and no such nodes.
-    pub(super) fn moves(&self, table: &TableRef) -> Result<Vec<Move>, Refusal> {
-        let (leases, now) = self.leases();
-        self.view.read(|state| {
-            let table = state.table(table)?;
-            let shards = state.shards_on_dead_nodes(table);
-            let bytes = table.tally.bytes / table.shards.len().max(1) as u64 * shards.len() as u64;
-            let nodes = place_again(
-                shards.len(),
-                bytes,
-                &leases.targets(state, table.tier(), now),
-            );
-            if nodes.len() < shards.len() {
-                return Err(Refusal::NoNodes);
-            }
-            Ok(shards.into_iter().zip(nodes).collect())
-        })
-    }
-
-    /// Chooses live nodes to fill the replica sets that `choose` selects, in place of dead or
-    /// removed copies. Returns `None` if the table is not replicated.
-    ///
-    /// # Errors
-    /// [`Refusal::UnknownTable`]; [`Refusal::NoNodes`] if a replica set would be empty.
-    fn new_members(&self, table: &TableRef, choose: Choose) -> Result<Option<Vec<Move>>, Refusal> {
-        let (leases, now) = self.leases();
-        self.view.read(|state| {
-            let table = state.table(table)?;
-            if !table.is_replicated() {
-                return Ok(None);
-            }
-            let staying = |shard: &ShardRecord| -> Vec<NodeId> {
-                shard
-                    .staying(state.node_registry())
-                    .map(|copy| copy.node)
-                    .collect()
-            };
-            let before: Vec<_> = table.shards.iter().map(staying).collect();
-            let mut sets = before.clone();
-            let targets = leases.targets(state, table.tier(), now);
-            // The table may have had more nodes before copies were removed.
-            let all_copies = table.shards.len() * table.options.copies() as usize;
-            let nodes = table.nodes().len().max(all_copies.min(UNSIZED_NODES_MAX));
-            refill(&mut sets, table.options.copies(), nodes, &targets);
-            let mut moves = Vec::new();
-            for index in choose(state, table) {
-                let at = index.0 as usize;
-                if sets[at].is_empty() {
-                    return Err(Refusal::NoNodes);
-                }
-                moves.extend(
-                    sets[at][before[at].len()..]
-                        .iter()
-                        .map(|node| (index, *node)),
-                );
-            }
-            Ok(Some(moves))
-        })
-    }
-
-    /// The command that empties a table and, if it is replicated, refills its replica sets.
-    pub(super) fn reset_command(&self, table: TableRef) -> Result<Command, Refusal> {
-        let all: Choose = |_, table| (0..table.spec.shards).map(ShardIndex).collect();
-        let moves = self.new_members(&table, all)?.unwrap_or_default();
-        Ok(Command::ResetTable { table, moves })
-    }
-
-    /// The command that recreates the lost shards of removed nodes.
-    pub(super) fn replace_lost_command(&self, table: TableRef) -> Result<Command, Refusal> {
-        let moves = match self.new_members(&table, State::shards_on_dead_nodes)? {
-            Some(moves) => moves,
-            None => self.moves(&table)?,
-        };
-        Ok(Command::ReplaceLostShards { table, moves })
     }
 
     /// Moves the copies of a table that is being created from dead nodes to live ones. A replica
@@ -333,11 +185,146 @@ impl Member {
         if !self.view.read(waits)? {
             return Ok(());
         }
-        let moves = match self.new_members(&id, State::shards_awaiting_dead_nodes)? {
-            Some(moves) => moves,
-            None => self.moves(&id)?,
-        };
+        let choose: Choose = State::shards_awaiting_dead_nodes;
+        let moves = self.leader.read(|view| view.replacements(&id, choose))?;
         self.write(Command::MoveShards { table, moves }).await?;
         Ok(())
+    }
+}
+
+impl LeaderView<'_> {
+    /// Explains why a table's shards cannot be placed: there are fewer nodes than copies, no node
+    /// has the tier, or a live node has a disk fault, in which case the refusal names it.
+    fn no_nodes(&self, table: &str, tier: TierChoice, copies: u32) -> Refusal {
+        let Self { state, leases, now } = *self;
+        let fit = leases.targets(state, tier, now).len();
+        if (1..copies as usize).contains(&fit) {
+            return too_few_nodes(copies, fit).into();
+        }
+        let live = state.nodes().filter(|node| !node.entry.dead);
+        if let Err(error) = check_tier(tier, live.map(|node| leases.pools(node))) {
+            return error.into();
+        }
+        let nodes = state.nodes().map(|node| &node.entry);
+        let faulty = nodes.filter(|node| !node.dead).find_map(|node| {
+            Some(Refusal::ShardFailed {
+                why: leases.fault(node.node)?.into(),
+                table: table.into(),
+                shard: 0.into(),
+                node: node.name.clone(),
+            })
+        });
+        faulty.unwrap_or(Refusal::NoNodes)
+    }
+
+    /// Refuses more replicas than there are nodes, and a tier that no node has.
+    pub(super) fn check_placeable(
+        &self,
+        table: &TableRef,
+        options: &[(String, String)],
+    ) -> Result<(), Refusal> {
+        let value = |wanted| options.iter().rfind(|(name, _)| name == wanted);
+        let tier = value(TableOptions::TIER).and_then(|(_, tier)| tier.parse().ok());
+        let copies = value(TableOptions::REPLICAS).and_then(|(_, copies)| copies.parse().ok());
+        let Self { state, leases, .. } = *self;
+        let table = state.table(table)?;
+        if value(TableOptions::PADDED).is_some() {
+            check_padded(state, &table.spec)?;
+        }
+        if options.iter().any(TableOptions::is_about_disk) {
+            state.upkeep().check_second_version(DISK_TIER)?;
+        }
+        if table.state() == TableState::Sealed {
+            check_fits_memory(state, leases, table, options)?;
+        }
+        let tier: TierChoice = tier.unwrap_or(table.spec.tier);
+        let copies: u32 = copies.unwrap_or(table.options.copies());
+        if tier == table.spec.tier && copies <= table.options.copies() {
+            return Ok(());
+        }
+        // Nodes that are away count: the moves wait for them.
+        let pools = || state.nodes().map(|node| leases.pools(node));
+        check_tier(tier, pools())?;
+        let fit = pools().filter_map(|pools| free_bytes(pools, tier)).count();
+        match fit < copies as usize {
+            true => Err(too_few_nodes(copies, fit).into()),
+            false => Ok(()),
+        }
+    }
+
+    /// Chooses a live node for each shard of the table whose copies are all on dead nodes.
+    ///
+    /// # Errors
+    /// [`Refusal::UnknownTable`]; [`Refusal::NoNodes`] if there are such shards and no such nodes.
+    pub(super) fn moves(&self, table: &TableRef) -> Result<Vec<Move>, Refusal> {
+        let Self { state, leases, now } = *self;
+        let table = state.table(table)?;
+        let shards = state.shards_on_dead_nodes(table);
+        let bytes = table.tally.bytes / table.shards.len().max(1) as u64 * shards.len() as u64;
+        let nodes = place_again(
+            shards.len(),
+            bytes,
+            &leases.targets(state, table.tier(), now),
+        );
+        if nodes.len() < shards.len() {
+            return Err(Refusal::NoNodes);
+        }
+        Ok(shards.into_iter().zip(nodes).collect())
+    }
+
+    /// Chooses live nodes to fill the replica sets that `choose` selects, in place of dead or
+    /// removed copies. Returns `None` if the table is not replicated.
+    ///
+    /// # Errors
+    /// [`Refusal::UnknownTable`]; [`Refusal::NoNodes`] if a replica set would be empty.
+    fn new_members(&self, table: &TableRef, choose: Choose) -> Result<Option<Vec<Move>>, Refusal> {
+        let Self { state, leases, now } = *self;
+        let table = state.table(table)?;
+        if !table.is_replicated() {
+            return Ok(None);
+        }
+        let staying = |shard: &ShardRecord| -> Vec<NodeId> {
+            let copies = shard.staying(state.node_registry());
+            copies.map(|copy| copy.node).collect()
+        };
+        let before: Vec<_> = table.shards.iter().map(staying).collect();
+        let mut sets = before.clone();
+        let targets = leases.targets(state, table.tier(), now);
+        // The table may have had more nodes before copies were removed.
+        let all_copies = table.shards.len() * table.options.copies() as usize;
+        let nodes = table.nodes().len().max(all_copies.min(UNSIZED_NODES_MAX));
+        refill(&mut sets, table.options.copies(), nodes, &targets);
+        let mut moves = Vec::new();
+        for index in choose(state, table) {
+            let at = index.0 as usize;
+            if sets[at].is_empty() {
+                return Err(Refusal::NoNodes);
+            }
+            moves.extend(
+                sets[at][before[at].len()..]
+                    .iter()
+                    .map(|node| (index, *node)),
+            );
+        }
+        Ok(Some(moves))
+    }
+
+    /// The command that empties a table and, if it is replicated, refills its replica sets.
+    pub(super) fn reset_command(&self, table: TableRef) -> Result<Command, Refusal> {
+        let all: Choose = |_, table| (0..table.spec.shards).map(ShardIndex).collect();
+        let moves = self.new_members(&table, all)?.unwrap_or_default();
+        Ok(Command::ResetTable { table, moves })
+    }
+
+    /// Chooses live nodes in place of dead ones. In a replicated table `choose` selects the shards.
+    pub(super) fn replacements(
+        &self,
+        table: &TableRef,
+        choose: Choose,
+    ) -> Result<Vec<Move>, Refusal> {
+        match self.new_members(table, choose)? {
+            Some(moves) => Ok(moves),
+            None => self.moves(table),
+        }
     }
 }

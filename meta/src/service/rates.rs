@@ -49,7 +49,8 @@ impl Rates {
     /// A node's part of `limit`, for the rate with this index in [`Traffic::rates`].
     pub(super) fn share(
         &self,
-        (tenant, rate): (&str, usize),
+        tenant: &str,
+        rate: usize,
         limit: u64,
         node: NodeId,
         live: &[NodeId],

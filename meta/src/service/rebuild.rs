@@ -16,12 +16,13 @@ use mneme_proto::tenant::ADMIN_PREFIX;
 use mneme_proto::version::CLUSTER_VERSION_FIRST;
 use tokio::time::{sleep, timeout};
 
-use crate::limits::{READY_POLL_INTERVAL, REMEMBER_PARTS_MAX, REMEMBERED_WITHIN, RETURN_WAIT};
+use crate::limits::{REMEMBER_PARTS_MAX, REMEMBERED_WITHIN, RETURN_WAIT};
 use crate::service::answer::{Answer, RequestOrigin, unexpected};
 use crate::service::member::Member;
 use crate::state::State;
 use crate::state::backup::{self, Restoration};
 use crate::state::command::{Command, Outcome};
+use crate::state::maintenance::Upkeep;
 use crate::state::rebuild::{plan_from, refused};
 use crate::state::record::TableRecord;
 
@@ -32,7 +33,7 @@ struct ReceivedRecords {
     /// The sequence of catalogue leaders that the node had followed.
     lineage: Lineage,
     /// When the node last sent them.
-    heard: Duration,
+    received_at: Duration,
     parts: BTreeMap<u32, Vec<RememberedTable>>,
 }
 
@@ -45,7 +46,7 @@ impl ReceivedRecords {
 /// The records received from nodes, by node name.
 #[derive(Debug, Default)]
 pub(super) struct RebuildRecords {
-    told: BTreeMap<String, ReceivedRecords>,
+    by_node: BTreeMap<String, ReceivedRecords>,
     /// The last rebuild with its request's identity, to answer a retry of that request.
     done: Option<(u64, RebuildPlan)>,
 }
@@ -57,34 +58,37 @@ impl RebuildRecords {
         let name = records.entry.name.clone();
         let part = records.part.take();
         let tables = std::mem::take(&mut records.tables);
-        let known = self.told.get(&name).map(|told| &told.records);
+        let known = self.by_node.get(&name).map(|sent| &sent.records);
         let known = known.map(|known| (known.entry.incarnation, known.digest));
-        if known.is_some_and(|(life, _)| life > records.entry.incarnation) {
+        if known.is_some_and(|(incarnation, _)| incarnation > records.entry.incarnation) {
             return None;
         }
         if known != Some((records.entry.incarnation, records.digest)) {
-            self.told.remove(&name);
+            self.by_node.remove(&name);
         }
-        let told = self.told.entry(name).or_insert_with(|| ReceivedRecords {
+        let sent = self.by_node.entry(name).or_insert_with(|| ReceivedRecords {
             records,
             lineage: Lineage::default(),
-            heard: now,
+            received_at: now,
             parts: BTreeMap::new(),
         });
-        told.lineage = lineage;
-        told.heard = now;
-        if let Some(part) = part.filter(|part| *part < told.records.parts) {
-            told.parts.insert(part, tables);
+        sent.lineage = lineage;
+        sent.received_at = now;
+        if let Some(part) = part.filter(|part| *part < sent.records.parts) {
+            sent.parts.insert(part, tables);
         }
-        told.missing()
+        sent.missing()
     }
 
     /// The records of the nodes whose parts have all arrived.
     fn whole(&self) -> Vec<NodeRecords> {
-        let whole = self.told.values().filter(|told| told.missing().is_none());
-        let records = |told: &ReceivedRecords| NodeRecords {
-            tables: told.parts.values().flatten().cloned().collect(),
-            ..told.records.clone()
+        let whole = self
+            .by_node
+            .values()
+            .filter(|sent| sent.missing().is_none());
+        let records = |sent: &ReceivedRecords| NodeRecords {
+            tables: sent.parts.values().flatten().cloned().collect(),
+            ..sent.records.clone()
         };
         whole.map(records).collect()
     }
@@ -92,23 +96,23 @@ impl RebuildRecords {
     /// Returns the longest sequence of catalogue leaders that a node has followed, and fails unless
     /// it extends every other node's. On a conflict, stopped nodes are forgotten first.
     fn history(&mut self, now: Duration) -> Result<Lineage, Refusal> {
-        let longest = |told: &BTreeMap<String, ReceivedRecords>| {
-            let lineages = told.values().map(|told| &told.lineage);
+        let longest = |sent: &BTreeMap<String, ReceivedRecords>| {
+            let lineages = sent.values().map(|sent| &sent.lineage);
             let longest = lineages.reduce(|a, b| if b.continues(a) { b } else { a });
             let longest = longest.cloned().unwrap_or_default();
             let (along, apart): (Vec<_>, Vec<_>) =
-                (told.keys().cloned()).partition(|name| longest.continues(&told[name].lineage));
+                (sent.keys().cloned()).partition(|name| longest.continues(&sent[name].lineage));
             (longest, along, apart)
         };
-        if !longest(&self.told).2.is_empty() {
-            self.told
-                .retain(|_, told| now < told.heard + REMEMBERED_WITHIN);
+        if !longest(&self.by_node).2.is_empty() {
+            self.by_node
+                .retain(|_, sent| now < sent.received_at + REMEMBERED_WITHIN);
         }
-        let (longest, along, apart) = longest(&self.told);
+        let (longest, along, apart) = longest(&self.by_node);
         let behind = |name: &&String| {
-            !self.told[&apart[0]]
+            !self.by_node[&apart[0]]
                 .lineage
-                .diverges_from(&self.told[*name].lineage)
+                .diverges_from(&self.by_node[*name].lineage)
         };
         if apart.is_empty() {
             return Ok(longest);
@@ -125,7 +129,7 @@ impl RebuildRecords {
 
     /// Names and addresses of the nodes that wait for the rebuild.
     pub(super) fn waiting(&self) -> Vec<(String, String)> {
-        let entries = self.told.values().map(|told| &told.records.entry);
+        let entries = self.by_node.values().map(|sent| &sent.records.entry);
         entries
             .map(|e| (e.name.clone(), e.address.clone()))
             .collect()
@@ -148,6 +152,50 @@ fn drop_former_admins(backup: &mut CatalogueBackup, records: &[NodeRecords]) {
     }
 }
 
+/// Returns the rebuild command and its plan. The rebuilt cluster has version 2 if the nodes
+/// have recorded any catalogue leaders, and otherwise version 1.
+fn plan_rebuild(
+    upkeep: &Upkeep,
+    records: &[NodeRecords],
+    mut lineage: Lineage,
+    mut backup: Option<CatalogueBackup>,
+) -> Result<(Command, RebuildPlan), Refusal> {
+    backup.iter().try_for_each(backup::check)?;
+    if let Some(backup) = &mut backup {
+        drop_former_admins(backup, records);
+    }
+    let (rebuilt, plan) = plan_from(records, backup.as_ref())?;
+    let version = upkeep.version;
+    let has_history = !lineage.leaders.is_empty();
+    if version == CLUSTER_VERSION_FIRST && !has_history && backup.is_none() {
+        return Ok((Command::Rebuild(rebuilt), plan));
+    }
+    upkeep.check_second_version("this rebuild")?;
+    if let Some(backup) = &backup {
+        let is_same_term = backup.lineage.revision.term() == lineage.revision.term();
+        if is_same_term && backup.lineage.diverges_from(&lineage) {
+            let why = "the backup is of a catalogue that the nodes have not followed: give \
+                       another one";
+            return Err(refused(why.into()));
+        }
+    }
+    let leader = Leader {
+        id: mneme_host::random(),
+        from: lineage.revision,
+        term: rebuilt.term,
+    };
+    let version = match has_history {
+        true => {
+            lineage::append(&mut lineage.leaders, leader);
+            version
+        }
+        false => CLUSTER_VERSION_FIRST,
+    };
+    let rebuilt = Some((rebuilt, version, lineage.leaders));
+    let restoration = Box::new(Restoration { rebuilt, backup });
+    Ok((Command::Restore(restoration), plan))
+}
+
 impl Member {
     /// Answers with a backup of the catalogue data that the nodes' records cannot restore.
     pub(super) fn backup(&self) -> Answer {
@@ -160,10 +208,10 @@ impl Member {
     pub(super) fn check_no_rebuild_pending(&self) -> Result<(), Refusal> {
         let young = self.view.read(State::is_young);
         let rebuild_records = self.rebuild_records();
-        let Some((name, _)) = rebuild_records.told.first_key_value().filter(|_| young) else {
+        let Some((name, _)) = rebuild_records.by_node.first_key_value().filter(|_| young) else {
             return Ok(());
         };
-        let who = match rebuild_records.told.len() {
+        let who = match rebuild_records.by_node.len() {
             1 => format!("node '{name}'"),
             more => format!("node '{name}' (one of {more})"),
         };
@@ -196,7 +244,7 @@ impl Member {
             )
             .into());
         }
-        let now = self.leases().1;
+        let now = self.leader.now();
         let missing = self.rebuild_records().record(records, lineage, now);
         Ok(CatalogueResponse::Remembered { missing })
     }
@@ -223,22 +271,23 @@ impl Member {
             let why = "this catalogue knows its tables: there is nothing to rebuild";
             return Err(refused(why.into()).into());
         }
-        let now = self.leases().1;
+        let now = self.leader.now();
         let lineage = self.rebuild_records().history(now)?;
         let (records, is_awaited) = {
             let received = self.rebuild_records();
-            (received.whole(), !received.told.is_empty())
+            (received.whole(), !received.by_node.is_empty())
         };
+        let upkeep = self.view.read(|state| state.upkeep().clone());
         let (command, mut plan) = match backup {
             Some(backup) if !is_awaited => return self.fill(backup, dry_run).await,
-            backup => self.plan_rebuild(&records, lineage, backup)?,
+            backup => plan_rebuild(&upkeep, &records, lineage, backup)?,
         };
         if dry_run || (!sure && plan.missing().next().is_some()) {
             return Ok(CatalogueResponse::Rebuilt(plan));
         }
         // Wait until the lost catalogue's leases have expired, as after a change of leader.
         let left = {
-            let (leases, now) = self.leases();
+            let (leases, now) = self.leader.leases();
             leases.others_left(now)
         };
         sleep(left).await;
@@ -250,7 +299,7 @@ impl Member {
         tracing::info!(term = plan.term, %revision, "the catalogue was rebuilt");
         let nodes: BTreeSet<_> = records.iter().map(|node| node.entry.node).collect();
         let rebuilt_at = {
-            let (mut leases, now) = self.leases();
+            let (mut leases, now) = self.leader.leases();
             for node in records.into_iter().filter(|node| !node.entry.dead) {
                 // The node has one full lease in which to come back.
                 leases.record_heartbeat(node.entry.node, node.entry.incarnation, now, node.pools);
@@ -259,57 +308,12 @@ impl Member {
         };
         {
             let mut rebuild_records = self.rebuild_records();
-            rebuild_records.told.clear();
+            rebuild_records.by_node.clear();
             rebuild_records.done = Some((identity, plan.clone()));
         }
         // Slower nodes do not delay the answer: clients that need their rows wait for them.
         let _ = timeout(RETURN_WAIT, self.wait_for_nodes(&nodes, rebuilt_at)).await;
         Ok(CatalogueResponse::Rebuilt(plan))
-    }
-
-    /// Returns the rebuild command and its plan. The rebuilt cluster has version 2 if the nodes
-    /// have recorded any catalogue leaders, and otherwise version 1.
-    fn plan_rebuild(
-        &self,
-        records: &[NodeRecords],
-        mut lineage: Lineage,
-        mut backup: Option<CatalogueBackup>,
-    ) -> Result<(Command, RebuildPlan), Refusal> {
-        backup.iter().try_for_each(backup::check)?;
-        if let Some(backup) = &mut backup {
-            drop_former_admins(backup, records);
-        }
-        let (rebuilt, plan) = plan_from(records, backup.as_ref())?;
-        let version = self.view.read(|state| state.upkeep().version);
-        let has_history = !lineage.leaders.is_empty();
-        if version == CLUSTER_VERSION_FIRST && !has_history && backup.is_none() {
-            return Ok((Command::Rebuild(rebuilt), plan));
-        }
-        self.view
-            .read(|s| s.upkeep().check_second_version("this rebuild"))?;
-        if let Some(backup) = &backup {
-            let is_same_term = backup.lineage.revision.term() == lineage.revision.term();
-            if is_same_term && backup.lineage.diverges_from(&lineage) {
-                let why = "the backup is of a catalogue that the nodes have not followed: give \
-                           another one";
-                return Err(refused(why.into()));
-            }
-        }
-        let leader = Leader {
-            id: mneme_host::random(),
-            from: lineage.revision,
-            term: rebuilt.term,
-        };
-        let version = match has_history {
-            true => {
-                lineage::append(&mut lineage.leaders, leader);
-                version
-            }
-            false => CLUSTER_VERSION_FIRST,
-        };
-        let rebuilt = Some((rebuilt, version, lineage.leaders));
-        let restoration = Box::new(Restoration { rebuilt, backup });
-        Ok((Command::Restore(restoration), plan))
     }
 
     /// Fills a new cluster from a backup. The answer is a plan without nodes.
@@ -336,17 +340,15 @@ impl Member {
 
     /// Waits until `nodes` have renewed their leases and serve all shards that they still hold.
     async fn wait_for_nodes(&self, nodes: &BTreeSet<NodeId>, since: Duration) {
-        let is_back = || {
-            let (leases, now) = self.leases();
-            let renewed = |node| leases.silent(node, now) < now.saturating_sub(since);
-            let serves = |table: &TableRecord| {
-                let mut its = table.replicas().filter(|r| nodes.contains(&r.node));
-                table.loading || its.all(|r| r.gone || r.region(table.generation).is_some())
-            };
-            nodes.iter().copied().all(renewed) && self.view.read(|s| s.tables().all(serves))
+        self.leader
+            .wait_for(|view| nodes.iter().all(|node| view.has_renewed(*node, since)))
+            .await;
+        // Only a new revision can change this, so heartbeats cause no scan of all shards.
+        let serves = |table: &TableRecord| {
+            let mut its = table.replicas().filter(|r| nodes.contains(&r.node));
+            table.loading || its.all(|r| r.gone || r.region(table.generation).is_some())
         };
-        while !is_back() {
-            sleep(READY_POLL_INTERVAL).await;
-        }
+        let mut revisions = self.view.revisions();
+        while !self.view.read(|s| s.tables().all(serves)) && revisions.changed().await.is_ok() {}
     }
 }

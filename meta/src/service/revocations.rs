@@ -7,7 +7,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use mneme_host::clock;
 use mneme_net::date::utc;
 use mneme_net::{Guard, Role};
-use mneme_proto::control::CatalogueResponse;
 use mneme_proto::grantee::Grantee;
 use mneme_proto::limits::NAME_BYTES_MAX;
 use mneme_proto::refusal::Refusal;
@@ -71,11 +70,6 @@ impl Member {
 
     pub(super) async fn unrevoke(&self, origin: &RequestOrigin<'_>, name: String) -> Answer {
         done(self.write(origin.once(Command::Unrevoke { name })).await?)
-    }
-
-    pub(super) fn revocations(&self) -> CatalogueResponse {
-        let revocations = self.view.read(|state| state.revocations().clone());
-        CatalogueResponse::Revocations(revocations)
     }
 }
 

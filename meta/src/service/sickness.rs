@@ -46,30 +46,30 @@ struct HealthHistory {
     /// When it last reported a fault of its disk.
     disk_fault_at: Option<Duration>,
     /// Since when the node has been unhealthy.
-    wrong_since: Option<Duration>,
+    unhealthy_since: Option<Duration>,
     /// Since when the node has been healthy.
-    well_since: Duration,
+    healthy_since: Duration,
     /// How often it has fallen sick lately.
     relapses: u32,
 }
 
 impl HealthHistory {
-    /// The sickness to store, given the current fault (`wrong`) and the stored one (`recorded`).
+    /// The sickness to store, given the current `fault` and the stored one (`recorded`).
     fn next_sickness(
         &mut self,
-        wrong: Option<Sickness>,
+        fault: Option<Sickness>,
         recorded: Option<Sickness>,
         now: Duration,
     ) -> Option<Sickness> {
-        let Some(sickness) = wrong else {
-            self.wrong_since = None;
-            let well_for = now.saturating_sub(self.well_since);
-            self.relapses *= u32::from(well_for < RELAPSES_FORGOTTEN);
+        let Some(sickness) = fault else {
+            self.unhealthy_since = None;
+            let healthy_for = now.saturating_sub(self.healthy_since);
+            self.relapses *= u32::from(healthy_for < RELAPSES_FORGOTTEN);
             let recovered_after = exponential(RECOVERED_AFTER, self.relapses.saturating_sub(1));
-            return recorded.filter(|_| well_for < recovered_after);
+            return recorded.filter(|_| healthy_for < recovered_after);
         };
-        self.well_since = now;
-        let has_lasted = now >= *self.wrong_since.get_or_insert(now) + SICK_AFTER;
+        self.healthy_since = now;
+        let has_lasted = now >= *self.unhealthy_since.get_or_insert(now) + SICK_AFTER;
         // `CutOff` counts at once, because other nodes have already confirmed it.
         if !has_lasted && sickness != Sickness::CutOff {
             return recorded;
@@ -142,7 +142,8 @@ impl Leases {
     /// its assignments.
     pub fn record_health(
         &mut self,
-        (node, incarnation): (NodeId, Incarnation),
+        node: NodeId,
+        incarnation: Incarnation,
         assigned: Revision,
         mut health: NodeHealth,
         now: Duration,
@@ -162,7 +163,7 @@ impl Leases {
             .nodes
             .entry(node)
             .or_insert_with(|| HealthHistory {
-                well_since: now,
+                healthy_since: now,
                 ..HealthHistory::default()
             });
         watched.disk_fault_at = health.disk.map(|_| now).or(watched.disk_fault_at);
@@ -188,7 +189,7 @@ impl Leases {
         let sickness = reported
             .and_then(|w| w.health.disk)
             .or(state.node_registry().sickness(node))?;
-        let since = watched.and_then(|watched| watched.wrong_since);
+        let since = watched.and_then(|watched| watched.unhealthy_since);
         Some((sickness, now.saturating_sub(since.unwrap_or(now))))
     }
 
@@ -212,7 +213,8 @@ impl Leases {
     pub fn may_remove(
         &self,
         state: &State,
-        (primary, table): (NodeId, TableId),
+        primary: NodeId,
+        table: TableId,
         copy: &CopyRemoval,
         now: Duration,
     ) -> bool {
@@ -240,11 +242,13 @@ impl Leases {
     /// confirmed so, or the last lease that it got before the vacancy has expired (I-3).
     pub(super) fn has_released(
         &self,
-        vacancy: (ShardId, Epoch),
-        (node, incarnation): (NodeId, Incarnation),
+        shard: ShardId,
+        epoch: Epoch,
+        node: NodeId,
+        incarnation: Incarnation,
         now: Duration,
     ) -> bool {
-        let Some((revision, seen)) = self.health.vacancies.get(&vacancy) else {
+        let Some((revision, seen)) = self.health.vacancies.get(&(shard, epoch)) else {
             return false;
         };
         // A later incarnation's confirmation says nothing about this incarnation's readers.

@@ -7,7 +7,6 @@ use mneme_net::Role;
 use mneme_proto::backup::{BackupStage, LastSnapshot, SnapshotNote};
 use mneme_proto::control::{CatalogueResponse, TableRef};
 use mneme_proto::ids::TableId;
-use mneme_proto::refusal::Refusal;
 
 use crate::metrics::TableSnapshot;
 use crate::service::access;
@@ -30,6 +29,20 @@ fn readable(mut ids: Vec<TableId>, peer: &Caller, state: &State) -> Vec<TableId>
     let tables = tables.filter(|table| access::may_read(peer, table, state));
     let tables = tables.filter(|table| table.options.cache_layout.is_none());
     tables.map(|table| table.id).collect()
+}
+
+/// Answers `LastSnapshot`.
+pub(super) fn last_snapshot(state: &State, table: &TableRef) -> Answer {
+    let begun_ms = state.snapshot_times().tables.get(&state.table(table)?.id);
+    let last = match begun_ms {
+        Some(&begun_ms) => LastSnapshot::Taken {
+            begun_ms,
+            age_ms: now_ms().saturating_sub(begun_ms),
+        },
+        None if state.upkeep().has_second_version() => LastSnapshot::Never,
+        None => LastSnapshot::Unknown,
+    };
+    Ok(CatalogueResponse::LastSnapshot(last))
 }
 
 impl Member {
@@ -56,22 +69,6 @@ impl Member {
                 revision: self.view.revision(),
             },
         })
-    }
-
-    /// Answers `LastSnapshot`.
-    pub(super) fn last_snapshot(&self, table: &TableRef) -> Answer {
-        let last = self.view.read(|state| {
-            let begun_ms = state.snapshot_times().tables.get(&state.table(table)?.id);
-            Ok::<_, Refusal>(match begun_ms {
-                Some(&begun_ms) => LastSnapshot::Taken {
-                    begun_ms,
-                    age_ms: now_ms().saturating_sub(begun_ms),
-                },
-                None if state.upkeep().has_second_version() => LastSnapshot::Never,
-                None => LastSnapshot::Unknown,
-            })
-        })?;
-        Ok(CatalogueResponse::LastSnapshot(last))
     }
 
     /// Sets the metrics about snapshots. Only the leader has them, since there is a series for each

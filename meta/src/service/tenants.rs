@@ -18,12 +18,13 @@ use mneme_proto::tenant::{
     TenantRequest, TenantShare, TenantShares, TenantStatus, TenantUsage,
 };
 use tokio::sync::MutexGuard;
-use tokio::time::{Instant, sleep};
+use tokio::time::timeout;
 
-use crate::limits::{NODE_LEASE, TENANT_CHANGE_LOOK, TENANT_CHANGE_WAIT, TENANT_USAGE_KEPT};
+use crate::limits::{NODE_LEASE, TENANT_CHANGE_WAIT, TENANT_USAGE_KEPT};
 use crate::service::access;
 use crate::service::answer::{Answer, RequestOrigin, done};
 use crate::service::caller::Caller;
+use crate::service::leader::LeaderView;
 use crate::service::leases::Leases;
 use crate::service::ledger::{self, Costs, Ledger, Process, Stored, max_bytes};
 use crate::service::member::Member;
@@ -75,9 +76,9 @@ impl Leases {
     }
 
     /// Fails while a new leader still awaits the nodes' first reports of quota usage.
-    fn check_heard(&self, state: &State, now: Duration) -> Result<(), Refusal> {
-        let is_heard = |node: &NodeId| self.quotas.applied.contains_key(node);
-        if self.led_for(now) >= NODE_LEASE || self.live_nodes(state, now).iter().all(is_heard) {
+    fn check_usage_known(&self, state: &State, now: Duration) -> Result<(), Refusal> {
+        let has_reported = |node: &NodeId| self.quotas.applied.contains_key(node);
+        if self.led_for(now) >= NODE_LEASE || self.live_nodes(state, now).iter().all(has_reported) {
             return Ok(());
         }
         let why = "the catalogue's new leader is counting the tenants' bytes";
@@ -85,11 +86,12 @@ impl Leases {
     }
 
     /// Records the tenants' usage in a heartbeat, and returns the node's shares of their limits.
-    fn exchange(
+    pub(super) fn tenant_shares(
         &mut self,
-        (state, now): (&State, Duration),
+        state: &State,
         process: Process,
         report: TenantReport,
+        now: Duration,
     ) -> TenantShares {
         let node = process.0;
         self.quotas.applied.insert(node, report.applied);
@@ -111,7 +113,7 @@ impl Leases {
             let stored = self.recently_stored(state, name, now);
             let share = |rate: usize| {
                 let limit = tenant.limits.of(Quota::RATES[rate])?;
-                Some(self.quotas.rates.share((name, rate), limit, node, &live))
+                Some(self.quotas.rates.share(name, rate, limit, node, &live))
             };
             shares.tenants.push(TenantShare {
                 name: name.clone(),
@@ -120,7 +122,7 @@ impl Leases {
                 rates: [0, 1].map(share),
             });
         }
-        if self.check_heard(state, now).is_ok() {
+        if self.check_usage_known(state, now).is_ok() {
             let spare = |count: RowCount| {
                 let table = state.table(&TableRef::Id(count.table)).ok()?;
                 let limit = max_bytes(state, &table.spec.tenant)?;
@@ -130,6 +132,30 @@ impl Leases {
             shares.spare_rows = report.counts.into_iter().filter_map(spare).collect();
         }
         shares
+    }
+
+    fn claim(
+        &mut self,
+        state: &State,
+        process: Process,
+        claim: Claim,
+        now: Duration,
+    ) -> Result<u64, Refusal> {
+        state.check_incarnation(process.0, process.1)?;
+        self.check_usage_known(state, now)?;
+        let ledger = &mut self.quotas.ledger;
+        let counts = &self.counts;
+        match claim {
+            Claim::Rows { count, more } => ledger.claim_rows(state, counts, process, count, more),
+            Claim::Version {
+                table,
+                generation,
+                rows,
+            } => {
+                let claimed = ledger.claim_version(state, counts, process, table, generation, rows);
+                claimed.map(|()| 0)
+            }
+        }
     }
 }
 
@@ -188,14 +214,17 @@ impl Member {
     ) -> Answer {
         match request {
             TenantRequest::Edit(edit) => self.edit_tenant(origin, edit).await,
-            TenantRequest::List => Ok(CatalogueResponse::Tenants(self.list_tenants(origin.peer))),
+            TenantRequest::List => {
+                let tenants = self.leader.read(|view| view.list_tenants(origin.peer));
+                Ok(CatalogueResponse::Tenants(tenants))
+            }
             TenantRequest::CheckRoom { tenant, bytes, .. } => {
-                self.check_room(&tenant, bytes)?;
+                self.leader.read(|view| view.check_quota(&tenant, bytes))?;
                 let revision = self.view.revision();
                 Ok(CatalogueResponse::Done { revision })
             }
             TenantRequest::CheckMemory { tier, needs, .. } => {
-                self.check_memory(tier, &needs)?;
+                self.leader.read(|view| view.check_memory(tier, &needs))?;
                 let revision = self.view.revision();
                 Ok(CatalogueResponse::Done { revision })
             }
@@ -205,7 +234,9 @@ impl Member {
                 claim,
             } => {
                 let _turn = self.placing.lock().await;
-                let spare_rows = self.claim((node, incarnation), claim)?;
+                let spare_rows = self.leader.update(|state, leases, now| {
+                    leases.claim(state, (node, incarnation), claim, now)
+                })?;
                 Ok(CatalogueResponse::Claimed { spare_rows })
             }
         }
@@ -218,137 +249,28 @@ impl Member {
             TenantEdit::Set { .. } | TenantEdit::Drop { .. } => true,
         };
         let outcome = self.write(origin.once(Command::EditTenant(edit))).await?;
-        self.leases().0.quotas.recent.clear();
-        if let (true, Outcome::Done { revision }) = (concerns_nodes, &outcome) {
-            let until = Instant::now() + TENANT_CHANGE_WAIT;
-            while !self.nodes_have(*revision) && Instant::now() < until {
-                sleep(TENANT_CHANGE_LOOK).await;
-            }
+        self.leader.leases().0.quotas.recent.clear();
+        if concerns_nodes && let Outcome::Done { revision } = outcome {
+            let applied = self.leader.wait_for(|view| view.nodes_have(revision));
+            let _ = timeout(TENANT_CHANGE_WAIT, applied).await;
         }
         done(outcome)
-    }
-
-    fn nodes_have(&self, revision: Revision) -> bool {
-        let (leases, now) = self.leases();
-        let live = self.view.read(|state| leases.live_nodes(state, now));
-        live.iter()
-            .all(|node| leases.quotas.applied.get(node) >= Some(&revision))
-    }
-
-    fn list_tenants(&self, peer: &Caller) -> Vec<TenantStatus> {
-        let (leases, now) = self.leases();
-        self.view.read(|state| {
-            let live = leases.live_nodes(state, now);
-            let status = |name: &str| {
-                let record = state.tenant(name).cloned().unwrap_or_default();
-                let mut status = TenantStatus::default();
-                status.name = name.into();
-                status.is_open = !record.is_closed;
-                status.admins = record.admins;
-                status.limits = record.limits;
-                status.usage = leases.usage(name, leases.stored(state, name), &live);
-                status
-            };
-            visible(peer, state).into_iter().map(status).collect()
-        })
-    }
-
-    fn claim(&self, process: Process, claim: Claim) -> Result<u64, Refusal> {
-        let (mut leases, now) = self.leases();
-        let leases = &mut *leases;
-        self.view.read(|state| {
-            state.check_incarnation(process.0, process.1)?;
-            leases.check_heard(state, now)?;
-            let ledger = &mut leases.quotas.ledger;
-            let known = (state, &leases.counts);
-            match claim {
-                Claim::Rows { count, more } => ledger.claim_rows(known, process, count, more),
-                Claim::Version {
-                    table,
-                    generation,
-                    rows,
-                } => {
-                    let claimed = ledger.claim_version(known, process, (table, generation), rows);
-                    claimed.map(|()| 0)
-                }
-            }
-        })
-    }
-
-    /// Refuses `bytes` more that do not fit the tenant's quota.
-    fn check_room(&self, tenant: &str, bytes: u64) -> Result<(), Refusal> {
-        let (leases, now) = self.leases();
-        self.view.read(|state| {
-            let Some(limit) = max_bytes(state, tenant) else {
-                return Ok(());
-            };
-            leases.check_heard(state, now)?;
-            ledger::check(tenant, bytes, leases.stored(state, tenant).bytes, limit)
-        })
-    }
-
-    /// Refuses `needs` if the live nodes lack the memory, without revealing their free bytes
-    /// (I-13).
-    fn check_memory(&self, tier: TierChoice, needs: &[MemoryNeed]) -> Result<(), Refusal> {
-        let (leases, now) = self.leases();
-        self.view.read(|state| {
-            let free = |node| Some((node, leases.free_bytes(state.node(node)?, tier)?));
-            let live = leases.live_nodes(state, now).into_iter();
-            let Some((need, _)) = unmet(needs, &live.filter_map(free).collect()) else {
-                return Ok(());
-            };
-            let only = need.nodes.first().filter(|_| need.nodes.len() == 1);
-            Err(Refusal::Limit {
-                what: match only.and_then(|node| state.node(*node)) {
-                    Some(node) => format!("memory on node '{}'", node.entry.name),
-                    None => "memory".into(),
-                },
-                asked: need.bytes,
-                used: 0,
-                limit: 0,
-            })
-        })
     }
 
     /// Refuses to lower `replicas` to `copies` if that could delete a shard's last surviving copy.
     async fn check_fewer_copies(&self, table: &TableRef, copies: u64) -> Result<(), Refusal> {
         let check = |silent: &dyn Fn(NodeId) -> bool| {
-            let check = |state: &State| state.check_removed_stay(table, copies, silent);
-            self.view.read(check)
+            self.view.read(|state| {
+                let table = state.table(table)?;
+                table.check_removed_stay(copies, silent, state.node_registry(), state.upkeep())
+            })
         };
         // Heartbeats are awaited only if the answer depends on them.
         if check(&|_| true).is_ok() {
             return Ok(());
         }
-        let silent = self.silent_nodes().await;
+        let silent = self.leader.silent_nodes().await;
         check(&|node| silent.contains(&node))
-    }
-
-    /// Refuses a new table that exceeds its tenant's quota. `placed` has the nodes of all its
-    /// copies. A hashed table needs room for a row. The caller holds `placing`.
-    pub(super) fn check_creation(
-        &self,
-        (spec, options): (&TableSpec, &TableOptions),
-        loading: bool,
-        placed: &[NodeId],
-    ) -> Result<(), Refusal> {
-        let tenant = spec.tenant.clone();
-        let name = spec.name.clone();
-        let table = TableRef::Name { tenant, name };
-        // The request is a retry, or it is refused because the name is taken.
-        if self.view.read(|state| state.table(&table).is_ok()) {
-            return Ok(());
-        }
-        let mut spec = spec.clone();
-        let nodes = placed.iter().copied().collect();
-        spec.shards = (spec.shards).max(placed.len() as u32 / options.copies());
-        let costs = self.view.read(|s| Costs::on(s, (&spec, options), &nodes));
-        let bytes = match spec.kind {
-            _ if loading => costs.sealed.bytes(1),
-            TableKind::Dense { rows } => costs.mutable.bytes(rows),
-            TableKind::Hashed => costs.mutable.bytes(1),
-        };
-        self.check_room(&spec.tenant, bytes)
     }
 
     /// Refuses a reset, a rollback to mutable rows or a change of settings that would exceed the
@@ -376,24 +298,98 @@ impl Member {
             }
         }
         let turn = self.placing.lock().await;
-        let (tenant, more) = {
-            let (leases, _) = self.leases();
-            self.view.read(|state| {
-                let table = state.table(table)?;
-                let more = (leases.quotas.ledger).growth((state, &leases.counts), table, request);
-                Ok::<_, Refusal>((table.spec.tenant.clone(), more))
-            })?
-        };
-        if more > 0 {
-            self.check_room(&tenant, more)?;
-        }
+        self.leader.read(|view| {
+            let LeaderView { state, leases, .. } = *view;
+            let table = state.table(table)?;
+            match (leases.quotas.ledger).growth(state, &leases.counts, table, request) {
+                0 => Ok(()),
+                more => view.check_quota(&table.spec.tenant, more),
+            }
+        })?;
         Ok(Some(turn))
     }
+}
 
-    /// Records the tenants' usage in a heartbeat, and returns the node's shares of their limits.
-    pub(super) fn tenant_shares(&self, process: Process, report: TenantReport) -> TenantShares {
-        let (mut leases, now) = self.leases();
-        self.view
-            .read(|state| leases.exchange((state, now), process, report))
+impl LeaderView<'_> {
+    fn nodes_have(&self, revision: Revision) -> bool {
+        let Self { state, leases, now } = *self;
+        let live = leases.live_nodes(state, now);
+        live.iter()
+            .all(|node| leases.quotas.applied.get(node) >= Some(&revision))
+    }
+
+    fn list_tenants(&self, peer: &Caller) -> Vec<TenantStatus> {
+        let Self { state, leases, now } = *self;
+        let live = leases.live_nodes(state, now);
+        let status = |name: &str| {
+            let record = state.tenant(name).cloned().unwrap_or_default();
+            let mut status = TenantStatus::default();
+            status.name = name.into();
+            status.is_open = !record.is_closed;
+            status.admins = record.admins;
+            status.limits = record.limits;
+            status.usage = leases.usage(name, leases.stored(state, name), &live);
+            status
+        };
+        visible(peer, state).into_iter().map(status).collect()
+    }
+
+    /// Refuses `bytes` more that do not fit the tenant's quota.
+    fn check_quota(&self, tenant: &str, bytes: u64) -> Result<(), Refusal> {
+        let Self { state, leases, now } = *self;
+        let Some(limit) = max_bytes(state, tenant) else {
+            return Ok(());
+        };
+        leases.check_usage_known(state, now)?;
+        ledger::check(tenant, bytes, leases.stored(state, tenant).bytes, limit)
+    }
+
+    /// Refuses `needs` if the live nodes lack the memory, without revealing their free bytes
+    /// (I-13).
+    fn check_memory(&self, tier: TierChoice, needs: &[MemoryNeed]) -> Result<(), Refusal> {
+        let Self { state, leases, now } = *self;
+        let free = |node| Some((node, leases.free_bytes(state.node(node)?, tier)?));
+        let live = leases.live_nodes(state, now).into_iter();
+        let Some((need, _)) = unmet(needs, &live.filter_map(free).collect()) else {
+            return Ok(());
+        };
+        let only = need.nodes.first().filter(|_| need.nodes.len() == 1);
+        Err(Refusal::Limit {
+            what: match only.and_then(|node| state.node(*node)) {
+                Some(node) => format!("memory on node '{}'", node.entry.name),
+                None => "memory".into(),
+            },
+            asked: need.bytes,
+            used: 0,
+            limit: 0,
+        })
+    }
+
+    /// Refuses a new table that exceeds its tenant's quota. `placed` has the nodes of all its
+    /// copies. A hashed table needs room for a row. The caller holds `placing`.
+    pub(super) fn check_creation(
+        &self,
+        spec: &TableSpec,
+        options: &TableOptions,
+        loading: bool,
+        placed: &[NodeId],
+    ) -> Result<(), Refusal> {
+        let tenant = spec.tenant.clone();
+        let name = spec.name.clone();
+        let table = TableRef::Name { tenant, name };
+        // The request is a retry, or it is refused because the name is taken.
+        if self.state.table(&table).is_ok() {
+            return Ok(());
+        }
+        let mut spec = spec.clone();
+        let nodes = placed.iter().copied().collect();
+        spec.shards = (spec.shards).max(placed.len() as u32 / options.copies());
+        let costs = Costs::on(self.state, &spec, options, &nodes);
+        let bytes = match spec.kind {
+            _ if loading => costs.sealed.bytes(1),
+            TableKind::Dense { rows } => costs.mutable.bytes(rows),
+            TableKind::Hashed => costs.mutable.bytes(1),
+        };
+        self.check_quota(&spec.tenant, bytes)
     }
 }

@@ -80,8 +80,8 @@ impl LastIds {
     }
 }
 
-/// Everything that the catalogue knows. Each part keeps its own invariants; `State` applies the
-/// commands, which span the parts and move the revision.
+/// Everything that the catalogue knows. The parts own the data. `State` applies the commands,
+/// which span the parts and move the revision.
 ///
 /// The order of the fields, including those of the parts, is the stored format.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use mneme_proto::control::{SealedReplica, SealedVersion, TableVersions};
+use mneme_proto::control::{SealedReplica, SealedVersion, TableRef, TableVersions};
 use mneme_proto::ids::{NodeId, ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::RegionState;
 use mneme_proto::refusal::Refusal;
@@ -33,12 +33,7 @@ impl State {
         keep_mutable: bool,
     ) -> Result<Outcome, Refusal> {
         let mut named = by_replica(replicas)?;
-        let record = self
-            .tables
-            .get(table)
-            .ok_or_else(|| Refusal::UnknownTable {
-                table: format!("#{table}"),
-            })?;
+        let record = self.table(&TableRef::Id(table))?;
         record.check_publishable(generation)?;
         record.update_named(generation, &mut named);
         if self.upkeep.has_second_version() {

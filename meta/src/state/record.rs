@@ -1,7 +1,7 @@
 //! The catalogue's records: nodes, tables, shards, replicas and their contents.
 //!
-//! These are plain data with query methods. The commands that change them are in `nodes`, `tables`,
-//! `replica_set`, `fail_over`, `report` and `publish`.
+//! The methods for one subject are in its module, beside its commands: `nodes`, `tables`,
+//! `replica_set`, `fail_over`, `moves`, `report` and `publish`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -9,6 +9,7 @@ use mneme_proto::refusal::Refusal;
 
 use crate::state::State;
 use crate::state::command::Outcome;
+use crate::state::maintenance::Upkeep;
 use crate::state::node_registry::NodeRegistry;
 use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
 
@@ -33,6 +34,39 @@ impl TableRecord {
         let removed = self.changes.removed.get(&shard).into_iter().flatten();
         removed.map(|(node, _)| *node)
     }
+
+    /// Refuses to set `replicas` to `copies` if that would delete a removed copy of a shard with no
+    /// usable listed copy. Copies on `silent` nodes, which may be dead, count as unusable.
+    ///
+    /// # Errors
+    /// [`Refusal::TableState`].
+    pub(crate) fn check_removed_stay(
+        &self,
+        copies: u64,
+        silent: &dyn Fn(NodeId) -> bool,
+        nodes: &NodeRegistry,
+        upkeep: &Upkeep,
+    ) -> Result<(), Refusal> {
+        let is_usable = |copy: &ReplicaRecord| nodes.is_promotable(copy) && !silent(copy.node);
+        let is_last = |shard: &&ShardIndex| {
+            let set = &self.shards[shard.0 as usize];
+            let is_forgotten = set.members().count() as u64 >= copies
+                && (upkeep.forgets_removed_early() || set.has_rows_in(nodes));
+            is_forgotten && !set.members().any(is_usable)
+        };
+        let Some(shard) = self.changes.removed.keys().find(is_last) else {
+            return Ok(());
+        };
+        let name = self.spec.full_name();
+        Err(Refusal::TableState {
+            state: format!("without a live copy of shard {shard}"),
+            remedy: format!(
+                "fewer replicas would delete an earlier copy that may be the last: start the \
+                 shard's node first, or run `mneme table recover {name}`"
+            ),
+            table: name,
+        })
+    }
 }
 
 impl State {
@@ -50,39 +84,6 @@ impl State {
             self.advance();
             self.reshape(id, |_| {});
         }
-    }
-
-    /// Refuses to set `replicas` to `copies` if that would delete a removed copy of a shard with no
-    /// usable listed copy. Copies on `silent` nodes, which may be dead, count as unusable.
-    ///
-    /// # Errors
-    /// [`Refusal::TableState`]; [`Refusal::UnknownTable`].
-    pub fn check_removed_stay(
-        &self,
-        table: &TableRef,
-        copies: u64,
-        silent: &dyn Fn(NodeId) -> bool,
-    ) -> Result<(), Refusal> {
-        let table = self.table(table)?;
-        let is_heard = |copy: &ReplicaRecord| self.is_promotable(copy) && !silent(copy.node);
-        let is_last = |shard: &&ShardIndex| {
-            let set = &table.shards[shard.0 as usize];
-            let is_forgotten = set.members().count() as u64 >= copies
-                && (self.upkeep.forgets_removed_early() || set.has_rows_in(&self.nodes));
-            is_forgotten && !set.members().any(is_heard)
-        };
-        let Some(shard) = table.changes.removed.keys().find(is_last) else {
-            return Ok(());
-        };
-        let name = table.spec.full_name();
-        Err(Refusal::TableState {
-            state: format!("without a live copy of shard {shard}"),
-            remedy: format!(
-                "fewer replicas would delete an earlier copy that may be the last: start the \
-                 shard's node first, or run `mneme table recover {name}`"
-            ),
-            table: name,
-        })
     }
 
     /// The removed copies of a table that nodes keep. Those on dead nodes are listed only for

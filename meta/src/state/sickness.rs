@@ -60,27 +60,8 @@ impl State {
     }
 
     /// Before a new version is loaded, removes copies on sick disks from the table's replica sets.
-    /// A copy is removed only if a healthy copy holds all of its data.
     pub(super) fn leave_out_sick_copies(&mut self, id: TableId) {
-        let table = &self.tables[id];
-        let keeps_mutable = table.options.replaced.is_some();
-        let mut leaving = Vec::new();
-        for (index, set) in table.shards.iter().enumerate() {
-            let replaces = |other: &ReplicaRecord, copy: &ReplicaRecord| {
-                let holds = |generation| other.region(generation).is_some();
-                self.is_live(other)
-                    && !self.nodes.has_sick_disk(other.node)
-                    && (!keeps_mutable || copy.lacks_mutable || !other.lacks_mutable)
-                    && (table.loading || holds(table.generation))
-                    && (holds(table.previous) || !copy.contents.contains_key(&table.previous))
-            };
-            let leaves = |copy: &&ReplicaRecord| {
-                self.nodes.has_sick_disk(copy.node)
-                    && !(table.takes_pushes() && set.is_led_by(copy.node))
-                    && set.members().any(|other| replaces(other, copy))
-            };
-            leaving.extend(set.members().filter(leaves).map(|c| (index, c.clone())));
-        }
+        let leaving = self.tables[id].spare_sick_copies(&self.nodes);
         if leaving.is_empty() {
             return;
         }
@@ -109,5 +90,28 @@ impl TableRecord {
         let mut next = (set.epoch == epoch && has_successor).then(|| set.clone())?;
         next.depose();
         Some(next)
+    }
+
+    /// The copies on sick disks whose data a healthy copy holds too, with their shards' indexes.
+    fn spare_sick_copies(&self, nodes: &NodeRegistry) -> Vec<(usize, ReplicaRecord)> {
+        let keeps_mutable = self.options.replaced.is_some();
+        let mut leaving = Vec::new();
+        for (index, set) in self.shards.iter().enumerate() {
+            let replaces = |other: &ReplicaRecord, copy: &ReplicaRecord| {
+                let holds = |generation| other.region(generation).is_some();
+                nodes.is_live(other)
+                    && !nodes.has_sick_disk(other.node)
+                    && (!keeps_mutable || copy.lacks_mutable || !other.lacks_mutable)
+                    && (self.loading || holds(self.generation))
+                    && (holds(self.previous) || !copy.contents.contains_key(&self.previous))
+            };
+            let leaves = |copy: &&ReplicaRecord| {
+                nodes.has_sick_disk(copy.node)
+                    && !(self.takes_pushes() && set.is_led_by(copy.node))
+                    && set.members().any(|other| replaces(other, copy))
+            };
+            leaving.extend(set.members().filter(leaves).map(|c| (index, c.clone())));
+        }
+        leaving
     }
 }

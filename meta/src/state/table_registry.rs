@@ -28,7 +28,7 @@ pub(super) struct Creation {
     pub(super) request: u64,
 }
 
-/// The tables. `names` has one entry for each record.
+/// The tables. A record and its name are added and removed together.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct TableRegistry {
     records: BTreeMap<TableId, Shared<TableRecord>>,

@@ -492,9 +492,9 @@ fn a_primary_on_a_sick_disk_drops_only_a_copy_that_cannot_take_over() {
                 disk,
                 ..NodeHealth::default()
             };
-            leases.record_health(process, 0.into(), health, now);
+            leases.record_health(process.0, process.1, 0.into(), health, now);
         }
-        leases.may_remove(&set.cluster.state, (primary.0, set.table), &copy, now)
+        leases.may_remove(&set.cluster.state, primary.0, set.table, &copy, now)
     };
     assert!(may_remove(&set, &[None, None]) && may_remove(&set, &[]));
     for disk in [DiskFull, DiskHung].map(Some) {

@@ -321,7 +321,7 @@ impl Catalogue {
             });
         }
         if let Command::RemoveCopies { by, copies, .. } = &command
-            && !(self.leases).may_remove(&self.state, (by.0, TABLE), &copies[0], now(world))
+            && !(self.leases).may_remove(&self.state, by.0, TABLE, &copies[0], now(world))
         {
             return;
         }
@@ -368,7 +368,7 @@ impl Catalogue {
                     sent_ms,
                 },
             ) if self.renew(world, node, incarnation) => {
-                (self.leases).record_health((node, incarnation), assigned, health, now(world));
+                (self.leases).record_health(node, incarnation, assigned, health, now(world));
                 let probes = self.leases.probes(&self.state, node).into_iter();
                 Message::Alive {
                     incarnation,
