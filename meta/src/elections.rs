@@ -297,7 +297,8 @@ mod tests {
     #[test]
     fn only_the_disk_that_the_group_knows_votes() {
         let node = |disk| {
-            let (address, disk) = ("m1:7400".into(), DiskId(disk));
+            let address = "m1:7400".into();
+            let disk = DiskId(disk);
             MemberNode { address, disk }
         };
         let nodes = BTreeMap::from([(1, node(10)), (2, node(20))]);
@@ -318,7 +319,8 @@ mod tests {
             };
             (0..50).map(draw).collect::<Vec<_>>()
         };
-        let (one, two) = (draws(1), draws(2));
+        let one = draws(1);
+        let two = draws(2);
         assert!(one.iter().zip(&two).filter(|(a, b)| a == b).count() < 5);
         let bounds = ELECTION_MIN_MS..ELECTION_MAX_MS;
         assert!(one.iter().chain(&two).all(|ms| bounds.contains(ms)));

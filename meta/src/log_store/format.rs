@@ -127,7 +127,8 @@ mod tests {
     #[test]
     fn a_record_has_the_oldest_format_that_holds_it() {
         let format = |record: &[u8]| record[0];
-        let (mut state, leads) = (State::default(), Command::History(HistoryChange::Leads(7)));
+        let mut state = State::default();
+        let leads = Command::History(HistoryChange::Leads(7));
         state.apply(Command::History(HistoryChange::Found(1.into(), 2)));
         assert_eq!(format(&encode("x", &state).unwrap()), 4);
         assert_eq!(format(&encode("x", &[&leads]).unwrap()), 5);

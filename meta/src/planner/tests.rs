@@ -22,7 +22,8 @@ struct Cluster {
 impl Cluster {
     /// A node of 100 GiB in each of these domains.
     fn new(domains: &[&str]) -> Self {
-        let (state, observed) = (State::default(), Observed::default());
+        let state = State::default();
+        let observed = Observed::default();
         let mut cluster = Self { state, observed };
         cluster.apply(Command::Found {
             cluster: ClusterId(1),
@@ -130,7 +131,9 @@ impl Cluster {
                     generation: 0.into(),
                     status: ShardStatus::Serving(region),
                 };
-                let (node, incarnation, shards) = (copy.node, copy.incarnation, vec![report]);
+                let node = copy.node;
+                let incarnation = copy.incarnation;
+                let shards = vec![report];
                 self.apply(Command::Report {
                     node,
                     incarnation,
@@ -247,7 +250,8 @@ fn the_shards_with_the_fewest_copies_are_repaired_first() {
 #[test]
 fn a_drain_moves_only_copies_and_says_what_it_lacks() {
     let mut cluster = Cluster::new(&["", ""]);
-    let (alone, copied) = (cluster.create(&[&[1], &[2]]), cluster.create(&[&[1, 2]]));
+    let alone = cluster.create(&[&[1], &[2]]);
+    let copied = cluster.create(&[&[1, 2]]);
     cluster.maintain(drain("n1", true));
     cluster.settle();
     assert_eq!(cluster.sets(alone), [[2], [2]]);
@@ -271,13 +275,11 @@ fn a_drain_moves_only_copies_and_says_what_it_lacks() {
 fn a_cancelled_move_cannot_be_finished_and_its_id_is_not_given_again() {
     let mut cluster = Cluster::new(&["", ""]);
     let table = cluster.create(&[&[1]]);
-    let (shard, mut ids) = (
-        ShardId {
-            table,
-            shard: ShardIndex(0),
-        },
-        Vec::new(),
-    );
+    let shard = ShardId {
+        table,
+        shard: ShardIndex(0),
+    };
+    let mut ids = Vec::new();
     for _ in 0..2 {
         cluster.maintain(drain("n1", true));
         cluster.apply(Command::StartMoves(startable(&cluster.plan())));

@@ -273,7 +273,8 @@ mod tests {
     /// A new leader waits a full lease, and declares a node dead only once.
     #[test]
     fn a_node_is_dead_when_its_lease_is_over() {
-        let (mut state, mut leases) = (State::default(), Leases::new(START));
+        let mut state = State::default();
+        let mut leases = Leases::new(START);
         register(&mut state);
         let almost = START + NODE_LEASE - Duration::from_millis(1);
         assert_eq!(died(&state, &mut leases, almost), []);
@@ -292,7 +293,8 @@ mod tests {
     /// I-3: a restart of the primary does not end its lease, and a silent backup is not promoted.
     #[test]
     fn a_promotion_waits_for_the_lease_and_for_a_node_that_is_heard() {
-        let (mut state, mut leases) = (State::default(), Leases::new(START));
+        let mut state = State::default();
+        let mut leases = Leases::new(START);
         let register = |state: &mut State, name: &str, succeeds| {
             state.apply(Command::Register(NodeRegistration {
                 succeeds,
@@ -381,7 +383,8 @@ mod tests {
     /// The leader hears from a newer incarnation before the state shows it.
     #[test]
     fn a_newer_life_is_not_taken_for_the_old_one() {
-        let (mut state, mut leases) = (State::default(), Leases::new(START));
+        let mut state = State::default();
+        let mut leases = Leases::new(START);
         register(&mut state);
         leases.record_heartbeat(NODE, Incarnation(2), START, vec![]);
         let over = START + 2 * NODE_LEASE;

@@ -283,7 +283,8 @@ mod tests {
     /// I-3: neither a registration nor a change of leader ends a lease.
     #[test]
     fn a_replaced_process_keeps_its_lease() {
-        let (mut leases, old) = (Leases::new(START), Incarnation(1));
+        let mut leases = Leases::new(START);
+        let old = Incarnation(1);
         assert!(!leases.has_ended(NODE, old, START + NODE_LEASE / 2));
         let heard = START + 2 * NODE_LEASE;
         leases.record_heartbeat(NODE, old, heard, vec![]);

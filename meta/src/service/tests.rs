@@ -25,7 +25,8 @@ use crate::state::command::{Candidate, Command, Outcome};
 const WATCHERS: usize = 2000;
 
 async fn catalogue(folder: &TempDir) -> Catalogue {
-    let (authority, own) = (folder.path().join("ca"), folder.path().join("m1"));
+    let authority = folder.path().join("ca");
+    let own = folder.path().join("m1");
     init_authority(&authority).unwrap();
     issue(&authority, Role::Catalogue, "m1", &own).unwrap();
     let options = CatalogueOptions {

@@ -155,7 +155,8 @@ mod tests {
                 })
                 .collect(),
         };
-        let (mut state, mut backup) = (State::default(), CatalogueBackup::default());
+        let mut state = State::default();
+        let mut backup = CatalogueBackup::default();
         state.repositories.add("backups".into(), "/all").unwrap();
         backup.repositories = vec![
             repository("all", "/all", &["ann"]),

@@ -128,7 +128,8 @@ mod tests {
 
     #[test]
     fn a_few_map_is_a_map() {
-        let (mut few, mut map) = (FewMap::default(), BTreeMap::new());
+        let mut few = FewMap::default();
+        let mut map = BTreeMap::new();
         for (key, value) in [(3, 'a'), (1, 'b'), (3, 'c'), (2, 'd')] {
             assert_eq!(few.insert(key, value), map.insert(key, value));
         }

@@ -52,7 +52,8 @@ impl Set {
     /// Each three of `placed` are the nodes of one shard.
     fn unmade(mut cluster: Cluster, durability: Durability, placed: &[usize]) -> Self {
         let nodes = Vec::from_iter((0..4).map(|n| cluster.register(&format!("n{n}"), vec![])));
-        let (mut spec, mut options) = (spec("t"), TableOptions::default());
+        let mut spec = spec("t");
+        let mut options = TableOptions::default();
         (spec.shards, spec.durability, options.replicas) = (placed.len() as u32 / 3, durability, 3);
         let table = table_of(&cluster.state.apply(Command::CreateTable {
             creator: None,
@@ -189,7 +190,8 @@ impl Set {
 
     /// What a running node would tell a new catalogue now.
     fn records(&self, node: usize, index: u64) -> NodeRecords {
-        let (state, process) = (&self.cluster.state, &self.nodes[node]);
+        let state = &self.cluster.state;
+        let process = &self.nodes[node];
         NodeRecords {
             cluster: ClusterId(77),
             term: 0,
@@ -214,7 +216,8 @@ impl Set {
 #[test]
 fn a_dead_primary_leaves_a_vacancy_that_its_peers_hear_of() {
     let mut set = Set::new(Durability::Disk);
-    let (epoch, before) = (set.shard().epoch, set.cluster.state.revision());
+    let epoch = set.shard().epoch;
+    let before = set.cluster.state.revision();
     set.die(0);
     assert_eq!((set.primary(), set.shard().epoch.0), (None, epoch.0 + 1));
     let feed = |node: usize| set.cluster.state.since_on(set.nodes[node].node, before);
@@ -359,7 +362,8 @@ fn a_salvaged_copy_replaces_its_set_and_a_late_position_does_not() {
 #[test]
 fn a_version_needs_equal_copies_on_all_nodes_that_were_there() {
     let mut set = Set::new(Durability::Disk);
-    let (table, generation) = (set.table, set.cluster.begin_load(set.table));
+    let table = set.table;
+    let generation = set.cluster.begin_load(set.table);
     let sealed = set.cluster.sealed(table, &mut set.nodes);
     let mut different = sealed.clone();
     different[2].region.digest += 1;
@@ -404,7 +408,8 @@ fn a_rebuild_keeps_the_newest_set_and_its_furthest_copy_leads() {
     set.die(0);
     set.promote(1);
     set.remove(1, set.shard().epoch, &[0]);
-    let (mut records, table) = (vec![stale, set.records(1, 7), set.records(2, 8)], set.table);
+    let mut records = vec![stale, set.records(1, 7), set.records(2, 8)];
+    let table = set.table;
     let mut rebuild = |records: &[NodeRecords]| {
         let (rebuilt, plan) = plan(records).unwrap();
         assert_eq!(plan.tables[0].fate, Fate::Whole);
@@ -442,7 +447,8 @@ fn a_load_ends_when_no_live_copy_carries_it_on() {
 #[test]
 fn a_node_that_comes_back_with_a_version_keeps_its_copy() {
     let mut set = Set::new(Durability::Disk);
-    let (table, generation) = (set.table, set.cluster.begin_load(set.table));
+    let table = set.table;
+    let generation = set.cluster.begin_load(set.table);
     let sealed = set.cluster.sealed(table, &mut set.nodes);
     set.restart(1, &[ROWS]);
     let mut shards = set.cluster.serving_report(table, &mut set.nodes[1]);
@@ -461,7 +467,8 @@ fn a_node_that_comes_back_with_a_version_keeps_its_copy() {
 fn a_rollback_does_not_bring_a_lost_copy_back() {
     let mut set = Set::new(Durability::Memory);
     set.restart(0, &[]);
-    let (table, generation) = (set.table, set.cluster.begin_load(set.table));
+    let table = set.table;
+    let generation = set.cluster.begin_load(set.table);
     let replicas = set.cluster.sealed(table, &mut set.nodes);
     set.apply(Command::Publish {
         table,
@@ -478,7 +485,8 @@ fn a_rollback_does_not_bring_a_lost_copy_back() {
 #[test]
 fn a_primary_on_a_sick_disk_drops_only_a_copy_that_cannot_take_over() {
     use Sickness::{DiskFull, DiskHung};
-    let (mut set, now) = (Set::of(of_version(2), Durability::Disk), Duration::ZERO);
+    let mut set = Set::of(of_version(2), Durability::Disk);
+    let now = Duration::ZERO;
     let [primary, backup] = [0, 1].map(|at| set.nodes[at].id());
     let copy = CopyRemoval {
         shard: SHARD,

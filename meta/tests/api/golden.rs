@@ -111,8 +111,10 @@ fn once(command: Command) -> Command {
 /// One of each kind.
 fn commands() -> Vec<Command> {
     let state = small_cluster();
-    let (node, incarnation) = (NodeId(2), Incarnation(3));
-    let (id, generation) = (TableId(4), TableGeneration(5));
+    let node = NodeId(2);
+    let incarnation = Incarnation(3);
+    let id = TableId(4);
+    let generation = TableGeneration(5);
     let table = || TableRef::Name {
         tenant: "default".into(),
         name: "words".into(),
@@ -292,7 +294,9 @@ fn spec_of_3() -> TableSpec {
 
 /// The commands, and the fields of older commands, that format 3 added.
 fn commands_of_3() -> Vec<Command> {
-    let (node, incarnation, id) = (NodeId(2), Incarnation(3), TableId(4));
+    let node = NodeId(2);
+    let incarnation = Incarnation(3);
+    let id = TableId(4);
     let moves = vec![(ShardIndex(5), node)];
     let change = |step| {
         Command::ChangeSet(SetChange {
@@ -356,7 +360,8 @@ fn cluster_of_3() -> State {
     ];
     cluster.served_table(spec_of_3(), &mut nodes);
     let entry = &cluster.state.nodes().next().unwrap().entry;
-    let (node, incarnation) = (entry.node, entry.incarnation);
+    let node = entry.node;
+    let incarnation = entry.incarnation;
     let remove = Command::RemoveNode { name: "n1".into() };
     for command in [revoke(), Command::NodeDied { node, incarnation }, remove] {
         cluster.state.apply(command);
@@ -367,7 +372,8 @@ fn cluster_of_3() -> State {
 
 #[test]
 fn what_format_3_added_opens() {
-    let (commands, state) = (commands_of_3(), cluster_of_3());
+    let commands = commands_of_3();
+    let state = cluster_of_3();
     let golden = include_bytes!("../../golden/added-log-3.bin");
     assert_eq!(
         format::decode::<Vec<Command>>("commands", golden).unwrap(),

@@ -36,7 +36,9 @@ fn report(cluster: &mut Cluster, table: TableId, process: &Process, index: u64) 
             journal: 7,
         },
     };
-    let (node, incarnation, positions) = (process.node, process.incarnation, vec![copy]);
+    let node = process.node;
+    let incarnation = process.incarnation;
+    let positions = vec![copy];
     cluster.state.apply(Command::ReportPositions {
         node,
         incarnation,

@@ -163,7 +163,8 @@ fn versions_that_wait_are_remembered_by_those_who_hold_them() {
             let table = tables.iter_mut().find(|t| t.record.table == lost.sealed);
             let its = staged.iter().filter(|r| r.node == lost.nodes[node].node);
             let held = |replica: &SealedReplica| {
-                let (generation, digest) = (load, replica.region.digest);
+                let generation = load;
+                let digest = replica.region.digest;
                 (replica.shard, Held::Sealed { generation, digest })
             };
             table.unwrap().held.extend(its.map(held));
@@ -242,7 +243,8 @@ fn a_node_that_has_not_answered_is_named_and_awaited() {
 #[test]
 fn a_table_that_one_of_its_nodes_has_forgotten_was_dropped() {
     let lost = Lost::new();
-    let (n1, mut n2) = (lost.records(0, true), lost.records(1, true));
+    let n1 = lost.records(0, true);
+    let mut n2 = lost.records(1, true);
     n2.tables.retain(|table| table.record.table == lost.sealed);
     let (cluster, plan) = rebuild(&[n1, n2]);
     assert_eq!(fates(&plan), [(Fate::Dropped, 0), (Fate::Whole, 0)]);
@@ -284,7 +286,8 @@ fn only_a_new_catalogue_is_rebuilt_and_of_one_cluster() {
 fn a_dead_node_comes_back_with_its_rows() {
     let mut lost = Lost::new();
     let [n1, n2] = &lost.nodes;
-    let (node, incarnation) = (n1.node, n1.incarnation);
+    let node = n1.node;
+    let incarnation = n1.incarnation;
     let before = lost.cluster.map(lost.mutable);
     let other_life = Command::NodeDied {
         node,

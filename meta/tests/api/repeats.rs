@@ -19,7 +19,8 @@ struct Peer {
 
 impl Peer {
     fn new(catalogue: &Catalogue, name: &str) -> Self {
-        let (role, name) = (Role::Client, name.into());
+        let role = Role::Client;
+        let name = name.into();
         Self {
             member: Arc::clone(catalogue.member()),
             principal: Principal { role, name },
@@ -57,7 +58,8 @@ impl Peer {
 async fn a_number_is_no_licence() {
     let (site, catalogue) = Site::founded().await;
     tokio::spawn(TestNode::enter(&site, &catalogue, "n1").await.run(false));
-    let (ann, bob) = (Peer::new(&catalogue, "ann"), Peer::new(&catalogue, "bob"));
+    let ann = Peer::new(&catalogue, "ann");
+    let bob = Peer::new(&catalogue, "bob");
     ann.create("hers").await;
     bob.create("his").await;
     ann.done(7, give("hers", "eve", Some(Level::Read))).await;

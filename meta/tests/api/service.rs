@@ -89,7 +89,8 @@ async fn a_killed_member_comes_back_with_what_it_answered() {
     let cluster = catalogue.cluster();
     let client = site.dial(&catalogue, Role::Client, "c").await;
     let node = TestNode::enter(&site, &catalogue, "n1").await;
-    let (id, incarnation) = (node.node, node.incarnation);
+    let id = node.node;
+    let incarnation = node.incarnation;
     tokio::spawn(node.run(false));
     let before = client.map(create_request(1, "t")).await;
     let revision = client.revision().await;
@@ -226,7 +227,8 @@ async fn a_silent_node_is_suspect_and_gets_no_shards() {
     assert_eq!(status.leader, 1);
     assert_eq!(status.members, [(1, catalogue.local_addr().to_string())]);
 
-    let (n1_id, n2_id) = (n1.node, n2.node);
+    let n1_id = n1.node;
+    let n2_id = n2.node;
     tokio::spawn(n1.run(false));
     let map = client.map(create_request(1, "t")).await;
     assert!(map.nodes.iter().all(|n| n.node == n1_id && n.node != n2_id));

@@ -161,7 +161,8 @@ fn a_copy_outlives_the_processes_of_other_nodes() {
     for ended in [0, 1] {
         let mut sets = Sets::of(2);
         let kept = 1 - ended;
-        let (before, (_, copy)) = (sets.replica(kept).clone(), sets.told(kept));
+        let before = sets.replica(kept).clone();
+        let (_, copy) = sets.told(kept);
         sets.restart(ended, &[]);
         assert_eq!(sets.replica(kept), &before);
         // Its node goes on with the copy that it has.
@@ -241,7 +242,8 @@ fn the_next_primary_is_a_copy_that_is_there() {
 #[test]
 fn a_change_is_refused_when_anything_that_it_names_is_over() {
     let mut sets = Sets::of(2);
-    let (joins, leaves) = (sets.change(sets.add(2)), sets.change(sets.remove(1)));
+    let joins = sets.change(sets.add(2));
+    let leaves = sets.change(sets.remove(1));
     sets.apply(joins);
     for late in [joins, leaves] {
         let refused = sets.refusal(late);
@@ -279,7 +281,8 @@ fn a_dead_node_stays_in_its_sets() {
 #[test]
 fn sealed_rows_are_lost_with_their_last_copy() {
     let mut sets = Sets::of(2);
-    let (table, mut nodes) = (sets.table, sets.nodes.clone());
+    let table = sets.table;
+    let mut nodes = sets.nodes.clone();
     sets.cluster.import(table, &mut nodes);
     sets.nodes = nodes;
     let refused = sets.refusal(sets.change(sets.add(2)));

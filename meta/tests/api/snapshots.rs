@@ -27,7 +27,8 @@ async fn a_snapshot_being_built_never_replaces_a_newer_one() {
         let store = CatalogueStore::open(&dir.path().join(format!("{member}")), member);
         StateMachine::open(store.expect("the store opens")).expect("it is readable")
     };
-    let (mut leader, mut follower) = (open(1), open(2));
+    let mut leader = open(1);
+    let mut follower = open(2);
     let found = Command::Found { cluster: CLUSTER };
     let log = [
         entry(1, EntryPayload::Blank),

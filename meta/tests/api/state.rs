@@ -70,7 +70,8 @@ fn only_what_ended_or_died_is_replaced() {
     }
     assert_eq!(cluster.state, before);
 
-    let (node, incarnation) = (old.node, old.incarnation);
+    let node = old.node;
+    let incarnation = old.incarnation;
     cluster.state.apply(Command::NodeDied { node, incarnation });
     let [stranger, _] = strangers;
     let outcome = cluster.state.apply(Command::Register(stranger));
