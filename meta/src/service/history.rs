@@ -21,11 +21,12 @@ impl Member {
     /// tell the changes of a catalogue restarted from old files from the original leader's changes.
     pub(super) async fn record_leader(&self) -> Result<(), Declined> {
         let due_in = || {
-            let (leases, _) = self.leases();
-            let is_recorded = |state: &State| leases.is_recorded && !state.leaders().is_empty();
+            let (leases, _) = self.leader.leases();
+            let is_recorded =
+                |state: &State| leases.is_recorded && !state.history().leaders().is_empty();
             let is_due = self
                 .view
-                .read(|s| s.has_second_version() && !is_recorded(s));
+                .read(|s| s.upkeep().has_second_version() && !is_recorded(s));
             is_due.then(|| leases.term())
         };
         if due_in().is_none() {
@@ -37,7 +38,7 @@ impl Member {
             // repeatable.
             let leads = HistoryChange::Leads(mneme_host::random::<u64>() | 1 << 63);
             self.propose(Command::History(leads)).await?;
-            let (mut leases, _) = self.leases();
+            let (mut leases, _) = self.leader.leases();
             leases.is_recorded |= leases.term() == term;
         }
         Ok(())
@@ -56,8 +57,8 @@ impl Member {
         let (is_known, has_leader, has_refused) = self.view.read(|state| {
             (
                 position.is_none_or(|position| state.went_through(position)),
-                !state.leaders().is_empty(),
-                state.refusing().contains_key(&peer.name),
+                !state.history().leaders().is_empty(),
+                state.history().refusing().contains_key(&peer.name),
             )
         });
         if !has_leader {
@@ -73,7 +74,7 @@ impl Member {
                     incarnation,
                     vitals,
                     ..
-                } => Some(((*node, *incarnation), vitals.assigned)),
+                } => Some((*node, *incarnation, vitals.assigned)),
                 _ => None,
             };
             let enters = beat.is_some() || matches!(request, CatalogueRequest::Register(_));
@@ -83,10 +84,10 @@ impl Member {
                 // The next heartbeat tries again.
                 let _ = self.write(Command::History(obeys)).await;
             }
-            if let Some(((process, assigned), health)) = beat.zip(call.health) {
-                let (mut leases, now) = self.leases();
-                leases.record_health(process, assigned, health, now);
-                probe = self.view.read(|state| leases.probes(state, process.0));
+            if let Some(((node, incarnation, assigned), health)) = beat.zip(call.health) {
+                let (mut leases, now) = self.leader.leases();
+                leases.record_health(node, incarnation, assigned, health, now);
+                probe = self.view.read(|state| leases.probes(state, node));
             }
             response = Some(answer.to_bytes().into());
         }
@@ -102,9 +103,10 @@ impl Member {
     /// Records that a node rejects this history, and answers whether an operator has readmitted it.
     pub(super) async fn note_refusal(&self, name: String, position: Position) -> Answer {
         let (known, is_recordable) = self.view.read(|state| {
-            let known = state.refusing().get(&name).copied();
-            let has_room = known.is_some() || state.refusing().len() < NODES_MAX;
-            let is_recordable = state.has_second_version() && !state.went_through(position);
+            let known = state.history().refusing().get(&name).copied();
+            let has_room = known.is_some() || state.history().refusing().len() < NODES_MAX;
+            let is_recordable =
+                state.upkeep().has_second_version() && !state.went_through(position);
             (known, is_recordable && has_room)
         });
         let known = known.filter(|known| known.position == position);
@@ -120,7 +122,8 @@ impl Member {
 
     /// Readmits a node that has followed another history, at an operator's request.
     pub(super) async fn rejoin_node(&self, origin: &RequestOrigin<'_>, name: String) -> Answer {
-        self.view.read(|s| s.check_second_version("node rejoin"))?;
+        self.view
+            .read(|s| s.upkeep().check_second_version("node rejoin"))?;
         let command = Command::History(HistoryChange::TakeBack(name));
         let outcome = self.write(origin.once(command)).await?;
         self.wake_for_promotions();

@@ -7,7 +7,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use mneme_host::clock;
 use mneme_net::date::utc;
 use mneme_net::{Guard, Role};
-use mneme_proto::control::CatalogueResponse;
 use mneme_proto::grantee::Grantee;
 use mneme_proto::limits::NAME_BYTES_MAX;
 use mneme_proto::refusal::Refusal;
@@ -60,7 +59,7 @@ impl Member {
         let now = clock::wall();
         check(&revocation, now)?;
         let grantee = Grantee::of(&revocation.name);
-        self.view.read(|state| state.check_form(grantee))?;
+        self.view.read(|state| state.upkeep().check_form(grantee))?;
         let since = now.duration_since(UNIX_EPOCH).unwrap_or_default();
         let command = Command::Revoke {
             revocation,
@@ -71,11 +70,6 @@ impl Member {
 
     pub(super) async fn unrevoke(&self, origin: &RequestOrigin<'_>, name: String) -> Answer {
         done(self.write(origin.once(Command::Unrevoke { name })).await?)
-    }
-
-    pub(super) fn revocations(&self) -> CatalogueResponse {
-        let revocations = self.view.read(|state| state.revocations().clone());
-        CatalogueResponse::Revocations(revocations)
     }
 }
 

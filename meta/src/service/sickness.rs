@@ -46,30 +46,30 @@ struct HealthHistory {
     /// When it last reported a fault of its disk.
     disk_fault_at: Option<Duration>,
     /// Since when the node has been unhealthy.
-    wrong_since: Option<Duration>,
+    unhealthy_since: Option<Duration>,
     /// Since when the node has been healthy.
-    well_since: Duration,
+    healthy_since: Duration,
     /// How often it has fallen sick lately.
     relapses: u32,
 }
 
 impl HealthHistory {
-    /// The sickness to store, given the current fault (`wrong`) and the stored one (`recorded`).
+    /// The sickness to store, given the current `fault` and the stored one (`recorded`).
     fn next_sickness(
         &mut self,
-        wrong: Option<Sickness>,
+        fault: Option<Sickness>,
         recorded: Option<Sickness>,
         now: Duration,
     ) -> Option<Sickness> {
-        let Some(sickness) = wrong else {
-            self.wrong_since = None;
-            let well_for = now.saturating_sub(self.well_since);
-            self.relapses *= u32::from(well_for < RELAPSES_FORGOTTEN);
+        let Some(sickness) = fault else {
+            self.unhealthy_since = None;
+            let healthy_for = now.saturating_sub(self.healthy_since);
+            self.relapses *= u32::from(healthy_for < RELAPSES_FORGOTTEN);
             let recovered_after = exponential(RECOVERED_AFTER, self.relapses.saturating_sub(1));
-            return recorded.filter(|_| well_for < recovered_after);
+            return recorded.filter(|_| healthy_for < recovered_after);
         };
-        self.well_since = now;
-        let has_lasted = now >= *self.wrong_since.get_or_insert(now) + SICK_AFTER;
+        self.healthy_since = now;
+        let has_lasted = now >= *self.unhealthy_since.get_or_insert(now) + SICK_AFTER;
         // `CutOff` counts at once, because other nodes have already confirmed it.
         if !has_lasted && sickness != Sickness::CutOff {
             return recorded;
@@ -96,7 +96,7 @@ fn led_sets(state: &State) -> impl Iterator<Item = (ShardId, &ShardRecord, NodeI
 /// before [`promotions`](super::promotions), which relies on the vacancies that it notes.
 pub fn diagnose(state: &State, leases: &mut Leases, now: Duration) -> Vec<Command> {
     leases.note_vacancies(state, now);
-    if !state.has_second_version() {
+    if !state.upkeep().has_second_version() {
         return Vec::new();
     }
     let mut deposed = leases.cut_off_primaries(state, now);
@@ -142,7 +142,8 @@ impl Leases {
     /// its assignments.
     pub fn record_health(
         &mut self,
-        (node, incarnation): (NodeId, Incarnation),
+        node: NodeId,
+        incarnation: Incarnation,
         assigned: Revision,
         mut health: NodeHealth,
         now: Duration,
@@ -162,7 +163,7 @@ impl Leases {
             .nodes
             .entry(node)
             .or_insert_with(|| HealthHistory {
-                well_since: now,
+                healthy_since: now,
                 ..HealthHistory::default()
             });
         watched.disk_fault_at = health.disk.map(|_| now).or(watched.disk_fault_at);
@@ -184,11 +185,11 @@ impl Leases {
         now: Duration,
     ) -> Option<(Sickness, Duration)> {
         let watched = self.health.nodes.get(&node);
-        let reported = watched.filter(|_| state.has_second_version());
+        let reported = watched.filter(|_| state.upkeep().has_second_version());
         let sickness = reported
             .and_then(|w| w.health.disk)
-            .or(state.sickness(node))?;
-        let since = watched.and_then(|watched| watched.wrong_since);
+            .or(state.node_registry().sickness(node))?;
+        let since = watched.and_then(|watched| watched.unhealthy_since);
         Some((sickness, now.saturating_sub(since.unwrap_or(now))))
     }
 
@@ -212,20 +213,21 @@ impl Leases {
     pub fn may_remove(
         &self,
         state: &State,
-        (primary, table): (NodeId, TableId),
+        primary: NodeId,
+        table: TableId,
         copy: &CopyRemoval,
         now: Duration,
     ) -> bool {
         let is_sick = match self.health.nodes.get(&primary) {
             Some(watched) => (watched.disk_fault_at).is_some_and(|at| now < at + SICK_AFTER),
             // This leader has no health report from the primary yet.
-            None => state.has_sick_disk(primary),
+            None => state.node_registry().has_sick_disk(primary),
         };
         let table = state.table(&TableRef::Id(table)).ok();
         let set = table.and_then(|table| table.shards.get(copy.shard.0 as usize));
         let mut members = set.into_iter().flat_map(ShardRecord::members);
         let member = members.find(|member| member.node == copy.node && state.is_live(member));
-        let Some(member) = member.filter(|_| is_sick && state.has_second_version()) else {
+        let Some(member) = member.filter(|_| is_sick && state.upkeep().has_second_version()) else {
             return true;
         };
         let disk = |node| self.health_of(node).and_then(|health| health.disk);
@@ -240,11 +242,13 @@ impl Leases {
     /// confirmed so, or the last lease that it got before the vacancy has expired (I-3).
     pub(super) fn has_released(
         &self,
-        vacancy: (ShardId, Epoch),
-        (node, incarnation): (NodeId, Incarnation),
+        shard: ShardId,
+        epoch: Epoch,
+        node: NodeId,
+        incarnation: Incarnation,
         now: Duration,
     ) -> bool {
-        let Some((revision, seen)) = self.health.vacancies.get(&vacancy) else {
+        let Some((revision, seen)) = self.health.vacancies.get(&(shard, epoch)) else {
             return false;
         };
         // A later incarnation's confirmation says nothing about this incarnation's readers.
@@ -279,7 +283,7 @@ impl Leases {
         set.members().skip(1).filter(move |copy| {
             state.is_promotable(copy)
                 && self.is_responsive(copy.node, copy.incarnation, now)
-                && !state.has_sick_disk(copy.node)
+                && !state.node_registry().has_sick_disk(copy.node)
                 && self.health_of(copy.node).is_none_or(|h| h.disk.is_none())
         })
     }

@@ -2,24 +2,21 @@
 //! the sets are full and served again, so that an operator can fall back on one if all *listed*
 //! copies, those still in the set, are lost.
 
-use std::collections::BTreeMap;
-
 use mneme_proto::control::{CopyRemoval, TableRef};
 use mneme_proto::ids::{NodeId, ShardIndex, TableId};
 use mneme_proto::moves::RemovedCopy;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::version::CLUSTER_VERSION_SECOND;
 
 use crate::state::State;
 use crate::state::command::Outcome;
-use crate::state::record::{MUTABLE, NodeRecord, ReplicaRecord, ShardRecord, TableRecord};
+use crate::state::maintenance::Upkeep;
+use crate::state::node_registry::NodeRegistry;
+use crate::state::record::{ReplicaRecord, ShardRecord, TableRecord};
 
 impl ShardRecord {
     /// Whether one of `nodes` is not dead, and has reported the mutable rows of a listed copy.
-    pub(super) fn has_rows_in(&self, nodes: &BTreeMap<NodeId, NodeRecord>) -> bool {
-        let runs = |node| nodes.get(&node).is_some_and(|node| !node.entry.dead);
-        self.members()
-            .any(|copy| !copy.gone && copy.region(MUTABLE).is_some() && runs(copy.node))
+    pub(super) fn has_rows_in(&self, nodes: &NodeRegistry) -> bool {
+        self.members().any(|copy| nodes.is_promotable(copy))
     }
 }
 
@@ -37,15 +34,42 @@ impl TableRecord {
         let removed = self.changes.removed.get(&shard).into_iter().flatten();
         removed.map(|(node, _)| *node)
     }
+
+    /// Refuses to set `replicas` to `copies` if that would delete a removed copy of a shard with no
+    /// usable listed copy. Copies on `silent` nodes, which may be dead, count as unusable.
+    ///
+    /// # Errors
+    /// [`Refusal::TableState`].
+    pub(crate) fn check_removed_stay(
+        &self,
+        copies: u64,
+        silent: &dyn Fn(NodeId) -> bool,
+        nodes: &NodeRegistry,
+        upkeep: &Upkeep,
+    ) -> Result<(), Refusal> {
+        let is_usable = |copy: &ReplicaRecord| nodes.is_promotable(copy) && !silent(copy.node);
+        let is_last = |shard: &&ShardIndex| {
+            let set = &self.shards[shard.0 as usize];
+            let is_forgotten = set.members().count() as u64 >= copies
+                && (upkeep.forgets_removed_early() || set.has_rows_in(nodes));
+            is_forgotten && !set.members().any(is_usable)
+        };
+        let Some(shard) = self.changes.removed.keys().find(is_last) else {
+            return Ok(());
+        };
+        let name = self.spec.full_name();
+        Err(Refusal::TableState {
+            state: format!("without a live copy of shard {shard}"),
+            remedy: format!(
+                "fewer replicas would delete an earlier copy that may be the last: start the \
+                 shard's node first, or run `mneme table recover {name}`"
+            ),
+            table: name,
+        })
+    }
 }
 
 impl State {
-    /// Whether a full replica set forgets its removed copies even if no listed copy is live.
-    /// Release 0.3.0 does that, and all catalogue members must decide alike.
-    pub(super) const fn forgets_removed_early(&self) -> bool {
-        self.upkeep().version < CLUSTER_VERSION_SECOND
-    }
-
     /// Forgets the removed copies of a table's full sets that have a live copy again.
     pub(super) fn release_removed(&mut self, id: TableId) {
         let is_due = |table: &TableRecord| {
@@ -56,43 +80,10 @@ impl State {
                         && set.has_rows_in(&self.nodes)
                 })
         };
-        if !self.forgets_removed_early() && self.table(&TableRef::Id(id)).is_ok_and(is_due) {
+        if !self.upkeep.forgets_removed_early() && self.table(&TableRef::Id(id)).is_ok_and(is_due) {
             self.advance();
             self.reshape(id, |_| {});
         }
-    }
-
-    /// Refuses to set `replicas` to `copies` if that would delete a removed copy of a shard with no
-    /// usable listed copy. Copies on `silent` nodes, which may be dead, count as unusable.
-    ///
-    /// # Errors
-    /// [`Refusal::TableState`]; [`Refusal::UnknownTable`].
-    pub fn check_removed_stay(
-        &self,
-        table: &TableRef,
-        copies: u64,
-        silent: &dyn Fn(NodeId) -> bool,
-    ) -> Result<(), Refusal> {
-        let table = self.table(table)?;
-        let is_heard = |copy: &ReplicaRecord| self.is_promotable(copy) && !silent(copy.node);
-        let is_last = |shard: &&ShardIndex| {
-            let set = &table.shards[shard.0 as usize];
-            let is_forgotten = set.members().count() as u64 >= copies
-                && (self.forgets_removed_early() || set.has_rows_in(&self.nodes));
-            is_forgotten && !set.members().any(is_heard)
-        };
-        let Some(shard) = table.changes.removed.keys().find(is_last) else {
-            return Ok(());
-        };
-        let name = table.spec.full_name();
-        Err(Refusal::TableState {
-            state: format!("without a live copy of shard {shard}"),
-            remedy: format!(
-                "fewer replicas would delete an earlier copy that may be the last: start the \
-                 shard's node first, or run `mneme table recover {name}`"
-            ),
-            table: name,
-        })
     }
 
     /// The removed copies of a table that nodes keep. Those on dead nodes are listed only for
@@ -104,7 +95,7 @@ impl State {
             let set = &table.shards[shard.0 as usize];
             let committed = set.members().map(|copy| copy.position.index).max();
             let is_served = set.has_rows_in(&self.nodes);
-            let keepers = table.removed_from(shard).filter_map(|n| self.nodes.get(&n));
+            let keepers = table.removed_from(shard).filter_map(|n| self.nodes.get(n));
             let keepers = keepers.filter(|node| !(node.removed || node.entry.dead && is_served));
             copies.extend(keepers.map(|node| RemovedCopy {
                 shard,
