@@ -236,7 +236,8 @@ impl Leases {
         tier: TierChoice,
         now: Duration,
     ) -> Vec<Target<'a>> {
-        let is_well = |node| self.fault(node).is_none() && state.sickness(node).is_none();
+        let is_well =
+            |node| self.fault(node).is_none() && state.node_registry().sickness(node).is_none();
         let is_fit = |node| self.is_alive(node, now) && is_well(node);
         let fit = state
             .nodes()
@@ -282,7 +283,8 @@ mod tests {
     /// I-3: neither a registration nor a change of leader ends a lease.
     #[test]
     fn a_replaced_process_keeps_its_lease() {
-        let (mut leases, old) = (Leases::new(START), Incarnation(1));
+        let mut leases = Leases::new(START);
+        let old = Incarnation(1);
         assert!(!leases.has_ended(NODE, old, START + NODE_LEASE / 2));
         let heard = START + 2 * NODE_LEASE;
         leases.record_heartbeat(NODE, old, heard, vec![]);

@@ -7,7 +7,6 @@ use mneme_net::Role;
 use mneme_proto::backup::{BackupStage, LastSnapshot, SnapshotNote};
 use mneme_proto::control::{CatalogueResponse, TableRef};
 use mneme_proto::ids::TableId;
-use mneme_proto::refusal::Refusal;
 
 use crate::metrics::TableSnapshot;
 use crate::service::access;
@@ -32,6 +31,20 @@ fn readable(mut ids: Vec<TableId>, peer: &Caller, state: &State) -> Vec<TableId>
     tables.map(|table| table.id).collect()
 }
 
+/// Answers `LastSnapshot`.
+pub(super) fn last_snapshot(state: &State, table: &TableRef) -> Answer {
+    let begun_ms = state.snapshot_times().tables.get(&state.table(table)?.id);
+    let last = match begun_ms {
+        Some(&begun_ms) => LastSnapshot::Taken {
+            begun_ms,
+            age_ms: now_ms().saturating_sub(begun_ms),
+        },
+        None if state.upkeep().has_second_version() => LastSnapshot::Never,
+        None => LastSnapshot::Unknown,
+    };
+    Ok(CatalogueResponse::LastSnapshot(last))
+}
+
 impl Member {
     /// Answers `NoteSnapshot`. The answer is the same whatever tables it names (I-13).
     pub(super) async fn note_snapshot(&self, peer: &Caller, note: SnapshotNote) -> Answer {
@@ -47,7 +60,8 @@ impl Member {
             };
             let says_anything = !noted.tables.is_empty() || noted.backup.is_some();
             let takes_snapshots = matches!(peer.role, Role::Admin | Role::Client);
-            (state.has_second_version() && says_anything && takes_snapshots).then_some(noted)
+            (state.upkeep().has_second_version() && says_anything && takes_snapshots)
+                .then_some(noted)
         });
         done(match noted {
             Some(noted) => self.write(Command::NoteSnapshot(noted)).await?,
@@ -55,22 +69,6 @@ impl Member {
                 revision: self.view.revision(),
             },
         })
-    }
-
-    /// Answers `LastSnapshot`.
-    pub(super) fn last_snapshot(&self, table: &TableRef) -> Answer {
-        let last = self.view.read(|state| {
-            let begun_ms = state.snapshot_times().tables.get(&state.table(table)?.id);
-            Ok::<_, Refusal>(match begun_ms {
-                Some(&begun_ms) => LastSnapshot::Taken {
-                    begun_ms,
-                    age_ms: now_ms().saturating_sub(begun_ms),
-                },
-                None if state.has_second_version() => LastSnapshot::Never,
-                None => LastSnapshot::Unknown,
-            })
-        })?;
-        Ok(CatalogueResponse::LastSnapshot(last))
     }
 
     /// Sets the metrics about snapshots. Only the leader has them, since there is a series for each

@@ -51,7 +51,7 @@ use replies::{Replies, ReplyBuffers, ReplyPermit};
 #[derive(Debug, Default)]
 pub struct Scratch {
     replies: Arc<ReplyBuffers>,
-    pub(crate) places: Vec<u64>,
+    pub(crate) local_keys: Vec<u64>,
     pub(crate) slots: Vec<Option<Slot>>,
     pub(crate) work: Work,
 }
@@ -184,8 +184,8 @@ impl Engine {
             return;
         }
         let places = shards.filter_map(|shard| table.places.get(shard as usize));
-        let primaries = places.filter(|place| place.is_primary());
-        let copies = primaries.filter_map(|place| place.mutable.as_deref());
+        let primaries = places.filter(|local| local.is_primary());
+        let copies = primaries.filter_map(|local| local.mutable.as_deref());
         let opening: Vec<_> = copies.filter(|shard| !shard.is_serving()).collect();
         if opening.is_empty() {
             return;
@@ -240,25 +240,25 @@ impl Engine {
         table: &Table,
         view: &PullView<'_>,
         layout: Layout,
-        place: ReplyPermit,
+        permit: ReplyPermit,
         scratch: &RefCell<Scratch>,
     ) -> Result<Vec<Bytes>, Refusal> {
         let tenant = self.tenant(&table.spec.tenant);
-        self.pull_in_turns(table, view, layout, place, scratch, (&tenant, None))
+        self.pull_scheduled(table, view, layout, permit, scratch, (&tenant, None))
             .await
     }
 
     /// Like [`Engine::pull`], for a client of `tenant`. With `scheduler` it reads in pieces.
-    pub(crate) async fn pull_in_turns(
+    pub(crate) async fn pull_scheduled(
         &self,
         table: &Table,
         view: &PullView<'_>,
         layout: Layout,
-        place: ReplyPermit,
+        permit: ReplyPermit,
         scratch: &RefCell<Scratch>,
         (tenant, scheduler): (&tenants::Tenant, Option<&RequestScheduler>),
     ) -> Result<Vec<Bytes>, Refusal> {
-        let mut reply = scratch.borrow().replies.take(place);
+        let mut reply = scratch.borrow().replies.take(permit);
         let bytes = reply.bytes_mut();
         let ask = || PullContext {
             table,
@@ -383,7 +383,7 @@ impl Engine {
         view: &PushView<'_>,
         scratch: &RefCell<Scratch>,
     ) -> Option<Vec<Bytes>> {
-        self.push_sent((Sent::Alone, None), table, view, scratch)
+        self.push_sent(Sent::Alone, None, table, view, scratch)
             .await
     }
 
@@ -391,7 +391,8 @@ impl Engine {
     /// few parts at a time, so that other tenants can run in between.
     pub(crate) async fn push_sent(
         &self,
-        sent: (Sent, Option<&RequestScheduler>),
+        sent: Sent,
+        scheduler: Option<&RequestScheduler>,
         table: &Table,
         view: &PushView<'_>,
         scratch: &RefCell<Scratch>,
@@ -399,12 +400,12 @@ impl Engine {
         self.lanes.until_room(table.id).await;
         let settled = match self.room_in_log(table).await {
             Ok(()) if retention::overfills(table, view) => {
-                Box::pin(self.push_part_by_part(sent, table, view, scratch))
+                Box::pin(self.push_part_by_part(sent, scheduler, table, view, scratch))
                     .await
                     .ok()?
             }
             Ok(()) => self
-                .order_and_commit(sent, table, view, scratch)
+                .order_and_commit(sent, scheduler, table, view, scratch)
                 .await
                 .ok()?,
             Err(refusal) => vec![Err(refusal); view.parts.len()],
@@ -422,7 +423,8 @@ impl Engine {
     /// Orders and commits the parts of a push.
     async fn order_and_commit(
         &self,
-        (sent, scheduler): (Sent, Option<&RequestScheduler>),
+        sent: Sent,
+        scheduler: Option<&RequestScheduler>,
         table: &Table,
         view: &PushView<'_>,
         scratch: &RefCell<Scratch>,
@@ -440,7 +442,7 @@ impl Engine {
                     vec![Err(refusal.clone()); view.parts.len()]
                 }
                 (_, Some(scheduler)) => {
-                    self.order_in_pieces((table, view), &check, &mut commit, scratch, scheduler)
+                    self.order_in_pieces(table, view, &check, &mut commit, scratch, scheduler)
                         .await
                 }
                 (_, None) => {
@@ -521,8 +523,8 @@ impl Engine {
                 limit: log.figures().free_bytes,
             });
         }
-        let place = table.places.get(shard.0 as usize);
-        let epoch = place.map_or(Epoch(0), |place| place.epoch);
+        let local = table.places.get(shard.0 as usize);
+        let epoch = local.map_or(Epoch(0), |local| local.epoch);
         let resolving = self.resolve_sequence(table, shard, epoch, session, sequence);
         resolving.await.map(drop)
     }

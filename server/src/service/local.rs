@@ -51,7 +51,8 @@ pub(super) async fn serve<B: Background>(
                 continue;
             }
         };
-        let (service, strangers) = (Rc::clone(service), service.limits.strangers.clone());
+        let service = Rc::clone(service);
+        let strangers = service.limits.strangers.clone();
         let stranger = strangers.take(vec![Party::User(requests.user())]);
         tokio::task::spawn_local(async move {
             let Some(stranger) = stranger.await else {
@@ -105,7 +106,7 @@ async fn greet<B: Background>(
                 .local
                 .try_take(vec![Party::User(requests.user())])
             {
-                Some(place) => service.sharing.enter(&ticket).map(|p| (p, place)),
+                Some(permit) => service.sharing.enter(&ticket).map(|p| (p, permit)),
                 None => Err(Refusal::unavailable(
                     "the node serves as many local connections of this user as it may",
                 )),
@@ -114,7 +115,7 @@ async fn greet<B: Background>(
         Ok(other) => Err(Refusal::malformed(format!("{other:?} before a hello"))),
         Err(refusal) => Err(refusal),
     };
-    let (peer, place) = match entered {
+    let (peer, permit) = match entered {
         Ok(entered) => entered,
         Err(refusal) => {
             service.engine.metrics.refused(&refusal);
@@ -132,7 +133,7 @@ async fn greet<B: Background>(
         return Err(error);
     }
     service.busy.begin();
-    Ok(Some((peer, place)))
+    Ok(Some((peer, permit)))
 }
 
 async fn serve_connection<B: Background>(

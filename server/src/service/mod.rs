@@ -265,7 +265,7 @@ impl<B: Background> Service<B> {
         let turns = (&*own.tenant, context.scheduler.get());
         let pulling =
             self.engine
-                .pull_in_turns(&table, &view, layout, permit, &self.scratch, turns);
+                .pull_scheduled(&table, &view, layout, permit, &self.scratch, turns);
         let body = pulling.await?;
         self.count_pull(context.caller, &table, &view);
         Ok(Answer::new(FrameKind::Pulled, body))
@@ -299,12 +299,7 @@ impl<B: Background> Service<B> {
         self.engine.until_open(&table, shards).await;
         let body = self
             .engine
-            .push_sent(
-                (sent, context.scheduler.get()),
-                &table,
-                &view,
-                &self.scratch,
-            )
+            .push_sent(sent, context.scheduler.get(), &table, &view, &self.scratch)
             .await;
         self.count_push(context.caller, &table, &view);
         Ok(body.map(|body| Answer::new(FrameKind::Pushed, body)))

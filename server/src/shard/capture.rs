@@ -15,6 +15,7 @@ use mneme_proto::snapshot::RowBatch;
 use super::Shard;
 use super::effects::Effects;
 use super::rows::Rows;
+use super::walk::rows_from;
 use crate::contention::lock;
 use crate::limits::{CAPTURED_BYTES_AT_ONCE, ROWS_PER_COPY};
 
@@ -110,11 +111,11 @@ impl<R: Rows> Shard<R> {
     pub(super) fn apply_captured(&mut self, effects: &Effects) {
         self.captures.retain(|capture| !capture.saved.is_closed());
         let mut slots = Vec::new();
-        self.rows.locate_each(&effects.places, &mut slots);
-        self.save(&effects.places, &slots);
+        self.rows.locate_each(&effects.local_keys, &mut slots);
+        self.save(&effects.local_keys, &slots);
         effects.apply(&mut self.rows);
         if !effects.removes && slots.contains(&None) {
-            self.rows.locate_each(&effects.places, &mut slots);
+            self.rows.locate_each(&effects.local_keys, &mut slots);
             for slot in slots.iter().flatten() {
                 for capture in &mut self.captures {
                     capture.claim(slot.number());
@@ -123,7 +124,7 @@ impl<R: Rows> Shard<R> {
         }
     }
 
-    fn save(&mut self, places: &[u64], slots: &[Option<Slot>]) {
+    fn save(&mut self, local_keys: &[u64], slots: &[Option<Slot>]) {
         let rules = &self.rules;
         let shard = self.shard;
         let mut row = vec![0; rules.row_bytes];
@@ -135,7 +136,7 @@ impl<R: Rows> Shard<R> {
             if saved.is_closed() {
                 continue;
             }
-            for (place, slot) in places.iter().zip(slots) {
+            for (local_key, slot) in local_keys.iter().zip(slots) {
                 let Some(slot) = slot.filter(|slot| capture.claim(slot.number())) else {
                     continue;
                 };
@@ -145,9 +146,9 @@ impl<R: Rows> Shard<R> {
                 }
                 let batch = batches.last_mut().expect("one was just added");
                 let before = batch.bytes();
-                let id = self.rows.ids().get(*place);
+                let id = self.rows.ids().get(*local_key);
                 self.rows.read(slot, &mut row, &mut state);
-                batch.push(rules.key_of(shard, *place), &row, &state, id);
+                batch.push(rules.key_of(shard, *local_key), &row, &state, id);
                 if saved.with_usage {
                     batch.push_usage(self.rows.usage(slot));
                 }
@@ -180,24 +181,23 @@ impl Shard<MutableWriter> {
         let capture = &mut self.captures[at];
         let until = batch.bytes() + CAPTURED_BYTES_AT_ONCE;
         let end = capture.skipped.len() * 64;
-        let mut rows = self.rows.iter_from(capture.cursor);
+        let mut rows = rows_from(&self.rows, capture.cursor);
         for _ in 0..ROWS_PER_COPY {
             if batch.is_full() || batch.bytes() >= until {
                 break;
             }
-            let Some((place, row, state)) = rows.next().filter(|_| rows.next_slot() <= end as u64)
-            else {
+            let Some(row) = rows.next().filter(|row| row.slot < end as u64) else {
                 self.captures.swap_remove(at);
                 return Some(true);
             };
-            if capture.claim(rows.next_slot() - 1) {
-                let key = self.rules.key_of(self.shard, place);
-                batch.push(key, row, state, self.rows.ids.get(place));
+            if capture.claim(row.slot) {
+                let key = self.rules.key_of(self.shard, row.local_key);
+                batch.push(key, row.values, row.state, row.string_id());
                 if saved.with_usage {
-                    batch.push_usage(self.rows.usage(Slot::hint(rows.next_slot() - 1)));
+                    batch.push_usage(row.usage());
                 }
             }
-            capture.cursor = rows.next_slot();
+            capture.cursor = row.slot + 1;
         }
         Some(false)
     }

@@ -78,10 +78,14 @@ impl Rig {
     }
 
     fn begin(&self, number: u64) -> Result<Arc<Lane>, Refusal> {
-        let key = (&*self.table, &self.peer, number);
-        self.engine
-            .lanes
-            .begin(key, (TableGeneration(0), false), &SHARDS)
+        self.engine.lanes.begin(
+            &self.table,
+            &self.peer,
+            number,
+            TableGeneration(0),
+            false,
+            &SHARDS,
+        )
     }
 
     /// Adds the lane's next piece to `taken`. Returns false after the last.
@@ -212,8 +216,8 @@ fn a_lane_fails_when_pushes_have_waited_too_long() {
         let (rig, lane) = full();
         lane.note_request();
         let now_ms = now_ms();
-        assert!(lane.patience_ms(now_ms + 1 - waited_ms).is_some());
-        assert_eq!(lane.patience_ms(now_ms + 1 + silent_ms), None);
+        assert!(lane.wait_left_ms(now_ms + 1 - waited_ms).is_some());
+        assert_eq!(lane.wait_left_ms(now_ms + 1 + silent_ms), None);
         assert!(!lane.is_full(), "its memory is free");
         let refusal = lane.next(&rig.engine.tables).unwrap_err();
         assert!(refusal.to_string().contains(why), "{refusal}");
@@ -249,8 +253,8 @@ fn lanes_are_bounded_and_belong_to_their_principal() {
         name: "bob".into(),
         ..rig.peer.clone()
     };
-    assert!(rig.engine.lanes.get((&rig.table, &bob, 1)).is_err());
+    assert!(rig.engine.lanes.get(&rig.table, &bob, 1).is_err());
     rig.engine.lanes.forget_idle(now_ms() + LANE_IDLE_MS + 1);
-    assert!(rig.engine.lanes.get((&rig.table, &rig.peer, 1)).is_err());
+    assert!(rig.engine.lanes.get(&rig.table, &rig.peer, 1).is_err());
     assert!(rig.begin(99).is_ok());
 }

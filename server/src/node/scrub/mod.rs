@@ -30,8 +30,7 @@ use super::Node;
 use super::error::internal;
 use super::local_copies::LocalCopies;
 use crate::limits::{
-    RETRY_PAUSE, SCRUB_BYTES_PER_S, SCRUB_PAUSE, SCRUB_REPAIR_WAIT, SCRUB_REQUESTED_BYTES_PER_S,
-    SCRUB_STALL,
+    SCRUB_BYTES_PER_S, SCRUB_PAUSE, SCRUB_REPAIR_WAIT, SCRUB_REQUESTED_BYTES_PER_S, SCRUB_STALL,
 };
 use crate::log::LogError;
 use crate::metrics::scrub::ScrubMetrics;
@@ -131,17 +130,14 @@ impl Scrubber {
 
     async fn scrub_now(self: Arc<Self>, id: TableId) -> Result<ScrubReport, Refusal> {
         let _turn = self.turn.lock().await;
-        let table = || self.local_copies.engine.tables.get(id);
+        let tables = &self.local_copies.engine.tables;
+        let table = || tables.get(id);
         // This waits for the table's recovery. A node whose disk has failed may follow no map.
         if let Err(refusal) = self.local_copies.refresh(id).await {
             table().ok_or(refusal)?;
         }
-        let began = clock::now();
-        while table().is_some_and(|table| table.awaited_copies() > 0)
-            && clock::since(began) < SCRUB_REPAIR_WAIT
-        {
-            sleep(RETRY_PAUSE[0]).await;
-        }
+        let repaired = tables.until(id, |table| table.awaited_copies() == 0);
+        let _ = timeout(SCRUB_REPAIR_WAIT, repaired).await;
         let pass = Pass {
             interval: Duration::ZERO,
             bytes_per_s: SCRUB_REQUESTED_BYTES_PER_S,
@@ -260,10 +256,10 @@ impl Scrubber {
 
 /// A report line for each shard that is out of service, and so has no rows to rewrite a file from.
 fn unserved(table: &Table) -> Vec<String> {
-    let own = (0..).zip(&table.places).filter(|(_, place)| place.mine);
-    let lines = own.filter_map(|(shard, place)| match &place.outage {
+    let own = (0..).zip(&table.places).filter(|(_, local)| local.mine);
+    let lines = own.filter_map(|(shard, local)| match &local.outage {
         Some(outage) => Some(table.outage_line(shard, outage)),
-        None => place.lost.then(|| {
+        None => local.lost.then(|| {
             let name = table.spec.full_name();
             format!("shard {shard} of '{name}' is lost on this node: see `mneme status`")
         }),
