@@ -13,7 +13,7 @@ use crate::commands::{
 };
 use crate::failure::{FAILED, USAGE, Usage, line, usage_line};
 use crate::log;
-use crate::output::{Output, print_stderr};
+use crate::output::print_stderr;
 use crate::settings::{ConfigFile, with_environment, with_file, without_urls};
 
 /// The heading of options that every command has.
@@ -96,7 +96,7 @@ pub fn run(arguments: Vec<OsString>) -> u8 {
         return USAGE;
     }
     let session = Session {
-        output: Output { json: cli.json },
+        json: cli.json,
         file,
         deadline: cli.deadline.map(|span| span.0),
     };

@@ -153,7 +153,7 @@ pub fn run(args: &CacheArgs, session: &Session) -> anyhow::Result<()> {
         }
     };
     client.close();
-    Ok(session.output.print(&report, || text)?)
+    session.print(&report, || text)
 }
 
 fn create(client: &Client, args: &CreateArgs) -> anyhow::Result<Cache> {

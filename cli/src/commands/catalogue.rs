@@ -83,36 +83,26 @@ struct Table {
     missing: Vec<String>,
 }
 
-impl From<&PlannedNode> for Node {
-    fn from(node: &PlannedNode) -> Self {
-        Self {
+impl From<&RebuildPlan> for Rebuild {
+    fn from(plan: &RebuildPlan) -> Self {
+        let node = |node: &PlannedNode| Node {
             name: node.name.clone(),
             address: node.address.clone(),
             answered: node.answered,
             lives: node.lives,
-        }
-    }
-}
-
-impl From<&PlannedTable> for Table {
-    fn from(table: &PlannedTable) -> Self {
-        Self {
+        };
+        let table = |table: &PlannedTable| Table {
             tenant: table.tenant.clone(),
             name: table.name.clone(),
             comes_back: table.fate.word(),
             missing: table.missing.clone(),
-        }
-    }
-}
-
-impl From<&RebuildPlan> for Rebuild {
-    fn from(plan: &RebuildPlan) -> Self {
+        };
         Self {
             cluster: format!("{:016x}", plan.cluster.0),
             term: plan.term,
             done: plan.done.is_some(),
-            nodes: plan.nodes.iter().map(Node::from).collect(),
-            tables: plan.tables.iter().map(Table::from).collect(),
+            nodes: plan.nodes.iter().map(node).collect(),
+            tables: plan.tables.iter().map(table).collect(),
             backup: None,
             not_found: Vec::new(),
         }
@@ -170,12 +160,8 @@ impl Rebuild {
 pub fn run(args: &CatalogueArgs, session: &Session) -> anyhow::Result<()> {
     match &args.command {
         CatalogueCommand::Backup { file } => {
-            let client = session.client()?;
-            let report = backup::write(&client, file)?;
-            client.close();
-            Ok(session
-                .output
-                .print(&report, || format!("wrote {}", report.text()))?)
+            let report = session.with_client(|client| backup::write(client, file))?;
+            session.print(&report, || format!("wrote {}", report.text()))
         }
         CatalogueCommand::Rebuild { from, dry_run, yes } => {
             rebuild(from.as_deref(), *dry_run, *yes, session)
@@ -225,6 +211,5 @@ fn rebuild(
         not_found: not_found.into_iter().collect(),
         ..Rebuild::from(&plan)
     };
-    session.output.print(&rebuild, || rebuild.text())?;
-    Ok(())
+    session.print(&rebuild, || rebuild.text())
 }

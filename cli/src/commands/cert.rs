@@ -185,7 +185,7 @@ pub fn run(args: &CertArgs, session: &Session) -> anyhow::Result<()> {
                 expires: None,
             };
             let text = || format!("authority made in {}", dir.display());
-            session.output.print(&made, text)?;
+            session.print(&made, text)?;
         }
         CertCommand::Issue(args) => {
             if let Some((tenant, name)) = args.name.split_once('/') {
@@ -223,7 +223,7 @@ pub fn run(args: &CertArgs, session: &Session) -> anyhow::Result<()> {
                 tenant,
                 expires: Some(expires),
             };
-            session.output.print(&made, || text)?;
+            session.print(&made, || text)?;
         }
         CertCommand::Revoke(args) => revoke::revoke(args, session)?,
         CertCommand::Unrevoke(args) => revoke::unrevoke(args, session)?,

@@ -101,7 +101,7 @@ pub fn run(args: &CheckArgs, session: &Session) -> anyhow::Result<()> {
             .damage
             .extend(found.damage.into_iter().map(Into::into));
     }
-    session.output.print(&checked, || checked.text())?;
+    session.print(&checked, || checked.text())?;
     if !checked.damage.is_empty() {
         bail!(
             "{} is damaged: put these files back, or start the node and see `mneme status` for the \

@@ -75,9 +75,7 @@ pub fn console(args: ConsoleArgs, session: &Session) -> anyhow::Result<()> {
         let terminated = terminated()?;
         let url = console.url();
         let ready = Ready { ready: true, url };
-        session
-            .output
-            .print(&ready, || format!("ready url={url}"))?;
+        session.print(&ready, || format!("ready url={url}"))?;
         terminated.await;
         Ok(())
     })
@@ -89,10 +87,10 @@ pub fn console(args: ConsoleArgs, session: &Session) -> anyhow::Result<()> {
 /// No cluster is configured, the catalogue is unreachable, or the terminal cannot be used.
 pub fn top(args: &TopArgs, session: &Session) -> anyhow::Result<()> {
     let client = session.client()?;
-    if args.once || session.output.json || !stdout().is_terminal() || !stdin().is_terminal() {
+    if args.once || session.json || !stdout().is_terminal() || !stdin().is_terminal() {
         let traffic = Traffic::of(&client)?;
         client.close();
-        return Ok(session.output.print(&traffic, || traffic.text())?);
+        return session.print(&traffic, || traffic.text());
     }
     client.close();
     let stop = Arc::new(AtomicBool::new(false));

@@ -212,11 +212,11 @@ async fn try_announce(
         console: console.map(str::to_owned),
         resp,
     };
-    if let Some(url) = console.filter(|_| !session.output.json) {
+    if let Some(url) = console.filter(|_| !session.json) {
         // Not to stdout, where programs expect `ready` first.
         print_stderr(&format!("console {url}"));
     }
-    session.output.print(&ready, || {
+    session.print(&ready, || {
         let http = ready.http.iter();
         let mut lines: Vec<String> = http
             .map(|h| format!("http {}={}", h.name, h.address))
@@ -224,6 +224,5 @@ async fn try_announce(
         lines.extend(resp.map(|address| format!("resp {address}")));
         lines.push(format!("ready config={}", ready.config));
         lines.join("\n")
-    })?;
-    Ok(())
+    })
 }

@@ -57,7 +57,7 @@ pub fn run(args: &ExportArgs, session: &Session) -> anyhow::Result<()> {
         let export = DeltaExport::new(&args.name, &args.file, since, until).state(args.state);
         let client = export.needs_client().then(|| session.client());
         let exported = export.run(client.transpose()?.as_ref())?;
-        return Ok(session.output.print(&exported, || exported.text())?);
+        return session.print(&exported, || exported.text());
     }
     let (client, table) = session.table(&args.name)?;
     let export = Export::new(&args.file)
@@ -68,6 +68,5 @@ pub fn run(args: &ExportArgs, session: &Session) -> anyhow::Result<()> {
         .deadline(session.deadline);
     let exported = with_progress(session, |show| export.run_with(&table, show))?;
     client.close();
-    session.output.print(&exported, || exported.text())?;
-    Ok(())
+    session.print(&exported, || exported.text())
 }

@@ -117,9 +117,7 @@ pub fn run(args: &GrantArgs, session: &Session) -> anyhow::Result<()> {
         );
     }
     text += &unreached::note(&report);
-    Ok(session
-        .output
-        .print(&granted, || text + &granted.remaining.text())?)
+    session.print(&granted, || text + &granted.remaining.text())
 }
 
 /// Formats the result of a grant or revocation. With `had_none`, the text says that there was no

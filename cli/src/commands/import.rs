@@ -202,6 +202,5 @@ pub fn run(command: &ImportCommand, session: &Session) -> anyhow::Result<()> {
     let interrupt = Interrupt::watch()?;
     let imported = interruptible(session, &interrupt, |show| checked.store(show))?;
     client.close();
-    session.output.print(&imported, || imported.text())?;
-    Ok(())
+    session.print(&imported, || imported.text())
 }

@@ -7,6 +7,7 @@ use anyhow::Context;
 use clap::{Args, Command};
 use clap_complete::Shell;
 use serde::Serialize;
+use serde_json::json;
 
 use super::Session;
 
@@ -27,11 +28,6 @@ pub struct ManArgs {
 }
 
 #[derive(Serialize)]
-struct Script {
-    script: String,
-}
-
-#[derive(Serialize)]
 struct Written<'a> {
     dir: &'a PathBuf,
 }
@@ -43,11 +39,11 @@ struct Written<'a> {
 pub fn completions(args: &CompletionsArgs, mut cli: Command, of: &Session) -> anyhow::Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut cli, "mneme", &mut script);
-    if of.output.json {
+    if of.json {
         let script = String::from_utf8(script)?;
-        return Ok(of.output.print(&Script { script }, String::new)?);
+        return of.print(&json!({ "script": script }), String::new);
     }
-    // Not through `Output`, which would escape the script's tabs.
+    // Not through `Session::print`, which would escape the script's tabs.
     match stdout().write_all(&script) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error.into()),
         _ => Ok(()),
@@ -63,5 +59,5 @@ pub fn man(ManArgs { dir }: &ManArgs, cli: Command, session: &Session) -> anyhow
         .and_then(|()| clap_mangen::generate_to(cli, dir))
         .with_context(|| dir.display().to_string())?;
     let line = || format!("man pages written to {}", dir.display());
-    Ok(session.output.print(&Written { dir }, line)?)
+    session.print(&Written { dir }, line)
 }

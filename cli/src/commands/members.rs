@@ -104,8 +104,7 @@ pub fn run(command: &MembersCommand, session: &Session) -> anyhow::Result<()> {
         MembersCommand::Add { id } => CatalogueRequest::AddMember { member: *id },
         MembersCommand::Remove { id } => CatalogueRequest::RemoveMember { member: *id },
         MembersCommand::List => {
-            session.output.print(&members, || members.text())?;
-            return Ok(());
+            return session.print(&members, || members.text());
         }
     };
     // Without a majority the change would only wait until its deadline.
@@ -113,8 +112,7 @@ pub fn run(command: &MembersCommand, session: &Session) -> anyhow::Result<()> {
         bail!(why);
     }
     let members = ask(session, change, Some(MEMBERS_DEADLINE))?;
-    session.output.print(&members, || members.text())?;
-    Ok(())
+    session.print(&members, || members.text())
 }
 
 fn ask(

@@ -35,6 +35,7 @@ mod unreached;
 pub mod upkeep;
 pub mod whereabouts;
 
+use std::io::{self, BufWriter, ErrorKind, Write};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -44,16 +45,17 @@ use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
 use mneme_proto::frame::Missing;
 use mneme_proto::tenant::{listed_name, split_name};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde::Serialize;
 
 use crate::limits::{LONG_STEP_DEADLINE, OPEN_FILES_WANTED};
-use crate::output::Output;
+use crate::output::plain;
 use crate::settings::{self, ConfigFile};
 
 /// What every command is given besides its own arguments.
 #[derive(Debug)]
 pub struct Session {
-    /// How to print.
-    pub output: Output,
+    /// Whether results are printed as JSON instead of text.
+    pub json: bool,
     /// The file that was named, if any.
     pub file: Option<ConfigFile>,
     /// Deadline of a call, if one was given.
@@ -61,6 +63,27 @@ pub struct Session {
 }
 
 impl Session {
+    /// Prints a result: `value` as JSON, or what `text` makes of it.
+    ///
+    /// # Errors
+    /// Stdout cannot be written. A closed pipe (`| head`) is not an error.
+    fn print(&self, value: &impl Serialize, text: impl FnOnce() -> String) -> anyhow::Result<()> {
+        let mut out = BufWriter::new(io::stdout().lock());
+        let written = if self.json {
+            serde_json::to_writer(&mut out, value)
+                .map_err(io::Error::from)
+                .and_then(|()| writeln!(out))
+        } else {
+            let text = text();
+            let mut lines = text.trim_end().split('\n');
+            lines.try_for_each(|line| writeln!(out, "{}", plain(line)))
+        };
+        match written.and_then(|()| out.flush()) {
+            Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
+            other => Ok(other?),
+        }
+    }
+
     /// How to reach the cluster.
     ///
     /// # Errors
@@ -112,6 +135,17 @@ impl Session {
         Ok(blocking::Client::connect_with_settings(
             self.client_settings()?,
         )?)
+    }
+
+    /// Connects, calls `work`, and closes the client if that has succeeded.
+    fn with_client<T, E: Into<anyhow::Error>>(
+        &self,
+        work: impl FnOnce(&blocking::Client) -> Result<T, E>,
+    ) -> anyhow::Result<T> {
+        let client = self.client()?;
+        let done = work(&client).map_err(Into::<anyhow::Error>::into)?;
+        client.close();
+        Ok(done)
     }
 
     /// Sends the catalogue a request that the client has no method for. The deadline is the one on

@@ -1,8 +1,5 @@
 //! What the commands that move copies have in common: `--wait`, and their output.
 
-use std::io::IsTerminal;
-
-use indicatif::{ProgressBar, ProgressStyle};
 use mneme_admin::limits::MOVES_POLL_INTERVAL;
 use mneme_admin::reports::Upkeep;
 use mneme_admin::{Awaited, MoveWait, Views};
@@ -10,6 +7,7 @@ use mneme_client::MaintenanceStatus;
 use mneme_client::blocking::Client;
 
 use super::Session;
+use super::progress::progress_bar;
 
 /// Waits for moves, with a progress bar on a terminal. An interrupt ends only the wait.
 pub(super) fn wait(client: &Client, awaited: Awaited, session: &Session) -> anyhow::Result<()> {
@@ -23,12 +21,8 @@ pub(super) fn wait_forcing(
     forced: Option<&Views>,
     session: &Session,
 ) -> anyhow::Result<()> {
-    let bar = match session.output.json || !std::io::stderr().is_terminal() {
-        true => ProgressBar::hidden(),
-        false => ProgressBar::new(0),
-    };
     let template = "{bar:40} {bytes}/{total_bytes} {bytes_per_sec}, {eta} left";
-    bar.set_style(ProgressStyle::with_template(template)?);
+    let bar = progress_bar(session, template);
     let mut wait = MoveWait::new(awaited);
     let mut most = 0;
     let ended = loop {
@@ -57,5 +51,5 @@ pub(super) fn print(
 ) -> anyhow::Result<()> {
     let upkeep = Upkeep::for_tenant(status, &session.tenant()?);
     let text = || format!("{line}\n\n{}", upkeep.moves_text());
-    Ok(session.output.print(&upkeep, text)?)
+    session.print(&upkeep, text)
 }

@@ -179,7 +179,7 @@ fn rejoin(node: &str, session: &Session) -> anyhow::Result<()> {
     session.ask_catalogue(CatalogueRequest::RejoinNode { name: node.into() }, None)?;
     let rejoined = serde_json::json!({"node": node, "did": "rejoined"});
     let line = || format!("node '{node}' is taken back: start it, unless it runs");
-    Ok(session.output.print(&rejoined, line)?)
+    session.print(&rejoined, line)
 }
 
 fn drain(
@@ -213,9 +213,7 @@ fn drain(
 }
 
 fn plan_rebalance(session: &Session) -> anyhow::Result<()> {
-    let client = session.client()?;
-    let status = client.plan_rebalance()?;
-    client.close();
+    let status = session.with_client(|client| client.plan_rebalance())?;
     let line = match status.moves.iter().any(|m| m.cause == MoveCause::Rebalance) {
         true => "a rebalancing would make these moves; nothing was changed",
         false => "no move would make the nodes more even",
@@ -247,9 +245,7 @@ struct Stoppable<'a> {
 }
 
 fn stoppable(node: &str, session: &Session) -> anyhow::Result<()> {
-    let client = session.client()?;
-    let tables = &Obstacle::all(&client, node)?;
-    client.close();
+    let tables = &session.with_client(|client| Obstacle::all(client, node))?;
     let stoppable = tables.is_empty();
     let line = |table: &Obstacle| {
         let found = &table.found;
@@ -258,17 +254,15 @@ fn stoppable(node: &str, session: &Session) -> anyhow::Result<()> {
         [table.listed_name.clone(), unserved, refusing]
     };
     let header = ["table", "shards not served", "shards below min-replicas"];
-    session.output.print(
-        &Stoppable {
-            node,
-            stoppable,
-            tables,
-        },
-        || match stoppable {
-            true => format!("node '{node}' can stop: other nodes serve all its shards"),
-            false => columns(&header, tables.iter().map(line)),
-        },
-    )?;
+    let report = Stoppable {
+        node,
+        stoppable,
+        tables,
+    };
+    session.print(&report, || match stoppable {
+        true => format!("node '{node}' can stop: other nodes serve all its shards"),
+        false => columns(&header, tables.iter().map(line)),
+    })?;
     if !stoppable {
         let names = listed(tables.iter().map(|table| table.listed_name.as_str()));
         bail!(
@@ -295,10 +289,9 @@ fn rename(node: &str, new_name: &str, session: &Session) -> anyhow::Result<()> {
         did: "renamed",
         new_name,
     };
-    session.output.print(&renamed, || {
+    session.print(&renamed, || {
         format!("node '{node}' renamed: start it with a certificate of '{new_name}'")
-    })?;
-    Ok(())
+    })
 }
 
 #[derive(Serialize)]
@@ -333,9 +326,7 @@ impl Removed<'_> {
 }
 
 fn remove(name: &str, session: &Session) -> anyhow::Result<()> {
-    let client = session.client()?;
-    let removal = client.remove_node(name)?;
-    client.close();
+    let removal = session.with_client(|client| client.remove_node(name))?;
     let removed = Removed {
         node: name,
         did: "removed",
@@ -345,8 +336,7 @@ fn remove(name: &str, session: &Session) -> anyhow::Result<()> {
         rollbacks_lost: &removal.rollbacks_lost,
         earlier_copies_on: &removal.earlier_copies_on,
     };
-    session.output.print(&removed, || removed.text())?;
-    Ok(())
+    session.print(&removed, || removed.text())
 }
 
 fn list(session: &Session) -> anyhow::Result<()> {
@@ -363,6 +353,5 @@ fn list(session: &Session) -> anyhow::Result<()> {
     let nodes = Nodes {
         nodes: status.nodes.iter().map(node).collect(),
     };
-    session.output.print(&nodes, || nodes.text())?;
-    Ok(())
+    session.print(&nodes, || nodes.text())
 }

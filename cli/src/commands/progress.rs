@@ -28,7 +28,7 @@ pub fn interruptible<T>(
 
 /// Calls `work` with a function that shows its progress.
 pub fn with_progress<T>(session: &Session, work: impl FnOnce(&mut dyn FnMut(Progress)) -> T) -> T {
-    let bar = progress(session, 0);
+    let bar = progress_bar(session, "{bar:40} {human_pos}/{human_len} rows {per_sec}");
     let done = work(&mut |progress| {
         bar.set_length(progress.total_rows);
         bar.set_position(progress.done_rows);
@@ -38,14 +38,10 @@ pub fn with_progress<T>(session: &Session, work: impl FnOnce(&mut dyn FnMut(Prog
 }
 
 /// A progress bar on stderr. It is hidden with `--json`, or if stderr is not a terminal.
-fn progress(session: &Session, rows: u64) -> ProgressBar {
-    if session.output.json || !std::io::stderr().is_terminal() {
+pub fn progress_bar(session: &Session, template: &str) -> ProgressBar {
+    if session.json || !std::io::stderr().is_terminal() {
         return ProgressBar::hidden();
     }
-    let style = ProgressStyle::with_template("{bar:40} {human_pos}/{human_len} rows {per_sec}");
-    let bar = ProgressBar::new(rows);
-    match style {
-        Ok(style) => bar.with_style(style),
-        Err(_) => bar,
-    }
+    let style = ProgressStyle::with_template(template).expect("the templates are valid constants");
+    ProgressBar::new(0).with_style(style)
 }

@@ -70,11 +70,7 @@ struct State<'a>(Vec<StateValues<'a>>);
 
 impl Serialize for State<'_> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        let mut map = to.serialize_map(Some(self.0.len()))?;
-        for values in &self.0 {
-            map.serialize_entry(values.part.name, values)?;
-        }
-        map.end()
+        to.collect_map(self.0.iter().map(|values| (values.part.name, values)))
     }
 }
 
@@ -107,7 +103,7 @@ pub fn run(args: &PullArgs, session: &Session) -> anyhow::Result<()> {
             export.run_keys(&table, &keys, options, show)
         })?;
         client.close();
-        return Ok(session.output.print(&written, || written.text())?);
+        return session.print(&written, || written.text());
     }
     let stride = table.pulled_row_bytes(&options);
     let mut rows = vec![0; keys.numbers.len() * stride];
@@ -131,8 +127,7 @@ pub fn run(args: &PullArgs, session: &Session) -> anyhow::Result<()> {
             .map(|((at, status), bytes)| pulled_row(&spec, keys.text(at), status, bytes, args))
             .collect(),
     };
-    session.output.print(&pulled, || text(&pulled))?;
-    Ok(())
+    session.print(&pulled, || text(&pulled))
 }
 
 fn pulled_row<'a>(

@@ -165,8 +165,8 @@ pub fn run(args: &PushArgs, session: &Session) -> anyhow::Result<()> {
                 return Err(error.into());
             };
             let failed = failed(failure, mode);
-            if session.output.json {
-                session.output.print(&failed, String::new)?;
+            if session.json {
+                session.print(&failed, String::new)?;
             }
             bail!("{error}; {}", failed.advice());
         }
@@ -178,7 +178,7 @@ pub fn run(args: &PushArgs, session: &Session) -> anyhow::Result<()> {
         ignored: report.ignored,
         parts: report.parts,
     };
-    session.output.print(&pushed, || {
+    session.print(&pushed, || {
         let ignored = match report.ignored {
             0 => String::new(),
             n => format!(", {n} ignored (the padding key)"),
@@ -188,8 +188,7 @@ pub fn run(args: &PushArgs, session: &Session) -> anyhow::Result<()> {
             of(report.rows, "row"),
             of(report.parts.into(), "part")
         )
-    })?;
-    Ok(())
+    })
 }
 
 /// The keys and values of a push.

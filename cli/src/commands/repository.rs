@@ -97,7 +97,7 @@ pub fn run(args: RepositoryArgs, session: &Session) -> anyhow::Result<()> {
         } => grant(&client, &name, &principal, level.level())?,
     };
     client.close();
-    Ok(session.output.print(&report, || text)?)
+    session.print(&report, || text)
 }
 
 /// Changes a grant, and returns the report and its text.

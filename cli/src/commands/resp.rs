@@ -134,9 +134,7 @@ pub fn run(args: RespArgs, session: &Session) -> anyhow::Result<()> {
             ready: true,
             listen,
         };
-        session
-            .output
-            .print(&ready, || format!("ready listen={listen}"))?;
+        session.print(&ready, || format!("ready listen={listen}"))?;
         terminated.await;
         gateway.shutdown().await;
         Ok(())

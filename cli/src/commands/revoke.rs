@@ -72,11 +72,11 @@ struct Unrevoked<'a> {
 }
 
 #[derive(Serialize)]
-struct Revoked<'a> {
+struct Revoked {
     #[serde(flatten)]
-    line: &'a Line,
+    line: Line,
     #[serde(skip_serializing_if = "Remaining::is_empty")]
-    remaining: &'a Remaining,
+    remaining: Remaining,
 }
 
 /// Runs `cert revoke`.
@@ -105,26 +105,16 @@ pub fn revoke(args: &RevokeArgs, session: &Session) -> anyhow::Result<()> {
     };
     let line = Line::from(&revocation);
     change(session, CatalogueRequest::Revoke(revocation))?;
-    let remaining = &remaining(args, session);
-    session.output.print(
-        &Revoked {
-            line: &line,
-            remaining,
-        },
-        || {
-            let role = line
-                .role
-                .as_ref()
-                .map_or(String::new(), |role| format!("{role} "));
-            format!(
-                "certificates of {role}'{}' issued until {} are revoked{}",
-                line.name,
-                line.issued_until,
-                remaining.text()
-            )
-        },
-    )?;
-    Ok(())
+    let remaining = remaining(args, session);
+    let role = line.role.as_ref().map(|role| format!("{role} "));
+    let text = format!(
+        "certificates of {}'{}' issued until {} are revoked{}",
+        role.unwrap_or_default(),
+        line.name,
+        line.issued_until,
+        remaining.text()
+    );
+    session.print(&Revoked { line, remaining }, || text)
 }
 
 /// Lists the views that the revoked principal still has open. Warns if its tenant looks mistyped.
@@ -172,8 +162,7 @@ pub fn unrevoke(args: &UnrevokeArgs, session: &Session) -> anyhow::Result<()> {
             names.join(", ")
         ),
     };
-    session.output.print(&unrevoked, text)?;
-    Ok(())
+    session.print(&unrevoked, text)
 }
 
 /// Runs `cert revoked`.
@@ -183,7 +172,7 @@ pub fn unrevoke(args: &UnrevokeArgs, session: &Session) -> anyhow::Result<()> {
 pub fn list(session: &Session) -> anyhow::Result<()> {
     let revoked = revocations(session)?.iter().map(Line::from).collect();
     let lines = Lines { revoked };
-    session.output.print(&lines, || {
+    session.print(&lines, || {
         let line = |line: &Line| {
             let role = line.role.clone().unwrap_or_else(|| "every".into());
             [line.name.clone(), role, line.issued_until.clone()]
@@ -192,8 +181,7 @@ pub fn list(session: &Session) -> anyhow::Result<()> {
             &["name", "role", "issued until"],
             lines.revoked.iter().map(line),
         )
-    })?;
-    Ok(())
+    })
 }
 
 fn revocations(session: &Session) -> anyhow::Result<Vec<Revocation>> {

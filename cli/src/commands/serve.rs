@@ -214,11 +214,10 @@ impl Ready {
             listen: listen.to_string(),
             http: http.map(|addr| addr.to_string()),
         };
-        session.output.print(&ready, || {
+        session.print(&ready, || {
             let http = ready.http.iter().map(|addr| format!(" http={addr}"));
             format!("ready listen={}{}", ready.listen, http.collect::<String>())
-        })?;
-        Ok(())
+        })
     }
 }
 

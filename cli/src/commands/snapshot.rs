@@ -126,18 +126,17 @@ struct RestoreArgs {
 /// # Errors
 /// [`SnapshotError`], or the cluster cannot be reached.
 pub fn run(args: &SnapshotArgs, session: &Session) -> anyhow::Result<()> {
-    let output = session.output;
     match &args.command {
-        Command::Create(args) if args.all => create_all(args, session)?,
-        Command::Create(args) => create(args, session)?,
-        Command::Restore(args) => restore(args, session)?,
+        Command::Create(args) if args.all => create_all(args, session),
+        Command::Create(args) => create(args, session),
+        Command::Restore(args) => restore(args, session),
         Command::List { place } => {
             let (all, text) = in_place(session, place, |snapshots| {
                 let all = snapshots.list()?;
-                let text = (!output.json).then(|| snapshots.text_of(&all));
+                let text = (!session.json).then(|| snapshots.text_of(&all));
                 Ok((all, text))
             })?;
-            output.print(&all, || text.unwrap_or_default())?;
+            session.print(&all, || text.unwrap_or_default())
         }
         Command::Verify { snapshot } => {
             let name = snapshot.name.as_deref();
@@ -145,14 +144,14 @@ pub fn run(args: &SnapshotArgs, session: &Session) -> anyhow::Result<()> {
             let verified = in_place(session, &snapshot.place, |snapshots| {
                 interruptible(session, &never, |show| snapshots.verify_with(name, show))
             })?;
-            output.print(&verified, || verified.text())?;
+            session.print(&verified, || verified.text())
         }
         Command::Delete { snapshot } => {
             let place = &snapshot.place;
             let unnamed = || Usage(format!("name the snapshot to delete, as {place}@NAME"));
             let name = snapshot.name.clone().ok_or_else(unnamed)?;
             let removed = in_place(session, place, |snapshots| snapshots.delete(&[name]))?;
-            output.print(&removed, || removed_text(&removed, false))?;
+            session.print(&removed, || removed_text(&removed, false))
         }
         Command::Prune {
             place,
@@ -163,10 +162,9 @@ pub fn run(args: &SnapshotArgs, session: &Session) -> anyhow::Result<()> {
                 true => snapshots.plan_prune(keep.get()),
                 false => snapshots.prune(keep.get()),
             })?;
-            output.print(&removed, || removed_text(&removed, *dry_run))?;
+            session.print(&removed, || removed_text(&removed, *dry_run))
         }
     }
-    Ok(())
 }
 
 /// Calls `work` with the snapshots of a place. A directory needs no cluster.
@@ -178,10 +176,7 @@ fn in_place<T>(
     if let Place::Directory(path) = place {
         return Ok(work(&Snapshots::in_directory(path))?);
     }
-    let client = session.client()?;
-    let done = work(&Snapshots::open(&client, place)?.deadline(session.deadline))?;
-    client.close();
-    Ok(done)
+    session.with_client(|client| work(&Snapshots::open(client, place)?.deadline(session.deadline)))
 }
 
 fn create(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
@@ -194,7 +189,7 @@ fn create(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
         .deadline(session.deadline);
     let created = interruptible(session, &interrupt, |show| snapshot.run_with(&client, show))?;
     client.close();
-    Ok(session.output.print(&created, || created.text())?)
+    session.print(&created, || created.text())
 }
 
 fn create_all(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
@@ -214,7 +209,7 @@ fn create_all(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
         Err(_) => None,
     };
     if let Some(created) = created {
-        session.output.print(created, || created.text())?;
+        session.print(created, || created.text())?;
     }
     Ok(outcome.map(drop)?)
 }
@@ -240,5 +235,5 @@ fn restore(args: &RestoreArgs, session: &Session) -> anyhow::Result<()> {
     let interrupt = Interrupt::watch()?;
     let restored = interruptible(session, &interrupt, |show| restore.run_with(&client, show))?;
     client.close();
-    Ok(session.output.print(&restored, || restored.text())?)
+    session.print(&restored, || restored.text())
 }

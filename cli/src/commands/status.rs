@@ -9,9 +9,6 @@ use super::Session;
 /// # Errors
 /// No cluster is configured, or the catalogue is unreachable.
 pub fn run(session: &Session) -> anyhow::Result<()> {
-    let client = session.client()?;
-    let status = Status::of(&client)?;
-    client.close();
-    session.output.print(&status, || status.text())?;
-    Ok(())
+    let status = session.with_client(Status::of)?;
+    session.print(&status, || status.text())
 }

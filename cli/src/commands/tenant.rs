@@ -151,7 +151,7 @@ pub fn run(args: TenantArgs, session: &Session) -> anyhow::Result<()> {
             let tenants = TenantLine::all(&client)?;
             client.close();
             let report = json!({ "tenants": tenants });
-            return Ok(session.output.print(&report, || tenants_text(&tenants))?);
+            return session.print(&report, || tenants_text(&tenants));
         }
         Command::Drop { name } => {
             client.drop_tenant(&name)?;
@@ -159,13 +159,11 @@ pub fn run(args: TenantArgs, session: &Session) -> anyhow::Result<()> {
             client.close();
             let report = json!({ "tenant": name, "remaining": remaining });
             let text = || format!("tenant '{name}' is dropped{}", remaining.text());
-            return Ok(session.output.print(&report, text)?);
+            return session.print(&report, text);
         }
     };
     let tenant = TenantLine::from(client.tenant(&name)?);
     client.close();
     let text = tenant.text() + &remaining.text();
-    Ok(session
-        .output
-        .print(&Report { tenant, remaining }, || text)?)
+    session.print(&Report { tenant, remaining }, || text)
 }

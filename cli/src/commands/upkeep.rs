@@ -71,5 +71,5 @@ pub fn run(args: &ClusterArgs, session: &Session) -> anyhow::Result<()> {
     };
     client.close();
     let upkeep = Upkeep::for_tenant(status, &session.tenant()?);
-    Ok(session.output.print(&upkeep, || upkeep.text())?)
+    session.print(&upkeep, || upkeep.text())
 }

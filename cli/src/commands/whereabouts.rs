@@ -29,6 +29,5 @@ pub fn run(args: &WhereArgs, session: &Session) -> anyhow::Result<()> {
         KeyType::String => Whereabouts::of_string(&table, &args.key, path)?,
     };
     client.close();
-    session.output.print(&found, || found.text())?;
-    Ok(())
+    session.print(&found, || found.text())
 }

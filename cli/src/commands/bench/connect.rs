@@ -110,8 +110,7 @@ pub fn run(args: &ConnectArgs, session: &Session) -> anyhow::Result<()> {
     }
     owner.close();
     let report = measured?;
-    session.output.print(&report, || report.text())?;
-    Ok(())
+    session.print(&report, || report.text())
 }
 
 fn make(owner: &blocking::Client, names: &[String]) -> Result<(), ClientError> {

@@ -216,7 +216,7 @@ pub fn run(args: &BenchArgs, session: &Session) -> anyhow::Result<()> {
     let times = &measured.times;
     let path = measured.path;
     let figures = Figures::of(times, measured.errors, batch, value_bytes, job.time, path);
-    let printed = session.output.print(&figures, || figures.text());
+    let printed = session.print(&figures, || figures.text());
     printed.context("printing")?;
     match &measured.error {
         Some(error) => bail!(

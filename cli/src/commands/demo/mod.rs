@@ -161,7 +161,7 @@ pub fn run(args: &DemoArgs, session: &Session) -> anyhow::Result<()> {
     let shown = tour(args, session, &config, path);
     runtime.block_on(cluster.shutdown());
     let report = shown?;
-    session.output.print(&report, || {
+    session.print(&report, || {
         let header = ["", "rows/s", "bytes/s", "p50", "p99", "calls"];
         let lines = report.lines.iter().map(|line| {
             let figures = &line.figures;
@@ -175,8 +175,7 @@ pub fn run(args: &DemoArgs, session: &Session) -> anyhow::Result<()> {
             ]
         });
         format!("\n{}\n\n{}", columns(&header, lines), report.found.text())
-    })?;
-    Ok(())
+    })
 }
 
 fn tour(
@@ -188,7 +187,7 @@ fn tour(
     let file = ConfigFile::load(config)?;
     let mut lines = Vec::new();
     let inside = Session {
-        output: session.output,
+        json: session.json,
         file: Some(file),
         deadline: session.deadline,
     };
@@ -217,8 +216,8 @@ fn tour(
 
 /// Prints a progress line, unless `--json` is given, which prints only the report.
 fn print_step(session: &Session, line: String) {
-    if !session.output.json {
+    if !session.json {
         // If stdout has a fault other than a closed pipe, printing the report fails too.
-        let _ = session.output.print(&(), || line);
+        let _ = session.print(&(), || line);
     }
 }

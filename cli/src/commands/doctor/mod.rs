@@ -75,6 +75,5 @@ pub fn run(args: DoctorArgs, session: &Session) -> anyhow::Result<()> {
         Some(node) => Report::new(rdma_test::check(node, args.rdma.into(), session)?),
         None => Report::of(&Host::at("/"), &args.rdma.into()),
     };
-    session.output.print(&report, || report.text())?;
-    Ok(())
+    session.print(&report, || report.text())
 }

@@ -101,8 +101,7 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
         client.create_table_with(spec, args.copies.options().to_load(true))?;
         client.close();
     }
-    session.output.print(&made, || made.text())?;
-    Ok(())
+    session.print(&made, || made.text())
 }
 
 impl CreateReport<'_> {

@@ -109,6 +109,5 @@ pub fn run(args: &ImportArgs, session: &Session) -> anyhow::Result<()> {
     let interrupt = Interrupt::watch()?;
     let imported = interruptible(session, &interrupt, |show| import.run_with(&client, show))?;
     client.close();
-    session.output.print(&imported, || imported.text())?;
-    Ok(())
+    session.print(&imported, || imported.text())
 }

@@ -88,8 +88,7 @@ pub fn run(args: &LookupArgs, session: &Session) -> anyhow::Result<()> {
         table: &args.name,
         layers: args.layers(&spec, &ids, loaded.then_some(&rows)),
     };
-    session.output.print(&found, || found.text())?;
-    Ok(())
+    session.print(&found, || found.text())
 }
 
 impl LookupArgs {

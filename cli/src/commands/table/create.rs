@@ -256,14 +256,12 @@ pub fn run(args: &CreateArgs, session: &Session) -> anyhow::Result<()> {
         let options = options.table_options()?;
         let plan = Plan::of(spec, &options, args.rows, args.expected_rows, &cluster);
         client.close();
-        session.output.print(&plan, || plan.text())?;
-        return Ok(());
+        return session.print(&plan, || plan.text());
     }
     let table = client.create_table_with(spec, options)?;
     let made = Description::of(&client, &table)?;
     client.close();
-    session.output.print(&made, || made.text())?;
-    Ok(())
+    session.print(&made, || made.text())
 }
 
 #[cfg(test)]

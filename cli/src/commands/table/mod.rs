@@ -2,7 +2,6 @@
 
 mod compact;
 pub mod create;
-pub mod describe;
 pub mod plan;
 mod publish;
 mod recover;
@@ -15,7 +14,7 @@ use anyhow::bail;
 use clap::{ArgGroup, Args, Subcommand};
 use mneme_admin::Awaited;
 use mneme_admin::limits::VERIFY_DEADLINE;
-use mneme_admin::reports::{Access, Scrub, TableLine, Verification, list_text};
+use mneme_admin::reports::{Access, Description, Scrub, TableLine, Verification, list_text};
 use mneme_client::ChangeReport;
 use mneme_memory::parse_size;
 use mneme_proto::retention::Retention;
@@ -154,6 +153,11 @@ pub(super) fn bytes_or_none(text: &str) -> Result<Limit, String> {
     }
 }
 
+/// The name and the text of a table's option, if it was given.
+fn option(name: &str, value: Option<impl ToString>) -> Option<(String, String)> {
+    Some((name.into(), value?.to_string()))
+}
+
 impl SetArgs {
     fn options(&self) -> anyhow::Result<Vec<(String, String)>> {
         for (at, (name, _)) in self.opt.iter().enumerate() {
@@ -165,35 +169,21 @@ impl SetArgs {
         let limits = limits
             .into_iter()
             .filter_map(|(rows, limit)| Some(TableLimits::option(rows, limit?.0)));
-        let reads = self
-            .rdma_reads
-            .map(|reads| ("rdma_reads".into(), reads.to_string()));
-        let padded = self
-            .padded
-            .map(|padded| (TableOptions::PADDED.into(), padded.to_string()));
-        let previous = self
-            .previous_on_disk
-            .map(|is| (TableOptions::PREVIOUS_ON_DISK.into(), is.to_string()));
-        let protect = (self.protect || self.no_protect)
-            .then(|| (TableOptions::PROTECT.into(), self.protect.to_string()));
-        let copies = [
-            (TableOptions::REPLICAS, self.replicas),
-            (TableOptions::MIN_REPLICAS, self.min_replicas),
-        ];
-        let copies = copies.map(|(name, number)| Some((name.into(), number?.to_string())));
+        let protect = (self.protect || self.no_protect).then_some(self.protect);
         let others = limits
-            .chain(copies.into_iter().flatten())
+            .chain(option(TableOptions::REPLICAS, self.replicas))
+            .chain(option(TableOptions::MIN_REPLICAS, self.min_replicas))
             .chain(self.durability.map(Durability::option))
-            .chain(
-                self.tier
-                    .map(|tier| (TableOptions::TIER.into(), tier.to_string())),
-            )
+            .chain(option(TableOptions::TIER, self.tier))
             .chain(self.retention.options())
-            .chain(self.yes.then(|| (Retention::YES.into(), true.to_string())))
-            .chain(reads)
-            .chain(padded)
-            .chain(previous)
-            .chain(protect);
+            .chain(option(Retention::YES, self.yes.then_some(true)))
+            .chain(option("rdma_reads", self.rdma_reads))
+            .chain(option(TableOptions::PADDED, self.padded))
+            .chain(option(
+                TableOptions::PREVIOUS_ON_DISK,
+                self.previous_on_disk,
+            ))
+            .chain(option(TableOptions::PROTECT, protect));
         Ok(self.opt.iter().cloned().chain(others).collect())
     }
 }
@@ -220,14 +210,12 @@ pub fn run(args: &TableArgs, session: &Session) -> anyhow::Result<()> {
     match &args.command {
         TableCommand::Create(args) => create::run(args, session),
         TableCommand::List => list(session),
-        TableCommand::Describe(args) => describe::run(&args.name, session),
+        TableCommand::Describe(args) => describe(&args.name, session),
         TableCommand::Drop(args) => views::drop(args, session),
         TableCommand::Views(args) => views::list(args, session),
         TableCommand::Access(args) => access(&args.name, session),
         TableCommand::Reset(args) => {
-            let client = session.client()?;
-            client.reset_table(&args.name)?;
-            client.close();
+            session.with_client(|client| client.reset_table(&args.name).map(drop))?;
             print_outcome(session, &args.name, "reset", None)
         }
         TableCommand::Seal(args) => {
@@ -265,11 +253,18 @@ pub fn run(args: &TableArgs, session: &Session) -> anyhow::Result<()> {
     }
 }
 
+fn describe(name: &str, session: &Session) -> anyhow::Result<()> {
+    let (client, table) = session.table(name)?;
+    let description = Description::of(&client, &table)?;
+    client.close();
+    session.print(&description, || description.text())
+}
+
 fn scrub(name: &str, session: &Session) -> anyhow::Result<()> {
     let (client, table) = session.table(name)?;
     let scrub = Scrub::run(&table, session.deadline)?;
     client.close();
-    session.output.print(&scrub, || scrub.text())?;
+    session.print(&scrub, || scrub.text())?;
     scrub.failure().map_or(Ok(()), |why| bail!(why))
 }
 
@@ -278,28 +273,19 @@ fn verify(name: &str, session: &Session) -> anyhow::Result<()> {
     let deadline = session.deadline.unwrap_or(VERIFY_DEADLINE);
     let verification = Verification::run(&table, Some(deadline))?;
     client.close();
-    session
-        .output
-        .print(&verification, || verification.text())?;
+    session.print(&verification, || verification.text())?;
     verification.failure().map_or(Ok(()), |why| bail!(why))
 }
 
 fn access(name: &str, session: &Session) -> anyhow::Result<()> {
-    let client = session.client()?;
-    let access = Access::of(&client, name)?;
-    client.close();
-    Ok(session.output.print(&access, || access.text())?)
+    let access = session.with_client(|client| Access::of(client, name))?;
+    session.print(&access, || access.text())
 }
 
 fn list(session: &Session) -> anyhow::Result<()> {
-    let client = session.client()?;
-    let tables = TableLine::all(&client)?;
-    client.close();
+    let tables = session.with_client(TableLine::all)?;
     let listed = TableList { tables };
-    session
-        .output
-        .print(&listed, || list_text(&listed.tables))?;
-    Ok(())
+    session.print(&listed, || list_text(&listed.tables))
 }
 
 /// What `table set` did.
@@ -320,7 +306,7 @@ fn changed(session: &Session, table: &str, report: &ChangeReport) -> anyhow::Res
     };
     let table = session.listed(table)?;
     let text = || format!("table '{table}' changed{}", super::unreached::note(report));
-    Ok(session.output.print(&changed, text)?)
+    session.print(&changed, text)
 }
 
 fn print_outcome(
@@ -335,9 +321,8 @@ fn print_outcome(
         generation,
     };
     let table = session.listed(table)?;
-    session.output.print(&done, || match generation {
+    session.print(&done, || match generation {
         Some(generation) => format!("table '{table}' {did}, generation {generation}"),
         None => format!("table '{table}' {did}"),
-    })?;
-    Ok(())
+    })
 }

@@ -70,5 +70,5 @@ pub(super) fn run(args: &PublishArgs, session: &Session) -> anyhow::Result<()> {
         did: "published",
         published,
     };
-    Ok(session.output.print(&report, || published.text())?)
+    session.print(&report, || published.text())
 }

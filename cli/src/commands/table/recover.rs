@@ -35,14 +35,12 @@ pub fn run(args: &RecoverArgs, session: &Session) -> anyhow::Result<()> {
     let mut recovery = Recovery::run(&table, false, deadline)?;
     let shards = of(recovery.shards() as u64, "shard");
     if recovery.shards() == 0 {
-        session
-            .output
-            .print(&recovery, || match recovery.dead_nodes().is_empty() {
-                true => format!("table '{name}' has no lost or damaged shard"),
-                false => format!("table '{name}' has no lost or damaged shard on live nodes"),
-            })?;
+        session.print(&recovery, || match recovery.dead_nodes().is_empty() {
+            true => format!("table '{name}' has no lost or damaged shard"),
+            false => format!("table '{name}' has no lost or damaged shard on live nodes"),
+        })?;
     } else if !args.accept_loss {
-        session.output.print(&recovery, || recovery.text())?;
+        session.print(&recovery, || recovery.text())?;
         let first = match listed(recovery.dead_copies().into_iter()) {
             nodes if nodes.is_empty() => nodes,
             nodes => format!("start {nodes} to recover from the copies there, or "),
@@ -51,8 +49,8 @@ pub fn run(args: &RecoverArgs, session: &Session) -> anyhow::Result<()> {
             "nothing was changed: {first}add --accept-loss to bring {shards} back with this loss"
         );
     } else {
-        if !session.output.json {
-            session.output.print(&recovery, || recovery.text())?;
+        if !session.json {
+            session.print(&recovery, || recovery.text())?;
         }
         recovery = Recovery::run(&table, true, deadline)?;
         let given_up = match listed(recovery.dead_copies().into_iter()) {
@@ -60,7 +58,7 @@ pub fn run(args: &RecoverArgs, session: &Session) -> anyhow::Result<()> {
             nodes => format!("; their copies on {nodes} are given up"),
         };
         let line = || format!("table '{name}': {shards} recovered{given_up}");
-        session.output.print(&recovery, line)?;
+        session.print(&recovery, line)?;
     }
     client.close();
     if let Some(node) = recovery.dead_nodes().first() {

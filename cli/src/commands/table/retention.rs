@@ -5,6 +5,8 @@ use mneme_memory::parse_size;
 use mneme_proto::retention::Retention;
 use mneme_proto::schema::SchemaError;
 
+use super::option;
+
 /// Which keys of a hashed table get a row, and which rows it removes.
 #[derive(Debug, Args)]
 #[group(skip)]
@@ -33,17 +35,12 @@ impl RetentionArgs {
     /// The arguments that were given, as options of `set_table`.
     pub fn options(&self) -> impl Iterator<Item = (String, String)> {
         let given = [
-            (Retention::ADMIT_AFTER, self.admit_after.clone()),
-            (
-                Retention::SKETCH_BYTES,
-                self.sketch_bytes.map(|bytes| bytes.to_string()),
-            ),
-            (Retention::TTL, self.ttl.clone()),
-            (Retention::EVICT, self.evict.clone()),
+            option(Retention::ADMIT_AFTER, self.admit_after.as_ref()),
+            option(Retention::SKETCH_BYTES, self.sketch_bytes),
+            option(Retention::TTL, self.ttl.as_ref()),
+            option(Retention::EVICT, self.evict.as_ref()),
         ];
-        given
-            .into_iter()
-            .filter_map(|(name, value)| Some((name.into(), value?)))
+        given.into_iter().flatten()
     }
 
     /// The rules of a new table.

@@ -86,7 +86,7 @@ pub fn run(args: &ScanArgs, session: &Session) -> anyhow::Result<()> {
         rows: rows.take(args.limit as usize).collect(),
         missing_shards: scan.missing().iter().map(|m| m.shard.0).collect(),
     };
-    session.output.print(&scanned, || {
+    session.print(&scanned, || {
         let rows = scanned.rows.iter();
         let text = columns(
             &["key", "values"],
@@ -99,6 +99,5 @@ pub fn run(args: &ScanArgs, session: &Session) -> anyhow::Result<()> {
                 shards_text(missing)
             ),
         }
-    })?;
-    Ok(())
+    })
 }

@@ -56,12 +56,12 @@ pub(super) fn rollback(args: &RollbackArgs, session: &Session) -> anyhow::Result
         did: "rolled back",
         generation: Some(generation),
     };
-    Ok(session.output.print(&done, || {
+    session.print(&done, || {
         format!(
             "table '{full}' rolled back to its mutable rows; generation {published} stays staged \
              until `mneme table publish {full}` or `mneme table release {full} --staged`"
         )
-    })?)
+    })
 }
 
 /// Runs `table release`.
@@ -84,5 +84,5 @@ pub(super) fn release(args: &ReleaseArgs, session: &Session) -> anyhow::Result<(
     };
     let name = session.listed(&args.name)?;
     let line = || format!("table '{name}' keeps no such rows any more");
-    Ok(session.output.print(&done, line)?)
+    session.print(&done, line)
 }

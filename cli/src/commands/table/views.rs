@@ -61,7 +61,7 @@ pub(super) fn list(args: &ViewsArgs, session: &Session) -> anyhow::Result<()> {
         true => format!("table '{listed}' has no views"),
         false => columns(&header, views.iter().map(line)),
     };
-    Ok(session.output.print(&json!({ "views": views }), text)?)
+    session.print(&json!({ "views": views }), text)
 }
 
 /// Runs `table drop`.
