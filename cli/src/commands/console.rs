@@ -10,7 +10,7 @@ use clap::Args;
 use mneme_admin::reports::Traffic;
 use mneme_console::{Console, ConsoleSettings, TlsFiles};
 use mneme_net::HostPort;
-use serde::Serialize;
+use serde_json::json;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use super::serve::{socket_addr, terminated};
@@ -47,12 +47,6 @@ pub struct TopArgs {
     once: bool,
 }
 
-#[derive(Serialize)]
-struct Ready<'a> {
-    ready: bool,
-    url: &'a str,
-}
-
 /// Runs `console`.
 ///
 /// # Errors
@@ -74,7 +68,7 @@ pub fn console(args: ConsoleArgs, session: &Session) -> anyhow::Result<()> {
     runtime.block_on(async {
         let terminated = terminated()?;
         let url = console.url();
-        let ready = Ready { ready: true, url };
+        let ready = json!({ "ready": true, "url": url });
         session.print(&ready, || format!("ready url={url}"))?;
         terminated.await;
         Ok(())

@@ -149,16 +149,13 @@ pub fn run(args: DevArgs, session: &Session) -> anyhow::Result<()> {
             started = Cluster::start(options) => started?,
         };
         let gateway = args.resp.start(cluster.config());
-        let why = tokio::select! {
-            () = terminated => None,
-            error = announce(&cluster, console, gateway, session) => Some(error),
-            why = cluster.failed() => Some(anyhow::Error::msg(why)),
+        let ended = tokio::select! {
+            () = terminated => Ok(()),
+            failed = announce(&cluster, console, gateway, session) => failed,
+            why = cluster.failed() => Err(anyhow::Error::msg(why)),
         };
         cluster.shutdown().await;
-        match why {
-            Some(error) => Err(error),
-            None => Ok(()),
-        }
+        ended
     });
     runtime.shutdown_timeout(SHUTDOWN_WAIT);
     ended
@@ -170,33 +167,16 @@ async fn announce(
     console: Option<SocketAddr>,
     gateway: impl Future<Output = anyhow::Result<Option<Gateway>>>,
     session: &Session,
-) -> anyhow::Error {
-    let gateway = match gateway.await {
-        Ok(gateway) => gateway,
-        Err(error) => return error,
-    };
+) -> anyhow::Result<()> {
+    let gateway = gateway.await?;
     let start = |listen| {
         let mut settings = ConsoleSettings::new(cluster.admin_config().into(), listen);
         settings.on_demand = true;
         Console::start(settings)
     };
-    let console = match console.map(start).transpose() {
-        Ok(console) => console,
-        Err(error) => return error.into(),
-    };
+    let running_console = console.map(start).transpose()?;
+    let console = running_console.as_ref().map(Console::url);
     let resp = gateway.as_ref().map(Gateway::address);
-    match try_announce(cluster, console.as_ref().map(Console::url), resp, session).await {
-        Ok(()) => std::future::pending().await,
-        Err(error) => error,
-    }
-}
-
-async fn try_announce(
-    cluster: &Cluster,
-    console: Option<&str>,
-    resp: Option<SocketAddr>,
-    session: &Session,
-) -> anyhow::Result<()> {
     cluster.served().await?;
     if let Err(error) = remember_dev(cluster.config()) {
         tracing::warn!("later commands need --config: {error:#}");
@@ -224,5 +204,6 @@ async fn try_announce(
         lines.extend(resp.map(|address| format!("resp {address}")));
         lines.push(format!("ready config={}", ready.config));
         lines.join("\n")
-    })
+    })?;
+    std::future::pending().await
 }

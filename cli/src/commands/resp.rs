@@ -8,9 +8,8 @@ use mneme_client::ClientSettings;
 use mneme_gateway::limits::CONNECTIONS_DEFAULT;
 use mneme_gateway::{Gateway, GatewayOptions, Mapping};
 use mneme_net::HostPort;
-use serde::Serialize;
 
-use super::serve::{socket_addr, terminated};
+use super::serve::{Ready, socket_addr, terminated};
 use super::{Session, runtime};
 
 /// The address of a gateway that is given none.
@@ -103,12 +102,6 @@ impl DevGatewayArgs {
     }
 }
 
-#[derive(Serialize)]
-struct Ready {
-    ready: bool,
-    listen: SocketAddr,
-}
-
 /// Runs the command.
 ///
 /// # Errors
@@ -129,12 +122,7 @@ pub fn run(args: RespArgs, session: &Session) -> anyhow::Result<()> {
             tracing::warn!("some keys get an error until their table can be opened: {error}");
         }
         let terminated = terminated()?;
-        let listen = gateway.address();
-        let ready = Ready {
-            ready: true,
-            listen,
-        };
-        session.print(&ready, || format!("ready listen={listen}"))?;
+        Ready::print(session, gateway.address(), None)?;
         terminated.await;
         gateway.shutdown().await;
         Ok(())

@@ -196,7 +196,7 @@ fn links(no_gso: bool) -> LinkOptions {
 
 /// Says that a process serves, and where.
 #[derive(Serialize)]
-struct Ready {
+pub(super) struct Ready {
     ready: bool,
     listen: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -204,7 +204,7 @@ struct Ready {
 }
 
 impl Ready {
-    fn print(
+    pub(super) fn print(
         session: &Session,
         listen: SocketAddr,
         http: Option<SocketAddr>,

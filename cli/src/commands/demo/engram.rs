@@ -20,6 +20,8 @@ const ROW_BYTES: usize = 264;
 
 /// Token ids of the text.
 const VOCAB: u64 = 99_092;
+const HEADS: u32 = 8;
+const PAD: i64 = 2;
 
 /// The number of rows in each `put` of the load.
 const PIECE_ROWS: u64 = 20_000;
@@ -72,16 +74,7 @@ pub(super) fn show(session: &Session, client: &Client) -> anyhow::Result<Vec<Lin
 
 /// Two layers of 8 heads for n-grams of 2, 3 and 4 tokens; a real model has larger tables.
 fn geometry() -> EngramGeometry {
-    EngramGeometry {
-        vocab: VOCAB,
-        orders: vec![2, 3, 4],
-        heads: 8,
-        sizes: vec![4000; 3],
-        layers: vec![1, 14],
-        pad: 2,
-        seed: 0,
-        vocabulary: None,
-    }
+    EngramGeometry::new(VOCAB, HEADS, vec![4000; 3], vec![1, 14], PAD)
 }
 
 fn schema() -> RowSchema {

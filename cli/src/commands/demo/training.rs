@@ -41,28 +41,16 @@ pub(super) fn show(session: &Session, client: &Client) -> anyhow::Result<Trained
     let table = client.create_table(spec(&client.config().tenant))?;
     let mut rng = StdRng::seed_from_u64(7);
     let pull = PullOptions::missing(Missing::Init);
+    let push = PushOptions::default();
     let mut rows = vec![0.0; 2 * BATCH * DIM];
     let mut gradients = vec![0.0; 2 * BATCH * DIM];
     let mut timed = Timed::new();
     let mut losses = Vec::with_capacity(STEPS);
     for step in 0..STEPS {
-        let pairs: Vec<(u64, u64)> = (0..BATCH)
-            .map(|_| (rng.random_range(0..USERS), rng.random_range(0..ITEMS)))
-            .collect();
-        let users = pairs.iter().map(|&(user, _)| user_key(user));
-        let keys: Vec<u64> = users
-            .chain(pairs.iter().map(|&(_, item)| item_key(item)))
-            .collect();
+        let (pairs, keys) = draw_batch(&mut rng);
         table.pull_f32(&keys, &mut rows, &pull)?;
         losses.push(backward(&pairs, &rows, &mut gradients));
-        timed.call(|| {
-            table.push(
-                PushMode::Gradient,
-                &keys,
-                &gradients,
-                &PushOptions::default(),
-            )
-        })?;
+        timed.call(|| table.push(PushMode::Gradient, &keys, &gradients, &push))?;
         if step % SHOWN_EVERY == 0 || step + 1 == STEPS {
             print_step(
                 session,
@@ -81,6 +69,16 @@ pub(super) fn show(session: &Session, client: &Client) -> anyhow::Result<Trained
         loss_last,
         line: timed.line(what, 2 * BATCH, DIM * 4),
     })
+}
+
+/// Draws pairs of a user and an item. Returns them with the keys of all users, then of all items.
+fn draw_batch(rng: &mut StdRng) -> (Vec<(u64, u64)>, Vec<u64>) {
+    let pair = |_| (rng.random_range(0..USERS), rng.random_range(0..ITEMS));
+    let pairs: Vec<(u64, u64)> = (0..BATCH).map(pair).collect();
+    let users = pairs.iter().map(|&(user, _)| user_key(user));
+    let items = pairs.iter().map(|&(_, item)| item_key(item));
+    let keys = users.chain(items).collect();
+    (pairs, keys)
 }
 
 fn spec(tenant: &str) -> TableSpec {
@@ -154,12 +152,7 @@ mod tests {
         let mut table: HashMap<u64, ([f32; DIM], [f32; DIM])> = HashMap::new();
         let mut losses = Vec::new();
         for _ in 0..STEPS {
-            let pairs: Vec<(u64, u64)> = (0..BATCH)
-                .map(|_| (rng.random_range(0..USERS), rng.random_range(0..ITEMS)))
-                .collect();
-            let users = pairs.iter().map(|&(user, _)| user_key(user));
-            let items = pairs.iter().map(|&(_, item)| item_key(item));
-            let keys: Vec<u64> = users.chain(items).collect();
+            let (pairs, keys) = draw_batch(&mut rng);
             let init = |key: u64| (std::array::from_fn(|d| 0.5 * hidden(!key, d)), [0.0; DIM]);
             let rows: Vec<f32> = keys
                 .iter()

@@ -69,13 +69,12 @@ fn host(changes: Files) -> TempDir {
 
 /// The warnings about that host, as `check: remedy`.
 fn warnings(changes: Files) -> Vec<String> {
-    let root = host(changes);
-    let findings = Report::of(&Host::at(root.path()), &mneme_net::rdma::Rdma::Off)
-        .findings
-        .into_iter();
-    findings
-        .filter_map(|f| Some(format!("{}: {}", f.check, f.remedy?)))
-        .collect()
+    let findings = report(&host(changes)).findings.into_iter();
+    Vec::from_iter(findings.filter_map(|f| Some(format!("{}: {}", f.check, f.remedy?))))
+}
+
+fn report(root: &TempDir) -> Report {
+    Report::of(&Host::at(root.path()), &mneme_net::rdma::Rdma::Off)
 }
 
 #[track_caller]
@@ -135,7 +134,7 @@ fn the_way_to_another_mode_depends_on_the_state_of_the_memory() {
             (DRIVER, "../drivers/kmem"),
             (ZONES, &format!("Node 1, zone {zone}")),
         ]);
-        let text = Report::of(&Host::at(root.path()), &mneme_net::rdma::Rdma::Off).text();
+        let text = report(&root).text();
         assert!(text.contains(says), "{text}");
     }
 }
@@ -162,7 +161,7 @@ fn memory_only_nodes_must_be_online_and_not_movable() {
 #[test]
 fn what_cannot_be_read_is_not_called_ok() {
     let root = TempDir::new().unwrap();
-    let text = Report::of(&Host::at(root.path()), &mneme_net::rdma::Rdma::Off).text();
+    let text = report(&root).text();
     let start = "warning  memlock: unknown\n           /proc/self/limits cannot be read\n";
     assert!(text.starts_with(start), "{text}");
     warns(&[("proc/sys/vm/max_map_count", "many")], "mappings: run");

@@ -71,14 +71,10 @@ impl NumbersArgs {
             ("--layers", !self.layers.is_empty()),
             ("--pad", self.pad.is_some()),
         ];
-        let (Some(vocab), Some(heads), Some(pad), false, false) = (
-            self.vocab,
-            self.heads,
-            self.pad,
-            self.sizes.is_empty(),
-            self.layers.is_empty(),
-        ) else {
-            let missing: Vec<&str> = said.iter().filter(|s| !s.1).map(|s| s.0).collect();
+        let missing: Vec<&str> = said.iter().filter(|s| !s.1).map(|s| s.0).collect();
+        let (Some(vocab), Some(heads), Some(pad), []) =
+            (self.vocab, self.heads, self.pad, &missing[..])
+        else {
             let has_others =
                 !self.orders.is_empty() || vocabulary.is_some() || self.model.is_some();
             if missing.len() == said.len() && !has_others {
@@ -90,19 +86,14 @@ impl NumbersArgs {
             );
         };
         let model = self.model.unwrap_or_default();
-        let geometry = EngramGeometry {
-            vocab,
-            orders: match self.orders.is_empty() {
-                true => (2..).take(self.sizes.len()).collect(),
-                false => self.orders.clone(),
-            },
-            heads,
-            sizes: self.sizes.clone(),
-            layers: self.layers.clone(),
-            pad,
+        let mut geometry = EngramGeometry {
             seed: self.seed.unwrap_or(model.default_seed()),
             vocabulary,
+            ..EngramGeometry::new(vocab, heads, self.sizes.clone(), self.layers.clone(), pad)
         };
+        if !self.orders.is_empty() {
+            geometry.orders.clone_from(&self.orders);
+        }
         Ok(Some(geometry.spec_of(model)?))
     }
 
