@@ -107,14 +107,8 @@ impl Snapshot {
     pub fn begin(&self, client: &Client) -> Result<PendingSnapshot, SnapshotError> {
         let began = Instant::now();
         let mut job = self.plan(client)?;
-        let id = job.manifest.id;
         let name = job.manifest.name.clone();
-        let begun = job.snapshots.execute(PlaceRequest::Begin {
-            id,
-            name: name.clone(),
-            base: job.manifest.since.clone(),
-        });
-        let total_rows = match begun.and_then(|_| job.lanes.begin()) {
+        let total_rows = match job.announce().and_then(|()| job.lanes.begin()) {
             Ok(rows) => rows,
             Err(error) => {
                 job.abandon();
@@ -163,7 +157,7 @@ impl Snapshot {
     /// Looks up the tables and the base. It changes nothing but the place's directory.
     fn plan(&self, client: &Client) -> Result<Job, SnapshotError> {
         self.check_names()?;
-        let snapshots = Snapshots::open(client, &self.place)?.deadline(self.deadline);
+        let snapshots = self.open(client)?;
         let serving = |name: &String| {
             let table = client.table(name)?;
             let served = table.serving_nodes();
@@ -171,66 +165,63 @@ impl Snapshot {
             served
         };
         let served: Vec<_> = self.tables.iter().map(serving).collect::<Result<_, _>>()?;
-        let since = self.since.as_deref().map(|since| self.base_of(since));
-        let since = since.transpose()?;
-        self.prepare_place(&snapshots)?;
-        let since = match since {
+        let since = match self.prepare_place(&snapshots)? {
             Some(SnapshotRef { name: None, .. }) => {
                 snapshots.newest_of(snapshots.list()?, &self.tables)
             }
             named => named.and_then(|since| since.name),
         };
-        let base = since
-            .as_deref()
-            .map(|name| snapshots.manifest(Some(name), &[]));
+        let base = since.map(|name| snapshots.manifest(Some(&name), &[]));
         let base = base.transpose()?;
-        let id = SnapshotId(rand::random());
-        let now = SystemTime::now();
-        let mut lanes = RemoteLanes::new(client, id, self.deadline);
-        let mut tables = Vec::new();
-        let mut warnings = Vec::new();
-        for (map, nodes) in served {
+        let mut job = self.job(client, snapshots, base.as_ref());
+        for (position, (map, nodes)) in served.into_iter().enumerate() {
             let table = StoredTable::of(&map);
-            let bases = match base.as_ref().map(|base| comparable(base, &table)) {
-                Some(Ok(shards)) => shards,
-                Some(Err(warning)) => {
-                    warnings.push(warning);
-                    &[]
-                }
-                None => &[],
-            };
-            let each = RemoteLanes::per_node(&snapshots, self.tables.len(), nodes.len());
-            lanes.add(tables.len(), &map, nodes, each, bases);
-            tables.push(table);
+            let bases = base_shards(base.as_ref(), &table, &mut job.warnings);
+            let each = RemoteLanes::per_node(&job.snapshots, self.tables.len(), nodes.len());
+            job.lanes.add(position, &map, nodes, each, bases);
+            job.manifest.tables.push(table);
         }
-        let manifest = Manifest {
-            name: self.name.clone().unwrap_or_else(|| name_at(now, id)),
-            id,
-            created_ms: now
-                .duration_since(UNIX_EPOCH)
-                .unwrap_or_default()
-                .as_millis() as u64,
-            since,
-            needs: Default::default(),
-            written_bytes: 0,
-            tables,
-            all: None,
-        };
-        Ok(Job {
-            snapshots,
-            manifest,
-            lanes,
-            warnings,
-        })
+        Ok(job)
     }
 
-    fn prepare_place(&self, snapshots: &Snapshots) -> Result<(), SnapshotError> {
+    /// Opens the place through the nodes that are alive now.
+    fn open(&self, client: &Client) -> Result<Snapshots, SnapshotError> {
+        Ok(Snapshots::open(client, &self.place)?.deadline(self.deadline))
+    }
+
+    /// Creates a job that has no tables yet.
+    fn job(&self, client: &Client, snapshots: Snapshots, base: Option<&Manifest>) -> Job {
+        let id = SnapshotId(rand::random());
+        let now = SystemTime::now();
+        let since_epoch = now.duration_since(UNIX_EPOCH).unwrap_or_default();
+        Job {
+            snapshots,
+            manifest: Manifest {
+                name: self.name.clone().unwrap_or_else(|| name_at(now, id)),
+                id,
+                created_ms: since_epoch.as_millis() as u64,
+                since: base.map(|base| base.name.clone()),
+                needs: Default::default(),
+                written_bytes: 0,
+                tables: Vec::new(),
+                all: None,
+            },
+            lanes: RemoteLanes::new(client, id, self.deadline),
+            warnings: Vec::new(),
+        }
+    }
+
+    /// Creates the place's directory and shares it. Returns the base, whose name is parsed first.
+    fn prepare_place(&self, snapshots: &Snapshots) -> Result<Option<SnapshotRef>, SnapshotError> {
+        let since = self.since.as_deref().map(|since| self.base_of(since));
+        let since = since.transpose()?;
         if let Place::Directory(path) = &self.place {
             let file = path.display().to_string();
             make_directory(path).map_err(|cause| mneme_snapshot::Error::Io { file, cause })?;
         }
         let group = self.group.as_deref();
-        group.map_or(Ok(()), |group| snapshots.share(group))
+        group.map_or(Ok(()), |group| snapshots.share(group))?;
+        Ok(since)
     }
 
     /// Parses the base snapshot `since`: a bare name, or `PLACE@NAME` in this snapshot's place.
@@ -255,8 +246,14 @@ fn name_at(time: SystemTime, id: SnapshotId) -> String {
     format!("{:.16}{:.4}", text.replace(' ', "-"), id.to_string())
 }
 
-/// The table's shards in the base, or a warning if the rows cannot be compared shard by shard.
-fn comparable<'a>(base: &'a Manifest, table: &StoredTable) -> Result<&'a [StoredShard], String> {
+/// The table's shards in the base, if there is one. If the rows cannot be compared shard by shard,
+/// it adds a warning and returns none.
+fn base_shards<'a>(
+    base: Option<&'a Manifest>,
+    table: &StoredTable,
+    warnings: &mut Vec<String>,
+) -> &'a [StoredShard] {
+    let Some(base) = base else { return &[] };
     let own = base.table(&table.spec.full_name());
     let why = match own.or_else(|| base.table(&table.spec.name).filter(|_| base.all.is_none())) {
         None => "lacks it",
@@ -264,16 +261,27 @@ fn comparable<'a>(base: &'a Manifest, table: &StoredTable) -> Result<&'a [Stored
             "has other columns or optimizer state"
         }
         Some(old) if old.spec.shards != table.spec.shards => "has another number of shards",
-        Some(old) => return Ok(&old.shards),
+        Some(old) => return &old.shards,
     };
     let table = &table.spec.full_name();
     let base = &base.name;
-    Err(format!(
+    warnings.push(format!(
         "table '{table}' was written in full, because snapshot '{base}' {why}"
-    ))
+    ));
+    &[]
 }
 
 impl Job {
+    /// Records in the place that the snapshot has begun.
+    fn announce(&self) -> Result<(), SnapshotError> {
+        let request = PlaceRequest::Begin {
+            id: self.manifest.id,
+            name: self.manifest.name.clone(),
+            base: self.manifest.since.clone(),
+        };
+        self.snapshots.execute(request).map(drop)
+    }
+
     fn finish(mut self, tally: &Tally, begin_time: Duration) -> Result<Created, SnapshotError> {
         let snapshot = self.snapshots.reference(&self.manifest.name);
         let thread = thread::Builder::new().name(THREAD_NAME.into());

@@ -282,12 +282,8 @@ fn compare(old: &mut Side, new: &mut Side, state: &[Column]) -> Result<Changes, 
         })?;
         let is_deleted = |row: &RowHashes| before.contains_key(&row.key);
         old.read(old_lists, is_deleted, |row| {
-            add(
-                row.key,
-                row.id,
-                None,
-                before.get(&row.key).copied().unwrap_or(0),
-            );
+            let previous = before.get(&row.key).copied().unwrap_or(0);
+            add(row.key, row.id, None, previous);
         })?;
     }
     if shape.has_ids {

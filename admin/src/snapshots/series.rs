@@ -12,7 +12,7 @@ use super::{SnapshotError, Snapshots};
 use crate::progress::OnProgress;
 
 /// Fails if a listed manifest cannot be read. `hence` states the consequence for the message.
-fn check_readable(listed: &[SnapshotInfo], hence: &str) -> Result<(), Error> {
+pub(super) fn check_readable(listed: &[SnapshotInfo], hence: &str) -> Result<(), Error> {
     let fault = listed.iter().find_map(|info| info.fault.as_ref());
     fault.map_or(Ok(()), |why| Err(Error::Refused(format!("{why}; {hence}"))))
 }

@@ -19,6 +19,7 @@ use mneme_snapshot::limits::READ_BYTES_MAX;
 use mneme_snapshot::{Files, Manifest, Store, StoredTable};
 
 use super::parallel::Tally;
+use super::series::check_readable;
 use super::{Place, SnapshotError, Verified};
 use crate::Refused;
 use crate::limits::{LONG_STEP_DEADLINE, SNAPSHOT_REQUESTS_PER_NODE, SNAPSHOT_THREADS_MAX};
@@ -189,12 +190,8 @@ impl Snapshots {
     /// S3.
     pub fn share(&self, group: &str) -> Result<(), SnapshotError> {
         let share = |turn| {
-            self.execute_at(
-                turn,
-                PlaceRequest::Share {
-                    group: group.into(),
-                },
-            )
+            let group = group.into();
+            self.execute_at(turn, PlaceRequest::Share { group })
         };
         // The nodes may run as different users. The directory's owner goes first, and then each
         // shares its own files.
@@ -363,11 +360,8 @@ impl Snapshots {
         let all = self.list()?;
         let place = &self.place;
         // A damaged manifest has no date, so it may be the newest.
-        if let Some(fault) = all.iter().find_map(|info| info.fault.as_ref()) {
-            let why =
-                format!("{fault}; it may be the newest snapshot, so name one as {place}@NAME");
-            return Err(mneme_snapshot::Error::Refused(why).into());
-        }
+        let hence = format!("it may be the newest snapshot, so name one as {place}@NAME");
+        check_readable(&all, &hence)?;
         self.newest_of(all, tables).ok_or_else(|| {
             let of = match tables {
                 [] => String::new(),

@@ -13,14 +13,11 @@ use mneme_proto::snapshot::{LANE_FORGOTTEN, PUSHES_WAITED, TAKE_AGAIN};
 use super::{PendingSnapshot, Snapshot};
 use crate::Progress;
 use crate::limits::{BEGIN_WAIT, PROGRESS_EVERY, SNAPSHOT_PAUSES};
-use crate::progress::OnProgress;
+use crate::progress::{OnProgress, report};
 use crate::snapshots::parallel::no_thread;
 use crate::snapshots::{Created, SnapshotError, THREAD_NAME};
 
-const NO_ROWS: Progress = Progress {
-    done_rows: 0,
-    total_rows: 0,
-};
+const NO_ROWS: Progress = Progress::new(0, 0);
 
 impl Snapshot {
     /// Takes the snapshot, and waits until it is complete. It has all pushes that were acknowledged
@@ -109,9 +106,7 @@ fn follow(pending: PendingSnapshot, progress: OnProgress<'_>) -> Result<Created,
 pub(super) fn wait(pause: Duration, progress: OnProgress<'_>) -> Result<(), SnapshotError> {
     let began = Instant::now();
     while began.elapsed() < pause {
-        if progress(NO_ROWS).is_break() {
-            return Err(SnapshotError::Interrupted);
-        }
+        report(progress, NO_ROWS, SnapshotError::Interrupted)?;
         thread::sleep(PROGRESS_EVERY);
     }
     Ok(())

@@ -35,6 +35,10 @@ pub(super) struct Filler<'a> {
 
 /// The shards of one node that take their rows from the same shards of the snapshot.
 struct Task<'a> {
+    target: &'a Target<'a>,
+    table: &'a Table,
+    /// The version that is being loaded, or 0 for a mutable table.
+    generation: TableGeneration,
     node: &'a Node,
     targets: Vec<ShardIndex>,
     sources: Vec<&'a StoredShard>,
@@ -48,11 +52,10 @@ impl Filler<'_> {
         table: &Table,
         progress: OnProgress<'_>,
     ) -> Result<(), SnapshotError> {
-        let is_local = self.snapshots.directory().is_some();
         if target.is_sealed {
-            return self.load(target, table, is_local, progress);
+            return self.load(target, table, progress);
         }
-        if !is_local {
+        if self.snapshots.directory().is_none() {
             let (_, nodes) = table.serving_nodes()?;
             return self.read_at_nodes(target, table, TableGeneration(0), &nodes, progress);
         }
@@ -71,7 +74,6 @@ impl Filler<'_> {
         &self,
         target: &Target<'_>,
         table: &Table,
-        is_local: bool,
         progress: OnProgress<'_>,
     ) -> Result<(), SnapshotError> {
         let load = self.begin_load(target, table)?;
@@ -81,7 +83,7 @@ impl Filler<'_> {
             progress(done)
         };
         let published = load.run(LoadEnd::Publish, |load| {
-            if !is_local {
+            if self.snapshots.directory().is_none() {
                 let generation = load.loader.generation();
                 let nodes = load.loader.nodes();
                 return self.read_at_nodes(target, table, generation, &nodes, progress);
@@ -159,6 +161,9 @@ impl Filler<'_> {
                 groups.entry(group).or_default().push(*shard);
             }
             let task = |(group, targets)| Task {
+                target,
+                table,
+                generation,
                 node,
                 targets,
                 sources: sources[&group].clone(),
@@ -169,24 +174,18 @@ impl Filler<'_> {
         tasks.sort_by_key(|(turn, _)| *turn);
         let threads = (nodes.len() * SNAPSHOT_REQUESTS_PER_NODE).min(SNAPSHOT_THREADS_MAX);
         let shown = self.tally.shown(progress);
-        let work = |(_, task): &(usize, Task<'_>)| self.run_task(target, table, generation, task);
+        let work = |(_, task): &(usize, Task<'_>)| self.run_task(task);
         self.tally.run(&tasks, threads, shown, work).map(drop)
     }
 
     /// Runs a task. If it fails because mutable shards have changed their primary, it is repeated
     /// on the new primaries. That is safe, because assigning rows is idempotent.
-    fn run_task(
-        &self,
-        target: &Target<'_>,
-        table: &Table,
-        generation: TableGeneration,
-        task: &Task<'_>,
-    ) -> Result<(), SnapshotError> {
-        let error = match self.send_steps(target, table, generation, task) {
-            Err(error @ SnapshotError::Node { .. }) if generation.0 == 0 => error,
+    fn run_task(&self, task: &Task<'_>) -> Result<(), SnapshotError> {
+        let error = match self.send_steps(task) {
+            Err(error @ SnapshotError::Node { .. }) if task.generation.0 == 0 => error,
             ended => return ended,
         };
-        let Ok((_, nodes)) = table.serving_nodes() else {
+        let Ok((_, nodes)) = task.table.serving_nodes() else {
             return Err(error);
         };
         let parts = nodes.iter().map(|node| {
@@ -195,6 +194,7 @@ impl Filler<'_> {
                 node,
                 targets: task.targets.iter().filter(is_served).copied().collect(),
                 sources: task.sources.clone(),
+                ..*task
             }
         });
         let parts = Vec::from_iter(parts.filter(|part| !part.targets.is_empty()));
@@ -204,19 +204,12 @@ impl Filler<'_> {
         {
             return Err(error);
         }
-        let repeat = |part| self.run_task(target, table, generation, part);
-        parts.iter().try_for_each(repeat)
+        parts.iter().try_for_each(|part| self.run_task(part))
     }
 
     /// Sends the steps of a task one after the other, so that all copies of a sealed shard get
     /// their rows in the same order.
-    fn send_steps(
-        &self,
-        target: &Target<'_>,
-        table: &Table,
-        generation: TableGeneration,
-        task: &Task<'_>,
-    ) -> Result<(), SnapshotError> {
+    fn send_steps(&self, task: &Task<'_>) -> Result<(), SnapshotError> {
         let mut counts = vec![0; task.targets.len()];
         for source in &task.sources {
             let mut next = Some(0);
@@ -224,12 +217,12 @@ impl Filler<'_> {
                 let request = SnapshotRequest::Restore {
                     repository: self.snapshots.place().to_owned(),
                     source: (*source).clone(),
-                    shape: target.stored.shape(),
+                    shape: task.target.stored.shape(),
                     first_chunk,
-                    generation,
+                    generation: task.generation,
                     targets: task.targets.iter().copied().zip(counts.clone()).collect(),
                 };
-                let table = table.id();
+                let table = task.table.id();
                 let request = NodeRequest::Snapshot { table, request };
                 let NodeResponse::Snapshot(SnapshotResponse::Restored { rows, next_chunk }) =
                     ask(self.client, task.node, request, self.deadline)?

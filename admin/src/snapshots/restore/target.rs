@@ -278,8 +278,7 @@ impl<'a> Target<'a> {
     fn learning_rate(&self) -> Vec<(String, String)> {
         let options = self.spec.optimizer.options().into_iter();
         let rate = options.filter(|(name, _)| *name == "lr");
-        rate.map(|(name, value)| (name.into(), value.to_string()))
-            .collect()
+        rate.map(|(name, value)| option(name, value)).collect()
     }
 
     /// Whether the restore deletes existing rows before it has read the snapshot's rows.
@@ -342,16 +341,13 @@ impl<'a> Target<'a> {
                 check_name(client, table)?;
                 self.check_nodes(client, table)?;
                 self.is_touched = true;
-                client.set_table(name, &[flag(TableOptions::RESTORING, true)])?;
+                client.set_table(name, &[option(TableOptions::RESTORING, true)])?;
                 client.reset_table(name)?
             }
         };
         if self.is_emptied() {
             let mut options = self.learning_rate();
-            options.push((
-                TableOptions::ROW_SEED.into(),
-                self.stored.row_seed.to_string(),
-            ));
+            options.push(option(TableOptions::ROW_SEED, self.stored.row_seed));
             client.set_table(name, &options)?;
         }
         let check = || self.check_nodes(client, &table);
@@ -364,16 +360,16 @@ impl<'a> Target<'a> {
 
     /// Marks the table as complete, and protects a new one if the snapshot's was protected.
     pub(super) fn complete(&self, client: &Client) -> Result<(), SnapshotError> {
-        let mut options = vec![flag(TableOptions::RESTORING, false)];
+        let mut options = vec![option(TableOptions::RESTORING, false)];
         if self.stored.protected && self.is_first_fill {
-            options.push(flag(TableOptions::PROTECT, true));
+            options.push(option(TableOptions::PROTECT, true));
         }
         if self.stored.previous_on_disk && self.is_first_fill {
-            options.push(flag(TableOptions::PREVIOUS_ON_DISK, true));
+            options.push(option(TableOptions::PREVIOUS_ON_DISK, true));
         }
         // Only set `padded`, never clear it: older snapshots do not record that option.
         if self.stored.padded && self.existing.is_some() {
-            options.push(flag(TableOptions::PADDED, true));
+            options.push(option(TableOptions::PADDED, true));
         }
         let mut own = self.created.iter().chain(&self.existing);
         own.try_for_each(|table| check_name(client, table))?;
@@ -404,7 +400,7 @@ impl<'a> Target<'a> {
     }
 }
 
-fn flag(name: &str, value: bool) -> (String, String) {
+fn option(name: &str, value: impl ToString) -> (String, String) {
     (name.into(), value.to_string())
 }
 

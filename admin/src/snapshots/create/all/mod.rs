@@ -8,18 +8,17 @@ mod rounds;
 
 use std::num::NonZeroU32;
 use std::ops::ControlFlow;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use mneme_client::blocking::Client;
 use mneme_proto::backup::BackupStage;
 use mneme_proto::ids::TableId;
-use mneme_proto::snapshot::{PlaceRequest, SnapshotId};
+use mneme_proto::snapshot::PlaceRequest;
 use mneme_proto::version::CLUSTER_VERSION_FIRST;
-use mneme_snapshot::{Coverage, Manifest};
+use mneme_snapshot::Coverage;
 
-use super::{Job, Snapshot, name_at};
+use super::{Job, Snapshot};
 use crate::progress::OnProgress;
-use crate::snapshots::lanes::RemoteLanes;
 use crate::snapshots::parallel::Tally;
 use crate::snapshots::{CreatedAll, Place, SnapshotError, Snapshots};
 use rounds::Rounds;
@@ -118,7 +117,7 @@ impl SnapshotAll {
             let newest = &report.created.name;
             let prune =
                 |place: Snapshots| place.prune_series(newest, &taken.coverage, keep, progress);
-            match open(&self.options, client).and_then(prune) {
+            match self.options.open(client).and_then(prune) {
                 Ok(removed) => report.pruned = Some(removed),
                 Err(error) => report.faults.push(format!("the pruning failed: {error}")),
             }
@@ -144,7 +143,7 @@ impl SnapshotAll {
         progress: OnProgress<'_>,
     ) -> Result<Committed, SnapshotError> {
         let created = &taken.report.created;
-        let snapshots = open(&self.options, client)?;
+        let snapshots = self.options.open(client)?;
         let Err(error) = snapshots.verify_with(Some(&created.name), progress) else {
             return Ok(taken);
         };
@@ -163,7 +162,7 @@ impl SnapshotAll {
     /// Writes and commits the snapshot.
     fn take(&self, client: &Client, progress: OnProgress<'_>) -> Result<Committed, SnapshotError> {
         let options = &self.options;
-        let snapshots = open(options, client)?;
+        let snapshots = options.open(client)?;
         let status = client.status()?;
         let mut coverage = Coverage {
             cluster: format!("{:016x}", status.cluster.0),
@@ -172,23 +171,18 @@ impl SnapshotAll {
             left_out: Vec::new(),
             catalogue: None,
         };
-        let since = options.since.as_deref().map(|since| options.base_of(since));
-        let since = since.transpose()?;
-        options.prepare_place(&snapshots)?;
+        let since = options.prepare_place(&snapshots)?;
         let base = match since.map(|since| since.name) {
             Some(Some(name)) => Some(snapshots.manifest(Some(&name), &[])?),
             Some(None) => snapshots.newest_in_series(&coverage)?,
             None => None,
         };
-        let mut job = self.job(client, snapshots, base.as_ref());
+        // The job only commits the manifest. `rounds` writes the rows.
+        let mut job = options.job(client, snapshots, base.as_ref());
         let mut rounds = Rounds::new(client, options, base, &status);
         let mut faults = Vec::new();
         let mut write = || {
-            job.snapshots.execute(PlaceRequest::Begin {
-                id: job.manifest.id,
-                name: job.manifest.name.clone(),
-                base: job.manifest.since.clone(),
-            })?;
+            job.announce()?;
             if coverage.client.is_none() {
                 match write_catalogue(client, &mut job) {
                     Ok(checksum) => coverage.catalogue = checksum,
@@ -197,7 +191,9 @@ impl SnapshotAll {
             }
             rounds.write(&mut job.manifest, progress)?;
             // The node that has begun the snapshot may have died meanwhile.
-            open(options, client).map(|snapshots| job.snapshots = snapshots)
+            options
+                .open(client)
+                .map(|snapshots| job.snapshots = snapshots)
         };
         if let Err(error) = write() {
             job.abandon();
@@ -223,34 +219,6 @@ impl SnapshotAll {
             left_out: left_out_ids,
         })
     }
-
-    /// Creates the job that commits the manifest. It writes no rows: `rounds` does that.
-    fn job(&self, client: &Client, snapshots: Snapshots, base: Option<&Manifest>) -> Job {
-        let id = SnapshotId(rand::random());
-        let now = SystemTime::now();
-        let name = self.options.name.clone();
-        let since_epoch = now.duration_since(UNIX_EPOCH).unwrap_or_default();
-        Job {
-            snapshots,
-            manifest: Manifest {
-                name: name.unwrap_or_else(|| name_at(now, id)),
-                id,
-                created_ms: since_epoch.as_millis() as u64,
-                since: base.map(|base| base.name.clone()),
-                needs: Default::default(),
-                written_bytes: 0,
-                tables: Vec::new(),
-                all: None,
-            },
-            lanes: RemoteLanes::new(client, id, self.options.deadline),
-            warnings: Vec::new(),
-        }
-    }
-}
-
-/// Opens the place through the nodes that are alive now.
-fn open(options: &Snapshot, client: &Client) -> Result<Snapshots, SnapshotError> {
-    Ok(Snapshots::open(client, &options.place)?.deadline(options.deadline))
 }
 
 /// Writes a backup of the catalogue beside the snapshot, and returns its checksum. Only warns if

@@ -13,14 +13,13 @@ use mneme_proto::snapshot::{PlaceRequest, StoredFile};
 use mneme_snapshot::limits::MANIFEST_BYTES_MAX;
 use mneme_snapshot::{Manifest, StoredTable};
 
-use super::open;
 use crate::Progress;
 use crate::limits::{
     MANIFEST_SHARD_BYTES_MAX, SNAPSHOT_PAUSES, SNAPSHOT_ROUND_LANES_HERE_MAX,
     SNAPSHOT_ROUND_TABLES_MAX,
 };
 use crate::progress::{OnProgress, report};
-use crate::snapshots::create::{attempts, comparable};
+use crate::snapshots::create::{attempts, base_shards};
 use crate::snapshots::lanes::RemoteLanes;
 use crate::snapshots::parallel::Tally;
 use crate::snapshots::{LeftOut, Place, Snapshot, SnapshotError};
@@ -240,15 +239,12 @@ impl<'a> Rounds<'a> {
         error: SnapshotError,
         manifest: &Manifest,
     ) -> Result<String, SnapshotError> {
-        let snapshots = open(self.options, self.client)?;
+        let snapshots = self.options.open(self.client)?;
         let read = |turn| {
-            let file = StoredFile::Manifest(manifest.name.clone());
-            let offset = 0;
-            let bytes = 1;
             let request = PlaceRequest::Read {
-                file,
-                offset,
-                bytes,
+                file: StoredFile::Manifest(manifest.name.clone()),
+                offset: 0,
+                bytes: 1,
             };
             snapshots.execute_at(turn, request).is_ok()
         };
@@ -280,7 +276,7 @@ impl<'a> Rounds<'a> {
         if served.is_empty() {
             return Ok(());
         }
-        let snapshots = open(self.options, self.client)?;
+        let snapshots = self.options.open(self.client)?;
         let mut lanes = RemoteLanes::new(self.client, manifest.id, self.options.deadline);
         let mut tables = Vec::new();
         let mut warnings = Vec::new();
@@ -288,8 +284,7 @@ impl<'a> Rounds<'a> {
             let table = StoredTable::of(map);
             let has_it = |base: &&Manifest| base.table(&map.spec.full_name()).is_some();
             let base = self.base.as_ref().filter(|_| with_base).filter(has_it);
-            let bases = base.map_or(Ok(&[][..]), |base| comparable(base, &table));
-            let bases = bases.map_err(|why| warnings.push(why)).unwrap_or_default();
+            let bases = base_shards(base, &table, &mut warnings);
             let each = RemoteLanes::per_node(&snapshots, served.len(), nodes.len());
             lanes.add(tables.len(), map, nodes.clone(), each, bases);
             tables.push(table);
