@@ -1,6 +1,8 @@
 //! Why an import or an export failed. Each error displays as one line: what, where, what to do.
 
 use std::fmt::Display;
+use std::io;
+use std::path::PathBuf;
 
 use mneme_client::ClientError;
 use mneme_client::blocking::Table;
@@ -148,4 +150,12 @@ pub(crate) fn check_same_tier(
         "table '{name}' has the tier {has}: leave --tier out, or run `mneme table set {name} \
          --tier {wanted}`"
     )))
+}
+
+/// Returns a function that adds the file's path to an I/O error.
+pub(crate) fn io_error(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> FileError {
+    move |source| FileError::Io {
+        path: path.into(),
+        source,
+    }
 }

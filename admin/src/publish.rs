@@ -22,7 +22,7 @@ use crate::import::{elements, find};
 use crate::limits::LONG_STEP_DEADLINE;
 use crate::progress::OnProgress;
 use crate::setters::setters;
-use crate::text::{bytes, of};
+use crate::text::{bytes, of, warning_lines};
 use crate::{ImportError, Quantized, capacity};
 
 /// A new version of a table, made from another table. Its options are those of
@@ -83,16 +83,11 @@ impl Published {
                 of(keys, "key")
             ),
         };
-        let Self {
-            table,
-            from,
-            generation,
-            ..
-        } = self;
         format!(
-            "table '{table}' {did}, generation {generation}: {rows}, {size} from '{from}'{note}"
+            "table '{}' {did}, generation {}: {rows}, {size} from '{}'{note}",
+            self.table, self.generation, self.from
         ) + &String::from_iter(self.quantized.map(|errors| format!("\n{errors}")))
-            + &String::from_iter(self.warnings.iter().map(|why| format!("\nwarning: {why}")))
+            + &warning_lines(&self.warnings)
     }
 }
 

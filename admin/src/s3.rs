@@ -13,14 +13,8 @@ use mneme_snapshot::Mirror;
 use tempfile::TempDir;
 
 use crate::ImportError;
+use crate::error::io_error;
 use crate::limits::COPY_LOCKED_WITHIN;
-
-fn failed(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> FileError {
-    move |source| FileError::Io {
-        path: path.into(),
-        source,
-    }
-}
 
 /// Returns `path` as a URL if it begins with `s3://`, or `None` for a local path.
 ///
@@ -38,7 +32,10 @@ fn url_of(path: &Path) -> Result<Option<&str>, FileError> {
         (Some((scheme, _)), Some((_, rest))) => format!("{scheme}://{rest}"),
         _ => text.into_owned(),
     };
-    Err(failed(shown)(io::Error::new(ErrorKind::InvalidInput, why)))
+    Err(io_error(shown)(io::Error::new(
+        ErrorKind::InvalidInput,
+        why,
+    )))
 }
 
 const FOLDER_PREFIX: &str = "mneme-files-";
@@ -61,7 +58,7 @@ fn temporary_folder() -> Result<(TempDir, File), FileError> {
         }
         Ok((folder, lock))
     };
-    make().map_err(failed(format!("{} (TMPDIR)", parent.display())))
+    make().map_err(io_error(format!("{} (TMPDIR)", parent.display())))
 }
 
 /// Removes the folders that killed commands of this user have left.
@@ -114,7 +111,7 @@ impl LocalCopy {
     fn mirror(url: &str) -> Result<(Self, Mirror), FileError> {
         let bucket = url[S3_SCHEME.len()..].split('/').next().unwrap_or_default();
         let mut copy = Self::named("bucket", format!("{S3_SCHEME}{bucket}"))?;
-        let (mirror, path) = Mirror::open(url, &copy.path).map_err(failed(url))?;
+        let (mirror, path) = Mirror::open(url, &copy.path).map_err(io_error(url))?;
         copy.path = path;
         Ok((copy, mirror))
     }
@@ -126,7 +123,7 @@ impl LocalCopy {
         };
         let (copy, mirror) = Self::mirror(url)?;
         let fetched = copy.fetch(&mirror, url.ends_with('/'));
-        fetched.map(|()| Some(copy)).map_err(failed(path))
+        fetched.map(|()| Some(copy)).map_err(io_error(path))
     }
 
     fn fetch(&self, mirror: &Mirror, is_folder: bool) -> io::Result<()> {
@@ -193,7 +190,7 @@ impl Outgoing {
         };
         mneme_files::Format::of(path)?;
         let (copy, mirror) = LocalCopy::mirror(url)?;
-        mirror.prepare(&copy.path).map_err(failed(path))?;
+        mirror.prepare(&copy.path).map_err(io_error(path))?;
         Ok(Some(Self { copy, mirror }))
     }
 
@@ -204,7 +201,7 @@ impl Outgoing {
         let url = |file: &Path| PathBuf::from(self.copy.in_words(&file.to_string_lossy()));
         self.mirror
             .store(files)
-            .map_err(failed(url(&self.copy.path)))?;
+            .map_err(io_error(url(&self.copy.path)))?;
         files.iter_mut().for_each(|file| *file = url(file));
         Ok(())
     }

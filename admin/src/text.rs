@@ -35,35 +35,48 @@ pub fn columns(
     rows: impl IntoIterator<Item = impl IntoIterator<Item = String>>,
 ) -> String {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING);
     table.set_header(header.iter().copied());
     for row in rows {
         let cells = row.into_iter().map(|cell| plain(&cell).into_owned());
         table.add_row(cells);
     }
-    for column in table.column_iter_mut() {
-        column.set_padding((0, 2));
-    }
-    trimmed(&table)
+    render(table)
 }
 
 /// `name  value` lines.
 #[must_use]
 pub fn fields<'a>(fields: impl IntoIterator<Item = (&'a str, String)>) -> String {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING);
     for (name, value) in fields {
         table.add_row([name, &plain(&value)]);
     }
+    render(table)
+}
+
+/// Lays a table out without lines, and with two spaces between its columns.
+fn render(mut table: Table) -> String {
+    table.load_preset(presets::NOTHING);
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));
     }
-    trimmed(&table)
-}
-
-fn trimmed(table: &Table) -> String {
     let lines: Vec<String> = table.lines().map(|l| l.trim_end().to_owned()).collect();
     lines.join("\n")
+}
+
+/// The items as text, with a separator between them.
+pub(crate) fn joined(items: impl IntoIterator<Item = impl ToString>, separator: &str) -> String {
+    Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(separator)
+}
+
+/// The items as text, with commas between them. A long list is cut short with "and N more".
+pub(crate) fn listed(items: impl IntoIterator<Item = impl ToString>) -> String {
+    let texts = Vec::from_iter(items.into_iter().map(|item| item.to_string()));
+    mneme_files::listed(texts.iter().map(String::as_str))
+}
+
+/// One line for each warning, to be appended to a report's text.
+pub(crate) fn warning_lines(warnings: &[String]) -> String {
+    String::from_iter(warnings.iter().map(|why| format!("\nwarning: {why}")))
 }
 
 /// Formats a table name as `TENANT/TABLE`, the form for suggested commands.
@@ -175,8 +188,7 @@ pub fn special(value: f32) -> Option<&'static str> {
 /// Formats a list of shard numbers for a message.
 #[must_use]
 pub fn shards_text(shards: &[u32]) -> String {
-    let numbers: Vec<_> = shards.iter().map(u32::to_string).collect();
-    mneme_files::listed(numbers.iter().map(String::as_str))
+    listed(shards)
 }
 
 #[cfg(test)]

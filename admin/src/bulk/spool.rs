@@ -12,6 +12,7 @@ use bytes::BytesMut;
 use mneme_files::{FileError, RowKeys};
 
 use super::{Batch, Keys, RowSink, RowSource, batch_ranges};
+use crate::error::io_error;
 
 /// The rows that will make up `file`.
 pub(crate) struct Spool {
@@ -19,18 +20,12 @@ pub(crate) struct Spool {
     rows: BufWriter<File>,
 }
 
-fn failed(file: &Path) -> impl Fn(std::io::Error) -> FileError {
-    move |source| FileError::Io {
-        path: file.to_owned(),
-        source,
-    }
-}
-
 impl Spool {
     /// Creates an empty spool, backed by an unnamed temporary file in the folder of `file`.
     pub(crate) fn new(file: &Path) -> Result<Self, FileError> {
         let folder = file.parent().filter(|folder| *folder != Path::new(""));
-        let rows = tempfile::tempfile_in(folder.unwrap_or(Path::new("."))).map_err(failed(file))?;
+        let rows =
+            tempfile::tempfile_in(folder.unwrap_or(Path::new("."))).map_err(io_error(file))?;
         Ok(Self {
             file: file.to_owned(),
             rows: BufWriter::new(rows),
@@ -39,7 +34,7 @@ impl Spool {
 
     /// Appends whole rows, or parts of one.
     pub(crate) fn append(&mut self, rows: &[u8]) -> Result<(), FileError> {
-        self.rows.write_all(rows).map_err(failed(&self.file))
+        self.rows.write_all(rows).map_err(io_error(&self.file))
     }
 
     /// Returns a source of the rows at the positions in `order`. `keys` has each appended row's
@@ -73,8 +68,8 @@ impl<E: From<FileError>> RowSource<E> for SpooledRows {
     }
 
     fn send_to(&mut self, sink: RowSink<'_, E>) -> Result<(), E> {
-        let failed = failed(&self.spool.file);
-        self.spool.rows.flush().map_err(&failed)?;
+        let path = &self.spool.file;
+        self.spool.rows.flush().map_err(io_error(path))?;
         let file = self.spool.rows.get_ref();
         let mut rows = BytesMut::new();
         for range in batch_ranges(self.order.len(), self.stride) {
@@ -82,7 +77,7 @@ impl<E: From<FileError>> RowSource<E> for SpooledRows {
             rows.resize(positions.len() * self.stride, 0);
             for (at, row) in positions.iter().zip(rows.chunks_exact_mut(self.stride)) {
                 let offset = (at * self.stride) as u64;
-                file.read_exact_at(row, offset).map_err(&failed)?;
+                file.read_exact_at(row, offset).map_err(io_error(path))?;
             }
             let batch = Batch::new(Keys::select(&self.keys, positions.iter().copied()), rows);
             sink(&batch)?;

@@ -13,6 +13,7 @@ use redis::{Connection, ConnectionInfo, IntoConnectionInfo, RedisError, RedisRes
 use super::Import;
 use crate::ImportError;
 use crate::bulk::{Spool, last_of_each, write_file};
+use crate::error::io_error;
 use crate::export::columns_of;
 use crate::limits::{REDIS_CONNECT_WITHIN, REDIS_KEYS_AT_ONCE, REDIS_VALUE_BYTES_MAX};
 use crate::s3::LocalCopy;
@@ -181,11 +182,7 @@ impl Download<'_> {
             true => "it did not answer in time: check that it runs, or raise --deadline".into(),
             false => format!("{error}{advice}"),
         });
-        FileError::Io {
-            path: self.server.clone().into(),
-            source,
-        }
-        .into()
+        io_error(&self.server)(source).into()
     }
 
     fn read_all(&mut self, mut connection: Connection, pattern: &str) -> Result<(), ImportError> {

@@ -4,14 +4,15 @@ use std::path::PathBuf;
 
 use mneme_client::blocking::Client;
 use mneme_files::delta::DeltaNote;
-use mneme_files::listed;
 use serde::{Serialize, Serializer};
 
 use super::Import;
 use super::source::{FileRows, elements};
 use crate::bulk::Quantizer;
 use crate::limits::{PREVIEW_ROWS, PREVIEW_VALUES};
-use crate::text::{as_listed, bytes, columns, fields, in_full, number, of, special};
+use crate::text::{
+    as_listed, bytes, columns, fields, in_full, joined, listed, number, of, special, warning_lines,
+};
 use crate::{ImportError, Quantized};
 
 const DRY_RUN: &str = "dry run";
@@ -167,8 +168,7 @@ pub(super) fn preview(source: &mut FileRows) -> Result<Vec<PreviewRow>, ImportEr
 
 /// Quotes and joins names. A long list is shortened to its first names and its last.
 fn quoted(names: &[String]) -> String {
-    let quote =
-        |names: &[String]| Vec::from_iter(names.iter().map(|name| format!("'{name}'"))).join(", ");
+    let quote = |names: &[String]| joined(names.iter().map(|name| format!("'{name}'")), ", ");
     match names {
         [first @ .., last] if first.len() > PREVIEW_VALUES => format!(
             "{}, ... '{last}' ({} columns)",
@@ -179,11 +179,8 @@ fn quoted(names: &[String]) -> String {
     }
 }
 
-fn paths(paths: &[PathBuf]) -> Vec<String> {
-    paths
-        .iter()
-        .map(|path| path.display().to_string())
-        .collect()
+fn listed_paths(paths: &[PathBuf]) -> String {
+    listed(paths.iter().map(|path| path.display()))
 }
 
 impl Import {
@@ -291,8 +288,7 @@ impl Imported {
     #[must_use]
     pub fn text(&self) -> String {
         if let Some(snapshot) = &self.snapshot {
-            let warnings = self.warnings.iter().map(|why| format!("\nwarning: {why}"));
-            return self.delta_text(snapshot) + &String::from_iter(warnings);
+            return self.delta_text(snapshot) + &warning_lines(&self.warnings);
         }
         let head = match self.state {
             DRY_RUN => self.plan_text(),
@@ -320,23 +316,15 @@ impl Imported {
             ));
         }
         if !self.left_out_files.is_empty() {
-            let files = paths(&self.left_out_files);
+            let files = listed_paths(&self.left_out_files);
+            lines.push(format!("left out, no parquet parts: {files}"));
+        }
+        if let Some(seed) = &self.row_seed {
             lines.push(format!(
-                "left out, no parquet parts: {}",
-                listed(files.iter().map(String::as_str))
+                "new keys are initialized with the file's seed, {seed}"
             ));
         }
-        lines.extend(
-            self.row_seed
-                .iter()
-                .map(|seed| format!("new keys are initialized with the file's seed, {seed}")),
-        );
-        lines.extend(
-            self.warnings
-                .iter()
-                .map(|warning| format!("warning: {warning}")),
-        );
-        lines.join("\n") + &self.replaced_text()
+        lines.join("\n") + &warning_lines(&self.warnings) + &self.replaced_text()
     }
 
     /// The first line of [`Imported::text`]: table, rows and keys.
@@ -373,36 +361,23 @@ impl Imported {
 
     /// What a dry run has found, with its first rows.
     fn plan_text(&self) -> String {
-        let or_none = |names: &[String]| {
-            if names.is_empty() {
-                "none".into()
-            } else {
-                names.join(", ")
-            }
+        let column_names = |names: &[String]| match names {
+            [] => "no column".into(),
+            _ => quoted(names),
         };
-        let files = paths(&self.files);
-        let no_column = "no column".to_owned();
+        let left_out = match &self.left_out[..] {
+            [] => "none".into(),
+            names => names.join(", "),
+        };
+        let size = format!("{}, {}", of(self.rows, "row"), bytes(self.bytes));
         let head = fields([
             ("table", self.listed_name.clone()),
-            (
-                "rows",
-                format!("{}, {}", of(self.rows, "row"), bytes(self.bytes)),
-            ),
-            (
-                "keys",
-                self.key_column
-                    .as_ref()
-                    .map_or(no_column.clone(), |name| format!("'{name}'")),
-            ),
-            (
-                "values",
-                Some(quoted(&self.value_columns))
-                    .filter(|names| !names.is_empty())
-                    .unwrap_or(no_column),
-            ),
+            ("rows", size),
+            ("keys", column_names(self.key_column.as_slice())),
+            ("values", column_names(&self.value_columns)),
             ("dim", format!("{} ({})", self.dim, self.elements)),
-            ("left out", or_none(&self.left_out)),
-            ("files", listed(files.iter().map(String::as_str))),
+            ("left out", left_out),
+            ("files", listed_paths(&self.files)),
         ]);
         let rows = self.first_rows.iter().map(|row| {
             let shown = row
@@ -445,12 +420,7 @@ impl Imported {
 
     /// Which columns were taken for keys and which were not, where the file had any.
     fn keys_text(&self) -> String {
-        let quoted: Vec<String> = self
-            .left_out
-            .iter()
-            .map(|name| format!("'{name}'"))
-            .collect();
-        let others = listed(quoted.iter().map(String::as_str));
+        let others = listed(self.left_out.iter().map(|name| format!("'{name}'")));
         match (&self.key_column, others.is_empty()) {
             (None, true) => String::new(),
             (None, false) if self.has_key_file => format!("; left out: {others}"),

@@ -12,7 +12,7 @@ use mneme_proto::engram::{EngramLayer, EngramSpec};
 use mneme_proto::map::TierChoice;
 use mneme_proto::quantization::Quantization;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{Durability, Initializer, Optimizer, OptionValue, Plane, Rounding};
+use mneme_proto::schema::{Durability, Initializer, OptionValue, Plane, Rounding};
 use serde::Serialize;
 
 use super::copies::{Copies, SetLine};
@@ -20,7 +20,7 @@ use super::maintenance::time;
 use super::outage::Outage;
 use super::retention::RetentionLines;
 use super::tables::{kind_word, rows_of, tier_word};
-use crate::text::{bytes, columns, count, fields, number, plain, shards_text};
+use crate::text::{bytes, columns, count, fields, joined, number, plain, shards_text};
 
 /// A table as `describe` prints it.
 #[derive(Debug, Serialize)]
@@ -165,15 +165,6 @@ fn as_text<S: serde::Serializer>(value: &impl Display, to: S) -> Result<S::Ok, S
     to.collect_str(value)
 }
 
-impl From<&Optimizer> for OptimizerLine {
-    fn from(optimizer: &Optimizer) -> Self {
-        Self {
-            name: optimizer.word(),
-            options: optimizer.options().into_iter().collect(),
-        }
-    }
-}
-
 impl Description {
     /// What the nodes and the catalogue say of a table now.
     ///
@@ -230,7 +221,10 @@ impl Description {
             durability_pending: is_pending.then_some(spec.durability),
             tier: map.options.tier_of(spec),
             previous_on_disk: map.options.previous_on_disk,
-            optimizer: (&spec.optimizer).into(),
+            optimizer: OptimizerLine {
+                name: spec.optimizer.word(),
+                options: spec.optimizer.options().into_iter().collect(),
+            },
             init: spec.init,
             seed: row_seed.seed,
             row_seed,
@@ -327,16 +321,10 @@ impl Description {
     /// The table's settings and condition, each as a label and a text.
     #[must_use]
     pub fn lines(&self) -> Vec<(&'static str, String)> {
-        let planes: Vec<String> = self
-            .planes
-            .iter()
-            .map(|p| format!("{}:{}:{}", p.name, p.dtype.word(), p.width))
-            .collect();
+        let plane = |p: &Plane| format!("{}:{}:{}", p.name, p.dtype.word(), p.width);
         let options = self.optimizer.options.iter();
-        let options: Vec<String> = options
-            .map(|(name, value)| format!("{name}={value}"))
-            .collect();
-        let optimizer = format!("{} {}", self.optimizer.name, options.join(" "));
+        let options = joined(options.map(|(name, value)| format!("{name}={value}")), " ");
+        let optimizer = format!("{} {options}", self.optimizer.name);
         let padding = self.padding_key.clone().unwrap_or_else(|| "none".into());
         let limit =
             |limit: Option<u64>, text: fn(u64) -> String| limit.map_or_else(|| "none".into(), text);
@@ -352,7 +340,7 @@ impl Description {
             ("rdma reads", self.rdma_reads.to_string()),
             ("rows", rows),
             (self.size_label(), memory),
-            ("planes", planes.join(" ")),
+            ("planes", joined(self.planes.iter().map(plane), " ")),
             ("row", format!("{} B", self.row_bytes)),
             ("optimizer", optimizer.trim_end().into()),
             ("optimizer state", format!("{} B a row", self.state_bytes)),
@@ -392,11 +380,8 @@ impl Description {
         let anew = "n-grams begin anew after the pad id";
         lines.extend(self.pad_ends_text.then(|| ("end of text", anew.into())));
         if let Some(grants) = &self.grants {
-            let grants: Vec<String> = grants
-                .iter()
-                .map(|(principal, level)| format!("{principal}:{level}"))
-                .collect();
-            lines.push(("grants", grants.join(" ")));
+            let grants = grants.iter().map(|(who, level)| format!("{who}:{level}"));
+            lines.push(("grants", joined(grants, " ")));
         }
         lines.extend(self.missing_lines());
         lines
@@ -443,10 +428,9 @@ impl Description {
 /// Labelled lines that summarise an Engram table's parameters, without its many primes and offsets.
 #[must_use]
 pub fn engram_lines(numbers: &EngramSpec) -> Vec<(&'static str, String)> {
-    let orders: Vec<String> = numbers.orders.iter().map(u32::to_string).collect();
     let layer = |l: &EngramLayer| format!("{}:{}", l.layer, count(l.rows));
-    let layers: Vec<String> = numbers.layers.iter().map(layer).collect();
-    let heads = format!("{} x {} heads", orders.join(","), numbers.heads);
+    let layers = joined(numbers.layers.iter().map(layer), " ");
+    let heads = format!("{} x {} heads", joined(&numbers.orders, ","), numbers.heads);
     let vocab = numbers.vocab;
     let pad = numbers.pad;
     let seed = numbers.seed;
@@ -456,7 +440,7 @@ pub fn engram_lines(numbers: &EngramSpec) -> Vec<(&'static str, String)> {
     };
     vec![
         ("n-grams", heads),
-        ("layers", format!("{} rows", layers.join(" "))),
+        ("layers", format!("{layers} rows")),
         ("tokens", format!("vocab {vocab}, pad {pad}, seed {seed}")),
         ("vocabulary map", map),
     ]

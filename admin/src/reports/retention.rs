@@ -49,21 +49,13 @@ impl RetentionLines {
     }
 
     pub(super) fn lines(&self) -> Vec<(&'static str, String)> {
-        let none = || "none".to_owned();
+        let or_none = |text: Option<String>| text.unwrap_or_else(|| "none".into());
+        let admit_after = self.admit_after.map(|pushes| format!("{pushes} pushes"));
+        let ttl = self.ttl_ms.map(|ms| Ttl(ms).to_string());
         let mut lines = vec![
-            (
-                "admit after",
-                self.admit_after
-                    .map_or_else(none, |n| format!("{n} pushes")),
-            ),
-            (
-                "time to live",
-                self.ttl_ms.map_or_else(none, |ms| Ttl(ms).to_string()),
-            ),
-            (
-                "evict",
-                self.evict.map_or_else(none, |evict| evict.to_string()),
-            ),
+            ("admit after", or_none(admit_after)),
+            ("time to live", or_none(ttl)),
+            ("evict", or_none(self.evict.map(|evict| evict.to_string()))),
             ("admitted rows", count(self.admitted_rows)),
             ("refused rows", count(self.refused_rows)),
             ("expired rows", count(self.expired_rows)),

@@ -15,17 +15,7 @@ pub struct Scrub {
     table: String,
     /// Whether every node has checked its files, and no damage remains.
     intact: bool,
-    nodes: Vec<NodeLine>,
-}
-
-#[derive(Debug, Serialize)]
-struct NodeLine {
-    node: String,
-    files: u64,
-    bytes: u64,
-    repaired: Vec<String>,
-    damaged: Vec<String>,
-    failure: Option<String>,
+    nodes: Vec<ScrubbedNode>,
 }
 
 impl Scrub {
@@ -35,25 +25,17 @@ impl Scrub {
     /// As [`Table::scrub`].
     pub fn run(table: &Table, deadline: Option<Duration>) -> Result<Self, ClientError> {
         let report = table.scrub(deadline)?;
-        let line = |node: ScrubbedNode| NodeLine {
-            node: node.node,
-            files: node.files,
-            bytes: node.bytes,
-            repaired: node.repaired,
-            damaged: node.damaged,
-            failure: node.failure,
-        };
         Ok(Self {
             table: table.spec().full_name(),
             intact: report.is_intact(),
-            nodes: report.nodes.into_iter().map(line).collect(),
+            nodes: report.nodes,
         })
     }
 
     /// Returns an error line if files remain damaged or were not checked; `None` if all are intact.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
-        let names = |is_meant: fn(&NodeLine) -> bool| {
+        let names = |is_meant: fn(&ScrubbedNode) -> bool| {
             let meant = self.nodes.iter().filter(|node| is_meant(node));
             let names: Vec<_> = meant.map(|node| node.node.as_str()).collect();
             (!names.is_empty()).then(|| names.join(", "))
@@ -75,7 +57,7 @@ impl Scrub {
     /// A summary, and a line for each damaged file and for each node that was not checked.
     #[must_use]
     pub fn text(&self) -> String {
-        let sum = |count: fn(&NodeLine) -> u64| self.nodes.iter().map(count).sum::<u64>();
+        let sum = |count: fn(&ScrubbedNode) -> u64| self.nodes.iter().map(count).sum::<u64>();
         let mut lines = vec![format!(
             "table '{}': {} ({}) checked on {}; {} repaired, {} still damaged",
             self.table,

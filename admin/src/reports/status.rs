@@ -8,14 +8,14 @@ use mneme_net::cert::left;
 use mneme_net::date::utc;
 use mneme_net::limits::CERT_WARNINGS;
 use mneme_net::tcp::TcpMode;
-use mneme_proto::control::{ClusterStatus, DiskReport, NodeStatus, PoolReport};
+use mneme_proto::control::{DiskReport, NodeStatus, PoolReport};
 use mneme_proto::health::ClusterHealth;
 use serde::Serialize;
 
 use super::tables::{TableLine, lines, list_text};
 use super::tenants::{TenantLine, tenants_text};
 use super::{NodeProblems, Upkeep};
-use crate::text::{bytes, columns, fields};
+use crate::text::{bytes, columns, fields, joined};
 
 /// The cluster as it is printed.
 #[derive(Debug, Serialize)]
@@ -147,14 +147,7 @@ impl Status {
         if tenants.iter().all(TenantLine::is_plain_default) {
             tenants.clear();
         }
-        Ok(Self {
-            upkeep,
-            tenants,
-            ..Self::new(&status, &health, lines(client, &status, health.clone())?)
-        })
-    }
-
-    fn new(status: &ClusterStatus, health: &ClusterHealth, tables: Vec<TableLine>) -> Self {
+        let tables = lines(client, &status, health.clone())?;
         let ends = status.member_certs_not_after_s.iter().copied();
         let ends = ends.chain(std::iter::repeat(None));
         let member = |((id, address), end): (&(u64, String), _)| Member {
@@ -162,38 +155,26 @@ impl Status {
             address: address.clone(),
             certificate_expires: CertEnd::new(end, SystemTime::now()),
         };
-        Self {
+        let waiting = |(name, address)| WaitingNode { name, address };
+        Ok(Self {
             cluster: format!("{:016x}", status.cluster.0),
             revision: status.revision.0,
             leader: status.leader,
             members: status.members.iter().zip(ends).map(member).collect(),
-            nodes: status.nodes.iter().map(|n| Node::new(n, health)).collect(),
+            nodes: status.nodes.iter().map(|n| Node::new(n, &health)).collect(),
             tables,
-            tenants: Vec::new(),
-            upkeep: None,
-            awaiting_rebuild: status
-                .waiting
-                .iter()
-                .map(|(name, address)| WaitingNode {
-                    name: name.clone(),
-                    address: address.clone(),
-                })
-                .collect(),
-        }
+            tenants,
+            upkeep,
+            awaiting_rebuild: status.waiting.into_iter().map(waiting).collect(),
+        })
     }
 
     /// A line for each certificate that ends soon, and for each problem of a node.
     fn warnings(&self) -> String {
-        let members = self
-            .members
-            .iter()
-            .map(|m| (&m.certificate_expires, "member", m.id.to_string()));
-        let nodes = self
-            .nodes
-            .iter()
-            .map(|n| (&n.certificate_expires, "node", n.name.clone()));
-        let lines = members.chain(nodes);
-        let lines = lines.filter_map(|(end, kind, name)| end.warning(&format!("{kind} {name}")));
+        let member = |m: &Member| m.certificate_expires.warning(&format!("member {}", m.id));
+        let node = |n: &Node| n.certificate_expires.warning(&format!("node {}", n.name));
+        let members = self.members.iter().filter_map(member);
+        let lines = members.chain(self.nodes.iter().filter_map(node));
         let problems = self.nodes.iter().map(|node| node.problems.text(&node.name));
         let lines = lines.map(|line| format!("\n\n{line}"));
         lines.chain(problems).collect()
@@ -229,14 +210,10 @@ impl Status {
     /// The report as human-readable text.
     #[must_use]
     pub fn text(&self) -> String {
-        let members: Vec<String> = self
-            .members
-            .iter()
-            .map(|m| format!("{} at {}", m.id, m.address))
-            .collect();
+        let member = |member: &Member| format!("{} at {}", member.id, member.address);
         let head = [
             ("cluster", self.cluster.clone()),
-            ("catalogue", members.join(", ")),
+            ("catalogue", joined(self.members.iter().map(member), ", ")),
             ("leader", self.leader.to_string()),
             ("revision", self.revision.to_string()),
         ];

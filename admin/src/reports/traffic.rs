@@ -11,7 +11,7 @@ use mneme_proto::traffic::{ClientTraffic, Flows, Operation, Tally, TrafficPath};
 use serde::Serialize;
 
 use super::CacheLine;
-use crate::text::{bytes, columns, latency, rate};
+use crate::text::{bytes, columns, latency, listed, rate};
 
 /// Rates and latencies. Latency is measured at the node for requests, and at the client for reads
 /// in place and RDMA READs. It is `None` where there was no request.
@@ -195,8 +195,8 @@ impl ClientRates {
     /// Its busiest tables and nodes, such as `items, users at n1, n2`.
     #[must_use]
     pub fn uses(&self) -> String {
-        let tables = mneme_files::listed(self.tables.iter().map(|table| table.name.as_str()));
-        let nodes = mneme_files::listed(self.nodes.iter().map(|node| node.name.as_str()));
+        let tables = listed(self.tables.iter().map(|table| table.name.as_str()));
+        let nodes = listed(self.nodes.iter().map(|node| node.name.as_str()));
         match self.tables.is_empty() {
             true => format!("idle at {nodes}"),
             false => format!("{tables} at {nodes}"),
@@ -395,7 +395,7 @@ impl Traffic {
         if !self.clients.is_empty() {
             let line = |client: &ClientRates| {
                 let [pulled, pushed, moved, ..] = client.rates.cells();
-                let hosts = mneme_files::listed(client.hosts.iter().map(String::as_str));
+                let hosts = listed(&client.hosts);
                 [
                     client.name.clone(),
                     pulled,
@@ -409,11 +409,11 @@ impl Traffic {
             parts.push(columns(&header, self.clients.iter().map(line)));
         }
         if !self.clients_unknown_at.is_empty() {
-            let names = mneme_files::listed(self.clients_unknown_at.iter().map(String::as_str));
+            let names = listed(&self.clients_unknown_at);
             parts.push(format!("these nodes did not list their clients: {names}"));
         }
         if !self.unanswered.is_empty() {
-            let names = mneme_files::listed(self.unanswered.iter().map(String::as_str));
+            let names = listed(&self.unanswered);
             parts.push(format!(
                 "not included, because they did not answer: {names}"
             ));

@@ -9,7 +9,7 @@ use mneme_snapshot::Manifest;
 use serde::Serialize;
 
 use super::Snapshots;
-use crate::text::{bytes, columns, count, of};
+use crate::text::{bytes, columns, count, listed, of, warning_lines};
 
 /// A snapshot that was taken.
 #[derive(Debug, Clone, Serialize)]
@@ -55,8 +55,7 @@ impl Created {
             self.listed_names.join(", "),
             bytes(self.written_bytes)
         );
-        let warnings = self.warnings.iter().map(|why| format!("\nwarning: {why}"));
-        line + &String::from_iter(warnings)
+        line + &warning_lines(&self.warnings)
     }
 }
 
@@ -111,7 +110,7 @@ impl CreatedAll {
 
     /// One line about what is missing or has failed.
     pub(super) fn shortfall(&self) -> String {
-        let names = mneme_files::listed(self.left_out.iter().map(|of| of.table.as_str()));
+        let names = listed(self.left_out.iter().map(|of| of.table.as_str()));
         let first = self.left_out.first();
         let lack = first.map(|first| format!("it lacks {names}: {}", first.why));
         let all = Vec::from_iter(lack.into_iter().chain(self.faults.iter().cloned()));
@@ -226,7 +225,6 @@ pub(super) fn listed_names(manifest: &Manifest, own: &str) -> Vec<String> {
     let Some(all) = &manifest.all else {
         return names;
     };
-    let listed = |names: &[String]| mneme_files::listed(names.iter().map(String::as_str));
     let has = if names.is_empty() {
         "none".into()
     } else {
@@ -283,7 +281,7 @@ pub fn list_text(all: &[SnapshotInfo]) -> String {
             SnapshotState::Damaged => ("damaged".into(), "-".into()),
         };
         let since = info.since.clone().unwrap_or_else(|| "-".into());
-        let tables = mneme_files::listed(info.tables.iter().map(String::as_str));
+        let tables = listed(&info.tables);
         vec![info.name.clone(), begun, rows, written, since, tables]
     };
     let heads = ["NAME", "BEGUN", "ROWS", "WRITTEN", "SINCE", "TABLES"];

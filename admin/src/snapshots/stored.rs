@@ -24,6 +24,7 @@ use super::{Place, SnapshotError, Verified};
 use crate::Refused;
 use crate::limits::{LONG_STEP_DEADLINE, SNAPSHOT_REQUESTS_PER_NODE, SNAPSHOT_THREADS_MAX};
 use crate::progress::OnProgress;
+use crate::text::listed;
 
 /// The snapshots in one place.
 #[derive(Debug, Clone)]
@@ -330,7 +331,7 @@ impl Snapshots {
                 return Err(SnapshotError::Options(format!(
                     "snapshot {} has '{table}' in several tenants: name one of {}",
                     self.reference(&name),
-                    mneme_files::listed(alike.iter().copied())
+                    listed(alike.iter().copied())
                 )));
             }
             let is_foreign = |found: &&StoredTable| {
@@ -351,7 +352,7 @@ impl Snapshots {
             Some(table) => Err(SnapshotError::Options(format!(
                 "snapshot {} has no table '{table}': it has {}",
                 self.reference(&name),
-                mneme_files::listed(names.iter().map(String::as_str))
+                listed(&names)
             ))),
         }
     }

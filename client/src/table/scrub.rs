@@ -23,7 +23,7 @@ pub struct ScrubReport {
 }
 
 /// What one node has found.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, serde::Serialize)]
 #[non_exhaustive]
 pub struct ScrubbedNode {
     /// The node's name.
