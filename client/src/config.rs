@@ -140,6 +140,19 @@ pub enum ConfigError {
     },
 }
 
+impl ConfigError {
+    pub(crate) fn value(field: &'static str, why: impl ToString) -> Self {
+        let why = why.to_string();
+        Self::Value { field, why }
+    }
+
+    pub(crate) fn content(path: &Path, why: impl ToString) -> Self {
+        let path = path.to_owned();
+        let why = why.to_string();
+        Self::Content { path, why }
+    }
+}
+
 impl ClientConfig {
     /// A configuration with all defaults.
     #[must_use]
@@ -169,10 +182,7 @@ impl ClientConfig {
     /// [`ConfigError`] naming the file and the line.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let text = read(path)?;
-        let content = |why: String| ConfigError::Content {
-            path: path.to_owned(),
-            why,
-        };
+        let content = |why: String| ConfigError::content(path, why);
         let mut config: Self = toml::from_str(&text).map_err(|error| {
             let is_unknown = |key: &&str| {
                 error
@@ -225,10 +235,7 @@ impl ClientConfig {
     /// # Errors
     /// [`ConfigError::Value`] for an identity path that is not UTF-8.
     pub fn to_toml(&self) -> Result<String, ConfigError> {
-        toml::to_string(self).map_err(|e| ConfigError::Value {
-            field: "identity",
-            why: e.to_string(),
-        })
+        toml::to_string(self).map_err(|e| ConfigError::value("identity", e))
     }
 
     /// Checks that the values are usable: a catalogue address, timeouts, thread count and tenant.
@@ -236,12 +243,7 @@ impl ClientConfig {
     /// # Errors
     /// [`ConfigError::Value`] naming the field.
     pub fn validate(&self) -> Result<(), ConfigError> {
-        let wrong = |field, why: &str| {
-            Err(ConfigError::Value {
-                field,
-                why: why.into(),
-            })
-        };
+        let wrong = |field, why: &str| Err(ConfigError::value(field, why));
         if self.catalogue.is_empty() {
             return wrong("catalogue", "at least one HOST:PORT is needed");
         }
@@ -254,10 +256,8 @@ impl ClientConfig {
         if self.io_threads > IO_THREADS_MAX {
             return wrong("io_threads", &format!("it must be 0 to {IO_THREADS_MAX}"));
         }
-        mneme_proto::schema::validate_name("tenant", &self.tenant).map_err(|e| ConfigError::Value {
-            field: "tenant",
-            why: e.why,
-        })
+        mneme_proto::schema::validate_name("tenant", &self.tenant)
+            .map_err(|e| ConfigError::value("tenant", e.why))
     }
 }
 
@@ -270,10 +270,7 @@ pub(crate) fn read(path: &Path) -> Result<String, ConfigError> {
     let bytes = fs::metadata(path).map_err(read)?.len();
     if bytes > CONFIG_BYTES_MAX {
         let why = format!("{bytes} B are over the limit of {CONFIG_BYTES_MAX} B");
-        return Err(ConfigError::Content {
-            path: path.to_owned(),
-            why,
-        });
+        return Err(ConfigError::content(path, why));
     }
     fs::read_to_string(path).map_err(read)
 }
@@ -328,12 +325,11 @@ fn yes() -> bool {
 
 /// Serialises addresses as `HOST:PORT` strings.
 mod addresses {
-    use super::{AddrError, Deserialize, Deserializer, HostPort, Serialize, Serializer};
+    use super::{AddrError, Deserialize, Deserializer, HostPort, Serializer};
     use serde::de::Error;
 
     pub(super) fn serialize<S: Serializer>(all: &[HostPort], to: S) -> Result<S::Ok, S::Error> {
-        let texts: Vec<String> = all.iter().map(ToString::to_string).collect();
-        texts.serialize(to)
+        to.collect_seq(all.iter().map(ToString::to_string))
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(

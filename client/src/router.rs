@@ -419,20 +419,13 @@ impl Router {
     /// Fails if the table is lost, being created or loading. A sealed table passes, so writers must
     /// check for that state themselves.
     pub(crate) fn check_served(&self) -> Result<(), Refusal> {
+        let refuse = |remedy| Err(Refusal::table_state(&self.name, self.state.word(), remedy));
         match self.state {
             TableState::Lost => Err(Refusal::TableLost {
                 table: self.name.clone(),
             }),
-            TableState::Creating => Err(Refusal::table_state(
-                &self.name,
-                self.state.word(),
-                "wait until its nodes have made its shards",
-            )),
-            TableState::Loading => Err(Refusal::table_state(
-                &self.name,
-                self.state.word(),
-                LOADING_REMEDY,
-            )),
+            TableState::Creating => refuse("wait until its nodes have made its shards"),
+            TableState::Loading => refuse(LOADING_REMEDY),
             TableState::Mutable | TableState::Sealed => Ok(()),
         }
     }

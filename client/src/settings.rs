@@ -56,11 +56,8 @@ impl ClientSettings {
     /// # Errors
     /// [`ConfigError`] naming the file and the key.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
-        let mut settings = Self::from_toml(&config::read(path)?).map_err(|error| {
-            let path = path.to_owned();
-            let why = error.to_string();
-            ConfigError::Content { path, why }
-        })?;
+        let mut settings = Self::from_toml(&config::read(path)?)
+            .map_err(|error| ConfigError::content(path, error))?;
         settings.config.resolve_identity(path);
         Ok(settings)
     }

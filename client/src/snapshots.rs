@@ -46,9 +46,7 @@ impl Client {
         match self.ask_catalogue(CatalogueRequest::ListReadOnly).await {
             Ok(CatalogueResponse::ReadOnly(all)) => Ok(all),
             Ok(other) => Err(unexpected(&other)),
-            Err(error) if matches!(error.refusal(), Some(Refusal::Version { .. })) => {
-                Ok(Vec::new())
-            }
+            Err(ClientError::Refused(Refusal::Version { .. })) => Ok(Vec::new()),
             Err(error) => Err(error),
         }
     }

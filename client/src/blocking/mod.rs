@@ -108,10 +108,7 @@ impl Client {
         let runtime = Builder::new_current_thread()
             .enable_all()
             .build()
-            .map_err(|e| ConfigError::Value {
-                field: "runtime",
-                why: e.to_string(),
-            })?;
+            .map_err(|e| ConfigError::value("runtime", e))?;
         let interrupts = Interrupts::of(&settings.config);
         let connecting = crate::Client::connect_with_settings(settings);
         let inner = interrupts.block_on(&runtime, connecting)?;

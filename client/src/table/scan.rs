@@ -73,7 +73,12 @@ impl Table {
             .deadline(deadline)
             .min(self.cluster().deadline(None));
         let router = cached.served(cached.router(), until).await?;
-        Ok(Scan {
+        Ok(self.scan_all(router, deadline))
+    }
+
+    /// A scan at the start of all shards of this map.
+    fn scan_all(&self, router: Arc<Router>, deadline: Option<Duration>) -> Scan {
+        Scan {
             table: self.clone(),
             end: router.shards(),
             router,
@@ -83,7 +88,7 @@ impl Table {
             missing: Vec::new(),
             with_state: false,
             min_count: 0,
-        })
+        }
     }
 
     /// Begins a scan of all shards that can be read. [`Scan::missing`] names the others.
@@ -92,30 +97,17 @@ impl Table {
     /// As [`Table::missing_shards`].
     pub async fn scan_partial(&self, deadline: Option<Duration>) -> Result<Scan, ClientError> {
         let missing = self.missing_shards().await?;
-        let first = self.scan_shard(0, deadline);
-        Ok(Scan {
-            end: first.router.shards(),
-            missing,
-            ..first
-        })
+        let all = self.scan_all(self.cached().router(), deadline);
+        Ok(Scan { missing, ..all })
     }
 
     /// Begins a scan of one shard. It works while other shards of the table are lost or out of
     /// reach. A shard that the table does not have has no rows.
     #[must_use]
     pub fn scan_shard(&self, shard: u32, deadline: Option<Duration>) -> Scan {
-        let router = self.cached().router();
-        Scan {
-            table: self.clone(),
-            end: router.shards().min(shard.saturating_add(1)),
-            router,
-            deadline,
-            shard,
-            cursor: 0,
-            missing: Vec::new(),
-            with_state: false,
-            min_count: 0,
-        }
+        let all = self.scan_all(self.cached().router(), deadline);
+        let end = all.end.min(shard.saturating_add(1));
+        Scan { shard, end, ..all }
     }
 }
 
@@ -214,13 +206,11 @@ impl Scan {
             }
             if !found.keys.is_empty() {
                 let stride_bytes = found.rows.len() / found.keys.len();
-                let keys = found.keys;
-                let rows = found.rows;
                 return Ok(Some(ScanRows {
                     ids: IdList(&found.ids).map(str::to_owned).collect(),
                     shard,
-                    keys,
-                    rows,
+                    keys: found.keys,
+                    rows: found.rows,
                     stride_bytes,
                 }));
             }
