@@ -63,6 +63,10 @@
 #[cfg(target_endian = "big")]
 compile_error!("rows and frames are little-endian and are lent to callers in place");
 
+#[cfg(test)]
+#[macro_use]
+#[path = "../../tests/src/assertions.rs"]
+mod assertions;
 mod audit;
 mod backups;
 // It owns a runtime and a thread; the simulation runs the async client.

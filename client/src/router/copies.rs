@@ -101,13 +101,11 @@ pub(super) fn routes(map: &TableMap, preference: &Preference) -> Vec<ShardRoute>
 #[cfg(test)]
 mod tests {
     use mneme_proto::ids::TableGeneration;
-    use mneme_proto::map::{
-        Coherence, CostOrigin, Medium, PathCost, PathEntry, ReplicaRole, TableState, Tier,
-    };
+    use mneme_proto::map::{ReplicaRole, TableState};
     use mneme_proto::schema::TableKind;
 
     use super::*;
-    use crate::testing::{replicated_map, spec};
+    use crate::testing::{dram, path, replicated_map, spec};
 
     fn sealed() -> TableMap {
         let mut map = replicated_map(spec(TableKind::Hashed, 1, 64), 3, 2);
@@ -143,23 +141,7 @@ mod tests {
     /// A map whose node 1 is on the client's host.
     fn beside_node_1() -> (TableMap, Preference) {
         let mut map = sealed();
-        map.nodes[1].media = vec![Medium {
-            tier: Tier::Dram,
-            coherence: Coherence::Host,
-            page_bytes: 4096,
-            numa: -1,
-            paths: vec![PathEntry {
-                kind: PathKind::Local,
-                locator: "here".into(),
-                cost: PathCost {
-                    fixed_ns: 1,
-                    row_ns: 1,
-                    kib_ns: 1,
-                    setup_us: 1,
-                    origin: CostOrigin::Configured,
-                },
-            }],
-        }];
+        map.nodes[1].media = vec![dram(vec![path(PathKind::Local, "here", 1)])];
         let here = Preference {
             host: Some("here".into()),
             ..Preference::default()

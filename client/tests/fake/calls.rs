@@ -37,3 +37,18 @@ pub async fn add(table: &Table, keys: &[u64], values: &[f32]) -> Pushed {
     let options = PushOptions::default();
     table.push(PushMode::Add, keys, values, &options).await
 }
+
+pub async fn add_within(table: &Table, keys: &[u64], values: &[f32], ms: u64) -> Pushed {
+    let options = push_within(ms);
+    table.push(PushMode::Add, keys, values, &options).await
+}
+
+pub async fn gradient(table: &Table, keys: &[u64], values: &[f32]) -> Pushed {
+    let options = PushOptions::default();
+    table.push(PushMode::Gradient, keys, values, &options).await
+}
+
+pub fn floats(bytes: &[u8]) -> Vec<f32> {
+    let words = bytes.as_chunks::<4>().0.iter();
+    words.map(|word| f32::from_le_bytes(*word)).collect()
+}

@@ -12,13 +12,14 @@ use mneme_net::{Endpoint, HostPort, Identity, LinkOptions, Request, Role, init_a
 use mneme_proto::codec::{decode, encode, encode_bytes};
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse, Change, TableRef};
 use mneme_proto::frame::FrameKind;
-use mneme_proto::ids::{ClusterId, Epoch, Incarnation, NodeId, Revision, TableGeneration, TableId};
-use mneme_proto::map::{NodeEntry, ReplicaEntry, ReplicaRole, ShardEntry, TableMap, TableState};
+use mneme_proto::ids::{ClusterId, Epoch, Incarnation, Revision, TableGeneration, TableId};
+use mneme_proto::map::{TableMap, TableState};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableKind, TableSpec};
+use mneme_proto::schema::{TableKind, TableSpec};
 use tempfile::TempDir;
 use tokio::sync::Notify;
 
+use crate::maps;
 use crate::node::Node;
 
 /// Waits for a condition, with a deadline.
@@ -203,10 +204,16 @@ impl Cluster {
         }
     }
 
-    /// Starts nodes with a hashed table of one number in a row, and opens that table.
-    pub async fn with_table(nodes: usize, shards: u32) -> (Self, Table) {
+    /// Starts nodes with a hashed table of one number in a row.
+    pub async fn hashed(nodes: usize, shards: u32) -> Self {
         let cluster = Self::start(nodes).await;
         cluster.table(TableKind::Hashed, 1, shards);
+        cluster
+    }
+
+    /// Like `hashed`, and opens the table.
+    pub async fn with_table(nodes: usize, shards: u32) -> (Self, Table) {
+        let cluster = Self::hashed(nodes, shards).await;
         let table = cluster.open(cluster.config()).await;
         (cluster, table)
     }
@@ -223,12 +230,7 @@ impl Cluster {
     }
 
     pub fn config(&self) -> ClientConfig {
-        let seed: HostPort = self
-            .catalogue
-            .local_addr()
-            .to_string()
-            .parse()
-            .expect("an address");
+        let seed = HostPort::from(self.catalogue.local_addr());
         ClientConfig::new(vec![seed], self.folder.path().join("client"))
     }
 
@@ -238,56 +240,20 @@ impl Cluster {
 
     /// Creates a table `t` of f32 rows with sgd at rate 0.5, its shards spread over all nodes.
     pub fn table(&self, kind: TableKind, dim: u32, shards: u32) -> u64 {
-        let nodes = self.nodes.iter().map(|node| NodeEntry {
-            node: NodeId(node.number() as u64 + 1),
-            incarnation: Incarnation(1),
-            name: format!("n{}", node.number()),
-            address: node.endpoint.local_addr().to_string(),
-            domain: String::new(),
-            dead: false,
-            media: Vec::new(),
-        });
-        let replica = |shard: u32| ReplicaEntry {
-            node: shard % self.nodes.len() as u32,
-            incarnation: Incarnation(1),
-            role: ReplicaRole::Primary,
-            region: None,
-            lost: false,
-            digest: 0,
-            copy: Default::default(),
-        };
-        let shards_made = (0..shards).map(|s| ShardEntry {
-            epoch: Epoch(1),
-            replicas: vec![replica(s)],
-            began: Epoch(1),
-        });
+        let mut map = maps::map(maps::spec(kind, dim, shards), self.nodes.len() as u32);
+        for (entry, node) in map.nodes.iter_mut().zip(&self.nodes) {
+            entry.incarnation = Incarnation(1);
+            entry.address = node.endpoint.local_addr().to_string();
+        }
+        for shard in &mut map.shards {
+            shard.epoch = Epoch(1);
+            shard.replicas[0].incarnation = Incarnation(1);
+        }
         let mut maps = lock(&self.world.maps);
         let table = maps.len() as u64 + 1;
-        maps.push(TableMap {
-            cluster: ClusterId(1),
-            table: TableId(table),
-            revision: Revision(self.world.revision.load(Ordering::SeqCst)),
-            spec: TableSpec {
-                shards,
-                optimizer: Optimizer::Sgd {
-                    lr: 0.5,
-                    momentum: 0.0,
-                    weight_decay: 0.0,
-                },
-                tenant: "default".into(),
-                ..TableSpec::new("t", kind, RowSchema::single(Dtype::F32, dim))
-            },
-            state: TableState::Mutable,
-            generation: TableGeneration(0),
-            previous: TableGeneration(0),
-            nodes: nodes.collect(),
-            shards: shards_made.collect(),
-            grants: Vec::new(),
-            loads: Vec::new(),
-            allocated: TableGeneration(0),
-            moves: Default::default(),
-            options: Default::default(),
-        });
+        map.table = TableId(table);
+        map.revision = Revision(self.world.revision.load(Ordering::SeqCst));
+        maps.push(map);
         table
     }
 

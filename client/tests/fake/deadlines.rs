@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use mneme_client::{
     Client, ClientConfig, ClientError, ClientSettings, PathChoice, PullOptions, blocking,
 };
-use mneme_proto::schema::TableKind;
 
 use crate::calls::{pull_within, rows};
 use crate::cluster::Cluster;
@@ -39,8 +38,7 @@ async fn open(client: &Client) -> mneme_client::Table {
 
 #[tokio::test]
 async fn a_client_with_short_deadlines_connects() {
-    let cluster = Cluster::start(1).await;
-    cluster.table(TableKind::Hashed, 1, 1);
+    let cluster = Cluster::hashed(1, 1).await;
     let client = Client::connect(config(&cluster)).await.expect("connected");
     let table = open(&client).await;
     let until = Instant::now() + Duration::from_secs(20);
@@ -62,7 +60,7 @@ async fn connecting_to_a_silent_catalogue_ends_at_the_connect_deadline() {
     let begun = Instant::now();
     let connected = Client::connect_with_settings(settings).await;
     let error = connected.expect_err("nobody answers");
-    assert!(error.to_string().contains(&address), "{error}");
+    assert_contains!(error, &address);
     assert!(begun.elapsed() < Duration::from_secs(10));
 }
 
@@ -70,8 +68,7 @@ async fn connecting_to_a_silent_catalogue_ends_at_the_connect_deadline() {
 #[test]
 fn a_blocking_client_connects_between_its_calls() {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let cluster = runtime.block_on(Cluster::start(1));
-    cluster.table(TableKind::Hashed, 1, 1);
+    let cluster = runtime.block_on(Cluster::hashed(1, 1));
     let client = blocking::Client::connect(config(&cluster)).expect("connected");
     let table = loop {
         match client.table("t") {
@@ -98,8 +95,7 @@ fn a_blocking_client_connects_between_its_calls() {
 /// With a silent node each call ends at its own deadline, and its error does not guess at a cause.
 #[tokio::test]
 async fn a_silent_node_costs_no_more_than_the_deadline() {
-    let cluster = Cluster::start(1).await;
-    cluster.table(TableKind::Hashed, 1, 1);
+    let cluster = Cluster::hashed(1, 1).await;
     let silent = tokio::net::UdpSocket::bind("127.0.0.1:0")
         .await
         .expect("a port");
@@ -115,8 +111,5 @@ async fn a_silent_node_costs_no_more_than_the_deadline() {
     }
     // With time for a whole attempt the error says what silence means.
     let error = rows(&table, &[1]).await.expect_err("nobody answers");
-    assert!(
-        error.to_string().contains("nobody listens there"),
-        "{error}"
-    );
+    assert_contains!(error, "nobody listens there");
 }

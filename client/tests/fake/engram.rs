@@ -6,9 +6,8 @@ use mneme_client::{ClientError, Engram, PullOptions, Tokens, Vocabulary, blockin
 use mneme_proto::engram::{EngramGeometry, EngramSpec, VocabularyDigest};
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableKind;
-use zerocopy::FromBytes;
 
-use crate::calls::assign;
+use crate::calls::{assign, floats};
 use crate::cluster::{Cluster, until};
 
 /// A small Engram model.
@@ -53,13 +52,6 @@ fn row(id: u64) -> [f32; 2] {
 
 fn rows_of(ids: &[u64]) -> Vec<f32> {
     ids.iter().flat_map(|&id| row(id)).collect()
-}
-
-fn floats(bytes: &[u8]) -> Vec<f32> {
-    let words = bytes.as_chunks::<4>().0.iter();
-    words
-        .map(|word| f32::read_from_bytes(word).expect("four bytes"))
-        .collect()
 }
 
 async fn take(engram: &Engram, texts: &[Tokens<'_>], layer: Option<u32>) -> Vec<f32> {
@@ -125,12 +117,7 @@ async fn a_step_is_one_batch() {
     assert_eq!(take(&engram, &step, Some(15)).await, rows_of(&second));
 
     let error = engram.prefetch(&step, Some(2)).expect_err("no such layer");
-    assert!(
-        error
-            .to_string()
-            .contains("layer 2, the table wants one of 1, 15"),
-        "{error}"
-    );
+    assert_contains!(error, "layer 2, the table wants one of 1, 15");
 }
 
 /// A late row is an error at its deadline, and no other call notices.
@@ -147,10 +134,7 @@ async fn late_rows_are_given_up() {
         .wait_into(&mut out, Some(Duration::from_millis(5)))
         .await;
     let error = error.expect_err("held");
-    assert!(
-        matches!(error, ClientError::Prefetch { .. }) && error.is_deadline(),
-        "{error}"
-    );
+    assert_matches!(error, ClientError::Prefetch { .. } if error.is_deadline());
     drop(dropped);
     cluster.nodes[0].hold(false);
     kept.wait_into(&mut out, None).await.expect("delivered");
@@ -161,10 +145,7 @@ async fn late_rows_are_given_up() {
         .wait_into(&mut out[1..], None)
         .await
         .expect_err("short");
-    assert!(
-        matches!(error.refusal(), Some(Refusal::Shape { .. })),
-        "{error}"
-    );
+    assert_matches!(error.refusal(), Some(Refusal::Shape { .. }));
 }
 
 /// Rows travel while a blocking caller does something else.
@@ -218,17 +199,13 @@ async fn only_the_tables_own_vocabulary_map_is_taken() {
     let error = own
         .row_ids(&[Tokens::all(&[1200])], None)
         .expect_err("unknown");
-    assert!(error.to_string().contains("id 1200"), "{error}");
+    assert_contains!(error, "id 1200");
 
     let mut other = map.clone();
     other.swap(0, 1);
     for wrong in [Vocabulary::Plain, Vocabulary::Map(other.into())] {
         let error = table.engram(wrong).expect_err("another vocabulary");
-        let text = error.to_string();
-        assert!(
-            text.contains("vocabulary map") && text.contains("1200 ids"),
-            "{text}"
-        );
+        assert_contains!(error, "vocabulary map", "1200 ids");
     }
 }
 
@@ -239,7 +216,7 @@ async fn a_table_without_numbers_is_refused() {
     cluster.table(TableKind::Dense { rows: 10 }, 2, 1);
     let table = cluster.client().await.table("t").await.expect("there");
     let error = table.engram(Vocabulary::Plain).expect_err("no numbers");
-    assert!(error.to_string().contains("no multipliers"), "{error}");
+    assert_contains!(error, "no multipliers");
     let mut out = [0; 8];
     table
         .pull(&[9], &mut out, &PullOptions::default())

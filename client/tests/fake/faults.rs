@@ -3,12 +3,12 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use mneme_client::{ClientError, LoadRows, NodeFault, PullOptions, PushMode, PushOptions, Status};
+use mneme_client::{ClientError, LoadRows, NodeFault, Status};
 use mneme_proto::ids::Epoch;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableKind;
 
-use crate::calls::{add, pull_within, push_within, rows};
+use crate::calls::{add, add_within, assign, pull_within, rows};
 use crate::cluster::{Cluster, lock, until};
 use crate::node::Fault;
 
@@ -33,9 +33,7 @@ async fn a_wrong_epoch_is_cured_by_one_refresh() {
 #[tokio::test]
 async fn a_retried_pull_fills_all_repeats() {
     let (cluster, table) = Cluster::with_table(1, 1).await;
-    let options = PushOptions::default();
-    let push = table.push(PushMode::Assign, &[1, 2], &[1.0, 2.0], &options);
-    push.await.expect("pushed");
+    assign(&table, &[1, 2], &[1.0, 2.0]).await.expect("pushed");
     cluster.nodes[0].fail([Fault::CutAfter]);
     let (keys, mut out) = ([1, 1, 1, 1, 2, 2], [-1.0; 6]);
     table
@@ -81,10 +79,7 @@ async fn a_compacted_watch_reloads_the_maps() {
 async fn warm_pulls_outlive_the_catalogue() {
     let (cluster, table) = Cluster::with_table(1, 4).await;
     let mut out = [0.0; 3];
-    table
-        .pull_f32(&[1, 2, 3], &mut out, &PullOptions::default())
-        .await
-        .expect("warm");
+    rows(&table, &[1, 2, 3]).await.expect("warm");
     cluster.stop_catalogue().await;
     for _ in 0..3 {
         table
@@ -110,11 +105,7 @@ async fn silence_ends_at_the_deadline() {
         let took = begun.elapsed();
         assert!((450..900).contains(&(took.as_millis() as u64)), "{took:?}");
         assert!(error.is_deadline(), "{error}");
-        let text = error.to_string();
-        assert!(
-            text.contains("'n0'") && text.contains("waiting for the answer"),
-            "{text}"
-        );
+        assert_contains!(error, "'n0'", "waiting for the answer");
         lock(&cluster.nodes[0].state.faults).clear();
         rows(&table, &[1]).await.expect("works again");
     }
@@ -123,8 +114,7 @@ async fn silence_ends_at_the_deadline() {
 /// Present, absent and unavailable keys are reported differently.
 #[tokio::test]
 async fn a_node_that_is_down_takes_only_its_own_keys() {
-    let cluster = Cluster::start(2).await;
-    cluster.table(TableKind::Hashed, 1, 2);
+    let cluster = Cluster::hashed(2, 2).await;
     let mut config = cluster.config();
     config.connect_timeout = Duration::from_millis(300);
     let table = cluster.open(config).await;
@@ -151,10 +141,7 @@ async fn a_node_that_is_down_takes_only_its_own_keys() {
     assert_eq!(partial.unavailable.len(), 1);
     assert_eq!(partial.unavailable[0].positions, [2]);
     assert_eq!(partial.unavailable[0].node, "n1");
-    assert!(
-        matches!(partial.unavailable[0].why, NodeFault::Unreachable(_)),
-        "{partial:?}"
-    );
+    assert_matches!(partial.unavailable[0].why, NodeFault::Unreachable(_));
 
     let error = table
         .pull(&keys, &mut out, &pull_within(700))
@@ -165,16 +152,10 @@ async fn a_node_that_is_down_takes_only_its_own_keys() {
     };
     assert_eq!(all.faults[0].positions, [2]);
     // Pushes to the live node go on; those to the other were never sent.
-    let push = push_within(700);
-    table
-        .push(PushMode::Add, &here[..1], &[1.0], &push)
-        .await
-        .expect("applied");
-    let error = table
-        .push(PushMode::Add, &[there], &[1.0], &push)
-        .await
-        .expect_err("down");
-    assert!(matches!(error, ClientError::Unavailable(_)), "{error}");
+    let to_live = add_within(&table, &here[..1], &[1.0], 700).await;
+    to_live.expect("applied");
+    let to_other = add_within(&table, &[there], &[1.0], 700).await;
+    assert_matches!(to_other, Err(ClientError::Unavailable(_)));
 }
 
 /// A permanent refusal is not retried. A transient one is retried until the deadline.
@@ -200,19 +181,13 @@ async fn only_passing_refusals_are_waited_out() {
     let why = "shard 0 of 't' is out of service: restore the file";
     node.fail(vec![Fault::Refuse(Refusal::unavailable(why)); 3]);
     let error = table.pull_f32(&[1], &mut row, &options).await;
-    assert!(
-        matches!(error, Err(ClientError::Unavailable(_))),
-        "{error:?}"
-    );
+    assert_matches!(error, Err(ClientError::Unavailable(_)));
     assert_eq!(node.pulls().len(), 1 + 6 + 3);
 
     node.fail(vec![Fault::Refuse(busy); 100]);
     let begun = Instant::now();
     let error = table.pull_f32(&[1], &mut [0.0], &pull_within(200)).await;
-    assert!(
-        matches!(error, Err(ClientError::Unavailable(_))),
-        "{error:?}"
-    );
+    assert_matches!(error, Err(ClientError::Unavailable(_)));
     assert!(begun.elapsed() >= Duration::from_millis(200));
     assert!(node.pulls().len() < 10 + 10, "the pauses grow");
 }
@@ -220,8 +195,7 @@ async fn only_passing_refusals_are_waited_out() {
 /// An empty retry budget makes a call wait, and does not fail it.
 #[tokio::test]
 async fn more_failures_than_the_budget_fail_no_call() {
-    let cluster = Cluster::start(1).await;
-    cluster.table(TableKind::Hashed, 1, 1);
+    let cluster = Cluster::hashed(1, 1).await;
     let mut config = cluster.config();
     (config.coalesce_us, config.deadline) = (0, Duration::from_secs(30));
     let table = cluster.open(config).await;
@@ -238,8 +212,7 @@ async fn more_failures_than_the_budget_fail_no_call() {
 /// A dead node holds up a pull until its deadline, because it may return. A partial pull goes on.
 #[tokio::test]
 async fn only_a_whole_pull_waits_for_a_dead_node() {
-    let cluster = Cluster::start(2).await;
-    cluster.table(TableKind::Hashed, 1, 2);
+    let cluster = Cluster::hashed(2, 2).await;
     cluster.change(|map| map.nodes[1].dead = true);
     let table = cluster.client().await.table("t").await.expect("there");
     let (keys, mut out): (Vec<u64>, _) = ((0..16).collect(), [0; 64]);
@@ -272,13 +245,9 @@ async fn connecting_to_nobody_fails_in_time() {
     let error = mneme_client::Client::connect(config)
         .await
         .expect_err("nobody");
-    assert!(
-        begun.elapsed() < Duration::from_millis(1500),
-        "{:?}",
-        begun.elapsed()
-    );
+    assert_elapsed!(begun, ..Duration::from_millis(1500));
     let why = "UDP to 127.0.0.1:9 unanswered";
-    assert!(error.to_string().contains(why), "{error}");
+    assert_contains!(error, why);
 }
 
 /// A catalogue that runs over an old directory gives out ids that the right one has given to other
@@ -295,13 +264,6 @@ async fn a_handle_does_not_follow_its_id_to_another_table() {
         panic!("{error:?}");
     };
     assert_eq!((&**name, &*table.spec().name), ("t", "t"));
-    let error = client
-        .table("other")
-        .await
-        .expect_err("its id is in use")
-        .to_string();
-    assert!(
-        error.contains("'other'") && error.contains("connect again"),
-        "{error}"
-    );
+    let error = client.table("other").await.expect_err("its id is in use");
+    assert_contains!(error, "'other'", "connect again");
 }

@@ -12,16 +12,16 @@ use mneme_proto::codec::{decode, encode_bytes};
 use mneme_proto::control::{AttachedShard, NodeRequest, NodeResponse};
 use mneme_proto::frame::FrameKind;
 use mneme_proto::ids::{ClusterId, Epoch, Generation, RegionId, ShardId, ShardIndex, TableId};
-use mneme_proto::map::{
-    Coherence, CostOrigin, Descriptor, Medium, PathCost, PathEntry, PathKind, RegionState, Tier,
-};
+use mneme_proto::map::{Descriptor, Medium, PathKind, RegionState};
 use mneme_proto::mix64::shard_of_key;
 use tokio::sync::watch;
 use zerocopy::IntoBytes;
 
 use crate::cluster::{Cluster, lock};
+use crate::maps::{dram, path};
 use crate::node::State;
 
+#[derive(Default)]
 pub struct Local {
     pub name: String,
     /// For how long regions may be read.
@@ -90,28 +90,8 @@ fn region_of(table: u64, shard: u32) -> RegionId {
 /// Memory of this host.
 fn medium() -> Medium {
     let host = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("Linux");
-    let cost = |fixed_ns| PathCost {
-        fixed_ns,
-        row_ns: 10,
-        kib_ns: 10,
-        setup_us: 100,
-        origin: CostOrigin::Configured,
-    };
-    let path = |kind, locator: &str, cost| PathEntry {
-        kind,
-        locator: locator.trim().into(),
-        cost,
-    };
-    Medium {
-        tier: Tier::Dram,
-        coherence: Coherence::Host,
-        page_bytes: 4096,
-        numa: -1,
-        paths: vec![
-            path(PathKind::Local, &host, cost(500)),
-            path(PathKind::Quic, "", cost(60_000)),
-        ],
-    }
+    let local = path(PathKind::Local, host.trim(), 500);
+    dram(vec![local, path(PathKind::Quic, "", 60_000)])
 }
 
 fn descriptor(region: RegionId) -> Descriptor {
@@ -132,13 +112,7 @@ impl Local {
         let local = Arc::new(Self {
             name: listener.name().into(),
             lease_ms: AtomicU64::new(2000),
-            wanted: Mutex::default(),
-            renewals: Mutex::default(),
-            hellos: AtomicU64::new(0),
-            attaches: AtomicU64::new(0),
-            cut: watch::Sender::new(false),
-            refuses: AtomicBool::new(false),
-            shards: Mutex::default(),
+            ..Self::default()
         });
         let served = local.clone();
         tokio::spawn(async move {

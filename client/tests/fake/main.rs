@@ -1,5 +1,8 @@
 //! The client against a fake cluster: real links, answers and faults by script.
 
+#[macro_use]
+#[path = "../../../tests/src/assertions.rs"]
+mod assertions;
 mod calls;
 mod cluster;
 mod coalescing;
@@ -8,6 +11,7 @@ mod engram;
 mod faults;
 mod local;
 mod mapped;
+mod maps;
 mod network;
 mod node;
 mod order;

@@ -132,8 +132,8 @@ async fn a_broken_socket_fails_no_call() {
         ..PullOptions::default()
     };
     let forced = table.pull_f32(&[1], &mut [0.0], &options).await;
-    let error = forced.expect_err("no such path").to_string();
-    assert!(error.contains("no `local` path"), "{error}");
+    let error = forced.expect_err("no such path");
+    assert_contains!(error, "no `local` path");
 }
 
 /// I-3: rows of another epoch than the map's are not read.

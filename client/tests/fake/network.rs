@@ -5,20 +5,20 @@ use std::time::{Duration, Instant};
 use mneme_client::{Client, ClientSettings, PathChoice, PullOptions, Status};
 use mneme_net::tcp::{TcpBuffers, TcpListener};
 use mneme_proto::ids::Incarnation;
-use mneme_proto::map::{Coherence, CostOrigin, Medium, PathCost, PathEntry, Tier};
+use mneme_proto::map::PathEntry;
 use mneme_proto::mix64::shard_of_key;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::TableKind;
 
 use crate::calls::add;
 use crate::cluster::{Cluster, until};
+use crate::maps::{cost, dram};
 use crate::node::Fault;
 
 /// Every pull misses only at the dead node, so no answer to a miss renews the cache's lease.
 #[tokio::test]
 async fn a_dead_node_does_not_take_the_cached_rows_of_others() {
-    let cluster = Cluster::start(2).await;
-    cluster.table(TableKind::Hashed, 1, 2);
+    let cluster = Cluster::hashed(2, 2).await;
     let mut settings = ClientSettings::from(cluster.config());
     settings.cache_bytes = 1 << 20;
     let client = Client::connect_with_settings(settings).await.unwrap();
@@ -46,23 +46,6 @@ async fn a_dead_node_does_not_take_the_cached_rows_of_others() {
     assert!(client.cache_stats().hits > 0);
 }
 
-fn medium_with_tcp() -> Medium {
-    let cost = PathCost {
-        fixed_ns: 20_000,
-        row_ns: 10,
-        kib_ns: 10,
-        setup_us: 100,
-        origin: CostOrigin::Configured,
-    };
-    Medium {
-        tier: Tier::Dram,
-        coherence: Coherence::Host,
-        page_bytes: 4096,
-        numa: -1,
-        paths: vec![PathEntry::of_tcp(false, cost)],
-    }
-}
-
 #[tokio::test]
 async fn the_path_tcp_falls_back_after_a_restart_without_tcp() {
     let (cluster, listener) = loop {
@@ -85,7 +68,8 @@ async fn the_path_tcp_falls_back_after_a_restart_without_tcp() {
         }
     });
     cluster.table(TableKind::Hashed, 1, 1);
-    cluster.change(|map| map.nodes[0].media = vec![medium_with_tcp()]);
+    let with_tcp = dram(vec![PathEntry::of_tcp(false, cost(20_000))]);
+    cluster.change(|map| map.nodes[0].media = vec![with_tcp]);
     let table = cluster.client().await.table("t").await.unwrap();
     let by_tcp = PullOptions {
         path: Some(PathChoice::Tcp),
@@ -103,5 +87,5 @@ async fn the_path_tcp_falls_back_after_a_restart_without_tcp() {
 
     let newcomer = cluster.client().await.table("t").await.unwrap();
     let error = newcomer.pull(&[1], &mut [0; 4], &by_tcp).await.unwrap_err();
-    assert!(error.to_string().contains("does not offer it"), "{error}");
+    assert_contains!(error, "does not offer it");
 }

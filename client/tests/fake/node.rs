@@ -21,6 +21,7 @@ use mneme_proto::views::pad_to_8;
 use tokio::sync::watch;
 use zerocopy::IntoBytes;
 
+use crate::calls::floats;
 use crate::cluster::{World, lock};
 use crate::local::Local;
 
@@ -61,6 +62,7 @@ impl Session {
     }
 }
 
+#[derive(Default)]
 pub struct State {
     number: usize,
     world: Arc<World>,
@@ -95,25 +97,11 @@ impl Node {
         let state = Arc::new(State {
             number,
             world,
-            rows: Mutex::default(),
-            sealed: Mutex::default(),
-            held: Mutex::default(),
-            sessions: Mutex::default(),
             next_session: Mutex::new(number as u64 * 1000),
-            faults: Mutex::default(),
-            seen: Mutex::default(),
-            epochs: Mutex::default(),
-            hold: watch::Sender::new(false),
-            hold_voids: watch::Sender::new(false),
-            local: OnceLock::new(),
-            refuse_parts: Mutex::default(),
+            ..State::default()
         });
         tokio::spawn(serve(endpoint.clone(), state.clone()));
         Self { endpoint, state }
-    }
-
-    pub fn number(&self) -> usize {
-        self.state.number
     }
 
     pub fn fail(&self, faults: impl IntoIterator<Item = Fault>) {
@@ -153,6 +141,13 @@ impl Node {
     /// The number of requests so far that are of some kind.
     pub fn count(&self, is_of_kind: impl Fn(&Seen) -> bool) -> usize {
         self.seen().into_iter().filter(is_of_kind).count()
+    }
+}
+
+fn encode_refusals(refusals: Vec<Refusal>) -> Bytes {
+    match refusals.is_empty() {
+        true => Bytes::new(),
+        false => encode_bytes(&refusals),
     }
 }
 
@@ -307,11 +302,7 @@ impl State {
                 refusal: number.into(),
             });
         }
-        let refused = if refusals.is_empty() {
-            Bytes::new()
-        } else {
-            encode_bytes(&refusals)
-        };
+        let refused = encode_refusals(refusals);
         let header = PulledHeader {
             groups: view.header.groups,
             keys: view.header.keys,
@@ -354,11 +345,7 @@ impl State {
                 }
             }));
         }
-        let refused = if refusals.is_empty() {
-            Bytes::new()
-        } else {
-            encode_bytes(&refusals)
-        };
+        let refused = encode_refusals(refusals);
         let header = PushedHeader {
             parts: view.header.parts,
             refusals_bytes: (refused.len() as u32).into(),
@@ -408,12 +395,7 @@ impl State {
         }
         let mut rows = lock(&self.rows);
         let dim = map.spec.schema.dim() as usize;
-        let numbers: Vec<f32> = values
-            .as_chunks::<4>()
-            .0
-            .iter()
-            .map(|b| f32::from_le_bytes(*b))
-            .collect();
+        let numbers = floats(values);
         for (i, &key) in keys.iter().enumerate() {
             if mode == PushMode::Delete {
                 rows.remove(&key);

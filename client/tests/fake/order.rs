@@ -8,7 +8,6 @@ use futures::poll;
 use mneme_client::{ClientError, Missing, PullOptions, PushMode, PushOptions, Table, blocking};
 use mneme_proto::ids::{Epoch, ShardIndex};
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::TableKind;
 
 use crate::calls::{assign, push_within};
 use crate::cluster::{Cluster, lock, until};
@@ -56,8 +55,7 @@ async fn the_later_push_wins() {
 #[test]
 fn a_push_in_doubt_is_closed_before_the_next_one() {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let cluster = runtime.block_on(Cluster::start(1));
-    cluster.table(TableKind::Hashed, 1, 1);
+    let cluster = runtime.block_on(Cluster::hashed(1, 1));
     let client = blocking::Client::connect(cluster.config()).expect("connected");
     let (table, node) = (client.table("t").expect("there"), &cluster.nodes[0]);
     let push = |value: f32, within_ms| {
@@ -68,9 +66,9 @@ fn a_push_in_doubt_is_closed_before_the_next_one() {
     node.hold(true);
     node.state.hold_voids.send_replace(true);
     let error = push(1.0, 100).expect_err("held");
-    assert!(matches!(error, ClientError::InDoubt(_)), "{error}");
+    assert_matches!(error, ClientError::InDoubt(_));
     let error = push(2.0, 100).expect_err("behind the one in doubt");
-    assert!(matches!(error, ClientError::Unavailable(_)), "{error}");
+    assert_matches!(error, ClientError::Unavailable(_));
     assert!(
         error.is_deadline() && error.to_string().contains("an earlier push"),
         "{error}"
@@ -93,8 +91,7 @@ fn a_push_in_doubt_is_closed_before_the_next_one() {
 /// Pushes to different keys do not wait for each other, even if they share the padding key.
 #[tokio::test]
 async fn others_do_not_wait() {
-    let cluster = Cluster::start(1).await;
-    cluster.table(TableKind::Hashed, 1, 1);
+    let cluster = Cluster::hashed(1, 1).await;
     cluster.change_spec(|spec| spec.padding_key = Some(0));
     let table = cluster.client().await.table("t").await.expect("there");
     let (node, options) = (&cluster.nodes[0], PushOptions::default());

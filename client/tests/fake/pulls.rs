@@ -76,10 +76,7 @@ async fn buffers_and_row_ids_are_checked_before_anything_is_sent() {
     let options = PullOptions::default();
     for bytes in [0, 15, 17, 24] {
         let error = table.pull(&[1, 2], &mut vec![0; bytes], &options).await;
-        assert!(
-            matches!(error, Err(ClientError::Refused(Refusal::Shape { .. }))),
-            "{error:?}"
-        );
+        assert_matches!(error, Err(ClientError::Refused(Refusal::Shape { .. })));
     }
     let error = table
         .pull(&[1, 10], &mut [0; 16], &options)
@@ -107,14 +104,10 @@ async fn a_large_batch_is_split() {
 
 #[tokio::test]
 async fn unknown_tables_and_where_and_scan() {
-    let cluster = Cluster::start(2).await;
-    cluster.table(TableKind::Hashed, 1, 4);
+    let cluster = Cluster::hashed(2, 4).await;
     let client = cluster.client().await;
     let error = client.table("u").await.expect_err("no such table");
-    assert!(
-        matches!(error.refusal(), Some(Refusal::UnknownTable { .. })),
-        "{error}"
-    );
+    assert_matches!(error.refusal(), Some(Refusal::UnknownTable { .. }));
 
     let table = client.table("t").await.expect("there");
     let keys: Vec<u64> = (0..50).collect();
@@ -144,8 +137,7 @@ async fn unknown_tables_and_where_and_scan() {
 #[test]
 fn blocking_calls_from_a_thread() {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let cluster = runtime.block_on(Cluster::start(1));
-    cluster.table(TableKind::Hashed, 1, 4);
+    let cluster = runtime.block_on(Cluster::hashed(1, 4));
     let config = cluster.config();
     let thread = std::thread::spawn(move || {
         let client = blocking::Client::connect(config).expect("connected");

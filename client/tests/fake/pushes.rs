@@ -2,12 +2,12 @@
 
 use std::collections::HashSet;
 
-use mneme_client::{ClientError, Fate, PushMode, PushOptions, PushReport};
+use mneme_client::{ClientError, Fate, PushMode, PushOptions, PushReport, Values};
 use mneme_proto::ids::Epoch;
 use mneme_proto::limits::SESSION_WINDOW;
 use mneme_proto::refusal::Refusal;
 
-use crate::calls::{add, assign, push_within, rows};
+use crate::calls::{add, add_within, assign, gradient, rows};
 use crate::cluster::{Cluster, lock, until};
 use crate::node::{Fault, Seen};
 
@@ -16,23 +16,13 @@ use crate::node::{Fault, Seen};
 async fn repeated_keys_make_one_step() {
     let (cluster, table) = Cluster::with_table(1, 1).await;
     assign(&table, &[42], &[1.0]).await.expect("applied");
-    let gradients = [0.25, 0.5, 0.125];
-    let options = PushOptions::default();
-    let report = table
-        .push(PushMode::Gradient, &[42; 3], &gradients, &options)
-        .await;
+    let report = gradient(&table, &[42; 3], &[0.25, 0.5, 0.125]).await;
     let report = report.expect("applied");
     assert_eq!((report.rows, report.ignored, report.parts), (1, 0, 1));
     assert_eq!(cluster.nodes[0].row(42), Some(vec![0.5625]));
-    table
-        .push(
-            PushMode::Delete,
-            &[42],
-            mneme_client::Values::None,
-            &options,
-        )
-        .await
-        .expect("gone");
+    let options = PushOptions::default();
+    let delete = table.push(PushMode::Delete, &[42], Values::None, &options);
+    delete.await.expect("gone");
     assert_eq!(cluster.nodes[0].row(42), None);
 }
 
@@ -40,29 +30,17 @@ async fn repeated_keys_make_one_step() {
 #[tokio::test]
 async fn what_is_empty_or_not_finite_is_not_sent() {
     let (cluster, table) = Cluster::with_table(1, 1).await;
-    let options = PushOptions::default();
-    let empty: [f32; 0] = [];
-    let report = table.push(PushMode::Gradient, &[], &empty, &options).await;
+    let report = gradient(&table, &[], &[]).await;
     assert_eq!(report.expect("fine"), PushReport::default());
-    let error = table
-        .push(
-            PushMode::Gradient,
-            &[1, 2, 3],
-            &[0.5, f32::NAN, 0.5],
-            &options,
-        )
-        .await;
+    let error = gradient(&table, &[1, 2, 3], &[0.5, f32::NAN, 0.5]).await;
     let error = error.expect_err("NaN");
-    assert!(
-        matches!(
-            error,
-            ClientError::NonFinite {
-                key: 2,
-                index: 1,
-                ..
-            }
-        ),
-        "{error}"
+    assert_matches!(
+        error,
+        ClientError::NonFinite {
+            key: 2,
+            index: 1,
+            ..
+        }
     );
     assert!(cluster.nodes[0].seen().is_empty());
 }
@@ -91,10 +69,7 @@ async fn an_unknown_session_after_a_lost_answer_is_in_doubt() {
     let ClientError::InDoubt(failure) = &error else {
         panic!("{error}")
     };
-    assert!(
-        matches!(failure.parts[0].fate, Fate::InDoubt(_)),
-        "{failure}"
-    );
+    assert_matches!(failure.parts[0].fate, Fate::InDoubt(_));
     assert_eq!(
         node.row(7),
         Some(vec![1.0]),
@@ -156,15 +131,9 @@ async fn a_push_that_times_out_is_closed() {
     let node = &cluster.nodes[0];
     add(&table, &[1], &[1.0]).await.expect("applied");
     node.fail(vec![Fault::Silence; 3]);
-    let options = push_within(300);
-    let error = table
-        .push(PushMode::Add, &[2], &[1.0], &options)
-        .await
-        .expect_err("silent");
-    assert!(
-        matches!(error, ClientError::InDoubt(_)) && error.is_deadline(),
-        "{error}"
-    );
+    let pushed = add_within(&table, &[2], &[1.0], 300).await;
+    let error = pushed.expect_err("silent");
+    assert_matches!(error, ClientError::InDoubt(_) if error.is_deadline());
     until("its sequence to be voided", || {
         node.count(|seen| matches!(seen, Seen::Void(..))) > 0
     })
@@ -192,15 +161,9 @@ async fn the_window_holds_back_and_lets_go() {
     })
     .await;
     // A push that waits for the window obeys its deadline, and nothing of it is sent.
-    let options = push_within(100);
-    let error = table
-        .push(PushMode::Add, &[9], &[1.0], &options)
-        .await
-        .expect_err("no room");
-    assert!(
-        matches!(error, ClientError::Unavailable(_)) && error.is_deadline(),
-        "{error}"
-    );
+    let pushed = add_within(&table, &[9], &[1.0], 100).await;
+    let error = pushed.expect_err("no room");
+    assert_matches!(error, ClientError::Unavailable(_) if error.is_deadline());
     assert_eq!(node.pushes().len() as u64, 1 + SESSION_WINDOW);
     node.hold(false);
     for task in tasks {
@@ -224,11 +187,7 @@ async fn a_refused_part_is_told_apart() {
     lock(&cluster.nodes[1].state.refuse_parts).insert(3, refusal.clone());
     let keys: Vec<u64> = (0..100).collect();
     let values = vec![1.0; 100];
-    let options = PushOptions::default();
-    let error = table
-        .push(PushMode::Add, &keys, &values, &options)
-        .await
-        .expect_err("refused");
+    let error = add(&table, &keys, &values).await.expect_err("refused");
     let ClientError::PartlyRefused(failure) = &error else {
         panic!("{error}")
     };
@@ -238,8 +197,5 @@ async fn a_refused_part_is_told_apart() {
         .map(|part| (part.shard, part.fate == Fate::Refused(refusal.clone())))
         .collect();
     assert_eq!(fates, [(0, false), (1, false), (2, false), (3, true)]);
-    assert!(
-        error.to_string().contains("3 parts applied, 1 refused"),
-        "{error}"
-    );
+    assert_contains!(error, "3 parts applied, 1 refused");
 }

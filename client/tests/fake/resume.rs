@@ -7,7 +7,6 @@ use mneme_client::{
 };
 use mneme_proto::mix64::shard_of_key;
 use mneme_proto::refusal::Refusal;
-use mneme_proto::schema::TableKind;
 
 use crate::calls::push_within;
 use crate::cluster::{Cluster, lock};
@@ -106,8 +105,7 @@ async fn refused_parts_are_named_and_sent_again() {
 
 #[tokio::test]
 async fn a_push_that_reached_no_node_can_be_resumed() {
-    let cluster = Cluster::start(2).await;
-    cluster.table(TableKind::Hashed, 1, 2);
+    let cluster = Cluster::hashed(2, 2).await;
     let declare = |dead| cluster.change(|map| map.nodes.iter_mut().for_each(|n| n.dead = dead));
     declare(true);
     let table = cluster.client().await.table("t").await.expect("there");
@@ -140,10 +138,7 @@ async fn a_forgotten_outcome_is_not_resumed() {
     assert_eq!(rows(&cluster), [2.0; 8]);
     let made_up = PushFailure::new("t".into(), failure.parts);
     let error = table.resume(&made_up, None).await.expect_err("no push");
-    assert!(
-        matches!(error.refusal(), Some(Refusal::Mode { .. })),
-        "{error}"
-    );
+    assert_matches!(error.refusal(), Some(Refusal::Mode { .. }));
 }
 
 /// No new handle of the table, job or client that shares the order gets past a part in doubt.
@@ -156,8 +151,7 @@ fn a_push_in_doubt_holds_back_other_handles() {
         SecondClient,
     }
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let cluster = runtime.block_on(Cluster::start(1));
-    cluster.table(TableKind::Hashed, 1, 1);
+    let cluster = runtime.block_on(Cluster::hashed(1, 1));
     let client = blocking::Client::connect(cluster.config()).expect("connected");
     let second = runtime.block_on(cluster.client());
     second.share_push_order(&client.push_order());
@@ -186,12 +180,12 @@ fn a_push_in_doubt_holds_back_other_handles() {
         assign(by, 0.0, 30_000).expect("a session");
         fall_silent(node, Fault::Silence);
         let error = assign(by, 1.0, SHORT_MS).expect_err("silent");
-        assert!(matches!(error, ClientError::InDoubt(_)), "{error}");
+        assert_matches!(error, ClientError::InDoubt(_));
         drop((table, error));
         lock(&node.state.faults).clear();
         for later in all {
             let error = assign(later, 2.0, SHORT_MS / 3).expect_err("held back");
-            assert!(error.to_string().contains("an earlier push"), "{error}");
+            assert_contains!(error, "an earlier push");
         }
         recover(node);
         assign(next, 3.0, 30_000).expect("applied");
@@ -202,8 +196,7 @@ fn a_push_in_doubt_holds_back_other_handles() {
 /// A push does not wait out its deadline on a client that was closed.
 #[tokio::test]
 async fn closing_the_client_ends_its_pushes() {
-    let cluster = Cluster::start(1).await;
-    cluster.table(TableKind::Hashed, 1, 1);
+    let cluster = Cluster::hashed(1, 1).await;
     let client = cluster.client().await;
     let table = client.table("t").await.expect("there");
     cluster.nodes[0].hold(true);

@@ -45,18 +45,12 @@ async fn a_dense_table_is_loaded_and_read() {
 
     let error = add(&table, &[1], &[1.0; DIM]).await;
     let error = error.expect_err("sealed");
-    assert!(
-        matches!(error.refusal(), Some(Refusal::TableState { .. })),
-        "{error}"
-    );
+    assert_matches!(error.refusal(), Some(Refusal::TableState { .. }));
     let error = table
         .load(LoadRows::Keys(&[1]), None)
         .await
         .expect_err("dense");
-    assert!(
-        matches!(error, ClientError::Refused(Refusal::Shape { .. })),
-        "{error}"
-    );
+    assert_matches!(error, ClientError::Refused(Refusal::Shape { .. }));
 }
 
 #[tokio::test]

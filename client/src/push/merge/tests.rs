@@ -104,16 +104,13 @@ fn what_is_not_finite_is_named() {
         &[9, 4, 4],
         Values::F32(&[1.0, 3e38, 3e38]),
     );
-    assert!(
-        matches!(
-            error,
-            Err(ClientError::NonFinite {
-                what: "the sum",
-                key: 4,
-                index: 1
-            })
-        ),
-        "{error:?}"
+    assert_matches!(
+        error,
+        Err(ClientError::NonFinite {
+            what: "the sum",
+            key: 4,
+            index: 1
+        })
     );
 }
 
@@ -129,11 +126,8 @@ fn shapes_are_checked_first() {
             &[1, 2],
             Values::F32(&numbers[..wrong]),
         );
-        let text = error.expect_err("wrong shape").to_string();
-        assert!(
-            text.contains(&format!("{wrong} numbers")) && text.contains("2 x 4"),
-            "{text}"
-        );
+        let error = error.expect_err("wrong shape");
+        assert_contains!(error, &format!("{wrong} numbers"), "2 x 4");
     }
     assert!(merge(&router, PushMode::Add, &[1, 2], Values::None).is_err());
     assert!(merge(&router, PushMode::Delete, &[1], Values::F32(&numbers[..4])).is_err());
@@ -149,20 +143,14 @@ fn modes_are_checked_against_the_table() {
     let router = Router::new(&codec::encode(&map(bytes.clone(), 1))).expect("good");
     for mode in [PushMode::Gradient, PushMode::Add] {
         let error = merge(&router, mode, &[1], Values::F32(&[0.0; 4]));
-        assert!(
-            matches!(error, Err(ClientError::Refused(Refusal::Mode { .. }))),
-            "{error:?}"
-        );
+        assert_matches!(error, Err(ClientError::Refused(Refusal::Mode { .. })));
     }
     assert!(merge(&router, PushMode::Assign, &[1], Values::F32(&[0.0; 1])).is_err());
     assert!(merge(&router, PushMode::Assign, &[1], Values::Rows(&[1, 2, 3, 4])).is_ok());
     bytes.schema = RowSchema::single(Dtype::F32, 4);
     let router = Router::new(&codec::encode(&map(bytes, 1))).expect("good");
     let error = merge(&router, PushMode::Gradient, &[1], Values::F32(&[0.0; 4]));
-    assert!(
-        matches!(error, Err(ClientError::Refused(Refusal::Mode { .. }))),
-        "{error:?}"
-    );
+    assert_matches!(error, Err(ClientError::Refused(Refusal::Mode { .. })));
 }
 
 /// F32 rows are rounded to nearest even on their way into a narrow table; any other
@@ -195,16 +183,11 @@ fn values_are_of_the_tables_dtype_or_f32() {
     }
     let router = with(RowSchema::single(Dtype::I8, 2));
     assert!(assign(&router, Values::Of(Dtype::I8, &[1, 255])).is_ok());
-    let text = assign(&router, Values::F32(&[1.0, 2.0]))
-        .expect_err("f32")
-        .to_string();
-    assert!(
-        text.contains("f32 numbers") && text.contains("i8 numbers"),
-        "{text}"
-    );
+    let error = assign(&router, Values::F32(&[1.0, 2.0])).expect_err("f32");
+    assert_contains!(error, "f32 numbers", "i8 numbers");
     let gradient = Values::Of(Dtype::F16, &[0; 8]);
     let error = merge(&hashed(4), PushMode::Gradient, &[1], gradient).expect_err("f16");
-    assert!(error.to_string().contains("f16 numbers"), "{error}");
+    assert_contains!(error, "f16 numbers");
 }
 
 /// Gradients for an optimizer with `step=caller` need a step number. Other pushes refuse one.
@@ -232,13 +215,13 @@ fn step_numbers_are_asked_for_or_refused() {
     assert!(push(&caller, PushMode::Gradient, 1).is_ok());
     assert!(push(&caller, PushMode::Assign, 0).is_ok());
     let error = push(&caller, PushMode::Gradient, 0).expect_err("no step");
-    assert!(error.contains("--step"), "{error}");
+    assert_contains!(error, "--step");
     for (router, mode) in [
         (&caller, PushMode::Add),
         (&with("adam", &[]), PushMode::Gradient),
     ] {
         let error = push(router, mode, 7).expect_err("a step");
-        assert!(error.contains("step 7"), "{error}");
+        assert_contains!(error, "step 7");
     }
 }
 
