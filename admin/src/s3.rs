@@ -32,10 +32,8 @@ fn url_of(path: &Path) -> Result<Option<&str>, FileError> {
         (Some((scheme, _)), Some((_, rest))) => format!("{scheme}://{rest}"),
         _ => text.into_owned(),
     };
-    Err(io_error(shown)(io::Error::new(
-        ErrorKind::InvalidInput,
-        why,
-    )))
+    let source = io::Error::new(ErrorKind::InvalidInput, why);
+    Err(io_error(shown)(source))
 }
 
 const FOLDER_PREFIX: &str = "mneme-files-";

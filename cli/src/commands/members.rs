@@ -103,9 +103,7 @@ pub fn run(command: &MembersCommand, session: &Session) -> anyhow::Result<()> {
     let change = match command {
         MembersCommand::Add { id } => CatalogueRequest::AddMember { member: *id },
         MembersCommand::Remove { id } => CatalogueRequest::RemoveMember { member: *id },
-        MembersCommand::List => {
-            return session.print(&members, || members.text());
-        }
+        MembersCommand::List => return session.print(&members, || members.text()),
     };
     // Without a majority the change would only wait until its deadline.
     if let Some(why) = members.lacks_majority() {

@@ -10,7 +10,7 @@ use mneme_proto::frame::Status;
 use mneme_proto::map::TableState;
 use mneme_proto::schema::TableSpec;
 use serde::Serialize;
-use serde::ser::{SerializeMap, Serializer};
+use serde::ser::Serializer;
 
 use super::progress::with_progress;
 use super::{MissingPolicy, Session, keys};
