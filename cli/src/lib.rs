@@ -15,7 +15,7 @@
 //! refused has changed nothing.
 
 #![forbid(unsafe_code)]
-// These macros panic when the reader of a pipe has gone. `output` prints without that.
+// These macros panic when the reader of a pipe has gone. Use `Session::print` or `print_stderr`.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 // Comments of arguments are help texts that a terminal shows as they are: `dram:SIZE[,numa=N]`.
 #![allow(rustdoc::broken_intra_doc_links, rustdoc::invalid_html_tags)]

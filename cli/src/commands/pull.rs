@@ -9,8 +9,7 @@ use mneme_client::PullOptions;
 use mneme_proto::frame::Status;
 use mneme_proto::map::TableState;
 use mneme_proto::schema::TableSpec;
-use serde::Serialize;
-use serde::ser::Serializer;
+use serde::{Serialize, Serializer};
 
 use super::progress::with_progress;
 use super::{MissingPolicy, Session, keys};
