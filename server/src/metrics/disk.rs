@@ -1,10 +1,9 @@
 //! The metrics of rows that are served from the disk.
 
-use prometheus_client::encoding::text::encode_registry;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
-use super::{SharedCounter, metric};
+use super::{SharedCounter, metric, text_of};
 
 #[derive(Debug)]
 pub(crate) struct DiskMetrics {
@@ -28,8 +27,6 @@ impl DiskMetrics {
 
     /// The metrics as Prometheus text, without the closing `# EOF` line.
     pub(crate) fn text(&self) -> String {
-        let mut text = String::new();
-        encode_registry(&mut text, &self.registry).expect("writing to a string cannot fail");
-        text
+        text_of(&self.registry)
     }
 }

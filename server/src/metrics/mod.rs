@@ -6,28 +6,27 @@ mod tenants;
 
 pub(crate) mod disk;
 mod retention;
+mod scrape;
 pub(crate) mod scrub;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 
 use mneme_net::EndpointStats;
 use mneme_proto::control::DiskReport;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::retention::RetentionReport;
 use prometheus_client::encoding::EncodeLabelSet;
-use prometheus_client::encoding::text::encode;
+use prometheus_client::encoding::text::encode_registry;
 use prometheus_client::metrics::counter::{Atomic, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Metric, Registry, Unit};
 
 use crate::contention::{Striped, take_waits};
-use crate::limits::METRIC_TABLES_MAX;
 use crate::log::LogFigures;
 use crate::sharing::client_leases::LeaseFigures;
 use crate::sharing::rdma::RdmaFigures;
 pub use tenants::TenantFigures;
-use tenants::TenantMetrics;
 
 /// Label of a refusal counter.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -113,7 +112,7 @@ pub struct Figures {
     pub disk: DiskReport,
 }
 
-type BytesGauge<L> = Family<L, Gauge<u64, AtomicU64>>;
+type GaugeFamily<L> = Family<L, Gauge<u64, AtomicU64>>;
 
 /// A counter that all serving threads add to.
 pub type SharedCounter = Counter<u64, Striped>;
@@ -160,49 +159,6 @@ impl ThreadMetrics {
     }
 }
 
-/// Metrics that mirror the network endpoint's own counters.
-#[derive(Debug)]
-struct EndpointMetrics {
-    cert_not_after: Gauge,
-    cert_reloads_refused: Counter,
-    handshakes: Counter,
-    handshakes_resumed: Counter,
-    handshakes_failed: Counter,
-}
-
-impl EndpointMetrics {
-    fn new(r: &mut Registry) -> Self {
-        Self {
-            cert_not_after: metric(r, "cert_not_after_seconds", "End of the certificate"),
-            cert_reloads_refused: metric(
-                r,
-                "cert_reloads_refused",
-                "New certificate files that could not be used: the old ones were kept",
-            ),
-            handshakes: metric(r, "handshakes", "Connections made"),
-            handshakes_resumed: metric(r, "handshakes_resumed", "TLS sessions resumed"),
-            handshakes_failed: metric(
-                r,
-                "handshakes_failed",
-                "Connections that did not come to be: strangers, bad certificates, slow peers",
-            ),
-        }
-    }
-
-    fn set(&self, endpoint: &EndpointStats) {
-        self.cert_not_after.set(endpoint.cert_not_after_s as i64);
-        for (counter, count) in [
-            (&self.cert_reloads_refused, endpoint.reloads_refused),
-            (&self.handshakes, endpoint.handshakes),
-            (&self.handshakes_resumed, endpoint.handshakes_resumed),
-            (&self.handshakes_failed, endpoint.handshakes_failed),
-        ] {
-            // The endpoint keeps these counts, and they only grow.
-            counter.inner().store(count, Ordering::Relaxed);
-        }
-    }
-}
-
 /// All metrics of a node.
 #[derive(Debug)]
 pub struct Metrics {
@@ -244,102 +200,6 @@ pub struct Metrics {
     requests_shown: Gauge,
     threads: ThreadFamilies,
     refusals: Family<RefusalLabel, Counter>,
-    table_rows: BytesGauge<TableLabel>,
-    table_bytes: BytesGauge<TableLabel>,
-    session_bytes: BytesGauge<TableLabel>,
-    retention: retention::RetentionMetrics,
-    pool_limit: BytesGauge<PoolLabel>,
-    pool_used: BytesGauge<PoolLabel>,
-    pool_resident: BytesGauge<PoolLabel>,
-    pool_damaged: BytesGauge<PoolLabel>,
-    reply_bytes: Gauge,
-    snapshot_bytes: Gauge,
-    endpoint: EndpointMetrics,
-    lease_live: Gauge,
-    client_leases: Gauge,
-    attached_regions: Gauge,
-    draining_regions: Gauge,
-    disk: DiskMetrics,
-    rdma: RdmaMetrics,
-    tenants: TenantMetrics,
-}
-
-/// RDMA metrics. A node does not see RDMA READs, so clients count those.
-#[derive(Debug)]
-struct RdmaMetrics {
-    transport: Family<[(&'static str, &'static str); 1], Gauge>,
-    pairs: Gauge,
-    domains: Gauge,
-    windows: Gauge,
-    registered_bytes: Gauge,
-    failures: Counter,
-}
-
-impl RdmaMetrics {
-    fn new(r: &mut Registry) -> Self {
-        Self {
-            transport: metric(r, "transport", "The best path for other hosts"),
-            pairs: metric(r, "rdma_queue_pairs", "Queue pairs of clients"),
-            domains: metric(r, "rdma_domains", "Protection domains for READs"),
-            windows: metric(r, "rdma_memory_regions", "Memory regions that hold rows"),
-            registered_bytes: metric(r, "rdma_registered_bytes", "Memory pinned for the device"),
-            failures: metric(r, "rdma_failures", "Sessions and registrations that failed"),
-        }
-    }
-
-    fn set(&self, rdma: &RdmaFigures) {
-        let best = if rdma.is_offered { "rdma" } else { "quic" };
-        self.transport.get_or_create(&[("transport", best)]).set(1);
-        self.pairs.set(rdma.pairs as i64);
-        self.domains.set(rdma.domains as i64);
-        self.windows.set(rdma.windows as i64);
-        self.registered_bytes.set(rdma.registered_bytes as i64);
-        self.failures
-            .inner()
-            .store(rdma.failures, Ordering::Relaxed);
-    }
-}
-
-/// Metrics of the write-ahead log and its disk.
-#[derive(Debug)]
-struct DiskMetrics {
-    log_bytes: Gauge,
-    checkpoint_bytes: Gauge,
-    free_bytes: Gauge,
-    recovering_shards: Gauge,
-    fault: Gauge,
-    syncs: Counter,
-    checkpoints: Counter,
-}
-
-impl DiskMetrics {
-    fn new(r: &mut Registry) -> Self {
-        Self {
-            log_bytes: metric(r, "log_bytes", "Disk that the write-ahead log takes"),
-            checkpoint_bytes: metric(r, "checkpoint_bytes", "Disk that checkpoints take"),
-            free_bytes: metric(r, "disk_free_bytes", "What their disk has left"),
-            recovering_shards: metric(r, "recovering_shards", "Shards being recovered"),
-            fault: metric(
-                r,
-                "disk_fault",
-                "1 while the disk is full, failed or damaged",
-            ),
-            syncs: metric(r, "log_syncs", "Groups of entries written and fsynced"),
-            checkpoints: metric(r, "checkpoints", "Checkpoints of shards made"),
-        }
-    }
-
-    fn set(&self, Figures { log, disk, .. }: &Figures) {
-        self.log_bytes.set(log.log_bytes as i64);
-        self.checkpoint_bytes.set(log.checkpoint_bytes as i64);
-        self.free_bytes.set(log.free_bytes as i64);
-        self.recovering_shards.set(disk.recovering_shards.into());
-        self.fault.set(disk.fault.is_some().into());
-        self.syncs.inner().store(log.syncs, Ordering::Relaxed);
-        self.checkpoints
-            .inner()
-            .store(log.checkpoints, Ordering::Relaxed);
-    }
 }
 
 impl Default for Metrics {
@@ -382,32 +242,6 @@ impl Metrics {
             threads: ThreadFamilies::new(r),
             requests_shown: metric(r, "requests", "Requests being worked on"),
             refusals: metric(r, "refusals", "Requests and parts refused, by kind"),
-            table_rows: metric(r, "table_rows", "Rows held of a table"),
-            table_bytes: with_unit(r, "table", "Memory held of a table", Unit::Bytes),
-            session_bytes: with_unit(r, "push_sessions", "Memory of sessions", Unit::Bytes),
-            retention: retention::RetentionMetrics::new(r),
-            pool_limit: with_unit(r, "pool_limit", "What a pool may hold", Unit::Bytes),
-            pool_used: with_unit(r, "pool_used", "What regions have taken", Unit::Bytes),
-            pool_resident: with_unit(r, "pool_resident", "What the system holds", Unit::Bytes),
-            pool_damaged: metric(
-                r,
-                "pool_damaged_regions",
-                "Regions kept over a restart that were damaged, and are not served",
-            ),
-            reply_bytes: metric(r, "reply_bytes", "Bytes of answers under way"),
-            snapshot_bytes: metric(r, "snapshot_bytes", "Memory of the snapshots being taken"),
-            endpoint: EndpointMetrics::new(r),
-            lease_live: metric(r, "lease_live", "1 while mutable shards may be served"),
-            client_leases: metric(r, "client_leases", "Leases of clients that read in place"),
-            attached_regions: metric(r, "attached_regions", "Regions that clients have attached"),
-            draining_regions: metric(
-                r,
-                "draining_regions",
-                "Dropped regions that clients may still be reading",
-            ),
-            disk: DiskMetrics::new(r),
-            rdma: RdmaMetrics::new(r),
-            tenants: TenantMetrics::new(r),
             registry,
         }
     }
@@ -428,68 +262,24 @@ impl Metrics {
         if matches!(refusal, Refusal::NonFinite { .. }) {
             self.rejected_nonfinite.inc();
         }
-        self.refusals
-            .get_or_create(&RefusalLabel {
-                kind: kind_of(refusal),
-            })
-            .inc();
+        let kind = kind_of(refusal);
+        self.refusals.get_or_create(&RefusalLabel { kind }).inc();
     }
 
     /// The Prometheus text, with the gauges set from `figures`. Tables beyond the label limit are
     /// summed under one label.
     #[must_use]
     pub fn text(&self, figures: &Figures) -> String {
-        self.table_rows.clear();
-        self.table_bytes.clear();
-        self.session_bytes.clear();
-        self.retention.clear();
-        for (at, t) in figures.tables.iter().enumerate() {
-            let label = if at < METRIC_TABLES_MAX {
-                TableLabel {
-                    tenant: t.tenant.clone(),
-                    table: t.table.clone(),
-                }
-            } else {
-                TableLabel {
-                    tenant: String::new(),
-                    table: "(others)".into(),
-                }
-            };
-            self.table_rows.get_or_create(&label).inc_by(t.rows);
-            self.table_bytes.get_or_create(&label).inc_by(t.bytes);
-            self.session_bytes
-                .get_or_create(&label)
-                .inc_by(t.session_bytes);
-            t.retention.inspect(|own| self.retention.add(&label, own));
-        }
-        for p in &figures.pools {
-            let label = PoolLabel {
-                pool: p.pool.clone(),
-            };
-            self.pool_limit.get_or_create(&label).set(p.limit_bytes);
-            self.pool_used.get_or_create(&label).set(p.used_bytes);
-            self.pool_resident
-                .get_or_create(&label)
-                .set(p.resident_bytes);
-            self.pool_damaged
-                .get_or_create(&label)
-                .set(p.damaged_regions.into());
-        }
-        self.reply_bytes.set(figures.reply_bytes as i64);
-        self.snapshot_bytes.set(figures.snapshot_bytes as i64);
         self.requests_shown.set(self.requests.get() as i64);
-        self.endpoint.set(&figures.endpoint);
-        self.lease_live.set(figures.lease_live.into());
-        self.client_leases.set(figures.sharing.leases as i64);
-        self.attached_regions.set(figures.sharing.attached as i64);
-        self.draining_regions.set(figures.sharing.draining as i64);
-        self.disk.set(figures);
-        self.rdma.set(&figures.rdma);
-        self.tenants.set(&figures.tenants);
-        let mut text = String::new();
-        encode(&mut text, &self.registry).expect("writing to a string cannot fail");
-        text
+        text_of(&self.registry) + &text_of(&scrape::registry_of(figures)) + "# EOF\n"
     }
+}
+
+/// The Prometheus text of a registry, without the line that ends a scrape.
+fn text_of(registry: &Registry) -> String {
+    let mut text = String::new();
+    encode_registry(&mut text, registry).expect("writing to a string cannot fail");
+    text
 }
 
 /// Registers a new counter, gauge or family, and returns a handle to it.
@@ -539,6 +329,7 @@ const fn kind_of(refusal: &Refusal) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::limits::METRIC_TABLES_MAX;
 
     /// The number of series is bounded, dropped tables vanish, and label values are escaped.
     #[test]
@@ -571,7 +362,10 @@ mod tests {
         assert!(text.contains("table=\"(others)\"} 500\n"));
         // Rows, memory and sessions of each table.
         assert!(text.lines().count() < 3 * METRIC_TABLES_MAX + 170);
-        let text = metrics.text(&Figures::default());
+        let mut figures = Figures::default();
+        figures.rdma.is_offered = true;
+        let text = metrics.text(&figures);
+        assert!(!text.contains("transport=\"quic\""));
         assert!(!text.contains("table=\""));
     }
 }

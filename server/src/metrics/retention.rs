@@ -6,10 +6,10 @@
 use mneme_proto::retention::RetentionReport;
 use prometheus_client::registry::{Registry, Unit};
 
-use super::{BytesGauge, TableLabel, metric, with_unit};
+use super::{GaugeFamily, TableLabel, metric, with_unit};
 
 #[derive(Debug)]
-pub(super) struct RetentionMetrics([BytesGauge<TableLabel>; 6]);
+pub(super) struct RetentionMetrics([GaugeFamily<TableLabel>; 6]);
 
 impl RetentionMetrics {
     pub(super) fn new(r: &mut Registry) -> Self {
@@ -34,10 +34,6 @@ impl RetentionMetrics {
                 Unit::Bytes,
             ),
         ])
-    }
-
-    pub(super) fn clear(&self) {
-        self.0.iter().for_each(BytesGauge::clear);
     }
 
     pub(super) fn add(&self, label: &TableLabel, report: &RetentionReport) {

@@ -1,11 +1,10 @@
 //! The metrics of the checks of files.
 
-use prometheus_client::encoding::text::encode_registry;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use super::metric;
+use super::{metric, text_of};
 
 #[derive(Debug)]
 pub(crate) struct ScrubMetrics {
@@ -38,8 +37,6 @@ impl ScrubMetrics {
     /// The metrics as Prometheus text, without the closing `# EOF` line.
     pub(crate) fn text(&self, remaining: usize) -> String {
         self.remaining.set(remaining as i64);
-        let mut text = String::new();
-        encode_registry(&mut text, &self.registry).expect("writing to a string cannot fail");
-        text
+        text_of(&self.registry)
     }
 }
