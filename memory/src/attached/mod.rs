@@ -218,32 +218,10 @@ fn refetch_headers<'a>(regions: impl IntoIterator<Item = &'a Attached>) {
 }
 
 fn check(header: &RegionHeader, wanted: &AttachSpec) -> Result<(), AttachError> {
-    let same = |what, found: String, wanted: String| {
-        if found == wanted {
-            return Ok(());
-        }
-        Err(AttachError::Other {
-            what,
-            found,
-            wanted,
-        })
-    };
-    same(
-        "cluster",
-        header.cluster.to_string(),
-        wanted.cluster.to_string(),
-    )?;
-    same("shard", header.shard.to_string(), wanted.shard.to_string())?;
-    same(
-        "region",
-        header.region.to_string(),
-        wanted.region.to_string(),
-    )?;
-    same(
-        "generation",
-        header.generation.to_string(),
-        wanted.generation.to_string(),
-    )?;
+    check_same("cluster", header.cluster, wanted.cluster)?;
+    check_same("shard", header.shard, wanted.shard)?;
+    check_same("region", header.region, wanted.region)?;
+    check_same("generation", header.generation, wanted.generation)?;
     if !matches!(header.state, RegionState::Sealed | RegionState::Mutable) {
         return Err(AttachError::State(header.state));
     }
@@ -255,9 +233,20 @@ fn check(header: &RegionHeader, wanted: &AttachSpec) -> Result<(), AttachError> 
         }
         LayoutKind::State => 0,
     };
-    same(
-        "stride",
-        header.stride_bytes.to_string(),
-        stride.to_string(),
-    )
+    check_same("stride", header.stride_bytes, stride)
+}
+
+fn check_same<T: Eq + ToString>(
+    what: &'static str,
+    found: T,
+    wanted: T,
+) -> Result<(), AttachError> {
+    if found == wanted {
+        return Ok(());
+    }
+    Err(AttachError::Other {
+        what,
+        found: found.to_string(),
+        wanted: wanted.to_string(),
+    })
 }

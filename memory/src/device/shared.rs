@@ -48,14 +48,8 @@ impl SharedDevice {
     pub fn received(file: OwnedFd) -> io::Result<Arc<Self>> {
         let file = File::from(file);
         let about = file.metadata()?;
-        Self::new(
-            file,
-            if about.is_file() {
-                about.len()
-            } else {
-                u64::MAX
-            },
-        )
+        let bytes = about.is_file().then_some(about.len());
+        Self::new(file, bytes.unwrap_or(u64::MAX))
     }
 
     /// Opens the pool in `file`. It maps nothing past `bytes`, where a read would kill the process.

@@ -84,17 +84,14 @@ impl<D: Directory> ExtentTable<D> {
             next = run.end;
         }
         free.give(next..geometry.extents);
-        let spare = BTreeMap::new();
-        (
-            Self {
-                directory,
-                records,
-                unused,
-                free,
-                spare,
-            },
-            damaged,
-        )
+        let table = Self {
+            directory,
+            records,
+            unused,
+            free,
+            spare: BTreeMap::new(),
+        };
+        (table, damaged)
     }
 
     pub(super) const fn directory(&self) -> &D {
@@ -249,11 +246,8 @@ impl<D: Directory> ExtentTable<D> {
 
     /// Frees a region and its entry.
     pub(super) fn release(&mut self, entry: u32) {
-        let runs = end(
-            &mut self.directory,
-            entry,
-            &mut self.records[entry as usize],
-        );
+        let record = &mut self.records[entry as usize];
+        let runs = end(&mut self.directory, entry, record);
         self.give(&runs);
         self.free
             .give(self.spare.remove(&entry).unwrap_or_default());

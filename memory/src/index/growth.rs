@@ -12,9 +12,10 @@
 //! an extent at a time, after its last reader has dropped it (I-6).
 
 use std::mem;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 
 use arc_swap::ArcSwapOption;
+use mneme_host::sync::{read_lock, write_lock};
 use rustc_hash::FxHashMap;
 
 use crate::index::{Lookup, Table};
@@ -55,7 +56,7 @@ impl Index {
             Lookup::Hit(hit) => Some(hit),
             Lookup::Missing => None,
             Lookup::Spilled => {
-                let spill = self.spill.read().unwrap_or_else(PoisonError::into_inner);
+                let spill = read_lock(&self.spill);
                 if let Some(slot) = spill.get(&key)
                     && let Some(hit) = check(*slot)
                 {
@@ -273,11 +274,7 @@ impl IndexWriter {
                 Growth::Moving { next, cursor: 0 }
             }
             Growth::Moving { next, .. } => {
-                let spill = self
-                    .shared
-                    .spill
-                    .read()
-                    .unwrap_or_else(PoisonError::into_inner);
+                let spill = read_lock(&self.shared.spill);
                 let keys = spill.keys().copied().collect();
                 Growth::Respilling { next, keys }
             }
@@ -336,11 +333,7 @@ impl IndexWriter {
 
     /// Tries to move a key from the spill map into the next table.
     fn respill(&self, next: &Table, key: u64) {
-        let mut spill = self
-            .shared
-            .spill
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut spill = write_lock(&self.shared.spill);
         let Some(slot) = spill.get(&key).copied() else {
             return;
         };
@@ -357,11 +350,7 @@ impl IndexWriter {
     fn put(&self, table: &Table, key: u64, slot: u64) {
         let candidates = table.candidates(key);
         if !table.put(&candidates, slot) {
-            let mut spill = self
-                .shared
-                .spill
-                .write()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut spill = write_lock(&self.shared.spill);
             spill.insert(key, slot);
             table.mark_spilled(&candidates);
         }
@@ -434,11 +423,7 @@ impl IndexWriter {
             return;
         };
         if !home.remove(&home.candidates(key), slot) {
-            let mut spill = self
-                .shared
-                .spill
-                .write()
-                .unwrap_or_else(PoisonError::into_inner);
+            let mut spill = write_lock(&self.shared.spill);
             spill.remove(&key);
         }
         self.entries -= 1;

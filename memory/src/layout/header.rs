@@ -96,6 +96,13 @@ pub enum LayoutKind {
 }
 
 impl LayoutKind {
+    pub(crate) const fn sealed(keyed: bool) -> Self {
+        match keyed {
+            true => Self::SealedHashed,
+            false => Self::SealedDense,
+        }
+    }
+
     const fn from_code(code: u32) -> Option<Self> {
         match code {
             1 => Some(Self::SealedDense),

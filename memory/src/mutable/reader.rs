@@ -98,10 +98,7 @@ impl MutableReader {
     /// # Errors
     /// The operating system's error, or `NotFound` if the shard has no memory.
     pub fn share(&self) -> io::Result<OwnedFd> {
-        match self.shared.rows.region() {
-            Some(region) => region.share(),
-            None => Err(io::ErrorKind::NotFound.into()),
-        }
+        self.slab().region().ok_or(io::ErrorKind::NotFound)?.share()
     }
 
     /// Reads the rows of `keys` into `out`, `row_bytes` each, in the order of the keys.

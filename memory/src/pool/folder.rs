@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 
 use mneme_host::sync::lock;
 use mneme_proto::ids::ClusterId;
-use rustix::fs::{FallocateFlags, StatVfs, fstatfs, fstatvfs};
+use rustix::fs::{FallocateFlags, fstatfs, fstatvfs};
 
 use crate::layout::header::{RegionHeader, RegionState};
 use crate::layout::plan;
@@ -160,7 +160,7 @@ impl Folder {
 
     /// Checks that the file system can hold the pool's limit, which includes the kept regions.
     fn check_room(&self, limit: u64) -> Result<(), String> {
-        let system = room(&self.lock).map_err(|e| e.to_string())?;
+        let system = fstatvfs(&self.lock).map_err(|e| e.to_string())?;
         let total = system.f_blocks * system.f_frsize;
         if limit > total {
             return Err(format!(
@@ -227,10 +227,6 @@ fn open_file(path: &Path, new: bool) -> io::Result<File> {
         options.create(true).truncate(false);
     }
     options.open(path)
-}
-
-fn room(file: &File) -> io::Result<StatVfs> {
-    Ok(fstatvfs(file)?)
 }
 
 /// Checks that the file system can preallocate, and can punch the holes that free a region.

@@ -296,13 +296,10 @@ impl Pool {
         let Some(found) = other else {
             return Ok(());
         };
-        Err(PoolError::Unfit {
-            spec: self.spec.to_string(),
-            why: format!(
-                "it holds rows of cluster {found}, the catalogue is of cluster {cluster}: give \
-                 another folder"
-            ),
-        })
+        Err(self.unfit(format!(
+            "it holds rows of cluster {found}, the catalogue is of cluster {cluster}: give \
+             another folder"
+        )))
     }
 
     /// Removes the regions of an earlier process that [`crate::SealedShard::adopt`] has not taken
@@ -342,10 +339,7 @@ impl Pool {
         self.used_bytes
             .fetch_update(Ordering::Relaxed, Ordering::Relaxed, more)
             .map_err(|used| PoolError::Full { asked, used, limit })?;
-        Ok(Reservation {
-            pool: Arc::clone(self),
-            bytes: asked,
-        })
+        Ok(self.counted(asked))
     }
 
     pub(crate) fn register(&self, region: &Arc<Region>) {
@@ -446,10 +440,7 @@ impl Reservation {
     pub(crate) fn split(&mut self, bytes: u64) -> Self {
         assert!(bytes <= self.bytes, "splitting more than was taken");
         self.bytes -= bytes;
-        Self {
-            pool: Arc::clone(&self.pool),
-            bytes,
-        }
+        self.pool.counted(bytes)
     }
 
     /// Merges another `Reservation` of the same pool into this one.

@@ -16,7 +16,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use mneme_host::sync::lock;
 use mneme_proto::control::PoolEntry;
@@ -360,10 +360,7 @@ impl Drop for Region {
         }
         // Punch a hole: after a plain close, holders of a shared descriptor would keep memory alive
         // that the pool does not count.
-        let bytes = *store
-            .bytes
-            .get_mut()
-            .unwrap_or_else(PoisonError::into_inner);
+        let bytes = *lock(&store.bytes);
         if bytes > 0 {
             // A drop cannot report an error, and a failure is no worse than a plain close.
             let _ = store.punch(0, bytes);

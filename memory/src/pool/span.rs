@@ -147,10 +147,7 @@ impl Span {
 
     /// Frees the memory of `[from, to)` of the span. The caller updates the pool's accounting.
     pub(crate) fn give_back(&self, from: u64, to: u64) -> io::Result<()> {
-        if from == to {
-            return Ok(());
-        }
-        if self.region.stays() {
+        if from == to || self.region.stays() {
             return Ok(());
         }
         match &self.region.backing {

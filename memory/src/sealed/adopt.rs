@@ -126,11 +126,7 @@ impl SealedInfo {
     /// Whether the region with `header`, left by an earlier process, holds this file's rows in the
     /// expected layout. A larger index is accepted, because earlier releases allocated more.
     fn is_of(&self, header: &RegionHeader, load: &LoadAs, pool: &Pool) -> bool {
-        let kind = if self.keyed {
-            LayoutKind::SealedHashed
-        } else {
-            LayoutKind::SealedDense
-        };
+        let kind = LayoutKind::sealed(self.keyed);
         let index_bytes = if self.keyed {
             pool.rounded(plan::sealed_index_bytes(self.rows))
         } else {

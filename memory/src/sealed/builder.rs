@@ -299,11 +299,7 @@ fn header_of(spec: &SealedSpec, stride: u64, slab: &Slab, index: Option<&Piece>)
         generation: spec.generation,
         state: RegionState::Loading,
         primary_since: Epoch(0),
-        kind: if spec.keyed {
-            LayoutKind::SealedHashed
-        } else {
-            LayoutKind::SealedDense
-        },
+        kind: LayoutKind::sealed(spec.keyed),
         slots: slab.slots(),
         rows: 0,
         stride_bytes: stride,

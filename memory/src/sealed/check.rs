@@ -10,7 +10,7 @@ use mneme_proto::limits::DIGEST_CHUNK_BYTES;
 use rustix::fs::Advice;
 
 use super::disk::advise;
-use super::error::io_at;
+use super::error::{damaged, io_at};
 use super::file::{LoadAs, SealedFileError, SealedInfo};
 use super::{HEAD_BYTES, SealedShard, content_offset};
 use crate::limits::{CHECKED_BYTES_AT_ONCE, HEADER_PAGE_BYTES};
@@ -49,15 +49,11 @@ impl SealedShard {
             evict(range);
             crc
         };
-        let damaged = |why: &str| SealedFileError::Head {
-            path: path.to_owned(),
-            why: why.into(),
-        };
         let chunks = info.digests.chunks.len() as u64;
         let content = content_offset(chunks);
         let padding = read(HEADER_PAGE_BYTES + HEAD_BYTES + 4 * chunks..content)?;
         if padding.iter().any(|byte| *byte != 0) {
-            return Err(damaged("the padding behind its head is damaged"));
+            return Err(damaged(path, "the padding behind its head is damaged"));
         }
         for chunk in 0..chunks {
             let start = content + chunk * DIGEST_CHUNK_BYTES;
@@ -67,7 +63,7 @@ impl SealedShard {
         if info.ids.end - info.ids.start >= 4 {
             let end = info.ids.end - 4;
             if read(end..info.ids.end)? != crc_of(info.ids.start..end)?.to_le_bytes() {
-                return Err(damaged("its string ids are damaged"));
+                return Err(damaged(path, "its string ids are damaged"));
             }
         }
         Ok(info.digests.combined)

@@ -170,3 +170,11 @@ pub(super) fn io_at<'a>(
         source,
     }
 }
+
+/// The error for a file whose head, padding or string ids are damaged.
+pub(super) fn damaged(path: &Path, why: impl Into<String>) -> SealedFileError {
+    SealedFileError::Head {
+        path: path.to_owned(),
+        why: why.into(),
+    }
+}

@@ -35,7 +35,7 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout, Unaligne
 
 use super::disk::{BadBlock, advise, with_suffix};
 pub use super::error::SealedFileError;
-use super::error::io_at;
+use super::error::{damaged, io_at};
 use super::{Digests, HEAD_BYTES, SealedBuilder, SealedShard, SealedSpec, content_offset};
 use crate::ids::StringIds;
 use crate::layout::header::{LayoutKind, PlaneLayout, RegionHeader};
@@ -382,9 +382,7 @@ impl SealedInfo {
         let mut ids = StringIds::new(pool);
         if let Some((list, crc)) = bytes.split_last_chunk() {
             if crc32c::crc32c(list) != u32::from_le_bytes(*crc) {
-                let path = path.to_owned();
-                let why = "its string ids are damaged".into();
-                return Err(SealedFileError::Head { path, why });
+                return Err(damaged(path, "its string ids are damaged"));
             }
             ids.add(IdList(list))?;
         }
@@ -418,17 +416,12 @@ fn read_head(
     length: u64,
     header: &RegionHeader,
 ) -> Result<(Head, Digests), SealedFileError> {
-    let refuse = |why: String| SealedFileError::Head {
-        path: path.to_owned(),
-        why,
-    };
     let mut head = Head::new_zeroed();
     file.read_exact(head.as_mut_bytes())
         .map_err(io_at("reading", path))?;
     if head.magic.get() != MAGIC {
-        return Err(refuse(
-            "not a sealed shard: its head is not 'mnemesea'".into(),
-        ));
+        let why = "not a sealed shard: its head is not 'mnemesea'";
+        return Err(damaged(path, why));
     }
     if head.version.get() != VERSION {
         return Err(SealedFileError::Version {
@@ -442,11 +435,7 @@ fn read_head(
     let keyed = head.keyed.get();
     let content = head.content_bytes.get();
     let stride = plan::sealed_stride(row_bytes, keyed == 1);
-    let kind = if keyed == 1 {
-        LayoutKind::SealedHashed
-    } else {
-        LayoutKind::SealedDense
-    };
+    let kind = LayoutKind::sealed(keyed == 1);
     let sound = keyed <= 1
         && (1..=ROW_BYTES_MAX).contains(&row_bytes)
         && rows <= SLOTS_MAX
@@ -454,9 +443,8 @@ fn read_head(
         && head.chunks.get() == content.div_ceil(DIGEST_CHUNK_BYTES)
         && (header.kind, header.rows, header.stride_bytes) == (kind, rows, stride);
     if !sound {
-        return Err(refuse(
-            "its head contradicts itself or the header page".into(),
-        ));
+        let why = "its head contradicts itself or the header page";
+        return Err(damaged(path, why));
     }
     let offset = content_offset(head.chunks.get());
     let expected = (offset + content).saturating_add(head.ids_bytes.get());
@@ -476,10 +464,6 @@ fn read_head(
 /// Reads the chunk digests with their padding, and checks them and the head. The caller has checked
 /// the head against the file's length, so the allocation is smaller than the file.
 fn read_digests(file: &mut File, path: &Path, head: Head) -> Result<Digests, SealedFileError> {
-    let refuse = |why: String| SealedFileError::Head {
-        path: path.to_owned(),
-        why,
-    };
     let offset = content_offset(head.chunks.get());
     let mut rest = vec![0; (offset - HEADER_PAGE_BYTES - HEAD_BYTES) as usize];
     file.read_exact(&mut rest).map_err(io_at("reading", path))?;
@@ -487,9 +471,10 @@ fn read_digests(file: &mut File, path: &Path, head: Head) -> Result<Digests, Sea
     let found = head.crc.get();
     let computed = head_crc(head, digests);
     if found != computed {
-        return Err(refuse(format!(
+        let why = format!(
             "head or chunk digests are damaged: CRC32C is {found:08x}, bytes give {computed:08x}"
-        )));
+        );
+        return Err(damaged(path, why));
     }
     let chunks = digests
         .chunks_exact(4)
@@ -499,9 +484,8 @@ fn read_digests(file: &mut File, path: &Path, head: Head) -> Result<Digests, Sea
     let stride = plan::sealed_stride(head.row_bytes.get(), keyed);
     let digests = Digests::of_chunks(chunks, head.rows.get(), stride, keyed);
     if digests.combined != head.combined.get() {
-        return Err(refuse(
-            "its combined digest is not that of its chunks".into(),
-        ));
+        let why = "its combined digest is not that of its chunks";
+        return Err(damaged(path, why));
     }
     Ok(digests)
 }

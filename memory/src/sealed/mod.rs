@@ -273,10 +273,7 @@ impl SealedShard {
     /// # Errors
     /// The operating system's error, or `NotFound` if the shard has no memory.
     pub fn share(&self) -> io::Result<OwnedFd> {
-        match self.region() {
-            Some(region) => region.share(),
-            None => Err(io::ErrorKind::NotFound.into()),
-        }
+        self.region().ok_or(io::ErrorKind::NotFound)?.share()
     }
 
     pub(crate) fn slab(&self) -> &Slab {
