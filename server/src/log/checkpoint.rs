@@ -175,12 +175,7 @@ pub(super) fn read(
     rows_after: impl Fn(LogIndex) -> u64,
     between: &mut Between<'_>,
 ) -> Result<LogIndex> {
-    let mut reader = Reader {
-        file,
-        bytes: file.bytes()?,
-        start: 0,
-        offset: 0,
-    };
+    let mut reader = Reader::new(file)?;
     let header = reader.header(journal)?;
     let mut work = Work::default();
     let mut record = Vec::new();
@@ -216,12 +211,7 @@ pub(super) fn check(
     between: &mut Between<'_>,
 ) -> Result<LogIndex> {
     file.evict();
-    let mut reader = Reader {
-        file,
-        bytes: file.bytes()?,
-        start: 0,
-        offset: 0,
-    };
+    let mut reader = Reader::new(file)?;
     if reader.header(journal)?.bytes != reader.bytes {
         return Err(reader.damaged("the checkpoint has another length than its header says"));
     }
@@ -263,12 +253,7 @@ pub(super) fn read_intact(
     journal: JournalId,
     take: &mut dyn FnMut(&mut Work) -> Result<()>,
 ) -> Result<Readable> {
-    let mut reader = Reader {
-        file,
-        bytes: file.bytes()?,
-        start: 0,
-        offset: 0,
-    };
+    let mut reader = Reader::new(file)?;
     let mut readable = Readable::default();
     let mut work = Work::default();
     let mut record = Vec::new();
@@ -310,7 +295,16 @@ struct Reader<'a> {
     offset: u64,
 }
 
-impl Reader<'_> {
+impl<'a> Reader<'a> {
+    fn new(file: &'a dyn DiskFile) -> Result<Self> {
+        Ok(Self {
+            file,
+            bytes: file.bytes()?,
+            start: 0,
+            offset: 0,
+        })
+    }
+
     fn damaged(&self, why: impl std::fmt::Display) -> LogError {
         LogError::damaged(self.file.path(), self.start, why)
     }

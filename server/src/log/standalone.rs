@@ -8,7 +8,7 @@ use mneme_host::sync::lock;
 use mneme_proto::ids::LogIndex;
 
 use super::disk::{Disk, Folder, Result};
-use super::{JournalId, Log, LogError, Primary, checkpoint};
+use super::{JournalId, Log, Primary, checkpoint};
 
 /// The journal that the header of a standalone checkpoint names.
 pub(super) const NO_JOURNAL: JournalId = JournalId(0);
@@ -39,20 +39,11 @@ impl Log {
         let tail = Vec::from_iter(tail);
         drop(closed);
         let temporary = format!("{name}.tmp");
-        let mut between = |_| match self.is_closed() {
-            true => Err(LogError::Interrupted),
-            false => Ok(()),
-        };
+        let mut between = |_| self.check_open();
         let file = disk.create(&temporary)?;
-        checkpoint::write_copy(
-            &*file,
-            NO_JOURNAL,
-            head,
-            tail,
-            || Ok(lock(shard)),
-            &mut between,
-        )
-        .inspect_err(|_| drop(disk.remove(&temporary)))?;
+        let locked = || Ok(lock(shard));
+        checkpoint::write_copy(&*file, NO_JOURNAL, head, tail, locked, &mut between)
+            .inspect_err(|_| drop(disk.remove(&temporary)))?;
         disk.rename(&temporary, name)?;
         disk.sync()
     }

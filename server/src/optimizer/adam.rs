@@ -138,9 +138,7 @@ impl Adam {
 
 /// `base^exponent` using only multiplications, so that every machine gets the same bits. A libm's
 /// `pow` does not guarantee that.
-fn power(base: f64, exponent: u64) -> f64 {
-    let mut base = base;
-    let mut exponent = exponent;
+fn power(mut base: f64, mut exponent: u64) -> f64 {
     let mut result = 1.0;
     while exponent > 0 {
         if exponent & 1 == 1 {

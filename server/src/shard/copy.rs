@@ -217,21 +217,12 @@ impl<R: Rows> Shard<R> {
 
     /// Appends the head of a copy that starts without push sessions and without seals.
     pub fn copy_head_without_sessions(&self, out: &mut Vec<u8>) {
-        let Applied {
-            epoch,
-            index,
-            time_ms,
-            retained,
-            ..
-        } = self.applied;
-        Applied {
-            epoch,
-            index,
-            time_ms,
-            retained,
-            ..Applied::default()
-        }
-        .encode(out);
+        let head = Applied {
+            seals: Vec::new(),
+            sessions: Sessions::default(),
+            ..self.applied
+        };
+        head.encode(out);
     }
 
     /// Fills `work.entry` with the next piece of a copy: up to `most` rows from `cursor`, which

@@ -196,6 +196,13 @@ impl Rows for MutableWriter {
     }
 }
 
+/// Reserves memory for more rows and for their string ids.
+pub(super) fn reserve(store: &mut impl Rows, rows: u64, id_bytes: u64) -> Result<(), Refusal> {
+    let reserved = store.ids_mut().reserve(id_bytes);
+    reserved.map_err(|error| refusal_of(&error))?;
+    store.reserve(rows)
+}
+
 /// Converts a failed allocation into the refusal that the peer receives.
 #[must_use]
 pub fn refusal_of(error: &PoolError) -> Refusal {

@@ -147,10 +147,7 @@ impl From<&Refused> for Refusal {
                 text => text,
             };
             // Clients of every release treat this refusal as the sequence's final outcome.
-            Self::Mode {
-                mode: "the push".into(),
-                why: why.into(),
-            }
+            Self::mode("the push", why)
         })
     }
 }

@@ -6,10 +6,11 @@
 use mneme_memory::StringIds;
 use mneme_proto::refusal::Refusal;
 
+use super::Shard;
 use super::effects::Effects;
+use super::memory_rows::reserve;
 use super::rows::Rows;
 use super::work::Work;
-use super::{Shard, refusal_of};
 
 /// The store that rows move into, or why it could not take them.
 pub(super) type Relocation<R> = Option<Box<Result<R, Refusal>>>;
@@ -25,12 +26,6 @@ pub(super) fn apply_to(target: &mut Result<impl Rows, Refusal>, effects: &Effect
         Ok(()) => effects.apply(rows),
         Err(refusal) => *target = Err(refusal),
     }
-}
-
-fn reserve(store: &mut impl Rows, rows: u64, id_bytes: u64) -> Result<(), Refusal> {
-    let reserved = store.ids_mut().reserve(id_bytes);
-    reserved.map_err(|error| refusal_of(&error))?;
-    store.reserve(rows)
 }
 
 impl<R: Rows> Shard<R> {

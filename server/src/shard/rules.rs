@@ -252,15 +252,10 @@ impl TableRules {
     pub fn place(&self, key: u64, shard: u32) -> Result<u64, Refusal> {
         let (found, local) = match &self.dense {
             None => (shard_of_key(key, self.shards), 0),
-            Some(layout) => match layout.locate(key) {
-                Some(found) => found,
-                None => {
-                    return Err(Refusal::RowOutOfRange {
-                        row: key,
-                        rows: layout.rows(),
-                    });
-                }
-            },
+            Some(layout) => layout.locate(key).ok_or_else(|| Refusal::RowOutOfRange {
+                row: key,
+                rows: layout.rows(),
+            })?,
         };
         if found == shard {
             return Ok(local);

@@ -43,21 +43,13 @@ impl Sketch {
     /// [`Refusal::Limit`] if the pool has no room.
     pub(super) fn new(rules: &TableRules, rows: &impl Rows) -> Result<Self, Refusal> {
         let bytes = Self::bytes_for(rules);
-        let _charge = rows.charge(bytes).map_err(|refusal| match refusal {
-            Refusal::Limit {
-                asked, used, limit, ..
-            } => {
-                let what =
+        let _charge = rows.charge(bytes).map_err(|mut refusal| {
+            if let Refusal::Limit { what, .. } = &mut refusal {
+                *what =
                     "bytes of the node's pool for the table's sketch (lower its --sketch-bytes)"
                         .into();
-                Refusal::Limit {
-                    what,
-                    asked,
-                    used,
-                    limit,
-                }
             }
-            other => other,
+            refusal
         })?;
         let words = vec![0; (bytes as usize + size_of::<Bucket>()) / size_of::<u32>()];
         Ok(Self {

@@ -5,11 +5,12 @@ use mneme_proto::ids::{LogIndex, TableGeneration};
 use mneme_proto::refusal::Refusal;
 
 use super::entry::{Body, Entry, EntryId};
+use super::memory_rows::reserve;
 use super::rows::{Capacity, Rows};
 use super::sketch::is_admitted;
 use super::waiting::{PendingEffect, Waiting};
 use super::work::Work;
-use super::{Shard, Unfit, refusal_of};
+use super::{Shard, Unfit};
 
 impl<R: Rows> Shard<R> {
     /// The last applied entry.
@@ -96,9 +97,8 @@ impl<R: Rows> Shard<R> {
     /// Reserves `capacity` beyond what the uncommitted entries take.
     pub(crate) fn reserve_ahead(&mut self, capacity: Capacity) -> Result<(), Refusal> {
         let id_bytes = self.waiting.promised_id_bytes() + capacity.id_bytes.min(u32::MAX.into());
-        let reserved = self.rows.ids_mut().reserve(id_bytes);
-        reserved.map_err(|error| refusal_of(&error))?;
-        self.rows.reserve(self.waiting.promised() + capacity.rows)
+        let rows = self.waiting.promised() + capacity.rows;
+        reserve(&mut self.rows, rows, id_bytes)
     }
 
     /// Appends the entry that was just ordered to the uncommitted entries.

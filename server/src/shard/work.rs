@@ -10,13 +10,14 @@ use mneme_proto::string_ids::IdList;
 use zerocopy::little_endian::{F32, U64};
 use zerocopy::{FromBytes, IntoBytes};
 
+use super::Shard;
 use super::entry::Entry;
+use super::memory_rows::reserve;
 use super::narrow::Salt;
 use super::rows::{Capacity, Rows};
 use super::rules::TableRules;
 use super::sketch::Sketch;
 use super::waiting::{PendingEffect, Waiting};
-use super::{Shard, refusal_of};
 use crate::limits::{EFFECTS_AHEAD, SPARE_ENTRIES_BYTES};
 use crate::optimizer::{add, all_finite, all_finite_le};
 
@@ -503,11 +504,7 @@ impl Work {
         }
         self.inserts = inserts;
         let id_bytes = view.waiting.promised_id_bytes() + effects.new_id_bytes();
-        view.rows
-            .ids_mut()
-            .reserve(id_bytes)
-            .map_err(|error| refusal_of(&error))?;
-        view.rows.reserve(view.waiting.promised() + inserts)
+        reserve(&mut *view.rows, view.waiting.promised() + inserts, id_bytes)
     }
 
     /// Loads the row and state that effect `at` starts from: their values after all earlier
