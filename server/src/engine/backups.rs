@@ -37,6 +37,8 @@ pub(crate) struct PieceHeader {
 
 /// The kind of a frame that asks for a sealed shard's file. A `FileRequest` follows its header.
 pub(crate) const FILE_REQUEST: u64 = 1;
+/// The kind of a primary's message to a backup.
+pub(crate) const APPENDS: u64 = 0;
 
 /// The messages of which only the first pieces have arrived, by table and sending node.
 #[derive(Debug, Default)]

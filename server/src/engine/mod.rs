@@ -516,15 +516,11 @@ impl Engine {
     ) -> Result<(), Refusal> {
         // A final refusal: the old client ends the session, instead of holding later pushes back.
         if let Some(log) = self.log_of(table).filter(|log| log.fault().is_some()) {
-            return Err(Refusal::Limit {
-                what: "bytes of the node's disk".into(),
-                asked: DISK_RESERVE_BYTES,
-                used: 0,
-                limit: log.figures().free_bytes,
-            });
+            let free = log.figures().free_bytes;
+            let what = "bytes of the node's disk";
+            return Err(Refusal::too_large(what, DISK_RESERVE_BYTES, free));
         }
-        let local = table.places.get(shard.0 as usize);
-        let epoch = local.map_or(Epoch(0), |local| local.epoch);
+        let epoch = table.epoch_of(shard);
         let resolving = self.resolve_sequence(table, shard, epoch, session, sequence);
         resolving.await.map(drop)
     }

@@ -74,12 +74,9 @@ pub fn layout(table: &Table, view: &PullView<'_>) -> Result<Layout, Refusal> {
     let rows_at = statuses_at + keys + pad_to_8(keys);
     let bytes = rows_at + keys * row_bytes;
     if bytes > FRAME_BODY_BYTES_MAX as usize {
-        return Err(Refusal::Limit {
-            what: "bytes of a pull's answer".into(),
-            asked: bytes as u64,
-            used: 0,
-            limit: FRAME_BODY_BYTES_MAX.into(),
-        });
+        let limit = FRAME_BODY_BYTES_MAX.into();
+        let what = "bytes of a pull's answer";
+        return Err(Refusal::too_large(what, bytes as u64, limit));
     }
     Ok(Layout {
         row_bytes,
@@ -301,12 +298,7 @@ fn read_group(
     mut part: GroupReply<'_>,
     scratch: &mut Scratch,
 ) -> Result<BatchOutcome, Refusal> {
-    let PullContext {
-        table,
-        view,
-        moment,
-        ..
-    } = ask;
+    let PullContext { table, view, .. } = ask;
     let shard = group.shard.get();
     let epoch = Epoch(group.epoch.get());
     let generation = TableGeneration(view.header.generation.get());
@@ -330,7 +322,7 @@ fn read_group(
         }
         .map_err(|error| read_refused(&error, shard))?,
         Source::Mutable(mutable) => {
-            moment.check_lease()?;
+            ask.moment.check_lease()?;
             if part.row_bytes > rules.row_bytes {
                 read_with_state(rules, mutable, &mut part, &mut scratch.slots, local_keys)
             } else {
@@ -472,9 +464,7 @@ fn read_refused(error: &ReadError, shard: u32) -> Refusal {
         ReadError::Gone(_) => Refusal::NotServed {
             shard: ShardIndex(shard),
         },
-        other => Refusal::Internal {
-            why: other.to_string(),
-        },
+        other => Refusal::internal(other.to_string()),
     }
 }
 

@@ -66,14 +66,8 @@ impl From<LogError> for NodeError {
 }
 
 /// Records whether the node is stopping by itself, and why. Only the first reason is kept.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Stop(watch::Sender<Option<Arc<NodeError>>>);
-
-impl Default for Stop {
-    fn default() -> Self {
-        Self(watch::Sender::new(None))
-    }
-}
 
 impl Stop {
     /// Ends the node.

@@ -67,8 +67,7 @@ impl Node {
         // Sort the tables, so that the digest stays the same while nothing changes.
         ids.sort_unstable();
         for table in ids {
-            let cell = self.local_copies.table_cell(table);
-            let held = cell.lock().await;
+            let held = self.local_copies.lock_table(table).await;
             tables.extend(held.remembered().map(|mut table| {
                 let id = table.record.table;
                 let copies = held.copies.loaded();
@@ -76,18 +75,6 @@ impl Node {
                 table
             }));
         }
-        let term = self.catalogue.term();
-        let pools = self.pools();
-        let revoked = self.catalogue.revoked.list().await;
-        let roster = self.catalogue.roster.lock().await.clone();
-        RememberedTables::new(
-            &self.catalogue.registration,
-            term,
-            self.catalogue.follower.lineage(),
-            pools,
-            tables,
-            revoked,
-            roster,
-        )
+        RememberedTables::new(&self.catalogue, tables).await
     }
 }

@@ -287,14 +287,10 @@ pub(crate) fn on_this_thread<B: Background>(
         let _open = (local, tcp);
         super::serve(listeners, resources).await;
     };
-    let socket = None;
-    let tcp = TcpMode::Off;
-    Ok((
-        Bound {
-            endpoint,
-            socket,
-            tcp,
-        },
-        serve,
-    ))
+    let bound = Bound {
+        endpoint,
+        socket: None,
+        tcp: TcpMode::Off,
+    };
+    Ok((bound, serve))
 }

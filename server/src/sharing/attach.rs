@@ -5,7 +5,7 @@ use std::os::fd::OwnedFd;
 
 use mneme_memory::region::Region;
 use mneme_proto::control::{AttachedShard, NodeResponse};
-use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration};
+use mneme_proto::ids::{ShardIndex, TableGeneration};
 use mneme_proto::limits::LOCAL_FILES_MAX;
 use mneme_proto::refusal::Refusal;
 
@@ -54,8 +54,7 @@ impl SharedRegions {
         let mut attached = Vec::new();
         let mut files = Vec::new();
         for shard in shards {
-            let local = table.places.get(shard.0 as usize);
-            let epoch = local.map_or(Epoch(0), |local| local.epoch);
+            let epoch = table.epoch_of(*shard);
             let moment = lease.moment();
             let source = table.source(generation, shard.0, epoch)?;
             let (region, memory) = match source {

@@ -186,19 +186,13 @@ impl Lane {
             })??;
             return piece(shard, rows, PieceKind::Walked);
         }
-        let rows = point.rows;
-        let log_index = point.log_index;
-        let clock = point.clock;
+        let end = PieceKind::End {
+            rows: point.rows,
+            log_index: point.log_index,
+            clock: point.clock,
+        };
         points.pop_front();
-        piece(
-            shard,
-            RowBatch::default(),
-            PieceKind::End {
-                rows,
-                log_index,
-                clock,
-            },
-        )
+        piece(shard, RowBatch::default(), end)
     }
 
     /// Reads a batch from the shard's slots. Returns `None` if its rows are no longer served here,

@@ -44,12 +44,7 @@ impl Tables {
 
     /// Inserts a table, replacing any earlier snapshot of it.
     pub fn put(&self, table: Arc<Table>) {
-        self.map.rcu(|map| {
-            let mut map = FxHashMap::clone(map);
-            map.insert(table.id, Arc::clone(&table));
-            map
-        });
-        self.changed.notify_waiters();
+        self.change(|map| drop(map.insert(table.id, Arc::clone(&table))));
     }
 
     /// Replaces several tables at once. Tables that were removed meanwhile are not added again.
@@ -57,21 +52,23 @@ impl Tables {
         if tables.is_empty() {
             return;
         }
-        self.map.rcu(|map| {
-            let mut map = FxHashMap::clone(map);
+        self.change(|map| {
             for table in tables {
                 map.entry(table.id).and_modify(|old| old.clone_from(table));
             }
-            map
         });
-        self.changed.notify_waiters();
     }
 
     /// Removes a table.
     pub fn remove(&self, table: TableId) {
+        self.change(|map| drop(map.remove(&table)));
+    }
+
+    /// Publishes a changed copy of the map. `change` runs again if another thread was faster.
+    fn change(&self, change: impl Fn(&mut FxHashMap<TableId, Arc<Table>>)) {
         self.map.rcu(|map| {
             let mut map = FxHashMap::clone(map);
-            map.remove(&table);
+            change(&mut map);
             map
         });
         self.changed.notify_waiters();

@@ -433,7 +433,7 @@ pub fn check_load(table: &Table, rows: u64) -> Result<(), Refusal> {
     let Some(max) = table.spec.rows_max() else {
         return Ok(());
     };
-    let here = table.places.iter().filter(|local| local.mine).count();
+    let here = table.own_shards().count();
     match max.share(here as u32, table.places.len() as u32) {
         share if rows > share => Err(max.refusal(&table.spec.name, rows, 0, share)),
         _ => Ok(()),

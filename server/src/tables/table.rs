@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 
 use mneme_memory::SealedShard;
 use mneme_memory::sealed::disk::BadBlock;
+use mneme_proto::control::{ShardReport, ShardStatus};
 use mneme_proto::ids::{Epoch, Generation, Incarnation, ShardIndex, TableGeneration, TableId};
 use mneme_proto::map::{LOADING_REMEDY, TableState};
 use mneme_proto::readable::bytes;
@@ -292,6 +293,32 @@ impl Table {
     pub(crate) fn epoch_of(&self, shard: ShardIndex) -> Epoch {
         let local = self.places.get(shard.0 as usize);
         local.map(|local| local.epoch).unwrap_or_default()
+    }
+
+    /// The report to the catalogue on this node's copy of a shard of `generation`.
+    pub(crate) fn report(
+        &self,
+        shard: ShardIndex,
+        generation: TableGeneration,
+        status: ShardStatus,
+    ) -> ShardReport {
+        ShardReport {
+            shard: self.rules.shard_id(shard.0),
+            epoch: self.epoch_of(shard),
+            generation,
+            status,
+        }
+    }
+
+    /// The shards whose replica sets list this node.
+    pub(crate) fn own_shards(&self) -> impl Iterator<Item = (ShardIndex, &LocalShard)> {
+        let all = (0..).map(ShardIndex).zip(&self.places);
+        all.filter(|(_, local)| local.mine)
+    }
+
+    /// Whether the table has this shard, and its replica set lists this node.
+    pub(crate) fn owns(&self, shard: ShardIndex) -> bool {
+        self.local_shard(shard.0).is_ok()
     }
 
     /// [`Table::source`] for a request that names no epoch.

@@ -5,7 +5,7 @@
 //! node keeps. This module fetches nothing and creates no rows, so a renewal takes effect as soon
 //! as it arrives.
 
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 use mneme_host::sync::lock;
 use mneme_proto::heartbeat::{AssignedShard, Assignments};
@@ -87,26 +87,22 @@ fn keep_only(table: &Table, kept: &[AssignedShard]) -> Option<Table> {
 }
 
 impl Assigned {
-    fn lock(&self) -> MutexGuard<'_, KnownAssignments> {
-        lock(&self.0)
-    }
-
     /// Records that the process registered at `revision`. It serves no mutable rows by an older
     /// map.
     pub(super) fn begin(&self, revision: Revision) {
-        self.lock().revision = revision;
+        lock(&self.0).revision = revision;
     }
 
     /// The revision up to which all assignments are applied.
     pub(super) fn revision(&self) -> Revision {
-        self.lock().revision
+        lock(&self.0).revision
     }
 }
 
 impl CatalogueConnection {
     /// Stops serving the shards that were reassigned up to `revision`.
     pub(super) fn release_reassigned(&self, revision: Revision, assignments: Assignments) {
-        let mut heard = self.assigned.lock();
+        let mut heard = lock(&self.assigned.0);
         // Renewals overlap, and a newer answer has already been applied.
         if revision <= heard.revision {
             return;
@@ -143,7 +139,7 @@ impl CatalogueConnection {
     /// Starts serving a table built from the map of `revision`, without the shards that were
     /// reassigned while it was being built.
     pub(crate) fn serve(&self, table: Arc<Table>, revision: Revision) -> Arc<Table> {
-        let mut heard = self.assigned.lock();
+        let mut heard = lock(&self.assigned.0);
         heard.served.insert(table.id, revision);
         let table = heard.cut(&table).unwrap_or(table);
         self.engine.tables.put(Arc::clone(&table));

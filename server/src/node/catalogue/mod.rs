@@ -158,6 +158,14 @@ impl CatalogueConnection {
         answer.map_err(|error| self.refusal_of(error))
     }
 
+    /// Sends a request that the catalogue answers with `Done`.
+    async fn submit(&self, request: CatalogueRequest) -> Result<(), Refusal> {
+        match self.ask(request).await? {
+            CatalogueResponse::Done { .. } => Ok(()),
+            other => Err(unexpected(&other)),
+        }
+    }
+
     /// Converts `error` to a refusal, and stops the node if another process has replaced it or
     /// after `node rejoin`. If the catalogue's history has diverged from the node's, the node keeps
     /// running without a lease, so that its rows stay in memory.
@@ -198,10 +206,7 @@ impl CatalogueConnection {
                 incarnation,
                 positions,
             };
-            match self.ask(request).await? {
-                CatalogueResponse::Done { .. } => {}
-                other => return Err(unexpected(&other)),
-            }
+            self.submit(request).await?;
         }
         Ok(())
     }
@@ -219,10 +224,7 @@ impl CatalogueConnection {
             table,
             copies,
         };
-        match self.ask(request).await? {
-            CatalogueResponse::Done { .. } => Ok(()),
-            other => Err(unexpected(&other)),
-        }
+        self.submit(request).await
     }
 
     /// Asks the catalogue to end moves. A later map shows the resulting replica sets.
@@ -237,10 +239,9 @@ impl CatalogueConnection {
             table,
             moves,
         };
-        match self.ask(request).await {
-            Ok(CatalogueResponse::Done { .. }) | Err(Refusal::UnknownTable { .. }) => Ok(()),
-            Ok(other) => Err(unexpected(&other)),
-            Err(refusal) => Err(refusal),
+        match self.submit(request).await {
+            Err(Refusal::UnknownTable { .. }) => Ok(()),
+            outcome => outcome,
         }
     }
 

@@ -97,19 +97,14 @@ impl CatalogueConnection {
             let ask = u32::try_from(count)
                 .map_err(internal)?
                 .max(GENERATIONS_PER_BLOCK);
-            let node = self.registration.node;
-            let incarnation = self.registration.incarnation();
             let request = CatalogueRequest::TakeGenerations {
-                node,
-                incarnation,
+                node: self.registration.node,
+                incarnation: self.registration.incarnation(),
                 count: ask,
             };
             match self.ask(request).await? {
-                CatalogueResponse::Generations {
-                    first: Generation(first),
-                    count,
-                } => {
-                    *block = NumberBlock::new(Generation(first), count);
+                CatalogueResponse::Generations { first, count } => {
+                    *block = NumberBlock::new(first, count);
                 }
                 other => return Err(unexpected(&other)),
             }

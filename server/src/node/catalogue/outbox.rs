@@ -6,11 +6,11 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
 use mneme_host::sync::lock;
-use mneme_proto::control::{CatalogueRequest, CatalogueResponse, ShardReport};
+use mneme_proto::control::{CatalogueRequest, ShardReport};
 use mneme_proto::refusal::Refusal;
 use tokio::sync::{Notify, oneshot};
 
-use super::{CatalogueConnection, unexpected};
+use super::CatalogueConnection;
 use crate::limits::REPORTED_SHARDS_AT_ONCE;
 use crate::node::error::internal;
 
@@ -56,17 +56,12 @@ impl CatalogueConnection {
                 self.outbox.more.notified().await;
                 continue;
             }
-            let node = self.registration.node;
-            let incarnation = self.registration.incarnation();
             let request = CatalogueRequest::Report {
-                node,
-                incarnation,
+                node: self.registration.node,
+                incarnation: self.registration.incarnation(),
                 shards,
             };
-            let answer = self.ask(request).await.and_then(|answer| match answer {
-                CatalogueResponse::Done { .. } => Ok(()),
-                other => Err(unexpected(&other)),
-            });
+            let answer = self.submit(request).await;
             for sender in senders {
                 // The reporting task may have been cancelled.
                 let _ = sender.send(answer.clone());

@@ -33,9 +33,6 @@ impl Registration {
                 began: shard.began,
                 mine: replica.is_some(),
                 lost: replica.is_some_and(|r| r.lost),
-                mutable: None,
-                outage: None,
-                is_ahead_of_map: false,
                 role: replica.map_or(ShardRole::Backup(None), |own| role_of(map, shard, own)),
                 ..LocalShard::default()
             })

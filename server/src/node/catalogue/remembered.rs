@@ -6,17 +6,14 @@ use mneme_host::clock;
 use mneme_net::catalogue::{CatalogueError, CatalogueLink};
 use mneme_proto::codec;
 use mneme_proto::control::{CatalogueRequest, CatalogueResponse};
-use mneme_proto::heartbeat::Roster;
 use mneme_proto::ids::ClusterId;
 use mneme_proto::lineage::Lineage;
 use mneme_proto::map::NodeEntry;
 use mneme_proto::records::{NodeRecords, RememberedTable};
-use mneme_proto::revocation::Revocation;
 
-use super::{Registration, unexpected};
+use super::{CatalogueConnection, unexpected};
 use crate::limits::{CATALOGUE_DEADLINE, REMEMBER_PART_BYTES};
 use crate::node::error::NodeError;
-use crate::pools::Pools;
 
 /// The catalogue that answers.
 #[derive(Debug, Clone, Copy)]
@@ -46,16 +43,13 @@ pub(crate) struct RememberedTables {
 }
 
 impl RememberedTables {
-    /// Collects the node's records of its cluster in `term`.
-    pub(crate) fn new(
-        registration: &Registration,
-        term: u64,
-        lineage: Lineage,
-        pools: &Pools,
-        tables: Vec<RememberedTable>,
-        revoked: Vec<Revocation>,
-        roster: Roster,
-    ) -> Self {
+    /// Collects the node's records of its cluster in the current term.
+    pub(crate) async fn new(catalogue: &CatalogueConnection, tables: Vec<RememberedTable>) -> Self {
+        let term = catalogue.term();
+        let revoked = catalogue.revoked.list().await;
+        let roster = catalogue.roster.lock().await.clone();
+        let lineage = catalogue.follower.lineage();
+        let registration = &catalogue.registration;
         let mut parts = vec![Vec::new()];
         let mut bytes = 0;
         let mut digest = 0_u64;
@@ -76,13 +70,13 @@ impl RememberedTables {
             address: registration.address.clone(),
             domain: registration.domain.clone(),
             dead: !registration.is_registered(),
-            media: pools.media().to_vec(),
+            media: catalogue.pools.media().to_vec(),
         };
         let head = NodeRecords {
             cluster: registration.cluster,
             term,
             entry,
-            pools: pools.reports(),
+            pools: catalogue.pools.reports(),
             generations_from: registration.generations_from(),
             digest,
             parts: parts.len() as u32,

@@ -247,17 +247,12 @@ impl DataDir {
         name: &str,
     ) -> Result<(), DataError> {
         self.begin_life(own)?;
-        let cluster = own.cluster;
-        let node = own.node;
-        let name = name.to_owned();
-        write_record(
-            &self.root.join("owner"),
-            &OwnerRecord {
-                cluster,
-                node,
-                name,
-            },
-        )
+        let owner = OwnerRecord {
+            cluster: own.cluster,
+            node: own.node,
+            name: name.to_owned(),
+        };
+        write_record(&self.root.join("owner"), &owner)
     }
 
     /// Writes a byte durably, to see whether the disk works. Nothing reads the file's contents.

@@ -70,14 +70,11 @@ impl DataDir {
             if let Some(error) = stored.damage.into_iter().next() {
                 return Err(error);
             }
-            let table = stored.table;
-            let mutable = stored.mutable;
-            let sealed = stored.sealed;
             tables.extend(stored.record.map(|record| FoundTable {
-                table,
+                table: stored.table,
                 record,
-                mutable,
-                sealed,
+                mutable: stored.mutable,
+                sealed: stored.sealed,
             }));
         }
         Ok(tables)

@@ -45,11 +45,7 @@ impl Loads {
         let permit = (self.open).permit((table.id, generation), loader, &table.spec.tenant)?;
         let maker = self.storage.shard_maker(&table.spec, &table.rules);
         for (shard, rows) in &shards {
-            if !table
-                .places
-                .get(shard.0 as usize)
-                .is_some_and(|local| local.mine)
-            {
+            if !table.owns(*shard) {
                 return Err(Refusal::NotServed { shard: *shard });
             }
             maker.check_rows(*shard, *rows)?;
@@ -121,17 +117,12 @@ impl Loads {
     /// [`Refusal::Malformed`], [`Refusal::Shape`], or [`Refusal::Conflict`] if the load is unknown.
     /// After an error, none of the frame's rows has been stored.
     pub(crate) async fn load_rows(&self, body: Bytes) -> Result<(), Refusal> {
-        let malformed = |error: &FrameError| Refusal::Malformed {
-            why: error.to_string(),
-        };
+        let malformed = |error: FrameError| Refusal::malformed(error.to_string());
         let key = load_of(&body)?;
         let load = self.open.get(key)?;
-        let view = LoadView::parse(&body, load.row_bytes()).map_err(|e| malformed(&e))?;
+        let view = LoadView::parse(&body, load.row_bytes()).map_err(malformed)?;
         let shard = ShardIndex(view.header.shard.get());
-        let table = self
-            .local_copies
-            .table(TableId(view.header.table.get()))
-            .await?;
+        let table = self.local_copies.table(key.0).await?;
         table.rules.check_ids(!view.ids.0.is_empty())?;
         let of_shard = load.claimed_id_bytes.get(&shard);
         let mut of_shard = of_shard.ok_or(Refusal::NotServed { shard })?.lock().await;

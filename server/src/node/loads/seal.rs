@@ -162,10 +162,8 @@ fn copy_rows_by_key(
             .reader
             .read_batch(keys, &mut batch.records, &mut statuses);
         if !read.is_ok_and(|read| read.found == keys.len()) {
-            return Err(Refusal::Conflict {
-                what: "the seal".into(),
-                why: "it was given up while its rows were copied".into(),
-            });
+            let why = "it was given up while its rows were copied";
+            return Err(Refusal::conflict("the seal", why));
         }
         shard.core().rows().ids.list(keys, &mut batch.ids);
         append(builder, &batch)?;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use mneme_host::blocking::block_in_place;
 use mneme_host::yielding;
 use mneme_memory::SealedShard;
-use mneme_proto::control::{NodeResponse, SealedReplica, ShardReport, ShardStatus};
+use mneme_proto::control::{NodeResponse, SealedReplica, ShardStatus};
 use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
 use mneme_proto::refusal::Refusal;
 
@@ -27,8 +27,7 @@ impl Loads {
         generation: TableGeneration,
         sealed: BTreeMap<ShardIndex, Arc<SealedShard>>,
     ) -> Result<NodeResponse, Refusal> {
-        let cell = self.local_copies.table_cell(table.id);
-        let mut held = cell.lock().await;
+        let mut held = self.local_copies.lock_table(table.id).await;
         // An abort after this check waits for the table's lock, and then finds the staged
         // generation.
         if self.open.was_given_up((table.id, generation)) {
@@ -53,15 +52,12 @@ impl Loads {
         held.sealed.insert(generation, sealed);
         block_in_place(|| self.storage.record_pools(table.id, &mut held));
         let replicas = self.replicas(&held.sealed[&generation]);
-        let report = |replica: &SealedReplica| ShardReport {
-            shard: table.rules.shard_id(replica.shard.0),
-            epoch: table.places[replica.shard.0 as usize].epoch,
-            generation,
-            status: ShardStatus::Serving(replica.region.clone()),
+        let report = |replica: &SealedReplica| {
+            let status = ShardStatus::Serving(replica.region.clone());
+            table.report(replica.shard, generation, status)
         };
-        self.local_copies
-            .send_reports(replicas.iter().map(report).collect())
-            .await?;
+        let reports = replicas.iter().map(report).collect();
+        self.catalogue.report(reports).await?;
         Ok(NodeResponse::Sealed(replicas))
     }
 
@@ -71,8 +67,7 @@ impl Loads {
         table: &Table,
         generation: TableGeneration,
     ) -> Option<Vec<SealedReplica>> {
-        let cell = self.local_copies.table_cell(table.id);
-        let held = cell.lock().await;
+        let held = self.local_copies.lock_table(table.id).await;
         held.sealed.get(&generation).map(|set| self.replicas(set))
     }
 
@@ -98,21 +93,16 @@ impl Loads {
         let key = (table, generation);
         self.open.give_up(key);
         let table = self.local_copies.refresh(table).await?;
-        let cell = self.local_copies.table_cell(table.id);
-        let mut held = cell.lock().await;
+        let mut held = self.local_copies.lock_table(table.id).await;
         if table.sealed.contains_key(&generation) {
             return Ok(NodeResponse::Done);
         }
         // A report on one shard suffices for the catalogue to abort the load and tell all nodes.
-        let mut places = table.places.iter().zip(0..);
-        if let Some((local, shard)) = places.find(|(local, _)| local.mine) {
-            let report = ShardReport {
-                shard: table.rules.shard_id(shard),
-                epoch: local.epoch,
-                generation,
-                status: ShardStatus::Failed("its load was given up".into()),
-            };
-            self.local_copies.send_reports(vec![report]).await?;
+        let first = table.own_shards().next();
+        if let Some((shard, _)) = first {
+            let status = ShardStatus::Failed("its load was given up".into());
+            let report = table.report(shard, generation, status);
+            self.catalogue.report(vec![report]).await?;
         }
         if held.staged.remove(&generation) {
             if let Some(set) = held.sealed.remove(&generation) {

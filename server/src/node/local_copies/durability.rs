@@ -24,8 +24,7 @@ impl LocalCopies {
         table: &Table,
         shards: Vec<ShardIndex>,
     ) -> Result<(), Refusal> {
-        let cell = self.table_cell(table.id);
-        let mut held = cell.lock().await;
+        let mut held = self.lock_table(table.id).await;
         let mut records = held.records.clone();
         for shard in &shards {
             if let Some(record) = records.get_mut(shard) {
@@ -64,7 +63,7 @@ impl LocalCopies {
     pub(crate) async fn persist(&self, table: TableId) -> Result<NodeResponse, Refusal> {
         self.refresh(table).await?.check_in_service()?;
         self.storage.log.failure().map_or(Ok(()), Err)?;
-        let journals = self.table_cell(table).lock().await.journals();
+        let journals = self.lock_table(table).await.journals();
         let based = async {
             for (_, journal) in journals {
                 self.storage.log.based(journal.id).await?;

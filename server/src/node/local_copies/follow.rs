@@ -35,8 +35,7 @@ impl LocalCopies {
     /// # Errors
     /// [`Refusal`]; the table stays as it was, and the map may be followed again.
     pub(crate) async fn follow(&self, map: TableMap) -> Result<Arc<Table>, Refusal> {
-        let cell = self.table_cell(map.table);
-        let mut held = cell.lock().await;
+        let mut held = self.lock_table(map.table).await;
         if map.revision < held.revision {
             let table = map.spec.name;
             return self
@@ -79,7 +78,7 @@ impl LocalCopies {
         table.allowance.set(share.unwrap_or(u64::MAX)).await;
         let mut failures = block_in_place(|| {
             self.drop_unwanted_loads(&map, &mut held);
-            let mine = table.places.iter().filter(|local| local.mine).count();
+            let mine = table.own_shards().count();
             held.find_staged(&map.loads, mine);
             let failures = self.storage.reconcile(&mut table, &mut held, numbers)?;
             end_unwanted_seals(&map, &table);
@@ -156,7 +155,7 @@ impl LocalCopies {
 
     /// Checks that there are enough disk space and file descriptors for a new table.
     fn can_make(&self, table: &Table, held: &HeldTable) -> Result<(), String> {
-        let shards = table.places.iter().filter(|local| local.mine).count();
+        let shards = table.own_shards().count();
         let regions = 1 + u64::from(table.rules.state_bytes > 0);
         let new_shards = shards.saturating_sub(held.copies.loaded().count()) as u64;
         self.storage.check_resources(new_shards * regions)
@@ -223,8 +222,7 @@ impl LocalCopies {
         let mut tables = unwritten().clone();
         tables.retain(|_| !self.engine.disk_health.borrow().hangs());
         for table in tables {
-            let cell = self.table_cell(table);
-            let held = cell.lock().await;
+            let held = self.lock_table(table).await;
             let write = |record| block_in_place(|| self.storage.directory.put_table(record));
             if held.record.as_ref().map_or(Ok(()), write).is_err() {
                 return;
@@ -313,7 +311,7 @@ fn bytes_needed(table: &Table, held: &HeldTable) -> u64 {
 /// An upper bound on the region ids needed to create and load the table: two for each new mutable
 /// shard, and three for each sealed file.
 fn numbers_needed(table: &Table, held: &HeldTable) -> u64 {
-    let shards = table.places.iter().filter(|local| local.mine).count();
+    let shards = table.own_shards().count();
     let mutable = if table.is_mutable() {
         shards.saturating_sub(held.copies.loaded().count())
     } else {

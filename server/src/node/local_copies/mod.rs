@@ -30,7 +30,7 @@ use mneme_proto::map::NodeEntry;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::Durability;
 use rustc_hash::FxHashMap;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, OwnedMutexGuard, watch};
 
 use super::catalogue::CatalogueConnection;
 use super::replication::Replication;
@@ -120,14 +120,17 @@ impl LocalCopies {
         Arc::clone(tables.entry(table).or_default())
     }
 
+    /// Locks what the node holds of a table. An unknown table gets an empty entry.
+    pub(super) async fn lock_table(&self, table: TableId) -> OwnedMutexGuard<HeldTable> {
+        self.table_cell(table).lock_owned().await
+    }
+
     fn known_cell(&self, table: TableId) -> Option<TableCell> {
-        let tables = lock(&self.tables);
-        tables.get(&table).cloned()
+        lock(&self.tables).get(&table).cloned()
     }
 
     pub(super) fn table_ids(&self) -> Vec<TableId> {
-        let tables = lock(&self.tables);
-        tables.keys().copied().collect()
+        lock(&self.tables).keys().copied().collect()
     }
 
     /// Notes that all maps were applied, and frees the leftover regions that no table adopted.
@@ -142,8 +145,7 @@ impl LocalCopies {
     /// Drops a table that was absent from the catalogue at revision `missed`, unless the node has
     /// applied a newer map of it. An older map that arrives late does not recreate the table.
     pub(crate) async fn forget(&self, table: TableId, missed: Revision) {
-        let cell = self.table_cell(table);
-        let mut held = cell.lock().await;
+        let mut held = self.lock_table(table).await;
         if held.revision <= missed {
             block_in_place(|| self.drop_held(table, &mut held, missed, false));
         }

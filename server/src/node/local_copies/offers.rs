@@ -9,7 +9,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -107,12 +107,8 @@ fn unless_damaged<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>, Re
 pub(crate) struct Offers(Mutex<FxHashMap<OfferKey, (Instant, Offer)>>);
 
 impl Offers {
-    fn lock(&self) -> MutexGuard<'_, FxHashMap<OfferKey, (Instant, Offer)>> {
-        lock(&self.0)
-    }
-
     fn get(&self, key: &OfferKey) -> Option<Offer> {
-        let mut offers = self.lock();
+        let mut offers = lock(&self.0);
         let (used, offer) = offers.get_mut(key)?;
         *used = clock::now();
         let is_whole = offer.iter().all(|(_, origin)| origin.is_there());
@@ -120,8 +116,7 @@ impl Offers {
     }
 
     pub(crate) fn forget_idle(&self) {
-        self.lock()
-            .retain(|_, (used, _)| clock::since(*used) < OFFER_IDLE);
+        lock(&self.0).retain(|_, (used, _)| clock::since(*used) < OFFER_IDLE);
     }
 }
 
@@ -212,8 +207,7 @@ impl LocalCopies {
                 .iter()
                 .map(|(file, origin)| Ok((*file, origin.bytes()?)));
             list.files = lengths.collect::<Result<_, Refusal>>()?;
-            let mut offers = self.offers.lock();
-            offers.insert(key.clone(), (clock::now(), offer));
+            lock(&self.offers.0).insert(key.clone(), (clock::now(), offer));
             Ok(list)
         })
     }

@@ -61,7 +61,7 @@ impl LocalCopies {
         self.recovering.emptied().await;
         let table = self.refresh(id).await?;
         self.put_removed_away(id).await;
-        let files = self.table_cell(id).lock().await.replaced.clone();
+        let files = self.lock_table(id).await.replaced.clone();
         let folder = self.storage.directory.replaced_path(id);
         let places = (0..).map(ShardIndex).zip(&table.places);
         let readable = places.filter_map(|(shard, local)| {

@@ -130,13 +130,11 @@ impl LocalCopies {
     /// Answers `NodeRequest::Replaced`.
     pub(crate) async fn describe_replaced(&self, table: TableId) -> Result<NodeResponse, Refusal> {
         let table = self.refresh(table).await?;
-        let cell = self.table_cell(table.id);
-        let held = cell.lock().await;
-        let places = (0..).map(ShardIndex).zip(&table.places);
-        let shards = places
-            .filter(|(_, local)| local.mine)
-            .map(|(index, local)| (index, state_of(&held, index, local.began)));
-        let mut shards: Vec<_> = shards.collect();
+        let held = self.lock_table(table.id).await;
+        let mut shards: Vec<_> = table
+            .own_shards()
+            .map(|(index, local)| (index, state_of(&held, index, local.began)))
+            .collect();
         let failure = self.write_failure(table.id);
         let is_written = !shards
             .iter()
@@ -223,17 +221,9 @@ impl LocalCopies {
         let Ok(held) = cell.try_lock() else {
             return table.is_sealed();
         };
-        let mut own = (0..)
-            .map(ShardIndex)
-            .zip(&table.places)
-            .filter(|(_, local)| local.mine);
-        held.keeps_replaced()
-            && own.any(|(index, local)| {
-                matches!(
-                    state_of(&held, index, local.began),
-                    ReplacedShard::Missing(_)
-                )
-            })
+        let own = table.own_shards();
+        let mut states = own.map(|(index, local)| state_of(&held, index, local.began));
+        held.keeps_replaced() && states.any(|state| matches!(state, ReplacedShard::Missing(_)))
     }
 }
 

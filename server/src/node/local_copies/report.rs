@@ -1,7 +1,7 @@
 //! Reports this node's shards of a table to the catalogue.
 
 use mneme_proto::control::{ShardReport, ShardStatus};
-use mneme_proto::ids::{ShardIndex, TableGeneration, TableId};
+use mneme_proto::ids::{TableGeneration, TableId};
 use mneme_proto::map::Descriptor;
 use mneme_proto::refusal::Refusal;
 
@@ -21,28 +21,21 @@ impl LocalCopies {
         for ((generation, shard), why) in failures {
             let name = table.spec.full_name();
             tracing::warn!(table = %name, %shard, %why, "a shard could not be made");
-            let Some(local) = table.places.get(shard.0 as usize) else {
-                continue;
-            };
-            reports.push(ShardReport {
-                shard: table.rules.shard_id(shard.0),
-                epoch: local.epoch,
-                generation: *generation,
-                status: ShardStatus::Failed(why.clone()),
-            });
+            if (shard.0 as usize) < table.places.len() {
+                reports.push(table.report(*shard, *generation, ShardStatus::Failed(why.clone())));
+            }
         }
         if !is_news(&reports, &held.reported) || reports.is_empty() {
             return Ok(());
         }
-        self.send_reports(reports.clone()).await?;
+        self.catalogue.report(reports.clone()).await?;
         held.reported = reports;
         Ok(())
     }
 
     /// Reports the regions of a table although they have not changed.
     pub(crate) async fn report_again(&self, id: TableId) -> Result<(), Refusal> {
-        let cell = self.table_cell(id);
-        let mut held = cell.lock().await;
+        let mut held = self.lock_table(id).await;
         held.reported.clear();
         match self.engine.tables.get(id) {
             Some(table) => self.report(&table, &mut held, &Failures::new()).await,
@@ -50,39 +43,24 @@ impl LocalCopies {
         }
     }
 
-    /// Sends a report even if it equals the previous one.
-    pub(crate) async fn send_reports(&self, shards: Vec<ShardReport>) -> Result<(), Refusal> {
-        self.catalogue.report(shards).await
-    }
-
     /// Tells the catalogue that this node cannot make its shards of a new table.
     pub(super) async fn report_unmade(&self, table: &Table, why: String) -> Refusal {
-        let here = (0..).zip(&table.places).filter(|(_, local)| local.mine);
-        let reports = here.take(1).map(|(shard, local)| ShardReport {
-            shard: table.rules.shard_id(shard),
-            epoch: local.epoch,
-            generation: TableGeneration(0),
-            status: ShardStatus::Failed(why.clone()),
-        });
-        let reports = reports.collect();
-        let sent = self.send_reports(reports).await;
+        let failed =
+            |shard| table.report(shard, TableGeneration(0), ShardStatus::Failed(why.clone()));
+        let first = table.own_shards().next().map(|(shard, _)| shard);
+        let reports = Vec::from_iter(first.map(failed));
+        let sent = self.catalogue.report(reports).await;
         sent.err().unwrap_or(Refusal::unavailable(why))
     }
 
     fn reports(&self, table: &Table, held: &HeldTable) -> Vec<ShardReport> {
         let pools = &self.storage.pools;
-        let report = |shard: ShardIndex, generation, region| ShardReport {
-            shard: table.rules.shard_id(shard.0),
-            epoch: table.places[shard.0 as usize].epoch,
-            generation,
-            status: ShardStatus::Serving(region),
+        let report = |shard, generation, region| {
+            table.report(shard, generation, ShardStatus::Serving(region))
         };
         let mutable = table.shards().map(|(shard, mutable)| {
-            report(
-                shard,
-                TableGeneration(0),
-                pools.describe_mutable(mutable.core().rows()),
-            )
+            let region = pools.describe_mutable(mutable.core().rows());
+            report(shard, TableGeneration(0), region)
         });
         // Staged generations are reported too, because a rebuilt catalogue does not know their
         // regions.

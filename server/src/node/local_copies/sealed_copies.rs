@@ -73,12 +73,12 @@ impl ShardFile {
     }
 }
 
-/// A file that another copy of a shard has listed, with its length.
-struct RemoteFile {
-    shard: ShardIndex,
+/// Another node's copy of a shard, from which files are fetched.
+#[derive(Clone, Copy)]
+struct RemoteCopy<'a> {
+    peer: &'a Peer,
+    id: ShardId,
     epoch: Epoch,
-    file: ShardFile,
-    bytes: u64,
 }
 
 const NO_OTHER_COPY: &str = "no other copy has it";
@@ -169,15 +169,16 @@ impl LocalCopies {
             wanted: versions.filter(|g| g.0 != 0).map(Part::Version).collect(),
             ..Fetch::default()
         };
-        let keeps_replaced = self.table_cell(table.id).lock().await.keeps_replaced();
+        let keeps_replaced = self.lock_table(table.id).await.keeps_replaced();
         fetch
             .wanted
             .extend(keeps_replaced.then_some(Part::Replaced));
+        let id = table.rules.shard_id(shard.0);
         loop {
-            for source in sources {
+            for peer in sources {
                 if !fetch.wanted.is_empty() {
-                    self.fetch_from(table, shard, epoch, source, &mut fetch)
-                        .await;
+                    let source = RemoteCopy { peer, id, epoch };
+                    self.fetch_from(table, source, &mut fetch).await;
                 }
             }
             if fetch.wanted.is_empty() || !std::mem::take(&mut fetch.is_writing) {
@@ -201,15 +202,8 @@ impl LocalCopies {
     }
 
     /// Fetches those files in `fetch.wanted` that `source` has, and records the outcome in `fetch`.
-    async fn fetch_from(
-        &self,
-        table: &Table,
-        shard: ShardIndex,
-        epoch: Epoch,
-        source: &Peer,
-        fetch: &mut Fetch,
-    ) {
-        let mut list = match self.list_of(table.id, shard, epoch, source).await {
+    async fn fetch_from(&self, table: &Table, source: RemoteCopy<'_>, fetch: &mut Fetch) {
+        let mut list = match self.list_of(source).await {
             Ok(list) if list.is_writing => {
                 fetch.is_writing = true;
                 return;
@@ -222,7 +216,7 @@ impl LocalCopies {
         };
         let lists = |part| list.files.iter().any(|(file, _)| file.part() == part);
         if !lists(Part::Version(table.generation)) {
-            let why = format!("node '{}' has not loaded the shard", source.name);
+            let why = format!("node '{}' has not loaded the shard", source.peer.name);
             fetch.failure.get_or_insert(Refusal::unavailable(why));
         }
         if list.has_mutable && !lists(Part::Replaced) {
@@ -230,9 +224,7 @@ impl LocalCopies {
         }
         list.files
             .retain(|(file, _)| fetch.wanted.contains(&file.part()));
-        let fetched = self
-            .fetch_files(table, shard, epoch, source, list.files, fetch)
-            .await;
+        let fetched = self.fetch_files(table, source, list.files, fetch).await;
         fetch.obstacle = fetched.err().or(fetch.obstacle.take());
     }
 
@@ -240,27 +232,19 @@ impl LocalCopies {
     async fn fetch_files(
         &self,
         table: &Table,
-        shard: ShardIndex,
-        epoch: Epoch,
-        source: &Peer,
+        source: RemoteCopy<'_>,
         files: Vec<(ShardFile, u64)>,
         fetch: &mut Fetch,
     ) -> Result<(), Refusal> {
         let all = files.iter().fold(0, |sum, file| file.1.saturating_add(sum));
-        let folder = self.joining_folder(table.id, shard, epoch, all).await?;
-        let activity = &self.catalogue.activity;
-        let progress = activity.copying(table.rules.shard_id(shard.0));
+        let shard = source.id.shard;
+        let folder = self.joining_folder(source, all).await?;
+        let progress = self.catalogue.activity.copying(source.id);
         let mut done = 0;
         for (file, bytes) in files {
             let temporary = Temporary::in_folder(&folder);
             let show = |offset| progress.set(done + offset, all);
-            let remote = RemoteFile {
-                shard,
-                epoch,
-                file,
-                bytes,
-            };
-            self.download(table.id, source, remote, &temporary, &show)
+            self.download(source, file, bytes, &temporary, &show)
                 .await?;
             done = done.saturating_add(bytes);
             match self.check_file(table, shard, file, &temporary).await? {
@@ -269,7 +253,7 @@ impl LocalCopies {
                     fetch.arrived.push((file, temporary, rows));
                 }
                 Err(error) if error.is_damage() => {
-                    let node = &source.name;
+                    let node = &source.peer.name;
                     let part = file.part();
                     let why = format!("node '{node}' has a damaged file of {part}: {error}");
                     fetch.failure = Some(Refusal::unavailable(why));
@@ -286,30 +270,24 @@ impl LocalCopies {
     /// Why no copy has given it.
     pub(crate) async fn fetch_part(
         &self,
-        id: TableId,
-        shard: ShardIndex,
+        id: ShardId,
         part: Part,
         temporary: &Temporary,
         progress: &(dyn Fn(u64) + Sync),
         check: &(dyn Fn(ShardFile) -> Result<(), LogError> + Sync),
     ) -> Result<ShardFile, String> {
-        let (sources, epoch) = self.other_copies(id, shard).await?;
+        let (sources, epoch) = self.other_copies(id).await?;
         let mut failure = NO_OTHER_COPY.to_owned();
-        for source in &sources {
+        for peer in &sources {
+            let source = RemoteCopy { peer, id, epoch };
             let fetched = async {
-                let list = self.list_of(id, shard, epoch, source).await?;
+                let list = self.list_of(source).await?;
                 let mut files = list.files.into_iter();
                 let Some((file, bytes)) = files.find(|(file, _)| file.part() == part) else {
                     return Ok(None);
                 };
                 self.check_room(bytes)?;
-                let remote = RemoteFile {
-                    shard,
-                    epoch,
-                    file,
-                    bytes,
-                };
-                self.download(id, source, remote, temporary, progress)
+                self.download(source, file, bytes, temporary, progress)
                     .await?;
                 let is_intact = block_in_place(|| check(file)).is_ok();
                 Ok::<_, Refusal>(is_intact.then_some(file))
@@ -330,17 +308,16 @@ impl LocalCopies {
     /// Why no copy has given them.
     pub(crate) async fn fetch_piece(
         &self,
-        ShardId { table, shard }: ShardId,
+        id: ShardId,
         file: ShardFile,
         offset: u64,
         accept: &(dyn Fn(&[u8]) -> io::Result<bool> + Sync),
     ) -> Result<(), String> {
-        let (sources, epoch) = self.other_copies(table, shard).await?;
-        let read = Some((file, offset));
-        let request = FileRequest { shard, epoch, read };
+        let (sources, epoch) = self.other_copies(id).await?;
         let mut failure = NO_OTHER_COPY.to_owned();
-        for source in &sources {
-            let answer = self.ask_source(table, source, &request).await;
+        for peer in &sources {
+            let source = RemoteCopy { peer, id, epoch };
+            let answer = self.ask_source(source, Some((file, offset))).await;
             // Pulls wait for these bytes, so ignore the pause that the answer's prefix asks for.
             match answer.map(|answer| accept(answer.get(size_of::<u64>()..).unwrap_or_default())) {
                 Ok(Ok(true)) => return Ok(()),
@@ -353,13 +330,10 @@ impl LocalCopies {
     }
 
     /// The other live copies of a shard, and the shard's epoch.
-    async fn other_copies(
-        &self,
-        id: TableId,
-        shard: ShardIndex,
-    ) -> Result<(Vec<Peer>, Epoch), String> {
-        let map = self.catalogue.map_of(id).await.map_err(|e| e.to_string())?;
-        let entry = &map.shards[shard.0 as usize];
+    async fn other_copies(&self, id: ShardId) -> Result<(Vec<Peer>, Epoch), String> {
+        let map = self.catalogue.map_of(id.table).await;
+        let map = map.map_err(|e| e.to_string())?;
+        let entry = &map.shards[id.shard.0 as usize];
         let nodes = map
             .live_copies(entry)
             .map(|copy| &map.nodes[copy.node as usize]);
@@ -367,56 +341,41 @@ impl LocalCopies {
         Ok((others.map(|node| peer(node, false)).collect(), entry.epoch))
     }
 
+    /// Asks for a file's bytes from an offset on or, without `read`, for the list of files.
     async fn ask_source(
         &self,
-        table: TableId,
-        source: &Peer,
-        request: &FileRequest,
+        source: RemoteCopy<'_>,
+        read: Option<(ShardFile, u64)>,
     ) -> Result<Bytes, Refusal> {
-        let answer = self
-            .replication
-            .ask_for_file(table, source, codec::encode_bytes(request));
+        let RemoteCopy { peer, id, epoch } = source;
+        let ShardId { table, shard } = id;
+        let request = codec::encode_bytes(&FileRequest { shard, epoch, read });
+        let answer = self.replication.ask_for_file(table, peer, request);
         answer
             .await
-            .map_err(|why| Refusal::unavailable(format!("node '{}': {why}", source.name)))
+            .map_err(|why| Refusal::unavailable(format!("node '{}': {why}", peer.name)))
     }
 
-    async fn list_of(
-        &self,
-        table: TableId,
-        shard: ShardIndex,
-        epoch: Epoch,
-        source: &Peer,
-    ) -> Result<FileList, Refusal> {
-        let read = None;
-        let request = FileRequest { shard, epoch, read };
-        codec::decode(&self.ask_source(table, source, &request).await?).map_err(internal)
+    async fn list_of(&self, source: RemoteCopy<'_>) -> Result<FileList, Refusal> {
+        codec::decode(&self.ask_source(source, None).await?).map_err(internal)
     }
 
     /// Copies a file as far as its source can read it. The caller checks the result. `progress` is
     /// told how many bytes have arrived.
     async fn download(
         &self,
-        table: TableId,
-        source: &Peer,
-        remote: RemoteFile,
+        source: RemoteCopy<'_>,
+        file: ShardFile,
+        bytes: u64,
         Temporary(path): &Temporary,
         progress: &(dyn Fn(u64) + Sync),
     ) -> Result<(), Refusal> {
-        let RemoteFile {
-            shard,
-            epoch,
-            file,
-            bytes,
-        } = remote;
         let failed = |error| internal(format!("{}: {error}", path.display()));
         let mut written = block_in_place(|| private::create(path)).map_err(failed)?;
         let mut offset = 0;
         while offset < bytes && bytes != MISSING_BYTES {
-            let read = Some((file, offset));
             let asked = clock::now();
-            let request = FileRequest { shard, epoch, read };
-            let answer = self.ask_source(table, source, &request).await?;
+            let answer = self.ask_source(source, Some((file, offset))).await?;
             let piece = answer.split_first_chunk();
             let Some((pause_us, piece)) = piece.filter(|(_, piece)| !piece.is_empty()) else {
                 break;
@@ -445,20 +404,14 @@ impl LocalCopies {
     }
 
     /// Returns the folder for a joiner's files, if the disk has room for `bytes` more.
-    async fn joining_folder(
-        &self,
-        table: TableId,
-        shard: ShardIndex,
-        epoch: Epoch,
-        bytes: u64,
-    ) -> Result<PathBuf, Refusal> {
+    async fn joining_folder(&self, source: RemoteCopy<'_>, bytes: u64) -> Result<PathBuf, Refusal> {
+        let ShardId { table, shard } = source.id;
         let checked = self.storage.check_resources(2);
         checked.map_err(Refusal::unavailable)?;
         self.check_room(bytes)?;
         // The table's lock keeps the folder from being made again after a drop.
-        let cell = self.table_cell(table);
-        let mut held = cell.lock().await;
-        held.join(shard, epoch)?;
+        let mut held = self.lock_table(table).await;
+        held.join(shard, source.epoch)?;
         block_in_place(|| self.storage.directory.joining_folder(table)).map_err(internal)
     }
 
@@ -504,9 +457,8 @@ impl LocalCopies {
         arrived: Vec<Arrived>,
         has_mutable: bool,
     ) -> Result<MoveEnd, Refusal> {
-        let cell = self.table_cell(table);
         let directory = &self.storage.directory;
-        let mut held = cell.lock().await;
+        let mut held = self.lock_table(table).await;
         let mut versions = Vec::new();
         held.join(shard, epoch)?;
         for (file, temporary, rows) in arrived {

@@ -113,7 +113,7 @@ impl Recovery {
         let tables = self.local_copies.recovering.ids();
         let mut sized = Vec::new();
         for table in tables {
-            let journals = self.local_copies.table_cell(table).lock().await.journals();
+            let journals = self.local_copies.lock_table(table).await.journals();
             let bytes = journals
                 .iter()
                 .map(|(_, j)| self.storage.log.bytes_to_recover(j.id));
@@ -176,8 +176,7 @@ impl Recovery {
     async fn hold_recovered(&self, table: TableId, recovered: Recovered) {
         // Wait until clients can no longer be reading the previous process's rows in place (I-3).
         sleep(self.local_copies.engine.lease.begins_in(now_ms())).await;
-        let cell = self.local_copies.table_cell(table);
-        let mut held = cell.lock().await;
+        let mut held = self.local_copies.lock_table(table).await;
         for (index, journal, shard) in recovered {
             match shard {
                 _ if !self.storage.log.holds(journal) => {}

@@ -87,8 +87,7 @@ impl Recovery {
         known: &[CopyPosition],
         only: Option<&[ShardIndex]>,
     ) -> Result<Vec<Wanted>, Refusal> {
-        let cell = self.local_copies.table_cell(table.id);
-        let held = cell.lock().await;
+        let held = self.local_copies.lock_table(table.id).await;
         let mut wanted = Vec::new();
         let places = (0..).zip(&table.places);
         let places = places.filter(|(at, _)| only.is_none_or(|o| o.contains(&ShardIndex(*at))));
@@ -218,8 +217,7 @@ impl Recovery {
             log.admit().await?;
             log.flush().await?;
         }
-        let cell = self.local_copies.table_cell(table.id);
-        let mut held = cell.lock().await;
+        let mut held = self.local_copies.lock_table(table.id).await;
         let mut records = held.records.clone();
         let mut replaced = Vec::new();
         for ((shard, rows), &journal) in shards.iter().zip(journals) {

@@ -22,7 +22,7 @@ use zerocopy::IntoBytes;
 
 use super::catalogue::{CatalogueConnection, peer};
 use crate::engine::Engine;
-use crate::engine::backups::{FILE_REQUEST, PieceHeader};
+use crate::engine::backups::{APPENDS, FILE_REQUEST, PieceHeader};
 use crate::limits::{BACKUP_SILENCE, HEARTBEAT_INTERVAL};
 use crate::sharing::SharedRegions;
 use crate::tables::{LocalShard, Peer, ShardRole, Table};
@@ -46,18 +46,17 @@ struct Shared {
 impl Shared {
     /// Whether a node answers an empty message.
     async fn answers(&self, peer: &Peer) -> bool {
-        let probe = self
-            .links
-            .call(peer, vec![header(TableId::default(), 0, 0)]);
+        let empty = header(TableId::default(), APPENDS, 0, 0);
+        let probe = self.links.call(peer, vec![empty]);
         matches!(timeout(BACKUP_SILENCE, probe).await, Ok(Ok(_)))
     }
 }
 
 /// Encodes the header of a frame that starts at `offset` within a message of length `bytes`.
-fn header(table: TableId, offset: usize, bytes: usize) -> Bytes {
+fn header(table: TableId, kind: u64, offset: usize, bytes: usize) -> Bytes {
     let header = PieceHeader {
         table: table.0.into(),
-        kind: 0.into(),
+        kind: kind.into(),
         offset: (offset as u64).into(),
         bytes: (bytes as u64).into(),
     };
@@ -173,13 +172,7 @@ impl Replication {
         source: &Peer,
         request: Bytes,
     ) -> Result<Bytes, String> {
-        let header = PieceHeader {
-            table: table.0.into(),
-            kind: FILE_REQUEST.into(),
-            offset: 0.into(),
-            bytes: (request.len() as u64).into(),
-        };
-        let body = vec![Bytes::copy_from_slice(header.as_bytes()), request];
+        let body = vec![header(table, FILE_REQUEST, 0, request.len()), request];
         self.shared.links.call_by_tcp(source, body).await
     }
 

@@ -18,6 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{Shared, header};
 use crate::clock::now_ms;
+use crate::engine::backups::APPENDS;
 use crate::limits::{
     BACKUP_LOOK_INTERVAL, BACKUP_PROBE_AFTER, COMMIT_NEWS_DELAY, JOINER_SILENCE,
     MOVE_LOOK_INTERVAL, REPLICATION_FRAME_BYTES, RETRY_PAUSE,
@@ -275,11 +276,8 @@ impl Sender {
             if number > 0 {
                 self.note_alive();
             }
-            let header = header(
-                self.table,
-                number * 2 * REPLICATION_FRAME_BYTES,
-                message.len(),
-            );
+            let offset = number * 2 * REPLICATION_FRAME_BYTES;
+            let header = header(self.table, APPENDS, offset, message.len());
             let body = vec![header, message.slice_ref(piece)];
             // The TCP path may deliver twice, which is safe only for a whole message.
             answer = match piece.len() == message.len() {

@@ -50,10 +50,8 @@ impl Scrubber {
         while due.changed().await.is_ok() {
             let mut has_failed = false;
             for (name, shard) in self.served_from_disk() {
-                let ShardId {
-                    table,
-                    shard: index,
-                } = shard.id;
+                let table = shard.id.table;
+                let index = shard.id.shard;
                 let path = self.local_copies.path_of(table, index, shard.file);
                 for block in shard.rows.take_bad_blocks() {
                     let what = format!("shard {index} of '{name}': {}", path.display());

@@ -36,8 +36,7 @@ impl Scrubber {
 
     /// Returns the table's sealed files that failed to load because they are damaged.
     pub(super) async fn unloadable(&self, table: TableId) -> Vec<PathBuf> {
-        let cell = self.local_copies.table_cell(table);
-        let held = cell.lock().await;
+        let held = self.local_copies.lock_table(table).await;
         let damaged = held.unloaded.iter().filter(|(_, error)| error.is_damage());
         let files = damaged.filter_map(|((of, shard), _)| held.files.get(of)?.get(shard));
         files.map(|file| file.path.clone()).collect()

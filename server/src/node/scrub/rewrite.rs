@@ -9,7 +9,7 @@ use mneme_host::blocking::block_in_place;
 use mneme_host::disk;
 use mneme_memory::{FileImage, SealedShard};
 use mneme_net::private;
-use mneme_proto::ids::TableId;
+use mneme_proto::ids::{ShardId, TableId};
 
 use super::blocks::OnDisk;
 use super::files::{Kind, OwnFile};
@@ -121,6 +121,8 @@ impl Scrubber {
         part: Part,
         pass: Pass,
     ) -> Result<&'static str, String> {
+        let shard = file.shard;
+        let id = ShardId { table, shard };
         let temporary = self.temporary(table, file).await?;
         let check = |offered| {
             let kind = match file.kind {
@@ -128,7 +130,6 @@ impl Scrubber {
                 Kind::Sealed(ShardFile::Version { .. }) => file.kind,
                 _ => Kind::Sealed(offered),
             };
-            let shard = file.shard;
             let path = temporary.0.clone();
             self.check(table, &OwnFile { shard, kind, path }, pass)
         };
@@ -136,7 +137,7 @@ impl Scrubber {
         let progress = |_| drop(self.pace(0, pass));
         let fetching = self
             .local_copies
-            .fetch_part(table, file.shard, part, &temporary, &progress, &check);
+            .fetch_part(id, part, &temporary, &progress, &check);
         self.install(table, file, fetching.await?, &temporary)
             .await?;
         if let Err(refusal) = self.local_copies.refresh(table).await {
@@ -148,8 +149,7 @@ impl Scrubber {
     /// Returns a temporary path for the new file. It locks the table, so that a dropped table's
     /// folder is not recreated.
     async fn temporary(&self, table: TableId, file: &OwnFile) -> Result<Temporary, String> {
-        let cell = self.local_copies.table_cell(table);
-        let held = cell.lock().await;
+        let held = self.local_copies.lock_table(table).await;
         if !self.list(table, &held).contains(file) {
             return Err("the table has changed meanwhile: scrub it again".into());
         }
@@ -165,8 +165,7 @@ impl Scrubber {
         new: ShardFile,
         temporary: &Temporary,
     ) -> Result<(), String> {
-        let cell = self.local_copies.table_cell(table);
-        let mut held = cell.lock().await;
+        let mut held = self.local_copies.lock_table(table).await;
         if !self.list(table, &held).contains(old) {
             return Ok(());
         }

@@ -102,7 +102,7 @@ impl Storage {
     /// Waits until dropped regions have released their memory, unless the pools have much more
     /// than `bytes` free already.
     pub(super) async fn wait_for_memory(&self, table: &Table, bytes: u64) {
-        let shards = table.places.iter().filter(|local| local.mine).count();
+        let shards = table.own_shards().count();
         let choice = self.pools.choice(table.spec.tier);
         if bytes > 0 && !choice.has_ample_room(bytes, shards) {
             self.sharing.until_drained().await;

@@ -66,9 +66,8 @@ impl Storage {
         let on_disk = table.keeps_on_disk(generation);
         let mut unread = Vec::new();
         for (shard, file) in held.files.get(&generation).cloned().unwrap_or_default() {
-            let is_here = table.places.get(shard.0 as usize).is_some_and(|p| p.mine);
             let failed = held.unloaded.get(&(generation, shard));
-            if !is_here || failed.is_some_and(|error| error.is_damage()) {
+            if !table.owns(shard) || failed.is_some_and(|error| error.is_damage()) {
                 continue;
             }
             let adopted = (!on_disk).then(|| maker.adopt(shard, &file, numbers));

@@ -69,15 +69,11 @@ impl Unverified {
     /// Waits for the next shard.
     pub(crate) async fn next(&self) -> UnverifiedShard {
         loop {
-            if let Some(shard) = self.pop() {
+            let first = lock(&self.waiting).pop_front();
+            if let Some(shard) = first {
                 return shard;
             }
             self.more.notified().await;
         }
-    }
-
-    fn pop(&self) -> Option<UnverifiedShard> {
-        let mut waiting = lock(&self.waiting);
-        waiting.pop_front()
     }
 }
