@@ -27,7 +27,7 @@ use crate::tables::{MutableShard, Outage, ShardRole, Table};
 #[repr(C)]
 pub(crate) struct PieceHeader {
     pub(crate) table: U64,
-    /// 0, or [`FILE_REQUEST`].
+    /// [`APPENDS`] or [`FILE_REQUEST`].
     pub(crate) kind: U64,
     /// The byte offset of this frame's piece within the message.
     pub(crate) offset: U64,

@@ -19,7 +19,7 @@ impl Log {
     /// may have stopped at different entries, and their next primary makes them equal.
     ///
     /// # Errors
-    /// [`LogError`]: the disk is full or fails, or the node stops.
+    /// [`super::LogError`]: the disk is full or fails, or the node stops.
     pub fn write_standalone(
         &self,
         folder: &Path,
@@ -60,7 +60,7 @@ impl Log {
     /// Reads a standalone checkpoint into a shard that has had no entry.
     ///
     /// # Errors
-    /// [`LogError`]: the file is missing or damaged, or memory is short. Drop the shard then.
+    /// [`super::LogError`]: the file is missing or damaged, or memory is short. Drop the shard then.
     pub fn read_standalone(folder: &Path, name: &str, shard: &Mutex<Primary>) -> Result<()> {
         let file = Folder::at(folder.to_owned())?.expect(name)?;
         let mut shard = lock(shard);
