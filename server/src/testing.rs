@@ -1,5 +1,8 @@
 //! What the tests of this crate share: specs, a plain model of rows, an engine with tables.
 
+#[path = "../tests/api/support/frames.rs"]
+mod frames;
+
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,9 +11,8 @@ use mneme_memory::mutable::create_filled;
 use mneme_memory::{
     MutableKind, MutableSpec, MutableWriter, PlaneLayout, Pool, PoolSpec, SealedBuilder, SealedSpec,
 };
-use mneme_proto::frame::{
-    Missing, PullGroup, PullHeader, PullView, PushHeader, PushMode, PushPart, PushView,
-};
+use mneme_net::{Certificate, Principal, Role};
+use mneme_proto::frame::{PullView, PushMode, PushPart, PushView};
 use mneme_proto::ids::{
     ClusterId, Epoch, Generation, RegionId, Revision, SessionId, ShardIndex, TableGeneration,
     TableId,
@@ -20,7 +22,6 @@ use mneme_proto::records::TableRecord;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::schema::{Dtype, Initializer, Optimizer, RowSchema, TableKind, TableSpec};
 
-use zerocopy::IntoBytes;
 use zerocopy::little_endian::U64;
 
 use crate::engine::Engine;
@@ -28,6 +29,8 @@ use crate::shard::Shard;
 use crate::shard::rules::TableRules;
 use crate::shard::work::PartData;
 use crate::tables::{LocalShard, MutableShard, SealedSet, Table};
+use frames::body_of_part;
+pub use frames::{bytes, floats, pull_body, push_part};
 
 /// A hashed f32 table of dim 1 and one shard, without an optimizer.
 pub fn spec(name: &str) -> TableSpec {
@@ -46,6 +49,24 @@ pub const fn adagrad(lr: f64, eps: f64, acc0: f64) -> Optimizer {
 /// Initial values between `low` and `high`.
 pub const fn uniform(low: f32, high: f32) -> Initializer {
     Initializer::Uniform { low, high }
+}
+
+/// The principal of a client.
+pub fn principal(name: &str) -> Principal {
+    Principal {
+        role: Role::Client,
+        name: name.into(),
+    }
+}
+
+/// The certificate of a client without a tenant.
+pub fn client(name: &str) -> Certificate {
+    Certificate {
+        principal: principal(name),
+        tenant: None,
+        issued_ms: 0,
+        not_after: std::time::UNIX_EPOCH,
+    }
 }
 
 /// The keys and values of a push part without a step or optional fields.
@@ -82,19 +103,6 @@ pub fn record(table: TableId) -> TableRecord {
         grants: vec![],
         options: Default::default(),
     }
-}
-
-/// Bytes of f32 values.
-pub fn bytes(values: &[f32]) -> Vec<u8> {
-    values.iter().flat_map(|v| v.to_le_bytes()).collect()
-}
-
-/// f32 values of bytes.
-pub fn floats(bytes: &[u8]) -> Vec<f32> {
-    bytes
-        .chunks_exact(4)
-        .map(|b| f32::from_le_bytes([b[0], b[1], b[2], b[3]]))
-        .collect()
 }
 
 /// An engine with a live lease and the tables that [`table`] makes.
@@ -151,14 +159,8 @@ pub fn table(id: u64, spec: TableSpec) -> Table {
             epoch: EPOCH,
             began: EPOCH,
             mine: true,
-            lost: false,
-            outage: None,
-            is_ahead_of_map: false,
-            role: Default::default(),
-            moving: None,
-            joiner: None,
-            kept: None,
             mutable,
+            ..LocalShard::default()
         }
     };
     Table {
@@ -212,36 +214,6 @@ pub fn sealed_table(table: Table, generation: u64, rows: &[(u64, Vec<u8>)]) -> T
     }
 }
 
-/// A pull's body.
-pub fn pull_body(
-    table: u64,
-    generation: u64,
-    missing: Missing,
-    flags: u8,
-    groups: &[(u32, u64, &[u64])],
-) -> Vec<u8> {
-    let keys: Vec<U64> = groups
-        .iter()
-        .flat_map(|(_, _, keys)| keys.iter().map(|k| U64::new(*k)))
-        .collect();
-    let header = PullHeader {
-        table: table.into(),
-        generation: generation.into(),
-        groups: (groups.len() as u32).into(),
-        keys: (keys.len() as u32).into(),
-        missing: missing as u8,
-        flags,
-        reserved: [0; 6],
-    };
-    let group = |(shard, epoch, keys): &(u32, u64, &[u64])| PullGroup {
-        shard: (*shard).into(),
-        keys: (keys.len() as u32).into(),
-        epoch: (*epoch).into(),
-    };
-    let groups: Vec<PullGroup> = groups.iter().map(group).collect();
-    [header.as_bytes(), groups.as_bytes(), keys.as_bytes()].concat()
-}
-
 /// A push's body with one part.
 pub fn push_body(
     table: u64,
@@ -252,26 +224,11 @@ pub fn push_body(
     keys: &[u64],
     payload: &[u8],
 ) -> Vec<u8> {
-    let header = PushHeader {
-        table: table.into(),
-        step: 0.into(),
-        parts: 1.into(),
-        keys: (keys.len() as u32).into(),
-        value_bytes: ((payload.len() / keys.len().max(1)) as u32).into(),
-        mode: mode as u8,
-        assigned: 0,
-        flags: 0,
-        reserved: 0,
-    };
     let part = PushPart {
         shard: shard.into(),
-        keys: (keys.len() as u32).into(),
-        epoch: EPOCH.0.into(),
-        session: session.0.into(),
-        sequence: sequence.into(),
+        ..push_part(EPOCH, session, sequence, keys.len())
     };
-    let keys: Vec<U64> = keys.iter().map(|k| (*k).into()).collect();
-    [header.as_bytes(), part.as_bytes(), keys.as_bytes(), payload].concat()
+    body_of_part(table, &part, mode, keys, payload)
 }
 
 /// Runs a future to completion.

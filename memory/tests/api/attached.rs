@@ -6,11 +6,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use mneme_memory::attached::{AttachError, AttachSpec, Attached, Gathered, UNSETTLED, gather};
 use mneme_memory::{
-    MutableKind, MutableWriter, Pool, RegionState, SealedBuilder, SealedShard, SealedSpec, mutable,
+    MutableKind, MutableWriter, Pool, RegionState, SealedShard, SealedSpec, mutable,
 };
 use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardId, ShardIndex, TableId};
 use proptest::prelude::*;
 
+use crate::sealed::filled;
 use crate::support::{pool, row_of, spec};
 
 const FOUND: u8 = 1;
@@ -42,13 +43,7 @@ fn sealed(pool: &std::sync::Arc<Pool>, shard: u32, keys: &[u64], keyed: bool) ->
         seed: 0x5EED,
         ..crate::sealed::spec(keys.len() as u64, 20, keyed)
     };
-    let mut builder = SealedBuilder::new(pool, &spec).unwrap();
-    for (row, key) in keys.iter().enumerate() {
-        let one = [*key];
-        let named: &[u64] = if keyed { &one } else { &[] };
-        builder.put(row as u64, named, &row_of(*key, 20)).unwrap();
-    }
-    builder.finish().unwrap()
+    filled(pool, &spec, keys.iter().copied()).finish().unwrap()
 }
 
 pub fn attach_sealed(shard: &SealedShard) -> Attached {

@@ -7,12 +7,12 @@ use mneme_memory::attached::{AttachSpec, Attached, UNSETTLED, gather};
 use mneme_memory::device::{Owner, SharedDevice};
 use mneme_memory::region::Region;
 use mneme_memory::{
-    LoadAs, MutableKind, MutableSpec, MutableWriter, Pool, PoolError, SealedBuilder, SealedShard,
-    SealedSpec, mutable,
+    MutableKind, MutableSpec, MutableWriter, Pool, PoolError, SealedShard, SealedSpec, mutable,
 };
 use mneme_proto::frame::Status;
 use tempfile::NamedTempFile;
 
+use crate::sealed::{filled, load_as};
 use crate::support;
 use crate::support::{row_of, shard, spec};
 
@@ -54,9 +54,7 @@ fn sealed(pool: &Arc<Pool>, number: u64, rows: u64) -> SealedShard {
         seed: 7,
         ..crate::sealed::spec(rows, ROW as u32, true)
     };
-    let mut builder = SealedBuilder::new(pool, &spec).unwrap();
-    (0..rows).for_each(|key| builder.put(key, &[key], &row_of(key, ROW)).unwrap());
-    builder.finish().unwrap()
+    filled(pool, &spec, 0..rows).finish().unwrap()
 }
 
 fn growing(pool: &Arc<Pool>, number: u64, row_bytes: usize) -> MutableWriter {
@@ -220,14 +218,7 @@ fn sealed_rows_are_taken_over_by_their_owner_alone() {
         assert!(refused.contains(words), "{refused}");
     }
     let pool = open_as(&device, "", 1).unwrap();
-    let load = LoadAs {
-        cluster: 1.into(),
-        shard: shard(),
-        region: 2.into(),
-        generation: 2.into(),
-        seed: 0,
-    };
-    let second = SealedShard::adopt(file.path(), &pool, &load)
+    let second = SealedShard::adopt(file.path(), &pool, &load_as())
         .unwrap()
         .unwrap();
     assert!(second.verify() && second.locate(99_999).is_some());

@@ -15,7 +15,7 @@ use mneme_proto::ids::{ClusterId, Generation, RegionId};
 use mneme_proto::mix64::mix64;
 
 use crate::attached::attach_sealed;
-use crate::sealed::load_as;
+use crate::sealed::{filled, load_as};
 use crate::support::{row_of, spec};
 
 const ROWS: u64 = 60_000;
@@ -46,13 +46,8 @@ fn sealed(pool: &Arc<Pool>, keyed: bool) -> SealedShard {
         generation: Generation(22),
         ..crate::sealed::spec(ROWS, 40, keyed)
     };
-    let mut builder = SealedBuilder::new(pool, &spec).unwrap();
-    for row in 0..ROWS {
-        let key = [key_of(row, keyed)];
-        let named: &[u64] = if keyed { &key } else { &[] };
-        builder.put(row, named, &row_of(key[0], 40)).unwrap();
-    }
-    builder.finish().unwrap()
+    let keys = (0..ROWS).map(|row| key_of(row, keyed));
+    filled(pool, &spec, keys).finish().unwrap()
 }
 
 const fn later(cluster: u64) -> LoadAs {

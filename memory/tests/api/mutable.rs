@@ -100,10 +100,7 @@ fn dead_region_answers_gone_and_gives_its_memory_back() {
     writer.set_state(RegionState::Draining);
     assert!(reader.read_one(1, &mut [0; 16]).unwrap());
     writer.set_state(RegionState::Dead);
-    assert!(matches!(
-        reader.read_one(1, &mut [0; 16]),
-        Err(ReadError::Gone(_))
-    ));
+    assert_matches!(reader.read_one(1, &mut [0; 16]), Err(ReadError::Gone(_)));
     drop(writer);
     assert!(pool.usage().used_bytes > 0);
     drop(reader);

@@ -8,7 +8,7 @@ use mneme_memory::{
     LoadAs, Pool, PoolError, ReadError, RegionState, SealError, SealedBuilder, SealedFileError,
     SealedShard, SealedSpec, plan,
 };
-use mneme_proto::ids::{ClusterId, Generation, RegionId, ShardIndex};
+use mneme_proto::ids::{ClusterId, Generation, RegionId};
 use proptest::prelude::*;
 use zerocopy::little_endian::U64;
 
@@ -31,10 +31,7 @@ pub fn spec(rows: u64, row_bytes: u32, keyed: bool) -> SealedSpec {
 pub const fn load_as() -> LoadAs {
     LoadAs {
         cluster: ClusterId(1),
-        shard: mneme_proto::ids::ShardId {
-            table: mneme_proto::ids::TableId(9),
-            shard: ShardIndex(2),
-        },
+        shard: shard(),
         region: RegionId(30),
         generation: Generation(31),
         seed: 78,
@@ -46,17 +43,24 @@ pub fn key_of(i: u64) -> u64 {
     mneme_proto::mix64::mix64(i)
 }
 
-pub fn sealed(pool: &Arc<Pool>, rows: u64, row_bytes: u32, keyed: bool) -> SealedShard {
-    let mut builder = SealedBuilder::new(pool, &spec(rows, row_bytes, keyed)).unwrap();
-    for i in 0..rows {
-        let key = if keyed { key_of(i) } else { i };
-        let row = row_of(key, row_bytes as usize);
-        if keyed {
-            builder.put(i, &[key], &row).unwrap();
-        } else {
-            builder.put::<[u64]>(i, &[], &row).unwrap();
-        }
+/// A builder that has got the row of each key, in this order.
+pub fn filled(
+    pool: &Arc<Pool>,
+    spec: &SealedSpec,
+    keys: impl Iterator<Item = u64>,
+) -> SealedBuilder {
+    let mut builder = SealedBuilder::new(pool, spec).unwrap();
+    for (slot, key) in (0..).zip(keys) {
+        let named: &[u64] = if spec.keyed { &[key] } else { &[] };
+        let row = row_of(key, spec.row_bytes as usize);
+        builder.put(slot, named, &row).unwrap();
     }
+    builder
+}
+
+pub fn sealed(pool: &Arc<Pool>, rows: u64, row_bytes: u32, keyed: bool) -> SealedShard {
+    let keys = (0..rows).map(|i| if keyed { key_of(i) } else { i });
+    let builder = filled(pool, &spec(rows, row_bytes, keyed), keys);
     assert_eq!(builder.bytes(), plan::sealed_bytes(rows, row_bytes, keyed));
     builder.finish().unwrap()
 }
@@ -190,10 +194,7 @@ fn dead_shard_answers_gone_while_its_memory_still_stands() {
     shard.set_state(RegionState::Draining);
     assert!(clone.read_one(1, &mut [0; 16]).unwrap());
     shard.set_state(RegionState::Dead);
-    assert!(matches!(
-        clone.read_one(1, &mut [0; 16]),
-        Err(ReadError::Gone(_))
-    ));
+    assert_matches!(clone.read_one(1, &mut [0; 16]), Err(ReadError::Gone(_)));
     drop(shard);
     assert!(pool.usage().used_bytes > 0);
     drop(clone);

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::testing::{
-    EPOCH, adagrad, bytes, engine, floats, pull, pull_body, push, push_body, sealed_table, spec,
-    table, uniform, wrong_epoch,
+    EPOCH, adagrad, bytes, engine, floats, part_data, pull, pull_body, push, push_body, push_part,
+    sealed_table, spec, table, uniform, wrong_epoch,
 };
 use mneme_proto::codec::decode;
 use mneme_proto::frame::{Missing, PULL_WITH_STATE, PulledView, PushMode, PushedView, Status};
@@ -12,9 +12,7 @@ use proptest::prelude::*;
 
 use crate::replica::Replica;
 use crate::shard::rows::Rows;
-use crate::shard::work::PartData;
 use crate::shard::{PlainRows, Shard};
-use mneme_proto::frame::PushPart;
 use zerocopy::little_endian::U64;
 
 const FOUND: u8 = Status::Found as u8;
@@ -343,15 +341,8 @@ proptest! {
             let keys: Vec<U64> = keys.into_iter().map(U64::new).collect();
             let lanes = if mode == PushMode::Delete { 0 } else { keys.len() * 3 };
             let payload = bytes(&vec![f32::from(value) * 0.01; lanes]);
-            let part = PushPart {
-                shard: 0.into(),
-                keys: (keys.len() as u32).into(),
-                epoch: EPOCH.0.into(),
-                session: opened.0.into(),
-                sequence: (at as u64 + 1).into(),
-            };
-            let extras = Default::default();
-            let data = PartData { extras, mode, keys: &keys, payload: &payload, step: 0 };
+            let part = push_part(EPOCH, opened, at as u64 + 1, keys.len());
+            let data = part_data(mode, &keys, &payload);
             let real = mutable.core().push(&part, Ok(()), data, 0, &mut real_work);
             let wanted = plain.push(&part, Ok(()), data, 0, &mut plain_work);
             prop_assert_eq!(real, wanted);

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::replica::Replica;
-use crate::testing::{adagrad, bytes, part_data, spec, uniform, wrong_epoch};
+use crate::testing::{adagrad, bytes, part_data, push_part, spec, uniform, wrong_epoch};
 use mneme_proto::frame::PushMode;
 use mneme_proto::ids::TableId;
 use mneme_proto::limits::SESSION_WINDOW;
@@ -53,13 +53,7 @@ impl Bench {
     }
 
     fn part(&self, keys: usize, sequence: u64) -> PushPart {
-        PushPart {
-            shard: 0.into(),
-            keys: (keys as u32).into(),
-            epoch: EPOCH.0.into(),
-            session: self.session.0.into(),
-            sequence: sequence.into(),
-        }
+        push_part(EPOCH, self.session, sequence, keys)
     }
 
     fn deliver(
@@ -340,9 +334,7 @@ fn byte_planes_take_assign_and_delete() {
 fn a_full_pool_refuses_the_part() {
     let mut t = Bench::new(&table(1, sgd(1.0)));
     t.push(PushMode::Gradient, &[1], &[1.0]);
-    let mut rows = std::mem::take(&mut t.shard.rows);
-    rows.room = Some(2);
-    t.shard.rows = rows;
+    t.shard.rows.room = Some(2);
     let refusal = refused(t.push(PushMode::Gradient, &[1, 2, 3], &[1.0; 3]));
     assert_matches!(
         refusal,

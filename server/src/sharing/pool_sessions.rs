@@ -72,17 +72,13 @@ impl PoolSessions {
 
 #[cfg(test)]
 mod tests {
-    use mneme_net::Role;
-
     use super::*;
+    use crate::testing::principal;
 
     /// I-12, I-13: sessions are bounded for each principal, private to it, and expire when idle.
     #[test]
     fn a_session_is_its_principals_and_lasts_while_it_is_used() {
-        let [red, blue] = ["red", "blue"].map(|name| Principal {
-            role: Role::Client,
-            name: name.into(),
-        });
+        let [red, blue] = ["red", "blue"].map(principal);
         let mut sessions = PoolSessions::default();
         let opened: Vec<_> = (1..)
             .map_while(|drawn| sessions.open(&red, drawn, 0).ok())

@@ -157,24 +157,10 @@ impl Tickets {
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, SystemTime};
-
-    use mneme_net::{Principal, Role};
+    use std::time::Duration;
 
     use super::*;
-
-    fn client(name: &str) -> Certificate {
-        let principal = Principal {
-            role: Role::Client,
-            name: name.into(),
-        };
-        Certificate {
-            tenant: None,
-            principal,
-            issued_ms: 0,
-            not_after: SystemTime::UNIX_EPOCH,
-        }
-    }
+    use crate::testing::client;
 
     #[test]
     fn a_ticket_is_good_once_and_not_for_long() {

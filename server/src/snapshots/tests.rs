@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use mneme_net::Role;
 use mneme_proto::frame::PushMode;
 use mneme_proto::ids::{Epoch, SessionId};
 use mneme_proto::mix64::shard_of_key;
@@ -19,7 +18,7 @@ use super::*;
 use crate::clock::now_ms;
 use crate::engine::Engine;
 use crate::limits::{LANE_FULL_MAX_MS, LANE_IDLE_MS};
-use crate::testing::{EPOCH, ended, engine, push, push_body, spec, table};
+use crate::testing::{EPOCH, ended, engine, principal, push, push_body, spec, table};
 
 const SHARDS: [ShardIndex; 2] = [ShardIndex(0), ShardIndex(1)];
 
@@ -44,10 +43,7 @@ impl Rig {
         let sessions = ended(engine.open_sessions(&table, &SHARDS.map(|s| (s, EPOCH))));
         Self {
             sessions: sessions.unwrap().into_iter().map(|id| (id, 0)).collect(),
-            peer: Principal {
-                role: Role::Client,
-                name: "ann".into(),
-            },
+            peer: principal("ann"),
             model: BTreeMap::new(),
             engine,
             table,
@@ -235,12 +231,7 @@ fn a_copy_that_stops_serving_ends_its_lanes() {
         .unwrap()
         .replace(Epoch(2));
     let refusal = lane.next(&rig.engine.tables).unwrap_err();
-    assert!(
-        refusal
-            .to_string()
-            .contains("shard 0 has changed its primary"),
-        "{refusal}"
-    );
+    assert_contains!(refusal, "shard 0 has changed its primary");
 }
 
 /// I-12, I-13
@@ -249,10 +240,7 @@ fn lanes_are_bounded_and_belong_to_their_principal() {
     let rig = Rig::new(4);
     (0..LANES_PER_TABLE_MAX as u64).for_each(|number| drop(rig.begin(number).unwrap()));
     assert!(matches!(rig.begin(99), Err(Refusal::Limit { .. })));
-    let bob = Principal {
-        name: "bob".into(),
-        ..rig.peer.clone()
-    };
+    let bob = principal("bob");
     assert!(rig.engine.lanes.get(&rig.table, &bob, 1).is_err());
     rig.engine.lanes.forget_idle(now_ms() + LANE_IDLE_MS + 1);
     assert!(rig.engine.lanes.get(&rig.table, &rig.peer, 1).is_err());

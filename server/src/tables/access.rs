@@ -127,20 +127,12 @@ pub fn permitted(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::{spec, table};
+    use crate::testing::{client, spec, table};
 
     fn peer(role: Role, name: &str) -> Certificate {
-        let name = name.into();
-        Certificate {
-            principal: Principal { role, name },
-            tenant: None,
-            issued_ms: 0,
-            not_after: std::time::UNIX_EPOCH,
-        }
-    }
-
-    fn client(name: &str) -> Certificate {
-        peer(Role::Client, name)
+        let mut peer = client(name);
+        peer.principal.role = role;
+        peer
     }
 
     fn granted(levels: &[(&str, Level)]) -> Arc<Table> {

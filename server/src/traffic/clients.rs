@@ -85,10 +85,7 @@ mod tests {
     use super::*;
 
     fn client(number: usize) -> Principal {
-        Principal {
-            role: Role::Client,
-            name: format!("c{number}"),
-        }
+        crate::testing::principal(&format!("c{number}"))
     }
 
     #[test]

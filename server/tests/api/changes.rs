@@ -4,7 +4,7 @@ use std::thread;
 
 use mneme_proto::control::{NodeRequest, NodeResponse};
 use mneme_proto::frame::{FrameKind, LoadHeader, Missing, PushMode, Status};
-use mneme_proto::ids::{Epoch, ShardIndex, TableGeneration};
+use mneme_proto::ids::{Epoch, TableGeneration};
 use mneme_proto::limits::FRAME_KEYS_MAX;
 use mneme_proto::refusal::Refusal;
 use mneme_proto::string_ids::{self, KeyType, string_key};
@@ -24,12 +24,8 @@ fn used(node: &NodeHandle) -> u64 {
 
 /// Sends all rows of a generation.
 fn load(world: &World, client: &Client, generation: u64) {
-    let begin = NodeRequest::BeginLoad {
-        table: TABLE,
-        generation: world.begin_load(generation),
-        shards: vec![(ShardIndex(0), ROWS.into())],
-    };
-    client.control(begin).unwrap();
+    let begun = world.begin_load(generation);
+    client.begin(begun, ROWS.into()).unwrap();
     let rows = vec![1.0; FRAME_KEYS_MAX as usize];
     for first in (0..u64::from(ROWS)).step_by(rows.len()) {
         let keys: Vec<u64> = (first..).take(rows.len()).collect();
@@ -58,12 +54,7 @@ fn a_repeated_load_frame_is_charged_once() {
     let generation = world.begin_load(1);
     let claimed_rows = || world.script.lock().unwrap().claimed_rows;
     until("a load under the quota", || {
-        let begin = NodeRequest::BeginLoad {
-            table: TABLE,
-            generation,
-            shards: vec![(ShardIndex(0), 2)],
-        };
-        client.control(begin).is_ok() && claimed_rows() > 0
+        client.begin(generation, 2).is_ok() && claimed_rows() > 0
     });
     let charged_after = |row: u64| {
         let header = LoadHeader {

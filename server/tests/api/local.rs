@@ -161,13 +161,8 @@ fn a_superseded_generation_drains() {
     let mutable = open(here.attach(0).unwrap());
     let mut sealed = Vec::new();
     for generation in 1..4 {
-        let (table, id) = (TABLE, world.begin_load(generation));
-        here.control(NodeRequest::BeginLoad {
-            table,
-            generation: id,
-            shards: vec![(SHARD, 1)],
-        })
-        .unwrap();
+        let id = world.begin_load(generation);
+        here.begin(id, 1).unwrap();
         let value = 10.0 * generation as f32;
         here.load(generation, 0, Some(&[7]), &[value], 1).unwrap();
         here.finish(generation).unwrap();

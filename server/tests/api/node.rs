@@ -242,12 +242,8 @@ fn sealed_generations_are_published_kept_and_dropped() {
     until("the table", || client.open(1).is_ok());
     assert_eq!(client.row(1, 0, 2), Ok((FOUND, vec![0.0])));
 
-    let begin = |generation| NodeRequest::BeginLoad {
-        table: TABLE,
-        generation: world.begin_load(generation),
-        shards: vec![(SHARD, 3)],
-    };
-    client.control(begin(1)).unwrap();
+    let begin = |generation| client.begin(world.begin_load(generation), 3);
+    begin(1).unwrap();
     client.load(1, 1, None, &[2.0, 3.0], 2).unwrap();
     let refusal = client.finish(1).unwrap_err();
     assert_contains!(refusal, "row 0");
@@ -281,7 +277,7 @@ fn sealed_generations_are_published_kept_and_dropped() {
     assert_matches!(refusal, Refusal::TableState { .. });
 
     for generation in [2, 3] {
-        client.control(begin(generation)).unwrap();
+        begin(generation).unwrap();
         client
             .load(generation, 0, None, &[generation as f32; 3], 3)
             .unwrap();

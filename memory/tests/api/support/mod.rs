@@ -11,7 +11,7 @@ pub fn pool(bytes: u64) -> Arc<Pool> {
 }
 
 /// A shard of some table.
-pub fn shard() -> ShardId {
+pub const fn shard() -> ShardId {
     ShardId {
         table: TableId(9),
         shard: ShardIndex(2),

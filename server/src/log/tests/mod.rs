@@ -178,8 +178,8 @@ fn a_full_disk_refuses_pushes_until_there_is_room() {
     let (disk, mut rig) = worked(0);
     disk.state().is_full = true;
     rig.work(ROUNDS, 1).unwrap();
-    let refusal = ended(rig.log.admit()).unwrap_err().to_string();
-    assert!(refusal.contains("is full"), "{refusal}");
+    let refusal = ended(rig.log.admit()).unwrap_err();
+    assert_contains!(refusal, "is full");
     restart(&rig, &disk.after_kill(), &Model::new(), "while it is full");
     disk.state().is_full = false;
     rig.work(ROUNDS, 2).unwrap();
@@ -232,11 +232,8 @@ fn a_failed_fsync_ends_the_log() {
     assert_eq!(disk.state().calls[at..], ["fsync 0000000001.segment"]);
     let flush = lock(&shard).flush().unwrap();
     assert!(ended(flush.wait()).is_err());
-    let refusal = ended(log.admit()).unwrap_err().to_string();
-    assert!(
-        refusal.contains("log failed: 0000000001.segment"),
-        "{refusal}"
-    );
+    let refusal = ended(log.admit()).unwrap_err();
+    assert_contains!(refusal, "log failed: 0000000001.segment");
 }
 
 /// `golden/wal-N` was written by format N; `MNEME_BLESS=1` writes today's, if it is not there.

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use mneme_host::sync::lock;
 use mneme_memory::{Pool, PoolSpec};
-use mneme_proto::frame::{PushMode, PushPart};
+use mneme_proto::frame::PushMode;
 use mneme_proto::ids::TableId;
 use mneme_proto::schema::{Dtype, Optimizer, RowSchema, TableSpec};
 use rand::rngs::StdRng;
@@ -23,7 +23,7 @@ use crate::shard::Shard;
 use crate::shard::rows::Rows;
 use crate::shard::rules::TableRules;
 use crate::shard::session::Outcome;
-use crate::shard::work::{PartData, Work};
+use crate::shard::work::Work;
 use crate::testing::{self, EPOCH};
 
 pub(super) const SHARDS: usize = 2;
@@ -71,20 +71,9 @@ pub(super) fn order(shard: &mut Primary, index: u64) -> Option<Outcome> {
         _ => (PushMode::Gradient, (keys.len() * DIM) as u64),
     };
     let values: Vec<f32> = (0..lanes).map(|lane| draw(lane) as i8 as f32).collect();
-    let part = PushPart {
-        shard: 0.into(),
-        keys: (keys.len() as u32).into(),
-        epoch: EPOCH.0.into(),
-        session: SESSION.into(),
-        sequence: (index - 1).into(),
-    };
-    let data = PartData {
-        extras: Default::default(),
-        mode,
-        keys: &keys,
-        payload: &testing::bytes(&values),
-        step: 0,
-    };
+    let part = testing::push_part(EPOCH, SESSION.into(), index - 1, keys.len());
+    let payload = testing::bytes(&values);
+    let data = testing::part_data(mode, &keys, &payload);
     let pushed = shard.push(&part, Ok(()), data, 0, &mut Work::default());
     Some(pushed.expect("it is in the window"))
 }

@@ -11,10 +11,7 @@ const TABLE: TableId = TableId(7);
 fn what_was_put_is_found_and_what_was_dropped_is_not() {
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::open(dir.path()).unwrap();
-    assert!(matches!(
-        DataDir::open(dir.path()),
-        Err(DataError::Locked { .. })
-    ));
+    assert_matches!(DataDir::open(dir.path()), Err(DataError::Locked { .. }));
     data.put_table(&record(TABLE)).unwrap();
     let mutable = MutableRecord {
         began: Epoch(2),

@@ -300,6 +300,7 @@ mod tests {
     use mneme_proto::ids::ShardId;
 
     use super::*;
+    use crate::testing::principal;
 
     #[test]
     fn a_repeated_frame_does_not_keep_a_load_from_finishing() {
@@ -352,11 +353,7 @@ mod tests {
     #[test]
     fn a_loader_cannot_keep_others_out() {
         let loads = OpenLoads::default();
-        let client = |name: &str| Principal {
-            role: Role::Client,
-            name: name.into(),
-        };
-        let (ann, bob) = (client("ann"), client("bob"));
+        let [ann, bob] = ["ann", "bob"].map(principal);
         let key = |table| (TableId(table), TableGeneration(1));
         let begin = |table, loader| {
             let permit = loads.permit(key(table), loader, TENANT_DEFAULT)?;

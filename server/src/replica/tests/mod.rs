@@ -11,7 +11,7 @@ use mneme_proto::ids::TableId;
 use super::*;
 use crate::shard::PlainRows;
 use crate::shard::rules::TableRules;
-use crate::testing::{bytes, spec};
+use crate::testing::{bytes, part_data, push_part, spec};
 
 const EPOCH: Epoch = Epoch(1);
 const SESSION: SessionId = SessionId(5);
@@ -51,20 +51,10 @@ fn add_one(replica: &mut Logged, sequence: u64) -> Outcome {
 }
 
 fn add_to(replica: &mut Logged, sequence: u64, key: u64, now_ms: u64) -> Result<Outcome, Refusal> {
-    let part = PushPart {
-        shard: 0.into(),
-        keys: 1.into(),
-        epoch: replica.epoch().0.into(),
-        session: SESSION.0.into(),
-        sequence: sequence.into(),
-    };
-    let data = PartData {
-        extras: Default::default(),
-        mode: PushMode::Add,
-        keys: &[key.into()],
-        payload: &bytes(&vec![1.0; spec("t").schema.dim() as usize]),
-        step: 0,
-    };
+    let part = push_part(replica.epoch(), SESSION, sequence, 1);
+    let keys = [U64::new(key)];
+    let payload = bytes(&vec![1.0; spec("t").schema.dim() as usize]);
+    let data = part_data(PushMode::Add, &keys, &payload);
     replica.push(&part, Ok(()), data, now_ms, &mut Work::default())
 }
 

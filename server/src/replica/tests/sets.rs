@@ -168,10 +168,7 @@ fn a_silent_backup_is_kept_at_the_minimum_and_pushes_go_on_when_it_is_back() {
     let limit_ms = BACKUP_IDLE_SILENCE.as_millis();
     assert_eq!(patience(&mut primary, true, |_| {}), Some(limit_ms));
     let refusal = add_to(&mut primary, 3, KEY, 0).expect_err("too few copies");
-    assert!(
-        refusal.to_string().contains("--min-replicas 1"),
-        "{refusal}"
-    );
+    assert_contains!(refusal, "--min-replicas 1");
     add_to(&mut primary, 2, KEY, 0).expect("an ordered part is never refused");
     exchange(&mut primary, &mut backup);
     add_one(&mut primary, 3);

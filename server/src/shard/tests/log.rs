@@ -115,13 +115,7 @@ pub(super) struct Push {
 
 impl Push {
     pub(super) fn part(&self) -> PushPart {
-        PushPart {
-            shard: 0.into(),
-            keys: (self.keys.len() as u32).into(),
-            epoch: EPOCH.0.into(),
-            session: self.session.0.into(),
-            sequence: self.sequence.into(),
-        }
+        push_part(EPOCH, self.session, self.sequence, self.keys.len())
     }
 
     pub(super) fn data<'a>(&'a self, keys: &'a [U64]) -> PartData<'a> {

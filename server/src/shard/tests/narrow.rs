@@ -87,10 +87,7 @@ fn a_result_that_does_not_fit_refuses_the_part() {
     for mode in [PushMode::Gradient, PushMode::Add] {
         let sign = if mode == PushMode::Add { 1.0 } else { -1.0 };
         let refusal = refused(t.push(mode, &[1, 2], &[sign, sign * 20.0]));
-        assert!(
-            matches!(refusal, Refusal::NonFinite { key: 2, .. }),
-            "{refusal}"
-        );
+        assert_matches!(refusal, Refusal::NonFinite { key: 2, .. });
         assert_eq!(
             (t.stored(1), t.stored(2)),
             (&[0, 0x3C][..], &[0xFF, 0x7B][..])

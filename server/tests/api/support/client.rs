@@ -8,15 +8,15 @@ use mneme_net::{Link, LocalLink, NetError};
 use mneme_proto::codec::{decode, encode};
 use mneme_proto::control::{AttachedShard, NodeRequest, NodeResponse};
 use mneme_proto::frame::{
-    FrameKind, LoadHeader, Missing, PULL_WITH_STATE, PartOutcome, PullGroup, PullHeader,
-    PulledView, PushHeader, PushMode, PushPart, PushedView,
+    FrameKind, LoadHeader, Missing, PULL_WITH_STATE, PartOutcome, PulledView, PushMode, PushedView,
 };
-use mneme_proto::ids::{Epoch, RegionId, SessionId, TableGeneration};
+use mneme_proto::ids::{Epoch, RegionId, SessionId, ShardIndex, TableGeneration};
 use mneme_proto::map::Descriptor;
 use mneme_proto::refusal::Refusal;
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::U64;
 
+use super::frames::{body_of_part, pull_body, push_part};
 use super::{TABLE, bytes, floats};
 
 /// One pull's rows as floats, with status bytes; refusals of its one group as an error.
@@ -84,7 +84,7 @@ impl Client {
         let request = NodeRequest::Attach {
             table: TABLE,
             generation: TableGeneration(generation),
-            shards: vec![mneme_proto::ids::ShardIndex(0)],
+            shards: vec![ShardIndex(0)],
         };
         let (body, files) = self.call_with_files(FrameKind::Control, encode(&request).to_vec())?;
         match decode(&body).unwrap() {
@@ -116,7 +116,7 @@ impl Client {
     }
 
     pub fn open(&self, epoch: u64) -> Result<SessionId, Refusal> {
-        let shards = vec![(mneme_proto::ids::ShardIndex(0), Epoch(epoch))];
+        let shards = vec![(ShardIndex(0), Epoch(epoch))];
         match self.control(NodeRequest::OpenSessions {
             table: TABLE,
             shards,
@@ -136,26 +136,8 @@ impl Client {
         keys: &[u64],
         payload: &[u8],
     ) -> Result<PartOutcome, Refusal> {
-        let header = PushHeader {
-            table: TABLE.0.into(),
-            step: 0.into(),
-            parts: 1.into(),
-            keys: (keys.len() as u32).into(),
-            value_bytes: ((payload.len() / keys.len().max(1)) as u32).into(),
-            mode: mode as u8,
-            assigned: 0,
-            flags: 0,
-            reserved: 0,
-        };
-        let part = PushPart {
-            shard: 0.into(),
-            keys: (keys.len() as u32).into(),
-            epoch: epoch.into(),
-            session: session.0.into(),
-            sequence: sequence.into(),
-        };
-        let keys: Vec<U64> = keys.iter().map(|k| (*k).into()).collect();
-        let body = [header.as_bytes(), part.as_bytes(), keys.as_bytes(), payload].concat();
+        let part = push_part(Epoch(epoch), session, sequence, keys.len());
+        let body = body_of_part(TABLE.0, &part, mode, keys, payload);
         let body = self.call(FrameKind::Push, body)?;
         let view = PushedView::parse(&body).unwrap();
         let outcome = view.outcomes[0];
@@ -179,6 +161,15 @@ impl Client {
         let mut rows = self.pull(epoch, generation, Missing::Error, &[key])?;
         assert_eq!(rows.len(), 1);
         Ok(rows.remove(0))
+    }
+
+    /// Begins a load of `rows` rows into shard 0.
+    pub fn begin(&self, generation: TableGeneration, rows: u64) -> Result<NodeResponse, Refusal> {
+        self.control(NodeRequest::BeginLoad {
+            table: TABLE,
+            generation,
+            shards: vec![(ShardIndex(0), rows)],
+        })
     }
 
     /// Finishes the load of a generation.
@@ -213,22 +204,7 @@ impl Client {
         keys: &[u64],
         flags: u8,
     ) -> Rows {
-        let header = PullHeader {
-            table: TABLE.0.into(),
-            generation: generation.into(),
-            groups: 1.into(),
-            keys: (keys.len() as u32).into(),
-            missing: missing as u8,
-            flags,
-            reserved: [0; 6],
-        };
-        let group = PullGroup {
-            shard: 0.into(),
-            keys: (keys.len() as u32).into(),
-            epoch: epoch.into(),
-        };
-        let keys: Vec<U64> = keys.iter().map(|k| (*k).into()).collect();
-        let body = [header.as_bytes(), group.as_bytes(), keys.as_bytes()].concat();
+        let body = pull_body(TABLE.0, generation, missing, flags, &[(0, epoch, keys)]);
         let body = self.call(FrameKind::Pull, body)?;
         let view = PulledView::parse(&body).unwrap();
         let refusal = view.outcomes[0].refusal.get();

@@ -5,6 +5,7 @@
 )]
 
 mod client;
+mod frames;
 mod script;
 
 use std::io::{Read, Write};
@@ -25,6 +26,7 @@ use mneme_server::limits::BUSY_POLL_US_DEFAULT;
 use mneme_server::{Node, NodeHandle, NodeOptions};
 
 pub use client::{Client, Door};
+pub use frames::{bytes, floats};
 use script::{Script, serve};
 
 pub const CLUSTER: ClusterId = ClusterId(77);
@@ -309,15 +311,4 @@ pub fn in_memory(spec: TableSpec) -> TableSpec {
 
 pub fn sgd(lr: f64) -> Optimizer {
     Optimizer::sgd(lr)
-}
-
-pub fn bytes(values: &[f32]) -> Vec<u8> {
-    values.iter().flat_map(|v| v.to_le_bytes()).collect()
-}
-
-pub fn floats(bytes: &[u8]) -> Vec<f32> {
-    bytes
-        .chunks_exact(4)
-        .map(|b| f32::from_le_bytes([b[0], b[1], b[2], b[3]]))
-        .collect()
 }
