@@ -60,7 +60,8 @@ impl Log {
     /// Reads a standalone checkpoint into a shard that has had no entry.
     ///
     /// # Errors
-    /// [`super::LogError`]: the file is missing or damaged, or memory is short. Drop the shard then.
+    /// [`super::LogError`]: the file is missing or damaged, or memory is short. Drop the shard
+    /// then.
     pub fn read_standalone(folder: &Path, name: &str, shard: &Mutex<Primary>) -> Result<()> {
         let file = Folder::at(folder.to_owned())?.expect(name)?;
         let mut shard = lock(shard);
