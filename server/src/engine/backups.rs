@@ -27,7 +27,7 @@ use crate::tables::{MutableShard, Outage, ShardRole, Table};
 #[repr(C)]
 pub(crate) struct PieceHeader {
     pub(crate) table: U64,
-    /// 0, or [`FILE_REQUEST`].
+    /// [`APPENDS`] or [`FILE_REQUEST`].
     pub(crate) kind: U64,
     /// The byte offset of this frame's piece within the message.
     pub(crate) offset: U64,
@@ -37,6 +37,8 @@ pub(crate) struct PieceHeader {
 
 /// The kind of a frame that asks for a sealed shard's file. A `FileRequest` follows its header.
 pub(crate) const FILE_REQUEST: u64 = 1;
+/// The kind of a primary's message to a backup.
+pub(crate) const APPENDS: u64 = 0;
 
 /// The messages of which only the first pieces have arrived, by table and sending node.
 #[derive(Debug, Default)]
