@@ -29,7 +29,19 @@
 // The simulation runs this crate, so time, randomness and syncs must come from `mneme_host`.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
+// The unit tests share the fixture of `tests/api`, which refers to this crate by its name.
+#[cfg(test)]
+extern crate self as mneme_meta;
+
+#[cfg(test)]
+#[macro_use]
+#[path = "../../tests/src/assertions.rs"]
+mod assertions;
 pub mod elections;
+#[cfg(test)]
+#[allow(dead_code, reason = "the unit tests need only a part of it")]
+#[path = "../tests/api/fixture/mod.rs"]
+mod fixture;
 pub mod limits;
 pub mod log_store;
 pub mod metrics;

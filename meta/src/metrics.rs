@@ -10,25 +10,14 @@ use std::sync::{Mutex, MutexGuard};
 use mneme_host::sync::lock;
 use mneme_net::EndpointStats;
 use mneme_proto::health::NodeProblem;
-use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Metric, Registry};
 
-/// Which request, and how it ended.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct RequestLabels {
-    request: &'static str,
-    outcome: &'static str,
-}
-
-/// The label of the gauges that count nodes and tables by state.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct StateLabels {
-    state: &'static str,
-}
+/// The names and values of labels whose values come from fixed sets.
+type Labels<const N: usize> = [(&'static str, &'static str); N];
 
 /// The values that are sampled at each scrape.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -67,7 +56,7 @@ pub(crate) struct TableSnapshot {
 }
 
 /// A gauge that has no series while it has no value.
-type OptionalGauge = Family<[(&'static str, &'static str); 0], Gauge>;
+type OptionalGauge = Family<Labels<0>, Gauge>;
 
 /// A gauge for each value of two labels.
 type PairGauges = Family<[(&'static str, String); 2], Gauge>;
@@ -120,7 +109,7 @@ impl Watched {
 #[derive(Debug)]
 pub struct Metrics {
     registry: Registry,
-    requests: Family<RequestLabels, Counter>,
+    requests: Family<Labels<2>, Counter>,
     revision: Gauge,
     leads: Gauge,
     term: Gauge,
@@ -132,8 +121,8 @@ pub struct Metrics {
     shards_without_primary: Gauge,
     cert_reloads_refused: Counter,
     handshakes_failed: Counter,
-    nodes: Family<StateLabels, Gauge>,
-    tables: Family<StateLabels, Gauge>,
+    nodes: Family<Labels<1>, Gauge>,
+    tables: Family<Labels<1>, Gauge>,
     node_problems: PairGauges,
     watched: Watched,
     scrape: Mutex<()>,
@@ -189,7 +178,7 @@ impl Default for Metrics {
 impl Metrics {
     /// Counts an answered request. Both labels must come from fixed sets.
     pub fn count_request(&self, request: &'static str, outcome: &'static str) {
-        let labels = RequestLabels { request, outcome };
+        let labels = [("request", request), ("outcome", outcome)];
         self.requests.get_or_create(&labels).inc();
     }
 
@@ -253,8 +242,8 @@ impl Metrics {
             // The endpoint keeps these counts, and they only grow.
             counter.inner().store(count, Ordering::Relaxed);
         }
-        let set = |family: &Family<StateLabels, Gauge>, state, count: usize| {
-            let gauge = family.get_or_create(&StateLabels { state });
+        let set = |family: &Family<Labels<1>, Gauge>, state, count: usize| {
+            let gauge = family.get_or_create(&[("state", state)]);
             gauge.set(signed(count as u64));
         };
         set(&self.nodes, "alive", now.nodes.0);

@@ -44,6 +44,9 @@ openraft::declare_raft_types!(
 /// A running member.
 pub type Raft = openraft::Raft<TypeConfig>;
 
+/// What the methods of openraft's storage traits return.
+pub(crate) type StorageResult<T> = Result<T, openraft::StorageError<MemberId>>;
+
 /// Timing and snapshot policy, from [`limits`](crate::limits).
 #[must_use]
 pub fn config() -> Arc<Config> {

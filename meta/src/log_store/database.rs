@@ -23,7 +23,7 @@ use std::sync::Arc;
 use mneme_host::blocking::spawn_blocking;
 use mneme_host::disk;
 use mneme_net::private;
-use mneme_proto::version::{CATALOGUE_VERSION, CATALOGUE_VERSION_FIRST};
+use mneme_proto::version::CATALOGUE_VERSION_FIRST;
 use redb::{
     Database, DatabaseError, ReadableDatabase, ReadableTable, StorageBackend, Table,
     TableDefinition,
@@ -192,13 +192,8 @@ impl CatalogueStore {
         // Sync the directory, so that the file's name survives a power cut like its contents.
         disk::sync_folder(dir).map_err(directory_error)?;
         let folder = Some(dir.to_path_buf());
-        Self::claimed(
-            database,
-            &path,
-            member,
-            DiskId(mneme_host::random()),
-            folder,
-        )
+        let disk = DiskId(mneme_host::random());
+        Self::claimed(database, path, member, disk, folder)
     }
 
     /// Opens the store of `member` on a backend that never blocks, such as a simulated disk. No
@@ -219,17 +214,16 @@ impl CatalogueStore {
                 path: path.clone(),
                 source: Box::new(error.into()),
             })?;
-        Self::claimed(database, &path, member, disk, None)
+        Self::claimed(database, path, member, disk, None)
     }
 
     fn claimed(
         database: Database,
-        path: &Path,
+        path: PathBuf,
         member: MemberId,
         disk: DiskId,
         folder: Option<PathBuf>,
     ) -> Result<Self, StoreOpenError> {
-        let path = path.to_path_buf();
         let found = match claim(&database, member, disk) {
             Ok(found) => found,
             Err(StoreError::Format(source)) => return Err(StoreOpenError::Format { path, source }),
@@ -249,16 +243,13 @@ impl CatalogueStore {
         if found.removed {
             return Err(StoreOpenError::Removed { path, member });
         }
-        let (released, _) = watch::channel(());
-        let file = OpenFile {
+        let file = Arc::new(OpenFile {
             database,
-            released,
+            released: watch::Sender::new(()),
             disk: found.disk,
             folder,
-        };
-        Ok(Self {
-            file: Arc::new(file),
-        })
+        });
+        Ok(Self { file })
     }
 
     /// The identity of this disk: a member whose disk is new is a new member.
@@ -362,8 +353,12 @@ fn claim(database: &Database, member: MemberId, disk: DiskId) -> Result<Owner, S
     let write = database.begin_write()?;
     let owner = {
         let mut facts = write.open_table(FACTS)?;
-        let version = facts.get(FORMAT)?.map(|v| v.value().to_vec());
-        version.map_or(Ok(()), |version| check_version(&version))?;
+        // Refuse a file of a newer release before any of its records is looked at.
+        if let Some(stored) = facts.get(FORMAT)? {
+            let bytes: &[u8] = stored.value();
+            let version = bytes.try_into().map_or(0, u32::from_le_bytes);
+            format::check_version("the store", bytes.len(), version)?;
+        }
         // This version makes releases that predate cluster versions refuse the file. A downgrade to
         // a later release works until that release meets a record in a newer format.
         facts.insert(FORMAT, CATALOGUE_VERSION_FIRST.to_le_bytes().as_slice())?;
@@ -393,23 +388,10 @@ fn get_or_put<T: Serialize + DeserializeOwned>(
     Ok(new)
 }
 
-/// Refuses a file of a newer release before any of its records is looked at.
-fn check_version(bytes: &[u8]) -> Result<(), FormatError> {
-    let what = "the store";
-    let version = bytes.try_into().map(u32::from_le_bytes).unwrap_or(0);
-    match version {
-        1..=CATALOGUE_VERSION => Ok(()),
-        found if found > CATALOGUE_VERSION => Err(FormatError::Newer { what, found }),
-        found => Err(FormatError::Unknown {
-            what,
-            bytes: bytes.len(),
-            found,
-        }),
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use mneme_proto::version::CATALOGUE_VERSION;
+
     use super::*;
 
     #[test]
@@ -422,11 +404,7 @@ mod tests {
         assert!(matches!(second, StoreOpenError::InUse { .. }), "{second}");
         drop(store);
         let other = CatalogueStore::open(dir.path(), 2).unwrap_err();
-        let text = other.to_string();
-        assert!(
-            text.contains("belongs to catalogue member 1, not to member 2"),
-            "{text}"
-        );
+        assert_contains!(other, "belongs to catalogue member 1, not to member 2");
         let store = CatalogueStore::open(dir.path(), 1).unwrap();
         store.retire().unwrap();
         drop(store);

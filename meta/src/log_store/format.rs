@@ -92,17 +92,21 @@ pub fn encode<T: Serialize>(what: &'static str, value: &T) -> Result<Vec<u8>, Fo
 /// # Errors
 /// [`FormatError`] for a newer or unknown version and for a damaged body.
 pub fn decode<T: DeserializeOwned>(what: &'static str, record: &[u8]) -> Result<T, FormatError> {
-    let bytes = record.len();
-    let Some((version, body)) = record.split_first_chunk::<VERSION_BYTES>() else {
-        return Err(FormatError::Unknown {
-            what,
-            bytes,
-            found: 0,
-        });
-    };
-    match u32::from_le_bytes(*version) {
-        version @ 1..=CATALOGUE_VERSION => since::reading(version, || postcard::from_bytes(body))
-            .map_err(|source| FormatError::Damaged { what, source }),
+    let split = record.split_first_chunk::<VERSION_BYTES>();
+    let version = split.map_or(0, |(version, _)| u32::from_le_bytes(*version));
+    check_version(what, record.len(), version)?;
+    since::reading(version, || postcard::from_bytes(&record[VERSION_BYTES..]))
+        .map_err(|source| FormatError::Damaged { what, source })
+}
+
+/// Refuses a version that this release cannot read. `bytes` is the length of the record.
+pub(super) fn check_version(
+    what: &'static str,
+    bytes: usize,
+    version: u32,
+) -> Result<(), FormatError> {
+    match version {
+        1..=CATALOGUE_VERSION => Ok(()),
         found if found > CATALOGUE_VERSION => Err(FormatError::Newer { what, found }),
         found => Err(FormatError::Unknown { what, bytes, found }),
     }

@@ -17,11 +17,13 @@ use openraft::{AnyError, Entry, LogId, RaftLogReader, StorageError, StorageIOErr
 use redb::{ReadableDatabase, ReadableTable};
 
 use crate::log_store::database::{CatalogueStore, FACTS, LOG, StoreError};
-use crate::raft::{MemberId, TypeConfig};
+use crate::raft::{MemberId, StorageResult, TypeConfig};
 
 const VOTE: &str = "vote";
 const COMMITTED: &str = "committed";
 const PURGED: &str = "purged";
+
+type LogEntry = Entry<TypeConfig>;
 
 /// The log of one member.
 #[derive(Debug, Clone)]
@@ -83,20 +85,14 @@ impl LogStore {
         })
     }
 
-    fn read_range<R: RangeBounds<u64>>(
-        store: &CatalogueStore,
-        range: R,
-    ) -> Result<Vec<Entry<TypeConfig>>, StoreError> {
-        let log = store.database().begin_read()?.open_table(LOG)?;
+    fn read_range(&self, range: impl RangeBounds<u64>) -> Result<Vec<LogEntry>, StoreError> {
+        let log = self.store.database().begin_read()?.open_table(LOG)?;
         log.range(range)?
             .map(|item| decode_entry(item?.1.value()))
             .collect()
     }
 
-    fn write_entries(
-        store: &CatalogueStore,
-        entries: &[Entry<TypeConfig>],
-    ) -> Result<(), StoreError> {
+    fn write_entries(store: &CatalogueStore, entries: &[LogEntry]) -> Result<(), StoreError> {
         let write = store.database().begin_write()?;
         {
             let mut log = write.open_table(LOG)?;
@@ -126,7 +122,7 @@ impl LogStore {
     }
 }
 
-fn decode_entry(record: &[u8]) -> Result<Entry<TypeConfig>, StoreError> {
+fn decode_entry(record: &[u8]) -> Result<LogEntry, StoreError> {
     Ok(format::decode("a log entry", record)?)
 }
 
@@ -134,9 +130,7 @@ fn decode_entry(record: &[u8]) -> Result<Entry<TypeConfig>, StoreError> {
 fn failed(
     wrap: fn(AnyError) -> StorageIOError<MemberId>,
 ) -> impl FnOnce(StoreError) -> StorageError<MemberId> {
-    move |error| StorageError::IO {
-        source: wrap(AnyError::new(&error)),
-    }
+    move |error| wrap(AnyError::new(&error)).into()
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {
@@ -144,15 +138,16 @@ impl RaftLogReader<TypeConfig> for LogStore {
     async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug + Send>(
         &mut self,
         range: R,
-    ) -> Result<Vec<Entry<TypeConfig>>, StorageError<MemberId>> {
-        Self::read_range(&self.store, range).map_err(failed(StorageIOError::read_logs))
+    ) -> StorageResult<Vec<LogEntry>> {
+        self.read_range(range)
+            .map_err(failed(StorageIOError::read_logs))
     }
 }
 
 impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError<MemberId>> {
+    async fn get_log_state(&mut self) -> StorageResult<LogState<TypeConfig>> {
         Self::state(&self.store).map_err(failed(StorageIOError::read_logs))
     }
 
@@ -160,7 +155,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote<MemberId>) -> Result<(), StorageError<MemberId>> {
+    async fn save_vote(&mut self, vote: &Vote<MemberId>) -> StorageResult<()> {
         let vote = *vote;
         self.store
             .blocking(move |store| store.write_fact(VOTE, &vote))
@@ -168,34 +163,27 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .map_err(failed(StorageIOError::write_vote))
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote<MemberId>>, StorageError<MemberId>> {
+    async fn read_vote(&mut self) -> StorageResult<Option<Vote<MemberId>>> {
         self.store
             .read(FACTS, VOTE)
             .map_err(failed(StorageIOError::read_vote))
     }
 
-    async fn save_committed(
-        &mut self,
-        committed: Option<LogId<MemberId>>,
-    ) -> Result<(), StorageError<MemberId>> {
+    async fn save_committed(&mut self, committed: Option<LogId<MemberId>>) -> StorageResult<()> {
         self.store
             .blocking(move |store| store.write_fact(COMMITTED, &committed))
             .await
             .map_err(failed(StorageIOError::write))
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId<MemberId>>, StorageError<MemberId>> {
+    async fn read_committed(&mut self) -> StorageResult<Option<LogId<MemberId>>> {
         let committed = self.store.read::<Option<LogId<MemberId>>>(FACTS, COMMITTED);
         Ok(committed.map_err(failed(StorageIOError::read))?.flatten())
     }
 
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        callback: LogFlushed<TypeConfig>,
-    ) -> Result<(), StorageError<MemberId>>
+    async fn append<I>(&mut self, entries: I, callback: LogFlushed<TypeConfig>) -> StorageResult<()>
     where
-        I: IntoIterator<Item = Entry<TypeConfig>> + Send,
+        I: IntoIterator<Item = LogEntry> + Send,
         I::IntoIter: Send,
     {
         let entries: Vec<_> = entries.into_iter().collect();
@@ -215,14 +203,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
     }
 
-    async fn truncate(&mut self, log_id: LogId<MemberId>) -> Result<(), StorageError<MemberId>> {
+    async fn truncate(&mut self, log_id: LogId<MemberId>) -> StorageResult<()> {
         self.store
             .blocking(move |store| Self::remove_from(store, log_id.index))
             .await
             .map_err(failed(StorageIOError::write_logs))
     }
 
-    async fn purge(&mut self, log_id: LogId<MemberId>) -> Result<(), StorageError<MemberId>> {
+    async fn purge(&mut self, log_id: LogId<MemberId>) -> StorageResult<()> {
         self.store
             .blocking(move |store| Self::remove_through(store, log_id))
             .await

@@ -1,8 +1,8 @@
 //! The QUIC transport between members: one link to each.
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, UNIX_EPOCH};
 
 use mneme_host::clock;
@@ -32,10 +32,6 @@ impl Links {
             messages: AtomicU64::new(1),
         }
     }
-
-    fn peers(&self) -> MutexGuard<'_, BTreeMap<String, PeerLink>> {
-        lock(&self.peers)
-    }
 }
 
 impl Wire for Links {
@@ -43,7 +39,7 @@ impl Wire for Links {
         let deadline = clock::now() + within;
         let number = self.messages.fetch_add(1, Ordering::Relaxed);
         let new = || PeerLink::new(&self.endpoint, address, Role::Catalogue.into(), MEMBER_DIAL);
-        let peer = (self.peers().entry(address.to_owned()).or_insert_with(new)).clone();
+        let peer = (lock(&self.peers).entry(address.into()).or_insert_with(new)).clone();
         Box::pin(async move {
             let link = peer.get(deadline).await.map_err(|why| why.to_string())?;
             let answer = link.call(FrameKind::Member, number, vec![message.into()], deadline);
@@ -67,7 +63,7 @@ impl Wire for Links {
             nodes: nodes
                 .map(|(peer, cert)| (peer.name.clone(), end_s(cert)))
                 .collect(),
-            members: self.peers().iter().filter_map(member).collect(),
+            members: lock(&self.peers).iter().filter_map(member).collect(),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Tracks the addresses of members, and sends messages to them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mneme_host::sync::lock;
@@ -168,7 +168,7 @@ impl Transport {
                 Err(TransportError::Odd { member: to })
             }
             reply => {
-                self.answered().insert(to, Instant::now());
+                lock(&self.0.answered).insert(to, Instant::now());
                 Ok(reply)
             }
         }
@@ -177,12 +177,8 @@ impl Transport {
     /// Whether `member` is this member, or has replied in the last `within`. On a leader the answer
     /// is current, because it sends to all members many times a second.
     pub(crate) fn has_answered(&self, member: MemberId, within: Duration) -> bool {
-        let last = self.answered().get(&member).copied();
+        let last = lock(&self.0.answered).get(&member).copied();
         member == self.0.me || last.is_some_and(|last| last.elapsed() < within)
-    }
-
-    fn answered(&self) -> MutexGuard<'_, BTreeMap<MemberId, Instant>> {
-        lock(&self.0.answered)
     }
 
     /// Whether the member at `node` answers.

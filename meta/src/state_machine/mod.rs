@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use crate::limits::DISK_FULL_PAUSE;
 use crate::log_store::database::{CatalogueStore, SNAPSHOT, StoreError};
 use crate::log_store::format;
-use crate::raft::{MemberId, MemberNode, TypeConfig};
+use crate::raft::{MemberId, MemberNode, StorageResult, TypeConfig};
 use crate::state::State;
 use crate::state::command::Outcome;
 
@@ -27,6 +27,7 @@ pub use view::StateView;
 const META: &str = "meta";
 const STATE: &str = "state";
 
+type Membership = StoredMembership<MemberId, MemberNode>;
 type Meta = SnapshotMeta<MemberId, MemberNode>;
 
 /// The state machine that openraft drives: the state, its last applied entry and its snapshots.
@@ -35,7 +36,7 @@ pub struct StateMachine {
     store: CatalogueStore,
     view: StateView,
     applied: Option<LogId<MemberId>>,
-    membership: StoredMembership<MemberId, MemberNode>,
+    membership: Membership,
 }
 
 impl StateMachine {
@@ -74,6 +75,14 @@ impl StateMachine {
     }
 }
 
+fn read_snapshot(store: &CatalogueStore) -> Result<Option<Snapshot<TypeConfig>>, StoreError> {
+    let Some(meta) = store.read::<Meta>(SNAPSHOT, META)? else {
+        return Ok(None);
+    };
+    let snapshot = store.read_record(SNAPSHOT, STATE)?.map(Box::new);
+    Ok(snapshot.map(|snapshot| Snapshot { meta, snapshot }))
+}
+
 /// Writes a snapshot's metadata and state in one commit, unless a newer snapshot is stored. The
 /// leader's snapshot may be installed, and the log purged up to it, while an older one is being
 /// built.
@@ -95,17 +104,8 @@ fn write_snapshot(store: &CatalogueStore, meta: &Meta, state: &[u8]) -> Result<(
     Ok(write.commit()?)
 }
 
-fn snapshot_failed(
-    wrap: fn(
-        Option<openraft::storage::SnapshotSignature<MemberId>>,
-        AnyError,
-    ) -> StorageIOError<MemberId>,
-    meta: &Meta,
-) -> impl FnOnce(StoreError) -> StorageError<MemberId> {
-    let signature = meta.signature();
-    move |error| StorageError::IO {
-        source: wrap(Some(signature), AnyError::new(&error)),
-    }
+fn write_failed(meta: &Meta, error: &StoreError) -> StorageError<MemberId> {
+    StorageIOError::write_snapshot(Some(meta.signature()), AnyError::new(error)).into()
 }
 
 /// A copy of the state at one log index, to be written as a snapshot.
@@ -117,7 +117,7 @@ pub struct SnapshotBuilder {
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError<MemberId>> {
+    async fn build_snapshot(&mut self) -> StorageResult<Snapshot<TypeConfig>> {
         while self.store.has_room().is_err() {
             sleep(DISK_FULL_PAUSE).await;
         }
@@ -131,8 +131,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
                 Ok(record)
             })
             .await;
-        let record =
-            written.map_err(snapshot_failed(StorageIOError::write_snapshot, &self.meta))?;
+        let record = written.map_err(|error| write_failed(&self.meta, &error))?;
         Ok(Snapshot {
             meta: self.meta.clone(),
             snapshot: Box::new(record),
@@ -143,19 +142,11 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
-    async fn applied_state(
-        &mut self,
-    ) -> Result<
-        (
-            Option<LogId<MemberId>>,
-            StoredMembership<MemberId, MemberNode>,
-        ),
-        StorageError<MemberId>,
-    > {
+    async fn applied_state(&mut self) -> StorageResult<(Option<LogId<MemberId>>, Membership)> {
         Ok((self.applied, self.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Outcome>, StorageError<MemberId>>
+    async fn apply<I>(&mut self, entries: I) -> StorageResult<Vec<Outcome>>
     where
         I: IntoIterator<Item = Entry<TypeConfig>> + Send,
         I::IntoIter: Send,
@@ -186,51 +177,26 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Vec<u8>>, StorageError<MemberId>> {
+    async fn begin_receiving_snapshot(&mut self) -> StorageResult<Box<Vec<u8>>> {
         Ok(Box::default())
     }
 
-    async fn install_snapshot(
-        &mut self,
-        meta: &Meta,
-        snapshot: Box<Vec<u8>>,
-    ) -> Result<(), StorageError<MemberId>> {
-        let failed = || snapshot_failed(StorageIOError::write_snapshot, meta);
-        let state: State = format::decode("a snapshot", &snapshot)
-            .map_err(StoreError::from)
-            .map_err(failed())?;
+    async fn install_snapshot(&mut self, meta: &Meta, snapshot: Box<Vec<u8>>) -> StorageResult<()> {
+        let failed = |error: StoreError| write_failed(meta, &error);
+        let state: State = format::decode("a snapshot", &snapshot).map_err(|e| failed(e.into()))?;
         let kept = meta.clone();
         self.store
             .blocking(move |store| write_snapshot(store, &kept, &snapshot))
             .await
-            .map_err(failed())?;
+            .map_err(failed)?;
         self.view.change(|current| *current = state);
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         Ok(())
     }
 
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> Result<Option<Snapshot<TypeConfig>>, StorageError<MemberId>> {
-        let read = |store: &CatalogueStore| -> Result<Option<(Meta, Vec<u8>)>, StoreError> {
-            let Some(meta) = store.read(SNAPSHOT, META)? else {
-                return Ok(None);
-            };
-            Ok(store
-                .read_record(SNAPSHOT, STATE)?
-                .map(|state| (meta, state)))
-        };
-        let found = self
-            .store
-            .blocking(read)
-            .await
-            .map_err(|error| StorageError::IO {
-                source: StorageIOError::read_snapshot(None, AnyError::new(&error)),
-            })?;
-        Ok(found.map(|(meta, state)| Snapshot {
-            meta,
-            snapshot: Box::new(state),
-        }))
+    async fn get_current_snapshot(&mut self) -> StorageResult<Option<Snapshot<TypeConfig>>> {
+        let found = self.store.blocking(read_snapshot).await;
+        found.map_err(|error| StorageIOError::read_snapshot(None, AnyError::new(&error)).into())
     }
 }

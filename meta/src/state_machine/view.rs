@@ -7,6 +7,8 @@ use tokio::sync::watch;
 
 use crate::state::State;
 
+const NOT_POISONED: &str = "no reader or writer panics while holding the lock";
+
 /// The state as applied so far. Clones share it.
 #[derive(Debug, Clone)]
 pub struct StateView {
@@ -25,28 +27,17 @@ impl StateView {
 
     /// Calls `reader` with the state. Keep it short: commands cannot be applied meanwhile.
     pub fn read<T>(&self, reader: impl FnOnce(&State) -> T) -> T {
-        reader(
-            &self
-                .state
-                .read()
-                .expect("no reader or writer panics while holding the lock"),
-        )
+        reader(&self.state.read().expect(NOT_POISONED))
     }
 
     /// Changes the state, then wakes whoever waits for a newer revision.
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = self
-            .state
-            .write()
-            .expect("no reader or writer panics while holding the lock");
+        let mut state = self.state.write().expect(NOT_POISONED);
         let answer = change(&mut state);
         let now = state.revision();
         drop(state);
-        self.revision.send_if_modified(|last| {
-            let moved = *last != now;
-            *last = now;
-            moved
-        });
+        self.revision
+            .send_if_modified(|last| std::mem::replace(last, now) != now);
         answer
     }
 
